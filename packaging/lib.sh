@@ -46,7 +46,7 @@ stable_tar() {
   tar --create --directory="$folder" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner "$@"
 }
 
-# Prints the manual page, with the flags of docs/flags.md.
+# Prints the manual page, with the flags of docs/reference/flags.md.
 manual() {
   sed -e "s/@VERSION@/$version/; s/@DATE@/$(date -u -d "@$SOURCE_DATE_EPOCH" +%F)/; /^@FLAGS@$/,\$d" "$packaging/buildbuildbuild.1"
   awk '
@@ -65,7 +65,7 @@ manual() {
     /^          / { sub(/^ +/, ""); print "\\&" $0; next }
     { sub(/^ +/, ""); print ".TP\n\\fB" $0 "\\fR" }
     END { if (verbatim) print ".fi" }
-  ' "$root/docs/flags.md"
+  ' "$root/docs/reference/flags.md"
   sed '1,/^@FLAGS@$/d' "$packaging/buildbuildbuild.1"
 }
 

@@ -7,14 +7,15 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{Assets, FetchPolicy, IsOwn, Kind, Origins};
+use bbb_assets::{AssetKind, Assets, FetchPolicy, IsOwn, Origins};
 use bbb_digest::Digest;
+use bbb_disk::Disk;
 use bbb_grpc::asset;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
 use bbb_node_rpc::assets::{Asset, SharedAssets};
 use bbb_reapi::proto::asset::{FetchBlobRequest, FetchBlobResponse};
-use bbb_tiers::{Disk, Instances};
+use bbb_store::Instances;
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tonic::async_trait;
@@ -51,14 +52,14 @@ pub(crate) struct AssetForwarder(pub(crate) SharedAssets);
 impl asset::AssetForwarder for AssetForwarder {
     async fn fetch(
         &self,
-        kind: Kind,
+        kind: AssetKind,
         key: Digest,
         timeout: Duration,
         request: FetchBlobRequest,
     ) -> Option<FetchBlobResponse> {
         let asset = match kind {
-            Kind::Blob => Asset::Blob,
-            Kind::Directory => Asset::Directory,
+            AssetKind::Blob => Asset::Blob,
+            AssetKind::Directory => Asset::Directory,
         };
         self.0.fetch(asset, key, request, timeout).await
     }

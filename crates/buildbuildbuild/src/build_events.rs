@@ -1,4 +1,4 @@
-//! Connects `bbb-build-events` to the node's stores, row archive and cluster. See `docs/build-events.md`.
+//! Connects `bbb-build-events` to the node's stores, row archive and cluster. See `docs/concepts/history.md`.
 //!
 //! The *spool* is a local folder in which events wait while the bucket is slow or down.
 
@@ -6,12 +6,12 @@ use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-use bbb_build_events::{Builds, Host, Ingest, Redaction, Retention, Spool, Upkeep};
+use bbb_build_events::{Builds, Ingest, Redaction, Retention, Spool, Upkeep, UpkeepHost};
 use bbb_digest::{Digest, InstanceName};
 use bbb_membership::ClusterView;
-use bbb_row_archive::Journal;
-use bbb_rows::Fact;
-use bbb_tiers::Instances;
+use bbb_row_archive::RowWriter;
+use bbb_rows::AnyRow;
+use bbb_store::Instances;
 use object_store::{local::LocalFileSystem, prefix::PrefixStore};
 use tokio::{sync::watch, time::sleep};
 
@@ -49,7 +49,7 @@ impl BuildEvents {
             Builds::with_spool(Arc::clone(&insight.objects), spool, memory_bytes - stream_bytes);
         let host = Arc::new(NodeHost {
             name: settings.node_name.clone(),
-            archive: insight.recorder.is_on().then(|| insight.journal.clone()),
+            archive: insight.recorder.is_on().then(|| insight.row_writer.clone()),
             instances: Arc::clone(instances),
             cluster,
         });
@@ -94,13 +94,13 @@ fn retention(settings: &Settings) -> Retention {
 struct NodeHost {
     name: String,
     /// `None` with `--insight_keep=0`.
-    archive: Option<Journal>,
+    archive: Option<RowWriter>,
     instances: Arc<Instances>,
     cluster: Option<watch::Receiver<Arc<ClusterView>>>,
 }
 
 #[async_trait]
-impl Host for NodeHost {
+impl UpkeepHost for NodeHost {
     fn sweeps(&self) -> bool {
         self.cluster.as_ref().is_none_or(|view| {
             let view = view.borrow();
@@ -109,13 +109,13 @@ impl Host for NodeHost {
     }
 
     /// Bypasses the recorder, which drops rows under load and holds them in memory for seconds.
-    async fn record(&self, mut rows: Vec<Fact>) {
+    async fn record(&self, mut rows: Vec<AnyRow>) {
         let Some(archive) = &self.archive else { return };
         for row in &mut rows {
             match row {
-                Fact::Invocation(row) => row.node.clone_from(&self.name),
-                Fact::Target(row) => row.node.clone_from(&self.name),
-                Fact::Test(row) => row.node.clone_from(&self.name),
+                AnyRow::Invocation(row) => row.node.clone_from(&self.name),
+                AnyRow::Target(row) => row.node.clone_from(&self.name),
+                AnyRow::Test(row) => row.node.clone_from(&self.name),
                 _ => {}
             }
         }

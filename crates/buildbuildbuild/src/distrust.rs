@@ -1,4 +1,4 @@
-//! Distrusting action results that were written before a cutoff time (`docs/distrust.md`).
+//! Distrusting action results that were written before a cutoff time (`docs/how-to/remove-bad-results.md`).
 //!
 //! The cutoff in force is the later of the node's flag and a stored value, which `PUT /distrust` sets. The stored value is
 //! in the bucket, where every node re-reads it, or in `--cache_dir` on a node without a bucket.

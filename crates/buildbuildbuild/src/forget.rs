@@ -40,7 +40,7 @@ async fn handle(
     let (kind, name) = query[0];
     match outcome {
         Ok(true) => {
-            let client = bbb_grpc::client::of(&headers, &extensions);
+            let client = bbb_port::client::of(&headers, &extensions);
             tracing::info!(%client, kind, "Removed recorded data on request");
             (StatusCode::OK, format!("The {kind} {name:?} is forgotten.\n"))
         }

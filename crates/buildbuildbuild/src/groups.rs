@@ -5,7 +5,7 @@ use bbb_lifecycle::TaskGroup;
 /// The groups of a node's tasks, in the order in which they stop.
 pub(crate) struct Groups {
     /// Peer discovery. It stops first, so that a leaving node is no longer announced.
-    pub(crate) meeting: TaskGroup,
+    pub(crate) discovery: TaskGroup,
     pub(crate) worker: TaskGroup,
     /// Has no tasks. Its stop ends the reads of logs that could grow indefinitely.
     pub(crate) log_readers: TaskGroup,
@@ -32,7 +32,7 @@ pub(crate) struct Groups {
 impl Groups {
     pub(crate) fn new() -> Self {
         Self {
-            meeting: TaskGroup::new("meeting"),
+            discovery: TaskGroup::new("meeting"),
             worker: TaskGroup::new("worker"),
             log_readers: TaskGroup::new("log readers"),
             services: TaskGroup::new("services"),
@@ -59,7 +59,7 @@ impl Groups {
     /// the same recorded data, so one bad row could otherwise stop the whole cluster.
     const fn essential(&self) -> [&TaskGroup; 12] {
         [
-            &self.meeting,
+            &self.discovery,
             &self.worker,
             &self.log_readers,
             &self.services,

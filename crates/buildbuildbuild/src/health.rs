@@ -16,12 +16,13 @@ use std::{
     time::Duration,
 };
 
-use bbb_grpc::{Health, HealthState};
+use bbb_bucket::Bucket;
+use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
+use bbb_port::{Health, HealthState};
 use bbb_sync::lock;
 use bbb_telemetry::Telemetry;
-use bbb_tiers::{Bucket, Disk};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},

@@ -1,18 +1,19 @@
 //! Opens the storage of a node's *insight* data, which is all that it records about builds: the row archive, the build
-//! events and the SQLite index of the rows. `docs/data.md` describes the data.
+//! events and the SQLite index of the rows. `docs/reference/tables.md` describes the data.
 
 mod disk_usage;
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use bbb_row_archive::{Journal, Schedule, Store};
+use bbb_row_archive::{CompactionSchedule, RowArchive, RowWriter};
 use bbb_row_index::{Compactor, Index, IndexSettings};
 use bbb_rows::Recorder;
 
 use crate::speedup::COMPACTION;
+use bbb_bucket::{Bucket, BucketLocation};
+use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
-use bbb_tiers::{Bucket, BucketLocation, Disk};
 use bbb_web::S3Server;
 use object_store::{ObjectStore, local::LocalFileSystem, prefix::PrefixStore};
 
@@ -36,7 +37,7 @@ pub(crate) struct Insight {
     pub(crate) objects: Arc<dyn ObjectStore>,
     /// Off with `--insight_keep=0`.
     pub(crate) recorder: Recorder,
-    pub(crate) journal: Journal,
+    pub(crate) row_writer: RowWriter,
     pub(crate) index: Index,
 }
 
@@ -51,13 +52,13 @@ impl Insight {
     ) -> anyhow::Result<Self> {
         let objects = objects(bucket, disk)
             .context("cannot use the folder for recorded rows (--cache_dir); check its permissions and free space")?;
-        let store = Store::new(Arc::clone(&objects));
+        let store = RowArchive::new(Arc::clone(&objects));
         let half = usize::try_from(memory_bytes.max(MIN_MEMORY_BYTES) / 2)?;
         let (recorder, receiver) = Recorder::new(&settings.node_name, half);
         let recorder = if settings.insight_keep.is_zero() { Recorder::off() } else { recorder };
-        let journal = Journal::new(store.clone(), recorder.clone(), half);
+        let row_writer = RowWriter::new(store.clone(), recorder.clone(), half);
         if recorder.is_on() {
-            journal.spawn_writer(receiver, tasks);
+            row_writer.spawn_writer(receiver, tasks);
             Compactor::new(store.clone()).spawn(schedule(settings.insight_keep), tasks);
         }
         let folder = disk.dir().join(FOLDER);
@@ -66,7 +67,7 @@ impl Insight {
             Index::start(store, &IndexSettings { folder: folder.join("index"), max_bytes }, tasks);
         DiskUsage { objects: folder.join(VERSION), folder, max_bytes }
             .spawn(disk.external_entries(), tasks);
-        Ok(Self { objects, recorder, journal, index })
+        Ok(Self { objects, recorder, row_writer, index })
     }
 }
 
@@ -84,7 +85,7 @@ pub(crate) fn server(settings: &Settings) -> Option<S3Server> {
     let flags =
         settings.bucket.as_ref().filter(|it| matches!(it.location, BucketLocation::S3 { .. }))?;
     Some(S3Server {
-        endpoint: flags.endpoint.clone().or_else(bbb_tiers::aws_endpoint),
+        endpoint: flags.endpoint.clone().or_else(bbb_bucket::aws_endpoint),
         region: flags.region.clone(),
         virtual_hosted_style: flags.virtual_hosted_style,
     })
@@ -99,9 +100,9 @@ fn objects(bucket: Option<&Arc<Bucket>>, disk: &Disk) -> anyhow::Result<Arc<dyn 
     Ok(Arc::new(PrefixStore::new(files.with_fsync(true).with_automatic_cleanup(true), root)))
 }
 
-fn schedule(keep: Duration) -> Schedule {
-    let hourly = Schedule::hourly(keep);
-    Schedule {
+fn schedule(keep: Duration) -> CompactionSchedule {
+    let hourly = CompactionSchedule::hourly(keep);
+    CompactionSchedule {
         pass_every: COMPACTION.shorten(hourly.pass_every),
         compact_after: COMPACTION.shorten(hourly.compact_after),
         settle_after: COMPACTION.shorten(hourly.settle_after),

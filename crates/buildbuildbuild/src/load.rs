@@ -2,10 +2,11 @@
 
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 
+use bbb_bucket::Bucket;
+use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::Load;
 use bbb_rows::Recorder;
-use bbb_tiers::{Bucket, Disk};
 use tokio::{sync::watch, time::sleep};
 
 use crate::{

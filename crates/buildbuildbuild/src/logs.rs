@@ -2,8 +2,11 @@
 
 use std::{io, sync::Arc};
 
+use bbb_bucket::Bucket;
+use bbb_disk::Disk;
 use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_tiers::{Bucket, Disk, Instances, JournalFolder, JournalStore, LocalLogs, LogStores, Logs};
+use bbb_logs::{JournalFolder, LocalLogs, LogStores, Logs};
+use bbb_store::{Instances, journal::JournalStore};
 
 use crate::membership::Membership;
 

@@ -13,10 +13,13 @@ use std::{
 };
 
 use anyhow::Context as _;
+use bbb_bucket::Bucket;
+use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
+use bbb_logs::LocalLogs;
 use bbb_membership::{
-    BucketList, Cluster, ClusterView, Discovery, Envelope, JoinList, KeyRing, Load, Meeting,
-    MemberId, NodeTls, OwnProperties, Properties, Purpose, RefusalLog, Sealer, Udp,
+    BucketList, Cluster, ClusterView, Discovery, DiscoveryContext, Envelope, JoinList, KeyRing,
+    Load, MemberId, NodeTls, OwnProperties, Properties, Purpose, RefusalLog, Sealer, Udp,
 };
 use bbb_node_rpc::{
     Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings, SharedLogs,
@@ -24,7 +27,6 @@ use bbb_node_rpc::{
     work::{ClusterDispatch, PeerTransport, WorkSettings},
 };
 use bbb_scheduler::{Scheduler, core::Limits};
-use bbb_tiers::{Bucket, Disk, LocalLogs};
 use tokio::{net::UdpSocket, sync::watch};
 
 use crate::{
@@ -125,7 +127,8 @@ impl Membership {
         let introduce = Arc::clone(&introductions);
         let cluster = Cluster::start(me, socket, envelope, introduce, own, gossip)?;
         let told = cluster.clone();
-        introductions.tell(move |member, properties| told.heard(member, properties));
+        introductions
+            .on_introduction(move |member, properties| told.update_properties(member, properties));
         connections.follow(cluster.view(), peers);
         let tier = PeerTier::new(
             &PeerTierSettings { hints_bytes },
@@ -163,9 +166,9 @@ impl Membership {
         }
         for (name, way) in ways {
             tracing::info!("Looking for other nodes by {way}");
-            let meeting =
-                Meeting::new(self.cluster.view(), self.cluster.candidates(), tasks.stop());
-            tasks.spawn(name, async move { way.run(meeting).await });
+            let context =
+                DiscoveryContext::new(self.cluster.view(), self.cluster.candidates(), tasks.stop());
+            tasks.spawn(name, async move { way.run(context).await });
         }
         Ok(())
     }

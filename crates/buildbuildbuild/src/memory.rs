@@ -158,9 +158,10 @@ mod tests {
     use std::sync::Arc;
 
     use bbb_digest::{Digest, Function, InstanceName};
+    use bbb_disk::{Disk, DiskSettings};
     use bbb_lifecycle::TaskGroup;
     use bbb_reapi::{ToProto as _, proto::reapi};
-    use bbb_tiers::{Disk, DiskSettings, TreeCache, Trees};
+    use bbb_store::{TreeCache, Trees};
     use prost::Message as _;
 
     use super::*;

@@ -60,12 +60,19 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     open_files::raise_limit();
     let health = start_health(&settings, &data, &parts, &groups);
     let dependencies = parts.dependencies(&settings, &data, &health);
+    let gate = dependencies.gate()?;
     let NodeData { bucket, membership, disk, insight, storage, .. } = &data;
     let work = &parts.work;
     let load = membership.as_ref().map(Membership::load).unwrap_or_default();
-    let site =
-        pages::start(&dependencies, bound, load.subscribe(), client_tls.clone(), &groups.services)
-            .await?;
+    let site = pages::start(
+        &dependencies,
+        &gate,
+        bound,
+        load.subscribe(),
+        client_tls.clone(),
+        &groups.services,
+    )
+    .await?;
     LoadSources {
         disk: Arc::clone(disk),
         health: health.clone(),
@@ -74,12 +81,12 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         recorder: insight.recorder.clone(),
     }
     .spawn_sampler(load, &groups.gossip);
-    let port = dependencies.port(site, client_tls, &groups.scheduler)?;
+    let port = dependencies.port(gate, site, client_tls, &groups.scheduler);
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {
         groups: &groups,
         membership: membership.as_ref(),
-        tiered: storage.tiered(),
+        tiers: storage.tiers(),
         work,
         health: port.health(),
         port: port.serve(listener, &groups.services),
@@ -89,7 +96,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     print_summary(&settings, Bound { port: bound, gossip }, capabilities.as_ref());
     // Start discovery only now that the node can serve peers.
     if let (Some(membership), Some(flags), Some(bucket)) = (membership, &settings.cluster, bucket) {
-        membership.meet(flags, bucket, &groups.meeting)?;
+        membership.meet(flags, bucket, &groups.discovery)?;
     }
     process::spawn_memory_release(&groups.services);
     service_manager::ready(work.clone(), &groups.services);

@@ -8,12 +8,14 @@ mod status;
 use std::{sync::Arc, time::Duration};
 
 use axum::{Router, routing::get};
-use bbb_grpc::CallMetrics;
+use bbb_bucket::Bucket;
+use bbb_disk::Disk;
 use bbb_membership::ClusterView;
 use bbb_node_rpc::PeerStats;
+use bbb_port::CallMetrics;
 use bbb_scheduler::{Snapshot, WorkerOffer};
 use bbb_telemetry::Telemetry;
-use bbb_tiers::{Bucket, Disk, Tiered};
+use bbb_tiers::Tiers;
 use bbb_tracker::Tracker;
 use tokio::{sync::watch, time::timeout};
 
@@ -28,7 +30,7 @@ pub(crate) struct NodeState {
     pub(crate) health: NodeHealth,
     pub(crate) disk: Arc<Disk>,
     pub(crate) bucket: Option<Arc<Bucket>>,
-    pub(crate) tiered: Option<Arc<Tiered>>,
+    pub(crate) tiers: Option<Arc<Tiers>>,
     /// `None` on a standalone node.
     pub(crate) cluster: Option<InCluster>,
     pub(crate) work: Work,

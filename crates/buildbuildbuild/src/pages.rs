@@ -9,7 +9,7 @@ use bbb_grpc::Services;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, Load, Properties};
 use bbb_port::{ClientTls, Port};
-use bbb_row_archive::Journal;
+use bbb_row_archive::RowWriter;
 use bbb_rows::Timestamp;
 use bbb_web::{Access, Cluster, Endpoint, Finding, Node, Site};
 use tokio::{net::TcpListener, sync::watch};
@@ -82,7 +82,7 @@ fn site(
             members,
             health: node.health.clone(),
             has_bucket: node.bucket.is_some(),
-            journal: insight.journal.clone(),
+            row_writer: insight.row_writer.clone(),
         }),
         gate: gate.clone(),
         dispatch: node.work.dispatch(),
@@ -112,7 +112,7 @@ struct ClusterState {
     members: Members,
     health: NodeHealth,
     has_bucket: bool,
-    journal: Journal,
+    row_writer: RowWriter,
 }
 
 enum Members {
@@ -169,8 +169,8 @@ impl Cluster for ClusterState {
         self.has_bucket
     }
 
-    fn journal_problem(&self) -> Option<String> {
-        self.journal.is_behind()
+    fn row_writer_problem(&self) -> Option<String> {
+        self.row_writer.backlog_warning()
     }
 }
 

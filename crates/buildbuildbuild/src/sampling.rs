@@ -3,12 +3,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use bbb_bucket::{Bucket, BucketStats};
+use bbb_disk::Disk;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_rows::{
     EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Recorder, Tier, TransferRow,
 };
 use bbb_scheduler::{Snapshot, WorkerOffer};
-use bbb_tiers::{Bucket, BucketStats, Disk};
 use bbb_tracker::pools;
 use tokio::time::{Instant, sleep};
 

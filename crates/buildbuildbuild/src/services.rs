@@ -7,7 +7,9 @@ use anyhow::Context as _;
 use axum::Router;
 use bbb_access::{AccessRules, Gate};
 use bbb_assets::Assets;
+use bbb_bucket::Bucket;
 use bbb_digest::InstanceName;
+use bbb_disk::Disk;
 use bbb_grpc::{
     Budgets, Services,
     asset::Asset,
@@ -18,8 +20,9 @@ use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::work::WorkService;
 use bbb_port::{CallMetrics, ClientTls, Port, TlsFiles};
 use bbb_scheduler::WorkerOffer;
+use bbb_store::{BackingStore, Instances, Stores, TreeCache, Trees};
 use bbb_telemetry::Telemetry;
-use bbb_tiers::{BackingStore, Bucket, Disk, Instances, Stores, Tiered, TreeCache, Trees};
+use bbb_tiers::Tiers;
 use bbb_tracker::Tracker;
 
 use crate::{
@@ -46,7 +49,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) memory: MemorySplit,
     pub(crate) disk: &'a Arc<Disk>,
     pub(crate) bucket: Option<&'a Arc<Bucket>>,
-    pub(crate) tiered: Option<&'a Arc<Tiered>>,
+    pub(crate) tiers: Option<&'a Arc<Tiers>>,
     pub(crate) instances: &'a Arc<Instances>,
     pub(crate) work: &'a Work,
     pub(crate) offer: &'a WorkerOffer,
@@ -60,7 +63,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) cutoff: &'a Arc<Cutoff>,
     pub(crate) insight: &'a Insight,
     /// The membership and the store that serves peers.
-    pub(crate) cluster: Option<(&'a Membership, &'a Arc<Tiered>)>,
+    pub(crate) cluster: Option<(&'a Membership, &'a Arc<Tiers>)>,
 }
 
 impl Dependencies<'_> {
@@ -95,11 +98,11 @@ impl Dependencies<'_> {
         if let Some(tls) = client_tls {
             port = port.with_client_tls(tls);
         }
-        if let Some((membership, tiered)) = self.cluster {
+        if let Some((membership, tiers)) = self.cluster {
             // Other nodes upload nothing.
             let budgets = Budgets::new(memory.node_requests_bytes, 0);
-            let mut services = self.nodes(&budgets, membership, tiered);
-            if let Work::Shared(dispatch) = self.work {
+            let mut services = self.nodes(&budgets, membership, tiers);
+            if let Work::Cluster(dispatch) = self.work {
                 let work = Arc::clone(dispatch) as Arc<dyn bbb_node_rpc::work::Work>;
                 services = services.with_service(WorkService::new(work, scheduler));
             }
@@ -115,7 +118,7 @@ impl Dependencies<'_> {
         let Self { settings, work, logs, .. } = *self;
         let dispatch = work.dispatch();
         // In a cluster other nodes may have slots.
-        let exec_enabled = settings.worker_slots > 0 || matches!(work, Work::Shared(_));
+        let exec_enabled = settings.worker_slots > 0 || matches!(work, Work::Cluster(_));
         let execution = ExecutionSettings {
             action_timeout: settings.action_timeout,
             max_action_timeout: settings.max_action_timeout,
@@ -151,7 +154,7 @@ impl Dependencies<'_> {
 
     /// All services for peers, including introductions and, under `/near`, reads from the local
     /// cache only.
-    fn nodes(&self, budgets: &Budgets, membership: &Membership, tiered: &Arc<Tiered>) -> Services {
+    fn nodes(&self, budgets: &Budgets, membership: &Membership, tiers: &Arc<Tiers>) -> Services {
         let Self { settings, disk, logs, .. } = *self;
         let max_blob_bytes = max_blob_bytes(settings);
         let instances = |store_of: Box<dyn Fn(&InstanceName) -> BackingStore + Send + Sync>| {
@@ -164,8 +167,8 @@ impl Dependencies<'_> {
                 Stores { cas, action_cache: results, records: disk.records(name), trees }
             })
         };
-        let tiered = Arc::clone(tiered);
-        let shared = instances(Box::new(move |name| tiered.for_peers(name)));
+        let tiers = Arc::clone(tiers);
+        let shared = instances(Box::new(move |name| tiers.for_peers(name)));
         let local = Arc::clone(disk);
         let local_cache = instances(Box::new(move |name| BackingStore {
             cas: local.cas(name),
@@ -196,7 +199,7 @@ impl Dependencies<'_> {
             health: self.health.clone(),
             disk: Arc::clone(self.disk),
             bucket: self.bucket.cloned(),
-            tiered: self.tiered.cloned(),
+            tiers: self.tiers.cloned(),
             cluster: self.cluster.map(|(membership, _)| membership.shown()),
             work: self.work.clone(),
             calls,

@@ -5,9 +5,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_grpc::{Health, HealthState, port::Drain};
 use bbb_lifecycle::Signals;
-use bbb_tiers::Tiered;
+use bbb_port::{Drain, Health, HealthState};
+use bbb_tiers::Tiers;
 use futures::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -30,7 +30,7 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 pub(crate) struct Shutdown<'a> {
     pub(crate) groups: &'a Groups,
     pub(crate) membership: Option<&'a Membership>,
-    pub(crate) tiered: Option<&'a Arc<Tiered>>,
+    pub(crate) tiers: Option<&'a Arc<Tiers>>,
     pub(crate) work: &'a Work,
     pub(crate) health: Health,
     pub(crate) port: Drain,
@@ -71,7 +71,7 @@ impl Shutdown<'_> {
         let worker_stopped =
             self.groups.worker.shut_down(self.drain_timeout + STOP_GRACE).map(drop).shared();
         tokio::join!(
-            self.groups.meeting.shut_down(STOP_GRACE),
+            self.groups.discovery.shut_down(STOP_GRACE),
             worker_stopped.clone(),
             self.finish_operations(deadline, worker_stopped),
         );
@@ -99,9 +99,9 @@ impl Shutdown<'_> {
     /// Waits for open uploads and downloads, then for pending write-backs.
     async fn finish_transfers(&self, deadline: Instant) {
         let _ = timeout_at(deadline, self.port.finish_transfers()).await;
-        let Some(tiered) = self.tiered else { return };
+        let Some(tiers) = self.tiers else { return };
         // Clients may keep adding entries, so half of the time is left for after the port has closed.
-        let _ = timeout(time_left(deadline) / 2, poll_until(|| !tiered.is_writing_back())).await;
+        let _ = timeout(time_left(deadline) / 2, poll_until(|| !tiers.is_writing_back())).await;
     }
 
     /// Resolves when queued actions should no longer wait for this node to restart.

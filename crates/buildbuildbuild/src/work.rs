@@ -17,9 +17,9 @@ use bbb_tracker::pools;
 #[derive(Clone, Debug)]
 pub(crate) enum Work {
     /// A standalone node's own scheduler.
-    Alone(Arc<Scheduler>),
+    Standalone(Arc<Scheduler>),
     /// The cluster's shared scheduler.
-    Shared(Arc<ClusterDispatch>),
+    Cluster(Arc<ClusterDispatch>),
 }
 
 /// The part of the work that is this node's.
@@ -35,22 +35,22 @@ impl Work {
     /// The interface for submitting actions.
     pub(crate) fn dispatch(&self) -> Arc<dyn Dispatch> {
         match self {
-            Self::Alone(scheduler) => Arc::clone(scheduler) as Arc<dyn Dispatch>,
-            Self::Shared(dispatch) => Arc::clone(dispatch) as Arc<dyn Dispatch>,
+            Self::Standalone(scheduler) => Arc::clone(scheduler) as Arc<dyn Dispatch>,
+            Self::Cluster(dispatch) => Arc::clone(dispatch) as Arc<dyn Dispatch>,
         }
     }
 
     /// This node's counts. All zero after shutdown.
     pub(crate) async fn own(&self) -> OwnWork {
         match self {
-            Self::Alone(scheduler) => {
+            Self::Standalone(scheduler) => {
                 let snapshot = scheduler.snapshot().await.unwrap_or_default();
                 let slots =
                     snapshot.workers.iter().map(|worker| worker.busy.min(worker.offer.slots));
                 let accepted = snapshot.queued + snapshot.executing;
                 OwnWork { busy_slots: slots.sum(), accepted }
             }
-            Self::Shared(dispatch) => {
+            Self::Cluster(dispatch) => {
                 let counts = dispatch.counts().await.unwrap_or_default();
                 OwnWork { busy_slots: dispatch.busy_slots(), accepted: counts.unfinished }
             }
@@ -60,8 +60,8 @@ impl Work {
     /// The scheduler's state, if this node runs it.
     pub(crate) async fn scheduled_here(&self) -> Option<Snapshot> {
         let scheduler = match self {
-            Self::Alone(scheduler) => Arc::clone(scheduler),
-            Self::Shared(dispatch) => dispatch.local_scheduler()?,
+            Self::Standalone(scheduler) => Arc::clone(scheduler),
+            Self::Cluster(dispatch) => dispatch.local_scheduler()?,
         };
         scheduler.snapshot().await.ok()
     }

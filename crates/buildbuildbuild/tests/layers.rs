@@ -135,7 +135,8 @@ fn only_the_sandbox_may_be_unsafe() {
     for (name, _) in
         LAYERS.into_iter().filter(|(name, _)| !["bbb-fuzz", "bbb-features"].contains(name))
     {
-        let manifest = std::fs::read_to_string(&manifests[name]).expect("every crate has a manifest");
+        let manifest =
+            std::fs::read_to_string(&manifests[name]).expect("every crate has a manifest");
         let inherits = manifest.contains("[lints]\nworkspace = true");
         assert_eq!(inherits, name != "bbb-sandbox", "{name} and the workspace's lints");
     }

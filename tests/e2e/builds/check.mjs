@@ -151,8 +151,8 @@ await check("a wrong parameter is named", async () => {
   assert.deepEqual((await json(`${first}/targets?offset=18446744073709551615`)).targets.items, []);
 });
 
-await check("each page has the JSON keys that docs/builds.md lists", async () => {
-  const manual = readFileSync(new URL("../../../docs/builds.md", import.meta.url), "utf8");
+await check("each page has the JSON keys that docs/reference/builds.md lists", async () => {
+  const manual = readFileSync(new URL("../../../docs/reference/builds.md", import.meta.url), "utf8");
   const rows = [...manual.matchAll(/^\| `(\/[^`]+)` .*\| ([a-z_, ]+) \|$/gm)];
   const [hash] = (await json(tests)).failures.items[0].output[0].url.match(/[0-9a-f]{64}/);
   assert.ok(rows.length >= 14);

@@ -3,7 +3,7 @@
 //   generate.mjs FOLDER ACTIONS
 //
 // All actions execute, on 8 workers of 16 slots. The build has four stages, each of which waits for
-// the one before. docs/formats.md describes the journal.
+// the one before. docs/internals/formats.md describes the journal.
 
 import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";

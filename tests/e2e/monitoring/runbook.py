@@ -50,8 +50,8 @@ def as_logged(literal):
 
 
 def startup_warnings():
-    summary = (ROOT / "crates/buildbuildbuild/src/summary.rs").read_text()
-    functions = re.findall(r"/// Warns .*?\n\}\n", summary, re.DOTALL)
+    exposure = (ROOT / "crates/buildbuildbuild/src/exposure.rs").read_text()
+    functions = re.findall(r"/// Warns .*?\n\}\n", exposure, re.DOTALL)
     return [format_string(function.split("format!(")[-1]) for function in functions]
 
 
@@ -112,7 +112,7 @@ def alerts():
 
 
 def states():
-    code = (ROOT / "crates/api/grpc/src/health.rs").read_text()
+    code = (ROOT / "crates/api/port/src/health.rs").read_text()
     section = RUNBOOK.read_text().split("\n## Health states\n")[1].split("\n## ")[0]
     kinds = (ROOT / "crates/buildbuildbuild/src/health/kinds.rs").read_text()
     names = re.findall(r'Self::\w+ => "(.+)",', code) + re.findall(r'Degraded\("(.+)"\)', kinds)

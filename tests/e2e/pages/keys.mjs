@@ -1,8 +1,8 @@
-// Compares the keys of the pages' JSON with docs/pages-json.md.
+// Compares the keys of the pages' JSON with docs/reference/pages-json.md.
 
 import { readFileSync, writeFileSync } from "node:fs";
 
-const MANUAL = new URL("../../../docs/pages-json.md", import.meta.url);
+const MANUAL = new URL("../../../docs/reference/pages-json.md", import.meta.url);
 // Objects whose keys are chosen by users.
 const OPEN_ENDED = /\.platform$/;
 

@@ -121,7 +121,10 @@ mod tests {
 
     use async_trait::async_trait;
     use bbb_digest::{Digest, Function};
-    use bbb_store::{ActionCache, ActionResult, Blob, Namespace, Record, Source, TreeCache, Trees, Wanted, conformance::MemoryRecords};
+    use bbb_store::{
+        ActionCache, ActionResult, Blob, Namespace, Record, Source, TreeCache, Trees, Wanted,
+        conformance::MemoryRecords,
+    };
     use futures::{StreamExt as _, executor::block_on, stream};
     use http::HeaderMap;
 
@@ -166,7 +169,12 @@ mod tests {
     fn sinks() -> Arc<Instances> {
         Arc::new(Instances::new(|name| {
             let trees = Trees::new(name.clone(), Arc::new(Sink), Arc::new(TreeCache::new(0)));
-            Stores { cas: Arc::new(Sink), action_cache: Arc::new(Sink), records: Arc::new(MemoryRecords::default()), trees: Arc::new(trees) }
+            Stores {
+                cas: Arc::new(Sink),
+                action_cache: Arc::new(Sink),
+                records: Arc::new(MemoryRecords::default()),
+                trees: Arc::new(trees),
+            }
         }))
     }
 
@@ -193,9 +201,9 @@ mod tests {
         let digest = Digest::empty(Function::Sha256);
         let (records, name) = (&stores.records, &digest.into());
         [
-block_on(records.put(Namespace::Assets, name, Record::default())),
-block_on(records.put_if_absent(Namespace::Assets, name, Record::default())).map(drop),
-block_on(records.delete(Namespace::Assets, name)),
+            block_on(records.put(Namespace::Assets, name, Record::default())),
+            block_on(records.put_if_absent(Namespace::Assets, name, Record::default())).map(drop),
+            block_on(records.delete(Namespace::Assets, name)),
             block_on(stores.cas.put(digest, Vec::new().into())),
             block_on(stores.cas.put_verified(digest, stream::empty().boxed())),
             block_on(stores.action_cache.put(digest, ActionResult::default())),

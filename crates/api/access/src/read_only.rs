@@ -5,7 +5,8 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{
-    ActionCache, ActionResult, Blob, Cas, Error, Namespace, Record, RecordName, Records, Result, Source, SourceStream, Stores, Wanted,
+    ActionCache, ActionResult, Blob, Cas, Error, Namespace, Record, RecordName, Records, Result,
+    Source, SourceStream, Stores, Wanted,
 };
 
 /// The same stores, with every write refused. Trees need no layer, because they only read.

@@ -1,4 +1,4 @@
-//! The access flags as data, and the `Policy` that they state. `docs/security.md` describes it for operators.
+//! The access flags as data, and the `Policy` that they state. `docs/how-to/secure.md` describes it for operators.
 
 use bbb_digest::InstanceName;
 

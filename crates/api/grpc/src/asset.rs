@@ -14,7 +14,7 @@ use std::{
 };
 
 use bbb_access::{Caller, Gate, Role};
-use bbb_assets::{Assets, FetchError, Kind};
+use bbb_assets::{AssetKind, Assets, FetchError};
 use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{
     Invalid, RequestMetadata,
@@ -44,7 +44,7 @@ pub trait AssetForwarder: Send + Sync + fmt::Debug + 'static {
     /// The blob messages also serve for directories, because their encoding is the same.
     async fn fetch(
         &self,
-        kind: Kind,
+        kind: AssetKind,
         key: Digest,
         timeout: Duration,
         request: FetchBlobRequest,
@@ -94,7 +94,7 @@ impl Asset {
     async fn fetch(
         &self,
         caller: &Caller,
-        kind: Kind,
+        kind: AssetKind,
         request: FetchBlobRequest,
     ) -> Result<FetchBlobResponse, Status> {
         let fetch = parse::fetch(kind, &request).map_err(Invalid::into_status)?;
@@ -107,7 +107,7 @@ impl Asset {
         }
         if let Some(forwarder) = self.forwarder.as_ref().filter(|_| fetch.has_origin()) {
             let key = fetch.key();
-            let timeout = fetch.longest();
+            let timeout = fetch.effective_timeout();
             if let Some(answer) = forwarder.fetch(kind, key, timeout, request).await {
                 return Ok(answer);
             }
@@ -118,7 +118,7 @@ impl Asset {
     async fn push(
         &self,
         caller: &Caller,
-        kind: Kind,
+        kind: AssetKind,
         request: PushBlobRequest,
     ) -> Result<(), Status> {
         let push = parse::push(kind, &request).map_err(Invalid::into_status)?;
@@ -153,7 +153,7 @@ impl Fetch for Asset {
     ) -> Result<Response<FetchBlobResponse>, Status> {
         let caller = caller::of(request.extensions());
         let ignores_status = ignores_status(&request);
-        let response = self.fetch(&caller, Kind::Blob, request.into_inner()).await?;
+        let response = self.fetch(&caller, AssetKind::Blob, request.into_inner()).await?;
         match response.status {
             Some(failure) if ignores_status && failure.code != 0 => Err(from_message(failure)),
             _ => Ok(Response::new(response)),
@@ -166,7 +166,7 @@ impl Fetch for Asset {
     ) -> Result<Response<FetchDirectoryResponse>, Status> {
         let caller = caller::of(request.extensions());
         let request = forms::fetch_request(request.into_inner());
-        let response = self.fetch(&caller, Kind::Directory, request).await?;
+        let response = self.fetch(&caller, AssetKind::Directory, request).await?;
         Ok(Response::new(forms::fetch_response(response)))
     }
 }
@@ -178,7 +178,7 @@ impl Push for Asset {
         request: Request<PushBlobRequest>,
     ) -> Result<Response<PushBlobResponse>, Status> {
         let caller = caller::of(request.extensions());
-        self.push(&caller, Kind::Blob, request.into_inner()).await?;
+        self.push(&caller, AssetKind::Blob, request.into_inner()).await?;
         Ok(Response::new(PushBlobResponse {}))
     }
 
@@ -187,7 +187,7 @@ impl Push for Asset {
         request: Request<PushDirectoryRequest>,
     ) -> Result<Response<PushDirectoryResponse>, Status> {
         let caller = caller::of(request.extensions());
-        self.push(&caller, Kind::Directory, forms::push_request(request.into_inner())).await?;
+        self.push(&caller, AssetKind::Directory, forms::push_request(request.into_inner())).await?;
         Ok(Response::new(PushDirectoryResponse {}))
     }
 }

@@ -1,4 +1,4 @@
-//! Limits on the size of requests and replies, for all services. `docs/limits.md` lists them for users.
+//! Limits on the size of requests and replies, for all services. `docs/reference/limits.md` lists them for users.
 
 /// The maximum request message size in bytes: gRPC's default of 4 MiB, plus space for the fields
 /// around a blob's data.

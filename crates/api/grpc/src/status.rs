@@ -95,7 +95,7 @@ impl IntoStatus for FetchError {
                 let details = ErrorDetails::with_bad_request(named.collect::<Vec<_>>());
                 detailed(Code::InvalidArgument, message, details)
             }
-            Self::Outside { .. } => not_found(message),
+            Self::Upstream { .. } => not_found(message),
             Self::Invalid(invalid) => invalid.into_status(),
             // A retry cannot help, so avoid the codes that clients retry.
             Self::NoGit => failed_precondition(message),

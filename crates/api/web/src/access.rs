@@ -1,6 +1,6 @@
 //! Who asks for a page, and the defences that browsers need: checks of host and origin, and cookie attributes.
 //!
-//! `bbb-access` checks the credentials and holds the rules, for the pages as for the API; see `docs/security.md`.
+//! `bbb-access` checks the credentials and holds the rules, for the pages as for the API; see `docs/how-to/secure.md`.
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -17,15 +17,12 @@ mod links;
 mod parameters;
 mod query_result;
 mod response;
-mod s3_server;
 mod slowdown;
 mod sql_snippets;
 mod summary;
 mod test_history;
 
 use crate::routes::Routes;
-
-pub use s3_server::S3Server;
 
 pub(crate) fn routes(routes: &mut Routes) {
     routes.asset(bbb_html::chart::CSS);

@@ -55,6 +55,9 @@ impl From<bbb_store::Error> for Error {
                      instance name. Building again uploads it."
                 ),
             ),
+            bbb_store::Error::Denied(why) => {
+                Self::new(StatusCode::FORBIDDEN, "Not allowed", format!("Refused: {why}."))
+            }
             fault => Self::unavailable(fault),
         }
     }

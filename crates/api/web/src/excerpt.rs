@@ -121,7 +121,7 @@ impl Excerpt {
     }
 
     /// Names the output, and the page that has all of it.
-    pub(crate) fn from(self, name: &str, url: Option<Url>) -> Self {
+    pub(crate) fn with_source(self, name: &str, url: Option<Url>) -> Self {
         Self { name: name.to_owned(), url, ..self }
     }
 

@@ -10,9 +10,9 @@ use bbb_timeline::action_name;
 use bbb_tracker::{LiveAction, LiveActions, LiveStage, search_live};
 use maud::{Markup, html};
 
-use crate::parts::{build_link, first_non_empty};
+use crate::addressed_blob::{AddressedBlob, digest_text};
+use crate::listings::{build_link, first_non_empty};
 use crate::site::Site;
-use crate::stored::{AddressedBlob, digest_text};
 use crate::urls;
 
 /// How many unfinished actions are searched for one. Running actions come first.

@@ -65,7 +65,7 @@ fn all_routes() -> Routes {
     ]);
     routes.essential(session::routes);
     routes.essential(crate::cluster::routes);
-    crate::history::routes(&mut routes);
+    crate::build_list::routes(&mut routes);
     crate::build::routes(&mut routes);
     crate::target::routes(&mut routes);
     crate::search::routes(&mut routes);

@@ -17,7 +17,7 @@ use crate::routes::Routes;
 use crate::site::Site;
 use crate::target::full_label;
 use crate::visit::{Answer, Visit};
-use crate::{history, live, urls};
+use crate::{build_list, live, urls};
 
 const MAX_QUERY_BYTES: usize = 2048;
 /// A digest without an instance name is looked up in the instances of this many recent builds.
@@ -119,7 +119,7 @@ async fn partial_matches(site: &Site, text: &str) -> Result<Vec<SearchMatch>> {
     }
     let mut matches: Vec<_> = partial.iter().map(target).collect();
     let containing = urls::history().with("q", text);
-    if !site.index.builds(&history::filter(&containing)?, None, 1).await?.builds.is_empty() {
+    if !site.index.builds(&build_list::filter(&containing)?, None, 1).await?.builds.is_empty() {
         matches.push(SearchMatch::new("builds", "Builds that mention this", containing));
     }
     Ok(matches)
@@ -136,7 +136,7 @@ async fn builds(site: &Site, text: &str) -> Result<Vec<SearchMatch>> {
             continue;
         }
         let url = urls::history().with(name, text);
-        let Ok(filter) = history::filter(&url) else { continue };
+        let Ok(filter) = build_list::filter(&url) else { continue };
         match site.index.builds(&filter, None, 2).await?.builds.as_slice() {
             [] => {}
             [only] if name == "id" => matches.push(one(&only.row.invocation)),

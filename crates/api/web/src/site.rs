@@ -76,7 +76,7 @@ pub trait Cluster: Send + Sync {
     fn has_bucket(&self) -> bool;
 
     /// Why this node's rows do not reach the row archive, if they do not.
-    fn journal_problem(&self) -> Option<String>;
+    fn row_writer_problem(&self) -> Option<String>;
 }
 
 /// A problem of one or more nodes.
@@ -181,7 +181,7 @@ impl Site {
             warn("spooled_events", "Build events are waiting for the bucket", detail);
         }
         let index = self.index.status();
-        if let Some(cause) = index.error.or_else(|| self.cluster.journal_problem()) {
+        if let Some(cause) = index.error.or_else(|| self.cluster.row_writer_problem()) {
             let detail = format!("The node keeps trying. Cause: {}.", format::clip(&cause, 300));
             warn("history_behind", "Recent activity may be missing", detail);
         } else if index.days_to_load > 0 {

@@ -15,7 +15,7 @@ use serde::Serialize;
 use self::runs::{Run, RunOutcome};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
-use crate::parts::{AllColumns, RowPage, actions_table, build_link, run_url, time_ago};
+use crate::listings::{AllColumns, RowPage, actions_table, build_link, run_url, time_ago};
 use crate::routes::Routes;
 use crate::urls;
 use crate::visit::{Answer, Visit};
@@ -45,7 +45,7 @@ pub(crate) fn full_label(typed: &str) -> String {
     match (label.contains("//"), label.contains(':')) {
         (true, false) if !label.ends_with("...") => {
             let package = label.trim_end_matches('/');
-            format!("{package}:{}", crate::parts::file_name(package))
+            format!("{package}:{}", crate::listings::file_name(package))
         }
         // Other tools have targets like `app:build`.
         (false, true) if label.starts_with(':') || label.contains('/') => format!("//{label}"),
@@ -85,7 +85,7 @@ async fn page(visit: Visit) -> Answer {
 }
 
 fn action_run(row: &ActionRow) -> Option<Run> {
-    let outcome = match crate::parts::action_status(row).0 {
+    let outcome = match crate::listings::action_status(row).0 {
         Tone::Bad => RunOutcome::Failed,
         _ if row.exit_code == Some(0) && !row.failed() => RunOutcome::Passed,
         _ => return None,

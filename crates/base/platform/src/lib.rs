@@ -1,7 +1,7 @@
 //! What each platform property of an action means.
 //!
 //! Clients send properties that were defined for many different servers. One table (`table.rs`, documented in
-//! `docs/properties.md`) says how each is handled, and three pure views read it:
+//! `docs/reference/properties.md`) says how each is handled, and three pure views read it:
 //!
 //! - [`Options`]: how the action runs. Admission and the worker parse the same properties into the same value.
 //! - [`routing`], [`satisfies`] and [`advice`]: which workers may run the action. The scheduler uses them.

@@ -1,5 +1,5 @@
 //! The table of known platform properties, with the rule by which each is handled.
-//! A test keeps `docs/properties.md` in step with it.
+//! A test keeps `docs/reference/properties.md` in step with it.
 
 use crate::names::{CPUS, INPUT_ROOT, MEMORY, NETWORK, PRIORITY, STAGING, is_own_property};
 

@@ -1,5 +1,5 @@
 //! Tests of platform properties: options, routing to workers, redaction, and that
-//! `docs/properties.md` lists exactly the table of known properties.
+//! `docs/reference/properties.md` lists exactly the table of known properties.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::{
     *,
 };
 
-const MANUAL: &str = include_str!("../../../../docs/properties.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/properties.md");
 
 fn pair(text: &str) -> (&str, &str) {
     text.split_once('=').unwrap()

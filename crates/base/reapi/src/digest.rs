@@ -21,7 +21,7 @@ pub const fn function_code(function: Function) -> Value {
 }
 
 /// The digest function for a protobuf enum value, if this server supports it.
-pub fn announced_function(code: i32) -> Option<Function> {
+pub fn function_from_code(code: i32) -> Option<Function> {
     Function::ALL.into_iter().find(|function| function_code(*function) as i32 == code)
 }
 
@@ -32,7 +32,7 @@ pub fn announced_function(code: i32) -> Option<Function> {
 /// If the function is unsupported, or is unset and cannot be inferred.
 pub fn requested_function(code: i32, example: Option<&reapi::Digest>) -> Result<Function, Invalid> {
     if code != Value::Unknown as i32 {
-        return announced_function(code).ok_or_else(|| {
+        return function_from_code(code).ok_or_else(|| {
             let name = Value::try_from(code).map_or("not in the API", |value| value.as_str_name());
             Invalid::new("digest_function", format!("function {code} ({name}) is not supported"))
         });
@@ -129,7 +129,7 @@ mod tests {
         for function in Function::ALL {
             let before = Digest::of(function, b"abc");
             assert_eq!(digest(function, &before.to_proto()), Ok(before));
-            assert_eq!(announced_function(function_code(function) as i32), Some(function));
+            assert_eq!(function_from_code(function_code(function) as i32), Some(function));
         }
     }
 }

@@ -29,7 +29,7 @@ pub use action::Action;
 pub use bbb_platform::decimal;
 pub use command::{Command, Output, OutputDirectoryFormat, Outputs, Properties};
 pub use digest::{
-    ToProto, announced_function, digest, function_code, requested_function, required_digest,
+    ToProto, digest, function_code, function_from_code, requested_function, required_digest,
 };
 pub use directory::{Directory, DirectoryNode, FileNode, NodeProperties, SymlinkNode};
 pub use invalid::Invalid;

@@ -12,10 +12,10 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use crate::Invalid;
 
 /// The maximum number of parts in a stored message. Allows a `Directory` of a million files.
-const MAX_STORED: usize = 1 << 20;
+const MAX_STORED_PARTS: usize = 1 << 20;
 
 /// The maximum number of parts in an RPC request. 4 MiB holds about 60,000 digests.
-const MAX_CALLED: usize = 100_000;
+const MAX_REQUEST_PARTS: usize = 100_000;
 
 /// The number of parts allowed regardless of message size. Some empty parts, such as arguments, are
 /// valid.
@@ -76,7 +76,7 @@ pub const SPLICE: &Shape = &Shape(&[(3, LEAF)]);
 /// # Errors
 /// If there are too many parts. The error names the field `message`.
 pub fn check_stored(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
-    check(shape, message, MAX_STORED)
+    check(shape, message, MAX_STORED_PARTS)
 }
 
 /// Checks the part count of an RPC request.
@@ -84,7 +84,7 @@ pub fn check_stored(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
 /// # Errors
 /// If there are too many parts. The error names the field `message`.
 pub fn check_request(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
-    check(shape, message, MAX_CALLED)
+    check(shape, message, MAX_REQUEST_PARTS)
 }
 
 fn check(shape: &Shape, message: &[u8], limit: usize) -> Result<(), Invalid> {

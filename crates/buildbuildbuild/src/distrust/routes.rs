@@ -8,7 +8,7 @@ use axum::{
     http::{Extensions, HeaderMap, StatusCode},
     routing::get,
 };
-use bbb_grpc::client;
+use bbb_port::client;
 
 use super::{
     cutoff::{Cutoff, MAX_AGE},

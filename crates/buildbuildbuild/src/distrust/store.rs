@@ -8,7 +8,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_tiers::{Bucket, write_durably};
+use bbb_bucket::Bucket;
+use bbb_disk::write_durably;
 use tokio::fs;
 
 use super::time;

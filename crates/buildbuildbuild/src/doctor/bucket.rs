@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use bbb_html::format::duration;
-use bbb_sync::with_causes;
-use bbb_tiers::{
+use bbb_bucket::{
     RetentionFinding, RetentionKind,
     inspection::{Inspection, inspect},
 };
+use bbb_html::format::duration;
+use bbb_sync::with_causes;
 
 use super::finding::{Check, Findings};
 use crate::flags::{BucketFlags, format_bytes};
@@ -22,7 +22,7 @@ pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) {
     let found = match inspect(&flags.settings()).await {
         Ok(found) => found,
         Err(error) => {
-            let fix = "Correct what is named; docs/bucket.md has settings for each kind of server.";
+            let fix = "Correct what is named; docs/reference/bucket.md has settings for each kind of server.";
             return check.error(with_causes(&error), "The node does not start.", fix);
         }
     };

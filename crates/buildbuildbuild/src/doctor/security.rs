@@ -24,7 +24,7 @@ pub(super) fn check_tls(mut check: Check<'_>, settings: &Settings) {
         Err(error) => check.error(
             format!("{error:#}"),
             "The node does not start.",
-            "Give a PEM certificate and its key; docs/security.md lists the supported kinds.",
+            "Give a PEM certificate and its key; docs/how-to/tls.md lists the supported kinds.",
         ),
     }
 }

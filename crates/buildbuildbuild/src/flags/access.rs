@@ -6,7 +6,7 @@ use super::{
     values::{RequiredHeader, parse_boolean, parse_header},
 };
 
-/// The access rules for clients; see [`bbb_grpc::AccessRules`].
+/// The access rules for clients; see [`bbb_access::AccessRules`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessFlags {
     /// Headers with which a client may do everything (`--required_header`).

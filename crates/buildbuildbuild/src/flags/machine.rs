@@ -51,8 +51,8 @@ impl Machine {
             memory_bytes: memory_bytes(Path::new("/")),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             cache_dir: cache_dir(variable("XDG_CACHE_HOME"), variable("HOME")),
-            aws_region: bbb_tiers::aws_region(),
-            aws_endpoint: bbb_tiers::aws_endpoint(),
+            aws_region: bbb_bucket::aws_region(),
+            aws_endpoint: bbb_bucket::aws_endpoint(),
         })
     }
 

@@ -1,6 +1,6 @@
 //! `--print_config`: the settings in the format of `--config`, with their origins and without secrets.
 
-use bbb_tiers::BucketLocation;
+use bbb_bucket::BucketLocation;
 use clap::CommandFactory as _;
 
 use super::{Flags, Machine, Settings, format_bytes, format_duration, sources::RawSetting, spec};

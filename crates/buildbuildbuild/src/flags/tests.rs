@@ -527,8 +527,8 @@ const DOCUMENTED: &str = "listen port required_header cluster_name node_name bin
 #[test]
 fn help_has_every_flag_and_equals_the_reference_page() {
     let Ok(CommandLine::Print(help)) = parse(words(&["--help"])) else { panic!("no help") };
-    let page = include_str!("../../../../docs/flags.md");
-    assert!(page.contains(&help), "docs/flags.md differs from --help:\n{help}");
+    let page = include_str!("../../../../docs/reference/flags.md");
+    assert!(page.contains(&help), "docs/reference/flags.md differs from --help:\n{help}");
     assert!(help.lines().all(|line| line.len() <= 80), "{help}");
     for flag in Flags::command().get_arguments() {
         assert!(flag.get_help().unwrap().to_string().contains("[default: "), "{flag}");

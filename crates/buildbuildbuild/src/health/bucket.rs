@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_tiers::{Bucket, RetentionKind};
+use bbb_bucket::{Bucket, RetentionKind};
 use tokio::time::{Instant, sleep};
 
 use super::{NodeHealth, UPDATE_EVERY, kinds};

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, path::Path, sync::Arc, time::Duration};
 
-use bbb_tiers::{Disk, DiskHealth, DiskStats};
+use bbb_disk::{Disk, DiskHealth, DiskStats};
 use rustix::fs::StatVfsMountFlags;
 use tokio::time::{Instant, sleep};
 

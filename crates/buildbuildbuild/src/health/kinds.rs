@@ -3,7 +3,7 @@
 //! To add one, add a constant and its entry in [`ALL`], call [`NodeHealth::report`](super::NodeHealth::report), and add
 //! a row to `docs/runbook.md`. The log, `status`, `/healthz`, the pages, the metrics, the alerts and `doctor` then show it.
 
-use bbb_grpc::HealthState;
+use bbb_port::HealthState;
 
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +130,7 @@ pub(crate) const BUCKET_LIFECYCLE_RULE: FindingKind = FindingKind {
     state: HealthState::Degraded("bucket lifecycle rule"),
     severity: Severity::Critical,
     title: "A lifecycle rule of the bucket deletes or archives objects that the nodes rely on",
-    remedy: "Change the rule; docs/bucket.md says which rules are safe.",
+    remedy: "Change the rule; docs/reference/bucket.md says which rules are safe.",
 };
 
 pub(crate) const BUCKET_VERSIONING: FindingKind = FindingKind {

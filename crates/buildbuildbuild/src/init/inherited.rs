@@ -1,6 +1,6 @@
 //! The settings that `init` finds in its environment. A service has neither that environment nor the user's AWS profile.
 
-use bbb_tiers::BucketLocation;
+use bbb_bucket::BucketLocation;
 
 use super::absolute;
 use crate::flags::{Flags, Machine, RawSetting, Settings};

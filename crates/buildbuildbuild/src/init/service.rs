@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_tiers::BucketLocation;
+use bbb_bucket::BucketLocation;
 
 use super::{
     FILE_FLAGS,

@@ -7,8 +7,8 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use bbb_disk::{ExternalEntries, Reservation};
 use bbb_lifecycle::TaskGroup;
-use bbb_tiers::{ExternalEntries, Reservation};
 
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 
@@ -49,7 +49,7 @@ impl DiskUsage {
             // If the store has no space now, the next scan tries again.
             match &mut reservation {
                 Some(existing) if bytes > reserved => _ = existing.grow(bytes - reserved).await,
-                Some(existing) => existing.give_back(reserved - bytes),
+                Some(existing) => existing.release(reserved - bytes),
                 None if bytes > 0 => reservation = disk.reserve(bytes).await.ok(),
                 None => {}
             }

@@ -3,15 +3,16 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
+use bbb_bucket::{Bucket, BucketSettings};
 use bbb_digest::InstanceName;
+use bbb_disk::{Disk, DiskSettings, Synced};
 use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::PeerTier;
-use bbb_store::{TrustCutoff, Trusted};
-use bbb_tiers::{
-    ActionCache, Bucket, BucketSettings, Cas, Complete, Disk, DiskSettings, Instances, LocalFiles,
-    Stores, Synced, Tiered, TieredSettings, TreeCache, Trees, Upstream, WriteBackQueue,
-    WriteBackSettings,
+use bbb_store::{
+    ActionCache, Cas, Complete, Instances, LocalFiles, Stores, TreeCache, Trees, TrustCutoff,
+    Trusted,
 };
+use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use bbb_tracker::Tracker;
 
 use crate::{
@@ -40,7 +41,7 @@ pub(super) enum Storage {
     /// The disk of this machine alone.
     Embedded(Arc<Disk>),
     /// The disk in front of a bucket.
-    Tiered(Arc<Disk>, Arc<Tiered>),
+    Tiered(Arc<Disk>, Arc<Tiers>),
 }
 
 impl NodeData {
@@ -119,14 +120,14 @@ async fn tiers(
     settings: &Settings,
     memory: MemorySplit,
     tasks: &TaskGroup,
-) -> anyhow::Result<Arc<Tiered>> {
+) -> anyhow::Result<Arc<Tiers>> {
     let write_back = settings.bucket.as_ref().is_some_and(|flags| flags.write_back);
-    let tiered = TieredSettings {
+    let tiers = TiersSettings {
         buffer_bytes: memory.fetches_bytes,
         peer_buffer_bytes: memory.peer_fetches_bytes(),
         first_reads_bytes: memory.first_reads_bytes(),
         results_bytes: memory.results_bytes,
-        ..TieredSettings::default()
+        ..TiersSettings::default()
     };
     let upstream = match peers.clone() {
         Some(peers) => Upstream::Cluster(peers),
@@ -140,39 +141,39 @@ async fn tiers(
     };
     let queue = async { WriteBackQueue::open(write_back, disk.write_back_queue().await?).await };
     let queue = queue.await.context("cannot resume pending write-backs (--cache_dir)")?;
-    let tiered = Tiered::start(&tiered, Arc::clone(disk) as _, upstream, queue, tasks);
-    if let Some((peers, pending)) = peers.zip(tiered.pending_entries()) {
+    let tiers = Tiers::start(&tiers, Arc::clone(disk) as _, upstream, queue, tasks);
+    if let Some((peers, pending)) = peers.zip(tiers.pending_entries()) {
         peers.share_pending(pending, tasks);
     }
-    Ok(Arc::new(tiered))
+    Ok(Arc::new(tiers))
 }
 
 impl Storage {
-    pub(super) fn tiered(&self) -> Option<&Arc<Tiered>> {
+    pub(super) fn tiers(&self) -> Option<&Arc<Tiers>> {
         match self {
             Self::Embedded(_) => None,
-            Self::Tiered(_, tiered) => Some(tiered),
+            Self::Tiered(_, tiers) => Some(tiers),
         }
     }
 
     fn cas(&self, instance: &InstanceName) -> Arc<dyn Cas> {
         match self {
             Self::Embedded(disk) => disk.cas(instance),
-            Self::Tiered(_, tiered) => tiered.cas(instance),
+            Self::Tiered(_, tiers) => tiers.cas(instance),
         }
     }
 
     fn action_cache(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
         match self {
             Self::Embedded(disk) => disk.action_cache(instance),
-            Self::Tiered(_, tiered) => tiered.action_cache(instance),
+            Self::Tiered(_, tiers) => tiers.action_cache(instance),
         }
     }
 
     pub(super) fn local_files(&self, instance: &InstanceName) -> Arc<dyn LocalFiles> {
         match self {
             Self::Embedded(disk) => disk.local_files(instance),
-            Self::Tiered(disk, tiered) => tiered.local_files(instance, disk.local_files(instance)),
+            Self::Tiered(disk, tiers) => tiers.local_files(instance, disk.local_files(instance)),
         }
     }
 }

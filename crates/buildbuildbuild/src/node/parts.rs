@@ -8,8 +8,8 @@ use bbb_assets::Assets;
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
 use bbb_scheduler::{Demand, Scheduler, WorkerOffer, core::Limits};
+use bbb_store::Instances;
 use bbb_telemetry::{Telemetry, TraceExporter};
-use bbb_tiers::Instances;
 use bbb_tracker::Tracker;
 use bbb_worker::default_prefetch;
 
@@ -108,7 +108,7 @@ impl Parts {
             memory: data.memory,
             disk: &data.disk,
             bucket: data.bucket.as_ref(),
-            tiered: data.storage.tiered(),
+            tiers: data.storage.tiers(),
             instances: &self.instances,
             work: &self.work,
             offer: &self.offer,
@@ -121,7 +121,7 @@ impl Parts {
             explainer: &self.explainer,
             cutoff: &data.cutoff,
             insight: &data.insight,
-            cluster: data.membership.as_ref().zip(data.storage.tiered()),
+            cluster: data.membership.as_ref().zip(data.storage.tiers()),
         }
     }
 }
@@ -131,9 +131,9 @@ fn start_scheduling(settings: &Settings, membership: Option<&Membership>, groups
     let limits = Limits { worker_wait: settings.worker_wait, ..Limits::default() };
     match membership {
         Some(membership) => {
-            Work::Shared(membership.share_work(limits, &groups.scheduler, &groups.peers))
+            Work::Cluster(membership.share_work(limits, &groups.scheduler, &groups.peers))
         }
-        None => Work::Alone(Scheduler::start(&groups.scheduler, limits)),
+        None => Work::Standalone(Scheduler::start(&groups.scheduler, limits)),
     }
 }
 
@@ -157,7 +157,7 @@ fn explainer(
         let tracker = tracker.clone();
         let active = move || tracker.take_active_invocations();
         let node = settings.node_name.clone();
-        explainer.spawn_recording(node, insight.journal.clone(), active, &groups.event_upkeep);
+        explainer.spawn_recording(node, insight.row_writer.clone(), active, &groups.event_upkeep);
     }
     explainer
 }

@@ -3,8 +3,8 @@
 use std::{path::Path, sync::Arc};
 
 use anyhow::Context as _;
+use bbb_platform::names::INPUT_ROOT;
 use bbb_sandbox::{Launched, Mode, Sandbox as _};
-use bbb_scheduler::steering::INPUT_ROOT;
 use bbb_sync::with_causes;
 use bbb_worker::{Keep, Local, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
@@ -33,7 +33,7 @@ pub(super) async fn start(
     let probe = sandbox.probe().clone();
     let mut worker = bbb_worker::Settings::new(&settings.node_name, &folder);
     worker.download_concurrency = settings.download_concurrency;
-    worker.upload_concurrency = match storage.tiered() {
+    worker.upload_concurrency = match storage.tiers() {
         Some(_) => settings.download_concurrency,
         None => settings.download_concurrency.max(MIN_LOCAL_UPLOAD_CONCURRENCY),
     };

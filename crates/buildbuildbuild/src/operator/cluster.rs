@@ -5,11 +5,11 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{extract::State, http::header, response::IntoResponse};
+use bbb_bucket::BucketStats;
 use bbb_membership::{Departure, Member};
 use bbb_node_rpc::PeerStats;
 use bbb_rows::Timestamp;
 use bbb_scheduler::{PoolState, Snapshot, WorkerState};
-use bbb_tiers::BucketStats;
 use serde_json::{Value, json};
 
 use super::{NodeState, metrics::requirements};

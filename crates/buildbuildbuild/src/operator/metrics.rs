@@ -1,4 +1,4 @@
-//! The page `/metrics`. A test keeps the table in `docs/metrics.md` equal to the help texts here.
+//! The page `/metrics`. A test keeps the table in `docs/reference/metrics.md` equal to the help texts here.
 //!
 //! Names that begin with `buildbuildbuild_` are older than those with `bbb_`, and stay.
 
@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use axum::{extract::State, http::header, response::IntoResponse};
 use bbb_build_events::ACK_LAG_BOUNDS;
-use bbb_grpc::HealthState;
 use bbb_metrics::Scrape;
-use bbb_rows::Table;
+use bbb_port::HealthState;
+use bbb_rows::RowTable;
 pub(super) use work::requirements;
 
 use super::NodeState;
@@ -98,12 +98,12 @@ fn build_events(scrape: &mut Scrape, node: &NodeState) {
 
 fn recording(scrape: &mut Scrape, node: &NodeState) {
     let help = "Recorded rows that wait for the bucket or the disk.";
-    scrape.gauge("bbb_insight_pending_rows", help, node.insight.journal.queued_rows() as f64);
+    scrape.gauge("bbb_insight_pending_rows", help, node.insight.row_writer.queued_rows() as f64);
     scrape.counters(
         "bbb_insight_dropped_total",
         "Rows that were not recorded because a buffer was full.",
         ["table"],
-        Table::ALL
+        RowTable::ALL
             .iter()
             .map(|&table| ([table.name()], node.insight.recorder.dropped(table) as f64)),
     );

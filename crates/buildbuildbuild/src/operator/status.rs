@@ -4,9 +4,9 @@
 use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
 use axum::{extract::State, http::header, response::IntoResponse};
-use bbb_grpc::HealthState;
 use bbb_html::format::{self, count, micros, percent, plural};
 use bbb_membership::{ClusterView, Member};
+use bbb_port::HealthState;
 use bbb_row_index::{ActionTotals, Build, BuildFilter};
 use bbb_rows::Timestamp;
 use bbb_scheduler::Snapshot;

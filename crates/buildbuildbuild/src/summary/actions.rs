@@ -12,7 +12,7 @@ use crate::flags::{KeepExecRoot, SandboxChoice, Settings};
 
 /// The remedy where namespaces do not work.
 pub(crate) const ALLOW_NAMESPACES: &str = "Allow user namespaces: sysctl user.max_user_namespaces above 0, and on \
-    Ubuntu 24.04 or later load the AppArmor profile /etc/apparmor.d/buildbuildbuild. docs/install.md has the profile, \
+    Ubuntu 24.04 or later load the AppArmor profile /etc/apparmor.d/buildbuildbuild. docs/how-to/enable-the-sandbox.md has the profile, \
     and the options for containers.";
 
 /// The remedy where `memory.oom.group` is set.

@@ -2,8 +2,8 @@
 
 use std::{fs, process::Command, sync::Arc};
 
-use bbb_row_archive::{Journal, Segment, Store, decode_rows};
-use bbb_rows::{Fact, InvocationRow, Recorder, Table, Timestamp};
+use bbb_row_archive::{RowArchive, RowWriter, Segment, decode_rows};
+use bbb_rows::{AnyRow, InvocationRow, Recorder, RowTable, Timestamp};
 use object_store::local::LocalFileSystem;
 
 use crate::rig::Node;
@@ -28,7 +28,7 @@ async fn removes_rows_and_events_for_permitted_clients_only() {
     let events = |id: &str| root.join(format!("inv/{id}/alive"));
     let ts = Timestamp::now();
     let row = |(id, user): (&str, &str)| {
-        Fact::from(InvocationRow {
+        AnyRow::from(InvocationRow {
             ts,
             invocation: id.into(),
             user_name: user.into(),
@@ -40,10 +40,10 @@ async fn removes_rows_and_events_for_permitted_clients_only() {
         fs::create_dir_all(events(id).parent().unwrap()).unwrap();
         fs::write(events(id), "").unwrap();
     }
-    let store = Store::new(Arc::new(LocalFileSystem::new_with_prefix(&root).unwrap()));
-    let journal = Journal::new(store.clone(), Recorder::off(), usize::MAX);
-    journal.append(builds.map(row).into()).await;
-    journal.flush().await.unwrap();
+    let store = RowArchive::new(Arc::new(LocalFileSystem::new_with_prefix(&root).unwrap()));
+    let row_writer = RowWriter::new(store.clone(), Recorder::off(), usize::MAX);
+    row_writer.append(builds.map(row).into()).await;
+    row_writer.flush().await.unwrap();
     assert!(forget(&node, &["--build=c"]).unwrap_err().contains("--client_results=false"));
 
     let node = node.restart(&["--sandbox=none", "--required_header=x-key=right"]).await;
@@ -60,7 +60,7 @@ async fn removes_rows_and_events_for_permitted_clients_only() {
     let mut rows = Vec::new();
     for segment in Segment::list(&store, None).await.unwrap() {
         let content = segment.fetch(&store).await.unwrap();
-        rows.extend(decode_rows(&content, Table::Invocations, None).unwrap());
+        rows.extend(decode_rows(&content, RowTable::Invocations, None).unwrap());
     }
     assert_eq!(rows, [("b", "<forgotten>"), ("c", "ci")].map(row));
     assert_eq!(builds.map(|(id, _)| events(id).exists()), [false, false, true]);

@@ -1,5 +1,5 @@
 //! Histories of writes, restarts and faults on real nodes over failing block devices, checked against
-//! `docs/durability.md`: no wrong byte, no promised blob missing, no result without its blob.
+//! `docs/concepts/durability.md`: no wrong byte, no promised blob missing, no result without its blob.
 //!
 //! Needs root. Each history runs in a child process with its own mount, PID and network namespaces, so it leaves
 //! nothing behind. A seed fixes the steps, though not the timing of the nodes' background work.

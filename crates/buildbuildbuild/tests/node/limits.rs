@@ -1,12 +1,12 @@
-//! `docs/limits.md` states the values that the code has. Most constants are private, so they are read from the source.
+//! `docs/reference/limits.md` states the values that the code has. Most constants are private, so they are read from the source.
 
 use std::{fs, path::Path};
 
 #[test]
 fn documented_limits_equal_their_constants() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference");
     let page = fs::read_to_string(docs.join("limits.md")).unwrap();
-    let rows: Vec<_> = page.lines().filter(|line| line.contains("](../crates/")).collect();
+    let rows: Vec<_> = page.lines().filter(|line| line.contains("](../../crates/")).collect();
     assert!(rows.len() > 40, "the tables were not found");
     let mut wrong = Vec::new();
     for row in rows {
@@ -18,7 +18,7 @@ fn documented_limits_equal_their_constants() {
             wrong.push(format!("{name} in {path} is {value:?}, not {}", cells[2]));
         }
     }
-    assert!(wrong.is_empty(), "update docs/limits.md: {wrong:#?}");
+    assert!(wrong.is_empty(), "update docs/reference/limits.md: {wrong:#?}");
 }
 
 /// A value such as `4,160 KiB` or `5 min`, in bytes or seconds.

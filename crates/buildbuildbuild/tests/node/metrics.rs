@@ -1,4 +1,4 @@
-//! Checks `/metrics` of a running node, and the table in `docs/metrics.md` against it.
+//! Checks `/metrics` of a running node, and the table in `docs/reference/metrics.md` against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use bbb_reapi::proto::reapi::{self, action_cache_client::ActionCacheClient};
 
 use crate::rig::{Files, Node};
 
-const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
+const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
 const TABLE_HEAD: &str = "| metric | labels | type | meaning |\n|---|---|---|---|\n";
 
 /// The scheduling node of a cluster with a bucket exports every metric. It has looked an action up, run it, served it
@@ -70,7 +70,7 @@ async fn the_manual_lists_the_exported_metrics() {
     }
     assert!(
         documented == table,
-        "docs/metrics.md is outdated; run this test with BBB_UPDATE_DOCS=1:\n{table}"
+        "docs/reference/metrics.md is outdated; run this test with BBB_UPDATE_DOCS=1:\n{table}"
     );
 }
 

@@ -1,4 +1,4 @@
-//! Stores that a released version wrote open whole. `docs/formats.md` describes the archives in `tests/released`.
+//! Stores that a released version wrote open whole. `docs/internals/formats.md` describes the archives in `tests/released`.
 
 use std::{fs, path::Path};
 

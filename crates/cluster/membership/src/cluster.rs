@@ -167,7 +167,7 @@ impl Cluster {
 
     /// Records the properties from an incoming introduction. A member's entry updates immediately;
     /// a live non-member is contacted immediately. The caller must have authenticated `from`.
-    pub fn heard(&self, from: &MemberId, properties: Properties) {
+    pub fn update_properties(&self, from: &MemberId, properties: Properties) {
         // If the queue is full, a refresh fetches the properties within seconds.
         let _ = self.property_updates.try_send((from.clone(), properties));
     }

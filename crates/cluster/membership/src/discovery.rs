@@ -22,7 +22,7 @@ pub use bucket::check_entry_name;
 pub use contact::check_contact;
 pub use host::{HostPort, JoinError};
 pub use join::JoinList;
-pub use method::{Discovery, Meeting};
+pub use method::{Discovery, DiscoveryContext};
 pub use resolve::{Resolve, SystemResolver};
 pub use udp::{Udp, UdpTarget, UdpTargetError};
 

@@ -27,8 +27,8 @@ pub use cluster::{
 };
 pub use departure::Departure;
 pub use discovery::{
-    BucketList, Discovery, HostPort, JoinError, JoinList, Meeting, Resolve, SystemResolver, Udp,
-    UdpTarget, UdpTargetError,
+    BucketList, Discovery, DiscoveryContext, HostPort, JoinError, JoinList, Resolve,
+    SystemResolver, Udp, UdpTarget, UdpTargetError,
 };
 pub use introduce::{Introduce, IntroduceError};
 pub use keys::{ClusterTag, KeyError, KeyPosition, KeyRing, MAX_KEYS, SecretKey};

@@ -57,7 +57,10 @@ impl Introductions {
 
     /// Registers a callback for each accepted incoming introduction. Only the first registration
     /// has an effect.
-    pub fn tell(&self, callback: impl Fn(&MemberId, Properties) + Send + Sync + 'static) {
+    pub fn on_introduction(
+        &self,
+        callback: impl Fn(&MemberId, Properties) + Send + Sync + 'static,
+    ) {
         let _already_set = self.callback.set(Box::new(callback));
     }
 

@@ -5,7 +5,7 @@
 //! holder that the second owner knows, or from the bucket. Popular blobs thus collect at their
 //! owners, and nothing is copied in advance.
 //!
-//! The tier provides a backing store for each route of [`Tiered`](bbb_tiers::Tiered):
+//! The tier provides a backing store for each route of [`Tiers`](bbb_tiers::Tiers):
 //! `own` for digests that this node owns and for requests from peers, and
 //! `remote_owned` for the rest. The first reads only peers' disks, so requests cannot loop
 //! even while nodes disagree about ownership.

@@ -2,7 +2,7 @@
 
 use bbb_digest::Digest;
 use bbb_membership::{ClusterView, Load, MemberId, Properties};
-use bbb_reapi::{announced_function, function_code};
+use bbb_reapi::{function_code, function_from_code};
 
 use crate::proto;
 
@@ -16,7 +16,7 @@ pub(crate) fn digest(digest: Digest) -> proto::Digest {
 
 /// Returns `None` for an invalid digest.
 pub(crate) fn read_digest(message: &proto::Digest) -> Option<Digest> {
-    let function = announced_function(message.function)?;
+    let function = function_from_code(message.function)?;
     Digest::from_raw(function, &message.hash, message.size_bytes).ok()
 }
 

@@ -48,7 +48,8 @@ pub use server::{WorkServer, WorkService};
 pub use table::{OperationCounts, TableLimits};
 pub use terms::MakeScheduler;
 pub use transport::{
-    Answer, Ends, FoundOperation, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
+    FoundOperation, FromScheduler, StreamEnds, ToScheduler, Transport, Work, WorkError,
+    WorkRequest, WorkResponse,
 };
 
 #[cfg(test)]

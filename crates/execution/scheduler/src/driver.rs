@@ -20,8 +20,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
     Dispatch, DispatchError, Filter, FromWorker, Holding, Ids, Listing, OperationId,
-    OperationState, OwnIds, Page, Snapshot, Stage, StageKind, Submission, ToWorker, Watch, Watched,
-    WorkerLink, WorkerOffer,
+    OperationState, Page, Snapshot, Stage, StageKind, Submission, SystemIds, ToWorker, Watch,
+    Watched, WorkerLink, WorkerOffer,
     core::{Core, Effect, Limits, Now, WorkerId},
     link::HEARTBEAT_EVERY,
 };
@@ -61,7 +61,7 @@ type Reply<T> = oneshot::Sender<T>;
 impl Scheduler {
     /// Starts a scheduler as a task of `group`. When the group stops, all links and watches end.
     pub fn start(group: &TaskGroup, limits: Limits) -> Arc<Self> {
-        Self::start_with(group, limits, Arc::new(OwnIds))
+        Self::start_with(group, limits, Arc::new(SystemIds))
     }
 
     /// Like [`Scheduler::start`], with ids and wall-clock time from `ids`. The scheduler is

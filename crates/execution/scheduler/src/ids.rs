@@ -15,9 +15,9 @@ pub trait Ids: Send + Sync + fmt::Debug + 'static {
 
 /// Random ids and the system clock.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct OwnIds;
+pub struct SystemIds;
 
-impl Ids for OwnIds {
+impl Ids for SystemIds {
     fn operation(&self) -> OperationId {
         OperationId(uuid::Uuid::new_v4().as_u128())
     }

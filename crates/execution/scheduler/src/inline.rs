@@ -33,7 +33,7 @@ impl InlineBlobs {
 
     /// What a queue that has `unfinished` operations keeps for a further one. This bounds its blobs to 32 MiB.
     #[must_use]
-    pub fn kept_behind(self, unfinished: usize) -> Self {
+    pub fn for_queue_length(self, unfinished: usize) -> Self {
         if unfinished < MAX_OPERATIONS { self } else { Self::default() }
     }
 
@@ -75,7 +75,7 @@ mod tests {
         assert_eq!(retained_sizes(&[MAX_BYTES + 1, 2]), [2]);
         assert_eq!(retained_sizes(&[1, 2, 3]), [1, 2]);
         let blobs = InlineBlobs::new(&["one".into()]);
-        assert_eq!(blobs.clone().kept_behind(MAX_OPERATIONS - 1), blobs);
-        assert!(blobs.kept_behind(MAX_OPERATIONS).all().is_empty());
+        assert_eq!(blobs.clone().for_queue_length(MAX_OPERATIONS - 1), blobs);
+        assert!(blobs.for_queue_length(MAX_OPERATIONS).all().is_empty());
     }
 }

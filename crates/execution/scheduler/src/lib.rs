@@ -15,13 +15,12 @@ mod operation;
 mod types;
 mod watch;
 
-pub use bbb_platform::names as steering;
 pub use dispatch::{
     Dispatch, DispatchError, Filter, Listing, Page, PoolState, Retries, Snapshot, StageKind,
     WorkerState,
 };
 pub use driver::Scheduler;
-pub use ids::{Ids, OwnIds};
+pub use ids::{Ids, SystemIds};
 pub use inline::InlineBlobs;
 pub use link::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};

@@ -22,7 +22,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_sandbox::{Config, Launched};
 use bbb_scheduler::{ActionKey, AttemptId, OperationId, Outcome, Progress, Submission, Task};
-use bbb_store::{LocalFiles, Cas, Complete, Instances, Stores, TreeCache, Trees};
+use bbb_store::{Cas, Complete, Instances, LocalFiles, Stores, TreeCache, Trees};
 use bbb_worker::{Executor as _, Local, Report, Settings};
 use prost::Message as _;
 

@@ -299,7 +299,7 @@ impl Bases {
                 return Err(Error::storage("reserve space for a staged tree", error).into());
             }
         };
-        Ok((external_entry.keep().ok_or(BaseError::NoSpace)?, external_entry))
+        Ok((external_entry.pin().ok_or(BaseError::NoSpace)?, external_entry))
     }
 
     /// The eviction callback for the base at `path`. It runs only while the base is unpinned.

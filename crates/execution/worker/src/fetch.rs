@@ -3,7 +3,9 @@
 use std::{path::PathBuf, sync::Arc};
 
 use bbb_digest::Digest;
-use bbb_store::{PinnedBlob, LocalFiles, Blob, Content, Encoding, Error as Storage, Stores, Wanted};
+use bbb_store::{
+    Blob, Content, Encoding, Error as Storage, LocalFiles, PinnedBlob, Stores, Wanted,
+};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tokio::io::AsyncWriteExt as _;

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bbb_digest::InstanceName;
-use bbb_store::{Stores, PinnedBlob, LocalFiles};
+use bbb_store::{LocalFiles, PinnedBlob, Stores};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{

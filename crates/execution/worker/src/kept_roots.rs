@@ -94,7 +94,7 @@ impl KeptRoots {
             Err(Storage::Full { .. }) => return Ok(None),
             Err(error) => return Err(Error::storage("reserve space for an exec root", error)),
         };
-        let pin = external_entry.keep();
+        let pin = external_entry.pin();
         if pin.is_some() {
             let before = self.all().insert(path.to_owned(), external_entry);
             drop(before);

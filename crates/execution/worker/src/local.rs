@@ -5,7 +5,7 @@ use std::{fmt, io, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
-use bbb_disk::{ExternalEntries};
+use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
 use bbb_logs::{ActionLogs, LocalLogs};
 use bbb_reapi::proto::reapi;

@@ -150,7 +150,7 @@ impl Replicas {
 impl Replica {
     /// Returns `None` if the replica is being evicted or may be damaged.
     fn pin(&self) -> Option<Arc<dyn PinnedBlob>> {
-        let pin = self.space.keep().filter(|_| !self.space.is_suspect())?;
+        let pin = self.space.pin().filter(|_| !self.space.is_suspect())?;
         self.space.used();
         Some(Arc::new(PinnedReplica { path: self.path.clone(), _pin: pin }))
     }

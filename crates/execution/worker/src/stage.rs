@@ -7,12 +7,12 @@ use std::{io, path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
-use bbb_store::{LocalFiles};
-use bbb_disk::{ExternalEntries};
+use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{NodeProperties, OutputPath};
 use bbb_sandbox::{ExecRoot, Mode, Probe};
 use bbb_scheduler::Staged;
+use bbb_store::LocalFiles;
 
 use crate::{
     bases::Bases,

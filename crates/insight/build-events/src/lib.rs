@@ -50,6 +50,3 @@ pub use redact::{Redaction, Redactor, SecretPattern};
 pub use store::{Backlog, Spool};
 pub use test_report::{CaseStatus, TestCase, TestReport};
 pub use upkeep::{Retention, Upkeep, UpkeepHost};
-
-// Former names, which other crates still use.
-pub use self::UpkeepHost as Host;

@@ -1,5 +1,5 @@
 //! Removes secrets from events before they are stored, and from all other text before a page shows it.
-//! `docs/build-events.md` states the rules.
+//! `docs/reference/redaction.md` states the rules.
 //!
 //! [`Redactor::structure`] handles options and metadata, where names and values are known.
 //! [`Redactor::text`] then sees every piece of text, so a new field is redacted by default.

@@ -33,6 +33,3 @@ pub use segment::{Segment, decode_rows, encode_rows, schema_version};
 pub use segment_set::SegmentSet;
 pub use tombstone::{Subject, Tombstone, Tombstones};
 pub use writer::RowWriter;
-
-// Former names, which other crates still use.
-pub use self::{CompactionSchedule as Schedule, RowArchive as Store, RowWriter as Journal};

@@ -43,7 +43,7 @@ const MAX_SEGMENT_BYTES: usize = 4 << 20;
 
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// A segment that has waited this long is reported by [`RowWriter::is_behind`].
+/// A segment that has waited this long is reported by [`RowWriter::backlog_warning`].
 const REPORT_BACKLOG_AFTER: Duration = Duration::from_secs(5);
 
 /// How long the last segments may delay the exit.
@@ -141,7 +141,7 @@ impl RowWriter {
     }
 
     /// A sentence for users while the object store does not take this node's rows.
-    pub fn is_behind(&self) -> Option<String> {
+    pub fn backlog_warning(&self) -> Option<String> {
         let waited = self.queue().segments.front()?.since.elapsed();
         let seconds = waited.as_secs();
         (waited >= REPORT_BACKLOG_AFTER).then(|| {

@@ -33,7 +33,7 @@ pub use build_search::{BuildFilter, BuildPage};
 pub use error::{Error, Result};
 pub use index::{Index, IndexSettings, TableCount};
 pub use lookup::MAX_ROWS_OF_BUILD;
-pub use sql::SqlAnswer;
+pub use sql::SqlResult;
 pub use suggestions::{FilterValues, LabelMatches};
 pub use summary::{Compactor, IndexSummary};
 pub use updater::IndexStatus;

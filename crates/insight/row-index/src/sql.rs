@@ -47,7 +47,7 @@ const STEPS_PER_CHECK: i32 = 50;
 
 /// The result of a statement.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct SqlAnswer {
+pub struct SqlResult {
     /// The names of the columns.
     pub columns: Vec<String>,
     /// At most 1,000 rows, each with a value for each column.
@@ -60,11 +60,11 @@ pub struct SqlAnswer {
 
 impl Index {
     /// Runs a statement from a user, in SQLite's dialect. One runs at a time.
-    pub async fn sql(&self, text: &str) -> Result<SqlAnswer> {
+    pub async fn sql(&self, text: &str) -> Result<SqlResult> {
         self.sql_within(text, TIME_LIMIT).await
     }
 
-    pub(crate) async fn sql_within(&self, text: &str, limit: Duration) -> Result<SqlAnswer> {
+    pub(crate) async fn sql_within(&self, text: &str, limit: Duration) -> Result<SqlResult> {
         if text.len() > MAX_STATEMENT_BYTES {
             return Err(Error::Query(format!(
                 "the query is longer than {MAX_STATEMENT_BYTES} bytes"
@@ -86,7 +86,7 @@ async fn run(
     text: String,
     limit: Duration,
     permit: Arc<OwnedSemaphorePermit>,
-) -> Result<SqlAnswer> {
+) -> Result<SqlResult> {
     let statement = text.clone();
     let tables = snapshot.session.run(move |db| check(db, &statement)).await?;
     let mut notes = Vec::new();
@@ -98,7 +98,7 @@ async fn run(
         let _permit = permit;
         execute(db, &text, limit).map_err(query_error)
     });
-    Ok(SqlAnswer { notes, ..answer.await? })
+    Ok(SqlResult { notes, ..answer.await? })
 }
 
 /// Creates the temporary tables and compiles the statement. Returns the temporary tables that it reads.
@@ -174,7 +174,7 @@ async fn copy_latest(
     Ok(None)
 }
 
-fn execute(db: &mut Connection, text: &str, limit: Duration) -> rusqlite::Result<SqlAnswer> {
+fn execute(db: &mut Connection, text: &str, limit: Duration) -> rusqlite::Result<SqlResult> {
     let started = Instant::now();
     db.authorizer(Some(allow_only_reads))?;
     db.progress_handler(STEPS_PER_CHECK, Some(move || started.elapsed() > limit))?;
@@ -182,7 +182,7 @@ fn execute(db: &mut Connection, text: &str, limit: Duration) -> rusqlite::Result
     db.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, MAX_PATTERN_BYTES)?;
     let mut statement = db.prepare(text)?;
     let columns = statement.column_names().map(str::to_owned).collect();
-    let mut answer = SqlAnswer { columns, ..SqlAnswer::default() };
+    let mut answer = SqlResult { columns, ..SqlResult::default() };
     let mut rows = statement.query([])?;
     let mut bytes = 0;
     while let Some(row) = rows.next()? {
@@ -191,7 +191,7 @@ fn execute(db: &mut Connection, text: &str, limit: Duration) -> rusqlite::Result
             let value = to_json(row.get_ref(column)?);
             bytes += size_of::<Value>() + value.as_str().map_or(0, str::len);
             if bytes > MAX_ANSWER_BYTES || answer.rows.len() == MAX_ANSWER_ROWS {
-                return Ok(SqlAnswer { truncated: true, ..answer });
+                return Ok(SqlResult { truncated: true, ..answer });
             }
             values.push(value);
         }

@@ -19,7 +19,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use bbb_assets::{AssetUri, Assets, Fetch, FetchPolicy, Kind, Origins, Qualifiers};
+use bbb_assets::{AssetKind, AssetUri, Assets, Fetch, FetchPolicy, Origins, Qualifiers};
 use bbb_digest::{Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
@@ -217,19 +217,17 @@ fn fetch_in_child_process(folder: &Path, kind: &str, url: &str) -> anyhow::Resul
 async fn fetch(folder: &Path, kind: &str, url: &str) -> anyhow::Result<()> {
     let tasks = TaskGroup::new("unpacking");
     let disk = Disk::open(DiskSettings::new(folder, STORE_BYTES), &tasks)?;
-    let near = Arc::clone(&disk);
+    let local = Arc::clone(&disk);
     let instances = Arc::new(Instances::new(move |name| {
-        let cas = near.cas(name);
+        let cas = local.cas(name);
         let cache = Arc::new(TreeCache::new(64 << 20));
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), cache));
-        Stores { cas, action_cache: near.action_cache(name), records: near.records(name), trees }
+        Stores { cas, action_cache: local.action_cache(name), records: local.records(name), trees }
     }));
-    let near = Arc::clone(&disk);
     let policy = FetchPolicy::new(vec!["127.0.0.1".parse()?], Vec::new(), Arc::new(|_| false));
-    let assets =
-        Assets::new(instances, disk, Origins::from_env(policy), LIMIT_BYTES, &tasks);
+    let assets = Assets::new(instances, disk, Origins::from_env(policy), LIMIT_BYTES, &tasks);
     let uris = vec![AssetUri::parse("uris", url)?];
-    let kind = if kind == "blob" { Kind::Blob } else { Kind::Directory };
+    let kind = if kind == "blob" { AssetKind::Blob } else { AssetKind::Directory };
     let request = Fetch {
         instance: InstanceName::default(),
         kind,

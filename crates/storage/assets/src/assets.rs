@@ -17,8 +17,9 @@ use tokio::{
 use url::Url;
 
 use crate::{
-    AssetUri, Failed, Failure, Fetch, FetchError, Found, Kind, Origins, Push, Record, UnpackLimits,
-    directory::{Trees, part},
+    AssetKind, AssetUri, Failure, Fetch, FetchError, FetchStatus, Found, Origins, Push, Record,
+    UnpackLimits,
+    directory::{TreeWriter, subdirectory},
     download::{DownloadRequest, Downloaded, download},
     failure::UriFailures,
     flight::InFlightFetches,
@@ -98,11 +99,11 @@ impl Assets {
         }
         if !fetch.has_origin() {
             let what = "the asset was not pushed and has no http or https URL".to_owned();
-            return Err(FetchError::Outside { failed: Failed::NotFound, uri: 0, what });
+            return Err(FetchError::Upstream { failed: FetchStatus::NotFound, uri: 0, what });
         }
         let key = fetch.key();
         let oldest = fetch.oldest;
-        let deadline = Instant::now() + fetch.longest();
+        let deadline = Instant::now() + fetch.effective_timeout();
         let shared = Arc::clone(&self.0);
         let start = || async move {
             // Another fetch may have finished since the miss, on this node or another.
@@ -195,7 +196,7 @@ impl AssetsState {
                 let retry_deadline = deadline_for_first(deadline, &fetch.uris[index..]);
                 match self.fetch_one(&fetch, index, known, retry_deadline, now).await {
                     Ok(found) => return Some(Ok(found)),
-                    Err(Failure::Outside { failed, what }) => {
+                    Err(Failure::Upstream { failed, what }) => {
                         tracing::debug!(%uri, what, "Failed to fetch an asset");
                         failures.add(index, failed, format!("{uri}: {what}"));
                     }
@@ -211,8 +212,12 @@ impl AssetsState {
             Ok(None) => {}
             Err(_) => {
                 let index = failures.count().min(fetch.uris.len() - 1);
-                let what = format!("{}: timed out after {:?}", fetch.uris[index], fetch.longest());
-                failures.add(index, Failed::TooLate, what);
+                let what = format!(
+                    "{}: timed out after {:?}",
+                    fetch.uris[index],
+                    fetch.effective_timeout()
+                );
+                failures.add(index, FetchStatus::TimedOut, what);
             }
         }
         Err(failures.into_error())
@@ -229,17 +234,17 @@ impl AssetsState {
         let uri = &fetch.uris[index];
         let Some(url) = uri.url() else {
             return Err(Failure::new(
-                Failed::NotFound,
+                FetchStatus::NotFound,
                 "is not an http or https URL, and was not pushed",
             ));
         };
         let (content, validators) = match fetch.kind {
-            Kind::Directory if git::is_asked_for(&fetch.qualifiers) => {
+            AssetKind::Directory if git::is_requested(&fetch.qualifiers) => {
                 let headers = fetch.qualifiers.credentials().headers(index);
                 let tree = self.clone_tree(fetch, url, headers, retry_deadline).await?;
                 (tree, Validators::default())
             }
-            Kind::Blob | Kind::Directory => {
+            AssetKind::Blob | AssetKind::Directory => {
                 self.download(fetch, (index, url), known, retry_deadline, now).await?
             }
         };
@@ -297,11 +302,11 @@ impl AssetsState {
         match (downloaded, known) {
             (Downloaded::Unchanged(validators), Some(record)) => Ok((record.content, validators)),
             (Downloaded::Unchanged(_), None) => Err(Failure::new(
-                Failed::Aborted,
+                FetchStatus::Aborted,
                 "the server answered 304 to an unconditional request",
             )),
             (Downloaded::Bytes(received, validators), _) => {
-                Ok((self.store_download(fetch, received).await?, validators))
+                Ok((self.store_download(fetch, *received).await?, validators))
             }
         }
     }
@@ -316,7 +321,7 @@ impl AssetsState {
     ) -> Result<Digest, Failure> {
         let limits = UnpackLimits::of_bytes(self.limit_bytes);
         let cas = self.instances.get(&fetch.instance).cas;
-        let trees = Trees { disk: Arc::clone(&self.disk), cas, function: fetch.function };
+        let trees = TreeWriter { disk: Arc::clone(&self.disk), cas, function: fetch.function };
         let _permit = self.cloning.acquire().await;
         let Fetch { qualifiers, .. } = fetch;
         git::fetch(&self.origins, &trees, url, headers, qualifiers, limits, retry_deadline).await
@@ -326,20 +331,21 @@ impl AssetsState {
     async fn store_download(&self, fetch: &Fetch, received: Received) -> Result<Digest, Failure> {
         let cas = self.instances.get(&fetch.instance).cas;
         match fetch.kind {
-            Kind::Blob => {
+            AssetKind::Blob => {
                 let digest = received.digest();
                 cas.put(digest, received.source()).await?;
                 Ok(digest)
             }
-            Kind::Directory => {
+            AssetKind::Directory => {
                 let limits = UnpackLimits::of_bytes(self.limit_bytes);
-                let part = part(&fetch.qualifiers, &limits)?;
-                let trees = Trees { disk: Arc::clone(&self.disk), cas, function: fetch.function };
+                let subdirectory = subdirectory(&fetch.qualifiers, &limits)?;
+                let trees =
+                    TreeWriter { disk: Arc::clone(&self.disk), cas, function: fetch.function };
                 // The semaphore is never closed.
                 let permit = Arc::clone(&self.unpacking).acquire_owned().await;
                 let permit = permit
                     .map_err(|error| Error::unavailable("unpacking", io::Error::other(error)))?;
-                trees.store_archive(received, part, limits, permit).await
+                trees.store_archive(received, subdirectory, limits, permit).await
             }
         }
     }
@@ -362,7 +368,7 @@ fn found(uri: usize, record: &Record) -> Found {
     Found { uri, content: record.content, expires: record.expires }
 }
 
-fn fetched(kind: Kind, content: Digest, validators: Validators, since: SystemTime) -> Record {
+fn fetched(kind: AssetKind, content: Digest, validators: Validators, since: SystemTime) -> Record {
     let blobs = Vec::new();
     let directories = Vec::new();
     let origin = Origin::Fetched(validators);

@@ -24,7 +24,7 @@ use tokio::{
 
 use crate::{
     EntryPath, Qualifiers, Sink, UnpackError, UnpackLimits,
-    failure::{Failed, Failure},
+    failure::{Failure, FetchStatus},
     unpack::unpack,
 };
 
@@ -40,7 +40,7 @@ const MAX_CONCURRENT_UPLOADS: usize = 16;
 
 /// Writes trees to a CAS, using one digest function.
 #[derive(Clone)]
-pub(crate) struct Trees {
+pub(crate) struct TreeWriter {
     /// Provides the scratch directory for large files.
     pub(crate) disk: Arc<Disk>,
     pub(crate) cas: Arc<dyn Cas>,
@@ -51,25 +51,29 @@ pub(crate) struct Trees {
 ///
 /// # Errors
 /// If it is not a safe relative path.
-pub(crate) fn part(qualifiers: &Qualifiers, limits: &UnpackLimits) -> Result<EntryPath, Failure> {
+pub(crate) fn subdirectory(
+    qualifiers: &Qualifiers,
+    limits: &UnpackLimits,
+) -> Result<EntryPath, Failure> {
     let path = qualifiers.get("directory").unwrap_or_default();
-    EntryPath::parse(path.as_bytes(), limits.path_bytes, limits.depth)
-        .map_err(|what| Failure::new(Failed::NotFound, format!("the directory {path:?} {what}")))
+    EntryPath::parse(path.as_bytes(), limits.path_bytes, limits.depth).map_err(|what| {
+        Failure::new(FetchStatus::NotFound, format!("the directory {path:?} {what}"))
+    })
 }
 
-impl Trees {
+impl TreeWriter {
     /// Unpacks an archive into the CAS. The unpacking thread holds `permit` until it exits. If this
     /// future is dropped, the thread stops at its next read.
     pub(crate) async fn store_archive(
         &self,
         archive: Received,
-        part: EntryPath,
+        subdirectory: EntryPath,
         limits: UnpackLimits,
         permit: OwnedSemaphorePermit,
     ) -> Result<Digest, Failure> {
         let caller = Arc::new(());
         let caller_alive = Arc::downgrade(&caller);
-        let stored = self.store(part, move |sink| {
+        let stored = self.store(subdirectory, move |sink| {
             // Release the permit only after the archive is deleted.
             let (_permit, archive) = (permit, archive);
             let file = archive.open().map_err(UnpackError::Unreadable)?;
@@ -81,13 +85,13 @@ impl Trees {
     }
 
     /// Runs `fill` on a blocking thread, stores the tree that it produces, and returns the digest
-    /// of the subdirectory `part`.
+    /// of the subdirectory `subdirectory`.
     ///
-    /// Files outside `part` are stored too, because hard links may refer to them. Nothing retains
+    /// Files outside `subdirectory` are stored too, because hard links may refer to them. Nothing retains
     /// those that stay unreferenced.
     pub(crate) async fn store(
         &self,
-        part: EntryPath,
+        subdirectory: EntryPath,
         fill: impl FnOnce(&mut dyn Sink) -> Result<(), UnpackError> + Send + 'static,
     ) -> Result<Digest, Failure> {
         let (blobs, queue) = mpsc::channel(MAX_QUEUED);
@@ -101,14 +105,16 @@ impl Trees {
         };
         let filled = bbb_sync::spawn_blocking(move || {
             fill(&mut sink)?;
-            sink.finish(&part)
+            sink.finish(&subdirectory)
         });
         // A failed upload closes the queue, which stops `fill`.
         let (filled, stored) = futures::join!(filled, self.store_all(queue));
         stored.map_err(Failure::Storage)?;
         match filled.map_err(io::Error::other) {
             Ok(Ok(Some(root))) => Ok(root),
-            Ok(Ok(None)) => Err(Failure::new(Failed::NotFound, "the asset has no such directory")),
+            Ok(Ok(None)) => {
+                Err(Failure::new(FetchStatus::NotFound, "the asset has no such directory"))
+            }
             Ok(Err(error)) => Err(error.into()),
             Err(error) => Err(Failure::Storage(Error::unavailable("unpacking", error))),
         }
@@ -127,9 +133,9 @@ impl From<UnpackError> for Failure {
     fn from(error: UnpackError) -> Self {
         match error {
             UnpackError::Format(_) | UnpackError::Damaged(_) | UnpackError::Entry { .. } => {
-                Self::new(Failed::Aborted, error.to_string())
+                Self::new(FetchStatus::Aborted, error.to_string())
             }
-            UnpackError::LimitExceeded(_) => Self::new(Failed::Exhausted, error.to_string()),
+            UnpackError::LimitExceeded(_) => Self::new(FetchStatus::Exhausted, error.to_string()),
             UnpackError::Unreadable(error) => {
                 Self::Storage(Error::unavailable("reading an archive", error))
             }
@@ -230,11 +236,11 @@ impl Sink for TreeSink {
 }
 
 impl TreeSink {
-    /// Queues the directories of subtree `part` and returns its digest, or `None` if it does not
+    /// Queues the directories of subtree `subdirectory` and returns its digest, or `None` if it does not
     /// exist.
-    fn finish(mut self, part: &EntryPath) -> Result<Option<Digest>, UnpackError> {
+    fn finish(mut self, subdirectory: &EntryPath) -> Result<Option<Digest>, UnpackError> {
         let mut folder = std::mem::take(&mut self.root);
-        for name in part.names() {
+        for name in subdirectory.names() {
             match folder.folders.remove(name) {
                 Some(child) => folder = child,
                 None => return Ok(None),
@@ -372,11 +378,11 @@ mod tests {
         }
     }
 
-    fn trees(limit_bytes: u64, cas: Failing) -> (tempfile::TempDir, Trees) {
+    fn trees(limit_bytes: u64, cas: Failing) -> (tempfile::TempDir, TreeWriter) {
         let folder = tempfile::tempdir().unwrap();
         let settings = DiskSettings::new(folder.path().join("store"), limit_bytes);
         let disk = Disk::open(settings, &TaskGroup::new("test")).unwrap();
-        (folder, Trees { disk, cas: Arc::new(cas), function: Function::Sha256 })
+        (folder, TreeWriter { disk, cas: Arc::new(cas), function: Function::Sha256 })
     }
 
     fn root() -> EntryPath {
@@ -436,7 +442,8 @@ mod tests {
         let mut intake = Intake::begin(&trees.disk, Function::Sha256, None).await.unwrap();
         intake.write(vec![0; 1 << 20].into()).await.unwrap();
         let archive = intake.finish().await.map_err(|error| error.to_string()).unwrap();
-        let sparse = std::fs::OpenOptions::new().write(true).open(archive.path()).unwrap();
+        let file = std::fs::read_dir(trees.disk.scratch()).unwrap().next().unwrap().unwrap();
+        let sparse = std::fs::OpenOptions::new().write(true).open(file.path()).unwrap();
         sparse.set_len(1 << 40).unwrap();
         let permits = Arc::new(tokio::sync::Semaphore::new(1));
         let permit = Arc::clone(&permits).try_acquire_owned().unwrap();

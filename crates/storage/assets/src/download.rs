@@ -11,7 +11,7 @@ use url::{Position, Url};
 
 use crate::{
     Integrity, Origins, Validators,
-    failure::{Failed, Failure},
+    failure::{Failure, FetchStatus},
     freshness::fresh_until,
     origin::OriginResponse,
     redirects::follow,
@@ -39,7 +39,7 @@ pub(crate) struct DownloadRequest<'a> {
 /// The result of a successful download.
 pub(crate) enum Downloaded {
     /// New content.
-    Bytes(Received, Validators),
+    Bytes(Box<Received>, Validators),
     /// The cached copy is still valid.
     Unchanged(Validators),
 }
@@ -51,7 +51,8 @@ pub(crate) async fn download(
     request: &DownloadRequest<'_>,
     now: SystemTime,
 ) -> Result<Downloaded, Failure> {
-    let intake = Intake::begin(disk, request.function, request.integrity.map(Integrity::function)).await;
+    let intake =
+        Intake::begin(disk, request.function, request.integrity.map(Integrity::function)).await;
     let mut download =
         Download { origins, request, intake: intake.map_err(Failure::Storage)?, resume: None };
     let mut retries = Retries::new(request.url, origins.timeouts(), request.retry_deadline);
@@ -62,8 +63,8 @@ pub(crate) async fn download(
             }
             Ok(AttemptOutcome::Complete(validators)) => {
                 let received = download.intake.finish().await?;
-verify_checksum(request.integrity, &received)?;
-                return Ok(Downloaded::Bytes(received, validators));
+                verify_checksum(request.integrity, &received)?;
+                return Ok(Downloaded::Bytes(Box::new(received), validators));
             }
             Err(attempt_error) => retries.wait_for_retry(attempt_error).await?,
         }
@@ -73,7 +74,7 @@ verify_checksum(request.integrity, &received)?;
 fn verify_checksum(integrity: Option<&Integrity>, received: &Received) -> Result<(), Failure> {
     integrity.map_or(Ok(()), |integrity| integrity.check(&received.checksum())).map_err(|actual| {
         let what = format!("the checksum is {actual}, which differs from the requested one");
-        Failure::new(Failed::Aborted, what)
+        Failure::new(FetchStatus::Aborted, what)
     })
 }
 
@@ -136,7 +137,7 @@ impl Download<'_> {
         if is_encoded(&response) && self.request.integrity.is_none() {
             let what = "the response has an unrequested Content-Encoding, and there is no checksum to \
                  verify it";
-            return Err(AttemptError::permanent(Failed::Aborted, what));
+            return Err(AttemptError::permanent(FetchStatus::Aborted, what));
         }
         self.resume = resume;
         let validators = validators(&response, now);
@@ -150,7 +151,7 @@ impl Download<'_> {
     /// Makes the next attempt start from the beginning.
     fn restart(&mut self, why: &str) -> AttemptError {
         self.resume = None;
-        AttemptError::transient(Failed::Aborted, why)
+        AttemptError::transient(FetchStatus::Aborted, why)
     }
 
     /// Follows redirects and returns the final URL and response.
@@ -168,7 +169,10 @@ impl Download<'_> {
             HeaderMap::new()
         };
         if let Some(resume) = self.resume.as_ref().filter(|_| is_resuming) {
-            headers.insert(header::RANGE, range_header(&format!("bytes={}-", self.intake.size_bytes())));
+            headers.insert(
+                header::RANGE,
+                range_header(&format!("bytes={}-", self.intake.size_bytes())),
+            );
             headers.insert(header::IF_RANGE, resume.etag.clone());
         } else if let Some(known) = self.request.known {
             let conditions = [
@@ -193,7 +197,7 @@ impl Download<'_> {
                 "the download is larger than the limit of {limit_bytes} bytes (half of \
                  --cache_size, or a constant if --bucket is set)"
             );
-            AttemptError::permanent(Failed::Exhausted, what)
+            AttemptError::permanent(FetchStatus::Exhausted, what)
         };
         let announced =
             response.header(header::CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok());

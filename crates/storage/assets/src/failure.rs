@@ -1,6 +1,6 @@
 //! Fetch errors, classified by the status that the gRPC services return to the client.
 
-use std::{io, sync::Arc};
+use std::sync::Arc;
 
 use bbb_reapi::Invalid;
 use bbb_store::Error;
@@ -13,7 +13,7 @@ const MAX_ERROR_BYTES: usize = 4 << 10;
 /// The status of a failed fetch, as documented for `FetchBlobResponse.status`. If several URIs
 /// fail, the variant declared last is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Failed {
+pub enum FetchStatus {
     /// There is no such asset.
     NotFound,
     /// The origin denied access, or this server's policy forbids the request.
@@ -21,7 +21,7 @@ pub enum Failed {
     /// The fetch failed, for example on a broken connection or a checksum mismatch.
     Aborted,
     /// The fetch timed out.
-    TooLate,
+    TimedOut,
     /// The asset is too large, or the origin is rate limiting.
     Exhausted,
 }
@@ -31,9 +31,9 @@ pub enum Failed {
 pub enum Failure {
     /// A failure outside this cluster's control.
     #[error("{what}")]
-    Outside {
+    Upstream {
         /// The status for the client.
-        failed: Failed,
+        failed: FetchStatus,
         /// The cause, without the URI.
         what: String,
     },
@@ -49,16 +49,16 @@ pub enum Failure {
 }
 
 impl Failure {
-    pub(crate) fn new(failed: Failed, what: impl Into<String>) -> Self {
-        Self::Outside { failed, what: what.into() }
+    pub(crate) fn new(failed: FetchStatus, what: impl Into<String>) -> Self {
+        Self::Upstream { failed, what: what.into() }
     }
 
-    /// Prefixes the message of an `Outside` failure with context.
+    /// Prefixes the message of an `Upstream` failure with context.
     #[must_use]
     pub(crate) fn with_context(self, context: &str) -> Self {
         match self {
-            Self::Outside { failed, what } => {
-                Self::Outside { failed, what: format!("{context}: {what}") }
+            Self::Upstream { failed, what } => {
+                Self::Upstream { failed, what: format!("{context}: {what}") }
             }
             Self::Invalid(_) | Self::NoGit | Self::Storage(_) => self,
         }
@@ -73,9 +73,9 @@ pub enum FetchError {
     Unsupported(Vec<Box<str>>),
     /// No origin provided the asset.
     #[error("{what}")]
-    Outside {
+    Upstream {
         /// The status for the client.
-        failed: Failed,
+        failed: FetchStatus,
         /// The index of the URI that caused the status.
         uri: usize,
         /// The error messages of all URIs tried.
@@ -113,7 +113,7 @@ impl From<JoinError> for FetchError {
             JoinError::Busy => Self::Busy,
             JoinError::TimedOut => {
                 let what = "timed out waiting for another fetch of the same asset";
-                Self::Outside { failed: Failed::TooLate, uri: 0, what: what.to_owned() }
+                Self::Upstream { failed: FetchStatus::TimedOut, uri: 0, what: what.to_owned() }
             }
             JoinError::Stopping => Self::Stopping,
         }
@@ -125,12 +125,12 @@ impl From<JoinError> for FetchError {
 pub(crate) struct UriFailures {
     text: String,
     /// The highest-ranking failure and the index of its URI.
-    worst: Option<(Failed, usize)>,
+    worst: Option<(FetchStatus, usize)>,
     count: usize,
 }
 
 impl UriFailures {
-    pub(crate) fn add(&mut self, uri: usize, failed: Failed, error_chain: String) {
+    pub(crate) fn add(&mut self, uri: usize, failed: FetchStatus, error_chain: String) {
         self.count += 1;
         if self.worst.is_none_or(|(worst, _)| failed > worst) {
             self.worst = Some((failed, uri));
@@ -148,7 +148,7 @@ impl UriFailures {
     }
 
     pub(crate) fn into_error(self) -> FetchError {
-        let (failed, uri) = self.worst.unwrap_or((Failed::NotFound, 0));
-        FetchError::Outside { failed, uri, what: self.text }
+        let (failed, uri) = self.worst.unwrap_or((FetchStatus::NotFound, 0));
+        FetchError::Upstream { failed, uri, what: self.text }
     }
 }

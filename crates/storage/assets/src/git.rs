@@ -27,8 +27,8 @@ use url::Url;
 
 use crate::{
     EntryPath, Origins, Qualifiers, Sink, UnpackError, UnpackLimits,
-    directory::{Trees, part},
-    failure::{Failed, Failure},
+    directory::{TreeWriter, subdirectory},
+    failure::{Failure, FetchStatus},
     unpack::unpack_tar,
 };
 use program::{Git, GitError, bytes_in};
@@ -41,7 +41,7 @@ const RESERVE_STEP_BYTES: u64 = 16 << 20;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether these qualifiers ask for a repository.
-pub(crate) fn is_asked_for(qualifiers: &Qualifiers) -> bool {
+pub(crate) fn is_requested(qualifiers: &Qualifiers) -> bool {
     qualifiers.is_git()
         || ["vcs.commit", "vcs.branch"].iter().any(|name| qualifiers.get(name).is_some())
 }
@@ -50,7 +50,7 @@ pub(crate) fn is_asked_for(qualifiers: &Qualifiers) -> bool {
 /// origin. `retry_deadline` limits retries and the wait for a silent server.
 pub(crate) async fn fetch(
     origins: &Origins,
-    trees: &Trees,
+    trees: &TreeWriter,
     url: &Url,
     headers: HeaderMap,
     qualifiers: &Qualifiers,
@@ -58,7 +58,7 @@ pub(crate) async fn fetch(
     retry_deadline: Instant,
 ) -> Result<Digest, Failure> {
     let revision = Revision::of(qualifiers)?;
-    let part = part(qualifiers, &limits)?;
+    let subdirectory = subdirectory(qualifiers, &limits)?;
     let remote = Remote::discover(origins, url, headers, retry_deadline).await?;
     let format = remote.object_format(&revision)?;
     let mut settings = remote.settings(origins).await?;
@@ -83,7 +83,7 @@ pub(crate) async fn fetch(
         failure = watch_disk_usage(&folder, &mut reservation, limits.bytes) => return Err(failure),
     };
     let (git, revision) = fetched?;
-    store(trees, part, git, revision, limits).await
+    store(trees, subdirectory, git, revision, limits).await
 }
 
 /// git's stall timeout: the time left until `retry_deadline`, capped at [`program::MAX_STALL`].
@@ -161,8 +161,8 @@ fn not_found(error: GitError) -> GitError {
 
 /// Stores the fetched revision by unpacking the output of `git archive`.
 async fn store(
-    trees: &Trees,
-    part: EntryPath,
+    trees: &TreeWriter,
+    subdirectory: EntryPath,
     git: Git,
     revision: Revision,
     limits: UnpackLimits,
@@ -184,7 +184,7 @@ async fn store(
             (_, unpacked) => unpacked,
         }
     };
-    trees.store(part, unpack).await
+    trees.store(subdirectory, unpack).await
 }
 
 /// Grows the reservation along with `folder`. Returns only if the limit is exceeded or no space is
@@ -216,15 +216,15 @@ impl From<GitError> for Failure {
     fn from(error: GitError) -> Self {
         match error {
             GitError::NotInstalled => Self::NoGit,
-            GitError::NotFound(_) => Self::new(Failed::NotFound, with_causes(&error)),
-            GitError::TooLarge(_) => Self::new(Failed::Exhausted, with_causes(&error)),
+            GitError::NotFound(_) => Self::new(FetchStatus::NotFound, with_causes(&error)),
+            GitError::TooLarge(_) => Self::new(FetchStatus::Exhausted, with_causes(&error)),
             GitError::Exited(_, ref stderr) if stderr.contains(program::TOO_SLOW) => {
-                Self::new(Failed::TooLate, with_causes(&error))
+                Self::new(FetchStatus::TimedOut, with_causes(&error))
             }
             GitError::Exited(_, stderr) if DISK_FULL.iter().any(|text| stderr.contains(text)) => {
                 GitError::Io(io::Error::new(io::ErrorKind::StorageFull, stderr)).into()
             }
-            GitError::Exited(..) => Self::new(Failed::Aborted, with_causes(&error)),
+            GitError::Exited(..) => Self::new(FetchStatus::Aborted, with_causes(&error)),
             GitError::Io(error) => {
                 Self::Storage(bbb_disk::scratch_error("running git", RESERVE_STEP_BYTES, error))
             }

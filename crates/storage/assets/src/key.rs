@@ -3,21 +3,21 @@
 
 use bbb_digest::{Digest, Function};
 
-use crate::{AssetUri, Kind, Qualifiers};
+use crate::{AssetKind, AssetUri, Qualifiers};
 
 /// The record key for `uri` and `qualifiers`, hashed with the asset's digest function.
 ///
 /// The key has the form of a digest but names no blob. Credentials do not affect it.
 pub(crate) fn key(
-    kind: Kind,
+    kind: AssetKind,
     function: Function,
     uri: &AssetUri,
     qualifiers: &Qualifiers,
 ) -> Digest {
     let mut bytes = b"bbb asset 1\0".to_vec();
     bytes.push(match kind {
-        Kind::Blob => b'b',
-        Kind::Directory => b'd',
+        AssetKind::Blob => b'b',
+        AssetKind::Directory => b'd',
     });
     let mut add = |part: &str| {
         bytes.extend_from_slice(&(part.len() as u64).to_le_bytes());
@@ -37,7 +37,7 @@ mod tests {
 
     use super::*;
 
-    fn of(kind: Kind, function: Function, uri: &str, pairs: &[(&str, &str)]) -> Digest {
+    fn of(kind: AssetKind, function: Function, uri: &str, pairs: &[(&str, &str)]) -> Digest {
         let uri = AssetUri::parse("uris", uri).unwrap();
         let uris = std::slice::from_ref(&uri);
         let qualifiers = Qualifiers::parse(kind, uris, pairs.iter().copied()).unwrap();
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn different_assets_have_different_keys() {
-        use {Function::*, Kind::*};
+        use {AssetKind::*, Function::*};
         let keys = [
             of(Blob, Sha256, "https://a/x", &[]),
             of(Directory, Sha256, "https://a/x", &[]),
@@ -62,14 +62,14 @@ mod tests {
 
     #[test]
     fn credentials_and_qualifier_order_do_not_affect_the_key() {
-        let key = of(Kind::Blob, Function::Sha256, "https://a/x", &[("a", "b"), ("c", "d")]);
+        let key = of(AssetKind::Blob, Function::Sha256, "https://a/x", &[("a", "b"), ("c", "d")]);
         let same = [("c", "d"), ("http_header:X-Token", "secret"), ("a", "b")];
-        assert_eq!(of(Kind::Blob, Function::Sha256, "https://me:pw@A:443/x", &same), key);
+        assert_eq!(of(AssetKind::Blob, Function::Sha256, "https://me:pw@A:443/x", &same), key);
     }
 
     #[test]
     fn key_derivation_is_stable() {
-        let key = of(Kind::Blob, Function::Sha256, "https://a/x", &[("a", "b")]);
+        let key = of(AssetKind::Blob, Function::Sha256, "https://a/x", &[("a", "b")]);
         let expected = "ef6e69f6dc92b6a60749d0e390bf2cac11b648d23102469347c09eb7d93082c6/50";
         assert_eq!(key.to_string(), expected);
     }

@@ -2,7 +2,7 @@
 
 /// What an asset is: the Remote Asset API has separate calls for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum AssetKind {
     /// A single blob.
     Blob,
     /// A directory tree.

@@ -36,10 +36,10 @@ mod uri;
 
 pub use assets::Assets;
 pub use credentials::Credentials;
-pub use failure::{Failed, Failure, FetchError};
+pub use failure::{Failure, FetchError, FetchStatus};
 pub use fetch_policy::{FetchPolicy, IsOwn, Refused};
 pub use host_pattern::{HostPattern, HostPatternError};
-pub use kind::Kind;
+pub use kind::AssetKind;
 pub use origin::{Origins, Resolver, Timeouts, system_lookup};
 pub use qualifiers::Qualifiers;
 pub use record::{Origin, Record, Validators};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bbb_reapi::Invalid;
 
-use crate::{AssetUri, Credentials, Integrity, Kind};
+use crate::{AssetKind, AssetUri, Credentials, Integrity};
 
 /// The field that `BadRequest` details name.
 const FIELD: &str = "qualifiers";
@@ -33,7 +33,7 @@ impl Qualifiers {
     /// If a name is empty or duplicated, a value is invalid, or there are too many. Unknown names
     /// are accepted, because an asset may have been pushed with them.
     pub fn parse<'a>(
-        kind: Kind,
+        kind: AssetKind,
         uris: &[AssetUri],
         pairs: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<Self, Invalid> {
@@ -57,7 +57,7 @@ impl Qualifiers {
 
     fn add(
         &mut self,
-        kind: Kind,
+        kind: AssetKind,
         uris: &[AssetUri],
         name: &str,
         value: &str,
@@ -73,11 +73,11 @@ impl Qualifiers {
             "bazel.auth_headers" => return self.credentials.add_by_url(field, value, uris),
             "checksum.sri" => self.integrity = Some(Integrity::parse(field, value)?),
             // Downloading a repository's URL as a blob would return its web page.
-            "resource_type" if kind == Kind::Blob && value == GIT => {
+            "resource_type" if kind == AssetKind::Blob && value == GIT => {
                 self.unsupported.push(name.into());
             }
             "resource_type" | "bazel.canonical_id" => {}
-            "directory" | "vcs.branch" | "vcs.commit" if kind == Kind::Directory => {}
+            "directory" | "vcs.branch" | "vcs.commit" if kind == AssetKind::Directory => {}
             _ => self.unsupported.push(name.into()),
         }
         self.identity.insert(name.into(), value.into());
@@ -131,7 +131,7 @@ fn shortened(text: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn parse(kind: Kind, pairs: &[(&str, &str)]) -> Result<Qualifiers, Invalid> {
+    fn parse(kind: AssetKind, pairs: &[(&str, &str)]) -> Result<Qualifiers, Invalid> {
         let uris = [AssetUri::parse("uris", "https://a/x").unwrap()];
         Qualifiers::parse(kind, &uris, pairs.iter().copied())
     }
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn separates_identity_credentials_and_unsupported_qualifiers() {
         let qualifiers = parse(
-            Kind::Blob,
+            AssetKind::Blob,
             &[
                 ("http_header:Accept", "text/html"),
                 ("vcs.commit", "abc"),
@@ -155,18 +155,18 @@ mod tests {
         assert_eq!(unsupported, ["vcs.commit", "my.own"]);
         assert!(qualifiers.integrity().is_some() && qualifiers.may_be_shared());
         let unchecked =
-            parse(Kind::Directory, &[("http_header:A", "b"), ("vcs.commit", "abc")]).unwrap();
+            parse(AssetKind::Directory, &[("http_header:A", "b"), ("vcs.commit", "abc")]).unwrap();
         assert!(unchecked.unsupported().is_empty() && !unchecked.may_be_shared());
     }
 
     #[test]
     fn git_resource_type_is_supported_only_for_directories() {
         let pairs = [("resource_type", GIT)];
-        let blob = parse(Kind::Blob, &pairs).unwrap();
+        let blob = parse(AssetKind::Blob, &pairs).unwrap();
         assert_eq!(blob.unsupported().iter().map(|name| &**name).collect::<Vec<_>>(), [pairs[0].0]);
-        let directory = parse(Kind::Directory, &pairs).unwrap();
+        let directory = parse(AssetKind::Directory, &pairs).unwrap();
         assert!(directory.unsupported().is_empty() && directory.is_git());
-        let file = parse(Kind::Blob, &[("resource_type", "application/gzip")]).unwrap();
+        let file = parse(AssetKind::Blob, &[("resource_type", "application/gzip")]).unwrap();
         assert!(file.unsupported().is_empty());
     }
 
@@ -179,7 +179,7 @@ mod tests {
             &[("http_header:", "x")],
             &[("http_header_url:1:a", "x")],
         ] {
-            assert!(parse(Kind::Blob, pairs).is_err(), "{pairs:?}");
+            assert!(parse(AssetKind::Blob, pairs).is_err(), "{pairs:?}");
         }
     }
 }

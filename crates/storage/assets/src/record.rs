@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bbb_digest::{Digest, Function};
 use prost::Message as _;
 
-use crate::Kind;
+use crate::AssetKind;
 
 /// The metadata format version. A record with another version is treated as a miss.
 const VERSION: u32 = 1;
@@ -16,7 +16,7 @@ const VERSION: u32 = 1;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// Blob or directory.
-    pub kind: Kind,
+    pub kind: AssetKind,
     /// The blob, or the root of the tree.
     pub content: Digest,
     /// Other blobs to retain with the asset.
@@ -88,8 +88,8 @@ impl Record {
         let mut blobs = self.blobs.clone();
         let mut directories = self.directories.clone();
         match self.kind {
-            Kind::Blob => blobs.insert(0, self.content),
-            Kind::Directory => directories.insert(0, self.content),
+            AssetKind::Blob => blobs.insert(0, self.content),
+            AssetKind::Directory => directories.insert(0, self.content),
         }
         let unlabelled = blobs.into_iter().map(|digest| (String::new(), digest));
         bbb_store::Record::new(metadata.encode_to_vec(), unlabelled, directories)
@@ -97,7 +97,7 @@ impl Record {
 
     /// Decodes a stored record. Returns `None` if it is malformed or has another version.
     pub(crate) fn decode(
-        kind: Kind,
+        kind: AssetKind,
         function: Function,
         stored: &bbb_store::Record,
     ) -> Option<Self> {
@@ -107,8 +107,8 @@ impl Record {
         let mut blobs = stored.blobs(function)?;
         let mut directories = stored.trees(function)?;
         let first = match kind {
-            Kind::Blob => &mut blobs,
-            Kind::Directory => &mut directories,
+            AssetKind::Blob => &mut blobs,
+            AssetKind::Directory => &mut directories,
         };
         if first.is_empty() {
             return None;
@@ -182,7 +182,7 @@ fn from_ms(ms: u64) -> SystemTime {
 mod tests {
     use super::*;
 
-    fn record(kind: Kind, origin: Origin) -> Record {
+    fn record(kind: AssetKind, origin: Origin) -> Record {
         let digest = |text: &str| Digest::of(Function::Blake3, text.as_bytes());
         Record {
             kind,
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn record_round_trips() {
-        for kind in [Kind::Blob, Kind::Directory] {
+        for kind in [AssetKind::Blob, AssetKind::Directory] {
             for origin in [Origin::Pushed, validators(Some(150)), validators(None)] {
                 let record = record(kind, origin);
                 let stored = record.encode();
@@ -215,15 +215,15 @@ mod tests {
             }
         }
         let nothing = bbb_store::Record::default();
-        assert_eq!(Record::decode(Kind::Blob, Function::Blake3, &nothing), None);
+        assert_eq!(Record::decode(AssetKind::Blob, Function::Blake3, &nothing), None);
     }
 
     #[test]
     fn usability_depends_on_age_expiry_and_freshness() {
         use Standing::{Stale, Unusable, Usable};
-        let pushed = record(Kind::Blob, Origin::Pushed);
-        let fetched = record(Kind::Blob, validators(Some(150)));
-        let unlimited = record(Kind::Blob, validators(None));
+        let pushed = record(AssetKind::Blob, Origin::Pushed);
+        let fetched = record(AssetKind::Blob, validators(Some(150)));
+        let unlimited = record(AssetKind::Blob, validators(None));
         // record, now, oldest, checked
         let cases = [
             (&pushed, 199, None, false, Usable),

@@ -7,7 +7,7 @@ use url::Url;
 
 use crate::{
     Origins,
-    failure::Failed,
+    failure::FetchStatus,
     origin::{INVALID_LOCATION, OriginResponse},
     retry::AttemptError,
     uri::redacted,
@@ -31,7 +31,7 @@ pub(crate) async fn follow(
     let followed = follow_redirects(origins, from, has_checksum, headers);
     let Ok(followed) = time::timeout_at(deadline, followed).await else {
         let what = "no answer within this URL's share of the timeout";
-        return Err(AttemptError::permanent(Failed::TooLate, what));
+        return Err(AttemptError::permanent(FetchStatus::TimedOut, what));
     };
     let (url, mut response) = followed?;
     response.limit_stall_to(deadline);
@@ -62,7 +62,7 @@ async fn follow_redirects(
             .map_err(|(failed, what)| AttemptError::permanent(failed, what))?;
     }
     let what = format!("the server redirects more than {MAX_REDIRECTS} times");
-    Err(AttemptError::permanent(Failed::Aborted, what))
+    Err(AttemptError::permanent(FetchStatus::Aborted, what))
 }
 
 /// Validates and returns the target of a redirect.
@@ -70,22 +70,22 @@ fn redirect_target(
     url: &Url,
     response: &OriginResponse,
     has_checksum: bool,
-) -> Result<Url, (Failed, String)> {
+) -> Result<Url, (FetchStatus, String)> {
     let target = response.header(header::LOCATION).and_then(|location| url.join(location).ok());
     let Some(mut target) = target else {
-        return Err((Failed::Aborted, INVALID_LOCATION.to_owned()));
+        return Err((FetchStatus::Aborted, INVALID_LOCATION.to_owned()));
     };
     if !matches!(target.scheme(), "http" | "https") {
         let what =
             format!("the server redirects to {}, which is not http or https", redacted(&target));
-        return Err((Failed::Denied, what));
+        return Err((FetchStatus::Denied, what));
     }
     if url.scheme() == "https" && target.scheme() == "http" && !has_checksum {
         let what = format!(
             "the server redirects from https to {}, and there is no checksum",
             redacted(&target)
         );
-        return Err((Failed::Denied, what));
+        return Err((FetchStatus::Denied, what));
     }
     // Only the client may supply credentials.
     let _ = (target.set_username(""), target.set_password(None));

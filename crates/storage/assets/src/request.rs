@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bbb_digest::{Digest, Function, InstanceName};
 
-use crate::{AssetUri, Kind, Qualifiers, key::key};
+use crate::{AssetKind, AssetUri, Qualifiers, key::key};
 
 /// The default and maximum fetch timeouts.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -16,7 +16,7 @@ pub struct Fetch {
     /// The REAPI instance whose stores hold the asset.
     pub instance: InstanceName,
     /// Blob or directory.
-    pub kind: Kind,
+    pub kind: AssetKind,
     /// The digest function for the content.
     pub function: Function,
     /// The asset's URIs; at least one.
@@ -39,7 +39,7 @@ pub struct Push {
     /// With a URI, these identify the asset. They also carry the client's headers.
     pub qualifiers: Qualifiers,
     /// Blob or directory.
-    pub kind: Kind,
+    pub kind: AssetKind,
     /// The blob, or the root of the tree.
     pub content: Digest,
     /// Other blobs to retain with the asset.
@@ -68,7 +68,7 @@ impl Fetch {
     }
 
     /// The client's timeout or the default, capped at the maximum.
-    pub fn longest(&self) -> Duration {
+    pub fn effective_timeout(&self) -> Duration {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT).min(LONGEST_TIMEOUT)
     }
 

@@ -11,7 +11,7 @@ use url::Url;
 
 use crate::{
     Timeouts,
-    failure::{Failed, Failure},
+    failure::{Failure, FetchStatus},
     origin::{HopError, OriginResponse},
     uri::redacted,
 };
@@ -37,12 +37,12 @@ enum Retry {
 
 impl AttemptError {
     /// A permanent failure, which is not retried.
-    pub(crate) fn permanent(failed: Failed, what: impl Into<String>) -> Self {
+    pub(crate) fn permanent(failed: FetchStatus, what: impl Into<String>) -> Self {
         Self { failure: Failure::new(failed, what), retry: Retry::Never }
     }
 
     /// A transient failure, which may be retried.
-    pub(crate) fn transient(failed: Failed, what: impl Into<String>) -> Self {
+    pub(crate) fn transient(failed: FetchStatus, what: impl Into<String>) -> Self {
         Self { failure: Failure::new(failed, what), retry: Retry::AfterBackoff }
     }
 }
@@ -57,13 +57,13 @@ impl From<HopError> for AttemptError {
     fn from(error: HopError) -> Self {
         let text = with_causes(&error);
         match error {
-            HopError::Refused(_) => Self::permanent(Failed::Denied, text),
+            HopError::Refused(_) => Self::permanent(FetchStatus::Denied, text),
             HopError::Proxy(status) => classify_status(status, text, None),
-            HopError::Permanent(_) => Self::permanent(Failed::Aborted, text),
+            HopError::Permanent(_) => Self::permanent(FetchStatus::Aborted, text),
             HopError::NotConnected(_) | HopError::Transient(_) => {
-                Self::transient(Failed::Aborted, text)
+                Self::transient(FetchStatus::Aborted, text)
             }
-            HopError::Timeout(..) => Self::transient(Failed::TooLate, text),
+            HopError::Timeout(..) => Self::transient(FetchStatus::TimedOut, text),
         }
     }
 }
@@ -135,11 +135,11 @@ fn classify_status(status: StatusCode, what: String, delay: Option<Duration>) ->
         ..AttemptError::permanent(failed, what.clone())
     };
     match status.as_u16() {
-        404 | 410 => AttemptError::permanent(Failed::NotFound, what),
-        401 | 403 | 407 | 451 => AttemptError::permanent(Failed::Denied, what),
-        429 => transient(Failed::Exhausted),
-        408 | 500..=599 => transient(Failed::Aborted),
-        _ => AttemptError::permanent(Failed::Aborted, what),
+        404 | 410 => AttemptError::permanent(FetchStatus::NotFound, what),
+        401 | 403 | 407 | 451 => AttemptError::permanent(FetchStatus::Denied, what),
+        429 => transient(FetchStatus::Exhausted),
+        408 | 500..=599 => transient(FetchStatus::Aborted),
+        _ => AttemptError::permanent(FetchStatus::Aborted, what),
     }
 }
 

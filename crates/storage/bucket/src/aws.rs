@@ -1,6 +1,6 @@
 //! Region, endpoint and credentials from environment variables and profiles, as the AWS tools read them.
 //!
-//! Flags take precedence over variables, and variables over the profile. `docs/aws.md` has the full order.
+//! Flags take precedence over variables, and variables over the profile. `docs/reference/aws.md` has the full order.
 //! `connect.rs` builds the S3 clients from the result. "Keys" are AWS credentials: a key id, a secret key and
 //! perhaps a session token.
 

@@ -161,7 +161,7 @@ async fn replaced_bucket_returns_unavailable_instead_of_misses() {
     assert_eq!(bucket.stats().head, heads + 1, "one identity check is good for a while");
 }
 
-/// The table of `docs/bucket.md`.
+/// The table of `docs/reference/bucket.md`.
 #[tokio::test]
 async fn request_counts_match_the_docs() {
     let tier = tier(settings());

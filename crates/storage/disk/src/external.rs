@@ -126,7 +126,7 @@ impl ExternalEntry {
     }
 
     /// Pins the entry until the returned guard is dropped. Returns `None` if it was evicted.
-    pub fn keep(&self) -> Option<ExternalPin> {
+    pub fn pin(&self) -> Option<ExternalPin> {
         let is_there = self.disk.index().pin_external(self.number);
         is_there.then(|| ExternalPin { disk: Arc::clone(&self.disk), number: self.number })
     }

@@ -15,7 +15,7 @@
 //! evicts, `writers` and `hashing` batch the work of concurrent writes, and `write_out` detects
 //! writes that never reached the device. `blobs`, `records` and `links` implement the storage traits for one
 //! instance, and `queue` keeps the pending write-backs; `external` accounts for files that other components keep in the folder. See
-//! `docs/durability.md`.
+//! `docs/concepts/durability.md`.
 
 mod batcher;
 mod blobs;

@@ -64,7 +64,7 @@ impl Reservation {
     }
 
     /// Releases up to `bytes` of the reservation.
-    pub fn give_back(&mut self, bytes: u64) {
+    pub fn release(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         if bytes > 0 {

@@ -147,7 +147,7 @@ impl LocalLogs {
                 self.external_entries.take(RESERVATION_BYTES, Box::new(|| {})).await?;
             let full =
                 || LogError::Full("the cache is full of entries in use (--cache_size)".into());
-            reservations.push(cache_entry.keep().ok_or_else(full)?);
+            reservations.push(cache_entry.pin().ok_or_else(full)?);
         }
         let share = self.written.take_bytes(bytes)?;
         writer.state().reservations.append(&mut reservations);

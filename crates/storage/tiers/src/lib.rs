@@ -18,7 +18,7 @@
 //! backing store still has the blob. Pending write-backs are the exception to this and to the first
 //! guarantee; see `write_back`.
 //!
-//! Each policy is a layer that implements `Cas` or `ActionCache` and wraps another. [`Tiered`] stacks them, outermost
+//! Each policy is a layer that implements `Cas` or `ActionCache` and wraps another. [`Tiers`] stacks them, outermost
 //! first:
 //!
 //! | layer | its one job |
@@ -44,7 +44,7 @@ mod write_back;
 mod write_through;
 
 pub use by_owner::Owners;
-pub use stack::{Tiered, TieredSettings, Upstream};
+pub use stack::{Tiers, TiersSettings, Upstream};
 pub use write_back::{
     PendingEntries, PendingSince, PendingWriteBacks, WriteBackQueue, WriteBackSettings,
 };

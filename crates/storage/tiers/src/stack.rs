@@ -23,9 +23,9 @@ use crate::{
 /// The size of the tree cache used for writing back results.
 const WRITE_BACK_TREE_BYTES: u64 = 4 << 20;
 
-/// The settings of [`Tiered`].
+/// The settings of [`Tiers`].
 #[derive(Clone, Debug)]
-pub struct TieredSettings {
+pub struct TiersSettings {
     /// The memory for all running fetches of digests that this node owns; outside a cluster, of all digests.
     pub buffer_bytes: u64,
     /// The memory for all running fetches from other owners.
@@ -38,7 +38,7 @@ pub struct TieredSettings {
     pub results_fresh: Duration,
 }
 
-impl Default for TieredSettings {
+impl Default for TiersSettings {
     fn default() -> Self {
         Self {
             buffer_bytes: 128 << 20,
@@ -61,7 +61,7 @@ pub enum Upstream {
 
 /// The local cache and the backing store, for all instances.
 #[derive(Clone)]
-pub struct Tiered {
+pub struct Tiers {
     local: Arc<dyn LocalStore>,
     /// The backing store of the digests that this node owns; outside a cluster, of all digests.
     owned: Arc<dyn BackingStores>,
@@ -90,12 +90,12 @@ struct Route {
     cached: BackingStore,
 }
 
-impl Tiered {
+impl Tiers {
     /// Puts the cache `local` in front of `upstream`. With a `queue`, the local store acknowledges writes.
     ///
     /// Background tasks run in `group`. Stop it after all readers and writers, and before the two stores.
     pub fn start(
-        settings: &TieredSettings,
+        settings: &TiersSettings,
         local: Arc<dyn LocalStore>,
         upstream: Upstream,
         queue: Option<Arc<WriteBackQueue>>,
@@ -109,7 +109,7 @@ impl Tiered {
                 (Arc::clone(&owners) as _, Some(RemoteOwned { owners, fetches, first_reads }))
             }
         };
-        let tiered = Self {
+        let tiers = Self {
             local,
             owned,
             fetches: Arc::new(Fetches::new(settings.buffer_bytes, group)),
@@ -121,12 +121,12 @@ impl Tiered {
             queue,
             write_back_trees: Arc::new(TreeCache::new(WRITE_BACK_TREE_BYTES)),
         };
-        if let Some(queue) = tiered.queue.clone() {
-            let tiered = tiered.clone();
-            let target = move |instance: &InstanceName| tiered.upload_target(instance);
+        if let Some(queue) = tiers.queue.clone() {
+            let tiers = tiers.clone();
+            let target = move |instance: &InstanceName| tiers.upload_target(instance);
             group.spawn("write back", queue.run(target, group.stop()));
         }
-        tiered
+        tiers
     }
 
     /// The blobs of an instance.
@@ -254,8 +254,8 @@ impl Tiered {
     }
 }
 
-impl fmt::Debug for Tiered {
+impl fmt::Debug for Tiers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tiered").finish_non_exhaustive()
+        f.debug_struct("Tiers").finish_non_exhaustive()
     }
 }

@@ -18,6 +18,6 @@ mod prelude {
     pub(super) use bbb_lifecycle::TaskGroup;
     pub(super) use bbb_store::{ActionCache, BackingStore, BackingStores, Cas, Result};
 
-    pub(super) use super::rig::tiered;
+    pub(super) use super::rig::tiers;
     pub(super) use crate::*;
 }

@@ -90,7 +90,11 @@ impl Disk {
     async fn access(&self) -> io::Result<()> {
         let faults = *lock(&self.faults);
         time::sleep(self.world.millis(0, 2 + faults.slow_ms)).await;
-        if self.world.one_in(faults.fails) { Err(io::Error::other("simulated failure")) } else { Ok(()) }
+        if self.world.one_in(faults.fails) {
+            Err(io::Error::other("simulated failure"))
+        } else {
+            Ok(())
+        }
     }
 
     async fn access_as_store(&self) -> Result<()> {
@@ -200,7 +204,12 @@ impl QueueStore for Disk {
         size_bytes <= LIMIT_BYTES
     }
 
-    async fn add_blob(&self, instance: &InstanceName, digest: Digest, added: OnAdded) -> Result<()> {
+    async fn add_blob(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+        added: OnAdded,
+    ) -> Result<()> {
         self.enqueue(instance, digest, None, added).await
     }
 

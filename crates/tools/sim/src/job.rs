@@ -11,12 +11,7 @@ use bbb_worker::{Executor, Report};
 use bytes::Bytes;
 use tokio::time;
 
-use crate::{
-    net::Host,
-    node::Cluster,
-    storage::NodeStorage,
-    world::note,
-};
+use crate::{net::Host, node::Cluster, storage::NodeStorage, world::note};
 
 /// An action, identified by the digest of its text encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use bbb_node_rpc::work::Ends;
+use bbb_node_rpc::work::StreamEnds;
 use tokio::{
     sync::{mpsc, watch},
     time,
@@ -76,12 +76,17 @@ impl Net {
     }
 
     /// Connects host `from` to the channel ends `remote` on host `to`. Returns the local ends.
-    pub(crate) fn join<Out, In>(&self, from: Host, to: Host, remote: Ends<Out, In>) -> Ends<Out, In>
+    pub(crate) fn join<Out, In>(
+        &self,
+        from: Host,
+        to: Host,
+        remote: StreamEnds<Out, In>,
+    ) -> StreamEnds<Out, In>
     where
         Out: Send + 'static,
         In: Send + 'static,
     {
-        let (local, middle) = Ends::pair(BUFFERED_MESSAGES, BUFFERED_MESSAGES);
+        let (local, middle) = StreamEnds::pair(BUFFERED_MESSAGES, BUFFERED_MESSAGES);
         let broken = CancellationToken::new();
         self.world.spawn("keepalive", self.clone().keep_alive(from, to, broken.clone()));
         let there = self.clone().carry(from, to, middle.from, remote.to, broken.clone());

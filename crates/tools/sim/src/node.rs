@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use bbb_digest::{Digest, Function};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
-use bbb_node_rpc::work::{Ends, Work};
+use bbb_node_rpc::work::{StreamEnds, Work};
 use bbb_scheduler::{
     Absence, Dispatch, DispatchError, OperationId, OperationState, Submission, Watch, WorkerOffer,
 };
@@ -18,14 +18,14 @@ use tokio::{
 };
 
 use crate::{
+    Sabotage,
+    bucket::ObjectServer,
     clock::Clock,
+    disk::Disk,
     job::ExecutorFaults,
     judge::Judge,
     net::{Broken, CLIENTS, Host, Net},
     process::Process,
-    Sabotage,
-    bucket::ObjectServer,
-    disk::Disk,
     storage::NodeStorage,
     world::{World, note},
 };
@@ -101,7 +101,14 @@ pub(crate) enum Response {
 impl Machine {
     pub(crate) fn new(world: &World, host: Host, offer: WorkerOffer, has_write_back: bool) -> Self {
         let clock = Arc::new(Clock::new(world));
-        Self { host, disk: Arc::new(Disk::new(world)), has_write_back, offer, clock, node: Mutex::default() }
+        Self {
+            host,
+            disk: Arc::new(Disk::new(world)),
+            has_write_back,
+            offer,
+            clock,
+            node: Mutex::default(),
+        }
     }
 
     /// The running node, if any.
@@ -133,7 +140,8 @@ impl Cluster {
     pub(crate) async fn read(&self, storage: &NodeStorage, digest: Digest) -> Result<Bytes, Error> {
         let was_reachable = self.is_every_blob_reachable();
         let read = storage.stores.cas.get_bytes(digest, digest.size_bytes()).await;
-        if matches!(read, Err(Error::Missing(_))) && was_reachable && self.is_every_blob_reachable() {
+        if matches!(read, Err(Error::Missing(_))) && was_reachable && self.is_every_blob_reachable()
+        {
             self.world.report_violation(format!("the acknowledged blob {digest} is missing"));
         }
         read
@@ -157,10 +165,10 @@ impl Cluster {
         self: &Arc<Self>,
         host: Host,
         request: Request,
-    ) -> Result<Ends<(), Response>, Broken> {
+    ) -> Result<StreamEnds<(), Response>, Broken> {
         self.net.travel(CLIENTS, host).await?;
         let node = self.machines[host].node().ok_or(Broken)?;
-        let (client, server) = Ends::pair(1, BUFFERED_RESPONSES);
+        let (client, server) = StreamEnds::pair(1, BUFFERED_RESPONSES);
         let serving = Arc::clone(&node);
         let cluster = Arc::clone(self);
         node.spawn("client call", async move { serving.serve(&cluster, request, server).await });
@@ -179,7 +187,7 @@ impl Node {
     }
 
     /// Serves one call, as long as its client listens.
-    async fn serve(&self, cluster: &Cluster, request: Request, client: Ends<Response, ()>) {
+    async fn serve(&self, cluster: &Cluster, request: Request, client: StreamEnds<Response, ()>) {
         let answer = async {
             let last = match request {
                 Request::Write(blobs) => self.write(blobs).await,

@@ -19,7 +19,7 @@ use bbb_node_rpc::{
 };
 use bbb_store::{BackingStore, Complete, Instances, Stores, TreeCache, Trees};
 use bbb_sync::lock;
-use bbb_tiers::{Tiered, TieredSettings, Upstream, WriteBackQueue, WriteBackSettings};
+use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use futures::{FutureExt as _, future::join_all};
 use tokio::{sync::watch, time};
 
@@ -53,7 +53,7 @@ struct CacheParts {
     connections: Arc<Connections>,
     writers: Arc<Writers>,
     peers: Arc<PeerTier>,
-    tiered: Tiered,
+    tiers: Tiers,
 }
 
 impl NodeStorage {
@@ -77,26 +77,31 @@ impl NodeStorage {
             Arc::clone(&writers),
             tasks,
         );
-        let tiered = Tiered::start(
-            &TieredSettings::default(),
+        let tiers = Tiers::start(
+            &TiersSettings::default(),
             Arc::clone(&disk) as _,
             Upstream::Cluster(Arc::clone(&peers) as _),
             write_back_queue(machine),
             tasks,
         );
-        if let Some(pending) = tiered.pending_entries()
+        if let Some(pending) = tiers.pending_entries()
             && cluster.sabotage != Some(Sabotage::HidePendingWriteBacks)
         {
             peers.share_pending(pending, tasks);
         }
         let instance = InstanceName::default();
-        let results = peers.with_pending_results(&instance, tiered.action_cache(&instance));
-        let mut stores = stores(&bucket, &instance, BackingStore { cas: tiered.cas(&instance), results });
+        let results = peers.with_pending_results(&instance, tiers.action_cache(&instance));
+        let mut stores =
+            stores(&bucket, &instance, BackingStore { cas: tiers.cas(&instance), results });
         let Stores { cas, action_cache, trees, .. } = stores.clone();
         stores.action_cache = Arc::new(Complete::new(action_cache, cas, trees));
-        let storage =
-            Arc::new(Self { stores, view, services: OnceLock::new(), introduced: Mutex::default() });
-        let parts = CacheParts { disk, bucket, connections, writers, peers, tiered };
+        let storage = Arc::new(Self {
+            stores,
+            view,
+            services: OnceLock::new(),
+            introduced: Mutex::default(),
+        });
+        let parts = CacheParts { disk, bucket, connections, writers, peers, tiers };
         tasks.spawn("introductions", Arc::clone(&storage).join_cluster(parts, tasks.clone()));
         storage
     }
@@ -144,9 +149,9 @@ impl NodeStorage {
 
 impl CacheParts {
     fn services(self, introductions: &Arc<Introductions>) -> Services {
-        let Self { disk, bucket, peers, tiered, .. } = self;
+        let Self { disk, bucket, peers, tiers, .. } = self;
         let instance = InstanceName::default();
-        let all_tiers = tiered.for_peers(&instance);
+        let all_tiers = tiers.for_peers(&instance);
         let disk_only = BackingStore { cas: Arc::clone(&disk) as _, ..all_tiers.clone() };
         let gate = |backing_store| {
             let stores = stores(&bucket, &instance, backing_store);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bbb_membership::MemberId;
 use bbb_node_rpc::work::{
-    Answer, Ends, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
+    FromScheduler, StreamEnds, ToScheduler, Transport, Work, WorkError, WorkRequest, WorkResponse,
 };
 use bbb_scheduler::{FromWorker, Holding, ToWorker, WorkerOffer};
 use tokio::sync::oneshot;
@@ -70,7 +70,7 @@ fn unreachable(_: Broken) -> WorkError {
 
 #[async_trait]
 impl Work for RemoteWork {
-    async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
+    async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         let (remote, to) = self.call(|work| async move { work.operations().await }).await?;
         Ok(self.cluster.net.join(self.from, to, remote))
     }
@@ -79,14 +79,14 @@ impl Work for RemoteWork {
         &self,
         offer: WorkerOffer,
         holdings: Vec<Holding>,
-    ) -> Result<Ends<FromWorker, ToWorker>, WorkError> {
-        let ask = |work: Arc<dyn Work>| async move { work.worker(offer, holdings).await };
-        let (remote, to) = self.call(ask).await?;
+    ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
+        let send = |work: Arc<dyn Work>| async move { work.worker(offer, holdings).await };
+        let (remote, to) = self.call(send).await?;
         Ok(self.cluster.net.join(self.from, to, remote))
     }
 
-    async fn ask(&self, question: Question) -> Result<Answer, WorkError> {
-        let ask = |work: Arc<dyn Work>| async move { work.ask(question).await };
-        Ok(self.call(ask).await?.0)
+    async fn unary(&self, request: WorkRequest) -> Result<WorkResponse, WorkError> {
+        let send = |work: Arc<dyn Work>| async move { work.unary(request).await };
+        Ok(self.call(send).await?.0)
     }
 }

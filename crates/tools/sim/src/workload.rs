@@ -6,14 +6,14 @@ use bbb_scheduler::{Demand, InputPart, Platform, WorkerOffer};
 use bbb_worker::default_prefetch;
 
 use crate::{
+    Sabotage,
+    bucket::ObjectServer,
     client::{ActionRequest, Behaviour, Clients},
+    faults::{ALL_FAULTS, BUCKET_AND_CLOCK_FAULTS, Fault},
     job::{ExecutorFaults, Job},
     judge::Judge,
     net::Net,
     node::{Cluster, Machine},
-    Sabotage,
-    bucket::ObjectServer,
-    faults::{ALL_FAULTS, BUCKET_AND_CLOCK_FAULTS, Fault},
     world::{World, note},
 };
 
@@ -73,7 +73,8 @@ impl Plan {
             world: world.clone(),
             net,
             judge: Judge::new(world),
-            object_server: ObjectServer::new(world), sabotage,
+            object_server: ObjectServer::new(world),
+            sabotage,
             machines,
             executor_faults: self.executor_faults,
         }

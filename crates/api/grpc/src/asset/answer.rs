@@ -1,6 +1,6 @@
 //! Builds the response to a Remote Asset `Fetch` call.
 
-use bbb_assets::{Failed, FetchError, Found};
+use bbb_assets::{FetchError, FetchStatus, Found};
 use bbb_digest::Function;
 use bbb_reapi::{ToProto as _, function_code, proto::asset::FetchBlobResponse, to_timestamp};
 use tonic::Status;
@@ -19,7 +19,7 @@ pub(super) fn answer(
 ) -> Result<FetchBlobResponse, Status> {
     let (status, uri, content, expires) = match outcome {
         Ok(Found { uri, content, expires }) => (ok_message(), uri, Some(content), expires),
-        Err(FetchError::Outside { failed, uri, what }) => {
+        Err(FetchError::Upstream { failed, uri, what }) => {
             (to_status(failed, what).into_message(), uri, None, None)
         }
         Err(error) => return Err(error.into_status()),
@@ -34,12 +34,12 @@ pub(super) fn answer(
     })
 }
 
-fn to_status(failed: Failed, what: String) -> Status {
+fn to_status(failed: FetchStatus, what: String) -> Status {
     match failed {
-        Failed::NotFound => not_found(what),
-        Failed::Denied => permission_denied(what),
-        Failed::Aborted => aborted(what),
-        Failed::TooLate => deadline_exceeded(what),
-        Failed::Exhausted => exhausted("origin", what),
+        FetchStatus::NotFound => not_found(what),
+        FetchStatus::Denied => permission_denied(what),
+        FetchStatus::Aborted => aborted(what),
+        FetchStatus::TimedOut => deadline_exceeded(what),
+        FetchStatus::Exhausted => exhausted("origin", what),
     }
 }

@@ -1,6 +1,6 @@
 //! Validates Remote Asset requests and converts them to `bbb-assets` types.
 
-use bbb_assets::{AssetUri, Fetch, Kind, Push, Qualifiers};
+use bbb_assets::{AssetKind, AssetUri, Fetch, Push, Qualifiers};
 use bbb_digest::{Digest, Function, InstanceName, InstanceNameError};
 use bbb_reapi::{
     Invalid, duration,
@@ -16,7 +16,7 @@ const MAX_URIS: usize = 256;
 const MAX_REFERENCES: usize = 10_000;
 
 /// A request of Fetch for an asset of `kind`.
-pub(super) fn fetch(kind: Kind, request: &FetchBlobRequest) -> Result<Fetch, Invalid> {
+pub(super) fn fetch(kind: AssetKind, request: &FetchBlobRequest) -> Result<Fetch, Invalid> {
     let (uris, qualifiers) = named(kind, &request.uris, &request.qualifiers)?;
     let timeout = request.timeout.as_ref().map(duration).transpose();
     let oldest = request.oldest_content_accepted.as_ref().map(timestamp).transpose();
@@ -32,14 +32,14 @@ pub(super) fn fetch(kind: Kind, request: &FetchBlobRequest) -> Result<Fetch, Inv
 }
 
 /// A request of Push of an asset of `kind`.
-pub(super) fn push(kind: Kind, request: &PushBlobRequest) -> Result<Push, Invalid> {
+pub(super) fn push(kind: AssetKind, request: &PushBlobRequest) -> Result<Push, Invalid> {
     let (uris, qualifiers) = named(kind, &request.uris, &request.qualifiers)?;
     let content = request.blob_digest.as_ref();
     let function = requested_function(request.digest_function, content)?;
     // Errors use the field name of the client's original message.
     let field = match kind {
-        Kind::Blob => "blob_digest",
-        Kind::Directory => "root_directory_digest",
+        AssetKind::Blob => "blob_digest",
+        AssetKind::Directory => "root_directory_digest",
     };
     let expires = request.expire_at.as_ref().map(timestamp).transpose();
     Ok(Push {
@@ -60,7 +60,7 @@ pub(super) fn push(kind: Kind, request: &PushBlobRequest) -> Result<Push, Invali
 
 /// Parses the URIs and qualifiers that identify an asset.
 fn named(
-    kind: Kind,
+    kind: AssetKind,
     uris: &[String],
     qualifiers: &[Qualifier],
 ) -> Result<(Vec<AssetUri>, Qualifiers), Invalid> {

@@ -83,7 +83,7 @@ async fn pages(
     let token = PageToken::parse(root, &request.page_token).map_err(|error| error.into_status())?;
     let stores = context.stores(caller, &instance(&request.instance_name)?)?;
     let wants_all = token.is_none() && page_size == MAX_PAGE;
-    if wants_all && let Some(cached) = stores.trees.kept_pages(root) {
+    if wants_all && let Some(cached) = stores.trees.cached_pages(root) {
         let missing = stores.cas.find_missing(&cached.directories).await;
         if missing.map_err(|error| error.into_status())?.is_empty() {
             return Ok(send_cached(cached.pages.clone(), context.replies.clone()).left_stream());
@@ -173,7 +173,7 @@ impl Pagination {
         pages.push(page);
         if self.ended {
             let directories = self.walk.directories.iter().map(|(digest, _)| *digest).collect();
-            self.stores.trees.keep_pages(self.root, pages, directories).await;
+            self.stores.trees.cache_pages(self.root, pages, directories).await;
         } else {
             self.to_cache = Some(pages);
         }

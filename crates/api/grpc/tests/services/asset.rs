@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_assets::{Assets, FetchPolicy, Kind, Origins, system_lookup};
+use bbb_assets::{AssetKind, Assets, FetchPolicy, Origins, system_lookup};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::{
@@ -80,7 +80,12 @@ impl Rig {
         let instances = Arc::new(Instances::new(move |name| {
             let cas = local.cas(name);
             let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
-            Stores { cas, action_cache: local.action_cache(name), records: local.records(name), trees }
+            Stores {
+                cas,
+                action_cache: local.action_cache(name),
+                records: local.records(name),
+                trees,
+            }
         }));
         let stores = instances.get(&InstanceName::default());
         let assets = assets(Arc::clone(&instances), disk, &tasks);
@@ -325,14 +330,14 @@ async fn origin_errors_are_reported_in_the_response() {
 #[derive(Debug, Default)]
 struct Owner {
     answer: Mutex<Option<FetchBlobResponse>>,
-    requests: Mutex<Vec<(Kind, Digest, FetchBlobRequest)>>,
+    requests: Mutex<Vec<(AssetKind, Digest, FetchBlobRequest)>>,
 }
 
 #[tonic::async_trait]
 impl AssetForwarder for Owner {
     async fn fetch(
         &self,
-        kind: Kind,
+        kind: AssetKind,
         key: Digest,
         timeout: Duration,
         request: FetchBlobRequest,
@@ -358,7 +363,7 @@ async fn unknown_asset_is_fetched_by_its_owner() {
     {
         let requests = owner.requests.lock().unwrap();
         assert_eq!(requests.len(), 3);
-        assert_eq!(requests[1], (Kind::Blob, requests[0].1, request(&[uri], &[header])));
+        assert_eq!(requests[1], (AssetKind::Blob, requests[0].1, request(&[uri], &[header])));
         assert_ne!(requests[2].1, requests[1].1, "with other headers it may be something else");
     }
     // Known and unfetchable assets are not forwarded.
@@ -373,6 +378,6 @@ async fn unknown_asset_is_fetched_by_its_owner() {
     let answered = rig.fetch.fetch_directory(directory).await.unwrap().into_inner();
     assert_eq!(answered.uri, "answered");
     let requests = owner.requests.lock().unwrap();
-    assert_eq!((requests[3].0, &requests[3].2), (Kind::Directory, &request(&[uri], &[])));
+    assert_eq!((requests[3].0, &requests[3].2), (AssetKind::Directory, &request(&[uri], &[])));
     assert_ne!(requests[3].1, requests[2].1);
 }

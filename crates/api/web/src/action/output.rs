@@ -12,11 +12,11 @@ use maud::{Markup, html};
 use serde::Serialize;
 use tokio::time::timeout;
 
+use crate::addressed_blob::AddressedBlob;
 use crate::error::Result;
 use crate::excerpt::{self, Excerpt};
 use crate::memo::blocking;
 use crate::secrets::Secrets;
-use crate::stored::AddressedBlob;
 use crate::urls;
 
 const TAIL_BYTES: usize = 32 << 10;
@@ -84,7 +84,7 @@ impl OutputTail {
             let screen = failed.then(|| secrets.screen(&bytes));
             let first_error = screen.map(|screen| Excerpt::of_failure(&screen, 0..screen.len(), 0));
             let first_error = first_error.filter(|excerpt| excerpt.first_error.is_some());
-            let first_error = first_error.map(|excerpt| excerpt.from(&name, url.clone()));
+            let first_error = first_error.map(|excerpt| excerpt.with_source(&name, url.clone()));
             Self { url, first_error, ..Self::of_end(&bytes, size_bytes, &secrets) }
         })
         .await

@@ -15,11 +15,11 @@ use serde::Serialize;
 
 use super::output::OutputTail;
 use super::viewed::ViewedAction;
-use crate::cause::ActionFailure;
+use crate::action_failure::ActionFailure;
+use crate::addressed_blob::digest_text;
 use crate::error::Result;
-use crate::parts::{AllColumns, first_non_empty};
+use crate::listings::{AllColumns, first_non_empty};
 use crate::secrets::Secrets;
-use crate::stored::digest_text;
 use crate::visit::{Answer, Visit};
 use crate::{connect, live, urls};
 

@@ -8,9 +8,9 @@ use maud::html;
 use serde::Serialize;
 
 use super::viewed::{MAX_RUNS, ViewedAction};
+use crate::addressed_blob::digest_text;
 use crate::diff;
-use crate::parts::{RowPage, actions_table};
-use crate::stored::digest_text;
+use crate::listings::{RowPage, actions_table};
 use crate::visit::{Answer, Visit};
 
 #[derive(Serialize)]

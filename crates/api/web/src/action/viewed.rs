@@ -12,9 +12,9 @@ use bbb_store::ActionResult;
 use bbb_tracker::LiveAction;
 use maud::html;
 
+use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::error::Result;
-use crate::parts::{action_status, first_non_empty};
-use crate::stored::{AddressedBlob, digest_text};
+use crate::listings::{action_status, first_non_empty};
 use crate::visit::Visit;
 use crate::{live, urls};
 

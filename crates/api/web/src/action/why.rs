@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::viewed::ViewedAction;
 use crate::error::Error;
-use crate::parts::{AllColumns, build_link, run_url};
+use crate::listings::{AllColumns, build_link, run_url};
 use crate::visit::{Answer, Visit};
 use crate::{connect, diff, urls};
 

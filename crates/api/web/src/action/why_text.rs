@@ -19,7 +19,7 @@ use crate::search::MIN_PREFIX_BYTES;
 use crate::search::query::{SearchQuery, is_hex};
 use crate::target::full_label;
 use crate::visit::{Answer, Visit};
-use crate::{history, urls};
+use crate::{build_list, urls};
 
 /// How many misses are explained. The first ones of a build usually cause the others.
 const MAX_EXPLAINED: usize = 5;
@@ -136,7 +136,7 @@ async fn find(index: &Index, typed: &str) -> Result<MatchedRows> {
 async fn find_by_part(index: &Index, text: &str) -> Result<MatchedRows> {
     let mut ids = Vec::new();
     if text.len() >= MIN_PREFIX_BYTES {
-        let filter = history::filter(&urls::history().with("id", text))?;
+        let filter = build_list::filter(&urls::history().with("id", text))?;
         let builds = index.builds(&filter, None, MAX_OFFERED).await?.builds;
         ids.extend(builds.into_iter().map(|build| build.row.invocation));
     }

@@ -15,7 +15,7 @@ use super::cells::{self, hours};
 use super::layout::{self, remark};
 use super::{cache_causes, links, parameters, response};
 use crate::conclusion::{Conclusion, Sentence};
-use crate::parts::miss_label;
+use crate::listings::miss_label;
 use crate::urls;
 use crate::visit::{Answer, Visit};
 

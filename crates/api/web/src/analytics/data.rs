@@ -3,7 +3,7 @@
 
 use bbb_html::format::{bytes, count, plural};
 use bbb_html::{Column, Nav, Page, Table, Tabs, Tone, Url, banner, command, section, section_with};
-use bbb_row_index::SqlAnswer;
+use bbb_row_index::SqlResult;
 use http::StatusCode;
 use maud::{Markup, html};
 use serde::Serialize;
@@ -17,7 +17,7 @@ use crate::visit::{Answer, Visit};
 #[derive(Serialize)]
 struct QueryView<'a> {
     sql: Option<&'a str>,
-    answer: Option<SqlAnswer>,
+    answer: Option<SqlResult>,
 }
 
 #[derive(Serialize)]
@@ -76,12 +76,12 @@ pub(super) async fn query(visit: Visit) -> Answer {
 
 pub(super) async fn tables(visit: Visit) -> Answer {
     let counts = visit.site.index.counts().await?;
-    let view = |table: &bbb_rows::Table| {
+    let view = |table: &bbb_rows::RowTable| {
         let (rows, bytes) =
             counts.iter().find(|it| it.table == *table).map_or((0, 0), |it| (it.rows, it.bytes));
         TableView { name: table.name(), doc: table.doc(), rows, bytes, columns: table.columns() }
     };
-    visit.answer(&TablesView { tables: bbb_rows::Table::ALL.iter().map(view).collect() }, |view| {
+    visit.answer(&TablesView { tables: bbb_rows::RowTable::ALL.iter().map(view).collect() }, |view| {
         let extras = "The query box also has the table `builds`: one row for each build, with the columns of \
                           `invocations`. Parquet files also have the column `segment`: the journal object that a row came from.";
         view.tables.iter().fold(page(&visit).body(remark(with_code(extras))), |page, table| page.body(columns(table)))
@@ -96,7 +96,7 @@ pub(super) async fn tools(visit: Visit) -> Answer {
     let tools = sql_snippets::definitions(
         location,
         visit.site.data_server.as_ref(),
-        if stored.is_empty() { bbb_rows::Table::ALL } else { &stored },
+        if stored.is_empty() { bbb_rows::RowTable::ALL } else { &stored },
     );
     let wanted = visit.url.get("tool").unwrap_or(tools[0].name);
     let chosen =
@@ -146,7 +146,7 @@ fn form(sql: &str) -> Markup {
     }
 }
 
-fn result(answer: &SqlAnswer) -> Markup {
+fn result(answer: &SqlResult) -> Markup {
     let rows = html! { @if answer.truncated { "Only the first " } (plural(answer.rows.len() as u64, "row")) };
     let body = html! {
         @for note in &answer.notes { (banner(Tone::Info, "", note)) }

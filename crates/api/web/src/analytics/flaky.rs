@@ -21,7 +21,7 @@ use super::response::{self, conclude, with_name};
 use super::{layout, parameters};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::error::{Error, Result};
-use crate::parts::{build_link, time_ago};
+use crate::listings::{build_link, time_ago};
 use crate::urls;
 use crate::visit::{Answer, Visit};
 

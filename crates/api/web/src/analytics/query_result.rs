@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use bbb_html::format::{self, NONE};
 use bbb_html::{Column, Table};
-use bbb_row_index::SqlAnswer;
+use bbb_row_index::SqlResult;
 use bbb_trends::Day;
 use chrono::{DateTime, SecondsFormat};
 use maud::{Markup, Render, html};
@@ -29,7 +29,7 @@ enum ColumnMeaning {
     Plain,
 }
 
-pub(super) fn table(answer: &SqlAnswer) -> Table {
+pub(super) fn table(answer: &SqlResult) -> Table {
     let meanings = meanings(answer);
     let column = |(index, name): (usize, &String)| {
         if answer.rows.iter().any(|row| row[index].is_number()) {
@@ -49,7 +49,7 @@ pub(super) fn table(answer: &SqlAnswer) -> Table {
 }
 
 /// Times are in UTC, in the form of ISO 8601. Durations stay numbers, so that they can be added up.
-pub(super) fn csv(answer: &SqlAnswer) -> String {
+pub(super) fn csv(answer: &SqlResult) -> String {
     let meanings = meanings(answer);
     let mut text = String::new();
     csv::write_record(&mut text, answer.columns.iter().cloned().map(CsvField::Text));
@@ -62,7 +62,7 @@ pub(super) fn csv(answer: &SqlAnswer) -> String {
     text
 }
 
-fn meanings(answer: &SqlAnswer) -> Vec<ColumnMeaning> {
+fn meanings(answer: &SqlResult) -> Vec<ColumnMeaning> {
     let of_column =
         |(index, name): (usize, &String)| meaning(name, answer.rows.iter().map(|row| &row[index]));
     answer.columns.iter().enumerate().map(of_column).collect()
@@ -152,7 +152,7 @@ mod tests {
     fn csv_has_times_in_utc_and_durations_as_numbers() {
         let columns = ["ts", "wall_us", "=x"].map(String::from).into();
         let rows = vec![vec![json!(NOON), json!(1500), json!("-a")]];
-        let answer = SqlAnswer { columns, rows, ..SqlAnswer::default() };
+        let answer = SqlResult { columns, rows, ..SqlResult::default() };
         assert_eq!(
             csv(&answer),
             "\"ts\",\"wall_us\",\"'=x\"\r\n\"2024-10-09T12:00:00.000000Z\",1500,\"'-a\"\r\n"

@@ -14,7 +14,7 @@ use super::cells::pool_name;
 use super::links::{self, number_link, secondary_number_link};
 use super::response::{conclude, with_name};
 use crate::conclusion::{Conclusion, Sentence};
-use crate::{parts, urls};
+use crate::{listings, urls};
 
 /// The most causes that a sentence names.
 const MAX_NAMED: usize = 2;
@@ -182,7 +182,7 @@ fn describe(sentence: Sentence, cause: &Cause, begins: bool) -> Sentence {
     match (&cause.range, cause.kind, MissReason::parse(&cause.name)) {
         (Some([_, last]), ..) => sentence.words(" to ").name(format::short(last)),
         (_, CauseKind::CacheMisses, reason) if reason != MissReason::Unknown => {
-            sentence.words(format!(" ({})", parts::miss_label(reason).to_lowercase()))
+            sentence.words(format!(" ({})", listings::miss_label(reason).to_lowercase()))
         }
         _ => sentence,
     }

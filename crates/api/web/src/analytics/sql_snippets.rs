@@ -3,10 +3,10 @@
 
 use std::net::IpAddr;
 
-use bbb_rows::{ColumnType, Table};
+use bbb_rows::{ColumnType, RowTable};
 use serde::Serialize;
 
-use super::s3_server::S3Server;
+use crate::s3_server::S3Server;
 
 /// A named piece of SQL.
 #[derive(Serialize)]
@@ -43,11 +43,11 @@ pub(super) const EXAMPLES: &[SqlSnippet<&str>] = &[
 pub(super) fn definitions(
     root: &str,
     server: Option<&S3Server>,
-    tables: &[Table],
+    tables: &[RowTable],
 ) -> Vec<SqlSnippet<String>> {
     let endpoint = server.and_then(|server| Endpoint::of(server, root));
     let endpoint = endpoint.as_ref();
-    let each = |define: &dyn Fn(Table) -> String| {
+    let each = |define: &dyn Fn(RowTable) -> String| {
         tables.iter().copied().map(define).collect::<Vec<_>>().join("\n")
     };
     let secret = server.map(|server| duckdb_secret(server, endpoint)).unwrap_or_default();
@@ -126,7 +126,7 @@ fn duckdb_secret(server: &S3Server, endpoint: Option<&Endpoint<'_>>) -> String {
     )
 }
 
-fn duckdb(root: &str, table: Table) -> String {
+fn duckdb(root: &str, table: RowTable) -> String {
     let name = table.name();
     format!(
         "CREATE VIEW {name} AS FROM read_parquet('{}/tables/{name}/*/*.parquet',\n  \
@@ -135,7 +135,7 @@ fn duckdb(root: &str, table: Table) -> String {
     )
 }
 
-fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: Table) -> String {
+fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: RowTable) -> String {
     let name = table.name();
     let source = if root.starts_with("s3://") { "s3" } else { "file" };
     let root = escape_with_backslash(
@@ -147,7 +147,7 @@ fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: Table) -> Stri
 }
 
 /// Without the filter, Spark would also read a file that is still being written beside `day.parquet`.
-fn spark(root: &str, endpoint: Option<&Endpoint<'_>>, table: Table) -> String {
+fn spark(root: &str, endpoint: Option<&Endpoint<'_>>, table: RowTable) -> String {
     let name = table.name();
     let root = escape_with_backslash(root).replacen("s3://", "s3a://", 1);
     let endpoint_options = endpoint.map(|Endpoint { scheme, address, is_path_style }| {
@@ -181,7 +181,7 @@ pub(super) fn sql_type(kind: ColumnType) -> &'static str {
 }
 
 /// With partition projection, new days need no `MSCK REPAIR TABLE`.
-fn athena(root: &str, table: Table) -> String {
+fn athena(root: &str, table: RowTable) -> String {
     let name = table.name();
     let columns: Vec<_> =
         table.columns().iter().map(|it| format!("`{}` {}", it.name, sql_type(it.kind))).collect();
@@ -208,7 +208,7 @@ mod tests {
             region: "eu-1".into(),
             virtual_hosted_style,
         };
-        definitions(root, Some(&server), &[Table::Actions])
+        definitions(root, Some(&server), &[RowTable::Actions])
     }
 
     #[test]

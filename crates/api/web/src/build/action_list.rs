@@ -20,8 +20,8 @@ use super::progress;
 use super::why_ran::{ExplainedActions, MAX_ANALYSIS_WAIT};
 use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::{Error, Result};
+use crate::listings::{miss_label, quiet_link};
 use crate::memo::blocking;
-use crate::parts::{miss_label, quiet_link};
 use crate::visit::{Answer, Visit};
 
 /// The most mnemonics that the filter offers.

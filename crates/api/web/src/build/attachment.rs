@@ -160,7 +160,7 @@ pub(super) async fn excerpt(
     if excerpt.first_error.is_some() && size_bytes(file).is_some_and(excerpt::is_read_whole) {
         url = url.map(|url| url.with("line", excerpt.line + 1));
     }
-    excerpt.from(&file.name, url)
+    excerpt.with_source(&file.name, url)
 }
 
 /// Both ends of a file, redacted.

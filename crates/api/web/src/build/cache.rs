@@ -21,8 +21,8 @@ use super::list::{Paged, Window};
 use super::why_ran::{self, ExplainedActions};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
+use crate::listings::miss_label;
 use crate::memo::blocking;
-use crate::parts::miss_label;
 use crate::visit::{Answer, Visit};
 
 const PAGE_ROWS: usize = 10;

@@ -13,10 +13,10 @@ use super::labels::{self, StatusLabel, or_dash};
 use super::list::{Paged, Window};
 use super::why_ran::{self, ExplainedActions};
 use super::{cache, details, frame};
+use crate::addressed_blob::digest_text;
 use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::Result;
 use crate::memo::blocking;
-use crate::stored::digest_text;
 use crate::urls;
 use crate::visit::{Answer, Visit};
 

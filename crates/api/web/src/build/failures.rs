@@ -20,7 +20,7 @@ use super::invocation::Invocation;
 use super::list::{Paged, Window};
 use super::repeat::{RepeatCommand, shell_line};
 use super::{attachment, labels, test_findings, test_list};
-use crate::cause::{self, ActionFailure};
+use crate::action_failure::{self, ActionFailure};
 use crate::conclusion::Conclusion;
 use crate::error::Result;
 use crate::excerpt::Excerpt;
@@ -199,7 +199,7 @@ impl<'a> FailureContext<'a> {
         };
         let (log, report, history) = tokio::join!(
             read_log,
-            attachment::report(&visit.site, attempt, MAX_REPORT_BYTES),
+            attachment::report(&visit.visitor, attempt, MAX_REPORT_BYTES),
             test_findings::conclusions(visit, build, test),
         );
         // Which run belongs to the attempt is not known, so the runs must agree.
@@ -223,8 +223,10 @@ impl<'a> FailureContext<'a> {
         Failure {
             kind: "test",
             label: test.label.clone(),
-            message: secrets
-                .text(&cause::with_details(test_result(test, attempt), &details.join("\n"))),
+            message: secrets.text(&action_failure::with_details(
+                test_result(test, attempt),
+                &details.join("\n"),
+            )),
             output: log.into_iter().collect(),
             url: Some(test_list::url(build, test)),
             repeat: self.repeat(&build.events.command, &test.label),
@@ -275,7 +277,11 @@ impl<'a> FailureContext<'a> {
         Failure {
             kind: "build",
             label: problem.map(|problem| problem.label.clone()).unwrap_or_default(),
-            message: if output.is_some() { reason } else { cause::with_details(reason, detail) },
+            message: if output.is_some() {
+                reason
+            } else {
+                action_failure::with_details(reason, detail)
+            },
             output: output.into_iter().collect(),
             ..Failure::default()
         }
@@ -313,7 +319,7 @@ impl<'a> FailureContext<'a> {
 
     fn in_log(&self, excerpt: Excerpt) -> Excerpt {
         let url = self.build.url("log").with("line", excerpt.line + 1);
-        excerpt.from("log", Some(url))
+        excerpt.with_source("log", Some(url))
     }
 
     fn repeat(&self, command: &str, label: &String) -> Option<String> {
@@ -370,14 +376,14 @@ fn reported_cause(
     let details = [
         run.map_or("", |run| &run.message),
         &about_outputs,
-        cause::bazel_details(&action.failure),
+        action_failure::bazel_details(&action.failure),
         signal,
     ];
     let failure = ActionFailure {
         mnemonic: &action.mnemonic,
         status: run.map_or(0, |run| run.status),
         exit_code: run.map_or(printed_code, |run| run.exit_code),
-        details: crate::parts::first_non_empty(details),
+        details: crate::listings::first_non_empty(details),
     };
     failure.sentence()
 }

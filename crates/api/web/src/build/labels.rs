@@ -8,7 +8,7 @@ use bbb_timeline::{Action, BuildSummary, Progress};
 use maud::{Markup, Render, html};
 
 use crate::conclusion::Sentence;
-use crate::parts::{build_status, miss_label};
+use crate::listings::{build_status, miss_label};
 use crate::urls;
 use crate::visit::Visit;
 

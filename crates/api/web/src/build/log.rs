@@ -71,7 +71,7 @@ pub(super) async fn download(visit: Visit, build: Invocation) -> Answer {
 pub(super) async fn file(visit: Visit, build: Invocation) -> Answer {
     let file = attachment::requested(&visit, &build).await?;
     let parse = async {
-        match attachment::read_end(&visit.site, &file, MAX_VIEWED_BYTES).await {
+        match attachment::read_end(&visit.visitor, &file, MAX_VIEWED_BYTES).await {
             Ok(bytes) => {
                 let secrets = Secrets::of(&visit.site);
                 blocking(move || secrets.screen(&bytes)).await

@@ -75,7 +75,7 @@ pub(super) async fn view(visit: &Visit, build: &Invocation, rows: usize) -> Resu
         tests: events.test_counts(),
         critical_path_ms: events.metrics.as_ref().map_or(0, |metrics| metrics.critical_path_ms),
         log: Excerpt::of_end(&screen, 0..screen.len(), LOG_LINES)
-            .from("log", Some(build.url("log"))),
+            .with_source("log", Some(build.url("log"))),
         repeat: RepeatCommand::of_build(events),
         in_progress: progress::first_actions(&visit.site, build).await,
         latest_actions,

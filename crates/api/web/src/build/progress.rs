@@ -15,8 +15,8 @@ use regex::Regex;
 use super::invocation::Invocation;
 use super::{labels, similar};
 use crate::conclusion::{Conclusion, Sentence};
+use crate::listings::first_non_empty;
 use crate::live;
-use crate::parts::first_non_empty;
 use crate::site::Site;
 use crate::visit::Visit;
 

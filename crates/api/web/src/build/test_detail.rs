@@ -17,8 +17,8 @@ use super::{attachment, labels, test_findings};
 use crate::conclusion::{self, Conclusion};
 use crate::error::{Error, Result};
 use crate::excerpt::Excerpt;
+use crate::listings::first_non_empty;
 use crate::memo::blocking;
-use crate::parts::first_non_empty;
 use crate::secrets::Secrets;
 use crate::visit::{Answer, Visit};
 use crate::{test_case, urls};
@@ -76,7 +76,7 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     };
     let (log, report, history) = tokio::join!(
         read_log,
-        attachment::report(&visit.site, attempt, MAX_REPORT_BYTES),
+        attachment::report(&visit.visitor, attempt, MAX_REPORT_BYTES),
         test_findings::conclusions(&visit, &build, test),
     );
     let cases = Window::named(&visit, "cases", PAGE_ROWS)?.cut(report.cases);
@@ -85,7 +85,7 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let outputs = attempt.map_or(&[][..], |attempt| &attempt.files);
     let outputs = Window::named(&visit, "files", PAGE_ROWS)?.cut(outputs);
     let mut files = outputs.map(|file| ListedFile::new(&build, "", file));
-    files::check_presence(&visit.site, &mut files.items).await?;
+    files::check_presence(&visit.visitor, &mut files.items).await?;
     let attempts =
         test.attempts.iter().zip(1..).map(|(attempt, number)| NumberedAttempt { number, attempt });
     let view = View {

@@ -7,7 +7,7 @@ use bbb_rows::{ActionRow, Outcome, Timestamp};
 use bbb_timeline::{ActionConverter, ActionSet};
 
 use super::differences::{self, ActionPair};
-use crate::stored::digest_text;
+use crate::addressed_blob::digest_text;
 
 const SECOND: i64 = 1_000_000;
 

@@ -32,7 +32,9 @@ pub(super) async fn conclusions(visit: &Visit, build: &Invocation) -> Vec<Conclu
     {
         return of_metrics(build).into_iter().collect();
     }
-    match timeout(live::MAX_WAIT, timeline_loader::load(&visit.site, build, &[])).await {
+    match timeout(live::MAX_WAIT, timeline_loader::load(&visit.site, &visit.visitor, build, &[]))
+        .await
+    {
         Ok(Ok(timeline)) => of_timeline(visit, build, &timeline).into_iter().collect(),
         _ => of_metrics(build).into_iter().collect(),
     }

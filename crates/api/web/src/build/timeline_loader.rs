@@ -12,6 +12,7 @@ use bbb_tracker::LiveAction;
 use super::attachment::{self, Unreadable};
 use super::invocation::Invocation;
 use super::progress;
+use crate::access::Visitor;
 use crate::error::{Error, Result};
 use crate::memo::{Version, blocking};
 use crate::site::Site;
@@ -22,6 +23,7 @@ const MAX_PROFILE_BYTES: u64 = 64 << 20;
 /// The timeline of the recorded actions and of those that are `unfinished`.
 pub(super) async fn load(
     site: &Site,
+    visitor: &Visitor,
     build: &Invocation,
     unfinished: &[LiveAction],
 ) -> Result<Arc<Timeline>> {
@@ -43,7 +45,7 @@ pub(super) async fn load(
         let mut note = None;
         let mut bytes = None;
         if let Some(file) = file {
-            match attachment::read(site, file, MAX_PROFILE_BYTES).await {
+            match attachment::read(visitor, file, MAX_PROFILE_BYTES).await {
                 Ok(read) => bytes = Some(read),
                 Err(Unreadable::Fault(fault)) => return Err(fault.into()),
                 Err(error) => note = Some(error.sentence(file)),

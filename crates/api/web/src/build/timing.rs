@@ -20,8 +20,8 @@ use super::list::{Paged, Window};
 use super::{progress, time_spent, timeline_loader};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
+use crate::listings::quiet_link;
 use crate::memo::blocking;
-use crate::parts::quiet_link;
 use crate::visit::{Answer, Visit};
 
 pub(super) const SCRIPT: Asset = asset!("timeline.js");
@@ -42,7 +42,8 @@ struct View<'a> {
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let unfinished = progress::read(&visit.site, &build).await;
-    let timeline = timeline_loader::load(&visit.site, &build, &unfinished.actions).await?;
+    let timeline =
+        timeline_loader::load(&visit.site, &visit.visitor, &build, &unfinished.actions).await?;
     let conclusions = if build.is_running() || !unfinished.actions.is_empty() {
         progress::conclusions(&visit, &build, &unfinished).await
     } else {
@@ -80,8 +81,10 @@ pub(super) async fn chart_data(visit: Visit, build: Invocation) -> Answer {
         return visit.redirect(&build.url("timing"));
     }
     let unfinished = progress::read(&visit.site, &build).await;
-    let gzip =
-        timeline_loader::load(&visit.site, &build, &unfinished.actions).await?.chart_gzip.clone();
+    let gzip = timeline_loader::load(&visit.site, &visit.visitor, &build, &unfinished.actions)
+        .await?
+        .chart_gzip
+        .clone();
     let accepted = visit.headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|encodings| encodings.contains("gzip")) {
         return Ok(([(CONTENT_ENCODING, "gzip")], gzip).into_response());

@@ -15,7 +15,7 @@ use super::notices::{self, health};
 use super::state::ClusterState;
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
-use crate::parts::quiet_link;
+use crate::listings::quiet_link;
 use crate::site::{Finding, Node};
 use crate::visit::{Answer, Visit};
 use crate::{live, urls};

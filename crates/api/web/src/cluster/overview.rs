@@ -15,7 +15,7 @@ use super::refusals::RefusalMemo;
 use super::state::{ClusterState, MAX_WAIT};
 use super::{conclusions, nodes, notices};
 use crate::conclusion::{self, Conclusion};
-use crate::parts::{BuildListEntry, builds_table, quiet_link};
+use crate::listings::{BuildListEntry, builds_table, quiet_link};
 use crate::site::{Notice, Site};
 use crate::visit::{Answer, Visit};
 use crate::{connect, live, urls};

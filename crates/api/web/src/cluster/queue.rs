@@ -11,7 +11,7 @@ use super::state::{ClusterState, QueuePool};
 use super::{conclusions, notices};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
-use crate::parts::{first_non_empty, quiet_link};
+use crate::listings::{first_non_empty, quiet_link};
 use crate::visit::{Answer, Visit};
 use crate::{live, urls};
 

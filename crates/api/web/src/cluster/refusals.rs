@@ -12,7 +12,7 @@ use bbb_row_index::{Build, BuildFilter, Index};
 use bbb_rows::Timestamp;
 use bbb_sync::lock;
 
-use crate::parts::{first_non_empty, found_no_worker};
+use crate::listings::{first_non_empty, found_no_worker};
 use crate::site::Notice;
 
 const WINDOW_US: i64 = 30 * 60 * 1_000_000;

@@ -4,9 +4,9 @@ use bbb_html::{Nav, Page, Url, ansi, copy_button, empty, format, paging};
 use maud::html;
 use serde::Serialize;
 
+use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::error::Error;
-use crate::parts::{file_name, first_non_empty};
-use crate::stored::{AddressedBlob, digest_text};
+use crate::listings::{file_name, first_non_empty};
 use crate::visit::{Answer, Visit};
 use crate::{raw, urls};
 

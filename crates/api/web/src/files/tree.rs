@@ -12,10 +12,10 @@ use futures::future::join_all;
 use maud::{Markup, html};
 use serde::Serialize;
 
+use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::error::{Error, Result};
+use crate::listings::{file_name, first_non_empty};
 use crate::memo::blocking;
-use crate::parts::{file_name, first_non_empty};
-use crate::stored::{AddressedBlob, digest_text};
 use crate::urls;
 use crate::visit::{Answer, Visit};
 

@@ -11,12 +11,12 @@ use maud::html;
 use serde::Serialize;
 
 use super::runs::{self, Run, RunOutcome};
+use crate::addressed_blob::AddressedBlob;
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
+use crate::listings::{AllColumns, RowPage, build_link, time_ago};
 use crate::memo::blocking;
-use crate::parts::{AllColumns, RowPage, build_link, time_ago};
 use crate::secrets::Secrets;
-use crate::stored::AddressedBlob;
 use crate::visit::{Answer, Visit};
 use crate::{test_case, urls};
 
@@ -213,7 +213,7 @@ fn draw(visit: &Visit, view: &View) -> Page {
         "Cases are read from the test.xml that Bazel uploads with --remote_cache or --remote_executor. Cached results do not count.",
     );
     let next = view.next.map(|before| visit.url.with("before", before.0));
-    Page::new(Nav::Builds, crate::parts::first_non_empty([&view.name, "Test case"]))
+    Page::new(Nav::Builds, crate::listings::first_non_empty([&view.name, "Test case"]))
         .crumb("Builds", &urls::history())
         .crumb(&format::clip(&view.label, 100), &urls::target(&view.label))
         .meta(format::clip(&view.suite, 200))

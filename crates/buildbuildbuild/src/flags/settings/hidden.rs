@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use bbb_tiers::BucketLocation;
+use bbb_bucket::BucketLocation;
 
 use super::Settings;
 use crate::flags::{raw::Flags, sources::read_text};

@@ -1,7 +1,8 @@
 //! The metrics of the cache: what clients found, the disk, the bucket and write-back.
 
+use bbb_disk::DiskStats;
 use bbb_metrics::Scrape;
-use bbb_tiers::{DiskStats, PendingWriteBacks};
+use bbb_tiers::PendingWriteBacks;
 use bbb_tracker::Transfer;
 
 use crate::operator::NodeState;
@@ -44,8 +45,8 @@ pub(super) fn add(scrape: &mut Scrape, node: &NodeState) {
             bytes,
         );
     }
-    if let Some(tiered) = &node.tiered {
-        write_back(scrape, tiered.waiting());
+    if let Some(tiers) = &node.tiers {
+        write_back(scrape, tiers.waiting());
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{iter, path::Path};
 
 use bbb_reapi::proto::bytestream::QueryWriteStatusRequest;
-use bbb_tiers::zstd;
+use bbb_store::zstd;
 use tonic::Code;
 
 use super::{

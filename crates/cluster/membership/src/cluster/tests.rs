@@ -58,7 +58,7 @@ impl Introduce for TestNetwork {
         let Some(other) = self.clusters.lock().unwrap().get(&to.name).cloned() else {
             return Err(IntroduceError::Unreachable("nobody is there".into()));
         };
-        other.heard(&me.id, me.properties.clone());
+        other.update_properties(&me.id, me.properties.clone());
         Ok(other.me().properties)
     }
 }

@@ -35,7 +35,7 @@ use tokio::{
 
 use super::{
     contact::Contact,
-    method::{Discovery, Meeting},
+    method::{Discovery, DiscoveryContext},
 };
 use crate::{KeyRing, Purpose, Sealer};
 
@@ -102,7 +102,7 @@ impl BucketList {
     /// delete it.
     async fn write_loop(
         &self,
-        mut context: Meeting,
+        mut context: DiscoveryContext,
         written: &mut Option<Path>,
         write_attempted: &Notify,
     ) {
@@ -120,7 +120,7 @@ impl BucketList {
 
     async fn write(
         &self,
-        context: &Meeting,
+        context: &DiscoveryContext,
         written: &mut Option<Path>,
     ) -> Result<(), RequestError> {
         let me = context.me();
@@ -138,7 +138,7 @@ impl BucketList {
     }
 
     /// Looks for other nodes until shutdown.
-    async fn read_loop(&self, mut context: Meeting, write_attempted: &Notify) {
+    async fn read_loop(&self, mut context: DiscoveryContext, write_attempted: &Notify) {
         // Write before listing, so that of two nodes starting together at least one sees the other.
         write_attempted.notified().await;
         let started = Instant::now();
@@ -156,7 +156,11 @@ impl BucketList {
 
     /// Lists entries, offers a sample of the unknown nodes and deletes a sample of the expired
     /// entries.
-    async fn read(&self, context: &Meeting, state: &mut ListingState) -> Result<(), RequestError> {
+    async fn read(
+        &self,
+        context: &DiscoveryContext,
+        state: &mut ListingState,
+    ) -> Result<(), RequestError> {
         let listed = self.list(&mut state.after).await?;
         let Classified { unknown, expired } = classify(&self.prefix, &listed, &context.view());
         let unknown = unknown.into_iter().sample(&mut rand::rng(), MAX_READ);
@@ -210,7 +214,7 @@ impl BucketList {
         &self,
         key: &Path,
         sealed: &[u8],
-        context: &Meeting,
+        context: &DiscoveryContext,
         state: &mut ListingState,
     ) {
         let opened = match self.sealer.open(SystemTime::now(), sealed) {
@@ -237,7 +241,7 @@ impl BucketList {
 
 #[async_trait]
 impl Discovery for BucketList {
-    async fn run(&self, context: Meeting) {
+    async fn run(&self, context: DiscoveryContext) {
         if context.me().gossip.ip().is_unspecified() {
             tracing::warn!(
                 "This node advertises no address; other nodes cannot discover it through the bucket. Set --advertise_host"

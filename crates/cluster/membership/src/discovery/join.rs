@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{
     host::{HostPort, JoinError, MAX_HOSTS},
-    method::{Discovery, Meeting},
+    method::{Discovery, DiscoveryContext},
     resolve::{Resolve, SystemResolver, canonical},
 };
 
@@ -66,7 +66,7 @@ impl JoinList {
 
     /// Offers the listed addresses that belong to neither a member nor this node. Returns whether
     /// there were any. `throttles` has one element per host.
-    async fn offer_all(&self, context: &Meeting, throttles: &[Throttle]) -> bool {
+    async fn offer_all(&self, context: &DiscoveryContext, throttles: &[Throttle]) -> bool {
         let lookups: Vec<_> = self
             .hosts
             .iter()
@@ -106,7 +106,7 @@ impl JoinList {
     }
 
     /// Whether `address` could belong to a node that is not yet a member.
-    fn is_candidate(&self, address: SocketAddr, context: &Meeting) -> bool {
+    fn is_candidate(&self, address: SocketAddr, context: &DiscoveryContext) -> bool {
         let view = context.view();
         let is_member = view.members().iter().any(|member| canonical(member.id.gossip) == address);
         !is_member && address != canonical(self.bound) && address.port() != 0
@@ -115,7 +115,7 @@ impl JoinList {
 
 #[async_trait]
 impl Discovery for JoinList {
-    async fn run(&self, mut context: Meeting) {
+    async fn run(&self, mut context: DiscoveryContext) {
         let throttles: Vec<Throttle> = self.hosts.iter().map(|_| Throttle::default()).collect();
         let mut warning = AloneWarning::default();
         let stop = context.stop.clone();

@@ -27,19 +27,19 @@ const JITTER_PERCENT: RangeInclusive<u32> = 80..=120;
 pub trait Discovery: fmt::Display + Send + Sync {
     /// Looks for other nodes and advertises this one until asked to stop. Then removes any external
     /// state, which takes a few seconds at most.
-    async fn run(&self, context: Meeting);
+    async fn run(&self, context: DiscoveryContext);
 }
 
 /// The context of a discovery method: the cluster view, a channel for discovered addresses and the
 /// stop signal.
 #[derive(Clone, Debug)]
-pub struct Meeting {
+pub struct DiscoveryContext {
     view: watch::Receiver<Arc<ClusterView>>,
     found: mpsc::Sender<SocketAddr>,
     pub(super) stop: Stop,
 }
 
-impl Meeting {
+impl DiscoveryContext {
     /// Creates a context that sends discovered addresses to `found`.
     pub const fn new(
         view: watch::Receiver<Arc<ClusterView>>,

@@ -65,10 +65,10 @@ impl Fixture {
 pub(super) fn lone_context(
     me: MemberId,
     stop: Stop,
-) -> (watch::Sender<Arc<ClusterView>>, mpsc::Receiver<SocketAddr>, Meeting) {
+) -> (watch::Sender<Arc<ClusterView>>, mpsc::Receiver<SocketAddr>, DiscoveryContext) {
     let (view, watched) = watch::channel(Arc::new(ClusterView::new(member(me), [])));
     let (offers, found) = mpsc::channel(16);
-    (view, found, Meeting::new(watched, offers, stop))
+    (view, found, DiscoveryContext::new(watched, offers, stop))
 }
 
 pub(super) fn node(name: &str, gossip: &str) -> MemberId {

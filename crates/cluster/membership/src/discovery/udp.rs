@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     contact::{Contact, MAX_CONTACT_BYTES},
-    method::{Discovery, Meeting, jitter},
+    method::{Discovery, DiscoveryContext, jitter},
 };
 use crate::{KeyRing, Purpose, RefusalLog, Sealer};
 
@@ -62,7 +62,7 @@ impl Udp {
     }
 
     /// This node's sealed contact.
-    fn packet(&self, context: &Meeting, wants_reply: bool) -> Option<Vec<u8>> {
+    fn packet(&self, context: &DiscoveryContext, wants_reply: bool) -> Option<Vec<u8>> {
         let contact = Contact::of(&context.me(), wants_reply).encode()?;
         Some(self.sealer.seal(SystemTime::now(), &contact))
     }
@@ -79,7 +79,7 @@ impl Udp {
     }
 
     /// Offers the sender to gossip if it is unknown. Returns whether to reply.
-    fn handle_packet(&self, packet: &[u8], from: SocketAddr, context: &Meeting) -> bool {
+    fn handle_packet(&self, packet: &[u8], from: SocketAddr, context: &DiscoveryContext) -> bool {
         let Some(contact) = self.open(packet, from) else { return false };
         let view = context.view();
         let gossip = contact.gossip_from(from);
@@ -94,7 +94,7 @@ impl Udp {
 
 #[async_trait]
 impl Discovery for Udp {
-    async fn run(&self, context: Meeting) {
+    async fn run(&self, context: DiscoveryContext) {
         let started = Instant::now();
         let mut announce_at = started;
         let mut refresh_at = started;

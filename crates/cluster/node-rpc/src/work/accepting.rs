@@ -26,8 +26,8 @@ use tokio::{
 };
 
 use super::{
-    Answer, Ends, FoundOperation, FromScheduler, OperationCounts, Question, ToScheduler, Transport,
-    WorkError,
+    FoundOperation, FromScheduler, OperationCounts, StreamEnds, ToScheduler, Transport, WorkError,
+    WorkRequest, WorkResponse,
     table::{LimitReached, OperationTable, TableEffect, TableLimits},
     tag::NodeTag,
     terms::SchedulerTerms,
@@ -68,7 +68,7 @@ pub(super) type Reply<T> = oneshot::Sender<T>;
 type Waiter = Reply<Result<Option<Watch>, DispatchError>>;
 
 /// The task's ends of the stream.
-type SchedulerStream = Ends<ToScheduler, FromScheduler>;
+type SchedulerStream = StreamEnds<ToScheduler, FromScheduler>;
 
 /// The state of the stream to the scheduler.
 enum Connection {
@@ -407,11 +407,12 @@ impl AcceptingTask {
         let accepting = accepted_by(&self.view.borrow(), id).map(|node| self.transport.to(node));
         let lookup: Lookup = match accepting {
             Some(node) => Box::pin(async move {
-                let answer = time::timeout(REQUEST_TIMEOUT, node.ask(Question::Find(id))).await;
+                let answer =
+                    time::timeout(REQUEST_TIMEOUT, node.unary(WorkRequest::Find(id))).await;
                 match answer {
                     // A node that does not know its own operation has restarted and will not submit
                     // it.
-                    Ok(Ok(Answer::Found(found))) => {
+                    Ok(Ok(WorkResponse::Found(found))) => {
                         let may_resubmit = found.is_some();
                         (id, found, may_resubmit)
                     }
@@ -433,7 +434,7 @@ impl Connection {
                 StreamEvent::Due
             }
             Self::Opening(opening) => StreamEvent::Opened(opening.await),
-            Self::Up { stream: Ends { to, from }, .. } => tokio::select! {
+            Self::Up { stream: StreamEnds { to, from }, .. } => tokio::select! {
                 biased;
                 permit = to.reserve(), if has_pending_messages => match permit {
                     Ok(_) => StreamEvent::Writable,

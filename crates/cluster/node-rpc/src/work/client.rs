@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tonic::{Code, Streaming};
 
 use super::{
-    Answer, Ends, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
+    FromScheduler, StreamEnds, ToScheduler, Transport, Work, WorkError, WorkRequest, WorkResponse,
     batches::{
         MAX_BYTES, MAX_MESSAGE_BYTES, StreamItem, decode_batches, encode_batches, submission_bytes,
     },
@@ -78,14 +78,14 @@ impl WorkClient {
         &self,
         path: &'static str,
         operation: OperationId,
-    ) -> Result<Answer, WorkError> {
-        self.call(path, proto::OperationRequest { id: id(operation) }).await.map(Answer::Done)
+    ) -> Result<WorkResponse, WorkError> {
+        self.call(path, proto::OperationRequest { id: id(operation) }).await.map(WorkResponse::Done)
     }
 }
 
 #[async_trait]
 impl Work for WorkClient {
-    async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
+    async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         let (to, outgoing) = mpsc::channel(STREAM_CAPACITY);
         let permits = self.peer.enter_anyway();
         let path = "/bbb.peer.v1.Work/Operations";
@@ -94,14 +94,14 @@ impl Work for WorkClient {
             .exchange(permits, path, encode_batches(outgoing), MAX_MESSAGE_BYTES, OPEN_TIMEOUT)
             .await;
         let from = self.items(opened.map_err(work_error)?, STREAM_CAPACITY);
-        Ok(Ends { to, from })
+        Ok(StreamEnds { to, from })
     }
 
     async fn worker(
         &self,
         offer: WorkerOffer,
         holdings: Vec<Holding>,
-    ) -> Result<Ends<FromWorker, ToWorker>, WorkError> {
+    ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let (to, reports) = mpsc::channel(STREAM_CAPACITY);
         let first = stream::iter(attach_messages(offer, holdings));
         let permits = self.peer.enter_anyway();
@@ -110,23 +110,23 @@ impl Work for WorkClient {
         let opened =
             self.peer.exchange(permits, path, messages, MAX_MESSAGE_BYTES, OPEN_TIMEOUT).await;
         let from = self.items(opened.map_err(work_error)?, STREAM_CAPACITY);
-        Ok(Ends { to, from })
+        Ok(StreamEnds { to, from })
     }
 
-    async fn ask(&self, work_request: Question) -> Result<Answer, WorkError> {
+    async fn unary(&self, work_request: WorkRequest) -> Result<WorkResponse, WorkError> {
         match work_request {
-            Question::Find(operation) => {
+            WorkRequest::Find(operation) => {
                 let request = proto::OperationRequest { id: id(operation) };
                 let path = "/bbb.peer.v1.Work/Find";
-                self.call::<_, _, proto::FindResponse>(path, request).await.map(Answer::Found)
+                self.call::<_, _, proto::FindResponse>(path, request).await.map(WorkResponse::Found)
             }
-            Question::Cancel(operation) => {
+            WorkRequest::Cancel(operation) => {
                 self.call_with_id("/bbb.peer.v1.Work/Cancel", operation).await
             }
-            Question::Forget(operation) => {
+            WorkRequest::Forget(operation) => {
                 self.call_with_id("/bbb.peer.v1.Work/Forget", operation).await
             }
-            Question::List(filter, page) => {
+            WorkRequest::List(filter, page) => {
                 let request = proto::ListRequest {
                     all_instances: filter.instance.is_none(),
                     instance_name: filter.instance.unwrap_or_default().to_string(),
@@ -135,13 +135,15 @@ impl Work for WorkClient {
                     size: u32::try_from(page.size).unwrap_or(u32::MAX),
                 };
                 let path = "/bbb.peer.v1.Work/List";
-                self.call::<_, _, proto::ListResponse>(path, request).await.map(Answer::Listing)
+                self.call::<_, _, proto::ListResponse>(path, request)
+                    .await
+                    .map(WorkResponse::Listing)
             }
-            Question::Snapshot => {
+            WorkRequest::Snapshot => {
                 let path = "/bbb.peer.v1.Work/Snapshot";
                 let request = proto::SnapshotRequest {};
                 let answer = self.call::<_, _, proto::SnapshotResponse>(path, request).await;
-                answer.map(Answer::Snapshot)
+                answer.map(WorkResponse::Snapshot)
             }
         }
     }

@@ -16,8 +16,9 @@ use async_trait::async_trait;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_scheduler::{
-    Dispatch, DispatchError, Filter, FromWorker, Holding, Ids, Listing, OperationId, OwnIds, Page,
-    Scheduler, Snapshot, Submission, ToWorker, Watch, WorkerLink, WorkerOffer, core::Limits,
+    Dispatch, DispatchError, Filter, FromWorker, Holding, Ids, Listing, OperationId, Page,
+    Scheduler, Snapshot, Submission, SystemIds, ToWorker, Watch, WorkerLink, WorkerOffer,
+    core::Limits,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -25,8 +26,8 @@ use tokio::{
 };
 
 use super::{
-    Answer, Ends, FromScheduler, MakeScheduler, OperationCounts, Question, ToScheduler, Transport,
-    Work, WorkError,
+    FromScheduler, MakeScheduler, OperationCounts, StreamEnds, ToScheduler, Transport, Work,
+    WorkError, WorkRequest, WorkResponse,
     accepting::{AcceptingTask, MAX_QUEUED_REQUESTS, Reply, Request, accepted_by},
     relay,
     table::TableLimits,
@@ -50,7 +51,7 @@ impl Default for WorkSettings {
         Self {
             table: TableLimits::default(),
             scheduler: Arc::new(|tasks| Scheduler::start(tasks, Limits::default())),
-            ids: Arc::new(OwnIds),
+            ids: Arc::new(SystemIds),
         }
     }
 }
@@ -127,12 +128,15 @@ impl ClusterDispatch {
         (*self.view.borrow().me() != *node).then(|| self.transport.to(node))
     }
 
-    async fn call_scheduler(&self, work_request: Question) -> Result<Answer, DispatchError> {
+    async fn call_scheduler(
+        &self,
+        work_request: WorkRequest,
+    ) -> Result<WorkResponse, DispatchError> {
         let scheduler = self.scheduler();
         let calling = async {
             match self.peer_client(&scheduler) {
-                Some(node) => node.ask(work_request).await,
-                None => self.terms.ask(work_request).await,
+                Some(node) => node.unary(work_request).await,
+                None => self.terms.unary(work_request).await,
             }
         };
         match time::timeout(REQUEST_TIMEOUT, calling).await {
@@ -149,12 +153,12 @@ impl ClusterDispatch {
     async fn cancel_or_forget_remotely(
         &self,
         id: OperationId,
-        work_request: Question,
+        work_request: WorkRequest,
     ) -> Result<(), DispatchError> {
         let accepted_by = accepted_by(&self.view.borrow(), id).cloned();
         if let Some(node) = accepted_by.and_then(|node| self.peer_client(&node)) {
-            let answer = time::timeout(REQUEST_TIMEOUT, node.ask(work_request.clone())).await;
-            if matches!(answer, Ok(Ok(Answer::Done(true)))) {
+            let answer = time::timeout(REQUEST_TIMEOUT, node.unary(work_request.clone())).await;
+            if matches!(answer, Ok(Ok(WorkResponse::Done(true)))) {
                 return Ok(());
             }
         }
@@ -173,8 +177,8 @@ impl Dispatch for ClusterDispatch {
     }
 
     async fn list(&self, filter: Filter, page: Page) -> Result<Listing, DispatchError> {
-        match self.call_scheduler(Question::List(filter, page)).await? {
-            Answer::Listing(listing) => Ok(listing),
+        match self.call_scheduler(WorkRequest::List(filter, page)).await? {
+            WorkResponse::Listing(listing) => Ok(listing),
             _ => Err(DispatchError::Stopped),
         }
     }
@@ -183,7 +187,7 @@ impl Dispatch for ClusterDispatch {
         if self.request(|reply| Request::Cancel(id, reply)).await? {
             Ok(())
         } else {
-            self.cancel_or_forget_remotely(id, Question::Cancel(id)).await
+            self.cancel_or_forget_remotely(id, WorkRequest::Cancel(id)).await
         }
     }
 
@@ -191,7 +195,7 @@ impl Dispatch for ClusterDispatch {
         if self.request(|reply| Request::Forget(id, reply)).await? {
             Ok(())
         } else {
-            self.cancel_or_forget_remotely(id, Question::Forget(id)).await
+            self.cancel_or_forget_remotely(id, WorkRequest::Forget(id)).await
         }
     }
 
@@ -234,8 +238,8 @@ impl Dispatch for ClusterDispatch {
     }
 
     async fn snapshot(&self) -> Result<Snapshot, DispatchError> {
-        match self.call_scheduler(Question::Snapshot).await? {
-            Answer::Snapshot(snapshot) => Ok(snapshot),
+        match self.call_scheduler(WorkRequest::Snapshot).await? {
+            WorkResponse::Snapshot(snapshot) => Ok(snapshot),
             _ => Err(DispatchError::Stopped),
         }
     }
@@ -243,7 +247,7 @@ impl Dispatch for ClusterDispatch {
 
 #[async_trait]
 impl Work for ClusterDispatch {
-    async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
+    async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         self.terms.operations()
     }
 
@@ -251,27 +255,29 @@ impl Work for ClusterDispatch {
         &self,
         offer: WorkerOffer,
         holdings: Vec<Holding>,
-    ) -> Result<Ends<FromWorker, ToWorker>, WorkError> {
+    ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         self.terms.worker(offer, holdings).await
     }
 
-    async fn ask(&self, work_request: Question) -> Result<Answer, WorkError> {
+    async fn unary(&self, work_request: WorkRequest) -> Result<WorkResponse, WorkError> {
         let stopped = |stopped: DispatchError| WorkError::Unreachable(stopped.into());
         let is_known = match work_request {
-            Question::Find(id) => {
+            WorkRequest::Find(id) => {
                 let found = self.request(|reply| Request::FindForPeer(id, reply)).await;
-                return found.map(Answer::Found).map_err(stopped);
+                return found.map(WorkResponse::Found).map_err(stopped);
             }
-            Question::Cancel(id) => self.request(|reply| Request::Cancel(id, reply)).await,
-            Question::Forget(id) => self.request(|reply| Request::Forget(id, reply)).await,
-            Question::List(..) | Question::Snapshot => return self.terms.ask(work_request).await,
+            WorkRequest::Cancel(id) => self.request(|reply| Request::Cancel(id, reply)).await,
+            WorkRequest::Forget(id) => self.request(|reply| Request::Forget(id, reply)).await,
+            WorkRequest::List(..) | WorkRequest::Snapshot => {
+                return self.terms.unary(work_request).await;
+            }
         };
         if is_known.map_err(stopped)? {
-            Ok(Answer::Done(true))
+            Ok(WorkResponse::Done(true))
         } else if self.terms.scheduler().is_none() {
-            Ok(Answer::Done(false))
+            Ok(WorkResponse::Done(false))
         } else {
-            self.terms.ask(work_request).await
+            self.terms.unary(work_request).await
         }
     }
 }

@@ -23,7 +23,7 @@ use tokio::{
     time::{self, Instant, MissedTickBehavior},
 };
 
-use super::{Ends, FromScheduler, ToScheduler, transport::SILENCE_TIMEOUT};
+use super::{FromScheduler, StreamEnds, ToScheduler, transport::SILENCE_TIMEOUT};
 
 /// With this many unsent replies, no further events are processed.
 const MAX_REPLIES: usize = 64;
@@ -60,10 +60,10 @@ enum StreamEvent {
 /// Serves one node until it disconnects or this node stops being the scheduler.
 pub(super) async fn run(
     scheduler: Arc<Scheduler>,
-    ends: Ends<FromScheduler, ToScheduler>,
+    ends: StreamEnds<FromScheduler, ToScheduler>,
     stop: Stop,
 ) {
-    let Ends { to, from } = ends;
+    let StreamEnds { to, from } = ends;
     let mut operations =
         OperationsStream { scheduler, watches: HashMap::new(), replies: VecDeque::new() };
     // A future that never resolves keeps the stream of changes from ending.

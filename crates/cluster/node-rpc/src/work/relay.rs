@@ -15,7 +15,7 @@ use bbb_membership::{ClusterView, MemberId};
 use bbb_scheduler::{FromWorker, Lease, SchedulerEnd, ToWorker};
 use tokio::sync::watch;
 
-use super::Ends;
+use super::StreamEnds;
 
 /// Tracks a worker's leases and publishes the number of busy slots. Dropping it resets that number
 /// to zero.
@@ -64,11 +64,11 @@ impl Drop for BusySlots {
 /// ends would reset the stream and discard the reports that are not sent yet.
 pub(super) async fn forward(
     local_end: SchedulerEnd,
-    remote_end: Ends<FromWorker, ToWorker>,
+    remote_end: StreamEnds<FromWorker, ToWorker>,
     mut busy: BusySlots,
 ) {
     let SchedulerEnd { orders, mut reports } = local_end;
-    let Ends { to, mut from } = remote_end;
+    let StreamEnds { to, mut from } = remote_end;
     loop {
         tokio::select! {
             biased;
@@ -134,7 +134,7 @@ mod tests {
         let group = TaskGroup::new("test");
         group.shut_down(Duration::ZERO).await;
         let (link, local_end) = WorkerLink::pair(1);
-        let (remote_end, mut scheduler) = Ends::pair(8, 8);
+        let (remote_end, mut scheduler) = StreamEnds::pair(8, 8);
         for lease in 1..=2 {
             assert!(link.report(FromWorker::Returned(Lease(lease))));
         }

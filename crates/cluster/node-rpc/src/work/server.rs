@@ -12,7 +12,7 @@ use tokio::time;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    Answer, Question, Work, WorkError,
+    Work, WorkError, WorkRequest, WorkResponse,
     batches::{MAX_BYTES, MAX_MESSAGE_BYTES, decode_batches, encode_batches, state_bytes},
     wire::{Malformed, read},
 };
@@ -44,10 +44,10 @@ impl WorkService {
 
     async fn cancel_or_forget(
         &self,
-        work_request: Question,
+        work_request: WorkRequest,
     ) -> Result<Response<proto::DoneResponse>, Status> {
-        match self.work.ask(work_request).await.map_err(to_status)? {
-            Answer::Done(is_known) => Ok(Response::new(proto::DoneResponse { is_known })),
+        match self.work.unary(work_request).await.map_err(to_status)? {
+            WorkResponse::Done(is_known) => Ok(Response::new(proto::DoneResponse { is_known })),
             _ => Err(mismatched_response()),
         }
     }
@@ -87,9 +87,9 @@ impl work_server::Work for WorkService {
         &self,
         request: Request<proto::OperationRequest>,
     ) -> Result<Response<proto::FindResponse>, Status> {
-        let work_request = Question::Find(read(request.into_inner().id).map_err(malformed)?);
-        match self.work.ask(work_request).await.map_err(to_status)? {
-            Answer::Found(found) => Ok(Response::new(found.into())),
+        let work_request = WorkRequest::Find(read(request.into_inner().id).map_err(malformed)?);
+        match self.work.unary(work_request).await.map_err(to_status)? {
+            WorkResponse::Found(found) => Ok(Response::new(found.into())),
             _ => Err(mismatched_response()),
         }
     }
@@ -98,16 +98,20 @@ impl work_server::Work for WorkService {
         &self,
         request: Request<proto::OperationRequest>,
     ) -> Result<Response<proto::DoneResponse>, Status> {
-        self.cancel_or_forget(Question::Cancel(read(request.into_inner().id).map_err(malformed)?))
-            .await
+        self.cancel_or_forget(WorkRequest::Cancel(
+            read(request.into_inner().id).map_err(malformed)?,
+        ))
+        .await
     }
 
     async fn forget(
         &self,
         request: Request<proto::OperationRequest>,
     ) -> Result<Response<proto::DoneResponse>, Status> {
-        self.cancel_or_forget(Question::Forget(read(request.into_inner().id).map_err(malformed)?))
-            .await
+        self.cancel_or_forget(WorkRequest::Forget(
+            read(request.into_inner().id).map_err(malformed)?,
+        ))
+        .await
     }
 
     async fn list(
@@ -121,8 +125,8 @@ impl work_server::Work for WorkService {
         let filter = Filter { instance, stage: read(request.stage).map_err(malformed)? };
         let after = read(request.after).map_err(malformed)?;
         let page = Page { after, size: request.size as usize };
-        match self.work.ask(Question::List(filter, page)).await.map_err(to_status)? {
-            Answer::Listing(listing) => Ok(Response::new(truncate_to_fit(listing).into())),
+        match self.work.unary(WorkRequest::List(filter, page)).await.map_err(to_status)? {
+            WorkResponse::Listing(listing) => Ok(Response::new(truncate_to_fit(listing).into())),
             _ => Err(mismatched_response()),
         }
     }
@@ -131,8 +135,8 @@ impl work_server::Work for WorkService {
         &self,
         _: Request<proto::SnapshotRequest>,
     ) -> Result<Response<proto::SnapshotResponse>, Status> {
-        match self.work.ask(Question::Snapshot).await.map_err(to_status)? {
-            Answer::Snapshot(snapshot) => Ok(Response::new(snapshot.into())),
+        match self.work.unary(WorkRequest::Snapshot).await.map_err(to_status)? {
+            WorkResponse::Snapshot(snapshot) => Ok(Response::new(snapshot.into())),
             _ => Err(mismatched_response()),
         }
     }

@@ -149,7 +149,7 @@ impl OperationTable {
         };
         let state = Arc::new(state);
         let is_mergeable = submission.mergeable;
-        let blobs = submission.blobs.kept_behind(self.unfinished());
+        let blobs = submission.blobs.for_queue_length(self.unfinished());
         let stored = Some(Box::new(Submission { blobs, ..submission }));
         let seq = self.insert(id, EntryState::Open { state: Arc::clone(&state), stored });
         if is_mergeable {

@@ -14,8 +14,8 @@ use bbb_scheduler::{
 use tokio::{sync::watch, time};
 
 use super::{
-    Answer, Ends, FromScheduler, Question, ToScheduler, WorkError, operations_stream,
-    transport::STREAM_CAPACITY,
+    FromScheduler, StreamEnds, ToScheduler, WorkError, WorkRequest, WorkResponse,
+    operations_stream, transport::STREAM_CAPACITY,
 };
 
 /// How long the tasks of a term may take to end.
@@ -106,9 +106,9 @@ impl SchedulerTerms {
     }
 
     /// See [`Work::operations`](super::Work::operations).
-    pub(super) fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
+    pub(super) fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         let Term { scheduler, tasks } = self.term()?;
-        let (node_ends, scheduler_ends) = Ends::pair(STREAM_CAPACITY, STREAM_CAPACITY);
+        let (node_ends, scheduler_ends) = StreamEnds::pair(STREAM_CAPACITY, STREAM_CAPACITY);
         let stop = tasks.stop();
         tasks
             .spawn("operations of a node", operations_stream::run(scheduler, scheduler_ends, stop));
@@ -120,30 +120,32 @@ impl SchedulerTerms {
         &self,
         offer: WorkerOffer,
         holdings: Vec<Holding>,
-    ) -> Result<Ends<FromWorker, ToWorker>, WorkError> {
+    ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let scheduler = self.term()?.scheduler;
         let link = scheduler.attach(offer, holdings).await.map_err(work_error)?;
         let (to, from) = link.into_channels();
-        Ok(Ends { to, from })
+        Ok(StreamEnds { to, from })
     }
 
     /// Answers a request from the local scheduler's state.
-    pub(super) async fn ask(&self, request: Question) -> Result<Answer, WorkError> {
+    pub(super) async fn unary(&self, request: WorkRequest) -> Result<WorkResponse, WorkError> {
         let scheduler = self.term()?.scheduler;
         match request {
-            Question::List(filter, page) => scheduler.list(filter, page).await.map(Answer::Listing),
-            Question::Snapshot => scheduler.snapshot().await.map(Answer::Snapshot),
-            Question::Cancel(id) => match scheduler.find(id).await {
-                Ok(None) => Ok(Answer::Done(false)),
-                Ok(Some(_)) => scheduler.cancel(id).await.map(|()| Answer::Done(true)),
+            WorkRequest::List(filter, page) => {
+                scheduler.list(filter, page).await.map(WorkResponse::Listing)
+            }
+            WorkRequest::Snapshot => scheduler.snapshot().await.map(WorkResponse::Snapshot),
+            WorkRequest::Cancel(id) => match scheduler.find(id).await {
+                Ok(None) => Ok(WorkResponse::Done(false)),
+                Ok(Some(_)) => scheduler.cancel(id).await.map(|()| WorkResponse::Done(true)),
                 Err(error) => Err(error),
             },
-            Question::Forget(id) => match scheduler.find(id).await {
-                Ok(None) => Ok(Answer::Done(false)),
-                Ok(Some(_)) => scheduler.forget(id).await.map(|()| Answer::Done(true)),
+            WorkRequest::Forget(id) => match scheduler.find(id).await {
+                Ok(None) => Ok(WorkResponse::Done(false)),
+                Ok(Some(_)) => scheduler.forget(id).await.map(|()| WorkResponse::Done(true)),
                 Err(error) => Err(error),
             },
-            Question::Find(_) => Ok(Answer::Found(None)),
+            WorkRequest::Find(_) => Ok(WorkResponse::Found(None)),
         }
         .map_err(work_error)
     }

@@ -88,11 +88,11 @@ impl TestClient {
 
     fn forward<Out: Send + 'static, In: Send + 'static>(
         &self,
-        remote_end: Ends<Out, In>,
+        remote_end: StreamEnds<Out, In>,
         mut link: watch::Receiver<LinkState>,
-    ) -> Ends<Out, In> {
-        let (local_end, Ends { to, mut from }) = Ends::<Out, In>::pair(8, 8);
-        let Ends { to: remote_to, from: mut remote_from } = remote_end;
+    ) -> StreamEnds<Out, In> {
+        let (local_end, StreamEnds { to, mut from }) = StreamEnds::<Out, In>::pair(8, 8);
+        let StreamEnds { to: remote_to, from: mut remote_from } = remote_end;
         self.tasks.spawn("link", async move {
             loop {
                 if link.wait_for(|link| *link != LinkState::Stalled).await.is_err()
@@ -120,7 +120,7 @@ impl TestClient {
 
 #[async_trait]
 impl Work for TestClient {
-    async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
+    async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         let (work, link) = self.connect().await?;
         Ok(self.forward(work.operations().await?, link))
     }
@@ -129,14 +129,14 @@ impl Work for TestClient {
         &self,
         offer: WorkerOffer,
         holdings: Vec<Holding>,
-    ) -> Result<Ends<FromWorker, ToWorker>, WorkError> {
+    ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let (work, link) = self.connect().await?;
         Ok(self.forward(work.worker(offer, holdings).await?, link))
     }
 
-    async fn ask(&self, request: Question) -> Result<Answer, WorkError> {
+    async fn unary(&self, request: WorkRequest) -> Result<WorkResponse, WorkError> {
         let (work, _) = self.connect().await?;
-        work.ask(request).await
+        work.unary(request).await
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 /// How long the scheduler may take to open a stream.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout for a [`Question`] to another node.
+/// Timeout for a [`WorkRequest`] to another node.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Capacity of a stream's channel in each direction.
@@ -44,7 +44,7 @@ pub trait Work: Send + Sync + fmt::Debug + 'static {
     /// # Errors
     /// [`WorkError::NotScheduler`] if the node is not the scheduler, [`WorkError::Unreachable`] if
     /// it did not respond.
-    async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError>;
+    async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError>;
 
     /// Attaches a worker with its holdings and opens its stream. If the caller drops only its sender, the scheduler
     /// reads all reports and then closes the stream.
@@ -57,30 +57,30 @@ pub trait Work: Send + Sync + fmt::Debug + 'static {
         &self,
         offer: WorkerOffer,
         holdings: Vec<Holding>,
-    ) -> Result<Ends<FromWorker, ToWorker>, WorkError>;
+    ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError>;
 
     /// Sends a request that the node answers without contacting another node.
     ///
     /// # Errors
     /// As [`Self::operations`].
-    async fn ask(&self, request: Question) -> Result<Answer, WorkError>;
+    async fn unary(&self, request: WorkRequest) -> Result<WorkResponse, WorkError>;
 }
 
 /// One side's ends of a stream between two nodes.
 #[derive(Debug)]
-pub struct Ends<Out, In> {
+pub struct StreamEnds<Out, In> {
     /// Outgoing messages.
     pub to: mpsc::Sender<Out>,
     /// Incoming messages. Closes when the other side is gone.
     pub from: mpsc::Receiver<In>,
 }
 
-impl<Out, In> Ends<Out, In> {
+impl<Out, In> StreamEnds<Out, In> {
     /// Creates both sides of a stream, with the given capacity in each direction.
-    pub fn pair(out: usize, back: usize) -> (Self, Ends<In, Out>) {
+    pub fn pair(out: usize, back: usize) -> (Self, StreamEnds<In, Out>) {
         let (to, peer_from) = mpsc::channel(out);
         let (peer_to, from) = mpsc::channel(back);
-        (Self { to, from }, Ends { to: peer_to, from: peer_from })
+        (Self { to, from }, StreamEnds { to: peer_to, from: peer_from })
     }
 }
 
@@ -117,7 +117,7 @@ pub enum FromScheduler {
 
 /// A unary request that a node answers from its own state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum WorkRequest {
     /// Look up an operation that the node accepted.
     Find(OperationId),
     /// Cancel an operation that the node accepted or schedules.
@@ -130,9 +130,9 @@ pub enum Question {
     Snapshot,
 }
 
-/// The response to a [`Question`].
+/// The response to a [`WorkRequest`].
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum WorkResponse {
     /// The operation, if it is known.
     Found(Option<FoundOperation>),
     /// Whether the node knew the operation. If so, the operation will be cancelled or forgotten.

@@ -110,7 +110,7 @@ async fn one_node_fetches_for_all() {
         "{request_count:?}"
     );
     // Directories have a call of their own.
-    rig.leave_it_to("a", "b");
+    rig.cede_ownership("a", "b");
     let request = FetchDirectoryRequest { uris: vec!["x:y".to_owned()], ..Default::default() };
     let key = Digest::of(Function::Sha256, b"any");
     let answer = rig.node("a").assets.fetch(Asset::Directory, key, request, LONG).await;
@@ -120,7 +120,7 @@ async fn one_node_fetches_for_all() {
 #[tokio::test(flavor = "multi_thread")]
 async fn falls_back_when_the_owner_refuses() {
     let rig = Rig::of(&["a", "b"]).await;
-    rig.leave_it_to("a", "b");
+    rig.cede_ownership("a", "b");
     let origin = &rig.node("b").origin;
     origin.behave(Manner::Refuses);
     assert_eq!(fetch(&rig, "a", LONG).await, None);
@@ -133,7 +133,7 @@ async fn falls_back_when_the_owner_refuses() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_fetch_times_out_without_opening_the_breaker() {
     let rig = Rig::punctual(&["a", "b"]).await;
-    rig.leave_it_to("a", "b");
+    rig.cede_ownership("a", "b");
     let node = rig.node("b");
     let timeout = Duration::from_millis(300);
     node.origin.behave(Manner::Hangs);
@@ -155,7 +155,7 @@ async fn hanging_fetch_times_out_without_opening_the_breaker() {
 async fn falls_back_promptly_when_the_owner_dies_during_a_fetch() {
     let deaths = [State::Cut, State::Hung].map(|state| async move {
         let rig = Rig::bounded(&["a", "b"]).await;
-        rig.leave_it_to("a", "b");
+        rig.cede_ownership("a", "b");
         let node = rig.node("b");
         node.origin.behave(Manner::Hangs);
         let dying = async {
@@ -174,7 +174,7 @@ async fn falls_back_promptly_when_the_owner_dies_during_a_fetch() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_owner_times_out_once_and_is_then_skipped() {
     let rig = Rig::bounded(&["a", "b"]).await;
-    rig.leave_it_to("a", "b");
+    rig.cede_ownership("a", "b");
     rig.node("b").link.set(State::Hung);
     let start = Instant::now();
     let fetches = join_all((0..50).map(|_| fetch(&rig, "a", LONG))).await;
@@ -189,7 +189,7 @@ async fn unreachable_owner_times_out_once_and_is_then_skipped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_fetches_leave_streams_for_blob_reads() {
     let rig = Rig::of(&["a", "b"]).await;
-    rig.leave_it_to("a", "b");
+    rig.cede_ownership("a", "b");
     rig.node("b").origin.behave(Manner::Hangs);
     let waiting = join_all((0..2_000).map(|_| fetch(&rig, "a", LONG)));
     let reading = async {

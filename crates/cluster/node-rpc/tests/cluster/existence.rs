@@ -69,7 +69,7 @@ async fn hints_do_not_cross_instances() {
     let other = "other".parse().unwrap();
     assert_ne!(instance(), other);
     for name in ["b", "c"] {
-        let cas = rig.node(name).tiered.cas(&other);
+        let cas = rig.node(name).tiers.cas(&other);
         assert_eq!(cas.find_missing(&[blob.0]).await.unwrap(), [blob.0]);
         assert!(cas.get(blob.0, Wanted::ALL).await.is_err());
     }

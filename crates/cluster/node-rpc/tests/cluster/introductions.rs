@@ -13,7 +13,7 @@ async fn nodes_of_one_bucket_are_introduced_and_look_for_marks_once() {
     let b = rig.node("b");
     let received = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&received);
-    b.introductions.tell(move |from, properties| {
+    b.introductions.on_introduction(move |from, properties| {
         sink.lock().unwrap().push((from.clone(), properties));
     });
     let mut me = a.member.clone();

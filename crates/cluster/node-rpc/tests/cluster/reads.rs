@@ -52,7 +52,7 @@ async fn a_large_blob_is_fetched_by_its_owner_alone() {
     for name in ["a", "c"] {
         assert_eq!(rig.node(name).bucket.stats().get, 0, "{name} asked the bucket");
         // A read completes shortly before the blob is cached.
-        while !rig.node(name).holds(blob.0).await {
+        while !rig.node(name).has_on_disk(blob.0).await {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
@@ -145,8 +145,8 @@ async fn nodes_that_disagree_about_owners_do_not_ask_in_circles() {
     let rig = Rig::of(&["a", "b"]).await;
     // Each node considers the other the owner of everything.
     for blob in [rig.stored(&["a"], 5_000).await, rig.stored(&["b"], 5_000).await] {
-        rig.leave_it_to("a", "b");
-        rig.leave_it_to("b", "a");
+        rig.cede_ownership("a", "b");
+        rig.cede_ownership("b", "a");
         let before = rig.gets();
         join_all([rig.node("a").read(&blob), rig.node("b").read(&blob)]).await;
         assert!(rig.gets() - before <= 2);
@@ -160,14 +160,14 @@ async fn wrong_bytes_from_a_peer_are_neither_served_nor_cached() {
     for len in SIZES {
         let (digest, bytes) = rig.stored(&["b"], len).await;
         let wrong = stream::iter([Ok(blob(len).1)]).boxed();
-        rig.node("b").near.cas(&instance()).put_verified(digest, wrong).await.unwrap();
+        rig.node("b").disk.cas(&instance()).put_verified(digest, wrong).await.unwrap();
         let reader = rig.node("a").cas();
         match async { conformance::read_all(reader.get(digest, Wanted::ALL).await?).await }.await {
             // A blob of one message is checked in time to ask the bucket.
             Ok(read) => assert!(read == bytes, "{len} bytes"),
             Err(error) => {
                 assert!(len > SIZES[0] && matches!(error, Error::Unavailable { .. }), "{error:?}");
-                assert!(!rig.node("a").holds(digest).await, "{len} bytes");
+                assert!(!rig.node("a").has_on_disk(digest).await, "{len} bytes");
             }
         }
     }

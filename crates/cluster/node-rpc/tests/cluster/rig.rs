@@ -2,10 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_access::{AccessRules, Gate};
 use bbb_bucket::{Bucket, BucketSettings, Objects, faulty::Faulty};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
-use bbb_grpc::{Budgets, Port, Services, Settings};
+use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, Introduce as _, KeyRing, Member, MemberId, NodeTls, Properties};
 use bbb_node_rpc::{
@@ -14,11 +15,12 @@ use bbb_node_rpc::{
     assets::SharedAssets,
     work::{ClusterDispatch, PeerTransport, Work, WorkServer, WorkService, WorkSettings},
 };
+use bbb_port::Port;
 use bbb_reapi::proto::asset::fetch_server::FetchServer;
 use bbb_store::{
     ActionCache, BackingStore, Cas, Instances, Stores, TreeCache, Trees, Wanted, conformance,
 };
-use bbb_tiers::{Tiered, TieredSettings, Upstream, WriteBackQueue, WriteBackSettings};
+use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use object_store::{ObjectStore as _, ObjectStoreExt as _, memory::InMemory};
@@ -44,8 +46,8 @@ pub(crate) struct Rig {
 
 pub(crate) struct Node {
     pub(crate) member: Member,
-    pub(crate) tiered: Arc<Tiered>,
-    pub(crate) near: Arc<Disk>,
+    pub(crate) tiers: Arc<Tiers>,
+    pub(crate) disk: Arc<Disk>,
     pub(crate) bucket: Arc<Bucket>,
     pub(crate) faulty: Arc<Faulty<InMemory>>,
     pub(crate) peers: Arc<PeerTier>,
@@ -127,7 +129,7 @@ impl Rig {
     }
 
     /// Has a node believe that another owns everything.
-    pub(crate) fn leave_it_to(&self, of: &str, owner: &str) {
+    pub(crate) fn cede_ownership(&self, of: &str, owner: &str) {
         let of = self.node(of);
         let owner = self.node(owner);
         let mut me = of.member.clone();
@@ -205,8 +207,8 @@ impl Node {
 
         let faulty = Arc::new(Faulty::new(Arc::clone(objects), 7));
         let bucket = bucket(&faulty, &group);
-        let settings = DiskSettings::new(dir.path().join("near"), 1 << 30);
-        let near = Disk::open(settings, &group).unwrap();
+        let settings = DiskSettings::new(dir.path().join("disk"), 1 << 30);
+        let disk = Disk::open(settings, &group).unwrap();
         let tls = NodeTls::new(&KeyRing::open("test")).unwrap();
         let connections =
             Connections::with_bounds(tls.client(), NodeTls::server_name(), bounds, &group);
@@ -226,7 +228,7 @@ impl Node {
             Arc::clone(&writers),
             &group,
         );
-        let tiered = tiered(&near, &peers, write_back, &group).await;
+        let tiers = tiers(&disk, &peers, write_back, &group).await;
         let mark = bucket.publish_mark(&group).await.unwrap();
         until(|| bucket.stats().list > 0).await;
         let heads_at_start = bucket.stats().head;
@@ -235,15 +237,15 @@ impl Node {
             Introductions::new(Arc::clone(&bucket), mark, own, connections, writers);
 
         let service =
-            NodeService::new(near.clone(), Arc::clone(&peers), Arc::clone(&introductions));
-        let tiered = Arc::new(tiered);
+            NodeService::new(disk.clone(), Arc::clone(&peers), Arc::clone(&introductions));
+        let tiers = Arc::new(tiers);
         let fetches = FetchServer::from_arc(Arc::clone(&origin));
-        let port = port(&tiered, &near, (service, work_service, fetches), &tls);
+        let port = port(&tiers, &disk, (service, work_service, fetches), &tls);
         port.serve(listener, &group);
         Self {
             member,
-            tiered,
-            near,
+            tiers,
+            disk,
             bucket,
             faulty,
             peers,
@@ -261,12 +263,12 @@ impl Node {
 
     /// Its blobs, as its clients see them.
     pub(crate) fn cas(&self) -> Arc<dyn Cas> {
-        self.tiered.cas(&instance())
+        self.tiers.cas(&instance())
     }
 
     /// Its results, as its clients see them.
     pub(crate) fn results(&self) -> Arc<dyn ActionCache> {
-        self.peers.with_pending_results(&instance(), self.tiered.action_cache(&instance()))
+        self.peers.with_pending_results(&instance(), self.tiers.action_cache(&instance()))
     }
 
     /// Writes a blob and waits until its hints are delivered or dropped. On a busy machine the
@@ -312,14 +314,14 @@ impl Node {
     }
 
     /// Whether a blob is on the disk here.
-    pub(crate) async fn holds(&self, digest: Digest) -> bool {
-        self.near.cas(&instance()).find_missing(&[digest]).await.unwrap().is_empty()
+    pub(crate) async fn has_on_disk(&self, digest: Digest) -> bool {
+        self.disk.cas(&instance()).find_missing(&[digest]).await.unwrap().is_empty()
     }
 
     /// Waits until a blob is on disk. A read completes before the blob is cached.
     pub(crate) async fn keeps(&self, digest: Digest) {
         let keeping = async {
-            while !self.holds(digest).await {
+            while !self.has_on_disk(digest).await {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
@@ -332,60 +334,62 @@ impl Node {
 }
 
 /// Builds a node's store: the local disk in front of both routes of the peer tier.
-async fn tiered(
-    near: &Arc<Disk>,
+async fn tiers(
+    disk: &Arc<Disk>,
     peers: &Arc<PeerTier>,
     write_back: bool,
     group: &TaskGroup,
-) -> Tiered {
-    let settings = TieredSettings { buffer_bytes: 64 << 20, ..TieredSettings::default() };
+) -> Tiers {
+    let settings = TiersSettings { buffer_bytes: 64 << 20, ..TiersSettings::default() };
     let queue =
         if write_back { WriteBackSettings::default() } else { WriteBackSettings::leftovers() };
-    let queue = WriteBackQueue::open(queue, near.write_back_queue().await.unwrap()).await.unwrap();
+    let queue = WriteBackQueue::open(queue, disk.write_back_queue().await.unwrap()).await.unwrap();
     let upstream = Upstream::Cluster(peers.clone());
-    let tiered = Tiered::start(&settings, near.clone(), upstream, queue, group);
-    if let Some(pending) = tiered.pending_entries() {
+    let tiers = Tiers::start(&settings, disk.clone(), upstream, queue, group);
+    if let Some(pending) = tiers.pending_entries() {
         peers.share_pending(pending, group);
     }
-    tiered
+    tiers
 }
 
 fn port(
-    tiered: &Arc<Tiered>,
-    near: &Arc<Disk>,
+    tiers: &Arc<Tiers>,
+    disk: &Arc<Disk>,
     (service, work, fetches): (NodeServer<NodeService>, WorkServer, FetchServer<Origin>),
     tls: &NodeTls,
 ) -> Port {
     let settings = Settings {
         client_results: true,
         exec_enabled: false,
-        access: bbb_grpc::AccessRules::default(),
         tracker: Default::default(),
         max_blob_bytes: MAX_BLOB_BYTES,
     };
-    let for_clients = Arc::clone(tiered);
-    let for_peers = Arc::clone(tiered);
-    let near = Arc::clone(near);
+    let for_clients = Arc::clone(tiers);
+    let for_peers = Arc::clone(tiers);
+    let disk = Arc::clone(disk);
     let clients = instances(move |name| BackingStore {
         cas: for_clients.cas(name),
         results: for_clients.action_cache(name),
     });
     let peers = instances(move |name| for_peers.for_peers(name));
-    let near = instances(move |name| BackingStore {
-        cas: near.cas(name),
-        results: near.action_cache(name),
+    let disk = instances(move |name| BackingStore {
+        cas: disk.cas(name),
+        results: disk.action_cache(name),
     });
     // Separate budgets, so that nodes that wait for each other cannot deadlock.
-    let [clients_budget, peers_budget, near_budget] =
+    let [clients_budget, peers_budget, disk_budget] =
         [(); 3].map(|()| Budgets::new(64 << 20, 64 << 20));
-    let near = Services::for_nodes_local(MAX_BLOB_BYTES, &near_budget, near);
-    let nodes = Services::for_nodes(MAX_BLOB_BYTES, &peers_budget, peers, None)
+    let disk = Services::for_nodes_local(MAX_BLOB_BYTES, &disk_budget, Gate::for_nodes(disk));
+    let nodes = Services::for_nodes(MAX_BLOB_BYTES, &peers_budget, Gate::for_nodes(peers), None)
         .with_service(service)
         .with_service(work)
         .with_service(fetches)
-        .with_services_under("/near", near);
-    Port::new(256 << 20, Services::new(settings, &clients_budget, clients))
-        .with_nodes(nodes, tls.server())
+        .with_services_under("/near", disk);
+    Port::new(
+        256 << 20,
+        Services::new(settings, &clients_budget, Gate::new(AccessRules::default(), clients)),
+    )
+    .with_nodes(nodes, tls.server())
 }
 
 fn instances(

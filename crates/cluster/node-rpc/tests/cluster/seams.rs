@@ -11,8 +11,8 @@ async fn cluster_passes_the_storage_conformance_suites() {
     let rig = Rig::of(&["a", "b", "c"]).await;
     let [one, other] = ["", "a/b"].map(|name| {
         let name = name.parse().unwrap();
-        let tiered = &rig.node("b").tiered;
-        (tiered.cas(&name), tiered.action_cache(&name))
+        let tiers = &rig.node("b").tiers;
+        (tiers.cas(&name), tiers.action_cache(&name))
     });
     conformance::cas(Arc::clone(&one.0)).await;
     conformance::action_cache(Arc::clone(&one.1)).await;

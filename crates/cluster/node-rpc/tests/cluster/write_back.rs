@@ -36,7 +36,7 @@ async fn serves(node: &Node, blobs: &[(Digest, Bytes)]) {
     let digests: Vec<Digest> = blobs.iter().map(|blob| blob.0).chain([absent]).collect();
     assert_eq!(node.cas().find_missing(&digests).await.unwrap(), [absent], "on {}", node.name());
     join_all(blobs.iter().map(|blob| node.read(blob))).await;
-    let files = node.tiered.local_files(&instance());
+    let files = node.tiers.local_files(&instance());
     for (digest, _) in blobs {
         files.pin(*digest, false).await.unwrap();
     }
@@ -62,7 +62,7 @@ async fn every_node_serves_pending_blobs_whoever_owns_them() {
     for name in ["c", "b", "a"] {
         serves(rig.node(name), &blobs).await;
     }
-    assert_eq!(rig.node("a").tiered.waiting().blobs, blobs.len());
+    assert_eq!(rig.node("a").tiers.waiting().blobs, blobs.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -131,7 +131,7 @@ async fn result_is_kept_if_its_blob_is_pending_on_another_node() {
     let digest = Some(output.0.to_proto());
     let output_files = vec![OutputFile { path: "out".into(), digest, ..OutputFile::default() }];
     b.results().put(action, ActionResult { output_files, ..result(1) }).await.unwrap();
-    until(|| b.tiered.waiting().results == 0).await;
+    until(|| b.tiers.waiting().results == 0).await;
     assert_eq!(exit_code(rig.node("c"), action).await, Some(1));
 }
 
@@ -171,7 +171,7 @@ async fn dead_writer_makes_only_reads_of_absent_blobs_fail_until_it_has_left() {
 async fn leaving_writer_writes_through() {
     let rig = with_writers(&["a"]).await;
     let a = rig.node("a");
-    rig.leave_it_to("a", "b");
+    rig.cede_ownership("a", "b");
     // The bucket is full, so a write that goes through fails.
     let is_refused = async {
         loop {

@@ -155,7 +155,7 @@ impl Core {
             flow,
             description: submission.description,
             inputs: bounded(submission.inputs),
-            blobs: submission.blobs.kept_behind(unfinished),
+            blobs: submission.blobs.for_queue_length(unfinished),
             pool: pool_id,
             queued_at: now.since_start,
             waited_before,

@@ -227,7 +227,7 @@ async fn merged_operation_is_published_under_each_id() {
 
 #[tokio::test(start_paused = true)]
 async fn worker_receives_a_heartbeat_every_second() {
-    let mut driver = Driver::new(Limits::default(), Arc::new(OwnIds));
+    let mut driver = Driver::new(Limits::default(), Arc::new(SystemIds));
     let _link = driver.attach(driver.now(), offer(1), Vec::new()).unwrap();
     let (sender, mut receiver) = mpsc::channel(8);
     let worker = *driver.orders.keys().next().unwrap();

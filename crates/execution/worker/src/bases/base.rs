@@ -6,10 +6,10 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use bbb_store::{PinnedBlob};
 use bbb_disk::{ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox::remove_tree;
+use bbb_store::PinnedBlob;
 use tokio::sync::mpsc;
 
 use crate::{inodes::UsedInodes, tree_writer::TreeWriter};
@@ -112,7 +112,7 @@ impl Base {
     /// Pins the base for an action. Returns `None` if it is being evicted or may be damaged.
     pub(crate) fn pin(self: &Arc<Self>) -> Option<PinnedBase> {
         let external_entry = &self.resources.as_ref()?.external_entry;
-        let pin = external_entry.keep().filter(|_| !external_entry.is_suspect())?;
+        let pin = external_entry.pin().filter(|_| !external_entry.is_suspect())?;
         external_entry.used();
         Some(PinnedBase { base: Arc::clone(self), _pin: pin })
     }

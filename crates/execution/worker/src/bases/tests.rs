@@ -10,7 +10,9 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_reapi::{ToProto as _, proto::reapi};
-use bbb_store::{PinnedBlob, LocalFiles, Complete, Instances, Result as Stored, Stores, TreeCache, Trees};
+use bbb_store::{
+    Complete, Instances, LocalFiles, PinnedBlob, Result as Stored, Stores, TreeCache, Trees,
+};
 use prost::Message as _;
 use tokio::sync::Semaphore;
 
@@ -378,7 +380,7 @@ async fn full_store_yields_no_base() {
     let fixture = Fixture::new(LIMIT);
     let tree = fixture.tree(&contents("x", 10)).await;
     let all = fixture.disk.external_entries().take(LIMIT - 4096, Box::new(|| {})).await.unwrap();
-    let pin = all.keep().unwrap();
+    let pin = all.pin().unwrap();
     assert!(fixture.overlay_plan(&tree).await.unwrap().is_none());
     until(|| fixture.folders() == 0 && fixture.disk.stats().external_bytes == LIMIT - 4096).await;
     drop((pin, all));

@@ -35,7 +35,7 @@ impl SpaceClaim {
             }
             let reserved_bytes = state.reservation.as_ref().map_or(0, Reservation::bytes);
             if let Some(reservation) = &mut state.reservation {
-                reservation.give_back(reserved_bytes.saturating_sub(bytes));
+                reservation.release(reserved_bytes.saturating_sub(bytes));
             }
             bytes.saturating_sub(reserved_bytes)
         };
@@ -59,7 +59,7 @@ impl SpaceClaim {
     /// Releases the space of a file that the store is about to count itself.
     pub(crate) fn hand_over(&self, bytes: u64) {
         if let Some(reservation) = &mut self.state().reservation {
-            reservation.give_back(bytes);
+            reservation.release(bytes);
         }
     }
 

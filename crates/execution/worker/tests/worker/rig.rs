@@ -18,9 +18,9 @@ use bbb_reapi::{
 };
 use bbb_sandbox::{Config, Launched, Mode};
 use bbb_scheduler::{ActionKey, AttemptId, OperationId, Outcome, Submission, Task};
-use bbb_store::{PinnedBlob, LocalFiles, 
-    Blob, Cas, CasExt as _, Complete, Content, Encoding, Error, Instances, Result, Source, Stores,
-    TreeCache, Trees, Wanted,
+use bbb_store::{
+    Blob, Cas, CasExt as _, Complete, Content, Encoding, Error, Instances, LocalFiles, PinnedBlob,
+    Result, Source, Stores, TreeCache, Trees, Wanted,
 };
 use bbb_worker::{Executor as _, Local, Report, Settings};
 use prost::Message as _;

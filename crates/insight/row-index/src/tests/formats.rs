@@ -137,7 +137,7 @@ fn manual_lists_every_column() {
             columns += " |\n";
         }
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/data.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/tables.md");
     let manual = std::fs::read_to_string(path).unwrap();
     let (text, documented) = manual.split_once(HEADING).unwrap();
     if std::env::var_os("BBB_UPDATE_DOCS").is_some() {
@@ -145,6 +145,6 @@ fn manual_lists_every_column() {
     }
     assert!(
         documented == columns,
-        "docs/data.md is outdated; run this test with BBB_UPDATE_DOCS=1"
+        "docs/reference/tables.md is outdated; run this test with BBB_UPDATE_DOCS=1"
     );
 }

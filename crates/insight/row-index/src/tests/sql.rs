@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::rig::*;
-use crate::{Error, SqlAnswer};
+use crate::{Error, SqlResult};
 
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
-async fn query(rig: &Rig, text: &str) -> Result<SqlAnswer, Error> {
+async fn query(rig: &Rig, text: &str) -> Result<SqlResult, Error> {
     rig.synced().await.sql_within(text, Duration::from_secs(600)).await
 }
 

@@ -47,10 +47,10 @@ async fn stores_or_counts_every_row_across_an_outage() {
         let failing = Faults { loses_responses: true.into(), ..Faults::default() };
         let (faults, recorder, row_writer) = start(&rig, failing, max_queued_bytes);
         build_for_a_minute(&recorder).await;
-        assert!(row_writer.is_behind().is_some());
+        assert!(row_writer.backlog_warning().is_some());
         faults.loses_responses.store(false, SeqCst);
         sleep(10 * SECOND).await;
-        assert_eq!(row_writer.is_behind(), None);
+        assert_eq!(row_writer.backlog_warning(), None);
         assert_eq!(recorder.dropped_total() > 0, drops);
         assert_eq!(rig.count(RowTable::Actions).await + recorder.dropped_total(), 200);
     }

@@ -8,7 +8,7 @@ mod simulation;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
-use bbb_row_archive::{Day, Journal, Store};
+use bbb_row_archive::{Day, RowArchive, RowWriter};
 use bbb_row_index::Compactor;
 use bbb_rows::{Recorder, Timestamp};
 use object_store::local::LocalFileSystem;
@@ -27,7 +27,7 @@ async fn main() -> Result<()> {
     let days: i64 = days.parse()?;
     let actions: u64 = actions.parse()?;
     std::fs::create_dir_all(folder)?;
-    let store = Store::new(Arc::new(LocalFileSystem::new_with_prefix(folder)?));
+    let store = RowArchive::new(Arc::new(LocalFileSystem::new_with_prefix(folder)?));
     let compactor = Compactor::new(store.clone());
     let builds = (actions / 500).max(actions.isqrt()).max(1);
     let mut simulation = Simulation::new(0, builds, actions / builds);
@@ -42,10 +42,10 @@ async fn main() -> Result<()> {
         let rows = hours.flat_map(|hour| simulation.hour(hour));
         compactor.import(Day(day), rows.filter(|row| Day::of(row.ts()).0 == day)).await?;
     }
-    let journal = Journal::new(store, Recorder::off(), usize::MAX);
+    let row_writer = RowWriter::new(store, Recorder::off(), usize::MAX);
     for rows in simulation.hour(last_hour).chunks(SEGMENT_ROWS) {
-        journal.append(rows.to_vec()).await;
-        journal.flush().await?;
+        row_writer.append(rows.to_vec()).await;
+        row_writer.flush().await?;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use bbb_rows::{
-    ActionRow, BuildStatus, ConflictRow, EntryKind, EvictionReason, EvictionRow, Fact,
+    ActionRow, AnyRow, BuildStatus, ConflictRow, EntryKind, EvictionReason, EvictionRow,
     InvocationRow, MissReason, Outcome, Peer, PoolRow, TestRow, TestStatus, Tier, Timestamp,
     TransferRow,
 };
@@ -81,7 +81,7 @@ pub(crate) struct Simulation {
     targets: Vec<Target>,
     /// When each slot becomes free, and its number.
     slots: BinaryHeap<Reverse<(u64, u64)>>,
-    rows: Vec<Fact>,
+    rows: Vec<AnyRow>,
 }
 
 struct Target {
@@ -150,7 +150,7 @@ impl Simulation {
     }
 
     /// The rows of the builds that start in an hour since 1970.
-    pub(crate) fn hour(&mut self, hour: i64) -> Vec<Fact> {
+    pub(crate) fn hour(&mut self, hour: i64) -> Vec<AnyRow> {
         let weekday = if (hour / 24 + 3) % 7 < 5 { 1.28 } else { 0.3 };
         let share = weekday * f64::from(DAILY_LOAD[hour as usize % 24]) / 100.0;
         let count =

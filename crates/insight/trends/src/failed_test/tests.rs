@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bbb_lifecycle::TaskGroup;
 use bbb_row_index::Index;
-use bbb_rows::{BuildStatus, Fact, InvocationRow, TestRow, TestStatus, Timestamp};
+use bbb_rows::{AnyRow, BuildStatus, InvocationRow, TestRow, TestStatus, Timestamp};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
@@ -44,7 +44,7 @@ struct SimulatedTeam {
     flakiness: [f64; TESTS],
     /// For each commit, the tests that it breaks.
     main: Vec<[bool; TESTS]>,
-    rows: Vec<Fact>,
+    rows: Vec<AnyRow>,
     results: Vec<TestRow>,
     /// With the test's number, and when its build ended.
     failures: Vec<(FailedTest, usize, Cause, Timestamp)>,
@@ -145,7 +145,7 @@ impl SimulatedTeam {
         let ts = Timestamp(self.now_us + self.random.random_range(1..15) * MINUTE_US);
         let causes: Vec<_> = (0..TESTS).filter_map(|test| self.run(&checkout, test, ts)).collect();
         let build = checkout.build.clone();
-        self.rows.push(Fact::from(InvocationRow {
+        self.rows.push(AnyRow::from(InvocationRow {
             ts,
             invocation: build.id,
             started: build.started,
@@ -228,7 +228,7 @@ impl SimulatedTeam {
     async fn findings(&self) -> Vec<Vec<Finding>> {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("test");
-        let rows = self.rows.iter().cloned().chain(self.results.iter().cloned().map(Fact::from));
+        let rows = self.rows.iter().cloned().chain(self.results.iter().cloned().map(AnyRow::from));
         let index =
             Index::with_rows(folder.path(), rows.collect::<Vec<_>>(), &tasks).await.unwrap();
         let (failures, results) = (self.failures.clone(), self.results.clone());

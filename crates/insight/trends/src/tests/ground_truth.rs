@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bbb_rows::{BuildStatus, Fact, Outcome, TestStatus};
+use bbb_rows::{AnyRow, BuildStatus, Outcome, TestStatus};
 
 #[derive(Default)]
 pub(super) struct GroundTruth {
@@ -20,12 +20,12 @@ pub(super) struct GroundTruth {
 }
 
 impl GroundTruth {
-    pub(super) fn add(&mut self, fact: &Fact) {
-        match fact {
-            Fact::Invocation(row) => {
+    pub(super) fn add(&mut self, row: &AnyRow) {
+        match row {
+            AnyRow::Invocation(row) => {
                 self.builds.push((row.ts.0, row.wall_us, row.status == BuildStatus::Failed));
             }
-            Fact::Test(row) if !row.cached => {
+            AnyRow::Test(row) if !row.cached => {
                 self.results.entry(row.target.clone()).or_default()
                     [usize::from(row.status != TestStatus::Passed)] += 1;
                 // The simulation repeats a test only after a flake.
@@ -36,7 +36,7 @@ impl GroundTruth {
                     self.broken_builds.insert(row.invocation.clone());
                 }
             }
-            Fact::Action(row) if row.outcome == Outcome::Executed => {
+            AnyRow::Action(row) if row.outcome == Outcome::Executed => {
                 *self.slot_us.entry(row.target.clone()).or_default() += row.exec_us;
                 self.executions.push((row.started().0 as u64 / 1000, row.exec_us.div_ceil(1000)));
             }

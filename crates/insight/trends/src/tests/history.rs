@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bbb_row_index::rollup::{Rollup, SCHEMA};
-use bbb_rows::{Fact, Table, Value};
+use bbb_rows::{AnyRow, RowTable, Value};
 use rusqlite::{Connection, params_from_iter, types};
 
 use super::simulation::{Conditions, Simulation};
@@ -16,10 +16,11 @@ pub(super) fn record(
     mut simulation: Simulation,
     period: Period,
     mut change: impl FnMut(i64, &mut Conditions),
-    mut observe: impl FnMut(&Fact),
+    mut observe: impl FnMut(&AnyRow),
 ) -> Connection {
     let db = Connection::open_in_memory().unwrap();
-    let columns: Vec<_> = Table::Invocations.columns().iter().map(|column| column.name).collect();
+    let columns: Vec<_> =
+        RowTable::Invocations.columns().iter().map(|column| column.name).collect();
     let indexes = "CREATE INDEX by_end ON builds (ts); CREATE INDEX by_id ON builds (invocation)";
     db.execute_batch(&format!(
         "BEGIN; CREATE TABLE builds ({}); {indexes}; {SCHEMA}",
@@ -36,7 +37,7 @@ pub(super) fn record(
         for row in rows.filter(|row| row.ts().0 / DAY_US <= period.to.0) {
             observe(&row);
             rollups.entry(row.ts().0 / DAY_US).or_default().add(&row);
-            if let Fact::Invocation(_) = row {
+            if let AnyRow::Invocation(_) = row {
                 let values = (0..columns.len()).map(|at| to_sql(row.get(at)));
                 db.prepare_cached(&insert).unwrap().execute(params_from_iter(values)).unwrap();
             }

@@ -3,7 +3,7 @@
 use bbb_lifecycle::TaskGroup;
 use bbb_row_index::Index;
 use bbb_rows::{
-    ActionRow, BuildStatus, ConflictRow, EntryKind, EvictionRow, Fact, InvocationRow, MissReason,
+    ActionRow, AnyRow, BuildStatus, ConflictRow, EntryKind, EvictionRow, InvocationRow, MissReason,
     Outcome, Peer, PoolRow, TestRow, TestStatus, Timestamp, TransferRow,
 };
 use rusqlite::{Connection, Result};
@@ -20,7 +20,7 @@ const SECOND: u64 = 1_000_000;
 const TODAY: Day = Day(20_000);
 
 async fn query_index<T: Send + 'static>(
-    rows: Vec<Fact>,
+    rows: Vec<AnyRow>,
     report: fn(&Connection, Period) -> Result<T>,
 ) -> T {
     let folder = tempfile::tempdir().unwrap();
@@ -194,7 +194,7 @@ async fn a_worker_is_not_slow_for_one_long_action_or_for_its_pool() {
         ("slow", "", 9, 50),
     ] {
         let row = ActionRow { worker: worker.into(), pool: pool.into(), ..ran("", "", seconds) };
-        rows.extend(vec![Fact::from(row); count]);
+        rows.extend(vec![AnyRow::from(row); count]);
     }
     let saved = query_index(rows, |db, period| savings::report(db, period, None)).await.savings;
     let subjects: Vec<_> = saved.into_iter().map(|it| it.subject).collect();
@@ -204,7 +204,7 @@ async fn a_worker_is_not_slow_for_one_long_action_or_for_its_pool() {
 #[tokio::test]
 async fn ranks_tests_by_failures_time_and_timeout() {
     let passed = |target| tested("a", target, TestStatus::Passed);
-    let mut rows = vec![Fact::from(passed("//:steady")); 20];
+    let mut rows = vec![AnyRow::from(passed("//:steady")); 20];
     rows.push(TestRow { cached: true, duration_us: 900 * SECOND, ..passed("//:steady") }.into());
     rows.push(
         TestRow { duration_us: 50 * SECOND, timeout_us: 60 * SECOND, ..passed("//:slow") }.into(),
@@ -303,8 +303,9 @@ async fn costs_of_groups_add_up_and_savings_follow_their_method() {
 #[tokio::test]
 async fn an_action_holds_its_slot_until_it_ends() {
     // Spread evenly, this work would fit into 9 slots. The twelfth action cannot share one.
-    let burst =
-        |number: i64| vec![Fact::from(ActionRow { ts: at(number * 1800), ..ran("", "", 30) }); 12];
+    let burst = |number: i64| {
+        vec![AnyRow::from(ActionRow { ts: at(number * 1800), ..ran("", "", 30) }); 12]
+    };
     let needed = query_index((0..20).flat_map(burst).collect(), |db, period| {
         let needed = |wait| capacity::report(db, period, Wait(wait * SECOND), None).unwrap();
         Ok([10, 30, 60].map(|wait| needed(wait).pools[0].load.slots_needed))

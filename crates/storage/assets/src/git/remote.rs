@@ -10,7 +10,7 @@ use url::{Host, Url};
 use super::revision::Revision;
 use crate::{
     Origins,
-    failure::{Failed, Failure},
+    failure::{Failure, FetchStatus},
     origin::{OriginResponse, Route},
     redirects::follow,
     retry::{AttemptError, Retries, status_error},
@@ -39,7 +39,10 @@ impl Remote {
         retry_deadline: Instant,
     ) -> Result<Self, Failure> {
         if url.query().is_some() {
-            return Err(Failure::new(Failed::Aborted, "a repository URL must not have a query"));
+            return Err(Failure::new(
+                FetchStatus::Aborted,
+                "a repository URL must not have a query",
+            ));
         }
         let mut retries = Retries::new(url, origins.timeouts(), retry_deadline);
         loop {
@@ -76,7 +79,7 @@ impl Remote {
         }
         let Some(path) = final_url.path().strip_suffix("/info/refs").map(str::to_owned) else {
             return Err(AttemptError::permanent(
-                Failed::Aborted,
+                FetchStatus::Aborted,
                 "the server redirects to a URL that is not a repository",
             ));
         };
@@ -88,7 +91,7 @@ impl Remote {
             == Some("application/x-git-upload-pack-advertisement");
         if !is_smart && !is_list_of_refs(&start) {
             return Err(AttemptError::permanent(
-                Failed::NotFound,
+                FetchStatus::NotFound,
                 "the URL is not a git repository",
             ));
         }
@@ -107,7 +110,7 @@ impl Remote {
             // The server's format is known only with protocol version 2.
             Some(format) if self.is_v2 && format != self.object_format => {
                 let what = format!("the repository has no {format} commits");
-                Err(Failure::new(Failed::NotFound, what))
+                Err(Failure::new(FetchStatus::NotFound, what))
             }
             format => Ok(format.unwrap_or(self.object_format)),
         }
@@ -123,7 +126,7 @@ impl Remote {
         let scheme = self.url.scheme();
         if scheme != "https" && !origins.is_listed(&self.url, &route) {
             let what = "git requires https, except for hosts that --fetch_allow lists";
-            return Err(Failure::new(Failed::Denied, what));
+            return Err(Failure::new(FetchStatus::Denied, what));
         }
         let mut settings = vec![(format!("protocol.{scheme}.allow"), "always".to_owned())];
         let proxy = match &route {
@@ -153,7 +156,7 @@ impl Remote {
     fn pinned(&self, addresses: &[SocketAddr]) -> Result<Option<String>, Failure> {
         let Some(Host::Domain(host)) = self.url.host() else { return Ok(None) };
         if addresses.is_empty() {
-            return Err(Failure::new(Failed::Aborted, format!("{host} has no address")));
+            return Err(Failure::new(FetchStatus::Aborted, format!("{host} has no address")));
         }
         let addresses = addresses.iter().map(|address| match address.ip() {
             IpAddr::V4(v4) => v4.to_string(),

@@ -94,11 +94,11 @@ impl Revision {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AssetUri, Kind};
+    use crate::{AssetKind, AssetUri};
 
     fn of(pairs: &[(&str, &str)]) -> Result<Revision, Invalid> {
         let uris = [AssetUri::parse("uris", "https://a/x").unwrap()];
-        let qualifiers = Qualifiers::parse(Kind::Directory, &uris, pairs.iter().copied());
+        let qualifiers = Qualifiers::parse(AssetKind::Directory, &uris, pairs.iter().copied());
         Revision::of(&qualifiers.unwrap())
     }
 

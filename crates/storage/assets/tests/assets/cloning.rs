@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use bbb_assets::{Failed, FetchError, Found, Kind};
+use bbb_assets::{AssetKind, FetchError, FetchStatus, Found};
 use bbb_digest::{Digest, Function};
 use bbb_reapi::Directory;
 use bbb_store::CasExt as _;
@@ -21,12 +21,14 @@ use crate::{
 use repository::{Repository, dumb_server, serve_git, smart_server};
 
 async fn fetch(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> Result<Found, FetchError> {
-    rig.assets.fetch(rig::fetch_request_of(Kind::Directory, &[url], pairs), SystemTime::now()).await
+    rig.assets
+        .fetch(rig::fetch_request_of(AssetKind::Directory, &[url], pairs), SystemTime::now())
+        .await
 }
 
-async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (Failed, String) {
+async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (FetchStatus, String) {
     match fetch(rig, url, pairs).await {
-        Err(FetchError::Outside { failed, what, .. }) => (failed, what),
+        Err(FetchError::Upstream { failed, what, .. }) => (failed, what),
         other => panic!("fetched {url}: {other:?}"),
     }
 }
@@ -103,7 +105,7 @@ async fn fetches_over_dumb_http() {
     }
     for pair in [("vcs.commit", &*"0123456789".repeat(4)), ("vcs.branch", "none")] {
         let (failed, what) = failure(&rig, &server.url("/it.git/"), &[pair]).await;
-        assert_eq!(failed, Failed::NotFound, "{what}");
+        assert_eq!(failed, FetchStatus::NotFound, "{what}");
     }
 }
 
@@ -136,7 +138,7 @@ async fn missing_repository_revision_or_directory_is_not_found() {
     ] {
         let (failed, what) =
             failure(&rig, url, &[pair, ("resource_type", "application/x-git")]).await;
-        assert_eq!(failed, Failed::NotFound, "{what}");
+        assert_eq!(failed, FetchStatus::NotFound, "{what}");
         assert!(what.contains(message), "{what}");
     }
     assert_eq!((rig.counts().1, rig.counts().2), (0, 0));
@@ -164,7 +166,7 @@ async fn commit_must_be_on_the_named_branch() {
                 }
                 None => {
                     let (failed, what) = failure(&rig, &server.url("/it.git"), &pairs).await;
-                    assert_eq!(failed, Failed::NotFound, "{pairs:?}: {what}");
+                    assert_eq!(failed, FetchStatus::NotFound, "{pairs:?}: {what}");
                 }
             }
         }
@@ -194,7 +196,7 @@ async fn commit_is_refetched_only_if_the_record_is_too_old() {
     let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
     let mut request = rig::fetch_request_of(
-        Kind::Directory,
+        AssetKind::Directory,
         &[&server.url("/it.git")],
         &[("vcs.commit", &repository.first)],
     );
@@ -214,7 +216,7 @@ async fn git_connects_only_to_permitted_addresses() {
     let server = smart_server(repository.root()).await;
     let branch = [("vcs.branch", "main")];
     let (failed, what) = failure(&Rig::new(&[]), &server.url("/it.git"), &branch).await;
-    assert_eq!(failed, Failed::Denied, "{what}");
+    assert_eq!(failed, FetchStatus::Denied, "{what}");
     assert_eq!(server.requests().len(), 0);
     // Only the test's resolver knows this name, so git must have been given the address.
     let everywhere = rig::resolve_all_to([127, 0, 0, 1].into());
@@ -265,7 +267,7 @@ async fn git_fetch_retries_and_leaves_time_for_other_urls() {
     let rig = Rig::new(LOOPBACK);
     let urls = [silent.url("/it.git"), busy.url("/it.git")];
     let urls = urls.each_ref().map(String::as_str);
-    let mut request = rig::fetch_request_of(Kind::Directory, &urls, &[("vcs.branch", "main")]);
+    let mut request = rig::fetch_request_of(AssetKind::Directory, &urls, &[("vcs.branch", "main")]);
     request.timeout = Some(Duration::from_secs(4));
     let found = rig.find_or_fetch(request).await.unwrap();
     assert_eq!((found.uri, tree(&rig, found.content).await), (1, SECOND.map(str::to_owned).into()));
@@ -298,7 +300,7 @@ async fn git_is_killed_on_timeout() {
     .await;
     let rig = Rig::new(LOOPBACK);
     let mut fetch = rig::fetch_request_of(
-        Kind::Directory,
+        AssetKind::Directory,
         &[&server.url("/it.git")],
         &[("vcs.branch", "main")],
     );
@@ -313,7 +315,10 @@ async fn git_is_killed_on_timeout() {
     };
     let (ended, ()) = tokio::join!(rig.assets.fetch(fetch, SystemTime::now()), started);
     let error = ended.unwrap_err();
-    assert!(matches!(error, FetchError::Outside { failed: Failed::TooLate, .. }), "{error:?}");
+    assert!(
+        matches!(error, FetchError::Upstream { failed: FetchStatus::TimedOut, .. }),
+        "{error:?}"
+    );
     assert!(began.elapsed() < Duration::from_secs(20));
     wait_for_cleanup(&rig).await;
 }

@@ -13,8 +13,8 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bbb_assets::{
-    AssetUri, Assets, Failed, Fetch, FetchError, FetchPolicy, Found, Kind, Origins, Qualifiers,
-    Resolver, Timeouts,
+    AssetKind, AssetUri, Assets, Fetch, FetchError, FetchPolicy, FetchStatus, Found, Origins,
+    Qualifiers, Resolver, Timeouts,
 };
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
@@ -212,15 +212,19 @@ impl Rig {
         let tasks = TaskGroup::new("assets");
         let disk =
             Disk::open(DiskSettings::new(folder.path().join("store"), 64 << 20), &tasks).unwrap();
-        let near = Arc::clone(&disk);
+        let local = Arc::clone(&disk);
         let instances = Arc::new(Instances::new(move |name| {
-            let cas = near.cas(name);
+            let cas = local.cas(name);
             let cache = Arc::new(TreeCache::new(1 << 20));
             let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), cache));
-            Stores { cas, action_cache: near.action_cache(name), records: near.records(name), trees }
+            Stores {
+                cas,
+                action_cache: local.action_cache(name),
+                records: local.records(name),
+                trees,
+            }
         }));
         let stores = instances.get(&InstanceName::default());
-        let near = Arc::clone(&disk);
         let assets = Assets::new(
             instances,
             Arc::clone(&disk),
@@ -247,10 +251,14 @@ impl Rig {
         }
     }
 
-    /// Runs a fetch that must fail with `FetchError::Outside`, and returns its status and message.
-    pub(crate) async fn failure(&self, uris: &[&str], pairs: &[(&str, &str)]) -> (Failed, String) {
+    /// Runs a fetch that must fail with `FetchError::Upstream`, and returns its status and message.
+    pub(crate) async fn failure(
+        &self,
+        uris: &[&str],
+        pairs: &[(&str, &str)],
+    ) -> (FetchStatus, String) {
         match self.fetch(uris, pairs).await {
-            Err(FetchError::Outside { failed, what, .. }) => (failed, what),
+            Err(FetchError::Upstream { failed, what, .. }) => (failed, what),
             other => panic!("fetched {uris:?}: {other:?}"),
         }
     }
@@ -298,10 +306,10 @@ fn short_backoff() -> Timeouts {
 }
 
 pub(crate) fn fetch_request(uris: &[&str], pairs: &[(&str, &str)]) -> Fetch {
-    fetch_request_of(Kind::Blob, uris, pairs)
+    fetch_request_of(AssetKind::Blob, uris, pairs)
 }
 
-pub(crate) fn fetch_request_of(kind: Kind, uris: &[&str], pairs: &[(&str, &str)]) -> Fetch {
+pub(crate) fn fetch_request_of(kind: AssetKind, uris: &[&str], pairs: &[(&str, &str)]) -> Fetch {
     let uris: Vec<AssetUri> =
         uris.iter().map(|uri| AssetUri::parse("uris", uri).unwrap()).collect();
     let qualifiers = Qualifiers::parse(kind, &uris, pairs.iter().copied()).unwrap();

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, time::SystemTime};
 
-use bbb_assets::{Failed, FetchError, Found, Kind};
+use bbb_assets::{AssetKind, FetchError, FetchStatus, Found};
 use bbb_digest::{Digest, Function};
 use bbb_reapi::Directory;
 use bbb_store::CasExt as _;
@@ -59,12 +59,12 @@ fn big() -> Vec<u8> {
 }
 
 async fn fetch(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> Result<Found, FetchError> {
-    rig.assets.fetch(fetch_request_of(Kind::Directory, &[url], pairs), SystemTime::now()).await
+    rig.assets.fetch(fetch_request_of(AssetKind::Directory, &[url], pairs), SystemTime::now()).await
 }
 
-async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (Failed, String) {
+async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (FetchStatus, String) {
     match fetch(rig, url, pairs).await {
-        Err(FetchError::Outside { failed, what, .. }) => (failed, what),
+        Err(FetchError::Upstream { failed, what, .. }) => (failed, what),
         other => panic!("fetched {url}: {other:?}"),
     }
 }
@@ -151,7 +151,7 @@ async fn directory_qualifier_selects_a_subdirectory() {
         ("/z", "absolute"),
     ] {
         let (failed, what) = failure(&rig, &url, &[("directory", part)]).await;
-        assert_eq!(failed, Failed::NotFound);
+        assert_eq!(failed, FetchStatus::NotFound);
         assert!(what.contains(message), "{what}");
     }
 }
@@ -170,10 +170,10 @@ async fn bad_archives_fail_and_leave_no_record() {
     let server = Server::files(&files).await;
     let rig = Rig::new(LOOPBACK);
     for (path, expected, message) in [
-        ("/evil", Failed::Aborted, "the entry \"../evil\" has a path with '..'"),
-        ("/cut", Failed::Aborted, "within the entry \"big\": it is truncated"),
-        ("/page", Failed::Aborted, "is not a supported archive"),
-        ("/full", Failed::Exhausted, "more than 4194304 bytes"),
+        ("/evil", FetchStatus::Aborted, "the entry \"../evil\" has a path with '..'"),
+        ("/cut", FetchStatus::Aborted, "within the entry \"big\": it is truncated"),
+        ("/page", FetchStatus::Aborted, "is not a supported archive"),
+        ("/full", FetchStatus::Exhausted, "more than 4194304 bytes"),
     ] {
         let (failed, what) = failure(&rig, &server.url(path), &[]).await;
         assert_eq!(failed, expected, "{what}");

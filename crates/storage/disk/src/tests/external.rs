@@ -41,7 +41,7 @@ async fn external_entries_and_blobs_share_one_lru_order() {
     assert!(
         store.is_there(blob).await && store.is_there(newest).await && count(&used_evicted) == 0
     );
-    assert!(old.keep().is_none(), "it was evicted");
+    assert!(old.pin().is_none(), "it was evicted");
     let stats = store.disk.stats();
     assert_eq!((stats.externals, stats.external_bytes), (1, 100 * KIB));
     assert_eq!(stats.taken_bytes, 1000 * KIB);
@@ -60,7 +60,7 @@ async fn external_entry_is_charged_in_blocks_and_released_on_drop() {
     let (nothing, _) = store.add_external(0).await;
     let (small, evicted) = store.add_external(5000).await;
     assert_eq!(store.disk.stats().taken_bytes, 12 * KIB);
-    let entry_pin = small.keep().unwrap();
+    let entry_pin = small.pin().unwrap();
     drop(small);
     drop(nothing);
     assert_eq!(store.disk.stats().taken_bytes, 8 * KIB, "someone keeps it");
@@ -74,7 +74,7 @@ async fn returns_full_rather_than_evicting_a_pinned_external_entry() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
     let (external_entry, evicted) = store.add_external(600 * KIB).await;
-    let entry_pin = [external_entry.keep().unwrap(), external_entry.keep().unwrap()];
+    let entry_pin = [external_entry.pin().unwrap(), external_entry.pin().unwrap()];
     for _ in 0..10 {
         store.put(300 * KIB as usize).await;
     }
@@ -112,7 +112,7 @@ async fn blobs_pinned_by_an_external_entry_keep_their_lru_position() {
     let on_evict = Box::new(move || drop(on_evict.lock().unwrap().take()));
     let external_entry = external_entries.take(4 * KIB, on_evict).await.unwrap();
     let newer = store.put(100 * KIB as usize).await;
-    let entry_pin = external_entry.keep().unwrap();
+    let entry_pin = external_entry.pin().unwrap();
     let reserved = store.disk.reserve(500 * KIB).await.unwrap();
     assert!(!store.is_there(newer).await, "all that is older is in use");
     assert!(store.disk.reserve(100 * KIB).await.is_err());
@@ -158,7 +158,7 @@ async fn dropping_an_external_entry_releases_its_pins() {
     let pin = store.disk.local_files(&InstanceName::default()).pin(digest, false).await.unwrap();
     let external_entry =
         store.disk.external_entries().take(1, Box::new(move || drop(pin))).await.unwrap();
-    let entry_pin = external_entry.keep().unwrap();
+    let entry_pin = external_entry.pin().unwrap();
     drop(external_entry);
     drop(entry_pin);
     store.disk.reserve(1000 * KIB).await.unwrap();
@@ -185,7 +185,7 @@ async fn accounting_is_exact_with_concurrent_external_entries_and_writers() {
                 let taken = store.disk.external_entries().take(64 * KIB, Box::new(on_evict)).await;
                 let external_entry = taken.unwrap();
                 there.fetch_add(1, Ordering::Relaxed);
-                let entry_pin = external_entry.keep();
+                let entry_pin = external_entry.pin();
                 store.put(((number + round) % 10 * 10 * KIB) as usize + 1).await;
                 drop(entry_pin);
                 external_entry.used();
@@ -230,12 +230,12 @@ async fn reservation_grows_and_shrinks() {
     reservation.absorb(external_entries.reserve(100 * KIB).await.unwrap());
     assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (700 * KIB, 1000 * KIB));
     assert!(store.is_there(blob).await);
-    reservation.give_back(200 * KIB);
+    reservation.release(200 * KIB);
     assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (500 * KIB, 800 * KIB));
     reservation.absorb(external_entries.reserve(500 * KIB).await.unwrap());
     assert!(!store.is_there(blob).await, "it has made room");
     assert!(matches!(external_entries.reserve(1).await, Err(Error::Full { .. })));
-    reservation.give_back(u64::MAX);
+    reservation.release(u64::MAX);
     assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (0, 0));
     drop(reservation);
     assert_eq!(store.disk.stats().taken_bytes, 0);

@@ -19,7 +19,7 @@ pub struct CachedPages {
 
 impl Trees {
     /// The pages that were kept for `root`. Counts as a use of the cached tree.
-    pub fn kept_pages(&self, root: Digest) -> Option<Arc<CachedPages>> {
+    pub fn cached_pages(&self, root: Digest) -> Option<Arc<CachedPages>> {
         self.cache.index.find_and_retain(&self.instance, root)?;
         self.cache.index.pages(&self.instance, root)
     }
@@ -31,10 +31,10 @@ impl Trees {
     }
 
     /// Keeps pages from [`Self::charge_page`] until `root` is evicted, if there is memory for the list of their directories.
-    pub async fn keep_pages(&self, root: Digest, pages: Vec<Bytes>, directories: Vec<Digest>) {
+    pub async fn cache_pages(&self, root: Digest, pages: Vec<Bytes>, directories: Vec<Digest>) {
         if let Some(memory) = self.reserve_now(size_of_val(&*directories)).await {
             let cached = CachedPages { pages, directories, _directories_memory: memory };
-            self.cache.index.keep_pages(&self.instance, root, Arc::new(cached));
+            self.cache.index.cache_pages(&self.instance, root, Arc::new(cached));
         }
     }
 

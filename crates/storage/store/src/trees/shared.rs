@@ -79,7 +79,7 @@ impl SubtreeIndex {
     }
 
     /// Stores the pages of a root, if it is still retained.
-    pub(super) fn keep_pages(
+    pub(super) fn cache_pages(
         &self,
         instance: &InstanceName,
         root: Digest,

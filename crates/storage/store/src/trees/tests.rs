@@ -167,20 +167,20 @@ async fn descendants_of_a_live_tree_are_not_reread() {
 }
 
 #[tokio::test]
-async fn kept_pages_take_memory_until_their_tree_is_evicted() {
+async fn cached_pages_take_memory_until_their_tree_is_evicted() {
     let (store, trees) = setup(64 << 10);
     let root = store.directory(&["file"], &[]);
     trees.subtree(root).await.unwrap();
     let free_bytes = trees.cache.memory.budget.free_bytes();
     let page = Bytes::from(vec![1; 8 << 10]);
     let pages = vec![trees.charge_page(page.clone()).await.unwrap()];
-    trees.keep_pages(root, pages, vec![root; 64]).await;
-    assert_eq!(trees.kept_pages(root).unwrap().pages, [page]);
+    trees.cache_pages(root, pages, vec![root; 64]).await;
+    assert_eq!(trees.cached_pages(root).unwrap().pages, [page]);
     let cached_bytes = (8 << 10) + 64 * size_of::<Digest>() as u64;
     assert_eq!(trees.cache.memory.budget.free_bytes(), free_bytes - cached_bytes);
     assert_eq!(trees.charge_page(vec![1; 64 << 10].into()).await, None);
     assert_idle(&trees);
-    assert!(trees.kept_pages(root).is_none());
+    assert!(trees.cached_pages(root).is_none());
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ struct Node {
     local: Arc<Disk>,
     bucket: Arc<Bucket>,
     faulty: Arc<Faulty<InMemory>>,
-    tiered: Tiered,
+    tiers: Tiers,
     group: TaskGroup,
 }
 
@@ -42,19 +42,18 @@ impl Node {
         let objects = Objects::with_parts(Arc::clone(&faulty));
         let bucket = Bucket::over(objects, settings, true, &group);
         let upstream = Upstream::Bucket(bucket.clone());
-        let tiered =
-            Tiered::start(&TieredSettings::default(), local.clone(), upstream, None, &group);
-        Self { _dir: dir, local, bucket, faulty, tiered, group }
+        let tiers = Tiers::start(&TiersSettings::default(), local.clone(), upstream, None, &group);
+        Self { _dir: dir, local, bucket, faulty, tiers, group }
     }
 
     fn cas(&self) -> Arc<dyn Cas> {
-        self.tiered.cas(&InstanceName::default())
+        self.tiers.cas(&InstanceName::default())
     }
 
     async fn conforms(&self) {
         let [one, other] = ["", "a/b"].map(|name| {
             let name = name.parse().unwrap();
-            (self.tiered.cas(&name), self.tiered.action_cache(&name))
+            (self.tiers.cas(&name), self.tiers.action_cache(&name))
         });
         conformance::cas(Arc::clone(&one.0)).await;
         conformance::action_cache(Arc::clone(&one.1)).await;
@@ -72,12 +71,12 @@ async fn conforms_over_a_bucket() {
     }
     let mut node = Node::new(&shared, 1 << 30);
     let settings = WriteBackSettings::default();
-    node.tiered =
+    node.tiers =
         start(&node.local, Upstream::Bucket(node.bucket.clone()), Some(settings), &node.group)
             .await;
     node.conforms().await;
-    until_written(&node.tiered).await;
-    assert_eq!(node.tiered.waiting().dropped, 0);
+    until_written(&node.tiers).await;
+    assert_eq!(node.tiers.waiting().dropped, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,7 +93,7 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
         blobs.push((digest, bytes));
     }
     let action = blobs[0].0;
-    let results = writer.tiered.action_cache(&InstanceName::default());
+    let results = writer.tiers.action_cache(&InstanceName::default());
     let result = ActionResult { exit_code: 7, ..ActionResult::default() };
     results.put(action, result.clone()).await.unwrap();
     drop(writer);
@@ -102,7 +101,7 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
     // With a large and with a small local cache.
     for limit_bytes in [1 << 30, 1 << 20] {
         let reader = Node::new(&shared, limit_bytes);
-        let results = reader.tiered.action_cache(&InstanceName::default());
+        let results = reader.tiers.action_cache(&InstanceName::default());
         assert_eq!(*results.get(action).await.unwrap().unwrap(), result);
         for (digest, bytes) in &blobs {
             let readers = if limit_bytes > bytes.len() as u64 { 20 } else { 2 };

@@ -284,7 +284,7 @@ pub(super) struct Rig {
     pub(super) dir: TempDir,
     pub(super) local: Arc<Disk>,
     pub(super) remote: Arc<Remote>,
-    pub(super) tiered: Tiered,
+    pub(super) tiers: Tiers,
     pub(super) cas: Arc<dyn Cas>,
     pub(super) results: Arc<dyn ActionCache>,
     pub(super) group: TaskGroup,
@@ -298,9 +298,8 @@ impl Rig {
         let group = TaskGroup::new("tiers");
         let local = disk(dir.path(), limit_bytes, &group);
         let upstream = Upstream::Bucket(Arc::new(StoresOf(backing_store_of(&remote))));
-        let tiered =
-            Tiered::start(&TieredSettings::default(), local.clone(), upstream, None, &group);
-        Self::over(dir, local, remote, tiered, group)
+        let tiers = Tiers::start(&TiersSettings::default(), local.clone(), upstream, None, &group);
+        Self::over(dir, local, remote, tiers, group)
     }
 
     /// Creates a fixture with write-back.
@@ -312,21 +311,21 @@ impl Rig {
     ) -> Self {
         let group = TaskGroup::new("tiers");
         let local = disk(dir.path(), limit_bytes, &group);
-        let tiered = tiered(&local, backing_store_of(&remote), Some(settings), &group).await;
-        Self::over(dir, local, remote, tiered, group)
+        let tiers = tiers(&local, backing_store_of(&remote), Some(settings), &group).await;
+        Self::over(dir, local, remote, tiers, group)
     }
 
     fn over(
         dir: TempDir,
         local: Arc<Disk>,
         remote: Arc<Remote>,
-        tiered: Tiered,
+        tiers: Tiers,
         group: TaskGroup,
     ) -> Self {
         let instance = InstanceName::default();
-        let cas = tiered.cas(&instance);
-        let results = tiered.action_cache(&instance);
-        Self { dir, local, remote, tiered, cas, results, group }
+        let cas = tiers.cas(&instance);
+        let results = tiers.action_cache(&instance);
+        Self { dir, local, remote, tiers, cas, results, group }
     }
 
     /// Stops without closing the disk, and returns the state for a restart.
@@ -352,12 +351,12 @@ impl Rig {
     /// The blobs as a worker gets them.
     pub(super) fn files(&self) -> Arc<dyn LocalFiles> {
         let instance = InstanceName::default();
-        self.tiered.local_files(&instance, self.local.local_files(&instance))
+        self.tiers.local_files(&instance, self.local.local_files(&instance))
     }
 
     /// Waits until no fetch runs.
     pub(super) async fn until_quiet(&self) {
-        until(|| self.tiered.fetches.len() == 0).await;
+        until(|| self.tiers.fetches.len() == 0).await;
     }
 
     /// The number of temporary files in the local cache.
@@ -377,12 +376,12 @@ impl<F: Fn(&InstanceName) -> BackingStore + Send + Sync + 'static> BackingStores
 }
 
 /// The tiers of a node that is in no cluster.
-pub(super) async fn tiered(
+pub(super) async fn tiers(
     local: &Arc<Disk>,
     backing_store: impl Fn(&InstanceName) -> BackingStore + Send + Sync + 'static,
     write_back: Option<WriteBackSettings>,
     group: &TaskGroup,
-) -> Tiered {
+) -> Tiers {
     start(local, Upstream::Bucket(Arc::new(StoresOf(backing_store))), write_back, group).await
 }
 
@@ -391,11 +390,11 @@ pub(super) async fn start(
     upstream: Upstream,
     write_back: Option<WriteBackSettings>,
     group: &TaskGroup,
-) -> Tiered {
+) -> Tiers {
     let settings = write_back.unwrap_or_else(WriteBackSettings::leftovers);
     let store = local.write_back_queue().await.unwrap();
     let queue = WriteBackQueue::open(settings, store).await.unwrap();
-    Tiered::start(&TieredSettings::default(), local.clone(), upstream, queue, group)
+    Tiers::start(&TiersSettings::default(), local.clone(), upstream, queue, group)
 }
 
 pub(super) fn dir() -> TempDir {

@@ -17,7 +17,7 @@ use super::{
 
 /// A node that owns the even hashes, with a backing store for each route.
 struct Node {
-    tiered: Tiered,
+    tiers: Tiers,
     local: Arc<Disk>,
     own: Arc<Remote>,
     others: Arc<Remote>,
@@ -58,16 +58,16 @@ impl Node {
         let own = Remote::new();
         let others = Remote::new();
         let owners = EvenHashes { own: Arc::clone(&own), others: Arc::clone(&others) };
-        let tiered = start(&local, Upstream::Cluster(Arc::new(owners)), write_back, &group).await;
-        Self { tiered, local, own, others, group, _dir: dir }
+        let tiers = start(&local, Upstream::Cluster(Arc::new(owners)), write_back, &group).await;
+        Self { tiers, local, own, others, group, _dir: dir }
     }
 
     fn cas(&self) -> Arc<dyn Cas> {
-        self.tiered.cas(&InstanceName::default())
+        self.tiers.cas(&InstanceName::default())
     }
 
     fn results(&self) -> Arc<dyn ActionCache> {
-        self.tiered.action_cache(&InstanceName::default())
+        self.tiers.action_cache(&InstanceName::default())
     }
 
     /// A blob that another node owns and that this one has not seen.
@@ -145,10 +145,10 @@ async fn write_back_follows_the_route_of_each_digest() {
     assert_eq!(waiting.map(|result| result.exit_code), Some(3));
     node.own.let_calls();
     node.others.let_calls();
-    until_written(&node.tiered).await;
+    until_written(&node.tiers).await;
     until(|| node.own.result(own).is_some()).await;
     assert!(node.own.has(own) && node.others.has(other));
-    let peers = node.tiered.for_peers(&InstanceName::default());
+    let peers = node.tiers.for_peers(&InstanceName::default());
     let seen = peers.results.get(own).await.unwrap();
     assert_eq!(seen.map(|result| result.exit_code), Some(3));
     assert_eq!(node.group.shut_down(Duration::from_secs(60)).await, 0);

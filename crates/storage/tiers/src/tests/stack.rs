@@ -29,10 +29,10 @@ async fn conforms_over_a_second_disk() {
             cas: backing_store.cas(instance),
             results: backing_store.action_cache(instance),
         };
-        let tiered = tiered(&local, backing_store, None, &group).await;
+        let tiers = tiers(&local, backing_store, None, &group).await;
         let [one, other] = ["", "a/b"].map(|name| {
             let name = name.parse().unwrap();
-            (tiered.cas(&name), tiered.action_cache(&name))
+            (tiers.cas(&name), tiers.action_cache(&name))
         });
         conformance::cas(Arc::clone(&one.0)).await;
         conformance::action_cache(Arc::clone(&one.1)).await;
@@ -305,7 +305,7 @@ async fn results_are_cached_only_briefly() {
     rig.remote.set_result(action, result(2));
     assert_eq!(exit_code().await, Some(1));
     tokio::time::pause();
-    tokio::time::advance(TieredSettings::default().results_fresh).await;
+    tokio::time::advance(TiersSettings::default().results_fresh).await;
     assert_eq!(exit_code().await, Some(2));
     // This node's own write is visible at once.
     rig.results.put(action, result(3)).await.unwrap();

@@ -39,9 +39,9 @@ fn action(name: &str) -> Digest {
     Digest::of(Function::Sha256, name.as_bytes())
 }
 
-pub(super) async fn until_written(tiered: &Tiered) {
+pub(super) async fn until_written(tiers: &Tiers) {
     until(|| {
-        let waiting = tiered.waiting();
+        let waiting = tiers.waiting();
         (waiting.blobs, waiting.results) == (0, 0)
     })
     .await;
@@ -61,16 +61,16 @@ async fn conforms() {
             results: backing_store.action_cache(instance),
         }
     };
-    let tiered = tiered(&local, backing_store, Some(settings()), &group).await;
+    let tiers = tiers(&local, backing_store, Some(settings()), &group).await;
     let [one, other] = ["", "a/b"].map(|name| {
         let name = name.parse().unwrap();
-        (tiered.cas(&name), tiered.action_cache(&name))
+        (tiers.cas(&name), tiers.action_cache(&name))
     });
     conformance::cas(Arc::clone(&one.0)).await;
     conformance::action_cache(Arc::clone(&one.1)).await;
     conformance::isolation(one, other).await;
-    until_written(&tiered).await;
-    assert_eq!(tiered.waiting().dropped, 0);
+    until_written(&tiers).await;
+    assert_eq!(tiers.waiting().dropped, 0);
     assert_eq!(backing_disk.stats().blobs, local.stats().blobs);
     assert_eq!(local.stats().results, 0);
 }
@@ -97,14 +97,14 @@ async fn writes_succeed_during_an_outage_and_are_uploaded_afterwards() {
     // For a blob that is not pending, the answer is unavailable, not missing.
     let missing = rig.cas.find_missing(&[action("absent")]).await;
     assert!(matches!(missing, Err(Error::Unavailable { .. })), "{missing:?}");
-    let waiting = rig.tiered.waiting();
+    let waiting = rig.tiers.waiting();
     assert_eq!((waiting.blobs, waiting.set_aside, waiting.written), (3, 0, 0));
 
     rig.remote.is_out.store(false, Ordering::SeqCst);
-    until_written(&rig.tiered).await;
+    until_written(&rig.tiers).await;
     assert!(digests.iter().all(|digest| rig.remote.has(*digest)));
     assert_eq!(rig.remote.result(action("one")).unwrap().exit_code, 2);
-    assert_eq!(rig.tiered.waiting().dropped, 0);
+    assert_eq!(rig.tiers.waiting().dropped, 0);
     let left: Vec<_> = std::fs::read_dir(rig.dir.path().join("local/queue")).unwrap().collect();
     assert_eq!(left.len(), 1, "the name of the instance alone");
 }
@@ -114,9 +114,9 @@ async fn pending_blob_is_retried_after_a_read_error() {
     let rig = rig().await;
     rig.remote.breaks_off.store(true, Ordering::SeqCst);
     let digest = rig.put(5 << 20).await;
-    until_written(&rig.tiered).await;
+    until_written(&rig.tiers).await;
     assert!(rig.remote.has(digest));
-    assert_eq!(rig.tiered.waiting().dropped, 0);
+    assert_eq!(rig.tiers.waiting().dropped, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,14 +133,14 @@ async fn pending_writes_resume_after_a_restart() {
     std::fs::remove_file(dir.path().join(path)).unwrap();
 
     let rig = Rig::write_back(dir, remote, 1 << 30, settings()).await;
-    let waiting = rig.tiered.waiting();
+    let waiting = rig.tiers.waiting();
     assert_eq!((waiting.blobs, waiting.results), (2, 1));
     assert_eq!(waiting.bytes, 100 + (5 << 20));
     assert!(rig.cas.find_missing(&digests).await.unwrap().is_empty());
     assert_eq!(rig.cas.get_bytes(digests[0], 100).await.unwrap().len(), 100);
     assert_eq!(rig.results.get(action("one")).await.unwrap().unwrap().exit_code, 7);
     rig.remote.is_out.store(false, Ordering::SeqCst);
-    until_written(&rig.tiered).await;
+    until_written(&rig.tiers).await;
     assert!(digests.iter().all(|digest| rig.remote.has(*digest)));
     assert_eq!(rig.remote.result(action("one")).unwrap().exit_code, 7);
 }
@@ -159,7 +159,7 @@ async fn node_without_write_back_uploads_leftovers() {
     let put = rig.cas.put(Digest::of(Function::Sha256, &bytes), bytes.into()).await;
     assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
     rig.remote.is_out.store(false, Ordering::SeqCst);
-    until_written(&rig.tiered).await;
+    until_written(&rig.tiers).await;
     assert!(rig.remote.has(digest));
     assert_eq!(rig.remote.result(action("one")).unwrap().exit_code, 2);
     rig.results.put(action("one"), result_of(digest, 3)).await.unwrap();
@@ -178,8 +178,8 @@ async fn writes_through_when_the_queue_is_full() {
     assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
     rig.remote.is_out.store(false, Ordering::SeqCst);
     rig.cas.put(digest, bytes.into()).await.unwrap();
-    until_written(&rig.tiered).await;
-    assert_eq!(rig.tiered.waiting().bytes, 0);
+    until_written(&rig.tiers).await;
+    assert_eq!(rig.tiers.waiting().bytes, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,7 +188,7 @@ async fn pending_blobs_are_never_evicted() {
     let rig = Rig::write_back(dir(), Remote::new(), limit_bytes, settings()).await;
     rig.remote.is_out.store(true, Ordering::SeqCst);
     let mut waiting = Vec::new();
-    while rig.tiered.waiting().bytes + 300_000 <= limit_bytes / 2 {
+    while rig.tiers.waiting().bytes + 300_000 <= limit_bytes / 2 {
         waiting.push(rig.put(300_000).await);
     }
     // Other blobs cycle through the remaining space.
@@ -204,7 +204,7 @@ async fn pending_blobs_are_never_evicted() {
         assert!(rig.is_local(*digest).await);
     }
     rig.remote.let_calls();
-    until_written(&rig.tiered).await;
+    until_written(&rig.tiers).await;
     assert!(waiting.iter().all(|digest| rig.remote.has(*digest)));
 }
 
@@ -219,11 +219,11 @@ async fn result_is_uploaded_after_its_blobs() {
     until(|| rig.remote.puts.load(Ordering::SeqCst) == 1).await;
     assert!(rig.remote.result(action("good")).is_none());
     rig.remote.let_calls();
-    until_written(&rig.tiered).await;
+    until_written(&rig.tiers).await;
     assert!(rig.remote.has(digest));
     assert!(rig.remote.result(action("good")).is_some());
     assert!(rig.remote.result(action("bad")).is_none());
-    assert_eq!(rig.tiered.waiting().dropped, 1);
+    assert_eq!(rig.tiers.waiting().dropped, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -246,11 +246,11 @@ async fn damaged_pending_blob_is_dropped_with_its_results() {
     std::fs::write(&path, bytes).unwrap();
     remote.is_out.store(false, Ordering::SeqCst);
     let rig = Rig::write_back(dir, remote, 1 << 30, settings()).await;
-    until_written(&rig.tiered).await;
+    until_written(&rig.tiers).await;
     assert!(!rig.remote.has(bad) && rig.remote.has(good));
     assert!(rig.remote.result(action("bad")).is_none());
     assert!(rig.remote.result(action("good")).is_some());
-    assert_eq!(rig.tiered.waiting().dropped, 2);
+    assert_eq!(rig.tiers.waiting().dropped, 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -296,7 +296,7 @@ async fn refused_blob_delays_only_the_results_that_need_it() {
         written: 3,
         dropped: 0,
     };
-    until(|| rig.tiered.waiting() == stalled).await;
+    until(|| rig.tiers.waiting() == stalled).await;
     for name in ["replaced", "later"] {
         assert_eq!(*rig.remote.result(action(name)).unwrap(), result_of(small, 0));
     }
@@ -311,9 +311,9 @@ async fn refused_blob_delays_only_the_results_that_need_it() {
     rig.results.put(action("needs it too"), result_of(refused, 0)).await.unwrap();
     assert!(rig.remote.result(action("needs it too")).is_none());
     rig.remote.max_blob_bytes.store(usize::MAX, Ordering::SeqCst);
-    until_written(&rig.tiered).await;
+    until_written(&rig.tiers).await;
     assert_eq!(
-        rig.tiered.waiting(),
+        rig.tiers.waiting(),
         PendingWriteBacks { written: 3, ..PendingWriteBacks::default() }
     );
 }
@@ -328,7 +328,7 @@ async fn result_from_before_a_restart_does_not_replace_a_usable_one() {
         rig.results.put(action(name), result_of(blob, 1)).await.unwrap();
         rig.results.put(action(name), result_of(blob, 2)).await.unwrap();
     }
-    until(|| rig.tiered.waiting().results == expected.len()).await;
+    until(|| rig.tiers.waiting().results == expected.len()).await;
     let (dir, remote) = rig.end().await;
     remote.set_result(action("replaced"), result_of(remote.have(10).0, 3));
     remote.set_result(action("incomplete"), result_of(action("absent"), 3));
@@ -342,7 +342,7 @@ async fn result_from_before_a_restart_does_not_replace_a_usable_one() {
         );
     }
     rig.remote.max_blob_bytes.store(usize::MAX, Ordering::SeqCst);
-    until_written(&rig.tiered).await;
+    until_written(&rig.tiers).await;
     for (name, exit_code) in expected {
         assert_eq!(rig.remote.result(action(name)).unwrap().exit_code, exit_code, "{name}");
     }
@@ -360,9 +360,9 @@ async fn entry_with_a_lasting_media_error_is_set_aside_and_then_dropped() {
     let link = rig.dir.path().join("link");
     std::os::unix::fs::symlink("/proc/self/mem", &link).unwrap();
     std::fs::rename(link, file).unwrap();
-    until(|| rig.tiered.waiting().set_aside == 1).await;
+    until(|| rig.tiers.waiting().set_aside == 1).await;
     until(|| {
-        rig.tiered.waiting() == PendingWriteBacks { dropped: 1, ..PendingWriteBacks::default() }
+        rig.tiers.waiting() == PendingWriteBacks { dropped: 1, ..PendingWriteBacks::default() }
     })
     .await;
 }
@@ -371,7 +371,7 @@ async fn entry_with_a_lasting_media_error_is_set_aside_and_then_dropped() {
 const CHILD_DIR: &str = "BBB_STORAGE_WRITE_BACK_TEST_DIR";
 
 struct Node {
-    tiered: Tiered,
+    tiers: Tiers,
     backing_store: Arc<Disk>,
     group: TaskGroup,
 }
@@ -390,7 +390,7 @@ async fn node(dir: &Path) -> Node {
     };
     // One upload at a time, so that entries are pending when the process is killed.
     let settings = WriteBackSettings { concurrency: 1, ..settings() };
-    Node { tiered: tiered(&local, stores, Some(settings), &group).await, backing_store, group }
+    Node { tiers: tiers(&local, stores, Some(settings), &group).await, backing_store, group }
 }
 
 /// The child process that the next test kills. Prints each digest once it is acknowledged.
@@ -400,8 +400,8 @@ async fn child_that_is_killed() {
     let Some(dir) = std::env::var_os(CHILD_DIR) else { return };
     let node = node(Path::new(&dir)).await;
     let instance = InstanceName::default();
-    let cas = node.tiered.cas(&instance);
-    let results = node.tiered.action_cache(&instance);
+    let cas = node.tiers.cas(&instance);
+    let results = node.tiers.action_cache(&instance);
     loop {
         let puts = (0..8).map(|at| {
             let bytes = conformance::data([10, 3000, 70_000, 2 << 20][at % 4]);
@@ -434,17 +434,17 @@ async fn acknowledged_writes_survive_kill_9() {
             dir.path(),
         ));
         let node = node(dir.path()).await;
-        let waiting = node.tiered.waiting();
+        let waiting = node.tiers.waiting();
         waited += waiting.blobs + waiting.results;
         let instance = InstanceName::default();
-        let cas = node.tiered.cas(&instance);
-        let results = node.tiered.action_cache(&instance);
+        let cas = node.tiers.cas(&instance);
+        let results = node.tiers.action_cache(&instance);
         assert!(cas.find_missing(&acknowledged).await.unwrap().is_empty());
         for digest in &acknowledged {
             assert!(results.get(*digest).await.unwrap().is_some());
         }
-        until_written(&node.tiered).await;
-        assert_eq!(node.tiered.waiting().dropped, 0);
+        until_written(&node.tiers).await;
+        assert_eq!(node.tiers.waiting().dropped, 0);
         let cas = node.backing_store.cas(&instance);
         let results = node.backing_store.action_cache(&instance);
         assert!(cas.find_missing(&acknowledged).await.unwrap().is_empty());

@@ -150,7 +150,7 @@ impl TableEntry {
     pub(super) fn adopt(&mut self, submission: Option<Box<Submission>>, unfinished: usize) {
         if let EntryState::Open { stored, .. } = &mut self.entry_state {
             *stored = submission.map(|submission| {
-                let blobs = submission.blobs.kept_behind(unfinished);
+                let blobs = submission.blobs.for_queue_length(unfinished);
                 Box::new(Submission { blobs, ..*submission })
             });
             self.reset_sent();

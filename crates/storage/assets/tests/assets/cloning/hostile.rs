@@ -1,6 +1,6 @@
 //! Tests with malicious git servers and repositories.
 
-use bbb_assets::Failed;
+use bbb_assets::FetchStatus;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 use super::{
@@ -55,7 +55,7 @@ async fn git_does_not_follow_redirects() {
     })
     .await;
     let (failed, what) = failure(&Rig::new(LOOPBACK), &server.url("/it.git"), &BRANCH).await;
-    assert_eq!(failed, Failed::Aborted, "{what}");
+    assert_eq!(failed, FetchStatus::Aborted, "{what}");
     assert_eq!(elsewhere.requests().len(), 0);
 }
 
@@ -81,7 +81,7 @@ async fn dumb_http_alternates_are_not_followed() {
     })
     .await;
     let (failed, what) = failure(&Rig::new(LOOPBACK), &server.url("/it.git"), &BRANCH).await;
-    assert_eq!(failed, Failed::Aborted, "{what}");
+    assert_eq!(failed, FetchStatus::Aborted, "{what}");
     assert_eq!(elsewhere.requests().len(), 0);
 }
 
@@ -113,7 +113,7 @@ async fn endless_responses_hit_the_size_limit() {
         let server = with_fetch_handler(&repository, serve).await;
         let rig = Rig::new(LOOPBACK);
         let (failed, what) = failure(&rig, &server.url("/it.git"), &BRANCH).await;
-        assert_eq!(failed, Failed::Exhausted, "{what}");
+        assert_eq!(failed, FetchStatus::Exhausted, "{what}");
         assert!(what.contains("more than the 4194304 bytes"), "{what}");
         wait_for_cleanup(&rig).await;
     }
@@ -164,7 +164,7 @@ async fn rejects_trees_with_path_traversal() {
         let server = smart_server(repository.root()).await;
         let rig = Rig::new(LOOPBACK);
         let (failed, what) = failure(&rig, &server.url("/it.git"), &[("vcs.branch", "evil")]).await;
-        assert_eq!(failed, Failed::Aborted, "{evil:?}: {what}");
+        assert_eq!(failed, FetchStatus::Aborted, "{evil:?}: {what}");
         assert_eq!(rig.counts().1, 0);
     }
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{Failed, Resolver, Timeouts};
+use bbb_assets::{FetchStatus, Resolver, Timeouts};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::{
@@ -62,6 +62,6 @@ async fn redirect_reaches_only_permitted_addresses() {
     assert_eq!(rig.bytes(&found).await, "hello");
     let by_number = Server::always(redirect(&format!("http://127.0.0.2:{port}/"))).await;
     let (failed, message) = rig.failure(&[&by_number.url("/")], &[]).await;
-    assert_eq!(failed, Failed::Denied, "{message}");
+    assert_eq!(failed, FetchStatus::Denied, "{message}");
     assert!(forbidden.accept().is_err(), "the forbidden address has a connection");
 }

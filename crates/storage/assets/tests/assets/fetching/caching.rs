@@ -8,7 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_assets::{Failed, Fetch, FetchError, Push};
+use bbb_assets::{Fetch, FetchError, FetchStatus, Push};
 use bbb_digest::{Digest, Function};
 use futures::future::join_all;
 use tokio::sync::Semaphore;
@@ -127,7 +127,7 @@ async fn error_lists_unsupported_qualifiers() {
     let Err(FetchError::Unsupported(names)) = failed else { panic!("{failed:?}") };
     assert_eq!(names.iter().map(|name| &**name).collect::<Vec<_>>(), ["a.b", "vcs.branch"]);
     assert_eq!(server.requests().len(), 0);
-    assert_eq!(rig.failure(&["urn:a:b"], &[]).await.0, Failed::NotFound);
+    assert_eq!(rig.failure(&["urn:a:b"], &[]).await.0, FetchStatus::NotFound);
 }
 
 #[tokio::test]
@@ -158,7 +158,7 @@ async fn rejects_unsolicited_not_modified() {
     let url = server.url("/");
     assert!(rig.fetch(&[&url], &[]).await.is_ok());
     let (failed, message) = rig.failure(&[&url], &[]).await;
-    assert!(failed == Failed::Aborted && message.contains("304"), "{failed:?} {message}");
+    assert!(failed == FetchStatus::Aborted && message.contains("304"), "{failed:?} {message}");
     assert_eq!((server.requests().len(), rig.counts()), (3, (1, 1, 0)));
 }
 
@@ -186,7 +186,7 @@ async fn joined_request_keeps_its_own_timeout() {
         fetch(20_000).await
     };
     let (short, long) = tokio::join!(fetch(600), long);
-    let Err(FetchError::Outside { failed: Failed::TooLate, .. }) = short else {
+    let Err(FetchError::Upstream { failed: FetchStatus::TimedOut, .. }) = short else {
         panic!("{short:?}")
     };
     assert!(long.is_ok(), "{long:?}");

@@ -1,6 +1,6 @@
 //! Tests of client credentials.
 
-use bbb_assets::Failed;
+use bbb_assets::FetchStatus;
 
 use crate::{
     LOOPBACK,
@@ -22,7 +22,7 @@ async fn authenticated_content_is_shared_only_with_a_checksum() {
     let closed = format!("http://me:pw@{}/", server.address);
     let found = rig.fetch(&[&closed], &[]).await.unwrap();
     assert_eq!(rig.bytes(&found).await, "mine");
-    assert_eq!(rig.failure(&[&open], &[]).await.0, Failed::Denied);
+    assert_eq!(rig.failure(&[&open], &[]).await.0, FetchStatus::Denied);
     rig.fetch(&[&open], &[("http_header:Authorization", "Basic bWU6cHc=")]).await.unwrap();
     assert_eq!((server.requests().len(), rig.counts().1), (3, 0));
     // Knowing the checksum grants access to the content.

@@ -24,7 +24,7 @@ async fn fetch_in_child_process() {
     for url in urls.split(' ') {
         match rig.fetch(&[url], &[]).await {
             Ok(found) => println!("{FETCHED}{}", found.content.hex()),
-            Err(FetchError::Outside { what, .. }) => println!("{FAILED}{what}"),
+            Err(FetchError::Upstream { what, .. }) => println!("{FAILED}{what}"),
             Err(error) => panic!("{error}"),
         }
     }

@@ -1,6 +1,6 @@
 //! Tests with malformed and malicious HTTP responses.
 
-use bbb_assets::Failed;
+use bbb_assets::FetchStatus;
 use futures::future::join_all;
 use tokio::io::AsyncWriteExt as _;
 
@@ -15,7 +15,7 @@ async fn checksum_mismatch_stores_nothing() {
     let rig = Rig::new(LOOPBACK);
     let (failed, message) =
         rig.failure(&[&server.url("/a")], &[("checksum.sri", &sri(b"other"))]).await;
-    assert_eq!(failed, Failed::Aborted);
+    assert_eq!(failed, FetchStatus::Aborted);
     assert!(message.contains(&sri(b"hello")), "{message}");
     assert_eq!(server.requests().len(), 1, "a mismatch is not retried");
     rig.assert_store_empties().await;
@@ -25,25 +25,25 @@ async fn checksum_mismatch_stores_nothing() {
 async fn error_pages_are_not_stored() {
     let rig = Rig::new(LOOPBACK);
     let failures = [
-        ("404 Not Found", Failed::NotFound, 1),
-        ("410 Gone", Failed::NotFound, 1),
-        ("403 Forbidden", Failed::Denied, 1),
-        ("401 Unauthorized", Failed::Denied, 1),
-        ("451 Unavailable For Legal Reasons", Failed::Denied, 1),
-        ("400 Bad Request", Failed::Aborted, 1),
-        ("416 Range Not Satisfiable", Failed::Aborted, 1),
-        ("101 Switching Protocols", Failed::Aborted, 1),
-        ("201 Created", Failed::Aborted, 1),
-        ("203 Non-Authoritative Information", Failed::Aborted, 1),
-        ("204 No Content", Failed::Aborted, 1),
-        ("206 Partial Content", Failed::Aborted, 1),
-        ("304 Not Modified", Failed::Aborted, 1),
-        ("408 Request Timeout", Failed::Aborted, 4),
-        ("429 Too Many Requests", Failed::Exhausted, 4),
-        ("500 Internal Server Error", Failed::Aborted, 4),
-        ("503 Service Unavailable", Failed::Aborted, 4),
-        ("521 Web Server Is Down", Failed::Aborted, 4),
-        ("999 Enhance Your Calm", Failed::Aborted, 1),
+        ("404 Not Found", FetchStatus::NotFound, 1),
+        ("410 Gone", FetchStatus::NotFound, 1),
+        ("403 Forbidden", FetchStatus::Denied, 1),
+        ("401 Unauthorized", FetchStatus::Denied, 1),
+        ("451 Unavailable For Legal Reasons", FetchStatus::Denied, 1),
+        ("400 Bad Request", FetchStatus::Aborted, 1),
+        ("416 Range Not Satisfiable", FetchStatus::Aborted, 1),
+        ("101 Switching Protocols", FetchStatus::Aborted, 1),
+        ("201 Created", FetchStatus::Aborted, 1),
+        ("203 Non-Authoritative Information", FetchStatus::Aborted, 1),
+        ("204 No Content", FetchStatus::Aborted, 1),
+        ("206 Partial Content", FetchStatus::Aborted, 1),
+        ("304 Not Modified", FetchStatus::Aborted, 1),
+        ("408 Request Timeout", FetchStatus::Aborted, 4),
+        ("429 Too Many Requests", FetchStatus::Exhausted, 4),
+        ("500 Internal Server Error", FetchStatus::Aborted, 4),
+        ("503 Service Unavailable", FetchStatus::Aborted, 4),
+        ("521 Web Server Is Down", FetchStatus::Aborted, 4),
+        ("999 Enhance Your Calm", FetchStatus::Aborted, 1),
     ]
     .map(|(status, expected, attempts)| {
         let rig = &rig;
@@ -109,7 +109,7 @@ async fn malformed_responses_are_not_stored() {
             let (failed, message) = rig.failure(&[&server.url("/a?token=secret")], &[]).await;
             assert_eq!(
                 (failed, server.requests().len()),
-                (Failed::Aborted, 4),
+                (FetchStatus::Aborted, 4),
                 "{what}: {message}"
             );
             assert!(message.starts_with(&format!("{}: ", server.url("/a"))), "{what}: {message}");
@@ -169,7 +169,11 @@ async fn rejects_oversized_responses() {
         ("chunks", endless(chunked, b"5\r\nhello\r\n").await),
     ] {
         let (failed, message) = rig.failure(&[&server.url("/")], &[]).await;
-        assert_eq!((failed, server.requests().len()), (Failed::Exhausted, 1), "{what}: {message}");
+        assert_eq!(
+            (failed, server.requests().len()),
+            (FetchStatus::Exhausted, 1),
+            "{what}: {message}"
+        );
         assert!(message.contains(&LIMIT_BYTES.to_string()), "{what}: {message}");
         rig.assert_store_empties().await;
     }
@@ -191,12 +195,16 @@ async fn rejects_oversized_responses() {
         ),
     ] {
         let (failed, message) = rig.failure(&[&server.url("/")], &[]).await;
-        assert_eq!((failed, server.requests().len()), (Failed::Aborted, 4), "{what}: {message}");
+        assert_eq!(
+            (failed, server.requests().len()),
+            (FetchStatus::Aborted, 4),
+            "{what}: {message}"
+        );
         rig.assert_store_empties().await;
     }
     let many = "x: y\r\n".repeat(201);
     let server = Server::always(format!("HTTP/1.1 200 OK\r\n{many}\r\n")).await;
-    assert_eq!(rig.failure(&[&server.url("/")], &[]).await.0, Failed::Aborted);
+    assert_eq!(rig.failure(&[&server.url("/")], &[]).await.0, FetchStatus::Aborted);
 }
 
 #[tokio::test]
@@ -213,7 +221,7 @@ async fn endless_framing_without_data_times_out() {
             let (failed, message) = rig.failure(&[&server.url("/")], &[]).await;
             assert_eq!(
                 (failed, server.requests().len()),
-                (Failed::TooLate, 4),
+                (FetchStatus::TimedOut, 4),
                 "{what}: {message}"
             );
         }
@@ -246,7 +254,7 @@ async fn encoded_response_requires_a_checksum() {
             assert!(rig.fetch(&[&url], &[]).await.is_ok(), "{headers}");
         } else {
             let (failed, message) = rig.failure(&[&url], &[]).await;
-            assert_eq!((failed, server.requests().len()), (Failed::Aborted, 1), "{headers}");
+            assert_eq!((failed, server.requests().len()), (FetchStatus::Aborted, 1), "{headers}");
             assert!(message.contains("unrequested Content-Encoding"), "{message}");
             rig.assert_store_empties().await;
         }

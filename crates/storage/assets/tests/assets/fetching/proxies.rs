@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use bbb_assets::{Failed, system_lookup};
+use bbb_assets::{FetchStatus, system_lookup};
 use tokio::net::TcpStream;
 
 use crate::{
@@ -78,7 +78,7 @@ async fn tunnel_carries_a_large_body_and_checks_the_certificate() {
     let found = rig.fetch(&["https://good.example/"], &[]).await.unwrap();
     assert!(rig.bytes(&found).await == content);
     let (failed, message) = rig.failure(&["https://bad.example/?a=secret"], &[]).await;
-    assert_eq!(failed, Failed::Aborted, "{message}");
+    assert_eq!(failed, FetchStatus::Aborted, "{message}");
     assert!(message.contains("TLS handshake with bad.example failed: "), "{message}");
     assert!(!message.contains("secret"), "{message}");
 }
@@ -89,7 +89,7 @@ async fn proxy_does_not_bypass_the_address_policy() {
     let address = proxy.address.to_string();
     let rig = rig_with_variables(&[], &Authority::new("known"), &[("all_proxy", &address)]);
     for url in ["http://127.0.0.1/", "http://localhost/", "https://[::1]/", "http://10.1.2.3:81/"] {
-        assert_eq!(rig.failure(&[url], &[]).await.0, Failed::Denied, "{url}");
+        assert_eq!(rig.failure(&[url], &[]).await.0, FetchStatus::Denied, "{url}");
     }
     assert_eq!(proxy.requests().len(), 0);
 }
@@ -104,12 +104,12 @@ async fn proxy_errors_name_the_proxy() {
     let garbage = banner_server(b"what do you want?\r\n\r\n").await;
     let no_listener: SocketAddr = "127.0.0.1:1".parse().unwrap();
     for (address, expected, expected_text) in [
-        (closed.address, Failed::Denied, "the proxy answers 403"),
-        (login.address, Failed::Denied, "the proxy answers 407"),
-        (busy.address, Failed::Aborted, "the proxy answers 503"),
-        (disconnecting.address, Failed::Aborted, "sending the request to the proxy"),
-        (garbage, Failed::Aborted, "sending the request to the proxy"),
-        (no_listener, Failed::Aborted, "cannot connect to the proxy 127.0.0.1:1"),
+        (closed.address, FetchStatus::Denied, "the proxy answers 403"),
+        (login.address, FetchStatus::Denied, "the proxy answers 407"),
+        (busy.address, FetchStatus::Aborted, "the proxy answers 503"),
+        (disconnecting.address, FetchStatus::Aborted, "sending the request to the proxy"),
+        (garbage, FetchStatus::Aborted, "sending the request to the proxy"),
+        (no_listener, FetchStatus::Aborted, "cannot connect to the proxy 127.0.0.1:1"),
     ] {
         let address = format!("http://me:other@{address}");
         let rig = rig_with_variables(&[], &authority, &[("HTTPS_PROXY", &address)]);
@@ -125,7 +125,10 @@ async fn proxy_errors_name_the_proxy() {
     let address = login.address.to_string();
     let rig = rig_with_variables(&[], &authority, &[("http_proxy", &address)]);
     let (failed, message) = rig.failure(&["http://good.example/"], &[]).await;
-    assert!(failed == Failed::Denied && message.contains("the proxy answers 407"), "{message}");
+    assert!(
+        failed == FetchStatus::Denied && message.contains("the proxy answers 407"),
+        "{message}"
+    );
 }
 
 #[tokio::test]
@@ -141,7 +144,7 @@ async fn unusable_proxy_is_not_bypassed() {
     ] {
         let rig = rig_with_variables(LOOPBACK, &Authority::new("known"), &[("ALL_PROXY", value)]);
         let (failed, message) = rig.failure(&[&origin.url("/")], &[]).await;
-        assert_eq!(failed, Failed::Aborted, "{message}");
+        assert_eq!(failed, FetchStatus::Aborted, "{message}");
         assert!(message.contains(expected_text) && !message.contains("sec"), "{message}");
     }
     assert_eq!(origin.requests().len(), 0);

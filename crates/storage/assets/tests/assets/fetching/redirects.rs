@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use bbb_assets::{Failed, Resolver};
+use bbb_assets::{FetchStatus, Resolver};
 
 use crate::{
     LOOPBACK,
@@ -78,16 +78,24 @@ async fn follows_up_to_ten_redirects() {
 #[tokio::test]
 async fn rejects_invalid_redirects() {
     let cases = [
-        ("/loop", Failed::Aborted, "the server redirects more than 10 times"),
-        ("/there", Failed::Aborted, "the server redirects more than 10 times"),
-        ("/nowhere", Failed::Aborted, "the server redirects without a valid Location"),
-        ("/empty", Failed::Aborted, "the server redirects without a valid Location"),
-        ("/binary", Failed::Aborted, "asking: "),
-        ("/long", Failed::Aborted, "asking: "),
-        ("/file", Failed::Denied, "redirects to file:///etc/passwd, which is not http or https"),
-        ("/ftp", Failed::Denied, "redirects to ftp://files.example/x, which is not http or https"),
-        ("/data", Failed::Denied, "redirects to data:, which is not http or https"),
-        ("/port", Failed::Aborted, "the server redirects without a valid Location"),
+        ("/loop", FetchStatus::Aborted, "the server redirects more than 10 times"),
+        ("/there", FetchStatus::Aborted, "the server redirects more than 10 times"),
+        ("/nowhere", FetchStatus::Aborted, "the server redirects without a valid Location"),
+        ("/empty", FetchStatus::Aborted, "the server redirects without a valid Location"),
+        ("/binary", FetchStatus::Aborted, "asking: "),
+        ("/long", FetchStatus::Aborted, "asking: "),
+        (
+            "/file",
+            FetchStatus::Denied,
+            "redirects to file:///etc/passwd, which is not http or https",
+        ),
+        (
+            "/ftp",
+            FetchStatus::Denied,
+            "redirects to ftp://files.example/x, which is not http or https",
+        ),
+        ("/data", FetchStatus::Denied, "redirects to data:, which is not http or https"),
+        ("/port", FetchStatus::Aborted, "the server redirects without a valid Location"),
     ];
     assert_redirects_fail(&Rig::new(LOOPBACK), &cases).await;
 }
@@ -107,26 +115,30 @@ async fn rejects_redirects_to_forbidden_addresses() {
     let cases = [
         (
             "/private",
-            Failed::Denied,
+            FetchStatus::Denied,
             "redirected to http://10.1.2.3/x: 10.1.2.3:80 leads to an address",
         ),
         (
             "/linklocal",
-            Failed::Denied,
+            FetchStatus::Denied,
             "redirected to http://169.254.169.254/latest/meta-data: 169",
         ),
         (
             "/named",
-            Failed::Denied,
+            FetchStatus::Denied,
             "redirected to https://inside.example/x: inside.example:443 leads",
         ),
-        ("/loopback", Failed::Denied, "redirected to http://[::1]:1/: [::1]:1 leads to an address"),
+        (
+            "/loopback",
+            FetchStatus::Denied,
+            "redirected to http://[::1]:1/: [::1]:1 leads to an address",
+        ),
     ];
     assert_redirects_fail(&rig, &cases).await;
 }
 
 /// Fetches each path of `redirect_server`, and expects that status and part of the message.
-async fn assert_redirects_fail(rig: &Rig, cases: &[(&str, Failed, &str)]) {
+async fn assert_redirects_fail(rig: &Rig, cases: &[(&str, FetchStatus, &str)]) {
     let server = redirect_server().await;
     for &(path, expected, expected_text) in cases {
         let (failed, message) = rig.failure(&[&server.url(path)], &[]).await;
@@ -149,7 +161,7 @@ async fn loopback_is_refused_by_number_name_and_look_up() {
         ["127.0.0.1", "localhost", "evil.example", "[::1]", "[::ffff:127.0.0.1]", "0x7f.1", "0"]
     {
         let (failed, message) = rig.failure(&[&format!("http://{host}:{port}/")], &[]).await;
-        assert_eq!(failed, Failed::Denied, "{host}: {message}");
+        assert_eq!(failed, FetchStatus::Denied, "{host}: {message}");
         assert!(message.contains("not public"), "{host}: {message}");
     }
     assert_eq!(server.requests().len(), 0);
@@ -158,7 +170,7 @@ async fn loopback_is_refused_by_number_name_and_look_up() {
         Rig::with_resolver(&[&format!("good.example:{port}")], resolve_all_to(Ipv4Addr::LOCALHOST));
     assert!(rig.fetch(&[&format!("http://good.example:{port}/")], &[]).await.is_ok());
     let (failed, _) = rig.failure(&[&format!("http://good.example:{}/", port ^ 1)], &[]).await;
-    assert_eq!(failed, Failed::Denied);
+    assert_eq!(failed, FetchStatus::Denied);
 }
 
 #[tokio::test]
@@ -187,7 +199,7 @@ async fn connects_only_to_checked_addresses() {
     assert!(rig.fetch(&[&url], &[]).await.is_ok());
     assert_eq!(count.load(Ordering::Relaxed), 1, "the name is resolved once");
     let (failed, message) = rig.failure(&[&format!("{url}other")], &[]).await;
-    assert!(failed == Failed::Denied && message.contains("not public"), "{message}");
+    assert!(failed == FetchStatus::Denied && message.contains("not public"), "{message}");
     assert_eq!((count.load(Ordering::Relaxed), server.requests().len()), (2, 1));
     assert!(inside.accept().is_err(), "the forbidden address has a connection");
 }

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use bbb_assets::Failed;
+use bbb_assets::FetchStatus;
 
 use super::big;
 use crate::{
@@ -44,7 +44,7 @@ async fn resumes_only_with_a_strong_etag() {
             assert_eq!(requests[1].header("if-range"), Some(etag));
         } else {
             let (failed, message) = rig.failure(&[&url], &[]).await;
-            assert_eq!(failed, Failed::Aborted, "{message}");
+            assert_eq!(failed, FetchStatus::Aborted, "{message}");
             assert!(
                 message.contains("after ") && message.contains(" bytes: reading: "),
                 "{message}"
@@ -168,7 +168,7 @@ async fn only_a_checksum_detects_truncation_without_framing() {
     let rig = Rig::new(LOOPBACK);
     let (failed, _) =
         rig.failure(&[&server.url("/")], &[("checksum.sri", &sri(b"hello, world"))]).await;
-    assert_eq!(failed, Failed::Aborted);
+    assert_eq!(failed, FetchStatus::Aborted);
     rig.assert_store_empties().await;
     let found = rig.fetch(&[&server.url("/")], &[]).await.unwrap();
     assert_eq!(rig.bytes(&found).await, "hello, wor");

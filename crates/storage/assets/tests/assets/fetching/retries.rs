@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use bbb_assets::{Failed, FetchError};
+use bbb_assets::{FetchError, FetchStatus};
 
 use crate::{
     LOOPBACK,
@@ -22,8 +22,8 @@ async fn tries_urls_in_order_and_reports_every_failure() {
     let found = rig.fetch(&[&none, other, "urn:x:y", &good.url("/good")], pairs).await.unwrap();
     assert_eq!((found.uri, rig.bytes(&found).await), (3, "hello".into()));
     let failed = rig.fetch(&[&none, other, "urn:x:y"], pairs).await.unwrap_err();
-    let FetchError::Outside { failed, uri, what } = failed else { panic!("{failed}") };
-    assert_eq!((failed, uri), (Failed::Denied, 1));
+    let FetchError::Upstream { failed, uri, what } = failed else { panic!("{failed}") };
+    assert_eq!((failed, uri), (FetchStatus::Denied, 1));
     assert!(
         what.contains("404") && what.contains("not public") && what.contains("urn:x:y"),
         "{what}"
@@ -74,10 +74,10 @@ async fn one_url_is_tried_four_times() {
     }
     // Connections that are refused, or break without an answer.
     let (failed, message) = rig.failure(&["http://127.0.0.1:1/"], &[]).await;
-    assert_eq!(failed, Failed::Aborted);
+    assert_eq!(failed, FetchStatus::Aborted);
     assert!(message.contains("cannot connect to 127.0.0.1: "), "{message}");
     let server = Server::new(|_stream, _| async {}).await;
-    assert_eq!(rig.failure(&[&server.url("/")], &[]).await.0, Failed::Aborted);
+    assert_eq!(rig.failure(&[&server.url("/")], &[]).await.0, FetchStatus::Aborted);
     assert_eq!(server.requests().len(), 4);
 }
 
@@ -110,8 +110,8 @@ async fn fails_at_once_if_retry_after_is_too_long() {
         let mut request = fetch_request(&[&server.url("/")], &[]);
         request.timeout = Some(Duration::from_secs(timeout_secs));
         let failed = rig.find_or_fetch(request).await.unwrap_err();
-        let FetchError::Outside { failed, what, .. } = failed else { panic!("{failed}") };
-        assert_eq!((failed, server.requests().len()), (Failed::Aborted, 1), "{what}");
+        let FetchError::Upstream { failed, what, .. } = failed else { panic!("{failed}") };
+        assert_eq!((failed, server.requests().len()), (FetchStatus::Aborted, 1), "{what}");
         assert!(what.contains("503"), "{what}");
     }
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{Failed, FetchError, Origins, Timeouts};
+use bbb_assets::{FetchError, FetchStatus, Origins, Timeouts};
 use futures::future::join_all;
 use tokio::io::AsyncWriteExt as _;
 
@@ -65,7 +65,7 @@ async fn slow_origin_times_out_after_four_attempts() {
         let rig = &rig;
         async move {
             let (failed, message) = rig.failure(&[&server.url("/")], &[]).await;
-            assert_eq!((failed, server.requests().len()), (Failed::TooLate, 4), "{message}");
+            assert_eq!((failed, server.requests().len()), (FetchStatus::TimedOut, 4), "{message}");
             assert!(message.contains(expected_text), "{expected_text}: {message}");
         }
     });
@@ -113,7 +113,7 @@ async fn stalled_dns_lookup_times_out() {
         },
     );
     let (failed, message) = rig.failure(&["http://good.example/"], &[]).await;
-    assert_eq!(failed, Failed::TooLate, "{message}");
+    assert_eq!(failed, FetchStatus::TimedOut, "{message}");
     assert!(message.contains("the DNS lookup takes longer than 50ms"), "{message}");
 }
 
@@ -124,8 +124,8 @@ async fn fetch_ends_at_its_timeout() {
     let mut request = fetch_request(&[&server.url("/"), "http://127.0.0.1:1/"], &[]);
     request.timeout = Some(Duration::from_millis(200));
     let failed = rig.find_or_fetch(request).await.unwrap_err();
-    let FetchError::Outside { failed, uri, what } = failed else { panic!("{failed}") };
-    assert_eq!((failed, uri), (Failed::TooLate, 0), "{what}");
+    let FetchError::Upstream { failed, uri, what } = failed else { panic!("{failed}") };
+    assert_eq!((failed, uri), (FetchStatus::TimedOut, 0), "{what}");
     rig.assert_store_empties().await;
 }
 

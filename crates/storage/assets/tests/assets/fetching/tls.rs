@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use bbb_assets::Failed;
+use bbb_assets::FetchStatus;
 
 use crate::{
     LOOPBACK,
@@ -37,7 +37,7 @@ async fn https_requires_a_valid_trusted_certificate() {
         let port = server.port;
         let before = server.connections();
         let (failed, message) = rig.failure(&[&format!("https://{host}:{port}/x?a=b")], &[]).await;
-        assert_eq!(failed, Failed::Aborted, "{message}");
+        assert_eq!(failed, FetchStatus::Aborted, "{message}");
         let start = format!("https://{host}:{port}/x: TLS handshake with {host} failed: ");
         assert!(
             message.starts_with(&start) && message.contains(expected_text),
@@ -49,7 +49,7 @@ async fn https_requires_a_valid_trusted_certificate() {
     let url = format!("https://good.example:{}/", untrusted.port);
     assert_eq!(
         rig.failure(&[&url], &[("checksum.sri", &sri(b"strange"))]).await.0,
-        Failed::Aborted
+        FetchStatus::Aborted
     );
     rig.assert_store_empties().await;
 }
@@ -61,10 +61,10 @@ async fn https_to_a_plaintext_server_fails() {
     let rig = Rig::with_short_timeouts();
     // The plaintext server waits for HTTP headers that never arrive.
     let (failed, message) = rig.failure(&[&format!("https://{}/", plain.address)], &[]).await;
-    assert_eq!(failed, Failed::TooLate, "{message}");
+    assert_eq!(failed, FetchStatus::TimedOut, "{message}");
     assert!(message.contains("the TLS handshake takes longer"), "{message}");
     let (failed, message) = rig.failure(&[&format!("https://{garbage}/")], &[]).await;
-    assert_eq!(failed, Failed::Aborted, "{message}");
+    assert_eq!(failed, FetchStatus::Aborted, "{message}");
     assert!(message.contains("TLS handshake with 127.0.0.1 failed"), "{message}");
     rig.assert_store_empties().await;
 }
@@ -78,7 +78,7 @@ async fn redirect_to_http_requires_a_checksum() {
     let rig = trusting(&authority);
     let url = format!("https://good.example:{}/", https.port);
     let (failed, message) = rig.failure(&[&url], &[]).await;
-    assert_eq!(failed, Failed::Denied, "{message}");
+    assert_eq!(failed, FetchStatus::Denied, "{message}");
     assert!(message.contains("there is no checksum") && !message.contains("secret"), "{message}");
     assert_eq!(plain.requests().len(), 0);
     let plain = Server::always(ok(b"open")).await;

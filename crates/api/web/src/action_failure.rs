@@ -6,7 +6,7 @@
 
 use bbb_html::format;
 
-use crate::parts::first_non_empty;
+use crate::listings::first_non_empty;
 
 /// The gRPC status of an action that timed out.
 const DEADLINE_EXCEEDED: u64 = 4;

@@ -11,8 +11,8 @@ use serde::Serialize;
 
 use crate::connect;
 use crate::error::{Error, Result};
+use crate::listings::{BuildListEntry, build_status, builds_table};
 use crate::memo::Version;
-use crate::parts::{BuildListEntry, build_status, builds_table};
 use crate::routes::Routes;
 use crate::target::full_label;
 use crate::visit::{Answer, Visit};
