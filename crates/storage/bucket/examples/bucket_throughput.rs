@@ -1,6 +1,6 @@
 //! Compares the throughput of the bucket tier with plain `object_store` on the same server.
 //!
-//! Run `cargo run --release -p bbb-tiers --example bucket_throughput BUCKET [ENDPOINT [REGION
+//! Run `cargo run --release -p bbb-bucket --example bucket_throughput BUCKET [ENDPOINT [REGION
 //! [LARGEST]]]`. BUCKET has the syntax of `--bucket`, and credentials come from `AWS_ACCESS_KEY_ID`
 //! and `AWS_SECRET_ACCESS_KEY`. It writes and reads compressible and incompressible blobs of 1 KiB
 //! to LARGEST bytes (default 1 GiB). It prints MB/s, objects per second and this process's CPU

@@ -1,6 +1,6 @@
 //! Measures the wall time and CPU time of each operation of the disk tier.
 //!
-//! `cargo run --release -p bbb-tiers --example disk_costs [folder] [entries]` works in a new
+//! `cargo run --release -p bbb-disk --example disk_costs [folder] [entries]` works in a new
 //! folder below `folder`. With `entries`, it instead measures the time to open a store with that
 //! many blobs.
 
