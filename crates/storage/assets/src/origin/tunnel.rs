@@ -15,7 +15,7 @@ use hyper::{client::conn::http1, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::copy_bidirectional_with_sizes,
-    net::{TcpStream, UnixListener},
+    net::{TcpStream, UnixListener, UnixStream},
     time,
 };
 use url::Url;
@@ -103,16 +103,39 @@ async fn request_tunnel(
 }
 
 async fn relay(listener: UnixListener, tunnel: Upgraded) -> io::Result<()> {
-    // Any process in the network namespace, such as an action, can connect to an abstract socket.
-    let mut client = loop {
-        let (client, _) = listener.accept().await?;
-        if client.peer_cred()?.pid() == Some(std::process::id().cast_signed()) {
-            break client;
-        }
-    };
-    drop(listener);
+    let mut client = accept_from(listener, std::process::id()).await?;
     let mut tunnel = TokioIo::new(tunnel);
     copy_bidirectional_with_sizes(&mut client, &mut tunnel, RELAY_BUFFER_BYTES, RELAY_BUFFER_BYTES)
         .await
         .map(drop)
+}
+
+/// Accepts one connection from the process `pid`, and closes others. Any process in the network
+/// namespace, such as an action, can connect to an abstract socket.
+async fn accept_from(listener: UnixListener, pid: u32) -> io::Result<UnixStream> {
+    loop {
+        let (client, _) = listener.accept().await?;
+        if client.peer_cred()?.pid() == Some(pid.cast_signed()) {
+            return Ok(client);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connection_of_another_process_is_closed() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("socket");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let mut client = UnixStream::connect(&socket).await.unwrap();
+        tokio::select! {
+            _ = accept_from(listener, std::process::id() + 1) => panic!("the listener has ended"),
+            read = client.read_u8() => assert_eq!(read.unwrap_err().kind(), io::ErrorKind::UnexpectedEof),
+        }
+    }
 }
