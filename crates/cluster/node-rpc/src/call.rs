@@ -178,7 +178,7 @@ impl<A> Incoming<A> {
 }
 
 async fn ready(grpc: &mut Grpc<PeerChannel>) -> Result<(), Status> {
-    grpc.ready().await.map_err(Status::from_error)
+    grpc.ready().await.map_err(|error| Status::from_error(Box::new(error)))
 }
 
 /// The breaker permits of one call.

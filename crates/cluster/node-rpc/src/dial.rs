@@ -2,13 +2,13 @@
 
 mod connector;
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MemberId;
 use rustls::pki_types::ServerName;
 use tonic::{body::Body, transport::Endpoint};
-use tower::{BoxError, ServiceExt as _, util::BoxCloneSyncService};
+use tower::{ServiceExt as _, util::BoxCloneSyncService};
 
 use self::connector::Connector;
 use crate::Bounds;
@@ -21,7 +21,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const MAX_FRAME_BYTES: u32 = 256 << 10;
 
 /// Sends gRPC requests to one node. An error means that the node was not reached, or that its answer was lost.
-pub type PeerChannel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, BoxError>;
+pub type PeerChannel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, io::Error>;
 
 /// Opens channels to other nodes. The simulation has its own.
 pub trait Dialer: Send + Sync + 'static {
@@ -49,7 +49,7 @@ impl Dialer for TlsDialer {
             .keep_alive_timeout(bounds.ping)
             .executor(Executor { group: self.group.clone() })
             .connect_with_connector_lazy(Connector::new(to.port, tls, server_name, bounds));
-        PeerChannel::new(channel.map_err(BoxError::from))
+        PeerChannel::new(channel.map_err(io::Error::other))
     }
 }
 

@@ -290,6 +290,8 @@ mod tests {
         let channel = Endpoint::from_static("http://node").connect_with_connector_lazy(connector);
         let address = ([127, 0, 0, 1], 0).into();
         let id = MemberId { name: "host".into(), generation: 1, gossip: address, port: address };
+        let channel = tower::ServiceExt::map_err(channel, io::Error::other);
+        let channel = crate::PeerChannel::new(channel);
         let peer = Peer { id, channel, node: Arc::default(), bucket: Arc::default() };
         let append =
             tokio::time::timeout(2 * ANSWERED_WITHIN, write(&peer, WriteRequest::default()));

@@ -28,3 +28,4 @@ pub use column::{Cell, Column, ColumnType, Row, Timestamp, Value};
 pub use miss::{Baseline, Cause, CauseKind, Change, MissRow};
 pub use node::{EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Tier, TransferRow};
 pub use recorder::{Recorder, RowReceiver};
+pub use run_id::{MAX_RUNS, RunId, build_id_in};

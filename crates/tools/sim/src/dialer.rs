@@ -1,6 +1,6 @@
 //! Carries the gRPC calls of the cluster cache over the simulated network, to the real services of the other node.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use bbb_membership::MemberId;
 use bbb_node_rpc::{Bounds, Dialer, PeerChannel};
@@ -8,7 +8,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
 use tonic::body::Body;
-use tower::{BoxError, ServiceExt as _, service_fn};
+use tower::{ServiceExt as _, service_fn};
 
 use crate::{
     net::{Broken, Host},
@@ -31,7 +31,7 @@ impl Dialer for SimulatedDialer {
             let cluster = Arc::clone(&cluster);
             async move {
                 let response = call(&cluster, from, to, request).await;
-                response.map_err(|Broken| BoxError::from("the simulated link is down"))
+                response.map_err(|Broken| io::Error::other("the simulated link is down"))
             }
         }))
     }

@@ -56,7 +56,12 @@ impl fmt::Display for Constant {
 fn instances() -> Arc<Instances> {
     Arc::new(Instances::new(|name| {
         let trees = Trees::new(name.clone(), Arc::new(Constant), Arc::new(TreeCache::new(0)));
-        Stores { cas: Arc::new(Constant), action_cache: Arc::new(Constant), trees: Arc::new(trees) }
+        Stores {
+            cas: Arc::new(Constant),
+            action_cache: Arc::new(Constant),
+            records: Arc::new(bbb_store::conformance::MemoryRecords::default()),
+            trees: Arc::new(trees),
+        }
     }))
 }
 

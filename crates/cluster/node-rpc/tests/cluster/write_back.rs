@@ -36,7 +36,7 @@ async fn serves(node: &Node, blobs: &[(Digest, Bytes)]) {
     let digests: Vec<Digest> = blobs.iter().map(|blob| blob.0).chain([absent]).collect();
     assert_eq!(node.cas().find_missing(&digests).await.unwrap(), [absent], "on {}", node.name());
     join_all(blobs.iter().map(|blob| node.read(blob))).await;
-    let files = node.tiers.local_files(&instance());
+    let files = node.tiers.local_files(&instance(), node.disk.local_files(&instance()));
     for (digest, _) in blobs {
         files.pin(*digest, false).await.unwrap();
     }

@@ -5,7 +5,6 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 use bbb_digest::Digest;
 use bbb_sandbox::Mode;
 use bbb_scheduler::Outcome;
-use bbb_store::{Content, Wanted};
 use bbb_worker::{Executor as _, Report};
 use rustix::fs::XattrFlags;
 
@@ -113,16 +112,18 @@ async fn extended_attributes_reach_neither_the_store_nor_other_actions() {
     let done = rig.run(Tree::default(), &command(script, &["out"])).await;
     assert_eq!(done.result().exit_code, 0, "{}", rig.stderr(&done).await);
     let content = vec![0; 2_000_000];
-    let blob = rig.stores.cas.get(Digest::of(FUNCTION, &content), Wanted::ALL).await.unwrap();
-    let Content::File(stored) = blob.content else { panic!("large blobs are files") };
-    assert!(rustix::fs::fgetxattr(&*stored.file, "user.mark", &mut [0; 8][..]).is_err());
+    let digest = Digest::of(FUNCTION, &content);
+    let hex = digest.hex();
+    let name = format!("cas/%/{FUNCTION}/{}/{hex}-{}", &hex.as_str()[..2], content.len());
+    let stored = fs::File::open(rig.disk.dir().join(name)).unwrap();
+    assert!(rustix::fs::fgetxattr(&stored, "user.mark", &mut [0; 8][..]).is_err());
 
     // As an earlier version would have stored it.
-    stored.file.set_permissions(fs::Permissions::from_mode(0o600)).unwrap();
+    stored.set_permissions(fs::Permissions::from_mode(0o600)).unwrap();
     for name in ["user.mark", "user.overlay.metacopy"] {
-        rustix::fs::fsetxattr(&*stored.file, name, b"", XattrFlags::empty()).unwrap();
+        rustix::fs::fsetxattr(&stored, name, b"", XattrFlags::empty()).unwrap();
     }
-    stored.file.set_permissions(fs::Permissions::from_mode(0o444)).unwrap();
+    stored.set_permissions(fs::Permissions::from_mode(0o444)).unwrap();
     let mut tree = Tree::default();
     tree.directory.files.push(Tree::node("in", &content));
     let script = r#"wc -c <in; python3 -c 'import os; print("user.mark" in os.listxattr("in"))'"#;
