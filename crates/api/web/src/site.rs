@@ -99,11 +99,11 @@ pub struct Finding {
 /// What a node last reported about itself.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Node {
-    /// Its name.
+    /// The value of its `--node_name`.
     pub name: String,
     /// Its host and port.
     pub address: String,
-    /// Its release.
+    /// The version of the binary that it runs.
     pub version: String,
     /// When it started or rejoined, in Unix milliseconds.
     pub started_ms: i64,

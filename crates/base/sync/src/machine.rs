@@ -1,14 +1,14 @@
 //! The wall clock and chance, through a hook that lets a simulation replace them. A real node sets no hook.
 
-use std::{cell::RefCell, rc::Rc, time::SystemTime};
+use std::{cell::RefCell, fmt, sync::Arc, time::SystemTime};
 
 thread_local! {
-    static SIMULATED: RefCell<Option<Rc<dyn SimulatedMachine>>> = const { RefCell::new(None) };
+    static SIMULATED: RefCell<Option<Arc<dyn SimulatedMachine>>> = const { RefCell::new(None) };
 }
 
 /// Stands in for the machine on one thread. While it does, [`spawn_blocking`](crate::spawn_blocking) uses no other
 /// thread.
-pub trait SimulatedMachine {
+pub trait SimulatedMachine: Send + Sync + fmt::Debug {
     /// The time by this machine's clock, which may be wrong.
     fn wall_clock(&self) -> SystemTime;
 
@@ -18,8 +18,8 @@ pub trait SimulatedMachine {
 
 /// Sets this thread's machine and returns the previous one.
 pub fn replace_machine(
-    machine: Option<Rc<dyn SimulatedMachine>>,
-) -> Option<Rc<dyn SimulatedMachine>> {
+    machine: Option<Arc<dyn SimulatedMachine>>,
+) -> Option<Arc<dyn SimulatedMachine>> {
     SIMULATED.replace(machine)
 }
 
@@ -32,6 +32,6 @@ pub(crate) fn random() -> u64 {
     simulated().map_or_else(rand::random, |machine| machine.random())
 }
 
-pub(crate) fn simulated() -> Option<Rc<dyn SimulatedMachine>> {
+pub(crate) fn simulated() -> Option<Arc<dyn SimulatedMachine>> {
     SIMULATED.with_borrow(Clone::clone)
 }

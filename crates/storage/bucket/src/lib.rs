@@ -35,6 +35,7 @@ mod compress;
 mod connect;
 mod decompress;
 mod delete;
+mod error;
 mod existence;
 mod existence_cache;
 #[cfg(any(test, feature = "conformance"))]
@@ -71,10 +72,10 @@ mod write;
 
 pub use attempts::RecentAttempts;
 pub use aws::{aws_endpoint, aws_region};
+pub use error::BucketError;
 pub use lifetime::MIN_EXPIRE_AFTER;
 pub use location::{BucketLocation, LocationError};
 pub use marks::{Mark, MarkError};
-pub use probe::BucketError;
 pub use retention::{RetentionFinding, RetentionKind};
 pub use stats::BucketStats;
 pub use store::Objects;

@@ -10,7 +10,9 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::READ_CHUNK_BYTES;
+/// The size of a file read: large enough to amortise a thread wake-up, and small enough for a
+/// thousand concurrent streams to fit in memory.
+pub const READ_CHUNK_BYTES: u64 = 512 << 10;
 
 /// The maximum number of idle buffers (8 MiB in total).
 const MAX_SPARE: usize = 16;

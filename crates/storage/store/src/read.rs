@@ -8,11 +8,11 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use tokio::runtime::Handle;
 
-use crate::{Blob, Content, Encoding, Error, PinnedFile, Result, buffer::Buffer, zstd};
-
-/// The size of a file read: large enough to amortise a thread wake-up, and small enough for a
-/// thousand concurrent streams to fit in memory.
-pub const READ_CHUNK_BYTES: u64 = 512 << 10;
+use crate::{
+    Blob, Content, Encoding, Error, PinnedFile, Result,
+    buffer::{Buffer, READ_CHUNK_BYTES},
+    zstd,
+};
 
 impl Blob {
     /// The decoded bytes of a whole blob.

@@ -8,7 +8,6 @@ mod memory;
 mod pages;
 mod presence;
 mod reading;
-mod shared;
 mod subtree;
 #[cfg(test)]
 mod tests;
@@ -28,7 +27,7 @@ pub use presence::Found;
 use presence::PresenceClock;
 pub use presence::SEEN_FOR;
 use reading::MAX_INLINE_PARSE_BYTES;
-use shared::SubtreeIndex;
+use subtree::SubtreeIndex;
 pub use subtree::{Subtree, Totals};
 pub use walk::Walk;
 

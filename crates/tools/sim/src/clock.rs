@@ -1,7 +1,7 @@
-//! Per-machine wall clocks with skew, and seeded operation ids.
+//! Per-machine wall clocks with skew. They also give a node its seeded operation ids and random numbers.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::Mutex,
     time::{Duration, SystemTime},
 };
 
@@ -44,15 +44,12 @@ impl Ids for Clock {
     }
 }
 
-/// Gives the code of a node its machine's clock, and chance from the seed.
-pub(crate) struct MachineHook(pub(crate) Arc<Clock>);
-
-impl SimulatedMachine for MachineHook {
+impl SimulatedMachine for Clock {
     fn wall_clock(&self) -> SystemTime {
-        self.0.now()
+        self.now()
     }
 
     fn random(&self) -> u64 {
-        self.0.world.bits() as u64
+        self.world.bits() as u64
     }
 }

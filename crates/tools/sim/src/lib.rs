@@ -16,6 +16,7 @@ mod client;
 mod clock;
 mod dialer;
 mod disk;
+mod executor;
 mod faults;
 mod job;
 mod judge;

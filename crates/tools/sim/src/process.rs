@@ -19,8 +19,6 @@ use std::{
 use bbb_lifecycle::{BoxedTask, TaskHost, replace_host};
 use bbb_sync::{SimulatedMachine, lock, replace_machine};
 
-use crate::clock::{Clock, MachineHook};
-
 /// A deterministic scheduler for the tasks of all processes in a simulation. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DeterministicQueue(Arc<Mutex<RunQueue>>);
@@ -84,8 +82,8 @@ impl DeterministicQueue {
 pub(crate) struct Process {
     run_queue: DeterministicQueue,
     state: Arc<Mutex<State>>,
-    /// The clock of a node's machine. `None` for the process of clients and faults.
-    clock: Option<Arc<Clock>>,
+    /// A node's machine. `None` for the process of clients and faults.
+    machine: Option<Arc<dyn SimulatedMachine>>,
 }
 
 #[derive(Debug, Default)]
@@ -107,17 +105,17 @@ enum Status {
 impl Process {
     /// Creates a running process without tasks.
     pub(crate) fn new(run_queue: &DeterministicQueue) -> Self {
-        Self { run_queue: run_queue.clone(), state: Arc::default(), clock: None }
+        Self { run_queue: run_queue.clone(), state: Arc::default(), machine: None }
     }
 
-    /// Puts the process on the machine that has this clock.
-    pub(crate) fn with_clock(self, clock: &Arc<Clock>) -> Self {
-        Self { clock: Some(Arc::clone(clock)), ..self }
+    /// Puts the process on a machine.
+    pub(crate) fn on_machine(self, machine: Arc<dyn SimulatedMachine>) -> Self {
+        Self { machine: Some(machine), ..self }
     }
 
     /// Runs `work` in this process, so that the tasks it spawns belong to the process.
     pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
-        let machine = self.clock.clone().map(|clock| Rc::new(MachineHook(clock)) as _);
+        let machine = self.machine.clone();
         let _restore = Entered(replace_host(Some(Rc::new(self.clone()))), replace_machine(machine));
         work()
     }
@@ -174,7 +172,7 @@ impl TaskHost for Process {
 }
 
 /// Restores the thread's previous process on drop.
-struct Entered(Option<Rc<dyn TaskHost>>, Option<Rc<dyn SimulatedMachine>>);
+struct Entered(Option<Rc<dyn TaskHost>>, Option<Arc<dyn SimulatedMachine>>);
 
 impl Drop for Entered {
     fn drop(&mut self) {

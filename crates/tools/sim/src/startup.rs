@@ -1,5 +1,7 @@
 //! Assembles a simulated node from the real components, as `node.rs` of the binary does.
 
+mod storage;
+
 use std::sync::Arc;
 
 use bbb_lifecycle::TaskGroup;
@@ -10,7 +12,7 @@ use bbb_worker::Slots;
 use tokio::sync::watch;
 
 use crate::{
-    job::SimulatedExecutor,
+    executor::SimulatedExecutor,
     net::Host,
     node::{Cluster, Machine, Node},
     process::Process,
@@ -24,7 +26,7 @@ impl Cluster {
     /// Starts a node on a machine that has none.
     pub(crate) fn start(self: &Arc<Self>, host: Host) {
         let machine = &self.machines[host];
-        let process = self.world.process().with_clock(&machine.clock);
+        let process = self.world.process().on_machine(Arc::clone(&machine.clock) as _);
         let node = process.clone().enter(|| Node::start(self, machine, process));
         *lock(&machine.node) = Some(Arc::new(node));
         note!(self.world, "node {host} starts");

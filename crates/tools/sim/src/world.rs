@@ -21,9 +21,9 @@ const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 
 /// The world. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct World(Arc<Shared>);
+pub(crate) struct World(Arc<WorldState>);
 
-struct Shared {
+struct WorldState {
     began: Instant,
     rng: Mutex<StdRng>,
     trace: Mutex<Trace>,
@@ -46,7 +46,7 @@ impl World {
         let tasks = TaskGroup::new("world");
         let calling = run_queue.clone();
         tasks.spawn("run_queue", async move { calling.call().await });
-        Self(Arc::new(Shared {
+        Self(Arc::new(WorldState {
             began: Instant::now(),
             rng: Mutex::new(StdRng::seed_from_u64(seed)),
             trace: Mutex::new(Trace::new(prints)),

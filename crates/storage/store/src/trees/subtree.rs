@@ -1,6 +1,8 @@
 //! The in-memory form of a tree, used for admission and staging. Equal directories of an instance
 //! share one value, within and across trees.
 
+mod index;
+
 use std::{
     mem,
     sync::{
@@ -12,10 +14,9 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{Directory, DirectoryNode, NodeProperties};
 
-use super::{
-    memory::Reservation,
-    shared::{INDEX_ENTRY_BYTES, SubtreeIndex},
-};
+use self::index::INDEX_ENTRY_BYTES;
+pub(super) use self::index::SubtreeIndex;
+use super::memory::Reservation;
 
 /// A directory with all its descendants loaded.
 ///

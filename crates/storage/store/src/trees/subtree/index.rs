@@ -10,16 +10,17 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 
-use super::{CachedPages, Subtree};
+use super::Subtree;
+use crate::trees::CachedPages;
 
 /// Includes the instance name, to keep instances isolated.
 type Key = (InstanceName, Digest);
 
 /// An upper bound on the memory of one index entry, including its LRU entry.
-pub(super) const INDEX_ENTRY_BYTES: u64 = 512;
+pub(in crate::trees) const INDEX_ENTRY_BYTES: u64 = 512;
 
 #[derive(Debug, Default)]
-pub(super) struct SubtreeIndex {
+pub(in crate::trees) struct SubtreeIndex {
     state: Mutex<TreeIndexState>,
 }
 
@@ -50,12 +51,16 @@ struct Retained {
 // Dropping a subtree takes the lock, so no method may drop one while holding it.
 impl SubtreeIndex {
     /// Returns the subtree if it is in memory.
-    pub(super) fn find(&self, instance: &InstanceName, digest: Digest) -> Option<Arc<Subtree>> {
+    pub(in crate::trees) fn find(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+    ) -> Option<Arc<Subtree>> {
         self.state().entries.get(&(instance.clone(), digest))?.subtree.upgrade()
     }
 
     /// Like `find`, and retains the subtree as the most recently used.
-    pub(super) fn find_and_retain(
+    pub(in crate::trees) fn find_and_retain(
         &self,
         instance: &InstanceName,
         digest: Digest,
@@ -68,18 +73,22 @@ impl SubtreeIndex {
     }
 
     /// Retains a newly read tree.
-    pub(super) fn retain_root(&self, subtree: &Arc<Subtree>) {
+    pub(in crate::trees) fn retain_root(&self, subtree: &Arc<Subtree>) {
         let key = (subtree.instance().clone(), subtree.digest());
         self.state().retain_root(key, subtree);
     }
 
     /// The pages of a retained root.
-    pub(super) fn pages(&self, instance: &InstanceName, root: Digest) -> Option<Arc<CachedPages>> {
+    pub(in crate::trees) fn pages(
+        &self,
+        instance: &InstanceName,
+        root: Digest,
+    ) -> Option<Arc<CachedPages>> {
         self.state().entries.get(&(instance.clone(), root))?.retained.as_ref()?.pages.clone()
     }
 
     /// Stores the pages of a root, if it is still retained.
-    pub(super) fn cache_pages(
+    pub(in crate::trees) fn cache_pages(
         &self,
         instance: &InstanceName,
         root: Digest,
@@ -93,7 +102,7 @@ impl SubtreeIndex {
     }
 
     /// Returns an equal subtree if one is in memory. Otherwise indexes and returns `new`.
-    pub(super) fn intern(&self, new: Subtree) -> Arc<Subtree> {
+    pub(in crate::trees) fn intern(&self, new: Subtree) -> Arc<Subtree> {
         let new = Arc::new(new);
         let key = (new.instance().clone(), new.digest());
         let existing = {
@@ -109,7 +118,7 @@ impl SubtreeIndex {
     }
 
     /// Removes the entry of a dropped subtree.
-    pub(super) fn unregister(&self, instance: &InstanceName, digest: Digest) {
+    pub(in crate::trees) fn unregister(&self, instance: &InstanceName, digest: Digest) {
         let mut state = self.state();
         let key = (instance.clone(), digest);
         // The subtree may have been loaded again in the meantime.
@@ -119,13 +128,13 @@ impl SubtreeIndex {
     }
 
     /// Releases the least recently used root. Returns false if none is retained.
-    pub(super) fn evict_oldest(&self) -> bool {
+    pub(in crate::trees) fn evict_oldest(&self) -> bool {
         let retained = self.state().take_oldest();
         retained.is_some()
     }
 
     /// Releases all roots, and retains none until the guard is dropped.
-    pub(super) fn wait(&self) -> RetentionPause<'_> {
+    pub(in crate::trees) fn wait(&self) -> RetentionPause<'_> {
         self.state().waiting += 1;
         while self.evict_oldest() {}
         RetentionPause(self)
@@ -137,7 +146,7 @@ impl SubtreeIndex {
 
     /// The numbers of live subtrees and of retained roots.
     #[cfg(test)]
-    pub(super) fn counts(&self) -> (usize, usize) {
+    pub(in crate::trees) fn counts(&self) -> (usize, usize) {
         let state = self.state();
         (state.entries.len(), state.order.len())
     }
@@ -172,7 +181,7 @@ impl TreeIndexState {
 
 /// Suspends retention while a reader waits for memory.
 #[derive(Debug)]
-pub(super) struct RetentionPause<'a>(&'a SubtreeIndex);
+pub(in crate::trees) struct RetentionPause<'a>(&'a SubtreeIndex);
 
 impl Drop for RetentionPause<'_> {
     fn drop(&mut self) {

@@ -1,0 +1,126 @@
+//! Why a bucket cannot be opened. Each message names the setting to look at.
+
+use std::{io, path::PathBuf};
+
+/// Why a bucket cannot be used. Each message is one line and says what to check.
+#[derive(Debug, thiserror::Error)]
+pub enum BucketError {
+    /// The endpoint is not a server URL.
+    #[error("--endpoint={endpoint} is not a URL; write http://host:port or https://host")]
+    Endpoint {
+        /// The configured value.
+        endpoint: String,
+    },
+    /// The flags or environment variables are inconsistent.
+    #[error(
+        "cannot set up S3; check --region, --endpoint and the AWS_ environment variables: {what}"
+    )]
+    Settings {
+        /// The error from `object_store`.
+        what: String,
+    },
+    /// No credentials are configured, and the metadata service has none or is disabled.
+    #[error(
+        "found no keys for the bucket; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE: {what}"
+    )]
+    NoKeys {
+        /// The underlying error.
+        what: String,
+    },
+    /// The profile has no keys.
+    #[error(
+        "AWS profile '{name}' cannot be used: {what}; check AWS_PROFILE and ~/.aws/credentials"
+    )]
+    Profile {
+        /// The profile's name in the AWS configuration files.
+        name: String,
+        /// What is wrong.
+        what: String,
+    },
+    /// The file of certificate authorities cannot be used.
+    #[error("cannot use '{bundle}' of AWS_CA_BUNDLE or of the profile's ca_bundle: {what}")]
+    CaBundle {
+        /// The configured path.
+        bundle: String,
+        /// What is wrong.
+        what: String,
+    },
+    /// The folder of a `file://` bucket cannot be used.
+    #[error("--bucket=file://{} cannot be used", folder.display())]
+    Folder {
+        /// The path in `--bucket`.
+        folder: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The bucket does not exist.
+    #[error(
+        "--bucket={location}: there is no such bucket; check --bucket, --endpoint and --region: {what}"
+    )]
+    NoBucket {
+        /// Which bucket.
+        location: String,
+        /// The server's error.
+        what: String,
+    },
+    /// The server denied a request.
+    #[error(
+        "--bucket={location}: may not {step}; check the credentials and what they permit, --region and --endpoint: {what}"
+    )]
+    Refused {
+        /// Which bucket.
+        location: String,
+        /// What was tried.
+        step: &'static str,
+        /// The server's error.
+        what: String,
+    },
+    /// The server does not answer, or answers with errors.
+    #[error(
+        "--bucket={location}: cannot {step}; check --endpoint, --region and the network: {what}"
+    )]
+    Unreachable {
+        /// Which bucket.
+        location: String,
+        /// What was tried.
+        step: &'static str,
+        /// What happened.
+        what: String,
+    },
+    /// `--expire_after` is too short.
+    #[error("--expire_after: {what}")]
+    ExpireAfter {
+        /// What is wrong.
+        what: String,
+    },
+    /// The bucket is full.
+    #[error("--bucket={location}: cannot {step}, the bucket is full: {what}")]
+    Full {
+        /// Which bucket.
+        location: String,
+        /// What was tried.
+        step: &'static str,
+        /// The server's error.
+        what: String,
+    },
+    /// A read returned data that was not written.
+    #[error(
+        "--bucket={location}: a test object read back differently than it was written; check the \
+         server and any proxy"
+    )]
+    Forgetful {
+        /// Which bucket.
+        location: String,
+    },
+    /// The bucket holds another version of the layout.
+    #[error(
+        "--bucket={location}: has the layout '{found}', but this node supports 'buildbuildbuild \
+         bucket 1'; choose another prefix"
+    )]
+    Version {
+        /// Which bucket.
+        location: String,
+        /// What was found.
+        found: String,
+    },
+}

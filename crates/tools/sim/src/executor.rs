@@ -1,0 +1,81 @@
+//! The executor of a simulated worker: it reads a job's inputs, takes time, sometimes fails, and stores the outputs.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
+use bbb_scheduler::{Outcome, Progress, Staged, Task};
+use bbb_store::{ActionResult, Error};
+use bbb_worker::{Executor, Report};
+use tokio::time;
+
+use crate::{job::Job, net::Host, node::Cluster, storage::NodeStorage, world::note};
+
+/// The executor of one node.
+#[derive(Debug)]
+pub(crate) struct SimulatedExecutor {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) host: Host,
+    pub(crate) storage: Arc<NodeStorage>,
+}
+
+impl SimulatedExecutor {
+    async fn run(&self, task: &Task, report: &Report) -> Result<Outcome, Error> {
+        let Cluster { world, judge, machines, executor_faults, .. } = &*self.cluster;
+        let stores = &self.storage.stores;
+        report.progress(Progress::Fetching);
+        let action = task.submission.key.action;
+        let text = self.cluster.read(&self.storage, action).await?;
+        let Some(job) = Job::parse(&text) else {
+            world.report_violation("an action blob is corrupt".to_owned());
+            return Ok(Outcome::Failed("unreadable".into()));
+        };
+        let mut staged = Staged::default();
+        for (digest, _) in job.blobs() {
+            staged.needed_bytes += digest.size_bytes();
+            if !machines[self.host].disk.has(digest) {
+                staged.fetched_bytes += digest.size_bytes();
+            }
+            self.cluster.read(&self.storage, digest).await?;
+        }
+        report.staged(staged);
+        report.wait_for_slot().await;
+        let running = judge.began(task, self.host, job.number);
+        report.progress(Progress::Running);
+        if world.one_in(executor_faults.hangs) {
+            note!(world, "job {} hangs on {}", job.number, self.host);
+            std::future::pending::<()>().await;
+        }
+        time::sleep(job.runs_for).await;
+        if world.one_in(executor_faults.gives_up) {
+            return Ok(Outcome::Failed("simulated failure".into()));
+        }
+        drop(running);
+        report.progress(Progress::Uploading);
+        let mut result = ActionResult::default();
+        for (digest, bytes) in job.output_blobs() {
+            stores.cas.put(digest, bytes.into()).await?;
+            let path = digest.hex().to_string();
+            let digest = Some(digest.to_proto());
+            result.output_files.push(OutputFile { path, digest, ..OutputFile::default() });
+        }
+        stores.action_cache.put(action, result).await?;
+        Ok(Outcome::Decided(job.outcome()))
+    }
+}
+
+#[async_trait]
+impl Executor for SimulatedExecutor {
+    async fn execute(&self, task: Task, report: Report) -> Outcome {
+        match self.run(&task, &report).await {
+            Ok(outcome) => outcome,
+            Err(error) => Outcome::Failed(error.to_string()),
+        }
+    }
+}
+
+impl fmt::Display for SimulatedExecutor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("simulated executor")
+    }
+}

@@ -1,0 +1,159 @@
+//! Assembles a node's storage from the real tiers, bucket client and cluster cache, as `node/data.rs` of the binary does.
+
+use std::{
+    sync::{Arc, Mutex, OnceLock},
+    time::Duration,
+};
+
+use bbb_access::Gate;
+use bbb_bucket::Bucket;
+use bbb_digest::InstanceName;
+use bbb_grpc::{Budgets, Services};
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::{ClusterView, Introduce as _, MemberId, Properties};
+use bbb_node_rpc::{
+    Bounds, Connections, Introductions, NodeService, PeerTier, PeerTierSettings, Writers,
+};
+use bbb_store::{BackingStore, Complete, Instances, Stores, TreeCache, Trees};
+use bbb_sync::lock;
+use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
+use futures::{FutureExt as _, future::join_all};
+use tokio::{sync::watch, time};
+
+use crate::{
+    Sabotage,
+    dialer::SimulatedDialer,
+    disk::Disk,
+    node::{Cluster, Machine},
+    storage::NodeStorage,
+};
+
+/// Each memory limit of a node. The blobs of a simulation have a few bytes.
+const MEMORY_BYTES: u64 = 1 << 20;
+/// How often a node introduces itself to each member, as real nodes do.
+const INTRODUCE_EVERY: Duration = Duration::from_secs(5);
+
+/// What the services for peers are made of.
+struct CacheParts {
+    disk: Arc<Disk>,
+    bucket: Arc<Bucket>,
+    connections: Arc<Connections>,
+    writers: Arc<Writers>,
+    peers: Arc<PeerTier>,
+    tiers: Tiers,
+}
+
+impl NodeStorage {
+    pub(crate) fn start(
+        cluster: &Arc<Cluster>,
+        machine: &Machine,
+        view: watch::Receiver<Arc<ClusterView>>,
+        tasks: &TaskGroup,
+    ) -> Arc<Self> {
+        let disk = Arc::clone(&machine.disk);
+        let bucket = cluster.object_server.connect(tasks);
+        let dialer = SimulatedDialer { cluster: Arc::clone(cluster), from: machine.host };
+        let connections = Connections::over(Box::new(dialer), Bounds::default());
+        connections.follow(view.clone(), tasks);
+        let writers = Writers::new(Arc::clone(&connections), tasks);
+        let peers = PeerTier::new(
+            &PeerTierSettings { hints_bytes: MEMORY_BYTES },
+            Arc::clone(&bucket) as _,
+            view.clone(),
+            Arc::clone(&connections),
+            Arc::clone(&writers),
+            tasks,
+        );
+        let tiers = Tiers::start(
+            &TiersSettings::default(),
+            Arc::clone(&disk) as _,
+            Upstream::Cluster(Arc::clone(&peers) as _),
+            write_back_queue(machine),
+            tasks,
+        );
+        if let Some(pending) = tiers.pending_entries()
+            && cluster.sabotage != Some(Sabotage::HidePendingWriteBacks)
+        {
+            peers.share_pending(pending, tasks);
+        }
+        let instance = InstanceName::default();
+        let results = peers.with_pending_results(&instance, tiers.action_cache(&instance));
+        let mut stores =
+            stores(&bucket, &instance, BackingStore { cas: tiers.cas(&instance), results });
+        let Stores { cas, action_cache, trees, .. } = stores.clone();
+        stores.action_cache = Arc::new(Complete::new(action_cache, cas, trees));
+        let storage = Arc::new(Self {
+            stores,
+            view,
+            services: OnceLock::new(),
+            introduced: Mutex::default(),
+        });
+        let parts = CacheParts { disk, bucket, connections, writers, peers, tiers };
+        tasks.spawn("introductions", Arc::clone(&storage).join_cluster(parts, tasks.clone()));
+        storage
+    }
+
+    /// Starts to serve peers, then introduces this node to every member, forever.
+    async fn join_cluster(self: Arc<Self>, parts: CacheParts, tasks: TaskGroup) {
+        let mark = loop {
+            if let Ok(mark) = parts.bucket.publish_mark(&tasks).await {
+                break mark;
+            }
+        };
+        let introductions = Introductions::new(
+            Arc::clone(&parts.bucket),
+            mark,
+            Arc::new(Properties::default),
+            Arc::clone(&parts.connections),
+            Arc::clone(&parts.writers),
+        );
+        self.services.get_or_init(|| parts.services(&introductions).into_router(tasks.stop()));
+        let mut view = self.view.clone();
+        loop {
+            let members = Arc::clone(&view.borrow_and_update());
+            let introduce = async |id: &MemberId| {
+                if introductions.introduce(members.own(), id).await.is_ok() {
+                    lock(&self.introduced).insert(id.clone());
+                }
+            };
+            let round: Vec<_> = members.others().map(|member| introduce(&member.id)).collect();
+            join_all(round).await;
+            let _timed_out = time::timeout(INTRODUCE_EVERY, view.changed()).await;
+        }
+    }
+}
+
+impl CacheParts {
+    fn services(self, introductions: &Arc<Introductions>) -> Services {
+        let Self { disk, bucket, peers, tiers, .. } = self;
+        let instance = InstanceName::default();
+        let all_tiers = tiers.for_peers(&instance);
+        let disk_only = BackingStore { cas: Arc::clone(&disk) as _, ..all_tiers.clone() };
+        let gate = |backing_store| {
+            let stores = stores(&bucket, &instance, backing_store);
+            Gate::for_nodes(Arc::new(Instances::new(move |_| stores.clone())))
+        };
+        let budgets = Budgets::new(64 * MEMORY_BYTES, 0);
+        let disk_only = Services::for_nodes_local(MEMORY_BYTES, &budgets, gate(disk_only));
+        Services::for_nodes(MEMORY_BYTES, &budgets, gate(all_tiers), None)
+            .with_service(NodeService::new(disk, peers, Arc::clone(introductions)))
+            .with_services_under("/near", disk_only)
+    }
+}
+
+fn write_back_queue(machine: &Machine) -> Option<Arc<WriteBackQueue>> {
+    let settings = if machine.has_write_back {
+        WriteBackSettings::default()
+    } else {
+        WriteBackSettings::leftovers()
+    };
+    // The simulated disk resumes at once and without fail.
+    WriteBackQueue::open(settings, Arc::clone(&machine.disk) as _).now_or_never()?.ok()?
+}
+
+fn stores(bucket: &Arc<Bucket>, instance: &InstanceName, store: BackingStore) -> Stores {
+    let BackingStore { cas, results } = store;
+    let cache = Arc::new(TreeCache::new(MEMORY_BYTES));
+    let trees = Arc::new(Trees::new(instance.clone(), Arc::clone(&cas), cache));
+    Stores { cas, action_cache: results, records: bucket.records(instance), trees }
+}
