@@ -11,7 +11,7 @@ const NOISY_LIBRARIES: [&str; 7] =
     ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
 
 /// The path of a crate or module in a released version, and a path that has its lines today.
-const RELEASED_PATHS: [(&str, &str); 18] = [
+const RELEASED_PATHS: [(&str, &str); 20] = [
     ("bbb_asset", "bbb_assets"),
     ("bbb_cas", "bbb_store"),
     ("bbb_cluster", "bbb_membership"),
@@ -22,7 +22,9 @@ const RELEASED_PATHS: [(&str, &str); 18] = [
     ("bbb_grpc", "bbb_port"),
     ("bbb_grpc::access", "bbb_access"),
     ("bbb_grpc::access", "bbb_grpc::early_refusal"),
-    ("bbb_grpc::port", "bbb_port"),
+    ("bbb_grpc::port::acceptor", "bbb_port::acceptor"),
+    ("bbb_grpc::port::connection", "bbb_port::connection"),
+    ("bbb_grpc::port::failure_log", "bbb_port::failure_log"),
     ("bbb_grpc::tls", "bbb_port::tls"),
     ("bbb_index", "bbb_row_index"),
     ("bbb_journal", "bbb_row_archive"),
@@ -101,7 +103,7 @@ mod tests {
             ("bbb_grpc", "bbb_grpc::execution"),
             ("bbb_grpc", "bbb_port"),
             ("bbb_grpc::access", "bbb_grpc::early_refusal"),
-            ("bbb_grpc::port", "bbb_port"),
+            ("bbb_grpc::port", "bbb_port::connection"),
             ("bbb_grpc::port::acceptor", "bbb_port::acceptor"),
             ("bbb_grpc::tls", "bbb_port::tls"),
             ("bbb_index", "bbb_row_index"),
@@ -123,6 +125,7 @@ mod tests {
             ("bbb_facts", "bbb_row_index"),
             ("bbb_grpc::execution", "bbb_port"),
             ("bbb_grpc::port", "bbb_access"),
+            ("bbb_grpc::port", "bbb_port::tls"),
             ("bbb_grpc::tls", "bbb_port::acceptor"),
             ("bbb_store", "bbb_tiers"),
         ] {
@@ -135,7 +138,7 @@ mod tests {
         for directives in
             ["bbb_grpc=debug,bbb_grpc::port=warn", "bbb_grpc::port=warn,bbb_grpc=debug"]
         {
-            assert_eq!(level(directives, "bbb_port"), Level::WARN, "{directives}");
+            assert_eq!(level(directives, "bbb_port::acceptor"), Level::WARN, "{directives}");
         }
         assert_eq!(level("bbb=warn,bbb_node=debug", "bbb_node_rpc"), Level::DEBUG);
     }

@@ -1,4 +1,4 @@
-//! Who is calling, and what they may do. The gRPC services and the pages reach data only through this crate.
+//! Who is calling, and what they may do. The gRPC services and the pages get stores only from this crate.
 //!
 //! There are two steps. The [`Authenticator`] turns a request's credentials into a [`Caller`], without knowing an
 //! instance. Once the request has named one, the [`Gate`] asks the [`Policy`] for the caller's [`Role`] in that

@@ -15,7 +15,7 @@ use bbb_store::Stores;
 use http::uri::Authority;
 use http::{HeaderMap, Uri, header};
 
-/// The caller of one request, and the pages' only way to blobs and action results.
+/// The caller of one request, and the pages' only way to the stores.
 #[derive(Clone)]
 pub(crate) struct Visitor {
     gate: Gate,

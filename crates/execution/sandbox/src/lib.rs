@@ -88,7 +88,8 @@ pub trait Sandbox: Send + Sync {
     /// [`Request::stdout`] is not used, and [`Limits::file_bytes`] does not apply to the pipe.
     ///
     /// # Errors
-    /// If the request is invalid, or no launcher can be started. [`Process::wait`] reports all later failures.
+    /// If the request is invalid, the pipes cannot be created, or no launcher can be started. [`Process::wait`] reports
+    /// all later failures.
     async fn spawn(&self, request: Request) -> Result<Spawned, Error>;
 
     /// The features detected at startup.

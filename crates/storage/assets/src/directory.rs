@@ -28,7 +28,7 @@ use crate::{
     unpack::unpack,
 };
 
-/// Files up to this size are buffered in memory. Larger ones are received to disk.
+/// Files up to this size are buffered in memory. Larger ones go to a scratch file.
 const SMALL_FILE_BYTES: usize = 512 << 10;
 
 /// The read size for large files.

@@ -67,6 +67,21 @@ enum KeySource {
     MetadataService,
 }
 
+impl KeySource {
+    /// The simplest source that gives the keys of `profile`, whose chain is `chain`.
+    fn of(chain: Chain, profile: Profile) -> Self {
+        match chain.first {
+            FirstKeys::Static(keys) if chain.roles.is_empty() => {
+                Self::Profile(ProfileKeys::new(profile, keys))
+            }
+            FirstKeys::WebIdentity { token_file, role } if chain.roles.is_empty() => {
+                Self::WebIdentity { token_file, role: role.arn, session: role.session_name }
+            }
+            _ => Self::Chain(profile),
+        }
+    }
+}
+
 impl AwsEnvironment {
     pub(crate) fn of_process() -> Self {
         Self::new(
@@ -190,24 +205,15 @@ impl AwsEnvironment {
         }
         let profile = self.profile();
         let unusable = |what| BucketError::Profile { name: profile.name.clone(), what };
-        if let Some(chain) = Chain::of(&profile).map_err(unusable)? {
-            return Ok(match chain.first {
-                FirstKeys::Static(keys) if chain.roles.is_empty() => {
-                    KeySource::Profile(ProfileKeys::new(profile, keys))
-                }
-                FirstKeys::WebIdentity { token_file, role } if chain.roles.is_empty() => {
-                    KeySource::WebIdentity {
-                        token_file,
-                        role: role.arn,
-                        session: role.session_name,
-                    }
-                }
-                _ => KeySource::Chain(profile),
-            });
-        }
         let settings = profile.read().map_err(|error| unusable(error.to_string()))?;
+        let why = match Chain::of(&profile) {
+            Ok(Some(chain)) => return Ok(KeySource::of(chain, profile)),
+            Ok(None) => settings.why_no_keys(),
+            Err(wrong_settings) => wrong_settings,
+        };
+        // A `default` profile that gives no keys may be meant for other tools.
         if is_chosen {
-            return Err(unusable(settings.why_no_keys()));
+            return Err(unusable(why));
         }
         if self.0.contains_key("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
             return Ok(KeySource::Variables);
@@ -221,7 +227,6 @@ impl AwsEnvironment {
             });
         }
         if self.is_true("AWS_EC2_METADATA_DISABLED") {
-            let why = settings.why_no_keys();
             let what =
                 format!("AWS_EC2_METADATA_DISABLED is set, and for the profile 'default', {why}");
             return Err(BucketError::NoKeys { what });

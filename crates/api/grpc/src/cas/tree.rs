@@ -149,8 +149,8 @@ impl Pagination {
         let entries = self.walk.directories[start..end].to_vec();
         let memory = self.replies.reserve_reply(page_bytes(&entries)).await?;
         let encoded = bbb_sync::spawn_blocking(move || encode_page(&entries)).await;
-        let (mut page, noncanonical) =
-            encoded.map_err(|error| internal(format!("encoding a tree: {error}")))?;
+        let failed = |error| internal(format!("encoding a tree: {error}"));
+        let (mut page, noncanonical) = encoded.map_err(failed)?;
         for digest in noncanonical {
             let bytes = self.stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await;
             page.directories.push(bytes.map_err(|error| error.into_status())?);
@@ -160,8 +160,8 @@ impl Pagination {
         if !self.ended {
             page.next_page_token = self.tokens.of(self.next).text(self.root);
         }
-        let encoded = Bytes::from(page.encode_to_vec());
-        drop(page);
+        let encoded = bbb_sync::spawn_blocking(move || Bytes::from(page.encode_to_vec())).await;
+        let encoded = encoded.map_err(failed)?;
         self.cache_page(encoded.clone()).await;
         Ok(Message::encoded(memory.holding(encoded)))
     }

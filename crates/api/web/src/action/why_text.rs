@@ -81,6 +81,8 @@ pub(super) async fn answer(visit: Visit) -> Answer {
         run.miss_reason = analysis.get(run.ts, &run.action).map_or(run.miss_reason, |it| it.reason);
         let mut reason = run.miss_reason;
         if report.explained.len() < MAX_EXPLAINED {
+            // The explainer has stores of its own, so the gate decides first.
+            visit.stores(&run.instance)?;
             let explanation = explainer.explain(&run).await?;
             reason = explanation.reason;
             report.explained.push(ExplainedMiss { run, explanation });

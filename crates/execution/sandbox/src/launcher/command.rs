@@ -10,7 +10,7 @@
 use std::ffi::{CStr, CString, OsStr, OsString, c_char};
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -48,7 +48,9 @@ pub(crate) struct Command {
     arguments: Strings,
     environment: Strings,
     folder: PathBuf,
-    stdio: Stdio,
+    stdin: OwnedFd,
+    stdout: OwnedFd,
+    stderr: OwnedFd,
     policy: SandboxPolicy,
     /// Set by the child if it failed because of the machine; otherwise 0.
     setup_errno: AtomicI32,
@@ -89,7 +91,7 @@ impl Command {
         arguments: Vec<OsString>,
         environment: Vec<(OsString, OsString)>,
         folder: PathBuf,
-        stdio: Stdio,
+        Stdio { stdin, stdout, stderr }: Stdio,
         policy: SandboxPolicy,
     ) -> Result<Self, Fault> {
         let name = arguments.first().cloned().unwrap_or_default();
@@ -99,13 +101,19 @@ impl Command {
             name.push(value);
             name
         });
+        let stdin = match stdin {
+            Some(pipe) => pipe,
+            None => File::open("/dev/null").during(Step::Device)?.into(),
+        };
         Ok(Command {
             candidates,
             name,
             arguments: Strings::new(arguments.into_iter()).during(Step::Spawn)?,
             environment: Strings::new(environment).during(Step::Spawn)?,
             folder,
-            stdio,
+            stdin,
+            stdout,
+            stderr,
             policy,
             setup_errno: AtomicI32::new(0),
         })
@@ -198,9 +206,9 @@ impl Command {
         sys::block_signals(&[])?;
         // The init leads the session: in a session leader, the program's own `setpgid(2)` would fail.
         rustix::process::setpgid(None, None).during(Step::Spawn)?;
-        rustix::stdio::dup2_stdin(self.stdio.stdin.as_fd()).during(Step::Spawn)?;
-        rustix::stdio::dup2_stdout(self.stdio.stdout.as_fd()).during(Step::Spawn)?;
-        rustix::stdio::dup2_stderr(self.stdio.stderr.as_fd()).during(Step::Spawn)?;
+        rustix::stdio::dup2_stdin(self.stdin.as_fd()).during(Step::Spawn)?;
+        rustix::stdio::dup2_stdout(self.stdout.as_fd()).during(Step::Spawn)?;
+        rustix::stdio::dup2_stderr(self.stderr.as_fd()).during(Step::Spawn)?;
         sys::close_from_on_exec(3)?;
         if let Some(group) = &self.policy.group {
             group.enter()?;
@@ -247,8 +255,7 @@ impl Command {
     }
 
     fn print_error(&self, what: std::fmt::Arguments<'_>) {
-        let _ =
-            rustix::io::write(&self.stdio.stderr, format!("buildbuildbuild: {what}\n").as_bytes());
+        let _ = rustix::io::write(&self.stderr, format!("buildbuildbuild: {what}\n").as_bytes());
     }
 }
 

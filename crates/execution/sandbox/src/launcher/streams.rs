@@ -27,7 +27,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 ///
 /// The init keeps them open, so the read ends never report a hang-up and a silent command causes no extra wake-up.
 pub(crate) struct Stdio {
-    pub(crate) stdin: OwnedFd,
+    /// `None` means `/dev/null`, which is opened later, in the action's mount namespace.
+    pub(crate) stdin: Option<OwnedFd>,
     pub(crate) stdout: OwnedFd,
     pub(crate) stderr: OwnedFd,
 }
@@ -68,9 +69,8 @@ impl Streams {
         let stdout = open(stdout)?;
         let stderr =
             if is_shared { stdout.try_clone().during(Step::OpenOutput) } else { open(stderr) }?;
-        let stdin = File::open("/dev/null").during(Step::Device)?.into();
         let streams = Streams { streams, buffer: Vec::new(), truncation: None };
-        Ok((streams, Stdio { stdin, stdout, stderr }))
+        Ok((streams, Stdio { stdin: None, stdout, stderr }))
     }
 
     /// Like [`Streams::open`], but only stderr goes to a file.
@@ -80,7 +80,7 @@ impl Streams {
         limit_bytes: Option<u64>,
     ) -> Result<(Self, Stdio), Fault> {
         let (streams, Stdio { stderr, .. }) = Self::open(stderr, stderr, limit_bytes)?;
-        Ok((streams, Stdio { stdin, stdout, stderr }))
+        Ok((streams, Stdio { stdin: Some(stdin), stdout, stderr }))
     }
 
     /// The events after which [`Streams::copy`] has work to do.

@@ -76,7 +76,7 @@ pub(super) async fn get(
     };
     let response = time::timeout(timeout, sent)
         .await
-        .map_err(|_| HopError::Timeout("waiting for the response", timeouts.response_headers))?
+        .map_err(|_| HopError::Timeout("waiting for the response", timeout))?
         .map_err(|error| classify(&error, url, &timeouts))?;
     let sizes = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
     if sizes.sum::<usize>() > MAX_HEADER_BYTES {

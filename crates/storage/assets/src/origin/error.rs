@@ -1,4 +1,4 @@
-//! Why a hop, one request to an origin, fails. `redirects.rs` decides from it whether to retry.
+//! Why a hop, one request to an origin, fails. `retry.rs` decides from it whether to retry.
 
 use std::{error::Error, time::Duration};
 

@@ -4,16 +4,19 @@
 //! quote neither the program's arguments nor its output, because any of them may be a secret.
 
 use std::{
-    io,
+    io::{self, Read as _},
     os::unix::process::CommandExt as _,
     process::{Child, Command, ExitStatus, Stdio},
     time::Duration,
 };
 
 use object_store::aws::AwsCredential;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::{
+    io::ioctl_fionbio,
+    process::{Pid, Signal, kill_process_group},
+};
 use serde::Deserialize;
-use tokio::{io::AsyncReadExt as _, net::unix::pipe, time};
+use tokio::time;
 
 use super::renewal::{ExpiringKeys, KeysError, parse_time, permanent};
 
@@ -22,8 +25,8 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
-/// How often a program that has closed its output is checked for its exit.
-const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often the program's output is read, and its exit checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A command that prints keys.
 pub(super) struct CredentialProcess {
@@ -92,17 +95,25 @@ impl CredentialProcess {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = KillOnDrop(command.spawn()?);
         let stdout = child.0.stdout.take().ok_or_else(|| io::Error::other("no stdout pipe"))?;
-        let stdout = pipe::Receiver::from_owned_fd(stdout.into())?;
+        ioctl_fionbio(&stdout, true)?;
+        let mut stdout = stdout.take(MAX_OUTPUT_BYTES as u64 + 1);
         let mut output = Vec::new();
-        stdout.take(MAX_OUTPUT_BYTES as u64 + 1).read_to_end(&mut output).await?;
-        if output.len() > MAX_OUTPUT_BYTES {
-            return Err(io::Error::other(format!("it printed more than {MAX_OUTPUT_BYTES} bytes")));
-        }
         loop {
-            if let Some(status) = child.0.try_wait()? {
+            // The exit ends the output, because an agent that the program started may keep the pipe
+            // open. Reading after this check misses nothing that was printed before the exit.
+            let status = child.0.try_wait()?;
+            match stdout.read_to_end(&mut output) {
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+                _ => {}
+            }
+            if output.len() > MAX_OUTPUT_BYTES {
+                let too_much = format!("it printed more than {MAX_OUTPUT_BYTES} bytes");
+                return Err(io::Error::other(too_much));
+            }
+            if let Some(status) = status {
                 return Ok((status, output));
             }
-            time::sleep(EXIT_POLL_INTERVAL).await;
+            time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -13,6 +13,7 @@ use std::{
 use async_trait::async_trait;
 use bbb_sync::{lock, with_causes};
 use chrono::DateTime;
+use futures::{FutureExt as _, future::BoxFuture};
 use http::HeaderValue;
 use object_store::{CredentialProvider, aws::AwsCredential};
 use tokio::time::Instant;
@@ -74,10 +75,19 @@ pub(super) trait FetchKeys: Send + Sync {
 pub(super) struct RenewedKeys {
     /// Names the source in errors and logs.
     name: &'static str,
-    source: Box<dyn FetchKeys>,
+    source: Arc<dyn FetchKeys>,
     current: Mutex<Option<ExpiringKeys>>,
     /// Locked during a fetch, so that there is one at a time.
-    last_fetch: tokio::sync::Mutex<Option<(Instant, FetchOutcome)>>,
+    fetches: tokio::sync::Mutex<Fetches>,
+}
+
+#[derive(Default)]
+struct Fetches {
+    /// A fetch whose request was cancelled. The next request resumes it, so that a source which is
+    /// slower than the requests' timeouts still ends.
+    unfinished: Option<BoxFuture<'static, Result<ExpiringKeys, KeysError>>>,
+    /// When the last fetch ended, and how.
+    last: Option<(Instant, FetchOutcome)>,
 }
 
 type FetchOutcome = Result<Arc<AwsCredential>, SharedError>;
@@ -88,20 +98,18 @@ struct SharedError(Arc<dyn Error + Send + Sync>);
 
 impl RenewedKeys {
     pub(super) fn new(name: &'static str, source: impl FetchKeys + 'static) -> Self {
-        let source = Box::new(source);
-        Self { name, source, current: Mutex::default(), last_fetch: tokio::sync::Mutex::default() }
+        let source = Arc::new(source);
+        Self { name, source, current: Mutex::default(), fetches: tokio::sync::Mutex::default() }
     }
 
     /// Renews keys that are still valid. Returns `old` if it is too early, another request is
     /// renewing them, or the renewal fails.
     async fn renew(&self, old: Arc<AwsCredential>) -> Arc<AwsCredential> {
-        let Ok(mut last_fetch) = self.last_fetch.try_lock() else { return old };
-        if last_fetch.as_ref().is_some_and(|(at, _)| at.elapsed() < MIN_RENEWAL_INTERVAL) {
+        let Ok(mut fetches) = self.fetches.try_lock() else { return old };
+        if fetches.last.as_ref().is_some_and(|(at, _)| at.elapsed() < MIN_RENEWAL_INTERVAL) {
             return old;
         }
-        let outcome = self.fetch().await;
-        *last_fetch = Some((Instant::now(), outcome.clone()));
-        outcome.unwrap_or_else(|error| {
+        self.fetch(&mut fetches).await.unwrap_or_else(|error| {
             let error = with_causes(&error);
             tracing::warn!(
                 source = self.name,
@@ -114,23 +122,28 @@ impl RenewedKeys {
 
     /// Waits for keys when there are no valid ones.
     async fn fetch_or_join(&self) -> FetchOutcome {
-        let mut last_fetch = self.last_fetch.lock().await;
+        let mut fetches = self.fetches.lock().await;
         if let Some(valid) = self.valid_keys() {
             return Ok(valid.keys);
         }
-        if let Some((at, outcome)) = &*last_fetch
+        if let Some((at, outcome)) = &fetches.last
             && at.elapsed() < MIN_FETCH_INTERVAL
         {
             return outcome.clone();
         }
-        let outcome = self.fetch().await;
-        *last_fetch = Some((Instant::now(), outcome.clone()));
-        outcome
+        self.fetch(&mut fetches).await
     }
 
-    async fn fetch(&self) -> FetchOutcome {
-        let fetched = self.source.fetch().await.map_err(|error| SharedError(error.into()))?;
-        Ok(Arc::clone(&lock(&self.current).insert(fetched).keys))
+    /// Cancel-safe: see [`Fetches::unfinished`].
+    async fn fetch(&self, fetches: &mut Fetches) -> FetchOutcome {
+        let source = Arc::clone(&self.source);
+        let start = || async move { source.fetch().await }.boxed();
+        let outcome = match fetches.unfinished.get_or_insert_with(start).await {
+            Ok(fetched) => Ok(Arc::clone(&lock(&self.current).insert(fetched).keys)),
+            Err(error) => Err(SharedError(error.into())),
+        };
+        *fetches = Fetches { unfinished: None, last: Some((Instant::now(), outcome.clone())) };
+        outcome
     }
 
     fn valid_keys(&self) -> Option<ExpiringKeys> {
@@ -218,6 +231,13 @@ mod tests {
         assert_eq!(key_ids(&provider).await, ["2", "0", "0"], "only one request waits");
         time::sleep(MIN_RENEWAL_INTERVAL).await;
         assert_eq!(key_ids(&provider).await, ["2"; 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn next_request_resumes_the_fetch_of_a_cancelled_one() {
+        let provider = provider(&[Some(3600)]);
+        time::timeout(Duration::from_secs(1), provider.get_credential()).await.unwrap_err();
+        assert_eq!(key_ids(&provider).await, ["0"; 3]);
     }
 
     #[tokio::test(start_paused = true)]

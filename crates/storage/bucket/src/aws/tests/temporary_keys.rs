@@ -238,6 +238,16 @@ async fn invalid_settings_are_refused_before_any_request() {
 }
 
 #[tokio::test]
+async fn unsupported_default_profile_leaves_the_choice_to_later_sources() {
+    let default = "[default]\nrole_arn = r\nsource_profile = base\nmfa_serial = m";
+    let fixture = Fixture::new(&format!("{BASE}{default}")).await;
+    let source = |variables| environment(&fixture.home, variables).key_source();
+    assert!(matches!(source(&[]), Ok(KeySource::MetadataService)));
+    let Err(error) = source(&[("AWS_EC2_METADATA_DISABLED", "true")]) else { panic!("has keys") };
+    assert!(error.to_string().contains("mfa_serial needs a code"), "{error}");
+}
+
+#[tokio::test]
 async fn sts_failures_name_the_role_and_a_remedy() {
     let config = format!(
         "{BASE}aws_session_token = hunter-token\n[profile it]\nrole_arn = arn:it\nsource_profile = base"
@@ -341,6 +351,15 @@ async fn process_gets_its_arguments_without_expansion() {
                       "Expiration": "2999-01-01T00:00:00.5+00:00"});
     fixture.write("get keys", &format!("printf '{keys}' \"$1\""));
     assert_eq!(fixture.keys().await, "P hunter $x t");
+}
+
+#[tokio::test]
+async fn process_may_leave_an_agent_that_holds_its_output_open() {
+    let fixture = Fixture::new(PROCESS).await;
+    let keys = json!({"Version": 1, "AccessKeyId": "P", "SecretAccessKey": "s"});
+    let agent = "while [ -d HOME ]; do sleep 0.1; done";
+    fixture.write("get keys", &format!("{agent} & printf '{keys}'"));
+    assert_eq!(fixture.keys().await, "P s -");
 }
 
 #[tokio::test]
