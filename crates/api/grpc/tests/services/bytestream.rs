@@ -207,8 +207,6 @@ async fn invalid_uploads_store_nothing() {
         assert!(!server.memory().has(digest), "{what}");
     }
     assert_eq!(write(&mut client, good()).await.unwrap(), 100_000);
-    let names = changed(|sent| sent.iter_mut().for_each(|m| m.resource_name = "".into()));
-    assert!(names.iter().all(|message| message.resource_name.is_empty()));
 }
 
 #[tokio::test]
