@@ -14,6 +14,9 @@
 //! - If two nodes claim one address or name, the newer generation wins.
 //! - No packet causes a panic or unbounded growth.
 //!
+//! A *hello* is a packet that carries the sender's identity. Members form a ring by a hash of their
+//! names and ports, in which each monitors its successors, its *neighbours*.
+//!
 //! On top of foca it adds hello packets, which probe bare addresses and ring neighbours; direct
 //! queries to suspects; and a rate limit on new generations.
 
@@ -261,7 +264,9 @@ impl Gossip {
         let mut updates = self.neighbours.detect_failures(known, self.effects.now);
         let suspects = members.iter_members().filter(|member| member.state() == State::Suspect);
         updates.extend(self.suspects.update(suspects, self.effects.now));
-        let outcome = self.foca.apply_many(updates.into_iter(), true, &mut self.effects);
+        let should_broadcast = true;
+        let outcome =
+            self.foca.apply_many(updates.into_iter(), should_broadcast, &mut self.effects);
         log_error("verdict", self.me().gossip, outcome);
     }
 
@@ -286,6 +291,7 @@ impl Gossip {
             self.send_hello(from.gossip, false);
         }
         match self.known(from.gossip) {
+            // The sender is already a member.
             Some(known) if known.generation == from.generation && !known.is_down => {}
             // The sender needs a new generation. The next hello tells it so.
             Some(known) if known.generation >= from.generation => {
@@ -313,7 +319,10 @@ impl Gossip {
         if suspect_id == me {
             let suspect =
                 Member::new(suspicion.suspect_id.clone(), suspicion.incarnation, State::Suspect);
-            let refuted = self.foca.apply_many(std::iter::once(suspect), true, &mut self.effects);
+            // foca refutes a suspicion of this node by raising the incarnation.
+            let should_broadcast = true;
+            let refuted =
+                self.foca.apply_many(std::iter::once(suspect), should_broadcast, &mut self.effects);
             log_error("refutation", address_of(&suspicion.from), refuted);
             // Any packet carries the refutation. An announcement also requests missed updates.
             let answered = self.foca.announce(suspicion.from.clone(), &mut self.effects);
@@ -358,6 +367,7 @@ impl Gossip {
         }
     }
 
+    /// Sends a hello: a probe if `wants_reply`, otherwise a reply.
     fn send_hello(&mut self, address: SocketAddr, wants_reply: bool) {
         let hello =
             Hello { from: self.foca.identity().clone(), known: self.known(address), wants_reply };
@@ -369,11 +379,12 @@ impl Gossip {
     /// The generation is at least the current time, so a node that rejoins ranks as younger than
     /// the nodes that stayed.
     fn renew(&mut self, seen: u64) {
+        // Generations are Unix milliseconds, so the first one serves as the origin of a clock.
         let (first, at) = self.first_generation;
         let lived_ms = u64::try_from(self.effects.now.saturating_sub(at).as_millis());
-        let now =
+        let now_ms =
             first.saturating_add(lived_ms.unwrap_or(u64::MAX)).min(identity::MAX_GENERATION - 1);
-        let above = seen.max(self.me().generation).max(now);
+        let above = seen.max(self.me().generation).max(now_ms);
         let renewed = self.foca.identity().renewed(above.saturating_add(1));
         if GossipId::try_from(renewed.id().clone()).is_err()
             || !self.renewals.allow(self.effects.now)
@@ -398,6 +409,7 @@ impl Gossip {
             }
         }
         if self.effects.is_defunct && !self.is_leaving {
+            // No peer has named a generation to exceed.
             self.renew(0);
         }
         if std::mem::take(&mut self.effects.has_changed) {
@@ -415,6 +427,7 @@ impl Gossip {
         self.active().any(|id| id.gossip == address)
     }
 
+    /// The generation that this node has seen at an address, live or down.
     fn known(&self, address: SocketAddr) -> Option<KnownGeneration> {
         let member =
             self.foca.iter_membership_state().find(|member| member.id().id().gossip == address)?;

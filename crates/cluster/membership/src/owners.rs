@@ -25,6 +25,7 @@ impl ClusterView {
         let is_staying = |(member, _): &(&Member, &u64)| !member.properties.is_leaving;
         for (member, seed) in self.members().iter().zip(&*self.seeds).filter(is_staying) {
             let mut scored = Some((score(*seed, key), &member.id));
+            // Inserts into `best`, which is in descending order. `None` ranks below every score.
             for ranked in &mut best {
                 if scored > *ranked {
                     std::mem::swap(ranked, &mut scored);

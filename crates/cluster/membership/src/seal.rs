@@ -44,6 +44,7 @@ const MAGIC: &[u8; 3] = b"bbb";
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 12;
 const NONCE_BYTES: usize = 24;
+/// The *stamp* is the boot id, the counter and the time, which precede the payload.
 const STAMP_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 

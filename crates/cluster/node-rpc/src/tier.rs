@@ -5,10 +5,12 @@
 //! holder that the second owner knows, or from the bucket. Popular blobs thus collect at their
 //! owners, and nothing is copied in advance.
 //!
+//! A *holder* is a node with the blob on its disk. A *hint* tells an owner about a holder.
+//!
 //! The tier provides a backing store for each route of [`Tiers`](bbb_tiers::Tiers):
 //! `own` for digests that this node owns and for requests from peers, and
-//! `remote_owned` for the rest. The first reads only peers' disks, so requests cannot loop
-//! even while nodes disagree about ownership.
+//! `remote_owned` for the rest. `own` asks peers only for what is on their disks, so requests cannot
+//! loop even while nodes disagree about ownership.
 //!
 //! Before the bucket, both routes ask the nodes with `--write_back` ([`Writers`]), which wait for
 //! no other node either.
@@ -86,7 +88,7 @@ impl PeerTier {
     }
 
     /// Lets peers find this node's pending write-backs. Call it before the node serves. A task in
-    /// `group` ends write-back when the node begins to leave other members behind.
+    /// `group` ends write-back once this node is leaving and the cluster has other members.
     pub fn share_pending(&self, entries: PendingEntries, group: &TaskGroup) {
         self.writers.share(entries.clone());
         let mut view = self.view.clone();

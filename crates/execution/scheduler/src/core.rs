@@ -17,6 +17,8 @@
 //! - *Pool*: the operations with the same requirement (platform properties) and demand (CPUs and memory).
 //! - *Prefetched* task: one that a worker has beyond its slots. A *recall* asks the worker to return it.
 //! - *Holding*: a task that a worker still has from an earlier connection.
+//! - *Decided*: a worker produced a final result, successful or not, that a retry would not change.
+//! - *Parked* operation: one that is out of the queue because all its clients have left.
 //!
 //! # Which lookups cannot fail
 //! These use `or_bug`, so the property tests and the simulation check them.
@@ -122,11 +124,14 @@ pub struct Core {
     decided: HashMap<Arc<ActionKey>, (Seq, Arc<str>)>,
     /// Operations that wait for a worker to attach, by worker name.
     awaited: BTreeSet<(Arc<str>, Seq)>,
+    /// Retained finished operations, ordered by the time of their end.
     finished: BTreeSet<(Duration, Seq)>,
     finished_bytes: usize,
+    /// How many operations are leased or await their worker.
     executing: usize,
     parked: usize,
     pools: BTreeMap<PoolId, Pool>,
+    /// Pools by requirement, demand and the bytes of memory reserved for a retry.
     pool_names: HashMap<(Platform, Demand, u64), PoolId>,
     idle_pools: BTreeSet<PoolId>,
     workers: BTreeMap<WorkerId, Worker>,
@@ -136,8 +141,10 @@ pub struct Core {
     locality: Locality,
     timers: Timers,
     effects: Vec<Effect>,
+    /// How many queued operations were granted so far.
     granted: u64,
     retries: crate::Retries,
+    /// The total time that the operations counted in `granted` spent in the queue.
     waited: Duration,
     last_seq: u64,
     last_pool: u64,

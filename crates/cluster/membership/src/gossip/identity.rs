@@ -40,7 +40,8 @@ impl GossipId {
         &self.0
     }
 
-    /// The same node in a newer generation.
+    /// The same node in a newer generation. Above [`MAX_GENERATION`] the result is invalid, so the
+    /// caller must validate it.
     pub(crate) fn renewed(&self, generation: u64) -> Self {
         Self(MemberId { generation: generation.min(MAX_GENERATION + 1), ..self.0.clone() })
     }

@@ -56,9 +56,10 @@ impl Neighbours {
             return Vec::new();
         }
         self.due = now + PROBE_INTERVAL;
-        let ring_position = ring_position(me.id());
+        let own_position = ring_position(me.id());
+        // Each member with its distance from this node, going forward round the ring.
         let mut ring: Vec<(u64, &GossipId)> = members
-            .map(|node| (self::ring_position(node.id()).wrapping_sub(ring_position), node))
+            .map(|node| (ring_position(node.id()).wrapping_sub(own_position), node))
             .collect();
         let next = MONITORED_SUCCESSORS.min(ring.len());
         if next < ring.len() {

@@ -3,9 +3,11 @@
 //!
 //! The table holds [`MAX_SENDERS`] senders and evicts the longest silent one. A packet from an
 //! unknown sender is admitted only if it is newer than the last packet of every evicted sender.
-//! The sender keeps that limit, because it may itself have been evicted, and its new window has
-//! forgotten its earlier packets. This does not refuse timely packets in a cluster smaller than the
-//! table.
+//! That time limit also applies to the sender's later packets: the sender may itself have been
+//! evicted, and its new window does not know its earlier packets. This does not refuse timely
+//! packets in a cluster smaller than the table.
+//!
+//! A sender is identified by its *boot id*, a random number that each `Sealer` chooses.
 //!
 //! The table is not persistent. After a restart a packet that has not expired can be admitted once
 //! more.

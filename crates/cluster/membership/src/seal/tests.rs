@@ -1,4 +1,7 @@
 //! Tests of sealing (authenticated encryption of cluster packets): keys, clock skew and replays.
+//!
+//! `ring` takes a cluster name and keys, of which the first seals and any opens. `Replays::admit`
+//! takes the sender's boot id, its packet counter and the time of sealing in milliseconds.
 
 use std::collections::HashSet;
 
@@ -104,6 +107,7 @@ fn member_list_entries_open_repeatedly() {
 #[test]
 fn refusals_say_what_to_do() {
     let mut other = Sealer::new(&ring("x", &[]), Purpose::Udp).seal(now(), b"");
+    // The fourth byte is the format version.
     other[3] = 2;
     let refusal = Sealer::new(&ring("x", &[]), Purpose::Udp).open(now(), &other).unwrap_err();
     assert_eq!(refusal, Refusal::OtherVersion { version: 2 });
@@ -139,6 +143,7 @@ fn eviction_does_not_readmit_old_packets() {
         assert!(!replays.admit(boot, 0, 1_000 + boot), "{boot}");
     }
     assert!(replays.admit(0, 1, 1_000 + senders), "who was dropped may come again");
+    // An unknown sender's packet must be newer than the last packet of every evicted sender.
     assert!(!replays.admit(senders, 0, 1_000), "younger than who was dropped? nobody can tell");
 }
 

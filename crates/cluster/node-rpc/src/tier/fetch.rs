@@ -1,5 +1,8 @@
 //! Reads blobs from peers for both routes of the peer tier. An interrupted read resumes from the
 //! bucket.
+//!
+//! An *owner* may fetch the blob from the bucket for this node. A *holder* or a *writer* (a node
+//! with `--write_back`) is asked only for what is on its disk.
 
 use std::{io, ops::Range, time::Duration};
 
@@ -217,7 +220,7 @@ struct PeerStream {
 
 impl PeerStream {
     fn stream(mut self, first: Bytes) -> BoxStream<'static, Result<Bytes>> {
-        let first = self.taken(first);
+        let first = self.consume(first);
         let rest = stream::try_unfold(self, |mut reader| async move {
             Ok(reader.next().await?.map(|piece| (piece, reader)))
         });
@@ -236,7 +239,7 @@ impl PeerStream {
                 Ok(Some(piece)) if piece.data.is_empty() => {}
                 Ok(Some(piece)) => {
                     add(&self.shared.tier.counters.bytes, piece.data.len() as u64);
-                    return Ok(Some(self.taken(piece.data)));
+                    return Ok(Some(self.consume(piece.data)));
                 }
                 Ok(None) => {
                     self.resume_from_bucket("the peer's stream ended early".to_owned()).await?;
@@ -268,7 +271,7 @@ impl PeerStream {
     }
 
     /// Truncates a chunk to the remaining range and advances the range.
-    fn taken(&mut self, mut piece: Bytes) -> Bytes {
+    fn consume(&mut self, mut piece: Bytes) -> Bytes {
         let left = self.range.end - self.range.start;
         piece.truncate(usize::try_from(left).unwrap_or(usize::MAX));
         self.range.start += piece.len() as u64;

@@ -221,6 +221,7 @@ impl AcceptingTask {
 
     fn next_reconnect(&self) -> Instant {
         let spread = RECONNECT_DELAY.as_millis().max(1);
+        // A fresh operation id serves as the random number.
         let jitter = Duration::from_millis((self.ids.operation().0 % spread) as u64);
         Instant::now() + RECONNECT_DELAY + jitter
     }
@@ -416,9 +417,11 @@ impl AcceptingTask {
                         let may_resubmit = found.is_some();
                         (id, found, may_resubmit)
                     }
+                    // A node that did not answer may still submit the operation.
                     _ => (id, None, true),
                 }
             }),
+            // No other member accepted the operation, so none will submit it.
             None => Box::pin(std::future::ready((id, None, false))),
         };
         self.lookups.push(lookup);

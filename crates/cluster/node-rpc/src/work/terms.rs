@@ -145,6 +145,7 @@ impl SchedulerTerms {
                 Ok(Some(_)) => scheduler.forget(id).await.map(|()| WorkResponse::Done(true)),
                 Err(error) => Err(error),
             },
+            // Only the table of an accepting node answers lookups.
             WorkRequest::Find(_) => Ok(WorkResponse::Found(None)),
         }
         .map_err(work_error)

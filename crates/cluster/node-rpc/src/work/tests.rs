@@ -1,5 +1,8 @@
 //! Tests of cluster-wide execution with several nodes in one process, a paused clock and a
 //! simulated network. The first node of a cluster is the oldest, so it is the scheduler.
+//!
+//! A task's result is the name of the worker that ran it, which `decided_by` returns. Tasks run
+//! until `may_end` is set. `start_worker` takes a node and its number of slots.
 
 use std::{
     collections::BTreeMap,
@@ -308,6 +311,7 @@ async fn identical_actions_run_once_wherever_they_are_accepted() {
     for watch in &mut watches {
         assert_eq!(decided_by(watch).await, "b");
     }
+    // Each accepting node has its own id for the operation; the two submissions at `b` share one.
     let names: std::collections::BTreeSet<_> = watches.iter_mut().map(id).collect();
     assert_eq!((cluster.runs.of("x"), names.len()), (1, 3));
 }
@@ -427,6 +431,7 @@ async fn unwatched_operation_is_cancelled() {
     executing(&mut watch).await;
     let id = id(&mut watch);
     drop(watch);
+    // Longer than the 60 s for which an operation continues without watchers.
     tokio::time::sleep(Duration::from_secs(70)).await;
     let mut watch = cluster.dispatch("a").find(id).await.unwrap().expect("its end is known");
     assert!(matches!(end(&mut watch).await, End::Failed(Failure::Cancelled(_))));

@@ -1,4 +1,7 @@
 //! Fetches of remote assets at the nodes that own them.
+//!
+//! `rig.cede_ownership(node, owner)` makes `node` believe that `owner` owns every asset.
+//! `Rig::bounded` uses the production timeouts, and `Rig::of` longer ones.
 
 use std::{
     sync::{
@@ -33,21 +36,21 @@ const LONG: Duration = Duration::from_secs(600);
 /// A mock Fetch service for the fetches that a node owns.
 #[derive(Debug, Default)]
 pub(crate) struct Origin {
-    manner: Mutex<Manner>,
+    behaviour: Mutex<Behaviour>,
     request_count: AtomicUsize,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-enum Manner {
+enum Behaviour {
     #[default]
-    Gives,
+    Succeeds,
     Refuses,
     Hangs,
 }
 
 impl Origin {
-    fn behave(&self, manner: Manner) {
-        *self.manner.lock().unwrap() = manner;
+    fn behave(&self, behaviour: Behaviour) {
+        *self.behaviour.lock().unwrap() = behaviour;
     }
 
     fn request_count(&self) -> usize {
@@ -56,11 +59,11 @@ impl Origin {
 
     async fn answer(&self) -> Result<(), Status> {
         self.request_count.fetch_add(1, Ordering::Relaxed);
-        let manner = *self.manner.lock().unwrap();
-        match manner {
-            Manner::Gives => Ok(()),
-            Manner::Refuses => Err(Status::resource_exhausted("too many fetches are under way")),
-            Manner::Hangs => std::future::pending().await,
+        let behaviour = *self.behaviour.lock().unwrap();
+        match behaviour {
+            Behaviour::Succeeds => Ok(()),
+            Behaviour::Refuses => Err(Status::resource_exhausted("too many fetches are under way")),
+            Behaviour::Hangs => std::future::pending().await,
         }
     }
 }
@@ -86,7 +89,8 @@ impl Fetch for Origin {
     }
 }
 
-/// Makes node `of` forward a blob fetch. Returns the URI in the response.
+/// Makes node `of` forward a blob fetch to its owner. Returns the URI in the response, or `None` if
+/// the node has to fetch the asset itself.
 async fn fetch(rig: &Rig, of: &str, timeout: Duration) -> Option<String> {
     let key = Digest::of(Function::Sha256, b"any");
     let request = FetchBlobRequest {
@@ -122,10 +126,10 @@ async fn falls_back_when_the_owner_refuses() {
     let rig = Rig::of(&["a", "b"]).await;
     rig.cede_ownership("a", "b");
     let origin = &rig.node("b").origin;
-    origin.behave(Manner::Refuses);
+    origin.behave(Behaviour::Refuses);
     assert_eq!(fetch(&rig, "a", LONG).await, None);
     // An error status does not open the breaker.
-    origin.behave(Manner::Gives);
+    origin.behave(Behaviour::Succeeds);
     assert!(fetch(&rig, "a", LONG).await.is_some());
     assert_eq!(origin.request_count(), 2);
 }
@@ -136,14 +140,14 @@ async fn hanging_fetch_times_out_without_opening_the_breaker() {
     rig.cede_ownership("a", "b");
     let node = rig.node("b");
     let timeout = Duration::from_millis(300);
-    node.origin.behave(Manner::Hangs);
+    node.origin.behave(Behaviour::Hangs);
     let start = Instant::now();
     assert_eq!(fetch(&rig, "a", timeout).await, None);
     assert!(start.elapsed() >= timeout && start.elapsed() < PATIENCE, "{:?}", start.elapsed());
     // Only the fetch hangs, so the node still gets other requests.
     let before = rig.node("a").peers.stats().stepped_over;
     rig.node("a").read(&rig.stored(&["b"], 5_000).await).await;
-    node.origin.behave(Manner::Gives);
+    node.origin.behave(Behaviour::Succeeds);
     assert!(fetch(&rig, "a", timeout).await.is_some());
     assert_eq!(
         (rig.node("a").peers.stats().stepped_over, node.origin.request_count()),
@@ -157,7 +161,7 @@ async fn falls_back_promptly_when_the_owner_dies_during_a_fetch() {
         let rig = Rig::bounded(&["a", "b"]).await;
         rig.cede_ownership("a", "b");
         let node = rig.node("b");
-        node.origin.behave(Manner::Hangs);
+        node.origin.behave(Behaviour::Hangs);
         let dying = async {
             until(|| node.origin.request_count() == 1).await;
             node.link.set(state);
@@ -190,9 +194,10 @@ async fn unreachable_owner_times_out_once_and_is_then_skipped() {
 async fn forwarded_fetches_leave_streams_for_blob_reads() {
     let rig = Rig::of(&["a", "b"]).await;
     rig.cede_ownership("a", "b");
-    rig.node("b").origin.behave(Manner::Hangs);
+    rig.node("b").origin.behave(Behaviour::Hangs);
     let waiting = join_all((0..2_000).map(|_| fetch(&rig, "a", LONG)));
     let reading = async {
+        // A node forwards at most 256 fetches at a time (`MAX_FORWARDED`).
         until(|| rig.node("b").origin.request_count() >= 256).await;
         rig.node("a").read(&rig.stored(&["b"], 5_000).await).await;
         rig.node("b").link.set(State::Cut);

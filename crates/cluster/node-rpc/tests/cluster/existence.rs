@@ -1,4 +1,13 @@
 //! Existence checks through owners.
+//!
+//! Each digest has a first and a second *owner* among the nodes. `rig.blob_of(owners, len)` makes a
+//! new blob, as (digest, bytes), whose owners begin with these. `rig.stored` also puts it in the
+//! bucket, but on no node's disk. A *hint* tells an owner which node, the *holder*, has a blob on
+//! its disk.
+//!
+//! `rig.heads()` and `rig.gets()` count the HEAD and GET requests of all nodes to the bucket.
+//! `rig.see(node, names)` sets one node's view of the members, and `rig.meet()` puts all nodes in
+//! every view.
 
 use bbb_digest::Digest;
 use bbb_store::{Error, Wanted};
@@ -14,6 +23,7 @@ async fn ten_thousand_digests_are_one_call_for_each_owner() {
     missing.sort();
     expected.sort();
     assert!(missing == expected);
+    // One call each to `b` and `c`. `a` checks its own digests itself.
     assert_eq!(rig.node("a").peers.stats().existence_calls, 2);
     assert_eq!(rig.heads(), 10_000, "one look for each, wherever it was made");
 }

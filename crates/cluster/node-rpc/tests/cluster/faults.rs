@@ -1,4 +1,13 @@
 //! Reads while nodes are dead, silent or cut off from the bucket.
+//!
+//! Each digest has a first and a second *owner* among the nodes. `rig.blob_of(owners, len)` makes a
+//! new blob, as (digest, bytes), whose owners begin with these. `rig.stored` also puts it in the
+//! bucket, but on no node's disk. `rig.gets()` counts the GET requests of all nodes to the bucket.
+//!
+//! `rig.kill` cuts connections to a node and changes no view. `rig.see(node, names)` sets one
+//! node's view of the members, and `rig.meet()` puts all nodes in every view. `Rig::bounded` uses
+//! the production timeouts, and `Rig::of` longer ones. `stepped_over` counts the calls that skipped
+//! a peer because its circuit breaker was open.
 
 use std::time::Duration;
 

@@ -1,4 +1,12 @@
 //! Where reads are served from, and how many bucket requests they cause.
+//!
+//! Each digest has a first and a second *owner* among the nodes. `rig.blob_of(owners, len)` makes a
+//! new blob, as (digest, bytes), whose owners begin with these. `rig.stored` also puts it in the
+//! bucket, but on no node's disk. A *hint* tells an owner which node, the *holder*, has a blob on
+//! its disk. `rig.gets()` counts the GET requests of all nodes to the bucket.
+//!
+//! `lose_files(len)` deletes a node's files of that size, so tests give such a blob an unusual
+//! size.
 
 use std::time::Duration;
 
@@ -129,6 +137,7 @@ async fn hints_of_concurrent_writes_are_batched() {
     let writes = blobs.iter().map(|(digest, bytes)| cas.put(*digest, bytes.clone().into()));
     try_join_all(writes).await.unwrap();
     set_links(State::Whole);
+    // Each of the 1,000 blobs has two owners to notify.
     until(|| rig.node("a").peers.stats().hints_told >= 2_000).await;
     let stats = rig.node("a").peers.stats();
     assert_eq!((stats.hints_told, stats.hints_dropped), (2_000, 0));

@@ -1,11 +1,15 @@
 //! Action results are consistent across nodes.
+//!
+//! The exit code tells the versions of a result apart. `rig.blob_of(owners, len)` supplies an
+//! action digest with that owner. `rig.gets()` counts the GET requests of all nodes to the bucket.
 
 use bbb_digest::Digest;
 use bbb_store::ActionResult;
 
 use crate::rig::{Rig, blob};
 
-async fn is(rig: &Rig, node: &str, action: Digest, exit_code: Option<i32>) {
+/// Checks the result that a node serves. `None` expects a cache miss.
+async fn assert_exit_code(rig: &Rig, node: &str, action: Digest, exit_code: Option<i32>) {
     let found = rig.node(node).results().get(action).await.unwrap();
     assert_eq!(found.map(|result| result.exit_code), exit_code, "on {node}");
 }
@@ -20,13 +24,13 @@ async fn result_written_on_one_node_is_immediately_visible_on_all() {
     for owner in ["a", "b", "c"] {
         let (action, _) = rig.blob_of(&[owner], 100);
         for name in ["a", "b", "c"] {
-            is(&rig, name, action, None).await;
+            assert_exit_code(&rig, name, action, None).await;
         }
         for (exit_code, writer) in (1..).zip(["a", "b", "c", "a"]) {
             rig.node(writer).results().put(action, result(exit_code)).await.unwrap();
             let before = rig.gets();
             for name in ["c", "a", "b", "c"] {
-                is(&rig, name, action, Some(exit_code)).await;
+                assert_exit_code(&rig, name, action, Some(exit_code)).await;
             }
             assert_eq!(rig.gets(), before + 1, "only its owner asks, and once");
         }
@@ -39,10 +43,10 @@ async fn without_the_owner_results_go_to_the_bucket() {
     let (action, _) = rig.blob_of(&["b"], 100);
     rig.node("a").results().put(action, result(1)).await.unwrap();
     rig.kill("b");
-    is(&rig, "a", action, Some(1)).await;
+    assert_exit_code(&rig, "a", action, Some(1)).await;
     rig.node("a").results().put(action, result(2)).await.unwrap();
-    is(&rig, "c", action, Some(2)).await;
-    is(&rig, "a", action, Some(2)).await;
+    assert_exit_code(&rig, "c", action, Some(2)).await;
+    assert_exit_code(&rig, "a", action, Some(2)).await;
     let (unknown, _) = blob(10);
-    is(&rig, "a", unknown, None).await;
+    assert_exit_code(&rig, "a", unknown, None).await;
 }

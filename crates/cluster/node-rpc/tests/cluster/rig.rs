@@ -1,4 +1,10 @@
 //! Several nodes over one bucket.
+//!
+//! Each digest has a first and a second *owner* among the nodes. A *hint* tells an owner which
+//! node, the *holder*, has a blob on its disk.
+//!
+//! No gossip runs: tests set each node's view of the members. Other nodes reach a node through its
+//! `Link`, a proxy that tests can hang or cut.
 
 use std::{sync::Arc, time::Duration};
 
@@ -147,17 +153,17 @@ impl Rig {
         self.nodes.iter().find(|node| node.name() == name).expect("a node of that name")
     }
 
-    /// Generates a new blob with these owners.
+    /// Generates a new blob whose owners, best first, begin with `owners` in the first node's view.
     pub(crate) fn blob_of(&self, owners: &[&str], len: usize) -> (Digest, Bytes) {
         let view = self.nodes[0].view.borrow().clone();
         loop {
             let (digest, bytes) = blob(len);
             let found = view.owners(digest.hash());
-            let is_so = owners
+            let has_owners = owners
                 .iter()
                 .zip(found)
                 .all(|(name, found)| found.is_some_and(|found| *found.name == **name));
-            if is_so {
+            if has_owners {
                 return (digest, bytes);
             }
         }
@@ -282,12 +288,13 @@ impl Node {
         self.cas().put(blob.0, blob.1.clone().into()).await.unwrap();
         let view = self.view.borrow().clone();
         let owners = view.owners(blob.0.hash());
-        let told = if owners[0] == Some(view.me()) {
+        // A first owner sends no hints. Any other writer sends one to each owner but itself.
+        let expected_hints = if owners[0] == Some(view.me()) {
             0
         } else {
             owners.iter().flatten().filter(|owner| **owner != view.me()).count()
         };
-        until(|| settled() >= before + told as u64).await;
+        until(|| settled() >= before + expected_hints as u64).await;
     }
 
     /// Reads a blob and checks its content.
@@ -415,9 +422,9 @@ fn bucket(objects: &Arc<Faulty<InMemory>>, group: &TaskGroup) -> Arc<Bucket> {
 }
 
 /// Polls until the condition holds.
-pub(crate) async fn until(is_so: impl Fn() -> bool) {
+pub(crate) async fn until(is_met: impl Fn() -> bool) {
     let waiting = async {
-        while !is_so() {
+        while !is_met() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

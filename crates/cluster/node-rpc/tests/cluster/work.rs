@@ -1,4 +1,10 @@
 //! Work that is accepted on one node, scheduled by another and run by a third, over real connections.
+//!
+//! Node `a` is the scheduler at first. A task's result is the name of the worker that ran it, which
+//! `decided_by` returns. Tasks run until `may_end` is set.
+//!
+//! `rig.see(node, names)` sets one node's view of the members, and `rig.meet()` puts all nodes in
+//! every view. `Rig::bounded` uses the production timeouts, and `Rig::of` longer ones.
 
 use std::{
     collections::BTreeMap,
@@ -32,6 +38,7 @@ struct Runs {
     may_end: watch::Sender<bool>,
 }
 
+/// An executor, with the name of its worker.
 #[derive(Debug)]
 struct Counting(Runs, String);
 
@@ -54,7 +61,7 @@ impl Executor for Counting {
 
 impl Runs {
     /// Starts the worker of a node.
-    fn work(&self, rig: &Rig, name: &str, slots: u32) {
+    fn start_worker(&self, rig: &Rig, name: &str, slots: u32) {
         let node = rig.node(name);
         let executor = Arc::new(Counting(self.clone(), name.to_owned()));
         Slots::new(WorkerOffer::of(name, slots), node.dispatch.clone(), executor).start(&node.work);
@@ -86,7 +93,7 @@ async fn until(watch: &mut Watch, is_so: impl Fn(&Stage) -> bool) {
     timeout(Duration::from_secs(60), waiting).await.expect("it comes to be so");
 }
 
-async fn runs(watch: &mut Watch) {
+async fn until_running(watch: &mut Watch) {
     let is_so =
         |stage: &Stage| matches!(stage, Stage::Executing { progress: Progress::Running, .. });
     until(watch, is_so).await;
@@ -109,8 +116,8 @@ async fn any_node_accepts_and_equal_work_runs_once() {
     for node in ["a", "b", "c"] {
         watches.push(submit(&rig, node, "x").await);
     }
-    work.work(&rig, "c", 2);
-    runs(&mut watches[1]).await;
+    work.start_worker(&rig, "c", 2);
+    until_running(&mut watches[1]).await;
     work.may_end.send_replace(true);
     for watch in &mut watches {
         assert_eq!(decided_by(watch).await, "c");
@@ -119,6 +126,7 @@ async fn any_node_accepts_and_equal_work_runs_once() {
     let page = Page { after: None, size: 10 };
     let filter = Filter { instance: Some(instance()), stage: None };
     let listing = rig.node("b").dispatch.list(filter, page).await.unwrap();
+    // Each accepting node has its own id for the shared operation.
     assert_eq!(listing.operations.len(), 3, "one for each name");
     assert_eq!(rig.node("b").dispatch.snapshot().await.unwrap().workers.len(), 1);
 }
@@ -127,9 +135,9 @@ async fn any_node_accepts_and_equal_work_runs_once() {
 async fn an_operation_is_found_and_cancelled_through_another_node() {
     let rig = Rig::of(&["a", "b", "c"]).await;
     let work = Runs::default();
-    work.work(&rig, "a", 1);
+    work.start_worker(&rig, "a", 1);
     let mut watch = submit(&rig, "b", "x").await;
-    runs(&mut watch).await;
+    until_running(&mut watch).await;
     let id = watch.current().id;
     let elsewhere = &rig.node("c").dispatch;
     let mut found = elsewhere.find(id).await.unwrap().expect("it is known");
@@ -146,9 +154,9 @@ async fn fail_over(how: State) -> Duration {
     const WAITING: usize = 500;
     let rig = Rig::bounded(&["a", "b", "c"]).await;
     let work = Runs::default();
-    work.work(&rig, "b", 1);
+    work.start_worker(&rig, "b", 1);
     let mut running = submit(&rig, "c", "running").await;
-    runs(&mut running).await;
+    until_running(&mut running).await;
     let mut waiting = Vec::new();
     for index in 0..WAITING {
         waiting.push(submit(&rig, "c", &index.to_string()).await);
@@ -198,9 +206,9 @@ async fn work_outlives_a_scheduler_that_falls_silent() {
 async fn work_outlives_the_node_that_accepted_it() {
     let rig = Rig::bounded(&["a", "b", "c"]).await;
     let work = Runs::default();
-    work.work(&rig, "c", 1);
+    work.start_worker(&rig, "c", 1);
     let mut watch = submit(&rig, "b", "x").await;
-    runs(&mut watch).await;
+    until_running(&mut watch).await;
     let id = watch.current().id;
     drop(watch);
     rig.kill("b");
@@ -220,7 +228,7 @@ async fn lookup_of_an_operation_lost_in_a_restart_ends_early() {
     let began = Instant::now();
     let rig = Rig::bounded(&["a", "b", "c"]).await;
     let work = Runs::default();
-    work.work(&rig, "c", 1);
+    work.start_worker(&rig, "c", 1);
     let mut watch = submit(&rig, "b", "x").await;
     // An id that `b` could have issued before a restart.
     let before = OperationId(watch.current().id.0 ^ 1);
@@ -234,9 +242,9 @@ async fn lookup_of_an_operation_lost_in_a_restart_ends_early() {
 async fn worker_detaches_from_a_silent_scheduler_in_time() {
     let rig = Rig::bounded(&["a", "b"]).await;
     let work = Runs::default();
-    work.work(&rig, "b", 1);
+    work.start_worker(&rig, "b", 1);
     let mut watch = submit(&rig, "b", "x").await;
-    runs(&mut watch).await;
+    until_running(&mut watch).await;
     rig.node("a").link.set(State::Hung);
     let began = Instant::now();
     while rig.node("b").dispatch.busy_slots() > 0 {
@@ -261,7 +269,7 @@ async fn the_scheduler_has_the_last_result_when_a_draining_worker_exits() {
         let executor = Arc::new(Counting(work.clone(), "b".to_owned()));
         Slots::new(WorkerOffer::of("b", 1), rig.node("b").dispatch.clone(), executor).start(&tasks);
         let mut watch = submit(&rig, "a", &trial.to_string()).await;
-        runs(&mut watch).await;
+        until_running(&mut watch).await;
         let drained = tasks.shut_down(Duration::from_secs(60));
         assert_eq!(tokio::join!(biased; drained, async { work.may_end.send_replace(true) }).0, 0);
         let snapshot = scheduler.snapshot().await.unwrap();
@@ -274,16 +282,16 @@ async fn the_scheduler_has_the_last_result_when_a_draining_worker_exits() {
 async fn a_build_that_left_another_node_makes_way_and_can_return() {
     let rig = Rig::of(&["a", "b", "c"]).await;
     let work = Runs::default();
-    work.work(&rig, "c", 1);
+    work.start_worker(&rig, "c", 1);
     let mut running = submit(&rig, "b", "running").await;
-    runs(&mut running).await;
+    until_running(&mut running).await;
     let queued = submit(&rig, "b", "queued").await;
     let ids = [running, queued].map(|mut watch| {
         watch.on_drop(Absence::Left);
         watch.current().id
     });
     let mut next = submit(&rig, "b", "next").await;
-    runs(&mut next).await;
+    until_running(&mut next).await;
     work.may_end.send_replace(true);
     decided_by(&mut next).await;
     assert_eq!(work.of("queued"), 0);

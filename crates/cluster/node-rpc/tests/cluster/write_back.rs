@@ -1,4 +1,11 @@
 //! What one node acknowledged under `--write_back`, every node serves.
+//!
+//! A *writer* is a node with `--write_back`. An entry is *pending* until its writer has uploaded
+//! it. Each digest has a first and a second *owner* among the nodes. `rig.blob_of(owners, len)`
+//! makes a new blob, as (digest, bytes), whose owners begin with these.
+//!
+//! The exit code tells the versions of a result apart. `rig.see(node, names)` sets one node's view
+//! of the members, and `rig.meet()` puts all nodes in every view.
 
 use std::time::Duration;
 
@@ -13,7 +20,8 @@ use crate::rig::{Node, Rig, blob, instance, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// A cluster in which these nodes write back, and cannot upload.
+/// A cluster in which these nodes write back. The bucket refuses their uploads as full, so their
+/// entries stay pending.
 async fn with_writers(writers: &[&str]) -> Rig {
     let mut rig = Rig::of(&[]).await;
     for name in NAMES {
@@ -31,7 +39,9 @@ async fn write(node: &Node, blob: &(Digest, Bytes)) {
     node.cas().put(blob.0, blob.1.clone().into()).await.unwrap();
 }
 
-async fn serves(node: &Node, blobs: &[(Digest, Bytes)]) {
+/// Checks that the node finds, reads and pins these blobs, and still reports an absent one as
+/// missing.
+async fn assert_serves(node: &Node, blobs: &[(Digest, Bytes)]) {
     let absent = blob(10).0;
     let digests: Vec<Digest> = blobs.iter().map(|blob| blob.0).chain([absent]).collect();
     assert_eq!(node.cas().find_missing(&digests).await.unwrap(), [absent], "on {}", node.name());
@@ -60,7 +70,7 @@ async fn every_node_serves_pending_blobs_whoever_owns_them() {
     }
     join_all(blobs.iter().map(|blob| write(rig.node("a"), blob))).await;
     for name in ["c", "b", "a"] {
-        serves(rig.node(name), &blobs).await;
+        assert_serves(rig.node(name), &blobs).await;
     }
     assert_eq!(rig.node("a").tiers.waiting().blobs, blobs.len());
 }
@@ -80,7 +90,7 @@ async fn pending_entries_are_found_while_owners_change() {
     rig.see("c", &["a", "b", "d"]);
     rig.kill("b");
     for name in ["c", "d"] {
-        serves(rig.node(name), &blobs).await;
+        assert_serves(rig.node(name), &blobs).await;
         for (action, _) in &blobs {
             assert_eq!(exit_code(rig.node(name), *action).await, Some(1));
         }
@@ -98,6 +108,7 @@ async fn concurrent_and_large_lookups_get_their_own_answers() {
     let parts = digests.chunks(50).chain([&digests[..]]);
     join_all(parts.map(async |part| {
         let missing = cas.find_missing(part).await.unwrap();
+        // Only every 50th blob was written.
         assert_eq!(missing.len(), part.len() / 50 * 49);
         assert!(part.iter().step_by(50).all(|pending| !missing.contains(pending)));
     }))

@@ -1,6 +1,9 @@
 //! Handles client requests, which the driver passes on: submit, watch, cancel and forget.
 //!
 //! Submitting a known id again is idempotent, and identical mergeable actions share one operation.
+//!
+//! `Seq` identifies an operation inside the core. Clients know it by an `OperationId`, of which a
+//! merged operation has several. A submission is *known* if its submitter chose the id.
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,13 +45,18 @@ impl Core {
         let id = known.as_ref().map_or(fresh, |known| known.id);
         let held_by = known.and_then(|known| known.held_by.take());
         submission.is_retry |= held_by.is_some();
+        // A submitter watches the id that it gets back.
+        let is_watched = true;
         if let Some(&seq) = self.by_id.get(&id) {
-            self.join(now, seq, id, &submission);
+            self.add_submitter(now, seq, id, &submission);
             return Ok(id);
         }
         if submission.mergeable {
-            let ended =
-                held_by.as_deref().and_then(|worker| self.ended_by(worker, &submission.key));
+            // The worker that last had the action may already have delivered its result under the
+            // id of a merged submission.
+            let ended = held_by
+                .as_deref()
+                .and_then(|worker| self.completed_by_worker(worker, &submission.key));
             if let Some(id) = ended {
                 self.watched(now, id);
                 return Ok(id);
@@ -56,12 +64,12 @@ impl Core {
             if let Some(&seq) = self.mergeable.get(&submission.key) {
                 // A submission without an id gets that of the existing operation.
                 let own = submission.known.is_some().then_some(id);
-                let id = self.add_id(seq, own, true).unwrap_or(id);
-                self.join(now, seq, id, &submission);
+                let id = self.add_id(seq, own, is_watched).unwrap_or(id);
+                self.add_submitter(now, seq, id, &submission);
                 return Ok(id);
             }
         }
-        let seq = self.admit(now, id, submission, true)?;
+        let seq = self.admit(now, id, submission, is_watched)?;
         match held_by {
             // An attached worker would already have reported the task, so only wait for an absent
             // one.
@@ -151,10 +159,10 @@ impl Core {
             key,
             mergeable: submission.mergeable,
             timeout: submission.timeout,
-            priority: clamped(submission.priority),
+            priority: clamped_priority(submission.priority),
             flow,
             description: submission.description,
-            inputs: bounded(submission.inputs),
+            inputs: bounded_inputs(submission.inputs),
             blobs: submission.blobs.for_queue_length(unfinished),
             pool: pool_id,
             queued_at: now.since_start,
@@ -193,9 +201,9 @@ impl Core {
     }
 
     /// Adds a submitter to an operation, which takes the more urgent of the two priorities.
-    fn join(&mut self, now: Now, seq: Seq, id: OperationId, submission: &Submission) {
+    fn add_submitter(&mut self, now: Now, seq: Seq, id: OperationId, submission: &Submission) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        let priority = clamped(submission.priority);
+        let priority = clamped_priority(submission.priority);
         operation.accepts_cached &= submission.accepts_cached;
         operation.ids.set_forget(id, false);
         let before = operation.priority;
@@ -222,7 +230,7 @@ impl Core {
     }
 }
 
-fn clamped(priority: i32) -> i32 {
+fn clamped_priority(priority: i32) -> i32 {
     priority.clamp(*PRIORITIES.start(), *PRIORITIES.end())
 }
 
@@ -235,7 +243,7 @@ fn bounded_attempts(mut attempts: Vec<String>) -> Vec<String> {
     attempts
 }
 
-fn bounded(inputs: Arc<[crate::InputPart]>) -> Arc<[crate::InputPart]> {
+fn bounded_inputs(inputs: Arc<[crate::InputPart]>) -> Arc<[crate::InputPart]> {
     match inputs.get(..MAX_INPUT_PARTS) {
         Some(first) if inputs.len() > MAX_INPUT_PARTS => first.into(),
         _ => inputs,
@@ -244,7 +252,7 @@ fn bounded(inputs: Arc<[crate::InputPart]>) -> Arc<[crate::InputPart]> {
 
 impl Core {
     /// Finds an identical action that `worker` has completed under another operation id.
-    fn ended_by(&self, worker: &str, key: &ActionKey) -> Option<OperationId> {
+    fn completed_by_worker(&self, worker: &str, key: &ActionKey) -> Option<OperationId> {
         let (seq, by) = self.decided.get(key)?;
         let operation = self.operations.get(seq).filter(|_| **by == *worker)?;
         Some(operation.ids.first())

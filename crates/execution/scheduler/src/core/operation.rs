@@ -26,6 +26,7 @@ pub(super) struct Operation {
     pub(super) mergeable: bool,
     pub(super) timeout: Duration,
     pub(super) priority: i32,
+    /// The build that it belongs to. Slots are shared fairly between builds.
     pub(super) flow: Arc<Flow>,
     pub(super) description: Arc<Description>,
     pub(super) inputs: Arc<[InputPart]>,
@@ -59,7 +60,7 @@ pub(super) struct Operation {
 
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// Waiting for a slot.
+    /// Waiting for a slot. Its queue position is next published at `position_at`.
     Queued { since: Duration, position_at: Duration },
     /// Out of the queue until a client returns; see `abandoned.rs`.
     Parked,
@@ -67,7 +68,7 @@ pub(super) enum Phase {
     Leased(Leased),
     /// Probably held by a worker that is expected to attach soon.
     Awaiting(Awaiting),
-    /// Finished, and retained for late watchers.
+    /// Finished, and retained for late watchers. `bytes` is the size of the result.
     Ended { at: Duration, bytes: usize },
 }
 

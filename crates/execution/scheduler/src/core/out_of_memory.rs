@@ -41,6 +41,7 @@ impl Core {
             None if before == 0 || !is_last => return,
             // The action was still growing when it was killed.
             Some(peak) if !is_last => peak.saturating_add(peak / 2).max(before.saturating_mul(2)),
+            // The last attempt gets all the memory of the largest suitable worker.
             _ => u64::MAX,
         };
         let Some(most) = self.most_retry_memory(operation.pool) else { return };

@@ -143,7 +143,8 @@ impl Core {
         }
     }
 
-    /// Updates the worker's entries in the `free` and `spare` sets of its pools.
+    /// Updates the worker's entries in its pools' sets of workers with a free slot (`free`) and of
+    /// workers that can only prefetch (`spare`).
     pub(super) fn index(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         let load = worker.has_vacancy().then(|| worker.load(id));
@@ -185,8 +186,11 @@ impl Core {
             return Some(seq);
         }
         let may_pick_oldest = worker.granted_count % AGED_EVERY == AGED_EVERY - 1;
+        // The most urgent operation that fits this worker now.
         let mut head: Option<Head> = None;
+        // The most urgent operation that does not fit, but for which this worker may be reserved.
         let mut too_large: Option<(Head, PoolId)> = None;
+        // The oldest operation, its pool, and whether it fits now.
         let mut oldest: Option<(Seq, PoolId, bool)> = None;
         for pool_id in &worker.pools {
             let Some(pool) = self.pools.get(pool_id).or_bug() else { continue };

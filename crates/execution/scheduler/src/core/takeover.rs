@@ -1,9 +1,12 @@
 //! Adopts running tasks after a reconnect or a scheduler failover, so that they do not run twice.
 //!
-//! An operation waits briefly for the worker that last had it. When a worker attaches, `worker_events.rs`
-//! passes its holdings here.
-//!
 //! A *holding* is a task, running or ended, that a worker still has from an earlier connection.
+//! When a worker attaches, `worker_events.rs` passes its holdings here. To *adopt* a holding is to
+//! give it a new lease. Until then its operation *awaits* the worker briefly instead of being queued.
+//!
+//! A `WorkerId` identifies one connection, so an awaited worker is recognised by its name. `Seq`
+//! identifies an operation inside the core; clients and workers know it by an `OperationId`, of
+//! which a merged operation has several.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,32 +26,35 @@ use crate::{
 impl Core {
     /// Adopts or completes the holdings of an attaching worker and answers each with `Keep` or
     /// `Abandon`. Requeues operations that awaited the worker but are not among its holdings.
-    pub(super) fn take_over(&mut self, now: Now, id: WorkerId, holdings: Vec<Holding>) {
-        let name = self.worker_name(id);
+    pub(super) fn take_over(&mut self, now: Now, worker_id: WorkerId, holdings: Vec<Holding>) {
+        let worker_name = self.worker_name(worker_id);
         let mut holdings = holdings;
         // Started tasks get the slots first. The stable sort otherwise preserves the worker's
         // order.
         holdings.sort_by_key(|holding| std::cmp::Reverse(progress_of(&holding.state)));
         for Holding { task, state } in holdings {
-            let operation = task.operation;
+            let operation_id = task.operation;
             let attempt_id = task.attempt_id;
-            let is_adopted = match (self.operation_of_holding(now, &name, task), state) {
+            let is_adopted = match (self.operation_of_holding(now, &worker_name, task), state) {
                 (None, _) => false,
                 (Some(seq), HoldingState::Held(progress)) => {
-                    self.adopt(now, id, seq, (operation, attempt_id), progress)
+                    self.adopt(now, worker_id, seq, (operation_id, attempt_id), progress)
                 }
                 (Some(seq), HoldingState::Ended(outcome)) => {
-                    self.apply_holding_outcome(now, seq, outcome, &name);
+                    self.apply_holding_outcome(now, seq, outcome, &worker_name);
                     false
                 }
             };
+            // For an ended holding, `Abandon` acknowledges the outcome.
             if !is_adopted {
-                self.effects.push(Effect::Send(id, ToWorker::Abandon(operation)));
+                self.effects.push(Effect::Send(worker_id, ToWorker::Abandon(operation_id)));
             }
         }
-        let first = (Arc::clone(&name), Seq(0));
+        // Operations that still await this worker were not among its holdings. `awaited` is sorted
+        // by worker name, and `Seq(0)` precedes every operation.
+        let first = (Arc::clone(&worker_name), Seq(0));
         let missing: Vec<Seq> = (self.awaited.range(first..))
-            .take_while(|(worker, _)| *worker == name)
+            .take_while(|(worker, _)| *worker == worker_name)
             .map(|(_, seq)| *seq)
             .collect();
         for seq in missing {
@@ -101,17 +107,20 @@ impl Core {
         }
     }
 
-    /// Finds the operation of a holding. An unknown operation is created as awaiting `worker`.
+    /// Finds the operation of a holding: by its id, or else an identical action to merge with. An
+    /// unknown operation is created as awaiting `worker`. Returns `None` if a limit prevents that.
     fn operation_of_holding(&mut self, now: Now, worker: &Arc<str>, task: Task) -> Option<Seq> {
         let id = task.operation;
         if let Some(&seq) = self.by_id.get(&id) {
             return Some(seq);
         }
+        // The id comes from a worker, so no client watches it yet.
+        let is_watched = false;
         let mut submission = task.submission;
         if submission.mergeable
             && let Some(&seq) = self.mergeable.get(&submission.key)
         {
-            self.add_id(seq, Some(id), false);
+            self.add_id(seq, Some(id), is_watched);
             return Some(seq);
         }
         // The task carries the number of earlier attempts, but not why they failed.
@@ -122,9 +131,10 @@ impl Core {
             held_by: None,
             attempts: earlier.map(|_| "on an earlier scheduler".to_owned()).collect(),
         }));
-        let seq = self.admit(now, id, submission, false).ok()?;
+        let seq = self.admit(now, id, submission, is_watched).ok()?;
         let awaiting = Awaiting {
             worker: Arc::clone(worker),
+            // No time is needed: `take_over` adopts or completes the holding next.
             until: now.since_start,
             was_leased: false,
             was_draining: false,
@@ -141,9 +151,9 @@ impl Core {
     fn adopt(
         &mut self,
         now: Now,
-        id: WorkerId,
+        worker_id: WorkerId,
         seq: Seq,
-        (name, attempt_id): (OperationId, AttemptId),
+        (operation_id, attempt_id): (OperationId, AttemptId),
         progress: Progress,
     ) -> bool {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return false };
@@ -156,11 +166,17 @@ impl Core {
         let lease = self.next_lease();
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
         let deadline = now.since_start.saturating_add(phase_limit(progress, operation.timeout));
-        operation.phase =
-            Phase::Leased(Leased { worker: id, lease, progress, since, attempt_id, deadline });
+        operation.phase = Phase::Leased(Leased {
+            worker: worker_id,
+            lease,
+            progress,
+            since,
+            attempt_id,
+            deadline,
+        });
         self.count_executing(seq);
-        self.add_grant(now, id, lease, seq, progress);
-        self.effects.push(Effect::Send(id, ToWorker::Keep(lease, name)));
+        self.add_grant(now, worker_id, lease, seq, progress);
+        self.effects.push(Effect::Send(worker_id, ToWorker::Keep(lease, operation_id)));
         self.publish(seq);
         true
     }
@@ -169,19 +185,24 @@ impl Core {
     /// only if that worker was awaited; otherwise the attempt has already been counted.
     fn apply_holding_outcome(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
-        let waited_for = match &operation.phase {
+        let was_awaited = match &operation.phase {
             Phase::Awaiting(awaiting) => awaiting.worker == *worker,
             _ => false,
         };
         match outcome {
+            // A final result ends the operation, whichever worker has the lease now.
             Outcome::Decided(bytes) => self.end(now, seq, End::Decided(bytes)),
-            Outcome::Failed(_) if !waited_for => return,
+            Outcome::Failed(_) if !was_awaited => return,
+            // `Core::decided` handles any outcome. After a failure it retries the operation, or
+            // fails it if no attempt is left.
             failed @ Outcome::Failed(_) => self.decided(now, seq, failed, worker),
         }
+        // If the operation has ended, a later resubmission that names this worker gets its result.
         self.note_decided(seq, worker);
     }
 }
 
+/// `None` for an ended task, which needs no slot.
 fn progress_of(state: &HoldingState) -> Option<Progress> {
     match state {
         HoldingState::Held(progress) => Some(*progress),

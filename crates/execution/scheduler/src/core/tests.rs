@@ -1,4 +1,13 @@
 //! Checks the core's guarantees with scripted and random event sequences.
+//!
+//! A `World` is a core with simulated workers and clients. It checks the core's invariants after
+//! every event.
+//!
+//! `submission(key, priority, build)` makes an action: equal keys are the same action, and a lower
+//! priority is more urgent. `world.join(slots, 0)` attaches a worker without platform properties.
+//! Workers are named `w1`, `w2` and so on. `world.nth_held(0)` is the first task at any worker, as
+//! (worker, lease). `decided()` is a final result. `world.granted` lists all grants so far as
+//! (worker, operation).
 
 mod abandoned;
 mod capacity;
@@ -42,9 +51,11 @@ enum Step {
         key: u8,
         priority: i32,
         build: u8,
+        /// The required platform properties, one bit each.
         properties: u8,
         cpus: u8,
         mergeable: bool,
+        /// Whether the submitter chooses the operation id.
         named: bool,
     },
     Resubmit(u8),
@@ -55,21 +66,29 @@ enum Step {
     Unwatched(u8, Absence),
     Join {
         slots: u32,
+        /// The offered platform properties, one bit each.
         offers: u8,
         cpus: u8,
         prefetch: u32,
     },
     AnswerRecall(u8),
+    /// A worker disconnects and keeps its tasks.
     Leave(u8),
+    /// A worker disconnects for good.
     Kill(u8),
+    /// A disconnected worker reconnects.
     Return(u8),
+    /// A disconnected worker's task ends: with a result if true, otherwise with a failure.
     DoneWhileDisconnected(u8, bool),
     ReturnTask(u8),
     Alive(u8),
     Drain(u8),
     Progress(u8, Progress),
+    /// A task ends: with a result if true, otherwise with a failure.
     Done(u8, bool),
+    /// A task is killed at this peak, in MiB.
     OutOfMemory(u8, u16),
+    /// This many milliseconds pass.
     Wait(u16),
 }
 
@@ -262,10 +281,11 @@ proptest! {
         ends in vec(any::<u8>(), 60),
     ) {
         let mut world = World::new(Limits::default());
-        let busy = world.join(0, 0);
+        // A worker without slots, which gets no task.
+        let slotless = world.join(0, 0);
         let mut waiting = BTreeMap::new();
         for (key, (priority, build, later)) in work.into_iter().enumerate() {
-            world.on_report(busy, FromWorker::Alive);
+            world.on_report(slotless, FromWorker::Alive);
             let id = world.submit(submission(key as u8, priority, build)).unwrap();
             waiting.insert(id, (priority, build, world.at));
             // Lets the operations age while their pool has no worker.
@@ -273,6 +293,7 @@ proptest! {
         }
         let worker = world.join(slots, 0);
         let mut running: BTreeMap<OperationId, u8> = BTreeMap::new();
+        // For each build, the number of its latest grant.
         let mut served = BTreeMap::new();
         let mut taken = 0;
         for which in ends {
@@ -281,18 +302,18 @@ proptest! {
                 let urgent = waiting.iter().min_by_key(|(id, (priority, build, _))| {
                     (*priority, count(*build), served.get(build).copied(), **id)
                 });
-                let oldest = waiting.first_key_value().unwrap();
+                let (oldest_id, (_, _, oldest_queued_at)) = waiting.first_key_value().unwrap();
                 let aged = taken % AGED_EVERY == AGED_EVERY - 1
-                    && oldest.1.2 + AGED_AFTER <= world.at;
-                let expected = if aged { *oldest.0 } else { *urgent.unwrap().0 };
+                    && *oldest_queued_at + AGED_AFTER <= world.at;
+                let expected = if aged { *oldest_id } else { *urgent.unwrap().0 };
                 prop_assert_eq!(id, expected);
                 running.insert(id, waiting.remove(&id).unwrap().1);
                 served.insert(running[&id], taken);
                 taken += 1;
             }
-            let Some(key) = world.nth_held(which) else { break };
-            running.remove(&world.held_task(worker, key.1).task.operation);
-            world.done(worker, key.1, decided());
+            let Some((_, lease)) = world.nth_held(which) else { break };
+            running.remove(&world.held_task(worker, lease).task.operation);
+            world.done(worker, lease, decided());
         }
     }
 }
@@ -317,6 +338,7 @@ fn old_operation_is_granted_despite_more_urgent_ones() {
         taken += 1;
         assert!(taken < 100, "it starves");
     }
+    // One task ends per second, so `taken` is also how long `low` waited.
     assert!(taken as u64 >= AGED_AFTER.as_secs());
 }
 
@@ -434,6 +456,7 @@ fn load_is_kept_even() {
         world.submit(submission(key, 0, 0));
     }
     let on = |id| world.connected[&WorkerId(id)].tasks.len();
+    // The tasks are spread in proportion to the slots, 4 to 2.
     assert_eq!((on(1), on(2)), (2, 1));
 }
 

@@ -40,7 +40,9 @@ impl Core {
         self.arm_unsatisfiable_timer(now, seq);
         self.publish(seq);
         self.update_timer(seq);
-        // A worker takes the most urgent operation of its pools, which may be another one. It may also decline to prefetch.
+        // A worker takes the most urgent operation of its pools, which may not be this one, so
+        // workers are filled until this one is granted or none has capacity. A worker that is
+        // chosen twice in a row has declined to prefetch, which also ends the loop.
         let mut filled = None;
         while let Some(worker) = self.choose_worker(seq)
             && filled.replace(worker) != Some(worker)

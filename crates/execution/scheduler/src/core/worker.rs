@@ -181,6 +181,7 @@ impl Worker {
         let part = |used: u64, of: u64| used.saturating_mul(65_536) / of.max(1);
         let tasks = part(self.grants.len() as u64, self.offer.slots.into());
         let cpus = part(self.used.millicpus, self.offer.capacity.millicpus);
+        // In MiB, so that the multiplication does not saturate.
         let memory = part(self.used.memory_bytes >> 20, self.offer.capacity.memory_bytes >> 20);
         Load { failures: self.failures, busy: tasks.max(cpus).max(memory), worker: id }
     }
@@ -252,8 +253,9 @@ impl Worker {
                 .covers(later.fold(reserved.need.demand.plus(need.demand), Demand::plus))
     }
 
-    /// Whether the memory suffices for all tasks and one more, if each whose need is unknown needs as much as the largest
-    /// retry among them. The reservation of a retry is only a guess, so its need counts as unknown too.
+    /// Whether the memory suffices for all tasks and one more. A task that declares no memory is
+    /// assumed to need as much as the largest out-of-memory retry among them. So is each such
+    /// retry, because its reservation is only a guess.
     fn has_memory_for_all(&self, need: Need) -> bool {
         let all = || self.grants.values().map(|grant| grant.need).chain([need]);
         let retries = all().filter(|need| need.ran_out_of_memory);

@@ -1,5 +1,8 @@
 //! Tests of admission: when a live node becomes or stops being a member, and when its next
 //! introduction (the handshake between nodes) is due.
+//!
+//! `id` takes a name and a generation. The last argument of `introduced` is the jitter: with 0.5, a
+//! member's next introduction is due after exactly 5 s (`REFRESH_INTERVAL`).
 
 use std::net::SocketAddr;
 
@@ -58,6 +61,7 @@ fn unreachable_node_is_retried_with_backoff() {
             admission.introduced(&id, unreachable(), now, 0.5);
         }
     }
+    // In one minute, with a delay that doubles from 250 ms to 5 s.
     assert!((14..20).contains(&attempts), "{attempts}");
     assert!(names(&admission).is_empty());
 }
@@ -78,6 +82,7 @@ fn unreachable_member_is_dropped_after_a_grace_period() {
         }
     }
     let dropped = dropped.expect("it is dropped");
+    // At the first failed attempt once 30 s (`DROP_AFTER`) have passed since the success at 1 s.
     assert!(dropped >= 31 * SECOND && dropped <= 37 * SECOND, "{dropped:?}");
     admission.make_all_due(70 * SECOND);
     let due = admission.take_due(70 * SECOND);
@@ -92,6 +97,7 @@ fn refused_node_is_dropped_at_once_and_retried_later() {
     assert_eq!(admission.take_due(2 * SECOND).len(), 1);
     admission.introduced(&id("a", 1), refused(), 2 * SECOND, 0.5);
     assert!(names(&admission).is_empty());
+    // 30 s (`REFUSED_RETRY_INTERVAL`) after the refusal.
     assert_eq!(admission.next_due(), Some(32 * SECOND));
 }
 
@@ -118,6 +124,7 @@ fn change_during_an_introduction_is_sent_right_after_it() {
     // The running introduction predates this change.
     admission.make_all_due(3 * SECOND);
     assert!(admission.take_due(3 * SECOND).is_empty());
+    // After the outdated introduction the next is due at once; after that one, in 5 s.
     for (now, due) in [(3 * SECOND, 3 * SECOND), (4 * SECOND, 9 * SECOND)] {
         admission.introduced(&id("a", 1), Ok(Properties::default()), now, 0.5);
         assert_eq!(admission.next_due(), Some(due));

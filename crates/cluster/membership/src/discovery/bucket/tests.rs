@@ -1,5 +1,8 @@
 //! Tests of discovery through the bucket's member list, against an in-memory bucket with fault
 //! injection, on tokio's paused clock.
+//!
+//! A `Fixture` runs discovery for one node. `next` waits for the next address that it offers to
+//! gossip, and `assert_quiet` checks that it offers none.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -70,6 +73,7 @@ impl FaultyBucket {
         self.put(&Path::from(key), bytes.to_vec().into()).await.unwrap();
     }
 
+    /// The numbers of PUT, GET and LIST requests.
     fn counts(&self) -> [u64; 3] {
         [&self.puts, &self.gets, &self.lists].map(|count| count.load(Relaxed))
     }
@@ -204,6 +208,7 @@ async fn node_with_peers_keeps_listing_at_a_low_request_rate() {
     let before = bucket.counts();
     a.assert_quiet(Duration::from_secs(3600)).await;
     let [puts, gets, lists] = std::array::from_fn(|i| bucket.counts()[i] - before[i]);
+    // Each of the two nodes writes about every 30 s and lists about every 60 s.
     assert!((230..=250).contains(&puts), "{puts} PUTs of two nodes an hour");
     assert!((110..=130).contains(&lists), "{lists} LISTs");
     assert_eq!(gets, 0, "nobody is unknown");
@@ -264,6 +269,7 @@ async fn ignores_misplaced_or_damaged_entries() {
     let list = list(&bucket, &ring());
     let of = |name: &str, gossip: &str| {
         let contact = Contact::of(&node(name, gossip), false).encode().unwrap();
+        // 7 is the generation that `node` gives every node.
         (EntryName::of(name, 7).key(&list.prefix), list.sealer.seal(SystemTime::now(), &contact))
     };
     let (b, b_sealed) = of("b", "10.0.0.2:1");

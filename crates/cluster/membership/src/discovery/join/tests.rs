@@ -1,4 +1,7 @@
 //! Tests of discovery by `--join`, with a fake resolver, on tokio's paused clock.
+//!
+//! A `Fixture` runs discovery for one node. `next` waits for the next address that it offers to
+//! gossip, and `assert_quiet` checks that it offers none.
 
 use std::{collections::HashMap, io, sync::Mutex};
 
@@ -143,5 +146,6 @@ async fn alone_warning_is_delayed_and_throttled() {
         }
         tokio::time::advance(Duration::from_secs(1)).await;
     }
+    // After 10 s alone, then a minute later. A peer at 80 s starts the 10 s again from 81 s.
     assert_eq!(warned, [10, 70, 91]);
 }

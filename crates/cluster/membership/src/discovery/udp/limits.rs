@@ -121,6 +121,7 @@ mod tests {
         let mut limits = RateLimits::new(start);
         for second in 0..10 {
             let from = start + Duration::from_secs(second);
+            // At most the burst of two seconds' worth, and one second's refill.
             assert!(opened(&mut limits, from, 1..2, 50_000) <= 3 * OPENED_PER_SOURCE);
         }
         let after = start + Duration::from_secs(10);
@@ -141,6 +142,7 @@ mod tests {
         let start = Instant::now();
         let mut rate = TokenBucket::new(10, start);
         let later = start + Duration::from_secs(3600);
+        // Two seconds' worth at 10 per second, then one token every 100 ms.
         assert_eq!((0..100).filter(|_| rate.take(later)).count(), 20);
         assert!(!rate.take(start), "time that goes back gives nothing");
         assert!(!rate.take(later + Duration::from_millis(90)));

@@ -2,6 +2,10 @@
 //! down; a *bad network* loses a fifth of the packets and delays each by 100 ms.
 //!
 //! `BBB_SIM_SEEDS` sets the number of seeds per scenario.
+//!
+//! `Net::formed(seed, hosts)` is a converged cluster. Hosts are numbered from 0, and the clock
+//! starts at 1 s. `start` takes the time in milliseconds as the node's generation; `start_as(host,
+//! generation)` takes a given one.
 
 use super::*;
 
@@ -41,6 +45,7 @@ fn a_killed_node_is_gone_within_five_seconds() {
         let mut times = Vec::new();
         for seed in seeds() {
             let mut net = Net::formed(seed, hosts);
+            // Each seed kills at another point of the probe period.
             net.run(10 * SECOND + Duration::from_millis(seed * 37));
             net.kill(hosts - 1);
             let took = net.run_until(20 * SECOND, |net| net.is_unseen(hosts - 1));
@@ -131,6 +136,7 @@ fn node_rejoins_after_its_clock_went_backwards() {
         net.start_as(2, 1);
         net.found(2, address(0));
         times.push(net.run_until(20 * SECOND, Net::has_converged).expect("it is back"));
+        // It has renewed to a generation above the one before the restart, which was 1,000.
         assert!(net.node(2).me().generation > 1_000);
     }
     assert!(summarize("a node starts again with an older clock", times) < 5 * SECOND);
@@ -179,6 +185,7 @@ fn newer_generation_wins_a_name_conflict() {
         }
         // The conflict is visible, but neither node takes a new generation.
         assert_eq!(net.node(2).same_name_nodes().collect::<Vec<_>>(), [&newer]);
+        // Hosts 2 and 3 started at 4 s and 5 s.
         assert_eq!(net.node(2).me().generation, 4_000);
         assert_eq!(net.node(3).me().generation, 5_000);
     }

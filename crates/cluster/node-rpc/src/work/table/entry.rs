@@ -207,6 +207,7 @@ impl TableEntry {
                 Some((ToScheduler::Submit(Box::new(submission)), Interest::Watched))
             }
             (_, Interest::Unsent) => Some((ToScheduler::Watch(id), Interest::Watched)),
+            // If only the absence has changed, the next call sends the new one in an `Unwatch`.
             (_, Interest::Unwatched(sent)) if is_watched || sent != self.absence => {
                 Some((ToScheduler::Watch(id), Interest::Watched))
             }
@@ -230,6 +231,8 @@ impl TableEntry {
         None
     }
 
+    /// What a new scheduler needs to continue the operation. A worker that has left the cluster is
+    /// not named, so that the scheduler does not wait for it.
     fn known(&self, state: &OperationState, is_member: impl Fn(&str) -> bool) -> Known {
         let held_by = match &state.stage {
             Stage::Executing { worker, .. } if is_member(worker) => Some(Arc::clone(worker)),

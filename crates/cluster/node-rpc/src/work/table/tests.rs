@@ -1,5 +1,10 @@
 //! Tests of the table of accepted operations: scripts of client requests and scheduler messages,
 //! checked against what the table sends and publishes.
+//!
+//! `sent` shows messages as text, in which `a` and `b` are the ids `A` and `B`. The worker `gone`
+//! is not a member of the cluster. `executing` takes an id, a worker and the attempt number. The
+//! last argument of `on_peer_lookup` says whether the accepting node may still resubmit the
+//! operation.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_scheduler::{End, InlineBlobs, Progress};
@@ -157,6 +162,7 @@ fn unwatched_operation_is_reported_and_then_dropped() {
     table.unwatched(at(3), A, Absence::MayReturn);
     table.connected(at(4));
     assert_eq!(sent(&mut table), ["submit a", "unwatch a"]);
+    // Unwatched since 3 s, and retained for 60 s (`UNWATCHED_RETENTION`).
     table.tick(at(62));
     assert_eq!(table.counts().unfinished, 1);
     table.tick(at(63));
@@ -228,6 +234,7 @@ fn lookup_ends_early_if_the_accepting_node_is_gone() {
     table.tick(at(1));
     assert_eq!(sent(&mut table), ["watch a"]);
     table.on_message(at(1), FromScheduler::Unknown(A));
+    // Workers had 1 s since the connection (`WORKER_RECOVERY_TIME`) to report the operation.
     table.on_peer_lookup(at(1), A, None, false);
     assert_eq!(table.take_effects(), [TableEffect::LookUpAtPeer(A), TableEffect::Forget(A)]);
 }
@@ -243,6 +250,7 @@ fn lookup_ends_once_the_scheduler_has_settled() {
     assert_eq!(table.take_effects(), [TableEffect::LookUpAtPeer(A)], "the scheduler is new");
     table.tick(at(2));
     assert_eq!(sent(&mut table), ["watch a"]);
+    // The scheduler had 5 s since the connection (`RECOVERY_TIME`) to learn of the operation.
     table.on_message(at(6), FromScheduler::Unknown(A));
     table.on_peer_lookup(at(6), A, None, true);
     assert_eq!(table.take_effects(), [TableEffect::LookUpAtPeer(A), TableEffect::Forget(A)]);
@@ -271,6 +279,7 @@ fn enforces_limits() {
     table.on_peer_lookup(at(9), A, None, true);
     table.tick(at(10));
     assert!(table.start_lookup(at(10), B).is_err(), "it would be one more");
+    // Two results of four bytes fit the limits; one of nine bytes exceeds `ended_bytes` alone.
     for (id, bytes) in [(1, "four"), (2, "four"), (3, "four"), (4, "ninebytes")] {
         if id > 2 {
             accept(&mut table, id).unwrap();
@@ -288,6 +297,7 @@ fn enforces_limits() {
     assert_eq!((table.ended_bytes, table.counts()), (0, OperationCounts::default()));
     accept(&mut table, 5).unwrap();
     report_state(&mut table, 11, OperationId(5), &ended(OperationId(5), "x"));
+    // A finished operation is retained for 300 s (`ENDED_RETENTION`).
     table.tick(at(311));
     assert_eq!(table.counts(), OperationCounts::default());
 }
@@ -328,5 +338,6 @@ fn adopted_operations_keep_at_most_32_mib_of_blobs() {
         let retained = table.found(id).unwrap().submission.unwrap().blobs;
         retained_bytes += retained.all().iter().map(|blob| blob.len()).sum::<usize>();
     }
+    // Only the first 2,048 operations retain their 16 KiB.
     assert_eq!(retained_bytes, 32 << 20);
 }

@@ -1,4 +1,11 @@
 //! Operations whose clients have left.
+//!
+//! `Absence::Left` means that the client is gone, so its operations make way for others. With
+//! `Absence::MayReturn` they continue for a while.
+//!
+//! `submission(key, priority, build)` makes an action: equal keys are the same action, and a lower
+//! priority is more urgent. `world.leases()` lists the tasks at all workers as (worker, lease).
+//! `decided()` is a final result.
 
 use super::super::{
     limits::{LEFT_GRACE, UNWATCHED_GRACE, YIELD_CHECK_EVERY},
@@ -21,6 +28,7 @@ fn interrupted(absence: Absence) -> (World, WorkerId, [OperationId; 3]) {
     (world, worker, ids)
 }
 
+/// Reports the end of every task that the scheduler has revoked, as a worker would.
 fn stop_revoked(world: &mut World) {
     for (worker, lease) in world.leases() {
         if world.held_task(worker, lease).revoked {

@@ -1,4 +1,9 @@
 //! Draining workers and rolling restarts.
+//!
+//! `submission(key, priority, build)` makes an action: equal keys are the same action, and a lower
+//! priority is more urgent. `world.join(slots, 0)` attaches a worker without platform properties.
+//! `world.nth_held(0)` is the first task at any worker, as (worker, lease). `world.leases()` lists
+//! the tasks at all workers as (worker, lease). `decided()` is a final result.
 
 use super::super::{
     limits::{LOST_AFTER, RECONNECT_GRACE},
@@ -7,6 +12,7 @@ use super::super::{
 use super::world::{World, decided, submission};
 use crate::{End, FromWorker, Outcome, WorkerOffer};
 
+/// Attaches a worker with one slot and this uptime. One that reports none counts as oldest.
 fn up_for(world: &mut World, seconds: Option<u64>) -> WorkerId {
     world.join_as(WorkerOffer { uptime: seconds.map(Duration::from_secs), ..world.worker(1) })
 }
@@ -61,6 +67,7 @@ fn a_worker_that_attaches_while_it_drains_gets_no_task() {
 #[test]
 fn a_retry_goes_to_the_youngest_worker() {
     let mut world = World::new(Limits::default());
+    // A rolling restart has already passed the youngest worker, so the retry is safest there.
     let [first, _, youngest, _] =
         [Some(900), None, Some(5), Some(800)].map(|up| up_for(&mut world, up));
     world.submit(submission(1, 0, 0));

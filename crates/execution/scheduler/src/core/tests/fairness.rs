@@ -1,4 +1,11 @@
 //! The order of grants: large operations among small ones, and more builds than slots.
+//!
+//! A *reserved* worker takes only tasks that leave room for a large operation that waits.
+//!
+//! `needing(cpus, key, priority, build)` and `submission(key, priority, build)` make an action:
+//! equal keys are the same action, and a lower priority is more urgent. `world.join(slots, 0)`
+//! attaches a worker without platform properties. `world.leases()` lists the tasks at all workers
+//! as (worker, lease).
 
 use super::super::*;
 use super::world::{World, decided, submission};
@@ -38,6 +45,7 @@ fn a_worker_is_reserved_when_a_large_operation_is_next() {
     for priority in [-100, 0] {
         let mut world = backlog(1);
         let large = world.submit(needing(2, 100, priority, 1)).unwrap();
+        // The two running tasks end, and no small one takes their CPUs.
         assert_eq!(ends_until_granted(&mut world, large), 2);
     }
 }
@@ -49,6 +57,7 @@ fn only_one_worker_is_reserved() {
     for worker in world.connected.keys().copied().collect::<Vec<_>>() {
         world.done(worker, world.connected[&worker].tasks[0].lease, decided());
     }
+    // Of six tasks, one ended at each worker. Only the reserved worker got no new one.
     assert_eq!(world.leases().len(), 5);
 }
 
@@ -64,6 +73,8 @@ fn a_reserved_worker_runs_what_fits_beside_the_large_operation() {
     }
     let cpus =
         world.connected[&worker].tasks.iter().map(|task| task.task.submission.demand.millicpus);
+    // The large operation needs 6 of the 8 CPUs, which leaves two for tasks of one CPU. Tasks
+    // without a demand fill the other slots.
     assert_eq!(cpus.collect::<Vec<_>>(), [3000, 1000, 1000, 0, 0, 0, 0, 0]);
     assert_eq!(ends_until_granted(&mut world, large), 1);
 }
@@ -96,6 +107,7 @@ fn builds_alternate_when_they_outnumber_the_slots() {
         world.submit(submission(key, 0, key % 5));
     }
     let first = world.submit(submission(200, 0, 9)).unwrap();
+    // Builds 0 and 1 got the two slots. The next go to builds 2, 3 and 4, and the fourth to 9.
     assert_eq!(
         ends_until_granted(&mut world, first),
         4,

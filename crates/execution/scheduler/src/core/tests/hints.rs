@@ -1,4 +1,8 @@
 //! Routing by properties that are only hints.
+//!
+//! A hint, such as `Pool=default`, restricts an action to the workers that offer it, if there are any;
+//! otherwise it is ignored. "The table" is that of `bbb-platform`, which says how each property is
+//! routed.
 
 use super::super::*;
 use super::world::{World, submission};
@@ -40,7 +44,9 @@ fn offered_pair_comes_before_the_table() {
     for requested in ["Pool=default", "Pool=default dockerInit=true", "dockerPrivileged=True"] {
         assert_eq!(route(&mut world, requested), Some(offering));
     }
+    // `gpu=1` is required and the worker with the hint lacks it, so the hint is dropped.
     assert_eq!(route(&mut world, "Pool=default gpu=1"), Some(other));
+    // Without its worker the hint is ignored, but `dockerPrivileged=True` is required.
     world.kill(offering);
     assert_eq!(route(&mut world, "Pool=default"), Some(other));
     assert_eq!(route(&mut world, "dockerPrivileged=True"), None);

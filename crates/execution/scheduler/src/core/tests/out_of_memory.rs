@@ -1,4 +1,10 @@
 //! Retries of actions that were killed because their machine ran out of memory.
+//!
+//! `submission(key, priority, build)` makes an action: equal keys are the same action, and a lower
+//! priority is more urgent. `world.leases()` lists the tasks at all workers as (worker, lease).
+//! `decided()` is a final result.
+//!
+//! `with_memory(world, slots, mib)` attaches a worker.
 
 use proptest::prelude::*;
 
@@ -13,6 +19,7 @@ fn with_memory(world: &mut World, slots: u32, mib: u64) -> WorkerId {
     world.join_as(WorkerOffer { capacity, prefetch: slots / 2, ..world.worker(slots) })
 }
 
+/// Reports the first task as killed at this peak, and waits until its worker's backoff is over.
 fn kill_first(world: &mut World, peak_mib: u64) {
     let (worker, lease) = world.nth_held(0).unwrap();
     world.done(worker, lease, Outcome::out_of_memory("killed", peak_mib * MIB));
@@ -22,7 +29,8 @@ fn kill_first(world: &mut World, peak_mib: u64) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
-    /// The oldest task is the largest, so it is the one that is killed. Its peak says little about its need.
+    /// Each action needs 300 MiB, so `fit` of them fit at once. The oldest task is the largest, so
+    /// it is the one that is killed. Its peak says little about its need.
     #[test]
     fn actions_that_fit_alone_all_succeed(fit in 1..4usize, peak_mib in 0..300u64, slots in 2..9u32) {
         let mut world = World::new(Limits::default());
@@ -51,7 +59,9 @@ fn a_retry_shares_its_worker_with_as_many_as_fit() {
     for key in 1..9 {
         world.submit(submission(key, 0, 0));
     }
+    // 1.5 times the peak of 200 MiB, rounded up to three significant bits.
     assert_eq!(world.connected[&worker].tasks[0].task.submission.retry_memory_bytes, 320 * MIB);
+    // Beside the retry, each task counts as 320 MiB too, and three fit into 1000.
     assert_eq!(world.leases().len(), 3);
     world.done(worker, world.leases()[0].1, decided());
     assert_eq!(world.leases().len(), 8, "the others are not held back after it");

@@ -1,4 +1,14 @@
 //! Running tasks are adopted after a reconnect or failover instead of running twice.
+//!
+//! `submission(key, priority, build)` makes an action: equal keys are the same action, and a lower
+//! priority is more urgent. `world.join(slots, 0)` attaches a worker without platform properties.
+//! `world.nth_held(0)` is the first task at any worker, as (worker, lease). `decided()` is a final
+//! result. `world.granted` lists all grants so far as (worker, operation). `counts()` is (queued,
+//! executing, finished).
+//!
+//! `leave` disconnects a worker, which keeps its tasks, and `return_worker(0)` reconnects the first
+//! such worker. `fail_over` replaces the scheduler with an empty one. With `submit_known` the
+//! submitter chooses the operation id. `world.known` holds the published states by id.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +78,8 @@ proptest! {
     }
 }
 
-fn named(id: u128, held_by: Option<&str>, submission: Submission) -> Submission {
+/// A submission under a chosen id. `held_by` names the worker that last had the task.
+fn resubmission(id: u128, held_by: Option<&str>, submission: Submission) -> Submission {
     let known = Known {
         id: OperationId(id),
         queued_at: SystemTime::UNIX_EPOCH,
@@ -122,6 +133,7 @@ fn reconnecting_worker_keeps_its_task() {
     world.held_task(worker, lease).progress = Progress::Running;
     world.on_report(worker, FromWorker::Progress(lease, Progress::Running));
     let published = Arc::clone(&world.known[&id]);
+    // An idle worker, which would get the task if it were queued again.
     world.join(4, 0);
     world.leave(worker);
     world.wait(RECONNECT_GRACE / 2);
@@ -151,6 +163,7 @@ fn a_worker_that_does_not_come_back_in_time_has_lost_its_task() {
     world.disconnected = vec![world.connected[&other].clone()];
     world.disconnected[0].offer.name = "third".into();
     world.disconnected[0].tasks[0].ended = Some(decided());
+    // `Lease(0)` marks a task from an earlier connection.
     world.disconnected[0].tasks[0].lease = Lease(0);
     world.return_worker(0);
     assert!(world.end(id).is_some());
@@ -230,6 +243,7 @@ fn age_and_attempts_survive_resubmission() {
         id: OperationId(77),
         queued_at: SystemTime::UNIX_EPOCH,
         held_by: Some("gone".into()),
+        // More than `MAX_ATTEMPTS`, which is 4. The history is cut so that one attempt is left.
         attempts: vec!["lost".into(); 9],
     };
     let submission = Submission { known: Some(Box::new(tried)), ..submission(1, 0, 0) };
@@ -252,7 +266,8 @@ fn age_and_attempts_survive_resubmission() {
 fn attached_worker_without_the_task_is_not_awaited() {
     let mut world = World::new(Limits::default());
     let worker = world.join(1, 0);
-    let submission = named(77, Some("w1"), submission(1, 0, 0));
+    // `w1` is the name of the worker that just joined.
+    let submission = resubmission(77, Some("w1"), submission(1, 0, 0));
     world.core.submit(world.now(), OperationId(77), submission).unwrap();
     world.settle();
     assert_eq!(world.granted, [(worker, OperationId(77))]);

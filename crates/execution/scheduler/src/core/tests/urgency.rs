@@ -1,4 +1,10 @@
 //! Priorities when workers prefetch.
+//!
+//! A *prefetched* task is one that a worker has beyond its slots. It is *displaced* when the
+//! scheduler recalls it to make way for more urgent work.
+//!
+//! `submission(key, priority, build)` makes an action: equal keys are the same action, and a lower
+//! priority is more urgent.
 
 use super::super::{
     limits::{AGED_AFTER, AGED_EVERY, MAX_DISPLACEMENTS},
@@ -7,7 +13,8 @@ use super::super::{
 use super::world::{World, decided, platform, submission};
 use crate::{Submission, WorkerOffer};
 
-/// Workers with one slot each, all busy and with two prefetched tasks of priority 0.
+/// Workers with one slot each, all busy and with two prefetched tasks of priority 0. The keys count
+/// from 0. `offers` has each worker's platform properties, one bit each; 0 is none.
 fn busy<const N: usize>(offers: [u8; N]) -> (World, [WorkerId; N]) {
     let mut world = World::new(Limits::default());
     let workers = offers.map(|bits| {
@@ -68,6 +75,7 @@ fn equal_or_lower_priority_displaces_nothing() {
 #[test]
 fn urgent_duplicate_moves_a_prefetched_operation_ahead() {
     let (mut world, [worker]) = busy([0]);
+    // Key 2 is the worker's last prefetched task.
     let last = world.submit(submission(2, -1, 1)).unwrap();
     assert_eq!(advance(&mut world, worker), last);
 }

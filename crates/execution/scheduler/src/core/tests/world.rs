@@ -1,5 +1,8 @@
 //! Test harness that checks every effect of a core. It models workers that keep their tasks across
 //! disconnects and failovers, and clients that resubmit unfinished operations.
+//!
+//! A worker's task has `Lease(0)`, which the core never grants, from a disconnect until the
+//! scheduler adopts or abandons it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +27,8 @@ pub(super) fn platform(bits: u8) -> Platform {
     set.map(|(_, name)| (name.to_owned(), "1".to_owned())).collect()
 }
 
+/// An action of the invocation `build`. Equal keys are the same action, and a lower priority is
+/// more urgent.
 pub(super) fn submission(key: u8, priority: i32, build: u8) -> Submission {
     Submission {
         timeout: Duration::from_secs(1),
@@ -36,6 +41,7 @@ pub(super) fn submission(key: u8, priority: i32, build: u8) -> Submission {
     }
 }
 
+/// A final result, which ends the operation.
 pub(super) fn decided() -> Outcome {
     Outcome::Decided(Bytes::from_static(b"done"))
 }
@@ -79,12 +85,15 @@ pub(super) struct Accepted {
     submitted_to_current: bool,
 }
 
+/// A core with its workers, clients and clock.
 pub(super) struct World {
     pub(super) core: Core,
+    /// The current time.
     pub(super) at: Duration,
+    /// When the current scheduler started.
     began: Duration,
-    last_name: u128,
-    last_link: u64,
+    last_operation_id: u128,
+    last_worker_id: u64,
     /// Connected workers.
     pub(super) connected: BTreeMap<WorkerId, FakeWorker>,
     /// Disconnected workers.
@@ -106,8 +115,8 @@ impl World {
             core: Core::new(limits),
             at: Duration::ZERO,
             began: Duration::ZERO,
-            last_name: 0,
-            last_link: 0,
+            last_operation_id: 0,
+            last_worker_id: 0,
             connected: BTreeMap::new(),
             disconnected: Vec::new(),
             known: BTreeMap::new(),
@@ -125,14 +134,14 @@ impl World {
 
     /// Submits an action without an operation id.
     pub(super) fn submit(&mut self, submission: Submission) -> Option<OperationId> {
-        self.last_name += 1;
-        self.submit_as(OperationId(self.last_name), submission)
+        self.last_operation_id += 1;
+        self.submit_as(OperationId(self.last_operation_id), submission)
     }
 
     /// Submits an action under a new id that the submitter chose.
     pub(super) fn submit_known(&mut self, submission: Submission) -> Option<OperationId> {
-        self.last_name += 1;
-        let id = OperationId(self.last_name);
+        self.last_operation_id += 1;
+        let id = OperationId(self.last_operation_id);
         let known = Known { id, queued_at: self.now().wall, held_by: None, attempts: Vec::new() };
         self.submit_as(id, Submission { known: Some(Box::new(known)), ..submission })
     }
@@ -194,7 +203,7 @@ impl World {
     /// Replaces the scheduler with an empty one.
     pub(super) fn fail_over(&mut self) {
         for id in self.connected.keys().copied().collect::<Vec<_>>() {
-            self.unlink(id);
+            self.disconnect(id);
         }
         self.core = Core::new(self.core.limits);
         self.began = self.at;
@@ -206,6 +215,7 @@ impl World {
         }
     }
 
+    /// Attaches a new worker. `offers` selects its properties as in [`platform`].
     pub(super) fn join(&mut self, slots: u32, offers: u8) -> WorkerId {
         let offer = self.worker(slots);
         self.join_as(WorkerOffer { platform: platform(offers), ..offer })
@@ -213,7 +223,7 @@ impl World {
 
     /// An offer with a unique worker name.
     pub(super) fn worker(&self, slots: u32) -> WorkerOffer {
-        WorkerOffer::of(format!("w{}", self.last_link + 1), slots)
+        WorkerOffer::of(format!("w{}", self.last_worker_id + 1), slots)
     }
 
     pub(super) fn join_as(&mut self, offer: WorkerOffer) -> WorkerId {
@@ -230,8 +240,8 @@ impl World {
     /// Attaches a worker with its tasks as holdings.
     pub(super) fn attach(&mut self, mut fake: FakeWorker) -> WorkerId {
         fake.last_report_at = self.at;
-        self.last_link += 1;
-        let id = WorkerId(self.last_link);
+        self.last_worker_id += 1;
+        let id = WorkerId(self.last_worker_id);
         let holdings = fake.tasks.iter().map(|held_task| Holding {
             task: held_task.task.clone(),
             state: match &held_task.ended {
@@ -265,7 +275,7 @@ impl World {
 
     /// Disconnects a worker, which keeps its tasks.
     pub(super) fn leave(&mut self, id: WorkerId) {
-        self.unlink(id);
+        self.disconnect(id);
         self.core.leave_worker(self.now(), id);
         self.settle();
     }
@@ -276,7 +286,7 @@ impl World {
         self.disconnected.pop();
     }
 
-    fn unlink(&mut self, id: WorkerId) {
+    fn disconnect(&mut self, id: WorkerId) {
         let Some(mut fake) = self.connected.remove(&id) else { return };
         fake.tasks.retain(|held_task| !held_task.revoked);
         for held_task in &mut fake.tasks {
@@ -362,6 +372,7 @@ impl World {
         self.on_report(worker, FromWorker::Progress(lease, Progress::Running));
     }
 
+    /// Applies the core's effects to the workers and clients, and checks the invariants.
     pub(super) fn settle(&mut self) {
         for effect in self.core.take_effects() {
             self.check(effect);
@@ -373,7 +384,7 @@ impl World {
         match effect {
             Effect::Send(worker, order) => self.check_sent(worker, order),
             Effect::Dismiss(id) => {
-                self.unlink(id);
+                self.disconnect(id);
                 // A dismissed worker gets no grace period.
                 self.disconnected.last_mut().expect("it is away now").awaited_until = self.at;
             }
@@ -556,6 +567,7 @@ impl World {
             self.connected.keys().collect::<Vec<_>>()
         );
         for (id, pool) in &core.pools {
+            // With several priorities, a worker may decline to prefetch; see `core/urgency.rs`.
             let idle = pool.queue.len() == 0
                 || pool.free.is_empty() && (pool.spare.is_empty() || self.priorities.len() > 1);
             assert!(idle, "a slot is idle, yet work waits");
@@ -656,6 +668,7 @@ impl World {
         self.connected.keys().nth(usize::from(which) % count).copied()
     }
 
+    /// One of the tasks at connected workers. `which` wraps around.
     pub(super) fn nth_held(&self, which: u8) -> Option<(WorkerId, Lease)> {
         let leases = self.leases();
         leases.get(usize::from(which) % leases.len().max(1)).copied()
