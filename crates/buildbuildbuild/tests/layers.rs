@@ -14,6 +14,7 @@ use serde_json::Value;
 const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
+/// Each crate with its layer. A crate may depend only on crates with a lower number.
 const LAYERS: [(&str, u8); 42] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
@@ -59,7 +60,7 @@ const LAYERS: [(&str, u8); 42] = [
     ("bbb-features", 9),
 ];
 
-/// Crates that a crate must not depend on, with the reason.
+/// Each row: a crate, the crates that it must not depend on, and the reason.
 const UNKNOWN_TO: [(&str, &[&str], &str); 9] = [
     ("bbb-client", &["bbb-disk", "bbb-sandbox", "bbb-web"], "clients also run on macOS"),
     ("bbb-port", &["bbb-grpc", "bbb-store"], "HTTP caches and pages share the port"),

@@ -75,6 +75,7 @@ impl Pieces {
             if !self.fill().await? {
                 return Ok(None);
             }
+            // A message starts with its compression flag and its length. The router has already inflated gzip.
             if self.unread.get_u8() != 0 {
                 return Err(StreamError::Invalid("the only supported compression is gzip"));
             }

@@ -16,10 +16,12 @@ pub(crate) struct Method {
     /// The name of its service, without the package.
     pub(crate) service: &'static str,
     pub(crate) name: &'static str,
+    /// The lowest role that may call it.
     pub(crate) needs: Role,
     pub(crate) ends: Ends,
 }
 
+/// A service's full name, and for each of its methods the name, the role that it needs and what ends a call of it.
 type Service = (&'static str, &'static [(&'static str, Role, Ends)]);
 
 const SERVICES: &[Service] = &[

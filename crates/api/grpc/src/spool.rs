@@ -25,7 +25,7 @@ use tokio::{runtime::Handle, time::Instant};
 /// All spools together take at most one part in this many of the disk store.
 const STORE_PART: u64 = 2;
 
-/// Older spools leave one part in this many of that space free, for calls that end soon.
+/// Spools older than `YOUNG_FOR` leave 1/`YOUNG_PART` of that space free, for calls that end soon.
 const YOUNG_FOR: Duration = Duration::from_secs(2);
 const YOUNG_PART: u64 = 4;
 
@@ -240,6 +240,7 @@ mod tests {
         let tasks = TaskGroup::new("test");
         let space = space(&folder, &tasks);
         let mebibyte = || vec![Bytes::from(vec![7; 1 << 20])];
+        // Spools may take 4 MiB of the store's 8, and old ones only 3.
         let mut old = space.spool();
         for _ in 0..3 {
             old.append(mebibyte()).await.unwrap();

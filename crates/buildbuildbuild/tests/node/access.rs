@@ -71,6 +71,7 @@ async fn each_header_has_its_role_and_refusals_are_logged_sparingly() {
 
     let log = node.log();
     let audit: Vec<_> = log.lines().filter(|line| line.contains("Refused a call")).collect();
+    // The log is throttled per role: one line for the reader, and one for the unknown key.
     assert_eq!(audit.len(), 2, "{log}");
     assert!(
         audit

@@ -62,6 +62,7 @@ async fn write_back_waits_for_a_folder_that_has_disappeared() {
     fs::rename(&root, &away).unwrap();
     upload(&node, b"pending").await;
     wait_for(&node, || node.log().contains("Bucket folder disappeared")).await;
+    // The length of the uploaded blob.
     assert!(shows_metric(&node, "buildbuildbuild_write_back_pending_bytes 7"));
     assert!(!root.exists());
 

@@ -1,5 +1,8 @@
 //! The Build Event Service of real nodes, with a client that behaves like Bazel.
 //!
+//! `script::build(tests)` makes a start event, six events per test and a finish event. `script::requests` adds one
+//! request that ends the stream. Each request gets one acknowledgement.
+//!
 //! `BBB_ROUNDS` sets the number of kills, and `BBB_EVENTS` the length of the long stream.
 
 use std::{path::Path, sync::Arc, time::Duration};
@@ -28,6 +31,7 @@ fn count(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |count| count.parse().unwrap())
 }
 
+/// Starts a node on `bucket`. With `restarted`, kills that node first and reuses its store.
 async fn node(bucket: &Path, restarted: Option<Node>) -> Node {
     let bucket = format!("--bucket=file://{}", bucket.display());
     let loopback = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
@@ -50,7 +54,7 @@ async fn publish(
     answer.map(tonic::Response::into_inner)
 }
 
-/// Reads acknowledgements to the end, each of which must be the next.
+/// Reads acknowledgements until the stream ends, checks their sequence numbers, and counts them in `acked`.
 async fn count_acks(acks: &mut Streaming<Response>, acked: &mut u64) -> tonic::Result<()> {
     while let Some(ack) = acks.message().await? {
         *acked += 1;
@@ -68,7 +72,7 @@ async fn page(node: &Node, path: &str) -> String {
     response.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
-/// The whole build, from the bucket alone. On a slow disk some events go through the spool.
+/// Waits until the bucket alone has the whole build. On a slow disk, some events wait in a local spool first.
 async fn stored(bucket: &Path) -> Arc<Build> {
     let store = LocalFileSystem::new_with_prefix(bucket).unwrap();
     let store = object_store::prefix::PrefixStore::new(store, "insight/v1");
@@ -102,7 +106,7 @@ async fn killed_nodes_neither_lose_nor_double_events() {
         acked += 1;
         assert_eq!(acks.message().await.unwrap().unwrap().sequence, acked);
         (receiver, other) = (other, node(bucket.path(), Some(receiver)).await);
-        // In the other rounds acknowledgements are lost, so stored events are sent again.
+        // Every third round leaves the remaining acknowledgements unread, so stored events are sent again.
         if round % 3 > 0 {
             assert!(count_acks(&mut acks, &mut acked).await.is_err());
         }
@@ -131,6 +135,7 @@ async fn a_long_stream_with_an_event_of_100_mb_fits_in_memory() {
     count_acks(&mut acks, &mut acked).await.unwrap();
 
     let build = stored(bucket.path()).await;
+    // The other four are the huge event, the start, the finish and the end of the stream.
     assert_eq!((acked, build.outcome), (6 * tests as u64 + 4, Outcome::Passed));
     assert!(build.omitted.oversize_events > 0 && build.log.head.starts_with("123456789\n"));
     let grown = node.peak_memory_bytes() - before;

@@ -14,7 +14,7 @@ use crate::rig::Node;
 
 const KEY: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";
 
-/// A folder in which the doctor runs. Flags of a case take precedence over the variables that make it healthy.
+/// A folder in which `doctor` runs. Environment variables supply valid settings, and the flags of a case override them.
 struct DoctorFolder(tempfile::TempDir);
 
 impl DoctorFolder {
@@ -63,6 +63,7 @@ impl DoctorFolder {
         findings.collect()
     }
 
+    /// Asserts that a finding starts with `kind`, which is `LEVEL CHECK`, and contains `text`.
     #[track_caller]
     fn expect(&self, flags: &str, kind: &str, text: &str) {
         let findings = self.findings(flags);
@@ -76,8 +77,8 @@ impl DoctorFolder {
 
 #[test]
 fn right_settings_have_no_error_and_leave_nothing_behind() {
-    let machine = DoctorFolder::new();
-    let findings = machine
+    let folder = DoctorFolder::new();
+    let findings = folder
         .findings("--worker_slots=1 --bucket=DIR/bucket --expire_after=30d --autojoin_s3=members");
     for check in ["settings", "kernel", "sandbox", "ports", "bucket", "clock", "access"] {
         assert!(
@@ -86,18 +87,18 @@ fn right_settings_have_no_error_and_leave_nothing_behind() {
         );
     }
     assert!(!findings.iter().any(|finding| finding.starts_with("error")), "{findings:#?}");
-    assert_eq!(fs::read_dir(machine.0.path()).unwrap().count(), 1, "only the bucket");
-    assert_eq!(fs::read_dir(machine.0.path().join("bucket/v1/meta/probe")).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(folder.0.path()).unwrap().count(), 1, "only the bucket");
+    assert_eq!(fs::read_dir(folder.0.path().join("bucket/v1/meta/probe")).unwrap().count(), 0);
 }
 
 #[test]
 fn names_wrong_settings_of_the_machine() {
-    let machine = DoctorFolder::new();
+    let folder = DoctorFolder::new();
     let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
     let taken_tcp = format!("--port={}", tcp.local_addr().unwrap().port());
     let taken_udp = format!("--bucket=DIR/b --bind_port={}", udp.local_addr().unwrap().port());
-    machine.write("env", "export BBB_REQUIRED_HEADER=a=b");
+    folder.write("env", "export BBB_REQUIRED_HEADER=a=b");
     for (flags, kind, text) in [
         ("--config=env", "warning settings", "systemd ignores line 1"),
         ("--cache_size=128MiB", "warning disk", "--cache_size is only"),
@@ -110,14 +111,14 @@ fn names_wrong_settings_of_the_machine() {
         (&taken_tcp, "error ports", "(--listen and --port): Address already in use"),
         (&taken_udp, "error ports", "(--bind_host and --bind_port): Address already in use"),
     ] {
-        machine.expect(flags, kind, text);
+        folder.expect(flags, kind, text);
     }
 }
 
 #[test]
 fn names_wrong_addresses_and_exposed_secrets() {
-    let machine = DoctorFolder::new();
-    machine.write("key", KEY);
+    let folder = DoctorFolder::new();
+    folder.write("key", KEY);
     let mut params = rcgen::CertificateParams::new(vec!["node".to_owned()]).unwrap();
     params.not_after = (std::time::SystemTime::now() + std::time::Duration::from_hours(24)).into();
     let key = rcgen::KeyPair::generate().unwrap();
@@ -126,7 +127,7 @@ fn names_wrong_addresses_and_exposed_secrets() {
         format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n")
     };
     let certificate = pem("CERTIFICATE", params.self_signed(&key).unwrap().der());
-    machine.write("tls", &(certificate + &pem("PRIVATE KEY", &key.serialize_der())));
+    folder.write("tls", &(certificate + &pem("PRIVATE KEY", &key.serialize_der())));
     // 192.0.2.1 is reserved for documentation. Binding it fails, and nothing is sent to it.
     for (flags, kind, text) in [
         ("--listen=192.0.2.1", "error ports", "Cannot assign requested address"),
@@ -148,7 +149,7 @@ fn names_wrong_addresses_and_exposed_secrets() {
         ("--tls_cert=tls --tls_key=absent", "error tls", "--tls_key=absent"),
         ("--tls_cert=tls --tls_key=tls", "warning tls", "expires within 14 days"),
     ] {
-        machine.expect(flags, kind, text);
+        folder.expect(flags, kind, text);
     }
 }
 
@@ -173,22 +174,22 @@ fn serve_strict_bucket(listener: &TcpListener) {
 
 #[test]
 fn names_each_problem_of_a_bucket() {
-    let machine = DoctorFolder::new();
-    machine.write("newer/v1/meta/version", "buildbuildbuild bucket 9\n");
-    machine.write("file", "");
-    machine.expect(
+    let folder = DoctorFolder::new();
+    folder.write("newer/v1/meta/version", "buildbuildbuild bucket 9\n");
+    folder.write("file", "");
+    folder.expect(
         "--bucket=DIR/newer",
         "error bucket",
         "has the layout 'buildbuildbuild bucket 9'",
     );
-    machine.expect("--bucket=DIR/file/b", "error bucket", "cannot be used");
-    machine.expect("--bucket=DIR/b", "warning bucket", "nothing expires");
+    folder.expect("--bucket=DIR/file/b", "error bucket", "cannot be used");
+    folder.expect("--bucket=DIR/b", "warning bucket", "nothing expires");
 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let flags =
         format!("--bucket=s3://builds --endpoint=http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || serve_strict_bucket(&listener));
-    let findings = machine.findings(&flags);
+    let findings = folder.findings(&flags);
     let denied =
         findings.iter().filter_map(|finding| finding.split_once(" denies ")?.1.split(": ").next());
     assert_eq!(
@@ -204,18 +205,18 @@ fn names_each_problem_of_a_bucket() {
 
 #[tokio::test]
 async fn checks_peers_before_and_while_the_node_runs() {
-    let machine = DoctorFolder::new();
-    let bucket = machine.0.path().join("b");
+    let folder = DoctorFolder::new();
+    let bucket = folder.0.path().join("b");
     let key = format!("--secret_key={KEY}");
     let peer = Node::start_member(&bucket, &[&key]).await;
     let flags = format!("--bucket=DIR/b --peer={}", peer.address());
-    machine.expect(&format!("{flags} {key}"), "ok peers", "has the same key");
-    machine.expect(&format!("{flags} {key}x"), "error peers", "another --secret_key");
-    machine.expect(&flags, "warning peers", "does not look for other nodes");
+    folder.expect(&format!("{flags} {key}"), "ok peers", "has the same key");
+    folder.expect(&format!("{flags} {key}x"), "error peers", "another --secret_key");
+    folder.expect(&flags, "warning peers", "does not look for other nodes");
 
     let port = |node: &Node| format!("--port={}", node.address().rsplit(':').next().unwrap());
     let apart = Node::start_member(&bucket, &[&key]).await;
-    machine.expect(
+    folder.expect(
         &format!("{flags} {key} {}", port(&apart)),
         "error peers",
         "neither lists the other",
@@ -224,20 +225,16 @@ async fn checks_peers_before_and_while_the_node_runs() {
     for node in [&peer, &member] {
         node.await_text("/metrics", "bbb_members 2").await;
     }
-    machine.expect(
-        &format!("--bucket=DIR/b {key} {}", port(&member)),
-        "ok peers",
-        "see each other",
-    );
+    folder.expect(&format!("--bucket=DIR/b {key} {}", port(&member)), "ok peers", "see each other");
     drop(peer);
-    machine.expect(&format!("{flags} {key}"), "warning peers", "cannot connect to");
+    folder.expect(&format!("{flags} {key}"), "warning peers", "cannot connect to");
 }
 
 #[test]
 fn names_wrong_lines_of_a_bazelrc() {
-    let machine = DoctorFolder::new();
+    let folder = DoctorFolder::new();
     let guarded = "--required_header=x-key=write --read_only_header=x-key=read --worker_slots=1";
-    machine.write("shared.rc", "build:remote --remote_executor \\\r\n  grpc://node:0\r\n");
+    folder.write("shared.rc", "build:remote --remote_executor \\\r\n  grpc://node:0\r\n");
     for (rc, flags, kind, text) in [
         ("build --jobs=9", "", "error", "sets neither"),
         ("build --remote_cache=node:0", "", "error", "connects with TLS, and the node has none"),
@@ -261,7 +258,7 @@ fn names_wrong_lines_of_a_bazelrc() {
         ("import shared.rc\nbuild --remote_header X-Key=read", guarded, "error", "may only read"),
         ("import rc", "", "error", "or itself"),
     ] {
-        machine.write("rc", rc);
-        machine.expect(&format!("--bazelrc=rc {flags}"), &format!("{kind} bazelrc"), text);
+        folder.write("rc", rc);
+        folder.expect(&format!("--bazelrc=rc {flags}"), &format!("{kind} bazelrc"), text);
     }
 }

@@ -1,5 +1,5 @@
-//! A finding reaches `/healthz`, `status`, the first page, the metrics and `doctor`, and only a node's own disk takes it
-//! out of service.
+//! A *finding* is a problem that a node has detected. It appears in `/healthz`, `status`, the first page, the metrics
+//! and `doctor`. Only a fault of the node's own disk takes the node out of service (503 from `/healthz`).
 
 use std::{fs, process::Command};
 
@@ -73,6 +73,7 @@ async fn a_cluster_without_workers_is_ok_until_an_action_fails_and_all_nodes_sta
     assert_eq!(check(&accepting, &["--json"]).0, Some(0));
 
     let request = accepting.upload(&Files::new(), "true", reapi::Action::default()).await;
+    // FAILED_PRECONDITION
     assert_eq!(accepting.response(request).await.unwrap().status.unwrap().code, 9);
     expect_everywhere(&other, "no_worker", 200, "--worker_slots above 0").await;
     assert_eq!(accepting.get("/healthz").await, (200, "no worker\n".into()));
@@ -127,7 +128,8 @@ async fn the_first_status_of_an_idle_node_knows_that_its_bucket_is_gone() {
     let [bucket, elsewhere] = ["bucket", "elsewhere"].map(|name| folder.path().join(name));
     let node = Node::start_member(&bucket, &[]).await;
     fs::rename(&bucket, elsewhere).unwrap();
-    // The requests of the start vouch for the bucket for 4 s, and any question would start the checks early.
+    // For 4 s, the node's requests at its start count as proof that the bucket works. The test sleeps instead of
+    // polling, because any status request would start the health checks early.
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     let (code, text) = check(&node, &[]);
     assert!(code == Some(1) && text.contains("The bucket fails"), "{text}");

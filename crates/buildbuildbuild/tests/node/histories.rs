@@ -1,6 +1,9 @@
 //! Histories of writes, restarts and faults on real nodes over failing block devices, checked against
 //! `docs/concepts/durability.md`: no wrong byte, no promised blob missing, no result without its blob.
 //!
+//! A *history* is a sequence of steps, and a *promise* is an acknowledged write that must still be readable. Nodes and
+//! blobs are named by their indices: `world.apply(0, Step::Write(5))` writes blob 5 to the first node.
+//!
 //! Needs root. Each history runs in a child process with its own mount, PID and network namespaces, so it leaves
 //! nothing behind. A seed fixes the steps, though not the timing of the nodes' background work.
 
@@ -36,7 +39,7 @@ const SECONDS: &str = "BBB_HISTORY_SECONDS";
 /// The length of a history; half of it without [`SECONDS`].
 const STEPS: usize = 80;
 
-/// A blob that is read in several chunks.
+/// The index of a blob that is read in several chunks.
 const LARGE: usize = BLOB_LENS.len() - 1;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,7 +91,7 @@ async fn random_history(dir: &Path, seed: u64) {
 async fn blobs_lost_at_write_out_are_missing_and_can_be_uploaded_again() {
     let Some(dir) = isolated() else { return };
     let mut world = World::start(&dir, false, &[NodeFlags::default()]);
-    // The folders still fit into the pool, but no large blob does.
+    // The device runs out of backing space: the store's folders still fit, but no large blob does.
     world.apply(0, Step::BreakDisk(Fault::PoolFull)).await;
     let [read, staged, restarted] = [0, 1, 2].map(|nth| LARGE + nth * BLOB_LENS.len());
     world.process(0).write(&world.blobs[read]).await.unwrap();
@@ -144,6 +147,7 @@ async fn with_bad_blocks_in_a_blob(dir: &Path, has_bucket: bool) -> World {
     world.apply(0, Step::WriteResult(LARGE)).await;
     world.process(0).read(&world.blobs[LARGE], 0).await.unwrap();
     world.apply(0, Step::DropPageCache).await;
+    // The device fails beyond 1200 KiB of data, and the blob has 1.5 MB.
     world.apply(0, Step::BreakDisk(Fault::BadBlocks(1200))).await;
     world
 }

@@ -127,8 +127,10 @@ fn the_service_gets_the_settings_with_which_init_ran() {
         }
     }
     assert!(service.contains("\nsandbox=namespaces\n"), "{service}");
+    // Every secret above contains "hunter".
     assert!(![&own, &service, &steps].iter().any(|text| text.contains("hunter")));
     let unit = fs::read_to_string(here.join("i/buildbuildbuild.service")).unwrap();
+    // `--drain_timeout=10m` plus a margin of 30 s.
     assert!(unit.contains("\nTimeoutStopSec=630s\n"), "{unit}");
     assert!(unit.contains(&format!("\nReadWritePaths=\"{}/50%% c\"\n", here.display())), "{unit}");
     for command in [

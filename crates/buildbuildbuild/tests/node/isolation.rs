@@ -66,7 +66,7 @@ fn a_worker_that_could_not_forbid_the_network_does_not_start() {
         let error = refusal(&[BINARY.into()], flags);
         assert!(error.contains(text), "{error}");
     }
-    // The limit holds for this user namespace alone, and the node's own uses it up.
+    // Allows one nested user namespace. `command_after` uses it up, so the sandbox cannot create its own.
     let no_namespaces = command_after("echo 1 >/proc/sys/user/max_user_namespaces");
     let error = refusal(&no_namespaces, &["--platform=network=off"]);
     assert!(error.contains("network=off needs namespaces"), "{error}");
@@ -149,7 +149,8 @@ async fn outputs_do_not_depend_on_the_volume_or_the_umask() {
     let other = rustix::process::geteuid().is_root().then_some(4321).or(other);
     std::os::unix::fs::chown(&store, None, other).unwrap();
     fs::set_permissions(&store, fs::Permissions::from_mode(0o2775)).unwrap();
-    // Version 2, then the owner, the group and others, each with all rights.
+    // A POSIX ACL as the kernel encodes it: version 2, then entries for the owner (1), the group (4) and others (0x20),
+    // each with all rights (7).
     let entries = [1, 4, 0x20].map(|tag| [tag, 0, 7, 0, 255, 255, 255, 255]).concat();
     let acl = [&[2, 0, 0, 0], &entries[..]].concat();
     let none = rustix::fs::XattrFlags::empty();

@@ -175,6 +175,7 @@ async fn kills_actions_at_the_drain_timeout_and_lets_the_client_retry() {
     let mut watched_by_bazel = bazel.wait_execution(request).await.unwrap().into_inner();
     terminate(&node);
     assert_eq!(outcome(&mut running).await, Err(Code::Unavailable));
+    // NOT_FOUND makes Bazel call Execute again at once. After UNAVAILABLE it would first spend a retry on WaitExecution.
     assert_eq!(outcome(&mut watched_by_bazel).await, Err(Code::NotFound));
     let log = node.log();
     assert!(
@@ -186,6 +187,7 @@ async fn kills_actions_at_the_drain_timeout_and_lets_the_client_retry() {
 #[tokio::test]
 async fn sigterm_is_a_result_of_the_action_only_while_the_node_is_not_stopping() {
     let node = start("", &["--sandbox=none"]).await;
+    // 128 plus the number of SIGTERM.
     assert_eq!(node.run(&files([]), "kill $$").await.code, 143);
     let gate = tempfile::tempdir().unwrap();
     let (_, mut running) = running_action(&node, &gate).await;

@@ -10,6 +10,7 @@ fn documented_limits_equal_their_constants() {
     assert!(rows.len() > 40, "the tables were not found");
     let mut wrong = Vec::new();
     for row in rows {
+        // Cell 2 has the value, and cell 4 a link with the constant's name as its text and the source file as its target.
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
         let (name, path) = cells[4].trim_matches(['[', '`', ')']).split_once("`](").unwrap();
         let source = fs::read_to_string(docs.join(path)).unwrap_or_default();

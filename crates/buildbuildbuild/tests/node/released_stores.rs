@@ -1,4 +1,5 @@
-//! Stores that a released version wrote open whole. `docs/internals/formats.md` describes the archives in `tests/released`.
+//! A node can read everything in the stores that a released version wrote. `docs/internals/formats.md` describes the
+//! archives in `tests/released`.
 
 use std::{fs, path::Path};
 
@@ -56,7 +57,7 @@ async fn on_bucket(archive: &str) -> Node {
     Node::start_by(&BINARY, folder, &[&[OFFLINE, &bucket][..], &loopback, &keep].concat()).await
 }
 
-/// Whether `today` is `released`, but for further keys.
+/// Whether `today` equals `released`, except that its objects may have further keys.
 fn extends(today: &Value, released: &Value) -> bool {
     match (today, released) {
         (Value::Object(today), Value::Object(released)) => {
@@ -77,6 +78,11 @@ fn unpack(archive: &str, folder: &Path) {
     assert!(tar.status().unwrap().success());
 }
 
+/// Reads everything that the JSON file `contents` lists. The columns of its lists are:
+/// - `blobs`: instance, digest function, (unused), size, (unused), hash
+/// - `results`: instance, hash and size of the action, hash and size of its output
+/// - `actions`: instance, hash and size of an action that a worker ran
+/// - `assets`: instance, URI, hash
 async fn serves_all(node: &Node, contents: &str) {
     let contents: Value =
         serde_json::from_slice(&fs::read(format!("{RELEASED}/{contents}")).unwrap()).unwrap();

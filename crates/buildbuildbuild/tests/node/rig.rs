@@ -43,7 +43,7 @@ pub(crate) enum User {
 /// A running node, killed on drop.
 pub(crate) struct Node {
     child: Child,
-    /// The startup summary.
+    /// The lines that the node prints to stdout at its start, up to `listens on`.
     pub(crate) summary: Vec<String>,
     channel: Channel,
     folder: tempfile::TempDir,
@@ -52,9 +52,11 @@ pub(crate) struct Node {
 /// The result of an action.
 #[derive(Debug)]
 pub(crate) struct ActionOutcome {
+    /// The command's exit code.
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
+    /// `ExecuteResponse.message`.
     pub(crate) message: String,
 }
 
@@ -66,6 +68,7 @@ pub(crate) fn files<const N: usize>(files: [(&str, &str); N]) -> Files {
 }
 
 impl Node {
+    /// Starts a node with one worker slot, on a free port and an empty store.
     pub(crate) async fn start(flags: &[&str]) -> Self {
         Self::start_as(User::Same, flags).await
     }
@@ -307,13 +310,15 @@ impl Drop for Node {
 
 type BlobList = Vec<(Digest, Vec<u8>)>;
 
+/// Adds `content` to the `blobs` that are to be uploaded, and returns its digest.
 pub(crate) fn blob(blobs: &mut BlobList, content: Vec<u8>) -> reapi::Digest {
     let digest = Digest::of(Function::Sha256, &content);
     blobs.push((digest, content));
     digest.to_proto()
 }
 
-/// The directory at a path, which ends with a slash unless it is the root's.
+/// Adds the directory `path` of `files` and all below it to `blobs`, and returns its digest. `path` is empty for the
+/// root, and otherwise ends with a slash.
 pub(crate) fn directory(blobs: &mut BlobList, files: &Files, path: &str) -> reapi::Digest {
     let mut message = Directory::default();
     let inside = || files.iter().filter_map(|(at, file)| Some((at.strip_prefix(path)?, file)));

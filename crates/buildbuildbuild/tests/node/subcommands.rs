@@ -47,6 +47,7 @@ async fn all_clients_reach_a_node_with_tls_and_a_header_by_the_same_flags() {
         assert!(text.contains(expected) && !text.contains("calls failed"), "{line}: {text}");
     }
     let log = node.log();
+    // Only `now` and `none` have changed the cutoff.
     let changes: Vec<_> = log.lines().filter(|line| line.contains("Distrust cutoff")).collect();
     assert!(
         changes.len() == 2 && changes.iter().all(|line| line.contains("client=127.0.0.1")),

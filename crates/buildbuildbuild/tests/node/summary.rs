@@ -16,6 +16,7 @@ async fn reports_detected_namespaces() {
     for flag in ["--sandbox=auto", "--sandbox=namespaces"] {
         let node = Node::start(&[flag]).await;
         let [sandbox_line, limits, inputs, folders] = action_lines(&node);
+        // A node that is root runs actions under a fixed host UID. Inside the sandbox their UID is always 1000.
         let actor = match user() {
             0 => "as an unprivileged user (1879049192)".to_owned(),
             user => format!("as the node's own user ({user})"),
@@ -32,6 +33,7 @@ async fn reports_detected_namespaces() {
         let done = node
             .run(&files([("in", "input\n")]), "cat in; id -u; cat /proc/net/dev | grep -c :")
             .await;
+        // The only network interface is loopback.
         assert_eq!((done.code, &*done.stdout), (0, "input\n1000\n1\n"), "{done:?}");
     }
 }

@@ -9,6 +9,9 @@
 //! - Bases count against the store's limit, are bounded in number and entries, and are evicted in
 //!   LRU order.
 //!
+//! The *nodes* of a tree are its files, directories and symlinks. An *external entry* is space that the disk store
+//! counts and evicts like a blob, although this module owns the files.
+//!
 //! This module relies on the overlay to keep actions from modifying a base.
 
 mod base;
@@ -186,20 +189,20 @@ impl Bases {
         let tree = Arc::clone(new);
         let has_whiteouts = self.has_whiteouts;
         let compare = move || Ok(closest_base(candidates, &tree, has_whiteouts));
-        let (of, base, layer) = blocking("compare trees", compare).await.ok()??;
+        let (base_tree, base, layer) = blocking("compare trees", compare).await.ok()??;
         let entries = layer.entries();
-        if !self.base_index().prefers_layer(sources.instance, &of, new, entries) {
+        if !self.base_index().prefers_layer(sources.instance, &base_tree, new, entries) {
             return None;
         }
-        match self.pin_or_stage(&base, &of, sources).await {
+        match self.pin_or_stage(&base, &base_tree, sources).await {
             Ok((pinned, fetched_bytes)) => {
                 // Touch the base's tree so that it stays in the tree cache longer.
-                drop(sources.stores.trees.subtree(of.digest()).await);
+                drop(sources.stores.trees.subtree(base_tree.digest()).await);
                 Some(OverlayPlan { base: pinned?, layer, fetched_bytes })
             }
             // The cause may be a blob that only the other tree needs.
             Err(error) => {
-                tracing::debug!(root = %of.digest(), %error, "Failed to stage a similar tree as a base");
+                tracing::debug!(root = %base_tree.digest(), %error, "Failed to stage a similar tree as a base");
                 None
             }
         }
@@ -225,7 +228,8 @@ impl Bases {
         if pinned.is_none() {
             let key = (sources.instance.clone(), tree.digest());
             let removed = self.base_index().remove(&key, |current| {
-                // After a failure, leave the entry if other callers may still retry it.
+                // After a failure, leave the entry if other callers may still retry it. The index and this call
+                // hold two references; any further one belongs to another caller.
                 Arc::ptr_eq(current, base) && (made.is_ok() || Arc::strong_count(current) <= 2)
             });
             drop(removed);
@@ -233,7 +237,7 @@ impl Bases {
         made.map(|_| (pinned, fetched_bytes.into_inner()))
     }
 
-    /// Stages a tree. Partial work is removed on failure or cancellation.
+    /// Stages a tree, and returns its base and the bytes fetched. Partial work is removed on failure or cancellation.
     async fn make(
         self: &Arc<Self>,
         tree: &Arc<Subtree>,
@@ -279,6 +283,7 @@ impl Bases {
         };
         let filled = filling.fill(prepare).await?;
         let mut copies = None;
+        // Files that could not be linked were copied, so the base may need more space than was reserved.
         if let Some(more_bytes) = filled.copied_bytes.checked_sub(copied_bytes + 1) {
             copies = Some(self.reserve_space(more_bytes + 1, Box::new(|| {})).await?);
         }
@@ -333,11 +338,11 @@ fn closest_base<B>(
 ) -> Option<(Arc<Subtree>, B, Layer)> {
     let mut limit = tree.totals().nodes / MAX_LAYER_SHARE;
     let mut best = None;
-    for (of, base) in bases {
-        let layer = Layer::above(&of, tree, limit);
+    for (base_tree, base) in bases {
+        let layer = Layer::above(&base_tree, tree, limit);
         if let Some(layer) = layer.filter(|layer| has_whiteouts || !layer.has_whiteouts()) {
             limit = layer.entries().saturating_sub(1);
-            best = Some((of, base, layer));
+            best = Some((base_tree, base, layer));
         }
     }
     best

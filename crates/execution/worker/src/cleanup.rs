@@ -65,7 +65,8 @@ pub(crate) const TREES: &str = "trees";
 /// Makes folders for actions, and removes them.
 #[derive(Debug)]
 pub(crate) struct Cleaner {
-    base: PathBuf,
+    /// The worker's folder, which contains the folders of actions.
+    parent: PathBuf,
     next: AtomicU64,
     queue: mpsc::Sender<UsedFolder>,
     spare: Arc<SparePool>,
@@ -100,28 +101,28 @@ pub(crate) struct ActionFolder {
     /// Prevents eviction of a kept folder until it has been moved to `kept_path`.
     kept_space: OnceLock<ExternalPin>,
     is_reusable: AtomicBool,
-    /// A slot in the cleanup queue, reserved at creation and used on drop.
+    /// A place in the cleanup queue. It is reserved at creation, because `drop` cannot wait for one.
     cleanup_permit: Option<mpsc::OwnedPermit<UsedFolder>>,
     /// The folder's space in the store.
     claim: Arc<SpaceClaim>,
-    /// Pins the exec root's base for the lifetime of the folder.
+    /// Pins the exec root's base (the shared tree below its overlay) for the lifetime of the folder.
     pinned_base: OnceLock<PinnedBase>,
     /// Holds the action's slot while any remaining work still references the folder.
     _slot: Report,
 }
 
 impl Cleaner {
-    /// Takes exclusive ownership of `base` and removes leftovers in the background, except kept
+    /// Takes exclusive ownership of `parent` and removes leftovers in the background, except kept
     /// exec roots and staged trees. Up to `spare` folders are pooled for reuse; pass 0 unless
     /// actions are confined to the parts they are given.
     ///
     /// # Errors
     /// If the folder cannot be created or read.
-    pub(crate) fn start(base: PathBuf, spare: usize, tasks: &TaskGroup) -> io::Result<Self> {
-        fs::create_dir_all(&base)?;
-        spread_subdirectories(&base);
+    pub(crate) fn start(parent: PathBuf, spare: usize, tasks: &TaskGroup) -> io::Result<Self> {
+        fs::create_dir_all(&parent)?;
+        spread_subdirectories(&parent);
         let mut leftovers = Vec::new();
-        for entry in fs::read_dir(&base)? {
+        for entry in fs::read_dir(&parent)? {
             let entry = entry?;
             if ![KEPT, TREES].map(OsStr::new).contains(&&*entry.file_name()) {
                 leftovers.push(UsedFolder {
@@ -143,7 +144,7 @@ impl Cleaner {
         tasks.spawn("cleanup of large folders", remove_all(large_folders));
         // A name that was used before the restart may still wait for its removal.
         let next = AtomicU64::new(u64::from(std::process::id()) << 32);
-        Ok(Self { base, next, queue, spare })
+        Ok(Self { parent, next, queue, spare })
     }
 
     /// Allocates a folder, which may not exist on disk yet and holds the slot of `report`. `name`
@@ -156,10 +157,10 @@ impl Cleaner {
         let cleanup_permit =
             cleanup_permit.map_err(|error| Error::fault("create a folder", error))?;
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let kept_path = self.base.join(KEPT).join(format!("{name}-{number:x}"));
+        let kept_path = self.parent.join(KEPT).join(format!("{name}-{number:x}"));
         let (path, parts) = match self.spare.take() {
             Some((path, parts)) => (path, Some(parts)),
-            None => (self.base.join(format!("{number:x}")), None),
+            None => (self.parent.join(format!("{number:x}")), None),
         };
         Ok(ActionFolder {
             path,
@@ -385,8 +386,8 @@ mod tests {
     }
 
     /// A folder as an action leaves it, with so many files in it.
-    fn used(base: &Path, name: &str, files: u64) -> PathBuf {
-        let path = base.join(name);
+    fn used(parent: &Path, name: &str, files: u64) -> PathBuf {
+        let path = parent.join(name);
         fs::create_dir_all(path.join("tmp")).unwrap();
         for file in 0..files {
             fs::write(path.join("tmp").join(file.to_string()), "").unwrap();

@@ -26,11 +26,11 @@ pub(crate) async fn pin(
     }
 }
 
-/// The content of a blob, and whether it had to be downloaded. A streamed blob is written to the path that `own` gives.
+/// The content of a blob, and whether it had to be downloaded. A streamed blob is written to the path that `spool_path` gives.
 pub(crate) async fn fetch_content(
     stores: &Stores,
     digest: Digest,
-    own: impl FnOnce() -> PathBuf,
+    spool_path: impl FnOnce() -> PathBuf,
 ) -> Result<(FileContent, bool), Error> {
     if digest.is_empty() {
         return Ok((FileContent::Bytes(Bytes::new()), false));
@@ -43,7 +43,7 @@ pub(crate) async fn fetch_content(
         (Encoding::Identity, Content::File(file)) => FileContent::Stored(file),
         (encoding, content) => {
             let blob = Blob { size_bytes: blob.size_bytes, encoding, content };
-            let path = own();
+            let path = spool_path();
             let fault = |error| Error::fault(format!("write {}", path.display()), error);
             if let Some(folder) = path.parent() {
                 tokio::fs::create_dir_all(folder).await.map_err(fault)?;

@@ -3,7 +3,8 @@
 //! Overlay layers are merged into the folder `root`, where a plain exec root is too. Its inputs are
 //! hard links, so editing them modifies the store's files.
 //!
-//! Kept roots count against the store's limit and are evicted in LRU order together with blobs.
+//! Each kept root is an [`ExternalEntry`]: it counts against the store's limit and is evicted in LRU order together
+//! with blobs.
 
 use std::{
     collections::HashMap,
@@ -152,6 +153,7 @@ impl Ran {
         }
         let mut space_pin = None;
         if let Some(roots) = roots {
+            // Release all that was reserved while the action ran, so that the folder does not count twice.
             folder.claim().hand_over(u64::MAX);
             space_pin = roots.reserve_space(folder.path(), folder.kept_path()).await?;
             if space_pin.is_none() {

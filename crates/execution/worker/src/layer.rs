@@ -1,6 +1,7 @@
 //! Plans the entries that staging must create: a whole tree, or its differences from a base. Pure.
 //!
 //! A *base* is another tree that is already staged. A *position* names one file of the layer by two indices.
+//! A *whiteout* is the special file by which an overlay layer hides a name of the base.
 //!
 //! Overlaying the layer on the base yields exactly the tree. Directories with equal digests are not
 //! traversed. The entry count is known before staging and never exceeds the given limit.
@@ -195,22 +196,24 @@ impl<'a> Changes<'a> {
         }
     }
 
+    /// Walks both directories in the order of names. A name that only `base` has is removed, and one that only
+    /// `tree` has is added.
     fn between(base: &'a Subtree, tree: &'a Subtree) -> Self {
         let none = Vec::new;
         let mut changes =
             Self { files: none(), symlinks: none(), directories: Vec::new(), removed: Vec::new() };
         let mut old = differing_nodes(base, tree).into_iter();
         let mut new = differing_nodes(tree, base).into_iter();
-        let mut last = old.next();
-        let mut next = new.next();
+        let mut old_node = old.next();
+        let mut new_node = new.next();
         loop {
-            let order = match (last, next) {
-                (Some((last, _)), Some((next, _))) => last.cmp(next),
+            let order = match (old_node, new_node) {
+                (Some((old_name, _)), Some((new_name, _))) => old_name.cmp(new_name),
                 (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
                 (None, None) => return changes,
             };
-            match (last, next) {
+            match (old_node, new_node) {
                 (Some((name, _)), _) if order.is_lt() => changes.removed.push(name.clone()),
                 (_, Some((name, node))) if order.is_gt() => changes.add(name, node, None),
                 (Some((_, before)), Some((name, node))) if !before.is_same_as(node) => {
@@ -219,10 +222,10 @@ impl<'a> Changes<'a> {
                 _ => {}
             }
             if order.is_le() {
-                last = old.next();
+                old_node = old.next();
             }
             if order.is_ge() {
-                next = new.next();
+                new_node = new.next();
             }
         }
     }

@@ -3,7 +3,7 @@
 //! # Why the order in `finish` is safe
 //! Each step runs only if all before it have succeeded.
 //! 1. The blobs are stored first, so a log, result or response names only acknowledged blobs.
-//! 2. The check for lost writes follows the last read of an output and precedes all three.
+//! 2. The check for lost writes follows the last read of an output, and precedes the log, the result and the response.
 //! 3. The size check precedes caching, so the cache gets no result that cannot be delivered.
 //! 4. Caching precedes the response, so a client that asks again finds the result if it was cached.
 //! 5. The exec root is kept last, because that removes the layer that the outputs are read from.
@@ -108,6 +108,7 @@ impl Ran {
         let Hashing { function, keep, .. } = hashing;
         let mut blobs = OutputBlobs::default();
         let mut digests = hashing.finish(&mut blobs, partly_hashed).await?;
+        // `collect_and_hash` has put stdout and stderr after the output files.
         let stderr = digests.pop();
         let stdout = digests.pop();
         let format = loaded.command.output_directory_format;
@@ -125,6 +126,7 @@ impl Ran {
         result.exit_code = self.exit.status.code();
         result.stdout_digest = stdout.map(|digest| digest.to_proto());
         result.stderr_digest = stderr.map(|digest| digest.to_proto());
+        // A kept exec root retains its files and the store gets copies, so no space moves to the store.
         let claim = (!keep).then(|| &**self.prepared.folder.claim());
         blobs.store(&loaded.stores, settings.upload_concurrency, claim).await?;
         Ok(StoredOutputs { result, scan, streams: stdout.zip(stderr) })

@@ -2,6 +2,9 @@
 //!
 //! The store evicts by `--cache_size`. This module covers a file system that fills up before that limit is reached,
 //! because other programs use it too or the limit is too large.
+//!
+//! An action needs the *reserve* ([`RESERVE_BYTES`] and [`RESERVE_INODES`]) to be free. A [`Shortfall`] is the amount
+//! that is lacking: `shortfall(0)` for the reserve alone, and `shortfall(n)` for the reserve plus `n` bytes.
 
 use std::{
     path::PathBuf,
@@ -16,7 +19,7 @@ use crate::{
     free_space::{ByteSize, DiskSample, RESERVE_BYTES, RESERVE_INODES, Shortfall},
 };
 
-/// Free space that an action should find beyond the minimum, but at most this share of the file system.
+/// Free space that an action should find beyond the reserve, but at most 1/`HEADROOM_SHARE` of the file system.
 const HEADROOM_BYTES: u64 = 64 << 20;
 const HEADROOM_SHARE: u64 = 8;
 
@@ -37,6 +40,7 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
     folder: PathBuf,
+    /// The disk store, through its interface for components that keep their own files in its folder.
     store: OnceLock<Arc<dyn ExternalEntries>>,
     /// Keeps concurrent actions from each evicting for the same shortage.
     evicting: tokio::sync::Mutex<()>,
@@ -94,7 +98,7 @@ impl Reclaimer {
         self.reclaim(disk, wanted_bytes).await.map(drop)
     }
 
-    /// Evicts until the minimum is free and, as far as the cache can spare it, `extra_bytes` more. Returns the new state.
+    /// Evicts until the reserve is free and, as far as the cache can spare it, `extra_bytes` more. Returns the new state.
     pub(crate) async fn reclaim(
         &self,
         disk: DiskSample,
@@ -117,6 +121,7 @@ impl Reclaimer {
                 "Evicting to free disk space for actions"
             );
             store.evict(bytes).await.map_err(|error| Error::storage("free disk space", error))?;
+            // Only the first round evicts for the extra space. Otherwise each round could take half of the cache again.
             extra_bytes = 0;
         }
         DiskSample::of(&self.folder)
@@ -146,8 +151,8 @@ impl Reclaimer {
     }
 }
 
-/// How much to evict: all that is `needed`, and up to half of the cache for what is only wanted. Nothing if even the
-/// whole cache would not cover the need.
+/// How many bytes to evict: all that the reserve lacks (`needed`), or more up to `wanted_bytes`, as long as that is
+/// at most half of the cache. Returns 0 if even the whole cache would not restore the reserve.
 fn bytes_to_evict(needed: Shortfall, wanted_bytes: u64, stored_bytes: u64) -> u64 {
     let evictable_bytes = stored_bytes.saturating_sub(RECENT_BYTES);
     if evictable_bytes < needed.bytes {
@@ -164,14 +169,17 @@ mod tests {
 
     #[test]
     fn evicts_what_helps_and_spares_recent_entries() {
+        // The arguments are the bytes and inodes that the reserve lacks, and the wanted bytes. 800 bytes are evictable.
         let evicted = |bytes, files, wanted_bytes| {
             bytes_to_evict(Shortfall { bytes, files }, wanted_bytes, RECENT_BYTES + 800)
         };
         assert_eq!(evicted(0, 0, 0), 0);
         assert_eq!(evicted(10, 0, 50), 50);
+        // At most half of the 800 bytes are evicted for space that is only wanted.
         assert_eq!(evicted(10, 0, 5000), 400);
         assert_eq!(evicted(800, 0, 5000), 800);
         assert_eq!(evicted(801, 0, 5000), 0);
+        // 800 / MAX_ROUNDS.
         assert_eq!(evicted(0, 1, 0), 100);
     }
 }

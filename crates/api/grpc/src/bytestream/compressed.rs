@@ -1,7 +1,7 @@
 //! Caches the zstd form of recently read blobs, for `read`. Many machines download the same outputs,
 //! and compressing a blob costs several times as much as sending it.
 //!
-//! The caller has just got the blob from its store, so an entry never outlives its blob in an answer.
+//! The caller first gets the blob from its store, so this cache never serves a blob that the store no longer has.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ const MAX_INLINE_BYTES: usize = 64 << 10;
 /// The memory of an entry besides its bytes, without the instance's name.
 const ENTRY_BYTES: usize = 256;
 
-/// Has the instance, because a client could forge a blob with the SHA-1 of another instance's.
+/// Includes the instance, because a client could forge a blob with the same SHA-1 as a blob of another instance.
 type BlobKey = (InstanceName, Digest);
 
 /// Compressed blobs within a memory limit. Clones share them.

@@ -71,7 +71,7 @@ pub(super) async fn read(
     Ok(send(memory.holding(frame.map_err(Error::into_status)?), deadline))
 }
 
-/// Sends bytes that are in memory; few without a stream.
+/// Sends bytes that are in memory, as a unary response if they fit into one message.
 fn send(bytes: Bytes, deadline: Option<Instant>) -> Response {
     if bytes.len() <= MAX_DATA_BYTES {
         unary(Message::of_bytes(DATA, bytes))

@@ -108,6 +108,7 @@ impl Uploads {
         let permit =
             requests.admit_waiter(blob.digest.size_bytes().min(STREAM_WINDOW_BYTES.into()));
         let _memory = self.memory.budget(pool).reserve(working_bytes(blob)).await?;
+        // Without a permit the request body was discarded, so the call fails even though it got the memory.
         permit.map(|_| UploadReservation { pool, _memory }).ok_or_else(memory_exhausted)
     }
 
@@ -422,6 +423,7 @@ mod tests {
             // The first holds the permit, and the second waits for it.
             interrupt_upload(&uploads, &cas, b"first");
             interrupt_upload(&uploads, &cas, b"second");
+            // All six bytes have arrived, but an offer always leaves one to send.
             assert_eq!(uploads.offer(&resource(b"second")).await.unwrap().offset, 5);
             store.disk.add_permits(3);
             let other =

@@ -3,6 +3,9 @@
 //! An upload feeds the store directly if it is fast and memory is free. Any other collects in a
 //! spool (a scratch file), and is stored when it is complete or has become fast. It waits for memory only if the
 //! spool fails.
+//!
+//! The upload's `put` is its call of `Cas::put`. A *segment* is the spooled data of one `Write` call, so a resumed upload
+//! can have several.
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 

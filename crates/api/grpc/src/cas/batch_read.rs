@@ -146,6 +146,7 @@ fn encode(found: Vec<BlobLookup>, zstd: bool, total: u64) -> Vec<u8> {
     for BlobLookup { digest, data } in found {
         head.clear();
         tail.clear();
+        // The fields of an entry: 1 `digest`, 2 `data`, 3 `status`, 4 `compressor`.
         digest_field(1, &digest, &mut head);
         let data = match data.and_then(|data| readable(digest, data, zstd)) {
             Ok((data, encoding)) => {
@@ -167,6 +168,7 @@ fn encode(found: Vec<BlobLookup>, zstd: bool, total: u64) -> Vec<u8> {
                 Bytes::new()
             }
         };
+        // Field 1 of the response is `responses`.
         encode_key(1, WireType::LengthDelimited, &mut response);
         encode_varint((head.len() + data.len() + tail.len()) as u64, &mut response);
         for part in [&head[..], &data, &tail] {

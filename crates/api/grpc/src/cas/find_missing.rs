@@ -43,13 +43,17 @@ pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Re
             let len: usize = missing.iter().map(|digest| digest_len(digest) + 3).sum();
             let memory = context.replies.reserve_reply(len as u64).await?;
             let mut response = Vec::with_capacity(len);
+            // Field 2 is `missing_blob_digests`.
             missing.iter().for_each(|digest| digest_field(2, digest, &mut response));
             Ok(Message::encoded(memory.holding(response)))
         })
         .await
 }
 
-/// The instance and the digests of a `FindMissingBlobsRequest`.
+/// The instance and the digests of a `FindMissingBlobsRequest`, whose fields are 1 `instance_name`, 2 `blob_digests` and
+/// 3 `digest_function`.
+///
+/// It takes two passes, because the digest function follows the digests that depend on it.
 fn parse(message: &Bytes) -> Result<(String, Vec<Digest>), Status> {
     let mut instance: &[u8] = &[];
     let mut function = 0;

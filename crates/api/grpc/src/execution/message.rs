@@ -119,6 +119,7 @@ fn unscheduled(instance: InstanceName, action: Digest, response: Vec<u8>) -> Ope
 /// path.
 fn cached_response(result: &ActionResult) -> Vec<u8> {
     let mut response = Vec::with_capacity(result.encoded_len() + 16);
+    // Field 1 is `result`, and field 2 is `cached_result`.
     prost::encoding::message::encode(1, result, &mut response);
     prost::encoding::bool::encode(2, &true, &mut response);
     response

@@ -99,9 +99,11 @@ struct Rig {
     scheduler: Arc<Scheduler>,
     execution: ExecutionClient<Channel>,
     operations: OperationsClient<Channel>,
+    /// How many tasks the fake worker has run.
     ran: Arc<AtomicUsize>,
 }
 
+/// Starts the services. Unless `enabled`, they answer only from the action cache.
 async fn rig(enabled: bool) -> Rig {
     let group = TaskGroup::new("test");
     let trees = Arc::new(TreeCache::new(1 << 20));
@@ -336,6 +338,7 @@ async fn reports_all_missing_inputs_together() {
         assert_eq!(status.code, Code::FailedPrecondition as i32);
         let status = Status::with_details(Code::Unknown, "", status.encode_to_vec().into());
         let violations = status.get_details_precondition_failure().unwrap().violations;
+        // The files, the directory and the command.
         assert_eq!(violations.len(), count + 2);
         let subject = format!("blobs/{command}");
         assert!(violations.iter().any(|violation| violation.subject == subject));
@@ -349,6 +352,7 @@ async fn reports_all_missing_inputs_together() {
 
 #[tokio::test]
 async fn timeout_comes_from_action_then_property_then_flag() {
+    // In seconds. A requested 0 means no timeout. The rig's default is 3600 and its maximum 7200.
     for (requested, property, expected) in
         [(0, "", 3600), (7200, "", 7200), (0, "5m", 300), (9, "5m", 9), (0, "9h", 7200)]
     {
@@ -385,6 +389,7 @@ async fn invalid_requests_name_the_field() {
     let request = rig.action(|action| action.timeout = long).await;
     assert_eq!(field(request).await, "action.timeout");
     let command = reapi::Command::default();
+    // An empty unknown field (number 99), so that the command without arguments is not the empty blob.
     let command = rig.store([command.encode_to_vec(), vec![0x9a, 0x06, 0]].concat()).await;
     let request = rig.action(|a| a.command_digest = Some(command.to_proto())).await;
     assert_eq!(field(request).await, "command.arguments");
@@ -411,6 +416,7 @@ async fn equal_actions_merge_unless_do_not_cache() {
         }
         assert!(response(&last.unwrap()).result.is_some());
     }
+    // `shared` runs once, and `own` twice.
     assert_eq!(rig.ran.load(Ordering::SeqCst), 3);
 }
 
@@ -546,6 +552,7 @@ async fn queued_operation_survives_disconnect_and_reports_position() {
     let metadata = message::operation(&watch.current()).metadata.unwrap();
     let metadata = ExecuteOperationMetadata::decode(&*metadata.value).unwrap();
     let so_far = metadata.partial_execution_metadata.unwrap();
+    // The note with the position in the queue.
     assert_eq!(so_far.auxiliary_metadata.len(), 1);
     assert!(so_far.queued_timestamp.is_some());
 }

@@ -20,6 +20,7 @@ pub fn digest_field(field: u32, digest: &Digest, buffer: &mut Vec<u8>) {
     let hex = digest.hex();
     push_varint(key(field, WireType::LengthDelimited), buffer);
     push_varint(digest_len(digest) as u64, buffer);
+    // Field 1 is `hash`. Field 2 is `size_bytes`, which protobuf omits if it is 0.
     push_varint(key(1, WireType::LengthDelimited), buffer);
     push_varint(hex.as_bytes().len() as u64, buffer);
     buffer.extend_from_slice(hex.as_bytes());

@@ -32,6 +32,7 @@ impl<'a> Fields<'a> {
     #[inline(always)]
     fn field(&mut self) -> Result<(u64, Value<'a>), WireError> {
         let key = self.varint()?;
+        // The low three bits of a key are the wire type, and the others the field number.
         let value = match key & 7 {
             0 => Value::Varint(self.varint()?),
             1 => {

@@ -76,6 +76,7 @@ where
                 return Poll::Ready(frame.map(Ok));
             };
             let prefix = self.prefix.take();
+            // A prefix alone, with a length above 0: its payload is the next frame.
             if prefix.is_none() && data.len() == PREFIX_BYTES && data[1..] != [0; 4] {
                 self.prefix = Some(data.clone());
             } else if self.should_spool(data) {

@@ -109,6 +109,7 @@ impl Rig {
     }
 
     async fn code_of(&self, call: &Call) -> Code {
+        // A gRPC message: 0 for uncompressed, the length, the bytes.
         let body = [&[0][..], &(call.message.len() as u32).to_be_bytes(), &call.message].concat();
         let request = http::Request::post(&call.path).header("content-type", "application/grpc");
         let response = self.router.clone().oneshot(request.body(Body::from(body)).unwrap()).await;

@@ -64,6 +64,7 @@ pub(crate) fn assets(instances: Arc<Instances>, disk: Arc<Disk>, tasks: &TaskGro
 }
 
 impl Rig {
+    /// Starts the services. `accepts_pushes` is the node's `--client_results`.
     async fn start(accepts_pushes: bool) -> Self {
         Self::with_forwarder(accepts_pushes, None).await
     }
@@ -330,6 +331,7 @@ async fn origin_errors_are_reported_in_the_response() {
 #[derive(Debug, Default)]
 struct Owner {
     answer: Mutex<Option<FetchBlobResponse>>,
+    /// Each forwarded fetch: its kind, the key that chooses its owner, and the request.
     requests: Mutex<Vec<(AssetKind, Digest, FetchBlobRequest)>>,
 }
 
@@ -354,7 +356,7 @@ async fn unknown_asset_is_fetched_by_its_owner() {
     let mut rig = Rig::with_forwarder(true, Some(Arc::clone(&owner) as _)).await;
     let uri = "http://10.0.0.1/x";
     let header = ("http_header:X-Token", "secret");
-    // If the owner does not answer, this node fetches.
+    // If the owner does not answer, this node fetches. Its policy denies every address but 127.0.0.1.
     assert_eq!(code(&rig.fetch(&[uri], &[header]).await.unwrap()), Code::PermissionDenied);
     let answer = FetchBlobResponse { uri: "answered".into(), ..Default::default() };
     *owner.answer.lock().unwrap() = Some(answer.clone());

@@ -20,6 +20,7 @@ pub(crate) fn client(server: &Server) -> Client {
     ByteStreamClient::new(server.channel.clone()).max_decoding_message_size(4 << 20)
 }
 
+/// Reads a blob from `read_offset`. A `read_limit` of 0 reads to the end.
 async fn read(
     client: &mut Client,
     name: String,
@@ -65,6 +66,7 @@ pub(crate) async fn take_over(client: &mut Client, messages: Vec<WriteRequest>) 
     timeout(Duration::from_secs(30), attempts).await.unwrap()
 }
 
+/// `QueryWriteStatus`: the committed size, and whether the upload is complete.
 pub(crate) async fn query(client: &mut Client, name: &str) -> Result<(i64, bool), Status> {
     let request = QueryWriteStatusRequest { resource_name: name.to_owned() };
     let response = client.query_write_status(request).await?.into_inner();
@@ -227,7 +229,8 @@ async fn upload_of_an_existing_blob_ends_early() {
     let server = Server::start().await;
     let mut client = client(&server);
     let digest = server.memory().add(noise(5000));
-    // Only the first message is sent: the answer does not wait for more.
+    // Only the first message is sent: the answer does not wait for more. REAPI specifies the committed size -1 for a
+    // compressed upload that ends early.
     for (name, expected) in [(upload(digest), 5000), (compressed_upload(digest), -1)] {
         let (sender, receiver) = mpsc::channel(4);
         let first =
@@ -331,6 +334,7 @@ async fn an_upload_may_begin_again() {
         sent.truncate(2);
         write(&mut client, sent).await.unwrap();
         let (committed, complete) = query(&mut client, &name).await.unwrap();
+        // A compressed blob of up to 1 MiB cannot be resumed.
         assert_eq!(committed, if name.contains("zstd") { 0 } else { 20_000 });
         assert!(!complete);
     }
@@ -363,8 +367,8 @@ async fn every_function_and_instance_has_its_own_blobs() {
         assert_eq!(write(&mut client, messages(&name, b"hello", 5)).await.unwrap(), 5);
         let there = read(&mut client, format!("some/team/blobs/{digest}"), 0, 0).await;
         assert_eq!(there.unwrap(), b"hello");
-        let forwarder = read(&mut client, format!("some/blobs/{digest}"), 0, 0).await;
-        assert_eq!(forwarder.unwrap_err().code(), Code::NotFound);
+        let other_instance = read(&mut client, format!("some/blobs/{digest}"), 0, 0).await;
+        assert_eq!(other_instance.unwrap_err().code(), Code::NotFound);
     }
 }
 
@@ -436,7 +440,7 @@ async fn interrupted_uploads_are_evicted_for_new_ones() {
         };
         (name, message)
     };
-    // Each upload reserves 1 MiB of a 4 MiB budget.
+    // Each unfinished upload reserves 1 MiB, and together they may take half of the 4 MiB.
     for number in 0..10 {
         assert_eq!(write(&mut client, vec![begun(number).1]).await.unwrap(), 1000);
     }

@@ -79,7 +79,7 @@ async fn malformed_digests_and_instances_are_invalid() {
     assert_eq!(code(client.find_missing_blobs(request).await), Code::Unavailable);
 }
 
-fn one(digest: Digest, data: &[u8], compressor: compressor::Value) -> update::Request {
+fn blob_update(digest: Digest, data: &[u8], compressor: compressor::Value) -> update::Request {
     update::Request {
         digest: Some(digest.to_proto()),
         data: data.to_vec(),
@@ -96,14 +96,14 @@ async fn batches_round_trip_with_a_status_per_blob() {
     let absent = Digest::of(FUNCTION, b"absent");
     let identity = compressor::Value::Identity;
     let requests = vec![
-        one(plain, b"plain", identity),
-        one(packed, &zstd::encode_bytes(&[7; 5000]).unwrap(), compressor::Value::Zstd),
-        one(absent, b"changd", identity),
-        one(absent, b"no", identity),
-        one(absent, b"no zstd", compressor::Value::Zstd),
-        one(absent, b"absent", compressor::Value::Brotli),
+        blob_update(plain, b"plain", identity),
+        blob_update(packed, &zstd::encode_bytes(&[7; 5000]).unwrap(), compressor::Value::Zstd),
+        blob_update(absent, b"changd", identity),
+        blob_update(absent, b"no", identity),
+        blob_update(absent, b"no zstd", compressor::Value::Zstd),
+        blob_update(absent, b"absent", compressor::Value::Brotli),
         update::Request { data: b"no digest".to_vec(), ..Default::default() },
-        one(Digest::empty(FUNCTION), b"", identity),
+        blob_update(Digest::empty(FUNCTION), b"", identity),
     ];
     let request = BatchUpdateBlobsRequest { requests, ..Default::default() };
     let response = client.batch_update_blobs(request).await.unwrap().into_inner();
@@ -186,7 +186,7 @@ async fn batches_pass_up_to_the_accepted_limit() {
     for blobs in [small, vec![data[..limit].to_vec()]] {
         let digests: Vec<_> = blobs.iter().map(|blob| Digest::of(FUNCTION, blob)).collect();
         let requests =
-            digests.iter().zip(&blobs).map(|(digest, blob)| one(*digest, blob, identity));
+            digests.iter().zip(&blobs).map(|(digest, blob)| blob_update(*digest, blob, identity));
         let request =
             BatchUpdateBlobsRequest { requests: requests.collect(), ..Default::default() };
         let responses = client.batch_update_blobs(request).await.unwrap().into_inner().responses;
@@ -199,17 +199,18 @@ async fn batches_pass_up_to_the_accepted_limit() {
         assert!(responses.iter().zip(&blobs).all(|(response, blob)| response.data == *blob));
     }
     let digest = Digest::of(FUNCTION, &data);
-    let requests = vec![one(digest, &data, identity)];
+    let requests = vec![blob_update(digest, &data, identity)];
     let request = BatchUpdateBlobsRequest { requests, ..Default::default() };
     assert_eq!(code(client.batch_update_blobs(request).await), Code::InvalidArgument);
     let request = BatchReadBlobsRequest { digests: vec![digest.to_proto()], ..Default::default() };
     assert_eq!(code(client.batch_read_blobs(request).await), Code::InvalidArgument);
     let huge = vec![0; 17 << 20];
-    let requests = vec![one(Digest::of(FUNCTION, &huge), &huge, identity)];
+    let requests = vec![blob_update(Digest::of(FUNCTION, &huge), &huge, identity)];
     let request = BatchUpdateBlobsRequest { requests, ..Default::default() };
     assert_eq!(code(client.batch_update_blobs(request).await), Code::InvalidArgument);
 }
 
+/// Stores a directory with the subdirectories `below`, so many `files` and one symlink.
 fn directory(memory: &MemoryStore, below: &[Digest], files: usize) -> Digest {
     let file = |index| reapi::FileNode {
         name: format!("file{index}"),
@@ -237,6 +238,7 @@ fn directory(memory: &MemoryStore, below: &[Digest], files: usize) -> Digest {
     memory.add(directory.encode_to_vec())
 }
 
+/// The pages of a `GetTree` call. A `page_size` of 0 leaves the size to the server.
 async fn tree(
     client: &mut Client,
     root: Digest,
@@ -275,6 +277,7 @@ async fn trees_come_in_pages() {
     let pages = tree(&mut client, root, 0, "").await.unwrap();
     assert_eq!((pages.len(), pages[0].next_page_token.as_str()), (1, ""));
     let all = digests(&pages);
+    // The root, `middle`, nine leaves and `odd`. The leaf that occurs twice is sent once.
     assert_eq!((all.len(), all[0]), (12, root));
     assert_eq!(tree(&mut client, root, 0, "").await.unwrap(), pages, "the kept pages are the same");
     let pages = tree(&mut client, root, 5, "").await.unwrap();
@@ -311,6 +314,7 @@ async fn a_page_token_skips_no_directory_after_an_eviction() {
     let root = store(&server.memory());
     let pages = tree(&mut client(&server), root, 7, "").await.unwrap();
     let all = digests(&pages);
+    // Breadth first: the root, three middle directories, and six leaves from index 4 on.
     assert_eq!(all.len(), 10);
     let token = &pages[0].next_page_token;
     for evicted in &all[1..] {
@@ -327,6 +331,7 @@ async fn a_page_token_skips_no_directory_after_an_eviction() {
             assert!(!is_leaf || rest == unsent, "nothing is repeated");
         }
     }
+    // Earlier releases issue tokens without the last part. Such a token restarts at the root.
     let (of_earlier_release, _) = token.rsplit_once('-').unwrap();
     store(&server.memory());
     assert_eq!(
@@ -397,6 +402,7 @@ async fn blobs_of_too_many_chunks_are_refused() {
     let mut client = client(&server);
     // A reply holds about 59,000 chunks at most. That check precedes the lookup of the blob.
     let huge = Digest::of(FUNCTION, b"huge").to_proto();
+    // A chunk has at most 2 MiB.
     let huge = reapi::Digest { size_bytes: 60_000 * (2 << 20), ..huge };
     let request = SplitBlobRequest { blob_digest: Some(huge.clone()), ..Default::default() };
     assert_eq!(code(client.split_blob(request).await), Code::ResourceExhausted);
@@ -410,6 +416,7 @@ async fn blobs_of_too_many_chunks_are_refused() {
         digest_function: SHA256,
         ..Default::default()
     };
+    // A blob may have 200,000 chunks.
     let many: Vec<_> = (0..5).map(|_| register(50_000)).collect();
     let many = stream::iter(many);
     assert_eq!(code(client.register_chunk_mapping(many).await), Code::InvalidArgument);
@@ -485,7 +492,7 @@ async fn functions_that_share_their_length_are_named() {
     for function in Function::ALL {
         let digest = Digest::of(function, b"abc");
         let request = BatchUpdateBlobsRequest {
-            requests: vec![one(digest, b"abc", compressor::Value::Identity)],
+            requests: vec![blob_update(digest, b"abc", compressor::Value::Identity)],
             digest_function: function_code(function) as i32,
             ..Default::default()
         };

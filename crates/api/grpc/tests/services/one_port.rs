@@ -56,6 +56,7 @@ struct Rig {
     of_clients: Authority,
     /// The CA for node connections.
     of_nodes: Authority,
+    /// The stores behind the three routers: for clients, for nodes, and for nodes under the path prefix `/near`.
     for_clients: Arc<MemoryStore>,
     for_nodes: Arc<MemoryStore>,
     local_cache: Arc<MemoryStore>,
@@ -168,7 +169,8 @@ where
     Ok(Endpoint::from_static("http://node").connect_with_connector(service_fn(connect)).await?)
 }
 
-/// A node service that reports the caller's address.
+/// A service for nodes. It fails every call with `ALREADY_EXISTS` and the caller's address, which proves that the call
+/// has arrived.
 #[derive(Clone)]
 struct Echo;
 
@@ -319,6 +321,7 @@ async fn node_connections_require_a_cluster_certificate() {
         }
         let errors = rig.refusals.wait_for(|errors| errors.len() == 4).await.unwrap().clone();
         let sorted: BTreeSet<_> = errors.iter().map(String::as_str).collect();
+        // `foreign` and `of_client` cause the same error: an unknown issuer.
         assert_eq!(sorted.len(), 3, "{errors:?}");
         assert!(sorted.contains("peer sent no certificates"), "{errors:?}");
         assert!(rig.node(Some(&rig.of_nodes.leaf())).await.is_ok());
@@ -377,6 +380,7 @@ async fn tls_is_refused_when_not_configured() {
 async fn closes_connections_that_send_garbage() {
     for tls in [Tls::No, Tls::Yes] {
         let rig = Rig::start(tls).await;
+        // 0x16 starts a TLS handshake record; its version and length follow.
         let hello = [b"\x16\x03\x01\x40\x00".as_slice(), &noise(16_384)].concat();
         for bytes in [
             b"\0\0\0\0\r\n\r\n".as_slice(),

@@ -1,4 +1,6 @@
 //! Behaviour common to all services: capabilities, health, headers, pages and malformed bodies.
+//!
+//! In gRPC's health protocol, the status 1 is `SERVING` and 2 is `NOT_SERVING`.
 
 use std::time::Duration;
 
@@ -165,6 +167,7 @@ async fn announced_window(stream: &mut TcpStream) -> u64 {
     // The smallest window needs no update. After three round trips of SETTINGS, none will come.
     let mut acknowledged = 0;
     while acknowledged < 3 {
+        // An HTTP/2 frame header: length (3 bytes), type, flags (1 is ACK), stream (4 bytes; 0 is the connection).
         let mut head = [0; 9];
         stream.read_exact(&mut head).await.unwrap();
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
@@ -195,7 +198,7 @@ async fn flow_control_windows_are_bounded_across_connections() {
     let _busy = health.watch(HealthCheckRequest::default()).await.unwrap();
     let mut waiting = loop {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        // The rig's own client occupies one slot.
+        // The port has 16 slots for connections, and the server's own channel occupies one.
         if open.len() == 15 {
             break stream;
         }

@@ -85,6 +85,7 @@ async fn an_unfinished_upload_always_has_a_byte_left_to_send() {
     let mut sent = messages(&name, b"hello", 5);
     sent[0].finish_write = false;
     write(&mut client, sent).await.unwrap();
+    // All five bytes have arrived, but Bazel cannot resume with nothing left to send.
     assert_eq!(query(&mut client, &name).await.unwrap(), (4, false));
     assert_eq!(write(&mut client, messages_from(4, &name, b"o")).await.unwrap(), 5);
     assert_eq!(query(&mut client, &name).await.unwrap(), (5, true));

@@ -46,6 +46,8 @@ struct Rig {
 }
 
 impl Rig {
+    /// `request_bytes` is the memory for requests and replies. Spools (scratch files for the data of slow clients) may
+    /// take half of `cache_bytes`.
     fn new(request_bytes: u64, cache_bytes: u64) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("services");
@@ -89,6 +91,7 @@ impl Rig {
     }
 }
 
+/// A message with gRPC's prefix of five bytes: 0 for uncompressed, and the length.
 fn framed(message: &impl Message) -> Vec<u8> {
     let message = message.encode_to_vec();
     [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat()
@@ -166,6 +169,7 @@ struct PausedUploads {
 }
 
 impl PausedUploads {
+    /// Starts `count` uploads of `data`, each of which pauses after `sent_bytes` of its request.
     fn start(
         rig: &Rig,
         method: UploadMethod,
@@ -262,7 +266,7 @@ async fn slow_readers_of_batches_delay_no_other() {
     let mut unread = Vec::new();
     for _ in 0..30 {
         let mut body = rig.call_fast(BATCH_READ, request.clone().into(), "identity").await.unwrap();
-        // A connection without window takes one frame.
+        // Read only one frame, as a connection does whose flow-control window is used up.
         let first = body.frame().await.unwrap().map(|frame| frame.into_data().unwrap());
         unread.push(stream::iter([first]).chain(body.into_data_stream()));
     }
@@ -275,6 +279,8 @@ async fn slow_readers_of_batches_delay_no_other() {
 
 #[tokio::test(start_paused = true)]
 async fn a_compressed_download_without_spare_memory_keeps_no_encoder() {
+    // Without memory for an encoder, each 64 KiB of the 5 MiB is a zstd frame of its own. The test counts frames by
+    // their magic number.
     for (request_bytes, frames) in [(1 << 20, 80), (40 << 20, 1)] {
         let rig = Rig::new(request_bytes, 1 << 30);
         let data = vec![7; 5 << 20];

@@ -38,6 +38,7 @@ async fn split(router: &Router, instance: &str, blob: Digest) -> Result<Vec<Dige
     Ok(chunks.iter().map(|chunk| bbb_reapi::digest(FUNCTION, chunk).unwrap()).collect())
 }
 
+/// The offset of each read since the last call.
 fn take_reads(memory: &MemoryStore) -> Vec<u64> {
     mem::take(&mut memory.read_offsets.lock().unwrap())
 }

@@ -1,4 +1,6 @@
 //! A server over stores in memory, and clients of it.
+//!
+//! A *spool* is a scratch file that takes the data of a slow call, so that the call holds no memory meanwhile.
 
 use std::{
     collections::HashMap,
@@ -185,8 +187,11 @@ pub(crate) fn settings() -> Settings {
 /// A test server's memory budgets, in bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct MemoryLimits {
+    /// For requests and their replies.
     pub(crate) requests: u64,
+    /// For unfinished `ByteStream` uploads.
     pub(crate) uploads: u64,
+    /// For the HTTP/2 flow-control windows of all connections.
     pub(crate) windows: u64,
 }
 
@@ -283,7 +288,7 @@ impl Server {
         Self { address, channel, tasks, instances: memory_stores, _spools: spools }
     }
 
-    /// The stores of the instance without a name.
+    /// The in-memory store of the instance without a name.
     pub(crate) fn memory(&self) -> Arc<MemoryStore> {
         self.instance("")
     }

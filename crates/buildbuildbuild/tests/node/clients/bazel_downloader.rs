@@ -26,6 +26,7 @@ async fn fetch(bazel: &Client, status: u16, body: &[u8]) -> Result<FetchBlobResp
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let request = bazel.request(FetchBlobRequest {
         uris: vec![format!("http://{}/file", listener.local_addr().unwrap())],
+        // A time in the future, so that no earlier download is reused.
         oldest_content_accepted: Some(to_timestamp(SystemTime::now() + Duration::from_secs(3600))),
         ..Default::default()
     });

@@ -78,7 +78,10 @@ async fn an_interrupted_upload_finishes_wherever_its_calls_are_routed() {
     let bucket = tempfile::tempdir().unwrap();
     let (_first, a) = node_with_bucket(bucket.path()).await;
     let (_second, b) = node_with_bucket(bucket.path()).await;
-    // The first Write reaches a; then the nodes of each query and each Write. The last route also models a restart.
+    // The first Write reaches `a` and is cut off after one message of 16 KiB. Each route names the node that gets the
+    // queries and the node that gets the later Writes, followed by the expected offset of each attempt.
+    // In the first route `b` refuses the offset that `a` has offered, and `a` answers Bazel's repeated query with 0.
+    // The last route also models a restart.
     let routes = [([&a, &b], vec![0, 16 << 10, 0]), ([&b, &a], vec![0, 0]), ([&b, &b], vec![0, 0])];
     for (seed, (route, expected)) in routes.into_iter().enumerate() {
         let blob = content(seed, 40_000);

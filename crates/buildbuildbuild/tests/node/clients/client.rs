@@ -215,6 +215,7 @@ pub(super) fn write_requests(name: &str, offset: usize, data: &[u8]) -> Vec<Writ
     data.chunks(MESSAGE_BYTES).enumerate().map(message).collect()
 }
 
+/// Compresses each message of a request, as `grpc-encoding: gzip` specifies.
 fn gzip(mut request: http::Request<Body>) -> http::Request<Body> {
     request.headers_mut().insert("grpc-encoding", "gzip".parse().unwrap());
     request.map(|plain| {
@@ -223,7 +224,8 @@ fn gzip(mut request: http::Request<Body>) -> http::Request<Body> {
     })
 }
 
-/// tonic puts whole messages into each piece of a body.
+/// tonic puts whole messages into each piece of a body. Each has a prefix of five bytes: 1 if it is compressed, and
+/// its length.
 fn gzip_messages(mut piece: &[u8]) -> Vec<u8> {
     let mut compressed = Vec::new();
     while let Some(([_, len @ ..], rest)) = piece.split_first_chunk::<5>() {

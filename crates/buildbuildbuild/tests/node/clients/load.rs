@@ -54,6 +54,7 @@ async fn downloads_use_small_pieces_while_stalled_readers_hold_the_memory() {
         let mut replies = client.bytestream().read(request.clone()).await.unwrap().into_inner();
         replies.message().await.unwrap().unwrap().data.len()
     };
+    // A download is sent in pieces of 512 KiB while memory is free, and of 64 KiB otherwise.
     assert_eq!(first_piece().await, 512 << 10);
 
     let slow = Client::new(&node, "bazel", "9.1.0");
@@ -74,6 +75,7 @@ async fn refusals_name_the_limit_and_its_flag() {
     let request = BatchReadBlobsRequest { digests: vec![digest(&large)], ..Default::default() };
     let batch = client.cas().batch_read_blobs(request).await;
     let message = client.write(vec![WriteRequest { data: large, ..Default::default() }]).await;
+    // The limits are 1 MiB, 4 MiB, and 4 MiB plus 64 KiB for the fields around the data.
     for (refusal, expected) in [
         (blob.unwrap_err(), "limit of 1048576 bytes for a blob (half of --cache_size"),
         (batch.unwrap_err(), "fixed limit of 4194304 bytes"),

@@ -61,6 +61,7 @@ impl Promises {
         self.0.len() < before
     }
 
+    /// Lets `minutes` pass, and ends the promises that have reached the age `promised_minutes`.
     pub(super) fn age(&mut self, minutes: u64, promised_minutes: u64) {
         self.0.iter_mut().for_each(|one| one.age_minutes += minutes);
         self.0.retain(|one| one.age_minutes < promised_minutes);

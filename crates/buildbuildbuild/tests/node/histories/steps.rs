@@ -7,7 +7,8 @@ use super::volume::Fault;
 /// How many blobs a history uses.
 pub(super) const BLOBS: usize = 36;
 
-/// Blob `n` has the length `n % 6` of these: held in memory, read in one chunk, streamed.
+/// Blob `n` has the length `BLOB_LENS[n % 6]`. The lengths cover blobs that are held in memory, read in one chunk, and
+/// streamed.
 pub(super) const BLOB_LENS: [usize; 6] = [100, 5000, 60_000, 70_000, 300_000, 1_500_000];
 
 /// The flags that change from start to start.
@@ -27,11 +28,14 @@ pub(super) struct NodeFlags {
 pub(super) enum Termination {
     Sigterm,
     Sigkill,
-    PowerLoss { after_commit: bool },
+    /// With `after_commit`, the file system's journal commits first, so recent files keep their names but not their content.
+    PowerLoss {
+        after_commit: bool,
+    },
     DiskReplaced,
 }
 
-/// One event at one node.
+/// One event at one node. A `usize` is the index of a blob.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
     Write(usize),

@@ -121,6 +121,7 @@ impl Volume {
         if commit {
             let _ = File::create(self.dir.join("commit")).and_then(|file| file.sync_all());
         }
+        // The partition shrinks to 1 KiB, so all further I/O fails.
         self.resize(1);
     }
 
@@ -136,6 +137,7 @@ impl Volume {
         assert!(is_unmounted, "{} stays busy", self.dir.display());
         self.restore_device();
         let Self { device, dir, .. } = &self;
+        // Exit codes below 4 mean that all errors were repaired.
         shell(&format!("e2fsck -fy {device}p1 || [ $? -lt 4 ]"));
         mount(device, dir);
         for folder in walk(dir).into_iter().filter(|path| path.is_dir()).flat_map(File::open) {
@@ -156,6 +158,7 @@ impl Volume {
     }
 
     fn resize(&self, kib: u64) {
+        // The size is given in sectors of 512 bytes.
         shell(&format!("resizepart {} 1 {}", self.device, 2 * kib));
     }
 

@@ -48,6 +48,7 @@ struct Node {
     fault: Option<Fault>,
     /// Whether the device has failed since the file system was mounted.
     is_damaged: bool,
+    /// The number of power losses, from which the node's boot ID is made.
     boots: u64,
 }
 
@@ -263,12 +264,14 @@ impl World {
             flags.extend([
                 format!("--bucket=file://{}/bucket", bucket.dir.display()),
                 format!("--bind_port={}", 7940 + number),
+                // Node 0 joins node 1, and all others join node 0.
                 format!("--join=127.0.0.1:{}", 7940 + usize::from(number == 0)),
                 format!("--write_back={write_back}"),
                 format!("--compress={compress}"),
             ]);
             flags.extend((expire_hours > 0).then(|| format!("--expire_after={expire_hours}h")));
         }
+        // The node sees a new boot ID after each power loss, as after a real reboot.
         let boot_id = self.dir.join(format!("boot{number}"));
         fs::write(&boot_id, format!("boot-{}\n", node.boots)).unwrap();
         shell(&format!("mount --bind '{}' /proc/sys/kernel/random/boot_id", boot_id.display()));

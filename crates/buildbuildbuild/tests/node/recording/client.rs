@@ -35,7 +35,7 @@ pub(super) struct BuildStep {
 }
 
 impl BuildStep {
-    /// The target `//:NAME`, which writes its name to the output `NAME`.
+    /// The target `//:NAME` in the build `first`. It has two input files, and writes its name to the output `NAME`.
     pub(super) fn new(name: &str) -> Self {
         let mut step = Self::default();
         step.metadata.target_id = format!("//:{name}");
@@ -73,7 +73,7 @@ impl BuildStep {
         step
     }
 
-    /// `hash/size`.
+    /// The action's digest as `hash/size`.
     pub(super) fn id(&self) -> String {
         let digest = self.encode(&mut Vec::new());
         format!("{}/{}", digest.hash, digest.size_bytes)
@@ -86,7 +86,7 @@ impl BuildStep {
         }
     }
 
-    /// Looks the action up in vain, and uploads a result with this output.
+    /// Acts as a client that runs the action itself: gets a cache miss, and uploads a result with this output.
     pub(super) async fn build_locally(&self, node: &Node, output: &[u8]) {
         assert!(self.skip_cache_lookup || !self.is_cached(node).await);
         self.upload_inputs(node).await;
@@ -181,7 +181,7 @@ pub(super) fn command(node: &Node, arguments: &[&str]) -> Output {
     command.args(arguments).arg(format!("--server=grpc://{}", node.address())).output().unwrap()
 }
 
-/// Reads a JSON page until it meets a condition.
+/// Polls the JSON form of a page, with the query parameter `q`, until it meets a condition.
 pub(super) async fn page_when(
     node: &Node,
     path: &str,

@@ -27,6 +27,7 @@ async fn records_lookups_runs_conflicts_transfers_and_load() {
     node.terminate();
     let node = node.restart(&[]).await;
 
+    // The action has two input files and an output of 16 bytes. SQL gives 1 for true and 0 for false.
     let sql = "select invocation, outcome, input_files, output_bytes, attempts, exec_us > 0, max_rss_bytes > 0, \
                saved_us > 0 from actions where target = '//:random' order by ts";
     let expected = json!([
@@ -124,6 +125,7 @@ async fn merge_leave_and_resume(one: &Node, other: &Node) {
     for operations in [blocking, joined, resumed.unwrap().into_inner()] {
         finish(operations).await;
     }
+    // The status 1 is CANCELLED.
     let expected = json!([
         ["blocking", "executed", 1, null],
         ["first", "executed", 0, 0],

@@ -10,7 +10,8 @@ use crate::rig::Node;
 
 type Edit = fn(&mut BuildStep);
 
-/// The target, an edit before the first build, one before the second, the reason, and a part of the answer.
+/// Each case: the target's name, an edit before the first build, an edit before the second, the reason that `why` must
+/// give for the second build's miss, and a part of its answer.
 const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
     (
         "header",
@@ -206,6 +207,7 @@ async fn names_a_lost_output_and_an_evicted_result() {
     let output = vec![b'o'; 100_000];
     step.build_locally(&node, &output).await;
     let lost = step.upload(&node, output.clone()).await;
+    // Deletes the output's file behind the node's back. The download then makes the node notice the loss.
     let name = format!("*{}*", &lost.hash[8..]);
     Command::new("find")
         .arg(node.actions().parent().unwrap())
@@ -220,6 +222,7 @@ async fn names_a_lost_output_and_an_evicted_result() {
     let read = step.upload(&node, vec![b'r'; 3 * MIB]).await;
     step.download(&node, read.clone()).await;
     let unread = step.upload(&node, vec![b'u'; 3 * MIB]).await;
+    // 18 MiB of further blobs evict all older entries from the cache of 16 MiB.
     for byte in 0..9 {
         step.upload(&node, vec![byte; 2 * MIB]).await;
     }

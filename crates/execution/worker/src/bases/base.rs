@@ -1,4 +1,7 @@
 //! A base (a staged tree shared by many actions) and its background removal.
+//!
+//! The disk store counts each base as an [`ExternalEntry`]: files in the store's folder that are not blobs, but take
+//! part in its size limit and LRU eviction. An [`ExternalPin`] protects such an entry from eviction.
 
 use std::{
     fs, io,
@@ -17,10 +20,11 @@ use crate::{inodes::UsedInodes, tree_writer::TreeWriter};
 /// The part of a base's folder that holds the tree.
 const TREE: &str = "tree";
 
-/// The whiteout that the whiteouts of higher layers are hard-linked to.
+/// A whiteout is the special file by which an overlay layer hides a name of a lower layer. The whiteouts of all
+/// layers above a base are hard links to this one.
 const WHITEOUT: &str = "whiteout";
 
-/// The spool directory for streamed blobs during staging.
+/// The folder to which streamed blobs are written during staging.
 const BLOBS: &str = "blobs";
 
 /// A read-only folder with a whole input tree. Removed in the background on drop.
@@ -29,7 +33,7 @@ pub(crate) struct Base {
     inodes: Arc<UsedInodes>,
     /// Taken when dropped.
     resources: Option<BaseResources>,
-    /// A slot in the removal queue, reserved at creation.
+    /// A place in the removal queue. It is reserved at creation, because `drop` cannot wait for one.
     removal_permit: Option<mpsc::OwnedPermit<BaseResources>>,
 }
 
@@ -80,7 +84,7 @@ impl Base {
         self.path().join(TREE)
     }
 
-    /// The spool directory for streamed blobs during staging.
+    /// The folder to which streamed blobs are written during staging.
     pub(crate) fn blobs(&self) -> PathBuf {
         self.path().join(BLOBS)
     }
@@ -112,6 +116,7 @@ impl Base {
     /// Pins the base for an action. Returns `None` if it is being evicted or may be damaged.
     pub(crate) fn pin(self: &Arc<Self>) -> Option<PinnedBase> {
         let external_entry = &self.resources.as_ref()?.external_entry;
+        // An entry is suspect if the disk has lost data since the entry was created.
         let pin = external_entry.pin().filter(|_| !external_entry.is_suspect())?;
         external_entry.used();
         Some(PinnedBase { base: Arc::clone(self), _pin: pin })
@@ -199,7 +204,7 @@ impl Removals {
         Ok(Self(queue))
     }
 
-    /// Reserves a queue slot for a new base. Returns `None` at the limit.
+    /// Reserves a place in the queue for a new base. Returns `None` at the limit.
     pub(crate) fn reserve(&self) -> Option<mpsc::OwnedPermit<BaseResources>> {
         self.0.clone().try_reserve_owned().ok()
     }

@@ -33,6 +33,7 @@ pub(super) struct BaseIndex<B> {
     bases: HashMap<BaseKey, IndexedBase<B>>,
     nodes: u64,
     max_nodes: u64,
+    /// Counts the uses of all bases, and orders them for eviction.
     clock: u64,
 }
 
@@ -201,6 +202,7 @@ mod tests {
             trees.push(tree(&number.to_string(), 1).await);
             assert!(add(&mut base_index, &trees[number as usize], number).is_empty());
         }
+        // Uses the bases 0 and 1, so that 2 and 3 are the oldest.
         assert_eq!(base_index.of(&instance, &trees[0]), Some(0));
         assert!(base_index.prefers_layer(&instance, &trees[1], &trees[0], 1));
         assert_eq!(add(&mut base_index, &tree("new", 1).await, 1000), [2]);
@@ -219,6 +221,7 @@ mod tests {
         add(&mut base_index, &base, 1);
         let mut prefers_layer =
             |entries| base_index.prefers_layer(&instance, &base, &tree, entries);
+        // The tree has 100 nodes: up to 3 entries are cheap, and other layers may add up to 100.
         assert!((0..1000).all(|_| prefers_layer(3)), "they are cheap");
         for _ in 0..3 {
             assert!(prefers_layer(40) && prefers_layer(60) && !prefers_layer(4));
@@ -238,6 +241,7 @@ mod tests {
         let key = (instance, other.digest());
         assert_eq!(base_index.remove(&key, |_| false), None);
         assert_eq!(base_index.remove(&key, |base| *base == 2), Some(2));
+        // Each tree has 11 nodes. Two were removed and one was added.
         assert_eq!(base_index.nodes, base_index.max_nodes() - 5 - 11);
     }
 

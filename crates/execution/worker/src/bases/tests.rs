@@ -25,10 +25,13 @@ const FUNCTION: Function = Function::Sha256;
 #[derive(Debug)]
 struct FaultyFiles {
     files: Arc<dyn LocalFiles>,
+    /// How often `pin` was called.
     pins: AtomicUsize,
+    /// How many of the next calls of `pin` fail.
     failures: AtomicU32,
     /// Whether they are on another file system.
     are_elsewhere: AtomicBool,
+    /// Each `pin` waits for a permit. A test stalls staging by taking all of them away.
     gate: Semaphore,
 }
 
@@ -66,6 +69,8 @@ impl fmt::Display for FaultyFiles {
 }
 
 /// A store and the trees that are staged from it.
+///
+/// The store counts each base as one *external entry*: `externals` and `external_bytes` in its statistics.
 struct Fixture {
     bases: Arc<Bases>,
     files: Arc<FaultyFiles>,
@@ -76,12 +81,13 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// A fixture whose store is limited to `limit_bytes`.
     fn new(limit_bytes: u64) -> Self {
-        Self::of(limit_bytes, 1 << 20)
+        Self::with_memory(limit_bytes, 1 << 20)
     }
 
     /// Like `new`, with a memory limit for staged trees.
-    fn of(limit_bytes: u64, memory_bytes: u64) -> Self {
+    fn with_memory(limit_bytes: u64, memory_bytes: u64) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("test");
         let disk = DiskSettings::new(folder.path().join("store"), limit_bytes);
@@ -122,7 +128,7 @@ impl Fixture {
         digest
     }
 
-    /// A root with a file of each of these contents.
+    /// A root with a file for each of these contents, named `f00000`, `f00001` and so on.
     async fn tree(&self, contents: &[String]) -> Arc<Subtree> {
         let mut directory = reapi::Directory::default();
         for (index, content) in contents.iter().enumerate() {
@@ -272,12 +278,14 @@ async fn base_of_copies_is_counted_and_staged_once() {
     }
     assert_eq!((fixture.folders(), fixture.files.pins.load(Ordering::Relaxed)), (1, 100));
     let stats = fixture.disk.stats();
+    // One external entry for the base, and one for the copies.
     assert!(stats.externals == 2 && stats.external_bytes >= tree.totals().bytes, "{stats:?}");
 }
 
 #[tokio::test]
 async fn evicted_base_remains_while_in_use() {
-    let fixture = Fixture::of(1 << 30, 100 * 80);
+    // Memory for 100 nodes of 80 bytes, so the second tree of 60 evicts the first.
+    let fixture = Fixture::with_memory(1 << 30, 100 * 80);
     let one = contents("x", 60);
     let other = contents("y", 60);
     let one = fixture.tree(&one).await;

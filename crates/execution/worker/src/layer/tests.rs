@@ -11,6 +11,7 @@ use crate::test_trees::NodeSpec;
 /// A node in the model of a layer or overlay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ModelNode {
+    /// The flag says whether the file is executable.
     File(Digest, bool, NodeProperties),
     Symlink(String, NodeProperties),
     Directory(NodeProperties, BTreeMap<String, ModelNode>),
@@ -18,7 +19,7 @@ enum ModelNode {
 }
 
 /// Builds the model of a layer and counts its entries.
-fn made(layer: &Layer) -> (Option<ModelNode>, u64) {
+fn model_of(layer: &Layer) -> (Option<ModelNode>, u64) {
     let mut entries = 0;
     let mut root: Option<ModelNode> = None;
     for (index, planned) in layer.directories.iter().enumerate() {
@@ -147,15 +148,15 @@ proptest! {
     #[test]
     fn a_layer_above_another_tree_shows_the_tree((base, tree) in pair()) {
         let (base, tree) = runtime().block_on(async { (base.build().await, tree.build().await) });
-        let (lower, all) = made(&Layer::whole(&base));
+        let (lower, all) = model_of(&Layer::whole(&base));
         prop_assert_eq!(all, base.totals().nodes);
         prop_assert_eq!(Layer::whole(&base).entries(), all);
         let layer = Layer::above(&base, &tree, u64::MAX).unwrap();
-        let (upper, entries) = made(&layer);
+        let (upper, entries) = model_of(&layer);
         prop_assert_eq!(layer.entries(), entries);
         let lower = lower.unwrap();
         let shown = upper.map_or(lower.clone(), |upper| overlaid(upper, &lower));
-        let (wanted, _) = made(&Layer::whole(&tree));
+        let (wanted, _) = model_of(&Layer::whole(&tree));
         prop_assert_eq!(without_whiteouts(shown), wanted.unwrap());
         // The limit is exact.
         prop_assert!(Layer::above(&base, &tree, entries).is_some());
@@ -217,5 +218,6 @@ async fn each_blob_is_laid_out_once_with_all_its_positions() {
     let paths: Vec<_> = layer.directories.iter().map(|planned| &*planned.path).collect();
     assert_eq!(paths, ["", "a", "b"]);
     let positions: Vec<_> = layer.blobs.iter().map(|blob| blob.positions.clone()).collect();
+    // A position is (index in `paths`, index of the file in that directory). The blob "x" comes first.
     assert_eq!(positions, [vec![(0, 0), (1, 0), (2, 0)], vec![(0, 1)]]);
 }

@@ -54,11 +54,11 @@ pub(crate) fn measure_unshared(folder: &Path) -> io::Result<FolderUsage> {
     start(folder, None, false)
 }
 
-fn start(folder: &Path, skip: Option<&[u8]>, shares: bool) -> io::Result<FolderUsage> {
+fn start(folder: &Path, skip: Option<&[u8]>, divides_by_links: bool) -> io::Result<FolderUsage> {
     let folder = open(CWD, folder)?;
     let mut usage = FolderUsage::default();
     let device = rustix::fs::fstat(&folder)?.st_dev;
-    walk(&folder, &mut usage, Walk { device, depth: 0, skip, shares })?;
+    walk(&folder, &mut usage, Walk { device, depth: 0, skip, divides_by_links })?;
     Ok(usage)
 }
 
@@ -71,7 +71,7 @@ struct Walk<'a> {
     /// A top-level name to skip.
     skip: Option<&'a [u8]>,
     /// Whether a file's size is divided by its link count.
-    shares: bool,
+    divides_by_links: bool,
 }
 
 fn walk(directory: &OwnedFd, usage: &mut FolderUsage, at: Walk<'_>) -> io::Result<()> {
@@ -105,7 +105,8 @@ fn add_entry(
     }
     let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
     #[allow(clippy::useless_conversion, reason = "the type is u32 on other platforms")]
-    let names = if is_directory || !at.shares { 1 } else { u64::from(stat.st_nlink).max(1) };
+    let names =
+        if is_directory || !at.divides_by_links { 1 } else { u64::from(stat.st_nlink).max(1) };
     let blocks = u64::try_from(stat.st_blocks).unwrap_or(0);
     usage.bytes += blocks.saturating_mul(512).max(BLOCK_BYTES) / names;
     usage.files += 1;
@@ -180,6 +181,7 @@ mod tests {
         }
         assert_eq!(more(&folder, before), (120 * KIB, 3));
         fs::hard_link(&file, outside.path().join("blob")).unwrap();
+        // Three of the file's four links are inside the folder.
         assert_eq!(more(&folder, before), (90 * KIB, 3));
     }
 

@@ -294,6 +294,7 @@ impl Sampler {
         let MeasurementDue::Measure(age) = due else { return Ok(()) };
         let measured = self.shared.measure(age).await?;
         self.pace.measured(Instant::now(), now.elapsed());
+        // If the store has space for all that was written, only a full file system is a reason to kill.
         let (victim, full) = if self.reserve(&measured).await? {
             (choose_victim(&measured, shortfall), Some(disk))
         } else {

@@ -41,8 +41,8 @@ pub(crate) enum MeasurementDue {
 pub(crate) struct Pace {
     /// The latest sample.
     last_sample: Option<DiskSample>,
-    /// The baseline sample, and whether actions were measured with it.
-    base: Option<(DiskSample, bool)>,
+    /// The sample that later ones are compared with, and whether actions were measured when it was taken.
+    baseline: Option<(DiskSample, bool)>,
     /// When the last measurement ended, and how long it took.
     measured: Option<(Instant, Duration)>,
 }
@@ -50,7 +50,7 @@ pub(crate) struct Pace {
 impl Pace {
     /// Records a sample and returns the bytes written since the previous one.
     pub(crate) fn sample(&mut self, disk: DiskSample) -> u64 {
-        self.base.get_or_insert((disk, false));
+        self.baseline.get_or_insert((disk, false));
         let before = self.last_sample.replace(disk);
         before.map_or(0, |before| disk.used_bytes.saturating_sub(before.used_bytes))
     }
@@ -64,7 +64,7 @@ impl Pace {
         limit_bytes: u64,
         shortfall: Shortfall,
     ) -> MeasurementDue {
-        let (Some(disk), Some((base, is_measured))) = (self.last_sample, self.base) else {
+        let (Some(disk), Some((baseline, is_measured))) = (self.last_sample, self.baseline) else {
             return MeasurementDue::Nothing;
         };
         let (since, took) = match self.measured {
@@ -72,10 +72,10 @@ impl Pace {
             None => (Duration::MAX, Duration::ZERO),
         };
         let has_changed = !is_measured
-            || (disk.used_bytes, disk.free_files) != (base.used_bytes, base.free_files);
+            || (disk.used_bytes, disk.free_files) != (baseline.used_bytes, baseline.free_files);
         let is_much = |new: u64, free: u64| new > free / URGENT_SHARE;
-        let written = disk.used_bytes.saturating_sub(base.used_bytes);
-        let made = base.free_files.saturating_sub(disk.free_files);
+        let written = disk.used_bytes.saturating_sub(baseline.used_bytes);
+        let made = baseline.free_files.saturating_sub(disk.free_files);
         let fills_up = !shortfall.is_zero()
             || is_much(written, disk.free_bytes.min(limit_bytes))
             || is_much(made, disk.free_files.min(limit_bytes / BLOCK_BYTES));
@@ -92,13 +92,13 @@ impl Pace {
 
     /// Records a finished measurement and makes the latest sample the baseline.
     pub(crate) fn measured(&mut self, now: Instant, took: Duration) {
-        self.base = self.last_sample.map(|disk| (disk, true));
+        self.baseline = self.last_sample.map(|disk| (disk, true));
         self.measured = Some((now, took));
     }
 
     /// Clears the samples when idle, so that earlier writes are not attributed to the next action.
     pub(crate) fn reset(&mut self) {
-        (self.last_sample, self.base) = (None, None);
+        (self.last_sample, self.baseline) = (None, None);
     }
 }
 
@@ -137,6 +137,7 @@ mod tests {
         DiskSample { all_bytes: 100 * GIB, free_bytes, used_bytes, all_files, free_files }
     }
 
+    /// Records the sample `disk` and asks what is due. `oldest` is the age of the oldest running action.
     fn due(pace: &mut Pace, now: Instant, oldest: Duration, disk: DiskSample) -> MeasurementDue {
         let written = pace.sample(disk);
         pace.due(now, oldest, 1000 * GIB, disk.shortfall(written))
@@ -203,6 +204,7 @@ mod tests {
     fn inode_usage_triggers_early_measurement() {
         let mut pace = Pace::default();
         let now = Instant::now();
+        // Measuring is urgent once the new files exceed an eighth of the free inodes: 1001 > 7999 / 8.
         let with = |free_files| DiskSample { all_files: Some(9000), free_files, ..disk(GIB) };
         assert_eq!(due(&mut pace, now, SECOND / 9, with(9000)), MeasurementDue::Nothing);
         assert_eq!(due(&mut pace, now, SECOND / 9, with(8000)), MeasurementDue::Nothing);
@@ -243,6 +245,7 @@ mod tests {
     #[test]
     fn blames_largest_writer_only_if_actions_explain_the_shortfall() {
         let usage = |bytes, files| FolderUsage { bytes, files, is_incomplete: false };
+        // Together the three actions use 180 bytes and 17 files.
         let measured = [(1, usage(50, 9)), (2, usage(70, 3)), (3, usage(60, 5))];
         let shortfall = |bytes, files| Shortfall { bytes, files };
         assert_eq!(choose_victim(&measured, shortfall(180, 0)), Some(2));

@@ -3,6 +3,8 @@
 //!
 //! A *lease* is a scheduler's grant of one task to this worker. A task is *unclaimed* while it has none, after that
 //! scheduler was lost. Unclaimed tasks and possibly undelivered outcomes are reported to the next scheduler.
+//! Each of them is called a *holding*.
+//!
 //! Guarantees:
 //! - Running commands stay within the worker's slots and capacity.
 //! - Ready tasks get slots in arrival order.
@@ -428,6 +430,7 @@ impl TaskTable {
         if run.fate == Fate::Open {
             self.effects.push(Effect::Stop(id));
         }
+        // A task whose result is no longer wanted must not be scheduled again.
         if run.fate != Fate::Stopped {
             run.fate = fate;
         }

@@ -1,4 +1,7 @@
 //! Shared bases: each action sees exactly its own tree, and only the differences are staged.
+//!
+//! A *base* is a staged input tree that actions share as the lowest layer of an overlay. An action's *private layer*
+//! holds its differences from the base, with a whiteout for each removed name. `Rig::trees` counts the bases.
 
 use std::{fs, path::Path};
 
@@ -104,7 +107,8 @@ async fn every_kind_of_change_is_seen_and_nothing_else() {
     };
     let mut link_becomes = tree();
     link_becomes.directory.symlinks.clear();
-    // Parent directories of a change count as entries; the root does not.
+    // Each case: its name, the tree, and the entries of its private layer. New and changed nodes, whiteouts and their
+    // parent directories count as entries; the root does not.
     let cases = [
         ("the same", tree(), 0),
         ("a new file", tree().file("new", b"new"), 1),
@@ -192,6 +196,7 @@ async fn large_tree_stages_only_the_changed_directory() {
     let changed = bulk(100).file("new", b"new");
     let done = shared.run(tree.below("d7", changed.without("f7")), &script).await;
     assert_eq!(done.result().exit_code, 1);
+    // `d7` itself, 99 changed files, `new`, and a whiteout for `f7`.
     assert!(layer_entries(&done.response.message).await <= 102);
     assert_eq!(shared.trees(), 1);
 }
@@ -216,11 +221,13 @@ async fn outputs_are_the_same_with_and_without_a_base() {
 async fn reports_all_missing_blobs_of_a_layer() {
     let [shared, _] = rigs().await;
     describe(&shared, &tree()).await;
+    // The blobs "one" and "two" are named but not stored.
     let mut changed = tree().file("new", b"new");
     for name in ["one", "two"] {
         changed.directory.files.push(Tree::node(name, name.as_bytes()));
     }
     let done = shared.run(changed.clone(), &command("true", &[])).await;
+    // FAILED_PRECONDITION
     assert_eq!(done.code(), 9);
     let detail = &done.response.status.as_ref().unwrap().details[0];
     let failure = PreconditionFailure::decode(detail.value.as_slice()).unwrap();

@@ -1,4 +1,7 @@
 //! The response, caching and cleanup for each way an action can end.
+//!
+//! `done.code()` is the gRPC code of the response: 0 is OK, also if the command fails, and 4 is `DEADLINE_EXCEEDED`.
+//! As in a shell, the exit code 137 means SIGKILL, and 127 a program that was not found.
 
 use std::{
     path::Path,
@@ -173,7 +176,7 @@ async fn platform_properties_steer_the_sandbox() {
     let action = rig.action(Tree::default(), &script, root).await;
     let done = rig.execute(rig.task(action)).await;
     assert_eq!(rig.stdout(&done).await, "/some/where\n");
-    // Without namespaces that cannot be honoured, which another worker may be able to.
+    // Without namespaces the worker cannot honour the property. It fails the attempt, so another worker can try.
     let rig = Rig::new(Mode::None).await;
     let action = rig.action(Tree::default(), &script, root).await;
     let outcome = rig.local.execute(rig.task(action), Report::to(|_| {})).await;
@@ -226,9 +229,11 @@ async fn a_retry_takes_a_cached_result_unless_its_client_skips_the_cache() {
     retry.submission.is_retry = true;
     let first = rig.execute(retry.clone()).await;
 
+    // The cached result comes from this very operation, so it does not count as a cache hit.
     let own = rig.execute(retry.clone()).await;
     assert_eq!((own.result(), own.response.cached_result), (first.result(), false));
 
+    // Another queue time makes the task a different operation.
     retry.queued_at += Duration::from_millis(1);
     retry.submission.accepts_cached = true;
     let other = rig.execute(retry.clone()).await;

@@ -1,4 +1,7 @@
 //! A worker on a file system that is full.
+//!
+//! Each test mounts a small tmpfs and runs an ignored `child_*` test on it, in a child process. `Outcome::Failed` is a
+//! fault of the worker, which the scheduler retries; `Outcome::Decided` is a result for the client.
 
 use std::{fs, io, path::Path, process::Command};
 
@@ -140,6 +143,7 @@ async fn child_with_a_large_cache() {
     fill(&Path::new(&dir).join("foreign"));
     assert_eq!(rig.stdout(&rig.execute(rig.task(small)).await).await, "ran\n");
     assert!(rig.disk.stats().blobs > 60, "most of the cache stays");
+    // 36 MiB.
     assert_eq!(rig.stdout(&with_retries(&rig, large).await).await, "37748736\n");
     println!("all went well");
 }

@@ -20,13 +20,15 @@ use prost::Message as _;
 
 use crate::rig::{Done, FUNCTION, Rig, Tree, command};
 
-fn subjects(done: &Done) -> Vec<String> {
+/// The blobs that a `FAILED_PRECONDITION` (9) response names.
+fn missing_blobs(done: &Done) -> Vec<String> {
     assert_eq!(done.code(), 9, "{}", done.error());
     let detail = &done.response.status.as_ref().unwrap().details[0];
     let failure = PreconditionFailure::decode(detail.value.as_slice()).unwrap();
     failure.violations.into_iter().map(|violation| violation.subject).collect()
 }
 
+/// The field that an `INVALID_ARGUMENT` (3) response names.
 fn wrong_field(done: &Done) -> String {
     assert_eq!(done.code(), 3, "{}", done.error());
     let detail = &done.response.status.as_ref().unwrap().details[0];
@@ -40,7 +42,7 @@ async fn everything_that_is_missing_is_named() {
     let digest = |content: &[u8]| Digest::of(FUNCTION, content);
     let subject = |digest: Digest| format!("blobs/{digest}");
     let done = rig.execute(rig.task(digest(b"no action"))).await;
-    assert_eq!(subjects(&done), [subject(digest(b"no action"))]);
+    assert_eq!(missing_blobs(&done), [subject(digest(b"no action"))]);
 
     let mut tree = Tree::default().file("there", b"there");
     for name in ["one", "two"] {
@@ -56,10 +58,10 @@ async fn everything_that_is_missing_is_named() {
         digests.into_iter().map(subject).collect::<Vec<_>>()
     };
     let done = rig.run(tree.clone(), &command("true", &[])).await;
-    assert_eq!(subjects(&done), names(&[digest(b"one"), digest(b"two")]));
+    assert_eq!(missing_blobs(&done), names(&[digest(b"one"), digest(b"two")]));
     tree.directory.directories.push(node("d"));
     let done = rig.run(tree.clone(), &command("true", &[])).await;
-    assert_eq!(subjects(&done), names(&[digest(b"one"), digest(b"two"), digest(b"three")]));
+    assert_eq!(missing_blobs(&done), names(&[digest(b"one"), digest(b"two"), digest(b"three")]));
     let action = rig
         .action(tree, &command("true", &[]), |action| {
             action.command_digest = Some(digest(b"no command").to_proto());
@@ -67,7 +69,7 @@ async fn everything_that_is_missing_is_named() {
         .await;
     let done = rig.execute(rig.task(action)).await;
     let all = [digest(b"one"), digest(b"two"), digest(b"three"), digest(b"no command")];
-    assert_eq!(subjects(&done), names(&all));
+    assert_eq!(missing_blobs(&done), names(&all));
     rig.wait_until_clean().await;
 }
 
@@ -122,6 +124,7 @@ async fn an_output_behind_a_symlink_to_the_host_is_not_there() {
 async fn exponentially_large_tree_is_refused() {
     let rig = Rig::new(Mode::Namespaces).await;
     let mut digest = rig.put_tree(Tree::default()).await;
+    // Each level names the one below it twice, so 41 messages describe over 2^40 directories.
     for _ in 0..40 {
         let nodes = ["a", "b"].map(|name| reapi::DirectoryNode {
             name: name.into(),
@@ -142,6 +145,7 @@ async fn exponentially_large_tree_is_refused() {
 #[tokio::test]
 async fn outputs_nested_without_end_are_refused_and_removed() {
     for rig in Rig::all().await {
+        // Outputs may be nested 512 levels deep; beyond that the status is FAILED_PRECONDITION (9).
         let script = format!("mkdir -p d{}", "/n".repeat(700));
         let done = rig.run(Tree::default(), &command(&script, &["d"])).await;
         assert_eq!((done.code(), done.result().exit_code), (9, 0));

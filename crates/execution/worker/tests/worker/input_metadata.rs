@@ -1,4 +1,7 @@
 //! Inodes, times, modes and extended attributes of inputs are the same on every staging method.
+//!
+//! A *base* is a staged tree that actions share, and a *layer* holds one action's differences from it. A *replica* is a
+//! cached copy of a large blob that a tree has at several paths. The store counts both bases and replicas as `externals`.
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
@@ -48,6 +51,7 @@ fn base_and_layer() -> [Tree; 2] {
 #[tokio::test]
 async fn every_input_path_has_its_own_inode() {
     for rig in all_methods().await {
+        // `one_of_each` has five files. The base contains it twice, and the second tree three times.
         for (tree, files) in base_and_layer().into_iter().zip(["10\n", "15\n"]) {
             let script = "find . -type f -exec stat -c %d:%i {} + | sort -u | wc -l";
             assert_eq!(rig.stdout_of(tree, script).await, files, "{}", rig.local.staging_choice());
@@ -63,6 +67,7 @@ async fn inputs_and_output_parents_have_one_time() {
         for tree in base_and_layer().into_iter().chain([only_directories]) {
             let list = command("find . -printf '%T@\\n' | sort -u", &["a/new/out"]);
             let done = rig.run(tree, &list).await;
+            // 2000-01-01, the time of all inputs that declare none.
             assert_eq!(rig.stdout(&done).await, "946684800.0000000000\n");
         }
     }

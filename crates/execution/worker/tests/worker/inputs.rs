@@ -84,6 +84,7 @@ async fn an_action_that_changes_its_inputs_harms_nothing_else() {
             assert_eq!(done.result().exit_code, 0, "{}", rig.stderr(&done).await);
             assert_eq!(rig.stdout(&done).await, "small");
             let size_bytes = done.result().output_files[0].digest.as_ref().unwrap().size_bytes;
+            // The input plus "changed\n".
             assert_eq!(size_bytes, 100_008);
         }
         for content in [&b"small"[..], &large, b"#!/bin/true\n", b"inside"] {
@@ -191,7 +192,7 @@ async fn reports_needed_and_fetched_bytes() {
     }
 }
 
-/// Answered with EXDEV by an overlay whose lower layer has the directory.
+/// An overlay refuses to rename a directory of a lower layer (EXDEV), so such an action needs `staging=plain`.
 #[expect(deprecated, reason = "older clients say it in the command")]
 #[tokio::test]
 async fn an_action_that_asks_for_plain_files_may_rename_input_directories() {
@@ -224,6 +225,7 @@ async fn blobs_that_come_with_a_task_replace_reads_if_they_match() {
         ..reapi::Action::default()
     };
     let action = action.encode_to_vec();
+    // The action names `right`. A task that carries `wrong` instead must read `right` from the store.
     let run = async |command: &[u8]| {
         let mut task = rig.task(Digest::of(FUNCTION, &action));
         task.submission.blobs = InlineBlobs::new(&[action.clone().into(), command.to_vec().into()]);

@@ -1,4 +1,6 @@
 //! Every kind of output, as clients of API 2.0 and 2.1 declare them.
+//!
+//! `done.code()` is the gRPC code of the response: 0 is OK, and 9 is `FAILED_PRECONDITION`.
 #![allow(deprecated)]
 
 use bbb_digest::Digest;
@@ -74,6 +76,7 @@ async fn output_paths_tell_files_directories_and_symlinks_apart() {
     }
 }
 
+/// A command that declares its outputs as in API 2.0.
 fn legacy(script: &str, files: &[&str], directories: &[&str]) -> reapi::Command {
     let owned = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect();
     reapi::Command {

@@ -37,7 +37,7 @@ pub(crate) struct Rig {
     folder: tempfile::TempDir,
 }
 
-/// In which form a store gives its blobs.
+/// The form in which the rig's store returns blobs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Tier {
     /// As the disk tier does.
@@ -82,6 +82,7 @@ impl fmt::Display for Remote {
 #[derive(Debug)]
 struct Unlinkable(Arc<dyn LocalFiles>);
 
+/// A file on another file system.
 #[derive(Debug)]
 struct Elsewhere;
 
@@ -89,6 +90,7 @@ struct Elsewhere;
 impl LocalFiles for Unlinkable {
     async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
         self.0.pin(digest, executable).await?;
+        // About half of the blobs meet each of the two obstacles.
         match digest.hash()[0] % 2 {
             0 => Ok(Arc::new(Elsewhere)),
             _ => Err(Error::Missing(digest)),
@@ -127,6 +129,7 @@ impl Done {
         self.response.result.as_ref().unwrap()
     }
 
+    /// The gRPC code of the response's status, not the command's exit code.
     pub(crate) fn code(&self) -> i32 {
         self.response.status.as_ref().unwrap().code
     }
@@ -177,6 +180,7 @@ impl Tree {
         self
     }
 
+    /// Adds or replaces the subdirectory `name`.
     pub(crate) fn below(mut self, name: &str, tree: Tree) -> Self {
         self.below.insert(name.into(), tree);
         self
@@ -210,7 +214,7 @@ impl Rig {
         Self::start(mode, tier, change).await.unwrap()
     }
 
-    /// A rig with namespaces, on what could be a machine without overlays, that may hard-link inputs.
+    /// Like [`Self::plain`], and the worker may hard-link inputs.
     pub(crate) async fn without_overlays() -> Self {
         Self::plain(|settings| settings.hard_link_inputs = true).await
     }
@@ -408,7 +412,7 @@ impl Rig {
         self.stores.action_cache.get(done.action).await.unwrap().is_some()
     }
 
-    /// Runs a command over a tree that must end well, and returns its stdout.
+    /// Runs a script that must succeed over a tree, and returns its stdout.
     pub(crate) async fn stdout_of(&self, tree: Tree, script: &str) -> String {
         let done = self.run(tree, &command(script, &[])).await;
         assert_eq!(done.code(), 0, "{}", done.error());
@@ -423,6 +427,7 @@ pub(crate) fn platform(name: &str, value: &str) -> Option<reapi::Platform> {
     Some(reapi::Platform { properties: vec![property] })
 }
 
+/// The time so many seconds after the Unix epoch.
 pub(crate) fn at(seconds: i64) -> Option<protobuf::Timestamp> {
     Some(protobuf::Timestamp { seconds, nanos: 0 })
 }

@@ -1,4 +1,7 @@
 //! The worker loop against a fake scheduler that disconnects, falls silent or recalls tasks.
+//!
+//! `Fixture::new(slots, prefetch)` accepts `slots + prefetch` tasks, and `grant(1, 7)` gives it operation 7 under lease 1.
+//! When the worker attaches to a new scheduler, it reports its tasks and undelivered outcomes as *holdings*.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -242,6 +245,7 @@ async fn a_stopping_worker_returns_unfinished_tasks() {
         assert_eq!(scheduler.report().await, FromWorker::Draining);
         assert_eq!(scheduler.report().await, FromWorker::Returned(Lease(2)));
         running.outcome.closed().await;
+        // The fixture's drain timeout.
         assert!(began.elapsed() >= Duration::from_secs(20));
         assert_eq!(scheduler.report().await, FromWorker::Returned(Lease(1)));
         assert_eq!(scheduler.end.reports.recv().await, None);

@@ -70,6 +70,7 @@ async fn kills_only_the_action_that_fills_the_disk() {
             assert_killed_for_writing(&done, what);
             assert!(!rig.is_cached(&done).await);
             let reported_bytes = done.result().stdout_digest.as_ref().unwrap().size_bytes;
+            // The streams of an action that wrote too much are truncated to 1 MiB.
             assert_eq!(reported_bytes, if *what == "stdout" { 1 << 20 } else { 0 }, "{what}");
         }
     }
@@ -92,6 +93,7 @@ async fn kept_exec_roots_are_evicted_for_space() {
         assert_eq!(std::fs::metadata(first.join("root/f")).unwrap().len(), 12 << 20);
         let second = fails("head -c 10M /dev/zero >f; cat input; exit 1").await;
         assert!(first.exists() && second.exists());
+        // 12 + 10 + 11 MiB exceed the limit, so the oldest root is evicted.
         let third = fails("head -c 11M /dev/zero >f; exit 1").await;
         until(|| !first.exists()).await;
         assert!(second.exists() && third.exists());

@@ -1,4 +1,6 @@
 //! A worker's slots on a real scheduler.
+//!
+//! `WorkerOffer::of(name, slots)` describes a worker. `shut_down` returns how many background tasks did not stop in time.
 
 use std::{
     fmt,
@@ -142,7 +144,7 @@ async fn until_running(watch: &mut Watch) {
     }
 }
 
-/// A submission or resubmission of operation 7.
+/// A submission of operation 7. In a resubmission, `held_by` names the worker that already runs it.
 fn known(action: Digest, held_by: Option<&str>) -> Submission {
     let known = Known {
         id: OperationId(7),
@@ -268,6 +270,7 @@ async fn task_killed_by_drain_runs_on_another_worker() {
     until_running(&mut watch).await;
     match &watch.current().stage {
         Stage::Executing { worker, attempt, .. } => {
+            // A drain uses up no attempt.
             assert_eq!((&**worker, *attempt), ("staying", 1));
         }
         other => panic!("{other:?}"),

@@ -11,6 +11,7 @@ use super::*;
 const SLOTS: u32 = 2;
 const PREFETCH: u32 = 2;
 
+/// One event. A `usize` selects one of the current leases or executions, modulo their number.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Grant,
@@ -18,11 +19,13 @@ enum Step {
     Revoke(usize),
     Ready(usize),
     Progress(usize, Progress),
+    /// The flag says whether the execution has a result, or the worker failed.
     End(usize, bool),
     /// The link ends, if there is one.
     Lose,
     /// A scheduler accepts the worker and keeps each holding whose bit is set.
     Attach(u64),
+    /// So many seconds pass.
     Tick(u64),
     Drain,
     ReturnAll,
@@ -52,6 +55,7 @@ struct Execution {
     operation: u128,
     is_ready: bool,
     has_slot: bool,
+    /// Whether the command has ended and released its slot.
     has_left: bool,
     is_stopped: bool,
 }
@@ -61,6 +65,7 @@ struct World {
     table: TaskTable,
     now: Instant,
     is_attached: bool,
+    /// The number of the newest lease.
     last: u64,
     /// Leases that have not ended.
     leases: BTreeMap<Lease, u128>,
@@ -263,6 +268,7 @@ proptest! {
         }
         assert_eq!(world.leases, BTreeMap::new());
         world.apply(Step::Lose);
+        // An unsent outcome is retained for 120 s.
         world.apply(Step::Tick(121));
         assert_eq!(world.table.holdings(), []);
         world.apply(Step::Drain);

@@ -1,4 +1,10 @@
 //! Scripted tests of `TaskTable`, the state machine for a worker's tasks.
+//!
+//! A *lease* is a scheduler's grant of one task. After the scheduler is lost, the worker reports its tasks and
+//! outcomes to the next one as *holdings*, and that scheduler keeps each under a new lease or abandons it.
+//!
+//! `Script::new(slots, prefetch)` accepts `slots + prefetch` tasks. `script.run(1, task(2))` grants operation 2 under
+//! lease 1; `done` and `returned` take the number of a lease.
 
 use std::time::SystemTime;
 
@@ -201,6 +207,7 @@ fn retains_outcomes_until_a_scheduler_receives_them() {
     let effects = script.order(ToWorker::Keep(Lease(10), OperationId(2)));
     assert_eq!(effects, done(10, decided()));
     assert_eq!(script.holdings_by_operation(), [(2, HoldingState::Ended(decided()))]);
+    // A sent outcome is retained for 10 s.
     script.after(Duration::from_secs(11));
     assert_eq!(script.holdings_by_operation(), []);
 }
@@ -219,6 +226,7 @@ fn unclaimed_tasks_and_outcomes_expire() {
     // A stopping task can no longer be claimed.
     assert_eq!(script.order(ToWorker::Keep(Lease(9), OperationId(2))), returned(9));
     assert_eq!(script.end(two, failed()), []);
+    // An unsent outcome is retained for 120 s, of which 60 have passed.
     script.after(Duration::from_secs(61));
     assert_eq!(script.holdings_by_operation(), []);
 }
@@ -319,6 +327,7 @@ fn reports_staging_statistics_to_claiming_scheduler() {
 fn retained_outcomes_are_bounded() {
     let mut ended = RetainedOutcomes::default();
     let now = Instant::now();
+    // The limits are 2 MiB and 1024 outcomes, but one outcome is retained whatever its size.
     let outcome = Outcome::Decided(vec![0; 3 << 20].into());
     for operation in 0..3 {
         ended.unsent(now, task(operation), outcome.clone());

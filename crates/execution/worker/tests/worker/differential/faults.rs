@@ -1,5 +1,5 @@
-//! The search with a fault of the machine during some steps of each action. The worker may give the action back, but
-//! every result that it reports or caches must be the one of plain `sh`.
+//! Random scripts as in `differential`, with a fault of the machine during some steps of each. The worker may fail the
+//! attempt, so that it is retried, but every result that it reports or caches must equal that of plain `sh`.
 //!
 //! The worker runs in a child process with a small file system and a memory cgroup of its own, which needs root.
 

@@ -26,6 +26,7 @@ impl Observed {
     pub(super) fn locally(case: &Case) -> Self {
         let folder = tempfile::tempdir().unwrap();
         write_inputs(&case.inputs, folder.path());
+        // The umask and the time of inputs (2000-01-01) that a worker uses.
         let set_up = "umask 022; find . -exec touch -h -d @946684800 {} +";
         let output = Command::new("/bin/sh")
             .args(["-c", &format!("{set_up}; {}", case.script())])

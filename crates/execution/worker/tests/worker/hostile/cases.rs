@@ -34,6 +34,7 @@ pub(super) enum Expected {
     Untried,
 }
 
+/// A case that ends the same way with namespaces and without a sandbox.
 pub(super) const fn both(
     what: &'static str,
     script: &'static str,
@@ -43,6 +44,7 @@ pub(super) const fn both(
     Case { what, script, outputs, with_namespaces: expected_end, without_sandbox: expected_end }
 }
 
+/// A case that runs only with namespaces, and declares no outputs.
 pub(super) const fn with_namespaces(
     what: &'static str,
     script: &'static str,
@@ -330,6 +332,7 @@ pub(super) const OUTPUTS: &[Case] = &[
         "names outputs as long as names may be",
         r"mkdir d; n=$(printf %0255d 0); echo x >d/$n; mkdir -p e/$n/$n; echo y >e/$n/$n/$n; (echo z >d/${n}0) 2>/dev/null; ls d e/$n/$n | wc -c",
         &["d", "e"],
+        // `ls` prints two names of 255 bytes, two headings of 2 and 514 bytes, and five line ends.
         Prints("1031\n"),
     ),
     both(

@@ -16,6 +16,7 @@ async fn process_count_is_limited() {
     let rig = Rig::new(Mode::Namespaces).await;
     let script = "perl -e 'while ($n < 10000) { $p = fork; last unless defined $p; if (!$p) { sleep 1000; exit } $n++ } print $n'";
     let stdout = rig.stdout_of(Tree::default(), script).await;
+    // The default limit is 4096 processes.
     assert!((3000..4500).contains(&stdout.parse().unwrap()), "{stdout}");
     rig.wait_until_clean().await;
     assert_eq!(rig.stdout_of(Tree::default(), "echo fine").await, "fine\n");

@@ -51,10 +51,13 @@ struct Trial {
     spare: usize,
     outside: PathBuf,
     secret: PathBuf,
+    /// A unique number that the commands get as `MARK`. It identifies their processes on the host.
     mark: String,
     /// A socket of the host that has [`Trial::mark`] for its abstract name.
     _socket: UnixListener,
+    /// The store's files after the previous case.
     store: BTreeMap<PathBuf, FileState>,
+    /// How many children the launcher has while no action runs.
     idle: usize,
 }
 
@@ -87,7 +90,8 @@ impl Trial {
             idle: usize::MAX,
         };
         trial.assert_next_action_works("the first one").await;
-        // Find the idle process count. An init takes a moment to exit after reporting its result.
+        // Find the idle process count. An action's init (PID 1 of its sandbox) takes a moment to exit after reporting
+        // its result.
         for _ in 0..50 {
             trial.idle = trial.idle.min(trial.launcher_children().await);
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -143,6 +147,7 @@ impl Trial {
             stderr = self.rig.get(result.stderr_digest.as_ref()).await;
         }
         let code = (status.code, result.exit_code);
+        // The gRPC code 9 is FAILED_PRECONDITION, and 4 is DEADLINE_EXCEEDED.
         let is_right = match expected_end {
             Expected::Prints(text) => code == (0, 0) && stdout == text.as_bytes(),
             Expected::Exits(exit_code) => code == (0, exit_code),
