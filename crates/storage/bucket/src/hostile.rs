@@ -50,7 +50,7 @@ pub fn any_object(blob: &[u8], object: &[u8]) {
 
 /// Checks that any well-formed index and any body yield verified chunks in order, or a damage
 /// error.
-pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], cut: usize) {
+pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], piece_len: usize) {
     let size_bytes = SMALL_BYTES + size_bytes % SMALL_BYTES;
     let Some((rest, payload)) = index.split_at_checked(8) else { return };
     let Some(index) = Index::from_payload(size_bytes, payload, rest) else { return };
@@ -61,7 +61,7 @@ pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], cut: usize) {
         else {
             return;
         };
-        for piece in body.chunks(cut.max(1)) {
+        for piece in body.chunks(piece_len.max(1)) {
             decoder.feed(Fetch { bytes: Bytes::copy_from_slice(piece), _taken: None });
         }
         decoder.end_input();
@@ -70,8 +70,8 @@ pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], cut: usize) {
         while let Ok(pulled) = decoder.pull() {
             match pulled {
                 Pulled::Piece(piece) if form == Encoding::Identity => {
-                    let which = (decoded_bytes / index.chunk_bytes()) as usize;
-                    assert_eq!(index.chunks.get(which), Some(&chunk_hash(&piece)));
+                    let chunk_number = (decoded_bytes / index.chunk_bytes()) as usize;
+                    assert_eq!(index.chunks.get(chunk_number), Some(&chunk_hash(&piece)));
                     decoded_bytes += piece.len() as u64;
                 }
                 Pulled::Piece(_) => {}
@@ -112,14 +112,14 @@ mod tests {
         }
 
         #[test]
-        fn handles_arbitrary_bytes(blob: Vec<u8>, mut bytes: Vec<u8>, size: u64, cut in 1_usize..5000) {
+        fn handles_arbitrary_bytes(blob: Vec<u8>, mut bytes: Vec<u8>, size: u64, piece_len in 1_usize..5000) {
             any_object(&blob, &bytes);
             any_mount_table(&bytes);
             bytes.splice(0..0, head(Encoding::Zstd));
             any_object(&blob, &bytes);
             for letter in [b'i', b'z'] {
                 let index = [&[1, 0, 0, 0, 20, letter, 0, 0], &bytes[..]].concat();
-                any_index(size, &index, &blob, cut);
+                any_index(size, &index, &blob, piece_len);
             }
         }
     }

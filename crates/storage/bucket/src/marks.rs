@@ -151,7 +151,12 @@ mod tests {
     fn bucket(store: &Arc<InMemory>, prefix: &str, group: &TaskGroup) -> Arc<Bucket> {
         let location = BucketLocation::S3 { bucket: "b".to_owned(), prefix: Path::from(prefix) };
         let objects = Objects::with_parts(Arc::clone(store));
-        Bucket::over(objects, BucketSettings::new(location), true, group)
+        Bucket::over(
+            objects,
+            BucketSettings::new(location),
+            /* honours_conditions */ true,
+            group,
+        )
     }
 
     #[tokio::test]

@@ -52,9 +52,14 @@ fn tier(settings: BucketSettings) -> Tier {
 
 /// A tier over an in-memory bucket that other tiers may share.
 fn tier_over(memory: Arc<InMemory>, settings: BucketSettings) -> Tier {
-    let faulty = Arc::new(Faulty::new(Arc::clone(&memory), 7));
+    let faulty = Arc::new(Faulty::new(Arc::clone(&memory), /* seed */ 7));
     let objects = Objects::with_parts(Arc::clone(&faulty));
-    let bucket = Bucket::over(objects, settings, true, &TaskGroup::new("test"));
+    let bucket = Bucket::over(
+        objects,
+        settings,
+        /* honours_conditions */ true,
+        &TaskGroup::new("test"),
+    );
     let cas = bucket.cas(&instance("main"));
     let results = bucket.action_cache(&instance("main"));
     Tier { bucket, faulty, memory, cas, results }
@@ -129,7 +134,7 @@ async fn cached_existence_saves_requests() {
     for _ in 0..3 {
         assert_eq!(other.cas.find_missing(&[digest, absent, digest]).await.unwrap(), [absent]);
     }
-    // Absence is not remembered.
+    // One HEAD for the stored blob, and three for the absent one, because absence is not cached.
     assert_eq!((other.bucket.stats().head, other.bucket.stats().requests()), (4, 4));
     assert!(tier.bucket.stats().bytes_out < 1000, "{:?}", tier.bucket.stats());
 }
@@ -165,6 +170,7 @@ async fn replaced_bucket_returns_unavailable_instead_of_misses() {
 #[tokio::test]
 async fn request_counts_match_the_docs() {
     let tier = tier(settings());
+    // The requests since `before`: [HEAD, GET, PUT, parts of multipart uploads].
     let count = |before: BucketStats| {
         let now = tier.bucket.stats();
         let of = |field: fn(&BucketStats) -> u64| field(&now) - field(&before);
@@ -190,6 +196,7 @@ async fn request_counts_match_the_docs() {
     let before = tier.bucket.stats();
     put(&tier.cas, big, &bytes).await;
     assert_eq!(count(before), [1, 0, 0, 4], "writing 30 MiB");
+    // One request begins the multipart upload and one completes it.
     assert_eq!(tier.bucket.stats().multipart - before.multipart, 2);
     let before = tier.bucket.stats();
     read(big, Wanted::ALL).await;
@@ -197,9 +204,9 @@ async fn request_counts_match_the_docs() {
     let before = tier.bucket.stats();
     read(big, Wanted::part(20 << 20, Some(100))).await;
     assert_eq!(count(before), [0, 2, 0, 0], "reading a part");
-    let (squeezed, bytes) = text(12 << 20);
+    let (compressible, bytes) = text(12 << 20);
     let before = tier.bucket.stats();
-    put(&tier.cas, squeezed, &bytes).await;
+    put(&tier.cas, compressible, &bytes).await;
     assert_eq!(count(before), [1, 0, 1, 0], "writing what gets smaller than a part");
     let before = tier.bucket.stats();
     tier.results.put(small, bbb_store::ActionResult::default()).await.unwrap();

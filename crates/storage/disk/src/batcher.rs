@@ -42,7 +42,7 @@ struct Waiting<J> {
 /// One thread's access to the queue.
 pub(super) struct Jobs<J> {
     queue: Arc<Mutex<Queue<J>>>,
-    has_left: bool,
+    has_exited: bool,
 }
 
 impl<J: Send + 'static> Batcher<J> {
@@ -67,7 +67,7 @@ impl<J: Send + 'static> Batcher<J> {
         }
         queue.threads += 1;
         drop(queue);
-        let mut jobs = Jobs { queue: Arc::clone(&self.queue), has_left: false };
+        let mut jobs = Jobs { queue: Arc::clone(&self.queue), has_exited: false };
         let work = self.work;
         // Each job has its own reply, so nobody waits for the thread.
         drop(bbb_sync::spawn_blocking(move || {
@@ -96,16 +96,16 @@ impl<J> Jobs<J> {
     /// Checks and leaves under one lock, so that no job is left without a thread.
     fn exit_if_empty(&mut self) -> bool {
         let mut queue = lock(&self.queue);
-        self.has_left = queue.waiting.is_empty();
-        queue.threads -= usize::from(self.has_left);
-        self.has_left
+        self.has_exited = queue.waiting.is_empty();
+        queue.threads -= usize::from(self.has_exited);
+        self.has_exited
     }
 }
 
 impl<J> Drop for Jobs<J> {
     /// If the last thread panicked or never started, drops the waiting jobs so that their callers fail.
     fn drop(&mut self) {
-        if self.has_left {
+        if self.has_exited {
             return;
         }
         let mut queue = lock(&self.queue);
@@ -127,7 +127,7 @@ mod tests {
 
     use super::*;
 
-    /// Is told the size of its batch.
+    /// A job, which is called with the size of its batch.
     type Job = Box<dyn FnOnce(usize) + Send>;
 
     fn batcher() -> Batcher<Job> {

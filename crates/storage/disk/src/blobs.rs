@@ -1,5 +1,8 @@
 //! Implements `Cas` and `LocalCache` for one instance on the local disk. A file is checked before its blob is first
 //! served or reported as present.
+//!
+//! An entry is *checked* once this process has written its file or found it intact. An unchecked
+//! one needs a look at the file's size and modification time, and a hash if those are unexpected.
 
 use std::{
     fmt,
@@ -61,6 +64,9 @@ impl Cas for DiskCas {
             {
                 return Ok(slice(bytes));
             }
+            // A blob that may not be on the device yet has checksums, against which reads are
+            // verified. Get them before the pin: a failed sync in between discards them, but also
+            // makes the pin fail.
             let checksums = disk.write_out.checksums(&key);
             let Some(pin) = disk.pin(&key) else { continue };
             match disk.open_entry(key, checksums.clone()).await? {
@@ -213,24 +219,24 @@ impl DiskCas {
     ) -> Result<Vec<Digest>> {
         let disk = Arc::clone(&self.0.disk);
         let segment = self.0.segment().to_owned();
-        let (absent, doubtful) = blocking("looking for files", move || {
+        let (absent, needs_hash) = blocking("looking for files", move || {
             let mut absent = Vec::new();
-            let mut doubtful = Vec::new();
+            let mut needs_hash = Vec::new();
             for digest in unsure {
                 match disk.check_metadata(&segment, FileKind::Blob, digest) {
                     Ok(MetadataCheck::Good) => {}
-                    Ok(MetadataCheck::NeedsHash) => doubtful.push(digest),
+                    Ok(MetadataCheck::NeedsHash) => needs_hash.push(digest),
                     Ok(MetadataCheck::Absent) => absent.push(digest),
                     Err(error) => {
                         return Err(Error::unavailable(format!("looking for {digest}"), error));
                     }
                 }
             }
-            Ok((absent, doubtful))
+            Ok((absent, needs_hash))
         })
         .await?;
         missing.extend(absent);
-        Ok(doubtful)
+        Ok(needs_hash)
     }
 }
 

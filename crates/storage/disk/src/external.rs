@@ -127,16 +127,16 @@ impl ExternalEntry {
 
     /// Pins the entry until the returned guard is dropped. Returns `None` if it was evicted.
     pub fn pin(&self) -> Option<ExternalPin> {
-        let is_there = self.disk.index().pin_external(self.number);
-        is_there.then(|| ExternalPin { disk: Arc::clone(&self.disk), number: self.number })
+        let is_pinned = self.disk.index().pin_external(self.number);
+        is_pinned.then(|| ExternalPin { disk: Arc::clone(&self.disk), number: self.number })
     }
 }
 
 impl Drop for ExternalEntry {
     fn drop(&mut self) {
-        let left = self.disk.index().remove_external(self.number);
+        let removed = self.disk.index().remove_external(self.number);
         // The callback may own pins of this store, so it must be dropped outside the index lock.
-        drop(left);
+        drop(removed);
     }
 }
 
@@ -149,8 +149,8 @@ pub struct ExternalPin {
 
 impl Drop for ExternalPin {
     fn drop(&mut self) {
-        let left = self.disk.index().unpin_external(self.number);
-        drop(left);
+        let removed = self.disk.index().unpin_external(self.number);
+        drop(removed);
     }
 }
 

@@ -35,6 +35,7 @@ const MKDIR_ATTEMPTS: usize = 8;
 #[derive(Debug)]
 pub(super) struct Temporary {
     path: PathBuf,
+    /// False for a caller's file, which is never removed.
     is_ours: bool,
     is_placed: AtomicBool,
     /// The file, if it was not created under `path`.

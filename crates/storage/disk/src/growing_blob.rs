@@ -30,6 +30,7 @@ impl GrowingFile {
         let hash = disk.lanes.begin(key.digest, hashing);
         let upload = Upload::begin(disk, key.digest, hash, charge(size_bytes)).await?;
         let path = upload.temporary.path().to_owned();
+        // The bytes may not be on the device yet, so reads are verified against checksums.
         let checksums = Some(Arc::clone(&upload.unconfirmed.checksums));
         let guard = ReadGuard { path: path.clone(), pin: None, checksums };
         let opening = blocking("opening a file", move || {

@@ -1,4 +1,8 @@
 //! Checks reads of the files that the store returns to callers.
+//!
+//! A blob is *unconfirmed* until a `syncfs` has shown that it reached the device (`write_out.rs`).
+//! Until then the kernel could lose its pages unnoticed, so reads are compared with checksums kept
+//! in memory.
 
 use std::{fmt, fs::File, io, ops::Range, path::PathBuf, sync::Arc};
 

@@ -1,7 +1,9 @@
 //! Hashes concurrent uploads side by side, on processors where that is faster.
 //!
-//! An upload that starts while few others are open is hashed alone, by its writer. The others hand
-//! their pieces to a thread that keeps its lanes filled from a queue. Nothing waits for company.
+//! A *lane* is one of the `LANES` positions in a SIMD register; each lane hashes a different
+//! upload. An upload that starts while few others are open is hashed alone, by its writer. The
+//! others hand their pieces to a thread that keeps its lanes filled from a queue. That thread never
+//! waits for more uploads to fill a lane.
 
 use std::{io, sync::Arc};
 
@@ -21,6 +23,7 @@ const MIN_BLOB_BYTES: u64 = 32 << 10;
 /// How much of each upload is hashed before free lanes are filled again.
 const STEP_LEN: usize = 32 << 10;
 
+/// The cost of one job in the [`Batcher`], so that a full batch fills all lanes.
 const LANE_COST: usize = BATCH_COST / LANES;
 
 /// The hashing threads of a store.
@@ -161,6 +164,7 @@ mod tests {
     async fn concurrent_uploads_get_their_own_digests() {
         let lanes = Lanes::new();
         let upload = async |number: usize| {
+            // Uneven blob and piece sizes, so that the lanes run out of bytes at different times.
             let blob = data(number * 9_973);
             let pieces: Vec<_> =
                 blob.chunks(61 + number * 997).map(Bytes::copy_from_slice).collect();

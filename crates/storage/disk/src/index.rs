@@ -7,6 +7,10 @@
 //! value of a counter. A min-heap has one node per entry, whose stamp is updated only when the node
 //! reaches the top. A node that stays on top is therefore the least recently used. A pinned entry
 //! that reaches the top leaves the heap, and returns with its stamp when its last pin is released.
+//!
+//! The *snapshot* is the file in which the store saves its index of entries and their LRU order.
+//! The *startup scan* then lists the store's folder to find files that the snapshot lacks.
+//! *External entries* are files of other components that share the limit and the LRU order.
 
 mod ceiling;
 mod entry;
@@ -45,21 +49,26 @@ pub(super) struct Known {
 /// All entries of the store, and its space accounting.
 #[derive(Debug)]
 pub(super) struct Index {
+    /// The entries by slot number, in chunks of [`CHUNK_LEN`].
     entries: Vec<Box<[IndexEntry]>>,
+    /// The vacant slots.
     free: Vec<u32>,
+    /// Finds the slot of a key.
     table: HashTable<u32>,
+    /// The min-heap of `(stamp, slot)`.
     order: BinaryHeap<Reverse<(u64, u32)>>,
     hasher: DefaultHashBuilder,
+    /// The counter that stamps are taken from.
     clock: u64,
     limit_bytes: u64,
-    /// At least the limit; see [`Self::ceiling_bytes`].
+    /// The usage up to which reservations succeed. At least the limit; see [`Self::ceiling_bytes`].
     ceiling_bytes: u64,
     used_bytes: u64,
     reserved_bytes: u64,
     /// The size of the snapshot's entries that are not loaded yet.
     expected_bytes: u64,
     /// How many snapshot entries are loaded, which is also the stamp of the last one.
-    remembered: u64,
+    loaded_entries: u64,
     counts: [u64; FileKind::ALL.len()],
     /// How many entries each instance has, by its number.
     instance_counts: Vec<u32>,
@@ -110,7 +119,7 @@ impl Index {
             used_bytes: 0,
             reserved_bytes: 0,
             expected_bytes: 0,
-            remembered: 0,
+            loaded_entries: 0,
             counts: [0; FileKind::ALL.len()],
             instance_counts: Vec::new(),
             evictions: EvictionLog::default(),
@@ -259,9 +268,9 @@ impl Index {
     /// index is left unchanged.
     pub(super) fn insert_from_snapshot(&mut self, key: &Key, charged_bytes: u64) {
         self.expected_bytes = self.expected_bytes.saturating_sub(charged_bytes);
-        self.remembered += 1;
+        self.loaded_entries += 1;
         if self.find(key).is_none() {
-            let slot = self.insert_at(key, charged_bytes, false, self.remembered);
+            let slot = self.insert_at(key, charged_bytes, false, self.loaded_entries);
             self.entry_mut(slot.0).flags = 0;
         }
     }
@@ -273,6 +282,7 @@ impl Index {
 
     /// Returns a stamp between those of the snapshot's entries and all later uses.
     pub(super) fn opened(&mut self) -> u64 {
+        // Two stamps, because `adopt` ranks results one below blobs.
         self.clock += 2;
         self.clock
     }
@@ -334,6 +344,7 @@ impl Index {
             let mut top = self.order.peek_mut()?;
             let Reverse((stamp, slot)) = *top;
             let entry = &mut self.entries[slot as usize / CHUNK_LEN][slot as usize % CHUNK_LEN];
+            // The entry was used after its node was pushed: the node sinks to its current place.
             if entry.stamp != stamp {
                 *top = Reverse((entry.stamp, slot));
             } else if entry.pins > 0 {

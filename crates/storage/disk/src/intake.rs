@@ -119,8 +119,8 @@ impl Intake {
     }
 
     async fn flush(&mut self) -> Result<(), Error> {
-        let after = self.size_bytes();
-        while self.reservation.bytes() < after {
+        let total_bytes = self.size_bytes();
+        while self.reservation.bytes() < total_bytes {
             self.reservation.grow(RESERVATION_STEP_BYTES).await?;
         }
         let mut evictions = 0;
@@ -131,7 +131,7 @@ impl Intake {
             evictions += 1;
             self.disk.external_entries().evict(RESERVATION_STEP_BYTES).await?;
         }
-        self.written_bytes = after;
+        self.written_bytes = total_bytes;
         self.batch.clear();
         self.batch_bytes = 0;
         Ok(())
@@ -172,7 +172,7 @@ impl Intake {
     pub async fn finish(mut self) -> Result<Received, Error> {
         self.flush().await?;
         let Some(Writer { path, file, hashing }) = self.writer.take() else {
-            return Err(lost());
+            return Err(earlier_write_failed());
         };
         drop(file);
         let digest = hashing.digest.finish();
@@ -197,7 +197,7 @@ impl Intake {
         what: &'static str,
         work: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     ) -> Result<(), Error> {
-        let mut writer = self.writer.take().ok_or_else(lost)?;
+        let mut writer = self.writer.take().ok_or_else(earlier_write_failed)?;
         let (worked, writer) = blocking(what, move || Ok((work(&mut writer), writer))).await?;
         self.writer = Some(writer);
         worked.map_err(|error| scratch_error(what, self.batch_bytes as u64, error))
@@ -253,7 +253,7 @@ pub fn scratch_error(what: &str, size_bytes: u64, error: io::Error) -> Error {
     Error::Full { size_bytes, what }
 }
 
-fn lost() -> Error {
+fn earlier_write_failed() -> Error {
     Error::unavailable("writing a scratch file", io::Error::other("an earlier write has failed"))
 }
 

@@ -7,8 +7,14 @@
 //! ac/<instance>/<function>/<xx>/<hash>-<size>       results, by the digest of the action
 //! ac/<instance>%log/<function>/<xx>/<hash>-<size>   pages of logs, by a digest of their names
 //! ac/<instance>%asset/<function>/<xx>/<hash>-<size> records of remote assets, by a digest of their identifiers
-//! tmp/  trash/  scratch/  queue/
+//! tmp/                                              files that are being written
+//! scratch/                                          files of other components; emptied at startup
+//! trash/                                            tmp/ and scratch/ of earlier runs, until deleted
+//! queue/                                            pending write-backs
 //! ```
+//!
+//! `STATE` says how the last run ended, the time of `SYNCED` says up to when files are known to be
+//! on the device, and `snapshot` is the saved index. `<xx>` is the first byte of the hash.
 
 use std::{
     fmt::Write as _,

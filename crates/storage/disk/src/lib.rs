@@ -8,8 +8,10 @@
 //! - The folder stays within its limit, including temporary files and reservations.
 //! - Eviction follows LRU order and skips entries that are in use.
 //!
-//! To detect changes, the store gives all its files the same modification time. After a machine
-//! crash it picks a new random time, so that all older files are hashed once more.
+//! To detect changes, the store *seals* each verified file: it gives them all the same modification
+//! time, which any later write replaces. After a machine crash it picks a new random time, so that
+//! all older files are hashed once more. The index of entries is in memory; a *snapshot* file
+//! carries it over a restart.
 //!
 //! `layout` makes every path, `index` tracks entries and space, `state` opens the folder, `space`
 //! evicts, `writers` and `hashing` batch the work of concurrent writes, and `write_out` detects
@@ -125,6 +127,7 @@ pub struct Disk {
     /// See [`file::can_link_unnamed`].
     can_link_unnamed: bool,
     index: Mutex<Index>,
+    /// Maps the folder name of each instance to its ID in the index.
     segments: Segments,
     /// Whether the index covers all files. Until then, an index miss is checked on disk.
     complete: AtomicBool,
@@ -138,7 +141,9 @@ pub struct Disk {
     check_locks: [tokio::sync::Mutex<()>; LOCK_STRIPES],
     /// Makes the check and the write of `Records::put_if_absent` one step.
     conditional_write: Arc<tokio::sync::Mutex<()>>,
+    /// The threads that write small files in batches.
     writers: writers::Writers,
+    /// The threads that hash several uploads at once.
     lanes: hashing::Lanes,
     /// Held for one batch of evictions, until its files are gone even if the caller stops waiting.
     eviction: Arc<tokio::sync::Mutex<()>>,
@@ -146,8 +151,10 @@ pub struct Disk {
     small: small::SmallBlobs,
     results: Cache<(InstanceId, Digest), Arc<ActionResult>, ResultWeight>,
     counters: Counters,
+    /// Tracks which blobs the kernel has written to the device.
     write_out: write_out::WriteOut,
     problems: Mutex<health::Problems>,
+    /// Holds the `flock` that keeps other processes out of the folder.
     _lock: std::fs::File,
 }
 
@@ -209,6 +216,7 @@ struct ResultWeight;
 
 impl Weighter<(InstanceId, Digest), Arc<ActionResult>> for ResultWeight {
     fn weight(&self, _: &(InstanceId, Digest), result: &Arc<ActionResult>) -> u64 {
+        // An estimate of the memory that the decoded result and its cache entry take.
         256 + 2 * prost::Message::encoded_len(result.as_ref()) as u64
     }
 }
@@ -260,6 +268,8 @@ impl Disk {
             lanes: hashing::Lanes::new(),
             eviction: Arc::default(),
             eviction_wanted: Notify::new(),
+            // Small blobs get three quarters of the memory, results the rest. 5,000 is an estimate
+            // of the number of results, not a limit.
             small: small::SmallBlobs::new(memory_bytes / 4 * 3),
             results: Cache::with_weighter(5_000, memory_bytes / 4, ResultWeight),
             counters: Counters::default(),
@@ -361,12 +371,12 @@ impl Disk {
         self.closed.store(true, Ordering::Release);
         let disk = Arc::clone(self);
         blocking("closing the store", move || {
-            let whole = disk.is_complete();
+            let lists_all_files = disk.is_complete();
             // A partly loaded index must not overwrite the previous snapshot.
             let written = if disk.is_loaded() { disk.write_snapshot() } else { Ok(()) };
             disk.sync_for_close()
                 .and(written)
-                .and_then(|()| state::mark_clean(&disk.layout, disk.mtime, whole))
+                .and_then(|()| state::mark_clean(&disk.layout, disk.mtime, lists_all_files))
                 .map_err(|error| Error::unavailable("closing the store", error))
         })
         .await

@@ -3,6 +3,9 @@
 //!
 //! File systems limit the links per file (65,000 on ext4). A file at the limit is replaced by a
 //! copy, and existing links keep the old inode.
+//!
+//! A blob is *unconfirmed* until a `syncfs` has shown that it reached the device (`write_out.rs`).
+//! Until then it has checksums in memory.
 
 use std::{
     fmt,
@@ -122,7 +125,8 @@ impl Disk {
     fn copy_blocking(&self, from: &Key, to: &Key, reservation: Reservation) -> io::Result<bool> {
         let failures = self.write_out.failures();
         let known = self.write_out.checksums(from);
-        // A failure just before would have taken the checksums away.
+        // A failed sync discards the checksums and marks the entry as unchecked. So `None` above
+        // means "confirmed" only if the entry is still checked.
         if !self.index().find(from).is_some_and(|known| known.checked) {
             return Ok(false);
         }
@@ -154,8 +158,8 @@ impl Disk {
     fn replace_with_copy(&self, key: &Key) -> io::Result<()> {
         let path = self.path(key);
         // If the file has changed, the caller's next attempt checks it.
-        let Some((full, _)) = self.open_expected(key, &path)? else { return Ok(()) };
-        let copy = self.copy_of(full, key)?;
+        let Some((at_link_limit, _)) = self.open_expected(key, &path)? else { return Ok(()) };
+        let copy = self.copy_of(at_link_limit, key)?;
         // The copy replaces a confirmed file, so it has to be on the device first.
         let written = file::open(copy.path())?;
         written.sync_all()?;
@@ -196,7 +200,7 @@ impl Linkable {
             let what = format!("linking {} to {}", path.display(), to.display());
             Error::unavailable(what, error)
         };
-        let mut last = io::Error::from(io::ErrorKind::TooManyLinks);
+        let mut last_error = io::Error::from(io::ErrorKind::TooManyLinks);
         let mut was_replaced = false;
         for _ in 0..ATTEMPTS {
             match fs::symlink_metadata(&path) {
@@ -219,12 +223,12 @@ impl Linkable {
                 }
                 // A concurrent put replaced the file during the call. Retry under the path lock.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    (last, was_replaced) = (error, true);
+                    (last_error, was_replaced) = (error, true);
                 }
                 Err(error) => return Err(failed(error)),
             }
         }
-        Err(failed(last))
+        Err(failed(last_error))
     }
 }
 

@@ -4,6 +4,8 @@
 //! The snapshot's total size counts against the limit from the start. An entry that is written or
 //! read before the loader reaches it keeps its newer state, and counts twice until then. That can
 //! delay a write but cannot exceed the limit. Eviction starts only when loading has ended.
+//!
+//! The *snapshot* is the file in which the store saves its index of entries and their LRU order.
 
 use std::{
     io,
@@ -67,11 +69,11 @@ impl Disk {
     ) -> Loading {
         let disk = Arc::clone(self);
         let stop = stop.clone();
-        let taken_in = blocking("reading the snapshot", move || {
+        let loaded = blocking("reading the snapshot", move || {
             disk.load_snapshot_blocking(snapshot, &stop)
                 .map_err(|error| Error::unavailable("reading the snapshot", error))
         });
-        match taken_in.await {
+        match loaded.await {
             Ok(true) => {
                 // After a clean stop the snapshot lists every file, and later writes went through
                 // the index.

@@ -1,5 +1,8 @@
 //! Pins, opens and reads stored files. Data in the kernel's caches is read on the async thread,
 //! everything else on a blocking thread.
+//!
+//! An entry is *checked* once this process has written its file or found it intact. A file has
+//! `checksums` while it may not have reached the device (`write_out.rs`).
 
 use std::{
     fmt,
@@ -70,7 +73,7 @@ impl fmt::Debug for Pin {
 }
 
 impl Disk {
-    /// Pins an entry, if it is still there.
+    /// Pins an entry. Returns `None` if it is gone or unchecked.
     pub(super) fn pin(self: &Arc<Self>, key: &Key) -> Option<Pin> {
         let mut index = self.index();
         let slot = index.find(key).filter(|known| known.checked)?.slot;
@@ -86,7 +89,7 @@ impl Disk {
         checksums: Option<Arc<Checksums>>,
     ) -> Result<Opened> {
         let path = self.path(&key);
-        if let Some(opened) = self.open_now(&key, &path, checksums.as_deref()) {
+        if let Some(opened) = self.open_from_kernel_caches(&key, &path, checksums.as_deref()) {
             return Ok(opened);
         }
         let disk = Arc::clone(self);
@@ -100,7 +103,12 @@ impl Disk {
 
     /// Opens and reads from the kernel's caches only. Returns `None` if the blocking path is
     /// needed.
-    fn open_now(&self, key: &Key, path: &Path, checksums: Option<&Checksums>) -> Option<Opened> {
+    fn open_from_kernel_caches(
+        &self,
+        key: &Key,
+        path: &Path,
+        checksums: Option<&Checksums>,
+    ) -> Option<Opened> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let resolve = ResolveFlags::CACHED;
         let file = File::from(rustix::fs::openat2(CWD, path, flags, Mode::empty(), resolve).ok()?);

@@ -2,6 +2,8 @@
 //!
 //! A file holds a magic line, a checksum and the encoded `ActionResult`. The checksum also covers
 //! the instance and the action digest, and is verified whenever the file is read.
+//!
+//! A *segment* is the folder name of an instance; `%` is that of the empty instance name.
 
 use std::{
     fmt, fs,
@@ -145,6 +147,7 @@ impl NamespaceFolder {
         let key = self.0.key_to_write(FileKind::Result, action);
         let bytes = encode(self.0.segment(), action, &result);
         disk.write_file(action, bytes.len() as u64, move |disk, reservation| {
+            // Makes the closure own the lock, so that it is held as long as the write runs.
             let _lock = &lock;
             Ok(disk.write_result(&key, &bytes, Arc::clone(&result), reservation))
         })

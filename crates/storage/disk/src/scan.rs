@@ -1,6 +1,10 @@
 //! The background scan of the folder at startup, after the snapshot is loaded. It adds files that
 //! the snapshot lacks, checks the metadata of the others, and removes entries whose files are gone.
 //! The store serves requests meanwhile.
+//!
+//! The *snapshot* is the file in which the store saves its index of entries and their LRU order. A
+//! *leaf folder* is `<cas or ac>/<instance>/<function>/<first byte of the hash>`, and holds the
+//! files.
 
 use std::{fs, io, path::Path, path::PathBuf, sync::Arc};
 
@@ -64,12 +68,12 @@ impl Disk {
                 for function in self.list(&top.join(&instance)).await? {
                     let path = top.join(&instance).join(&function);
                     let Some(function) = Function::from_name(&function) else { continue };
-                    for fan in self.list(&path).await? {
+                    for hash_prefix in self.list(&path).await? {
                         if stop.is_requested() {
                             return Ok(false);
                         }
                         let disk = Arc::clone(self);
-                        let path = path.join(fan);
+                        let path = path.join(hash_prefix);
                         let leaf =
                             LeafFolder { folder, instance: instance.clone(), function, opened_at };
                         let scanned = blocking("walking", move || {

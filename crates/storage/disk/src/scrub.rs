@@ -1,5 +1,9 @@
 //! The scrubber: a background task that rehashes all blobs at a limited rate and drops damaged
 //! ones. Unchecked entries come first.
+//!
+//! An entry is *checked* once this process has written its file or found it intact. Each round
+//! makes two passes over the slots of the index: a fast one for the unchecked entries, then a slow
+//! one for the checked ones.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +34,7 @@ impl Disk {
                 [(true, bytes_per_second * UNCHECKED_SPEEDUP), (false, bytes_per_second)]
             {
                 let mut slot = 0;
-                let mut has_seen_all = self.is_complete();
+                let mut has_checked_all = self.is_complete();
                 while slot < self.index().slots() {
                     if stop.is_requested() {
                         return;
@@ -39,7 +43,7 @@ impl Disk {
                         Ok(bytes) => Duration::from_secs_f64(bytes as f64 / speed as f64),
                         Err(error) => {
                             tracing::warn!(%error, "Failed to scrub a file; the next pass tries again");
-                            has_seen_all = false;
+                            has_checked_all = false;
                             Duration::from_secs(1)
                         }
                     };
@@ -51,7 +55,8 @@ impl Disk {
                         return;
                     }
                 }
-                if unchecked_only && has_seen_all {
+                if unchecked_only && has_checked_all {
+                    // No file is left that the previous process may have failed to sync.
                     self.write_out.clear_inherited();
                 }
             }

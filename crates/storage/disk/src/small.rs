@@ -32,6 +32,7 @@ struct Weight;
 
 impl Weighter<Key, Bytes> for Weight {
     fn weight(&self, _: &Key, bytes: &Bytes) -> u64 {
+        // 160 bytes are an estimate for the key and the cache's own record.
         160 + bytes.len() as u64
     }
 }

@@ -7,6 +7,8 @@
 //! another version is ignored.
 //!
 //! The file is streamed through a buffer, never held in memory whole.
+//!
+//! The *charged bytes* of an entry are its file's size rounded up to whole blocks.
 
 use std::{
     fs::{self, File},
@@ -87,8 +89,8 @@ impl Snapshot {
         let mut footer = [0; FOOTER_LEN];
         file.read_exact_at(&mut footer, body_len)?;
         let mut footer = footer.as_slice();
-        let entries = number(&mut footer)?;
-        let charged_bytes = number(&mut footer)?;
+        let entries = read_array(&mut footer)?;
+        let charged_bytes = read_array(&mut footer)?;
         let entries = u64::from_le_bytes(entries);
         let charged_bytes = u64::from_le_bytes(charged_bytes);
         // The count sizes allocations before the checksum is verified, so bound it by the file's
@@ -130,10 +132,10 @@ impl Snapshot {
         if magic != MAGIC {
             return Err(damaged());
         }
-        let count = u32::from_le_bytes(number(&mut body)?);
+        let count = u32::from_le_bytes(read_array(&mut body)?);
         let mut instances = Vec::new();
         for _ in 0..count {
-            let mut name = vec![0; usize::from(u16::from_le_bytes(number(&mut body)?))];
+            let mut name = vec![0; usize::from(u16::from_le_bytes(read_array(&mut body)?))];
             body.read_exact(&mut name)?;
             let name = std::str::from_utf8(&name).map_err(|_| damaged())?;
             instances.push((name.to_owned(), None));
@@ -170,14 +172,14 @@ impl Entries<'_> {
 
     fn entry(&mut self) -> io::Result<(Key, u64)> {
         let body = &mut self.body;
-        let [kind, function] = number(body)?;
+        let [kind, function] = read_array(body)?;
         let kind = *FileKind::ALL.get(usize::from(kind)).ok_or_else(damaged)?;
         let function = *FUNCTIONS.get(usize::from(function)).ok_or_else(damaged)?;
-        let instance = u32::from_le_bytes(number(body)?) as usize;
+        let instance = u32::from_le_bytes(read_array(body)?) as usize;
         let (name, id) = self.instances.get_mut(instance).ok_or_else(damaged)?;
         let instance = *id.get_or_insert_with(|| self.segments.intern(name));
-        let size_bytes = u64::from_le_bytes(number(body)?);
-        let charged_bytes = u64::from_le_bytes(number(body)?);
+        let size_bytes = u64::from_le_bytes(read_array(body)?);
+        let charged_bytes = u64::from_le_bytes(read_array(body)?);
         let mut hash = [0; 64];
         let hash = &mut hash[..function.hash_len()];
         body.read_exact(hash)?;
@@ -186,7 +188,7 @@ impl Entries<'_> {
     }
 }
 
-fn number<const LEN: usize>(from: &mut impl Read) -> io::Result<[u8; LEN]> {
+fn read_array<const LEN: usize>(from: &mut impl Read) -> io::Result<[u8; LEN]> {
     let mut bytes = [0; LEN];
     from.read_exact(&mut bytes)?;
     Ok(bytes)
@@ -269,7 +271,7 @@ impl Disk {
         fs::rename(&new, &path)
     }
 
-    /// The slots of all entries, the one used least recently first.
+    /// The stamp (time of last use) and slot of each entry, least recently used first.
     fn lru_order(&self) -> Vec<(u64, u32)> {
         let slots = self.index().slots();
         let mut order = Vec::with_capacity(slots as usize);

@@ -137,6 +137,7 @@ impl Disk {
         }
         self.loaded().await?;
         loop {
+            // The ceiling is the limit, except while a store is still above a lowered limit.
             let ceiling_bytes = self.index().ceiling_bytes();
             let evicted = self.evict_batch(ceiling_bytes - bytes).await?;
             if self.index().reserve(bytes) {
@@ -248,8 +249,8 @@ impl Disk {
         let path = self.path(key);
         let _path_lock = self.path_lock(key.digest);
         // If the entry was stored again meanwhile, the file at this path is the new one.
-        let is_back = self.index().find(key).is_some();
-        let removed = if is_back { Ok(()) } else { fs::remove_file(&path) };
+        let was_stored_again = self.index().find(key).is_some();
+        let removed = if was_stored_again { Ok(()) } else { fs::remove_file(&path) };
         match removed {
             Err(error) if !is_absent(&error) => {
                 tracing::error!(path = %path.display(), %error, "Failed to delete an evicted file; it still takes space. Check that --cache_dir is writable");
@@ -281,7 +282,7 @@ impl Disk {
                 () = stop.requested() => return,
                 () = self.eviction_wanted.notified() => {}
             }
-            let target = self.headroom(STOP_AT);
+            let target = self.usage_with_headroom(STOP_AT);
             match self.evict_batch(target).await {
                 Ok(Evicted::Less) => self.eviction_wanted.notify_one(),
                 Ok(Evicted::Enough | Evicted::Nothing) => {}
@@ -294,7 +295,7 @@ impl Disk {
 
     /// Wakes background eviction if free space is low.
     pub(super) fn wake_eviction(&self) {
-        let target = self.headroom(START_BELOW);
+        let target = self.usage_with_headroom(START_BELOW);
         if self.index().taken_bytes() > target {
             self.eviction_wanted.notify_one();
         }
@@ -302,8 +303,10 @@ impl Disk {
 
     /// The usage at which `1/part` of the limit is free, with the free space capped for large
     /// stores.
-    fn headroom(&self, part: u64) -> u64 {
+    fn usage_with_headroom(&self, part: u64) -> u64 {
         let limit = self.settings.limit_bytes;
+        // 20 is `STOP_AT`: the cap is `MAX_HEADROOM_BYTES` where eviction stops, and half of that
+        // where it starts.
         limit - (limit / part).min(MAX_HEADROOM_BYTES * 20 / part)
     }
 }

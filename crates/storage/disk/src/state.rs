@@ -1,5 +1,14 @@
 //! Opens the store's folder for `Disk::open`: checks its version, locks it against other processes,
 //! and determines how the previous run ended.
+//!
+//! The store marks every verified file by giving it one agreed modification time, `mtime`, and
+//! trusts such a file without hashing it. The file `STATE` records that time, the kernel's boot ID
+//! and whether the run stopped cleanly. The next run keeps the time after a clean stop, or within
+//! the same boot, where the page cache still has every write. Otherwise the machine may have
+//! crashed and lost data, so the run picks a new time and every older file is hashed before its
+//! next use.
+//!
+//! The *snapshot* is the file in which the store saves its index of entries and their LRU order.
 
 use std::{
     fs::{self, File},
@@ -59,6 +68,7 @@ pub enum OpenError {
 pub(super) struct Folder {
     pub(super) layout: Layout,
     pub(super) lock: File,
+    /// Tracks which files the kernel has written to the device.
     pub(super) write_out: WriteOut,
     /// The modification time of files that need not be hashed again.
     pub(super) mtime: i64,
@@ -72,46 +82,49 @@ impl Folder {
     /// Opens or creates the folder, locks it, and moves the previous run's temporary files to the
     /// trash.
     pub(super) fn open(dir: &Path) -> Result<Self, OpenError> {
-        let at = |what, path: &Path| {
+        let io_error = |what, path: &Path| {
             let path = path.to_owned();
             move |source: io::Error| OpenError::Io { what, path, source }
         };
-        fs::create_dir_all(dir).map_err(at("make", dir))?;
-        let dir = &dir.canonicalize().map_err(at("find", dir))?;
+        fs::create_dir_all(dir).map_err(io_error("make", dir))?;
+        let dir = &dir.canonicalize().map_err(io_error("find", dir))?;
         let layout = Layout::new(dir.clone());
-        check_version(&layout, false)?;
+        // Checked before the lock file is created, so that a foreign folder stays untouched.
+        check_version(&layout, /* may_write */ false)?;
         let path = layout.lock();
-        let lock = File::create(&path).map_err(at("make", &path))?;
+        let lock = File::create(&path).map_err(io_error("make", &path))?;
         match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(rustix::io::Errno::WOULDBLOCK) => return Err(OpenError::InUse(dir.clone())),
-            Err(error) => return Err(at("lock", &path)(error.into())),
+            Err(error) => return Err(io_error("lock", &path)(error.into())),
         }
         let is_new = matches!(layout.version().try_exists(), Ok(false));
-        check_version(&layout, true)?;
+        check_version(&layout, /* may_write */ true)?;
         free_space_for_start(&layout.blobs());
         for folder in [layout.tmp(), layout.scratch()] {
-            set_aside(&layout, &folder).map_err(at("empty", &folder))?;
+            move_to_trash(&layout, &folder).map_err(io_error("empty", &folder))?;
         }
         for number in 0..TMP_FOLDERS {
             let path = layout.tmp_folder(number);
-            fs::create_dir(&path).map_err(at("make", &path))?;
+            fs::create_dir(&path).map_err(io_error("make", &path))?;
         }
-        // Before the state, whose write also syncs the folder.
-        let write_out = WriteOut::open(&layout).map_err(at("open", &layout.synced()))?;
+        // This may create the file `SYNCED`. It comes before the write of `STATE`, which syncs the
+        // folder and so makes the new file durable too.
+        let write_out = WriteOut::open(&layout).map_err(io_error("open", &layout.synced()))?;
         let path = layout.state();
         let last = State::read(&path);
         let boot = boot_id();
         let mtime = match &last {
             Some(last) if last.clean || boot.is_some() && last.boot == boot => last.mtime,
-            // Until its first machine crash, a store need not hash former inputs after a restart.
+            // Files that were linked as action inputs get this time. A new store adopts it, so that
+            // those files still count as verified after a restart.
             None if is_new => INPUT_MTIME_SECONDS,
             _ => new_mtime(),
         };
         let was_clean = last.is_some_and(|last| last.clean && last.whole && last.mtime == mtime);
         let state = State { mtime, boot, clean: false, whole: false };
-        state.write(&path).map_err(at("write", &path))?;
-        let device = dir.metadata().map_err(at("find", dir))?.dev();
+        state.write(&path).map_err(io_error("write", &path))?;
+        let device = dir.metadata().map_err(io_error("find", dir))?.dev();
         Ok(Self { layout, lock, write_out, mtime, device, was_clean })
     }
 }
@@ -126,7 +139,8 @@ pub(super) fn mark_clean(layout: &Layout, mtime: i64, whole: bool) -> io::Result
 /// version file in an empty one.
 fn check_version(layout: &Layout, may_write: bool) -> Result<(), OpenError> {
     let path = layout.version();
-    let other = |found: String| Err(OpenError::Version { folder: layout.root().to_owned(), found });
+    let wrong_version =
+        |found: String| Err(OpenError::Version { folder: layout.root().to_owned(), found });
     let io = |what| {
         let path = path.clone();
         move |source| OpenError::Io { what, path, source }
@@ -135,7 +149,7 @@ fn check_version(layout: &Layout, may_write: bool) -> Result<(), OpenError> {
         Ok(found) if found == VERSION.as_bytes() => Ok(()),
         Ok(found) => {
             let found = String::from_utf8_lossy(&found[..found.len().min(100)]);
-            other(format!("version {:?}", found.trim_end()))
+            wrong_version(format!("version {:?}", found.trim_end()))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let mut names = fs::read_dir(layout.root()).map_err(io("list the folder of"))?;
@@ -144,7 +158,9 @@ fn check_version(layout: &Layout, may_write: bool) -> Result<(), OpenError> {
             let ours = ["lost+found", "LOCK", "VERSION.new"];
             let is_ours = |name: &std::ffi::OsStr| ours.iter().any(|ours| name == *ours);
             match names.find_map(|entry| entry.ok().filter(|entry| !is_ours(&entry.file_name()))) {
-                Some(entry) => other(format!("{:?} and no version file", entry.file_name())),
+                Some(entry) => {
+                    wrong_version(format!("{:?} and no version file", entry.file_name()))
+                }
                 None if may_write => write_durably(&path, VERSION.as_bytes()).map_err(io("write")),
                 None => Ok(()),
             }
@@ -156,9 +172,13 @@ fn check_version(layout: &Layout, may_write: bool) -> Result<(), OpenError> {
 /// The content of the `STATE` file.
 #[derive(Debug, PartialEq, Eq)]
 struct State {
+    /// The modification time that marks verified files, in seconds since 1970.
     mtime: i64,
+    /// The kernel's boot ID during the run that wrote the file.
     boot: Option<String>,
+    /// Whether that run synced all files and stopped. False while it runs.
     clean: bool,
+    /// Whether the snapshot that it left lists every file.
     whole: bool,
 }
 
@@ -197,7 +217,7 @@ pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Moves a folder into the trash, which is emptied in the background, and recreates it empty.
-fn set_aside(layout: &Layout, folder: &Path) -> io::Result<()> {
+fn move_to_trash(layout: &Layout, folder: &Path) -> io::Result<()> {
     let trash = layout.trash();
     fs::create_dir_all(&trash)?;
     if folder.exists() {
@@ -220,14 +240,14 @@ pub(super) fn empty_trash(layout: &Layout) -> io::Result<()> {
 fn remove(folder: &Path) -> io::Result<()> {
     match fs::remove_dir_all(folder) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            permit(folder)?;
+            grant_owner_access(folder)?;
             fs::remove_dir_all(folder)
         }
         removed => removed,
     }
 }
 
-fn permit(folder: &Path) -> io::Result<()> {
+fn grant_owner_access(folder: &Path) -> io::Result<()> {
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;

@@ -45,6 +45,7 @@ impl Cas for Synced<dyn Cas> {
         let failures = disk.write_out.failures();
         let missing = self.store.find_missing(digests).await?;
         let mut keys = digests.iter().filter_map(|digest| self.view.key(FileKind::Blob, *digest));
+        // So sync first if any of the blobs may not be on the device yet.
         if keys.any(|key| disk.write_out.may_be_unconfirmed(&key)) {
             disk.sync().await?;
         }

@@ -26,7 +26,8 @@ struct Store {
 }
 
 impl Store {
-    async fn grow(
+    /// Begins a blob that can be read while it is written.
+    async fn begin_growing_blob(
         &self,
         instance: &InstanceName,
         digest: Digest,
@@ -66,6 +67,7 @@ impl Store {
         self.disk.action_cache(&InstanceName::default())
     }
 
+    /// Stores a new blob of `len` random bytes.
     async fn put(&self, len: usize) -> Digest {
         let bytes = conformance::data(len);
         let digest = Digest::of(Function::Sha256, &bytes);
@@ -73,11 +75,12 @@ impl Store {
         digest
     }
 
-    async fn is_there(&self, digest: Digest) -> bool {
+    async fn is_present(&self, digest: Digest) -> bool {
         self.cas().find_missing(&[digest]).await.unwrap().is_empty()
     }
 
-    async fn reads(&self, digest: Digest) -> bool {
+    /// Reads a blob. Returns false if it is missing, and panics on wrong bytes or a fault.
+    async fn is_readable(&self, digest: Digest) -> bool {
         match self.cas().get_bytes(digest, u64::MAX).await {
             Ok(bytes) => {
                 assert_eq!(
@@ -95,11 +98,13 @@ impl Store {
         }
     }
 
+    /// The file of an entry in the default instance, whose folder is `%`.
     fn path(&self, kind: FileKind, digest: Digest) -> PathBuf {
         self.disk.layout.entry("%", kind, digest)
     }
 
-    async fn until_complete(&self) {
+    /// Waits until the index covers all files in the folder.
+    async fn until_index_complete(&self) {
         until(|| self.disk.is_complete()).await;
     }
 
@@ -114,10 +119,10 @@ impl Store {
     }
 }
 
-async fn until(mut is_so: impl FnMut() -> bool) {
+async fn until(mut condition: impl FnMut() -> bool) {
     let limit = Duration::from_secs(60);
     let waiting = async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -133,7 +138,7 @@ fn pretend_another_boot(dir: &Path) {
 }
 
 /// Changes a file's bytes but neither its size nor its times.
-fn change_unseen(path: &Path) {
+fn corrupt_keeping_metadata(path: &Path) {
     let before = fs::metadata(path).unwrap();
     fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
     let mut bytes = fs::read(path).unwrap();
@@ -153,6 +158,7 @@ fn temporary_files(store: &Store) -> usize {
     folders.map(|folder| fs::read_dir(folder.unwrap().path()).unwrap().count()).sum()
 }
 
+/// A tiny blob, the largest that is returned as bytes, and one that is returned as a file.
 const LENS: [usize; 3] = [100, 64 << 10, 2 << 20];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -197,7 +203,7 @@ async fn a_written_blob_replaces_a_stray_file_with_or_without_a_temporary_name()
 async fn an_instance_costs_nothing_before_it_is_written_to() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);
-    store.until_complete().await;
+    store.until_index_complete().await;
     let digest = Digest::of(Function::Sha256, b"x");
     for number in 0..100 {
         let name = format!("made/up/{number}").parse().unwrap();
@@ -306,24 +312,25 @@ async fn damage_is_noticed_at_the_next_read() {
             fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
             damage(&path);
             damaged += 1;
-            assert!(!store.reads(digest).await, "{len} bytes");
-            assert!(!store.is_there(digest).await);
+            assert!(!store.is_readable(digest).await, "{len} bytes");
+            assert!(!store.is_present(digest).await);
             assert!(fs::symlink_metadata(&path).is_err());
             assert_eq!(store.disk.stats().damaged, damaged);
         }
         let digest = store.put(len).await;
         fs::remove_file(store.path(FileKind::Blob, digest)).unwrap();
-        assert!(!store.reads(digest).await);
-        assert!(!store.is_there(digest).await);
+        assert!(!store.is_readable(digest).await);
+        assert!(!store.is_present(digest).await);
         // A new modification time with unchanged content.
         let digest = store.put(len).await;
         let file = fs::File::open(store.path(FileKind::Blob, digest)).unwrap();
         file.set_modified(std::time::SystemTime::now()).unwrap();
-        assert!(store.reads(digest).await);
+        assert!(store.is_readable(digest).await);
         assert!(file::is_sealed(&file.metadata().unwrap(), len as u64, store.disk.mtime));
     }
     assert_eq!(
         store.disk.stats().taken_bytes,
+        // Of each length, only the blob with the new modification time is left.
         LENS.map(|len| index::charge(len as u64)).iter().sum::<u64>()
     );
 }
@@ -336,7 +343,7 @@ async fn a_damaged_result_is_dropped() {
     let action = Digest::of(Function::Sha256, b"action");
     store.results().put(action, ActionResult::default()).await.unwrap();
     assert!(store.results().get(action).await.unwrap().is_some());
-    change_unseen(&store.path(FileKind::Result, action));
+    corrupt_keeping_metadata(&store.path(FileKind::Result, action));
     assert!(store.results().get(action).await.unwrap().is_none());
     assert_eq!(store.disk.stats().damaged, 1);
     assert_eq!(store.disk.stats().results, 0);
@@ -349,12 +356,12 @@ async fn scrubber_finds_damage_that_metadata_does_not_show() {
     let store = Store::open(dir.path(), 1 << 30);
     let good = store.put(2 << 20).await;
     let bad = store.put(2 << 20).await;
-    change_unseen(&store.path(FileKind::Blob, bad));
+    corrupt_keeping_metadata(&store.path(FileKind::Blob, bad));
     store.close().await;
     let store = Store::open_with(DiskSettings { scrub_bytes_per_second: 1 << 30, ..settings });
     until(|| store.disk.stats().damaged == 1).await;
-    assert!(store.is_there(good).await);
-    assert!(!store.is_there(bad).await);
+    assert!(store.is_present(good).await);
+    assert!(!store.is_present(bad).await);
     store.close().await;
 
     let store = Store::open(dir.path(), 1 << 30);
@@ -362,9 +369,9 @@ async fn scrubber_finds_damage_that_metadata_does_not_show() {
     fs::remove_file(store.path(FileKind::Blob, gone)).unwrap();
     let slots = store.disk.index().slots();
     for slot in 0..slots {
-        store.disk.scrub_slot(slot, false).await.unwrap();
+        store.disk.scrub_slot(slot, /* unchecked_only */ false).await.unwrap();
     }
-    assert!(!store.is_there(gone).await);
+    assert!(!store.is_present(gone).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -390,7 +397,7 @@ async fn scan_skips_foreign_files() {
     fs::write(folder.join("notes"), "").unwrap();
     store.kill().await;
     let store = Store::open(dir.path(), 1 << 30);
-    store.until_complete().await;
+    store.until_index_complete().await;
     assert_eq!(store.disk.stats().blobs, 1);
-    assert!(store.is_there(there).await);
+    assert!(store.is_present(there).await);
 }

@@ -1,6 +1,11 @@
 //! Checks files that may have changed, for reads, the startup scan and the scrubber. It compares
 //! size and modification time first, hashes the file if those are not conclusive, and drops damaged
 //! entries.
+//!
+//! A file is *sealed* when it has the store's modification time, which marks it as verified. An
+//! entry is *checked* once this process has written its file or found it intact. A file is
+//! *suspect* if a failed or missing sync means that it may not have reached the device; it is then
+//! hashed whatever its metadata says.
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, sync::Arc, sync::atomic::Ordering};
 

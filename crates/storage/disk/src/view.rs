@@ -1,5 +1,8 @@
-//! Maps an instance to its folder and index keys, for `blobs`, `results` and `links`. An instance
+//! Maps an instance to its folder and index keys, for `blobs`, `records` and `links`. An instance
 //! gets no folder or ID before its first write.
+//!
+//! A *segment* is an instance's folder name: the instance name, escaped to one path component. An
+//! entry is *checked* once this process has written its file or found it intact.
 
 use std::{
     collections::HashMap,
@@ -108,12 +111,12 @@ impl View {
     /// Finds an intact entry and marks it as used. Checks the file if the entry is unchecked. While
     /// the index is incomplete, an index miss is checked on disk.
     pub(super) async fn find(&self, kind: FileKind, digest: Digest) -> Result<Option<Key>> {
-        self.look_up(kind, digest, false).await
+        self.look_up(kind, digest, /* is_read */ false).await
     }
 
     /// Like [`Self::find`], and counts the entry as read.
     pub(super) async fn find_to_read(&self, kind: FileKind, digest: Digest) -> Result<Option<Key>> {
-        self.look_up(kind, digest, true).await
+        self.look_up(kind, digest, /* is_read */ true).await
     }
 
     async fn look_up(&self, kind: FileKind, digest: Digest, is_read: bool) -> Result<Option<Key>> {
@@ -139,7 +142,7 @@ impl View {
         let found = blocking("looking for a file", move || match path.symlink_metadata() {
             Ok(_) => Ok(true),
             Err(error) if is_absent(&error) => Ok(false),
-            // The check drops it.
+            // Counts as found, so that the check below drops the damaged file.
             Err(error) if is_damage(&error) => Ok(true),
             Err(error) => Err(Error::unavailable(format!("looking for {}", path.display()), error)),
         });

@@ -1,5 +1,9 @@
 //! Stores blobs from memory, streams and files. Data is hashed and written to a temporary file,
 //! which is renamed into place only if the digest matches.
+//!
+//! Before the rename a file is *sealed*: it gets the store's modification time, which marks it as
+//! verified. A blob is *unconfirmed* until a `syncfs` has shown that it reached the device
+//! (`write_out.rs`).
 
 use std::{
     fs,
@@ -154,7 +158,8 @@ impl Disk {
         then();
         drop(path_lock);
         self.schedule_sync();
-        // A failure that was reported while the file was being written is not reported again.
+        // If a sync failed while this file was being written, the file may have lost data, and no
+        // later sync reports that. So hash it now.
         if unconfirmed.is_some_and(|file| file.failures != self.write_out.failures()) {
             self.mark_unchecked(key);
             if !self.check_blocking(key)? {
@@ -218,7 +223,7 @@ impl Disk {
         let mut received_bytes = 0;
         let mut gathered = Gathered::default();
         while let Some(piece) = stream.next().await {
-            let piece = piece.map_err(|feed| feed.into_error(digest))?;
+            let piece = piece.map_err(|error| error.into_error(digest))?;
             received_bytes += piece.len() as u64;
             if received_bytes > digest.size_bytes() {
                 let found = format!("more than {} bytes", digest.size_bytes());
@@ -341,7 +346,8 @@ impl Disk {
         if is_movable && super::input::remove_attributes(&from).is_ok() {
             file::seal(&from, key.kind, self.mtime)?;
             let temporary = Temporary::adopt(hashed.path());
-            // Written at an unknown time, so any failure so far may have hit it.
+            // The file was written at an unknown time, so any failed sync so far may have hit it.
+            // `failures: 0` makes `commit` hash it if there was one.
             let checksums = Arc::new(Checksums::of_file(&from, size_bytes)?);
             let unconfirmed = Unconfirmed { checksums, failures: 0 };
             self.commit(key, size_bytes, &temporary, Some(unconfirmed), reservation, || {})?;
@@ -386,19 +392,19 @@ impl Gathered {
         if piece.len() < SMALL_PIECE_BYTES {
             self.small.extend_from_slice(&piece);
         } else {
-            self.put_together();
+            self.flush_small_pieces();
             self.pieces.push(piece);
         }
     }
 
     /// Takes the buffered pieces, in order. None of them is empty.
     fn take(&mut self) -> Vec<Bytes> {
-        self.put_together();
+        self.flush_small_pieces();
         self.len_bytes = 0;
         std::mem::take(&mut self.pieces)
     }
 
-    fn put_together(&mut self) {
+    fn flush_small_pieces(&mut self) {
         if !self.small.is_empty() {
             self.pieces.push(std::mem::take(&mut self.small).freeze());
         }

@@ -6,6 +6,9 @@
 //!
 //! The modification time of the file `SYNCED` carries this over a restart: files changed after that time are suspect
 //! in the next process. The time stops advancing at the first failure, and a clean stop removes the file.
+//!
+//! *Write-out* is the kernel's copying of written pages to the device. A *round* is one call of
+//! `syncfs`; rounds are numbered from 1. The *mark* is the file `SYNCED`.
 
 use std::{
     collections::HashMap,
@@ -43,6 +46,7 @@ pub(super) struct WriteOut {
     finished: Mutex<u64>,
     /// A copy of `finished` on which async callers queue, so that they occupy only one blocking thread.
     queue: tokio::sync::Mutex<u64>,
+    /// Wakes the task that syncs after writes.
     written: Notify,
 }
 
@@ -52,6 +56,7 @@ struct Ledger {
     unconfirmed: HashMap<Key, (u64, Arc<Checksums>)>,
     /// The number of the last round of `syncfs` that started.
     started: u64,
+    /// Whether any round of this process has succeeded.
     has_synced: bool,
     failures: u64,
     /// The previous process did not confirm files changed from this time on, in seconds since 1970.
@@ -199,6 +204,7 @@ impl Disk {
     /// If any write-out failed since the store was opened. Metadata may have been lost too, which shows only
     /// after the file system is mounted again.
     pub(super) fn sync_for_close(&self) -> io::Result<()> {
+        // No finished round has this number, so a new one always runs.
         self.sync_round(u64::MAX);
         let ledger = self.write_out.ledger();
         if ledger.failures > 0 {

@@ -1,8 +1,8 @@
 //! Writes whole files, the small ones in batches.
 //!
 //! A write first goes through a [`Batcher`], where it neither evicts nor retries. If it finds no
-//! space there, it and all later writes take turns until it has ended, so that they do not take the
-//! space that was freed for it.
+//! space there, it runs again alone, under a permit. Until it has ended, later writes also skip the
+//! batch and queue for permits, so that they do not take the space that was freed for it.
 
 use std::{
     io,
@@ -51,7 +51,8 @@ struct Job {
 /// What became of a job in its batch.
 enum Tried {
     Ended(Result<()>),
-    /// The store had no free space, or the file system returned this error.
+    /// The store had no free space (`None`), or the file system returned this error. The `Arc` is a
+    /// clone of `Writers::failed`.
     Failed(Option<io::Error>, Arc<()>),
     /// Another write has failed and goes first.
     Skipped,

@@ -2,6 +2,9 @@
 //!
 //! The worker registers action output here. A read is served from the live file, else from the
 //! finished blob, else from the journal.
+//!
+//! A finished log is a CAS blob, and a *page* is a record that maps log IDs to such blobs. The
+//! *journal* saves the new bytes of live logs every second, so that they outlive the node.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -59,8 +62,10 @@ pub struct LocalLogs {
     pub(super) instances: Arc<Instances>,
     pub(super) index: LogIndex,
     pub(super) external_entries: Arc<dyn ExternalEntries>,
+    /// The number and size of the open logs that clients write.
     pub(super) written: Arc<Totals>,
     journal: Arc<Journal>,
+    /// Requested when the node begins to shut down.
     leaving: Stop,
     table: Mutex<LogTable>,
 }
@@ -226,8 +231,11 @@ impl LocalLogs {
             let outcome = self.journal.write_entry(live.into_iter().collect()).await;
             let took = begun.elapsed();
             pause = match outcome {
+                // More data is waiting.
                 Ok(true) => Duration::ZERO,
                 _ => {
+                    // Leaves time within `JOURNAL_WITHIN` for a new log to reach `MIN_LOG_AGE`, and
+                    // for two writes: the one that just missed a byte and the one that saves it.
                     JOURNAL_WITHIN.saturating_sub(MIN_LOG_AGE + took + took).max(MIN_JOURNAL_PERIOD)
                 }
             };
@@ -239,19 +247,22 @@ impl LocalLogs {
             }
             is_failing = outcome.is_err();
         }
-        while let Ok(true) = self.journal.write_entry(self.open()).await {}
+        while let Ok(true) = self.journal.write_entry(self.client_logs()).await {}
     }
 
     /// The live client-written logs.
-    fn open(&self) -> Vec<(LogResource, Arc<LiveLog>)> {
-        self.written_if(|_| true)
+    fn client_logs(&self) -> Vec<(LogResource, Arc<LiveLog>)> {
+        self.client_logs_where(|_| true)
     }
 
     pub(super) fn abandoned(&self) -> Vec<(LogResource, Arc<LiveLog>)> {
-        self.written_if(Writer::is_abandoned)
+        self.client_logs_where(Writer::is_abandoned)
     }
 
-    fn written_if(&self, condition: impl Fn(&Writer) -> bool) -> Vec<(LogResource, Arc<LiveLog>)> {
+    fn client_logs_where(
+        &self,
+        condition: impl Fn(&Writer) -> bool,
+    ) -> Vec<(LogResource, Arc<LiveLog>)> {
         let table = self.table();
         let wanted = |live: &LiveLog| live.writer.as_ref().is_some_and(&condition);
         let wanted = table.live.iter().filter(|(_, live)| wanted(live));

@@ -1,4 +1,7 @@
 //! Tests of `LocalLogs`: the output of actions, and logs that clients write.
+//!
+//! A finished log is a CAS blob, and a *page* is a record that maps log IDs to such blobs. The
+//! *journal* saves the new bytes of live logs every second, so that they outlive the node.
 
 use std::{
     io::Write as _,
@@ -30,11 +33,11 @@ struct Rig {
 
 impl Rig {
     fn start() -> Self {
-        Self::start_over(|cas| cas)
+        Self::start_with_cas(|cas| cas)
     }
 
     /// Starts a rig whose CAS is wrapped by `wrap`.
-    fn start_over(wrap: fn(Arc<dyn Cas>) -> Arc<dyn Cas>) -> Self {
+    fn start_with_cas(wrap: fn(Arc<dyn Cas>) -> Arc<dyn Cas>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let group = TaskGroup::new("logs");
         let disk =
@@ -72,6 +75,7 @@ impl Rig {
         JournalFolder::start(folder, self.disk.external_entries(), &self.group).unwrap()
     }
 
+    /// Creates an empty file.
     fn file(&self, name: &str) -> std::path::PathBuf {
         let path = self.folder.path().join(name);
         std::fs::write(&path, "").unwrap();
@@ -79,7 +83,7 @@ impl Rig {
     }
 }
 
-async fn all(bytes: LogBytes) -> Result<Vec<u8>, LogError> {
+async fn read_all(bytes: LogBytes) -> Result<Vec<u8>, LogError> {
     bytes
         .try_fold(Vec::new(), |mut all, piece| async move {
             all.extend_from_slice(&piece);
@@ -88,6 +92,7 @@ async fn all(bytes: LogBytes) -> Result<Vec<u8>, LogError> {
         .await
 }
 
+/// The name of a log in the default instance. `number` identifies the action's attempt.
 fn log(host: bbb_reapi::LogHost, number: u128, channel: bbb_reapi::Channel) -> LogResource {
     let id = bbb_reapi::LogId { host, number, channel };
     LogResource { instance: InstanceName::default(), id }
@@ -116,22 +121,22 @@ async fn action_log_streams_live_and_is_later_readable_through_another_node() {
     rig.instances.get(&InstanceName::default()).cas.put(digest, hashed.into()).await.unwrap();
     actions.end(digest, Digest::empty(Function::Sha256));
     assert!(reader.next().await.is_none());
-    assert_eq!(all(late).await.unwrap(), b"two");
-    assert_eq!(all(rig.logs().read(&name, 4).await.unwrap()).await.unwrap(), b"two");
+    assert_eq!(read_all(late).await.unwrap(), b"two");
+    assert_eq!(read_all(rig.logs().read(&name, 4).await.unwrap()).await.unwrap(), b"two");
     let error = rig.logs().read(&name, 8).await.err().unwrap();
     assert!(matches!(error, LogError::OutOfRange { offset: 8, len: 7 }), "{error}");
-    let error = all(beyond).await.unwrap_err();
+    let error = read_all(beyond).await.unwrap_err();
     assert!(matches!(error, LogError::OutOfRange { offset: 8, len: 7 }), "{error}");
     let empty = log(rig.logs().host(), 7 << 90, bbb_reapi::Channel::Stderr);
-    assert_eq!(all(rig.logs().read(&empty, 0).await.unwrap()).await.unwrap(), b"");
+    assert_eq!(read_all(rig.logs().read(&empty, 0).await.unwrap()).await.unwrap(), b"");
 
     rig.group.shut_down(std::time::Duration::from_secs(5)).await;
     let group = TaskGroup::new("after");
     let other = rig.start_logs("b", &group);
     let records = rig.instances.get(&InstanceName::default()).records;
     assert_eq!(records.list(Namespace::LogPages, "").await.unwrap().len(), 1);
-    assert_eq!(all(other.read(&name, 0).await.unwrap()).await.unwrap(), b"one two");
-    assert_eq!(all(other.read(&empty, 0).await.unwrap()).await.unwrap(), b"");
+    assert_eq!(read_all(other.read(&name, 0).await.unwrap()).await.unwrap(), b"one two");
+    assert_eq!(read_all(other.read(&empty, 0).await.unwrap()).await.unwrap(), b"");
 }
 
 #[tokio::test]
@@ -156,25 +161,25 @@ async fn a_client_writes_resumes_and_ends_a_log_that_many_read() {
     let readers: Vec<_> = futures::future::join_all((0..20).map(|_| rig.logs().read(&name.log, 0)))
         .await
         .into_iter()
-        .map(|reader| all(reader.unwrap()))
+        .map(|reader| read_all(reader.unwrap()))
         .collect();
     let forged = LogWriteResource { log: name.log.clone(), token: name.token ^ 1 };
-    let error = rig.logs().append(&forged, piece(0, "x", false)).await.unwrap_err();
+    let error = rig.logs().append(&forged, piece(0, "x", /* is_last */ false)).await.unwrap_err();
     assert!(matches!(error, LogError::Unknown));
-    rig.logs().append(&name, piece(0, "one ", false)).await.unwrap();
-    let error = rig.logs().append(&name, piece(0, "one ", false)).await.unwrap_err();
+    rig.logs().append(&name, piece(0, "one ", /* is_last */ false)).await.unwrap();
+    let error = rig.logs().append(&name, piece(0, "one ", /* is_last */ false)).await.unwrap_err();
     assert!(matches!(error, LogError::WrongOffset { committed: 4 }));
     let written = rig.logs().written(&name).await.unwrap();
     assert_eq!(written, Written { committed: 4, has_ended: false });
-    let written = rig.logs().append(&name, piece(4, "two", true)).await.unwrap();
+    let written = rig.logs().append(&name, piece(4, "two", /* is_last */ true)).await.unwrap();
     assert_eq!(written, Written { committed: 7, has_ended: true });
     for reader in futures::future::join_all(readers).await {
         assert_eq!(reader.unwrap(), b"one two");
     }
-    let error = rig.logs().append(&name, piece(7, "x", false)).await.unwrap_err();
+    let error = rig.logs().append(&name, piece(7, "x", /* is_last */ false)).await.unwrap_err();
     assert!(matches!(error, LogError::Ended));
     assert_eq!(rig.logs().written(&name).await.unwrap(), written);
-    assert_eq!(all(rig.logs().read(&name.log, 4).await.unwrap()).await.unwrap(), b"two");
+    assert_eq!(read_all(rig.logs().read(&name.log, 4).await.unwrap()).await.unwrap(), b"two");
     let digest = Digest::of(Function::Sha256, b"one two");
     let cas = rig.instances.get(&InstanceName::default()).cas;
     assert_eq!(cas.get_bytes(digest, 100).await.unwrap(), "one two");
@@ -195,18 +200,19 @@ fn cancelled_calls_release_their_quota() {
         let mut creating = logs.create(&instance);
         assert!(futures::poll!(&mut creating).is_pending());
         drop((creating, occupied));
-        until(|| logs.written.taken() == (0, 0) && files(&logs.folder) == 0).await;
+        // `taken()` is the quota in use: (open logs, their bytes).
+        until(|| logs.written.taken() == (0, 0) && file_count(&logs.folder) == 0).await;
 
         let log = logs.create(&InstanceName::default()).await.unwrap();
         let occupied = one_thread::occupy_thread();
-        let mut appending = logs.append(&log, piece(5, "not here", false));
+        let mut appending = logs.append(&log, piece(5, "not here", /* is_last */ false));
         assert!(futures::poll!(&mut appending).is_pending());
         drop((appending, occupied));
         until(|| logs.written.taken() == (1, 0)).await;
-        logs.append(&log, piece(0, "here", false)).await.unwrap();
+        logs.append(&log, piece(0, "here", /* is_last */ false)).await.unwrap();
         assert_eq!(logs.written.taken(), (1, 4));
-        logs.append(&log, piece(4, "", true)).await.unwrap();
-        until(|| logs.written.taken() == (0, 0) && files(&logs.folder) == 0).await;
+        logs.append(&log, piece(4, "", /* is_last */ true)).await.unwrap();
+        until(|| logs.written.taken() == (0, 0) && file_count(&logs.folder) == 0).await;
     });
 }
 
@@ -249,10 +255,10 @@ impl Cas for FailsAfterPut {
 
 #[tokio::test]
 async fn log_finishes_after_a_partial_store_failure() {
-    let rig = Rig::start_over(|cas| Arc::new(FailsAfterPut(cas)));
+    let rig = Rig::start_with_cas(|cas| Arc::new(FailsAfterPut(cas)));
     let logs = rig.logs();
     let log = logs.create(&InstanceName::default()).await.unwrap();
-    let failed = logs.append(&log, piece(0, "all of it", true)).await;
+    let failed = logs.append(&log, piece(0, "all of it", /* is_last */ true)).await;
     assert!(matches!(failed, Err(LogError::Storage(_))), "{failed:?}");
     assert_eq!(logs.written.taken(), (1, 9));
     HAS_RECOVERED.store(true, Ordering::Relaxed);
@@ -260,17 +266,17 @@ async fn log_finishes_after_a_partial_store_failure() {
         logs.finish(&log, &live).await.unwrap();
     }
     until(|| logs.written.taken() == (0, 0)).await;
-    assert_eq!(all(logs.read(&log.log, 0).await.unwrap()).await.unwrap(), b"all of it");
+    assert_eq!(read_all(logs.read(&log.log, 0).await.unwrap()).await.unwrap(), b"all of it");
     assert!(logs.written(&log).await.unwrap().has_ended);
 }
 
-fn files(folder: &std::path::Path) -> usize {
+fn file_count(folder: &std::path::Path) -> usize {
     std::fs::read_dir(folder).unwrap().count()
 }
 
-async fn until(mut is_so: impl FnMut() -> bool) {
+async fn until(mut condition: impl FnMut() -> bool) {
     let waiting = async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
     };
@@ -290,7 +296,7 @@ async fn log_stays_readable_while_it_is_being_finished() {
             let sender = sender.clone();
             readers.spawn("reader", async move {
                 tokio::time::sleep(std::time::Duration::from_micros(100 * pause)).await;
-                let read = async { all(logs.read(&log, 0).await?).await };
+                let read = async { read_all(logs.read(&log, 0).await?).await };
                 sender.send(read.await).await.unwrap();
             });
         }
@@ -304,7 +310,7 @@ async fn log_stays_readable_while_it_is_being_finished() {
 }
 
 /// Waits until the number of entries in node `a`'s journal satisfies `wanted`.
-async fn entries(journals: &Arc<dyn JournalStore>, wanted: impl Fn(usize) -> bool) {
+async fn until_journal_entries(journals: &Arc<dyn JournalStore>, wanted: impl Fn(usize) -> bool) {
     let host = bbb_reapi::LogHost::of_node("a");
     let wait = async {
         while !wanted(journals.list(host, 0).await.unwrap().len()) {
@@ -326,8 +332,8 @@ async fn read_until_cut(mut bytes: LogBytes) -> Vec<u8> {
     }
 }
 
-/// The number of an attempt that was granted now.
-fn number() -> u128 {
+/// The number of an attempt that was granted now: 32 bits of Unix seconds, then 96 random bits.
+fn new_attempt_number() -> u128 {
     let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
     u128::from(now) << 96 | uuid::Uuid::new_v4().as_u128() >> 32
 }
@@ -337,15 +343,15 @@ async fn a_log_whose_node_died_is_read_from_its_journal() {
     let rig = Rig::start();
     let stdout = rig.file("stdout");
     let stderr = rig.file("stderr");
-    let number = number();
+    let number = new_attempt_number();
     let actions = rig.logs().begin(&InstanceName::default(), number, stdout.clone(), stderr);
     let name = log(rig.logs().host(), number, bbb_reapi::Channel::Stdout);
     let mut file = std::fs::OpenOptions::new().append(true).open(&stdout).unwrap();
     let journals = rig.journals();
     file.write_all(b"one ").unwrap();
-    entries(&journals, |count| count == 1).await;
+    until_journal_entries(&journals, |count| count == 1).await;
     file.write_all(b"two ").unwrap();
-    entries(&journals, |count| count == 2).await;
+    until_journal_entries(&journals, |count| count == 2).await;
 
     // Read through another node, as if node `a` had died.
     let group = TaskGroup::new("other");
@@ -368,20 +374,20 @@ async fn journal_keeps_up_with_verbose_logs_and_empties_when_they_end() {
     let rig = Rig::start();
     let stdout = rig.file("stdout");
     let stderr = rig.file("stderr");
-    let number = number();
-    let loud = bbb_store::conformance::data(9 << 20);
+    let number = new_attempt_number();
+    let large_output = bbb_store::conformance::data(9 << 20);
     let actions =
         rig.logs().begin(&InstanceName::default(), number, stdout.clone(), stderr.clone());
-    std::fs::write(&stdout, &loud).unwrap();
+    std::fs::write(&stdout, &large_output).unwrap();
     std::fs::write(&stderr, b"quiet").unwrap();
     let journals = rig.journals();
     // Each entry holds 1 MiB of stdout.
-    entries(&journals, |count| count == 9).await;
+    until_journal_entries(&journals, |count| count == 9).await;
     let group = TaskGroup::new("other");
     let other = rig.start_logs("b", &group);
     let name = |channel| log(rig.logs().host(), number, channel);
     let stdout_name = name(bbb_reapi::Channel::Stdout);
-    assert!(read_until_cut(other.read(&stdout_name, 0).await.unwrap()).await == loud);
+    assert!(read_until_cut(other.read(&stdout_name, 0).await.unwrap()).await == large_output);
     let stderr_name = name(bbb_reapi::Channel::Stderr);
     assert_eq!(read_until_cut(other.read(&stderr_name, 0).await.unwrap()).await, b"quiet");
 
@@ -392,8 +398,8 @@ async fn journal_keeps_up_with_verbose_logs_and_empties_when_they_end() {
     cas.put(digests[0], stdout.into()).await.unwrap();
     cas.put(digests[1], stderr.into()).await.unwrap();
     actions.end(digests[0], digests[1]);
-    entries(&journals, |count| count == 0).await;
-    assert!(all(other.read(&stdout_name, 0).await.unwrap()).await.unwrap() == loud);
+    until_journal_entries(&journals, |count| count == 0).await;
+    assert!(read_all(other.read(&stdout_name, 0).await.unwrap()).await.unwrap() == large_output);
 }
 
 #[tokio::test]
@@ -423,7 +429,7 @@ async fn slow_and_fast_readers_finish_a_large_log_despite_eviction() {
     let rig = Rig::start();
     let stdout = rig.file("stdout");
     let stderr = rig.file("stderr");
-    let number = number();
+    let number = new_attempt_number();
     let actions = rig.logs().begin(&InstanceName::default(), number, stdout.clone(), stderr);
     let name = log(rig.logs().host(), number, bbb_reapi::Channel::Stdout);
     let mut slow = rig.logs().read(&name, 0).await.unwrap();
@@ -450,7 +456,7 @@ async fn slow_and_fast_readers_finish_a_large_log_despite_eviction() {
         rig.instances.get(&InstanceName::default()).cas.put(digest, hashed.into()).await.unwrap();
         actions.end(digest, Digest::empty(Function::Sha256));
         // Simulate eviction.
-        for file in walk(&rig.folder.path().join("store").join("cas")) {
+        for file in files_below(&rig.folder.path().join("store").join("cas")) {
             std::fs::remove_file(file).unwrap();
         }
     };
@@ -471,7 +477,7 @@ async fn slow_and_fast_readers_finish_a_large_log_despite_eviction() {
     assert_eq!(read, BYTES);
 }
 
-fn walk(folder: &std::path::Path) -> Vec<std::path::PathBuf> {
+fn files_below(folder: &std::path::Path) -> Vec<std::path::PathBuf> {
     let entries = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    entries.flat_map(|path| if path.is_dir() { walk(&path) } else { vec![path] }).collect()
+    entries.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }

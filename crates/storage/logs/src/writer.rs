@@ -43,6 +43,7 @@ pub(super) struct Share {
 
 /// The write side of a client-written log.
 pub(super) struct Writer {
+    /// The secret that a client must present to append.
     pub(super) token: u128,
     state: Mutex<WriterState>,
     /// Held while the log is being stored in the CAS.

@@ -28,6 +28,7 @@ impl LocalLogs {
         &self,
         instance: &InstanceName,
     ) -> Result<LogWriteResource, LogError> {
+        // A log's number is its start time in Unix seconds (32 bits), then 96 random bits.
         let random = uuid::Uuid::new_v4().as_u128() & ((1 << 96) - 1);
         let began = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let number = u128::from(began as u32) << 96 | random;
@@ -50,7 +51,7 @@ impl LocalLogs {
         log: &LogWriteResource,
         piece: LogPiece,
     ) -> Result<Written, LogError> {
-        let live = match self.writing(log) {
+        let live = match self.find_writable(log) {
             Ok(live) => live,
             Err(error) => {
                 // A finished log's token is not kept. No check is needed: any reader can see that
@@ -76,7 +77,7 @@ impl LocalLogs {
     }
 
     pub(super) fn write_status(&self, log: &LogWriteResource) -> Result<Written, LogError> {
-        match self.writing(log) {
+        match self.find_writable(log) {
             Ok(live) => {
                 let state = live.writer.as_ref().map(Writer::state).ok_or(LogError::Unknown)?;
                 Ok(Written { committed: state.len, has_ended: state.has_ended })
@@ -109,7 +110,7 @@ impl LocalLogs {
         };
         match stored {
             Ok(()) => {
-                self.ended(log, live, digest, true);
+                self.ended(log, live, digest, /* needs_page */ true);
                 Ok(())
             }
             Err(Error::Missing(_)) => {
@@ -121,7 +122,7 @@ impl LocalLogs {
     }
 
     /// Looks up a live client-written log and checks the token.
-    fn writing(&self, log: &LogWriteResource) -> Result<Arc<LiveLog>, LogError> {
+    fn find_writable(&self, log: &LogWriteResource) -> Result<Arc<LiveLog>, LogError> {
         let live = self.table().live.get(&log.log).cloned().ok_or(LogError::Unknown)?;
         match &live.writer {
             Some(writer) if writer.token == log.token => Ok(live),

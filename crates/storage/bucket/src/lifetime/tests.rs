@@ -1,4 +1,11 @@
 //! Tests of renewal, the collector's lease and the deletion of expired objects.
+//!
+//! E is `--expire_after`. An object is *renewed* (its `Last-Modified` set to now) if it is used at
+//! an age of E/2 or more. Results expire at E and blobs at 3E/2; the *collector* deletes them after
+//! a margin. The collector announces the keys that it will delete, and deletes them only within
+//! fixed time *windows*.
+//!
+//! `Aged` is a bucket in simulated time, in which a test can set the age of an object.
 
 mod aged;
 mod expiry;
@@ -63,10 +70,10 @@ fn renewer(objects: Objects, group: &TaskGroup) -> Arc<Renewer> {
 
 async fn start(aged: &Arc<Aged>, expire_after: Duration, tasks: &TaskGroup) -> Arc<Lifetime> {
     let policy = Policy::new(expire_after).unwrap();
-    let honours = !aged.quirks.ignores_conditions;
+    let honours_conditions = !aged.quirks.ignores_conditions;
     let store = bucket(objects(aged));
     let registry = Arc::new(Registry::new(&store, &keys(), policy));
-    let life = Lifetime::start(&store, &keys(), &registry, &budget(), honours, tasks);
+    let life = Lifetime::start(&store, &keys(), &registry, &budget(), honours_conditions, tasks);
     life.ready().await.unwrap();
     life
 }
@@ -82,14 +89,16 @@ async fn selects_the_cheapest_working_renewal_method() {
     let refusing = Quirks { refuses_self_copy: true, ..Quirks::default() };
     let ignoring = Quirks { ignores_self_copy: true, ..Quirks::default() };
     let copying_nothing = Quirks { refuses_copy: true, ..Quirks::default() };
-    // The expected copies and puts for ten renewals, per kind of server.
+    // The expected copies and puts for ten renewals, per kind of server. A copy onto itself is one
+    // copy, and a copy through a temporary key is two. A server that ignores the first kind costs
+    // one more copy to find that out. Without copies, each object is written again.
     for (quirks, copies, puts) in [
         (Quirks::default(), 10, 0),
         (refusing, 20, 0),
         (ignoring, 1 + 20, 0),
         (copying_nothing, 0, 10),
     ] {
-        let store = Aged::new(quirks, 0, 1);
+        let store = Aged::new(quirks, /* latency_ms */ 0, /* seed */ 1);
         let tasks = TaskGroup::new("test");
         let renewer = renewer(objects(&store), &tasks);
         for number in 0..10 {
@@ -105,6 +114,7 @@ async fn selects_the_cheapest_working_renewal_method() {
         }
         assert_eq!(renewer.renewed(), 10);
         assert_eq!(store.copies.load(Relaxed), copies, "{quirks:?}");
+        // The test itself made 10 puts.
         assert_eq!(store.puts.load(Relaxed) - 10, puts, "{quirks:?}");
         assert_eq!(store.keys().await.len(), 10, "something was left aside");
     }
@@ -112,9 +122,10 @@ async fn selects_the_cheapest_working_renewal_method() {
 
 #[tokio::test(start_paused = true)]
 async fn large_object_is_not_copied_onto_itself() {
-    let store = Aged::new(Quirks::default(), 0, 1);
+    let store = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let renewer = renewer(objects(&store), &TaskGroup::new("test"));
     let key = key(ObjectKind::Blob, 1);
+    // Above 4 MiB an object is copied to a temporary key and back.
     for (len, copies) in [((4 << 20) + 1, 2), (4 << 20, 1)] {
         store.put(&key, vec![0; len].into()).await.unwrap();
         store.age(&key, HOUR);
@@ -125,7 +136,7 @@ async fn large_object_is_not_copied_onto_itself() {
 }
 
 /// A blob that nobody has used for an hour.
-async fn hour_old(store: &Aged) -> ObjectMeta {
+async fn hour_old_blob(store: &Aged) -> ObjectMeta {
     let key = key(ObjectKind::Blob, 1);
     store.put(&key, "hello".into()).await.unwrap();
     store.age(&key, HOUR);
@@ -134,25 +145,26 @@ async fn hour_old(store: &Aged) -> ObjectMeta {
 
 #[tokio::test(start_paused = true)]
 async fn outage_does_not_change_the_renewal_method() {
-    let store = Aged::new(Quirks::default(), 0, 1);
+    let store = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let tasks = TaskGroup::new("test");
     let renewer = renewer(objects(&store), &tasks);
-    let meta = hour_old(&store).await;
+    let meta = hour_old_blob(&store).await;
     store.is_down.store(true, Relaxed);
     for _ in 0..10 {
         renewer.renew(&meta, store.now()).await.unwrap_err();
     }
     store.is_down.store(false, Relaxed);
     renewer.renew(&meta, store.now()).await.unwrap();
+    // One copy onto itself; the put is that of `hour_old_blob`.
     assert_eq!((store.copies.load(Relaxed), store.puts.load(Relaxed)), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_renewals_share_one_request() {
-    let store = Aged::new(Quirks::default(), 100, 1);
+    let store = Aged::new(Quirks::default(), /* latency_ms */ 100, /* seed */ 1);
     let tasks = TaskGroup::new("test");
     let renewer = renewer(objects(&store), &tasks);
-    let meta = hour_old(&store).await;
+    let meta = hour_old_blob(&store).await;
     let all = (0..100).map(|_| renewer.renew(&meta, store.now()));
     futures::future::try_join_all(all).await.unwrap();
     assert_eq!(store.copies.load(Relaxed), 1);
@@ -166,10 +178,14 @@ async fn concurrent_renewals_share_one_request() {
 
 #[tokio::test(start_paused = true)]
 async fn rewrite_does_not_truncate_a_replaced_object() {
-    let store = Aged::new(Quirks { refuses_copy: true, ..Quirks::default() }, 0, 1);
+    let store = Aged::new(
+        Quirks { refuses_copy: true, ..Quirks::default() },
+        /* latency_ms */ 0,
+        /* seed */ 1,
+    );
     let tasks = TaskGroup::new("test");
     let life = start(&store, HOUR, &tasks).await;
-    let seen = hour_old(&store).await;
+    let seen = hour_old_blob(&store).await;
     store.put(&seen.location, "hello in another form".into()).await.unwrap();
     let renewed = life.renew(&seen).await;
     assert!(matches!(renewed, Err(Failure::Condition)), "{renewed:?}");
@@ -205,7 +221,11 @@ async fn files_are_renewed_in_place() {
 #[tokio::test(start_paused = true)]
 async fn lease_is_exclusive_until_it_expires_or_is_released() {
     for ignores_conditions in [false, true] {
-        let store = Aged::new(Quirks { ignores_conditions, ..Quirks::default() }, 0, 1);
+        let store = Aged::new(
+            Quirks { ignores_conditions, ..Quirks::default() },
+            /* latency_ms */ 0,
+            /* seed */ 1,
+        );
         let lease = || Lease::new(bucket(objects(&store)), &keys(), !ignores_conditions);
         let mut one = lease();
         let mut two = lease();
@@ -233,12 +253,13 @@ async fn lease_is_exclusive_until_it_expires_or_is_released() {
 
 #[tokio::test(start_paused = true)]
 async fn collects_expired_results_before_blobs_and_keeps_the_rest() {
-    let store = Aged::new(Quirks::default(), 20, 7);
+    let store = Aged::new(Quirks::default(), /* latency_ms */ 20, /* seed */ 7);
     let day = 24 * HOUR;
     for number in 0..2500 {
         for kind in ObjectKind::ALL {
             store.put(&key(kind, number), "x".into()).await.unwrap();
-            // Every other one is as old as E and its margin; the others were just written.
+            // E is 8 days. Half of the objects are 10 days old, past E and its margin of E/8; the
+            // others are recent.
             store.age(&key(kind, number), if number % 2 == 0 { 10 * day } else { 4 * HOUR });
         }
     }
@@ -264,6 +285,7 @@ async fn collects_expired_results_before_blobs_and_keeps_the_rest() {
     time::sleep(2 * day + HOUR).await;
     assert_eq!((count(ObjectKind::Result).await, count(ObjectKind::Blob).await), (1250, 2500));
     assert_eq!((count(ObjectKind::Log).await, count(ObjectKind::Asset).await), (1250, 1250));
+    // The old half of the results, logs and assets.
     assert_eq!(stats(&life).expired, 3 * 1250);
     assert_eq!(stats(&life).rounds, 1);
     let there = store.keys().await;
@@ -285,7 +307,7 @@ async fn collects_expired_results_before_blobs_and_keeps_the_rest() {
 
 #[tokio::test(start_paused = true)]
 async fn another_node_resumes_the_round() {
-    let store = Aged::new(Quirks::default(), 0, 1);
+    let store = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let tasks = TaskGroup::new("first");
     let first = start(&store, 16 * HOUR, &tasks).await;
     time::sleep(2 * HOUR).await;
@@ -300,16 +322,17 @@ async fn another_node_resumes_the_round() {
 
 #[tokio::test(start_paused = true)]
 async fn writes_to_announced_keys_wait_for_the_window_to_end() {
-    let store = Aged::new(Quirks::default(), 0, 1);
+    let store = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let collector = TaskGroup::new("collector");
     let nodes = TaskGroup::new("nodes");
     let life = start(&store, HOUR, &nodes).await;
-    let doomed = key(ObjectKind::Blob, 1);
+    let announced = key(ObjectKind::Blob, 1);
     let other = key(ObjectKind::Blob, 2);
     let window = Window::open_to_lists(store.now()).next();
     let deletions = &life.context.deletions;
     let list = deletions.list_key(ANNOUNCED, window, "test");
-    deletions.publish(&list, std::slice::from_ref(&doomed)).await.unwrap();
+    deletions.publish(&list, std::slice::from_ref(&announced)).await.unwrap();
+    // Returns whether the write survived, and whether it had to wait.
     let write = async |key: &Path, life: &Lifetime| {
         let begun = Instant::now();
         let write = life.begin_write();
@@ -317,28 +340,28 @@ async fn writes_to_announced_keys_wait_for_the_window_to_end() {
         let survived = life.end_write(ObjectKind::Blob, key, write).await.unwrap();
         (survived, begun.elapsed() > Duration::from_secs(5))
     };
-    assert_eq!(write(&doomed, &life).await, (true, false), "long before the window");
+    assert_eq!(write(&announced, &life).await, (true, false), "long before the window");
     time::sleep(window.opens.duration_since(store.now()).unwrap()).await;
     assert_eq!(write(&other, &life).await, (true, false));
     let meta = store.head(&other).await.unwrap();
     assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Alive);
     let patience = Duration::from_secs(50);
-    let over = async || {
+    let check_presence = async || {
         // Another node wrote it, and waits as this one does.
-        store.put(&doomed, "x".into()).await.unwrap();
-        let meta = store.head(&doomed).await.unwrap();
+        store.put(&announced, "x".into()).await.unwrap();
+        let meta = store.head(&announced).await.unwrap();
         assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Aging);
         assert!(life.ensure_alive(ObjectKind::Blob, &meta, Duration::from_secs(1)).await.is_err());
         life.ensure_alive(ObjectKind::Blob, &meta, patience).await.unwrap()
     };
     let delete = async {
         time::sleep(Duration::from_secs(6)).await;
-        store.delete(&doomed).await.unwrap();
+        store.delete(&announced).await.unwrap();
     };
-    let (survived, is_there, ()) = tokio::join!(write(&doomed, &life), over(), delete);
+    let (survived, is_there, ()) = tokio::join!(write(&announced, &life), check_presence(), delete);
     assert_eq!((survived, is_there), ((false, true), false));
     assert!(store.now() >= window.over());
-    assert_eq!(write(&doomed, &life).await, (true, false), "after the window");
+    assert_eq!(write(&announced, &life).await, (true, false), "after the window");
 
     // A node that could not read the lists acknowledges no write.
     let window = Window::open_to_lists(store.now()).next();
@@ -351,7 +374,7 @@ async fn writes_to_announced_keys_wait_for_the_window_to_end() {
 
 #[tokio::test(start_paused = true)]
 async fn read_renews_an_aging_object_in_the_background() {
-    let store = Aged::new(Quirks::default(), 0, 1);
+    let store = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let tasks = TaskGroup::new("test");
     let life = start(&store, HOUR, &tasks).await;
     let key = key(ObjectKind::Blob, 1);

@@ -47,6 +47,8 @@ fn source(encoded: &Bytes, form: Form) -> Source {
     Source { encoding, content: SourceContent::Stream(stream::iter(pieces).boxed()) }
 }
 
+/// Stores a compressible blob in a new tier. Returns the tier, the digest, the blob and the bytes
+/// that were uploaded.
 async fn stored(form: Form, len: usize) -> (Tier, Digest, Bytes, Bytes) {
     let tier = tier(BucketSettings { compress: form == Form::Compressed, ..settings() });
     let (digest, bytes) = text(len);
@@ -125,6 +127,7 @@ async fn incompressible_blob_is_stored_uncompressed() {
     assert_eq!(got.encoding, Encoding::Identity);
     assert!(read_all(got).await.unwrap() == bytes);
     let stats = tier.bucket.stats();
+    // Two parts, and the two requests that begin and complete the multipart upload.
     assert_eq!((stats.part, stats.multipart, stats.put), (2, 2, 0), "{stats:?}");
 }
 
@@ -220,6 +223,7 @@ async fn a_read_that_resumes_still_checks_the_digest() {
     while let Ok(piece) = stream.next().await.unwrap() {
         read_len += piece.len();
     }
+    // The last chunk of 1 MiB is withheld, because the digest does not match.
     assert_eq!((read_len, tier.bucket.stats().damaged), (39 * MIB, 1));
 }
 

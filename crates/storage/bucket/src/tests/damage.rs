@@ -8,7 +8,7 @@ use object_store::{ObjectStore as _, ObjectStoreExt as _, path::Path};
 use super::*;
 
 /// Changes a byte of an object, counted from its beginning or, if negative, from its end.
-async fn damage(tier: &Tier, key: &Path, at: i64) {
+async fn flip_bit(tier: &Tier, key: &Path, at: i64) {
     let mut bytes = tier.memory.get(key).await.unwrap().bytes().await.unwrap().to_vec();
     let at = if at < 0 { bytes.len() as i64 + at } else { at } as usize;
     bytes[at] ^= 0x10;
@@ -30,6 +30,7 @@ fn key(tier: &Tier, kind: keys::ObjectKind, digest: Digest) -> Path {
 
 #[tokio::test(start_paused = true)]
 async fn damaged_blobs_are_quarantined_and_can_be_uploaded_again() {
+    // The blob's length and the position of the damaged byte, from the object's head to its end.
     for (len, at) in [
         (1000, 0),
         (1000, 13),
@@ -47,7 +48,7 @@ async fn damaged_blobs_are_quarantined_and_can_be_uploaded_again() {
                 let tier = tier(BucketSettings { compress, ..settings() });
                 let (digest, bytes) = if compress { text(len) } else { blob(len) };
                 put(&tier.cas, digest, &bytes).await;
-                damage(&tier, &key(&tier, keys::ObjectKind::Blob, digest), at).await;
+                flip_bit(&tier, &key(&tier, keys::ObjectKind::Blob, digest), at).await;
                 let what = format!("byte {at} of {len}, compress {compress}, {wanted:?}");
                 let first = read(&tier, digest, wanted).await;
                 assert!(matches!(first, Err(Error::Unavailable { .. })), "{what}: {first:?}");
@@ -71,7 +72,7 @@ async fn damage_in_one_chunk_does_not_harm_the_others() {
     let tier = tier(BucketSettings { compress: false, ..settings() });
     let (digest, bytes) = blob(20 << 20);
     put(&tier.cas, digest, &bytes).await;
-    damage(&tier, &key(&tier, keys::ObjectKind::Blob, digest), 10 << 20).await;
+    flip_bit(&tier, &key(&tier, keys::ObjectKind::Blob, digest), 10 << 20).await;
     let good = read(&tier, digest, Wanted::part(0, Some(8 << 20))).await.unwrap();
     assert!(good == bytes[..8 << 20]);
     let bad = read(&tier, digest, Wanted::part(9 << 20, Some(2 << 20))).await;
@@ -84,7 +85,7 @@ async fn damaged_results_are_quarantined() {
     let action = blob(10).0;
     let result = ActionResult { exit_code: 7, ..ActionResult::default() };
     tier.results.put(action, result.clone()).await.unwrap();
-    damage(&tier, &key(&tier, keys::ObjectKind::Result, action), 40).await;
+    flip_bit(&tier, &key(&tier, keys::ObjectKind::Result, action), 40).await;
     let first = tier.results.get(action).await;
     assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
     assert!(tier.results.get(action).await.unwrap().is_none());

@@ -113,6 +113,7 @@ async fn calls_are_unavailable_during_an_outage_and_then_recover() {
     assert!(matches!(three, Err(Error::Unavailable { .. })), "{three:?}");
     assert!(matches!(four, Err(Error::Unavailable { .. })), "{four:?}");
     assert!(matches!(five, Err(Error::Unavailable { .. })), "{five:?}");
+    // The calls give up at the default deadline of 50 seconds.
     assert!(began.elapsed() <= Duration::from_secs(51), "{:?}", began.elapsed());
     // Retries hide an outage that ends before the deadline.
     let read = tier.cas.get(digest, Wanted::ALL);

@@ -9,7 +9,7 @@ use crate::faulty::Faults;
 
 const CLIENTS: i32 = 80;
 
-fn limited() -> Tier {
+fn rate_limited_tier() -> Tier {
     let tier = tier(settings());
     let latency = Duration::from_millis(50);
     tier.faulty.set(Faults { one_write_a_second: true, latency, ..Faults::default() });
@@ -22,7 +22,7 @@ fn result(exit_code: i32) -> ActionResult {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_uploads_of_a_blob_are_one_request() {
-    let tier = limited();
+    let tier = rate_limited_tier();
     let (digest, bytes) = blob(100);
     join_all((0..CLIENTS).map(|_| put(&tier.cas, digest, &bytes))).await;
     assert_eq!(tier.bucket.stats().put, 1);
@@ -31,7 +31,7 @@ async fn concurrent_uploads_of_a_blob_are_one_request() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_results_of_an_action_all_succeed_and_the_last_wins() {
-    let tier = limited();
+    let tier = rate_limited_tier();
     let action = blob(10).0;
     let results = &tier.results;
     let puts = (0..CLIENTS).map(|client| async move {
@@ -47,7 +47,7 @@ async fn concurrent_results_of_an_action_all_succeed_and_the_last_wins() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_write_takes_over_from_a_cancelled_one() {
-    let tier = limited();
+    let tier = rate_limited_tier();
     let action = blob(10).0;
     let [mut first, mut second] = [1, 2].map(|code| tier.results.put(action, result(code)));
     assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
@@ -69,7 +69,7 @@ async fn waiting_writes_fail_within_the_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn many_nodes_start_together_and_upload_the_same_blob() {
-    let faulty = limited().faulty;
+    let faulty = rate_limited_tier().faulty;
     let expire_after = Some(Duration::from_secs(24 * 3600));
     let group = TaskGroup::new("test");
     let nodes = join_all((0..CLIENTS).map(|_| {

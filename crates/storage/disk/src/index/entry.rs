@@ -33,12 +33,15 @@ pub(super) struct IndexEntry {
     /// The rest of hashes that are longer than 32 bytes.
     rest: Option<Box<[u8; 32]>>,
     size_bytes: u64,
+    /// The index's clock at the last use.
     pub(super) stamp: u64,
+    /// The size on disk in units of [`BLOCK_BYTES`]. 0 marks a vacant or removed entry.
     pub(super) blocks: u32,
     instance: u32,
     pub(super) pins: u32,
     function: Function,
     kind: FileKind,
+    /// The bits `CHECKED`, `SEEN` and so on, from `index.rs`.
     pub(super) flags: u8,
 }
 
@@ -80,7 +83,7 @@ impl IndexEntry {
         let bytes = key.digest.hash();
         let len = bytes.len();
         let same_hash = match &self.rest {
-            // A fixed length is compared without a call.
+            // With a constant length, the comparison needs no call of `memcmp`.
             None if len == 32 => self.hash == bytes[..32],
             None => len < 32 && self.hash[..len] == *bytes,
             Some(rest) => len > 32 && self.hash == bytes[..32] && rest[..len - 32] == bytes[32..],

@@ -1,4 +1,7 @@
 //! The state of the store after clean stops and crashes.
+//!
+//! The *snapshot* is the file in which the store saves its index of entries and their LRU order. At
+//! startup the store loads it, and a *scan* of the folder then finds the files that it lacks.
 
 use std::io::Write as _;
 
@@ -20,15 +23,15 @@ async fn everything_is_there_again_after_a_clean_stop() {
 
     let store = Store::open(dir.path(), 1 << 30);
     assert_eq!(store.disk.stats().taken_bytes, before.taken_bytes, "it counts from the start");
-    store.until_complete().await;
+    store.until_index_complete().await;
     let after = store.disk.stats();
     assert_eq!(
         (after.taken_bytes, after.blobs, after.results),
         (before.taken_bytes, before.blobs, 1)
     );
     for digest in digests {
-        assert!(store.is_there(digest).await);
-        assert!(store.reads(digest).await);
+        assert!(store.is_present(digest).await);
+        assert!(store.is_readable(digest).await);
     }
     assert!(store.disk.action_cache(&other).get(action).await.unwrap().is_some());
     assert!(store.results().get(action).await.unwrap().is_none());
@@ -48,43 +51,44 @@ async fn closed_store_refuses_writes() {
 async fn serves_before_the_scan_ends_without_a_snapshot() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);
-    let there: Vec<Digest> =
+    let stored: Vec<Digest> =
         vec![store.put(100).await, store.put(2 << 20).await, store.put(7).await];
-    store.results().put(there[0], ActionResult::default()).await.unwrap();
+    store.results().put(stored[0], ActionResult::default()).await.unwrap();
     store.kill().await;
 
     let store = Store::open(dir.path(), 1 << 30);
     assert_eq!(store.disk.stats().blobs, 0);
     let absent = Digest::of(Function::Sha256, b"absent");
-    let queried = [there[0], absent, there[1]];
+    let queried = [stored[0], absent, stored[1]];
     assert_eq!(store.cas().find_missing(&queried).await.unwrap(), [absent]);
-    assert!(store.reads(there[2]).await);
-    assert!(!store.reads(absent).await);
-    assert!(store.results().get(there[0]).await.unwrap().is_some());
-    store.until_complete().await;
+    assert!(store.is_readable(stored[2]).await);
+    assert!(!store.is_readable(absent).await);
+    assert!(store.results().get(stored[0]).await.unwrap().is_some());
+    store.until_index_complete().await;
     let stats = store.disk.stats();
     assert_eq!((stats.blobs, stats.results, stats.damaged), (3, 1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_serves_and_keeps_its_limit_before_the_snapshot_is_read() {
+async fn serves_and_keeps_its_limit_before_the_snapshot_is_loaded() {
     let (dir, settings) = (TempDir::new().unwrap(), |dir: &Path| DiskSettings::new(dir, 1 << 20));
     let store = Store::open_with(settings(dir.path()));
     let old = store.put(100 << 10).await;
     let new = store.put(400 << 10).await;
     store.results().put(old, ActionResult::default()).await.unwrap();
     // Otherwise the snapshot would be recorded as incomplete.
-    store.until_complete().await;
+    store.until_index_complete().await;
     store.close().await;
 
     let (disk, last) = Disk::open_without_tasks(settings(dir.path())).unwrap();
     let store = Store { disk, group: TaskGroup::new("still") };
     let at_start = store.disk.stats();
     assert_eq!((at_start.blobs, at_start.is_complete), (0, false));
+    // The snapshot's total: one block for the result, and the blobs of 100 and 400 KiB.
     assert_eq!(at_start.taken_bytes, index::charge(1) + (500 << 10));
-    assert!(store.reads(old).await);
+    assert!(store.is_readable(old).await);
     assert!(store.results().get(old).await.unwrap().is_some());
-    assert!(!store.is_there(Digest::of(Function::Sha256, b"absent")).await);
+    assert!(!store.is_present(Digest::of(Function::Sha256, b"absent")).await);
     // This write needs an eviction, which waits for the snapshot.
     let cas = store.cas();
     let bytes = conformance::data(600 << 10);
@@ -101,9 +105,9 @@ async fn it_serves_and_keeps_its_limit_before_the_snapshot_is_read() {
     put.await.unwrap();
     assert!(store.disk.stats().taken_bytes <= 1 << 20);
     for digest in [old, more, small] {
-        assert!(store.is_there(digest).await);
+        assert!(store.is_present(digest).await);
     }
-    assert!(!store.is_there(new).await, "used before all others");
+    assert!(!store.is_present(new).await, "used before all others");
     store.close().await;
 }
 
@@ -125,9 +129,9 @@ async fn stop_during_loading_preserves_the_snapshot() {
     assert_eq!(fs::read(dir.path().join("snapshot")).unwrap(), snapshot);
 
     let store = Store::open(dir.path(), 1 << 30);
-    store.until_complete().await;
+    store.until_index_complete().await;
     assert_eq!(store.disk.stats().blobs, 2);
-    assert!(store.reads(before).await && store.reads(since).await);
+    assert!(store.is_readable(before).await && store.is_readable(since).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -147,8 +151,8 @@ async fn a_damaged_snapshot_is_ignored() {
         }
         fs::write(&path, bytes).unwrap();
         let store = Store::open(dir.path(), 1 << 30);
-        assert!(store.is_there(digest).await, "{damage}");
-        store.until_complete().await;
+        assert!(store.is_present(digest).await, "{damage}");
+        store.until_index_complete().await;
         assert_eq!(store.disk.stats().blobs, 1, "{damage}");
     }
 }
@@ -158,15 +162,15 @@ async fn snapshot_entries_without_files_are_removed() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);
     let gone = store.put(100).await;
-    let unasked = store.put(100).await;
-    let there = store.put(100).await;
-    for digest in [gone, unasked] {
+    let never_requested = store.put(100).await;
+    let stored = store.put(100).await;
+    for digest in [gone, never_requested] {
         fs::remove_file(store.path(FileKind::Blob, digest)).unwrap();
     }
     store.close().await;
     let store = Store::open(dir.path(), 1 << 30);
-    assert!(!store.is_there(gone).await);
-    assert!(store.is_there(there).await);
+    assert!(!store.is_present(gone).await);
+    assert!(store.is_present(stored).await);
     // The scan removes the entry that was never requested.
     let left = || (store.disk.stats().blobs, store.disk.stats().taken_bytes);
     until(|| left() == (1, index::charge(100))).await;
@@ -183,7 +187,7 @@ async fn files_are_hashed_before_use_after_a_machine_crash() {
     store.results().put(action, ActionResult::default()).await.unwrap();
     store.disk.write_snapshot().unwrap();
     for digest in [bad, queried] {
-        change_unseen(&store.path(FileKind::Blob, digest));
+        corrupt_keeping_metadata(&store.path(FileKind::Blob, digest));
     }
     store.kill().await;
     pretend_another_boot(dir.path());
@@ -192,8 +196,8 @@ async fn files_are_hashed_before_use_after_a_machine_crash() {
     Store::open(dir.path(), 1 << 30).kill().await;
     let store = Store::open(dir.path(), 1 << 30);
     assert_eq!(store.cas().find_missing(&[good, bad]).await.unwrap(), [bad]);
-    assert!(!store.reads(queried).await);
-    assert!(store.reads(good).await);
+    assert!(!store.is_readable(queried).await);
+    assert!(store.is_readable(good).await);
     assert!(store.results().get(action).await.unwrap().is_some());
     assert_eq!(store.disk.stats().damaged, 2);
     let mtime = store.disk.mtime;
@@ -222,11 +226,11 @@ async fn inputs_keep_their_time_and_are_hashed_after_each_machine_crash() {
         for digest in [good, bad] {
             let link = store.disk.scratch().join(digest.hex().as_str());
             let files = store.disk.local_files(&InstanceName::default());
-            files.pin(digest, false).await.unwrap().place_at(&link).unwrap();
-            assert!(store.reads(digest).await);
+            files.pin(digest, /* executable */ false).await.unwrap().place_at(&link).unwrap();
+            assert!(store.is_readable(digest).await);
             assert_eq!(link.metadata().unwrap().modified().unwrap(), input_mtime());
         }
-        change_unseen(&store.path(FileKind::Blob, bad));
+        corrupt_keeping_metadata(&store.path(FileKind::Blob, bad));
         store.kill().await;
         pretend_another_boot(dir.path());
         store = Store::open(dir.path(), 1 << 30);
@@ -260,6 +264,8 @@ async fn what_was_acknowledged_survives_kill_9() {
     for round in 0..6 {
         let child = "tests::crash::child_that_is_killed";
         acknowledged.extend(conformance::killed::after(
+            // The child is killed after this many acknowledged writes. The number differs by round,
+            // so that the kill hits different points in its batches of 8.
             10 + 13 * round,
             child,
             CHILD_DIR,
@@ -268,11 +274,12 @@ async fn what_was_acknowledged_survives_kill_9() {
         let store = Store::open(dir.path(), 1 << 30);
         assert!(store.cas().find_missing(&acknowledged).await.unwrap().is_empty());
         for digest in &acknowledged {
-            assert!(store.reads(*digest).await);
+            assert!(store.is_readable(*digest).await);
             assert!(store.results().get(*digest).await.unwrap().is_some());
         }
         assert_eq!(store.disk.stats().damaged, 0);
         store.kill().await;
     }
+    // The six rounds wait for 10 + 23 + … + 75 = 255 writes.
     assert!(acknowledged.len() > 200, "{} acknowledged", acknowledged.len());
 }

@@ -15,16 +15,17 @@ async fn evicts_the_least_recently_used_first() {
         digests.push(store.put(100 * KIB as usize).await);
     }
     // Both existence checks and reads count as uses.
-    assert!(store.is_there(digests[0]).await);
-    assert!(store.reads(digests[1]).await);
+    assert!(store.is_present(digests[0]).await);
+    assert!(store.is_readable(digests[1]).await);
     for _ in 0..5 {
         store.put(100 * KIB as usize).await;
     }
     for digest in &digests[..2] {
-        assert!(store.is_there(*digest).await);
+        assert!(store.is_present(*digest).await);
     }
+    // 14 blobs were stored and at most 10 fit, so at least the 4 least recently used are gone.
     for digest in &digests[2..6] {
-        assert!(!store.is_there(*digest).await);
+        assert!(!store.is_present(*digest).await);
         assert!(!store.path(FileKind::Blob, *digest).exists());
     }
 }
@@ -35,12 +36,12 @@ async fn lru_order_survives_a_restart() {
     let store = Store::open(dir.path(), 1000 * KIB);
     let old = store.put(400 * KIB as usize).await;
     let new = store.put(400 * KIB as usize).await;
-    assert!(store.is_there(old).await);
+    assert!(store.is_present(old).await);
     store.close().await;
     let store = Store::open(dir.path(), 1000 * KIB);
     store.put(400 * KIB as usize).await;
-    assert!(store.is_there(old).await, "used last before the restart");
-    assert!(!store.is_there(new).await);
+    assert!(store.is_present(old).await, "used last before the restart");
+    assert!(!store.is_present(new).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,8 +54,8 @@ async fn scrubbing_does_not_change_the_lru_order() {
     store.kill().await;
     pretend_another_boot(dir.path());
     let store = Store::open(dir.path(), 1000 * KIB);
-    store.until_complete().await;
-    assert!(store.reads(new).await);
+    store.until_index_complete().await;
+    assert!(store.is_readable(new).await);
     for unchecked_only in [true, false] {
         let slots = store.disk.index().slots();
         for slot in 0..slots {
@@ -62,7 +63,7 @@ async fn scrubbing_does_not_change_the_lru_order() {
         }
     }
     store.put(400 * KIB as usize).await;
-    assert!(store.is_there(new).await && !store.is_there(old).await);
+    assert!(store.is_present(new).await && !store.is_present(old).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,6 +78,7 @@ async fn returns_full_rather_than_evicting_pinned_blobs() {
         assert!(store.disk.stats().taken_bytes <= 1000 * KIB);
     }
     assert!(store.path(FileKind::Blob, in_use).exists());
+    // The open blob and the reservation hold 600 of the 1000 KiB, so 500 KiB cannot fit.
     let bytes = conformance::data(500 * KIB as usize);
     let digest = Digest::of(Function::Sha256, &bytes);
     let put = store.cas().put(digest, bytes.clone().into()).await;
@@ -86,7 +88,7 @@ async fn returns_full_rather_than_evicting_pinned_blobs() {
     store.cas().put(digest, bytes.into()).await.unwrap();
     assert_eq!(conformance::read_all(blob).await.unwrap().len() as u64, 300 * KIB);
     store.put(900 * KIB as usize).await;
-    assert!(!store.is_there(in_use).await, "nothing holds it any more");
+    assert!(!store.is_present(in_use).await, "nothing holds it any more");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,7 +103,7 @@ async fn upload_reserves_no_space_before_its_bytes_arrive() {
     let cas = store.cas();
     let put = cas.put(digest, source);
     assert!(tokio::time::timeout(Duration::from_millis(50), put).await.is_err());
-    assert!(store.is_there(there).await);
+    assert!(store.is_present(there).await);
     assert_eq!(store.disk.stats().taken_bytes, 5000 * KIB);
     let digest = Digest::from_raw(Function::Sha256, &[1; 32], 11_000 * KIB).unwrap();
     let put = store.cas().put(digest, Vec::new().into()).await;
@@ -115,6 +117,7 @@ async fn background_eviction_keeps_space_free() {
     for _ in 0..100 {
         store.put(40 * KIB as usize).await;
     }
+    // Background eviction starts when less than 1/40 of the limit, 100 KiB, is free.
     until(|| store.disk.stats().taken_bytes <= 3900 * KIB).await;
     assert!(store.disk.stats().taken_bytes >= 3600 * KIB, "no more than needed");
 }
@@ -128,39 +131,39 @@ async fn many_writers_at_the_limit_all_get_through() {
         async move {
             for _ in 0..20 {
                 let digest = store.put(100 * KIB as usize).await;
-                store.reads(digest).await;
+                store.is_readable(digest).await;
                 assert!(store.disk.stats().taken_bytes <= 4000 * KIB);
             }
         }
     });
     futures::future::join_all(writers).await;
-    let held =
-        || walk(&dir.path().join("cas")).iter().map(|size| index::charge(*size)).sum::<u64>();
-    until(|| store.disk.stats().taken_bytes == held()).await;
-    assert!(held() <= 4000 * KIB && store.disk.stats().evictions > 0);
+    let bytes_on_disk =
+        || file_sizes(&dir.path().join("cas")).iter().map(|size| index::charge(*size)).sum::<u64>();
+    until(|| store.disk.stats().taken_bytes == bytes_on_disk()).await;
+    assert!(bytes_on_disk() <= 4000 * KIB && store.disk.stats().evictions > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blob_stored_again_during_its_eviction_survives() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1000 * KIB);
-    store.until_complete().await;
+    store.until_index_complete().await;
     let blob = |byte| {
         let bytes = vec![byte; 70_000];
         (Digest::of(Function::Sha256, &bytes), bytes)
     };
-    let (back, bytes) = blob(1);
+    let (stored_again, bytes) = blob(1);
     let (gone, other) = blob(2);
-    for (digest, bytes) in [(back, bytes.clone()), (gone, other)] {
+    for (digest, bytes) in [(stored_again, bytes.clone()), (gone, other)] {
         store.cas().put(digest, bytes.into()).await.unwrap();
     }
     let victims = store.disk.take_victims(0).unwrap();
     assert_eq!(victims.len(), 2);
-    assert!(!store.is_there(back).await);
-    store.cas().put(back, bytes.into()).await.unwrap();
+    assert!(!store.is_present(stored_again).await);
+    store.cas().put(stored_again, bytes.into()).await.unwrap();
     store.disk.remove_victims(victims);
-    assert!(store.is_there(back).await && store.reads(back).await);
-    assert!(!store.is_there(gone).await && !store.path(FileKind::Blob, gone).exists());
+    assert!(store.is_present(stored_again).await && store.is_readable(stored_again).await);
+    assert!(!store.is_present(gone).await && !store.path(FileKind::Blob, gone).exists());
     assert_eq!(store.disk.stats().taken_bytes, index::charge(70_000));
 }
 
@@ -170,7 +173,7 @@ async fn blob_stored_again_during_its_eviction_survives() {
 async fn take_victims_distinguishes_target_reached_from_all_pinned() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1000 * KIB);
-    store.until_complete().await;
+    store.until_index_complete().await;
     let reservation = store.disk.reserve(500 * KIB).await.unwrap();
     assert!(store.disk.take_victims(500 * KIB).is_some_and(|victims| victims.is_empty()));
     assert!(store.disk.take_victims(499 * KIB).is_none());
@@ -196,19 +199,19 @@ async fn accounting_is_exact_after_concurrent_duplicate_puts() {
         });
         futures::future::join_all(puts).await;
     }
-    let held =
-        || walk(&dir.path().join("cas")).iter().map(|size| index::charge(*size)).sum::<u64>();
-    until(|| store.disk.stats().taken_bytes == held()).await;
-    assert!(held() <= 400 * KIB && store.disk.stats().evictions > 100);
+    let bytes_on_disk =
+        || file_sizes(&dir.path().join("cas")).iter().map(|size| index::charge(*size)).sum::<u64>();
+    until(|| store.disk.stats().taken_bytes == bytes_on_disk()).await;
+    assert!(bytes_on_disk() <= 400 * KIB && store.disk.stats().evictions > 100);
 }
 
-fn walk(folder: &Path) -> Vec<u64> {
+fn file_sizes(folder: &Path) -> Vec<u64> {
     let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
     entries
         .flat_map(|entry| {
             let entry = entry.unwrap();
             match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => walk(&entry.path()),
+                Ok(metadata) if metadata.is_dir() => file_sizes(&entry.path()),
                 Ok(metadata) => vec![metadata.len()],
                 Err(_) => Vec::new(),
             }
@@ -216,6 +219,8 @@ fn walk(folder: &Path) -> Vec<u64> {
         .collect()
 }
 
+/// An operation on the blob with this number. `Put` also has a size in blocks of 4 KiB, and `Unpin`
+/// releases the oldest pin.
 #[derive(Clone, Debug)]
 enum Op {
     Put(u8, u16),
@@ -252,7 +257,7 @@ async fn run(ops: Vec<Op>) {
     let limit_bytes = 2000 * KIB;
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), limit_bytes);
-    store.until_complete().await;
+    store.until_index_complete().await;
     let blob = |number: u8, blocks: u16| {
         let bytes = vec![number; usize::from(blocks) * 4096];
         (Digest::of(Function::Sha256, &bytes), bytes)
@@ -270,17 +275,20 @@ async fn run(ops: Vec<Op>) {
                 store.cas().put(digest, bytes.into()).await.ok().map(|()| digest)
             }
             Op::Read(number) => match sizes.get(&number).map(|blocks| blob(number, *blocks).0) {
-                Some(digest) => store.reads(digest).await.then_some(digest),
+                Some(digest) => store.is_readable(digest).await.then_some(digest),
                 None => None,
             },
             Op::Find(number) => match sizes.get(&number).map(|blocks| blob(number, *blocks).0) {
-                Some(digest) => store.is_there(digest).await.then_some(digest),
+                Some(digest) => store.is_present(digest).await.then_some(digest),
                 None => None,
             },
             Op::Pin(number) => match sizes.get(&number).map(|blocks| blob(number, *blocks).0) {
                 Some(digest) => {
-                    let pin =
-                        store.disk.local_files(&InstanceName::default()).pin(digest, false).await;
+                    let pin = store
+                        .disk
+                        .local_files(&InstanceName::default())
+                        .pin(digest, /* executable */ false)
+                        .await;
                     pin.ok().map(|pin| {
                         pins.push((digest, pin));
                         digest

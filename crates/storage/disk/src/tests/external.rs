@@ -1,4 +1,7 @@
 //! External entries and their eviction together with blobs.
+//!
+//! An *external entry* stands for files that another component keeps in the store's folder, such as
+//! a staged tree. It counts against the limit, and a callback removes it at eviction.
 
 use std::sync::atomic::AtomicU32;
 
@@ -29,17 +32,18 @@ fn count(evicted: &AtomicU32) -> u32 {
 async fn external_entries_and_blobs_share_one_lru_order() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
-    store.until_complete().await;
+    store.until_index_complete().await;
     let oldest = store.put(100 * KIB as usize).await;
     let (old, old_evicted) = store.add_external(100 * KIB).await;
     let blob = store.put(100 * KIB as usize).await;
     let (used, used_evicted) = store.add_external(100 * KIB).await;
     let newest = store.put(100 * KIB as usize).await;
     used.used();
+    // 500 KiB are stored, so this evicts the two least recently used entries of 100 KiB.
     let _reservation = store.disk.reserve(700 * KIB).await.unwrap();
-    assert!(!store.is_there(oldest).await && count(&old_evicted) == 1);
+    assert!(!store.is_present(oldest).await && count(&old_evicted) == 1);
     assert!(
-        store.is_there(blob).await && store.is_there(newest).await && count(&used_evicted) == 0
+        store.is_present(blob).await && store.is_present(newest).await && count(&used_evicted) == 0
     );
     assert!(old.pin().is_none(), "it was evicted");
     let stats = store.disk.stats();
@@ -59,6 +63,7 @@ async fn external_entry_is_charged_in_blocks_and_released_on_drop() {
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
     let (nothing, _) = store.add_external(0).await;
     let (small, evicted) = store.add_external(5000).await;
+    // Blocks have 4 KiB: one for the empty entry, two for 5000 bytes.
     assert_eq!(store.disk.stats().taken_bytes, 12 * KIB);
     let entry_pin = small.pin().unwrap();
     drop(small);
@@ -97,13 +102,13 @@ async fn returns_full_rather_than_evicting_a_pinned_external_entry() {
 async fn blobs_pinned_by_an_external_entry_keep_their_lru_position() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
-    store.until_complete().await;
+    store.until_index_complete().await;
     let files = store.disk.local_files(&InstanceName::default());
     let mut pinned = Vec::new();
     let mut pins: Vec<Arc<dyn bbb_store::PinnedBlob>> = Vec::new();
     for _ in 0..4 {
         let digest = store.put(100 * KIB as usize).await;
-        pins.push(files.pin(digest, false).await.unwrap());
+        pins.push(files.pin(digest, /* executable */ false).await.unwrap());
         pinned.push(digest);
     }
     let gone = Arc::new(Mutex::new(Some(pins)));
@@ -114,19 +119,21 @@ async fn blobs_pinned_by_an_external_entry_keep_their_lru_position() {
     let newer = store.put(100 * KIB as usize).await;
     let entry_pin = external_entry.pin().unwrap();
     let reserved = store.disk.reserve(500 * KIB).await.unwrap();
-    assert!(!store.is_there(newer).await, "all that is older is in use");
+    assert!(!store.is_present(newer).await, "all that is older is in use");
     assert!(store.disk.reserve(100 * KIB).await.is_err());
     for digest in &pinned {
         assert!(store.path(FileKind::Blob, *digest).exists());
     }
     drop((entry_pin, reserved));
     let newest = store.put(100 * KIB as usize).await;
+    // 504 KiB are stored, so 204 must go: the external entry, which unpins the four blobs, and then
+    // the two oldest of those.
     let _reserved = store.disk.reserve(700 * KIB).await.unwrap();
     assert!(gone.lock().unwrap().is_none());
     let left: Vec<bool> =
         pinned.iter().map(|digest| store.path(FileKind::Blob, *digest).exists()).collect();
     assert_eq!(left, [false, false, true, true]);
-    assert!(store.is_there(newest).await);
+    assert!(store.is_present(newest).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -137,7 +144,7 @@ async fn removal_callback_may_panic_or_use_the_store() {
     let panics = Box::new(|| panic!("the eviction callback panics"));
     let _panics = external_entries.take(400 * KIB, panics).await.unwrap();
     let (other, evicted) = store.add_external(100 * KIB).await;
-    // This callback locks the index, both directly and by dropping a `ExternalEntry`.
+    // This callback locks the index, both directly and by dropping an `ExternalEntry`.
     let disk = Arc::clone(&store.disk);
     let _uses = external_entries
         .take(400 * KIB, Box::new(move || drop((disk.stats(), other))))
@@ -155,14 +162,19 @@ async fn dropping_an_external_entry_releases_its_pins() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
     let digest = store.put(100 * KIB as usize).await;
-    let pin = store.disk.local_files(&InstanceName::default()).pin(digest, false).await.unwrap();
+    let pin = store
+        .disk
+        .local_files(&InstanceName::default())
+        .pin(digest, /* executable */ false)
+        .await
+        .unwrap();
     let external_entry =
         store.disk.external_entries().take(1, Box::new(move || drop(pin))).await.unwrap();
     let entry_pin = external_entry.pin().unwrap();
     drop(external_entry);
     drop(entry_pin);
     store.disk.reserve(1000 * KIB).await.unwrap();
-    assert!(!store.is_there(digest).await, "its pin is gone");
+    assert!(!store.is_present(digest).await, "its pin is gone");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -203,6 +215,7 @@ async fn accounting_is_exact_with_concurrent_external_entries_and_writers() {
     futures::future::join_all(externals).await;
     until(|| {
         let stats = store.disk.stats();
+        // At most 31 entries of 64 KiB fit in 2000 KiB.
         stats.external_bytes == stats.externals * 64 * KIB && stats.externals <= 31
     })
     .await;
@@ -229,11 +242,11 @@ async fn reservation_grows_and_shrinks() {
     let mut reservation = external_entries.reserve(600 * KIB).await.unwrap();
     reservation.absorb(external_entries.reserve(100 * KIB).await.unwrap());
     assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (700 * KIB, 1000 * KIB));
-    assert!(store.is_there(blob).await);
+    assert!(store.is_present(blob).await);
     reservation.release(200 * KIB);
     assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (500 * KIB, 800 * KIB));
     reservation.absorb(external_entries.reserve(500 * KIB).await.unwrap());
-    assert!(!store.is_there(blob).await, "it has made room");
+    assert!(!store.is_present(blob).await, "it has made room");
     assert!(matches!(external_entries.reserve(1).await, Err(Error::Full { .. })));
     reservation.release(u64::MAX);
     assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (0, 0));
@@ -246,18 +259,18 @@ async fn reservation_grows_and_shrinks() {
 async fn reservation_waits_for_the_eviction_of_a_cancelled_caller() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
-    store.until_complete().await;
-    let (leaves, mut leaving) = tokio::sync::mpsc::unbounded_channel();
-    let (release, may_go) = std::sync::mpsc::channel();
+    store.until_index_complete().await;
+    let (eviction_started, mut eviction_starts) = tokio::sync::mpsc::unbounded_channel();
+    let (release, released) = std::sync::mpsc::channel();
     let on_evict = move || {
-        leaves.send(()).unwrap();
-        may_go.recv().unwrap();
+        eviction_started.send(()).unwrap();
+        released.recv().unwrap();
     };
     let _external_entry =
         store.disk.external_entries().take(800 * KIB, Box::new(on_evict)).await.unwrap();
     tokio::select! {
         outcome = store.disk.reserve(500 * KIB) => panic!("{outcome:?}"),
-        evicted = leaving.recv() => evicted.unwrap(),
+        evicted = eviction_starts.recv() => evicted.unwrap(),
     }
     let mut other = std::pin::pin!(store.disk.reserve(500 * KIB));
     let early = tokio::time::timeout(Duration::from_millis(50), other.as_mut()).await;

@@ -24,12 +24,12 @@ async fn child_on_a_small_file_system() {
         let content = bbb_store::SourceContent::Stream(Box::pin(futures::stream::iter(pieces)));
         let source = bbb_store::Source { encoding: bbb_store::Encoding::Identity, content };
         store.cas().put(digest, source).await.unwrap();
-        assert!(store.reads(digest).await);
+        assert!(store.is_readable(digest).await);
         store.results().put(digest, ActionResult::default()).await.unwrap();
         digests.push(digest);
     }
     assert!(store.disk.stats().evictions > 0);
-    assert!(!store.is_there(digests[0]).await);
+    assert!(!store.is_present(digests[0]).await);
     // A writer must not fail because another one took the space that it freed.
     let writers = (0..8).map(|number| {
         let store = &store;
@@ -62,12 +62,12 @@ async fn child_on_a_small_file_system() {
     assert_eq!(conformance::read_all(in_use).await.unwrap().len(), 2 << 20);
     let DiskHealth::Full(message) = store.disk.health() else { panic!("not reported as full") };
     assert!(message.contains("/store is full (0 bytes free)"), "{message}");
-    // It recovers by itself.
+    // The store recovers once space is free again.
     fs::remove_file(&foreign).unwrap();
     assert_eq!(store.disk.health(), DiskHealth::Healthy);
     try_put(&store, 3 << 20).await.unwrap();
     assert_eq!(temporary_files(&store), 0);
-    // It opens on a full file system too.
+    // The store opens on a full file system too.
     store.kill().await;
     fill();
     let store = Store::open(&dir.join("store"), 1 << 30);
@@ -83,8 +83,9 @@ async fn commit_evicts_when_no_folder_can_be_made(dir: &Path) {
         store.put(100).await;
     }
     let digest = Digest::of(Function::Sha256, b"data");
-    let upload = store.grow(&"new".parse().unwrap(), digest).await.unwrap();
+    let upload = store.begin_growing_blob(&"new".parse().unwrap(), digest).await.unwrap();
     let upload = upload.append(vec!["data".into()]).await.unwrap();
+    // Uses up the 2048 inodes, so that the commit cannot create the new instance's folders.
     let has_no_inodes = (0..2048).any(|name| fs::write(dir.join(name.to_string()), "").is_err());
     assert!(has_no_inodes);
     upload.finish().await.unwrap();

@@ -29,6 +29,7 @@ async fn blobs_are_linked_and_executables_are_copies_of_their_own() {
             assert_eq!(inode("one-true"), inode("two-true"));
         }
     }
+    // The empty blob has no file, so only the other two have executable copies.
     assert_eq!(store.disk.stats().executables, 2);
     let absent = Digest::of(Function::Sha256, b"absent");
     for executable in [false, true] {
@@ -66,9 +67,9 @@ async fn a_damaged_blob_is_never_made_an_executable() {
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
     // Same length, other content.
     fs::write(&path, [1; 100]).unwrap();
-    let pinned = files.pin(digest, true).await;
+    let pinned = files.pin(digest, /* executable */ true).await;
     assert!(matches!(pinned, Err(Error::Missing(_))), "{pinned:?}");
-    assert!(!store.is_there(digest).await);
+    assert!(!store.is_present(digest).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,17 +79,23 @@ async fn file_at_the_link_limit_is_replaced_by_a_copy() {
     let digest = store.put(100).await;
     let path = store.path(FileKind::Blob, digest);
     let scratch = store.disk.scratch();
+    // ext4 allows 65,000 links to a file. Other file systems may never reach a limit here.
     let full_at =
         (0..70_000).find(|number| fs::hard_link(&path, scratch.join(number.to_string())).is_err());
     let inode = path.metadata().unwrap().ino();
-    let file = store.disk.local_files(&InstanceName::default()).pin(digest, false).await.unwrap();
+    let file = store
+        .disk
+        .local_files(&InstanceName::default())
+        .pin(digest, /* executable */ false)
+        .await
+        .unwrap();
     for name in ["more", "and more"] {
         file.place_at(&scratch.join(name)).unwrap();
         assert_eq!(fs::read(scratch.join(name)).unwrap(), fs::read(scratch.join("0")).unwrap());
     }
     let is_new = path.metadata().unwrap().ino() != inode;
     assert_eq!(is_new, full_at.is_some(), "a new file where the old one was full");
-    assert!(store.reads(digest).await);
+    assert!(store.is_readable(digest).await);
     assert_eq!(store.disk.stats().taken_bytes, index::charge(100));
 }
 
@@ -114,7 +121,7 @@ async fn a_file_is_taken_over_without_a_copy_unless_it_has_other_links() {
         if other_links {
             fs::write(&other, "changed later").unwrap();
         }
-        assert!(store.reads(digest).await);
+        assert!(store.is_readable(digest).await);
     }
 }
 
@@ -130,7 +137,7 @@ async fn a_file_that_changed_after_it_was_hashed_is_not_copied() {
     fs::write(&path, "after!").unwrap();
     let put = store.cas().put(digest, file.into()).await;
     assert!(matches!(put, Err(Error::Mismatch { .. })), "{put:?}");
-    assert!(!store.is_there(digest).await);
+    assert!(!store.is_present(digest).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,7 +145,12 @@ async fn link_succeeds_while_the_file_is_being_replaced() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);
     let digest = store.put(100).await;
-    let file = store.disk.local_files(&InstanceName::default()).pin(digest, false).await.unwrap();
+    let file = store
+        .disk
+        .local_files(&InstanceName::default())
+        .pin(digest, /* executable */ false)
+        .await
+        .unwrap();
     // Simulates concurrent puts, each of which renames its own file to the same path.
     let path = store.path(FileKind::Blob, digest);
     let replacing = tokio::task::spawn_blocking({

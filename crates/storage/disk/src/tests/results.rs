@@ -20,7 +20,7 @@ fn replace_while_read(spoil: fn(&Path)) -> [Option<u8>; 2] {
         let settings =
             DiskSettings { memory_bytes: 1 << 30, ..DiskSettings::new(dir.path(), 1 << 30) };
         let store = Store::open_with(DiskSettings { scrub_bytes_per_second: 0, ..settings });
-        store.until_complete().await;
+        store.until_index_complete().await;
         let action = Digest::of(Function::Sha256, ACTION);
         let results = store.results();
         results.put(action, result(1)).await.unwrap();
@@ -40,12 +40,12 @@ fn replace_while_read(spoil: fn(&Path)) -> [Option<u8>; 2] {
 
 #[test]
 fn concurrent_read_does_not_cache_a_replaced_result() {
-    let [read, left] = replace_while_read(|_| {});
-    assert_eq!((read, left), (Some(1), Some(2)));
+    let [read, later_read] = replace_while_read(|_| {});
+    assert_eq!((read, later_read), (Some(1), Some(2)));
 }
 
 #[test]
 fn replacement_of_a_damaged_result_is_not_dropped() {
-    let [read, left] = replace_while_read(change_unseen);
-    assert_eq!((read, left), (Some(2), Some(2)));
+    let [read, later_read] = replace_while_read(corrupt_keeping_metadata);
+    assert_eq!((read, later_read), (Some(2), Some(2)));
 }

@@ -1,4 +1,6 @@
 //! `Trees` and `Complete` over a real store.
+//!
+//! `Trees` reads directory trees from a CAS. The *closure* of a result is every blob that it needs.
 
 use bbb_reapi::proto::reapi;
 use bbb_store::{Complete, TreeCache, TreeError, Trees};
@@ -20,6 +22,7 @@ impl Fixture {
         Self::with_trees(limit_bytes, 1 << 20)
     }
 
+    /// `limit_bytes` limits the disk, `trees_bytes` the memory for parsed trees.
     fn with_trees(limit_bytes: u64, trees_bytes: u64) -> Self {
         let dir = TempDir::new().unwrap();
         let store = Store::open(dir.path(), limit_bytes);
@@ -30,14 +33,14 @@ impl Fixture {
         Self { store, cas, trees, results, _dir: dir }
     }
 
-    async fn message(&self, message: &impl prost::Message) -> Digest {
+    async fn put_message(&self, message: &impl prost::Message) -> Digest {
         let bytes = message.encode_to_vec();
         let digest = Digest::of(Function::Sha256, &bytes);
         self.cas.put(digest, bytes.into()).await.unwrap();
         digest
     }
 
-    fn take_away(&self, digest: Digest) {
+    fn remove_blob(&self, digest: Digest) {
         fs::remove_file(self.store.path(FileKind::Blob, digest)).unwrap();
         let key = index::Key { instance: InstanceId(0), kind: FileKind::Blob, digest };
         assert!(self.store.disk.index().remove(&key));
@@ -76,7 +79,8 @@ fn action() -> Digest {
     Digest::of(Function::Sha256, b"action")
 }
 
-/// A result with files, streams, a directory as a `Tree` and one by its root.
+/// A result with files, stdout, stderr, a directory as a `Tree` and one by its root. Also returns
+/// all blobs that it needs.
 async fn rich_result(fixture: &Fixture) -> (ActionResult, Vec<Digest>) {
     let mut blobs = Vec::new();
     for len in 1..=7 {
@@ -87,10 +91,11 @@ async fn rich_result(fixture: &Fixture) -> (ActionResult, Vec<Digest>) {
     let child_digest = Digest::of(Function::Sha256, &child.encode_to_vec());
     let root = directory(&[("a", blobs[1])], &[("d", child_digest)]);
     let tree = reapi::Tree { root: Some(root), children: vec![child] };
-    let tree = fixture.message(&tree).await;
-    let below = fixture.message(&directory(&[("x", blobs[2])], &[])).await;
-    let top =
-        fixture.message(&directory(&[("y", blobs[3])], &[("one", below), ("two", below)])).await;
+    let tree = fixture.put_message(&tree).await;
+    let below = fixture.put_message(&directory(&[("x", blobs[2])], &[])).await;
+    let top = fixture
+        .put_message(&directory(&[("y", blobs[3])], &[("one", below), ("two", below)]))
+        .await;
     let output = |tree_digest, root_directory_digest| reapi::OutputDirectory {
         tree_digest,
         root_directory_digest,
@@ -131,7 +136,7 @@ async fn a_result_is_stored_and_served_only_while_it_is_complete() {
         let (result, blobs) = rich_result(&fixture).await;
         fixture.results.put(action(), result.clone()).await.unwrap();
         assert!(fixture.results.get(action()).await.unwrap().is_some());
-        fixture.take_away(blobs[lost]);
+        fixture.remove_blob(blobs[lost]);
         assert!(fixture.results.get(action()).await.unwrap().is_none(), "blob {lost} is lost");
         let put = fixture.results.put(action(), result).await;
         let Err(Error::Incomplete(missing)) = put else { panic!("blob {lost} is lost: {put:?}") };
@@ -171,11 +176,14 @@ async fn lists_the_missing_blobs_of_a_tree() {
     let file = fixture.store.put(10).await;
     let absent_file = Digest::of(Function::Sha256, b"absent file");
     let absent_directory = Digest::of(Function::Sha256, b"absent directory");
-    let empty = fixture.message(&reapi::Directory::default()).await;
+    let empty = fixture.put_message(&reapi::Directory::default()).await;
     let shared =
-        fixture.message(&directory(&[("a", file), ("b", absent_file)], &[("e", empty)])).await;
+        fixture.put_message(&directory(&[("a", file), ("b", absent_file)], &[("e", empty)])).await;
     let root = fixture
-        .message(&directory(&[], &[("gone", absent_directory), ("one", shared), ("two", shared)]))
+        .put_message(&directory(
+            &[],
+            &[("gone", absent_directory), ("one", shared), ("two", shared)],
+        ))
         .await;
     let walk = fixture.trees.walk(root).await.unwrap();
     assert_eq!(
@@ -186,7 +194,8 @@ async fn lists_the_missing_blobs_of_a_tree() {
     assert_eq!(sorted(missing), sorted(vec![absent_file, absent_directory]));
 }
 
-/// Stores a two-level tree. Trees with different `number`s share no directory.
+/// Stores a root with `directories` children of `files` files each. Trees with different `number`s
+/// share no directory.
 async fn wide_tree(fixture: &Fixture, number: usize, directories: usize, files: usize) -> Digest {
     let file = Digest::of(Function::Sha256, b"file");
     let mut below = Vec::new();
@@ -194,10 +203,10 @@ async fn wide_tree(fixture: &Fixture, number: usize, directories: usize, files: 
         let names: Vec<String> =
             (0..files).map(|file| format!("{number:02}-{index:03}-{file:03}")).collect();
         let files: Vec<_> = names.iter().map(|name| (name.as_str(), file)).collect();
-        below.push((format!("{index:03}"), fixture.message(&directory(&files, &[])).await));
+        below.push((format!("{index:03}"), fixture.put_message(&directory(&files, &[])).await));
     }
     let below: Vec<_> = below.iter().map(|(name, digest)| (name.as_str(), *digest)).collect();
-    fixture.message(&directory(&[], &below)).await
+    fixture.put_message(&directory(&[], &below)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -208,7 +217,7 @@ async fn tree_larger_than_the_memory_budget_is_refused() {
     for _ in 0..3 {
         let walk = fixture.trees.walk(large).await;
         assert!(matches!(walk, Err(TreeError::Storage(Error::Full { .. }))), "{walk:?}");
-        // The failed walk has released its memory.
+        // The failed walk has released its memory. 11 is the root and its 10 children.
         assert_eq!(fixture.trees.walk(small).await.unwrap().directories.len(), 11);
     }
     // The digest's size alone causes the refusal, before any read.

@@ -16,6 +16,7 @@ fn log(number: u128) -> LogId {
     LogId { host: LogHost(7), number, channel: Channel::Stdout }
 }
 
+/// The name of an entry that node `host` wrote at `at_ms`, with data of the log `number`.
 fn entry(host: u64, at_ms: u64, number: u128) -> EntryName {
     let mut filter = Filter::default();
     filter.add(log(number));
@@ -50,7 +51,12 @@ async fn conforms(store: Arc<dyn JournalStore>) {
 async fn a_bucket_conforms() {
     let objects = Objects::with_parts(Arc::new(InMemory::new()));
     let settings = BucketSettings::new("s3://builds/prefix".parse().unwrap());
-    let bucket = Bucket::over(objects, settings, true, &TaskGroup::new("test"));
+    let bucket = Bucket::over(
+        objects,
+        settings,
+        /* honours_conditions */ true,
+        &TaskGroup::new("test"),
+    );
     conforms(bucket.log_journals()).await;
 }
 
@@ -75,6 +81,7 @@ async fn folder_conforms_and_counts_against_the_cache_size() {
     };
     let journals = start(&tasks);
     conforms(Arc::clone(&journals) as _).await;
+    // `conforms` leaves one entry each of the hosts 7 and 8.
     assert_eq!(disk.stats().externals, 2);
     // New entries evict the oldest.
     for at_ms in 0..20 {
@@ -82,6 +89,7 @@ async fn folder_conforms_and_counts_against_the_cache_size() {
     }
     assert!(disk.stats().taken_bytes <= 1 << 20);
     let left = journals.list(LogHost(7), 0).await.unwrap();
+    // At most 10 entries of 100 KiB fit in 1 MiB. The newest is that of 5000 + 19 ms.
     assert!((5..=10).contains(&left.len()) && left.last().unwrap().at_ms == 5019, "{left:?}");
     drop(journals);
     assert_eq!(disk.stats().externals, 0);
@@ -117,6 +125,7 @@ fn entry_names_parse_only_in_canonical_form() {
 
 #[test]
 fn filter_has_no_false_negatives_and_few_false_positives() {
+    // Spreads consecutive numbers over 96 bits, like the random part of real log numbers.
     let number = |n: u128| n.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835) >> 32;
     let mut filter = Filter::default();
     (0..16).for_each(|n| filter.add(log(number(n))));

@@ -32,7 +32,7 @@ impl Store {
         digest
     }
 
-    fn lose(&self, digest: Digest) -> Bytes {
+    fn remove_blob(&self, digest: Digest) -> Bytes {
         self.blobs.lock().unwrap().remove(&digest).unwrap()
     }
 
@@ -61,11 +61,13 @@ impl Store {
         (1..depth).fold(bottom, |below, _| self.directory(&[], &[below]))
     }
 
-    fn reads(&self) -> usize {
+    /// The number of reads since the last call.
+    fn take_read_count(&self) -> usize {
         self.reads.swap(0, Ordering::Relaxed)
     }
 
-    fn queried(&self) -> Vec<Digest> {
+    /// The digests passed to `find_missing` since the last call, sorted.
+    fn take_queried(&self) -> Vec<Digest> {
         sorted(mem::take(&mut *self.queried.lock().unwrap()))
     }
 }
@@ -110,8 +112,9 @@ fn setup(memory_bytes: u64) -> (Arc<Store>, Trees) {
 
 /// Empties the cache and asserts that no subtree or memory has leaked.
 #[track_caller]
-fn assert_idle(trees: &Trees) {
+fn assert_no_leak(trees: &Trees) {
     while trees.cache.index.evict_oldest() {}
+    // (subtrees in memory, trees that the cache retains)
     assert_eq!(trees.cache.index.counts(), (0, 0));
     assert_eq!(trees.cache.memory.budget.free_bytes(), trees.cache.memory.budget.total_bytes());
 }
@@ -119,23 +122,24 @@ fn assert_idle(trees: &Trees) {
 #[tokio::test]
 async fn similar_trees_share_equal_subtrees() {
     let (store, trees) = setup(1 << 20);
-    let same = store.directory(&["s"], &[store.directory(&["t"], &[])]);
-    let one = store.directory(&["1"], &[store.directory(&["a"], &[]), same]);
-    let other = store.directory(&["1"], &[store.directory(&["b"], &[]), same]);
+    let shared = store.directory(&["s"], &[store.directory(&["t"], &[])]);
+    let one = store.directory(&["1"], &[store.directory(&["a"], &[]), shared]);
+    let other = store.directory(&["1"], &[store.directory(&["b"], &[]), shared]);
     let one = trees.subtree(one).await.unwrap();
-    assert_eq!(store.reads(), 4);
+    // The root, its two children and the child of `shared`.
+    assert_eq!(store.take_read_count(), 4);
     let other = trees.subtree(other).await.unwrap();
-    assert_eq!(store.reads(), 2, "the root and what is below it and differs");
+    assert_eq!(store.take_read_count(), 2, "the root and what is below it and differs");
     assert!(Arc::ptr_eq(one.child("d1").unwrap(), other.child("d1").unwrap()));
     assert!(!Arc::ptr_eq(one.child("d0").unwrap(), other.child("d0").unwrap()));
     assert!(Arc::ptr_eq(&one, &trees.subtree(one.digest()).await.unwrap()));
-    let below = trees.subtree(same).await.unwrap();
+    let below = trees.subtree(shared).await.unwrap();
     assert!(Arc::ptr_eq(&below, other.child("d1").unwrap()));
-    assert_eq!(store.reads(), 0);
+    assert_eq!(store.take_read_count(), 0);
     assert_eq!(below.totals().files, 2);
     assert_eq!(one.totals(), other.totals());
     drop((one, other, below));
-    assert_idle(&trees);
+    assert_no_leak(&trees);
 }
 
 #[tokio::test]
@@ -152,18 +156,18 @@ async fn instances_share_nothing() {
 #[tokio::test]
 async fn descendants_of_a_live_tree_are_not_reread() {
     let (store, trees) = setup(64 << 10);
-    let same = store.directory(&["s"], &[]);
+    let shared = store.directory(&["s"], &[]);
     let mut last = None;
     for number in 0..500 {
         let changed = store.directory(&[&format!("{number:0200}")], &[]);
-        let root = store.directory(&[], &[same, changed]);
+        let root = store.directory(&[], &[shared, changed]);
         last = Some(trees.subtree(root).await.unwrap());
-        assert_eq!(store.reads(), if number == 0 { 3 } else { 2 }, "{number}");
+        assert_eq!(store.take_read_count(), if number == 0 { 3 } else { 2 }, "{number}");
         let (alive, retained) = trees.cache.index.counts();
         assert!(retained < 40 && alive < 80, "{alive} alive, {retained} kept");
     }
     drop(last);
-    assert_idle(&trees);
+    assert_no_leak(&trees);
 }
 
 #[tokio::test]
@@ -179,7 +183,7 @@ async fn cached_pages_take_memory_until_their_tree_is_evicted() {
     let cached_bytes = (8 << 10) + 64 * size_of::<Digest>() as u64;
     assert_eq!(trees.cache.memory.budget.free_bytes(), free_bytes - cached_bytes);
     assert_eq!(trees.charge_page(vec![1; 64 << 10].into()).await, None);
-    assert_idle(&trees);
+    assert_no_leak(&trees);
     assert!(trees.cached_pages(root).is_none());
 }
 
@@ -192,14 +196,18 @@ async fn evicted_trees_are_reread() {
         for root in &roots {
             assert_eq!(trees.subtree(*root).await.unwrap().digest(), *root);
         }
-        assert_eq!(store.reads(), roots.len(), "the one needed next is always the oldest");
+        assert_eq!(
+            store.take_read_count(),
+            roots.len(),
+            "the one needed next is always the oldest"
+        );
     }
     // The latest are kept.
     for root in roots.iter().rev().take(10) {
         trees.subtree(*root).await.unwrap();
     }
-    assert_eq!(store.reads(), 0);
-    assert_idle(&trees);
+    assert_eq!(store.take_read_count(), 0);
+    assert_no_leak(&trees);
 }
 
 #[tokio::test(start_paused = true)]
@@ -220,7 +228,7 @@ async fn reader_waits_for_memory() {
         drop(in_use);
     });
     drop(read.unwrap());
-    assert_idle(&trees);
+    assert_no_leak(&trees);
 }
 
 #[tokio::test]
@@ -231,10 +239,10 @@ async fn depth_is_limited_and_drop_does_not_recurse() {
     while trees.cache.index.evict_oldest() {}
     let dropping = std::thread::Builder::new().stack_size(64 << 10).spawn(|| drop(deepest));
     dropping.unwrap().join().unwrap();
-    assert_idle(&trees);
+    assert_no_leak(&trees);
     let deeper = trees.subtree(store.chain(2049)).await;
     assert!(matches!(deeper, Err(TreeError::Invalid { .. })), "{deeper:?}");
-    assert_idle(&trees);
+    assert_no_leak(&trees);
 }
 
 #[tokio::test]
@@ -243,12 +251,14 @@ async fn exponential_tree_costs_only_its_distinct_directories() {
     let bottom = store.directory(&["file"], &[]);
     let root = (0..100).fold(bottom, |below, _| store.directory(&[], &[below, below]));
     let Found::Whole(tree) = trees.find(root).await.unwrap() else { panic!("it is whole") };
-    assert_eq!((store.reads(), store.queried().len()), (101, 102));
+    // 101 distinct directories are read; the existence check also covers the one file.
+    assert_eq!((store.take_read_count(), store.take_queried().len()), (101, 102));
+    // 2^100 files: the count saturates.
     assert_eq!(tree.totals().files, u64::MAX);
     assert_eq!(trees.walk(root).await.unwrap().directories.len(), 101);
     assert_eq!(trees.missing(root).await.unwrap(), []);
     drop(tree);
-    assert_idle(&trees);
+    assert_no_leak(&trees);
 }
 
 #[tokio::test]
@@ -261,7 +271,7 @@ async fn walk_order_does_not_depend_on_the_cache() {
     let digests = |walk: Walk| walk.directories.iter().map(|(digest, _)| *digest).collect();
     let whole: Vec<Digest> = digests(trees.walk(root).await.unwrap());
     while trees.cache.index.evict_oldest() {}
-    store.lose(gone);
+    store.remove_blob(gone);
     for known in [None, Some(leaf), Some(deep)] {
         let _known = match known {
             Some(known) => Some(trees.subtree(known).await.unwrap()),
@@ -272,51 +282,52 @@ async fn walk_order_does_not_depend_on_the_cache() {
         let expected: Vec<_> = whole.iter().filter(|digest| **digest != gone).copied().collect();
         assert_eq!(digests(walk), expected);
     }
-    assert_idle(&trees);
+    assert_no_leak(&trees);
 }
 
 #[tokio::test(start_paused = true)]
 async fn recently_confirmed_subtrees_are_not_rechecked() {
     let (store, trees) = setup(1 << 20);
-    let same = store.directory(&["s"], &[]);
+    let shared = store.directory(&["s"], &[]);
     let changed = |name| store.directory(&[name], &[]);
-    let one = store.directory(&["1"], &[same, changed("a")]);
-    let other = store.directory(&["1"], &[same, changed("b")]);
+    let one = store.directory(&["1"], &[shared, changed("a")]);
+    let other = store.directory(&["1"], &[shared, changed("b")]);
     let file = |name: &'static str| Digest::of(F, name.as_bytes());
     let find = async |root| match trees.find(root).await.unwrap() {
         Found::Whole(tree) => drop(tree),
         Found::Missing(missing) => panic!("{missing:?}"),
     };
-    let all = sorted(vec![one, same, changed("a"), file("1"), file("s"), file("a")]);
+    // A confirmation lasts 5 seconds.
+    let all = sorted(vec![one, shared, changed("a"), file("1"), file("s"), file("a")]);
     find(one).await;
-    assert_eq!(store.queried(), all);
+    assert_eq!(store.take_queried(), all);
     tokio::time::advance(Duration::from_secs(4)).await;
     find(one).await;
-    assert_eq!(store.queried(), []);
+    assert_eq!(store.take_queried(), []);
     find(other).await;
-    assert_eq!(store.queried(), sorted(vec![other, changed("b"), file("1"), file("b")]));
+    assert_eq!(store.take_queried(), sorted(vec![other, changed("b"), file("1"), file("b")]));
     // The shared subtree was confirmed first. Its expiry also expires the root of `other`.
     tokio::time::advance(Duration::from_secs(2)).await;
     find(other).await;
-    assert_eq!(store.queried(), sorted(vec![other, same, file("1"), file("s")]));
+    assert_eq!(store.take_queried(), sorted(vec![other, shared, file("1"), file("s")]));
     tokio::time::advance(Duration::from_secs(5)).await;
     find(one).await;
-    assert_eq!(store.queried(), all);
+    assert_eq!(store.take_queried(), all);
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_missing_blob_triggers_a_full_recheck() {
     let (store, trees) = setup(1 << 20);
-    let same = store.directory(&["s"], &[]);
-    let one = store.directory(&["1"], &[same]);
-    let other = store.directory(&["2"], &[same, store.directory(&["x"], &[])]);
+    let shared = store.directory(&["s"], &[]);
+    let one = store.directory(&["1"], &[shared]);
+    let other = store.directory(&["2"], &[shared, store.directory(&["x"], &[])]);
     let [seen_file, unseen_file] = ["s", "x"].map(|name| Digest::of(F, name.as_bytes()));
     assert!(matches!(trees.find(one).await.unwrap(), Found::Whole(_)));
     // The loss of a recently confirmed blob goes unnoticed for a few seconds.
-    let bytes = store.lose(seen_file);
+    let bytes = store.remove_blob(seen_file);
     assert!(matches!(trees.find(one).await.unwrap(), Found::Whole(_)));
     // Another missing blob triggers a full check, which reports both.
-    store.lose(unseen_file);
+    store.remove_blob(unseen_file);
     let Found::Missing(missing) = trees.find(other).await.unwrap() else { panic!("not whole") };
     assert_eq!(sorted(missing), sorted(vec![seen_file, unseen_file]));
     // That also invalidates the cached checks of other trees.
@@ -326,10 +337,10 @@ async fn one_missing_blob_triggers_a_full_recheck() {
     assert!(matches!(trees.find(one).await.unwrap(), Found::Whole(_)));
     // A directory can be missing from the store while it is still in memory.
     let in_use = trees.subtree(one).await.unwrap();
-    store.lose(same);
-    assert_eq!(trees.missing(one).await.unwrap(), [same]);
+    store.remove_blob(shared);
+    assert_eq!(trees.missing(one).await.unwrap(), [shared]);
     let Found::Missing(missing) = trees.find(one).await.unwrap() else { panic!("not whole") };
-    assert_eq!(missing, [same]);
+    assert_eq!(missing, [shared]);
     drop(in_use);
-    assert_idle(&trees);
+    assert_no_leak(&trees);
 }

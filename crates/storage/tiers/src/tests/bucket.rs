@@ -29,18 +29,18 @@ struct Node {
 
 impl Node {
     fn new(shared: &Arc<InMemory>, limit_bytes: u64) -> Self {
-        Self::with(shared, limit_bytes, Duration::from_secs(50))
+        Self::with_deadline(shared, limit_bytes, Duration::from_secs(50))
     }
 
-    fn with(shared: &Arc<InMemory>, limit_bytes: u64, deadline: Duration) -> Self {
+    fn with_deadline(shared: &Arc<InMemory>, limit_bytes: u64, deadline: Duration) -> Self {
         let dir = TempDir::new().unwrap();
         let group = TaskGroup::new("node");
         let local = disk(dir.path(), limit_bytes, &group);
-        let faulty = Arc::new(Faulty::new(Arc::clone(shared), 7));
+        let faulty = Arc::new(Faulty::new(Arc::clone(shared), /* seed */ 7));
         let settings = BucketSettings::new("s3://builds/prefix".parse().unwrap());
         let settings = BucketSettings { deadline, ..settings };
         let objects = Objects::with_parts(Arc::clone(&faulty));
-        let bucket = Bucket::over(objects, settings, true, &group);
+        let bucket = Bucket::over(objects, settings, /* honours_conditions */ true, &group);
         let upstream = Upstream::Bucket(bucket.clone());
         let tiers = Tiers::start(&TiersSettings::default(), local.clone(), upstream, None, &group);
         Self { _dir: dir, local, bucket, faulty, tiers, group }
@@ -85,7 +85,7 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
     let writer = Node::new(&shared, 1 << 30);
     let mut blobs = Vec::new();
     for len in [1, 5000, 1 << 20, 5 << 20, 20 << 20] {
-        // Compressible, so that there are frames.
+        // Compressible, so that the bucket stores zstd frames.
         let bytes: Vec<u8> = conformance::data(len).iter().map(|byte| byte & 15).collect();
         let bytes = Bytes::from(bytes);
         let digest = Digest::of(Function::Sha256, &bytes);
@@ -126,13 +126,14 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
     assert_eq!(blob.encoding, Encoding::Zstd);
     assert!(conformance::read_all(blob).await.unwrap() == bytes);
     assert_eq!(reader.local.stats().blobs, 1);
+    // Each byte has four random bits, so the blob compresses to about half.
     assert!(reader.bucket.stats().bytes_in < bytes.len() as u64 * 3 / 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outage_fails_only_calls_that_need_the_bucket() {
     let shared = Arc::new(InMemory::new());
-    let node = Node::with(&shared, 1 << 30, Duration::from_millis(500));
+    let node = Node::with_deadline(&shared, 1 << 30, Duration::from_millis(500));
     let bytes = conformance::data(100);
     let digest = Digest::of(Function::Sha256, &bytes);
     node.cas().put(digest, bytes.into()).await.unwrap();

@@ -35,19 +35,19 @@ pub(super) struct Remote {
     pub(super) gets: AtomicUsize,
     pub(super) puts: AtomicUsize,
     /// Streams that are open now.
-    pub(super) open: Arc<AtomicUsize>,
+    pub(super) open_streams: Arc<AtomicUsize>,
     /// Puts in progress.
-    pub(super) storing: Arc<AtomicUsize>,
+    pub(super) running_puts: Arc<AtomicUsize>,
     /// Whether the next put fails as if its source was interrupted.
-    pub(super) breaks_off: AtomicBool,
+    pub(super) interrupts_next_put: AtomicBool,
     /// Larger blobs are refused.
     pub(super) max_blob_bytes: AtomicUsize,
     /// Whether all calls fail.
-    pub(super) is_out: AtomicBool,
+    pub(super) is_down: AtomicBool,
     /// Whether reads return corrupt bytes.
-    pub(super) is_wrong: AtomicBool,
+    pub(super) corrupts_reads: AtomicBool,
     /// Whether reads that prefer zstd get zstd frames.
-    pub(super) has_frames: AtomicBool,
+    pub(super) serves_zstd: AtomicBool,
     /// One permit for each piece that it streams; unlimited unless the test takes them.
     pub(super) pieces: Arc<Semaphore>,
     /// One permit for each call.
@@ -64,39 +64,39 @@ impl Remote {
             results: Mutex::default(),
             gets: AtomicUsize::new(0),
             puts: AtomicUsize::new(0),
-            open: Arc::default(),
-            storing: Arc::default(),
-            breaks_off: AtomicBool::new(false),
+            open_streams: Arc::default(),
+            running_puts: Arc::default(),
+            interrupts_next_put: AtomicBool::new(false),
             max_blob_bytes: AtomicUsize::new(usize::MAX),
-            is_out: AtomicBool::new(false),
-            is_wrong: AtomicBool::new(false),
-            has_frames: AtomicBool::new(false),
+            is_down: AtomicBool::new(false),
+            corrupts_reads: AtomicBool::new(false),
+            serves_zstd: AtomicBool::new(false),
             pieces: Arc::new(Semaphore::new(UNLIMITED)),
             calls: Semaphore::new(UNLIMITED),
         })
     }
 
-    /// Blocks streams until [`Self::let_pieces`].
+    /// Blocks streams until [`Self::allow_pieces`].
     pub(super) fn pause_pieces(&self) {
         self.pieces.forget_permits(usize::MAX >> 8);
     }
 
     /// Lets `count` pieces through.
-    pub(super) fn let_pieces(&self, count: usize) {
+    pub(super) fn allow_pieces(&self, count: usize) {
         self.pieces.add_permits(count);
     }
 
-    /// Lets no call through before [`Self::let_calls`].
+    /// Lets no call through before [`Self::resume_calls`].
     pub(super) fn pause_calls(&self) {
         self.calls.forget_permits(usize::MAX >> 8);
     }
 
-    pub(super) fn let_calls(&self) {
+    pub(super) fn resume_calls(&self) {
         self.calls.add_permits(UNLIMITED);
     }
 
-    /// Adds a blob to the backing store only.
-    pub(super) fn have(&self, len: usize) -> (Digest, Bytes) {
+    /// Adds a new blob of `len` random bytes to the backing store only.
+    pub(super) fn add_blob(&self, len: usize) -> (Digest, Bytes) {
         let bytes = Bytes::from(conformance::data(len));
         let digest = Digest::of(Function::Sha256, &bytes);
         self.blobs.lock().unwrap().insert(digest, bytes.clone());
@@ -107,7 +107,7 @@ impl Remote {
         self.blobs.lock().unwrap().contains_key(&digest)
     }
 
-    pub(super) fn lose(&self, digest: Digest) {
+    pub(super) fn remove_blob(&self, digest: Digest) {
         self.blobs.lock().unwrap().remove(&digest);
     }
 
@@ -123,9 +123,10 @@ impl Remote {
         self.gets.load(Ordering::SeqCst)
     }
 
-    async fn call(&self) -> Result<()> {
+    /// Begins every call: waits while calls are paused, and fails while the store is down.
+    async fn begin_call(&self) -> Result<()> {
         self.calls.acquire().await.unwrap().forget();
-        if self.is_out.load(Ordering::SeqCst) {
+        if self.is_down.load(Ordering::SeqCst) {
             Err(Error::unavailable("asking", io::Error::other("on purpose")))
         } else {
             Ok(())
@@ -135,11 +136,11 @@ impl Remote {
     fn stream(&self, bytes: &Bytes) -> stream::BoxStream<'static, Result<Bytes>> {
         let pieces: Vec<Bytes> = bytes.chunks(PIECE_BYTES).map(|p| bytes.slice_ref(p)).collect();
         let permits = Arc::clone(&self.pieces);
-        let open = Opened::new(&self.open);
+        let open_streams = CountGuard::new(&self.open_streams);
         stream::iter(pieces)
             .then(move |piece| {
                 let permits = Arc::clone(&permits);
-                let _open = &open;
+                let _open = &open_streams;
                 async move {
                     permits.acquire().await.unwrap().forget();
                     Ok(piece)
@@ -150,16 +151,16 @@ impl Remote {
 }
 
 /// Counts an open stream or a running put until dropped.
-struct Opened(Arc<AtomicUsize>);
+struct CountGuard(Arc<AtomicUsize>);
 
-impl Opened {
+impl CountGuard {
     fn new(count: &Arc<AtomicUsize>) -> Self {
         count.fetch_add(1, Ordering::SeqCst);
         Self(Arc::clone(count))
     }
 }
 
-impl Drop for Opened {
+impl Drop for CountGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
@@ -169,7 +170,7 @@ impl Drop for Opened {
 impl Cas for Remote {
     async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
         self.gets.fetch_add(1, Ordering::SeqCst);
-        self.call().await?;
+        self.begin_call().await?;
         let found = self.blobs.lock().unwrap().get(&digest).cloned();
         let mut bytes = match found {
             Some(bytes) => bytes,
@@ -177,16 +178,18 @@ impl Cas for Remote {
             None => return Err(Error::Missing(digest)),
         };
         let size_bytes = bytes.len() as u64;
-        if self.is_wrong.load(Ordering::SeqCst) {
+        if self.corrupts_reads.load(Ordering::SeqCst) {
             let mut wrong = bytes.to_vec();
             wrong[size_bytes as usize / 2] ^= 1;
             bytes = wrong.into();
         }
         let range = wanted.within(size_bytes);
         let part = bytes.slice(range.start as usize..range.end as usize);
+        // Only larger blobs are streamed, and so subject to `pause_pieces`.
         let is_small = size_bytes <= 4 << 20;
-        let has_frames = self.has_frames.load(Ordering::SeqCst);
-        let (encoding, part) = if wanted.prefer == Encoding::Zstd && wanted.is_all() && has_frames {
+        let serves_zstd = self.serves_zstd.load(Ordering::SeqCst);
+        let (encoding, part) = if wanted.prefer == Encoding::Zstd && wanted.is_all() && serves_zstd
+        {
             (Encoding::Zstd, zstd::encode_bytes(&part).unwrap())
         } else {
             (Encoding::Identity, part)
@@ -197,13 +200,13 @@ impl Cas for Remote {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        let _storing = Opened::new(&self.storing);
+        let _running_put = CountGuard::new(&self.running_puts);
         self.puts.fetch_add(1, Ordering::SeqCst);
-        self.call().await?;
+        self.begin_call().await?;
         if digest.size_bytes() > self.max_blob_bytes.load(Ordering::SeqCst) as u64 {
             return Err(Error::unavailable("writing", io::ErrorKind::PermissionDenied.into()));
         }
-        if self.breaks_off.swap(false, Ordering::SeqCst) {
+        if self.interrupts_next_put.swap(false, Ordering::SeqCst) {
             let source = io::Error::other("on purpose");
             return Err(Error::Interrupted { digest, source });
         }
@@ -240,7 +243,7 @@ impl Cas for Remote {
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        self.call().await?;
+        self.begin_call().await?;
         let mut missing = digests.to_vec();
         missing.retain(|digest| !self.has(*digest) && *digest != Digest::empty(digest.function()));
         let mut seen = std::collections::HashSet::new();
@@ -256,12 +259,12 @@ pub(super) struct RemoteResults(pub(super) Arc<Remote>);
 #[async_trait]
 impl ActionCache for RemoteResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        self.0.call().await?;
+        self.0.begin_call().await?;
         Ok(self.0.result(action))
     }
 
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
-        self.0.call().await?;
+        self.0.begin_call().await?;
         self.0.set_result(action, result);
         Ok(())
     }
@@ -355,7 +358,7 @@ impl Rig {
     }
 
     /// Waits until no fetch runs.
-    pub(super) async fn until_quiet(&self) {
+    pub(super) async fn until_no_fetch_runs(&self) {
         until(|| self.tiers.fetches.len() == 0).await;
     }
 
@@ -385,6 +388,7 @@ pub(super) async fn tiers(
     start(local, Upstream::Bucket(Arc::new(StoresOf(backing_store))), write_back, group).await
 }
 
+/// Starts the tiers. Without `write_back`, the queue only uploads what a previous run left.
 pub(super) async fn start(
     local: &Arc<Disk>,
     upstream: Upstream,
@@ -418,9 +422,9 @@ pub(super) fn disk(dir: &Path, limit_bytes: u64, group: &TaskGroup) -> Arc<Disk>
 }
 
 /// Polls until the condition holds.
-pub(super) async fn until(mut is_so: impl FnMut() -> bool) {
+pub(super) async fn until(mut condition: impl FnMut() -> bool) {
     let waiting = async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

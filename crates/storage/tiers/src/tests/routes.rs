@@ -1,4 +1,7 @@
 //! Routing by ownership, over one local cache.
+//!
+//! In a cluster each digest has an owner. A node has two *routes* to a backing store: `own` for the
+//! digests that it owns, and `others` for the rest.
 
 use std::sync::atomic::Ordering;
 
@@ -71,8 +74,8 @@ impl Node {
     }
 
     /// A blob that another node owns and that this one has not seen.
-    fn unseen(&self, len: usize) -> (Digest, Bytes) {
-        let mut blobs = std::iter::repeat_with(|| self.others.have(len));
+    fn add_remote_owned_blob(&self, len: usize) -> (Digest, Bytes) {
+        let mut blobs = std::iter::repeat_with(|| self.others.add_blob(len));
         blobs.find(|(digest, _)| !is_own(digest)).unwrap()
     }
 
@@ -81,11 +84,11 @@ impl Node {
     }
 
     /// Writes a blob that this node owns, or one that it does not.
-    async fn put(&self, goes_own: bool) -> Digest {
+    async fn put(&self, is_owned_here: bool) -> Digest {
         loop {
             let bytes = conformance::data(5_000);
             let digest = Digest::of(bbb_digest::Function::Sha256, &bytes);
-            if is_own(&digest) == goes_own {
+            if is_own(&digest) == is_owned_here {
                 self.cas().put(digest, bytes.into()).await.unwrap();
                 return digest;
             }
@@ -96,8 +99,8 @@ impl Node {
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_each_digest_by_its_owner() {
     let node = Node::new(None).await;
-    let own = node.put(true).await;
-    let other = node.put(false).await;
+    let own = node.put(/* is_owned_here */ true).await;
+    let other = node.put(/* is_owned_here */ false).await;
     assert!(node.own.has(own) && !node.others.has(own));
     assert!(node.others.has(other) && !node.own.has(other));
     // The routes share the local cache, so both reads are hits.
@@ -114,18 +117,19 @@ async fn routes_each_digest_by_its_owner() {
 #[tokio::test(flavor = "multi_thread")]
 async fn caches_only_results_that_the_node_owns() {
     let node = Node::new(None).await;
-    let own = node.put(true).await;
-    let other = node.put(false).await;
-    let answers = async |action, exit_code| {
+    let own = node.put(/* is_owned_here */ true).await;
+    let other = node.put(/* is_owned_here */ false).await;
+    let assert_exit_code = async |action, exit_code| {
         let found = node.results().get(action).await.unwrap();
         assert_eq!(found.map(|result| result.exit_code), exit_code);
     };
     for (action, remote) in [(own, &node.own), (other, &node.others)] {
         let result = |exit_code| ActionResult { exit_code, ..ActionResult::default() };
         node.results().put(action, result(1)).await.unwrap();
-        answers(action, Some(1)).await;
+        assert_exit_code(action, Some(1)).await;
+        // Changed in the backing store only: an owned result is still served from its cache.
         remote.set_result(action, result(2));
-        answers(action, Some(if action == own { 1 } else { 2 })).await;
+        assert_exit_code(action, Some(if action == own { 1 } else { 2 })).await;
     }
 }
 
@@ -134,8 +138,8 @@ async fn write_back_follows_the_route_of_each_digest() {
     let node = Node::new(Some(WriteBackSettings::default())).await;
     node.own.pause_calls();
     node.others.pause_calls();
-    let own = node.put(true).await;
-    let other = node.put(false).await;
+    let own = node.put(/* is_owned_here */ true).await;
+    let other = node.put(/* is_owned_here */ false).await;
     node.results()
         .put(own, ActionResult { exit_code: 3, ..ActionResult::default() })
         .await
@@ -143,8 +147,8 @@ async fn write_back_follows_the_route_of_each_digest() {
     assert!(node.cas().find_missing(&[own, other]).await.unwrap().is_empty());
     let waiting = node.results().get(own).await.unwrap();
     assert_eq!(waiting.map(|result| result.exit_code), Some(3));
-    node.own.let_calls();
-    node.others.let_calls();
+    node.own.resume_calls();
+    node.others.resume_calls();
     until_written(&node.tiers).await;
     until(|| node.own.result(own).is_some()).await;
     assert!(node.own.has(own) && node.others.has(other));
@@ -157,13 +161,15 @@ async fn write_back_follows_the_route_of_each_digest() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_blob_of_another_owner_reaches_the_disk_at_its_second_read() {
     let node = Node::new(None).await;
-    let (digest, bytes) = node.unseen(1000);
+    let (digest, bytes) = node.add_remote_owned_blob(1000);
+    // The number of blobs on disk after each of three reads.
     for on_disk in [0, 1, 1] {
         let part = node.read(digest, Wanted::part(10, Some(20))).await.unwrap();
         assert_eq!((part, node.local.stats().blobs), (bytes.slice(10..30), on_disk));
     }
     assert_eq!(node.others.gets(), 1);
-    let (large, _) = node.unseen(20_000);
+    // A blob above 16 KiB reaches the disk at its first read.
+    let (large, _) = node.add_remote_owned_blob(20_000);
     node.read(large, Wanted::ALL).await.unwrap();
     until(|| node.local.stats().blobs == 2).await;
 }
@@ -172,18 +178,18 @@ async fn a_small_blob_of_another_owner_reaches_the_disk_at_its_second_read() {
 async fn first_reads_share_a_fetch_and_keep_no_failure() {
     let node = Node::new(None).await;
     until(|| node.local.stats().is_complete).await;
-    let (digest, bytes) = node.unseen(1000);
-    for is_wrong in [true, false] {
-        node.others.is_wrong.store(is_wrong, Ordering::SeqCst);
+    let (digest, bytes) = node.add_remote_owned_blob(1000);
+    for corrupts_reads in [true, false] {
+        node.others.corrupts_reads.store(corrupts_reads, Ordering::SeqCst);
         node.others.pause_calls();
         let before = node.others.gets();
         let mut reads = Box::pin(join_all((0..8).map(|_| node.read(digest, Wanted::ALL))));
         assert!(futures::poll!(&mut reads).is_pending());
-        node.others.let_calls();
+        node.others.resume_calls();
         for read in reads.await {
             match read {
-                Ok(read) => assert!(!is_wrong && read == bytes),
-                Err(error) => assert!(is_wrong && matches!(error, Error::Unavailable { .. })),
+                Ok(read) => assert!(!corrupts_reads && read == bytes),
+                Err(error) => assert!(corrupts_reads && matches!(error, Error::Unavailable { .. })),
             }
         }
         assert_eq!(node.others.gets() - before, 1);
@@ -194,12 +200,14 @@ async fn first_reads_share_a_fetch_and_keep_no_failure() {
 async fn a_first_read_does_not_trust_the_miss_of_an_older_fetch() {
     let node = Node::new(None).await;
     until(|| node.local.stats().is_complete).await;
-    let (digest, _) = node.unseen(1000);
-    node.others.lose(digest);
+    let (digest, _) = node.add_remote_owned_blob(1000);
+    node.others.remove_blob(digest);
     node.others.pause_calls();
     let mut reads = Box::pin(join_all([0, 1].map(|_| node.read(digest, Wanted::ALL))));
     assert!(futures::poll!(&mut reads).is_pending());
-    node.others.let_calls();
+    node.others.resume_calls();
     assert!(reads.await.iter().all(|read| matches!(read, Err(Error::Missing(_)))));
+    // The second reader joined a fetch that began before its read and may have missed a write, so
+    // it asked again.
     assert_eq!(node.others.gets(), 2);
 }

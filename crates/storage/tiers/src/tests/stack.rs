@@ -45,11 +45,11 @@ async fn conforms_over_a_second_disk() {
 #[tokio::test(flavor = "multi_thread")]
 async fn conforms_with_an_empty_local_cache() {
     let rig = Rig::new(1 << 30);
-    rig.remote.has_frames.store(true, Ordering::SeqCst);
+    rig.remote.serves_zstd.store(true, Ordering::SeqCst);
     conformance::cas(Arc::clone(&rig.cas)).await;
     for len in [1, 100_000, 4 << 20, 5 << 20] {
         for wanted in [Wanted::ALL, Wanted::ALL_ZSTD, Wanted::part(len as u64 / 2, Some(1000))] {
-            let (digest, bytes) = rig.remote.have(len);
+            let (digest, bytes) = rig.remote.add_blob(len);
             let blob = rig.cas.get(digest, wanted).await.unwrap();
             let range = wanted.within(len as u64);
             let expected = bytes.slice(range.start as usize..range.end as usize);
@@ -62,10 +62,10 @@ async fn conforms_with_an_empty_local_cache() {
 async fn read_fills_the_local_cache() {
     let rig = Rig::new(1 << 30);
     for len in [100, 5 << 20] {
-        let (digest, bytes) = rig.remote.have(len);
+        let (digest, bytes) = rig.remote.add_blob(len);
         for _ in 0..3 {
             assert!(rig.cas.get_bytes(digest, u64::MAX).await.unwrap() == bytes);
-            rig.until_quiet().await;
+            rig.until_no_fetch_runs().await;
         }
         assert!(rig.is_local(digest).await);
     }
@@ -79,7 +79,7 @@ async fn cached_blob_is_missing_if_the_backing_store_lost_it() {
     let digest = Digest::of(Function::Sha256, &bytes);
     rig.cas.put(digest, bytes.clone().into()).await.unwrap();
     assert!(rig.is_local(digest).await && rig.remote.has(digest));
-    rig.remote.lose(digest);
+    rig.remote.remove_blob(digest);
     assert_eq!(rig.cas.find_missing(&[digest]).await.unwrap(), [digest]);
     // The cached copy does not suppress a new upload.
     rig.cas.put(digest, bytes.into()).await.unwrap();
@@ -92,9 +92,9 @@ async fn backing_store_fault_is_not_a_miss() {
     let local = conformance::data(100);
     let local_digest = Digest::of(Function::Sha256, &local);
     rig.cas.put(local_digest, local.into()).await.unwrap();
-    rig.remote.is_out.store(true, Ordering::SeqCst);
+    rig.remote.is_down.store(true, Ordering::SeqCst);
     for len in [100, 5 << 20] {
-        let (digest, bytes) = rig.remote.have(len);
+        let (digest, bytes) = rig.remote.add_blob(len);
         for wanted in [Wanted::ALL, Wanted::part(1, Some(5))] {
             let got = rig.cas.get(digest, wanted).await;
             assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
@@ -124,7 +124,7 @@ async fn hanging_backing_store_does_not_delay_cache_hits() {
     let hanging: Vec<_> = (0..500)
         .map(|_| {
             let cas = Arc::clone(&rig.cas);
-            let (absent, _) = rig.remote.have(10);
+            let (absent, _) = rig.remote.add_blob(10);
             let get = async move { cas.get(absent, Wanted::ALL).await.map(drop) };
             Box::pin(get)
         })
@@ -136,7 +136,7 @@ async fn hanging_backing_store_does_not_delay_cache_hits() {
         assert_eq!(rig.cas.get_bytes(digest, 100).await.unwrap().len(), 100);
     }
     assert!(futures::poll!(&mut hanging).is_pending());
-    rig.remote.let_calls();
+    rig.remote.resume_calls();
     for got in hanging.await {
         got.unwrap();
     }
@@ -147,15 +147,15 @@ async fn corrupt_blob_is_neither_served_nor_cached() {
     let rig = Rig::new(1 << 30);
     let small_cache = Rig::new(4096);
     for rig in [&rig, &small_cache] {
-        rig.remote.is_wrong.store(true, Ordering::SeqCst);
+        rig.remote.corrupts_reads.store(true, Ordering::SeqCst);
         for len in [100, 1 << 20, 5 << 20] {
-            let (digest, _) = rig.remote.have(len);
+            let (digest, _) = rig.remote.add_blob(len);
             let got = match rig.cas.get(digest, Wanted::ALL).await {
                 Ok(blob) => conformance::read_all(blob).await,
                 Err(error) => Err(error),
             };
             assert!(matches!(got, Err(Error::Unavailable { .. })), "{len}: {got:?}");
-            rig.until_quiet().await;
+            rig.until_no_fetch_runs().await;
             assert!(!rig.is_local(digest).await);
         }
         until(|| rig.temporary_files() == 0).await;
@@ -176,6 +176,7 @@ async fn local_cache_failure_does_not_fail_writes() {
         }
     };
     for len in [100_000, 5 << 20] {
+        // Form 0 is bytes in memory, form 1 a stream.
         for form in 0..2 {
             let bytes = Bytes::from(conformance::data(len));
             let digest = Digest::of(Function::Sha256, &bytes);
@@ -207,8 +208,9 @@ async fn file_is_moved_into_the_cache_and_uploaded() {
     }
 }
 
-/// A stream of 40 pieces, and whether it was read to its end.
-fn watched(
+/// A stream of 40 pieces, followed by the error `end` if there is one, and whether it was read to
+/// its end.
+fn watched_source(
     bytes: &Bytes,
     encoding: Encoding,
     end: Option<io::Error>,
@@ -235,7 +237,7 @@ async fn hanging_backing_store_does_not_stall_the_client_stream() {
         let rig = Rig::new(1 << 30);
         let bytes = Bytes::from(conformance::data(9 << 20));
         let digest = Digest::of(Function::Sha256, &bytes);
-        let (source, mut is_read) = watched(&bytes, encoding, None);
+        let (source, mut is_read) = watched_source(&bytes, encoding, None);
         rig.remote.pause_calls();
         let mut put = rig.cas.put(digest, source);
         tokio::select! {
@@ -243,7 +245,7 @@ async fn hanging_backing_store_does_not_stall_the_client_stream() {
             read = is_read.wait_for(|is_read| *is_read) => drop(read.unwrap()),
         }
         assert!(!rig.remote.has(digest));
-        rig.remote.let_calls();
+        rig.remote.resume_calls();
         put.await.unwrap();
         assert!(rig.remote.has(digest) && rig.is_local(digest).await);
     }
@@ -254,14 +256,15 @@ async fn stream_errors_are_reported_while_the_backing_store_hangs() {
     let rig = Rig::new(1 << 30);
     let bytes = Bytes::from(conformance::data(9 << 20));
     rig.remote.pause_calls();
+    // A digest with the right size and a wrong hash.
     let other = Digest::of(Function::Sha256, &conformance::data((9 << 20) - 1));
     let other = Digest::from_raw(Function::Sha256, other.hash(), 9 << 20).unwrap();
-    let (source, _) = watched(&bytes, Encoding::Identity, None);
+    let (source, _) = watched_source(&bytes, Encoding::Identity, None);
     let stored = rig.cas.put(other, source).await;
     assert!(matches!(stored, Err(Error::Mismatch { .. })), "{stored:?}");
     let digest = Digest::of(Function::Sha256, &bytes);
     let gone = io::Error::new(io::ErrorKind::ConnectionReset, "on purpose");
-    let (source, _) = watched(&bytes.slice(..8 << 20), Encoding::Identity, Some(gone));
+    let (source, _) = watched_source(&bytes.slice(..8 << 20), Encoding::Identity, Some(gone));
     let stored = rig.cas.put(digest, source).await;
     assert!(matches!(stored, Err(Error::Interrupted { .. })), "{stored:?}");
     assert!(!rig.is_local(digest).await && !rig.is_local(other).await);
@@ -270,7 +273,7 @@ async fn stream_errors_are_reported_while_the_backing_store_hangs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn write_ends_early_if_the_backing_store_has_the_blob() {
     let rig = Rig::new(1 << 30);
-    let (digest, bytes) = rig.remote.have(1 << 20);
+    let (digest, bytes) = rig.remote.add_blob(1 << 20);
     let begun = stream::iter([Ok(bytes.slice(..1000))]).chain(stream::pending()).boxed();
     let source = Source { encoding: Encoding::Identity, content: SourceContent::Stream(begun) };
     rig.cas.put(digest, source).await.unwrap();
@@ -278,16 +281,16 @@ async fn write_ends_early_if_the_backing_store_has_the_blob() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stored_frames_are_handed_on_and_checked() {
+async fn zstd_frames_of_the_backing_store_are_served_and_the_blob_is_cached() {
     let rig = Rig::new(1 << 30);
-    rig.remote.has_frames.store(true, Ordering::SeqCst);
-    let (digest, bytes) = rig.remote.have(1 << 20);
+    rig.remote.serves_zstd.store(true, Ordering::SeqCst);
+    let (digest, bytes) = rig.remote.add_blob(1 << 20);
     let blob = rig.cas.get(digest, Wanted::ALL_ZSTD).await.unwrap();
     let (Encoding::Zstd, Content::Bytes(frames)) = (blob.encoding, blob.content) else {
         panic!("other than the frames were given")
     };
     assert!(zstd::decode_bytes(&frames, bytes.len()).unwrap() == bytes);
-    rig.until_quiet().await;
+    rig.until_no_fetch_runs().await;
     assert!(rig.is_local(digest).await);
 }
 
@@ -310,7 +313,7 @@ async fn results_are_cached_only_briefly() {
     // This node's own write is visible at once.
     rig.results.put(action, result(3)).await.unwrap();
     assert_eq!(exit_code().await, Some(3));
-    rig.remote.is_out.store(true, Ordering::SeqCst);
+    rig.remote.is_down.store(true, Ordering::SeqCst);
     assert!(rig.results.put(action, result(4)).await.is_err());
     assert!(rig.results.get(action).await.is_err());
 }
@@ -320,7 +323,7 @@ async fn pin_fetches_the_blob_for_linking() {
     let rig = Rig::new(64 << 20);
     let files = rig.files();
     for (at, len) in [100, 5 << 20].into_iter().enumerate() {
-        let (digest, bytes) = rig.remote.have(len);
+        let (digest, bytes) = rig.remote.add_blob(len);
         for executable in [false, true] {
             let pinned = files.pin(digest, executable).await.unwrap();
             let to = rig.local.scratch().join(format!("{at}-{executable}"));
@@ -334,8 +337,8 @@ async fn pin_fetches_the_blob_for_linking() {
     let small = Rig::new(4096);
     let files = small.files();
     for len in [10_000, 5 << 20] {
-        let (digest, _) = small.remote.have(len);
-        let pinned = files.pin(digest, false).await;
+        let (digest, _) = small.remote.add_blob(len);
+        let pinned = files.pin(digest, /* executable */ false).await;
         assert!(matches!(pinned, Err(Error::Full { .. })), "{pinned:?}");
     }
 }

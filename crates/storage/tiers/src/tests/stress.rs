@@ -16,9 +16,9 @@ use super::{
 const LENS: [usize; 8] = [100, 1000, 70_000, 70_000, 1 << 20, 4 << 20, 5 << 20, 7 << 20];
 
 /// A seeded pseudo-random number generator.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, bound: usize) -> usize {
         // splitmix64, https://prng.di.unimi.it/splitmix64.c
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -30,30 +30,36 @@ impl Dice {
 }
 
 /// Runs one random operation on a blob. It may fail, but must not report the blob as missing.
-async fn one_thing(rig: &Rig, dice: &mut Dice, (digest, bytes): &(Digest, Bytes)) -> Result<()> {
+async fn random_operation(
+    rig: &Rig,
+    rng: &mut Rng,
+    (digest, bytes): &(Digest, Bytes),
+) -> Result<()> {
     let len = bytes.len();
-    let wanted = match dice.below(5) {
+    let wanted = match rng.below(5) {
         0 => Wanted::ALL_ZSTD,
-        1 => Wanted::part(dice.below(len) as u64, None),
-        2 => Wanted::part(dice.below(len) as u64, Some(dice.below(len) as u64)),
+        1 => Wanted::part(rng.below(len) as u64, None),
+        2 => Wanted::part(rng.below(len) as u64, Some(rng.below(len) as u64)),
         _ => Wanted::ALL,
     };
-    match dice.below(8) {
+    match rng.below(8) {
         0 => rig.cas.put(*digest, bytes.clone().into()).await,
         1 => {
             let files = rig.files();
-            match files.pin(*digest, dice.below(2) == 0).await {
+            match files.pin(*digest, rng.below(2) == 0).await {
                 Ok(_) | Err(Error::Full { .. }) => Ok(()),
                 Err(error) => Err(error),
             }
         }
+        // A reader that leaves after a few pieces.
         2 => {
             let mut stream = rig.cas.get(*digest, wanted).await?.into_stream();
-            for _ in 0..dice.below(4) {
+            for _ in 0..rng.below(4) {
                 stream.try_next().await?;
             }
             Ok(())
         }
+        // A read that is cancelled after its first poll.
         3 => {
             let get = rig.cas.get(*digest, wanted);
             tokio::pin!(get);
@@ -89,29 +95,29 @@ fn disk_usage(folder: &Path) -> u64 {
     sizes.sum()
 }
 
-async fn storm(seed: u64) {
+async fn run_with_random_faults(seed: u64) {
     println!("seed {seed}");
     let limit_bytes = 16 << 20;
     let rig = Rig::new(limit_bytes);
-    let blobs: Vec<_> = LENS.iter().map(|len| rig.remote.have(*len)).collect();
+    let blobs: Vec<_> = LENS.iter().map(|len| rig.remote.add_blob(*len)).collect();
     let users = (0..24).map(|user| {
         let rig = &rig;
         let blobs = &blobs;
         async move {
-            let mut dice = Dice(seed * 1000 + user);
+            let mut rng = Rng(seed * 1000 + user);
             for _ in 0..30 {
-                let blob = &blobs[dice.below(blobs.len())];
-                match dice.below(40) {
-                    0 => rig.remote.is_out.store(true, Ordering::SeqCst),
-                    1 => rig.remote.is_wrong.store(true, Ordering::SeqCst),
-                    2 | 3 => rig.remote.has_frames.store(dice.below(2) == 0, Ordering::SeqCst),
+                let blob = &blobs[rng.below(blobs.len())];
+                match rng.below(40) {
+                    0 => rig.remote.is_down.store(true, Ordering::SeqCst),
+                    1 => rig.remote.corrupts_reads.store(true, Ordering::SeqCst),
+                    2 | 3 => rig.remote.serves_zstd.store(rng.below(2) == 0, Ordering::SeqCst),
                     4..12 => {
-                        rig.remote.is_out.store(false, Ordering::SeqCst);
-                        rig.remote.is_wrong.store(false, Ordering::SeqCst);
+                        rig.remote.is_down.store(false, Ordering::SeqCst);
+                        rig.remote.corrupts_reads.store(false, Ordering::SeqCst);
                     }
                     _ => {}
                 }
-                match one_thing(rig, &mut dice, blob).await {
+                match random_operation(rig, &mut rng, blob).await {
                     Ok(()) | Err(Error::Unavailable { .. }) => {}
                     Err(error) => panic!("{error:?}"),
                 }
@@ -121,10 +127,11 @@ async fn storm(seed: u64) {
     });
     let users = future::join_all(users);
     tokio::time::timeout(Duration::from_secs(300), users).await.expect("nothing hangs");
-    rig.remote.is_out.store(false, Ordering::SeqCst);
-    rig.remote.is_wrong.store(false, Ordering::SeqCst);
-    rig.until_quiet().await;
-    until(|| rig.remote.open.load(Ordering::SeqCst) == 0 && rig.temporary_files() == 0).await;
+    rig.remote.is_down.store(false, Ordering::SeqCst);
+    rig.remote.corrupts_reads.store(false, Ordering::SeqCst);
+    rig.until_no_fetch_runs().await;
+    until(|| rig.remote.open_streams.load(Ordering::SeqCst) == 0 && rig.temporary_files() == 0)
+        .await;
     let cas = rig.dir.path().join("local/cas");
     until(|| rig.local.stats().taken_bytes == disk_usage(&cas)).await;
     for (digest, bytes) in &blobs {
@@ -136,6 +143,6 @@ async fn storm(seed: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn random_faults_cause_no_corruption_hang_or_leak() {
     for seed in 1..=3 {
-        storm(seed).await;
+        run_with_random_faults(seed).await;
     }
 }

@@ -1,4 +1,8 @@
 //! Write-back: the local cache acknowledges writes, which are uploaded in the background.
+//!
+//! An entry is *pending* until it is uploaded (`written`) or given up (`dropped`). One whose upload
+//! keeps failing is *set aside*: it stays pending, but does not hold up the others. *Leftovers* are
+//! the pending entries of a previous run.
 
 use std::{io::Write as _, path::Path, sync::atomic::Ordering};
 
@@ -78,7 +82,7 @@ async fn conforms() {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_succeed_during_an_outage_and_are_uploaded_afterwards() {
     let rig = rig().await;
-    rig.remote.is_out.store(true, Ordering::SeqCst);
+    rig.remote.is_down.store(true, Ordering::SeqCst);
     let path = rig.local.scratch().join("output");
     std::fs::write(&path, conformance::data(5 << 20)).unwrap();
     let file = HashedFile::hash(Function::Sha256, &path).unwrap();
@@ -100,7 +104,7 @@ async fn writes_succeed_during_an_outage_and_are_uploaded_afterwards() {
     let waiting = rig.tiers.waiting();
     assert_eq!((waiting.blobs, waiting.set_aside, waiting.written), (3, 0, 0));
 
-    rig.remote.is_out.store(false, Ordering::SeqCst);
+    rig.remote.is_down.store(false, Ordering::SeqCst);
     until_written(&rig.tiers).await;
     assert!(digests.iter().all(|digest| rig.remote.has(*digest)));
     assert_eq!(rig.remote.result(action("one")).unwrap().exit_code, 2);
@@ -112,7 +116,7 @@ async fn writes_succeed_during_an_outage_and_are_uploaded_afterwards() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_blob_is_retried_after_a_read_error() {
     let rig = rig().await;
-    rig.remote.breaks_off.store(true, Ordering::SeqCst);
+    rig.remote.interrupts_next_put.store(true, Ordering::SeqCst);
     let digest = rig.put(5 << 20).await;
     until_written(&rig.tiers).await;
     assert!(rig.remote.has(digest));
@@ -122,7 +126,7 @@ async fn pending_blob_is_retried_after_a_read_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_writes_resume_after_a_restart() {
     let rig = rig().await;
-    rig.remote.is_out.store(true, Ordering::SeqCst);
+    rig.remote.is_down.store(true, Ordering::SeqCst);
     let digests = [rig.put(100).await, rig.put(5 << 20).await];
     rig.results.put(action("one"), result_of(digests[1], 7)).await.unwrap();
     let (dir, remote) = rig.end().await;
@@ -139,7 +143,7 @@ async fn pending_writes_resume_after_a_restart() {
     assert!(rig.cas.find_missing(&digests).await.unwrap().is_empty());
     assert_eq!(rig.cas.get_bytes(digests[0], 100).await.unwrap().len(), 100);
     assert_eq!(rig.results.get(action("one")).await.unwrap().unwrap().exit_code, 7);
-    rig.remote.is_out.store(false, Ordering::SeqCst);
+    rig.remote.is_down.store(false, Ordering::SeqCst);
     until_written(&rig.tiers).await;
     assert!(digests.iter().all(|digest| rig.remote.has(*digest)));
     assert_eq!(rig.remote.result(action("one")).unwrap().exit_code, 7);
@@ -148,7 +152,7 @@ async fn pending_writes_resume_after_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_write_back_uploads_leftovers() {
     let rig = rig().await;
-    rig.remote.is_out.store(true, Ordering::SeqCst);
+    rig.remote.is_down.store(true, Ordering::SeqCst);
     let digest = rig.put(100).await;
     rig.results.put(action("one"), result_of(digest, 1)).await.unwrap();
     let (dir, remote) = rig.end().await;
@@ -158,7 +162,7 @@ async fn node_without_write_back_uploads_leftovers() {
     let bytes = conformance::data(10);
     let put = rig.cas.put(Digest::of(Function::Sha256, &bytes), bytes.into()).await;
     assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
-    rig.remote.is_out.store(false, Ordering::SeqCst);
+    rig.remote.is_down.store(false, Ordering::SeqCst);
     until_written(&rig.tiers).await;
     assert!(rig.remote.has(digest));
     assert_eq!(rig.remote.result(action("one")).unwrap().exit_code, 2);
@@ -170,13 +174,13 @@ async fn node_without_write_back_uploads_leftovers() {
 async fn writes_through_when_the_queue_is_full() {
     let settings = WriteBackSettings { limit_bytes: 1000, ..settings() };
     let rig = Rig::write_back(dir(), Remote::new(), 1 << 30, settings).await;
-    rig.remote.is_out.store(true, Ordering::SeqCst);
+    rig.remote.is_down.store(true, Ordering::SeqCst);
     rig.put(600).await;
     let bytes = conformance::data(600);
     let digest = Digest::of(Function::Sha256, &bytes);
     let put = rig.cas.put(digest, bytes.clone().into()).await;
     assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
-    rig.remote.is_out.store(false, Ordering::SeqCst);
+    rig.remote.is_down.store(false, Ordering::SeqCst);
     rig.cas.put(digest, bytes.into()).await.unwrap();
     until_written(&rig.tiers).await;
     assert_eq!(rig.tiers.waiting().bytes, 0);
@@ -186,13 +190,13 @@ async fn writes_through_when_the_queue_is_full() {
 async fn pending_blobs_are_never_evicted() {
     let limit_bytes = 4 << 20;
     let rig = Rig::write_back(dir(), Remote::new(), limit_bytes, settings()).await;
-    rig.remote.is_out.store(true, Ordering::SeqCst);
+    rig.remote.is_down.store(true, Ordering::SeqCst);
     let mut waiting = Vec::new();
     while rig.tiers.waiting().bytes + 300_000 <= limit_bytes / 2 {
         waiting.push(rig.put(300_000).await);
     }
     // Other blobs cycle through the remaining space.
-    rig.remote.is_out.store(false, Ordering::SeqCst);
+    rig.remote.is_down.store(false, Ordering::SeqCst);
     rig.remote.pause_calls();
     let cas = rig.local.cas(&"other".parse().unwrap());
     for _ in 0..30 {
@@ -203,7 +207,7 @@ async fn pending_blobs_are_never_evicted() {
     for digest in &waiting {
         assert!(rig.is_local(*digest).await);
     }
-    rig.remote.let_calls();
+    rig.remote.resume_calls();
     until_written(&rig.tiers).await;
     assert!(waiting.iter().all(|digest| rig.remote.has(*digest)));
 }
@@ -218,7 +222,7 @@ async fn result_is_uploaded_after_its_blobs() {
     rig.results.put(action("bad"), result_of(action("absent"), 0)).await.unwrap();
     until(|| rig.remote.puts.load(Ordering::SeqCst) == 1).await;
     assert!(rig.remote.result(action("good")).is_none());
-    rig.remote.let_calls();
+    rig.remote.resume_calls();
     until_written(&rig.tiers).await;
     assert!(rig.remote.has(digest));
     assert!(rig.remote.result(action("good")).is_some());
@@ -229,7 +233,7 @@ async fn result_is_uploaded_after_its_blobs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_pending_blob_is_dropped_with_its_results() {
     let rig = rig().await;
-    rig.remote.is_out.store(true, Ordering::SeqCst);
+    rig.remote.is_down.store(true, Ordering::SeqCst);
     let bad = rig.put(100_000).await;
     let good = rig.put(100).await;
     rig.results.put(action("bad"), result_of(bad, 0)).await.unwrap();
@@ -244,12 +248,13 @@ async fn damaged_pending_blob_is_dropped_with_its_results() {
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[0] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    remote.is_out.store(false, Ordering::SeqCst);
+    remote.is_down.store(false, Ordering::SeqCst);
     let rig = Rig::write_back(dir, remote, 1 << 30, settings()).await;
     until_written(&rig.tiers).await;
     assert!(!rig.remote.has(bad) && rig.remote.has(good));
     assert!(rig.remote.result(action("bad")).is_none());
     assert!(rig.remote.result(action("good")).is_some());
+    // The damaged blob and the result that needs it.
     assert_eq!(rig.tiers.waiting().dropped, 2);
 }
 
@@ -267,7 +272,7 @@ async fn clean_stop_drains_the_queue() {
     tokio::pin!(end);
     assert!(futures::poll!(&mut end).is_pending());
     stop.requested().await;
-    remote.let_calls();
+    remote.resume_calls();
     let (_dir, remote) = end.await;
     assert!(remote.has(digest) && remote.result(action("one")).is_some());
     // A write after the stop goes straight to the backing store.
@@ -288,6 +293,8 @@ async fn refused_blob_delays_only_the_results_that_need_it() {
     {
         rig.results.put(action(name), result_of(blob, 0)).await.unwrap();
     }
+    // Pending: the refused blob and the result "needs it". Written: the small blob, the second
+    // "replaced" and "later".
     let stalled = PendingWriteBacks {
         blobs: 1,
         results: 1,
@@ -314,6 +321,7 @@ async fn refused_blob_delays_only_the_results_that_need_it() {
     until_written(&rig.tiers).await;
     assert_eq!(
         rig.tiers.waiting(),
+        // The refused blob and the two results that need it.
         PendingWriteBacks { written: 3, ..PendingWriteBacks::default() }
     );
 }
@@ -323,6 +331,9 @@ async fn result_from_before_a_restart_does_not_replace_a_usable_one() {
     let rig = rig().await;
     rig.remote.max_blob_bytes.store(0, Ordering::SeqCst);
     let blob = rig.put(100).await;
+    // Each action with the exit code that must win. This node queues 1 and then 2. While it is
+    // down, the backing store gets a 3 for "replaced", and for "incomplete" a 3 whose blob is
+    // missing.
     let expected = [("replaced", 3), ("untouched", 2), ("incomplete", 2)];
     for (name, _) in expected {
         rig.results.put(action(name), result_of(blob, 1)).await.unwrap();
@@ -330,7 +341,7 @@ async fn result_from_before_a_restart_does_not_replace_a_usable_one() {
     }
     until(|| rig.tiers.waiting().results == expected.len()).await;
     let (dir, remote) = rig.end().await;
-    remote.set_result(action("replaced"), result_of(remote.have(10).0, 3));
+    remote.set_result(action("replaced"), result_of(remote.add_blob(10).0, 3));
     remote.set_result(action("incomplete"), result_of(action("absent"), 3));
 
     let rig = Rig::write_back(dir, remote, 1 << 30, settings()).await;
@@ -351,7 +362,7 @@ async fn result_from_before_a_restart_does_not_replace_a_usable_one() {
 #[tokio::test(start_paused = true)]
 async fn entry_with_a_lasting_media_error_is_set_aside_and_then_dropped() {
     let rig = rig().await;
-    rig.remote.is_out.store(true, Ordering::SeqCst);
+    rig.remote.is_down.store(true, Ordering::SeqCst);
     rig.results.put(action("one"), ActionResult::default()).await.unwrap();
     let files = std::fs::read_dir(rig.local.dir().join("queue")).unwrap();
     let mut files = files.map(|file| file.unwrap().path());
@@ -424,10 +435,12 @@ async fn child_that_is_killed() {
 async fn acknowledged_writes_survive_kill_9() {
     let dir = TempDir::new().unwrap();
     let mut acknowledged = Vec::new();
-    let mut waited = 0;
+    let mut pending_at_kills = 0;
     for round in 0..5 {
         let child = "tests::write_back::child_that_is_killed";
         acknowledged.extend(conformance::killed::after(
+            // The child is killed after this many acknowledged writes. The number differs by round,
+            // so that the kill hits different points in its batches of 8.
             10 + 13 * round,
             child,
             CHILD_DIR,
@@ -435,7 +448,7 @@ async fn acknowledged_writes_survive_kill_9() {
         ));
         let node = node(dir.path()).await;
         let waiting = node.tiers.waiting();
-        waited += waiting.blobs + waiting.results;
+        pending_at_kills += waiting.blobs + waiting.results;
         let instance = InstanceName::default();
         let cas = node.tiers.cas(&instance);
         let results = node.tiers.action_cache(&instance);
@@ -458,5 +471,5 @@ async fn acknowledged_writes_survive_kill_9() {
         assert_eq!(node.group.shut_down(Duration::from_secs(60)).await, 0);
     }
     assert!(acknowledged.len() > 100, "{} acknowledged", acknowledged.len());
-    assert!(waited > 0, "it was never killed while anything waited");
+    assert!(pending_at_kills > 0, "it was never killed while anything waited");
 }

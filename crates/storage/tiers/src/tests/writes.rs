@@ -1,4 +1,7 @@
 //! Streaming writes to both tiers, with a slow tier or a slow client.
+//!
+//! If the backing store or the client is slow, the first upload to the backing store is dropped,
+//! the blob goes to the local cache alone, and a second upload starts from there.
 
 use std::{io, sync::atomic::Ordering};
 
@@ -34,12 +37,12 @@ async fn second_upload_starts_only_after_the_first_is_dropped() {
     let pieces = frames.chunks(256 << 10).map(|piece| frames.slice_ref(piece)).collect();
     rig.remote.pause_calls();
     let stored = rig.cas.put(digest, source(Encoding::Zstd, pieces));
-    let let_one = async {
+    let allow_second_upload = async {
         until(|| rig.remote.puts.load(Ordering::SeqCst) == 2).await;
-        assert_eq!(rig.remote.storing.load(Ordering::SeqCst), 1);
+        assert_eq!(rig.remote.running_puts.load(Ordering::SeqCst), 1);
         rig.remote.calls.add_permits(1);
     };
-    let (stored, ()) = tokio::join!(stored, let_one);
+    let (stored, ()) = tokio::join!(stored, allow_second_upload);
     stored.unwrap();
     assert!(rig.remote.has(digest) && rig.is_local(digest).await);
 }
@@ -53,11 +56,12 @@ async fn slow_client_does_not_hold_a_backing_store_upload_open() {
         client.try_send(Ok(begin)).unwrap();
         let content = SourceContent::Stream(pieces.boxed());
         let mut stored = rig.cas.put(digest, Source { encoding: Encoding::Identity, content });
-        let storing = &rig.remote.storing;
+        let running_puts = &rig.remote.running_puts;
+        // The upload starts, and is dropped while the client sends nothing.
         for count in [1, 0] {
             tokio::select! {
                 stored = &mut stored => panic!("only half of it came: {stored:?}"),
-                () = until(|| storing.load(Ordering::SeqCst) == count) => {}
+                () = until(|| running_puts.load(Ordering::SeqCst) == count) => {}
             }
         }
         client.try_send(Ok(rest)).unwrap();

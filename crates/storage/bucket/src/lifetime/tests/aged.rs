@@ -1,5 +1,9 @@
 //! A test bucket in simulated time. `Last-Modified` follows the runtime's paused clock, and latency
 //! and server quirks are configurable.
+//!
+//! A node *promises* a blob by reporting it as present; the blob must then stay readable for half
+//! of `--expire_after`. Tests record each promise here, and a delete that comes too early is noted
+//! in `broken`.
 
 use std::{
     collections::HashMap,
@@ -41,11 +45,14 @@ pub(super) struct Quirks {
     pub(super) drops_deletes: bool,
 }
 
+/// An in-memory bucket in which tests can set the age of objects.
 #[derive(Debug)]
 pub(super) struct Aged {
     pub(super) inner: InMemory,
     pub(super) quirks: Quirks,
+    /// The server's time and the runtime's time at creation.
     epoch: (SystemTime, Instant),
+    /// The `Last-Modified` of each object.
     times: Arc<Mutex<HashMap<Path, SystemTime>>>,
     /// The end of each object's promise.
     promised: Arc<Mutex<HashMap<Path, SystemTime>>>,
@@ -92,6 +99,7 @@ impl Aged {
         self.times.lock().unwrap().insert(key.clone(), self.now() - age);
     }
 
+    /// Records a promise that the object stays readable for `lasts`.
     pub(super) fn expect_readable(&self, key: &Path, lasts: Duration) {
         let until = self.now() + lasts;
         let mut promised = self.promised.lock().unwrap();
@@ -107,7 +115,9 @@ impl Aged {
         self.inner.list(None).map(|meta| meta.unwrap().location).collect().await
     }
 
-    async fn pass(&self) -> Result<()> {
+    /// One way of a request over the network: sleeps a random latency, and fails while the server
+    /// is down.
+    async fn cross_network(&self) -> Result<()> {
         let mut random = self.random.load(Relaxed);
         random ^= random << 13;
         random ^= random >> 7;
@@ -130,7 +140,7 @@ impl Aged {
         self.times.lock().unwrap().insert(key.clone(), time);
     }
 
-    fn is_lease(&self, key: &Path) -> bool {
+    fn is_lease_open_to_all(&self, key: &Path) -> bool {
         self.quirks.everybody_leads && key.as_ref().ends_with("meta/lease")
     }
 }
@@ -154,14 +164,14 @@ impl ObjectStore for Aged {
         payload: PutPayload,
         mut options: PutOptions,
     ) -> Result<PutResult> {
-        self.pass().await?;
-        if self.quirks.ignores_conditions || self.is_lease(key) {
+        self.cross_network().await?;
+        if self.quirks.ignores_conditions || self.is_lease_open_to_all(key) {
             options.mode = PutMode::Overwrite;
         }
         let put = self.inner.put_opts(key, payload, options).await?;
         self.puts.fetch_add(1, Relaxed);
         self.touch(key);
-        self.pass().await?;
+        self.cross_network().await?;
         Ok(put)
     }
 
@@ -174,13 +184,13 @@ impl ObjectStore for Aged {
     }
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
-        self.pass().await?;
-        if self.is_lease(key) {
+        self.cross_network().await?;
+        if self.is_lease_open_to_all(key) {
             return Err(Error::NotFound { path: key.to_string(), source: "lawless".into() });
         }
         let mut got = self.inner.get_opts(key, options).await?;
         got.meta = with_fake_time(&self.times, got.meta);
-        self.pass().await?;
+        self.cross_network().await?;
         Ok(got)
     }
 
@@ -238,7 +248,7 @@ impl ObjectStore for Aged {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.pass().await?;
+        self.cross_network().await?;
         assert_eq!(options.mode, CopyMode::Overwrite);
         if self.quirks.refuses_copy || (self.quirks.refuses_self_copy && from == to) {
             return Err(Error::NotSupported { source: "400 Bad Request".into() });
@@ -248,6 +258,6 @@ impl ObjectStore for Aged {
         if !(self.quirks.ignores_self_copy && from == to) {
             self.touch(to);
         }
-        self.pass().await
+        self.cross_network().await
     }
 }

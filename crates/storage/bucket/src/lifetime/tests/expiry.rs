@@ -1,4 +1,8 @@
 //! Expiry as seen through the tier's public API.
+//!
+//! E is `--expire_after`. An object is *renewed* (its `Last-Modified` set to now) if it is used at
+//! an age of E/2 or more. Results expire at E and blobs at 3E/2; the *collector* deletes them after
+//! a margin. Here E is 8 hours: renewal begins at 4 hours, results expire at 8 and blobs at 12.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,7 +35,7 @@ fn blob() -> (Digest, Source) {
 
 #[tokio::test(start_paused = true)]
 async fn conforms_with_expiry_enabled() {
-    let aged = Aged::new(Quirks::default(), 0, 1);
+    let aged = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let tasks = TaskGroup::new("test");
     let bucket = open(&aged, &tasks).await;
     let instance = InstanceName::default();
@@ -43,14 +47,14 @@ async fn conforms_with_expiry_enabled() {
 
 #[tokio::test(start_paused = true)]
 async fn used_objects_are_renewed_and_expired_ones_are_missing() {
-    let aged = Aged::new(Quirks::default(), 0, 1);
+    let aged = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let tasks = TaskGroup::new("test");
     let one = open(&aged, &tasks).await;
     let two = open(&aged, &tasks).await;
     let instance = InstanceName::default();
     let (digest, source) = blob();
     let key = |kind| one.keys.entry(kind, &instance, digest);
-    let age = |kind, hours: u32| aged.age(&key(kind), hours * HOUR);
+    let set_age_hours = |kind, hours: u32| aged.age(&key(kind), hours * HOUR);
     let has = async |bucket: &Arc<Bucket>| {
         // Lets the existence caches expire.
         time::sleep(HOUR).await;
@@ -59,18 +63,18 @@ async fn used_objects_are_renewed_and_expired_ones_are_missing() {
     one.cas(&instance).put(digest, source).await.unwrap();
     assert!(has(&two).await);
     assert_eq!(two.stats().renewed, 0);
-    age(ObjectKind::Blob, 9);
+    set_age_hours(ObjectKind::Blob, 9);
     assert!(has(&two).await);
     assert_eq!(two.stats().renewed, 1);
     // Reading an aging blob renews it in the background.
-    age(ObjectKind::Blob, 9);
+    set_age_hours(ObjectKind::Blob, 9);
     one.cas(&instance).get(digest, Wanted::ALL).await.unwrap();
     time::sleep(Duration::from_secs(1)).await;
     assert_eq!(one.stats().renewed, 1);
     // Expired, but not yet deleted.
-    age(ObjectKind::Blob, 12);
+    set_age_hours(ObjectKind::Blob, 12);
     assert!(!has(&two).await);
-    age(ObjectKind::Blob, 12);
+    set_age_hours(ObjectKind::Blob, 12);
     let dead = one.cas(&instance).get(digest, Wanted::ALL).await;
     assert!(matches!(dead, Err(Error::Missing(_))), "{dead:?}");
     two.cas(&instance).put(digest, blob().1).await.unwrap();
@@ -78,18 +82,18 @@ async fn used_objects_are_renewed_and_expired_ones_are_missing() {
 
     let results = one.action_cache(&instance);
     results.put(digest, ActionResult { exit_code: 7, ..ActionResult::default() }).await.unwrap();
-    age(ObjectKind::Result, 7);
+    set_age_hours(ObjectKind::Result, 7);
     let renewed = one.stats().renewed;
     assert_eq!(results.get(digest).await.unwrap().unwrap().exit_code, 7);
     assert_eq!(one.stats().renewed, renewed + 1);
-    age(ObjectKind::Result, 8);
+    set_age_hours(ObjectKind::Result, 8);
     assert!(results.get(digest).await.unwrap().is_none());
     assert_eq!(tasks.shut_down(GRACE).await, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn open_rejects_a_too_short_lifetime() {
-    let aged = Aged::new(Quirks::default(), 0, 1);
+    let aged = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let mut settings = BucketSettings::new("s3://builds/test".parse().unwrap());
     settings.expire_after = Some(Duration::from_secs(5));
     let refused = Bucket::open_over(objects(&aged), settings, &TaskGroup::new("test")).await;

@@ -1,4 +1,7 @@
 //! Promises hold through slow deletes, suspends, clock changes and rolling changes of `--expire_after`.
+//!
+//! A node *promises* a blob by reporting it as present; the blob must then stay readable for half
+//! of `--expire_after`. The *collector* is the node that deletes expired objects.
 
 use std::{sync::Arc, time::Duration};
 
@@ -66,8 +69,13 @@ fn settings() -> BucketSettings {
 
 /// A server with a day-old blob and no registered node.
 async fn server_with_old_blob(quirks: Quirks) -> Arc<Aged> {
-    let server = Aged::new(quirks, 0, 1);
-    let bucket = Bucket::over(objects(&server), settings(), true, &TaskGroup::new("setup"));
+    let server = Aged::new(quirks, /* latency_ms */ 0, /* seed */ 1);
+    let bucket = Bucket::over(
+        objects(&server),
+        settings(),
+        /* honours_conditions */ true,
+        &TaskGroup::new("setup"),
+    );
     bucket.cas(&InstanceName::default()).put(digest(), BLOB.into()).await.unwrap();
     server.age(&key(), 24 * HOUR);
     server
@@ -88,6 +96,7 @@ async fn is_stored(server: &Aged) -> bool {
 #[tokio::test(start_paused = true)]
 async fn write_during_a_slow_delete_survives() {
     for seconds in [0, 9, 21, 25, 39, 41] {
+        // The writer is the collector itself, a new node with expiry, or a new node without.
         for new_node in [None, Some(LIFETIME), Some(None)] {
             let quirks = Quirks { delete_delay: 40 * SECOND, ..Quirks::default() };
             let (server, mut writer) = delete_in_flight(quirks).await;
@@ -151,6 +160,7 @@ async fn longer_lifetime_cancels_an_announced_delete() {
     let server = server_with_old_blob(Quirks::default()).await;
     let _short = Node::start(&server, LIFETIME).await;
     sleep(SECOND).await;
+    // The collector has announced the delete.
     assert!(server.keys().await.iter().any(|key| key.as_ref().contains("/doomed/")));
     assert!(Node::start(&server, None).await.has().await.unwrap());
     sleep(HOUR).await;
@@ -168,7 +178,7 @@ async fn blob_promised_under_a_longer_lifetime_is_readable_on_every_node_at_once
 
 #[tokio::test(start_paused = true)]
 async fn blob_that_expired_during_a_suspend_is_missing_and_stored_again() {
-    let server = Aged::new(Quirks::default(), 0, 1);
+    let server = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let node = Node::start(&server, LIFETIME).await;
     node.write().await.unwrap();
     *server.suspended.lock().unwrap() = 48 * HOUR;
@@ -181,7 +191,7 @@ async fn blob_that_expired_during_a_suspend_is_missing_and_stored_again() {
 
 #[tokio::test(start_paused = true)]
 async fn setting_the_wall_clock_expires_nothing() {
-    let server = Aged::new(Quirks::default(), 0, 1);
+    let server = Aged::new(Quirks::default(), /* latency_ms */ 0, /* seed */ 1);
     let node = Node::start(&server, LIFETIME).await;
     node.write().await.unwrap();
     for offset in [1000 * HOUR, Duration::ZERO] {
@@ -193,7 +203,11 @@ async fn setting_the_wall_clock_expires_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn delete_of_a_damaged_object_is_not_repeated_after_a_new_upload() {
-    let server = Aged::new(Quirks { drops_deletes: true, ..Quirks::default() }, 0, 1);
+    let server = Aged::new(
+        Quirks { drops_deletes: true, ..Quirks::default() },
+        /* latency_ms */ 0,
+        /* seed */ 1,
+    );
     let node = Node::start(&server, None).await;
     server.put(&key(), "damaged".into()).await.unwrap();
     let upload = async {

@@ -1,5 +1,9 @@
 //! Property test of the retention promise, in simulated time: random client calls on nodes with
 //! existence caches, concurrent collectors and a slow bucket.
+//!
+//! A node *promises* a blob by reporting it as present; the blob must then stay readable for half
+//! of `--expire_after`. E stands for that flag. The collector announces the keys that it will
+//! delete, and deletes them only within fixed time *windows*.
 
 use std::{
     collections::HashMap,
@@ -33,7 +37,7 @@ const KEYS: [u64; 3] = [11, 35, 43];
 
 const NODES: usize = 2;
 
-const PATIENCE: Duration = Duration::from_secs(100);
+const MAX_WAIT: Duration = Duration::from_secs(100);
 
 /// A client operation and the pause before it.
 #[derive(Clone, Debug)]
@@ -96,6 +100,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 struct Node {
     life: Arc<Lifetime>,
     store: Arc<Aged>,
+    /// The existence cache: when each object was last known to exist.
     seen: Mutex<HashMap<Path, Instant>>,
 }
 
@@ -113,7 +118,7 @@ impl Node {
         }
         let looked_at = Instant::now();
         let is_alive_now = match self.store.head(key).await {
-            Ok(meta) => self.life.ensure_alive(kind, &meta, PATIENCE).await.unwrap(),
+            Ok(meta) => self.life.ensure_alive(kind, &meta, MAX_WAIT).await.unwrap(),
             Err(Error::NotFound { .. }) => false,
             Err(error) => panic!("{error}"),
         };
@@ -190,8 +195,14 @@ impl Node {
     }
 }
 
-async fn play(steps: Vec<Step>, expire_after: Duration, quirks: Quirks, seed: u64) -> Vec<String> {
-    let store = Aged::new(quirks, 900, seed);
+/// Runs the steps and returns the descriptions of broken promises.
+async fn run_steps(
+    steps: Vec<Step>,
+    expire_after: Duration,
+    quirks: Quirks,
+    seed: u64,
+) -> Vec<String> {
+    let store = Aged::new(quirks, /* latency_ms */ 900, seed);
     let tasks = TaskGroup::new("nodes");
     let mut nodes = Vec::new();
     for _ in 0..NODES {
@@ -199,11 +210,12 @@ async fn play(steps: Vec<Step>, expire_after: Duration, quirks: Quirks, seed: u6
         nodes.push(Arc::new(Node { life, store: Arc::clone(&store), seen: Mutex::default() }));
     }
     // Checks the promises on both nodes continuously, without renewing anything.
-    let looking = nodes.clone();
+    let checked_nodes = nodes.clone();
     let stop = tasks.stop();
     tasks.spawn("look", async move {
         while !stop.is_requested() {
-            for (node, number) in looking.iter().flat_map(|node| KEYS.map(|number| (node, number)))
+            for (node, number) in
+                checked_nodes.iter().flat_map(|node| KEYS.map(|number| (node, number)))
             {
                 let is_alive = |meta| {
                     std::future::ready(
@@ -263,7 +275,7 @@ proptest! {
     ) {
         let quirks = Quirks { delete_delay, everybody_leads, ignores_conditions, ..Quirks::default() };
         let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-        let broken = runtime.block_on(play(steps, Duration::from_secs(60 * minutes), quirks, seed));
+        let broken = runtime.block_on(run_steps(steps, Duration::from_secs(60 * minutes), quirks, seed));
         prop_assert!(broken.is_empty(), "{broken:#?}");
     }
 }
