@@ -48,7 +48,7 @@ pub(crate) struct NodeHealth {
     /// The cause of each of this node's own findings, by the id of its kind.
     causes: Arc<Mutex<BTreeMap<&'static str, String>>>,
     /// When the latest finished round of [`bucket::watch`] began. `None` without a bucket.
-    bucket_checked: Option<watch::Sender<Instant>>,
+    bucket_round_began: Option<watch::Sender<Instant>>,
 }
 
 /// What the health of a node depends on.
@@ -68,7 +68,7 @@ impl NodeHealth {
             name: settings.node_name.as_str().into(),
             view: peers.as_ref().map(|peers| peers.view.clone()),
             causes: Arc::default(),
-            bucket_checked: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
+            bucket_round_began: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
         };
         let watching = disk::watch(disk, bucket.is_some(), this.clone());
         let stop = tasks.stop();
@@ -125,7 +125,7 @@ impl NodeHealth {
     pub(crate) async fn refresh(&self) {
         self.health.ask();
         let requested_at = Instant::now();
-        let Some(round_began) = self.bucket_checked.as_ref() else { return };
+        let Some(round_began) = self.bucket_round_began.as_ref() else { return };
         if !self.has(&kinds::BUCKET_FAILING) {
             let mut round_began = round_began.subscribe();
             let is_known = |at: &Instant| *at >= requested_at || self.has(&kinds::BUCKET_FAILING);

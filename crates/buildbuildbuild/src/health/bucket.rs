@@ -46,7 +46,7 @@ pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
             health.report(&kinds::BUCKET_FAILING, bucket.problem(BUCKET_CHECK_DEADLINE).await);
             checked = Some(Instant::now());
         }
-        if let Some(round_began) = &health.bucket_checked {
+        if let Some(round_began) = &health.bucket_round_began {
             round_began.send_replace(began);
         }
     }

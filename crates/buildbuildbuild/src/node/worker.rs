@@ -33,6 +33,7 @@ pub(super) async fn start(
     let probe = sandbox.probe().clone();
     let mut worker = bbb_worker::Settings::new(&settings.node_name, &folder);
     worker.download_concurrency = settings.download_concurrency;
+    // The one flag bounds the transfers to a bucket in both directions.
     worker.upload_concurrency = match storage.tiers() {
         Some(_) => settings.download_concurrency,
         None => settings.download_concurrency.max(MIN_LOCAL_UPLOAD_CONCURRENCY),

@@ -34,15 +34,18 @@ pub(crate) struct Settings {
     pub(crate) shared_memory_bytes: u64,
 }
 
-/// One command to run.
+/// One command to run. The fields are those of [`crate::Request`], which documents them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(crate) id: u64,
     pub(crate) arguments: Vec<OsString>,
     pub(crate) environment: Vec<(OsString, OsString)>,
+    /// Where the action's files are on the machine.
     pub(crate) root: ExecRoot,
+    /// Where the action sees them.
     #[serde(with = "wire::path")]
     pub(crate) mount_point: PathBuf,
+    /// Whether `/tmp` and `/sys` hold the action's files, and so get no mounts of their own.
     pub(crate) uncovered: Uncovered,
     #[serde(with = "wire::path")]
     pub(crate) working_directory: PathBuf,
@@ -140,6 +143,6 @@ pub(crate) enum Report {
     Ended { id: u64, ending: Box<Ending> },
     /// The init and its descendants have exited, with or without an earlier report.
     Gone(u64),
-    /// The launcher cannot start, because it cannot show a required folder or else hide a path.
+    /// The launcher cannot start, because it cannot mount a required folder (`is_required`), or cannot hide a path.
     BadPath { is_required: bool, what: String, code: i32 },
 }

@@ -1,9 +1,10 @@
 //! [`Builds`] reads stored build events for the pages and for upkeep, and caches each build's *model*: the [`Build`]
 //! that its events fold into.
 //!
-//! A *chunk* is a stored object of consecutive events. A *heartbeat* is an empty object that a silent stream
-//! rewrites. A *marker* is an empty object that lists a build as open or as retained. The *spool* is a local folder
-//! that takes events while the bucket is unreachable.
+//! A *chunk* is a batch of consecutive events; a stored object holds one chunk, or several once they are merged.
+//! Bazel may reuse an invocation id, and each use is a *run* with its own stream of events. A *heartbeat* is an empty
+//! object that a silent stream rewrites. A *marker* is an empty object that lists a build as open or as retained. The
+//! *spool* is a local folder that takes events while the bucket is unreachable.
 
 mod runs;
 
@@ -78,10 +79,12 @@ struct CachedModel {
 }
 
 struct Model {
+    /// The run whose events are folded.
     stream: StreamTag,
     fold: Fold,
-    /// How many of the events before the fold's last were in no listed chunk.
+    /// How many events the fold has skipped, because no listed object had them.
     unlisted_events: u64,
+    /// When the model was last compared with the bucket. `None` while it is not complete.
     checked: Option<Instant>,
 }
 
@@ -237,8 +240,11 @@ impl Builds {
         let mut relists = 0;
         loop {
             let listed = self.list(&key.build).await.map(|listings| key.select(listings));
-            // Readers that queued behind a slow failure take the cached model.
-            model.checked = model.checked.filter(|_| listed.is_err()).map(|_| Instant::now());
+            model.checked = match (&listed, model.checked) {
+                // Readers that queued behind a slow failure take the cached model.
+                (Err(_), Some(_)) => Some(Instant::now()),
+                _ => None,
+            };
             let Some(listing) = listed? else {
                 lock(&self.cache).remove(key);
                 return Ok(None);

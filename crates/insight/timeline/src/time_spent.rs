@@ -1,8 +1,11 @@
 //! Finds the main cause of a finished build's duration. The pages put it into a sentence.
 //!
 //! A cause is named only if it accounts for more than half of the elapsed time. Sums over parallel actions prove
-//! nothing about elapsed time, so every figure here is the length of a set of intervals. A *span* is an interval in
-//! Bazel's profile, and a *request* is an action as the cluster recorded it.
+//! nothing about elapsed time, so they only choose or rule out a candidate; the time of a cause is the length of a set
+//! of intervals.
+//!
+//! A *span* is an interval in Bazel's profile, and a *request* is an action as the cluster recorded it. A *task* is
+//! either of them, and a *step* is a task as the pages show it: the client's wait for one action, with its request.
 
 mod intervals;
 #[cfg(test)]
@@ -189,14 +192,15 @@ impl<'a> FinishedBuild<'a> {
         let longest_us = self.length_us(task);
         let own_delay = self.main_delay_of(&longest);
         let common_delay = self.common_delay();
-        // The last of many actions in a queue is not the cause of that queue.
+        // A step that waited behind the build's own actions, as many did, is not the cause of that queue.
         let is_one_of_many = common_delay.is_some()
             && matches!(own_delay, Some((Delay::Queue(QueueCause::OwnActions), _)));
         let others = tasks[..index].iter().chain(&tasks[index + 1..]);
         if self.is_over_half(longest_us) && !is_one_of_many && self.ran_alone(&[task], others) {
             return Some((TimeCause::Step(longest, own_delay), longest_us));
         }
-        // One of several long actions is always on the critical path, and so would pass for a chain.
+        // Parallel actions come first: one of them is always on the critical path, and so would pass for a chain.
+        // They are no cause if they are long because of a delay that they share.
         let parallel = self.parallel(tasks, &longest).filter(|_| common_delay.is_none());
         let found = parallel.or_else(|| self.chain()).or(common_delay);
         let found = found.or_else(|| self.serial(tasks, &longest));

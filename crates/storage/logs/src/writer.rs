@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{LogError, LogPiece};
 
 /// The maximum number of open client-written logs.
-const MAX_WRITTEN: usize = 1024;
+const MAX_OPEN_LOGS: usize = 1024;
 
 /// A log is ended after this long without a write.
 const IDLE_AFTER: Duration = Duration::from_secs(3600);
@@ -120,8 +120,10 @@ impl Writer {
 impl Totals {
     pub(super) fn take_log(self: &Arc<Self>) -> Result<Share, LogError> {
         let mut counts = self.counts();
-        if counts.logs >= MAX_WRITTEN {
-            return Err(LogError::Full(format!("the limit of {MAX_WRITTEN} open logs is reached")));
+        if counts.logs >= MAX_OPEN_LOGS {
+            return Err(LogError::Full(format!(
+                "the limit of {MAX_OPEN_LOGS} open logs is reached"
+            )));
         }
         counts.logs += 1;
         Ok(Share { totals: Arc::clone(self), logs: 1, bytes: 0 })

@@ -21,7 +21,7 @@ use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Error;
 use crate::visit::{Answer, Visit};
 
-/// The words are also the filters of the list of builds.
+/// The query parameter, heading and value of each grouping. The list of builds filters by the same parameters.
 const DIMENSIONS: [GroupingChoice<Dimension>; 6] = [
     ("command", "Command", Dimension::Command),
     ("pattern", "Pattern", Dimension::Pattern),
@@ -66,6 +66,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
     })
 }
 
+/// All changes of the build time, the most important first.
 fn changes(report: &Report) -> impl Iterator<Item = &TimeChange> {
     report.change.iter().chain(&report.other_changes)
 }
@@ -76,7 +77,8 @@ fn conclusions(report: &Report) -> Vec<Conclusion> {
         return Vec::new();
     }
     let mut found = Vec::new();
-    if changes(report).all(|change| change.ended.is_some()) {
+    let no_slowdown_lasts = changes(report).all(|change| change.ended.is_some());
+    if no_slowdown_lasts {
         let took = if builds == 1 {
             "The only build".to_owned()
         } else {
@@ -132,16 +134,20 @@ fn charts(visit: &Visit, report: &Report, builds: &Url) -> Markup {
         if daily {
             visit.url.with("day", day)
         } else {
+            // The default period is shown by day. It ends a week after the selected one.
             visit.url.without("days").with("to", Day(day.0 + 13).min(period.to))
         }
     };
     let builds_of = |day: Day| builds.with("from", day).with("to", period.end_of_step(day));
-    let steps =
+    let sudden_changes =
         || changes(report).filter(|it| it.shape != ChangeShape::Gradual && it.day <= period.to);
     let chart = |title, link: &dyn Fn(Day) -> Url| {
         layout::over_time(title, Unit::Micros, *period, series.iter().map(|point| point.day))
             .links(series.iter().map(|point| link(point.day)).collect())
-            .marked(steps().filter_map(|it| series.iter().rposition(|point| point.day <= it.day)))
+            .marked(
+                sudden_changes()
+                    .filter_map(|it| series.iter().rposition(|point| point.day <= it.day)),
+            )
     };
     let values = |of: &dyn Fn(&Times) -> u64| -> Vec<_> {
         series

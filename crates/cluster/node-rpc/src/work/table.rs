@@ -149,6 +149,7 @@ impl OperationTable {
         };
         let state = Arc::new(state);
         let is_mergeable = submission.mergeable;
+        // A submission carries its small blobs. A long queue drops them to bound its memory.
         let blobs = submission.blobs.for_queue_length(self.unfinished());
         let stored = Some(Box::new(Submission { blobs, ..submission }));
         let seq = self.insert(id, EntryState::Open { state: Arc::clone(&state), stored });
@@ -196,7 +197,7 @@ impl OperationTable {
         }
     }
 
-    /// Records that the last local watcher has left.
+    /// Records that the last local watcher has left. `absence` says whether its client may return.
     pub(super) fn unwatched(&mut self, now: Duration, id: OperationId, absence: Absence) {
         self.change(id, |entry| {
             entry.unwatched_at = Some(now);
@@ -302,6 +303,8 @@ impl OperationTable {
         match found {
             Some(FoundOperation { state, submission }) => {
                 self.update_state(now, id, &state);
+                // The submission lets this node resubmit the operation. As in `accept`, the number
+                // of other operations decides whether its blobs are kept.
                 let others = self.unfinished().saturating_sub(1);
                 if let Some(entry) = self.entries.get_mut(&seq) {
                     entry.adopt(submission, others);
@@ -425,14 +428,16 @@ impl OperationTable {
         if entry.is_ended() {
             return;
         }
+        // The scheduler merges equal actions into one operation, whose state has only one of their ids.
         let renamed = || Arc::new(OperationState { id, ..OperationState::clone(state) });
         let state = if state.id == id { Arc::clone(state) } else { renamed() };
         if matches!(entry.entry_state, EntryState::LookingUp { .. }) {
             self.lookups -= 1;
         }
-        if let Some(bytes) = entry.record_state(now, Arc::clone(&state)) {
+        let ended_with = entry.record_state(now, Arc::clone(&state));
+        if let Some(result_bytes) = ended_with {
             self.ended.insert((now, seq));
-            self.ended_bytes += bytes;
+            self.ended_bytes += result_bytes;
             self.unmerge(&state.key, seq);
         }
         self.effects.push(TableEffect::Publish(state));

@@ -235,12 +235,14 @@ impl Node {
             &group,
         );
         let tiers = tiers(&disk, &peers, write_back, &group).await;
+        // By reading its mark, other nodes prove that they see the same bucket.
         let mark = bucket.publish_mark(&group).await.unwrap();
+        // The mark's task begins with a listing, which must not count as a request of a test.
         until(|| bucket.stats().list > 0).await;
         let heads_at_start = bucket.stats().head;
-        let own = Arc::new(Properties::default);
+        let own_properties = Arc::new(Properties::default);
         let introductions =
-            Introductions::new(Arc::clone(&bucket), mark, own, connections, writers);
+            Introductions::new(Arc::clone(&bucket), mark, own_properties, connections, writers);
 
         let service =
             NodeService::new(disk.clone(), Arc::clone(&peers), Arc::clone(&introductions));
@@ -340,7 +342,7 @@ impl Node {
     }
 }
 
-/// Builds a node's store: the local disk in front of both routes of the peer tier.
+/// Builds a node's store: the local disk in front of the peer tier, which reads from owners or the bucket.
 async fn tiers(
     disk: &Arc<Disk>,
     peers: &Arc<PeerTier>,
@@ -348,6 +350,7 @@ async fn tiers(
     group: &TaskGroup,
 ) -> Tiers {
     let settings = TiersSettings { buffer_bytes: 64 << 20, ..TiersSettings::default() };
+    // Without write-back the queue takes no new entries.
     let queue =
         if write_back { WriteBackSettings::default() } else { WriteBackSettings::leftovers() };
     let queue = WriteBackQueue::open(queue, disk.write_back_queue().await.unwrap()).await.unwrap();
@@ -391,6 +394,7 @@ fn port(
         .with_service(service)
         .with_service(work)
         .with_service(fetches)
+        // Under this prefix, peers read only what is on the disk.
         .with_services_under("/near", disk);
     Port::new(
         256 << 20,
@@ -418,7 +422,12 @@ fn instances(
 fn bucket(objects: &Arc<Faulty<InMemory>>, group: &TaskGroup) -> Arc<Bucket> {
     let settings = BucketSettings::new("s3://builds/prefix".parse().unwrap());
     let settings = BucketSettings { deadline: BUCKET_DEADLINE, ..settings };
-    Bucket::over(Objects::with_parts(Arc::clone(objects)), settings, true, group)
+    Bucket::over(
+        Objects::with_parts(Arc::clone(objects)),
+        settings,
+        /* honours_conditions */ true,
+        group,
+    )
 }
 
 /// Polls until the condition holds.

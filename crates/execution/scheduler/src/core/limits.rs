@@ -1,4 +1,7 @@
 //! All size limits and timeouts of the core.
+//!
+//! A *pool* queues the operations that have the same requirements of a worker. Within it, each build is a *flow*, and
+//! flows take turns. A *task* is an operation that a worker holds.
 
 use std::time::Duration;
 
@@ -39,7 +42,7 @@ pub const MAX_ATTEMPTS: usize = 4;
 /// A worker's failure reason is truncated to this many bytes.
 pub(crate) const MAX_REASON_LEN: usize = 1024;
 
-/// Maximum number of ids per operation. Further identical submissions get an existing id.
+/// Identical submissions share one operation, each under its own id. Beyond this many, they get an existing id.
 pub(crate) const MAX_IDS: usize = 32;
 
 /// Maximum number of pools. Every free slot causes a scan of all pools of its worker.
@@ -58,11 +61,11 @@ pub(crate) const RESUBMIT_GRACE: Duration = Duration::from_secs(4);
 /// Maximum number of tasks that a worker holds beyond its slots.
 pub(crate) const MAX_PREFETCH: u32 = 64;
 
-/// How often a prefetched operation is recalled for a free slot elsewhere. After that it stays with
+/// How many times a prefetched operation is recalled for a free slot elsewhere. After that it stays with
 /// its worker.
 pub(crate) const MAX_RECALLS: u8 = 4;
 
-/// How often a prefetched operation is recalled to make way for more urgent work. After that it stays with its worker.
+/// How many times a prefetched operation is recalled to make way for more urgent work. After that it stays with its worker.
 pub(crate) const MAX_DISPLACEMENTS: u8 = 8;
 
 /// How many empty pools are retained for reuse.
@@ -102,13 +105,14 @@ pub(crate) const MAX_QUEUED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// How long an operation without watchers continues before it is cancelled.
 pub(crate) const UNWATCHED_GRACE: Duration = Duration::from_secs(60);
 
-/// How long a task keeps its slot after its client has left, although other work waits. Covers a client that reconnects.
+/// How much of that time a task keeps its slot although other work waits, if its client has ended the stream, as after
+/// Ctrl-C. Covers a client that reconnects.
 pub(crate) const LEFT_GRACE: Duration = Duration::from_secs(3);
 
 /// How often such a task then checks whether other work waits for its slot.
 pub(crate) const YIELD_CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// How many builds without operations a pool remembers, to know when they were last served.
+/// How many flows without operations a pool remembers, to know when they were last served.
 pub(crate) const MAX_IDLE_FLOWS: usize = 256;
 
 /// How long a finished operation is retained.

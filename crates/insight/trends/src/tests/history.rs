@@ -51,6 +51,7 @@ fn to_sql(value: Value<'_>) -> types::Value {
     match value {
         Value::Int(number) => number.into(),
         Value::Text(text) => text.to_owned().into(),
-        Value::Bool(_) | Value::Null => types::Value::Null,
+        Value::Bool(flag) => flag.into(),
+        Value::Null => types::Value::Null,
     }
 }

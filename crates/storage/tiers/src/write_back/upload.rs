@@ -1,4 +1,8 @@
 //! The task that uploads pending write-backs.
+//!
+//! A failure that may be an outage of the bucket pauses all uploads. An entry that fails while others succeed is
+//! retried alone, and after [`SET_ASIDE_AFTER`] such failures it is *set aside*: it stays in the queue, but a
+//! stopping node does not wait for it. The queue is *stalled* if only such entries, and those that need them, are left.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -188,6 +192,7 @@ impl WriteBackQueue {
         if let Some(blob) = self.pending_blob_of(target, entry.digest, &result).await? {
             return Ok(Outcome::Blocked(blob));
         }
+        // A result that has waited long, or over a restart, must not replace a newer one.
         if self.is_stale(entry) && target.results.get(entry.digest).await?.is_some() {
             tracing::debug!(action = %entry.digest, "Discarded a stale write-back; the bucket has a result");
             return Ok(Outcome::Superseded);
@@ -211,8 +216,9 @@ impl WriteBackQueue {
 
     fn retry_later(&self, entry: &QueueEntry, is_own_failure: bool, error: &str) -> Health {
         let QueueEntry { kind, digest, .. } = entry;
-        let Some(failures) = self.state().backlog.fail(entry, is_own_failure, Instant::now())
-        else {
+        let own_failures = self.state().backlog.fail(entry, is_own_failure, Instant::now());
+        let Some(failures) = own_failures else {
+            // Nothing shows that the entry is at fault, so the bucket may be down.
             tracing::warn!(?kind, %digest, error, "Write-back failed; pausing uploads, then retrying");
             return Health::Down;
         };
