@@ -18,6 +18,7 @@ const MAX_HASH_LEN: usize = 64;
 /// Identifies a blob by digest function, hash and size in bytes.
 #[derive(Clone, Copy)]
 pub struct Digest {
+    /// Padded with zeros, so whole arrays can be compared.
     hash: [u8; MAX_HASH_LEN],
     size_bytes: u64,
     function: Function,

@@ -63,6 +63,7 @@ impl FromStr for InstanceName {
                 || segment.chars().any(char::is_control)
         };
         match name.split('/').find(bad) {
+            // The empty name is valid, although it splits into one empty segment.
             Some(segment) if !name.is_empty() => {
                 Err(InstanceNameError::Segment(segment.to_owned()))
             }

@@ -54,6 +54,7 @@ impl Sha256 {
     }
 
     pub(crate) fn finish(mut self) -> [u8; 32] {
+        // The padding: a one bit, zeros up to the last 8 bytes of a block, and the length in bits.
         let bits = (self.size_bytes * 8).to_be_bytes();
         self.update(&[0x80]);
         let zeros = (2 * BLOCK_LEN - bits.len() - self.tail_len()) % BLOCK_LEN;

@@ -53,6 +53,7 @@ mod tests {
 
     #[test]
     fn cuts_long_values_between_characters() {
+        // 42 characters of 3 bytes fit in `MAX_VALUE_BYTES`.
         assert_eq!(SeriesLimit::new(1).admit([&"€".repeat(100)]), ["€".repeat(42)]);
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// How many decimal places count.
+/// A number with more decimal places is rejected.
 const MAX_DECIMAL_PLACES: usize = 9;
 
 /// `GiB`, `Gi` and `G` are powers of 1,024; `GB` is a power of 1,000.
@@ -72,6 +72,7 @@ pub fn bytes(text: &str) -> Option<Scaled> {
 
 /// Go's durations, and days: `1h`, `1h30m`, `1.5h`, `300s`, `250ms`, `7d`, `0`.
 pub fn duration(text: &str) -> Option<Duration> {
+    /// In milliseconds. The first match counts, so `ms` precedes `m`.
     const UNITS: [(&str, u64); 5] =
         [("ms", 1), ("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     let mut rest = text.trim();

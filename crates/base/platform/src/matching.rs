@@ -48,6 +48,7 @@ pub fn requirement<'a>(
     properties: impl Iterator<Item = (&'a str, &'a str)>,
     options: &Options,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
+    // Several properties can set the network. `options` holds their outcome, which is added in one spelling.
     let routed = properties
         .filter(|(name, value)| *name != NETWORK && routing(name, value) != Routing::Never);
     routed.chain((options.network == Some(true)).then_some(network::REQUIRED))

@@ -78,6 +78,7 @@ impl Options {
         }
         let mut options = Self::default();
         for (name, rule) in rules() {
+            // In reverse, so that the first value is applied last and wins.
             let occurrences = properties.iter().rev().filter(|(key, _)| is_spelling_of(name, key));
             for (_, value) in occurrences {
                 let applied = match rule {

@@ -48,7 +48,10 @@ pub(crate) enum Estimate {
     ComputeUnits,
 }
 
+/// The values that turn a boolean property off.
 pub(crate) const FALSE: &[&str] = &["false", "0", "no", "off"];
+
+// Advice for the user. Each continues a sentence that starts with the property's name.
 pub(crate) const EDITS_COMMAND: &str = "changes the command; use --action_env";
 
 const NO_PRIVILEGES: &str = "asks for privileges that actions cannot have";

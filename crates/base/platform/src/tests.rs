@@ -28,6 +28,7 @@ fn parse(text: &str) -> Result<Options, InvalidProperty> {
 fn manual_documents_exactly_the_table() {
     let mut documented = BTreeMap::new();
     for row in MANUAL.lines().filter(|line| line.starts_with("| `")) {
+        // A row is `| property | handling | details |`, so cell 0 is empty.
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
         for name in cells[1].split(", ") {
             assert!(documented.insert(name.trim_matches('`'), (cells[2], cells[3])).is_none());
@@ -54,6 +55,7 @@ fn manual_documents_exactly_the_table() {
 
 #[test]
 fn limits_cap_and_estimates_only_reserve() {
+    // Amounts are (millicpus, bytes). A compute unit is 1 CPU and 2.5 GB.
     let amounts = |resources: Resources| (resources.millicpus, resources.memory_bytes);
     for (text, limit, reservation) in [
         ("OSFamily=linux", (0, 0), (0, 0)),
@@ -195,6 +197,7 @@ proptest! {
     fn accepted_properties_reserve_what_they_may_use(
         properties in prop::collection::vec(
             (
+                // The first 15 names are those with the rules `Obey` and `Reserve`.
                 prop::sample::select(rules().take(15).collect::<Vec<_>>())
                     .prop_map(|(name, _)| name.to_owned()),
                 "[0-9]{1,6}m?|[0-9.]{1,22}(GB|Ti|s)?|\\PC{0,4}",

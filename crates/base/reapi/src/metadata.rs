@@ -65,6 +65,7 @@ mod tests {
     fn truncates_long_fields_at_a_character_boundary() {
         let target_id = "ü".repeat(1000) + "x";
         let bytes = reapi::RequestMetadata { target_id, ..Default::default() }.encode_to_vec();
+        // 512 characters of 2 bytes fill `MAX_TEXT_LEN`.
         assert_eq!(RequestMetadata::decode(&bytes).target, "ü".repeat(512));
     }
 }

@@ -29,7 +29,9 @@ const MIN_PART_BYTES: usize = 8;
 #[derive(Debug)]
 pub struct Shape(&'static [(u32, &'static Shape)]);
 
+/// A part within which nothing is counted.
 const LEAF: &Shape = &Shape(&[]);
+/// `Platform` or `NodeProperties`: both list their properties in field 1.
 const PROPERTIES: &Shape = &Shape(&[(1, LEAF)]);
 const SYMLINK: &Shape = &Shape(&[(4, PROPERTIES)]);
 const FILE: &Shape = &Shape(&[(6, PROPERTIES)]);
@@ -142,6 +144,7 @@ mod tests {
         proto::reapi::{self, ActionResult, UpdateActionResultRequest},
     };
 
+    /// Encodes `field` `count` times, with wire type 2 (length-delimited) and length 0.
     fn empty_parts(field: u8, count: usize) -> Vec<u8> {
         [field << 3 | 2, 0].repeat(count)
     }

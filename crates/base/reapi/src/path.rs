@@ -66,6 +66,7 @@ impl OutputPath {
     /// As [`OutputPath::new`], or if the path escapes the directory that `base` is relative to.
     pub fn resolve(base: &Self, path: &str) -> Result<Self, Invalid> {
         let mut segments: Vec<&str> = base.segments().collect();
+        // An empty `path` has no steps, although it splits into one empty segment.
         let steps = path.split('/').filter(|_| !path.is_empty());
         for step in steps {
             match step {

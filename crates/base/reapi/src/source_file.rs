@@ -14,8 +14,9 @@ const MAX_PATH_BYTES: usize = 512;
 impl Command {
     /// The one source file that the command compiles, as its arguments spell it.
     ///
-    /// The first output must be named after the file, as `main.pic.d` is after `main.c`, and the arguments must name no
-    /// other input with that ending. Parameter files are not read.
+    /// The alphabetically first output must be named after the file, as `main.pic.d` is after `main.c`. The arguments
+    /// must name no other source file with that ending, or after which that output is named. Parameter files are not
+    /// read.
     pub fn source_file(&self) -> Option<&str> {
         let outputs = || self.outputs.iter().map(|output| &*output.declared);
         if self.arguments.iter().map(String::len).sum::<usize>() > MAX_SEARCHED_BYTES {
@@ -27,13 +28,13 @@ impl Command {
         let sources: Vec<_> = words.filter_map(SourcePath::parse).collect();
         let is_input = |source: &&SourcePath<'_>| outputs().all(|output| output != source.path);
         let found = sources.iter().find(|source| source.is_stem_of(output)).filter(is_input)?;
-        let is_sibling = |other: &SourcePath<'_>| {
+        let is_other_candidate = |other: &SourcePath<'_>| {
             other.path != found.path
                 && (other.extension == found.extension || other.is_stem_of(output))
         };
         // The tail of a path with spaces would pass for a whole path.
         let has_spaces = outputs().any(|output| output.contains(' '));
-        (!has_spaces && !sources.iter().any(is_sibling)).then_some(found.path)
+        (!has_spaces && !sources.iter().any(is_other_candidate)).then_some(found.path)
     }
 }
 
@@ -70,6 +71,7 @@ mod tests {
     use super::*;
     use crate::proto::reapi;
 
+    /// `|` separates the arguments in `line`, and the paths in `outputs`.
     fn source(line: &str, outputs: &str) -> Option<String> {
         let command = reapi::Command {
             arguments: line.split('|').map(str::to_owned).collect(),

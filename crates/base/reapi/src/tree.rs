@@ -112,6 +112,7 @@ impl TreeBuilder {
     fn parents_first(&self, root: Digest) -> Vec<&(Directory, Bytes)> {
         let mut order = Vec::new();
         let mut seen = HashSet::from([root]);
+        // The directories from the root to the current one, each with the number of children visited so far.
         let mut path: Vec<(Digest, usize)> = vec![(root, 0)];
         while let Some((digest, next)) = path.last_mut() {
             let Some(entry) = self.directories.get(digest) else {
@@ -192,6 +193,7 @@ mod tests {
     fn empty_root_and_empty_child_are_written() {
         let mut builder = TreeBuilder::default();
         let empty = builder.add(FUNCTION, Directory::default());
+        // 0x0a is the tag of `root`, 0x12 that of `children`, and 0 is the length.
         assert_eq!(builder.encode(empty), [0x0a, 0]);
         let directories = vec![DirectoryNode { name: name("a"), digest: empty }];
         let root = builder.add(FUNCTION, Directory { directories, ..Default::default() });
@@ -211,6 +213,7 @@ mod tests {
 
     #[test]
     fn unknown_fields_of_a_child_are_part_of_its_digest() {
+        // The added bytes are field 127, which `Directory` lacks, with the content `x`.
         let child =
             [&reapi::Directory::default().encode_to_vec()[..], &[0xfa, 7, 1, b'x']].concat();
         let digest = Some(Digest::of(FUNCTION, &child).to_proto());

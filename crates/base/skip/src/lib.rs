@@ -1,4 +1,5 @@
-//! The one way to skip a test that the machine cannot run, and to leave its long form to the release tier.
+//! The one way to skip a test that the machine cannot run, and to leave its long form to the release tier (the checks
+//! of `scripts/test release`).
 //!
 //! A skipped test counts as passed, so under the variable `CI` it fails instead, unless its reason is in [`ALLOWED`].
 

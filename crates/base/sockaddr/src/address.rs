@@ -90,6 +90,7 @@ impl SockAddr {
         match ip {
             IpAddr::V4(ip) => Self::v4(ip, prefix),
             IpAddr::V6(ip) => match ip.to_ipv4_mapped() {
+                // The IPv4 address is the last 32 of the 128 bits.
                 Some(v4) => Self::v4(v4, prefix.saturating_sub(96)),
                 None => Self::v6(ip, prefix),
             },
@@ -430,6 +431,7 @@ fn math_v4(operation: &str, ip: Ipv4Addr, prefix: u8, number: i64) -> Option<Soc
     let offset = number as u32;
     let bits = match operation {
         "address" => bits.wrapping_add(offset),
+        // `network`: 0 is the first address of the network, and -1 the last.
         _ if number >= 0 => (bits & mask).wrapping_add(offset & !mask),
         _ => (bits & mask).wrapping_add((!mask).wrapping_add(offset).wrapping_add(1) & !mask),
     };
@@ -450,6 +452,7 @@ fn math_v6(operation: &str, ip: Ipv6Addr, prefix: u8, number: i64) -> Option<Soc
     let bits = match (operation, number >= 0) {
         ("address", true) => bits.wrapping_add(distance),
         ("address", false) => bits.wrapping_sub(distance),
+        // `network`: 0 is the first address of the network, and -1 the last.
         (_, true) => (bits & mask).wrapping_add(distance & !mask),
         (_, false) => (bits | !mask).wrapping_sub((distance - 1) & !mask),
     };

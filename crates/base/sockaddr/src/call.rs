@@ -26,6 +26,7 @@ fn evaluate(function: Function, args: Arguments<'_>, host: &Interfaces) -> Resul
     match function {
         Function::GetAllInterfaces => Ok(Value::InterfaceAddresses(host.addresses().into())),
         Function::GetDefaultInterfaces => Ok(Value::entries(select::default_interfaces(host))),
+        // In this and the next five, `true` selects private addresses and `false` public ones.
         Function::GetPrivateInterfaces => {
             Ok(Value::entries(select::forwardable_interfaces(host, true)))
         }
@@ -36,6 +37,7 @@ fn evaluate(function: Function, args: Arguments<'_>, host: &Interfaces) -> Resul
         Function::GetPublicIp => Ok(first_ip(&select::forwardable_interfaces(host, false))),
         Function::GetPrivateIps => Ok(ips(&select::all_ips(host, true))),
         Function::GetPublicIps => Ok(ips(&select::all_ips(host, false))),
+        // In these two, `true` leaves out the addresses that routers do not forward.
         Function::GetInterfaceIp => {
             Ok(first_ip(&select::of_interface(host, args.string(0)?, true)?))
         }

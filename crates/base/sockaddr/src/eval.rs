@@ -119,6 +119,7 @@ impl<'t> Evaluator<'t> {
         }
     }
 
+    /// Evaluates an `if`, or a `with` if `with` is set, whose body gets the pipeline's value as `dot`.
     fn condition(
         &mut self,
         dot: &Value,
@@ -300,6 +301,7 @@ impl<'t> Evaluator<'t> {
         let mut value = Value::Nil;
         for argument in &command.arguments {
             value = self.operand(dot, argument)?;
+            // `or` stops at the first true value, `and` at the first false one.
             if value.is_true() == (function == Function::Or) {
                 return Ok(value);
             }
@@ -352,7 +354,7 @@ fn cost(function: Function, arguments: &[Value], host: &Interfaces) -> u64 {
     match function {
         // Quadratic in the worst case.
         Function::Sort => argument_weight + (argument_weight / ADDRESS_WEIGHT).pow(2) / 2,
-        // Regular expressions are compiled.
+        // The constant pays for compiling a regular expression.
         Function::Include | Function::Exclude => argument_weight.saturating_mul(4) + 20_000,
         Function::GetInterfaceIp | Function::GetInterfaceIps => {
             argument_weight + 20_000 + addresses * ADDRESS_WEIGHT

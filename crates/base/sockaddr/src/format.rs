@@ -77,6 +77,7 @@ pub(crate) fn url_query(text: &str) -> String {
 /// An upper bound on the padding bytes that `printf` adds with these arguments.
 pub(crate) fn padding(arguments: &[Value]) -> u64 {
     match arguments.first() {
+        // Each verb may have both a width and a precision.
         Some(Value::Str(format)) => format.matches('%').count() as u64 * MAX_WIDTH as u64 * 2,
         _ => 0,
     }

@@ -56,6 +56,7 @@ const SPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 /// Splits a whole template; the last token is [`TokenKind::End`].
 pub(crate) fn lex(text: &str) -> Result<Vec<Token>, OffsetError> {
     let mut lexer = Lexer { text, at: 0, tokens: Vec::new() };
+    // Whether the previous action ended in `-}}`.
     let mut trim = false;
     loop {
         let rest = &text[lexer.at..];
@@ -299,10 +300,12 @@ impl Lexer<'_> {
             }
             None => return Err(unknown()),
         };
+        // Hexadecimal digits follow a letter; octal digits follow the backslash.
         let start = usize::from(radix == 16);
         let text = rest.get(start..start + digits).ok_or_else(unknown)?;
         let plain = text.chars().all(|c| c.is_digit(radix));
         let code = u32::from_str_radix(text, radix).ok().filter(|_| plain).ok_or_else(unknown)?;
+        // `\x` and octal escapes give a byte; `\u` and `\U` give a character.
         if digits < 4 {
             value.push(u8::try_from(code).map_err(|_| unknown())?);
         } else {

@@ -52,6 +52,7 @@ struct Parser<'t> {
     variables: Vec<String>,
     defined: BTreeMap<String, Vec<Node>>,
     nesting: usize,
+    /// How many `range` blocks enclose the next token, within its own template.
     in_range: usize,
 }
 
@@ -168,7 +169,7 @@ impl Parser<'_> {
         }
     }
 
-    /// An action that is neither `end` nor `else`.
+    /// An action that is neither `end` nor `else`. `None` for a `define`, which goes to `self.defined` instead.
     fn action(&mut self) -> Result<Option<Node>, OffsetError> {
         let at = self.at();
         let keyword = match self.peek_word() {
@@ -272,9 +273,9 @@ impl Parser<'_> {
         let scope = self.variables.len();
         let pipeline = self.pipeline(keyword, keyword == "range")?;
         self.close(keyword)?;
-        let of_pipeline = self.variables.len();
+        let scope_with_pipeline = self.variables.len();
         let (body, mut terminator) = self.nodes()?;
-        self.variables.truncate(of_pipeline);
+        self.variables.truncate(scope_with_pipeline);
         let mut otherwise = Vec::new();
         if terminator == Terminator::Else {
             self.skip_space();
@@ -299,7 +300,8 @@ impl Parser<'_> {
         }
     }
 
-    /// Parses a pipeline, leaving the closing `}}` or `)` unconsumed.
+    /// Parses a pipeline, leaving the closing `}}` or `)` unconsumed. `context` names its place in errors. With
+    /// `range`, it may set two variables.
     fn pipeline(&mut self, context: &str, range: bool) -> Result<Pipeline, OffsetError> {
         self.skip_space();
         let at = self.at();
@@ -332,7 +334,8 @@ impl Parser<'_> {
         Ok(Pipeline { at, variables, declares, commands })
     }
 
-    /// Parses `$x :=`, `$x =` or, in a range, `$i, $x :=`. Otherwise consumes nothing.
+    /// Parses `$x :=`, `$x =` or, in a range, `$i, $x :=`. Otherwise consumes nothing. Returns the variables, and
+    /// whether the operator was `:=`.
     fn declaration(&mut self, range: bool) -> Result<(Vec<String>, bool), OffsetError> {
         let start = self.next;
         let mut variables = Vec::new();

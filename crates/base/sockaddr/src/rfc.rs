@@ -11,7 +11,7 @@ use crate::address::SockAddr;
 /// go-sockaddr's pseudo RFC number for the blocks that routers do not forward.
 pub(crate) const NOT_FORWARDABLE: u64 = 4_294_967_295;
 
-/// What "private" means to `GetPrivateInterfaces`.
+/// The RFC of special-purpose addresses: what "private" means to `GetPrivateInterfaces`.
 pub(crate) const SPECIAL_PURPOSE: u64 = 6890;
 
 const RFCS: &[(u64, &[&str])] = &[

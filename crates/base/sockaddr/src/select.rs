@@ -34,7 +34,9 @@ pub(crate) fn forwardable_interfaces(host: &Interfaces, private: bool) -> Addres
         .addresses()
         .iter()
         .filter(|entry| entry.address.ip().is_some() && entry.interface.flags.up)
-        .filter(|entry| is_forwardable(&entry.address) && is_special(&entry.address) == private)
+        .filter(|entry| {
+            is_forwardable(&entry.address) && is_special_purpose(&entry.address) == private
+        })
         .cloned()
         .collect();
     sort_by(
@@ -52,7 +54,7 @@ pub(crate) fn all_ips(host: &Interfaces, private: bool) -> Addresses {
         .addresses()
         .iter()
         .filter(|entry| entry.address.ip().is_some())
-        .filter(|entry| is_special(&entry.address) == private)
+        .filter(|entry| is_special_purpose(&entry.address) == private)
         .filter(|entry| !private || is_forwardable(&entry.address))
         .cloned()
         .collect();
@@ -60,7 +62,8 @@ pub(crate) fn all_ips(host: &Interfaces, private: bool) -> Addresses {
     found
 }
 
-/// `GetInterfaceIP` and `GetInterfaceIPs`: addresses of the interfaces whose name matches.
+/// `GetInterfaceIP` and `GetInterfaceIPs`: addresses of the interfaces whose name matches. With
+/// `forwardable`, only those that routers forward.
 pub(crate) fn of_interface(
     host: &Interfaces,
     name: &str,
@@ -80,7 +83,7 @@ pub(crate) fn of_interface(
 }
 
 /// The `include` function or its complement, `exclude`. An address matches if any `|`-separated
-/// value does. For networks and RFCs, `include` orders the result by value.
+/// value does. For networks and RFCs, `include` lists the matches of the first value first.
 pub(crate) fn filter(
     include: bool,
     selector: &str,
@@ -163,6 +166,7 @@ fn parse_predicates(selector: &str, value: &str) -> Result<Vec<Predicate>, Strin
 }
 
 fn rfc_predicate(number: &str) -> Result<Predicate, String> {
+    // `contains` gives `None` only for an unknown RFC, so any address will do.
     let known =
         |number: &u64| rfc::contains(*number, &SockAddr::Unix { path: String::new() }).is_some();
     match number.parse::<u64>().ok().filter(known) {
@@ -248,7 +252,7 @@ fn has_flags(entry: &InterfaceAddress, flags: &[String]) -> bool {
         "up" => Some(has.up),
         _ => None,
     });
-    // The first half applies only if an interface flag was requested.
+    // `all` alone would be true if no interface flag was requested.
     if let Some(first) = of_interface.next()
         && first
         && of_interface.all(|set| set)
@@ -273,7 +277,7 @@ fn is_forwardable(address: &SockAddr) -> bool {
     !rfc::contains(rfc::NOT_FORWARDABLE, address).unwrap_or(false)
 }
 
-fn is_special(address: &SockAddr) -> bool {
+fn is_special_purpose(address: &SockAddr) -> bool {
     rfc::contains(rfc::SPECIAL_PURPOSE, address).unwrap_or(false)
 }
 

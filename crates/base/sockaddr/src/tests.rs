@@ -129,6 +129,7 @@ fn sorting_and_slicing() {
         (r#"offset "-2" | limit 1"#, "8.8.4.4"),
         (r#"offset -4 | limit 2.0"#, "127.0.0.1 ::1"),
     ];
+    // Each stage gets 127.0.0.1, ::1, 8.8.4.4 and fd00:1::7, in that order.
     for (stage, expected) in table {
         let template = format!(
             r#"{{{{ exclude "name" "docker0|tun" . | exclude "address" "^fe80|^10" | {stage} | join "address" " " }}}}"#
@@ -218,6 +219,7 @@ fn attributes() {
         ("uint128", "336294682967773389299692084323287236615"),
     ];
     for (name, expected) in of_v6 {
+        // This number is computed here; the one in the table is not used.
         if name == "uint128" {
             let number =
                 u128::from_be_bytes("fd00:1::7".parse::<std::net::Ipv6Addr>().unwrap().octets());
@@ -322,6 +324,7 @@ fn text_template_functions() {
             "{{ printf `%.2f %e %g %8.1f %*d` 1.005 15000.0 0.5 2.25 4 7 }}",
             "1.00 1.500000e+04 0.5      2.2    7",
         ),
+        // The length of `[127.0.0.1/8 {1 65536 lo  up|loopback|running}]`.
         ("{{ printf `%v` (limit 1 . ) | len }}", "47"),
     ]);
 }

@@ -236,6 +236,7 @@ fn address_member(
 /// Members that only addresses with an IP have.
 fn ip_address_member(address: &SockAddr, name: &str) -> Option<Value> {
     let ip = address.ip()?;
+    // `of_ip` clamps the prefix, so `u8::MAX` gives the address of a single host.
     let whole = |ip: IpAddr| Value::Address(SockAddr::of_ip(ip, u8::MAX));
     let text = |attribute: &str| address.attribute(attribute).map(Value::text);
     match name {

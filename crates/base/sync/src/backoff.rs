@@ -53,6 +53,7 @@ mod tests {
     #[test]
     fn jitter_spreads_over_the_upper_half_and_follows_the_seed() {
         let seconds = || (0..1000).map(|seed| BACKOFF.jittered_by(3, seed).as_secs());
+        // From 4 s to just under 8 s, rounded down.
         assert_eq!((seconds().min(), seconds().max()), (Some(4), Some(7)));
         assert!(seconds().eq(seconds()));
     }

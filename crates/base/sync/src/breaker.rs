@@ -24,7 +24,7 @@ struct BreakerState {
     /// Incremented whenever the circuit opens or closes. Results of calls from earlier epochs are
     /// ignored.
     epoch: u64,
-    /// `None` while the server is healthy.
+    /// `None` while the circuit is closed. Once this time has passed, a trial is allowed.
     open_until: Option<Instant>,
     failures: u32,
     /// Whether a trial call is in flight.
@@ -115,6 +115,7 @@ mod tests {
         assert!(breaker.enter(at(1000)).is_none(), "a second trial");
         drop(trial);
         let trial = breaker.enter(at(1000)).unwrap();
+        // The second failure doubles the pause to 2 s.
         trial.failed(at(1500));
         assert!(breaker.enter(at(3499)).is_none());
         // A late result from an earlier epoch is ignored.

@@ -26,6 +26,7 @@ pub struct SingleFlight<K, V>(Arc<Mutex<CallsInFlight<K, V>>>);
 
 #[derive(Debug)]
 struct CallsInFlight<K, V> {
+    /// Each call with its ID, which tells it from a later call for the same key.
     calls: HashMap<K, (u64, WeakShared<BoxFuture<'static, V>>)>,
     last_id: u64,
 }
@@ -56,6 +57,7 @@ impl<K: Clone + Eq + Hash + Send + 'static, V: Clone + Send + Sync + 'static> Si
             work.await
         };
         let call = call.boxed().shared();
+        // `downgrade` gives `None` only for a finished call, so this always inserts.
         table.calls.extend(call.downgrade().map(|weak| (key, (id, weak))));
         (call, false)
     }

@@ -57,6 +57,7 @@ mod tests {
         let start = Instant::now();
         let admit = |second| throttle.admit_at(start + Duration::from_secs(second));
         let lines: Vec<_> = (0..130).filter_map(|second| Some((second, admit(second)?))).collect();
+        // Each pair is the second of a line and the number left out before it.
         assert_eq!(lines, [(0, 0), (60, 59), (120, 59)]);
         assert!(throttle.clear());
         assert!(!throttle.clear());

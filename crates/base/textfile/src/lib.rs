@@ -23,7 +23,7 @@ pub fn decode(bytes: &[u8]) -> String {
         [0xfe, 0xff, rest @ ..] => Cow::Owned(utf16(rest, u16::from_be_bytes)),
         _ => String::from_utf8_lossy(bytes),
     };
-    // One allocation, so that a caller can zero the only copy of a secret.
+    // For valid UTF-8 this is the only allocation, so that a caller can zero the only copy of a secret.
     let mut plain = String::with_capacity(text.len());
     let mut characters = text.chars().filter(|&c| c != '\u{feff}').peekable();
     while let Some(character) = characters.next() {

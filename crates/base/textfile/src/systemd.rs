@@ -47,6 +47,7 @@ struct EnvironmentFileReader<'a> {
 impl EnvironmentFileReader<'_> {
     fn next_if(&mut self, is_wanted: impl Fn(char) -> bool) -> Option<char> {
         let next = self.rest.next_if(|c| is_wanted(*c))?;
+        // A line ends with `\n`, `\r\n` or `\r`.
         self.line += usize::from(next == '\n' || next == '\r' && self.rest.peek() != Some(&'\n'));
         Some(next)
     }
@@ -118,6 +119,7 @@ mod tests {
 
     use super::*;
 
+    /// The variables as `LINE:NAME=VALUE`.
     fn read(text: &str) -> Vec<String> {
         let variables = systemd_variables(text).into_iter();
         variables.map(|(name, it)| format!("{}:{name}={}", it.line, it.value)).collect()

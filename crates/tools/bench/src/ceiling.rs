@@ -1,5 +1,5 @@
 //! `--ceiling`: a minimal tonic server in a child process, which measures the cost of the gRPC
-//! stack and kernel alone.
+//! stack and kernel alone. Error messages call it the *bare server*.
 //!
 //! It answers GetCapabilities with a message of typical size, discards ByteStream writes and serves
 //! reads as zeros. For every action it runs `/bin/true` without a sandbox.
@@ -147,6 +147,7 @@ impl UnaryService<reapi::GetCapabilitiesRequest> for Capabilities {
 /// Capabilities of typical encoded size.
 fn capabilities() -> reapi::ServerCapabilities {
     let version = |minor| Some(SemVer { major: 2, minor, ..SemVer::default() });
+    // The digest functions are SHA-256, SHA-1, SHA-384, SHA-512 and BLAKE3. The compressor is zstd.
     reapi::ServerCapabilities {
         cache_capabilities: Some(reapi::CacheCapabilities {
             digest_functions: vec![1, 2, 5, 6, 9],

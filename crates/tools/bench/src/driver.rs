@@ -1,6 +1,7 @@
 //! The closed-loop load driver: each caller starts its next call when the previous one returns.
 //!
-//! It sees workloads only through their traits, and reads `/proc` only before and after a run.
+//! A *run* is one measurement of one workload on one server, after a warm-up. The driver sees workloads only through
+//! their traits, and reads `/proc` only before and after a run.
 
 use std::ops::Add;
 use std::sync::Arc;
@@ -105,7 +106,7 @@ impl CpuReadings {
     }
 }
 
-/// Prepares and measures one run. A failed preparation is recorded in the sample.
+/// Prepares and measures one run. A failed preparation is counted as a failure in the result.
 ///
 /// # Errors
 /// If `/proc` cannot be read, for example because the server exited.
@@ -114,12 +115,12 @@ pub(crate) async fn run(
     workload: &dyn Workload,
     limits: RunLimits,
 ) -> anyhow::Result<RunResult> {
-    let mut sample = RunResult::default();
+    let mut result = RunResult::default();
     let calls = match workload.prepare(target, &limits).await {
         Ok(calls) => calls,
         Err(failure) => {
-            sample.failures.add(&failure);
-            return Ok(sample);
+            result.failures.add(&failure);
+            return Ok(result);
         }
     };
     let next = Arc::new(AtomicU64::new(0));
@@ -143,20 +144,20 @@ pub(crate) async fn run(
     let wall = before.at.elapsed();
     let after = CpuReadings::read(target)?;
 
-    sample.failures.merge(&warm.failures);
-    sample.failures.merge(&measured.failures);
-    sample.latency = measured.latency;
-    sample.bytes = measured.bytes;
-    sample.wall = wall;
+    result.failures.merge(&warm.failures);
+    result.failures.merge(&measured.failures);
+    result.latency = measured.latency;
+    result.bytes = measured.bytes;
+    result.wall = wall;
     let used = |(after, before): (Cpu, Cpu)| after.since(before);
-    sample.server = after.server.zip(before.server).map(used);
-    sample.through = after.through.zip(before.through).map(used);
-    sample.also =
+    result.server = after.server.zip(before.server).map(used);
+    result.through = after.through.zip(before.through).map(used);
+    result.also =
         after.also.into_iter().zip(before.also).map(used).map(CpuUsed::total).reduce(Add::add);
-    sample.client = after.client.saturating_sub(before.client);
-    sample.machine = after.machine.saturating_sub(before.machine);
-    sample.remark = calls.remark();
-    Ok(sample)
+    result.client = after.client.saturating_sub(before.client);
+    result.machine = after.machine.saturating_sub(before.machine);
+    result.remark = calls.remark();
+    Ok(result)
 }
 
 /// The results collected by callers.
@@ -167,7 +168,8 @@ struct CallTotals {
     failures: Failures,
 }
 
-/// Runs `limits.concurrency` callers until the plan's calls or time are used up.
+/// Runs `limits.concurrency` callers until the calls or the time of `limits` are used up. `next` is the index of the
+/// next call.
 async fn run_callers(
     target: &Arc<Target>,
     calls: &Arc<dyn Calls>,

@@ -2,7 +2,8 @@
 //!
 //! Each workload is a closed loop of verified calls. It reports throughput, latency, errors and,
 //! given a PID, server CPU time per call. Runs alternate between servers to even out machine noise.
-//! The crate uses only the protocol, never a server's internals.
+//! The crate uses only the protocol, never a server's internals. The *ceiling server* is the minimal gRPC server of
+//! `--ceiling`, and the only target without `has_storage`.
 //!
 //! Every failed or wrong response is counted and shown, and makes the benchmark fail.
 
@@ -160,6 +161,7 @@ async fn targets(
     fn node(address: Option<&Address>, pid: Option<u32>) -> Option<(&Address, Option<u32>)> {
         address.map(|address| (address, pid))
     }
+    // Each label with its server and the `--through` node of that server.
     let servers = [
         (
             "server",

@@ -81,9 +81,9 @@ impl Metrics {
         let per_call = |time: Duration| Some(time.as_secs_f64() * 1e3 / successful as f64);
         let server = run.server.map(|used| used.total());
         let through = run.through.map(|used| used.total());
-        let other_cpu = through.unwrap_or_default() + run.also.unwrap_or_default();
-        let all = server.map(|server| server + other_cpu);
-        let others = all.map(|all| run.machine.saturating_sub(all).saturating_sub(run.client));
+        let through_and_also = through.unwrap_or_default() + run.also.unwrap_or_default();
+        let all = server.map(|server| server + through_and_also);
+        let unrelated = all.map(|all| run.machine.saturating_sub(all).saturating_sub(run.client));
         Self {
             per_second: Some(successful as f64 / wall),
             p50_ms: run.latency.quantile_ms(0.50),
@@ -98,7 +98,7 @@ impl Metrics {
             bytes_per_second: (run.bytes > 0).then(|| run.bytes as f64 / wall),
             server_busy: server.and_then(share),
             client_busy: share(run.client),
-            other_busy: others.and_then(share),
+            other_busy: unrelated.and_then(share),
         }
     }
 
@@ -231,7 +231,8 @@ pub(crate) fn header() -> String {
     )
 }
 
-/// Between equal servers, this many pairs all favour the same one in one comparison of 16.
+/// A *pair* is the n-th run on each of two servers. If the servers are equal, the chance that this many pairs all
+/// favour the same one is 1 in 16.
 const MIN_PAIRS: usize = 5;
 
 /// Median and range of the run-by-run ratio `first / second`. A star marks a difference that every

@@ -151,6 +151,7 @@ impl Target {
             let digests = some.iter().map(|blob| blob.digest.clone()).collect();
             missing.extend(self.find_missing(digests).await?.into_iter().map(|d| d.hash));
         }
+        // `remove` is true once for each hash, so a repeated blob is uploaded once.
         let wanted: Vec<&Blob> =
             blobs.iter().filter(|blob| missing.remove(&blob.digest.hash)).collect();
         let (small, large): (Vec<&Blob>, Vec<&Blob>) = wanted

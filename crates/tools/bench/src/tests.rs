@@ -41,6 +41,7 @@ struct FakeServer {
     corrupts: bool,
 }
 
+/// The encoded messages of a response, or a gRPC status code.
 type Reply = Result<Vec<Vec<u8>>, i32>;
 const NOT_FOUND: i32 = 5;
 
@@ -112,6 +113,7 @@ impl FakeServer {
                 one(&result)
             }
             "Execute" => self.execute(decode(messages)),
+            // UNIMPLEMENTED.
             _ => Err(12),
         }
     }
@@ -180,6 +182,7 @@ impl FakeServer {
     fn execute(&self, request: ExecuteRequest) -> Reply {
         let key = request.action_digest.unwrap();
         let known = self.results.lock().unwrap().get(&key.hash).cloned();
+        // A corrupting server reports the opposite of the truth.
         let cached_result = known.is_some() != self.corrupts;
         let result = known.unwrap_or_else(|| self.run(&key));
         self.results.lock().unwrap().insert(key.hash, result.clone());
@@ -208,6 +211,7 @@ impl FakeServer {
         let line = command.arguments.join(" ");
         let printed = line.split_once("/bin/cat ").and_then(|(_, rest)| rest.split(' ').next());
         match (command.arguments[0].as_str(), printed.filter(|path| path.contains('/'))) {
+            // In order: the no-op workloads, those with many inputs, `merge` and `build-like`.
             ("/bin/true", _) => {}
             (_, Some(path)) => {
                 let (folders, name) = path.rsplit_once('/').unwrap();
@@ -311,7 +315,7 @@ async fn target(fake: FakeServer, tasks: &mut JoinSet<()>) -> Target {
 }
 
 /// Runs every workload on two servers with shared storage. Returns (name, successes, failures) for
-/// each.
+/// each. The flags say whether the server and its `--through` node corrupt their responses.
 async fn run_all(corrupts: bool, other_corrupts: bool) -> Vec<(String, u64, u64)> {
     let mut tasks = JoinSet::new();
     let fake = FakeServer { corrupts, ..FakeServer::default() };

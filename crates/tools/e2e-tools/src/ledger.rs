@@ -3,7 +3,8 @@
 //! [`write()`] stores seeded blobs and action results. It appends a ledger line for each one that
 //! the node acknowledged or reported as present. [`verify()`] reads every entry back from any node
 //! and compares the bytes. Ledger lines are `blob SEED STEP INDEX`, `sized SEED STEP BYTES` and
-//! `result SEED STEP`.
+//! `result SEED STEP`. A *step* is some blobs and perhaps a result, generated from the seed and the
+//! step's number.
 
 mod client;
 mod data;
@@ -220,7 +221,7 @@ impl Writer<'_> {
         for left in (0..=self.retries).rev() {
             outcome.failure = self.attempt(&mut outcome).await.err();
             let again = outcome.failure.as_ref().is_some_and(|status| match status.code() {
-                // A lack of memory passes. A full disk does not.
+                // A lack of memory is temporary. A full disk is not.
                 Code::ResourceExhausted => {
                     status.get_details_quota_failure().is_some_and(|quota| {
                         quota.violations.iter().any(|violation| violation.subject == "memory")
@@ -389,7 +390,8 @@ async fn verify_blob(
 ) -> Result<(), String> {
     let (digest, want) = content(step, index);
     let size = digest.size_bytes();
-    // Read the range first, while the blob may still be uncached.
+    // Steps take turns among the read modes. The last third is read before the whole, while the blob may still be
+    // uncached.
     let read_modes = match entry.step % 3 {
         0 if size <= MAX_BATCH_READ_BYTES => vec![ReadMode::Batch],
         0 | 1 => vec![ReadMode::From(size / 3 * 2), ReadMode::From(0)],

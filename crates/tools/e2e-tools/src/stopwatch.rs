@@ -86,6 +86,7 @@ pub async fn load(options: &Options, limits: &LoadLimits) -> anyhow::Result<(u64
     let next = AtomicU64::new(0);
     let failed = AtomicU64::new(0);
     let is_stopping = AtomicBool::new(false);
+    // Reject malformed properties before any action starts.
     options.spec(0)?;
     let mut signals = Signals::listen()?;
     let more = || {
@@ -139,6 +140,7 @@ async fn execute_with_retries(
     record: &mut ActionRecord,
 ) -> anyhow::Result<Completion> {
     let spec = options.spec(index)?;
+    // The operation's name, which `execute` and `wait` set as soon as they learn it.
     let mut name = None;
     loop {
         let client = Client::new(&options.server)?;

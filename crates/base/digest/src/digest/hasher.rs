@@ -80,6 +80,7 @@ impl Hasher {
     /// shortened by what was hashed. Only hashers from [`Self::for_lanes`] share registers.
     pub fn update_side_by_side(inputs: &mut [(&mut Self, &[u8])]) {
         let mut lanes = Vec::with_capacity(LANES);
+        // For each lane: its hasher's byte count, and the length of its input before hashing.
         let mut sizes = Vec::with_capacity(LANES);
         for (hasher, data) in &mut *inputs {
             if lanes.len() < LANES

@@ -93,6 +93,7 @@ impl Lanes {
     /// Reads half a block of each message as big-endian words.
     #[inline(always)]
     fn load(self, blocks: [&[Block]; LANES], index: usize, half: usize) -> Square {
+        // Byte indices that reverse each 32-bit word.
         let swap_bytes = cast([[0x0405_0607_0001_0203_u64, 0x0c0d_0e0f_0809_0a0b]; 2]);
         let mut rows = [swap_bytes; LANES];
         for (row, blocks) in rows.iter_mut().zip(blocks) {
@@ -108,6 +109,7 @@ impl Lanes {
         let [e, f, g, h] = self.transpose_halves([r4, r5, r6, r7]);
         let mut square = [a; LANES];
         for (row, (x, y)) in [(a, e), (b, f), (c, g), (d, h)].into_iter().enumerate() {
+            // 0x20 joins the low halves of two registers, and 0x31 the high halves.
             square[row] = self.0.avx2._mm256_permute2x128_si256::<0x20>(x, y);
             square[row + 4] = self.0.avx2._mm256_permute2x128_si256::<0x31>(x, y);
         }

@@ -205,6 +205,7 @@ mod tests {
     fn stat_lines_with_odd_names() {
         let ms = Duration::from_millis;
         let stat = parse_stat(LINE).unwrap();
+        // 11 + 22 and 33 + 44 ticks.
         assert_eq!(stat, Stat { pid: 42, parent: 7, own: ms(330), reaped: ms(770) });
         assert_eq!(parse_stat("42 (x) S 7"), None);
         assert_eq!(parse_stat(""), None);
@@ -220,6 +221,7 @@ mod tests {
     #[test]
     fn machine_lines() {
         let busy = parse_machine("cpu  1 2 3 400 500 6 7 8 0 0\ncpu0 1").unwrap();
+        // 27 ticks: all but idle (400) and iowait (500).
         assert_eq!(busy, Duration::from_millis(270));
         assert_eq!(parse_machine("cpu0 1 2"), None);
     }

@@ -97,6 +97,7 @@ fn scanner_skips_other_fields() {
 #[test]
 fn a_field_longer_than_its_message_is_refused() {
     let mut scanner = DataScanner::default();
+    // A message of 4 bytes, in which field 10 (tag 82) claims 9.
     assert!(scanner.push(&[0, 0, 0, 0, 4, 82, 9, 1, 2, 3], |_| Ok(())).is_err());
 }
 

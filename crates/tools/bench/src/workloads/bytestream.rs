@@ -175,11 +175,11 @@ impl Calls for ReadCalls {
 /// Reads a blob and compares every byte with what was written.
 pub(super) async fn read_identity(target: &Target, blob: &Blob) -> Result<(), Failure> {
     let mut offset = 0;
-    scan(target, IDENTITY, blob, |run| {
+    scan(target, IDENTITY, blob, |data| {
         if target.has_storage {
-            blob.expect_at(offset, run)?;
+            blob.expect_at(offset, data)?;
         }
-        offset += run.len();
+        offset += data.len();
         Ok(())
     })
     .await?;
@@ -193,10 +193,10 @@ pub(super) async fn read_identity(target: &Target, blob: &Blob) -> Result<(), Fa
 async fn read_zstd(target: &Target, blob: &Blob, decompress: bool) -> Result<(), Failure> {
     let mut size = 0;
     let mut compressed = Vec::new();
-    scan(target, ZSTD, blob, |run| {
-        size += run.len();
+    scan(target, ZSTD, blob, |data| {
+        size += data.len();
         if decompress {
-            compressed.extend_from_slice(run);
+            compressed.extend_from_slice(data);
         }
         Ok(())
     })
@@ -212,6 +212,7 @@ async fn read_zstd(target: &Target, blob: &Blob, decompress: bool) -> Result<(),
     if size > 0 { Ok(()) } else { Err(Failure::wrong("nothing")) }
 }
 
+/// Reads `blob` and passes the data of each message to `sink`. `kind` is `IDENTITY` or `ZSTD`.
 async fn scan(
     target: &Target,
     kind: &str,

@@ -15,7 +15,7 @@ pub enum Event {
         /// The `NAME` of the node's `NAME=ADDRESS:PORT` argument.
         node: Arc<str>,
     },
-    /// A node was skipped because its health check timed out.
+    /// A node was skipped because it did not answer its health check.
     Skipped {
         /// The `NAME` of the node's `NAME=ADDRESS:PORT` argument.
         node: Arc<str>,

@@ -27,6 +27,7 @@ pub(super) enum Health {
     Ready,
     /// The node answers but wants no new connections.
     NotReady,
+    /// The connection failed, or no HTTP response came in time.
     Silent,
 }
 
@@ -114,6 +115,7 @@ impl MonitoredNode {
                 last_answer = Instant::now();
             }
             let silent = last_answer.elapsed();
+            // `send_replace` returns the previous state, so only changes are reported.
             if answers && !self.up.send_replace(true) {
                 on_event(Event::Up { node: self.name() });
             } else if silent >= dead_after && self.up.send_replace(false) {

@@ -42,6 +42,7 @@ impl Server {
                         let mut byte = [0];
                         while stream.read_exact(&mut byte).await.is_ok() {
                             silence.wait_for(|silent| !*silent).await.unwrap();
+                            // A health check begins with `GET`.
                             let answer = if byte == *b"G" { "HTTP/1.1 200 OK" } else { name };
                             // A health check may disconnect after the status line.
                             let _sent = stream.write_all(answer.as_bytes()).await;

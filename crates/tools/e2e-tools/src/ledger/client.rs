@@ -120,6 +120,7 @@ impl Client {
                 response.digest.as_ref().is_some_and(|digest| digest.hash == hash.as_str())
             });
             match matching.map(|response| response.status.as_ref()) {
+                // A response without a status means OK.
                 Some(None) => Ok(()),
                 Some(Some(status)) if status.code == 0 => Ok(()),
                 Some(Some(status)) => Err(Status::new(status.code.into(), status.message.clone())),

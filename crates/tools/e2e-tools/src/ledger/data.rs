@@ -39,6 +39,7 @@ impl Step {
     /// MiB.
     pub(super) fn of(seed: u64, number: u64) -> Self {
         let mut rng = rng(seed, number, 0);
+        // Bytes per zstd frame. `usize::MAX` puts the whole blob in one.
         let frames = if rng.random_ratio(1, 2) { 256 << 10 } else { usize::MAX };
         let (upload_mode, sizes_bytes) = match rng.random_range(0..100) {
             0..60 => {
@@ -99,6 +100,7 @@ impl Step {
     }
 }
 
+/// A generator for step `number`. `stream` is 0 for the step's sizes and modes, and `1 + index` for a blob's bytes.
 fn rng(seed: u64, number: u64, stream: u64) -> StdRng {
     let mut key = [0; 32];
     for (part, value) in key.chunks_exact_mut(8).zip([seed, number, stream]) {

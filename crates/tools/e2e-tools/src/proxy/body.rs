@@ -35,8 +35,10 @@ pub(super) enum Damage {
 #[derive(Debug)]
 pub(super) struct ProxiedBody {
     body: Incoming,
+    /// The number of bytes forwarded so far.
     position: u64,
     damage: Option<Damage>,
+    /// Whether hyper had its turn to flush the bytes before a `Damage::CutAt`.
     has_flushed: bool,
     /// The name of the byte counter.
     counted_as: &'static str,

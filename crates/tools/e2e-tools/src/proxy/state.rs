@@ -20,6 +20,7 @@ pub(super) struct ProxyState(Mutex<FaultsAndCounts>);
 #[derive(Debug)]
 struct FaultsAndCounts {
     faults: Faults,
+    /// When `faults` was set.
     since: Instant,
     rng: StdRng,
     counts: BTreeMap<&'static str, u64>,

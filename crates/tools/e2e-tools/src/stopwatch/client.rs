@@ -149,8 +149,8 @@ impl Client {
         let request = BatchUpdateBlobsRequest { requests, ..Default::default() };
         let mut cas = ContentAddressableStorageClient::new(self.0.clone());
         let reply = cas.batch_update_blobs(request).await?.into_inner();
-        let bad = reply.responses.into_iter().filter_map(|response| response.status);
-        match bad.into_iter().find(|status| status.code != 0) {
+        let statuses = reply.responses.into_iter().filter_map(|response| response.status);
+        match statuses.into_iter().find(|status| status.code != 0) {
             Some(status) => Err(Status::new(Code::from(status.code), status.message)),
             None => Ok(()),
         }

@@ -61,10 +61,11 @@ pub fn costs(records: &[ActionRecord], faults: &[Fault], length_ms: u64) -> Vec<
                 cost.begun_after += usize::from(record.started >= fault.at);
             }
         }
-        let before = |moment: u64| faults.iter().rposition(|fault| fault.at <= moment);
-        let restarted_at = before(record.started).map_or(0, |last| faults[last].at);
+        let last_fault_by = |moment: u64| faults.iter().rposition(|fault| fault.at <= moment);
+        // A fault between submission and the final start is assumed to have restarted the action.
+        let restarted_at = last_fault_by(record.started).map_or(0, |last| faults[last].at);
         let delay = record.ended.saturating_sub(record.submitted.max(restarted_at) + length_ms);
-        if let Some(last) = before(record.ended) {
+        if let Some(last) = last_fault_by(record.ended) {
             costs[last].delay_ms = costs[last].delay_ms.max(delay);
         }
     }

@@ -32,8 +32,8 @@ struct BuildCalls {
 #[async_trait]
 impl Workload for Build {
     async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
-        let path = format!("export PATH=/usr/bin:/bin; {SCRIPT}");
-        let command = self.0.command(&["/bin/sh", "-c", &path], &["output"]);
+        let script = format!("export PATH=/usr/bin:/bin; {SCRIPT}");
+        let command = self.0.command(&["/bin/sh", "-c", &script], &["output"]);
         let headers: Vec<Blob> = (0..HEADERS).map(|_| self.0.source.unique_blob()).collect();
         target.upload(&headers).await?;
         target.upload(std::slice::from_ref(&command)).await?;

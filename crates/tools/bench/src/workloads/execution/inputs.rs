@@ -91,7 +91,7 @@ impl Inputs {
         Directory { directories, ..Directory::default() }
     }
 
-    /// The new blobs of a variant: the action, the changed file and its three directories.
+    /// The new blobs of one call, in this order: the action, the changed file and its three directories.
     fn changed(&self, base: &BaseTree, command: &Blob) -> [Blob; 5] {
         let content = self.factory.source.unique_blob();
         let mut leaf = base.leaf.clone();
@@ -172,6 +172,7 @@ mod tests {
         let source = Arc::new(BlobSource::new(Function::Sha256));
         let inputs = Inputs::new(&ActionFactory { source, platform: None }, 10_000, 0);
         let base = inputs.base();
+        // Files, leaves, parents and the root.
         assert_eq!(base.blobs.len(), 10_000 + 500 + 10 + 1);
         let command = inputs.factory.command(&["/bin/cat", CHANGED], &[]);
         let [_, content, leaf, ..] = inputs.changed(&base, &command);
