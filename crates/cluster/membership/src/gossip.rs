@@ -16,6 +16,7 @@
 //!
 //! A *hello* is a packet that carries the sender's identity. Members form a ring by a hash of their
 //! names and ports, in which each monitors its successors, its *neighbours*.
+//! A *member* here is any node that foca knows, whether or not it is in the `ClusterView`.
 //!
 //! On top of foca it adds hello packets, which probe bare addresses and ring neighbours; direct
 //! queries to suspects; and a rate limit on new generations.
@@ -75,7 +76,7 @@ pub(crate) struct Gossip {
     unconfirmed: UnconfirmedPeers,
     suspects: Suspects,
     renewals: Renewals,
-    /// The first generation, and when it was taken.
+    /// This node's generation at its start, and the value of `now` at that time.
     first_generation: (u64, Duration),
     next_round: Duration,
     /// Remaining rounds in which to request a member list.

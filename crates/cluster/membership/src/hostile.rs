@@ -37,6 +37,7 @@ pub fn check_packet(bytes: &[u8]) {
         for purpose in [Purpose::Gossip, Purpose::BucketList] {
             let sealer = Sealer::new(&ring, purpose);
             assert!(sealer.open(now(), bytes).is_err(), "an unsealed packet was accepted");
+            // The first 12 bytes are the unencrypted header: magic, version, cluster tag and key id.
             let mut headed = sealer.seal(now(), b"")[..12].to_vec();
             headed.extend_from_slice(bytes);
             let opened = sealer.open(now(), &headed);

@@ -131,13 +131,13 @@ fn collect<'a>(
     for (position, text) in texts {
         let at_position = |cause| KeyError::At { position, cause: Box::new(cause) };
         keys.push(text.parse().map_err(at_position)?);
-        check_count(&keys).map_err(at_position)?;
+        check_last_key(&keys).map_err(at_position)?;
     }
     if keys.is_empty() { Err(KeyError::Missing) } else { Ok(keys) }
 }
 
 /// Fails if the last key exceeds the limit or is a duplicate.
-fn check_count(keys: &[SecretKey]) -> Result<(), KeyError> {
+fn check_last_key(keys: &[SecretKey]) -> Result<(), KeyError> {
     if keys.len() > MAX_KEYS {
         return Err(KeyError::TooMany { max: MAX_KEYS });
     }
@@ -155,6 +155,7 @@ struct KeyRingData {
     cluster_name: String,
     tag: ClusterTag,
     is_open: bool,
+    /// The key id of an open cluster with this name.
     open_id: KeyId,
     keys: Vec<RootKey>,
     mismatches: AtomicU64,
@@ -170,7 +171,7 @@ impl KeyRing {
             return Err(KeyError::Missing);
         }
         for count in 1..=keys.len() {
-            check_count(&keys[..count])?;
+            check_last_key(&keys[..count])?;
         }
         let roots = keys.iter().map(|key| RootKey::new(cluster_name, key.0.as_bytes())).collect();
         Ok(Self::of(cluster_name, roots, false))

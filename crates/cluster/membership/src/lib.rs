@@ -1,4 +1,4 @@
-//! Cluster membership: discovery, failure detection, trust between nodes and ownership of keys.
+//! Cluster membership: discovery, failure detection, trust between nodes, and which node owns which data.
 //!
 //! Other crates watch the [`ClusterView`] and need not know how it is maintained.
 //!

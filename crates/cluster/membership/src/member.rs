@@ -36,7 +36,7 @@ pub struct Properties {
     pub slots: u32,
     /// The platform properties of its workers.
     pub platform: BTreeMap<String, String>,
-    /// Whether the node is draining. It then owns no keys and takes no work.
+    /// Whether the node is draining. It then owns no digests and takes no work.
     pub is_leaving: bool,
     /// Usage and health figures, which may be a few seconds old.
     pub load: Load,

@@ -33,6 +33,7 @@ pub enum Asset {
 pub struct SharedAssets {
     view: watch::Receiver<Arc<ClusterView>>,
     connections: Arc<Connections>,
+    /// One permit for each forwarded fetch in flight.
     waits: Semaphore,
 }
 

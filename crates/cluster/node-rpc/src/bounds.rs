@@ -1,4 +1,6 @@
 //! Timeouts for connections to peers and for cache and asset calls.
+//!
+//! A *holder* is a node with a blob on its disk. A *hint* tells the blob's owner about a holder.
 
 use std::time::Duration;
 

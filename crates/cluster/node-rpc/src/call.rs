@@ -36,7 +36,7 @@ pub enum CallError {
 /// Selects which stores of a peer serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerScope {
-    /// The peer's disk, then the blob's holders, then the bucket.
+    /// The peer's disk, then the disks of other nodes that hold the blob, then the bucket.
     AllTiers,
     /// Only the peer's disk.
     DiskOnly,
@@ -46,6 +46,7 @@ impl PeerScope {
     fn origin(self) -> Uri {
         match self {
             Self::AllTiers => Uri::from_static("http://node"),
+            // Under this path prefix, a node serves reads from its local cache only.
             Self::DiskOnly => Uri::from_static("http://node/near"),
         }
     }

@@ -78,12 +78,12 @@ impl Connections {
         let follow = async move {
             let mut before = Arc::clone(&view.borrow_and_update());
             while view.changed().await.is_ok() {
-                let now = Arc::clone(&view.borrow_and_update());
-                let is_there = |id: &MemberId| now.others().any(|member| member.id == *id);
+                let after = Arc::clone(&view.borrow_and_update());
+                let is_there = |id: &MemberId| after.others().any(|member| member.id == *id);
                 for gone in before.others().filter(|member| !is_there(&member.id)) {
                     connections.forget(&gone.id);
                 }
-                before = now;
+                before = after;
             }
         };
         group.spawn("connections", async move {

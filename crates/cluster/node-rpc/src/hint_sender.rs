@@ -1,6 +1,8 @@
 //! Sends blob-location hints to owners after the peer tier has written a blob.
 //!
 //! Each owner has at most one batch in flight while the next accumulates. Delivery is best effort.
+//!
+//! A *hint* tells a digest's owner that this node has the blob on its disk.
 
 use std::{
     collections::HashMap,
@@ -77,14 +79,14 @@ impl HintSender {
             owners.into_iter().filter_map(|owner| self.queue(owner, hint.clone())).collect();
         for attempted in attempted {
             // Hints are best effort, so failures and timeouts are ignored.
-            let _known = timeout_at(by, attempted).await;
+            let _outcome = timeout_at(by, attempted).await;
         }
     }
 
     /// Queues a hint and starts the owner's sending task if needed. Returns `None` if the queue is
     /// full.
     fn queue(self: &Arc<Self>, owner: &MemberId, hint: Hint) -> Option<oneshot::Receiver<()>> {
-        let (attempted, known) = oneshot::channel();
+        let (attempted, is_attempted) = oneshot::channel();
         let hint = PendingHint { hint, attempted };
         let mut waiting = self.waiting();
         match waiting.get_mut(owner) {
@@ -105,7 +107,7 @@ impl HintSender {
                 self.group.spawn("hints", sending);
             }
         }
-        Some(known)
+        Some(is_attempted)
     }
 
     /// Sends batches to an owner until its queue is empty.

@@ -3,6 +3,9 @@
 //!
 //! `bbb-membership` starts introductions through the `Introduce` trait; `service.rs` passes on
 //! incoming ones.
+//!
+//! A *mark* is the random name of an object that a node has written to its bucket. A node that finds another's mark in
+//! its own bucket knows that the two share it.
 
 use std::{
     collections::HashSet,

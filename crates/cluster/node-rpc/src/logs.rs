@@ -3,6 +3,7 @@
 //!
 //! If the host is unreachable or no longer knows the log, reads fall back to the finished logs and
 //! the host's journal. A journal's content is final only once the host has left the cluster.
+//! `LogError::Cut` means that a log was interrupted and the rest of it is lost.
 
 use std::{fmt, sync::Arc, time::Duration};
 

@@ -45,7 +45,9 @@ pub struct Writers {
 
 struct KnownWriter {
     writer: Arc<Writer>,
+    /// When it last introduced itself.
     introduced: Instant,
+    /// Whether it has been seen in the view. If so, it is forgotten as soon as it is no longer there.
     was_member: bool,
 }
 
@@ -115,6 +117,7 @@ impl Writers {
             Some(PendingEntry { digest, node: None, since })
         });
         let mut pending = Pending { entries: own.collect(), silent: None };
+        // A writer that does not answer is not asked about the remaining chunks.
         let mut writers = self.writers_to_query(view);
         for digests in digests.chunks(MAX_KEYS_PER_QUESTION) {
             if writers.is_empty() {

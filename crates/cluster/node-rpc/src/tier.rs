@@ -7,7 +7,7 @@
 //!
 //! A *holder* is a node with the blob on its disk. A *hint* tells an owner about a holder.
 //!
-//! The tier provides a backing store for each route of [`Tiers`](bbb_tiers::Tiers):
+//! [`Tiers`](bbb_tiers::Tiers) has two stacks of layers, its *routes*. This tier provides a backing store for each:
 //! `own` for digests that this node owns and for requests from peers, and
 //! `remote_owned` for the rest. `own` asks peers only for what is on their disks, so requests cannot
 //! loop even while nodes disagree about ownership.
@@ -227,6 +227,7 @@ struct InstanceTier {
     instance: InstanceName,
     bucket: Arc<dyn Cas>,
     bucket_results: Arc<dyn ActionCache>,
+    /// Checks which blobs are in the bucket, and remembers the answers.
     existence: Arc<dyn Existence>,
 }
 

@@ -21,7 +21,7 @@
 //! - *Parked* operation: one that is out of the queue because all its clients have left.
 //!
 //! # Which lookups cannot fail
-//! These use `or_bug`, so the property tests and the simulation check them.
+//! These use `or_bug`, which panics on `None` in debug builds, so the property tests and the simulation check them.
 //! - An operation named by an id, queue, timer or valid grant exists. Only `drop_operation` removes
 //!   one, with its ids and timer, and only after `end` has dequeued it and revoked its grant.
 //! - The pool of an unfinished operation or of a worker exists. `drop_pool` takes only pools without
@@ -126,6 +126,7 @@ pub struct Core {
     awaited: BTreeSet<(Arc<str>, Seq)>,
     /// Retained finished operations, ordered by the time of their end.
     finished: BTreeSet<(Duration, Seq)>,
+    /// The total size of their results.
     finished_bytes: usize,
     /// How many operations are leased or await their worker.
     executing: usize,
@@ -133,6 +134,7 @@ pub struct Core {
     pools: BTreeMap<PoolId, Pool>,
     /// Pools by requirement, demand and the bytes of memory reserved for a retry.
     pool_names: HashMap<(Platform, Demand, u64), PoolId>,
+    /// The pools without unfinished operations.
     idle_pools: BTreeSet<PoolId>,
     workers: BTreeMap<WorkerId, Worker>,
     worker_names: HashMap<Arc<str>, WorkerId>,

@@ -131,8 +131,11 @@ struct Driver {
     ticked: Instant,
     /// When heartbeats were last sent to the workers.
     last_heartbeat: Instant,
+    /// The latest published state of each operation id. Its receivers are the watches.
     states: BTreeMap<OperationId, watch::Sender<Arc<OperationState>>>,
+    /// Collects the ids of dropped watches.
     watched: Arc<Watched>,
+    /// The channel to each attached worker.
     orders: BTreeMap<WorkerId, mpsc::Sender<ToWorker>>,
     reports: SelectAll<BoxStream<'static, Report>>,
     last_worker: u64,

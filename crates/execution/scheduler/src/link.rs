@@ -3,6 +3,8 @@
 //! Messages are plain data ([`ToWorker`], [`FromWorker`]), so the other end can be on another
 //! machine. Sending a report never blocks, because the channel is sized for the number of leases.
 //! The link holds no task state: tasks outlive connections.
+//!
+//! An *order* is a message to the worker, and a *report* is one from it.
 
 use std::time::Duration;
 
@@ -133,6 +135,7 @@ impl WorkerLink {
     /// reports about leases.
     fn beat(&self) {
         let unread = self.reports.max_capacity() - self.reports.capacity();
+        // One spare place is left for `FromWorker::Draining`, the only other report that concerns no lease.
         if unread < SPARE_REPORTS - 1 {
             self.report(FromWorker::Alive);
         }

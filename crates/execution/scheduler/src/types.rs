@@ -124,7 +124,7 @@ pub struct Description {
     pub mnemonic: String,
     /// The first output path.
     pub output: String,
-    /// The pool that the action asks for.
+    /// The worker pool that the action names in its platform properties.
     pub pool: String,
     /// The one source file that the command compiles.
     pub source: String,

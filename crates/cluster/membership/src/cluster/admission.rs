@@ -120,7 +120,7 @@ impl Admission {
         }
     }
 
-    /// Records unsolicited properties. A non-member becomes due immediately.
+    /// Records the properties from a node's incoming introduction. A non-member becomes due immediately.
     pub(super) fn update_properties(
         &mut self,
         id: &MemberId,

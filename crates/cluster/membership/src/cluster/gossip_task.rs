@@ -115,6 +115,7 @@ impl<E: Envelope> GossipTask<E> {
         if !self.gossip.take_changed() {
             return;
         }
+        // Ids of the same name are ordered by generation, so the greater one is newer.
         let is_superseded = self.gossip.same_name_nodes().any(|other| other > self.gossip.me());
         let others = if is_superseded {
             Vec::new()

@@ -37,6 +37,7 @@ impl NameConflicts {
             return;
         }
         self.last_logged = Some(now);
+        // Ids of the same name are ordered by the time at which the node started or rejoined.
         if other > me {
             tracing::error!(
                 name = %me.name, rival = %other.gossip,

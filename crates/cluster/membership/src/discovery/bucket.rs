@@ -4,7 +4,8 @@
 //! find peers, it lists the prefix and reads some unknown entries. No two nodes write the same
 //! object, so the store needs only plain PUT, GET, DELETE and LIST.
 //!
-//! Entries are sealed. Staleness is measured by the bucket's clock, not the nodes'.
+//! Entries are *sealed*: encrypted and authenticated with a cluster key. Staleness is measured by the bucket's clock,
+//! not the nodes'.
 //!
 //! # Requests
 //! Per node and hour: 120 PUT, and 60 LIST with peers or 360 alone (30 more in the first minute).
@@ -124,7 +125,9 @@ impl BucketList {
         written: &mut Option<Path>,
     ) -> Result<(), RequestError> {
         let me = context.me();
-        let contact = Contact::of(&me, false);
+        let wants_reply = false;
+        let contact = Contact::of(&me, wants_reply);
+        // A node that advertises no address, or an invalid contact, writes no entry.
         let Some(contact) = contact.gossip().and_then(|_| contact.encode()) else { return Ok(()) };
         let key = EntryName::of(&me.name, me.generation).key(&self.prefix);
         // A new generation changes the key, so the previous entry must be deleted.

@@ -3,8 +3,8 @@
 //! A node announces itself every second at first, then every few seconds. A receiver that does not
 //! know the sender replies directly, so announcements need to get through in one direction only.
 //!
-//! Announcements are sealed. Other packets have no effect, and rate limits bound the cost of
-//! reading and decrypting them.
+//! Announcements are *sealed*: encrypted and authenticated with a cluster key. Other packets have no effect, and rate
+//! limits bound the cost of reading and decrypting them.
 
 mod limits;
 mod networks;
@@ -108,6 +108,7 @@ impl Discovery for Udp {
                 sleep_until(paused_until).await;
                 transport.receive(&mut buffer).await
             };
+            // `None` if it is time to announce.
             let received = tokio::select! {
                 biased;
                 () = context.stop.requested() => return,

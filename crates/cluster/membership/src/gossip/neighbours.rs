@@ -4,6 +4,9 @@
 //! in 200 simulated deaths among ten nodes. Neighbours are therefore probed continuously. One that
 //! is silent for [`SUSPECT_AFTER`] becomes a suspect and is queried in every round. It is declared
 //! down after [`SUSPICION_TIMEOUT`] more without a reply or a refutation.
+//!
+//! A *hello* is a probe or the reply to one. An *incarnation* is SWIM's counter that a node raises to refute a
+//! suspicion. foca is the SWIM library.
 
 use std::time::Duration;
 
@@ -61,12 +64,14 @@ impl Neighbours {
         let mut ring: Vec<(u64, &GossipId)> = members
             .map(|node| (ring_position(node.id()).wrapping_sub(own_position), node))
             .collect();
-        let next = MONITORED_SUCCESSORS.min(ring.len());
-        if next < ring.len() {
-            ring.select_nth_unstable_by_key(next, |(distance, node)| (*distance, node.id().gossip));
+        let count = MONITORED_SUCCESSORS.min(ring.len());
+        if count < ring.len() {
+            ring.select_nth_unstable_by_key(count, |(distance, node)| {
+                (*distance, node.id().gossip)
+            });
         }
         let mut before = std::mem::take(&mut self.watched);
-        for (_, node) in &ring[..next] {
+        for (_, node) in &ring[..count] {
             let known = before
                 .iter()
                 .position(|watched| watched.node == **node)

@@ -45,7 +45,7 @@ struct UnconfirmedPeer {
     last_probe: Duration,
     due: Duration,
     is_former_member: bool,
-    /// The source IP of the hello that advertised this address, if any.
+    /// The source IP of the hello (a probe or its reply) that advertised this address, if any.
     advertised_by: Option<IpAddr>,
 }
 
@@ -60,6 +60,7 @@ impl UnconfirmedPeers {
             is_former_member: false,
             advertised_by: None,
         };
+        // An address that is probed already, perhaps with a long backoff, is probed again soon.
         self.by_address
             .entry(address)
             .and_modify(|peer| peer.due = peer.due.min(peer.last_probe + DISCOVERED_INTERVAL))

@@ -110,6 +110,7 @@ fn bits_per_char(chars: &[char]) -> f64 {
     match (reads_like_words(chars), is_base64, is_mixed) {
         (true, true, true) => JOINED_BITS,
         (true, ..) => WORD_BITS,
+        // Random text over about 64 characters, or about 32 if it lacks a case or the digits.
         (false, true, true) => 6.0,
         (false, true, false) => 5.0,
         (false, false, _) => MIXED_BITS,

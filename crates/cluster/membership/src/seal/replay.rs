@@ -26,7 +26,7 @@ const WORDS: usize = WINDOW as usize / 64;
 #[derive(Default)]
 pub(super) struct Replays {
     senders: HashMap<u64, ReplayWindow>,
-    /// The newest timestamp among evicted senders.
+    /// The newest timestamp among evicted senders. `None`, before the first eviction, is less than any timestamp.
     evicted_ms: Option<u64>,
 }
 

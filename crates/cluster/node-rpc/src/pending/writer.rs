@@ -25,7 +25,7 @@ pub(super) const MAX_KEYS_PER_QUESTION: usize = 1024;
 /// The most questions that wait for the next call. Further callers wait for a place.
 const MAX_QUEUED_QUESTIONS: usize = 4096;
 
-/// The positions of the pending keys in a question.
+/// The positions of the pending keys in a question, each with how long it has been pending.
 type Found = Vec<(usize, PendingSince)>;
 
 struct PendingQuery {
@@ -61,7 +61,7 @@ impl Writer {
         &self.id
     }
 
-    /// Whether the node has uploaded what an earlier run left, and adds nothing.
+    /// Whether the node last answered that it is no writer any more: nothing is pending there, and nothing will be.
     pub(super) fn has_finished(&self) -> bool {
         self.has_finished.load(Ordering::Relaxed)
     }

@@ -32,6 +32,7 @@ impl InstanceTier {
     /// duplicates. Falls back to the bucket for an owner that fails.
     pub(super) async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         let mut seen = HashSet::with_capacity(digests.len());
+        // Only the digests that this node does not already know to be in the bucket.
         let unknown = self.existence.unknown(digests);
         let unknown = unknown.into_iter().filter(|digest| seen.insert(*digest));
         let mut batches: BTreeMap<BatchKey, Vec<Digest>> = BTreeMap::new();

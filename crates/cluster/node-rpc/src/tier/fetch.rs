@@ -1,5 +1,4 @@
-//! Reads blobs from peers for both routes of the peer tier. An interrupted read resumes from the
-//! bucket.
+//! Reads blobs from peers for the peer tier, whichever node owns them. An interrupted read resumes from the bucket.
 //!
 //! An *owner* may fetch the blob from the bucket for this node. A *holder* or a *writer* (a node
 //! with `--write_back`) is asked only for what is on its disk.

@@ -1,4 +1,6 @@
-//! The last step of both routes: the entries that are pending on any node, and then the bucket.
+//! The last step of every lookup in the peer tier: the entries that are pending on any node, and then the bucket.
+//!
+//! An entry is *pending* while its *writer*, a node with `--write_back`, has acknowledged it and not uploaded it.
 //!
 //! If a writer does not answer, a read that finds nothing fails as unavailable, which clients retry. Existence checks
 //! and results go on without the writer: a client then uploads or builds again, whereas an error would fail every build
@@ -79,10 +81,12 @@ impl ActionCache for WithPendingResults {
             return self.results.get(action).await;
         }
         let pending = self.shared.pending(EntryKind::Result, &[action]).await;
+        // `since` is an age. If the newest result is this node's (`node` is `None`), `results` serves it.
         let newest = pending.entries.into_iter().min_by_key(|entry| entry.since);
         let Some(PendingEntry { node: Some(writer), since, .. }) = newest else {
             return self.results.get(action).await;
         };
+        // The entry has waited for minutes or over a restart, so a stored result may be newer.
         if since == PendingSince::Long
             && let Ok(Some(stored)) = self.results.get(action).await
         {

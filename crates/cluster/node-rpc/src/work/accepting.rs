@@ -5,6 +5,8 @@
 //!
 //! The task supplies the clock, operation ids, watches and the scheduler's identity. It reopens a
 //! broken stream to the current scheduler; meanwhile clients see the last known states.
+//!
+//! A *lookup* finds an operation that is not in the table: at the scheduler, or else at the node that accepted it.
 
 use std::{
     collections::{BTreeSet, HashMap, VecDeque},
@@ -55,6 +57,7 @@ const MAX_WAITERS: usize = 1024;
 pub(super) enum Request {
     Submit(Box<Submission>, Reply<Result<Watch, DispatchError>>),
     Find(OperationId, Waiter),
+    /// The reply says whether the table has the operation, as does that of `Forget`.
     Cancel(OperationId, Reply<bool>),
     Forget(OperationId, Reply<bool>),
     /// A lookup on behalf of another node, answered from the table alone.
@@ -85,9 +88,11 @@ enum Connection {
 
 /// An event of the stream to the scheduler.
 enum StreamEvent {
+    /// It is time to open the stream.
     Due,
     Opened(Result<SchedulerStream, WorkError>),
     Writable,
+    /// `None` if the stream has closed.
     Received(Option<FromScheduler>),
 }
 
@@ -113,6 +118,7 @@ pub(super) struct AcceptingTask {
     /// The names of all current members.
     member_names: BTreeSet<Arc<str>>,
     next_heartbeat: Instant,
+    /// Identifies this node in the ids of the operations that it accepts.
     tag: NodeTag,
     view: watch::Receiver<Arc<ClusterView>>,
     terms: Arc<SchedulerTerms>,

@@ -173,6 +173,7 @@ fn attach_messages(offer: WorkerOffer, holdings: Vec<Holding>) -> Vec<proto::Wor
         }
     }
     if let Some(last) = parts.last_mut() {
+        // Tells the server that no further holdings follow.
         last.is_whole = true;
     }
     let to_message = |attach| proto::WorkerSays { attach: Some(attach), reports: Vec::new() };

@@ -40,7 +40,7 @@ use super::{
 pub struct WorkSettings {
     /// Limits of the table of accepted operations.
     pub table: TableLimits,
-    /// Makes a scheduler for each term in which this node schedules.
+    /// Makes a scheduler for each *term*, a period in which this node schedules.
     pub scheduler: MakeScheduler,
     /// The source of operation ids and wall-clock time.
     pub ids: Arc<dyn Ids>,
@@ -184,6 +184,7 @@ impl Dispatch for ClusterDispatch {
     }
 
     async fn cancel(&self, id: OperationId) -> Result<(), DispatchError> {
+        // The reply says whether this node knows the operation.
         if self.request(|reply| Request::Cancel(id, reply)).await? {
             Ok(())
         } else {

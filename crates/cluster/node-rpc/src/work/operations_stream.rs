@@ -48,7 +48,8 @@ struct ActiveWatch {
 /// Resolves at the next change of a watched operation.
 type Change = Pin<Box<dyn Future<Output = Changed> + Send>>;
 
-/// The id, the watch and the new state; `None` if the watch was ended.
+/// The id, the watch and the new state; `None` if the watch was ended. The state is `None` if the scheduler no longer
+/// has the operation.
 type Changed = Option<(OperationId, Watch, Option<Arc<OperationState>>)>;
 
 enum StreamEvent {
@@ -105,6 +106,7 @@ pub(super) async fn run(
                     }
                 };
                 if let Some(change) = change {
+                    // Adds to `changes`, the second of the two streams in `events`.
                     events.get_mut().1.get_mut().push(change);
                 }
             }

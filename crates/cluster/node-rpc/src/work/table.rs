@@ -6,6 +6,8 @@
 //! bounds the table's size.
 //!
 //! The table has no clock, channel or await, and does not know which node is the scheduler.
+//!
+//! A *lookup* finds an operation that is not in the table: at the scheduler, or else at the node that accepted it.
 
 mod entry;
 mod limits;
@@ -88,13 +90,17 @@ pub(super) struct OperationTable {
     by_id: HashMap<OperationId, Seq>,
     /// Unfinished operations that identical submissions merge with.
     mergeable: HashMap<Arc<ActionKey>, Seq>,
+    /// Retained finished operations, ordered by when this node learned of their end.
     ended: BTreeSet<(Duration, Seq)>,
+    /// The total size of their results.
     ended_bytes: usize,
+    /// How many entries are being looked up.
     lookups: usize,
+    /// Each entry's next deadline, earliest first.
     timers: BTreeSet<(Duration, Seq)>,
     /// Entries that may have a message for the scheduler, without duplicates.
     outbox: VecDeque<Seq>,
-    /// When the current stream to the scheduler was opened.
+    /// When the current stream to the scheduler was opened; `None` while there is none.
     connected_at: Option<Duration>,
     effects: Vec<TableEffect>,
     last_seq: u64,
@@ -253,6 +259,7 @@ impl OperationTable {
     /// cluster.
     pub(super) fn next_message(&mut self, is_member: impl Fn(&str) -> bool) -> Option<ToScheduler> {
         while let Some(&seq) = self.outbox.front() {
+            // An entry stays at the front until it has no further message.
             let message =
                 self.entries.get_mut(&seq).and_then(|entry| entry.take_message(&is_member));
             if message.is_some() {

@@ -25,6 +25,7 @@ impl Core {
         let have_left = operation.ids.have_left();
         let yields_at = operation.yields_at.unwrap_or(now.since_start + LEFT_GRACE);
         operation.yields_at = have_left.then_some(yields_at);
+        // A prefetched task waits at its worker for a slot, so parking it loses no run.
         let is_prefetched = |leased: Leased| {
             self.workers.get(&leased.worker).is_some_and(|worker| worker.waits(leased.lease))
         };

@@ -2,6 +2,8 @@
 //!
 //! A failed attempt is normally retried after a backoff. With no healthy worker left, that would only delay the message
 //! that tells the operator what to do, by minutes for a whole build.
+//!
+//! An operation's *pool* is the operations with the same platform and demand. Each worker lists the pools it serves.
 
 use bbb_sync::OrBug as _;
 
@@ -21,7 +23,7 @@ impl Outcome {
 
 impl Core {
     /// Records whether the worker's disk is full. If that holds for all workers of the operation's pool and no other is
-    /// restarting, ends the operation and returns true.
+    /// restarting, ends the operation and returns true. Any other outcome clears the worker's record.
     pub(super) fn fail_if_all_disks_are_full(
         &mut self,
         now: Now,

@@ -31,13 +31,13 @@ pub(super) fn explain<'a>(
         );
     };
     let mut text = format!("no worker offers {requested}; the nearest is {}, but", closest.name);
-    let before = text.len();
+    let intro_len = text.len();
     // Writing to a String cannot fail.
     for (name, value) in unsatisfied(requirement, closest).take(MAX_NAMED) {
         let own = closest.platform.redacted().filter(|(other, _)| *other == name);
         let has: Vec<_> = own.map(|(_, has)| truncated(has)).take(MAX_NAMED).collect();
         let (name, value) = (truncated(name), truncated(redacted(name, value)));
-        let comma = if text.len() > before { "," } else { "" };
+        let comma = if text.len() > intro_len { "," } else { "" };
         let _ = if has.is_empty() {
             write!(text, "{comma} it has no {name} where {value:?} is asked for")
         } else {
@@ -45,10 +45,10 @@ pub(super) fn explain<'a>(
         };
     }
     for (has, wanted) in short_of(demand, closest.capacity) {
-        let comma = if text.len() > before { "," } else { "" };
+        let comma = if text.len() > intro_len { "," } else { "" };
         let _ = write!(text, "{comma} it has {has} where {wanted} is asked for");
     }
-    if text.len() == before {
+    if text.len() == intro_len {
         text.push_str(" it accepts no more tasks");
     }
     for (name, value) in unsatisfied(requirement, closest).take(MAX_NAMED) {

@@ -1,6 +1,7 @@
 //! Removes hints from an operation's requirement, unless a worker offers them.
 //!
-//! This happens before the operation gets its pool, so a hint with many values (`persistentWorkerKey`) makes no pools.
+//! This happens before the operation gets its *pool*, the queue for its requirement and demand, so a hint with many
+//! values (`persistentWorkerKey`) makes no pools.
 //!
 //! A *hint* is a platform property that restricts the choice of worker only if some worker offers it.
 

@@ -4,6 +4,7 @@
 //!
 //! `Seq` identifies an operation inside the core. Clients know it by an `OperationId`, of which a
 //! merged operation has several. A submission is *known* if its submitter chose the id.
+//! A *pool* is the operations with the same platform and demand; a *flow* is those of one build.
 
 use std::{sync::Arc, time::Duration};
 
@@ -200,7 +201,7 @@ impl Core {
         Some(own)
     }
 
-    /// Adds a submitter to an operation, which takes the more urgent of the two priorities.
+    /// Adds a submitter to an operation, which takes the more urgent (lower) of the two priorities.
     fn add_submitter(&mut self, now: Now, seq: Seq, id: OperationId, submission: &Submission) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let priority = clamped_priority(submission.priority);
@@ -211,7 +212,7 @@ impl Core {
             && !operation.has_ended()
             && let Some(pool) = self.pools.get_mut(&operation.pool)
         {
-            let most_urgent = pool.most_urgent();
+            let most_urgent_before = pool.most_urgent();
             operation.priority = priority;
             if let Phase::Queued { .. } = operation.phase {
                 pool.queue.remove(before, &operation.flow, seq);
@@ -224,7 +225,7 @@ impl Core {
             let pool = operation.pool;
             self.publish(seq);
             self.review_reservations(now, pool);
-            self.displace_for(pool, most_urgent);
+            self.displace_for(pool, most_urgent_before);
         }
         self.watched(now, id);
     }

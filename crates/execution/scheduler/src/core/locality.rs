@@ -3,6 +3,8 @@
 //! Entries come from staging reports and are dropped when they prove wrong or are the oldest. Their
 //! number is bounded per part, per worker and in total. Each lookup or update of an entry takes
 //! logarithmic time.
+//!
+//! A *part* is a large subtree of an action's inputs, identified by its `InputPart::key`.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +25,9 @@ const MAX_ENTRIES: usize = 1 << 20;
 pub(super) struct Locality {
     /// The sequence number of the latest report, by part and worker.
     by_part: BTreeMap<(u64, WorkerId), u64>,
-    /// The parts of each worker, by sequence number of the latest report.
+    /// The part keys of each worker, by sequence number of the latest report.
     by_worker: BTreeMap<WorkerId, BTreeMap<u64, u64>>,
+    /// The latest sequence number.
     last: u64,
 }
 
@@ -63,6 +66,7 @@ impl Locality {
         }
     }
 
+    /// The workers that have a part, each with the sequence number of its latest report.
     fn holders(&self, key: u64) -> impl Iterator<Item = (WorkerId, u64)> {
         let range = (key, WorkerId(0))..=(key, WorkerId(u64::MAX));
         self.by_part.range(range).map(|((_, worker), reported)| (*worker, *reported))

@@ -1,4 +1,7 @@
 //! The core's record of one operation. The transitions between phases are in `transitions.rs`.
+//!
+//! Points in time of the type `Duration` count from the scheduler's start. A *pool* is the operations with the same
+//! platform and demand. A *recall* asks a worker to return a task that it has not started.
 
 use std::{
     sync::Arc,
@@ -36,6 +39,7 @@ pub(super) struct Operation {
     pub(super) queued_at: Duration,
     /// The age that the operation already had on admission.
     pub(super) waited_before: Duration,
+    /// When it was first queued, on any scheduler.
     pub(super) queued_wall: SystemTime,
     pub(super) phase: Phase,
     /// Why each earlier attempt failed.
@@ -55,6 +59,7 @@ pub(super) struct Operation {
     pub(super) unwatched_since: Option<Duration>,
     /// Set while all its clients have left: when to check next whether other work needs its slot.
     pub(super) yields_at: Option<Duration>,
+    /// The current deadline of its timer.
     pub(super) due: Deadline,
 }
 
@@ -174,6 +179,7 @@ impl Operation {
     pub(super) fn queue_position(&self, seq: Seq, pool: Option<&Pool>) -> QueuePosition {
         pool.map_or_else(QueuePosition::default, |pool| QueuePosition {
             ahead: pool.queue.ahead(self.priority, &self.flow, seq),
+            // The length includes this operation, and a parked one is not in the queue.
             waiting: pool.queue.len() as u64 + u64::from(matches!(self.phase, Phase::Parked)),
             slots: pool.slots,
         })

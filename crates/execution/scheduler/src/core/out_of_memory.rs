@@ -3,6 +3,9 @@
 //! The retry moves to a pool whose operations need that much. Most actions declare no memory, so a reservation alone
 //! would protect it from nothing: beside such a retry, each of them counts as needing as much (see `worker.rs`). The last
 //! attempt gets a whole worker.
+//!
+//! A *reservation* here is an amount of memory, not the claim on a worker of `reservation.rs`. A *pool* is the
+//! operations with the same platform, demand and reservation. A *detached* operation is between two phases.
 
 use bbb_sync::OrBug as _;
 
@@ -38,6 +41,7 @@ impl Core {
         let before = pool.retry_memory_bytes;
         let is_last = operation.failed_attempts.len() + 1 >= MAX_ATTEMPTS;
         let wanted = match peak_bytes {
+            // This failure was not for lack of memory. Only the last attempt after one that was gets more.
             None if before == 0 || !is_last => return,
             // The action was still growing when it was killed.
             Some(peak) if !is_last => peak.saturating_add(peak / 2).max(before.saturating_mul(2)),

@@ -6,6 +6,7 @@
 //!
 //! A *pool* is the operations with the same platform and demand. A *prefetched* task is one that a worker has beyond
 //! its slots, and a *recall* asks the worker to return it.
+//! To *fill* a worker is to grant it tasks until it takes no more.
 
 use std::cmp::Reverse;
 
@@ -33,6 +34,7 @@ impl Core {
             return None;
         }
         let pool = self.pools.get(&operation.pool)?;
+        // Workers with a free slot, or else those that can prefetch. They are sorted best first.
         let candidates = if pool.free.is_empty() { &pool.spare } else { &pool.free };
         let best = candidates.first()?;
         if operation.is_retry {
@@ -242,9 +244,9 @@ impl Core {
         {
             let suitable = worker.pools.iter().filter_map(|pool_id| {
                 let pool = self.pools.get(pool_id)?;
-                let oldest = pool.recallable.first_key_value()?;
+                let (oldest_lease, holder) = pool.recallable.first_key_value()?;
                 let fits = worker.vacancy(*pool_id, pool.need()) == Some(Vacancy::Slot);
-                fits.then_some((*oldest.0, *oldest.1))
+                fits.then_some((*oldest_lease, *holder))
             });
             let Some((lease, holder)) = suitable.min() else { return };
             let Some(state) = self.recall(holder, lease, id) else { return };
@@ -257,6 +259,7 @@ impl Core {
     }
 
     /// Asks `holder` to return a task that it has not started. `receiver` is filled again once `holder` has answered.
+    /// Returns the state of the recalled grant.
     pub(super) fn recall(
         &mut self,
         holder: WorkerId,

@@ -2,6 +2,8 @@
 //!
 //! Pools are created on submission. If a pool has no worker, its queued operations fail as
 //! unsatisfiable after a grace period.
+//!
+//! A pool's *members* are the workers that can run its operations and are not draining.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +45,7 @@ pub(crate) struct Pool {
     pub(crate) recallable: BTreeMap<Lease, WorkerId>,
     /// The worker that is reserved for one of its operations.
     pub(crate) reserved: Option<Reservation>,
-    /// The number of suitable workers that are not draining.
+    /// The number of members.
     pub(crate) members: usize,
     /// The slots of the members.
     pub(crate) slots: u64,
@@ -173,7 +175,7 @@ impl Core {
         }
     }
 
-    /// Counts a new unfinished operation. Returns its interned flow.
+    /// Counts a new unfinished operation. Returns the queue's shared copy of `flow`, the operation's build.
     pub(super) fn entered_pool(&mut self, id: PoolId, flow: Flow) -> Arc<Flow> {
         self.idle_pools.remove(&id);
         let Some(pool) = self.pools.get_mut(&id).or_bug() else { return Arc::new(flow) };
@@ -197,6 +199,7 @@ impl Core {
         if pool.members > 0 {
             return;
         }
+        // An operation that waited at another scheduler probably had a worker there, which may be moving over.
         let from_elsewhere = operation.waited_before >= QUEUED_ELSEWHERE;
         let grace = if from_elsewhere { LOST_POOL_GRACE } else { UNSATISFIABLE_GRACE };
         let at = (now.since_start + grace.max(self.limits.worker_wait)).max(STARTUP_GRACE);

@@ -28,6 +28,7 @@ pub(crate) struct Flow {
 /// Queued operations in dispatch order.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
+    /// By priority. A lower number is more urgent.
     levels: BTreeMap<i32, Level>,
     flows: HashMap<Arc<Flow>, FlowState>,
     by_age: BTreeSet<Seq>,
@@ -47,9 +48,11 @@ struct Level {
 
 #[derive(Debug, Default)]
 struct FlowState {
+    /// How many of its tasks are on workers.
     running: u32,
     /// When a task last went to a worker, as a number that grows; 0 if none has.
     served: u64,
+    /// Its queued operations, each with its priority.
     waiting: BTreeSet<(i32, Seq)>,
 }
 
@@ -197,9 +200,9 @@ impl FlowState {
         let first = ends.next();
         let last = ends.next_back();
         let (Some((_, first)), Some((_, last))) = (first, last) else { return counted };
-        let from = seq.0.saturating_sub(first.0);
-        let to = last.0.saturating_sub(first.0).max(1);
-        let guess = u128::from(from) * self.waiting.len() as u128 / u128::from(to);
+        let offset = seq.0.saturating_sub(first.0);
+        let span = last.0.saturating_sub(first.0).max(1);
+        let guess = u128::from(offset) * self.waiting.len() as u128 / u128::from(span);
         usize::try_from(guess).unwrap_or(usize::MAX).max(counted)
     }
 

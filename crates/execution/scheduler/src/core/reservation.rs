@@ -66,7 +66,7 @@ impl Core {
         }
     }
 
-    /// Frees a reserved worker if it could run a more urgent operation. The caller must index the worker.
+    /// Frees a reserved worker if it could run a more urgent operation. The caller must then call `Core::index`.
     pub(super) fn end_outranked_reservation(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get(&id) else { return };
         let Some(ReservedFor { pool: pool_id, .. }) = worker.reserved else { return };
@@ -78,6 +78,7 @@ impl Core {
         }
     }
 
+    /// Returns the worker that was reserved, if any.
     fn clear_reservation(&mut self, pool: PoolId) -> Option<WorkerId> {
         let id = self.pools.get_mut(&pool).or_bug()?.reserved.take()?.worker;
         self.workers.get_mut(&id).or_bug()?.reserved = None;
@@ -85,6 +86,7 @@ impl Core {
     }
 }
 
+/// The priority of the pool's next queued operation. A lower number is more urgent.
 fn head_priority(pool: &Pool) -> Option<i32> {
     pool.queue.head().map(|head| head.priority)
 }

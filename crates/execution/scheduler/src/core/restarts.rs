@@ -1,6 +1,8 @@
 //! Keeps operations queued while the only workers that suit them restart.
 //!
 //! A worker that drains is usually about to be restarted. Refusing its operations as unsatisfiable would fail builds.
+//!
+//! A *pool* is the operations with the same platform and demand.
 
 use std::{collections::VecDeque, time::Duration};
 

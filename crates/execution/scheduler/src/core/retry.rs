@@ -18,7 +18,7 @@ use super::{
 use crate::{AttemptHistory, End, Failure, Outcome, Progress};
 
 impl Core {
-    /// Ends or retries an operation according to its outcome. The slot is already released.
+    /// Ends or retries an operation according to its outcome, which may be a failure. The slot is already released.
     pub(super) fn decided(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
         match outcome {
             Outcome::Decided(bytes) => {

@@ -17,12 +17,12 @@ pub(crate) enum TimerOwner {
 #[derive(Debug, Default)]
 pub(crate) struct Timers(BTreeSet<(u64, TimerOwner)>);
 
-/// The current deadline of one subject, if any.
+/// The current deadline of one owner, if any, in nanoseconds since the scheduler started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Deadline(Option<u64>);
 
 impl Timers {
-    /// Replaces or clears the subject's timer and updates `due`.
+    /// Replaces or clears the owner's timer and updates `due`.
     pub(crate) fn set(&mut self, owner: TimerOwner, due: &mut Deadline, at: Option<Duration>) {
         let at = at.map(|at| u64::try_from(at.as_nanos()).unwrap_or(u64::MAX));
         if due.0 == at {
@@ -37,7 +37,7 @@ impl Timers {
         due.0 = at;
     }
 
-    /// The subject of the earliest expired timer. The timer stays until it is replaced or cleared.
+    /// The owner of the earliest expired timer. The timer stays until it is replaced or cleared.
     pub(crate) fn expired(&self, now: Duration) -> Option<TimerOwner> {
         let &(at, owner) = self.0.first()?;
         (Duration::from_nanos(at) <= now).then_some(owner)

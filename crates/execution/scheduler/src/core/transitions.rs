@@ -4,6 +4,8 @@
 //! published states consistent.
 //!
 //! `Seq` identifies an operation inside the core. A *lease* assigns it to one worker.
+//! A *pool* is the operations with the same platform and demand. A *parked* operation is out of the queue because all
+//! its clients have left.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,12 +30,13 @@ impl Core {
     /// Queues an operation and dispatches it at once if a worker has capacity. Parks it if its clients have left.
     pub(super) fn enqueue(&mut self, now: Now, seq: Seq) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        // `yields_at` is set exactly while all its clients have left.
         if operation.yields_at.is_some() {
             return self.enter_parked(seq);
         }
         let id = operation.pool;
         let Some(pool) = self.pools.get_mut(&id).or_bug() else { return };
-        let most_urgent = pool.most_urgent();
+        let most_urgent_before = pool.most_urgent();
         pool.queue.push(operation.priority, &operation.flow, seq);
         let position_at = now.since_start + position_interval(pool);
         operation.phase = Phase::Queued { since: now.since_start, position_at };
@@ -50,7 +53,7 @@ impl Core {
             self.fill(now, worker);
         }
         self.review_reservations(now, id);
-        self.displace_for(id, most_urgent);
+        self.displace_for(id, most_urgent_before);
     }
 
     /// Dequeues an operation and leases it to `worker`.

@@ -6,6 +6,9 @@
 //!
 //! Two exceptions prevent starvation: a task that overtook more urgent work because it had waited long
 //! stays, and so does one that was displaced [`MAX_DISPLACEMENTS`] times.
+//!
+//! A *prefetched* task is one that a worker has beyond its slots. A *pool* is the operations with the same platform and
+//! demand.
 
 use std::collections::BTreeSet;
 
@@ -40,6 +43,7 @@ impl Core {
     }
 
     /// Displaces tasks from a pool's workers if an operation more urgent than `before` now waits.
+    /// `before` is the pool's most urgent waiting priority before the change; `None` skips the comparison.
     pub(super) fn displace_for(&mut self, pool: PoolId, before: Option<i32>) {
         let Some(priority) = self.pools.get(&pool).and_then(Pool::most_urgent) else { return };
         if before.is_some_and(|before| before <= priority) {
@@ -85,6 +89,7 @@ impl Core {
                 && operation.displacements < MAX_DISPLACEMENTS
             {
                 operation.displacements += 1;
+                // The holder is also the receiver: it gets other work once it has returned the task.
                 self.recall(id, lease, id);
             }
         }

@@ -6,6 +6,9 @@
 //!
 //! While the retry of an action that ran out of memory has a slot, each task that declares no memory counts as needing as
 //! much as that retry, and nothing is prefetched.
+//!
+//! A *grant* is the record of one lease at its worker. A *pool* is the operations with the same platform and demand.
+//! A *recall* asks a worker to return a task that it has not started.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,6 +37,7 @@ pub(super) struct Worker {
     pub(super) last_seen: Duration,
     /// The number of consecutive failed attempts.
     pub(super) failures: u32,
+    /// While this is set, the worker gets no tasks. Its timer clears it.
     pub(super) backoff_until: Option<Duration>,
     /// Until when its last report of a full disk is valid.
     pub(super) disk_full_until: Option<Duration>,
@@ -135,9 +139,9 @@ impl Worker {
 
     /// Whether and how the worker can take a task of this pool.
     pub(super) fn vacancy(&self, pool: PoolId, need: Need) -> Option<Vacancy> {
-        let elsewhere = self.reserved.filter(|reserved| reserved.pool != pool);
+        let reserved_by_other = self.reserved.filter(|reserved| reserved.pool != pool);
         if !self.takes_tasks()
-            || elsewhere.is_some_and(|reserved| !self.fits_beside(reserved, need))
+            || reserved_by_other.is_some_and(|reserved| !self.fits_beside(reserved, need))
         {
             return None;
         }
@@ -147,15 +151,15 @@ impl Worker {
                 && (!guards_memory || self.has_memory_for_all(need));
             return fits.then_some(Vacancy::Slot);
         }
-        let most = self.offer.slots.saturating_add(self.offer.prefetch) as usize;
-        let may_wait = self.reserved.is_none() && !guards_memory && self.grants.len() < most;
+        let max_grants = self.offer.slots.saturating_add(self.offer.prefetch) as usize;
+        let may_wait = self.reserved.is_none() && !guards_memory && self.grants.len() < max_grants;
         (may_wait && self.fits_after_any_task(need.demand)).then_some(Vacancy::Prefetch)
     }
 
     /// Whether the worker can take another task, ignoring demands and reservations.
     pub(super) fn has_vacancy(&self) -> bool {
-        let most = self.offer.slots.saturating_add(self.offer.prefetch) as usize;
-        self.takes_tasks() && self.grants.len() < most
+        let max_grants = self.offer.slots.saturating_add(self.offer.prefetch) as usize;
+        self.takes_tasks() && self.grants.len() < max_grants
     }
 
     pub(super) fn free_slots(&self) -> u32 {
@@ -167,6 +171,7 @@ impl Worker {
         u32::try_from(self.grants.len() - self.waiting.len()).unwrap_or(u32::MAX)
     }
 
+    /// Whether the lease is prefetched.
     pub(super) fn waits(&self, lease: Lease) -> bool {
         self.waiting.contains(&lease)
     }

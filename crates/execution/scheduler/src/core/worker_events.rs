@@ -3,6 +3,8 @@
 //! The tasks of a lost worker are retried, after a grace period if the worker may reconnect.
 //!
 //! A *grant* is the record of one lease at its worker. A *recall* asks a worker to return a task that has not started.
+//! Its *receiver* is the worker whose capacity the recall is to fill. A *pool* is the operations with the same platform
+//! and demand.
 
 use std::sync::Arc;
 

@@ -25,6 +25,7 @@ const NUMBER_DIGITS: usize = 16;
 
 /// An entry name, `STEM.HASH.GENERATION`. The stem is the node name, sanitized and truncated; the
 /// hash keeps nodes with equal stems distinct.
+/// The generation increases when the node restarts or rejoins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct EntryName {
     stem: String,
@@ -114,6 +115,7 @@ pub(super) fn classify(prefix: &Path, listed: &[ObjectMeta], view: &ClusterView)
     );
     let mut classified = Classified::default();
     for (name, meta) in entries.iter().filter(|(name, _)| *name != me) {
+        // No member has this name, or the member is of an earlier generation.
         let is_newer = known.get(&name.hash).is_none_or(|known| name.generation > *known);
         if age(meta) > EXPIRED_AFTER {
             classified.expired.push(meta.location.clone());

@@ -20,6 +20,7 @@ pub(super) struct NetworkInterface {
     pub(super) index: u32,
     pub(super) is_loopback: bool,
     pub(super) is_multicast: bool,
+    /// Its IPv4 addresses, each with its prefix length.
     pub(super) v4: Vec<(Ipv4Addr, u8)>,
     pub(super) has_v6: bool,
 }
@@ -79,7 +80,7 @@ impl Networks {
             .take(MAX_INTERFACES)
     }
 
-    /// Interfaces with IPv4 where groups can be joined, with an address of each, at most
+    /// The index and one address of each interface with IPv4 where groups can be joined, at most
     /// [`MAX_INTERFACES`].
     pub(super) fn multicast_interfaces_v4(&self) -> impl Iterator<Item = (u32, Ipv4Addr)> {
         let multicast = self.0.iter().filter(|link| link.is_multicast);

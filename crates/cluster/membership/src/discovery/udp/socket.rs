@@ -26,6 +26,7 @@ const SITE_HOPS: u32 = 8;
 #[derive(Debug)]
 pub(super) struct Listener {
     pub(super) socket: UdpSocket,
+    /// The joined groups, each with an interface index.
     joined: BTreeSet<(IpAddr, u32)>,
 }
 
@@ -73,6 +74,7 @@ impl Listener {
                 IpAddr::V6(v6) => socket.join_multicast_v6(v6, *index),
             };
             match joined {
+                // `AddrInUse` means that the socket has joined the group already.
                 Err(error) if error.kind() != io::ErrorKind::AddrInUse => last_error = Some(error),
                 Ok(()) | Err(_) => _ = self.joined.insert((*group, *index)),
             }
@@ -189,6 +191,7 @@ pub(super) fn groups(target: &UdpTarget, networks: &Networks) -> Vec<(IpAddr, u3
 const fn hops(group: IpAddr) -> u32 {
     match group {
         IpAddr::V4(v4) if matches!(v4.octets(), [224, 0, 0, _]) => 1,
+        // These four bits are the scope: 1 is interface-local and 2 is link-local.
         IpAddr::V6(v6) if v6.octets()[1] & 0x0f <= 2 => 1,
         _ => SITE_HOPS,
     }

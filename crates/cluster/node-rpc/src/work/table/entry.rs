@@ -24,7 +24,9 @@ pub(super) struct TableEntry {
     pub(super) unwatched_at: Option<Duration>,
     /// Why the last local watcher left.
     pub(super) absence: Absence,
+    /// Whether a client asked to cancel the operation.
     pub(super) is_cancelled: bool,
+    /// Whether a client asked to forget the operation once it has ended.
     pub(super) is_forgotten: bool,
     /// When to retry the submission or lookup. Nothing is sent before then.
     pub(super) retry_at: Option<Duration>,
@@ -174,8 +176,8 @@ impl TableEntry {
                 return Some(bytes);
             }
             Stage::Executing { worker, attempt, .. } => {
-                if let Some((before, last)) = &self.last_run
-                    && last < attempt
+                if let Some((before, last_attempt)) = &self.last_run
+                    && last_attempt < attempt
                     && self.failed_attempts.len() < MAX_FAILED_ATTEMPTS
                 {
                     self.failed_attempts.push(format!("worker {before} did not finish it"));

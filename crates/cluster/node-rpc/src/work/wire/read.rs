@@ -327,6 +327,7 @@ impl Read<proto::SnapshotResponse> for Snapshot {
             pools: read_all(message.pools)?,
             granted: message.granted,
             waited: Duration::from_micros(message.waited_us),
+            // The message does not carry `retries`.
             ..Self::default()
         })
     }
