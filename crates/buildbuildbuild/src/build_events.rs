@@ -44,6 +44,7 @@ impl BuildEvents {
         groups: &Groups,
     ) -> anyhow::Result<Self> {
         let spool = settings.bucket.is_some().then(|| spool(settings)).transpose()?;
+        // A quarter of the memory is for the streams that arrive, the rest for stored builds.
         let stream_bytes = memory_bytes / 4;
         let builds =
             Builds::with_spool(Arc::clone(&insight.objects), spool, memory_bytes - stream_bytes);
@@ -101,6 +102,7 @@ struct NodeHost {
 
 #[async_trait]
 impl UpkeepHost for NodeHost {
+    /// In a cluster, only the scheduling node makes the periodic passes over all stored builds.
     fn sweeps(&self) -> bool {
         self.cluster.as_ref().is_none_or(|view| {
             let view = view.borrow();
@@ -126,6 +128,7 @@ impl UpkeepHost for NodeHost {
     }
 
     async fn renew(&self, instance: &InstanceName, digests: &[Digest]) -> io::Result<()> {
+        // Looking a blob up counts as a use, which delays its expiry or eviction.
         let missing = self.instances.get(instance).cas.find_missing(digests).await;
         missing.map(drop).map_err(io::Error::other)
     }

@@ -61,7 +61,7 @@ struct RecordedData {
 }
 
 impl RecordedData {
-    /// A build has events and no rows if its node records none. All runs of the invocation are deleted.
+    /// A build has events and no rows if its node records none. All builds with this invocation id are deleted.
     async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {
         let id = bbb_rows::RunId::parse(id).invocation;
         let had_events = self.events.get(id).await?.is_some();

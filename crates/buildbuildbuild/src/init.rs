@@ -33,6 +33,7 @@ pub fn run(
     flags: &Flags,
     machine: &Machine,
 ) -> anyhow::Result<String> {
+    // Kept to tell whether a refusal is about the user's flags or about one that is added here.
     let own_flags = flags;
     let flags = flags::to_flags(with_init_defaults(&flags.sources, machine)?, Vec::new())?;
     let settings =

@@ -1,6 +1,9 @@
 //! Wires up cluster membership: keys, gossip, introductions, discovery and the peer cache tier.
 //!
 //! `node.rs` uses it on nodes that have a bucket and an address to advertise.
+//!
+//! A node's *mark* is an object that it writes to the bucket. In an *introduction* it names the mark to a peer, which
+//! thereby checks that both use the same bucket.
 
 use std::{
     io,
@@ -81,7 +84,7 @@ impl Membership {
     /// address. Discovery starts later, in [`Self::meet`].
     ///
     /// # Errors
-    /// If the gossip socket cannot be bound, or the node's marker cannot be written to the bucket.
+    /// If the gossip socket cannot be bound, or the node's mark cannot be written to the bucket.
     pub(crate) async fn start(
         flags: &ClusterFlags,
         settings: &Settings,

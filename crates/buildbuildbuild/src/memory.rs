@@ -188,6 +188,7 @@ mod tests {
                 digest: Some(Digest::empty(Function::Sha256).to_proto()),
                 ..Default::default()
             };
+            // 3,500 × 7 + 500 = 25,000 files.
             let files = (0..7 + u32::from(number < 500)).map(file).collect();
             let digest = Some(store(files, Vec::new()).await.to_proto());
             folders.push(reapi::DirectoryNode { name: format!("package-{number:05}"), digest });

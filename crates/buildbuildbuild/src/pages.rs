@@ -132,6 +132,7 @@ impl Cluster for ClusterState {
                 let view = Arc::clone(&view.borrow());
                 let scheduler = &view.scheduler().id;
                 let nodes = view.members().iter().map(|member| Node {
+                    // The generation is the time at which the member started or rejoined, in Unix milliseconds.
                     started_ms: member.id.generation.cast_signed(),
                     schedules: member.id == *scheduler,
                     ..node(&member.id.name, member.id.port, &member.properties)

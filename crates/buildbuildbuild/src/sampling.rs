@@ -21,7 +21,7 @@ use crate::{
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(60);
 const IDLE_PERIOD: Duration = Duration::from_secs(3600);
-/// The most pools in one period. Clients can invent their names.
+/// The most pools (values of the platform property `Pool`) in one period. Clients can invent their names.
 const MAX_POOLS: usize = 256;
 
 /// The parts of a node that are sampled.
@@ -37,7 +37,9 @@ pub(crate) struct Sampler {
 struct Period {
     start: Counters,
     is_active: bool,
+    /// The time for which slots were busy, summed over the slots.
     busy: Duration,
+    /// The highest values of each pool.
     pools: BTreeMap<String, PoolRow>,
 }
 

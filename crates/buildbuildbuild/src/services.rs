@@ -152,7 +152,7 @@ impl Dependencies<'_> {
         }
     }
 
-    /// All services for peers, including introductions and, under `/near`, reads from the local
+    /// All services for peers, including the check that they share the bucket and, under `/near`, reads from the local
     /// cache only.
     fn nodes(&self, budgets: &Budgets, membership: &Membership, tiers: &Arc<Tiers>) -> Services {
         let Self { settings, disk, logs, .. } = *self;
@@ -176,13 +176,14 @@ impl Dependencies<'_> {
         }));
         let shared = Gate::for_nodes(Arc::new(shared));
         let local_cache = Gate::for_nodes(Arc::new(local_cache));
+        let accepts_pushes = false;
         Services::for_nodes(
             max_blob_bytes,
             budgets,
             shared.clone(),
             Some(Arc::clone(&logs.local) as _),
         )
-        .with_service(Asset::new(shared, self.assets.clone(), false).into_fetch_server())
+        .with_service(Asset::new(shared, self.assets.clone(), accepts_pushes).into_fetch_server())
         .with_service(membership.service(disk))
         .with_services_under(
             "/near",

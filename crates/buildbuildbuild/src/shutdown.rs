@@ -105,6 +105,7 @@ impl Shutdown<'_> {
     }
 
     /// Resolves when queued actions should no longer wait for this node to restart.
+    /// That is after `MAX_STALL`, while this node has unfinished operations and no other node has a worker.
     async fn queue_stalled(&self) {
         sleep(MAX_STALL).await;
         while self.has_other_workers() || self.work.own().await.accepted == 0 {

@@ -68,6 +68,9 @@ impl Work {
 }
 
 /// The workers, slots, running and queued actions of each pool, by its name. Draining workers do not count.
+///
+/// A *pool* is a value of the platform property `Pool`; the default pool has the empty name. `snapshot.pools` is finer:
+/// it has one queue for each set of requirements.
 pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
     let mut loads = BTreeMap::<&str, PoolRow>::new();
     for worker in snapshot.workers.iter().filter(|worker| !worker.draining) {

@@ -103,6 +103,7 @@ impl Acceptor {
     ) {
         // Each stage is boxed, so a connection holds only the memory of its current stage.
         let admission = pending.run(Box::pin(self.admit(stream, from)));
+        // Each of three layers may give `None`: the port closes, the pending connection is evicted, or `admit` fails.
         if let Some((identified, window)) =
             self.stop.until_requested(admission).await.flatten().flatten()
         {

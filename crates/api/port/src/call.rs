@@ -1,4 +1,6 @@
 //! Tracks each call from its request to the end of its response, and ends open-ended streams when the port closes.
+//!
+//! An *open-ended* stream waits for an action or for its client to end it, not for data to be moved.
 
 use std::{
     pin::Pin,
@@ -107,6 +109,7 @@ async fn interruption(stop: Stop, drain: Drain, status_if_lost: Option<fn() -> S
     stop.requested().await;
     tokio::time::sleep(STREAM_GRACE).await;
     match status_if_lost {
+        // Clients are redirected only if other nodes continue the work.
         Some(status) if !*drain.redirects.borrow() => status(),
         _ => status::unavailable("the node is stopping: retry the call"),
     }

@@ -188,6 +188,7 @@ mod tests {
             pending::<()>().await;
         };
         assert!(flusher.run(connection, || false).now_or_never().is_none());
+        // Four frames fill the buffer. The fifth leaves before the large write, which is not copied. Then 9 + 9 bytes.
         assert_eq!(lock(&flusher.0).io.0, [64 << 10, 16 << 10, 40 << 10, 18]);
     }
 

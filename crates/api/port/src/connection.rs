@@ -113,6 +113,7 @@ impl Connection<'_> {
                 if let Some(name) = &certificate_name {
                     request.extensions_mut().insert(name.clone());
                 }
+                // Please sends no invocation id, so its requests are tied together by their connection.
                 if client::is_go(request.headers()) {
                     request.extensions_mut().insert(open.handle());
                 }
@@ -154,6 +155,7 @@ async fn eviction(evictions: Option<&Notify>, activity: &Activity) {
         let ended = activity.ended();
         sleep(MIN_IDLE).await;
         evictions.notified().await;
+        // No call was open before the sleep, and none has started since.
         if activity.started() == ended {
             return;
         }
@@ -165,6 +167,7 @@ async fn eviction(evictions: Option<&Notify>, activity: &Activity) {
 async fn flushed(activity: &Activity) {
     loop {
         let ended = activity.ended();
+        // A connection that never had a call has no response to flush.
         sleep(if ended == 0 { MIN_IDLE } else { FLUSH_GRACE }).await;
         if activity.started() == ended {
             return;

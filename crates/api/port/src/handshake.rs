@@ -136,12 +136,12 @@ impl Routers {
         let mut hello = hello.map_err(|error| Refused::by_tls(error, Refused::Client))?;
         let offered = hello.client_hello().alpn().map(|offered| offered.map(<[u8]>::to_vec));
         let offered: Vec<_> = offered.into_iter().flatten().collect();
-        let of_nodes = |(_, tls): &&(Routes, Arc<ServerConfig>)| {
+        let offers_node_protocol = |(_, tls): &&(Routes, Arc<ServerConfig>)| {
             tls.alpn_protocols.iter().any(|protocol| offered.contains(protocol))
         };
         type Failed = fn(io::Error) -> Refused;
         let (remote, routes, tls, failed): (_, _, _, Failed) =
-            match (self.nodes.as_ref().filter(of_nodes), &self.clients) {
+            match (self.nodes.as_ref().filter(offers_node_protocol), &self.clients) {
                 (Some((routes, tls)), _) => (Remote::Node, routes, Arc::clone(tls), Refused::Node),
                 (None, Some((routes, tls))) => {
                     (Remote::Client, routes, tls.config(), Refused::Client)

@@ -29,7 +29,7 @@ pub enum HealthState {
     BucketFailing,
     /// The node should have peers and has none.
     NoPeers,
-    /// The node has another finding, with this name, which sending its clients elsewhere would not cure.
+    /// The node has another problem, with this name, which sending its clients elsewhere would not cure.
     Degraded(&'static str),
     /// The node is draining. This state is final.
     Stopping,

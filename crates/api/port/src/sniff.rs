@@ -55,6 +55,7 @@ where
 #[derive(Debug)]
 pub(crate) struct Rewound<I> {
     head: [u8; PREFACE.len()],
+    /// `head[next..end]` has not been read again yet.
     next: usize,
     end: usize,
     io: I,

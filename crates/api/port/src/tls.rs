@@ -311,6 +311,7 @@ fn authorities(file: &TlsFile, text: &[u8]) -> Result<RootCertStore, TlsError> {
         roots.add(certificate).map_err(|error| TlsError::Unusable(file.clone(), error))?;
     }
     // A bundle may hold some authorities that cannot be used; with only those, no client could connect.
+    // `faults` is `None` as soon as one authority can be used.
     let faults: Option<Vec<_>> = roots
         .roots
         .iter()

@@ -1,5 +1,5 @@
 //! Assigns connection slots and HTTP/2 flow-control windows (RFC 9113, section 5.2) within a memory
-//! bound. Used by the acceptor.
+//! bound. A *slot* is the right of one connection to be served. Used by the acceptor.
 //!
 //! Up to half of the memory provides [`MIN_WINDOW_BYTES`] per slot, which bounds the number of
 //! connections. Each new connection also takes a fraction of the remaining memory, up to

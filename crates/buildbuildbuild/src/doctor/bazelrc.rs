@@ -192,6 +192,7 @@ struct BazelOptions {
 }
 
 impl BazelOptions {
+    /// The options without `--config` if they name a server, or else those of the first config that does.
     fn of(lines: &[BazelrcLine]) -> Self {
         let has_server = |options: &Self| {
             options.last("remote_executor").or(options.last("remote_cache")).is_some()
@@ -203,6 +204,7 @@ impl BazelOptions {
         candidates.map(|config| Self::with(lines, config)).find(has_server).unwrap_or_default()
     }
 
+    /// Applies the lines without a config, then those of `config`, each followed by the configs that they name.
     fn with(lines: &[BazelrcLine], config: Option<String>) -> Self {
         let mut options = Self { config: config.clone(), ..Self::default() };
         let mut applied = Vec::new();

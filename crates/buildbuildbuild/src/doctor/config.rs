@@ -69,6 +69,7 @@ fn differences(bytes: &[u8]) -> Vec<Difference> {
     assignments(&decode(bytes)).filter_map(|line| difference(line, &variables)).collect()
 }
 
+/// Compares a line as the node reads it with `variables`, which systemd makes of the same file. `None` if they agree.
 fn difference(
     Assignment { line, name, value }: Assignment<'_>,
     variables: &BTreeMap<String, SystemdVariable>,

@@ -115,6 +115,7 @@ fn report_bind(check: &mut Check<'_>, bound: io::Result<()>, address: SocketAddr
 fn report_health(mut check: Check<'_>, address: SocketAddr, page: &ClusterPage) {
     let node = &page.node;
     let running = format!("the node {} runs at {address}", node.name);
+    // If the page has findings, `check_health` reports those instead of the state.
     match node.health.as_deref().filter(|health| *health != "ok" && page.findings.is_empty()) {
         None => check.ok(running),
         Some(health) => check.warning(

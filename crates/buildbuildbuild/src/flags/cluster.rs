@@ -136,6 +136,7 @@ impl GossipHosts {
         let concrete = bind.filter(|host| !host.is_unspecified());
         let Some(advertise) = advertise.or(concrete).or(default) else { return Ok(None) };
         let bind = bind.or(default).unwrap_or_else(|| wildcard_like(advertise));
+        // A socket bound to `::` also takes IPv4, so that pair is allowed.
         if bind.is_ipv4() && advertise.is_ipv6()
             || concrete.is_some_and(|bind| bind.is_ipv6()) && advertise.is_ipv4()
         {

@@ -198,6 +198,7 @@ impl Sources {
                 (Some(flag), _) if flag.name == "config" => {
                     return refuse("one file cannot name another".to_owned());
                 }
+                // An empty `BBB_` variable counts as unset, as it does in the environment.
                 (Some(_), Some("")) if unprefixed.is_some() => continue,
                 (Some(flag), Some(value)) if word == name => (flag, value),
                 (Some(flag), None) if word == name && flag.is_boolean => (flag, "true"),

@@ -505,6 +505,7 @@ fn a_machine_whose_private_address_is_ipv6_needs_no_flags() {
 #[test]
 fn a_percentage_of_the_disk_does_not_shrink_as_the_cache_fills() {
     let folder = tempfile::tempdir().unwrap();
+    // The recorded value is half of the free space, so 100% is 100 MiB.
     cache_size::remember_cache_size(folder.path(), 50 << 20).unwrap();
     let cache_dir = format!("--cache_dir={}", folder.path().display());
     assert_eq!(settings(&[&cache_dir, "--cache_size=80%"]).cache_size_bytes, 80 << 20);

@@ -118,6 +118,7 @@ pub(crate) fn parse_header(flag: &'static str, text: &str) -> Result<RequiredHea
     Ok(RequiredHeader { name, value: value.to_owned() })
 }
 
+/// Parses a size of at least `min` bytes, or a percentage of `whole`.
 pub(crate) fn parse_size(
     flag: &'static str,
     text: &str,
@@ -168,6 +169,7 @@ pub(crate) fn parse_log_filter(text: &str) -> Result<String, Refusal> {
             "use panic, fatal, error, warn, info, debug or trace, or target=level",
         )
     };
+    // Counts the directives without a target.
     let mut bare = 0;
     let mut directives = Vec::new();
     for directive in text.split(',') {

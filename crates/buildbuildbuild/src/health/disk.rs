@@ -178,6 +178,8 @@ mod tests {
         let burst = (0..30).map(|minute: u64| stats(10 * GIB, minute.min(5) * 3 * GIB));
         let verdicts = verdicts(burst);
         let minutes: Vec<_> = (0..30).filter(|minute| verdicts[*minute]).collect();
+        // By minute 4, 12 GiB are evicted, more than the 10 held at minute 0. The total of 15 also exceeds the 3 + 10
+        // of minute 1, whose sample counts until minute 16, but not the 6 + 10 of minute 2.
         assert_eq!(minutes, Vec::from_iter(4..=16));
     }
 }

@@ -22,6 +22,7 @@ pub(super) struct PeerCheck {
     sources: PeerSources,
     started: Instant,
     had_peers: bool,
+    /// How many packets had this cluster's name but another key, as of the last check.
     mismatches: u64,
     last_mismatch: Option<Instant>,
 }

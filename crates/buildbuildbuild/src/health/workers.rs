@@ -59,6 +59,7 @@ impl WorkerCheck {
         }
         let refuses = self.last_refusal.is_some_and(|at| now - at < REFUSAL_COUNTS_FOR);
         let recently = || format!("in the last {}", format_duration(REFUSAL_COUNTS_FOR));
+        // `Some` only while the time without a worker is a problem.
         let absence = self.last_worker.map(|at| now - at).filter(|absence| {
             !self.starts_on_demand && (RESTART_WITHIN..LOSS_COUNTS_FOR).contains(absence)
         });

@@ -42,6 +42,7 @@ impl InheritedVariables {
             this.variables.extend(value.map(|value| (name.to_owned(), value)));
         }
         for setting @ RawSetting { name, value, .. } in all {
+            // The loop above has dealt with the endpoint and the region.
             let is_written = name.starts_with("AWS_ENDPOINT") || name.ends_with("_REGION");
             if name == "XDG_CACHE_HOME" || name.starts_with("AWS_") && (!is_s3 || is_written) {
                 continue;

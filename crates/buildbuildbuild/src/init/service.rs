@@ -169,11 +169,12 @@ fn inaccessible_ancestor(path: &Path) -> Option<PathBuf> {
     find(path).or_else(|| find(&path.canonicalize().ok()?))
 }
 
+/// Whether `path` has the permission bit `mode`: 0o004 lets other users read, 0o001 lets them enter.
 fn allows_others(path: &Path, mode: u32) -> bool {
     path.metadata().is_ok_and(|found| found.permissions().mode() & mode != 0)
 }
 
-/// Whether a folder has content, but is neither a bucket nor a store.
+/// Whether a folder has content, but is neither a bucket (which has `v1/meta`) nor a store (which has `VERSION`).
 fn has_foreign_files(folder: &Path) -> bool {
     let mut entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.any(|entry| entry.file_name() != "lost+found")

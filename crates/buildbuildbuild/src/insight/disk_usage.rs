@@ -63,6 +63,7 @@ impl DiskUsage {
         if bytes <= self.max_bytes {
             return bytes;
         }
+        // `inv` has a folder of events for each build. Rows are in `tables`, by day, and the newest ones in `journal`.
         let mut builds: Vec<_> = children(&self.objects.join("inv")).collect();
         builds.sort_by_cached_key(|folder| modified(folder));
         let mut rows: Vec<_> =
@@ -132,6 +133,7 @@ mod tests {
     #[test]
     fn deletes_the_oldest_events_and_days_past_the_limit() {
         let folder = tempfile::tempdir().unwrap();
+        // Each file takes one block, and is newer than the one before. `true` means that it stays.
         let files = [
             ("v1/inv/z/events", false),
             ("v1/inv/b/events", true),
@@ -156,6 +158,7 @@ mod tests {
         }
         let objects = folder.path().join("v1");
         let usage = DiskUsage { folder: folder.path().into(), objects, max_bytes: 4 * BLOCK_BYTES };
+        // Two blocks of events, two of rows, and the index, which the limit does not cover.
         assert_eq!(usage.trim(), 5 * BLOCK_BYTES);
         assert_eq!(files.map(|(name, _)| (name, folder.path().join(name).exists())), files);
     }

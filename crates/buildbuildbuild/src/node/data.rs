@@ -136,7 +136,7 @@ async fn tiers(
     let write_back = if write_back {
         WriteBackSettings { drain: settings.drain_timeout, ..WriteBackSettings::default() }
     } else {
-        // An earlier run may have had the flag.
+        // Only uploads what an earlier process with `--write_back` has left pending.
         WriteBackSettings::leftovers()
     };
     let queue = async { WriteBackQueue::open(write_back, disk.write_back_queue().await?).await };

@@ -18,7 +18,7 @@ use crate::{
     work::OwnWork,
 };
 
-/// How many pools, those with the longest queues, and how many workers are shown.
+/// How many pools (queues of actions with equal requirements), the longest first, and how many workers are shown.
 const MAX_SHOWN: usize = 1000;
 
 /// The timeout for the scheduler's snapshot, so that the page also loads while the scheduler is

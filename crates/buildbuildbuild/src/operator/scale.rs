@@ -39,6 +39,7 @@ pub(super) async fn page(
 ) -> Result<Json<SlotDemand>, (StatusCode, String)> {
     let snapshot = node.scheduler_snapshot(SCHEDULER_TIMEOUT).await;
     let snapshot = snapshot.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error + "\n"))?;
+    // Normalizes the name: `default` becomes the empty name of the default pool.
     let pool = pools([("Pool", pool.trim())].into_iter()).next().unwrap_or_default();
     let run_time = node.telemetry.metrics.mean_run_time(pool);
     Ok(Json(demand(&snapshot, pool, run_time, node.slot_wait)))
@@ -53,6 +54,7 @@ fn demand(
 ) -> SlotDemand {
     let PoolRow { queued, running, slots, .. } =
         pool_loads(snapshot).remove(pool).unwrap_or_default();
+    // One slot runs `wait / run_time` actions in time. The lower bound keeps one slot for any queue.
     let slots_per_action =
         run_time.map_or(1.0, |time| time.div_duration_f64(wait).clamp(1e-6, 1.0));
     let desired_slots = running + (queued as f64 * slots_per_action).ceil() as u64;
@@ -93,6 +95,7 @@ mod tests {
 
     #[test]
     fn short_actions_need_fewer_slots_and_none_needs_more_than_one() {
+        // Of the 6 executing actions, 2 have no slot and count as queued. At 3 s each, 100 need 10 slots for `WAIT`.
         for (run_time_s, desired_slots) in
             [(None, 104), (Some(600), 104), (Some(3), 14), (Some(0), 5)]
         {

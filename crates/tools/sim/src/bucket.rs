@@ -29,7 +29,8 @@ impl ObjectServer {
     pub(crate) fn connect(&self, tasks: &TaskGroup) -> Arc<Bucket> {
         let location = BucketLocation::S3 { bucket: "builds".into(), prefix: Default::default() };
         let objects = Objects::with_parts(Arc::clone(&self.0));
-        Bucket::over(objects, BucketSettings::new(location), true, tasks)
+        let honours_conditions = true;
+        Bucket::over(objects, BucketSettings::new(location), honours_conditions, tasks)
     }
 
     /// Begins a random fault, which lasts until [`Self::heal`].

@@ -60,7 +60,7 @@ pub(crate) struct ActionRequest {
 pub(crate) enum Behaviour {
     /// Waits for the end.
     Stays,
-    /// Drops its connection after a time, and comes back later.
+    /// Drops its connection after the first duration, and stays away for the second.
     Returns(Duration, Duration),
     /// Is gone for good after a time.
     Vanishes(Duration),
@@ -75,7 +75,9 @@ enum Outcome {
     Cached(Vec<Digest>),
     /// The connection failed. The operation may still be running.
     Broken,
+    /// The node does not find the operation.
     Unknown,
+    /// The client dropped the stream, as its `Behaviour` says.
     Left,
 }
 
@@ -159,7 +161,7 @@ impl Clients {
         }
     }
 
-    /// Follows an operation over one connection.
+    /// Follows an operation over one connection. Sets `known` to its id, and `behaviour` to `Stays` after a cancel.
     async fn follow(
         self: &Arc<Self>,
         name: &str,
@@ -170,19 +172,21 @@ impl Clients {
     ) -> Outcome {
         let Ok(mut answer) = self.cluster.call(host, request).await else { return Outcome::Broken };
         let deadline = match *behaviour {
+            // Never awaited.
             Behaviour::Stays => Duration::from_secs(86_400),
             Behaviour::Returns(after, _)
             | Behaviour::Vanishes(after)
             | Behaviour::Cancels(after) => after,
         };
         let mut deadline = Box::pin(time::sleep(deadline));
-        let mut last = "";
+        let mut last_stage = "";
         let mut followed_since = None;
         loop {
             let response = tokio::select! {
                 biased;
                 response = answer.from.recv() => response,
                 () = &mut deadline, if *behaviour != Behaviour::Stays => match (*behaviour, *known) {
+                    // The client cannot cancel before it knows the operation's id.
                     (Behaviour::Cancels(_), None) => {
                         deadline.as_mut().reset(time::Instant::now() + Duration::from_secs(1));
                         continue;
@@ -203,10 +207,10 @@ impl Clients {
                 Some(Response::State(state, sent_at)) => {
                     *known = Some(state.id);
                     let stage = stage(&state.stage);
-                    if stage != last {
+                    if stage != last_stage {
                         note!(self.cluster.world, "{name} is {stage}, says {host}");
                     }
-                    last = stage;
+                    last_stage = stage;
                     let followed_since = *followed_since.get_or_insert(sent_at);
                     let is_recent = followed_since.elapsed() > RECENT && sent_at.elapsed() < RECENT;
                     if state.stage.is_completed() {

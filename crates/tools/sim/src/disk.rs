@@ -101,6 +101,7 @@ impl Disk {
         self.access().await.map_err(|error| Error::unavailable("using the disk", error))
     }
 
+    /// Queues the write-back of `result`, or of the blob `digest` if there is no result.
     async fn enqueue(
         &self,
         instance: &InstanceName,
@@ -117,6 +118,7 @@ impl Disk {
         let number = content.next_number;
         content.next_number += 1;
         let entry = QueueEntry { number, instance: instance.clone(), kind, digest };
+        // The callback may refuse the entry. `None`: this disk reserves no space for it.
         if added(entry.clone(), None) {
             content.queue.insert(number, (entry, result));
         }
@@ -232,7 +234,8 @@ impl QueueStore for Disk {
     async fn read_result(&self, entry: &QueueEntry) -> io::Result<Option<ActionResult>> {
         self.access().await?;
         let content = lock(&self.content);
-        Ok(content.queue.get(&entry.number).ok_or(io::ErrorKind::NotFound)?.1.clone())
+        let (_, result) = content.queue.get(&entry.number).ok_or(io::ErrorKind::NotFound)?;
+        Ok(result.clone())
     }
 
     async fn remove(&self, entry: &QueueEntry) {

@@ -36,7 +36,7 @@ use Fault::{BadBucket, BadDisk, ClockJump, Isolate, Kill, OneWay, Pause, PowerOf
 
 pub(crate) const ALL_FAULTS: &[Fault] =
     &[Kill, PowerOff, Pause, Isolate, Split, OneWay, ClockJump, BadDisk, BadBucket];
-/// The faults that leave the cluster stable.
+/// The faults that the judge does not count against any host, so that its checks stay on.
 pub(crate) const BUCKET_AND_CLOCK_FAULTS: &[Fault] = &[ClockJump, BadBucket];
 
 /// Injects one of `kinds` about every `every_ms` for the time `lasts`. Returns when all faults have ended.

@@ -67,7 +67,7 @@ pub struct Tally {
     pub forgotten: u64,
     /// How often the nodes reached agreement on a scheduler.
     pub terms: u64,
-    /// Kills, pauses and network faults, counted once per affected host.
+    /// Kills, pauses, network faults and faults of disks with write-back, counted once per affected host.
     pub faults: u64,
 }
 
@@ -77,6 +77,7 @@ struct Command {
     job: u64,
     host: Host,
     since: Duration,
+    /// Whether it has been reported as a duplicate.
     reported: bool,
 }
 
@@ -178,6 +179,7 @@ impl Judge {
             let began = commands.iter().map(|command| command.since).max().unwrap_or_default();
             let hosts = commands.iter().map(|command| command.host).chain([scheduler]);
             let stable = hosts.map(|host| state.stable_since(host));
+            // The later of the agreement and the end of these hosts' last fault. `None` while one has a fault.
             let Some(stable) = stable.into_iter().try_fold(agreed, |a, b| Some(a.max(b?))) else {
                 continue;
             };

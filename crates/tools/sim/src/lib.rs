@@ -10,6 +10,8 @@
 //! - No action runs twice at once in a stable cluster.
 //! - Every node serves every acknowledged blob. With write-back, that is checked only in a stable cluster.
 //! - No operation, command or pending write-back remains at the end.
+//!
+//! A cluster is *stable* if its nodes have had no fault for a while; `judge.rs` has the details.
 
 mod bucket;
 mod client;

@@ -98,6 +98,7 @@ impl Net {
         local
     }
 
+    /// Delivers the messages of one direction, until either end closes or the connection breaks.
     async fn carry<T>(
         self,
         from: Host,
@@ -109,6 +110,7 @@ impl Net {
         let all = async {
             let mut messages = Vec::new();
             loop {
+                // 0 means that an end has closed. That news travels like a message.
                 let count = tokio::select! {
                     biased;
                     () = arrive.closed() => 0,

@@ -60,7 +60,7 @@ pub(crate) struct Machine {
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) process: Process,
-    /// The generation with which the node started.
+    /// The node's start time in Unix milliseconds, by which its peers tell it from an earlier process.
     pub(crate) generation: u64,
     pub(crate) view: watch::Sender<Arc<ClusterView>>,
     /// The interface for other nodes.
@@ -147,6 +147,8 @@ impl Cluster {
         read
     }
 
+    /// Without write-back the bucket has every acknowledged blob. With it, all nodes must be up, free of recent faults
+    /// and introduced to each other.
     fn is_every_blob_reachable(&self) -> bool {
         let is_settled = |machine: &Machine| {
             self.judge.is_stable(machine.host)

@@ -30,6 +30,7 @@ struct RunQueue {
     waiting: BTreeMap<u64, Waker>,
     /// Tasks that may run at their next poll.
     runnable: BTreeSet<u64>,
+    /// Wakes the task that runs `DeterministicQueue::call`.
     scheduler: Option<Waker>,
 }
 
@@ -64,6 +65,7 @@ impl DeterministicQueue {
         false
     }
 
+    /// Returns the number of a new task.
     fn start(&self) -> u64 {
         let mut queue = lock(&self.0);
         queue.last_task += 1;
@@ -271,6 +273,7 @@ mod tests {
         process.stop();
         time::sleep(Duration::from_secs(10)).await;
         assert_eq!(seconds.load(Ordering::Relaxed), 2);
+        // The overdue second is counted at once, and the next one a second later.
         process.resume();
         time::sleep(Duration::from_millis(1500)).await;
         assert_eq!(seconds.load(Ordering::Relaxed), 4);

@@ -17,7 +17,7 @@ pub(crate) struct NodeStorage {
     /// What clients and the worker use.
     pub(crate) stores: Stores,
     pub(crate) view: watch::Receiver<Arc<ClusterView>>,
-    /// The services for peers, from when the node's mark is in the bucket.
+    /// The services for peers. Set once the node has written the object by which they check that they share its bucket.
     pub(crate) services: OnceLock<Router>,
     /// The members to which this node has introduced itself.
     pub(crate) introduced: Mutex<BTreeSet<MemberId>>,

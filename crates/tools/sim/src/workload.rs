@@ -25,6 +25,7 @@ const CAPACITY: Demand = Demand { millicpus: 4000, memory_bytes: 8 << 30 };
 pub(crate) struct Plan {
     nodes: usize,
     builds: usize,
+    /// For each build.
     actions: usize,
     executor_faults: ExecutorFaults,
     /// One in this many machines has write-back; none for 0.
@@ -37,7 +38,8 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn generate(world: &World) -> Self {
         let write_back_one_in = [0, 0, 1, 2][world.below(4)];
-        // Other faults leave few moments in which pending write-backs must be found.
+        // Reads of pending write-backs are checked only while no node has had a fault for a while, which is rare with
+        // all kinds of faults.
         let is_stable = write_back_one_in > 0 && world.one_in(2);
         let plan = Self {
             write_back_one_in,
@@ -114,6 +116,8 @@ impl Plan {
             (false, 1 | 2) => (false, platform("pool", "even")),
             _ => (false, Platform::default()),
         };
+        // The job and its demand depend on the number alone, so a shared action is the same in every build. The prime
+        // scatters the run times over 0 to 9 s.
         let job = Job {
             number,
             inputs: number as usize % 4,

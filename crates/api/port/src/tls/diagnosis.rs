@@ -78,6 +78,7 @@ fn fields_after_version(der: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
+    /// A DER element of under 128 bytes. Tag 0x02 is an integer, 0x04 an octet string and 0x30 a sequence.
     fn element(tag: u8, content: &[u8]) -> Vec<u8> {
         [&[tag, content.len() as u8], content].concat()
     }

@@ -106,6 +106,7 @@ fn accepts_pem_as_people_save_it() {
 fn a_certificate_is_good_until_its_last_second() {
     let leaf = Authority::new("authority").leaf_until(2025);
     let der = CertificateDer::from_pem_slice(leaf.cert_pem().as_bytes()).unwrap();
+    // 2025-12-31T00:00:00Z
     let end = UNIX_EPOCH + Duration::from_secs(1_767_139_200);
     assert_eq!(certificate::expired_for(&der, end), None);
     let late = Duration::from_secs(1);

@@ -10,6 +10,7 @@ use crate::operator::NodeState;
 pub(super) fn add(scrape: &mut Scrape, node: &NodeState) {
     let disk = node.disk.stats();
     requests(scrape, node, &disk);
+    // `transferred` returns the number of blobs and their size.
     let bytes = |transfer| node.tracker.transferred(transfer).1 as f64;
     scrape.counters(
         "bbb_client_bytes_total",

@@ -1,4 +1,7 @@
 //! The metrics of slots and queues. Only the scheduling node exports those of the whole cluster, so sums are correct.
+//!
+//! A `PoolState` is the queue of the actions with equal requirements. The label `pool` holds those requirements in the
+//! `buildbuildbuild_pool_` metrics, and only the value of the platform property `Pool` in the `bbb_` metrics.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -63,6 +66,7 @@ fn queues(scrape: &mut Scrape, all: &[PoolState]) {
     let by_name = longest(all, |pool| pool_name(&pool.requirement).to_owned());
     let queued = by_name.iter().map(|(name, pool)| ([name.as_str()], pool.queued as f64));
     let help = "Actions queued for a slot. Scheduling node only.";
+    // Samples with equal labels are summed, so the zero only makes sure that the default pool has a series.
     scrape.gauges("bbb_queue_actions", help, ["pool"], queued.chain([([""], 0.0)]));
 
     let pools = longest(all, requirements);

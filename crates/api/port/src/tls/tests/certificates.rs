@@ -39,7 +39,7 @@ impl Authority {
         self.leaf_until(2100)
     }
 
-    /// A certificate that expires at the end of `year`.
+    /// A certificate that expires on 31 December of `year`, at 00:00 UTC.
     pub(crate) fn leaf_until(&self, year: i32) -> Leaf {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(year, 12, 31);
