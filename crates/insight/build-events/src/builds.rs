@@ -51,7 +51,7 @@ const ENTRY_BYTES: u64 = 16 << 10;
 /// A load of more stored bytes than this is large. Large loads run one at a time, because the cache
 /// cannot evict a model that is being loaded.
 const LARGE_LOAD_BYTES: u64 = 256 << 10;
-/// How often a load starts again because its chunks were merged meanwhile.
+/// How many times a load may start again because its chunks were merged meanwhile.
 const MAX_RELISTS: u32 = 3;
 
 /// The stored builds. Clones share one cache.
@@ -84,7 +84,7 @@ struct Model {
     fold: Fold,
     /// How many events the fold has skipped, because no listed object had them.
     unlisted_events: u64,
-    /// When the model was last compared with the bucket. `None` while it is not complete.
+    /// When the model was last compared with the bucket. `None` while it is empty or loaded only in part.
     checked: Option<Instant>,
 }
 
@@ -231,6 +231,7 @@ impl Builds {
         Model { stream: stream.clone(), fold, unlisted_events: 0, checked: None }
     }
 
+    /// Brings the model up to date with the store. `None` if the store has no events of the run.
     async fn refresh(
         &self,
         key: &RunKey,
@@ -316,6 +317,7 @@ struct LogCursor {
     objects: BoxStream<'static, Result<Bytes, Error>>,
     /// The unread part of the current object.
     object: Bytes,
+    /// The highest sequence number read so far. Chunks can overlap, and output up to here is not repeated.
     last_event: u64,
 }
 

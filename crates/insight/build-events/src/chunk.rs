@@ -70,7 +70,8 @@ pub(crate) fn decode_event(bytes: &[u8]) -> Option<StoredEvent> {
     StoredEvent::decode(&*filter.finish().bytes).ok()
 }
 
-/// Whether these are the UTF-8 of a leading byte, and the start of that of a continuation byte.
+/// Bazel can take each byte of UTF-8 for a Latin-1 character and encode it again. A leading byte (`c2` to `f4`) then
+/// becomes `c3 82` to `c3 b4`, and the continuation byte after it begins with `c2`.
 fn starts_twice_encoded_character(bytes: &[u8]) -> bool {
     matches!(bytes, [0xc3, 0x82..=0xb4, 0xc2])
 }

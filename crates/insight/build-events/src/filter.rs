@@ -25,7 +25,7 @@ const SHORT_TEXT_BYTES: usize = 4 << 10;
 /// What each field counts for beside its text: about its size once decoded.
 const FIELD_BYTES: usize = 32;
 
-// Wire types.
+// Wire types. A field's key has its wire type in the low three bits, and its number above them.
 const VARINT: u64 = 0;
 const FIXED_64: u64 = 1;
 const DELIMITED: u64 = 2;
@@ -49,6 +49,7 @@ pub(crate) struct Filter<'a> {
     root: &'static Schema,
     rewrite: Rewrite<'a>,
     output: Filtered,
+    /// What counts against `MAX_KEPT_BYTES`: the kept text, and `FIELD_BYTES` for each kept field.
     kept_bytes: usize,
     /// How much input was consumed.
     position: u64,
@@ -194,6 +195,7 @@ impl<'a> Filter<'a> {
         Some(field)
     }
 
+    /// Makes the next `left` bytes a value, of which the first `keep` are copied. With none left, a key follows.
     fn expect_bytes(&mut self, left: u64, keep: usize) {
         let end = self.open.last().map_or(u64::MAX, |open| open.input_end);
         self.output.malformed |= left > end - self.position;
@@ -237,6 +239,7 @@ mod tests {
     fn keeps_known_fields_and_drops_the_others() {
         for request in script::requests("id", script::build(2)) {
             let bytes = request.encode_to_vec();
+            // Added: the unknown fields 5 and 7, and field 4 with the wrong wire type.
             let input = [b"\x2a\x03abc\x3d1234\x20\x01", &*bytes, b"\x3912345678"].concat();
             assert_eq!(filtered(&input, 3), Filtered { bytes, ..Filtered::default() });
         }

@@ -29,6 +29,7 @@ pub(crate) struct Fold {
     build: Arc<Build>,
     targets: TargetIndex,
     memory: MemoryLimit,
+    /// The most console output that the model keeps.
     log_bytes: usize,
     /// When the latest target was configured.
     analyzed_ms: u64,
@@ -70,7 +71,8 @@ impl Fold {
         }
         for (sequence, bytes) in (chunk.first_sequence..u64::MAX).zip(&chunk.events) {
             if sequence > self.build.last_event {
-                // The end of the stream follows Bazel's last event, and must not move its rows.
+                // This time dates the build's rows. The end of the stream follows Bazel's last event, and must not
+                // change it.
                 if !self.build.complete {
                     self.received_ms = chunk.received_ms;
                 }

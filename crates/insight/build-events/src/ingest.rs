@@ -33,7 +33,7 @@ use crate::{redact::Redaction, upkeep::Upkeep};
 
 /// How many chunks' acknowledgements wait for a client that does not read them.
 const MAX_UNREAD_ACKS: usize = 4096;
-/// How long a stream that holds shared memory collects events.
+/// How long a *busy* stream, one that buffers enough to need the shared memory, collects events.
 const BUSY_LINGER: Duration = Duration::from_millis(250);
 
 /// The receiving side of the Build Event Service, without its transport.
@@ -105,6 +105,7 @@ impl Ingest {
             if let Some(stored) = stored {
                 stop.until_requested(acks.send(Ok(stored))).await;
             }
+            // `Ok(false)` means that more events can follow. Anything else is the end of the stream or an error.
             if ended != Ok(false) {
                 writer.close();
                 return ended.map(drop);

@@ -174,6 +174,7 @@ impl Listing {
     fn new((stream, mut chunks): (StreamTag, Vec<ChunkObject>)) -> Self {
         let times = chunks.iter().map(|chunk| written(&chunk.meta));
         let written = times.fold(SystemTime::UNIX_EPOCH, SystemTime::max);
+        // Of chunks with the same first event the longest comes first. Those that another one contains are dropped.
         chunks.sort_by_key(|chunk| (chunk.first, u64::MAX - chunk.last));
         chunks.dedup_by(|later, earlier| later.last <= earlier.last);
         Self { stream, chunks, written }

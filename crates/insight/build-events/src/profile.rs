@@ -86,11 +86,13 @@ struct Collector {
     words: HashSet<Arc<str>>,
     /// Shorter spans are left out.
     shortest_us: u64,
+    /// The latest end of a span, which is taken as the end of the last phase.
     end_us: i64,
 }
 
 impl Collector {
     fn accept(&mut self, event: &TraceEvent, max_spans: usize) {
+        // `ph` is the type of the event: `M` for metadata, `X` for a span.
         if event.ph == "M" {
             if event.name == "thread_name" && self.profile.threads.len() < MAX_LISTED {
                 self.profile.threads.insert(event.tid, clipped(&event.args.name).to_owned());

@@ -40,6 +40,7 @@ const MAX_KNOWN_SECRETS: usize = 64;
 /// Their lengths. Shorter values would match ordinary words.
 const KNOWN_SECRET_BYTES: Range<usize> = 8..4096;
 
+/// The built-in patterns, each with the text that replaces its secret.
 #[expect(clippy::expect_used, reason = "constant patterns, which the tests compile")]
 static BUILT_IN: LazyLock<[(SecretPattern, &str); 5]> = LazyLock::new(|| {
     let tokens = concat!(
@@ -182,6 +183,7 @@ impl Redactor {
                     pair.value = MASK.into();
                 }
             }
+            // Only failed actions are shown.
             Payload::Action(action) if action.success => action.command.clear(),
             Payload::Action(action) => self.arguments(action.command.iter_mut(), ""),
             _ => {}
@@ -224,6 +226,7 @@ impl Redactor {
             let test_args = list.flags.iter_mut().filter(|flag| flag.name == "test_arg");
             self.arguments(test_args.map(|flag| &mut flag.value), "");
         }
+        // Bazel sends the command line in several forms. Only the one with the options in effect is kept.
         if line.label != "canonical" {
             line.sections.clear();
         }
@@ -263,6 +266,7 @@ impl Redactor {
         option.replace_range(option.len() - found.rest.len().., &mask);
     }
 
+    /// Where the values of secret assignments are in `text`, ascending. Those that are already masked are left out.
     fn secret_values(&self, text: &str) -> Vec<Range<usize>> {
         let mut ranges = Vec::new();
         let mut end = 0;
@@ -302,6 +306,7 @@ impl Redactor {
             || self.rules.keep_env.iter().any(matches)
     }
 
+    /// Remembers a secret, within the limits on number and length, so that `text` removes it from other text too.
     fn learn(&mut self, secret: &str) {
         let secret = secret.trim_start_matches("Bearer ").trim_start_matches("Basic ");
         if KNOWN_SECRET_BYTES.contains(&secret.len())

@@ -56,6 +56,7 @@ pub struct Backlog {
 }
 
 pub(crate) struct EventStore {
+    /// The bucket, called the *shared store* here.
     shared: Arc<dyn ObjectStore>,
     spool: Option<Spool>,
     /// Set from a failed write until an upload from the spool succeeds.
@@ -154,6 +155,7 @@ impl EventStore {
                 meta.last_modified = self.clock.at(meta.last_modified.into()).into();
             }
         }
+        // Only chunks of events have this extension.
         let has_events = objects.iter().any(|meta| meta.location.extension() == Some("zst"));
         if !has_events || !self.is_unreachable.load(Relaxed) {
             objects.extend(list(&*self.shared, folder).await?);
@@ -182,7 +184,7 @@ impl EventStore {
         delete(&*self.shared, &paths).await
     }
 
-    /// Moves spooled objects to the shared store, those of an earlier run too. Never returns if
+    /// Moves spooled objects to the shared store, those from before a restart too. Never returns if
     /// there is a spool.
     pub(crate) async fn run_uploader(&self) {
         let Some(spool) = &self.spool else { return };
@@ -204,6 +206,7 @@ impl EventStore {
         }
     }
 
+    /// Recounts the size of the spool, moves its objects to the shared store, and returns their number.
     async fn upload_all(&self, spool: &dyn ObjectStore) -> Result<usize, Error> {
         let counting = self.counting.write().await;
         let listed = list(spool, &Path::default()).await;

@@ -97,7 +97,9 @@ impl TestReport {
 #[derive(Default)]
 struct Parser {
     report: TestReport,
+    /// How many failed or flaky cases are listed.
     failed: usize,
+    /// How many other cases are listed.
     others: usize,
     depth: usize,
     /// The names of the open suites.

@@ -45,6 +45,7 @@ pub struct Upkeep(Arc<UpkeepState>);
 
 struct UpkeepState {
     settler: Settler,
+    /// Ordered by when they are due.
     jobs: Mutex<BTreeSet<(Instant, UpkeepJob, BuildKey)>>,
     job_added: Notify,
 }
@@ -131,6 +132,7 @@ impl UpkeepState {
     }
 
     async fn run_job(&self, job: UpkeepJob, key: BuildKey) {
+        // While events wait on this node's disk for the bucket, the bucket may lack some of this build.
         if self.settler.builds.backlog().spooled_bytes > 0 {
             return self.schedule(job, key, RETRY_AFTER);
         }

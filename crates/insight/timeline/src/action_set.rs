@@ -147,6 +147,7 @@ impl ActionConverter {
         // The request for an uploaded result follows the run, which the client also waited for.
         let uploaded = row.outcome == Outcome::Uploaded;
         let total_us = if uploaded { row.total_us.max(row.exec_us) } else { row.total_us };
+        // `row.ts` is the end of the request, and an `exec_started` of 0 is unknown.
         let exec_start_us = if uploaded || row.exec_started.0 == 0 {
             row.ts.0.saturating_sub_unsigned(row.upload_us.saturating_add(row.exec_us))
         } else {
@@ -214,8 +215,8 @@ impl ActionSet {
         Self { all, rows }
     }
 
-    /// The recorded actions, followed by `unfinished`. A failed lookup is left out if its action is among the
-    /// latter.
+    /// The recorded actions, followed by `unfinished`: executions under way, which have no row yet. A failed lookup is
+    /// left out if its action is among the latter.
     pub fn and_unfinished<'a>(
         &'a self,
         unfinished: &'a [Action],

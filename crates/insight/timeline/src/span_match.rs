@@ -2,7 +2,7 @@
 //! its action.
 //!
 //! A span has a description, such as `Compiling a/b.cc`, and times, but no action digest. The match is therefore a
-//! heuristic.
+//! heuristic. A *step* is a span as the pages show it, and a *request* is an action as the cluster recorded it.
 
 use std::cmp::Reverse;
 
@@ -73,6 +73,7 @@ pub(crate) fn action_of_span<'a>(
 fn contradicts(span: &Span, action: &Action) -> bool {
     let known_to_differ =
         |left: &str, right: &str| !left.is_empty() && !right.is_empty() && left != right;
+    // The folder `shard_1_of_3` belongs to a span with `shard 1 of 3` in its name.
     let is_other_shard =
         |shard: &str| !span.name.replace(',', "").contains(&shard.replace('_', " "));
     known_to_differ(label(&span.target), label(&action.target))

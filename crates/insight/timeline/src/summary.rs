@@ -71,6 +71,7 @@ impl BuildSummary {
                 branch: row.branch,
                 commit: row.commit_sha,
                 role: row.role,
+                // A synthesised row is made from action rows, for a client that sent no build events.
                 group: if build.synthesised { row.build_id } else { row.build_group },
             },
             start_ms: row.started.0 / 1000,

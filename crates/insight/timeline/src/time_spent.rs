@@ -26,7 +26,7 @@ use crate::critical_path::CriticalPath;
 use crate::step::Step;
 use crate::summary::BuildSummary;
 
-/// A long step is a cause only if nothing else was in progress for a tenth of the build.
+/// A long step is a cause only if it was the only one in progress for at least a tenth of the build.
 const MIN_ALONE_DIVISOR: u64 = 10;
 
 /// The category of the spans in which Bazel runs an action, or waits for the cluster to run it.
@@ -268,7 +268,7 @@ impl<'a> FinishedBuild<'a> {
         self.if_over_half(TimeCause::Delay(delay), Intervals::union(ranges).length_us())
     }
 
-    /// The cause of more than half of all time in the queue.
+    /// The cause of more than half of all time in the queue, or else the default value.
     fn main_queue_cause(&self) -> QueueCause {
         let mut sums = HashMap::<_, u64>::new();
         for action in &self.actions.all {
@@ -288,7 +288,7 @@ impl<'a> FinishedBuild<'a> {
             .then(|| (TimeCause::Parallel(long.len(), longest.clone()), part_us))
     }
 
-    /// Whether exactly one task was in progress for most of the build.
+    /// The time in which exactly one task was in progress, if that is most of the build.
     fn serial(&self, tasks: &[Task<'_>], longest: &Step) -> Option<CauseAndTime> {
         let ranges = || tasks.iter().map(|task| self.range(*task));
         self.if_over_half(

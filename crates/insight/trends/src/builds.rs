@@ -164,6 +164,7 @@ pub(crate) fn scan(
         "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role {cause_columns}
          FROM builds WHERE ts >= ?1 AND ts < ?2 ORDER BY ts"
     ))?;
+    // Usage is summed by day, so a build that ran across midnight has a part in the day before its end.
     let mut day_before: HashMap<String, BuildUsage> = HashMap::new();
     if purpose != ScanPurpose::Cost {
         BUILDS.on_day(db, days.start - 1, |id, usage| {
@@ -178,7 +179,7 @@ pub(crate) fn scan(
             let text = |at: usize| -> Result<&str> {
                 Ok(row.get_ref(at)?.as_str_or_null()?.unwrap_or(""))
             };
-            let input = |at| if purpose == ScanPurpose::Causes { text(at) } else { Ok("") };
+            let cause_text = |at| if purpose == ScanPurpose::Causes { text(at) } else { Ok("") };
             let time =
                 |at: usize| row.get(at).map(|us: i64| us.clamp(0, MAX_WALL_US).unsigned_abs());
             let id = text(0)?;
@@ -197,9 +198,9 @@ pub(crate) fn scan(
                 wall_us: time(7)?,
                 analysis_us: time(8)?,
                 role: text(9)?,
-                commit: input(10)?,
-                tool_version: input(11)?,
-                flags: input(12)?,
+                commit: cause_text(10)?,
+                tool_version: cause_text(11)?,
+                flags: cause_text(12)?,
                 cluster,
             });
         }

@@ -161,6 +161,7 @@ pub(crate) fn pools(
 
 /// The slot time of the cluster that lay above the sum of the pools' peak demands in each hour.
 pub(crate) fn idle_slot_time_us(db: &Connection, period: Period) -> Result<u64> {
+    // By hour since 1970: the slot time on offer, and the sum of the pools' peak demands in slots.
     let mut hours: BTreeMap<u64, [u64; 2]> = BTreeMap::new();
     for day in period.range() {
         POOLS.on_day(db, day, |name, pool| {
@@ -182,7 +183,7 @@ pub(crate) fn idle_slot_time_us(db: &Connection, period: Period) -> Result<u64> 
 struct PoolDemand {
     name: String,
     load: PoolLoad,
-    /// For each day of rows: the number of executions, and the hours in which they arrived.
+    /// For each day of rows: the number of executions, the day, and the hours since 1970 in which they arrived.
     days: Vec<(u64, i64, Vec<u64>)>,
     /// The executions to replay, by hour since 1970.
     arrivals: BTreeMap<u64, Arrivals>,
@@ -265,6 +266,7 @@ fn used_ms(hour: &PoolHour) -> u64 {
     hour.demand_ms.iter().sum()
 }
 
+/// The slots in demand during the hour's busiest slice. `demand_ms` has the slot time of each slice of `SLICE_MS`.
 fn peak_slots(hour: &PoolHour) -> u64 {
     hour.demand_ms.iter().max().map_or(0, |peak| peak.div_ceil(SLICE_MS))
 }

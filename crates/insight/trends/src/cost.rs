@@ -205,7 +205,7 @@ fn by_build(
     Ok(())
 }
 
-/// The slot time of the default pool, to which every worker belongs.
+/// The slot time of the default pool, which has the empty name and to which every worker belongs.
 fn supply_us(db: &Connection, period: Period) -> Result<u64> {
     let of_day = |day| -> Result<u64> {
         let pool = rollup::POOLS.get(db, day..day + 1, "")?;

@@ -81,6 +81,7 @@ pub fn findings(db: &Connection, test: &FailedTest, rows: &[TestRow]) -> Result<
     if let Some(build) = same_inputs {
         return Ok([Finding::PassedOnSameInputs(build)].into_iter().chain(flaky).collect());
     }
+    // The earlier builds of the same work: of this branch, or of this author on a shared branch.
     let own: Vec<_> = verdicts.iter().filter(|it| continues(&test.build, &it.build)).collect();
     let own_failures = own.iter().rev().take_while(|verdict| !verdict.passed).count();
     let own_pass = own.into_iter().rfind(|verdict| verdict.passed);
@@ -149,7 +150,8 @@ fn baseline(
     }
 }
 
-/// Whether the sources of `build` may have a failure of the default branch without its fix.
+/// Whether the sources of `build` may have a failure of the default branch without its fix. `own_pass` is the
+/// latest pass among the builds that `build` continues.
 fn may_lack(
     build: &BuildOrigin,
     own_pass: Option<&Verdict>,
@@ -199,7 +201,7 @@ fn in_commit_order(mut verdicts: Vec<&Verdict>) -> Vec<&Verdict> {
     verdicts
 }
 
-/// The latest state of one configuration.
+/// The latest state of one configuration, from its verdicts in the order of their commits.
 fn branch_state(commits: &[&Verdict], is_flaky: bool) -> Option<Finding> {
     let latest = *commits.last()?;
     let alike = commits.iter().rev().take_while(|it| it.passed == latest.passed).count();

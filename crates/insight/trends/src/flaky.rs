@@ -193,7 +193,7 @@ struct BuildFlakes {
     retries: [u64; 3],
     /// If the flakes broke the build, this test's share of its wall time.
     broken_us: Option<u64>,
-    /// Whether the logs are known, the failure, and the pass.
+    /// Whether the log of the pass is known, the failure, and the pass. The greatest of these tuples is shown.
     example: (bool, TestRun, TestRun),
 }
 
@@ -225,6 +225,7 @@ impl BuildFlakes {
 
 fn run(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Result<Run> {
     let name = rollup::log_of(db, target, run, passed)?;
+    // The name is `FUNCTION/HASH/SIZE/INSTANCE`, or empty without a log.
     let parts = <[&str; 4]>::try_from(name.splitn(4, '/').collect::<Vec<_>>());
     let log = parts.ok().map(|[function, hash, size, instance]| LogBlob {
         instance: instance.to_owned(),

@@ -95,6 +95,7 @@ impl Period {
     /// The last day of the point of a series that begins on `day`.
     pub fn end_of_step(self, day: Day) -> Day {
         let step_days = i64::from(self.step_days);
+        // Day 0 is a Thursday, so `day + 3` counts from a Monday.
         Day(day.0 + step_days - 1 - (day.0 + 3).rem_euclid(step_days)).min(self.to)
     }
 
@@ -122,7 +123,7 @@ impl Period {
 
     /// The index in [`Period::steps`] of a day of this period.
     pub(crate) fn step_of(self, day: i64) -> usize {
-        // Day 0 is a Thursday.
+        // Day 0 is a Thursday, so `day + 3` counts from a Monday.
         let step = |day: i64| (day + 3).div_euclid(self.step_days.into());
         (step(day) - step(self.from.0)) as usize
     }

@@ -11,6 +11,7 @@ const MAX_GROUPS: usize = 20_000;
 /// The entries with the highest scores. Equal scores are ordered by name.
 pub(crate) struct TopN<S, T> {
     limit: usize,
+    /// Score, name and entry, the highest score first.
     entries: Vec<(S, String, T)>,
 }
 
@@ -21,6 +22,7 @@ impl<S: Default + PartialOrd, T> TopN<S, T> {
 
     /// Adds the entry that `make` returns, unless its score is zero or too low.
     pub(crate) fn offer(&mut self, score: S, name: &str, make: impl FnOnce() -> T) {
+        // The names are on the opposite sides, so that scores descend and names ascend.
         let rank = self.entries.partition_point(|it| (&it.0, name) >= (&score, it.1.as_str()));
         if rank < self.limit && score > S::default() {
             self.entries.insert(rank, (score, name.to_owned(), make()));

@@ -192,7 +192,7 @@ impl SavingsRanking<'_> {
     }
 
     fn tests(&mut self, db: &Connection, period: Period) -> Result<()> {
-        // A failure that no build event reported is not among a test's results.
+        // A failure that no build event reported is not in `rollup::TESTS`, so a flaky test can look stable there.
         let mut flaky = Vec::new();
         for test in flaky::report(db, period, "")?.tests {
             flaky.push(test.target.clone());

@@ -103,9 +103,9 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
         let make = || TestTimes::of(&target, &sum);
         let test = make();
         slowest.offer(test.mean_us, &target, make);
-        let used = scaled(100, test.longest_us, test.timeout_us);
-        if used >= NEAR_TIMEOUT_PERCENT || test.timeouts > 0 {
-            near_timeout.offer((used, test.timeouts), &target, make);
+        let percent_of_timeout = scaled(100, test.longest_us, test.timeout_us);
+        if percent_of_timeout >= NEAR_TIMEOUT_PERCENT || test.timeouts > 0 {
+            near_timeout.offer((percent_of_timeout, test.timeouts), &target, make);
         }
         if sum.failed.count == 0 && test.runs >= MIN_RUNS {
             never_failed.offer(test.total_us, &target, make);
@@ -140,6 +140,7 @@ impl TestTimes {
             total_us: runs.sum,
             mean_us: runs.mean(),
             longest_us: totals.longest_us.0,
+            // The pair is the time of the latest run and its timeout.
             timeout_us: totals.latest_timeout.0.1,
             timeouts: totals.timeouts,
         }

@@ -47,6 +47,7 @@ impl Builds {
         Ok(None)
     }
 
+    /// Whether both start times are known and differ.
     async fn begins_another_run(&self, head: &Chunk, stored: &Listing) -> Result<bool, Error> {
         let Some(start_ms) = start_ms(head) else { return Ok(false) };
         Ok(self.start_of(stored).await?.is_some_and(|stored_ms| stored_ms != start_ms))

@@ -11,7 +11,7 @@ use crate::{
 /// The end of the year 9999. Larger values, which include negative ones, count as unknown.
 const MAX_MILLIS: u64 = 253_402_300_799_999;
 
-/// A time or duration. Bazel 4 sends only `old_ms`.
+/// A time or duration in milliseconds; 0 if unknown. Bazel 4 sends only `old_ms`.
 pub(super) fn millis(time: Option<proto::Time>, old_ms: u64) -> u64 {
     let millis = time.map_or(old_ms, |time| {
         time.seconds.saturating_mul(1000).saturating_add(i64::from(time.nanos) / 1_000_000) as u64
@@ -99,6 +99,7 @@ pub(super) fn metrics(metrics: proto::Metrics) -> Metrics {
         wall_ms: millis(None, timing.wall_ms),
         analysis_ms: millis(None, timing.analysis_ms),
         execution_ms: millis(None, timing.execution_ms),
+        // Set by `add_logged_metrics`.
         critical_path_ms: 0,
         peak_heap_bytes: metrics.memory.unwrap_or_default().peak_heap_bytes,
     }

@@ -116,6 +116,7 @@ impl TargetIndex {
         target.outputs = outputs;
     }
 
+    /// Ends an announced test whose target failed, and removes one that was built but will not run.
     fn complete_test(&mut self, build: &mut Build, id: &TargetId, event: &proto::TargetComplete) {
         if !event.success {
             self.end_unbuilt_test(build, id, TargetStatus::Failed);
@@ -192,6 +193,7 @@ impl TargetIndex {
         match build.targets.get_mut(*index) {
             Some(known) if known.configuration.is_empty() => known.configuration = configuration,
             Some(known) if configuration.is_empty() || known.configuration == configuration => {}
+            // The target was not announced, or this is a further configuration of it.
             other => {
                 let kind = other.map_or("", |other| &other.kind).chars().take(100).collect();
                 *index = next;
@@ -207,6 +209,7 @@ impl TargetIndex {
         &mut build.targets[*index]
     }
 
+    /// The entry of a test, which is added if there is none. `id` is that of its configuration.
     fn test<'a>(&mut self, build: &'a mut Build, label: String, id: Option<Id>) -> &'a mut Test {
         let timeout_ms = self.timeouts_ms.get(&label).copied().unwrap_or(0);
         let index = self.find_test(build, &label, id.as_ref()).unwrap_or_else(|| {

@@ -86,6 +86,7 @@ pub(super) struct EventReader {
     memory: Budget,
     /// The size of the events returned since the last release.
     returned_bytes: usize,
+    /// The shared memory of a busy stream, and when it was reserved.
     reserved: Option<(Reservation, Instant)>,
     /// When the wait for the next piece began.
     waiting_since: Option<Instant>,

@@ -39,7 +39,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 const FIRST_LINGER: Duration = Duration::from_millis(250);
 /// Later events wait for a tenth of the stream's age, within these bounds, to save requests.
 const LINGER: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(4);
-/// How often a silent stream shows that it is open.
+/// How often a silent stream rewrites an empty object, its *heartbeat*, to show that it is open.
 const HEARTBEAT: Duration = Duration::from_secs(30);
 /// The longest invocation id, build id and project id.
 const MAX_ID_BYTES: usize = 256;
@@ -84,13 +84,16 @@ pub(super) struct ChunkWriter<'a> {
     project_id: String,
     redactor: Redactor,
     opened: Instant,
+    /// When the last chunk or heartbeat was flushed.
     flushed: Option<Instant>,
     batch: Option<EventBatch>,
     /// An event that does not continue the batch, and starts the next one.
     out_of_order: Option<ReceivedEvent>,
-    /// Known once the first events have arrived.
+    /// Tells this run's chunks from those of other runs with the invocation id. Chosen with the first chunk.
     tag: Option<StreamTag>,
+    /// Whether the marker that lists the build as open was written.
     has_marker: bool,
+    /// Whether the event that ends the stream was flushed.
     finished: bool,
 }
 
@@ -180,6 +183,7 @@ impl<'a> ChunkWriter<'a> {
     }
 
     /// Stores the collected events, or else a heartbeat if one is due.
+    /// The events are acknowledged even if they could not be stored.
     pub(super) async fn flush(&mut self) -> Option<Acks> {
         let WriterContext { upkeep, warnings, stats, .. } = self.context;
         let store = &upkeep.builds().store;
@@ -243,7 +247,7 @@ impl<'a> ChunkWriter<'a> {
         store.put_or_spool(&path, bytes?.into()).await.map_err(io::Error::other)
     }
 
-    /// Prepares for the first chunk of the connection, and returns the stream of its run.
+    /// Prepares for the first chunk of the connection, and returns the tag of its run.
     async fn open(&mut self, head: &Chunk) -> Result<StreamTag, Error> {
         if let (Some(tag), true) = (&self.tag, self.has_marker) {
             return Ok(tag.clone());

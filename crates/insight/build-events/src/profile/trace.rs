@@ -21,10 +21,14 @@ const MAX_EVENT_BYTES: usize = 1 << 20;
 pub(super) struct TraceEvent {
     /// The type: `X` for a span, `M` for metadata.
     pub ph: String,
+    /// The category.
     pub cat: String,
     pub name: String,
+    /// The id of the thread.
     pub tid: u64,
+    /// The start, in microseconds.
     pub ts: f64,
+    /// The duration, in microseconds.
     pub dur: f64,
     pub args: Arguments,
 }

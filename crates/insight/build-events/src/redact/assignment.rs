@@ -32,6 +32,7 @@ pub(super) fn is_secret_name(name: &str) -> bool {
 fn is_secret_word(word: &str) -> bool {
     let word = word.trim_end_matches(|last: char| last.is_ascii_digit());
     let has_ending = SECRET_ENDINGS.iter().any(|ending| word.ends_with(ending));
+    // PAT stands for personal access token.
     word == "PAT" || has_ending && !HARMLESS_WORDS.contains(&word)
 }
 
@@ -102,7 +103,7 @@ impl<'a> Assignment<'a> {
         self.rest.starts_with('=') || ["", "0", "1", "true", "false"].into_iter().any(is_value)
     }
 
-    /// The length of the value within running text.
+    /// The length of the value within running text. In the `match`, an empty arm means that the value goes on.
     pub(super) fn value_bytes(&self) -> usize {
         // Bazel prints rc options unquoted, so their values reach to the next option.
         let has_spaces = self.context != AssignmentContext::Other;

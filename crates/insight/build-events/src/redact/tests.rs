@@ -21,6 +21,7 @@ fn option(redactor: &mut Redactor, option: &str) -> String {
 #[test]
 fn removes_secrets_from_output() {
     let redactor = redactor();
+    // `#` stands for the mask.
     for (text, expected) in [
         ("get https://ci:p@ss@host/a@b", "get https://host/a@b"),
         ("--remote_header=x-id=a b --jobs=2", "--remote_header=x-id=# --jobs=2"),

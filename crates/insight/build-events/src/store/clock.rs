@@ -24,7 +24,9 @@ const MEASURE_WITHIN: Duration = Duration::from_secs(3);
 /// Shows the node's time until it is first measured.
 #[derive(Default)]
 pub(super) struct StoreClock {
+    /// How far the store's clock is ahead of the node's.
     ahead_ms: AtomicI64,
+    /// When to measure again; `None` before the first attempt.
     due: Mutex<Option<Instant>>,
 }
 

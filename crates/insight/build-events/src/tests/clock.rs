@@ -32,6 +32,7 @@ async fn silence_and_expiry_are_measured_by_the_stores_own_clock() {
         let requests = encoded(script::build(1));
         node.send(&requests[..3]).await;
         assert_eq!(node.build().await.unwrap().outcome, Outcome::Running);
+        // Two minutes: a build is abandoned after 90 s of silence.
         set_age(&files, HOUR / 30).await;
         assert_eq!(node.build().await.unwrap().outcome, Outcome::Abandoned);
         node.send(&requests[3..]).await;

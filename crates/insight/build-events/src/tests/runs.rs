@@ -50,6 +50,7 @@ async fn each_run_keeps_its_events_when_it_is_resumed_or_sent_again() {
             nodes[0].send(&requests[5..]).await;
             assert_eq!(nodes[1].build().await.unwrap().tests.len(), tests);
         }
+        // Each test prints its number. Without a start time, the id means the latest run.
         assert_eq!(log(&nodes[1], None).await, "0\n1\n");
         assert_eq!(log(&nodes[1], Some(1)).await, "0\n1\n2\n");
         assert_eq!(log(&nodes[1], Some(2)).await, "0\n");
@@ -78,5 +79,6 @@ async fn a_killed_run_gets_its_rows_once_although_another_has_taken_its_id() {
     let [passed, disconnected] = [BuildStatus::Passed, BuildStatus::Disconnected].map(Some);
     let mut rows: Vec<_> = rows.collect();
     rows.sort();
+    // The run's start, and the status of an invocation row or `None` for a test row. Run 1 got through one test.
     assert_eq!(rows, [(1, None), (1, disconnected), (2, None), (2, None), (2, passed)]);
 }

@@ -27,7 +27,7 @@ fn slow_store(wait_put_per_call: Duration) -> Arc<ThrottledStore<InMemory>> {
     Arc::new(ThrottledStore::new(InMemory::new(), config))
 }
 
-/// Sends the given parts of a stream to the given nodes, then whatever they left out.
+/// Sends parts of a stream of 27 requests, then whatever they left out. A part is a node, a start and a length.
 async fn check_parts(parts: Vec<(usize, usize, usize)>) {
     let requests = encoded(script::build(4));
     let reference = Node::start(&memory(), None);
@@ -87,6 +87,7 @@ async fn a_log_download_continues_when_its_chunks_are_merged() {
     let mut parts: Vec<_> = log.by_ref().take(3).try_collect().await.unwrap();
     node.send(&requests[24..]).await;
     sleep(Duration::from_secs(1)).await;
+    // The merged chunk, the summary, and the marker that lists the build as retained.
     assert_eq!(keys(&*store).await.len(), 3);
     parts.extend(log.try_collect::<Vec<_>>().await.unwrap());
     assert_eq!(parts.concat(), b"0\n1\n2\n3\n");
@@ -221,6 +222,7 @@ async fn a_running_build_keeps_its_page_when_the_bucket_falls_silent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_spool_drops_events_and_counts_them() {
+    // A spooled file counts for at least 4096 bytes, so the build's marker fits and its chunk does not.
     let node = Node::start(&slow_store(HOUR), Some(Spool { objects: memory(), max_bytes: 5000 }));
     assert_eq!(node.send(&encoded(script::build(0))).await, [1, 2, 3]);
     assert_eq!(node.builds.backlog().dropped_events, 3);

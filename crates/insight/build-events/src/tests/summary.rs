@@ -33,6 +33,7 @@ enum TargetResult {
     },
 }
 
+/// The first eight are those that Bazel's summary counts as tests.
 const TARGET_RESULTS: [TargetResult; 13] = [
     TargetResult::Ran(TestStatus::Passed),
     TargetResult::Ran(TestStatus::Flaky),

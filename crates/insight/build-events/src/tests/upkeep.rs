@@ -1,5 +1,9 @@
 //! Tests of the background work on stored builds: rows, abandoned builds, expiry and the renewal of blobs. The object
 //! store is a folder, whose files can be aged.
+//!
+//! `script::build(N)` is a start, six events for each of N tests, and a result; one more request ends the stream. Each
+//! test gives a row of `tests` and one of `targets`. A build is abandoned after 90 s of silence, so at an age of
+//! `HOUR / 30`, and gets those rows after an hour of silence.
 
 use std::{
     fs::File,
@@ -52,6 +56,7 @@ async fn a_resumed_build_is_recorded_once_and_merged() {
         second.send(part).await;
     }
     assert_eq!(rows(&second).await, (vec![BuildStatus::Passed], 6));
+    // `e3b0c442` begins the hash of the empty build id.
     let stored =
         ["inv-kept/ID", "inv/ID/e3b0c442-0000000001-0000000021.zst", "inv/ID/summary.json"];
     assert_eq!(keys(&*store).await, stored.map(|key| key.replace("ID", ID)));

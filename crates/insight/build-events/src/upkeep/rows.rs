@@ -40,7 +40,8 @@ pub(super) fn running(snapshot: &BuildSnapshot) -> InvocationRow {
 
 /// The row of an ended build.
 pub(super) fn ended(snapshot: &BuildSnapshot) -> InvocationRow {
-    // The latest row of an invocation counts, and its last event can be the same for several rows.
+    // The latest row of an invocation counts, but several rows can have the same last event. The added microseconds
+    // order them: running (0), ended with events missing (1), ended with none missing (2).
     let rank = if snapshot.build.omitted.missing_events > 0 { 1 } else { 2 };
     invocation(&snapshot.build, Timestamp(time(snapshot.received_ms).0.saturating_add(rank)))
 }
@@ -220,6 +221,7 @@ fn inputs_hash(build: &Build) -> u64 {
     let mut parts = vec![&*origin.repo, &origin.commit];
     parts.extend(options.flat_map(|option| [&*option.name, &option.value]));
     let digest = Digest::of(Function::Sha256, parts.join("\0").as_bytes());
+    // The leading 1 keeps the hash from being 0.
     digest.hash()[..6].iter().fold(1, |hash, byte| hash << 8 | u64::from(*byte))
 }
 

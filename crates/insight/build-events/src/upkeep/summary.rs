@@ -30,6 +30,7 @@ pub(super) struct UpkeepSummary {
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RecordedRun {
+    /// The run's `StreamTag` as text; empty if nothing was recorded for the run.
     pub stream: String,
     /// The time of the recorded row of the invocation.
     pub row_us: i64,
@@ -57,6 +58,7 @@ impl UpkeepSummary {
         self.earlier = entries;
     }
 
+    /// `None` if the file is absent or cannot be parsed.
     pub(super) async fn read(store: &EventStore, key: &BuildKey) -> Result<Option<Self>, Error> {
         match store.get(&key.summary()).await {
             Err(error) if error.is_not_found() => Ok(None),

@@ -34,7 +34,7 @@ const RENEWAL_BATCH: usize = 1000;
 pub struct Retention {
     /// The time from the end of a build to its deletion.
     pub keep: Duration,
-    /// How often the blobs of kept builds are renewed, if they need it.
+    /// How often the blobs of kept builds are renewed; `None` for never.
     pub renew_every: Option<Duration>,
 }
 
@@ -93,6 +93,7 @@ impl Sweep {
                 Some(run) if age(run.written).await >= ABANDONED_AFTER => {
                     settler.settle(&key).await
                 }
+                // A marker that no events followed.
                 None if age(written(&marker)).await >= CLOSE_AFTER => builds.delete(&key).await,
                 _ => Ok(()),
             },

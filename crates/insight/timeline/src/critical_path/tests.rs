@@ -81,6 +81,7 @@ fn finds_the_actions_of_bazels_critical_path_whatever_the_clients_clock() {
         [("Compiling src/a.cc", 0, 3), ("Writing a manifest", 3, 3), ("Testing //:b", 3, 5)];
     let steps = steps.map(|(name, start, end)| span("", name, start * SECOND, end * SECOND));
     let profile = Profile { critical_path: steps.into(), ..Profile::default() };
+    // The client's clock is right, a minute ahead, or a minute behind. A corrected clock gets a note.
     for (start_ms, notes) in [(100_000, 0), (160_000, 1), (40_000, 1)] {
         let build = BuildSummary { start_ms, duration_ms: 5000, ..BuildSummary::default() };
         let timeline = Timeline::new(&build, &actions, &profile, 0).unwrap();
@@ -120,10 +121,12 @@ fn the_path_of_a_running_build_ends_in_its_oldest_unfinished_action() {
         crate::Action { progress: Some(Progress::Running), ..action }
     });
     let actions = finished.with_unfinished(&unfinished);
+    // The unfinished `slow` replaces its lookup.
     assert_eq!(actions.all.len(), 4);
     let build = BuildSummary { duration_ms: 29_000, ..BuildSummary::default() };
     let timeline = Timeline::new(&build, &actions, &Profile::default(), 0).unwrap();
     assert_eq!(targets_on_path(&timeline), ["//:before", "//:slow"]);
+    // Two bars each: on the critical path, in progress, and finished on the worker.
     assert_eq!((timeline.bar_count, &timeline.notes[..]), (6, &[][..]));
     assert!(timeline.time_spent.is_none());
 }

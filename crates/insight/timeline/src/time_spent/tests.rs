@@ -2,7 +2,7 @@
 //! cause.
 //!
 //! A conclusion is a *hit* if it names the planted cause. It is *false* if the same build, simulated again without
-//! the named cause, is not noticeably shorter. `BBB_SEED` selects the builds, and `BBB_LONG=yes` makes more of them.
+//! the named cause, is not a tenth shorter. `BBB_SEED` selects the builds, and `BBB_LONG=yes` makes more of them.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

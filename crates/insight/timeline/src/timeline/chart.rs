@@ -140,6 +140,7 @@ impl Chart {
 fn pack_into_lanes(mut bars: Vec<Bar>) -> Vec<Vec<Bar>> {
     bars.sort_by_key(|bar| (bar.start_us, Reverse(bar.duration_us)));
     let mut lanes: Vec<Vec<Bar>> = Vec::new();
+    // Lanes by the end of their last bar, the earliest first.
     let mut busy = BinaryHeap::new();
     let mut free = BinaryHeap::new();
     for bar in bars {
@@ -177,6 +178,7 @@ mod tests {
         chart.add_group("w", GroupRole::Worker, vec![bar((1 << 32, 10))]);
         let mut bytes = Vec::new();
         flate2::read::GzDecoder::new(&*chart.encode().unwrap()).read_to_end(&mut bytes).unwrap();
+        // One bar; in units of 2 µs its start is 2^31 and its duration 5; lane 0; colour 3.
         assert_eq!(bytes[..15], [1, 0, 0, 0, 0, 0, 0, 128, 5, 0, 0, 0, 0, 0, 3]);
         assert!(bytes[15..].starts_with(br#"{"unit_us":2,"#));
     }

@@ -23,7 +23,7 @@ pub struct LegendEntry {
     pub is_mnemonic: bool,
 }
 
-/// The mnemonics that have a colour of their own.
+/// The mnemonics that have a colour of their own. The position is the colour.
 pub(super) struct Palette(Vec<String>);
 
 impl Palette {
@@ -37,6 +37,7 @@ impl Palette {
         }
         let [all_bars, all_time] = [0, 1].map(|at| sums.values().map(|sum| sum[at]).sum::<u128>());
         let mut ranked = Vec::from_iter(sums);
+        // The larger of `count / all_bars` and `time / all_time`, both multiplied by `all_bars * all_time`.
         ranked.sort_by_key(|(_, [count, time])| Reverse((count * all_time).max(time * all_bars)));
         Self(
             ranked

@@ -96,6 +96,7 @@ struct Build {
     row: InvocationRow,
     actions_left: u64,
     miss_rate: f64,
+    /// The factor on the run times of its actions.
     run: f64,
     output_bytes: u64,
 }
@@ -151,6 +152,7 @@ impl Simulation {
 
     /// The rows of the builds that start in an hour since 1970.
     pub(crate) fn hour(&mut self, hour: i64) -> Vec<AnyRow> {
+        // Day 0 is a Thursday. The factors of five working days and two others have the mean 1.
         let weekday = if (hour / 24 + 3) % 7 < 5 { 1.28 } else { 0.3 };
         let share = weekday * f64::from(DAILY_LOAD[hour as usize % 24]) / 100.0;
         let count =

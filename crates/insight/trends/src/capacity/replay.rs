@@ -16,7 +16,7 @@ const LATE_ONE_IN: usize = 20;
 pub(super) struct Replay {
     /// Arrival and run time in milliseconds.
     actions: Vec<(u64, u64)>,
-    /// Each action stands for `2^halvings` actions, and each slot for as many slots.
+    /// Busy hours are sampled. Each action stands for `2^halvings` actions, and each slot for as many slots.
     halvings: u32,
 }
 

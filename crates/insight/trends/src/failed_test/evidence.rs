@@ -127,7 +127,8 @@ pub fn passed(rows: &[&TestRow]) -> Option<bool> {
 pub(super) fn flakes(db: &Connection, test: &FailedTest) -> Result<(RecentFlakes, Option<String>)> {
     let this = &test.build;
     let day = this.started.0.div_euclid(DAY_US);
-    // Several kinds of proof can cover one failure.
+    // Failures by build and by the kind of proof for equal inputs (`rollup::Same`). Several kinds can cover one
+    // failure, so the largest count is taken, not the sum.
     let mut by_build: HashMap<String, [u64; 3]> = HashMap::new();
     let mut same_inputs = None;
     // The build can end on the next day.

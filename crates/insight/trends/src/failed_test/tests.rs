@@ -289,6 +289,7 @@ async fn search_for_false_findings() {
 /// The findings for a failure of test 1 on a branch, after `prepare` has run other builds.
 async fn findings_after(prepare: impl FnOnce(&mut SimulatedTeam)) -> Vec<Finding> {
     let mut team = SimulatedTeam { attempts: 1, flakiness: [0.0; TESTS], ..SimulatedTeam::new(0) };
+    // Commit 0 breaks no test, commits 1 and 2 break test 1, and commit 3 breaks only test 2.
     team.main.extend([1, 1, 2].map(|broken| std::array::from_fn(|test| test == broken)));
     prepare(&mut team);
     team.now_us += 60 * MINUTE_US;

@@ -34,6 +34,7 @@ pub(super) fn causes(
 ) -> Result<Vec<Cause>> {
     let mut causes = Vec::new();
     let wall_us = evidence.per_build(evidence.wall_us.each_ref().map(Histogram::sum));
+    // In the order of `Waits::parts`.
     let phases = {
         use CauseKind::{Analysis, Client, Fetching, Queue, Running, Uploading};
         [Queue, Fetching, Running, Uploading, Analysis, Client]
@@ -62,6 +63,7 @@ pub(super) fn causes(
     Ok(causes)
 }
 
+/// The workers that became slow, if together they account for enough of the added work.
 fn workers(db: &Connection, window: &ComparedDays, all: &[Usage; 2]) -> Result<Vec<Cause>> {
     let slow_before = slow_workers(db, window[0].clone())?;
     let slowness = |worker: &SlowWorker| scaled(100, worker.work_us[1], worker.work_us[0]);
@@ -108,6 +110,7 @@ fn name_pool(db: &Connection, window: &ComparedDays, cause: Cause) -> Result<Cau
         worst.offer(added_ms, &name, || (name.clone(), sides.map(|side| side[1].mean())));
     })?;
     let (name, slots) = worst.into_vec().pop().unwrap_or_default();
+    // The pool has lost more than a tenth of its slots.
     if slots[1] > 0 && slots[1] * 10 < slots[0] * 9 {
         return Ok(CauseKind::Slots.with_measurement(&name, "Slots", Unit::Count, slots));
     }
@@ -149,6 +152,7 @@ fn busiest_target(
     evidence: &ComparedBuilds,
 ) -> Result<Option<Cause>> {
     let selected_us = evidence.per_build(evidence.usage.each_ref().map(|usage| usage.exec_us));
+    // The run time of the selected builds must have grown by more than a tenth.
     if growth(selected_us) * 10 <= selected_us[0] {
         return Ok(None);
     }
@@ -184,16 +188,19 @@ fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
         count: all[side].ran.saturating_sub(own[side].count),
         sum: all[side].exec_us.saturating_sub(own[side].sum),
     });
+    // The target's later value, had it grown by the same factor as the rest.
     let expected = |of: fn(Tally) -> u64| scaled(of(own[0]), of(rest[1]), of(rest[0]));
     let outgrows =
         |of: fn(Tally) -> u64| of(own[1]) >= scaled(expected(of), MIN_RELATIVE_GROWTH_PERCENT, 100);
     let expected_runs = expected(|runs| runs.count) as f64;
+    // The standard deviation of the difference, if the earlier and the later number of runs are Poisson counts.
     let noise = (expected_runs + expected_runs * expected_runs / own[0].count.max(1) as f64).sqrt();
     let runs_more =
         outgrows(|runs| runs.count) && own[1].count as f64 >= expected_runs + MIN_Z * noise;
     own[1].count >= MIN_TARGET_RUNS && (runs_more || outgrows(Tally::mean))
 }
 
+/// The reason for misses that grew most, if the miss rate rose enough to account for the slowdown.
 fn misses(evidence: &ComparedBuilds) -> Option<Cause> {
     let usage = evidence.usage.each_ref();
     let count = |of: &dyn Fn(&Usage) -> u64| at_equal_load(&evidence.usage, usage.map(of));

@@ -2,8 +2,8 @@
 //!
 //! All times are logarithms of build durations. `fit` gives each day a *level*, its time without noise. A *position*
 //! is an index among the days that had builds. A *kind* of build is a set of builds with the same repository,
-//! command and targets. Times are adjusted for the kind, so that a rise is *like for like* and not a change in the
-//! mix of kinds.
+//! command, targets and role (CI or local) that all failed or all did not. Times are adjusted for the kind, so that a
+//! rise is *like for like* and not a change in the mix of kinds.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -22,7 +22,7 @@ const MAX_SIDE_DAYS: usize = 7;
 const MIN_SIDE_DAYS: usize = 3;
 /// The days after a step are extended until they have so many builds.
 const ENOUGH_BUILDS: f64 = 200.0;
-/// The kinds of builds that one day tells apart.
+/// The kinds of builds that one day tells apart. Further ones share the kind 0.
 const MAX_KINDS_PER_DAY: usize = 512;
 /// The standard errors by which the days after a rise must be slower than those before it.
 const MIN_Z: f64 = 3.5;
@@ -216,6 +216,7 @@ impl FittedSeries {
             );
         }
         let mut lowest = 0;
+        // The largest rise so far: its size, and its first and last position.
         let mut best = (0.0, 0, 0);
         for (at, &level) in smooth.iter().enumerate() {
             if level <= smooth[lowest] + SAME_LEVEL {

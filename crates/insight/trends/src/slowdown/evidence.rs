@@ -111,6 +111,7 @@ impl ComparedBuilds {
         self.waits[side].add(build.waits());
         let usage = &build.cluster.usage;
         self.usage[side].merge(usage);
+        // The added ones keep the logarithm finite for a build without misses.
         self.miss_rates[side]
             .add(((usage.misses() + 1) as f64 / (usage.actions() + 1) as f64).ln());
         let (longest_us, target) = &build.cluster.longest.0;

@@ -1,4 +1,4 @@
-//! Reduces daily build times to a few constant or linear pieces, without noise and weekly seasonality. `detect`
+//! Reduces daily build times to a few constant or linear pieces, without noise and the weekly rhythm. `detect`
 //! looks for slowdowns in the result. All times are logarithms of build durations.
 //!
 //! The method is optimal partitioning: the pieces minimise the weighted squared error plus a penalty for each.
@@ -93,6 +93,7 @@ fn weekday(day: i64) -> usize {
 }
 
 /// How much neighbouring days differ beyond what their few builds explain. Steps are left out as outliers.
+/// `sampling` is the variance of each value that its number of builds explains.
 fn variance_between_days(values: &[f64], sampling: &[f64]) -> f64 {
     let pairs = || {
         (1..values.len())
@@ -106,6 +107,7 @@ fn variance_between_days(values: &[f64], sampling: &[f64]) -> f64 {
         excess += weight * (difference * difference - sampled);
         weights += weight;
     }
+    // A difference has the variance of two days.
     (excess / weights / 2.0).max(MIN_DAILY_NOISE.powi(2))
 }
 

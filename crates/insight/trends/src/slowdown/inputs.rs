@@ -19,7 +19,7 @@ const MIN_ADOPTION: f64 = 0.2;
 const MAX_SETTINGS: usize = 3;
 /// The part of a slowdown that may remain without the builds of the branch or user that it is attributed to.
 const MAX_REMAINING: f64 = 0.3;
-/// The part of a slowdown that a kind of build must account for.
+/// The part of a slowdown that a *workload*, the builds of one command and pattern, must account for.
 const MIN_WORKLOAD_SHARE: f64 = 0.25;
 
 /// Whether a split is about as good as another, or better.
@@ -27,7 +27,8 @@ pub(super) fn fits_as_well(fit: f64, other: f64, variance: f64) -> bool {
     fit >= (MIN_FIT * other).max(other - TIE_VARIANCES * variance)
 }
 
-/// If the cluster explains the slowdown, a setting that only shares its date is a coincidence.
+/// The settings that are causes. If the cluster explains the slowdown (`is_explained`), a setting that only shares
+/// its date is a coincidence, so it must fit clearly better than the date.
 pub(super) fn settings(evidence: &ComparedBuilds, is_explained: bool) -> Vec<Cause> {
     let [before, after] = evidence.adjusted;
     let Some(by_date) = separation(evidence.adjusted) else { return Vec::new() };
@@ -87,7 +88,7 @@ pub(super) fn branch_or_user(evidence: &ComparedBuilds) -> Option<Cause> {
     best.into_vec().pop()
 }
 
-/// The slow kind of build whose share grew most.
+/// The workload that added the most time by becoming more frequent.
 pub(super) fn workload(evidence: &ComparedBuilds) -> Option<Cause> {
     let least = MIN_WORKLOAD_SHARE * shift(evidence.overall);
     let mut best = TopN::new(1);

@@ -9,12 +9,13 @@ const PLAUSIBLE_ERROR: f64 = 7.0;
 /// A value, and the inverse of its variance.
 pub(super) type Sample = (f64, f64);
 
-/// The best division of samples into an earlier and a later level.
+/// A division of samples into an earlier and a later level.
 pub(super) struct Split {
     /// The position of the first later sample.
     pub(super) at: usize,
     /// The positions that fit about as well.
     pub(super) plausible: RangeInclusive<usize>,
+    /// The weighted means of the earlier and of the later samples.
     pub(super) levels: [f64; 2],
     /// The weighted squared error.
     pub(super) error: f64,

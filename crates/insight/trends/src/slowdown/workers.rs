@@ -33,6 +33,7 @@ pub(crate) fn slow_workers(db: &Connection, days: Range<i64>) -> Result<Vec<Slow
     WORKERS.by_name(db, days, |name, times| {
         let [expected, own] = compare(&times, &all);
         let actions = own.time.count;
+        // The mean difference of the logarithms of the times. `log_sum` is in thousandths.
         let shift = (own.log_sum as f64 - expected.log_sum as f64) / 1000.0 / actions as f64;
         if actions >= MIN_ACTIONS
             && own.time.sum >= scaled(expected.time.sum, SLOW_WORKER_PERCENT, 100)

@@ -63,6 +63,7 @@ pub(super) fn between(before: &Week, after: &Week) -> Vec<Movement> {
     let hit_rates = both(|week| week.hits as f64 / (week.hits + week.misses) as f64);
     let spent = both(|week| week.spending.cost.unwrap_or(week.spending.used.slot_us as f64));
     // The figure, its change, the least change that matters, and its variation among builds.
+    // For normal values, a median has 1.25 times the standard error of a mean, and a 95th percentile 2.1 times.
     let figures = [
         (Figure::Failed, shift(failed), MIN_SHARE_SHIFT, failed_spread),
         (
@@ -83,7 +84,8 @@ pub(super) fn between(before: &Week, after: &Week) -> Vec<Movement> {
     figures.into_iter().filter_map(moved).collect()
 }
 
-/// The standard deviation of the logarithms of the times, from their quartiles.
+/// The standard deviation of the logarithms of the times, from their quartiles. Those of a normal distribution are
+/// 1.35 standard deviations apart.
 fn log_spread(times: &Times) -> f64 {
     (times.p75_us.max(1) as f64 / times.p25_us.max(1) as f64).ln() / 1.35
 }

@@ -23,13 +23,14 @@ use crate::summary::Figure;
 use crate::{Dimension, Selection, capacity, cost, flaky, savings, summary, test_history, times};
 use scenario::{Episode, Scenario};
 
-/// The misses or false statements that a few histories can have by chance.
+/// The missed truths or false statements that a few histories can have by chance.
 const CHANCE: u64 = 2;
 
 #[test]
 fn reports_state_the_truth_and_nothing_else() {
     let number = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
     let count = number("BBB_HISTORIES").unwrap_or(bbb_skip::short_or_long(3, 100));
+    // The seed modulo 8 selects the kind of history. The first is kind 3: a slowdown that ends, then one that lasts.
     let first = number("BBB_SEED").unwrap_or(1).wrapping_mul(1_000_000) / 8 * 8 + 3;
     let mut score = Score::default();
     for seed in first..first + count {

@@ -85,6 +85,7 @@ async fn splits_the_wall_time_of_parallel_actions_across_midnight() {
     })
     .await;
     assert_eq!((report.total.builds, report.series[0].times.p50_us), (1, 110 * SECOND));
+    // Queue, fetch, run, upload, analysis, and the rest of 110 s. The two actions overlap fully, and count as one.
     assert_eq!(report.total.mean.parts().map(|us| us / SECOND), [10, 0, 30, 0, 5, 65]);
 }
 
@@ -291,12 +292,15 @@ async fn costs_of_groups_add_up_and_savings_follow_their_method() {
             .map(|it| (it.name.as_str(), it.spending.cost.unwrap()))
             .collect::<Vec<_>>()
     };
+    // Three slot hours cost 300, half a GiB of downloads 10, and 2000 writes 2. Two of the five slot hours are idle.
     assert_eq!((costs[0].total.cost, costs[0].recorded_days), (Some(312.0), 1));
     assert_eq!(costs[0].idle.cost, Some(200.0));
+    // The downloads are those of dev1's build. Each action has half of the writes, and by target half of the downloads.
     assert_eq!(groups(0), [("", 201.0), ("dev1", 111.0)]);
     assert_eq!(groups(1), [("//:y", 206.0), ("//:x", 106.0)]);
     assert_eq!(costs[2].series[1].spending.cost, Some(106.0));
     let saved: Vec<_> = saved.iter().map(|it| (it.kind, it.estimate.cost.unwrap())).collect();
+    // The pool's hour had no demand. All of the miss of `//:x` counts as avoidable, and a quarter of that of `//:y`.
     assert_eq!(saved, [("idle_slots", 500.0), ("environment", 100.0), ("dependencies", 50.0)]);
 }
 
@@ -311,6 +315,7 @@ async fn an_action_holds_its_slot_until_it_ends() {
         Ok([10, 30, 60].map(|wait| needed(wait).pools[0].load.slots_needed))
     })
     .await;
+    // Within these waits, a slot can start one, two or three of the twelve actions.
     assert_eq!(needed, [12, 6, 4]);
 }
 
@@ -333,6 +338,7 @@ async fn the_summary_separates_weeks_and_bounds_what_clients_report() {
         summary::weeks(db, TODAY, None)
     })
     .await;
+    // A build counts for at most seven days.
     assert_eq!((report.week.misses, report.week.times.total_us), (2, 7 * 86_400 * SECOND));
     assert_eq!(report.previous.times.total_us, 3 * SECOND);
 }

@@ -103,7 +103,7 @@ impl Scenario {
             _ => vec![step(MIX, late..end)],
         };
         let mut weekday_factors = [1.0; 7];
-        // Day 0 is a Thursday.
+        // Day 0 is a Thursday, so this gives slow Mondays, fast weekends, or neither.
         match random.random_range(0..3) {
             0 => weekday_factors[4] = 1.5,
             1 => weekday_factors[2..4].fill(0.65),
