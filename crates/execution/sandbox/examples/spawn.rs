@@ -115,6 +115,7 @@ struct Load {
     count: usize,
 }
 
+/// Times per run.
 struct Figures {
     p50: Duration,
     cpu: Duration,
@@ -173,7 +174,7 @@ async fn measure(
     load: Load,
 ) -> Result<Figures, Failure> {
     let Load { width, count } = load;
-    // Staged beforehand: the folders are not what is measured.
+    // Staged beforehand: the folders are not what is measured. The last 20 requests are a warm-up.
     let requests = (0..count + 20)
         .map(|number| stage(&folder.join(format!("{width}-{number}")), folder, staging, limits))
         .collect::<Result<Vec<_>, _>>()?;

@@ -21,7 +21,7 @@ pub enum Error {
     /// The launcher could not be started (again); the command did not run.
     #[error("the sandbox launcher failed to start")]
     Start(#[from] StartError),
-    /// The launcher or the action's init died; the command may have run, and is dead now.
+    /// The launcher or the action's init (the parent of its command) died; the command may have run, and is dead now.
     #[error("the sandbox's launcher or init process died while the command ran")]
     Lost,
     /// The kernel killed a process of the action, and not for the action's own limit. The outputs cannot be trusted.

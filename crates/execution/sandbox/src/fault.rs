@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 
-/// A step of setting a sandbox up; each system call of `sys` has its own.
+/// A step of setting a sandbox up, as an error message names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     BindFolder,

@@ -36,9 +36,9 @@ pub(crate) struct HiddenPaths {
 #[derive(Debug, Default)]
 pub(crate) struct HidingPlan {
     pub(crate) hidden_paths: HiddenPaths,
-    /// The hidden files that actions would see, now or once they exist, each with its locations.
+    /// The hidden files that actions would see, now or once they exist, each with its `locations`.
     secrets: Vec<(PathBuf, Vec<PathBuf>)>,
-    /// The folders of those locations.
+    /// The folders of `hidden_paths.files`. Actions see each as it was listed when the launcher started.
     listed: Vec<(PathBuf, Option<FileVersion>)>,
     /// Files below a mount of their own, which ends when they are replaced.
     mounted_over: Vec<(PathBuf, Option<FileVersion>)>,
@@ -47,6 +47,7 @@ pub(crate) struct HidingPlan {
 /// Identifies a file and its last change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FileVersion {
+    /// Device and inode number.
     inode: (u64, u64),
     changed: SystemTime,
 }
@@ -59,6 +60,7 @@ impl HidingPlan {
             .filter(|folder| !folder.is_symlink())
             .filter_map(|folder| Some((fs::canonicalize(folder).ok()?, folder)))
             .collect();
+        // The paths at which actions would see the real path `location`.
         let views = |location: &Path| -> Vec<PathBuf> {
             let view = |(real, folder): &(PathBuf, &PathBuf)| {
                 Some(folder.join(location.strip_prefix(real).ok()?))
@@ -74,6 +76,7 @@ impl HidingPlan {
                 _ => {
                     let found = locations(path);
                     let visible: Vec<_> = found.iter().flat_map(|at| views(at)).collect();
+                    // A file that does not exist yet is watched if its nearest existing ancestor is visible.
                     let nearest = path.ancestors().find_map(|it| fs::canonicalize(it).ok());
                     if !visible.is_empty() || nearest.is_some_and(|it| !views(&it).is_empty()) {
                         files.extend(visible);
@@ -128,6 +131,7 @@ fn versioned(path: &Path) -> (PathBuf, Option<FileVersion>) {
     (path.to_owned(), FileVersion::of(path))
 }
 
+/// Whether a folder that was listed at the version `then` must be listed again. `None` is an absent folder.
 fn needs_listing(then: Option<FileVersion>, now: Option<FileVersion>) -> bool {
     match then.zip(now) {
         Some((then, now)) if then.inode == now.inode => {

@@ -1,5 +1,7 @@
 //! The node's side of the sandbox: probes the machine at startup, validates requests and sends them
 //! to the launcher process. The worker calls it through [`Sandbox`].
+//!
+//! An *order* is a request as it is sent to the launcher, and a `Link` is the connection to one launcher.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -91,6 +93,7 @@ fn check(config: &Config) -> Result<(), StartError> {
 }
 
 impl Launched {
+    /// Starts a sandbox with or without `namespaces`. `notes` become the first of `Probe::notes`.
     async fn with(
         config: Config,
         namespaces: bool,
@@ -208,7 +211,7 @@ impl Launched {
         let frame = wire::to_frame(&Call::Run(Box::new(order(id, request, pipes.is_some()))))
             .map_err(|_| Error::Invalid("arguments, environment and paths are too long".into()))?;
         let link = self.link().await?;
-        // The launcher died after the check above. Nothing ran, and the next run restarts it.
+        // The launcher died after `link` checked it. Nothing ran, and the next run restarts it.
         let receiver = link.send(id, frame, pipes, guard).ok_or(StartError::Ended)?;
         Ok(Process::new(link, id, receiver))
     }
@@ -250,6 +253,7 @@ impl Sandbox for Launched {
 
 fn actor(features: &Features, namespaces: bool) -> Actor {
     match (namespaces, features.input_owner, features.user) {
+        // There is an input owner exactly if the node is root and its folders are id-mapped.
         (true, Some(_), user) => Actor::Unprivileged(user),
         (true, None, 0) => Actor::RootWithoutCapabilities,
         (_, _, user) => Actor::Node(user),
@@ -287,6 +291,7 @@ async fn start_link(
         }
         settings.hidden_paths = plan.hidden_paths.clone();
         let link = Link::start(config.launcher.as_deref(), &settings)?;
+        // The launcher mounts over these paths only if actions have uid 0 on the host.
         if link.features().user != 0 {
             plan.unwatch(launcher::root_only_paths());
         }

@@ -12,6 +12,8 @@
 //! points for exec roots. `init` is the first process of each action. It uses `mounts`, `network`
 //! and `seccomp` for isolation, `command` to start the program, `streams` for output and `process_tree` for
 //! termination.
+//!
+//! An *order* is the call to run one command. A *group* is a control group.
 
 mod affinity;
 mod calls;
@@ -108,6 +110,7 @@ pub(crate) struct SharedState {
     /// A pipe that closes when the launcher dies. An init that is just starting would miss the
     /// parent-death signal.
     alive: OwnedFd,
+    /// The write end of `alive`. Each init closes its copy, so that only the launcher holds it.
     alive_writer: Option<OwnedFd>,
 }
 
@@ -206,6 +209,7 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
     match outcome {
         Ok(()) => 0,
         Err(fault) => {
+            // The id 0 stands for the launcher itself.
             let report = match (init::failed(0, &fault), fault.step()) {
                 (Report::Failed { what, code, .. }, step @ (Step::Show | Step::Hide)) => {
                     Report::BadPath { is_required: step == Step::Show, what, code }
@@ -265,6 +269,7 @@ struct RunningAction {
     id: u64,
     group: Option<Group>,
     affinity: Option<Affinity>,
+    /// The mount point of its exec root.
     point: PathBuf,
 }
 
@@ -295,6 +300,7 @@ impl Launcher<'_> {
                 (!events[0].revents().is_empty(), !events[1].revents().is_empty())
             };
             if has_signals {
+                // Discard the pending signals: `reap` finds the exited inits itself.
                 while rustix::io::read(self.signals.as_fd(), &mut buffer[..])
                     .is_ok_and(|read| read > 0)
                 {}
@@ -318,6 +324,7 @@ impl Launcher<'_> {
             Call::Configure(_) => {}
             Call::Run(order) => self.launch(*order),
             Call::Cancel(id) => {
+                // A pid namespace ends with its init. Without one, the init must live to kill its descendants.
                 let signal =
                     if self.shared.template.is_some() { Signal::KILL } else { Signal::TERM };
                 for (pid, _) in self.running.iter().filter(|(_, running)| running.id == id) {
@@ -336,6 +343,7 @@ impl Launcher<'_> {
         let pid_max = (order.limits.processes.zip(self.shared.pid_limit))
             .and_then(|(processes, pid_limit)| pid_limit.highest(processes));
         if pid_max.is_some() {
+            // `pid_max` enforces the limit, so neither a group nor `RLIMIT_NPROC` has to.
             order.limits.processes = None;
         }
         let namespaces = match &self.shared.template {

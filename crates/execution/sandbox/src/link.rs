@@ -35,10 +35,12 @@ pub(crate) enum RunOutcome {
         what: String,
         code: i32,
     },
+    /// The init or the launcher ended without reporting a result.
     Lost,
 }
 
 struct PendingRun {
+    /// `None` once the outcome has been sent.
     outcome: Option<oneshot::Sender<RunOutcome>>,
     _guard: Option<Arc<dyn Any + Send + Sync>>,
 }
@@ -200,6 +202,7 @@ fn read(mut reports: PipeReader, pending: &Pending) {
         match report {
             Report::Ready(_) | Report::BadPath { .. } => {}
             Report::Failed { id, what, code } => {
+                // The entry, and so its guard, stays until `Gone`.
                 if let Some(run) = pending.get_mut(&id) {
                     run.notify(RunOutcome::Failed { what, code });
                 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 
 use crate::sys;
 
-/// The numbers of fields of `/proc/self/stat`, as in proc(5).
+/// The numbers of fields of `/proc/self/stat`, as in proc(5). The last two hold start addresses.
 const THREADS_FIELD: usize = 20;
 const ARGUMENTS_FIELD: usize = 48;
 const ENVIRONMENT_FIELD: usize = 50;
@@ -40,6 +40,7 @@ pub fn conceal_secrets(is_secret: impl Fn(&str, &str) -> bool, values: &[&str]) 
         if is_secret(&name.to_string_lossy(), &value.to_string_lossy()) {
             // If a name is repeated, its first value counts.
             if let Some(value) = std::env::var_os(name) {
+                // Copies it to the heap, out of the memory that `/proc` shows and that is overwritten below.
                 sys::set_variable(name, &value);
             }
             variable.fill(0);
@@ -57,7 +58,7 @@ fn mask(argument: &mut [u8], value: &[u8]) {
 }
 
 fn field(stat: &str, number: usize) -> io::Result<u64> {
-    // The second field is the program's name, which may contain anything.
+    // The second field is the program's name, which may contain anything. `rest` starts at the third.
     let rest = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
     let value = rest.split_whitespace().nth(number - 3).and_then(|text| text.parse().ok());
     value.filter(|value| *value > 0).ok_or_else(|| io::ErrorKind::Unsupported.into())

@@ -115,6 +115,7 @@ pub fn remove_directory(
 /// # Errors
 /// If something is left.
 pub fn clear(top: &OwnedFd, budget: &mut Budget) -> Result<(), Incomplete> {
+    // Counts the names tried for moved directories, and supplies the next one.
     let mut moved = 0;
     // Each pass moves directories that are too deep to the top, for the next pass.
     loop {

@@ -1,7 +1,6 @@
 //! The system calls that neither `std` nor `rustix` offers as safe functions.
 //!
-//! The only file with `unsafe`. Each block makes one system call, has one `SAFETY` comment and fails
-//! as one variant of [`Step`]. Policy belongs to the callers.
+//! The only file with `unsafe`. Each block has one `SAFETY` comment. Policy belongs to the callers.
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::io;
@@ -61,6 +60,7 @@ pub(crate) fn fork_borrowing<T>(
         (call.body)(call.argument)
     }
     let call = Call { argument, body };
+    // The stack grows down. It starts at least 64 bytes below the end, aligned to 16 as the ABI requires.
     let top = stack.as_mut_ptr_range().end;
     let top =
         top.wrapping_sub(top.align_offset(16).wrapping_add(16) % 16 + 64).map_addr(|a| a & !15);

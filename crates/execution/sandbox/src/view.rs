@@ -99,6 +99,7 @@ pub struct ViewError {
 
 /// A merged folder: its descriptors on all layers that have a part in it, uppermost first.
 struct Folder {
+    /// Each with its index in `View::layers`.
     parts: Vec<(usize, OwnedFd)>,
     /// The path relative to each layer's root.
     path: PathBuf,
@@ -183,14 +184,15 @@ impl View {
         }
     }
 
+    /// Resolves `path` from the root, one name at a time. `None` if it is absent or leaves the exec root.
     fn walk(&self, path: &Path) -> io::Result<Option<(ViewEntry, Resolved)>> {
-        let mut open = VecDeque::new();
-        if !push_front(&mut open, path, None) {
+        let mut remaining = VecDeque::new();
+        if !push_front(&mut remaining, path, None) {
             return Ok(None);
         }
         let mut links = 0;
         let mut folders = vec![self.root()?];
-        while let Some(name) = open.pop_front() {
+        while let Some(name) = remaining.pop_front() {
             let Some(folder) = folders.last() else { return Ok(None) };
             if name == ".." {
                 folders.pop();
@@ -199,10 +201,13 @@ impl View {
             match self.step(folder, &name)? {
                 None => return Ok(None),
                 Some((_, Resolved::Folder(folder))) => folders.push(folder),
-                Some((ViewEntry { kind: FileKind::Link(target), .. }, _)) if !open.is_empty() => {
+                Some((ViewEntry { kind: FileKind::Link(target), .. }, _))
+                    if !remaining.is_empty() =>
+                {
                     links += 1;
                     let target = Path::new(&target);
-                    if links > MAX_LINKS || !push_front(&mut open, target, Some(&self.mount_point))
+                    if links > MAX_LINKS
+                        || !push_front(&mut remaining, target, Some(&self.mount_point))
                     {
                         return Ok(None);
                     }
@@ -210,7 +215,7 @@ impl View {
                         folders.truncate(1);
                     }
                 }
-                Some(leaf) if open.is_empty() => return Ok(Some(leaf)),
+                Some(leaf) if remaining.is_empty() => return Ok(Some(leaf)),
                 Some(_) => return Ok(None),
             }
         }
@@ -294,11 +299,11 @@ fn entry(entry_stat: EntryStat, origin: Origin) -> ViewEntry {
     ViewEntry { kind, mode, size_bytes, modified, links, origin }
 }
 
-/// Prepends the components of `path` to `open`. Returns false if the path starts outside the exec
+/// Prepends the components of `path` to `remaining`. Returns false if the path starts outside the exec
 /// root.
 ///
 /// An absolute path is accepted only as a symlink target below `mount_point`.
-fn push_front(open: &mut VecDeque<OsString>, path: &Path, mount_point: Option<&Path>) -> bool {
+fn push_front(remaining: &mut VecDeque<OsString>, path: &Path, mount_point: Option<&Path>) -> bool {
     let relative = match (path.is_absolute(), mount_point) {
         (false, _) => path,
         (true, Some(mount_point)) => match path.strip_prefix(mount_point) {
@@ -309,8 +314,8 @@ fn push_front(open: &mut VecDeque<OsString>, path: &Path, mount_point: Option<&P
     };
     for part in relative.components().rev() {
         match part {
-            Component::Normal(name) => open.push_front(name.to_owned()),
-            Component::ParentDir => open.push_front("..".into()),
+            Component::Normal(name) => remaining.push_front(name.to_owned()),
+            Component::ParentDir => remaining.push_front("..".into()),
             Component::CurDir | Component::RootDir | Component::Prefix(_) => {}
         }
     }

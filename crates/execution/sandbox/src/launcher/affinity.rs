@@ -58,6 +58,7 @@ mod tests {
     #[test]
     fn chooses_the_least_reserved_cpus() {
         let mut running = Vec::new();
+        // Earlier choices stay reserved. Before the last step, CPUs 2, 3, 6 and 7 have 750, 750, 1000 and 400.
         let steps: [(u32, &[usize]); 5] =
             [(1500, &[2, 3]), (1000, &[6]), (200, &[7]), (200, &[7]), (u32::MAX, &[7, 2, 3, 6])];
         for (thousandths, expected) in steps {

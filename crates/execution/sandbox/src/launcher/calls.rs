@@ -1,5 +1,5 @@
 //! The launcher's end of the socket from the node: buffers bytes until a [`Call`] is complete, and queues the [`Pipes`]
-//! that arrive with them.
+//! that arrive with them. An *order* is the call to run one command.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSliceMut};

@@ -23,10 +23,12 @@ pub(super) enum ControlFile {
     Memory,
     Swap,
     Peak,
+    /// Has the counters of out-of-memory events.
     Events,
     Processes,
     Cpu,
     Kill,
+    /// Has the number of removed groups that the kernel has not freed yet.
     Dying,
 }
 

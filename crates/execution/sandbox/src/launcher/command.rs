@@ -1,4 +1,4 @@
-//! Starts an action's command with `execve(2)`. Called by `init`.
+//! Starts an action's command with `execve(2)`. Called by the *init*, the action's first process.
 //!
 //! The init prepares arguments and environment. The child shares the init's memory (no page table
 //! is copied), changes only its own process state, and executes the program.
@@ -44,9 +44,11 @@ const NOT_RUN: i32 = 126;
 pub(crate) struct Command {
     /// The paths to try, in order. A `PATH` search gives several.
     candidates: Vec<CString>,
+    /// The program as the first argument names it, for error messages.
     name: OsString,
     arguments: Strings,
     environment: Strings,
+    /// The working directory.
     folder: PathBuf,
     stdin: OwnedFd,
     stdout: OwnedFd,
@@ -160,6 +162,7 @@ impl Command {
             match error.raw_os_error() {
                 Some(libc::ENOENT | libc::ENOTDIR) => {}
                 Some(libc::EACCES) => denied = Some(error),
+                // Faults of the machine, which must not become the action's exit code.
                 Some(errno @ (libc::EIO | libc::ENOMEM | libc::ENFILE | libc::ETXTBSY)) => {
                     self.setup_errno.store(errno, Ordering::Relaxed);
                     sys::exit(NOT_RUN);
@@ -240,7 +243,8 @@ impl Command {
             limit(Resource::Data, self.policy.limits.memory_bytes)?;
         }
         rustix::thread::set_no_new_privs(true).during(Step::ChangeIdentity)?;
-        if self.policy.filter.is_some() {
+        let has_namespaces = self.policy.filter.is_some();
+        if has_namespaces {
             if let Some(count) =
                 self.policy.limits.processes.filter(|_| !self.policy.controllers.processes)
             {

@@ -3,6 +3,8 @@
 //! A v2 group has either processes or child groups. If the node's group is delegated to it (see
 //! [`GroupParents::find`]), the node moves into a leaf group, and the groups of actions are created beside
 //! that leaf.
+//!
+//! A *base* is the folder that holds one launcher's groups in one hierarchy.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -29,6 +31,7 @@ const MAX_REMOVAL_ATTEMPTS: u32 = 100;
 
 /// The folders under which groups are made, one for each hierarchy.
 pub(super) struct GroupParents {
+    /// Each base, with the control files to open in its groups.
     folders: Vec<(PathBuf, Vec<(ControlFile, &'static str)>)>,
     pub(super) is_v2: bool,
 }
@@ -36,14 +39,14 @@ pub(super) struct GroupParents {
 impl GroupParents {
     /// Finds where this process may make groups, and makes a folder for them there.
     pub(super) fn find() -> Option<Self> {
-        let own = fs::read_to_string("/proc/self/cgroup").ok()?;
-        GroupParents::find_v2(&own).or_else(|| GroupParents::find_v1(&own))
+        let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
+        GroupParents::find_v2(&membership).or_else(|| GroupParents::find_v1(&membership))
     }
 
     /// Creates the v2 base below this process's group, or beside it.
-    fn find_v2(own: &str) -> Option<Self> {
+    fn find_v2(membership: &str) -> Option<Self> {
         let top = Path::new(CGROUP_ROOT);
-        let own = cgroupfs::v2_group(own)?;
+        let own = cgroupfs::v2_group(membership)?;
         // `move_to_leaf` moves the group's processes into `LEAF`.
         if is_root(&own) || (is_delegated(&own, top) && move_to_leaf(&own).is_ok()) {
             return GroupParents::below(&own);
@@ -80,11 +83,11 @@ impl GroupParents {
     }
 
     /// Creates a v1 base below this process's group in each hierarchy.
-    fn find_v1(own: &str) -> Option<Self> {
+    fn find_v1(membership: &str) -> Option<Self> {
         let name = name();
         let mut folders = Vec::new();
         for (controller, files) in V1_FILES {
-            let Some(group) = cgroupfs::v1_group(own, controller) else { continue };
+            let Some(group) = cgroupfs::v1_group(membership, controller) else { continue };
             let base = group.join(&name);
             // The directory already exists if two controllers share a hierarchy.
             if fs::create_dir(&base).is_ok() || base.is_dir() {

@@ -151,6 +151,7 @@ impl Groups {
     }
 
     fn create(&mut self) -> Result<Group, Fault> {
+        // `GroupParents::serve` describes the requests. The helper numbers groups in the same order as `next`.
         rustix::net::send(&self.group_helper, b"+", SendFlags::NOSIGNAL).during(Step::Group)?;
         let (purposes, files) =
             receive(&self.group_helper, RecvFlags::empty()).during(Step::Group)?;
@@ -224,6 +225,7 @@ impl Group {
         let processes =
             limits.processes.map_or_else(|| "max".to_owned(), |count| count.to_string());
         self.write(ControlFile::Processes, &processes)?;
+        // The kernel accepts no quota below 1000 microseconds.
         let quota = or_none(
             limits.cpu_thousandths.map(|share| (u64::from(share) * PERIOD_US / 1000).max(1000)),
         );
@@ -232,7 +234,7 @@ impl Group {
         Ok(())
     }
 
-    /// Moves this single-threaded process, and its future children, into the group.
+    /// Moves this single-threaded process, and its future children, into the group. The pid 0 means the writer.
     pub(crate) fn enter(&self) -> Result<(), Fault> {
         let limits = self.limits.unwrap_or_default();
         if limits.processes.is_some() {
@@ -295,6 +297,7 @@ impl Group {
         self.read(ControlFile::Dying, "nr_dying_descendants ").unwrap_or(0)
     }
 
+    /// Writes `text` to a control file. Succeeds without effect if the group has no such file.
     fn write(&self, wanted: ControlFile, text: &str) -> Result<(), Fault> {
         for (_, file) in self.files.iter().filter(|(purpose, _)| *purpose == wanted) {
             let mut file = file;

@@ -47,8 +47,8 @@ pub(super) fn mount(base: &Path, hidden_paths: &HiddenPaths) -> Result<(), Fault
     Ok(())
 }
 
-/// Makes `folder` appear empty. If this user cannot reach it, does so with the ancestor that is closed, whose mode
-/// could change later.
+/// Makes `folder` appear empty. If this user cannot reach it, does so with the ancestor that it cannot enter,
+/// whose mode could change later.
 fn empty(folder: &Path) -> io::Result<()> {
     for path in folder.ancestors() {
         match rustix::fs::stat(path) {

@@ -122,7 +122,8 @@ fn map_folders(folders: &[PathBuf]) -> Result<Vec<Folder>, Fault> {
     folders.iter().map(map).collect()
 }
 
-/// Creates a user namespace with `map` for uids and gids, using a short-lived child.
+/// Creates a user namespace with `map` for uids and gids, using a short-lived child. Each line of `map` has an id
+/// inside, the id outside, and a count.
 fn user_namespace(map: &str, step: Step) -> Result<OwnedFd, Fault> {
     let (ready_reader, ready_writer) = std::io::pipe().during(step)?;
     let (done_reader, done_writer) = std::io::pipe().during(step)?;

@@ -4,6 +4,9 @@
 //! With namespaces it is pid 1 of the action's pid namespace, so the kernel kills all other
 //! processes when it dies. Without namespaces it is a subreaper and kills its descendants until
 //! none is left.
+//!
+//! An *order* is the call to run one command. The *template* is the root file system that all actions share, and exists
+//! only with namespaces.
 
 use std::io::{PipeWriter, Write};
 use std::os::fd::OwnedFd;
@@ -55,6 +58,7 @@ pub(crate) fn run(
     let report = match prepare(order, shared, resources) {
         Ok(prepared) => match supervise(prepared, shared) {
             Ok(Some(ending)) => Report::Ended { id, ending: Box::new(ending) },
+            // The run was cancelled. The launcher reports `Gone` when it reaps this init.
             Ok(None) => sys::exit(0),
             Err(fault) => failed(id, &fault),
         },
@@ -90,6 +94,7 @@ struct Prepared {
 fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<Prepared, Fault> {
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .during(Step::ChangeIdentity)?;
+    // Without a pid namespace, the init must live to kill its descendants.
     let death = if shared.template.is_some() { Signal::KILL } else { Signal::TERM };
     rustix::process::set_parent_process_death_signal(Some(death)).during(Step::DeathSignal)?;
     shared.check_launcher()?;
@@ -136,6 +141,7 @@ fn open_streams(
 
 /// The settings of a command that depend on whether it has namespaces.
 struct Isolated {
+    /// The exec root, as the command sees it.
     folder: PathBuf,
     filter: Option<Vec<libc::sock_filter>>,
     network: Option<OwnedFd>,
@@ -176,6 +182,7 @@ fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>,
         tree.signal(Signal::TERM);
         // A stopped process handles SIGTERM only after it is continued.
         tree.signal(Signal::CONT);
+        // Wait for all processes, not only the main one.
         waited = tree.wait(&mut streams, Instant::now().checked_add(prepared.grace), |_| false);
     }
     let wall = start.elapsed();
@@ -218,6 +225,7 @@ fn measure(group: Option<&Group>) -> Ending {
     Ending {
         user: time(usage.ru_utime),
         system: time(usage.ru_stime),
+        // The kernel counts in KiB.
         max_rss_bytes: number(usage.ru_maxrss) * 1024,
         peak_memory_bytes: group.and_then(Group::peak_bytes),
         // The kernel counts in units of 512 bytes.

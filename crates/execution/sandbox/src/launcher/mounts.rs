@@ -25,7 +25,8 @@ const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
 /// The temporary mount point of an exec root that will become `/`.
 const TEMPORARY_MOUNT_POINT: &str = "/build";
 
-/// Creates the mounts for `order` in the current mount namespace. Returns whether `/sys` is the sandbox's.
+/// Creates the mounts for `order` in the current mount namespace. Returns whether `/sys` is the sandbox's
+/// rather than part of the exec root.
 pub(crate) fn add(
     order: &Order,
     template: &Template,
@@ -40,6 +41,7 @@ pub(crate) fn add(
         mount_exec_root(&order.root, template, point)?;
         has_sys = prepare_as_root(root, order.uncovered)?;
     }
+    // `uncovered` names the directories that hold inputs or outputs, and so must not be mounted over.
     if !(is_at_root && order.uncovered.tmp) {
         let tmp = root.join("tmp");
         rustix::mount::mount_bind(template.locate(&order.temporary)?, &tmp)
@@ -63,8 +65,8 @@ pub(crate) fn add(
             fault
         }
     })?;
-    if let Some(id) = pid_max {
-        pid_limit::set_pid_max(id, &root.join("proc"))?;
+    if let Some(pid_max) = pid_max {
+        pid_limit::set_pid_max(pid_max, &root.join("proc"))?;
     }
     if template.is_host_root {
         protect_proc(&root.join("proc"))?;
@@ -187,6 +189,7 @@ const MAX_NAME_LEN: usize = 255;
 /// outside the directories that the sandbox reserves.
 pub fn is_mount_point(point: &Path) -> bool {
     let mut parts = point.components();
+    // `.folders` is `template::FOLDERS`.
     let reserved = ["proc", "dev", "sys", ".folders"].map(OsStr::new);
     let is_name = |part: Component<'_>| match part {
         Component::Normal(name) => name.len() <= MAX_NAME_LEN && !name.as_bytes().contains(&0),

@@ -122,6 +122,7 @@ fn configure() {
 /// The rtnetlink(7) message that adds `address` to the loopback interface.
 fn new_address(family: i32, address: &[u8], prefix_bits: u8) -> Vec<u8> {
     const LOOPBACK_INDEX: u32 = 1;
+    // The sizes of nlmsghdr, ifaddrmsg and rtattr.
     const HEADERS_BYTES: usize = 16 + 8 + 4;
     let flags = (libc::NLM_F_REQUEST | libc::NLM_F_CREATE) as u16;
     let parts: [&[u8]; 9] = [

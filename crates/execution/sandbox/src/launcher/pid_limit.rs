@@ -40,8 +40,8 @@ impl PidLimit {
 }
 
 /// Sets `pid_max` of the current pid namespace, through the procfs mounted at `proc`.
-pub(crate) fn set_pid_max(id: u32, proc: &Path) -> Result<(), Fault> {
-    std::fs::write(proc.join("sys/kernel/pid_max"), id.to_string()).during(Step::Processes)
+pub(crate) fn set_pid_max(pid_max: u32, proc: &Path) -> Result<(), Fault> {
+    std::fs::write(proc.join("sys/kernel/pid_max"), pid_max.to_string()).during(Step::Processes)
 }
 
 /// Whether this release of the kernel has a `pid_max` for each namespace.

@@ -1,4 +1,5 @@
-//! Signals, reaps and waits for the descendants of an init. Used by `init` and the launcher.
+//! Signals, reaps and waits for the descendants of an init, an action's first process. Used by `init` and the
+//! launcher.
 
 use std::fs;
 use std::os::fd::OwnedFd;

@@ -55,6 +55,7 @@ pub(crate) fn filter() -> Vec<sock_filter> {
     }
     // The call numbers of any other ABI are unknown.
     program.push(return_value(SECCOMP_RET_KILL_PROCESS));
+    // This list starts at `end`. The values of `Verdict` are offsets into it, and must change with it.
     program.extend([
         return_value(SECCOMP_RET_ALLOW),
         refuse(libc::EPERM),
@@ -115,6 +116,7 @@ fn search(program: &mut Vec<sock_filter>, segments: &[Segment], end: usize) {
     }
     let (below, above) = segments.split_at(segments.len() / 2);
     let next = program.len() + 1;
+    // A single segment is a jump to its verdict; several are a jump to their own search, at `index`.
     let distance = |part: &[Segment], index: usize| match part {
         [only] => (end + only.verdict as usize - next) as u8,
         _ => (index - next) as u8,
@@ -134,6 +136,7 @@ fn load(offset: u32) -> sock_filter {
     statement(BPF_LD | BPF_W | BPF_ABS, offset)
 }
 
+/// Compares the loaded value with `k`, then skips `yes` instructions if `test` holds, and `no` otherwise.
 fn jump(test: u32, k: u32, yes: u8, no: u8) -> sock_filter {
     sock_filter { code: (BPF_JMP | test | BPF_K) as u16, jt: yes, jf: no, k }
 }

@@ -137,6 +137,7 @@ impl Template {
     pub(crate) fn locate(&self, path: &Path) -> Result<PathBuf, Fault> {
         let outside =
             || Fault::new(Step::PathOutside, io::ErrorKind::NotFound.into()).about(path.display());
+        // If the node's folders are nested, the innermost one is used.
         let (index, rest) = self
             .folders
             .iter()
@@ -160,9 +161,11 @@ impl Template {
 struct Sources {
     system: Vec<(PathBuf, System)>,
     folders: Vec<Folder>,
+    /// One for each of `folders`. `None` for a `Folder::Mapped`, which is already open.
     opened_folders: Vec<Option<OwnedFd>>,
 }
 
+/// A system folder as the host has it. A `Link` holds its target.
 enum System {
     Link(PathBuf),
     Folder(OwnedFd),
@@ -221,6 +224,7 @@ fn populate_root(
     let _ = symlink("/tmp", base.join("var/tmp"));
     populate_dev(&base.join("dev"))?;
     mount_accounts(base)?;
+    // The kernel lets an init mount its own `/proc` only while the mount namespace has one.
     let proc = base.join("proc");
     rustix::mount::mount_bind_recursive("/proc", &proc).during(Step::MountProc)?;
     if is_host_root {
@@ -328,6 +332,7 @@ fn cover_secrets(base: &Path) -> Result<(), Fault> {
         let path = inside(base, Path::new(secret));
         match fs::metadata(&path) {
             Ok(found) if found.is_dir() => {
+                // The new root's `run` serves as a cover: it holds nothing that actions may not see.
                 rustix::mount::mount_bind(base.join("run"), &path).during(Step::SystemFolder)?;
                 set_attributes(&path, false, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
             }

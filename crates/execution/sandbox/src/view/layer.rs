@@ -101,6 +101,7 @@ pub(super) fn is_opaque(folder: &OwnedFd) -> io::Result<bool> {
     )
 }
 
+/// Whether `get` finds the overlay attribute `name` with the one-byte value `wanted`; `None` accepts any short value.
 fn has_attribute(
     get: impl Fn(&str, &mut [u8]) -> rustix::io::Result<usize>,
     name: &str,

@@ -208,6 +208,7 @@ async fn mount_point_count_is_bounded() {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
         let mut seen = String::new();
+        // Each mount point has 1,001 directories, and the launcher removes unused ones at 1,024.
         for number in 0.. {
             let (staged, request) =
                 at(format!("/q{number}{}", "/x".repeat(1000)), "ls -d /q* /stays");

@@ -45,6 +45,7 @@ async fn a_high_bound_on_processes_holds_too() {
         request.limits.processes = Some(1200);
         let finished = rig.run(&staged, request).await;
         let made: u32 = finished.stdout.parse().unwrap();
+        // A limit of 1,000 or more may be off by a few hundred.
         assert!((1000..1600).contains(&made), "{made} of 3000 {}", finished.stderr);
         assert_eq!(rig.script("echo fine").await.stdout, "fine\n");
     }
@@ -100,6 +101,7 @@ async fn open_files_are_limited() {
         let staged = rig.stage();
         let mut request = staged.script(&rig.sandbox, "ulimit -n; ulimit -c");
         request.limits.open_files = Some(77);
+        // The limit on core files is one byte, which `ulimit` shows as 0 blocks.
         assert_eq!(rig.run(&staged, request).await.stdout, "77\n0\n");
     }
 }

@@ -60,6 +60,7 @@ async fn enforced_limits_are_visible_as_in_a_container() {
             |number: u64| finished.stdout.split_whitespace().any(|it| it == number.to_string());
         assert_eq!(shows(memory_bytes), enforced.memory == Enforced::Action, "{finished:?}");
         assert_eq!(
+            // The quota in microseconds, for a period of 100 ms.
             shows(u64::from(thousandths) * 100),
             enforced.cpu == Enforced::Action,
             "{finished:?}"
@@ -107,6 +108,7 @@ async fn shared_memory_has_the_requested_size_up_to_the_memory_limit() {
         request.limits.memory_bytes = memory;
         rig.run(&staged, request).await.stdout.trim().parse::<u64>().unwrap()
     };
+    // The default of `Config::new`.
     assert_eq!(size(None, None).await, 64 << 20);
     assert_eq!(size(Some(1 << 30), None).await, 1 << 30);
     assert_eq!(size(Some(1 << 30), Some(100 << 20)).await, 100 << 20);

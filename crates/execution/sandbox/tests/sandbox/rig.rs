@@ -104,7 +104,7 @@ impl Rig {
         Rig { sandbox, folder, next: AtomicU32::new(0) }
     }
 
-    /// One rig for each mode that works here.
+    /// One rig with namespaces, and one without.
     pub(crate) async fn all() -> [Self; 2] {
         [Rig::new(Mode::Namespaces).await, Rig::new(Mode::None).await]
     }
@@ -186,7 +186,7 @@ pub(crate) fn is_running(marker: &str) -> bool {
     })
 }
 
-/// A unique `sleep` argument that identifies a test's processes.
+/// A unique `sleep` argument that identifies a test's processes. Each use needs its own `number`.
 pub(crate) fn marker(number: u32) -> String {
     format!("98{}{number:03}", std::process::id())
 }

@@ -45,7 +45,8 @@ fn isolation_holds_without_id_mapped_mounts() {
     );
 }
 
-/// Runs a script as root of new user, mount and pid namespaces, with `setgroups` denied.
+/// Runs a script as root of new user, mount and pid namespaces, with `setgroups` denied. In the script, `$0` is
+/// this test binary and `$1` is `test`.
 pub(crate) fn run_as_root_of_a_container(script: &str, test: &str) {
     let folder = tempfile::tempdir().unwrap();
     bbb_skip::rerun(
