@@ -144,6 +144,7 @@ enum CpuOf {
 fn cpu(of: CpuOf) -> anyhow::Result<f64> {
     let stat = fs::read_to_string("/proc/self/stat")?;
     let (_, fields) = stat.rsplit_once(')').context("/proc/self/stat is odd")?;
+    // `fields` starts at field 3. utime and stime are fields 14 and 15, cutime and cstime 16 and 17.
     let skipped = match of {
         CpuOf::Own => 11,
         CpuOf::Children => 13,

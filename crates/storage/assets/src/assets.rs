@@ -1,6 +1,9 @@
 //! The entry point for the Remote Asset gRPC services: looks up, fetches and pushes assets.
 //!
 //! A fetch tries its URIs in order. A record is served only while all its content is in the CAS.
+//!
+//! A *record* maps a URI and qualifiers to content. An *origin* is the server that a URL names; the type `Origin`
+//! instead says whether a record was pushed or fetched.
 
 use std::{fmt, io, sync::Arc, time::SystemTime};
 
@@ -171,6 +174,7 @@ impl AssetsState {
         for (index, stored) in known.into_iter().enumerate() {
             let record = stored.and_then(|r| Record::decode(fetch.kind, fetch.function, &r));
             let Some(record) = record else { continue };
+            // Client headers without a checksum make a fetch private, so only a pushed record serves it.
             let may_be_served = record.origin == Origin::Pushed || fetch.qualifiers.may_be_shared();
             match standing(&record, fetch, now) {
                 _ if !may_be_served => {}
@@ -190,6 +194,7 @@ impl AssetsState {
         now: SystemTime,
     ) -> Result<Found, FetchError> {
         let mut failures = UriFailures::default();
+        // `None` if every URI has failed.
         let tried = async {
             for (index, uri) in fetch.uris.iter().enumerate() {
                 let known = stale.iter().find(|(of, _)| *of == index).map(|(_, record)| record);
@@ -211,6 +216,7 @@ impl AssetsState {
             Ok(Some(ended)) => return ended,
             Ok(None) => {}
             Err(_) => {
+                // Each earlier URI has added one failure, so this is the URI that was being tried.
                 let index = failures.count().min(fetch.uris.len() - 1);
                 let what = format!(
                     "{}: timed out after {:?}",
@@ -223,6 +229,7 @@ impl AssetsState {
         Err(failures.into_error())
     }
 
+    /// Fetches the URI at `index` and records the result. `known` is its stale record, if it has one.
     async fn fetch_one(
         &self,
         fetch: &Fetch,

@@ -190,6 +190,7 @@ struct TreeSink {
 
 #[derive(Default)]
 struct DirectoryContents {
+    /// Each file's digest, and whether it is executable.
     files: BTreeMap<FileName, (Digest, bool)>,
     folders: BTreeMap<FileName, DirectoryContents>,
     symlinks: BTreeMap<FileName, String>,
@@ -413,6 +414,7 @@ mod tests {
 
     #[tokio::test]
     async fn store_failure_stops_unpacking() {
+        // The store fails after 20 writes. The cases: small files, large files, and duplicates after the failure.
         for (file_bytes, differ) in
             [(0, u64::MAX), (2 * SMALL_FILE_BYTES as u64, u64::MAX), (0, 30)]
         {

@@ -86,6 +86,7 @@ enum AttemptOutcome {
 struct Download<'a> {
     origins: &'a Origins,
     request: &'a DownloadRequest<'a>,
+    /// The bytes received so far, in a scratch file.
     intake: Intake,
     /// Set if the partial download can be resumed.
     resume: Option<Resume>,
@@ -104,6 +105,7 @@ impl Download<'_> {
         let is_resuming = self.resume.is_some() && self.intake.size_bytes() > 0;
         let (location, mut response) = self.follow(is_resuming).await?;
         let resume = resume(&location, &response);
+        // The length of the whole content, if this response is only its remainder.
         let total_bytes = match response.status() {
             StatusCode::OK => {
                 self.intake.reset().await?;

@@ -155,6 +155,7 @@ fn is_public(address: IpAddr) -> bool {
             if let Some([high, low]) = inner {
                 return is_public(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)).into());
             }
+            // Within 2000::/3, the global unicast range.
             a & 0xe000 == 0x2000
                 && !SPECIAL_V6
                     .iter()

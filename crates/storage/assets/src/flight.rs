@@ -27,6 +27,7 @@ const MAX_UNANSWERED: usize = 4 * MAX_IN_FLIGHT;
 
 /// This node's in-flight fetches.
 pub(crate) struct InFlightFetches<T> {
+    /// The newest unfinished fetch of each key, even if it still waits for a permit.
     running: Arc<Mutex<HashMap<Digest, InFlightFetch<T>>>>,
     /// The fetch that each request waited for, until the request is answered or the fetch's deadline passes.
     unanswered: Mutex<HashMap<RequestId, InFlightFetch<T>>>,
@@ -68,7 +69,8 @@ impl<T: Clone + Send + Sync + 'static> InFlightFetches<T> {
     /// Returns the outcome of the fetch named `key`. A retry gets that of the fetch that its earlier attempt waited
     /// for. Other requests join a running fetch that satisfies `oldest`, or else call `start`.
     ///
-    /// If a joined fetch runs out of time before `deadline`, another one is started.
+    /// `oldest` is the request's `oldest_content_accepted`. If a joined fetch runs out of time before `deadline`,
+    /// another one is started.
     pub(crate) async fn join<F>(
         &self,
         key: Digest,

@@ -21,9 +21,9 @@ pub(crate) fn fresh_until(headers: &HeaderMap, now: SystemTime) -> Option<System
         value.and_then(|value| value.trim_matches('"').parse::<u32>().ok())
     };
     let text = |name| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or(""));
-    let age = seconds("s-maxage").or_else(|| seconds("max-age"));
-    let lifetime = match age {
-        Some(age) => Duration::from_secs(age.into()),
+    let max_age = seconds("s-maxage").or_else(|| seconds("max-age"));
+    let lifetime = match max_age {
+        Some(max_age) => Duration::from_secs(max_age.into()),
         None => {
             // Measure against the origin's clock. An invalid `Expires` means already stale.
             let expires = httpdate::parse_http_date(text(header::EXPIRES)?);

@@ -93,14 +93,16 @@ fn stall_timeout(retry_deadline: Instant) -> (String, String) {
     ("http.lowSpeedTime".to_owned(), seconds.to_string())
 }
 
-/// Fetches a revision into the local repository.
+/// Fetches a revision into the local repository. Only a server with git's protocol version 2 (`is_v2`) is asked for
+/// single commits.
 fn fetch_revision(git: &Git, remote: &Remote, revision: &Revision) -> Result<(), GitError> {
     let Revision::Commit { hash, branch } = revision else {
         return git_fetch(git, &remote.arguments(revision), revision);
     };
     if let Some(branch) = branch.as_deref().filter(|_| remote.is_v2()) {
-        // The commit is the branch tip, which has just been fetched.
-        if fetch_branch(git, remote, hash, branch)? {
+        let is_tip = fetch_branch(git, remote, hash, branch)?;
+        // The tip has just been fetched.
+        if is_tip {
             return Ok(());
         }
     }
@@ -120,6 +122,7 @@ fn fetch_revision(git: &Git, remote: &Remote, revision: &Revision) -> Result<(),
 fn fetch_branch(git: &Git, remote: &Remote, hash: &str, branch: &str) -> Result<bool, GitError> {
     let tip = Revision::Branch(branch.to_owned());
     git_fetch(git, &remote.arguments(&tip), &tip)?;
+    // That fetch has depth 1, so only the tip itself passes.
     if is_ancestor(git, hash, tip.name())? {
         return Ok(true);
     }
@@ -139,6 +142,7 @@ fn git_fetch(git: &Git, arguments: &[String], revision: &Revision) -> Result<(),
 
 /// Whether `hash` is `other` or one of its ancestors. False for an unknown commit.
 fn is_ancestor(git: &Git, hash: &str, other: &str) -> Result<bool, GitError> {
+    // For "no", git exits with 1 and prints nothing. `Git::finish` then gives the exit status in place of stderr.
     let is_not_ancestor =
         |stderr: &str| stderr == "exit status: 1" || stderr.contains("Not a valid ");
     match git.run("merge-base", &["--is-ancestor", hash, other]) {

@@ -55,6 +55,7 @@ pub(crate) enum Route {
 pub struct Origins {
     policy: Arc<FetchPolicy>,
     resolver: Resolver,
+    /// An error if the CA certificates could not be loaded.
     tls: Result<Arc<ClientConfig>, Arc<rustls::Error>>,
     proxies: Arc<Proxies>,
     timeouts: Timeouts,

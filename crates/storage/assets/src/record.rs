@@ -85,6 +85,7 @@ impl Record {
             metadata.last_modified.clone_from(&validators.last_modified);
             metadata.fresh_until_ms = validators.fresh_until.map(to_ms);
         }
+        // The content is stored as the first reference of its kind.
         let mut blobs = self.blobs.clone();
         let mut directories = self.directories.clone();
         match self.kind {

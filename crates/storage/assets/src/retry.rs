@@ -161,6 +161,7 @@ mod tests {
 
     #[test]
     fn parses_retry_after_as_seconds_or_date() {
+        // Mon, 12 Jan 1970 13:46:40 GMT.
         let now = UNIX_EPOCH + Duration::from_secs(1_000_000);
         for (after, expected) in [
             ("7", Some(7)),

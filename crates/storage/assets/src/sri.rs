@@ -36,6 +36,7 @@ impl Integrity {
     /// If a hash is malformed, or none uses a supported function. An unverifiable checksum must not
     /// disable verification.
     pub fn parse(field: &str, text: &str) -> Result<Self, Invalid> {
+        // The strongest function so far, as its index in `FUNCTIONS`, and its hashes.
         let mut found: Option<(usize, Vec<Box<[u8]>>)> = None;
         for (number, part) in text.split_ascii_whitespace().enumerate() {
             if number == MAX_HASHES {
@@ -48,6 +49,7 @@ impl Integrity {
             let Some(rank) = FUNCTIONS.iter().position(|(known, _)| *known == name) else {
                 continue;
             };
+            // Options may follow a `?`, and are ignored.
             let encoded = rest.split('?').next().unwrap_or_default();
             let hash = STANDARD.decode(encoded).ok();
             let hash = hash.filter(|hash| hash.len() == FUNCTIONS[rank].1.hash_len());

@@ -83,7 +83,7 @@ pub(super) enum GitError {
     /// The repository exceeds this many bytes.
     #[error("the repository has more than the {0} bytes allowed")]
     TooLarge(u64),
-    /// Any other failure: the subcommand and its stderr.
+    /// Any other failure: the subcommand and its stderr, or its exit status if that is empty.
     #[error("git {0} fails: {1}")]
     Exited(&'static str, String),
     /// A local I/O error.

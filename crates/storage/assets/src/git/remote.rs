@@ -213,6 +213,7 @@ fn login_of(login: &HeaderValue) -> Option<String> {
 
 /// Whether this looks like a dumb HTTP server's ref list: empty, or starting with a hash and a tab.
 fn is_list_of_refs(start: &[u8]) -> bool {
-    let hash = start.iter().position(|byte| !byte.is_ascii_hexdigit()).unwrap_or(start.len());
-    start.is_empty() || (matches!(hash, 40 | 64) && start.get(hash) == Some(&b'\t'))
+    // SHA-1 has 40 hex digits, and SHA-256 has 64.
+    let hash_len = start.iter().position(|byte| !byte.is_ascii_hexdigit()).unwrap_or(start.len());
+    start.is_empty() || (matches!(hash_len, 40 | 64) && start.get(hash_len) == Some(&b'\t'))
 }

@@ -45,6 +45,7 @@ impl Proxies {
             Some(Proxy::parse(value.trim()).map_err(|what| format!("{name} {what}")))
         };
         let no_proxy = find("NO_PROXY").map(|(value, _)| value).unwrap_or_default();
+        // The matcher only applies `NO_PROXY`, so its proxy is a placeholder.
         let proxied_hosts = Matcher::builder().all("http://any").no(no_proxy).build();
         Self {
             http: setting("HTTP_PROXY"),
@@ -71,6 +72,7 @@ impl Proxies {
         let Ok(target) = url[..Position::BeforePath].parse::<Uri>() else {
             return Some(Err(invalid("the URL has an invalid host")));
         };
+        // Returns `None` for a host that `NO_PROXY` lists.
         self.proxied_hosts.as_ref()?.intercept(&target)?;
         Some(setting.clone().map_err(|what| invalid(&what)))
     }

@@ -67,6 +67,7 @@ impl Format {
                 Box::new(BufReader::new(decoder))
             }
             Self::Xz => {
+                // `true` allows concatenated streams.
                 Box::new(BufReader::new(XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB)))
             }
         })

@@ -55,7 +55,9 @@ enum Unresolved {
     Escapes,
     /// The link leads nowhere, which is harmless.
     Loops,
+    /// `MAX_NESTED_LINKS` is exceeded.
     TooNested,
+    /// The tree's budget of path segments is used up.
     TooLong,
 }
 

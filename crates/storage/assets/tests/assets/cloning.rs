@@ -1,4 +1,6 @@
 //! Tests of fetching directories from git repositories on a loopback server.
+//!
+//! `Rig::counts` returns the numbers of blobs, records and scratch files.
 
 mod environment;
 mod hostile;
@@ -57,6 +59,7 @@ async fn tree(rig: &Rig, root: Digest) -> Vec<String> {
     lines
 }
 
+/// The trees of the commits `Repository::first` and `Repository::second`, as `tree` lists them.
 const FIRST: [&str; 2] = [r##"run* = "#!/bin/sh\n""##, r#"src/a = "first\n""#];
 const SECOND: [&str; 6] = [
     r##".gitattributes = "* text eol=crlf\nsecret export-ignore\nid export-subst ident\n""##,

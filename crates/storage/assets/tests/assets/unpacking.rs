@@ -1,4 +1,6 @@
 //! Tests of fetching archives and unpacking them into the CAS.
+//!
+//! `Rig::counts` returns the numbers of blobs, records and scratch files.
 
 use std::{fmt::Write as _, time::SystemTime};
 
@@ -69,7 +71,8 @@ async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (FetchStatus, 
     }
 }
 
-/// Lists a stored tree, one entry per line, and asserts that every directory is sorted.
+/// Lists a stored tree, one entry per line, and asserts that every directory is sorted. A line `PATH/.` follows the
+/// files and symlinks of each directory. Content of more than 9 bytes is shown as its length.
 async fn tree(rig: &Rig, root: Digest) -> String {
     let mut lines = String::new();
     let mut left = vec![(String::new(), root)];
@@ -173,6 +176,7 @@ async fn bad_archives_fail_and_leave_no_record() {
         ("/evil", FetchStatus::Aborted, "the entry \"../evil\" has a path with '..'"),
         ("/cut", FetchStatus::Aborted, "within the entry \"big\": it is truncated"),
         ("/page", FetchStatus::Aborted, "is not a supported archive"),
+        // The rig's `LIMIT_BYTES`.
         ("/full", FetchStatus::Exhausted, "more than 4194304 bytes"),
     ] {
         let (failed, what) = failure(&rig, &server.url(path), &[]).await;

@@ -1,4 +1,7 @@
 //! One header of a tar archive (POSIX.1-2017, pax, "ustar Interchange Format"; the GNU tar manual, "Basic Tar Format").
+//!
+//! The fields that are read, by byte offset: name 0..100, mode 100..108, size 124..136, checksum 148..156, type flag
+//! 156, link target 157..257, magic 257..263, prefix 345..500.
 
 pub(crate) const BLOCK_BYTES: usize = 512;
 
@@ -19,6 +22,7 @@ pub(super) enum TypeFlag {
     File,
     Directory,
     Symlink,
+    /// A hard link.
     Link,
     /// GNU long path of the next entry.
     Path,

@@ -202,9 +202,11 @@ fn rejects_unsupported_entry_types() {
 #[test]
 fn reports_corruption() {
     let mut archive = tar(&[file("a", b"x"), file("b", b"y")]);
+    // The header of "b" follows two blocks of 512 bytes.
     archive[1024] ^= 1;
     assert!(refused(&archive).contains("after the entry \"a\""), "{}", refused(&archive));
     let mut archive = gzip(&tar(&[file("a", b"x")]));
+    // A byte of gzip's CRC-32.
     let last = archive.len() - 6;
     archive[last] ^= 1;
     assert!(refused(&archive).contains("damaged"), "{}", refused(&archive));
@@ -311,6 +313,7 @@ proptest! {
         for (at, byte) in changes {
             archive[at] = byte;
         }
+        // The offsets of the four headers.
         for at in [0, 1024, 2048, 2560] {
             if right_sums {
                 sum(&mut archive[at..]);

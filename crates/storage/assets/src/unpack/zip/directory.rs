@@ -1,4 +1,7 @@
 //! Reads a zip archive's central directory and checks it against the local headers.
+//!
+//! Byte offsets are those of PKWARE's APPNOTE.TXT, section 4.3. The *end record* closes the archive and locates the
+//! central directory. In zip64, a *locator* before it points to a second end record with 64-bit fields.
 
 use std::io::{BufReader, Read};
 
@@ -60,7 +63,9 @@ pub(super) enum Method {
 /// A central directory entry, not yet checked against its local header.
 struct CentralHeader {
     entry: ZipEntry,
+    /// The number of the compression method, which the local header must repeat.
     method: u16,
+    /// Where the local header starts.
     header_offset: u64,
 }
 
@@ -78,36 +83,36 @@ pub(super) fn read<A: Archive>(
     archive_bytes: u64,
     layout: &Layout<'_>,
 ) -> Result<Vec<ZipEntry>, UnpackError> {
-    let end = find_end(archive, archive_bytes)?;
-    if end.entries > layout.max_entries() as u64 {
+    let location = find_end(archive, archive_bytes)?;
+    if location.entries > layout.max_entries() as u64 {
         return Err(UnpackError::LimitExceeded(format!("{} entries", layout.max_entries())));
     }
-    if end.bytes > MAX_DIRECTORY_BYTES {
+    if location.bytes > MAX_DIRECTORY_BYTES {
         return Err(UnpackError::LimitExceeded(format!(
             "{MAX_DIRECTORY_BYTES} bytes of central directory"
         )));
     }
-    seek(archive, end.at)?;
-    let mut directory = ArchiveReader(&mut *archive).take(end.bytes);
+    seek(archive, location.at)?;
+    let mut directory = ArchiveReader(&mut *archive).take(location.bytes);
     let mut entries = Vec::new();
-    for _ in 0..end.entries {
+    for _ in 0..location.entries {
         entries.push(CentralHeader::read(&mut directory, layout)?);
     }
     if directory.limit() > 0 {
         return Err(UnpackError::damaged("its central directory has data after the last entry"));
     }
     entries.sort_by_key(|central| central.header_offset);
-    let mut from = 0;
+    let mut previous_end = 0;
     for CentralHeader { entry, method, header_offset } in &mut entries {
-        if *header_offset < from {
+        if *header_offset < previous_end {
             return Err(bad_entry(&entry.name, "overlaps another one"));
         }
-        if *header_offset >= end.at {
+        if *header_offset >= location.at {
             return Err(bad_entry(&entry.name, "has an offset outside the archive's data"));
         }
         entry.data_offset = check_header(archive, *header_offset, *method, &entry.name)?;
-        from = entry.data_offset.saturating_add(entry.compressed_bytes);
-        if from > end.at {
+        previous_end = entry.data_offset.saturating_add(entry.compressed_bytes);
+        if previous_end > location.at {
             return Err(bad_entry(&entry.name, "extends into the central directory"));
         }
     }
@@ -195,6 +200,7 @@ impl CentralHeader {
         Self::parse(&fixed, name, extra)?.ok_or_else(broken)
     }
 
+    /// `None` if a field is missing, such as a zip64 value that the header announces.
     fn parse(fixed: &Fields<'_>, name: Vec<u8>, extra: &[u8]) -> Result<Option<Self>, UnpackError> {
         let mut zip64 = Zip64Values::of(extra);
         let read = (|| {
@@ -245,9 +251,11 @@ impl CentralHeader {
 
 /// An entry's type, from its trailing slash and its Unix mode, if any.
 fn kind_of(fixed: &Fields<'_>, name: &[u8]) -> Result<EntryKind, UnpackError> {
+    // Byte 5 names the creator system. The mode is the upper half of the external attributes.
     let has_mode = fixed.0.get(5).is_some_and(|system| MODE_SYSTEMS.contains(system));
     let mode = if has_mode { fixed.u32(38).unwrap_or(0) >> 16 } else { 0 };
     let is_directory = name.ends_with(b"/");
+    // The file type as in `stat(2)`: 0o100_000 is a regular file, and 0 means that none is given.
     match mode & 0o170_000 {
         0 | 0o100_000 if is_directory => Ok(EntryKind::Directory),
         0o040_000 => Ok(EntryKind::Directory),
@@ -273,6 +281,7 @@ fn check_header<A: Archive>(
     let extra_bytes = fixed.u16(28).unwrap_or(0);
     let mut local_name = vec![0; usize::from(name_bytes)];
     source.read_exact(&mut local_name).map_err(UnpackError::from_reader)?;
+    // A local header has its flags at offset 6, and its method at 8.
     if !fixed.starts_with(b"PK\x03\x04") || local_name != name || fixed.u16(8) != Some(method) {
         return Err(bad_entry(name, "has a local header that differs from the central directory"));
     }

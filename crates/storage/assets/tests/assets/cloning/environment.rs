@@ -100,6 +100,7 @@ async fn tls_terminator(server: &Server, name: &str) -> (u16, String) {
 /// A proxy that tunnels authenticated clients to a loopback port.
 async fn proxy(port: u16) -> Server {
     Server::new(move |mut stream, request| async move {
+        // "me:p/w" in base64. The test server lowercases headers.
         if request.header("proxy-authorization") != Some("basic bwu6cc93") {
             return send(&mut stream, &with_headers("407 Login", &[], b"")).await;
         }

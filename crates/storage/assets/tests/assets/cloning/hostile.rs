@@ -1,4 +1,6 @@
 //! Tests with malicious git servers and repositories.
+//!
+//! `Rig::counts` returns the numbers of blobs, records and scratch files.
 
 use bbb_assets::FetchStatus;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
@@ -114,6 +116,7 @@ async fn endless_responses_hit_the_size_limit() {
         let rig = Rig::new(LOOPBACK);
         let (failed, what) = failure(&rig, &server.url("/it.git"), &BRANCH).await;
         assert_eq!(failed, FetchStatus::Exhausted, "{what}");
+        // The rig's `LIMIT_BYTES`.
         assert!(what.contains("more than the 4194304 bytes"), "{what}");
         wait_for_cleanup(&rig).await;
     }

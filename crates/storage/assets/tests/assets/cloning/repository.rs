@@ -10,7 +10,7 @@ use tokio::{io::AsyncReadExt as _, net::TcpStream, task};
 
 use crate::rig::{ReceivedRequest, Server, redirect, send, with_headers};
 
-/// A repository with two commits on `main` and one on `other`.
+/// A repository with two commits on `main` and one on `other/branch`, which starts from the first.
 pub(super) struct Repository {
     folder: tempfile::TempDir,
     pub(super) first: String,

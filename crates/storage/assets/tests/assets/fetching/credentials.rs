@@ -1,4 +1,6 @@
 //! Tests of client credentials.
+//!
+//! `Rig::counts` returns the numbers of blobs, records and scratch files.
 
 use bbb_assets::FetchStatus;
 
@@ -11,6 +13,7 @@ use crate::{
 async fn authenticated_content_is_shared_only_with_a_checksum() {
     let server = Server::new(|mut stream, request| async move {
         let response = match request.header("authorization") {
+            // "me:pw" in base64. The test server lowercases headers.
             Some("basic bwu6chc=") => ok(b"mine"),
             _ => with_headers("401 Unauthorized", &[], b"no"),
         };

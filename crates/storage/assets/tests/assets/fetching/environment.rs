@@ -116,6 +116,7 @@ async fn uses_proxies_from_the_environment() {
         .requests()
         .into_iter()
         .map(|request| {
+            // "me:pw" in base64. The test server lowercases headers.
             assert_eq!(request.header("proxy-authorization"), Some("basic bwu6chc="));
             request.path
         })

@@ -1,4 +1,6 @@
 //! Tests with malformed and malicious HTTP responses.
+//!
+//! A URL gets four attempts if its failure is transient.
 
 use bbb_assets::FetchStatus;
 use futures::future::join_all;
@@ -202,6 +204,7 @@ async fn rejects_oversized_responses() {
         );
         rig.assert_store_empties().await;
     }
+    // One header more than a response may have.
     let many = "x: y\r\n".repeat(201);
     let server = Server::always(format!("HTTP/1.1 200 OK\r\n{many}\r\n")).await;
     assert_eq!(rig.failure(&[&server.url("/")], &[]).await.0, FetchStatus::Aborted);

@@ -14,6 +14,7 @@ use crate::{
 /// HTTP requests itself.
 async fn proxy(port: u16) -> Server {
     Server::new(move |mut stream, request| async move {
+        // "me:pw" in base64. The test server lowercases headers.
         if request.header("proxy-authorization") != Some("basic bwu6chc=") {
             return send(&mut stream, &with_headers("407 Login", &[], b"")).await;
         }
@@ -120,6 +121,7 @@ async fn proxy_errors_name_the_proxy() {
         rig.assert_store_empties().await;
     }
     let attempts = [&closed, &login, &busy, &disconnecting].map(|proxy| proxy.requests().len());
+    // A refusal is final. A transient failure gets four attempts.
     assert_eq!(attempts, [1, 1, 4, 4]);
     // The same applies to plain HTTP requests.
     let address = login.address.to_string();

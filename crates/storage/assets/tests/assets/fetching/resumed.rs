@@ -1,4 +1,6 @@
 //! Tests of interrupted downloads.
+//!
+//! `Rig::counts` returns the numbers of blobs, records and scratch files.
 
 use std::sync::{
     Arc,

@@ -1,4 +1,6 @@
 //! Tests of retries and of fallback between URLs.
+//!
+//! `Rig::counts` returns the numbers of blobs, records and scratch files.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
