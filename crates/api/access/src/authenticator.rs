@@ -24,7 +24,7 @@ pub struct Authenticator {
     protects_pages: bool,
 }
 
-/// A configured header, and the key of the tokens that its value buys.
+/// A configured header, and the key that signs the tokens of those who know its value.
 struct Secret {
     id: KnownHeader,
     header: RequiredHeader,
@@ -79,7 +79,9 @@ impl Authenticator {
 
     /// The token of a new session, if a person has typed a valid value: alone, as `name=value` or as `name: value`.
     pub fn sign_in(&self, typed: &str, expires: u64) -> Option<String> {
+        // A value may itself contain `=` or `:`, so the whole text is tried too.
         let after_name = typed.split_once(['=', ':']).map_or(typed, |(_, value)| value);
+        // Keys are compared instead of values, because that takes constant time.
         let typed = [typed, after_name].map(|text| TokenKey::derive(text.trim().as_bytes()));
         let secret = self.page_secrets().iter().find(|secret| typed.contains(&secret.key))?;
         Some(secret.key.issue(Grant::Session, expires))
@@ -94,6 +96,7 @@ impl Authenticator {
         Some(secret.key.issue(Grant::Build(build), expires))
     }
 
+    /// The secrets that count on the pages: none if the pages need no sign-in.
     fn page_secrets(&self) -> &[Secret] {
         if self.protects_pages { &self.secrets } else { &[] }
     }

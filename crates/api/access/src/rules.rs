@@ -115,6 +115,7 @@ mod tests {
 
     #[test]
     fn the_api_and_the_pages_are_opened_by_separate_flags() {
+        // The roles of one sender: on the API, and on the pages.
         let roles = |rules: AccessRules, value| {
             let authenticator = Authenticator::new(&rules);
             [authenticator.client(&key(value), None), authenticator.visitor(&key(value), 0)]

@@ -54,6 +54,7 @@ mod tests {
         let token = key.issue(Grant::Build("one"), 100);
         assert!(key.accepts(&token, Grant::Build("one"), 99));
         assert!(!key.accepts(&token, Grant::Build("one"), 100));
+        // A digit in front changes the expiry time, with which a token begins.
         assert!(!key.accepts(&format!("9{token}"), Grant::Build("one"), 99));
         assert!(!key.accepts(&token, Grant::Build("two"), 99));
         assert!(!key.accepts(&token, Grant::Session, 99));

@@ -74,7 +74,7 @@ struct Target {
 }
 
 impl ServerArgs {
-    /// Takes the server from a subcommand's first argument, which is the older form of `--server`.
+    /// Takes the server from a subcommand's first argument, which is an alternative to `--server`.
     pub(crate) fn or_positional(self, server: Option<String>) -> anyhow::Result<Self> {
         let Some(server) = server else { return Ok(self) };
         anyhow::ensure!(
@@ -142,6 +142,7 @@ impl ServerArgs {
         let plain_port = if self.is_positional { 80 } else { DEFAULT_PORT };
         let address =
             format!("{host}:{}", uri.port_u16().unwrap_or(if is_tls { 443 } else { plain_port }));
+        // The scheme is `http` also with TLS, because `connect_tls` does the handshake instead of tonic.
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(RESPONSE_TIMEOUT);

@@ -23,6 +23,7 @@ pub struct Args {
 /// # Errors
 /// If the node cannot be reached or refuses.
 pub(crate) async fn run(Args { first, second, server }: Args) -> anyhow::Result<String> {
+    // The arguments are `[URL] [BEFORE]`, so a single one can be either.
     let (url, before) = match (first, second) {
         (Some(only), None) if server.is_given() || is_cutoff(&only) => (None, Some(only)),
         both => both,
@@ -37,7 +38,7 @@ pub(crate) async fn run(Args { first, second, server }: Args) -> anyhow::Result<
     }
 }
 
-/// Distinguishes a cutoff from the address of a node.
+/// Distinguishes a cutoff from the address of a node. `@` begins a time in Unix seconds.
 fn is_cutoff(word: &str) -> bool {
     let starts_with_year = word
         .split_once('-')

@@ -42,6 +42,7 @@ pub(crate) async fn run(
     Args { first, second, server }: Args,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
+    // The arguments are `[URL] NAME`.
     let (url, name) = match second {
         Some(name) => (Some(first), name),
         None => (None, first),
@@ -56,6 +57,7 @@ pub(crate) async fn run(
             Err(ReadError::Output(error)) => return Err(error).context("cannot print the log"),
             Err(ReadError::Status(status)) => status,
         };
+        // A read that made progress starts a new count.
         failures = if offset > before { 1 } else { failures + 1 };
         if status.code() != Code::Unavailable || failures > MAX_FAILURES {
             anyhow::bail!("{name}: {}", status.message());

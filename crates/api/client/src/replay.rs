@@ -183,6 +183,7 @@ async fn download_file(cas: &dyn Cas, node: &FileNode, path: &Path) -> anyhow::R
     Ok(node.properties.mtime.map_or(Ok(()), |mtime| file.set_modified(mtime))?)
 }
 
+/// `replay-HASH`, or else the first of `replay-HASH-2`, `replay-HASH-3`, … that does not exist.
 fn unused_folder(action: Digest) -> PathBuf {
     let first = format!("replay-{}", &action.hex().as_str()[..8]);
     let mut names =
@@ -191,6 +192,7 @@ fn unused_folder(action: Digest) -> PathBuf {
     unused.as_ref().unwrap_or(&first).into()
 }
 
+/// Makes the folder if needed, and returns its absolute path. Fails if it has entries.
 fn empty_folder(path: &Path) -> anyhow::Result<PathBuf> {
     fs::create_dir_all(path)?;
     anyhow::ensure!(fs::read_dir(path)?.next().is_none(), "the folder is not empty");

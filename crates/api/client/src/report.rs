@@ -29,6 +29,7 @@ pub struct Args {
 pub(crate) async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
     let id = bbb_rows::build_id_in(&build);
     anyhow::ensure!(!id.is_empty(), "the id of the build is empty");
+    // Form encoding gives `=ID`, with `+` for a space. A path needs the id alone, with `%20`.
     let encoded = serde_urlencoded::to_string([("", id)])?;
     let path = format!("/i/{}.md", encoded[1..].replace('+', "%20"));
     let connection = server.connect().await?;
@@ -38,6 +39,7 @@ pub(crate) async fn run(Args { build, wait, server }: Args) -> anyhow::Result<St
         let (status, text) = connection.get(&path).await?;
         let failure = match status {
             StatusCode::OK => return Ok(text),
+            // The report so far; more events or rows may arrive.
             StatusCode::ACCEPTED => {
                 partial = Some(text);
                 String::new()

@@ -40,7 +40,7 @@ pub(crate) async fn run(Args { json, check, server }: Args) -> anyhow::Result<St
     } else if json {
         !is_ok(&text)?
     } else {
-        // Every release has this page.
+        // The text for people is not parsed. Nodes of every release serve `/cluster` as JSON.
         !is_ok(&connection.text(Method::GET, "/cluster").await?)?
     };
     Ok(StatusPage { text, fails_check })

@@ -16,7 +16,7 @@ const MAX_DETAILS_CHARS: usize = 600;
 #[derive(Default)]
 pub(crate) struct ActionFailure<'a> {
     pub(crate) mnemonic: &'a str,
-    /// The gRPC status of its execution in this cluster.
+    /// The gRPC status of its execution in this cluster; 0 if that is OK or not known.
     pub(crate) status: u64,
     /// The exit code of its command.
     pub(crate) exit_code: Option<i64>,

@@ -54,7 +54,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.get("/i", page);
 }
 
-/// The filter that the parameters of a history address describe.
+/// The filter that the parameters of an address of this list describe.
 pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
     let text = |name| url.get(name).map(str::to_owned);
     let day = |name| url.get(name).map(|text| start_of_day(name, text)).transpose();
@@ -82,6 +82,7 @@ async fn page(visit: Visit) -> Answer {
     let index = &visit.site.index;
     let mut filter = filter(&visit.url)?;
     if let Some(name) = filter.target.as_ref().filter(|target| !target.contains([':', '/'])) {
+        // A bare name stands for a label if exactly one label ends in it.
         let mut labels = index.labels_matching(name).await?.named;
         filter.target = labels.pop_first().filter(|_| labels.is_empty()).or(filter.target);
     }

@@ -98,6 +98,7 @@ pub(crate) fn draw(visit: &Visit, conclusions: &[Conclusion]) -> Markup {
 
 /// Whether `url` is another page, which the reader may open.
 fn is_openable_other_page(visit: &Visit, url: &Url) -> bool {
+    // A share link opens the pages below the build's address, except comparisons.
     let page = url.path().strip_prefix(urls::build(visit.param("id")).path());
     let is_shared = page.is_some_and(|page| page.starts_with('/') && !page.starts_with("/vs"));
     *url != visit.url && (is_shared || !visit.is_guest())

@@ -172,7 +172,7 @@ pub(crate) fn without_cut_line(tail: &[u8]) -> &[u8] {
     &tail[end.map_or(0, |end| end + 1)..]
 }
 
-/// The start of the last exception in the chain that follows the first of `lines`.
+/// The first lines of the last `Caused by:` exception in the first indented stack trace of `lines`; empty if none.
 fn root_cause(screen: &Screen, lines: Range<usize>) -> Range<usize> {
     let is_cause = |text: &str| text.starts_with("Caused by: ");
     let texts = lines.filter_map(|index| Some((index, screen.line(index)?.text())));

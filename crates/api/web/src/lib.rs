@@ -2,6 +2,9 @@
 //!
 //! A handler takes a `Visit`, gathers a view that can be serialized, and passes it to
 //! `Visit::answer` with the function that draws it. So HTML and JSON always have the same content.
+//!
+//! A *row* is a fact that the cluster recorded about a build, test, action or node. Pages read rows from the *index*,
+//! this node's SQLite copy of them.
 
 mod access;
 mod action;

@@ -17,6 +17,7 @@ use crate::urls;
 
 /// How many unfinished actions are searched for one. Running actions come first.
 pub(crate) const MAX_SEARCHED: usize = 5000;
+/// How long a page waits for the scheduler, or for other data that it can do without.
 pub(crate) const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// Running actions, then queued ones; nothing if the scheduler does not answer.

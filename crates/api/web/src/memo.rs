@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 
-/// A build may load one row for this many bytes of the cache, within the next two bounds.
+/// A build may load one action row for this many bytes of the memos' memory, within the next two bounds.
 const CACHE_BYTES_PER_ROW: u64 = 32;
 /// Enough for 100,000 misses, each of which has a row for its lookup and one for its run.
 const MIN_ROW_LIMIT: u64 = 200_000;
@@ -33,9 +33,9 @@ pub struct BuildMemos {
     pub(crate) timelines: Memo<Timeline>,
     pub(crate) logs: Memo<Screen>,
     pub(crate) test_findings: Memo<Vec<bbb_trends::failed_test::Finding>>,
-    /// The sums of runs that share their invocation id.
+    /// The action totals of each build that shares its invocation id with others.
     pub(crate) totals: Memo<bbb_row_index::ActionTotals>,
-    /// Has one entry.
+    /// The values that the filters of the list of builds suggest. Has one entry.
     pub(crate) filter_values: Memo<bbb_row_index::FilterValues>,
     /// The most action rows of one build that are loaded.
     pub(crate) max_rows: u64,
@@ -99,6 +99,7 @@ impl<V> Memo<V> {
         if let Some(value) = self.find(key, version) {
             return Ok(value);
         }
+        // Another request may compute the value during this wait, so it is looked up again.
         let _permit = self.computing.acquire().await.map_err(Error::unavailable)?;
         if let Some(value) = self.find(key, version) {
             return Ok(value);
@@ -118,6 +119,7 @@ impl<V> Memo<V> {
     fn find(&self, key: &str, version: Version) -> Option<Arc<V>> {
         let mut entries = lock(&self.entries);
         let position = entries.iter().position(|entry| entry.key == key)?;
+        // Moves the entry to the front.
         entries.make_contiguous()[..=position].rotate_right(1);
         let entry = entries.front()?;
         let recent = version.growing && Instant::now() < entry.reusable_until;
@@ -148,6 +150,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 mod tests {
     use super::*;
 
+    /// Asks for version `number` of `key`. Computing it takes 100 ms and gives `new`, which is also its size.
     async fn get(memo: &Memo<usize>, key: &str, number: u64, growing: bool, new: usize) -> usize {
         let compute = async {
             tokio::time::advance(Duration::from_millis(100)).await;
@@ -161,6 +164,7 @@ mod tests {
         let memo = Memo::new(100, |size| *size);
         assert_eq!(get(&memo, "a", 1, true, 1).await, 1);
         assert_eq!(get(&memo, "a", 2, true, 2).await, 1);
+        // Computing took 100 ms, so the value is reused for `REUSE_FACTOR` times that.
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(get(&memo, "a", 2, true, 2).await, 2);
         assert_eq!(get(&memo, "a", 3, false, 3).await, 3);

@@ -79,6 +79,7 @@ struct Server {
     site: Arc<Site>,
     routes: Routes,
     permits: Semaphore,
+    /// For the sign-in and cluster pages, which must load while other pages hold all `permits`.
     essential_permits: Semaphore,
 }
 
@@ -121,12 +122,14 @@ impl Server {
         let access = &self.site.access;
         let sign_in_header = self.site.gate.authenticator().sign_in_header_name();
         if sign_in_header.is_none() && !access.allows_host(&visit.host) {
+            // The error page then shows no navigation, notices or node name.
             visit.reader = Reader::Guest;
             return Err(forbidden("Unknown host name"));
         }
         if !method.is_safe() && !access.allows_origin(&visit.headers, &visit.host) {
             return Err(forbidden("The form came from another site"));
         }
+        // The header's name, if the pages need a sign-in and the request has neither that header nor a session.
         let missing_header = sign_in_header.filter(|_| visit.is_guest());
         let Some((route, params)) = self.routes.find(method, visit.url.path()) else {
             return match missing_header {

@@ -10,10 +10,10 @@ use percent_encoding::percent_decode_str;
 
 use crate::visit::{Answer, Visit};
 
-/// Who may use a route of a protected node.
+/// Who may use a route when the pages need a sign-in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
-    /// Whoever may use the API.
+    /// Whoever sends a valid header or has signed in.
     Members,
     /// Also whoever has a share link for the build `{id}`.
     Guests,

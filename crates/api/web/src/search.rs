@@ -26,7 +26,7 @@ const MAX_INSTANCES: usize = 8;
 /// Shorter text would match the beginning of many ids and commits by chance.
 pub(crate) const MIN_PREFIX_BYTES: usize = 4;
 
-/// The filters of the history that a text is tried with.
+/// The filters of the list of builds that a text is tried with, and the title of each match.
 const BUILD_FILTERS: [(&str, &str); 9] = [
     ("id", "Builds with this id"),
     ("commit", "Builds of this commit"),
@@ -137,6 +137,7 @@ async fn builds(site: &Site, text: &str) -> Result<Vec<SearchMatch>> {
         }
         let url = urls::history().with(name, text);
         let Ok(filter) = build_list::filter(&url) else { continue };
+        // Two builds are enough to tell one match from several.
         match site.index.builds(&filter, None, 2).await?.builds.as_slice() {
             [] => {}
             [only] if name == "id" => matches.push(one(&only.row.invocation)),

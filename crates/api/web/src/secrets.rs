@@ -31,6 +31,7 @@ impl Secrets {
     }
 
     fn and_of_variables<'a>(self, variables: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+        // `Redaction::text` returns `Some` only if it masks something, so this asks whether the name marks a secret.
         let is_secret = |(name, _): &(&str, &str)| self.0.text(&format!("{name}=value")).is_some();
         let mut rules = Redaction::clone(&self.0);
         rules.secrets.extend(variables.filter(is_secret).map(|(_, value)| value.to_owned()));
@@ -52,6 +53,7 @@ impl Secrets {
         if !text.contains('\x1b') {
             return text;
         }
+        // An escape sequence can split a secret, so the text is checked again without them.
         let screen = ansi::parse(text.as_bytes());
         self.0.text(screen.text()).filter(|plain| plain != screen.text()).unwrap_or(text)
     }

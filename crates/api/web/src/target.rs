@@ -84,6 +84,7 @@ async fn page(visit: Visit) -> Answer {
     visit.answer(&history, |history| draw(&visit, history))
 }
 
+/// `None` unless the row is an execution or an upload that passed or failed.
 fn action_run(row: &ActionRow) -> Option<Run> {
     let outcome = match crate::listings::action_status(row).0 {
         Tone::Bad => RunOutcome::Failed,
@@ -131,6 +132,7 @@ fn draw(visit: &Visit, history: &TargetHistory) -> Page {
         .action(html! { @if !tests.rows.is_empty() { a.button href=(Url::new("/tests").with("q", label)) { "By day" } } })
         .action(html! { a.button href=(Url::new("/cost").with("target", label)) { "Cost" } })
         .action(copy_button("Copy label", label));
+    // For each tab: its value of `view`, its title, its number of rows, where its next page begins, and its table.
     let mut views = vec![
         ("tests", "Test runs", tests.rows.len(), tests.next, tests_table(&tests.rows)),
         ("builds", "Builds", builds.rows.len(), builds.next, builds_table(&builds.rows)),

@@ -4,7 +4,7 @@ use bbb_action_diff::TreeNode;
 use bbb_digest::Digest;
 use bbb_html::Url;
 
-/// The list of builds. Filters: `user`, `repo`, `branch`, `commit`, `target`, `command`, `status`.
+/// The list of builds. `build_list::filter` reads its parameters.
 pub(crate) fn history() -> Url {
     Url::new("/i")
 }

@@ -76,7 +76,7 @@ impl Visit {
         Ok(self.visitor.stores(&name)?)
     }
 
-    /// Whether the reader came by a share link, and can open nothing outside of that build.
+    /// Whether the reader has at most a share link, and can open nothing outside of its build.
     pub(crate) fn is_guest(&self) -> bool {
         self.reader == Reader::Guest
     }
@@ -105,6 +105,7 @@ impl Visit {
         Ok(Redirect::to(&url.to_string()).into_response())
     }
 
+    /// Answers with `page` in the layout of the site. With `has_json`, its footer links to its JSON form.
     pub(crate) fn html(&self, page: &Page, has_json: bool) -> Response {
         let served_by =
             format!("Served by {} · version {}", self.site.node_name, env!("CARGO_PKG_VERSION"));

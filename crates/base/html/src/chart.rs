@@ -96,7 +96,7 @@ impl<'a> Chart<'a> {
         Self { marked: columns.into_iter().collect(), ..self }
     }
 
-    /// The horizontal position of a column's left edge, or of a place within it.
+    /// The horizontal position, in percent, of a place `within` a column: 0 is its left edge, 1 its right edge.
     fn x(&self, column: usize, within: f64) -> f64 {
         (column as f64 + within) * 100.0 / self.labels.len() as f64
     }
@@ -124,6 +124,7 @@ impl<'a> Chart<'a> {
         let points: Vec<_> = (0..self.labels.len())
             .filter_map(|column| Some((column, self.extent(series, column)?.map(|it| scale.y(it)))))
             .collect();
+        // Lines and bands continue through adjacent columns. Each bar is a shape of its own.
         let joined =
             |a: &(usize, _), b: &(usize, _)| a.0 + 1 == b.0 && !matches!(mark, Mark::Bars(_));
         let outline = |run: &[(usize, [f64; 2])]| {
@@ -134,6 +135,7 @@ impl<'a> Chart<'a> {
                 }
                 _ => run.iter().map(|&(column, ys)| (self.x(column, 0.5), ys)).collect(),
             };
+            // Side 0 is the lower edge, side 1 the upper one. A line has only the upper one.
             let edge =
                 |side: usize| corners.iter().map(move |(x, ys)| format!(" {x:.2},{:.1}", ys[side]));
             let lower = edge(0).rev().filter(|_| !matches!(mark, Mark::Line(_)));
@@ -262,12 +264,14 @@ mod tests {
             Mark::Bars(2),
             [Some(3.0)],
         );
+        // The axis ends at 4 and y counts from the top, so `b` spans 75 to 0. A bar covers 70% of its column.
         assert!(chart.render().0.contains("M 15.00,0.0 85.00,0.0 85.00,75.0 15.00,75.0"));
     }
 
     #[test]
     fn a_line_breaks_at_a_gap_and_shows_a_single_value() {
         let chart = chart(4).series("a", Mark::Line(1), [Some(4.0), Some(2.0), None, Some(1.0)]);
+        // Each column is 25 wide, and the axis ends at 4. The single value is a line as wide as a bar.
         assert!(chart.render().0.contains("M 12.50,0.0 37.50,50.0M 78.75,75.0 96.25,75.0\""));
     }
 

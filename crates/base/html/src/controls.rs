@@ -64,7 +64,9 @@ impl Render for Tabs {
 #[derive(Debug)]
 pub struct Filters<'a> {
     url: &'a Url,
+    /// Where the link "Clear" leads: the page with only the parameters given to `keep`.
     cleared: Url,
+    /// Whether any field has a value.
     active: bool,
     fields: Vec<Markup>,
 }

@@ -80,6 +80,7 @@ pub fn bytes(size: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut value = size as f64;
     let mut unit = 0;
+    // This limit and the next keep the rounded number below 1000, and without a decimal from 100.
     while value >= 999.5 {
         value /= 1024.0;
         unit += 1;

@@ -77,7 +77,7 @@ impl Theme {
 /// How much of the site the reader may open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reader {
-    /// Everything, without a session.
+    /// Everything, without a session: the pages are open, or the request has a valid header.
     Member,
     /// Everything, until signing out.
     SignedIn,

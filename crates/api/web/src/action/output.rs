@@ -82,6 +82,7 @@ impl OutputTail {
         let (name, secrets) = (name.to_owned(), secrets.clone());
         blocking(move || {
             let screen = failed.then(|| secrets.screen(&bytes));
+            // The 0 is the number of lines to show if no error is recognized; such an excerpt is dropped.
             let first_error = screen.map(|screen| Excerpt::of_failure(&screen, 0..screen.len(), 0));
             let first_error = first_error.filter(|excerpt| excerpt.first_error.is_some());
             let first_error = first_error.map(|excerpt| excerpt.with_source(&name, url.clone()));

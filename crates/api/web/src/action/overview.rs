@@ -91,6 +91,7 @@ async fn read_stdout_and_stderr(
     }
     let stored = &viewed.stored;
     let function = stored.digest.function();
+    // Each stream is a pair of its digest, if it has one, and its inline bytes.
     let of_row = |text| (bbb_action_diff::parse_digest(function.name(), text), &[][..]);
     let of_result = |digest: Option<_>| bbb_reapi::digest(function, digest?).ok();
     let [stdout, stderr] = match (&viewed.run, &viewed.result) {

@@ -52,6 +52,7 @@ impl ViewedAction {
             loaded => Some(loaded?),
         };
         let mut run = selected_run(visit, &stored, at, build).await?;
+        // A cache miss is only a lookup, and the execution after it may be in progress.
         let has_ended = run.as_ref().is_some_and(|run| run.outcome != Outcome::Miss);
         let mut live = None;
         if !has_ended || (at.is_none() && build.is_none()) {
@@ -115,6 +116,7 @@ impl ViewedAction {
     }
 }
 
+/// Among the requests that match `at` and `build`: the last that ran, or else the last hit, or else the last.
 async fn selected_run(
     visit: &Visit,
     stored: &AddressedBlob,
@@ -131,6 +133,7 @@ async fn selected_run(
     };
     let before = at.map(|at| Timestamp(at.saturating_add(1)));
     let mut rows = index.runs(&digest, before, MAX_RUNS).await?;
+    // The build's request may be older than the latest `MAX_RUNS`.
     if let Some(build) = build.filter(|_| rows.len() == MAX_RUNS && !rows.iter().any(is_wanted)) {
         let digest = digest.clone();
         rows =

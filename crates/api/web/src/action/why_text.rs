@@ -55,6 +55,7 @@ pub(super) async fn answer(visit: Visit) -> Answer {
     let typed = visit.url.get("q").ok_or_else(|| Error::bad_request(format!("{USAGE} as q.")))?;
     let MatchedRows { mut rows, is_whole_build } = find(&visit.site.index, typed).await?;
     rows.retain(|row| visit.url.get("instance").is_none_or(|instance| row.instance == instance));
+    // The report is about one build: that of the latest miss, or else of the latest hit.
     let last = rows.iter().max_by_key(|row| (row.outcome != Outcome::Hit, row.ts));
     let last = last.ok_or_else(|| {
         Error::not_found(
@@ -107,6 +108,7 @@ async fn find(index: &Index, typed: &str) -> Result<MatchedRows> {
     let text = match SearchQuery::parse(typed) {
         SearchQuery::Digest(digest, _) => digest.hex().to_string(),
         SearchQuery::Page(url) => match url.path().split('/').collect::<Vec<_>>()[..] {
+            // `/a/FUNCTION/HASH/…`, or a path such as `/i/ID/…`.
             [_, "a", _, id, ..] | [_, _, id, ..] => id.to_owned(),
             _ => url.get("label").unwrap_or_default().to_owned(),
         },

@@ -134,7 +134,7 @@ fn charts(visit: &Visit, report: &Report, builds: &Url) -> Markup {
         if daily {
             visit.url.with("day", day)
         } else {
-            // The default period is shown by day. It ends a week after the selected one.
+            // The default period is shown by day. It ends a week after the selected week, whose last day is `day + 6`.
             visit.url.without("days").with("to", Day(day.0 + 13).min(period.to))
         }
     };

@@ -50,6 +50,7 @@ fn costliest_target(report: &Report) -> Vec<Conclusion> {
                 hours(first.run_us),
                 plural(first.misses, "action")
             ));
+    // An output path, which stands in for a missing label, has no page.
     let url = first.name.contains(':').then(|| links::target_until(&first.name, report.period.to));
     vec![response::conclude("costliest_target", Tone::Info, text, url)]
 }

@@ -86,6 +86,7 @@ pub(super) fn reason_url(reason: MissReason, period: Period) -> Url {
 
 /// The builds whose actions ran because of `cause`.
 fn runs_url(cause: &RootCause, period: Period) -> Url {
+    // The column `causes` has one cause on each line. Match a whole line, with any kind of change.
     let lines = Change::ALL.iter().map(|&change| {
         let line = Cause { change, ..as_changed(cause) }.to_string().replace('\'', "''");
         format!("instr(char(10) || causes || char(10), char(10) || '{line}' || char(10))")

@@ -62,7 +62,7 @@ fn conclusions(report: &Report) -> Vec<Conclusion> {
     pools.map(|pool| conclusion(pool, report.wait_us)).collect()
 }
 
-/// Whether actions waited too long, or the replay needed more slots than the pool had.
+/// Whether actions waited too long, or the pool had slots but fewer than the replay needed.
 fn lacks_slots(load: &Load, Wait(wait_us): Wait) -> bool {
     load.queue_p95_us > wait_us || (1..load.slots_needed).contains(&load.slots)
 }

@@ -11,6 +11,7 @@ use crate::urls;
 /// The longest name that a table or a sentence shows.
 const MAX_NAME_CHARS: usize = 200;
 
+/// A duration, in hours from one hour on and in smaller units below that. 0 is a dash.
 pub(super) fn hours(us: u64) -> String {
     if us == 0 { format::NONE.to_owned() } else { Unit::Hours.format(us as f64) }
 }

@@ -107,6 +107,7 @@ fn usage_conclusion(report: &Report) -> Option<Conclusion> {
 
 pub(super) async fn savings(visit: Visit) -> Answer {
     let period = parameters::period(&visit)?;
+    // The report is read in two halves, which run side by side.
     let halves = [savings::of_targets, savings::of_tests_and_cluster].map(|half| {
         let prices = visit.site.prices.clone();
         visit.site.index.read(move |db| half(db, period, prices.as_ref()))

@@ -74,6 +74,7 @@ fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> C
     let keeps_unit = |function| name.strip_prefix(function)?.strip_suffix(')');
     let name = ["min(", "max(", "sum(", "avg("].into_iter().find_map(keeps_unit).unwrap_or(&name);
     let is_identifier = name.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '.'));
+    // Whether all values other than null and 0 are times, if one unit is `factor` microseconds.
     let are_times = |factor: i64| {
         let mut known = values.clone().filter(|value| !value.is_null() && **value != 0).peekable();
         known.peek().is_some()
@@ -85,6 +86,7 @@ fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> C
         "invocation" => ColumnMeaning::Build,
         "target" => ColumnMeaning::Target,
         "day" if are_times(DAY_US) => ColumnMeaning::Day,
+        // Hashes, such as the column `shape`, can fall into the range of times by chance.
         _ if name.contains("hash") || name.contains("shape") => ColumnMeaning::Plain,
         _ if are_times(1) => ColumnMeaning::Time,
         _ if is_identifier && name.ends_with("_us") => ColumnMeaning::Duration,
@@ -129,6 +131,7 @@ mod tests {
 
     use super::*;
 
+    /// 2024-10-09 12:00 UTC, on day 20,005 since 1970.
     const NOON: i64 = 1_728_475_200_000_000;
 
     #[test]

@@ -1,4 +1,4 @@
-//! Sends a report of `bbb-trends` together with its conclusions, as JSON or as a page. All analytics pages use it.
+//! Sends a report of `bbb-trends` together with its conclusions, as JSON or as a page.
 //!
 //! A *conclusion* is a one-sentence finding at the top of a page.
 

@@ -1,7 +1,7 @@
 //! Describes a slowdown of builds and its causes, as a sentence and as a table, for `/trends` and `/summary`.
 //!
 //! `bbb_trends::slowdown` finds each [`TimeChange`]. Its pairs of values are `[before, after]`, the two *sides* of the
-//! change.
+//! change. A change is *like for like* if builds of the same kind became slower; otherwise the mix of builds changed.
 
 use bbb_html::format::{self, count, micros};
 use bbb_html::{Column, Table, Tone, Url, section};
@@ -19,7 +19,8 @@ use crate::{listings, urls};
 /// The most causes that a sentence names.
 const MAX_NAMED: usize = 2;
 
-/// `last_day` ends the period. `is_first` tells whether the causes of an ended slowdown were looked for.
+/// `last_day` ends the period. `is_first` marks a report's first change: of the slowdowns that ended, only that one
+/// has causes.
 pub(super) fn conclusion(change: &TimeChange, last_day: Day, is_first: bool) -> Conclusion {
     let (kind, tone) = match change {
         TimeChange { slower: false, .. } => ("no_slowdown", Tone::Info),
@@ -126,6 +127,7 @@ fn with_causes(sentence: Sentence, change: &TimeChange) -> Sentence {
     let is = if is_over { "was" } else { "is" };
     let specific: Vec<_> =
         change.causes.iter().filter(|cause| !cause.kind.is_unspecific()).collect();
+    // The kinds before `Branch` are specific enough to be called causes. The later ones only describe the slowdown.
     let blamed: Vec<_> =
         specific.iter().filter(|cause| cause.kind < CauseKind::Branch).take(MAX_NAMED).collect();
     let sentence = if change.like_for_like {
@@ -222,7 +224,7 @@ fn value(cause: &Cause, side: usize) -> String {
 mod tests {
     use super::*;
 
-    /// A Wednesday.
+    /// Wednesday, 2024-10-09.
     const DAY: Day = Day(20_005);
 
     fn text(shape: ChangeShape, ended: Option<i64>, causes: &[(CauseKind, &str)]) -> String {

@@ -223,6 +223,7 @@ mod tests {
         for (tool, part) in tools.iter().zip(expected) {
             assert!(tool.sql.contains(part) && !tool.sql.contains("secret@"), "{}", tool.sql);
         }
+        // Index 1 is ClickHouse.
         for endpoint in ["https://s3.example", "https://b.s3.example"] {
             assert!(
                 statements("s3://b/p", Some(endpoint), true)[1]

@@ -30,7 +30,7 @@ const FIGURES: [(Figure, &str); 6] = [
     (Figure::HitRate, "Cache hit rate"),
     (Figure::Spending, "Slot time"),
 ];
-/// The most figures that the answer names.
+/// The most figures that the first conclusion names.
 const MAX_NAMED: usize = 2;
 
 #[derive(Serialize)]
@@ -121,6 +121,7 @@ fn conclusions(report: &Report) -> Vec<Conclusion> {
 fn tone(Movement { figure, rose }: Movement) -> Tone {
     match figure {
         Figure::Builds | Figure::Spending => Tone::Info,
+        // A higher hit rate is good, and so are fewer failures and shorter times.
         _ if rose == (figure == Figure::HitRate) => Tone::Good,
         _ => Tone::Bad,
     }

@@ -181,6 +181,7 @@ fn near_timeout(report: &Report) -> Markup {
     ];
     let mut table = Table::new(title, columns);
     for test in &report.near_timeout {
+        // `longest_us` is 0 if no run passed. Such a test is listed because it timed out.
         let used_us = if test.longest_us == 0 { test.timeout_us } else { test.longest_us };
         let used = html! { (percent(used_us, test.timeout_us)) (meter(used_us, test.timeout_us)) };
         let [longest, timeout] = [test.longest_us, test.timeout_us].map(|us| html! { (hours(us)) });

@@ -37,6 +37,7 @@ const OUTCOMES: [(&str, &str); 8] = [
     ("merged", "Merged"),
     ("uploaded", "Ran locally"),
 ];
+/// The values of the parameter `sort`, and the headings of their columns. `table` relies on this order.
 const ORDERS: [(&str, &str); 8] = [
     ("total", "Total"),
     ("name", "Action"),
@@ -170,7 +171,7 @@ fn filter<'a>(visit: &Visit, actions: &[&'a Action]) -> Result<Vec<&'a Action>> 
     let equals = |wanted: Option<&str>, value| {
         wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(value))
     };
-    // Short words such as `add` are also hexadecimal.
+    // The text also matches the start of a hash, unless it is short: words such as `add` are hexadecimal too.
     let hash =
         visit.url.get("q").and_then(|text| text.split('/').next()).filter(|hash| hash.len() >= 8);
     let hash = hash.map(str::to_ascii_lowercase);

@@ -124,6 +124,7 @@ impl<'a> BazelError<'a> {
         rest.contains("error executing ").then_some(status)
     }
 
+    /// The text after ` failed: `.
     fn reason(&self) -> Option<&'a str> {
         Some(self.text.split_once(" failed: ")?.1)
     }
@@ -140,6 +141,7 @@ impl<'a> BazelError<'a> {
         SUMMARIES.iter().any(|summary| self.text.starts_with(summary))
     }
 
+    /// Whether it is about an action that ran: how its command ended, or what is wrong with its outputs.
     fn is_of_action(&self) -> bool {
         let ran = |reason: &str| reason.starts_with('(') || reason.starts_with("not all outputs");
         self.reason().is_some_and(ran)
@@ -196,6 +198,7 @@ ERROR: Build did NOT complete successfully";
     fn tells_the_errors_of_several_actions_apart() {
         let log = ansi::parse(LOG.as_bytes());
         let errors = BazelErrors::of(&log);
+        // The error's lines in `LOG`, how the command ended, and what Bazel says about the outputs.
         let found = |label, output| {
             let error = errors.of_action(
                 &action(label, output),

@@ -97,6 +97,7 @@ fn show(
     ExplainedActions { actions, misses: analysis }: &ExplainedActions,
     transfers: &[TransferRow],
 ) -> Answer {
+    // Causes reveal other builds, which a guest must not see.
     let groups = analysis.iter().filter(|_| !visit.is_guest()).flat_map(|misses| misses.groups());
     let causes: Vec<_> = groups.filter(|group| !group.causes.is_empty()).collect();
     let evidence = |group: Option<&Group>| Some(why_ran::actions_url(build, group?));

@@ -49,6 +49,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
         let window = |name| Window::named(&visit, name, PAGE_ROWS);
         let actions = differences::actions(&before_actions, &after_actions);
         let results = differences::results(&before, &after);
+        // The page that compares a group's first action with its counterpart in the first build.
         let proof = |group: Option<&Group>| {
             let (ts, digest) = &group?.first;
             let earlier = &changes.as_ref()?.get(*ts, digest)?.previous;

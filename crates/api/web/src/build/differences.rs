@@ -143,6 +143,7 @@ pub(super) fn actions<'a>(before: &'a ActionSet, after: &'a ActionSet) -> Action
     changes
 }
 
+/// The time lost, if it counts as a slowdown. A time of 0 before is not known.
 fn slowdown(before_us: u64, after_us: u64) -> Option<u64> {
     let loss_us = after_us.checked_sub(before_us)?;
     (before_us > 0 && loss_us >= MIN_SLOWDOWN_US.max(before_us / 10)).then_some(loss_us)
@@ -200,6 +201,7 @@ fn verdicts(build: &Build) -> Values<StatusLabel> {
     let mut tests: Vec<_> =
         build.tests.iter().map(|test| (&test.label, labels::test(test.status))).collect();
     let mut verdicts = Values::new();
+    // A later entry replaces an earlier one, so the most urgent comes last.
     for results in [&mut targets, &mut tests] {
         results.sort_by_key(|(_, label)| Reverse(label.urgency()));
         verdicts.extend(results.iter().map(|&(name, label)| (name.clone(), label)));

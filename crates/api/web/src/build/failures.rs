@@ -54,8 +54,9 @@ pub(super) struct Failure {
     pub(super) url: Option<Url>,
     /// The command that repeats only this target.
     pub(super) repeat: Option<String>,
-    /// The first of a test's `failed_cases`.
+    /// The first `MAX_CASES` of a test's failed cases.
     pub(super) cases: Vec<FailedCase>,
+    /// The number of all of them.
     pub(super) failed_cases: usize,
     /// What earlier builds say about a test.
     pub(super) history: Vec<Conclusion>,
@@ -158,6 +159,7 @@ impl<'a> FailureContext<'a> {
         let console_error = self.errors.of_action(action, all);
         let secrets = attachment::secrets(self.visit, run).await;
         let mut files: Vec<_> = action.stdout.iter().chain(&action.stderr).cloned().collect();
+        // If Bazel's event names no blob, the cluster's record of the output is used.
         if let Some(run) = run.filter(|_| files.iter().all(|file| file.blob().is_none())) {
             files = attachment::logs_of(run).collect();
         }
@@ -205,6 +207,7 @@ impl<'a> FailureContext<'a> {
         // Which run belongs to the attempt is not known, so the runs must agree.
         let agreed_run =
             runs.first().filter(|first| runs.iter().all(|run| run.message == first.message));
+        // For a test that writes no `test.xml`, Bazel makes one with a single case, whose message has the exit code.
         let placeholder = report.placeholder().filter(|_| test.status == TestStatus::Failed);
         let details = [
             agreed_run.map_or("", |run| &run.message),
@@ -359,6 +362,7 @@ fn run_of<'a>(
     same_output.or_else(|| alike().find(explains).filter(|_| is_only_failure))
 }
 
+/// Why an action that Bazel reports failed, as a sentence. The cluster's `run` takes precedence over Bazel's words.
 fn reported_cause(
     action: &FailedAction,
     run: Option<&Action>,

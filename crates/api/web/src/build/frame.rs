@@ -156,6 +156,7 @@ fn heading(visit: &Visit, build: &Invocation, attempts: &[Attempt], tab: Tab) ->
 fn tabs(build: &Invocation, current: Tab) -> Tabs {
     let events = build.has_events();
     let tests = build.events.tests.len() as u64;
+    // Each tab with its label, the count that it shows unless that is 0, and whether the build has it.
     let all = [
         (Tab::Log, "Log", 0, events),
         (Tab::Targets, "Targets", build.events.targets.len() as u64, events),

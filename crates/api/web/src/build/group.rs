@@ -78,6 +78,7 @@ fn table(view: &View<'_>) -> Table {
         Column::number("Cache hits").wide_only(),
         Column::number("Duration"),
     ];
+    // The axis takes 99%, which leaves room for a last bar of the least width, 1%.
     let percent = |ms: u64| ms as f64 * 99.0 / view.duration_ms.max(1) as f64;
     let mut table = Table::new("Builds", columns);
     for build in &view.builds {

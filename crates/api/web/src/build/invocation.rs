@@ -2,7 +2,8 @@
 //! source may be absent.
 //!
 //! Rows are read from the *index*, this node's SQLite copy of them. Several builds can have the same invocation id;
-//! each is then a *run* of that id, told apart by its start time (`RunId`).
+//! each is then a *run* of that id, told apart by its start time (`RunId`). A build's *attempts* are those runs, and
+//! Bazel's own retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +46,7 @@ pub(super) struct Invocation {
     /// All attempts of the command, if there are several. They are other builds, which a guest must not see.
     #[serde(skip)]
     pub(super) attempts: Vec<Attempt>,
-    /// The id under which the index has its rows.
+    /// The id under which the index has its rows; empty while the index does not know the build.
     #[serde(skip)]
     indexed_id: String,
 }
@@ -96,6 +97,7 @@ impl Invocation {
                 return index_fault.map_or(Ok(None), |it| Err(Error::unavailable(it)));
             }
         };
+        // An id that selects one run stays as it is, so that links lead to the same run.
         if RunId::parse(id).start_ms.is_some() {
             id.trim().clone_into(&mut build.summary.id);
         }

@@ -83,6 +83,7 @@ pub(super) fn test(status: TestStatus) -> StatusLabel {
     }
 }
 
+/// *Merged* means that the request joined an equal action that was already queued or running.
 pub(super) fn action(action: &Action) -> StatusLabel {
     const DEADLINE_EXCEEDED: u64 = 4;
     match action.outcome {

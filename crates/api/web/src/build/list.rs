@@ -93,6 +93,7 @@ impl Search {
         if text.len() > MAX_QUERY_BYTES {
             return Err(Error::bad_request(format!("Search for at most {MAX_QUERY_BYTES} bytes.")));
         }
+        // Each byte is escaped, so that the text matches literally.
         let pattern: String = text.bytes().map(|byte| format!(r"\x{byte:02x}")).collect();
         let regex = RegexBuilder::new(&pattern).unicode(false).case_insensitive(true).build();
         Ok(Self(Some(regex.map_err(Error::unavailable)?)))

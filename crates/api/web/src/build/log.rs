@@ -115,12 +115,13 @@ pub(super) async fn console_screen(site: &Site, build: &Invocation) -> Result<Ar
     site.build_memos.logs.get(&format!("console {}", build.id()), version, parse).await
 }
 
-/// Whether to fetch the middle of a long log, which the model of a build leaves out.
+/// Whether to fetch the middle of a long log, of which `Build::log` keeps only the head and the tail.
 fn reads_stored_log(build: &Invocation) -> bool {
     let log = &build.events.log;
     log.omitted_bytes > 0 && log.total_bytes() <= MAX_VIEWED_BYTES && !build.is_running()
 }
 
+/// The address without search and position. `name` stays, because it chooses the file.
 fn unfiltered(url: &Url) -> Url {
     Url::new(url.path()).with("name", url.get("name").unwrap_or_default())
 }
@@ -129,6 +130,7 @@ fn show(visit: &Visit, build: &Invocation, tab: Tab, output: ViewedLog, screen: 
     let search = Search::of(visit)?;
     let mut window = Window::named(visit, "offset", PAGE_LINES)?;
     if !search.is_active() && visit.url.get("offset").is_none() {
+        // The page is centred on `line`. Without one it shows the end.
         let line = visit.parsed("line")?.unwrap_or(usize::MAX);
         let last_page = screen.len().saturating_sub(window.limit);
         window.offset = line.saturating_sub(window.limit / 2 + 1).min(last_page);

@@ -50,7 +50,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
     Ok((status, [(CONTENT_TYPE, content_type)], text.concat()).into_response())
 }
 
-/// Whether the last event has arrived, and the rows of the actions that Bazel counts.
+/// Whether the report is final: the build no longer changes, or its last event has arrived and the cluster has
+/// recorded as many actions as Bazel counts.
 fn is_settled(build: &Invocation) -> bool {
     let events = &build.events;
     let runners = events.metrics.iter().flat_map(|metrics| &metrics.runners);
@@ -95,6 +96,7 @@ fn failures(failures: &[Failure], links: &Links, is_guest: bool) -> String {
         } else {
             code(&failure.label)
         };
+        // A test's page is part of the build. An action's is not, so a guest cannot open it.
         let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !is_guest);
         if !url.is_some_and(|url| document.push(&format!("### {}", links.to(&name, url)))) {
             document.push(&format!("### {name}"));
@@ -145,6 +147,7 @@ fn shortened(text: &str, limit_bytes: usize) -> String {
 fn conclusions(conclusions: &[Conclusion], links: &Links, is_guest: bool) -> String {
     let mut document = Document::new(CONCLUSIONS_BYTES);
     let block = |count| format!("### Findings\n\n{}", list(&conclusions[..count], links, is_guest));
+    // Appends the longest list that fits.
     (1..=conclusions.len()).rev().find(|&count| document.push(&block(count)));
     document.finish()
 }
@@ -186,6 +189,7 @@ fn next_steps(build: &Invocation, view: &View, links: &Links) -> String {
     document.push(&steps.iter().map(|step| format!("- {step}\n")).collect::<String>());
     let tests = repeat_failed_tests.as_ref().map(|repeat| (view.next_steps.repeat_title(), repeat));
     let all = view.repeat.as_ref().map(|repeat| ("Repeat the build".to_owned(), repeat));
+    // Only the first command that fits is shown.
     for (title, repeat) in tests.into_iter().chain(all) {
         let mut block = format!("{title}:\n\n{}", code_block("sh", &repeat.command));
         if !repeat.redacted_options.is_empty() {

@@ -82,7 +82,8 @@ impl NextSteps {
     }
 }
 
-/// Without a known branch, the user's own builds stand for it.
+/// Searches the build's branch, then the default branches; without a known branch, the user's own builds. A reader
+/// with only a share link gets `None`.
 async fn last_green(visit: &Visit, build: &Invocation) -> Option<GreenBuild> {
     if visit.is_guest() || build.summary.command.is_empty() {
         return None;
@@ -107,6 +108,7 @@ async fn last_green(visit: &Visit, build: &Invocation) -> Option<GreenBuild> {
         // An empty filter matches every value.
         let rows = rows.filter(|row| row.repo.is_empty() == origin.repo.is_empty());
         let rows = rows.filter(|row| row.branch.is_empty() == branch.is_empty());
+        // The latest build of the same targets, or else the latest of any.
         if let Some(row) = rows.min_by_key(|row| row.pattern != this.pattern) {
             return Some(GreenBuild::new(row, &this.id));
         }

@@ -164,6 +164,7 @@ fn figures(build: &Invocation, view: &View) -> Figures {
         let count = link(&url, format::count(view.tests.total));
         figures = figures.figure("Tests", count, link(&url, counts::of_tests(build, &view.tests)));
     }
+    // Each count, its words, and the value of `outcome` that lists its actions.
     let ran = [
         (totals.executed, "executed", "executed"),
         (totals.merged, "merged", "merged"),

@@ -70,6 +70,7 @@ impl Render for RepeatCommand {
     }
 }
 
+/// Whether the option gives the ids or the origin (such as commit and role) of one build, and must not be repeated.
 /// With the origin of a CI job, a run with local changes would count as a result of that commit.
 fn identifies_run(option: &str) -> bool {
     let key = option.strip_prefix("--build_metadata=").and_then(|pair| pair.split('=').next());

@@ -50,6 +50,7 @@ fn describe<'a>(
     // A developer's build mostly reuses earlier work, and a CI job's may not.
     let similar = passed.filter(|row| {
         row.pattern == build.pattern
+            // The query's filter by repository matches every build if the repository is empty.
             && row.repo.is_empty() == build.origin.repo.is_empty()
             && row.instance == build.instance
             && row.role == build.origin.role

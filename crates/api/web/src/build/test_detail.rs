@@ -125,12 +125,14 @@ fn requested_test<'a>(visit: &Visit, build: &'a Invocation) -> Result<&'a Test> 
     )
 }
 
-/// Asks for the target's rows, because all those of the build would take much longer to read.
+/// What to mask in the test's output, including the secret variables of its action. The action is looked for in the
+/// target's rows, because all those of the build would take much longer to read.
 async fn secrets(visit: &Visit, build: &Invocation, test: &Test) -> Secrets {
     let end_ms = build.summary.end_ms().saturating_add(CLOCK_MARGIN_MS);
     let before = Timestamp(end_ms.saturating_mul(1000));
     let rows = visit.site.index.target_actions(&test.label, Some(before), EXAMINED_RUNS).await;
     let runs = rows.iter().flatten().filter(|row| row.mnemonic == "TestRunner");
+    // This build's run, or else that of another.
     let run = runs.min_by_key(|row| row.invocation != build.id());
     let secrets = Secrets::of(&visit.site);
     match run.map(|row| (visit.stores(&row.instance), bbb_action_diff::action_digest(row))) {

@@ -69,6 +69,7 @@ pub(super) async fn conclusions(visit: &Visit, build: &Invocation, test: &Test) 
 fn failed_test(build: &Invocation, test: &Test) -> FailedTest {
     let origin = &build.summary.origin;
     let failures = test.attempts.iter().filter(|attempt| attempt.status.is_failure());
+    // With `--runs_per_test`, failures beside a pass are not failures in a row.
     let any_run_passed = test.runs > 1 && failures.clone().count() < test.attempts.len();
     let attempts = failures.map(|attempt| attempt.attempt as usize).max().unwrap_or(1);
     FailedTest {

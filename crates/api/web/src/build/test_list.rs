@@ -70,6 +70,7 @@ pub(super) fn decisive_attempt(test: &Test) -> Option<usize> {
     (0..test.attempts.len()).min_by_key(|&index| {
         let attempt = &test.attempts[index];
         let next = test.attempts.get(index + 1);
+        // The retry of an attempt follows it directly.
         let retried =
             next.is_some_and(|next| (next.run, next.shard) == (attempt.run, attempt.shard));
         (!attempt.status.is_failure(), retried)

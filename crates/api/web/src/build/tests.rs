@@ -80,6 +80,7 @@ fn pairs_each_miss_with_its_counterpart_in_the_other_build() {
         |pairs: &[ActionPair<'_>]| pairs.iter().map(|pair| pair.before.name()).collect::<Vec<_>>();
     assert_eq!(names(&changes.lost_hits), ["//:b", "//:c"]);
     assert_eq!(names(&changes.ran_again), ["//:e", "//:d"]);
+    // `e` lost 2 of 50 seconds, less than the tenth that counts as slower.
     assert_eq!(names(&changes.slower), ["//:d"]);
     assert_eq!(changes.added.iter().map(|action| action.name()).collect::<Vec<_>>(), ["//:f"]);
 }
@@ -91,6 +92,7 @@ fn a_cached_test_is_never_slower() {
         let tests = vec![Test { label: "//:a".into(), duration_ms, attempts, ..Test::default() }];
         Build { tests, ..Build::default() }
     };
+    // The arguments say whether the result of each build came from the cache.
     let slower =
         |before, after| differences::slower_tests(&build(1000, before), &build(5000, after)).len();
     assert_eq!([slower(false, false), slower(false, true), slower(true, false)], [1, 0, 0]);

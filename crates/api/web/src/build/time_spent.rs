@@ -70,6 +70,7 @@ fn of_metrics(build: &Invocation) -> Option<Conclusion> {
     })
 }
 
+/// Whether the build has more rows than are loaded, or Bazel counts more remote executions than were recorded.
 fn lacks_rows(build: &Invocation, max_rows: u64) -> bool {
     let runners = build.events.metrics.iter().flat_map(|metrics| &metrics.runners);
     let remote = runners.filter(|runner| runner.name == "remote").map(|runner| runner.count).max();

@@ -30,6 +30,7 @@ const BROWSER_WAIT: Duration = Duration::from_millis(250);
 /// A build with more requests takes longer than that, so a browser gets only an answer that is ready.
 const MAX_AWAITED_ROWS: u64 = 5000;
 const LARGE_BUILD_BROWSER_WAIT: Duration = Duration::from_millis(10);
+/// The kind of the conclusion that stands in while the analysis runs.
 const PENDING: &str = "why_pending";
 /// How many causes of a group its row names.
 const LISTED_CAUSES: usize = 5;
@@ -45,7 +46,9 @@ impl ExplainedActions {
     pub(super) async fn load(site: &Site, build: &Invocation, max_wait: Duration) -> Result<Self> {
         let (actions, misses) = tokio::join!(build.actions(site), build.misses(site, max_wait));
         let mut actions = actions?;
+        // A correction is a reason that differs from the one that the recording node gave.
         if let Some(misses) = misses.clone().filter(|misses| misses.corrections() > 0) {
+            // The version depends on both counts. The rotation keeps their bits apart.
             let number = build.version(actions.rows).number ^ misses.corrections().rotate_left(24);
             let version = Version { number, growing: false };
             let corrected = blocking(move || {

@@ -1,7 +1,8 @@
 //! Decides what in the cluster needs an operator's attention, for the cluster's pages.
 //!
 //! A *finding* is a health problem that a node reports, such as a full disk. A *notice* is a banner on a page; it
-//! comes from a finding, or from the state of the queue.
+//! comes from a finding, or from the state of the queue. A *pool* is the set of actions that request the same kind of
+//! worker.
 
 use bbb_html::{Tone, format};
 

@@ -28,7 +28,9 @@ const HOUR_US: i64 = 3_600_000_000;
 
 #[derive(Serialize)]
 struct OverviewView {
+    /// Problems of the nodes and the queue.
     attention: Vec<Notice>,
+    /// Why the data on any page may be incomplete.
     notices: Vec<Notice>,
     #[serde(flatten)]
     state: ClusterState,
@@ -52,6 +54,7 @@ struct LastHourTotals {
     failed: u64,
     cache_hits: u64,
     cache_misses: u64,
+    /// Whether the hour had more than `MAX_COUNTED` builds.
     truncated: bool,
 }
 

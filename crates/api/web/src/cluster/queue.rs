@@ -1,5 +1,5 @@
 //! `/queue`: the actions that run or wait now, and why they wait. A *pool* here is the set of actions that request
-//! the same kind of worker.
+//! the same kind of worker. The parameter `pool` is coarser: it selects by the platform property `Pool` alone.
 
 use bbb_html::{Column, Page, Table, Tabs, Url, empty, format, section, section_with};
 use bbb_scheduler::{OperationState, Stage};

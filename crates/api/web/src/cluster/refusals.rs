@@ -22,7 +22,7 @@ const MAX_READ_BUILDS: usize = 5;
 const MAX_ACTIONS: u64 = 20_000;
 
 /// The pool of a refused action, by build id and number of failed actions. It saves reading the
-/// same rows on every refresh.
+/// same rows on every refresh. `None` means that the build has no refused action.
 #[derive(Default)]
 pub(super) struct RefusalMemo(Mutex<HashMap<(String, u64), Option<String>>>);
 
@@ -53,6 +53,7 @@ impl RefusalMemo {
     }
 }
 
+/// A build's key in the memo. `None` if no action of it failed, or if it has too many to read.
 fn key(Build { row, totals, .. }: Build) -> Option<(String, u64)> {
     (totals.failed > 0 && totals.hits + totals.misses() <= MAX_ACTIONS)
         .then_some((row.invocation, totals.failed))

@@ -35,9 +35,11 @@ pub(super) struct ClusterState {
 /// The unfinished actions that ask for the same kind of worker.
 #[derive(Default, Serialize)]
 pub(super) struct QueuePool {
+    /// The platform properties and resources that they request, each as `name=value`.
     pub(super) asks_for: Vec<String>,
     pub(super) running: u64,
     pub(super) queued: u64,
+    /// The slots of the workers that match; 0 if none does.
     pub(super) slots: u64,
     pub(super) oldest_wait_ms: u64,
 }

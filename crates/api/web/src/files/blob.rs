@@ -59,6 +59,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
 /// Where to cut a page: after its last line, or else before its last character.
 fn page_end(bytes: &[u8]) -> usize {
     let after_line = bytes.iter().rposition(|&byte| byte == b'\n').map(|index| index + 1);
+    // In UTF-8, bytes of the form `10xxxxxx` continue a character.
     let before_char = bytes.iter().rposition(|&byte| byte & 0xc0 != 0x80);
     after_line.or(before_char).filter(|&end| end > 0).unwrap_or(bytes.len())
 }

@@ -48,7 +48,7 @@ impl<R> RowPage<R> {
 }
 
 impl RowPage<ActionRow> {
-    /// Like `new`, without the failed lookups that led to one of the runs.
+    /// Like `new`, without the cache misses of actions that then ran in the same build.
     pub(crate) fn of_actions(rows: Vec<ActionRow>, limit: usize) -> Self {
         let key = |row: &ActionRow| (row.invocation.clone(), row.action.clone());
         let ran: HashSet<_> = rows.iter().filter(|row| row.outcome.ran()).map(key).collect();

@@ -51,8 +51,11 @@ struct CaseRun {
 
 /// The attempts of the test in one build and configuration.
 struct BuildReports {
+    /// The attempts whose reports have not been chosen for reading yet.
     unread: Vec<TestRow>,
+    /// The results of the case in the reports read so far, each with its milliseconds.
     found: Vec<(CaseStatus, u64)>,
+    /// One of the attempts, for what they have in common.
     row: TestRow,
 }
 
@@ -108,6 +111,7 @@ fn choose_builds(rows: RowPage<TestRow>, shard: u64) -> (Vec<BuildReports>, Opti
         let row = attempts[0].clone();
         let fits = attempts.iter().filter(|row| row.shard == shard).all(|row| budget.take(row));
         let last = builds.last().map(|build| build.row.ts);
+        // The next page begins at a time, so builds of the same time stay on one page.
         if (!fits || builds.len() >= MAX_BUILDS) && last.is_some_and(|last| last != row.ts) {
             return (builds, last);
         }
@@ -143,6 +147,7 @@ async fn read(
 }
 
 impl ReadBudget {
+    /// Deducts the report of `row`. Returns false, and deducts nothing, if it does not fit.
     fn take(&mut self, row: &TestRow) -> bool {
         let bytes = report_digest(row).map_or(0, |digest| digest.size_bytes());
         let left = self.reports.checked_sub(1).zip(self.bytes.checked_sub(bytes));
@@ -271,6 +276,7 @@ mod tests {
         };
         let rows = RowPage::new((1..10).rev().map(row).collect(), MAX_ROWS, |row| row.ts);
         let (builds, next) = choose_builds(rows, 1);
+        // The budget holds three reports, and the result at time 8 is cached.
         assert_eq!(builds.iter().map(|build| build.row.ts.0).collect::<Vec<_>>(), [9, 7, 6]);
         assert_eq!(next, Some(Timestamp(6)));
     }

@@ -66,6 +66,7 @@ pub(super) fn chart<'a>(title: &str, runs: impl DoubleEndedIterator<Item = &'a R
         if time(first).date_naive() == time(last).date_naive() { "%H:%M" } else { "%b %-d" };
     let labels = runs.iter().map(|run| time(run).format(pattern).to_string()).collect();
     let mut chart = Chart::new(title, Unit::Micros, "Ended (UTC)", labels);
+    // The numbers select `--series-N`. Within `div.outcomes`, colour 6 is that of a failure.
     for (name, colour, outcome) in [
         ("Passed", 1, RunOutcome::Passed),
         ("Flaky", 5, RunOutcome::Flaky),

@@ -47,6 +47,7 @@ impl Style {
                 1 => self.attributes |= BOLD,
                 2 => self.attributes |= FAINT,
                 3 => self.attributes |= ITALIC,
+                // `4:0` turns underlining off.
                 4 if subparams != [0] => self.attributes |= UNDERLINE,
                 7 => self.attributes |= INVERSE,
                 22 => self.attributes &= !(BOLD | FAINT),
@@ -57,7 +58,9 @@ impl Style {
                 39 => self.colour = 0,
                 40..=47 | 100..=107 => self.attributes |= BACKGROUND,
                 49 => self.attributes &= !BACKGROUND,
+                // An extended colour for the text, the background or the underline.
                 38 | 48 | 58 => {
+                    // The colour follows as further parameters (`38;5;N`) or as subparameters (`38:5:N`).
                     let colour = match *subparams {
                         [] => extended_colour(params.by_ref().flatten().copied()),
                         [2, _colour_space, red, green, blue] => Some(hue([red, green, blue])),
@@ -79,6 +82,7 @@ impl Style {
 fn extended_colour(mut values: impl Iterator<Item = u16>) -> Option<u8> {
     match (values.next()?, values.next()?) {
         (5, basic @ 0..16) => Some((basic % 8) as u8),
+        // Indexes 16 to 231 are a cube with six levels of each channel; the rest are greys.
         (5, cube @ 16..232) => Some(hue([(cube - 16) / 36, (cube - 16) / 6 % 6, (cube - 16) % 6])),
         (2, red) => Some(hue([red, values.next()?, values.next()?])),
         _ => None,

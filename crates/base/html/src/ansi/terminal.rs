@@ -71,7 +71,8 @@ impl Terminal {
         self.column += 1;
     }
 
-    /// Unlike a terminal, this leaves no spaces in front of the cursor.
+    /// Mode 0 erases from the cursor on, 1 up to the cursor, and 2 the whole line. Unlike a terminal, this leaves no
+    /// spaces in front of the cursor.
     fn erase_in_line(&mut self, mode: usize) {
         let cells = &mut self.rows[self.row];
         if mode == 0 {
@@ -114,6 +115,7 @@ impl Perform for Terminal {
         }
         let first = params.iter().flatten().next().map_or(0, |&value| usize::from(value));
         let count = first.max(1);
+        // The cursor moves up (A, F), down (B, E), right (C), left (D) or to a column (G).
         match action {
             b'm' => self.style.apply(params),
             b'A' | b'F' => self.row = self.row.saturating_sub(count),

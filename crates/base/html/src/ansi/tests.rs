@@ -32,6 +32,7 @@ fn styles_become_classes_and_continue_on_the_next_line() {
         tail(b"\x1b[1;31ma\n<b>\x1b[m c", 1).0,
         "<pre class=\"term\"><span class=\"t-bold t-red\">&lt;b&gt;</span> c\n</pre>"
     );
+    // The last one sets an underline colour (`58;5;1`), which is skipped, and then green.
     for green in ["92", "38;5;46", "38;2;1;200;4", "38:2::1:200:4", "38:5:2", "58;5;1;32"] {
         let screen = parse(format!("\x1b[{green}mx").as_bytes());
         assert_eq!(screen.line(0).unwrap().render().0, "<span class=\"t-green\">x</span>");

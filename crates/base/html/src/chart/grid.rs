@@ -94,6 +94,7 @@ impl Render for Grid<'_> {
                     thead { tr {
                         th { (self.heading) }
                         @for (column, label) in self.labels.iter().enumerate() {
+                            // A heading too near the right edge has no room.
                             @let shown = column % every == 0 && column + every * 3 / 4 <= self.labels.len();
                             th scope="col" { span.visually-hidden[!shown] { (label) } }
                         }

@@ -44,6 +44,7 @@ pub(super) struct Scale<'a> {
     unit: Unit<'a>,
     /// The value of 1 on the axis, and its symbol.
     base: (f64, &'static str),
+    /// The distance between grid lines, as a multiple of `base`.
     step: f64,
     steps: u32,
 }
@@ -52,6 +53,8 @@ impl<'a> Scale<'a> {
     /// An axis from zero to at least `max`.
     pub(super) fn new(unit: Unit<'a>, max: f64) -> Self {
         let times = [(HOUR_US, " h"), (6e7, " min"), (1e6, " s")];
+        // A time axis takes the largest unit that fits into `max` more than 2.5 times. The lower bounds of `max`
+        // keep a step from being smaller than 1 ms, 1 or 0.01.
         let (base, max) = match unit {
             Unit::Micros | Unit::Hours => (
                 times.into_iter().find(|it| max > 2.5 * it.0).unwrap_or((1e3, " ms")),
@@ -62,6 +65,7 @@ impl<'a> Scale<'a> {
             Unit::Money(_) => ((1.0, ""), max.max(0.04)),
         };
         let max = max / base.0;
+        // The step is the smallest of 1, 2, 5 or 10 times a power of ten that needs at most `MAX_STEPS`.
         let power = 10_f64.powf((max / MAX_STEPS).log10().floor());
         let factor = [1.0, 2.0, 5.0].into_iter().find(|factor| factor * power * MAX_STEPS >= max);
         let step = factor.unwrap_or(10.0) * power;

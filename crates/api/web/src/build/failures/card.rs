@@ -71,6 +71,7 @@ fn cases(visit: &Visit, failure: &Failure) -> Markup {
 }
 
 fn buttons(visit: &Visit, failure: &Failure) -> Markup {
+    // A test's page is part of the build. An action's is not, so a share link does not open it.
     let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !visit.is_guest());
     html! { div.row {
         @if let Some(url) = url { a.button href=(url) { "Open " (failure.kind) } }
