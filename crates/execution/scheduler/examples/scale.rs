@@ -107,12 +107,14 @@ fn measure_placement(core: &mut Core, now: impl Fn() -> Now, workers: u64) {
     let mut leases = VecDeque::new();
     let start = cpu_time();
     for action in 0..actions {
+        // The offsets keep ids and digests apart from those of `run`.
         let id = OperationId(u128::from(action) + (1 << 64));
         let submission = submission(action + (1 << 40), 100);
         if let Err(full) = core.submit(now(), id, submission) {
             println!("refused: {full:?}");
         }
         take(core, &mut leases);
+        // Keeps two tasks per worker in flight, which is half of `SLOTS`.
         if action >= 2 * workers
             && let Some((worker, lease)) = leases.pop_front()
         {

@@ -119,6 +119,7 @@ async fn three_nodes_join_and_one_leaves() {
     c.wait_for_view(|view| view.own().properties.is_leaving).await;
     for node in [&a, &b] {
         node.wait_for_view(|view| view.members()[2].properties.is_leaving).await;
+        // `a` and `b` remain as the two owners of any key.
         assert_eq!(node.cluster.view().borrow().owners(b"12345678").iter().flatten().count(), 2);
     }
     let before = std::time::Instant::now();

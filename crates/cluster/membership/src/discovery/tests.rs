@@ -105,6 +105,7 @@ async fn measure_wait(before: bool, after: bool) -> Duration {
 #[tokio::test(start_paused = true)]
 async fn interval_is_short_alone_and_long_with_peers() {
     for _ in 0..20 {
+        // Each wait has up to 20% of jitter.
         let within = |wait: Duration, of: Duration| {
             (of.mul_f64(0.8)..=of.mul_f64(1.2) + Duration::from_millis(1)).contains(&wait)
         };

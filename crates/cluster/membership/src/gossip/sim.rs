@@ -39,10 +39,13 @@ struct Net {
 struct Host {
     address: SocketAddr,
     name: String,
+    /// `None` while no node runs on the host.
     node: Option<Gossip>,
     /// The node is paused until this time.
     stopped_until: Duration,
+    /// The packets that arrived during the pause, each with its source.
     queue: Vec<(SocketAddr, Vec<u8>)>,
+    /// The names of the other nodes that it last considered alive.
     live: BTreeSet<String>,
 }
 

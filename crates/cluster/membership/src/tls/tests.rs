@@ -309,6 +309,7 @@ async fn certificates_are_renewed_after_half_their_lifetime() {
     let clock = Clock::new();
     let node = NodeTls::with_clock(&ring(&[A]), Arc::new(clock.clone())).unwrap();
     let mut presented = Vec::new();
+    // A certificate is renewed once it is 12 hours old: here at 13 and at 26 hours.
     for hours in [0, 11, 13, 24, 26, 0] {
         clock.set(Duration::from_hours(hours));
         let outcome = connect_nodes(&node, &node).await;

@@ -22,6 +22,7 @@ async fn nodes_of_one_bucket_are_introduced_and_look_for_marks_once() {
         let properties = a.introductions.introduce(&me, &b.member.id).await.unwrap();
         assert_eq!(properties, Properties::default());
     }
+    // Each node looks for the other's marker object in the bucket once, with a HEAD request.
     assert_eq!(rig.heads(), 2);
     let received = received.lock().unwrap();
     assert_eq!(received.len(), 5);

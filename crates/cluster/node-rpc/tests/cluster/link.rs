@@ -11,6 +11,7 @@ use tokio::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
+    /// Data is forwarded.
     Whole,
     /// Connections are accepted, but no data is forwarded.
     Hung,

@@ -251,9 +251,11 @@ mod tests {
             queue.push(priority, flow, Seq(seq));
             flows.push((Seq(seq), Arc::clone(flow)));
         }
+        // One is more urgent. One precedes it in its own flow, and the estimate counts that for each of the two flows.
         assert_eq!(queue.ahead(0, &big, Seq(2)), 1 + 2);
         assert_eq!(queue.oldest(), Some(Seq(1)));
         let order: Vec<_> = (1..).map_while(|served| take(&mut queue, &flows, served)).collect();
+        // 5 is the most urgent. It gives `big` a task on a worker, so 4 of `small` goes before the older 1, 2 and 3.
         assert_eq!(order, [5, 4, 1, 2, 3, 6]);
         assert_eq!(queue.len(), 0);
         for (_, flow) in &flows {

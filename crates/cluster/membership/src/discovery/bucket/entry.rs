@@ -265,6 +265,7 @@ mod tests {
             let key = entry.key(&prefix());
             prop_assert_eq!(EntryName::parse(&prefix(), &key), Some(entry.clone()));
             let plain = |c: char| is_plain(c) || c == '.';
+            // 82 is `MAX_STEM_CHARS` and two numbers of `NUMBER_DIGITS`, each after a dot.
             prop_assert!(key.filename().is_some_and(|name| name.len() <= 82 && name.chars().all(plain)), "{}", key);
             prop_assert!(name == other || EntryName::of(&other, start) != entry);
         }
