@@ -258,11 +258,14 @@ impl AwsEnvironment {
         }
     }
 
+    /// The first of `variables` that is set, or else the profile's setting `in_profile`.
+    ///
     /// An unreadable profile counts as absent here; [`Self::builder`] reports it if the keys depend on it.
     fn setting(&self, variables: &[&str], in_profile: &str) -> Option<String> {
         self.first(variables).or_else(|| self.profile().read().ok()?.get(in_profile))
     }
 
+    /// The value of the first of `variables` that is set.
     fn first(&self, variables: &[&str]) -> Option<String> {
         variables.iter().find_map(|&name| self.0.get(name).cloned())
     }

@@ -2,6 +2,9 @@
 //! digest, hashes the chunks and emits the bytes to store.
 //!
 //! CPU work only. `write.rs` runs it on a blocking thread for all but small blobs.
+//!
+//! A *chunk* is the fixed-size range of the decoded blob that one hash covers. A *segment* is a run of whole zstd
+//! frames, at which a range read can start. `object.rs` has the format.
 
 use std::{io, mem};
 
@@ -54,6 +57,7 @@ enum Form {
     Frames(Frames),
 }
 
+/// Decodes compressed input, so that it can be hashed.
 struct Frames {
     decoder: Decoder<'static>,
     /// Whether the decoder is at a frame boundary, where the stream may end.
@@ -98,7 +102,7 @@ impl ObjectEncoder {
         if let Form::Frames(_) = self.form {
             return self.feed_frames(piece, out);
         }
-        self.take(piece)?;
+        self.count_and_hash(piece)?;
         self.fill_chunks(piece, out)
     }
 
@@ -155,7 +159,7 @@ impl ObjectEncoder {
     }
 
     /// Counts and hashes the next decoded bytes. Fails if they exceed the digest's size.
-    fn take(&mut self, decoded: &[u8]) -> Result<()> {
+    fn count_and_hash(&mut self, decoded: &[u8]) -> Result<()> {
         let expected = self.digest;
         self.decoded_bytes += decoded.len() as u64;
         if self.decoded_bytes > expected.size_bytes() {
@@ -201,13 +205,13 @@ impl ObjectEncoder {
     }
 
     fn store_identity(&mut self, out: &mut Vec<u8>) {
-        self.begin(Encoding::Identity, out);
+        self.emit_head_once(Encoding::Identity, out);
         out.extend_from_slice(&self.chunk);
         self.body_bytes += self.chunk.len() as u64;
     }
 
     fn store_frame(&mut self, frame: &[u8], out: &mut Vec<u8>) {
-        self.begin(Encoding::Zstd, out);
+        self.emit_head_once(Encoding::Zstd, out);
         out.extend_from_slice(frame);
         self.body_bytes += frame.len() as u64;
         let before = self.segments.last().map_or(0, |segment| segment.decoded_end);
@@ -215,7 +219,7 @@ impl ObjectEncoder {
         self.segments.push(Segment { encoded_end: self.body_bytes, decoded_end });
     }
 
-    fn begin(&self, encoding: Encoding, out: &mut Vec<u8>) {
+    fn emit_head_once(&self, encoding: Encoding, out: &mut Vec<u8>) {
         if self.body_bytes == 0 {
             out.extend_from_slice(&object::head(encoding));
         }
@@ -224,8 +228,9 @@ impl ObjectEncoder {
     /// Decodes frames for hashing and emits them unchanged.
     fn feed_frames(&mut self, mut piece: &[u8], out: &mut Vec<u8>) -> Result<()> {
         if !piece.is_empty() {
-            self.begin(Encoding::Zstd, out);
+            self.emit_head_once(Encoding::Zstd, out);
         }
+        // Whether the decoder filled the buffer, and so may have more output without more input.
         let mut output_waits = false;
         while !piece.is_empty() || output_waits {
             let Form::Frames(frames) = &mut self.form else { return Ok(()) };
@@ -236,7 +241,7 @@ impl ObjectEncoder {
             out.extend_from_slice(&piece[..taken]);
             piece = &piece[taken..];
             self.body_bytes += taken as u64;
-            self.take(&buffer[..decoded])?;
+            self.count_and_hash(&buffer[..decoded])?;
             self.fill_chunks(&buffer[..decoded], out)?;
             self.end_frame(buffer)?;
         }
@@ -258,6 +263,7 @@ impl ObjectEncoder {
     }
 
     /// Ends a segment at a frame boundary, if the segment is at least a chunk long or the last one.
+    /// Also puts back the decoder's `buffer`, which the caller took.
     fn end_frame(&mut self, buffer: Vec<u8>) -> Result<()> {
         let Form::Frames(frames) = &mut self.form else { return Ok(()) };
         frames.buffer = buffer;

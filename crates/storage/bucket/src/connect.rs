@@ -101,6 +101,7 @@ fn copier(builder: AmazonS3Builder) -> AmazonS3Builder {
     builder.with_client_options(options)
 }
 
+/// The builder's HTTP client options, copied key by key.
 fn client_options(builder: &AmazonS3Builder) -> ClientOptions {
     CLIENT_KEYS.iter().fold(ClientOptions::new(), |options, key| {
         match builder.get_config_value(&AmazonS3ConfigKey::Client(*key)) {
@@ -136,7 +137,7 @@ fn bucket_url(
     if !settings.virtual_hosted_style || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
         Ok(format!("{endpoint}/{bucket}"))
     } else if is_from_environment && host.starts_with(&format!("{bucket}.")) {
-        // Earlier releases need the name there.
+        // The host already begins with the bucket's name.
         Ok(endpoint.to_owned())
     } else {
         Ok(format!("{scheme}://{bucket}.{rest}"))

@@ -3,6 +3,8 @@
 //! No byte is returned before its chunk's hash is verified. When the whole blob is read, the last
 //! piece is held back until the digest matches. CPU work only; `read.rs` runs it on a blocking
 //! thread.
+//!
+//! A *chunk* is the fixed-size range of the decoded blob that one hash of the object's index covers (see `object.rs`).
 
 use std::{collections::VecDeque, io, mem, sync::Arc};
 
@@ -38,11 +40,14 @@ pub(super) enum Pulled {
 pub(super) struct ObjectDecoder {
     digest: Digest,
     index: Arc<Index>,
+    /// The encoding of the output. `index.encoding` is that of the input.
     form: Encoding,
     input: VecDeque<Fetch>,
     input_ended: bool,
+    /// `None` if the body is uncompressed.
     decoder: Option<Decoder<'static>>,
     between_frames: bool,
+    /// Whether zstd filled its last output buffer, and so may have more output without more input.
     output_waits: bool,
     /// How many decoded bytes are yet to be skipped before the first chunk begins.
     skip: u64,
@@ -50,9 +55,11 @@ pub(super) struct ObjectDecoder {
     at: u64,
     /// The decoded offset at which the last requested chunk ends.
     end: u64,
+    /// The decoded bytes of the next chunk, so far.
     chunk: Vec<u8>,
     /// The hash of the whole blob, if all of it is asked for.
     whole: Option<Hasher>,
+    /// For zstd output: the stored frames that were decoded, and wait to be passed on unchanged.
     passing: VecDeque<UnverifiedFrames>,
     has_digest_mismatch: bool,
 }
@@ -284,6 +291,7 @@ impl ObjectDecoder {
             let Some(decoder) = &mut self.decoder else { break };
             let front = self.input.front().map_or(&[][..], |front| &front.bytes);
             let mut input = InBuffer::around(&front[..front.len().min(PIECE_BYTES)]);
+            // One byte of space reveals any further output.
             let mut nothing = [0; 1];
             let mut out = OutBuffer::around(&mut nothing[..]);
             let hint = decoder

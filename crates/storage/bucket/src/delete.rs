@@ -82,6 +82,7 @@ impl Store {
     }
 
     fn note_failure(&self, error: object_store::Error, deleted: &mut Deleted) {
+        // Only a timeout, a broken connection or a proxy's error leaves open whether a server still deletes.
         let is_answered = matches!(self.objects.backend, Backend::Files)
             || Verdict::of(&error) != Verdict::Fault
             || cause::<ServerFault>(&error).is_some_and(|fault| !fault.is_from_gateway());

@@ -16,7 +16,7 @@ pub enum BucketError {
         "cannot set up S3; check --region, --endpoint and the AWS_ environment variables: {what}"
     )]
     Settings {
-        /// The error from `object_store`.
+        /// What is wrong.
         what: String,
     },
     /// No credentials are configured, and the metadata service has none or is disabled.
@@ -27,7 +27,7 @@ pub enum BucketError {
         /// The underlying error.
         what: String,
     },
-    /// The profile has no keys.
+    /// The profile cannot be read, has wrong settings or has no keys.
     #[error(
         "AWS profile '{name}' cannot be used: {what}; check AWS_PROFILE and ~/.aws/credentials"
     )]

@@ -105,8 +105,8 @@ impl Bucket {
         if self.existence.is_known(id) {
             return Ok(true);
         }
-        let (is_there, is_late) = self.existence.look(id, self.look(key.clone(), id)).await?;
-        if is_there || !is_late {
+        let (is_there, has_joined) = self.existence.look(id, self.look(key.clone(), id)).await?;
+        if is_there || !has_joined {
             return Ok(is_there);
         }
         // The shared lookup began before this call and may have missed a write that was

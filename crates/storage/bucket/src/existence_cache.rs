@@ -40,7 +40,7 @@ const BARRED_FOR: Duration = Duration::from_secs(180);
 /// How many objects can be barred at once. Beyond that, the oldest bar is lifted.
 const MAX_BARRED: usize = 4096;
 
-/// The number of shards of the cache, each with its own lock.
+/// The number of slices of the cache, each with its own lock.
 const SLICES: usize = 16;
 
 /// Identifies an object by the hash of its key.
@@ -83,8 +83,8 @@ pub(super) struct ExistenceCache {
     barred: Mutex<VecDeque<(ObjectId, Instant)>>,
 }
 
-/// A shard with two generations. When the young one is full it replaces the old one, which evicts
-/// the entries that were not used since the last rotation.
+/// A slice has two generations. When the young one is full it replaces the old one, which evicts
+/// the entries that were not used since the last rotation. Both map an object to its entry's expiry.
 #[derive(Debug, Default)]
 struct Slice {
     young: HashMap<ObjectId, Instant>,
@@ -187,8 +187,8 @@ impl ExistenceCache {
         look: impl Future<Output = Result<bool>> + Send + 'static,
     ) -> Result<(bool, bool)> {
         let look = look.map(|found| found.map_err(|error| Fault::of(&error)));
-        let (shared, is_late) = self.looks.join_or_start(id, look);
-        Ok((shared.await.map_err(Fault::into_error)?, is_late))
+        let (shared, has_joined) = self.looks.join_or_start(id, look);
+        Ok((shared.await.map_err(Fault::into_error)?, has_joined))
     }
 
     fn know(&self, id: ObjectId) {

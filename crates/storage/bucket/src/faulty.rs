@@ -193,7 +193,7 @@ impl<S: ObjectStore> ObjectStore for Faulty<S> {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        self.before(true).await?;
+        self.before(/* writes */ true).await?;
         self.limit_writes(key)?;
         self.after(self.inner.put_opts(key, payload, options).await)
     }
@@ -203,12 +203,12 @@ impl<S: ObjectStore> ObjectStore for Faulty<S> {
         key: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.before(true).await?;
+        self.before(/* writes */ true).await?;
         self.after(self.inner.put_multipart_opts(key, options).await)
     }
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
-        self.before(false).await?;
+        self.before(/* writes */ false).await?;
         let is_head = options.head;
         let result = self.after(self.inner.get_opts(key, options).await)?;
         let touches =
@@ -244,12 +244,12 @@ impl<S: ObjectStore> ObjectStore for Faulty<S> {
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.before(false).await?;
+        self.before(/* writes */ false).await?;
         self.after(self.inner.list_with_delimiter(prefix).await)
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.before(true).await?;
+        self.before(/* writes */ true).await?;
         self.after(self.inner.copy_opts(from, to, options).await)
     }
 }
@@ -257,7 +257,7 @@ impl<S: ObjectStore> ObjectStore for Faulty<S> {
 #[async_trait]
 impl<S: MultipartStore> MultipartStore for Faulty<S> {
     async fn create_multipart(&self, key: &Path) -> Result<MultipartId> {
-        self.before(true).await?;
+        self.before(/* writes */ true).await?;
         let id = self.after(self.inner.create_multipart(key).await)?;
         self.state().uploads.insert(id.clone());
         Ok(id)
@@ -270,7 +270,7 @@ impl<S: MultipartStore> MultipartStore for Faulty<S> {
         at: usize,
         part: PutPayload,
     ) -> Result<PartId> {
-        self.before(true).await?;
+        self.before(/* writes */ true).await?;
         self.after(self.inner.put_part(key, id, at, part).await)
     }
 
@@ -280,7 +280,7 @@ impl<S: MultipartStore> MultipartStore for Faulty<S> {
         id: &MultipartId,
         parts: Vec<PartId>,
     ) -> Result<PutResult> {
-        self.before(true).await?;
+        self.before(/* writes */ true).await?;
         if !self.state().uploads.contains(id) {
             let source = "NoSuchUpload".into();
             return Err(object_store::Error::NotFound { path: key.to_string(), source });
@@ -293,7 +293,7 @@ impl<S: MultipartStore> MultipartStore for Faulty<S> {
     }
 
     async fn abort_multipart(&self, key: &Path, id: &MultipartId) -> Result<()> {
-        self.before(false).await?;
+        self.before(/* writes */ false).await?;
         let aborted = self.inner.abort_multipart(key, id).await;
         if aborted.is_ok() {
             self.state().uploads.remove(id);

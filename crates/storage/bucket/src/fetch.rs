@@ -44,6 +44,7 @@ pub(super) struct Ranges {
     budget: Arc<Budget>,
     key: Path,
     e_tag: Option<String>,
+    /// The bytes that are not requested yet.
     rest: Range<u64>,
     in_flight: FuturesOrdered<BoxFuture<'static, Arrived>>,
     received: VecDeque<Arrived>,
@@ -111,6 +112,7 @@ impl Ranges {
         }
     }
 
+    /// Requests a range. Without memory in `taken`, it first waits for some.
     fn fetch(&self, range: Range<u64>, taken: Option<Reservation>) -> BoxFuture<'static, Arrived> {
         let store = Arc::clone(&self.store);
         let budget = Arc::clone(&self.budget);

@@ -52,6 +52,7 @@ pub fn any_object(blob: &[u8], object: &[u8]) {
 /// error.
 pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], piece_len: usize) {
     let size_bytes = SMALL_BYTES + size_bytes % SMALL_BYTES;
+    // The first 8 bytes stand for the trailer's segment count, chunk size, encoding and zeros.
     let Some((rest, payload)) = index.split_at_checked(8) else { return };
     let Some(index) = Index::from_payload(size_bytes, payload, rest) else { return };
     let index = Arc::new(index);

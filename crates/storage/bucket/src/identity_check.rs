@@ -2,7 +2,8 @@
 //!
 //! An unmounted folder looks like an empty bucket, and so does a deleted bucket in the answer to a
 //! HEAD. Clients would rebuild and upload everything. Reads and existence checks therefore report a
-//! miss only if the layout's version object was seen recently.
+//! miss only if the version object was seen recently: `meta/version`, which a starting node writes
+//! if it is missing.
 
 use std::{
     io,
@@ -80,7 +81,7 @@ impl Bucket {
                 }
             }
         };
-        let (is_there, _is_late) = self.existence.look(id, look).await?;
+        let (is_there, _has_joined) = self.existence.look(id, look).await?;
         if is_there {
             identity_check.saw();
             return Ok(());

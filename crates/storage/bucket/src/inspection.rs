@@ -127,8 +127,8 @@ impl Inspector {
         Ok(true)
     }
 
-    /// Leaves out a figure whose requests fail.
-    async fn measure(&mut self, patient: &Store, key: &Path) {
+    /// Leaves out a figure whose requests fail. `slow_store` has the deadline for the large object.
+    async fn measure(&mut self, slow_store: &Store, key: &Path) {
         let mut latencies = Vec::new();
         for _ in 0..LATENCY_SAMPLES {
             latencies.extend(timed(self.store.head(key)).await);
@@ -136,8 +136,8 @@ impl Inspector {
         latencies.sort_unstable();
         self.found.latency = latencies.get(latencies.len() / 2).copied();
         let content = Bytes::from(vec![0x5a; LARGE_BYTES]);
-        let upload = timed(patient.put(key, content.into())).await;
-        let download = timed(patient.get(key, Part::All, LARGE_BYTES as u64, None)).await;
+        let upload = timed(slow_store.put(key, content.into())).await;
+        let download = timed(slow_store.get(key, Part::All, LARGE_BYTES as u64, None)).await;
         let rate = |time: Duration| LARGE_BYTES as f64 / time.as_secs_f64();
         self.found.throughput = upload.map(rate).zip(download.map(rate));
     }

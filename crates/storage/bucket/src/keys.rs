@@ -80,7 +80,7 @@ impl Keys {
         &self.root
     }
 
-    /// The key of an instance's entry.
+    /// The key of an *entry*: an object of an instance that is named by a digest.
     pub(crate) fn entry(&self, kind: ObjectKind, instance: &InstanceName, digest: Digest) -> Path {
         let root = &self.root;
         let folder = kind.folder();

@@ -136,11 +136,13 @@ pub struct Bucket {
     store: Arc<Store>,
     existence: ExistenceCache,
     writes: MergedWrites,
+    /// The latest findings about the bucket's lifecycle rules and versioning; `None` before the first check.
     retention: Mutex<Option<Vec<RetentionFinding>>>,
     budget: Arc<Budget>,
     honours_conditions: bool,
+    /// The values of `--expire_after` that the nodes of the bucket use.
     registry: Arc<Registry>,
-    /// `None` if no node can delete an object that this node promises.
+    /// Expiry and renewal. `None` if no node can delete an object that this node reports as present.
     lifetime: Option<Arc<Lifetime>>,
     /// `None` if the bucket was not probed, so that it may have no version object.
     identity_check: Option<IdentityCheck>,

@@ -107,20 +107,20 @@ pub(crate) struct Write {
 }
 
 impl Lifetime {
-    /// Starts the background tasks. The collector uses conditional writes if the bucket `honours` them.
+    /// Starts the background tasks. The collector's lease uses conditional writes if the bucket honours them.
     pub(crate) fn start(
         store: &Arc<Store>,
         keys: &Keys,
         registry: &Arc<Registry>,
         budget: &Arc<Budget>,
-        honours: bool,
+        honours_conditions: bool,
         group: &TaskGroup,
     ) -> Arc<Self> {
         let (renewals, queue) = mpsc::channel(MAX_QUEUED_RENEWALS);
         let renewer = Arc::new(Renewer::new(Arc::clone(store), keys, Arc::clone(budget), group));
         let context = Arc::new(Context::new(store, keys, registry));
         if registry.policy() != Policy::KEEP_ALL {
-            let collector = Collector::new(Arc::clone(&context), honours, group);
+            let collector = Collector::new(Arc::clone(&context), honours_conditions, group);
             let stop = group.stop();
             group.spawn("bucket collector", async move { collector.run(&stop).await });
         }

@@ -37,6 +37,7 @@ pub(super) const MAX_INDEX_BYTES: u64 = 8 << 20;
 /// The largest result that is read, encoded.
 pub(super) const MAX_RESULT_BYTES: u64 = 64 << 20;
 
+/// One of the magic numbers of a skippable zstd frame.
 const SKIPPABLE: u32 = 0x184D_2A5B;
 const HEAD_MAGIC: &[u8; 4] = b"bbb1";
 const INDEX_MAGIC: &[u8; 4] = b"bbbi";
@@ -204,6 +205,7 @@ impl Index {
     pub(super) fn len_by_end(end: &[u8]) -> Result<u64, Damage> {
         let bad = || Damage::new("does not end in an index");
         let trailer = end.len().checked_sub(TRAILER_LEN).map(|at| &end[at..]).ok_or_else(bad)?;
+        // The length is the four bytes before the magic that ends the trailer.
         let len = u64::from(number(&trailer[40..44]));
         let is_plausible = (TRAILER_LEN as u64..=MAX_INDEX_BYTES).contains(&len);
         if trailer.ends_with(INDEX_MAGIC) && is_plausible { Ok(len) } else { Err(bad()) }

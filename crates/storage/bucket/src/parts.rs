@@ -19,7 +19,7 @@ use super::{
     store::Store,
 };
 
-/// A part in flight.
+/// A part in flight. It yields the part's number, from 0, and its id if the upload is `Open::Parts`.
 pub(super) type Sending = BoxFuture<'static, Result<(usize, Option<PartId>), Failure>>;
 
 /// A multipart upload.
@@ -28,6 +28,7 @@ pub(super) struct Upload {
     key: Path,
     group: TaskGroup,
     open: Open,
+    /// The number of the next part.
     next: usize,
 }
 

@@ -47,6 +47,7 @@ impl Bucket {
         // A collector does not delete the new object again once its deletion window is over.
         for _ in 0..MAX_WRITES {
             let put = async {
+                // All objects of a blob are equivalent, so another node's write may stand for this one.
                 match kind {
                     ObjectKind::Blob => self.store.put_shared(key, object.clone()).await,
                     ObjectKind::Result | ObjectKind::Log | ObjectKind::Asset => {

@@ -87,7 +87,8 @@ impl BlobObject {
                 }
                 Err(damage) => {
                     let damage = damage.of_bytes(&fetched.bytes);
-                    self.doubt(damage_history.note(&damage), &damage, &fetched.meta).await?;
+                    self.handle_damage(damage_history.note(&damage), &damage, &fetched.meta)
+                        .await?;
                 }
             }
         }
@@ -138,7 +139,7 @@ impl BlobObject {
                 Ok(index) => return Ok((Arc::new(index), meta)),
                 Err(damage) => {
                     let damage = damage.of_bytes(&bytes);
-                    self.doubt(damage_history.note(&damage), &damage, &meta).await?;
+                    self.handle_damage(damage_history.note(&damage), &damage, &meta).await?;
                 }
             }
         }
@@ -165,8 +166,13 @@ impl BlobObject {
     }
 
     /// Acts on a failed verification. Returns `Ok` if the caller should read again.
-    async fn doubt(&self, doubt: DamageAction, damage: &Damage, meta: &ObjectMeta) -> Result<()> {
-        match doubt {
+    async fn handle_damage(
+        &self,
+        action: DamageAction,
+        damage: &Damage,
+        meta: &ObjectMeta,
+    ) -> Result<()> {
+        match action {
             DamageAction::ReadAgain => {
                 tracing::debug!(key = %self.key, %damage, "Bytes from the bucket failed verification; reading again");
                 return Ok(());
@@ -217,6 +223,7 @@ struct Reader {
     blob_object: BlobObject,
     meta: ObjectMeta,
     wanted: Range<u64>,
+    /// The encoding of the output.
     form: Encoding,
     ranges: Ranges,
     /// Shared with the blocking thread that decodes for this reader.
@@ -224,6 +231,7 @@ struct Reader {
     /// The failed verifications of the chunk at `damaged_at`.
     damage_history: DamageHistory,
     damaged_at: u64,
+    /// How often the object was replaced during this read.
     changes: u32,
 }
 
@@ -262,6 +270,7 @@ impl Reader {
 
     async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
+            // `passed` is a piece of the stored zstd frames that has been verified and can be returned as it is.
             let (passed, needs_input) = {
                 let mut decoder = self.decoder();
                 (decoder.passed(), decoder.needs_input())
@@ -281,7 +290,7 @@ impl Reader {
                 }
                 Ok(Pulled::End) => return Ok(None),
                 Ok(Pulled::NeedsInput) => self.feed().await?,
-                Err(damage) => self.doubt(damage).await?,
+                Err(damage) => self.handle_damage(damage).await?,
             }
         }
     }
@@ -326,21 +335,24 @@ impl Reader {
     }
 
     /// Handles a failed verification. Resumes at the first unverified chunk if a retry may help.
-    async fn doubt(&mut self, damage: Damage) -> Result<()> {
-        let (at, is_final) = {
+    async fn handle_damage(&mut self, damage: Damage) -> Result<()> {
+        let (at, has_digest_mismatch) = {
             let decoder = self.decoder();
             (decoder.checked(), decoder.has_digest_mismatch())
         };
-        if self.form == Encoding::Zstd && !is_final {
+        if self.form == Encoding::Zstd && !has_digest_mismatch {
             self.examine(at).await?;
             return Err(damaged(self.blob_object.digest, &damage));
         }
         if self.damaged_at != at {
             (self.damaged_at, self.damage_history) = (at, DamageHistory::default());
         }
-        let doubt =
-            if is_final { DamageAction::Quarantine } else { self.damage_history.note(&damage) };
-        self.blob_object.doubt(doubt, &damage, &self.meta).await?;
+        let action = if has_digest_mismatch {
+            DamageAction::Quarantine
+        } else {
+            self.damage_history.note(&damage)
+        };
+        self.blob_object.handle_damage(action, &damage, &self.meta).await?;
         self.resume_at(at).await
     }
 

@@ -2,7 +2,7 @@
 //!
 //! No other layer retries a failed request. An operation has one deadline. Attempts are spaced by
 //! exponential backoff with jitter, and each has its own timeout, so that a lost answer does not
-//! use up the deadline. Requests are safe to repeat because objects are content-addressed.
+//! use up the deadline. A repeated write stores the same bytes under the same key.
 
 use std::{error::Error as StdError, future::Future, io, time::Duration};
 
@@ -184,7 +184,9 @@ impl Verdict {
             (_, "NoSuchBucket") => Self::NoBucket,
             (404, "NoSuchUpload") => Self::Missing,
             (_, "RequestTimeout" | "BadDigest" | "IncompleteBody") => Self::Fault,
+            // Request Timeout, Conflict and Too Early.
             (408 | 409 | 425, _) => Self::Fault,
+            // Copies, bulk deletes and completions of uploads can fail under status 200 (see `wire.rs`).
             (200, "InternalError" | "ServiceUnavailable" | "OperationAborted") => Self::Fault,
             (200..=499, _) => Self::Refused,
             _ => Self::Fault,

@@ -83,6 +83,7 @@ impl MergedWrites {
             state.outcome = Some((up_to, outcome.clone()));
             outcome
         };
+        // The first caller waits for no other, and the requests of `send` have their own deadlines.
         if is_first {
             return written.await;
         }
@@ -140,6 +141,7 @@ impl Store {
                 Err(object_store::Error::NotFound { .. }) => None,
                 Err(_) => return Err(error),
             };
+            // `None`, no object, is less than any time.
             if modified > *first_look.get_or_init(|| modified) { Ok(()) } else { Err(error) }
         };
         self.upload(Request::Put, object.content_length() as u64, attempt).await

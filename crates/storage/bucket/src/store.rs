@@ -52,6 +52,7 @@ pub(crate) enum Backend {
 #[derive(Clone)]
 pub struct Objects {
     pub(super) store: Arc<dyn ObjectStore>,
+    /// A client that can retry single parts of a multipart upload.
     pub(super) parts: Option<Arc<dyn MultipartStore>>,
     /// A client that deletes many keys in one request; `store` then sends plain deletes.
     pub(super) bulk: Option<Arc<dyn ObjectStore>>,
@@ -319,6 +320,7 @@ impl Store {
             Backend::Files => usize::MAX,
             Backend::Server { .. } => LIST_PAGE,
         };
+        // The state is `None` after the last page, and `Some(None)` for a page that starts at the first key.
         let pages = stream::try_unfold(Some(after), move |after: Option<Option<Path>>| {
             let store = Arc::clone(&store);
             let prefix = prefix.clone();

@@ -94,6 +94,7 @@ impl HttpService for Service {
         let code = element(&text, "Code").unwrap_or_default().to_owned();
         let is_missing_object =
             status == 404 && matches!(code.as_str(), "" | "NoSuchKey" | "NoSuchVersion");
+        // The library turns these into `NotFound` and `AlreadyExists`. `OperationAborted` is a conflict to retry.
         if is_missing_object || status == 409 && code != "OperationAborted" {
             return Ok(HttpResponse::from_parts(parts, Vec::from(body).into()));
         }

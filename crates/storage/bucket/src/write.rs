@@ -92,6 +92,7 @@ impl BlobObject {
         let limit_bytes = match source.encoding {
             // One extra byte reveals a source that is too long.
             Encoding::Identity => self.digest.size_bytes() + 1,
+            // The encoder rejects compressed input of more than twice `max_encoded_bytes`.
             Encoding::Zstd => 2 * max_encoded_bytes(self.digest.size_bytes()) + 1,
         };
         let encoder = Arc::new(Mutex::new(Some(encoder)));
@@ -219,6 +220,7 @@ struct Parts {
     object_bytes: u64,
 }
 
+/// The number of an uploaded part, and its id if the store gives one.
 type Sent = Result<(usize, Option<PartId>), Failure>;
 
 /// A part being filled, and its memory reservation.

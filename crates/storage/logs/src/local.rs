@@ -132,7 +132,7 @@ impl LocalLogs {
     }
 
     /// Registers an action's stdout and stderr files as live logs. `number` identifies the attempt.
-    /// Its top 32 bits are the time of the grant in Unix seconds.
+    /// Its top 32 bits are the time at which the scheduler granted the lease, in Unix seconds.
     pub fn begin(
         self: &Arc<Self>,
         instance: &InstanceName,
@@ -185,6 +185,7 @@ impl LocalLogs {
         // End the log before queueing its page, so that no journal entry registers it after
         // `forget`.
         live.status.send_replace(LogStatus::Ended(digest.size_bytes()));
+        // A queued log stays in the journal until `flush` has written its page.
         if !(needs_page && self.index.enqueue(log, digest)) {
             self.journal.forget([log]);
         }
@@ -255,6 +256,7 @@ impl LocalLogs {
         self.client_logs_where(|_| true)
     }
 
+    /// The client-written logs that have ended or been idle too long, and that no task is storing.
     pub(super) fn abandoned(&self) -> Vec<(LogResource, Arc<LiveLog>)> {
         self.client_logs_where(Writer::is_abandoned)
     }

@@ -57,6 +57,7 @@ pub(super) struct WriterState {
     pub(super) reservations: Vec<ExternalPin>,
     /// This log's share of the totals.
     share: Share,
+    /// When the log was created or last appended to.
     touched: Instant,
     pub(super) has_ended: bool,
     /// The hashed file, cached for retries.

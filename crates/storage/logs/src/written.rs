@@ -113,6 +113,7 @@ impl LocalLogs {
                 self.ended(log, live, digest, /* needs_page */ true);
                 Ok(())
             }
+            // The file is gone, and the CAS has no copy either.
             Err(Error::Missing(_)) => {
                 self.interrupt(log, live);
                 Err(LogError::Cut)

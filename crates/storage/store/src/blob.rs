@@ -68,7 +68,7 @@ pub trait FileGuard: Send + Sync + fmt::Display {
     /// If the blob cannot be read or `to` cannot be written.
     fn copy_to(&self, to: &mut File) -> io::Result<()>;
 
-    /// Whether the file is known to be on the device, so that reads need no verification.
+    /// Whether the file's bytes are known to have reached the storage device, so that reads need no verification.
     fn is_confirmed(&self) -> bool;
 
     /// Checks `bytes`, which were just read from `file` at `offset`.

@@ -33,10 +33,10 @@ pub(crate) struct Buffer {
 
 impl Buffer {
     pub(crate) fn take(len: usize) -> Self {
-        let is_shared = (MIN_POOLED_BYTES..=SIZE_BYTES).contains(&len);
+        let is_pooled = (MIN_POOLED_BYTES..=SIZE_BYTES).contains(&len);
         let spare =
-            is_shared.then(|| SPARE.lock().unwrap_or_else(PoisonError::into_inner).pop()).flatten();
-        let size = if is_shared { SIZE_BYTES } else { len };
+            is_pooled.then(|| SPARE.lock().unwrap_or_else(PoisonError::into_inner).pop()).flatten();
+        let size = if is_pooled { SIZE_BYTES } else { len };
         Self { memory: spare.unwrap_or_else(|| vec![0; size].into_boxed_slice()), len }
     }
 

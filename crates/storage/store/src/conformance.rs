@@ -298,6 +298,7 @@ async fn find_missing_deduplicates(cas: &dyn Cas) {
 /// The number of forms that [`source`] supports.
 const FORMS: usize = 4;
 
+/// The bytes as one of the combinations of uncompressed or zstd, and in memory or streamed.
 fn source(bytes: &[u8], form: usize) -> Source {
     let identity = Bytes::copy_from_slice(bytes);
     let zstd = || zstd::encode_bytes(bytes).unwrap();

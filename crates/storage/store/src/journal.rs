@@ -1,6 +1,7 @@
 //! The trait for stores of log journals, and the names of journal entries.
 //!
-//! `bbb-logs` writes and reads journals; the bucket or a local folder stores them.
+//! A *journal* saves a node's live logs, so that they outlive the node. Each *entry* has the bytes that these logs
+//! gained since the one before. `bbb-logs` writes and reads journals; the bucket or a local folder stores them.
 
 use std::fmt;
 
@@ -93,7 +94,8 @@ impl fmt::Display for EntryName {
 pub struct Filter([u64; 4]);
 
 impl Filter {
-    /// Two bits for each log, out of the random part of its number.
+    /// The positions of a log's two bits, from the random part of its number. The channel is mixed in, because an
+    /// action's stdout and stderr share a number.
     fn bits(log: LogId) -> [u8; 2] {
         let number = log.number as u16;
         [number as u8 ^ log.channel as u8, (number >> 8) as u8]

@@ -54,6 +54,7 @@ fn file_stream(file: PinnedFile) -> BoxStream<'static, Result<Bytes>> {
         if rest.is_empty() {
             return None;
         }
+        // `file.range` shrinks to what is left after this chunk.
         file.range.start = rest.end.min(rest.start + READ_CHUNK_BYTES);
         let pieces = match file.read_local(rest.start..file.range.start).await {
             Ok(bytes) => stream::iter([Ok(bytes)]).left_stream(),

@@ -1,7 +1,8 @@
 //! Named records: small mutable values that refer to blobs, such as action results, remote assets and the index of logs.
 //!
 //! [`Records`] is the trait of their stores. Disk format 1 and bucket format 1 encode every record as an `ActionResult`
-//! message under a digest; only this module and the stores know that.
+//! message under a digest; only this module and the stores know that. The value is `stdout_raw`, a text name is
+//! `stderr_raw`, the blobs are output files with their labels as paths, and the trees are output directories.
 
 use std::{fmt, sync::Arc};
 

@@ -29,6 +29,7 @@ pub fn segment(instance: &InstanceName, escape: char) -> String {
         }
     }
     if segment.len() > MAX_SEGMENT_LEN {
+        // Leaves room for `escape`, `~` and 64 hex digits.
         segment.truncate(MAX_SEGMENT_LEN - 66);
         segment.push(escape);
         segment.push('~');

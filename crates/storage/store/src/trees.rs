@@ -55,6 +55,7 @@ pub struct TreeCache {
     index: Arc<SubtreeIndex>,
     memory: TreeMemory,
     presence_clock: PresenceClock,
+    /// The distinct files of each `Tree` message.
     tree_files: Cache<Key, Arc<[Digest]>, ListWeight>,
 }
 

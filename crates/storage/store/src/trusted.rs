@@ -1,7 +1,7 @@
 //! An action cache layer that turns results written before a cutoff time into misses.
 //!
 //! The write time travels inside the stored result, as an entry of `auxiliary_metadata`. It therefore survives every tier,
-//! write-back and refresh of a bucket object, and needs no change of the storage formats. The layer removes the entry
+//! write-back and renewal of a bucket object, and needs no change of the storage formats. The layer removes the entry
 //! when it reads a result, so clients get back what they stored.
 
 use std::{

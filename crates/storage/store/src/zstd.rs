@@ -121,6 +121,7 @@ impl<O: Operation, E> Transcoder<O, E> {
         let mut out = OutBuffer::around(&mut piece);
         let mut input = InBuffer::around(&self.rest[..self.rest.len().min(PIECE_BYTES)]);
         if !input.src.is_empty() || self.output_waits {
+            // `run` returns 0 at the end of a frame.
             self.between_frames = self.operation.run(&mut input, &mut out)? == 0;
         }
         let taken = input.pos();

@@ -1,4 +1,4 @@
-//! Keeps small blobs of other owners in memory until they are read again.
+//! Keeps small blobs whose digests other nodes own in memory until they are read again.
 //!
 //! Making the file is a third of the cost of a first read, and is wasted if no other read follows. So such a blob
 //! enters the local cache at its second read, or when a worker needs it as a file.
@@ -85,6 +85,7 @@ impl ReadOnce {
         }
     }
 
+    /// Returns the blob's fetch, and whether it was already running.
     fn join_or_begin(&self, key: Key) -> (SharedCall<Fetched>, bool) {
         let backing_store = Arc::clone(&self.backing_store);
         let first_reads = Arc::clone(&self.first_reads);

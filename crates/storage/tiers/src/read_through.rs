@@ -1,6 +1,7 @@
 //! The layer that reads from the local cache, and fills it from the backing store on a miss. It decides whether a read
 //! starts a fetch, joins one or goes directly to the backing store. Writes and existence checks go to the backing store.
 //!
+//! A *fetch* downloads a whole blob into the local cache, once for all its readers. A *direct* read caches nothing.
 //! `fetch` fills the cache, `reader` serves running fetches, and `files` fetches for workers.
 //!
 //! # Why a read finds every blob that the backing store acknowledged before it
@@ -47,6 +48,8 @@ pub(crate) struct ReadThrough {
 
 impl ReadThrough {
     /// Reads a blob that missed the local cache. Returns `None` if it may have been cached since.
+    ///
+    /// `completed` is the count of completed fetches from before that miss. Without it, the result is never `None`.
     async fn get_uncached(
         &self,
         digest: Digest,
@@ -75,7 +78,8 @@ impl ReadThrough {
         }
     }
 
-    /// Joins or starts the blob's fetch. Returns `None` if the blob may have been cached meanwhile.
+    /// Joins or starts the blob's fetch. Returns `None` if `completed` is given and outdated, because the blob may be
+    /// cached by now.
     fn begin(&self, digest: Digest, wanted: Wanted, completed: Option<u64>) -> Option<Reader> {
         let request = Request {
             local: Arc::clone(&self.local),
@@ -144,7 +148,7 @@ impl Cas for ReadThrough {
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         let missing = self.backing_store.find_missing(digests).await?;
-        // The common case.
+        // The common case. `touch` delays the eviction of the local copies of blobs that are in use.
         if missing.is_empty() {
             self.local.touch(digests);
             return Ok(missing);

@@ -25,6 +25,7 @@ type Key = (InstanceName, Digest);
 /// Recently read results of all instances.
 pub(crate) struct ResultMemory {
     results: Cache<Key, (Instant, Arc<ActionResult>), Weight>,
+    /// How long a result is served after it was read.
     fresh: Duration,
     /// Counts finished puts. A read that overlapped the end of a put is not cached.
     puts: AtomicU64,
@@ -57,6 +58,7 @@ impl ResultMemory {
         if self.puts.load(Ordering::Acquire) == puts {
             self.results.insert(key.clone(), (since, result));
         }
+        // A put may have finished between the check and the insert.
         if self.puts.load(Ordering::Acquire) != puts {
             self.results.remove(&key);
         }

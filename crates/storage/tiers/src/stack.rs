@@ -1,4 +1,7 @@
 //! Stacks the layers of this crate for each instance, and owns what they share between instances.
+//!
+//! A *route* is a backing store with the local cache's layers in front of it. A node has one for the digests that it
+//! owns, and in a cluster a second one for the others.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -86,7 +89,7 @@ struct RemoteOwned {
 struct Route {
     backing_store: BackingStore,
     read_through: ReadThrough,
-    /// The backing store behind all layers of the route.
+    /// `backing_store` with the route's layers in front of it.
     cached: BackingStore,
 }
 

@@ -141,6 +141,8 @@ impl WriteThrough {
         }
     }
 
+    /// Runs the local write, the upload and `forward`, which feeds both through pipes, until the upload ends or has to
+    /// restart from the local copy.
     async fn write_both(&self, digest: Digest, encoding: Encoding, input: SourceStream) -> Written {
         let (local_end, local) = pipe();
         let (backing_end, backing_store) = pipe();
@@ -209,9 +211,10 @@ impl WriteThrough {
                 return Forwarded::Slow(Rest { input: input.input, local });
             };
             // The local write may have ended: it found the blob cached, or failed.
-            let is_local = local.send(copy(&piece)).await.is_ok();
+            let local_accepts = local.send(copy(&piece)).await.is_ok();
+            // After a stall, pieces go only to the local cache.
             if is_stalled {
-                if is_local {
+                if local_accepts {
                     continue;
                 }
                 break;
@@ -219,10 +222,11 @@ impl WriteThrough {
             let len = piece.as_ref().map_or(0, |piece| piece.len() as u64);
             let is_sent = match time::timeout(STALL_TIMEOUT, backing_store.reserve()).await {
                 Ok(permit) => permit.map(|permit| permit.send(piece)).is_ok(),
-                Err(_) if is_local && piece.is_ok() => {
+                Err(_) if local_accepts && piece.is_ok() => {
                     is_stalled = true;
                     continue;
                 }
+                // Without a local copy to continue from, the write has to wait for the backing store.
                 Err(_) => backing_store.send(piece).await.is_ok(),
             };
             if !is_sent {

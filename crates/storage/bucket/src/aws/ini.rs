@@ -1,7 +1,7 @@
 //! Parses one profile or SSO session out of `~/.aws/credentials` or `~/.aws/config`.
 //!
 //! The dialect is that of botocore's `configloader`: Python's INI format, in which a line that is indented further
-//! than the setting above it belongs to that setting.
+//! than a setting without a value belongs to that setting. Such nested settings are skipped.
 
 use std::collections::HashMap;
 

@@ -146,6 +146,7 @@ impl SsoRole {
                 Some(request) => self.renew(services, &request, &mut token).await,
                 None => Err(unusable("has expired")),
             };
+            // A failed renewal is an error only once the old token has expired.
             if expires <= now {
                 renewed?;
             }
@@ -204,6 +205,7 @@ impl CachedToken {
 
     /// The body of CreateToken. `None` if the token cannot be renewed.
     fn refresh_request(&self, now: SystemTime) -> Option<Value> {
+        // A renewal needs the client id and secret, which expire too.
         parse_time(self.text("registrationExpiresAt")?).filter(|expires| *expires > now)?;
         Some(json!({
             "grantType": "refresh_token",

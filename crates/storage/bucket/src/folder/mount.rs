@@ -30,6 +30,7 @@ fn advice(mounts: &str, folder: &Path) -> Vec<&'static str> {
 
 /// The options of the mount that holds `folder`, if it is NFS. `mounts` has the format of fstab(5).
 pub(crate) fn nfs_options<'a>(mounts: &'a str, folder: &Path) -> Option<&'a str> {
+    // The depth, file system type and options of each mount that contains `folder`.
     let above = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
         let point = unescape(fields.next()?);

@@ -28,6 +28,7 @@ pub(super) async fn run(root: PathBuf, stop: Stop) {
     while !stop.is_requested() {
         let sweeping = bbb_sync::spawn_blocking({
             let layout = layout.clone();
+            // The recorded builds are outside the cache's key layout.
             let recorded = root.join("insight");
             let stop = stop.clone();
             move || sweep(&layout, &stop) + sweep(&recorded, &stop)

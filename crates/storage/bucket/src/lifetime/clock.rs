@@ -83,9 +83,11 @@ impl ServerClock {
 
     /// Reads the server's clock. Fails if the bucket fails, or is too slow for a precise reading.
     pub(super) async fn measure(&self) -> Result<(), Failure> {
-        // All nodes write the usual key, and some servers take one write a second to a key.
-        if let Ok(read) = time::timeout(MAX_ROUND_TRIP, self.read(&self.keys.meta("clock"))).await
-            && read?
+        // All nodes write `meta/clock`, and some servers take one write a second to a key. So a slow reading is
+        // repeated with random keys.
+        if let Ok(is_precise) =
+            time::timeout(MAX_ROUND_TRIP, self.read(&self.keys.meta("clock"))).await
+            && is_precise?
         {
             return Ok(());
         }

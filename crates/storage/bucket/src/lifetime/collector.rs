@@ -5,6 +5,8 @@
 //! right before their deletion, within a deletion window (see the parent module). Progress is
 //! stored in the bucket, so that another node can resume the round.
 //!
+//! A *shard* holds the objects whose hashes begin with the same byte. A *round* sweeps all shards, one group at a time.
+//!
 //! `object_store` cannot list incomplete multipart uploads. A lifecycle rule on the bucket has to
 //! remove them.
 
@@ -69,6 +71,7 @@ const TEMPORARY_TTL: Duration = Duration::from_secs(3600);
 /// The position in the current round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Progress {
+    /// When the round began, by the server's clock.
     begun: SystemTime,
     /// The group that comes next.
     group: u16,
@@ -115,9 +118,9 @@ pub(super) struct Collector {
 }
 
 impl Collector {
-    /// `honours` says whether the bucket supports conditional writes, which the lease then uses.
-    pub(super) fn new(context: Arc<Context>, honours: bool, tasks: &TaskGroup) -> Self {
-        let lease = Lease::new(Arc::clone(&context.store), &context.keys, honours);
+    /// The lease uses conditional writes if the bucket honours them.
+    pub(super) fn new(context: Arc<Context>, honours_conditions: bool, tasks: &TaskGroup) -> Self {
+        let lease = Lease::new(Arc::clone(&context.store), &context.keys, honours_conditions);
         let progress_key = context.keys.meta("collector");
         Self { context, lease, progress_key, tasks: tasks.clone() }
     }
@@ -241,7 +244,7 @@ impl Collector {
         let mut checked = 0;
         for page in candidates.chunks(LIST_PAGE) {
             let checks = stream::iter(page.to_vec());
-            let checks = checks.map(|candidate| may_go(Arc::clone(&self.context), candidate));
+            let checks = checks.map(|candidate| recheck(Arc::clone(&self.context), candidate));
             let checks =
                 checks.buffered(CONCURRENT_CHECKS).take_until(time::sleep_until(checks_end));
             let checks: Vec<Option<Path>> = checks.collect().await;
@@ -266,7 +269,7 @@ impl Collector {
     /// Deletes leftover objects below `meta` and logs the collector's counters.
     async fn end_round(&self) {
         let context = &self.context;
-        let left = [
+        let leftover_folders = [
             (TEMPORARY_COPIES, TEMPORARY_TTL),
             (ANNOUNCED, TEMPORARY_TTL),
             (IN_FLIGHT, TEMPORARY_TTL),
@@ -274,7 +277,7 @@ impl Collector {
             ("quarantine", context.registry.policy().deletable(ObjectKind::Blob)),
             (JOURNAL, context.registry.policy().deletable(ObjectKind::Log)),
         ];
-        for (name, ttl) in left {
+        for (name, ttl) in leftover_folders {
             let listed = context.store.list(context.keys.meta(name));
             let old = listed.try_filter_map(|meta| {
                 let is_old = context.clock.age(meta.last_modified.into()) > ttl;
@@ -323,6 +326,7 @@ async fn delete_page(
     };
     add(&store.counters.expired, deleted.count as u64);
     add(&store.counters.left, (keys.len() - deleted.count) as u64);
+    // The keys stay listed as in flight while the server may still execute the delete.
     if !deleted.is_unconfirmed {
         store.delete(&list).await?;
     }
@@ -356,14 +360,14 @@ fn list_group(
             add(&context.store.counters.listed, 1);
             // Foreign keys are never deleted.
             let is_ours = context.keys.parse(&meta.location).is_some_and(|(of, _)| of == kind);
-            let may_go = is_ours && context.stage(kind, &meta) == Stage::Deletable;
-            std::future::ready(Ok(may_go.then_some((kind, meta.location))))
+            let is_candidate = is_ours && context.stage(kind, &meta) == Stage::Deletable;
+            std::future::ready(Ok(is_candidate.then_some((kind, meta.location))))
         })
     })
 }
 
 /// Rechecks a candidate. Returns its key if it is still deletable.
-async fn may_go(context: Arc<Context>, (kind, key): Candidate) -> Option<Path> {
+async fn recheck(context: Arc<Context>, (kind, key): Candidate) -> Option<Path> {
     let stats = &context.store.counters;
     match context.store.head(&key).await {
         Ok(meta) if context.stage(kind, &meta) == Stage::Deletable => return Some(key),

@@ -1,6 +1,7 @@
 //! Tells every node which keys a collector may be deleting.
 //!
-//! A collector publishes two kinds of lists of key hashes:
+//! Collectors delete only in *windows*, ten seconds every five minutes. A collector publishes two kinds of lists of key
+//! hashes:
 //!
 //! - `meta/doomed/WINDOW/HOLDER` announces, a minute ahead, the keys that it may delete in a window.
 //! - `meta/deleting/WINDOW/ID` names the keys of deletes in flight. It is written inside the window before the
@@ -64,11 +65,12 @@ impl Schedule {
     /// Whether a delete may hit an object that was written at `written`, judged at `now`.
     fn endangers(&self, id: ObjectId, written: SystemTime, now: SystemTime) -> bool {
         let is_announced = self.announced.as_ref().is_some_and(|ids| ids.contains(&id));
-        let unknown = if self.announced.is_some() { self.window.next() } else { self.window };
+        // The first window whose announcements this schedule lacks.
+        let first_unknown = if self.announced.is_some() { self.window.next() } else { self.window };
         self.in_flight.contains(&id)
             || is_announced && self.window.begins() <= now
             // The collector's last check sees every write that ended before the window.
-            || unknown.begins() <= written
+            || first_unknown.begins() <= written
             || self.is_from_the_future(now)
     }
 
@@ -131,6 +133,7 @@ impl Deletions {
         let now = self.clock.now();
         // Last-Modified is rounded down to seconds.
         let written = SystemTime::from(meta.last_modified) + Duration::from_secs(1);
+        // The server may have answered the read under a schedule that has been replaced since.
         self.schedule().endangers(id, written.min(now), now)
             || self
                 .replaced()

@@ -37,7 +37,9 @@ pub(super) struct Lease {
     key: Path,
     /// This node's ID in the lease.
     holder: String,
+    /// Whether conditional writes work.
     honours: bool,
+    /// When this node last wrote the lease; `None` if it does not hold it.
     held_since: Option<Instant>,
 }
 
@@ -91,6 +93,8 @@ impl Lease {
         }
     }
 
+    /// Writes this node as the holder, and returns whether it holds the lease then. `version` is that of the object
+    /// that was read, if there was one, and `ours` whether it named this node.
     async fn write(&mut self, version: Option<UpdateVersion>, ours: bool) -> Result<bool, Failure> {
         if self.honours {
             let written = match version {

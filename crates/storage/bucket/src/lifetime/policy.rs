@@ -1,5 +1,7 @@
 //! Maps object ages to expiry stages and times to deletion windows. Pure: reads no clock and sends
 //! no request.
+//!
+//! To *promise* an object is to report it as present, after which it must stay readable (see the parent module).
 
 use std::time::{Duration, SystemTime};
 
@@ -47,7 +49,7 @@ const GUARD: Duration = Duration::from_secs(12);
 const PUBLISHED: Duration = Duration::from_secs(60);
 
 /// How long before a window nodes read the announcements. This is after the announcement deadline
-/// even with the error of two clocks. A constant cannot panic at run time.
+/// even with the error of two clocks.
 const READ: Duration =
     PUBLISHED.checked_sub(CLOCK_ERROR.saturating_mul(3)).expect("checked by the compiler");
 
@@ -181,7 +183,7 @@ impl Window {
         if now < last.over() { last } else { last.next() }
     }
 
-    /// The next window for which a list can still be published.
+    /// The next window for which deletions can still be announced.
     pub(crate) fn open_to_lists(now: SystemTime) -> Self {
         let soon = Self::ending_after(now);
         if now < soon.published_by() { soon } else { soon.next() }

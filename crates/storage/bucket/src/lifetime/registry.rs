@@ -94,6 +94,7 @@ impl Registry {
         }
         let number = self.last_begun.fetch_add(1, SeqCst) + 1;
         let others = self.others().await?;
+        // A value whose nodes are gone counts for this node's guaranteed lifetime, not for theirs.
         let counting = others
             .iter()
             .filter(|other| other.silent_for < HEARTBEAT_TTL + before.guaranteed_lifetime());

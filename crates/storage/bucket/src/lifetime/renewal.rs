@@ -56,9 +56,12 @@ pub(super) const TEMPORARY_COPIES: &str = "aside";
 /// The renewal methods, cheapest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum RenewalMethod {
+    /// Sets the modification time of a file.
     SetTime,
     CopyOntoItself,
+    /// Copies the object to a temporary key and back.
     CopyAside,
+    /// Downloads the object and uploads it again.
     Rewrite,
 }
 
@@ -266,7 +269,8 @@ impl Renewer {
         let mut sent = Vec::new();
         let mut start = 0;
         while start < size_bytes {
-            sent.push(upload.send(read(start).await?).await?.1);
+            let (_, part_id) = upload.send(read(start).await?).await?;
+            sent.push(part_id);
             start += part_bytes;
         }
         let is_new = |after: &ObjectMeta| after.last_modified > meta.last_modified;
@@ -281,6 +285,7 @@ impl Renewer {
         }
     }
 
+    /// Makes the next method the default, if `method` is the default and has never been seen to work.
     fn abandon_method(&self, method: RenewalMethod) {
         let mut known = lock(&self.known);
         if let Some(next) = method.next()

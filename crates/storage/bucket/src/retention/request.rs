@@ -52,6 +52,7 @@ impl SettingsClient {
         }
     }
 
+    /// One attempt. `retry::run` classifies the outer error; the inner one is final.
     async fn get_once(&self, setting: &str) -> object_store::Result<Result<String, Unread>> {
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.uri_mut() = format!("{}?{setting}=", self.bucket_url).parse().map_err(failed)?;

@@ -98,9 +98,9 @@ pub(super) fn judge(
     let root = format!("{}/", keys.root());
     let rules = lifecycle.iter().flat_map(|lifecycle| &lifecycle.rules);
     let rules: Vec<&Rule> = rules.filter(|rule| rule.is_enabled_for_untagged()).collect();
-    let marks = rules.iter().find_map(|rule| rule.deletes_marks(keys));
+    let version_object = rules.iter().find_map(|rule| rule.deletes_version_object(keys));
     let entries = || rules.iter().find_map(|rule| rule.removes_entries(&root, expire_after));
-    let mut findings = Vec::from_iter(marks.or_else(entries));
+    let mut findings = Vec::from_iter(version_object.or_else(entries));
     let is_versioned = versioning.as_ref().is_ok_and(|it| it.status.as_deref() == Some("Enabled"));
     if is_versioned && expire_after.is_some() && !rules.iter().any(|it| it.frees_versions(&root)) {
         findings.push(keeps_versions(lifecycle.is_ok()));
@@ -138,8 +138,8 @@ impl Rule {
         self.status == "Enabled" && !self.filters().any(|filter| filter.tag.iter().any(has_key))
     }
 
-    /// The version object is never renewed, so a rule for any age reaches it.
-    fn deletes_marks(&self, keys: &Keys) -> Option<RetentionFinding> {
+    /// Nodes report no cache miss without `meta/version`. It is never renewed, so a rule for any age reaches it.
+    fn deletes_version_object(&self, keys: &Keys) -> Option<RetentionFinding> {
         let when = self.expiration.as_ref()?.when()?;
         let key = keys.meta(VERSION_NAME);
         let (above, below) = self.sizes();
@@ -170,6 +170,7 @@ impl Rule {
         }
         let deletable_after =
             expire_after.map(|after| Policy::clamped(after).deletable(ObjectKind::Blob));
+        // An action by date, or any action without `--expire_after`, can reach objects that are in use.
         let is_early = |action: &Action| {
             action
                 .days

@@ -25,7 +25,9 @@ const MAX_LISTED: usize = 64 << 10;
 #[derive(Debug)]
 pub struct JournalFolder {
     folder: PathBuf,
+    /// Counts the files against the size of the disk cache, which may evict them.
     external_entries: Arc<dyn ExternalEntries>,
+    /// The space that each journal entry takes in the disk cache.
     cache_entries: Mutex<HashMap<EntryName, ExternalEntry>>,
 }
 
@@ -43,9 +45,9 @@ impl JournalFolder {
         fs::create_dir_all(&folder)?;
         let journals = Arc::new(Self { folder, external_entries, cache_entries: Mutex::default() });
         let stop = tasks.stop();
-        let left = Arc::clone(&journals);
+        let for_task = Arc::clone(&journals);
         tasks.spawn("log journal accounting", async move {
-            if let Some(Err(error)) = stop.until_requested(left.register_existing()).await {
+            if let Some(Err(error)) = stop.until_requested(for_task.register_existing()).await {
                 tracing::warn!(%error, "Failed to count the previous run's log journal against the cache size; disk use may exceed --cache_size");
             }
         });
@@ -139,9 +141,10 @@ impl JournalStore for JournalFolder {
         };
         blocking("removing log journal entries", remove).await?;
         let mut cache_entries = self.cache_entries();
-        let left: Vec<_> = entries.iter().filter_map(|entry| cache_entries.remove(entry)).collect();
+        let removed: Vec<_> =
+            entries.iter().filter_map(|entry| cache_entries.remove(entry)).collect();
         drop(cache_entries);
-        drop(left);
+        drop(removed);
         Ok(())
     }
 }
@@ -153,6 +156,7 @@ fn hosts(folder: &Path) -> io::Result<Vec<LogHost>> {
         let entry = entry?;
         let name = entry.file_name();
         let host = name.to_str().and_then(|name| u64::from_str_radix(name, 16).ok());
+        // Removal fails for a directory that has entries.
         if fs::remove_dir(entry.path()).is_err() {
             hosts.extend(host.map(LogHost));
         }

@@ -65,10 +65,10 @@ impl JournalReader {
                     // A gap: an entry was deleted or never written.
                     break;
                 }
-                let known = usize::try_from(offset - begin).unwrap_or(usize::MAX);
-                if known < bytes.len() {
+                let before_offset = usize::try_from(offset - begin).unwrap_or(usize::MAX);
+                if before_offset < bytes.len() {
                     let end = begin + bytes.len() as u64;
-                    return Ok(Some((bytes.split_off(known), (found, end))));
+                    return Ok(Some((bytes.split_off(before_offset), (found, end))));
                 }
             }
             Err(LogError::Cut)

@@ -1,5 +1,7 @@
 //! Writes this node's journal, and deletes entries once no log needs them. The background tasks of
 //! `LocalLogs` drive both.
+//!
+//! The journal is a sequence of *entries*. An entry has one *part* for each log in it: that log's new bytes.
 
 use std::{
     collections::HashMap,
@@ -46,6 +48,7 @@ pub(crate) const MIN_LOG_AGE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct Journal {
     host: LogHost,
+    /// The random ID of this process in the names of its entries.
     life: u32,
     store: Arc<dyn JournalStore>,
     reader: Arc<JournalReader>,
@@ -56,6 +59,7 @@ pub(crate) struct Journal {
 struct JournalState {
     last_at_ms: u64,
     last_number: u32,
+    /// By entry number, which exists only in memory.
     entries: HashMap<u32, EntryState>,
     logs: HashMap<LogResource, JournaledLog>,
     /// Entries that no log needs any more.
@@ -214,9 +218,10 @@ impl JournalState {
         self.last_number = self.last_number.wrapping_add(1);
         let number = self.last_number;
         // Skip finished logs: their only `forget` call may be past, so the entry would leak.
-        let live = ends.iter().filter(|ends| ends.live.is_live());
+        let live = ends.iter().filter(|part| part.live.is_live());
+        // Adds the entry to each log's list, and counts the logs.
         let logs = live
-            .map(|ends| self.logs.entry(ends.log.clone()).or_default().entries.push(number))
+            .map(|part| self.logs.entry(part.log.clone()).or_default().entries.push(number))
             .count();
         let entry = EntryState { name, logs, is_written: false };
         self.entries.insert(number, entry);
@@ -280,7 +285,8 @@ fn gather(selected: Vec<Candidate>) -> (Vec<(Part, Arc<LiveLog>)>, bool) {
     (parts, has_more)
 }
 
-/// Reads up to `limit` bytes of a log from `offset`, and returns whether more remain.
+/// Reads up to `limit` bytes of a log from `offset`, and returns whether more remain. `None` if there are no new bytes,
+/// or the log is no longer live.
 fn part(live: &LiveLog, offset: u64, limit: usize) -> io::Result<Option<(Bytes, bool)>> {
     let len = match live.path.symlink_metadata() {
         Ok(metadata) => metadata.len().min(MAX_JOURNALED_BYTES),

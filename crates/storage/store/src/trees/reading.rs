@@ -56,7 +56,8 @@ pub(super) struct Reading {
 }
 
 impl Trees {
-    /// Runs `attempt`. If it returns `None` for lack of memory, runs it again with the wait lock.
+    /// Runs `attempt`. If it returns `None` for lack of memory, runs it again with the wait lock: the right to wait for
+    /// memory while holding some, which one reader has at a time.
     pub(super) async fn retry_with_wait_lock<T, F>(
         &self,
         attempt: impl Fn(Option<WaitLock>) -> F,
@@ -92,6 +93,7 @@ impl Trees {
         if wait_lock.is_none() {
             return Ok(false);
         }
+        // The cache retains no tree during the wait, so memory is freed as soon as a tree's users drop it.
         let _pause = self.cache.index.wait();
         reservation.wait(memory, bytes).await.map(|()| true)
     }
@@ -108,6 +110,7 @@ impl Trees {
         let mut level = vec![root];
         loop {
             level.retain(|digest| match self.cache.index.find(&self.instance, *digest) {
+                // A subtree in memory needs no read. `seen` keeps the digests distinct, so this is always false.
                 Some(subtree) => reading.known.insert(*digest, subtree).is_some(),
                 None => true,
             });

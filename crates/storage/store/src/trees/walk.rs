@@ -22,6 +22,7 @@ pub struct Walk {
     pub directories: Vec<(Digest, Arc<Directory>)>,
     /// Directories that are not stored.
     pub missing: Vec<Digest>,
+    /// Keeps the subtrees that share `directories` alive, and so counted against the budget.
     _known: Vec<Arc<Subtree>>,
     _reservation: Reservation,
 }

@@ -170,6 +170,7 @@ enum End {
     Memory(Checked, Option<Bytes>, Reservation),
     /// The blob's file in the local cache, and the file of its zstd frames, if any.
     File(PinnedFile, Option<PinnedFile>),
+    /// The local cache is full, or has failed.
     NoSpace,
 }
 
@@ -382,6 +383,7 @@ fn spooling(
     spool: Box<dyn Spool>,
 ) -> (BoxStream<'static, Result<Bytes>>, Option<Spooled>) {
     let (progress, spooled) = watch::channel(Some(spool.reader().clone()));
+    // Labelled as uncompressed, so that `into_stream` yields the frames undecoded.
     let frames = Blob { encoding: Encoding::Identity, ..blob }.into_stream();
     let frames = stream::try_unfold((frames, spool), move |(mut frames, mut spool)| {
         let progress = progress.clone();

@@ -26,6 +26,7 @@ impl LocalFiles for FetchingFiles {
         };
         let mut has_retried = false;
         for attempt in 0..ATTEMPTS {
+            // With this count, `begin` starts no fetch if another has completed since, which may have cached the blob.
             let completed = (attempt == 0).then(|| self.read_through.fetches.completed());
             match self.local.pin(digest, executable).await {
                 Err(Error::Missing(_)) => {}
@@ -37,6 +38,7 @@ impl LocalFiles for FetchingFiles {
             };
             let has_joined = reader.has_joined;
             match reader.ended().await {
+                // The blob is cached, so the next attempt pins it.
                 Ok(true) => {}
                 Ok(false) => return full("the local cache is full"),
                 // The joined fetch may have missed a recent write, so fetch once more.

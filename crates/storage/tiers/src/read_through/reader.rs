@@ -87,6 +87,7 @@ impl Reader {
         .boxed()
     }
 
+    /// Waits for a state of the fetch that meets `condition`.
     async fn until(&mut self, condition: impl Fn(&Progress) -> bool) -> Result<Progress> {
         let waited = self.progress.wait_for(|progress| condition(progress)).await;
         let progress = waited.ok().map(|progress| progress.clone());
@@ -156,6 +157,7 @@ impl FetchStream {
                     }
                 }
             }
+            // No local file can supply the next bytes.
             match (progress, form) {
                 (Progress::Failed(error), _) => return Err(error.again()),
                 (_, Form::Decoded(range)) => {

@@ -1,7 +1,8 @@
 //! Decides which pending write-back is uploaded next. Does no I/O and reads no clock.
 //!
 //! An entry is in one place at a time: ready, taken by the uploader, deferred after a failure, or blocked by
-//! another entry.
+//! another entry. An entry that keeps failing is also *set aside*: it is still retried, but a stopping node does not
+//! wait for it.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
@@ -48,6 +49,7 @@ pub(super) struct Backlog {
     /// The latest entry for each blob and action.
     latest: HashMap<(InstanceName, EntryKind, Digest), u64>,
     ready: VecDeque<u64>,
+    /// Failed entries, by the time of their next attempt.
     deferred: BTreeSet<(Instant, u64)>,
     /// Pairs of an entry and a result that waits for it.
     blocked: BTreeSet<(u64, u64)>,
@@ -65,6 +67,7 @@ struct Item {
     added: Option<SystemTime>,
     parked: Option<Parked>,
     failures: u32,
+    /// The value of `Backlog::written` when this entry last failed.
     written_at_last_failure: Option<u64>,
 }
 
@@ -225,6 +228,7 @@ impl Backlog {
         self.items.remove(&entry.number)?.space
     }
 
+    /// Makes an entry wait. A superseded result becomes ready instead, so that the uploader discards it.
     fn park(&mut self, entry: &QueueEntry, parked: Parked) {
         match parked {
             Parked::Until(due) => self.deferred.insert((due, entry.number)),
@@ -236,6 +240,7 @@ impl Backlog {
         }
     }
 
+    /// Makes an entry ready if it is still waiting where it was parked.
     fn unpark(&mut self, number: u64) {
         let was_parked = match self.items[&number].parked {
             Some(Parked::Until(due)) => self.deferred.remove(&(due, number)),

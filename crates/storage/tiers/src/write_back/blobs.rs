@@ -1,4 +1,6 @@
 //! The `Cas` layer of write-back. A write returns once the blob is in the queue, or else in the backing store.
+//!
+//! To *write through* is to store a blob in the backing store before acknowledging it, as without write-back.
 
 use std::{fmt, sync::Arc};
 

@@ -1,4 +1,7 @@
 //! The queue of write-back: admits entries to its store and to the backlog, within the limits.
+//!
+//! The *store* keeps the entries on the disk, and the *backlog* orders them in memory. A blob that is not admitted is
+//! *written through*: stored in the backing store before it is acknowledged.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -118,7 +121,7 @@ impl WriteBackQueue {
         settings.limit_bytes = settings.limit_bytes.min(store.limit_bytes() / 2);
         let mut state = QueueState::default();
         for (entry, space) in leftovers {
-            state.backlog.insert(entry, space, None);
+            state.backlog.insert(entry, space, /* added */ None);
         }
         let waiting = state.backlog.waiting();
         if waiting.blobs + waiting.results > 0 {

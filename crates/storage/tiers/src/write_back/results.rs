@@ -19,10 +19,12 @@ pub(crate) struct QueuedResults {
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for QueuedResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+        // The last entry whose file was gone. The loop goes on only if a newer entry has replaced it.
         let mut vanished = None;
         while let Some(entry) = self.queue.pending_result(&self.target.instance, action)
             && vanished != Some(entry.number)
         {
+            // A result that has waited over a restart or for minutes gives way to one in the backing store.
             if self.queue.is_stale(&entry)
                 && let Ok(Some(stored)) = self.target.results.get(action).await
             {
@@ -30,6 +32,7 @@ impl ActionCache for QueuedResults {
             }
             match self.queue.store.read_result(&entry).await {
                 Ok(Some(result)) => return Ok(Some(Arc::new(result))),
+                // The entry is damaged.
                 Ok(None) => break,
                 // The entry was uploaded or superseded meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -76,7 +76,8 @@ impl WriteBackQueue {
         let mut pauses = 0;
         let mut paused_until = Instant::now();
         let mut last_progress = Instant::now();
-        let mut drained_by: Option<Instant> = None;
+        // Set once a stop is requested.
+        let mut drain_deadline: Option<Instant> = None;
         loop {
             let now = Instant::now();
             let is_paused = now < paused_until;
@@ -87,8 +88,8 @@ impl WriteBackQueue {
                 let target = target(&entry.instance);
                 running.push(Arc::clone(&self).attempt(entry, target));
             }
-            let mut stop_at = drained_by;
-            if drained_by.is_some() && self.is_stalled() {
+            let mut stop_at = drain_deadline;
+            if drain_deadline.is_some() && self.is_stalled() {
                 if running.is_empty() {
                     break;
                 }
@@ -99,11 +100,11 @@ impl WriteBackQueue {
             let has_capacity = running.len() < self.settings.concurrency;
             tokio::select! {
                 biased;
-                () = stop.requested(), if drained_by.is_none() => {
+                () = stop.requested(), if drain_deadline.is_none() => {
                     self.close();
                     last_progress = Instant::now();
                     paused_until = last_progress;
-                    drained_by = Some(last_progress + self.settings.drain);
+                    drain_deadline = Some(last_progress + self.settings.drain);
                 }
                 () = sleep_until(stop_at.unwrap_or(now)), if stop_at.is_some() => break,
                 Some(health) = running.next() => match health {
@@ -155,8 +156,12 @@ impl WriteBackQueue {
                 self.state().backlog.dropped += 1;
                 self.remove(entry).await;
             }
-            Outcome::Refused(error) => return self.retry_later(&entry, true, &error),
-            Outcome::Failed(error) => return self.retry_later(&entry, false, &error),
+            Outcome::Refused(error) => {
+                return self.retry_later(&entry, /* is_own_failure */ true, &error);
+            }
+            Outcome::Failed(error) => {
+                return self.retry_later(&entry, /* is_own_failure */ false, &error);
+            }
         }
         Health::Unknown
     }
@@ -236,7 +241,7 @@ impl WriteBackQueue {
     async fn remove(&self, entry: QueueEntry) {
         // The stored entry goes first, so that a crash cannot leave an older result without the newer one.
         self.store.remove(&entry).await;
-        // The pin is released outside the lock.
+        // The entry's space in the store is released outside the lock.
         let _space = self.state().backlog.remove(&entry);
     }
 }

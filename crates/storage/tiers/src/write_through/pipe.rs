@@ -68,6 +68,7 @@ impl TimedInput {
     }
 }
 
+/// Clones a piece. `io::Error` is not `Clone`, so an error keeps only its kind and message.
 pub(super) fn copy(piece: &io::Result<Bytes>) -> io::Result<Bytes> {
     match piece {
         Ok(bytes) => Ok(bytes.clone()),

@@ -29,6 +29,7 @@ struct TreeIndexState {
     entries: HashMap<Key, IndexEntry>,
     /// The retained roots, least recently used first.
     order: BTreeMap<u64, Key>,
+    /// Counts uses of roots, and so gives the keys of `order`.
     clock: u64,
     /// The number of readers waiting for memory. Nothing is retained while there are any.
     waiting: usize,
@@ -129,6 +130,7 @@ impl SubtreeIndex {
 
     /// Releases the least recently used root. Returns false if none is retained.
     pub(in crate::trees) fn evict_oldest(&self) -> bool {
+        // Bound to a name, so that the subtree is dropped after the lock is released.
         let retained = self.state().take_oldest();
         retained.is_some()
     }
