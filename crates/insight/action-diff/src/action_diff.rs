@@ -77,6 +77,7 @@ pub async fn diff_actions(
     let variable = |name: &str, value: &str| masker.variable(name, value);
     let arguments = sides.map(|side| masker.arguments(&side.command.arguments).join("\n") + "\n");
     let mut arguments = diff_off_reactor(arguments).await?;
+    // The arguments differ only in a masked secret.
     if arguments.is_empty() && old.command.arguments != new.command.arguments {
         arguments = [LineKind::Removed, LineKind::Added]
             .map(|kind| DiffLine { kind, text: MASK.into(), note: String::new() })
@@ -133,6 +134,7 @@ impl ActionSide {
     }
 }
 
+/// The names whose values differ between the two `sides`, before and after. `mask` gives the text to show of a value.
 pub(crate) fn changed(
     sides: [Vec<(String, String)>; 2],
     mask: impl Fn(&str, &str) -> String,

@@ -66,11 +66,13 @@ pub async fn compare_actions(
     Ok(Changes { reason, settings, inputs, has_other_outputs })
 }
 
+/// The declared outputs without their configuration.
 fn outputs(side: &ActionSide) -> impl Iterator<Item = (&str, &str)> {
     let paths = side.command.outputs.iter().map(|output| &*output.declared);
     paths.map(|path| around_configuration(path).unwrap_or((path, "")))
 }
 
+/// The configuration of `new`, if both have one and they differ. The first declared output tells it.
 fn new_configuration<'a>(old: &'a ActionSide, new: &'a ActionSide) -> Option<&'a str> {
     let [old, new] =
         [old, new].map(|side| configuration(&side.command.outputs.iter().next()?.declared));
@@ -109,6 +111,7 @@ fn options(before: &[String], after: &[String], masker: &Masker) -> Option<Vec<C
     if before == after {
         return Some(Vec::new());
     }
+    // How many more times each argument occurs in `after` than in `before`.
     let mut counts = BTreeMap::<&String, i64>::new();
     for (arguments, step) in [(before, -1), (after, 1)] {
         arguments.iter().for_each(|argument| *counts.entry(argument).or_default() += step);

@@ -56,7 +56,7 @@ pub enum LineKind {
     Added,
 }
 
-/// Compares two blobs as text. The second value describes a change that is invisible as a whole.
+/// Compares two blobs as text. If they differ only invisibly, the second value says how: `lost its final newline`.
 pub(crate) async fn diff_blobs(
     cas: &dyn Cas,
     before: Digest,

@@ -164,7 +164,7 @@ async fn walk(
     Ok(TreeDiff { changes, truncated: !pending.is_empty() || reader.is_exhausted() })
 }
 
-/// The first entries that differ, in reverse order.
+/// The first entries that differ, in reverse order, so that `walk` pops them in the order of their names.
 fn differing(parent: &str, before: Vec<TreeEntry>, after: Vec<TreeEntry>) -> Vec<FileChange> {
     let mut pairs: BTreeMap<_, _> =
         before.into_iter().map(|entry| (entry.name, (Some(entry.node), None))).collect();

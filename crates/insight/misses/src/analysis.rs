@@ -82,6 +82,7 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let requests = rows.iter().filter_map(|row| Request::of(row, &mut names));
     let all = Requests::new(requests.chain([alone.clone()]).collect());
     let mut runs: Vec<_> = all.runs().collect();
+    // `all` holds no failed lookups, so one that is to be explained is added as if it were a run.
     runs.extend((!alone.outcome.ran()).then_some(&alone));
     let build = index.build(&row.invocation).await?.map(|build| build.row);
     let build =
@@ -96,6 +97,7 @@ pub(crate) fn run_count(build: &Build) -> u64 {
     build.totals.executed + build.totals.merged + build.totals.uploaded
 }
 
+/// The requests of a build; none if it has more than `MAX_ROWS` rows.
 async fn load(sources: &Sources, build: &Build) -> Result<Requests> {
     if run_count(build) + build.totals.hits + build.totals.miss_rows > MAX_ROWS {
         return Ok(Requests::default());
@@ -143,6 +145,7 @@ fn reason_if_unchanged(run: &Request, same: Option<&Request>) -> Option<MissReas
     }
 }
 
+/// The reason of a run that has no earlier version. `is_partial` says that the search did not reach the oldest rows.
 fn reason_without_history(run: &Request, is_partial: bool) -> MissReason {
     match run.miss_reason {
         MissReason::Skipped if !run.was_looked_up => MissReason::Skipped,
@@ -180,6 +183,7 @@ async fn compare(
     Ok(rows)
 }
 
+/// The closest earlier version of `run`, and the outputs of both. `None` if no version can be compared with it.
 async fn read<'a>(
     comparer: &Comparer<'_>,
     earlier: &'a EarlierRequests,

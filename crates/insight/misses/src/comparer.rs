@@ -28,7 +28,7 @@ const MAX_LOGS: usize = 32;
 /// Reads what one analysis needs from the cache.
 pub(crate) struct Comparer<'a> {
     pub(crate) sources: &'a Sources,
-    /// By invocation.
+    /// By invocation; `None` for a build without a readable log.
     logs: Mutex<HashMap<Arc<str>, Option<Arc<ExecutionLog>>>>,
 }
 
@@ -73,6 +73,7 @@ impl<'a> Comparer<'a> {
         if changes.has_other_outputs && after.is_test() {
             return Ok(None);
         }
+        // Opaque inputs differ, but the CAS cannot name a changed path.
         if changes.inputs.is_opaque()
             && let Some(inputs) = self.logged_inputs(before, after).await?
         {
@@ -155,6 +156,7 @@ fn is_closer(changes: &Changes, other: &Changes) -> bool {
     if own_code == other_code {
         return own_environment < other_environment;
     }
+    // If the changed inputs of `other` are not all known, they may include those of `changes`.
     let covers_all = other.inputs.truncated || (other.inputs.is_opaque() && own_code.is_empty());
     is_known(&changes.inputs)
         && own_environment <= other_environment

@@ -30,7 +30,7 @@ pub(crate) struct EarlierRequests {
     own: HashMap<u64, Vec<Request>>,
     /// The builds that share the user or the branch, or are of the main branch.
     related: HashMap<String, RelatedBuild>,
-    /// Whether the build names its user or branch.
+    /// Whether the build names its *origin*: its user or branch.
     has_origin: bool,
     /// Whether a search stopped before the oldest row.
     pub(crate) is_partial: bool,
@@ -180,6 +180,7 @@ impl EarlierRequests {
         Ok(())
     }
 
+    /// Adds the latest versions from `builds`, or from all builds if that is `None`.
     async fn find_versions(
         &mut self,
         search: &SearchScope<'_>,
@@ -206,6 +207,7 @@ impl EarlierRequests {
             let Some(found) = found.get(&matching.group(identity)) else { continue };
             let is_exact =
                 |it: &&Request| it.identity.is_some_and(|other| other.exact == identity.exact);
+            // Versions of another configuration count only if none of the same configuration was found.
             let has_exact = found.iter().any(|it| is_exact(&it));
             let best = found.iter().filter(|it| !has_exact || is_exact(it)).cloned();
             self.versions.entry(identity.exact).or_default().extend(best);
@@ -258,6 +260,7 @@ impl ConfigurationMatch {
     }
 }
 
+/// The group of all requests for the same action digest in one instance.
 fn action_group(request: &Request) -> u64 {
     hash((&*request.instance, &*request.action()))
 }

@@ -57,7 +57,9 @@ struct Analysis {
 
 #[derive(Clone)]
 struct CachedAnalysis {
+    /// Identifies the build and the one that it is compared with.
     key: u64,
+    /// `AnalysisRequest::version` when the analysis was queued.
     version: u64,
     analysis: watch::Receiver<Option<Analysis>>,
 }
@@ -130,6 +132,7 @@ impl Explainer {
         let mut cache = lock(&self.cache);
         let old = cache.iter().position(|entry| entry.key == key).and_then(|at| cache.remove(at));
         let is_usable = |entry: &CachedAnalysis| match &*entry.analysis.borrow() {
+            // Queued or running, unless its sender was dropped after a fault.
             None => entry.analysis.has_changed().is_ok(),
             Some(_) if entry.version == version => true,
             Some(analysis) => request.is_running() && Instant::now() < analysis.reusable_until,

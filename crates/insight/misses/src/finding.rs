@@ -140,7 +140,7 @@ fn other_causes(group: &Group) -> String {
     }
 }
 
-/// The clause for a reason that needs no root cause.
+/// The clause for a reason that needs no root cause, about one action or several. `None` for other reasons.
 fn because(reason: MissReason, is_one: bool) -> Option<&'static str> {
     let (one, many) = match reason {
         MissReason::New => {

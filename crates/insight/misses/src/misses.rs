@@ -85,6 +85,7 @@ fn groups(rows: &[MissRow], is_partial: bool) -> Vec<Group> {
             by_reason.entry(row.reason).or_default().push(at);
         }
     }
+    // Causes that exactly the same rows have form one group.
     let mut by_members = BTreeMap::<Vec<usize>, Vec<Cause>>::new();
     for (cause, members) in by_cause {
         by_members.entry(members).or_default().push(cause);
@@ -95,6 +96,7 @@ fn groups(rows: &[MissRow], is_partial: bool) -> Vec<Group> {
         let first = members().next()?;
         let has_others =
             |row: &&MissRow| row.more_causes || row.causes.lines().count() > causes.len();
+        // A row outside the group, whose causes are not all listed, may have this cause too.
         let may_lack_rows = members().filter(|row| row.more_causes).count() < incomplete_rows;
         Some(Group {
             reason: first.reason,

@@ -18,7 +18,7 @@ use crate::explainer::Explainer;
 use crate::{Result, Sources};
 
 const TICK: Duration = Duration::from_secs(1);
-/// The most builds that wait. Further ones keep their first reasons in the totals.
+/// The most builds that wait. For further ones, the totals keep the reasons that the recording nodes gave.
 const MAX_WAITING: usize = 10_000;
 /// How long after its last run a build is given up, if it still runs or its sources are unavailable.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(6 * 3600);

@@ -21,6 +21,7 @@ pub(crate) struct Request {
     pub(crate) ts: Timestamp,
     /// For a run that followed a failed lookup, the time of that lookup.
     pub(crate) started: Timestamp,
+    /// Whether this is a failed lookup, or followed one for the same action.
     pub(crate) was_looked_up: bool,
     pub(crate) outcome: Outcome,
     pub(crate) miss_reason: MissReason,
@@ -44,6 +45,7 @@ pub(crate) struct Request {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActionIdentity {
     pub(crate) in_any_configuration: u64,
+    /// Equal only within one configuration.
     pub(crate) exact: u64,
 }
 
@@ -53,6 +55,7 @@ impl ActionIdentity {
             return None;
         }
         if !is_test(&row.mnemonic, &row.target) {
+            // The shape leaves out the configuration. The path of the first output contains it.
             let exact = hash((row.shape, &row.output));
             return Some(Self { in_any_configuration: row.shape, exact });
         }

@@ -4,7 +4,8 @@
 //! another wrote the later content. Without that proof the generated file itself is the cause.
 //!
 //! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
-//! target and outputs, and other inputs or another command.
+//! target and outputs, and other inputs or another command. The *roots* of an action are its root causes: the changed
+//! sources, options and variables that its miss goes back to.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -65,12 +66,13 @@ pub(crate) struct CauseTracer<'a> {
     earlier: &'a EarlierRequests,
     /// The runs by the content of their output files.
     writers: HashMap<Digest, Vec<&'a Request>>,
-    /// The roots of each change of a file from one content to another.
+    /// The roots of each change of a file from one content to another; `None` if they are ambiguous or were not found.
     changed_files: HashMap<(Digest, Digest), Option<RootCauses>>,
-    /// The roots of each changed output directory, and the build that it was compared with.
+    /// For each changed output directory, the build that it was compared with, and its roots.
     changed_directories: HashMap<String, (&'a str, RootCauses)>,
     /// The roots of each test, by its label.
     tests: HashMap<&'a str, RootCauses>,
+    /// The cache hits by the folder of their first output, and by the size of all their outputs.
     hits_by_folder: HashMap<&'a str, Vec<&'a Request>>,
     hits_by_size: HashMap<u64, Vec<&'a Request>>,
     searches: usize,
@@ -171,7 +173,7 @@ impl<'a> CauseTracer<'a> {
         roots.boxed()
     }
 
-    /// The roots of an input that an action of this build generated.
+    /// The roots of an input that an action of this build generated. `None` if the input itself counts as the cause.
     async fn follow(
         &mut self,
         before: &Request,
@@ -268,6 +270,7 @@ impl<'a> CauseTracer<'a> {
     fn cause_of_input(&self, reader: &Request, input: &FileChange) -> Cause {
         let change = Change::between(input.before.as_ref(), input.after.as_ref());
         let path = &*input.path;
+        // The input roots differ, but no path below them can be named.
         if path == "." {
             self.cause(CauseKind::Inputs, Change::Changed, "")
         } else if let Some(path) = runfile(path) {

@@ -30,6 +30,7 @@ async fn follows_generated_inputs_back_to_the_source() {
     let (mut cluster, [mut checkout]) = with_users([("dev1", "main")]).await;
     checkout.edit("lib/version.txt", Edit::Code);
     let id = cluster.build(&mut checkout).await;
+    // The generated header, the two objects that include it, both programs and the archive.
     assert_eq!(cluster.sentences(&id).await, ["6 actions ran because lib/version.txt changed."]);
 }
 
@@ -40,6 +41,7 @@ async fn does_not_blame_the_edit_on_another_branch() {
     cluster.build(&mut other).await;
     own.edit(HEADER, Edit::Comment);
     let id = cluster.build(&mut own).await;
+    // Two objects include the header. A comment changes neither, so nothing is linked again.
     assert_eq!(cluster.sentences(&id).await, ["2 actions ran because lib/h0.h changed."]);
     let run = cluster.first_run(&id).await;
     let explanation = cluster.node().await.explain(&run).await.unwrap();
@@ -104,6 +106,7 @@ async fn stores_each_reason_once_and_corrects_the_totals() {
     let id = cluster.build(&mut checkout).await;
     let explainer = cluster.node().await;
     let sources = explainer.sources();
+    // `Cluster` spreads the rows over the nodes `n0` and `n1`. The second turn of `n0` must add nothing.
     for node in ["n0", "n1", "n0"] {
         let recording = MissRecorder {
             sources: sources.clone(),
@@ -122,5 +125,6 @@ async fn stores_each_reason_once_and_corrects_the_totals() {
     });
     let (lost_hits, usage) = read.await.unwrap();
     let reasons: Vec<_> = usage.reasons().map(|(reason, ran)| (reason, ran.count)).collect();
+    // The 10 steps were new in CI's build. In the last build they were recorded as new too, and corrected.
     assert_eq!((lost_hits, reasons), (10, vec![(MissReason::New, 10), (MissReason::Env, 10)]));
 }

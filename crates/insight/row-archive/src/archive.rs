@@ -110,8 +110,10 @@ impl RowArchive {
 pub(crate) struct Replacement {
     archive: RowArchive,
     key: Path,
+    /// The version to replace; `None` if the object must not exist yet.
     old: Option<String>,
     buffer: Vec<u8>,
+    /// `None` while the content fits into one part, which a single `put` writes.
     parts: Option<Box<dyn MultipartUpload>>,
 }
 
@@ -161,6 +163,7 @@ pub(crate) fn version_of(meta: &ObjectMeta) -> String {
     format!("{}/{}", meta.e_tag.as_deref().unwrap_or_default().trim_matches('"'), meta.size)
 }
 
+/// `None` for an absent object, which the conversion from the object store's error reports as `Error::Changed`.
 fn if_present<T>(response: Result<T>) -> Result<Option<T>> {
     match response {
         Err(Error::Changed(_)) => Ok(None),

@@ -1,9 +1,9 @@
 //! Moves rows from segments into day files, deletes old days, and rewrites files to remove what a user asked to
 //! forget. Every node that records rows runs it in periodic *passes*.
 //!
-//! A *segment* is an object with one node's new rows. A *day file* holds one table's rows of one day, as Parquet. A
-//! *tombstone* is a stored request to forget a build or a user's name. To *scrub* an object is to apply the
-//! tombstones to it.
+//! A *segment* is an object with one node's new rows, in the folder `journal`. A *day file* holds one table's rows of
+//! one day, as Parquet. A *tombstone* is a stored request to forget a build or a user's name. To *scrub* an object is
+//! to apply the tombstones to it.
 //!
 //! Any number of compactors may run, and each may stop at any request:
 //! - A new version of a file contains all segments of the version that it was made from.
@@ -123,9 +123,10 @@ impl<S: RowSummary> Compactor<S> {
             if files.iter().any(|file| file.modified > before(now, schedule.settle_after)) {
                 continue;
             }
-            let is_ours =
+            // Compacting a segment of a newer release would lose the columns that this one does not know.
+            let can_compact =
                 |segment: &Segment| segment.day == day && segment.schema <= schema_version();
-            let segments = segments.iter().copied().filter(is_ours).collect();
+            let segments = segments.iter().copied().filter(can_compact).collect();
             let due = before(now, schedule.compact_after);
             outcome = outcome.and(self.compact_day(day, files, segments, due, &tombstones).await);
         }
@@ -144,6 +145,7 @@ impl<S: RowSummary> Compactor<S> {
         let mut outcome = Ok(());
         for segment in segments {
             match self.scrub_segment(segment, Arc::clone(&tombstones)).await {
+                // The segment was deleted after the listing. The day files are scrubbed below.
                 Err(Error::Changed(_)) => {}
                 Err(Error::Damaged(cause)) => {
                     outcome = Err(Error::Damaged(format!("delete {}: {cause}", segment.key())));
@@ -153,6 +155,7 @@ impl<S: RowSummary> Compactor<S> {
         }
         let files = DayFile::list(&self.archive).await?;
         outcome.and(match self.scrub_files(&files, &tombstones, tombstone.written).await {
+            // Another compactor replaced a file meanwhile: try once more.
             Err(Error::Changed(_)) => {
                 self.scrub_files(&files, &tombstones, tombstone.written).await
             }
@@ -291,7 +294,7 @@ impl<S: RowSummary> Compactor<S> {
         }
         let lacking = segments.iter().copied().filter(|&segment| !contained.contains(segment));
         let (needed, unrelated): (Vec<_>, Vec<_>) = lacking.partition(|segment| segment.has(table));
-        // Listing these too keeps the runs of the set long.
+        // The set stores ranges of segment numbers, so leaving these out would split its ranges.
         unrelated.into_iter().for_each(|segment| contained.insert(segment));
         let fetch = |segment: Segment| async move {
             segment.fetch(&self.archive).await.map(|content| (segment, content))

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
 
-/// A filter is a row of Bloom filters of at most this size, so a lookup reads only one page for each part.
+/// A filter is a sequence of *pages*: Bloom filters of at most this size. A lookup reads one page for each part.
 pub const FILTER_PAGE_BYTES: usize = 960;
 
 /// Gives about one false match in 700 parts.
@@ -42,7 +42,8 @@ impl LookupKey {
         crc32fast::hash(&self.bytes())
     }
 
-    /// Whether a part may hold the key, judged by the responsible page. Invocations are listed instead.
+    /// Whether a part may hold the key, judged by the page that `page_selector` selects. Not for invocations, which are
+    /// listed in `PartKeys::invocations` instead.
     pub fn may_be_in(&self, page: &[u8]) -> bool {
         page.len() >= FILTER_BLOCK_BYTES && Sbbf::new(page).check(&self.bytes())
     }
@@ -149,6 +150,7 @@ fn hash_column(table: RowTable) -> Option<usize> {
     table.column("action").or_else(|| table.column("digest"))
 }
 
+/// `None` for the shape 0, which means not known.
 fn shape_bytes(value: Value<'_>) -> Option<[u8; 8]> {
     if let Value::Int(shape @ 1..) = value { Some(shape.to_le_bytes()) } else { None }
 }

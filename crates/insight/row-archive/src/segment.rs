@@ -18,7 +18,7 @@ use crate::{
 const FOLDER: &str = "journal";
 const SUFFIX: &str = ".jsonl.zst";
 
-/// A number that grows with every table, column and word that a release adds.
+/// A number that grows with every table, column and enumeration variant that a release adds.
 pub fn schema_version() -> u32 {
     let columns = RowTable::ALL.iter().flat_map(|table| table.columns());
     columns.map(|column| 1 + column.words.len() as u32).sum()
@@ -29,7 +29,7 @@ pub fn schema_version() -> u32 {
 pub struct Segment {
     /// When the segment was closed.
     pub written: Timestamp,
-    /// A random number for each run of a node.
+    /// The id of the writer: a random number for each start of a node.
     pub writer: u64,
     /// Counts the writer's segments.
     pub number: u32,
@@ -106,6 +106,7 @@ pub fn decode_rows(
     key: Option<&LookupKey>,
 ) -> Result<Vec<AnyRow>> {
     let lines = String::from_utf8(decompress(content)?).map_err(Error::damaged)?;
+    // Each line is `{"TABLE":{COLUMNS}}`. These two text searches spare parsing the lines that cannot match.
     let start = format!("{{\"{}\":", table.name());
     let needle = key.map(LookupKey::json_fragment).unwrap_or_default();
     let mut rows = Vec::new();

@@ -28,6 +28,7 @@ impl SegmentSet {
         }
         let number = segment.number;
         let runs = self.0.entry(segment.writer).or_default();
+        // Joins the run that begins just after `number`, and the one that ends just before it.
         let last = number.checked_add(1).and_then(|next| runs.remove(&next)).unwrap_or(number);
         let before = runs.range(..number).next_back().filter(|&(_, &end)| end + 1 == number);
         let first = before.map_or(number, |(&first, _)| first);

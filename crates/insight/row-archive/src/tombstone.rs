@@ -91,6 +91,7 @@ impl fmt::Display for Tombstone {
 #[derive(Debug, Default)]
 pub struct Tombstones {
     pub(crate) all: Vec<Tombstone>,
+    /// When each subject was last asked to be forgotten.
     latest: HashMap<Subject, Timestamp>,
 }
 
@@ -125,11 +126,13 @@ impl Tombstones {
         renamed || rows.len() < count
     }
 
+    /// Whether the row belongs to a forgotten build.
     pub(crate) fn hides(&self, row: &AnyRow) -> bool {
         !self.all.is_empty()
             && invocation_of(row).is_some_and(|id| self.latest.contains_key(&Subject::build(id)))
     }
 
+    /// Replaces the names of forgotten users in the row. Returns whether it had any.
     pub(crate) fn scrub_name(&self, row: &mut AnyRow) -> bool {
         if self.all.is_empty() {
             return false;
@@ -150,6 +153,7 @@ impl Tombstones {
             _ => return false,
         };
         let is_forgotten = |name: &str| {
+            // Rows of earlier releases can hold a name as Bazel sent it: UTF-8 read as Latin-1.
             let typed = bbb_rows::spelling::decode_twice_encoded(name);
             let spellings = typed.as_deref().into_iter().chain([name]);
             spellings

@@ -57,6 +57,7 @@ pub struct RowWriter(Arc<WriterState>);
 struct WriterState {
     archive: RowArchive,
     recorder: Recorder,
+    /// The random id in the names of this writer's segments.
     writer: u64,
     max_segment_bytes: usize,
     max_queued_bytes: usize,
@@ -69,6 +70,7 @@ struct SegmentQueue {
     segments: VecDeque<QueuedSegment>,
     bytes: usize,
     next_number: u32,
+    /// Whether dropped rows were logged since the queue was last empty.
     has_overflowed: bool,
 }
 
@@ -181,6 +183,7 @@ impl RowWriter {
         }
     }
 
+    /// Queues the rows of each day as one segment, or as several if they are too large.
     fn split(&self, rows: Vec<AnyRow>) -> Result<()> {
         let mut days = BTreeMap::<Day, (Vec<AnyRow>, usize)>::new();
         for row in rows {
@@ -239,7 +242,9 @@ impl RowWriter {
 struct OpenSegment {
     rows: Vec<AnyRow>,
     bytes: usize,
+    /// When the first row reaches its longest wait.
     deadline: Option<Instant>,
+    /// When the last row of each invocation was added.
     last_row_of: HashMap<String, Instant>,
 }
 
@@ -253,6 +258,7 @@ impl OpenSegment {
             let deadline = now + if is_of_build { MAX_BUILD_DELAY } else { MAX_DELAY };
             self.deadline = Some(self.deadline.map_or(deadline, |earlier| earlier.min(deadline)));
             self.bytes += row.memory_bytes();
+            // Consecutive rows of one invocation need only one insert.
             if let Some(id) = invocation
                 && previous.replace(id) != invocation
             {

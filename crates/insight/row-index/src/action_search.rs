@@ -36,7 +36,7 @@ pub struct ActionSearch {
     pub keys: HashMap<u64, LookupKey>,
     /// The group that a row belongs to, if any.
     pub group_of: Arc<GroupOf>,
-    /// Only rows of these invocations count; `None` for all.
+    /// Only rows of the builds with these `RunId`s count; `None` for all.
     pub builds: Option<Vec<String>>,
     /// Only rows from before this time count.
     pub before: Timestamp,
@@ -117,6 +117,7 @@ impl PartScan {
         db: &Connection,
     ) -> rusqlite::Result<Option<(Part, Option<LookupKey>)>> {
         while let Some((part, pages)) = self.parts.next() {
+            // A group is done once it is full and no row of this part, or of an older one, can displace its oldest.
             let last_wanted = self.search.per_group.saturating_sub(1);
             self.search.keys.retain(|group, _| {
                 let oldest = self.found.groups.get(group).and_then(|rows| rows.get(last_wanted));
@@ -142,7 +143,7 @@ impl PartScan {
         Ok(None)
     }
 
-    /// Up to two of the keys that the part may hold.
+    /// Up to two of the keys that the part may hold: enough to tell none, one and several apart.
     fn two_keys_in(
         &self,
         db: &Connection,

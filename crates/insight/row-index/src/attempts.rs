@@ -50,6 +50,7 @@ fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
     let runs = summary.into_builds().into_iter().map(|build| with_status(db, build));
     let mut builds = runs.collect::<rusqlite::Result<Vec<_>>>()?;
     let shared_totals = (builds.len() > 1).then_some(totals);
+    // Follows the links between repeated builds in both directions. `builds` is also the work list.
     let mut visited = 0;
     while let Some(build) = builds.get(visited).filter(|_| builds.len() < MAX_ATTEMPTS) {
         let linked = [retries::previous(db, &build.row)?, retries::next(db, &build.row)?];

@@ -1,7 +1,8 @@
 //! Maintains the SQLite tables of builds: what the rows of an invocation add up to, with or without build events.
 //!
 //! `build_days` has a summary for each invocation id and day. `builds` is derived from those, and has a row for each
-//! run. A *run* is one start of a build tool; several can share an invocation id.
+//! run. A *run* is one start of a build tool; several can share an invocation id. A *synthesised* row is made from
+//! action rows, for a build without build events.
 
 mod invocation_summary;
 pub(crate) mod retries;
@@ -218,6 +219,7 @@ fn update_listing(db: &Connection, invocation: &str) -> rusqlite::Result<()> {
         retries::remove(db, id)?;
     }
     for Build { row, synthesised, mut totals } in builds {
+        // The columns of `builds` (see `database.rs`): `day`, `synthesised`, the totals, then those of the row.
         let first = [Value::Int(Day::of(row.ts).0), Value::Bool(synthesised)];
         let totals = totals.fields().map(|sum| *sum);
         let values = first.into_iter().chain(totals.iter().map(Cell::to_value));

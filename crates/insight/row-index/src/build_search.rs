@@ -102,7 +102,7 @@ impl Index {
     }
 }
 
-/// The filters only tell which parts may have the target, so the parts of each candidate are read to confirm it.
+/// Bloom filters only tell which parts may have the target, so the parts of each candidate are read to confirm it.
 async fn with_target(
     snapshot: Snapshot,
     mut conditions: Conditions,
@@ -117,7 +117,8 @@ async fn with_target(
                 parts::find(db, table, Some(&key), None)?.into_iter().map(|part| (part.id, part)),
             );
         }
-        // The id of an earlier run has 14 more characters than its rows.
+        // An earlier run of a reused invocation id is listed as `ID~START_MS`: 14 characters more than its rows have.
+        // The `+` keeps SQLite from searching by `part`.
         conditions.add(
             "EXISTS (SELECT 1 FROM part_builds p WHERE p.invocation IN
                 (builds.invocation, substr(builds.invocation, 1, length(builds.invocation) - 14))
@@ -192,6 +193,7 @@ struct Conditions {
 impl Conditions {
     fn of(filter: &BuildFilter, cursor: Option<&str>) -> Result<Self> {
         let mut conditions = Self::default();
+        // `spelling::branch` gives an empty name for `HEAD`, which as a filter would be ignored.
         let branch = non_blank(filter.branch.as_deref()).map(|text| match spelling::branch(text) {
             "" => text.to_owned(),
             name => name.to_owned(),

@@ -40,6 +40,7 @@ impl Database {
     /// Opens the file, or a new one if it is absent, damaged or from another release.
     pub(crate) fn writer(&self) -> Result<Connection> {
         let schema = schema();
+        // Stored as SQLite's `user_version`. It changes with the tables, the daily sums and the columns of rows.
         let identity =
             format!("{schema} {} {}", rollup::VERSION, bbb_row_archive::schema_version());
         let identity = crc32fast::hash(identity.as_bytes()).cast_signed();

@@ -19,6 +19,7 @@ impl Index {
     /// The ids of the builds that are `subject`, or whose user it is. Fails if some may be in days that the index lacks.
     pub async fn builds_of(&self, subject: Subject) -> Result<Vec<String>> {
         let synced = self.sync().await;
+        // Both statements select the id of a build, then the text to compare with the subject.
         let (sql, subject_of): (_, fn(&str) -> Subject) = match subject {
             Subject::Build(_) => {
                 ("SELECT DISTINCT invocation, invocation FROM part_builds", Subject::build)
@@ -34,8 +35,10 @@ impl Index {
             ids.filter_map(Result::transpose).collect()
         });
         let ids: Vec<_> = ids.await?;
+        // A build that was found needs no complete index. An empty result, or the builds of a user, do.
         if ids.is_empty() || matches!(subject, Subject::User(_)) {
             synced?;
+            // Older days were left out for lack of space.
             if self.progress.borrow().first_day > Day::default() {
                 return Err(Error::Unavailable(self.status().error.unwrap_or_default()));
             }
@@ -51,6 +54,7 @@ impl Index {
         let sql = "SELECT coalesce(max(started), 0) FROM builds WHERE invocation IN (SELECT value FROM json_each(?))";
         let last_start: i64 =
             self.read(move |db| db.query_row(sql, [ids], |row| row.get(0))).await?;
+        // A user's tombstone covers the builds that started up to `written`, by their clients' clocks.
         let written = Timestamp(last_start.clamp(now, now + MAX_CLOCK_LEAD_US));
         let spans =
             self.read(move |db| builds.iter().map(|id| parts::days_of_build(db, id)).collect());

@@ -59,6 +59,7 @@ pub struct Index {
     control: Arc<UpdaterControl>,
     pub(crate) progress: watch::Receiver<UpdateProgress>,
     queries: Arc<Semaphore>,
+    /// One permit, for the statements that users type.
     pub(crate) sql_queries: Arc<Semaphore>,
 }
 
@@ -81,7 +82,7 @@ pub(crate) struct Snapshot {
 }
 
 impl Index {
-    /// Starts the index. It touches neither disk nor bucket before the first query, unless an earlier run left a file.
+    /// Starts the index. It touches neither disk nor bucket before the first query, unless its file exists already.
     pub fn start(archive: RowArchive, settings: &IndexSettings, tasks: &TaskGroup) -> Self {
         let database = Database::in_folder(&settings.folder);
         let control = Arc::default();
@@ -212,12 +213,13 @@ impl Index {
     async fn begin(&self) -> Result<Session> {
         let database = self.database.clone();
         blocking(move || {
-            // A reader would recreate a deleted log, and hide its loss from the updater.
+            // A reader would recreate a deleted write-ahead log, and hide its loss from the updater.
             if !database.is_whole() {
                 return Err(Error::Unavailable("the local index could not be created".into()));
             }
             let db = database.reader()?;
             db.execute_batch("BEGIN")?;
+            // SQLite takes the snapshot at the first read, not at `BEGIN`.
             db.query_row("SELECT count(*) FROM tombstones", [], |_| Ok(()))?;
             Ok(Session::new(db))
         })
@@ -265,7 +267,8 @@ impl Index {
 }
 
 impl Snapshot {
-    /// The rows of a part, or those that match `key`. Each names its run.
+    /// The rows of a part, or those that match `key`. The `invocation` of each is a `RunId`, which tells apart builds
+    /// that were given the same id.
     pub(crate) async fn rows(&self, part: Part, key: Option<LookupKey>) -> Result<Vec<AnyRow>> {
         let find = move |db: &mut Connection| -> rusqlite::Result<_> {
             Ok((PartSource::of(db, part)?, Runs::in_part(db, part)?))

@@ -60,6 +60,7 @@ impl LoadedDay {
         let is_loaded = |file: &DayFile| {
             self.files.get(&file.table).is_some_and(|(old, _)| old.version == file.version)
         };
+        // Each segment that was loaded must still be listed.
         let remaining = listed.segments.iter().filter(|&&segment| self.segments.contains(segment));
         self.files.len() == listed.files.len()
             && listed.files.iter().all(is_loaded)
@@ -195,6 +196,7 @@ impl LoadBatch {
                     continue;
                 }
             };
+            // A segment of only one table (one bit set), with nothing to forget, is stored as it came.
             let is_whole = !self.tombstones.scrub(&mut rows) && segment.tables.is_power_of_two();
             let content = if is_whole { content.clone() } else { encode_rows(&rows)? };
             self = self.add_rows(db, table, &rows, &PartSource::Segment(content))?;

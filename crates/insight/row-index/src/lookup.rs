@@ -103,7 +103,7 @@ impl Index {
         self.with_final_reasons(Some(hash_key(digest)), before, limit).await
     }
 
-    /// The actions of a shape.
+    /// The actions of a shape: a hash of instance, target, mnemonic and output paths.
     pub async fn of_shape(
         &self,
         shape: u64,

@@ -68,6 +68,7 @@ pub(crate) fn find(
     key: Option<&LookupKey>,
     before: Option<Timestamp>,
 ) -> rusqlite::Result<Vec<Part>> {
+    // `source` begins with the third column: the filter page to test, or `NULL` if there is none to test.
     let (source, argument): (_, rusqlite::types::Value) = match key {
         None => ("NULL FROM parts WHERE ?3", 1.into()),
         Some(LookupKey::Invocation(id)) => (

@@ -1,5 +1,5 @@
 //! Rollups: sums of one day's rows, from which `bbb-trends` computes the analytics pages. A [`Series`] is one kind of
-//! sum, stored by day and name.
+//! sum, stored by day and name. The number in each `Series::new` is how many shards (SQLite rows) hold one day.
 //!
 //! The sums do not depend on the order of the rows, or on how they are split among [`Rollup`]s.
 //! They hold no user names: what belongs to a user is keyed by invocation.

@@ -1,7 +1,7 @@
 //! Runs one `SELECT` that a user typed into the query box of the data page, bounded in time and memory.
 //!
-//! `builds` is complete. Of each recorded table that the statement reads, the latest rows are
-//! first copied into a temporary table.
+//! The index's own table `builds` is read in full. Of each recorded table that the statement reads, the latest rows
+//! are first copied into a temporary table.
 
 use std::{
     collections::BTreeSet,

@@ -23,6 +23,7 @@ pub type Compactor = bbb_row_archive::Compactor<IndexSummary>;
 pub struct IndexSummary {
     rollup: Rollup,
     builds: BTreeMap<String, InvocationSummary>,
+    /// About the memory of `builds`.
     row_bytes: usize,
 }
 

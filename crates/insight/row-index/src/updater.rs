@@ -35,7 +35,7 @@ const IDLE_ROUND_EVERY: Duration = Duration::from_secs(5 * 60);
 /// A round starts on no further day after this long, so that queries are answered during a rebuild.
 const ROUND_BUDGET: Duration = Duration::from_secs(1);
 
-/// How long a listing of everything is reused, for each page that it had. Rounds in between list only new segments.
+/// How long a full listing is reused, for each page that it had. Rounds in between list only the *tail*: new segments.
 const REUSE_LISTING_PER_PAGE: Duration = Duration::from_secs(5);
 const KEYS_PER_PAGE: usize = 1000;
 
@@ -69,6 +69,7 @@ pub(crate) struct UpdateProgress {
 #[derive(Debug, Default)]
 pub(crate) struct UpdaterControl {
     pub(crate) round_requested: Notify,
+    /// Counts the requests for a full listing.
     pub(crate) relistings: AtomicU64,
     pub(crate) is_corrupt: AtomicBool,
     /// Whether a query has given up waiting for the running round.
@@ -86,9 +87,13 @@ pub(crate) struct Updater {
     /// Days that are not tried again before the next full listing.
     damaged: BTreeMap<Day, String>,
     tombstones: Arc<Tombstones>,
+    /// From then on, a round makes a full listing.
     listing_expires: Instant,
+    /// When the last listing of segments began, full or not.
     tail_listed: Timestamp,
+    /// Earlier days do not fit on the disk. The default leaves none out.
     first_day: Day,
+    /// When a day was last given up for lack of space.
     shrunk: Instant,
 }
 
@@ -192,6 +197,7 @@ impl Updater {
         Ok(())
     }
 
+    /// Opens the SQLite file. With `from_nothing`, deletes it first.
     async fn open(&mut self, from_nothing: bool) -> Result<()> {
         let old = self.session.take();
         let database = self.database.clone();

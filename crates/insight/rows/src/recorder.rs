@@ -34,6 +34,7 @@ struct RecorderState {
 struct RowBuffer {
     rows: Vec<AnyRow>,
     bytes: usize,
+    /// The number of dropped rows, indexed by `RowTable`.
     dropped: [u64; RowTable::ALL.len()],
 }
 
@@ -127,6 +128,7 @@ impl RecorderState {
         buffer.bytes += bytes;
         buffer.rows.push(row);
         drop(buffer);
+        // The receiver waits for a first row, and then for a full batch.
         if before == 0 || (before < self.batch_bytes && before + bytes >= self.batch_bytes) {
             self.grown.notify_one();
         }

@@ -23,6 +23,7 @@ impl<'a> RunId<'a> {
     /// Text without a start time at its end is an invocation id.
     pub fn parse(text: &'a str) -> Self {
         let with_start = text.rsplit_once('~').and_then(|(invocation, digits)| {
+            // `Display` pads the milliseconds to 13 digits.
             let is_time = digits.len() == 13 && digits.bytes().all(|byte| byte.is_ascii_digit());
             is_time.then(|| Self { invocation, start_ms: digits.parse().ok() })
         });

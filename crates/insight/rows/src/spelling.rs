@@ -63,6 +63,7 @@ fn web_address(remote: &str) -> Option<String> {
         (host, _) if PUBLIC_HOSTS.contains(&host) => {
             format!("https://{host}/{}", path.to_ascii_lowercase())
         }
+        // Azure's SSH path `v3/ORG/PROJECT/NAME` is `ORG/PROJECT/_git/NAME` on the web.
         ("dev.azure.com", Some(path)) => {
             let (project, name) = path.rsplit_once('/')?;
             format!("https://dev.azure.com/{project}/_git/{name}")

@@ -32,6 +32,7 @@ fn reads_columns_and_words_of_a_later_release() {
 
 #[tokio::test]
 async fn a_full_buffer_counts_drops_and_is_handed_over_without_lingering() {
+    // Room for 8 rows. The only text of each is the node's name, of one byte, in column 2.
     let (recorder, receiver) = Recorder::new("n", 8 * (size_of::<AnyRow>() + 1));
     let fill = async { (0..10).for_each(|_| recorder.record(ActionRow::default())) };
     let (rows, ()) = tokio::join!(receiver.next_batch(Duration::MAX), fill);

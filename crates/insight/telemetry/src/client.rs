@@ -13,7 +13,7 @@ pub struct Client {
     pub certificate_name: Option<Arc<str>>,
     /// The span that the request continues.
     pub trace_parent: Option<TraceParent>,
-    /// The connection of a client that may be Please, whose requests have no invocation id.
+    /// The connection of a client that may be the build tool Please, whose requests have no invocation id.
     pub connection: Option<Connection>,
 }
 

@@ -39,6 +39,7 @@ impl Telemetry {
 
 /// How a request ended, as one word for labels and log lines.
 fn outcome_label(row: &ActionRow) -> &'static str {
+    // `status` is a gRPC code: 0 is OK, 1 cancelled, 4 deadline exceeded.
     match (row.outcome, row.status, row.exit_code) {
         (Outcome::Miss, ..) => "miss",
         (Outcome::Hit, ..) => "hit",

@@ -16,6 +16,7 @@ use bbb_sync::lock;
 
 use crate::{Client, outcome_label};
 
+/// This gRPC status, on an action without any attempt, means that no worker matches it.
 const FAILED_PRECONDITION: u64 = 9;
 const MAX_POOLS: usize = 50;
 const MAX_CLIENTS: usize = 100;
@@ -181,6 +182,7 @@ mod tests {
             scrape.to_string().lines().count()
         };
         assert_eq!(series_after(0..1_000), series_after(1_000..100_000));
+        // All but the first `MAX_POOLS` of the 100,000 pools count as `other`.
         assert_eq!(metrics.by_outcome.with_label_values(&["other", "succeeded"]).get(), 99_950);
     }
 

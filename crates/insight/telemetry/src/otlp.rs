@@ -189,7 +189,8 @@ mod tests {
 
     const OK: &str = "200 OK\r\n\r\n{}";
 
-    /// Sends `responses` in this order, and closes the connection for an empty one. Collects their bodies.
+    /// Sends `responses` in this order and then `OK`, and closes the connection for an empty one. Collects the bodies
+    /// of the requests.
     async fn collect(listener: TcpListener, responses: &[&str], bodies: &mut Vec<Vec<u8>>) {
         for response in responses.iter().chain([OK].iter().cycle()) {
             let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
@@ -252,6 +253,7 @@ mod tests {
 
     #[tokio::test]
     async fn counts_rejected_spans_without_sending_them_again() {
+        // An action has at most 6 spans, and only 3 actions were sent.
         for (spans, actions) in [(0, 0), (1, 1), (7, 2), (1000, 3)] {
             let response =
                 format!("200 OK\r\n\r\n{{\"partialSuccess\":{{\"rejectedSpans\":{spans}}}}}");

@@ -100,6 +100,7 @@ mod tests {
 
     #[test]
     fn reads_retry_after_as_seconds_or_date() {
+        // 12 Jan 1970, 13:46:40.
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let seconds = |text| retry_after(text, now).map(|after| after.as_secs());
         assert_eq!(

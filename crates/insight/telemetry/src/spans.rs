@@ -63,6 +63,7 @@ fn spans(row: &ActionRow, client: &Client) -> Vec<Value> {
             ("fetch inputs", "worker", row.fetch_us),
             ("run", "worker", row.exec_us),
             ("upload outputs", "worker", row.upload_us),
+            // The last phase takes all the time that is left.
             ("store and return result", "store", u64::MAX),
         ] {
             let duration_us = duration_us.min(row.total_us - offset_us);
@@ -134,6 +135,7 @@ mod tests {
         }
     }
 
+    /// The start and end of each span, in microseconds from the start of `row()`, which is at 1,000.
     fn times(spans: &[Value]) -> Vec<[u64; 2]> {
         let us = |time: &Value| time.as_str().unwrap().parse::<u64>().unwrap() / 1000 - 1000;
         spans.iter().map(|it| [us(&it["startTimeUnixNano"]), us(&it["endTimeUnixNano"])]).collect()

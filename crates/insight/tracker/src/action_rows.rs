@@ -3,7 +3,9 @@
 //!
 //! The *history* is this node's memory of recent actions. The *shape* of an action is a hash of its target, mnemonic
 //! and output paths, which stays the same when its sources change. If the history has only the digest of the previous
-//! action of a shape, the row waits until a background task has read and compared both actions.
+//! action of a shape, the row waits until a background task has read and compared both actions. A *run* is a request
+//! whose action was executed, merged or uploaded. A *conflict* is two successful runs of one action with different
+//! outputs.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -43,6 +45,7 @@ pub(crate) struct ActionRows {
     telemetry: Arc<Telemetry>,
     /// `None` if rows are not recorded.
     history: Option<Mutex<ActionHistory>>,
+    /// The rows that wait for a comparison, each with its action and the previous action of its shape.
     unexplained: Mutex<Vec<(ActionKey, Digest, ActionRow)>>,
     /// Actions that skipped the cache, and whose earlier result this node has not seen.
     unseen: Mutex<Vec<ActionKey>>,
@@ -114,6 +117,7 @@ impl ActionRows {
     ) -> PendingUpload {
         let (key, mut row, client) = request.into_row(Outcome::Uploaded);
         let outputs = fill(&key, &mut row, result);
+        // An upload has no `PartHashes`, because its action is not read, and is no lookup itself.
         let cause = self.cause(&key, &row, None, false);
         PendingUpload { rows: Arc::clone(self), key, row, client, outputs, cause }
     }
@@ -132,6 +136,7 @@ impl ActionRows {
         }
     }
 
+    /// Notes a result in the history, and records the conflict if there is one.
     pub(crate) fn remember(
         &self,
         key: &ActionKey,

@@ -1,4 +1,4 @@
-//! Makes up invocation ids for clients that send none, such as moon and Please, so that their builds get pages.
+//! Makes up invocation ids for build tools that send none, such as moon and Please, so that their builds get pages.
 //!
 //! The requests of one address and tool belong together until they pause. Please sends no metadata when it reads the cache,
 //! and names its build only when it executes. Its requests belong together while one of their connections is open.
@@ -57,6 +57,7 @@ impl AnonymousInvocations {
         if is_please && metadata.target.is_empty() {
             metadata.target.clone_from(&metadata.action_id);
         }
+        // A request without a tool name may be one of Please's cache reads, and is grouped with Please's requests.
         let connection =
             client.connection.as_ref().filter(|_| is_please || metadata.tool.is_empty());
         let build_id = Some(&*metadata.correlated_invocations).filter(|_| is_please);
@@ -81,6 +82,8 @@ fn join(
     let uses =
         |it: &AnonymousInvocation| connection.is_some_and(|own| it.connections.contains(own));
     let is_named = |it: &AnonymousInvocation| it.build_id.as_deref() == build_id;
+    // A request that names its build joins that build, or else the newest without a name. Any other joins the newest
+    // invocation that uses its connection, or else the newest of all.
     let found = match build_id {
         Some(_) => (current.iter().rposition(is_named))
             .or_else(|| current.iter().rposition(|it| it.build_id.is_none())),

@@ -55,6 +55,7 @@ pub(crate) async fn compare_stored(
 ) -> Result<MissReason, Error> {
     let after = read_action(cas, after).await?;
     let before = read_action(cas, before).await?;
+    // If only the input root differs, the commands need not be read.
     if before != after && before == (Action { input_root: before.input_root, ..after.clone() }) {
         return Ok(MissReason::Input);
     }

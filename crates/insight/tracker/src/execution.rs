@@ -80,12 +80,13 @@ type RequestId = (OperationId, u64);
 #[derive(Default)]
 struct UnfinishedExecutions {
     all: ExecutionCounts,
-    /// Has only invocations with unfinished executions.
+    /// By the hash of the invocation id. Has only invocations with unfinished executions.
     by_invocation: HashMap<u64, ExecutionCounts>,
     /// The operations that a request at this node has created.
     created: HashSet<OperationId>,
     /// Executions without a client, and when each was last seen.
     detached: BTreeMap<RequestId, (Instant, Box<Execution>)>,
+    /// Where the next round of polls continues; `None` to begin with the first.
     last_polled: Option<RequestId>,
 }
 
@@ -99,11 +100,13 @@ struct Execution {
     key: ActionKey,
     row: ActionRow,
     client: Client,
+    /// `None` for an action that is marked `do_not_cache`.
     parts: Option<PartHashes>,
     cause: MissCause,
     queue: QueueObserver,
     /// The executions that had ended when this one started.
     ended_before: ActionCounts,
+    /// Whether this request created its operation, rather than joining one.
     created_operation: bool,
     /// Whether the scheduler runs the action under the id of another node's operation.
     runs_as_other: bool,
@@ -208,6 +211,7 @@ impl Executions {
     pub(crate) async fn poll_detached(&self, dispatch: &dyn Dispatch) {
         for id in self.next_to_poll() {
             let (OperationId(operation), _) = id;
+            // A page of one, after the preceding id, holds this operation if the scheduler knows it.
             let page = Page { after: operation.checked_sub(1).map(OperationId), size: 1 };
             let Ok(listing) = dispatch.list(Filter { instance: None, stage: None }, page).await
             else {
@@ -237,6 +241,7 @@ impl Executions {
         next
     }
 
+    /// Handles the answer to a poll. `state` is `None` if the scheduler does not know the operation.
     fn polled(&self, id: RequestId, state: Option<&OperationState>) {
         let mut unfinished = lock(&self.unfinished);
         // The client may have come back meanwhile.
@@ -298,6 +303,7 @@ impl Executions {
             row.queue_us = attempt_started.unwrap_or(at).micros_since(arrived);
             row.exec_us = row.total_us.saturating_sub(row.queue_us);
         }
+        // A result proves one attempt, even if no executing state was seen.
         row.attempts = row.attempts.max(outputs.is_some().into());
         row.queue_cause = queue.cause(row.queue_us, row.attempts, overlapping);
         if let Some(outputs) = outputs.filter(|_| parts.is_some()) {
@@ -330,6 +336,7 @@ impl UnfinishedExecutions {
         own.ended += 1;
         self.all.ended += 1;
         let before = execution.ended_before;
+        // All that have started, less those that had ended before this one started, less this one.
         let overlapping = ActionCounts {
             own: own.started - before.own - 1,
             all: self.all.started - before.all - 1,
@@ -368,6 +375,7 @@ impl Execution {
 
 /// How an operation ended.
 struct Ending {
+    /// The gRPC status code.
     status: i32,
     /// The cause of a failure, for people.
     message: String,

@@ -111,12 +111,14 @@ impl ActionHistory {
     ) -> MissCause {
         let id = hash(key);
         let lookup = self.failed_lookups.remove(&hash((id, &row.invocation)));
+        // `None` if no failed lookup is known. Otherwise, whether a known result is older than that lookup.
         let was_known = if looked_up { Some(true) } else { lookup.map(|(_, was_known)| was_known) };
         if self.incomplete.remove(&id).is_some() {
             return MissReason::Incomplete.into();
         }
         match (self.results.get(&id), was_known) {
             (Some(result), _) if result.failed => MissReason::FailedBefore.into(),
+            // A result that was known when the lookup failed has been lost. One that came later was still being made.
             (Some(_), Some(true)) => MissReason::Evicted.into(),
             (Some(_), Some(false)) => MissReason::Concurrent.into(),
             (Some(_), None) => MissReason::Skipped.into(),
@@ -129,7 +131,7 @@ impl ActionHistory {
         }
     }
 
-    /// How an action differs from the last one of its shape.
+    /// How an action differs from the last one of its shape. `None` if there is none, or that is the same action.
     pub(crate) fn change(
         &self,
         action: Digest,
@@ -145,6 +147,7 @@ impl ActionHistory {
                     previous,
                 )
             }
+            // The shape is known only with another first output, and so from another configuration.
             None => (MissReason::Config, self.latest.get(&shape)?),
         };
         (previous.action != action).then_some(MissCause { reason, previous: Some(previous.action) })

@@ -182,7 +182,7 @@ fn live_action(state: &OperationState) -> LiveAction {
         ..LiveAction::default()
     };
     match &state.stage {
-        // A scheduler counts the operation itself as waiting.
+        // A scheduler counts the operation itself as waiting, so 0 means that none has queued it.
         Stage::Queued(QueuePosition { waiting: 0, .. }) => {
             live.waiting = "Waits for the scheduler".into();
         }

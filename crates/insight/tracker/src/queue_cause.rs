@@ -20,6 +20,7 @@ pub(crate) struct ActionCounts {
 pub(crate) struct QueueObserver {
     /// The most other actions that the scheduler had for the same slots, from all nodes.
     competing: u64,
+    /// What the action has waited for from `since` on: `NoWorker`, `SchedulerMoved`, or else `Unknown`.
     current: QueueCause,
     since: Timestamp,
     no_worker_us: u64,
@@ -37,7 +38,7 @@ impl QueueObserver {
         }
         self.since = now;
         self.current = match stage {
-            // A scheduler counts the operation itself as waiting.
+            // A scheduler counts the operation itself as waiting, so 0 means that none has queued it.
             Stage::Queued(position) if position.waiting == 0 => QueueCause::SchedulerMoved,
             Stage::Queued(position) if position.slots == 0 => QueueCause::NoWorker,
             Stage::Queued(position) => {
@@ -85,6 +86,7 @@ mod tests {
         for (first, attempts, expected) in [
             (queued(0, 0), 1, QueueCause::SchedulerMoved),
             (queued(1, 0), 1, QueueCause::NoWorker),
+            // The 8 own actions are all of 5 - 1 + 4 competitors, but less than half of 50 - 1 + 4.
             (queued(5, 4), 1, QueueCause::OwnActions),
             (queued(50, 4), 1, QueueCause::OtherActions),
             (queued(5, 4), 2, QueueCause::Retry),

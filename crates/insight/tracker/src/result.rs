@@ -23,6 +23,7 @@ pub(crate) fn fill(
 ) -> Vec<TreeEntry> {
     row.exit_code = Some(result.exit_code.into());
     let is_cached = !row.failed() && row.miss_reason != MissReason::NotCacheable;
+    // The digest as text, which rows hold only for a result that is not cached, and the size.
     let stream = |digest: &Option<reapi::Digest>, raw: &[u8]| {
         let digest = digest.as_ref().filter(|digest| digest.size_bytes > 0);
         let digest = digest.and_then(|digest| bbb_reapi::digest(function, digest).ok());
@@ -117,6 +118,7 @@ fn worker_fields(entries: &[protobuf::Any]) -> Option<Struct> {
     Struct::decode(&*entry.value).ok()
 }
 
+/// Microseconds from `start` to `end`; 0 if a time is absent or invalid, or the span is negative or too long.
 fn between(start: &Option<protobuf::Timestamp>, end: &Option<protobuf::Timestamp>) -> u64 {
     let time = |time: &Option<protobuf::Timestamp>| bbb_reapi::timestamp(time.as_ref()?).ok();
     let micros = || u64::try_from(time(end)?.duration_since(time(start)?).ok()?.as_micros()).ok();

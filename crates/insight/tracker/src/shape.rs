@@ -15,7 +15,7 @@ impl Fingerprint {
         self.0.update(part.as_ref()).update(&[0]);
     }
 
-    /// 53 bits, never 0.
+    /// 53 bits, which JSON readers keep exact. Never 0, which in rows means not known.
     pub(crate) fn finish(&self) -> u64 {
         let first = self.0.finalize().as_bytes().first_chunk().copied().unwrap_or_default();
         (u64::from_le_bytes(first) >> 11).max(1)

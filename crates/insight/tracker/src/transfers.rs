@@ -30,7 +30,7 @@ pub enum Transfer {
 /// The column `op` for each [`Transfer`].
 const OPS: [&str; 4] = ["read", "write", "present", "missing"];
 
-/// Counts the blobs of one call.
+/// Counts the blobs of one call, under its invocation id. It holds `None` if the tracker is off.
 pub struct Meter<'a>(pub(crate) Option<(&'a Transfers, String)>);
 
 impl Meter<'_> {
@@ -64,6 +64,7 @@ pub(crate) struct Transfers(Mutex<TransferState>);
 struct TransferState {
     /// The sums that are not recorded yet, by the hash of instance and invocation.
     open: HashMap<u64, TransferSums>,
+    /// Blobs and bytes since the start, indexed by `Transfer`.
     totals: [(u64, u64); OPS.len()],
 }
 
@@ -71,8 +72,10 @@ struct TransferState {
 struct TransferSums {
     instance: String,
     invocation: String,
+    /// Blobs and bytes, indexed by `Transfer`.
     by_transfer: [(u64, u64); OPS.len()],
     ticks: u32,
+    /// Whether the sums have grown since the last tick.
     is_active: bool,
 }
 

@@ -19,6 +19,7 @@ fn entries(action: &str, files: &BTreeMap<String, String>) -> Vec<u8> {
     let mut kinds = Vec::new();
     for (path, content) in files {
         let file = proto::File { path: path.clone(), digest: Some(digest_message(content)) };
+        // Ids count from 1, so the length is the id of the last entry. 0 is the empty set.
         let previous_set = kinds.len() as u32;
         let set =
             proto::InputSet { input_ids: vec![previous_set + 1], set_ids: vec![previous_set] };

@@ -80,6 +80,7 @@ fn write_column(
     column: &Column,
     values: &[Value<'_>],
 ) -> Result<()> {
+    // Parquet's definition levels: 1 for a row with a value, 0 for null.
     let levels: Option<Vec<_>> = column
         .nullable
         .then(|| values.iter().map(|&value| i16::from(value != Value::Null)).collect());
@@ -137,6 +138,7 @@ impl GroupLayout {
         let mut selected: Vec<_> = (0..self.rows).collect();
         if let Some(key) = key {
             let Some(column) = key.column(self.table) else { return Ok(Vec::new()) };
+            // `take` leaves `selected` empty, and the callback refills it with the matching rows.
             self.visit(bytes, column, &std::mem::take(&mut selected), &mut |row, value| {
                 if key.matches(value) {
                     selected.push(row);
@@ -154,6 +156,7 @@ impl GroupLayout {
     pub(super) fn segments(&self, bytes: &Bytes) -> Result<Vec<Arc<str>>> {
         let all: Vec<_> = (0..self.rows).collect();
         let mut names: Vec<_> = all.iter().map(|_| Arc::default()).collect();
+        // It follows the columns of the table.
         let column = self.table.columns().len();
         self.visit(bytes, column, &all, &mut |row, value| names[row] = text_of(value).into())?;
         Ok(names)
@@ -169,6 +172,7 @@ impl GroupLayout {
     ) -> Result<()> {
         let Some(&Some((offset, length))) = self.chunks.get(index) else { return Ok(()) };
         let column = self.table.columns().get(index).unwrap_or(&SEGMENT);
+        // The greatest definition level. The greatest repetition level is 0, because no column is a list.
         let level = i16::from(column.nullable);
         let descriptor =
             Arc::new(ColumnDescriptor::new(field(column)?, level, 0, column.name.into()));
@@ -198,6 +202,7 @@ impl GroupLayout {
     }
 }
 
+/// Visits the rows in `selected`, which must ascend, as `GroupLayout::visit` does.
 fn read_column<T: DataType>(
     mut reader: ColumnReaderImpl<T>,
     selected: &[usize],

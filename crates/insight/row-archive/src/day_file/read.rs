@@ -52,11 +52,14 @@ pub struct DayFile {
 /// What this crate adds to the Parquet footer, as JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Manifest {
+    /// The writer's `schema_version()`.
     pub(crate) schema: u32,
+    /// The writer's `RowSummary::VERSION`.
     pub(crate) summary_version: u32,
     pub(crate) segments: SegmentSet,
     /// The tombstones that were applied to all rows.
     pub(crate) tombstones: Vec<String>,
+    /// The byte range of each block in the file.
     pub(crate) blocks: Vec<Range<u64>>,
     /// The CRC-32 of each row group, so that damage in transit is never copied into the next version.
     pub(crate) checksums: Vec<u32>,

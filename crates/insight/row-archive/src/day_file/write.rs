@@ -97,6 +97,7 @@ impl<S: RowSummary> DayWriter<S> {
         if old.manifest.schema > schema_version() || old.manifest.summary_version > S::VERSION {
             return Err(Error::Newer(old.file.key().to_string()));
         }
+        // `None` if the rows must be rewritten: for another summary version, a new tombstone or an older schema.
         let blocks = old.blocks(S::VERSION, &self.tombstones);
         let blocks = blocks.filter(|_| old.manifest.schema == schema_version());
         for (index, layout) in old.groups.iter().cloned().enumerate() {
@@ -157,6 +158,7 @@ struct Encoder<S> {
     tombstones: Arc<Tombstones>,
     // The open row group.
     rows: Vec<AnyRow>,
+    /// For each of `rows`, the name of the segment that it came from.
     segments: Vec<Arc<str>>,
     row_bytes: usize,
     // The open block.

@@ -60,7 +60,7 @@ impl InvocationSummary {
             (true, true) => {
                 let ts = self.row.ts.max(other.row.ts);
                 let started = self.row.started.min(other.row.started);
-                // Please names itself only when it executes.
+                // The build tool Please sends its name only when it executes, not when it reads the cache.
                 if self.row.tool.is_empty() {
                     self.row = other.row;
                 }
@@ -124,7 +124,8 @@ pub(super) fn has_ended(row: &InvocationRow) -> bool {
     !matches!(row.status, BuildStatus::Running | BuildStatus::Disconnected)
 }
 
-/// A row that lacks the first event, or a time in it, has an estimate for its start.
+/// Whether both rows know their start, and the starts differ. A row that lacks the first build event, or the time in
+/// that event, has only an estimate for its start.
 fn are_different_runs(one: &InvocationRow, other: &InvocationRow) -> bool {
     let knows_start = |row: &InvocationRow| !row.command.is_empty() && row.started != row.ts;
     knows_start(one) && knows_start(other) && one.started != other.started

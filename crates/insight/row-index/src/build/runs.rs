@@ -17,7 +17,7 @@ use super::{
 };
 use crate::parts::Part;
 
-/// `runs` lists only the ids that have several.
+/// The table `runs` lists only the invocation ids that have several runs.
 pub(super) const SCHEMA: &str = "
     CREATE TABLE runs (
         invocation TEXT, position INTEGER, id TEXT, build_id TEXT, since_us INTEGER, row_us INTEGER,
@@ -55,7 +55,7 @@ impl Runs {
         Ok(Self(runs))
     }
 
-    /// Names the run of each row, and keeps only the rows of the run that `key` may name.
+    /// Replaces the `invocation` of each row by the id of its run. If `key` names a run, keeps only the rows of that.
     pub(crate) fn assign(&self, rows: &mut Vec<AnyRow>, key: Option<&LookupKey>) {
         for row in rows.iter_mut().filter(|_| !self.0.is_empty()) {
             if let Some(runs) = invocation_of(row).and_then(|id| self.0.get(id))
@@ -85,6 +85,7 @@ pub(crate) fn stored_key(key: &LookupKey) -> LookupKey {
 /// Gives the test rows of earlier releases the spellings of their builds.
 pub(crate) fn respell(rows: &mut [AnyRow]) {
     for row in rows {
+        // The rows are those of one part, and so all of one table.
         let AnyRow::Test(row) = row else { return };
         spelling::repair_encoding(&mut row.branch);
         row.branch = spelling::branch(&row.branch).to_owned();
@@ -104,6 +105,7 @@ pub(super) fn replace(
     for (position, Build { row, .. }) in builds.iter().enumerate().filter(|_| builds.len() > 1) {
         let since = match position.checked_sub(1) {
             Some(before) => boundary(&builds[before].row, row),
+            // The first run takes all earlier rows, unless still earlier runs may have been left out.
             None if builds.len() < MAX_RUNS => Timestamp(i64::MIN),
             None => row.started.min(latest_possible_start(row)),
         };
@@ -133,6 +135,7 @@ fn run_of<'a>(runs: &'a [Run], row: &AnyRow) -> Option<&'a Run> {
     let certain = match row {
         // The build id also separates runs that overlap.
         AnyRow::Action(action) => {
+            // The last run with this build id that has begun. Else the first, unless the row predates all runs.
             let related = || runs.iter().filter(|run| run.build_id == action.build_id);
             related().rfind(has_begun).or(related().next().filter(|_| runs[0].since < time))
         }

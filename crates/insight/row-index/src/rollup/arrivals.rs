@@ -9,7 +9,7 @@ use super::pools::{HOUR_US, arrival_us};
 
 /// The most executions that are kept of one pool and hour.
 const MAX_ARRIVALS: usize = 1 << 15;
-/// Equal arrivals stay or go together, so halving may never be enough.
+/// Each *halving* drops about half of the sample. Equal arrivals stay or go together, so that may never be enough.
 const MAX_HALVINGS: u32 = 16;
 
 /// One execution.
@@ -102,6 +102,7 @@ mod tests {
         };
         let whole = merged(COUNT);
         assert!(whole == merged(COUNT / 3));
+        // Half of `COUNT` is still above `MAX_ARRIVALS`, and a quarter is below.
         assert_eq!(whole.halvings, 2);
         assert!((whole.sample.len() * 4).abs_diff(COUNT) < COUNT / 50);
     }

@@ -17,6 +17,7 @@ mergeable! {
 impl Histogram {
     /// Counts a value.
     pub fn add(&mut self, value: u64) {
+        // Values below 64 have a bucket each. Larger ones are told apart by their six highest bits.
         let shift = value.max(1).ilog2().saturating_sub(PRECISION_BITS);
         let bucket = u64::from(shift << PRECISION_BITS) + (value >> shift);
         self.buckets.add(bucket as u16, Tally::one(value));

@@ -11,7 +11,7 @@ use super::merge::{MAX_DURATION_US, Max, Merge, mergeable};
 
 /// An hour in microseconds.
 pub const HOUR_US: u64 = 3_600_000_000;
-/// The resolution of [`PoolHour::demand_ms`].
+/// The length of a *slice*: the resolution of [`PoolHour::demand_ms`].
 pub const SLICE_MS: u64 = 5_000;
 const SLICES_PER_HOUR: u64 = HOUR_US / 1000 / SLICE_MS;
 

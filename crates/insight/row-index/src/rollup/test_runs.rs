@@ -15,7 +15,7 @@ use super::merge::{MAX_DURATION_US, Max, Merge, Tally, mergeable};
 
 /// The most failures that [`flakes`] examines, newest first.
 pub const MAX_FAILURES: u32 = 50_000;
-/// The days after a failure on which a pass is looked for. A retry can wait over a weekend.
+/// The days on which a pass is looked for, relative to that of the failure. A retry can wait over a weekend.
 const PASS_DAYS: [i64; 5] = [0, 1, -1, 2, 3];
 /// The gRPC status of an action that timed out.
 const DEADLINE_EXCEEDED: u64 = 4;
@@ -146,6 +146,7 @@ pub fn log_of(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Res
         return Ok(run.log.clone());
     }
     let table = if passed { "test_passes" } else { "test_failures" };
+    // 86400000000 is a day in microseconds. The result may have been reported after midnight.
     let select = format!(
         "SELECT log FROM {table} WHERE day IN (?1 / 86400000000, ?1 / 86400000000 + 1) AND inputs = ?2
          ORDER BY abs(ts - ?1)"
@@ -155,9 +156,9 @@ pub fn log_of(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Res
     Ok(log.optional()?.unwrap_or_default())
 }
 
-/// Fingerprints of target and inputs, and of configuration and shard.
+/// The columns `inputs` and `variant`: fingerprints of target and inputs, and of configuration and shard.
 type InputsKey = (i64, i64);
-/// The digest of an action covers configuration and shard.
+/// The variant of a key made from an action's digest, which covers configuration and shard already.
 const NO_VARIANT: i64 = 0;
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -57,7 +57,7 @@ impl Usage {
         self.fetch_us.saturating_add(self.exec_us).saturating_add(self.upload_us)
     }
 
-    /// The actions that ran and their run time in microseconds, by cause.
+    /// The actions that ran and their run time in microseconds, by miss reason.
     pub fn reasons(&self) -> impl Iterator<Item = (MissReason, Tally)> {
         self.reasons.0.iter().filter_map(|&(code, tally)| {
             let retracted = self.retracted.0.iter().find(|it| it.0 == code);
@@ -71,7 +71,7 @@ impl Usage {
         })
     }
 
-    /// The sum of [`Usage::reasons`] over some causes.
+    /// The sum of [`Usage::reasons`] over some miss reasons.
     pub fn missed_for(&self, causes: &[MissReason]) -> Tally {
         let mut sum = Tally::default();
         self.reasons().filter(|it| causes.contains(&it.0)).for_each(|it| sum.merge(&it.1));
@@ -94,6 +94,7 @@ impl From<&ActionRow> for Usage {
             usage.exec_us = row.exec_us.min(MAX_DURATION_US);
             usage.upload_us = row.upload_us.min(MAX_DURATION_US);
             usage.written_bytes = row.output_bytes;
+            // The outputs, and the result itself.
             usage.written_entries = row.output_files.saturating_add(1);
         }
         if row.outcome == Outcome::Executed {
@@ -107,7 +108,7 @@ impl From<&ActionRow> for Usage {
     }
 }
 
-/// Moves one action from its first reason to its final one.
+/// Moves one action from the reason that the recording node gave to the one that `bbb-misses` found.
 impl From<&MissRow> for Usage {
     fn from(row: &MissRow) -> Self {
         let ran = Tally::one(row.exec_us.min(MAX_DURATION_US));
@@ -131,6 +132,7 @@ mergeable! {
         pub downloaded_bytes: u64,
         /// The run time in microseconds and the target of its longest action.
         pub longest: Max<(u64, String)>,
+        /// The earliest start: the greatest `Reverse` is the least time.
         first_start: Max<Option<Reverse<i64>>>,
         last_end: Max<i64>,
     }

@@ -45,6 +45,7 @@ fn history(random: &mut SplitMix, job: i64) -> Vec<Run> {
         let attempts = 1 + random.below(3);
         for attempt in 0..attempts {
             let is_last = attempt + 1 == attempts;
+            // Bazel exits with 39 if the cache lost a file.
             let (status, exit_code) = match random.below(4) {
                 _ if by_bazel && !is_last => (BuildStatus::Retried, Some(39)),
                 0 if is_last => (BuildStatus::Failed, Some(39)),

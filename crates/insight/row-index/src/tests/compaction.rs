@@ -42,6 +42,7 @@ async fn interrupt_at_every_request(resumes: bool) {
         rig.assert_actions(0..9).await;
         rig.compact().await;
         rig.assert_actions(0..9).await;
+        // One for each `write_two_tables`.
         assert_eq!(rig.count(RowTable::Invocations).await, 3);
     }
 }
@@ -119,6 +120,7 @@ async fn expires_whole_days_from_files_segments_and_index() {
     rig.write([invocation("b", "ci", 1)]).await;
     assert_eq!(rig.ids(BuildFilter::default()).await, "cba");
     let schedule = CompactionSchedule::hourly(Duration::from_micros(DAY_US as u64));
+    // At the end of day 3, all of days 0 and 1 is more than a day old, but not all of day 2.
     let now = Timestamp(START_US + 4 * DAY_US - 1);
     Compactor::new(rig.archive.clone()).pass(schedule, now).await.unwrap();
     assert_eq!(rig.ids(BuildFilter::default()).await, "c");

@@ -83,6 +83,7 @@ impl ObjectStore for FaultyStore {
     async fn get_opts(&self, key: &Path, mut options: GetOptions) -> Result<GetResult> {
         if let Some(object_store::GetRange::Bounded(range)) = &mut options.range
             && self.faults.damages_reads
+            // The first row group follows Parquet's magic bytes.
             && range.start == "PAR1".len() as u64
         {
             *range = range.start + 1..range.end + 1;

@@ -59,6 +59,7 @@ async fn reads_a_segment_of_a_newer_release_and_leaves_it_alone() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
     let row = serde_json::to_string(&action("a", 3)).unwrap();
+    // The newer release has added a table, a column and a `queue_cause`, all named `later`.
     let lines = format!(
         "{{\"later\":{{}}}}\n{{\"actions\":{{\"later\":1,\"queue_cause\":\"later\",{}}}\n",
         &row[1..]

@@ -29,6 +29,7 @@ async fn finds_rows_across_row_groups_and_segments() {
         let of_a: Vec<_> = rows.iter().filter(|row| row.invocation == "a").cloned().collect();
         assert_eq!(index.actions_of("a").await.unwrap(), of_a);
         assert_eq!(index.map_actions_of("a", Some).await.unwrap().len(), of_a.len());
+        // A row group holds 8192 rows.
         for at in [0, 8191, 8192, 8599] {
             assert_eq!(
                 index.runs(&rows[at].action.to_uppercase(), None, 9).await.unwrap(),
@@ -36,6 +37,7 @@ async fn finds_rows_across_row_groups_and_segments() {
             );
         }
         assert_eq!(index.runs(&rows[0].action[..20], None, 9).await.unwrap(), []);
+        // `action` gives the shape 6 to the numbers that end in 05.
         let earlier = [8405, 8305, 8205, 8105].map(|at| rows[at].clone());
         assert_eq!(index.of_shape(6, Some(rows[8505].ts), 4).await.unwrap(), earlier);
         assert_eq!(index.target_actions(&rows[8599].target, None, 1).await.unwrap(), rows[8599..]);
@@ -89,6 +91,7 @@ async fn lists_builds_by_each_filter() {
             (BuildFilter { in_ci: Some(true), ..all() }, "c"),
             (BuildFilter { in_ci: Some(false), ..all() }, "edba"),
             (BuildFilter { group: text("job"), ..all() }, "c"),
+            // `invocation` names the host `dev1-laptop`.
             (BuildFilter { text: text("1-Lap"), ..all() }, "c"),
             (BuildFilter { status: Some(BuildStatus::Failed), ..all() }, "c"),
             (BuildFilter { since: day(1), until: day(2), ..all() }, "dcb"),
@@ -146,6 +149,7 @@ async fn reuses_its_file_after_a_restart_unless_it_is_damaged() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
     let settings = IndexSettings { folder: rig.folder.path().into(), max_bytes: u64::MAX };
+    // Building the index reads the one segment. Listings are not counted.
     for (is_damaged, reads) in [(false, 1), (false, 0), (true, 1)] {
         if is_damaged {
             fs::write(settings.folder.join("index.sqlite"), [7; 9000]).unwrap();
@@ -162,6 +166,7 @@ async fn reuses_its_file_after_a_restart_unless_it_is_damaged() {
 
 #[tokio::test(start_paused = true)]
 async fn leaves_out_old_days_that_do_not_fit_and_says_so() {
+    // With no room, the index gives up every day before today. Day 1 is 2024-10-05, and day 80,000 is in the future.
     let rig = Rig::on(Arc::default(), 0);
     rig.write([invocation("a", "ci", 0), invocation("b", "ci", 1), invocation("c", "ci", 80_000)])
         .await;

@@ -62,6 +62,7 @@ impl Rig {
     }
 
     /// Moves all rows from segments into day files.
+    /// The first pass writes the files, and the second deletes the segments.
     pub(super) async fn compact(&self) {
         self.pass(MUCH_LATER).await;
         self.pass(MUCH_LATER).await;
@@ -98,7 +99,7 @@ impl Rig {
         assert_eq!(totals.executed, expected.len() as u64);
     }
 
-    /// The ids of the matching builds, read in pages of two.
+    /// The ids of the matching builds, the latest first and without separators. They are read in pages of two.
     pub(super) async fn ids(&self, filter: BuildFilter) -> String {
         let mut ids = String::new();
         let mut cursor = None;
@@ -131,6 +132,7 @@ pub(super) fn actions(id: &str, numbers: Range<u64>) -> Vec<ActionRow> {
     numbers.map(|number| action(id, number)).collect()
 }
 
+/// A build that passed, `day` days after `START_US`.
 pub(super) fn invocation(id: &str, user: &str, day: i64) -> InvocationRow {
     InvocationRow {
         ts: Timestamp(START_US + day * DAY_US + 1000),

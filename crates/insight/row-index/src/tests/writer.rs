@@ -37,6 +37,7 @@ async fn stores_a_build_soon_after_its_end_with_few_requests() {
     sleep(SECOND * 11 / 10).await;
     assert_eq!(rig.index.actions_of("a").await.unwrap(), actions("a", 0..200));
     sleep(600 * SECOND).await;
+    // One segment for each 10 s of the build, which is the longest that its rows wait.
     assert_eq!(faults.requests.load(SeqCst), 6);
 }
 
@@ -62,6 +63,7 @@ async fn flushes_at_shutdown_unless_the_store_hangs() {
         let rig = Rig::new();
         let (_, recorder, _) = start(&rig, Faults { hangs, ..Faults::default() }, 1 << 20);
         recorder.record(action("a", 0));
+        // No task is left running: the writer gives up after 3 s.
         assert_eq!(rig.tasks.shut_down(4 * SECOND).await, 0);
         assert_eq!(rig.segments().await.len(), stored);
     }
