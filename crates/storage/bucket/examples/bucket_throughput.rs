@@ -165,6 +165,7 @@ async fn measure<F: Future<Output = anyhow::Result<()>>>(
 fn cpu_seconds() -> anyhow::Result<f64> {
     let stat = fs::read_to_string("/proc/self/stat")?;
     let (_, fields) = stat.rsplit_once(')').context("/proc/self/stat is odd")?;
+    // `utime` and `stime`, the fields 14 and 15 of proc_pid_stat(5).
     let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<f64>);
     // Linux reports 100 ticks per second to user space.
     Ok(ticks.collect::<Result<Vec<_>, _>>()?.iter().sum::<f64>() / 100.0)

@@ -283,12 +283,12 @@ mod tests {
     async fn retries_faults_until_the_deadline() {
         let counters = Counters::default();
         let tries = Cell::new(0);
-        let second = run(Duration::from_secs(50), &counters, Request::Get, 0, || {
+        let third_succeeds = run(Duration::from_secs(50), &counters, Request::Get, 0, || {
             tries.set(tries.get() + 1);
             let tries = tries.get();
             async move { if tries < 3 { Err(server(500, "InternalError")) } else { Ok(tries) } }
         });
-        assert_eq!(second.await.unwrap(), 3);
+        assert_eq!(third_succeeds.await.unwrap(), 3);
         let began = Instant::now();
         let never = run(Duration::from_secs(50), &counters, Request::Get, 0, || async {
             Err::<(), _>(server(503, "SlowDown"))
@@ -301,6 +301,7 @@ mod tests {
             std::future::pending::<object_store::Result<()>>()
         });
         let failure = silent.await.unwrap_err();
+        // Two attempts of 20 seconds, and one in the rest of the 50.
         assert!(matches!(failure, Failure::Unavailable { tries: 3, .. }), "{failure}");
     }
 

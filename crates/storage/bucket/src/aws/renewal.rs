@@ -222,6 +222,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn expiring_keys_serve_until_a_renewal_succeeds() {
+        // 240 seconds are within `RENEW_BEFORE`, so the first keys are due for renewal at once.
         let provider = provider(&[Some(240), None, Some(3600)]);
         assert_eq!(key_ids(&provider).await, ["0"; 3]);
         assert_eq!(key_ids(&provider).await, ["0"; 3], "too early for a renewal");

@@ -230,6 +230,7 @@ mod tests {
     fn stages_and_intervals_for_a_one_week_lifetime() {
         let day = 24 * HOUR;
         let policy = Policy::new(7 * day).unwrap();
+        // With 168 hours, objects age from 84. Results die at 168 and blobs at 252, and are deletable 21 hours later.
         let stages = |kind| {
             [0, 83, 84, 167, 168, 188, 189, 251, 252, 272, 273]
                 .map(|hours| policy.stage(kind, hours * HOUR))

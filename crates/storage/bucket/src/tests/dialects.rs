@@ -180,6 +180,7 @@ async fn deletes_one_by_one_after_the_first_refused_bulk_delete() {
     ];
     for dialect in dialects {
         let bucket = open(dialect).await.unwrap();
+        // The total of delete requests: one refused bulk delete, and three single ones in each pass.
         for requests in [1 + 3, 1 + 3 + 3] {
             let keys = three_objects(&bucket).await;
             assert_eq!(bucket.store.delete_all(&keys).await.count, 3);

@@ -69,15 +69,15 @@ fn start(kind: &str, region: &'static str, honours_conditions: bool) -> Server {
 }
 
 fn garage() -> Server {
-    start("garage", "garage", false)
+    start("garage", "garage", /* honours_conditions */ false)
 }
 
 fn minio() -> Server {
-    start("minio", "us-east-1", true)
+    start("minio", "us-east-1", /* honours_conditions */ true)
 }
 
 fn moto() -> Server {
-    start("moto", "us-east-1", true)
+    start("moto", "us-east-1", /* honours_conditions */ true)
 }
 
 impl Server {
@@ -169,7 +169,7 @@ async fn moto_serves_the_tier() {
     serves(moto()).await;
 }
 
-/// Checks that small and big objects are renewed by a self-copy and keep their content.
+/// Checks that small and big objects are renewed by copies within the bucket and keep their content.
 async fn renews(server: Server) {
     let settings = BucketSettings {
         expire_after: Some(Duration::from_secs(3600)),
@@ -242,14 +242,14 @@ async fn moto_renews() {
     renews(moto()).await;
 }
 
-async fn refuses(server: Server, knows_keys: bool) {
+async fn refuses(server: Server, checks_keys: bool) {
     let good = server.settings(server.address);
     let settings = BucketSettings { location: "no-such-bucket".parse().unwrap(), ..good.clone() };
     let error = server.open(settings).await.unwrap_err();
     // Garage does not reveal whether a bucket exists to a client without access.
     let is_expected = matches!(error, BucketError::NoBucket { .. } | BucketError::Refused { .. });
     assert!(is_expected && error.to_string().contains("--bucket"), "{error}");
-    if knows_keys {
+    if checks_keys {
         let error = open(good.clone(), "wrong").await.unwrap_err();
         assert!(matches!(error, BucketError::Refused { .. }), "{error}");
     }
@@ -272,19 +272,19 @@ async fn refuses(server: Server, knows_keys: bool) {
 #[tokio::test]
 #[ignore = "needs Garage: run by `scripts/test servers`"]
 async fn garage_refuses_what_is_wrong() {
-    refuses(garage(), true).await;
+    refuses(garage(), /* checks_keys */ true).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MinIO: run by `scripts/test servers`"]
 async fn minio_refuses_what_is_wrong() {
-    refuses(minio(), true).await;
+    refuses(minio(), /* checks_keys */ true).await;
 }
 
 #[tokio::test]
 #[ignore = "needs moto: run by `scripts/test moto`"]
 async fn moto_refuses_what_is_wrong() {
-    refuses(moto(), false).await;
+    refuses(moto(), /* checks_keys */ false).await;
 }
 
 /// Checks that network faults lose and corrupt nothing.

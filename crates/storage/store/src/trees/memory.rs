@@ -138,6 +138,7 @@ mod tests {
 
     #[test]
     fn split_reservation_is_released_independently() {
+        // The budget rounds reservations up, so 1000 bytes take 1 KiB of it and 2000 take 2 KiB.
         let memory = TreeMemory::new(4 << 10, 3 << 10);
         let mut reservation = Reservation::default();
         assert!(

@@ -279,7 +279,7 @@ mod tests {
             add_result(&mut backlog, 0);
             for _ in 0..100 {
                 let entry = backlog.take(now).unwrap();
-                backlog.fail(&entry, false, now);
+                backlog.fail(&entry, /* is_own */ false, now);
                 backlog.written += others_written;
                 now += BACKOFF.max;
             }
@@ -295,7 +295,7 @@ mod tests {
         let older = backlog.take(now).unwrap();
         let newer = add_result(&mut backlog, 1);
         assert_eq!(backlog.take(now), None);
-        backlog.fail(&older, true, now);
+        backlog.fail(&older, /* is_own */ true, now);
         assert_eq!(backlog.take(now).as_ref(), Some(&older));
         assert!(backlog.is_superseded(&older));
         backlog.remove(&older);
