@@ -33,8 +33,7 @@ async fn redirect_server() -> Server {
             "/file" => redirect("file:///etc/passwd?token=secret"),
             "/ftp" => redirect("ftp://me:secret@files.example/x"),
             "/data" => redirect("data:text/plain,secret"),
-            "/private" => redirect("http://me:secret@10.1.2.3/x?token=secret"),
-            "/linklocal" => redirect("http://169.254.169.254/latest/meta-data"),
+            "/private" => redirect("http://me:secret@127.0.0.3/x?token=secret"),
             "/named" => redirect("https://inside.example/x"),
             "/loopback" => redirect("http://[::1]:1/"),
             number => {
@@ -100,6 +99,8 @@ async fn rejects_invalid_redirects() {
     assert_redirects_fail(&Rig::new(LOOPBACK), &cases).await;
 }
 
+/// The forbidden addresses are on loopback, so that a broken check connects to no other machine. The tests in
+/// `fetch_policy.rs` cover the private and link-local ranges.
 #[tokio::test]
 async fn rejects_redirects_to_forbidden_addresses() {
     let resolver: Resolver = Arc::new(|host: String, port| {
@@ -107,7 +108,7 @@ async fn rejects_redirects_to_forbidden_addresses() {
             assert_eq!(host, "inside.example");
             Ok(vec![
                 SocketAddr::from(([127, 0, 0, 2], port)),
-                SocketAddr::from(([192, 168, 0, 1], port)),
+                SocketAddr::from(([127, 0, 0, 3], port)),
             ])
         })
     });
@@ -116,12 +117,7 @@ async fn rejects_redirects_to_forbidden_addresses() {
         (
             "/private",
             FetchStatus::Denied,
-            "redirected to http://10.1.2.3/x: 10.1.2.3:80 leads to an address",
-        ),
-        (
-            "/linklocal",
-            FetchStatus::Denied,
-            "redirected to http://169.254.169.254/latest/meta-data: 169",
+            "redirected to http://127.0.0.3/x: 127.0.0.3:80 leads to an address",
         ),
         (
             "/named",
@@ -185,7 +181,7 @@ async fn connects_only_to_checked_addresses() {
     let resolver: Resolver = Arc::new(move |_, port| {
         let is_first = counted.fetch_add(1, Ordering::Relaxed) == 0;
         let addresses = if is_first {
-            vec![[127, 0, 0, 2], [127, 0, 0, 1], [10, 0, 0, 1]]
+            vec![[127, 0, 0, 2], [127, 0, 0, 1], [127, 0, 0, 3]]
         } else {
             // DNS rebinding: later lookups return only the forbidden address.
             vec![[127, 0, 0, 2]]

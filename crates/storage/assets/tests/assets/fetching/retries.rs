@@ -19,7 +19,7 @@ async fn tries_urls_in_order_and_reports_every_failure() {
     let good = Server::files(&[("/good", b"hello")]).await;
     let rig = Rig::new(LOOPBACK);
     let none = good.url("/none");
-    let other = "http://10.0.0.1/x?token=secret";
+    let other = "http://127.0.0.3/x?token=secret";
     let pairs = &[("checksum.sri", &*sri(b"hello"))];
     let found = rig.fetch(&[&none, other, "urn:x:y", &good.url("/good")], pairs).await.unwrap();
     assert_eq!((found.uri, rig.bytes(&found).await), (3, "hello".into()));
