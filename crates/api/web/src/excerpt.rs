@@ -164,6 +164,11 @@ pub(crate) async fn read_ends(cas: &dyn Cas, digest: Digest) -> bbb_store::Resul
     Ok([&head[..head_end], b"\n", GAP.as_bytes(), b"\n", without_cut_line(&tail)].concat())
 }
 
+/// The `end` of a text of `size_bytes`, without its first line unless it is the whole text.
+pub(crate) fn whole_lines(end: &[u8], size_bytes: u64) -> &[u8] {
+    if (end.len() as u64) < size_bytes { without_cut_line(end) } else { end }
+}
+
 /// Drops the start of text that was cut, because redaction would not recognize the rest of a secret.
 pub(crate) fn without_cut_line(tail: &[u8]) -> &[u8] {
     let searched = &tail[..tail.len() / 2];

@@ -22,8 +22,9 @@ use super::{layout, parameters};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::error::{Error, Result};
 use crate::listings::{build_link, time_ago};
-use crate::urls;
+use crate::secrets::Secrets;
 use crate::visit::{Answer, Visit};
+use crate::{excerpt, urls};
 
 /// How much of the end of each log is read, and shown.
 const MAX_LOG_BYTES: u64 = 64 << 10;
@@ -199,6 +200,6 @@ async fn read_end(visit: &Visit, run: &Run) -> Result<Option<String>> {
         found => found?,
     };
     let pieces: Vec<Bytes> = blob.into_stream().try_collect().await?;
-    let text = String::from_utf8_lossy(&pieces.concat()).into_owned();
-    Ok(Some(visit.site.redaction.text(&text).unwrap_or(text)))
+    let end = pieces.concat();
+    Ok(Some(Secrets::of(&visit.site).output(excerpt::whole_lines(&end, digest.size_bytes()))))
 }

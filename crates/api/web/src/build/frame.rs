@@ -114,7 +114,8 @@ pub(super) fn no_match(things: &str) -> Markup {
 }
 
 fn is_filtered(visit: &Visit) -> bool {
-    let filters = ["q", "status", "outcome", "reason", "mnemonic", "target", "worker", "offset"];
+    let filters =
+        ["q", "status", "outcome", "reason", "cause", "mnemonic", "target", "worker", "offset"];
     filters.iter().any(|name| visit.url.get(name).is_some())
 }
 

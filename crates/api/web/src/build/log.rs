@@ -17,10 +17,10 @@ use super::invocation::Invocation;
 use super::list::{Paged, Search, Window};
 use crate::error::{Error, Result};
 use crate::memo::blocking;
-use crate::raw;
 use crate::secrets::Secrets;
 use crate::site::Site;
 use crate::visit::{Answer, Visit};
+use crate::{excerpt, raw};
 
 const PAGE_LINES: usize = 500;
 /// The most output that the viewer holds. The download has all of it.
@@ -70,18 +70,18 @@ pub(super) async fn download(visit: Visit, build: Invocation) -> Answer {
 
 pub(super) async fn file(visit: Visit, build: Invocation) -> Answer {
     let file = attachment::requested(&visit, &build).await?;
+    let size_bytes = attachment::size_bytes(&file).unwrap_or(0);
     let parse = async {
         match attachment::read_end(&visit.visitor, &file, MAX_VIEWED_BYTES).await {
             Ok(bytes) => {
                 let secrets = Secrets::of(&visit.site);
-                blocking(move || secrets.screen(&bytes)).await
+                blocking(move || secrets.screen(excerpt::whole_lines(&bytes, size_bytes))).await
             }
             Err(Unreadable::Fault(fault)) => Err(fault.into()),
             Err(error) => Err(Error::not_found("Not in the cache", error.sentence(&file))),
         }
     };
     let screen = visit.site.build_memos.logs.get(&file.uri, build.version(0), parse).await?;
-    let size_bytes = attachment::size_bytes(&file).unwrap_or(0);
     let output = ViewedLog {
         size_bytes,
         truncated: size_bytes > MAX_VIEWED_BYTES,

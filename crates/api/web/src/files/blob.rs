@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::error::Error;
 use crate::listings::{file_name, first_non_empty};
+use crate::secrets::Secrets;
 use crate::visit::{Answer, Visit};
 use crate::{raw, urls};
 
@@ -43,14 +44,14 @@ pub(super) async fn page(visit: Visit) -> Answer {
         bytes.truncate(page_end(&bytes));
     }
     let name = visit.url.get("name").unwrap_or_default();
-    let text = (!bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into_owned());
+    let text = (!bytes.contains(&0)).then(|| Secrets::of(&visit.site).output(&bytes));
     let file = FileView {
         name,
         digest: digest_text(&stored.digest),
         size_bytes,
         raw_url: urls::raw(&stored.instance, &stored.digest, name),
         offset,
-        text: text.map(|text| visit.site.redaction.text(&text).unwrap_or(text)),
+        text,
         next: has_more.then_some(offset + bytes.len() as u64),
     };
     visit.answer(&file, |file| draw(&visit.url, file))
