@@ -148,9 +148,19 @@ impl Fault {
         }
     }
 
-    /// The OS error number, or 0 if there is none.
+    /// The error number that the node receives. An error that is not the OS's gets the nearest one.
     pub(crate) fn code(&self) -> i32 {
-        self.source.raw_os_error().unwrap_or(0)
+        self.errno().unwrap_or_else(|| match self.source.kind() {
+            io::ErrorKind::ArgumentListTooLong => libc::E2BIG,
+            io::ErrorKind::BrokenPipe => libc::EPIPE,
+            io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput => libc::EINVAL,
+            io::ErrorKind::NotADirectory => libc::ENOTDIR,
+            io::ErrorKind::NotFound => libc::ENOENT,
+            io::ErrorKind::PermissionDenied => libc::EACCES,
+            io::ErrorKind::ResourceBusy => libc::EBUSY,
+            io::ErrorKind::Unsupported => libc::EOPNOTSUPP,
+            _ => libc::EIO,
+        })
     }
 }
 
@@ -174,5 +184,19 @@ impl<T> During<T> for io::Result<T> {
 impl<T> During<T> for rustix::io::Result<T> {
     fn during(self, step: Step) -> Result<T, Fault> {
         self.map_err(|source| Fault::new(step, source.into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_without_a_number_keep_their_kind() {
+        use io::ErrorKind::{ArgumentListTooLong, NotADirectory, NotFound, PermissionDenied};
+        for kind in [ArgumentListTooLong, NotADirectory, NotFound, PermissionDenied] {
+            let code = Fault::new(Step::MountPoint, kind.into()).code();
+            assert_eq!(io::Error::from_raw_os_error(code).kind(), kind);
+        }
     }
 }
