@@ -441,9 +441,20 @@ fn log_format(flags: &Flags) -> Result<LogFormat, Refusal> {
     parse_choice("log_format", flags.log_format.as_deref(), &FORMATS, LogFormat::Text)
 }
 
+/// The flags and variables whose values are credentials.
+const SECRET_SETTINGS: [&str; 6] = [
+    "secret_key",
+    "required_header",
+    "read_only_header",
+    "otlp_header",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+];
+
 fn secret_files(flags: &Flags) -> Vec<PathBuf> {
-    let secrets = ["secret_key", "required_header"].map(|flag| flags.sources.find(flag));
-    let config = secrets.into_iter().flatten().find_map(|setting| match &setting.origin {
+    let settings = flags.sources.flag_values.iter().chain(&flags.sources.for_libraries);
+    let mut secrets = settings.filter(|it| SECRET_SETTINGS.contains(&it.name.as_str()));
+    let config = secrets.find_map(|setting| match &setting.origin {
         Origin::File { path, .. } => Some(path),
         _ => None,
     });
