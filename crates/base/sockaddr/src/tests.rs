@@ -216,16 +216,9 @@ fn attributes() {
         ("first_usable", "fd00:1::"),
         ("last_usable", "fd00:1::ffff:ffff:ffff:ffff"),
         ("hex", "fd000001000000000000000000000007"),
-        ("uint128", "336294682967773389299692084323287236615"),
+        ("uint128", "336294683012811878358927523844471128071"),
     ];
     for (name, expected) in of_v6 {
-        // This number is computed here; the one in the table is not used.
-        if name == "uint128" {
-            let number =
-                u128::from_be_bytes("fd00:1::7".parse::<std::net::Ipv6Addr>().unwrap().octets());
-            check(&[(r#"{{ GetDefaultInterfaces | attr "uint128" }}"#, &number.to_string())]);
-            continue;
-        }
         check(&[(&format!("{{{{ GetDefaultInterfaces | attr {name:?} }}}}"), expected)]);
     }
     let unix = SockAddr::Unix { path: "/run/x".to_owned() };

@@ -10,7 +10,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use futures::{StreamExt as _, stream, stream::BoxStream};
 use object_store::{
     CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartId, MultipartUpload,
     ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
@@ -239,7 +239,7 @@ impl<S: ObjectStore> ObjectStore for Faulty<S> {
         if self.state().faults.outage {
             stream::once(async { Err(failed(503, "ServiceUnavailable")) }).boxed()
         } else {
-            self.inner.list(prefix).map_ok(|meta| meta).boxed()
+            self.inner.list(prefix)
         }
     }
 

@@ -160,12 +160,13 @@ fn attach_messages(offer: WorkerOffer, holdings: Vec<Holding>) -> Vec<proto::Wor
     let mut parts = vec![proto::Attach { offer: Some(offer.into()), ..proto::Attach::default() }];
     let mut bytes = 0;
     for holding in holdings {
-        bytes += submission_bytes(&holding.task.submission);
+        let mut holding_bytes = submission_bytes(&holding.task.submission);
         if let HoldingState::Ended(outcome) = &holding.state {
-            bytes += outcome_bytes(outcome);
+            holding_bytes += outcome_bytes(outcome);
         }
+        bytes += holding_bytes;
         if bytes > MAX_BYTES {
-            bytes = 0;
+            bytes = holding_bytes;
             parts.push(proto::Attach::default());
         }
         if let Some(part) = parts.last_mut() {

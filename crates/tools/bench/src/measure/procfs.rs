@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 /// A tick of `/proc`: `USER_HZ` is 100 on every architecture that Rust's standard library supports on Linux.
-const TICK: Duration = Duration::from_millis(10);
+const TICK_MS: u64 = 10;
 /// `/proc/PID/status` reports KiB.
 const KIB: u64 = 1024;
 
@@ -187,7 +187,7 @@ fn parse_machine(stat: &str) -> Option<Duration> {
 }
 
 fn ticks(count: u64) -> Duration {
-    TICK * u32::try_from(count).unwrap_or(u32::MAX)
+    Duration::from_millis(count.saturating_mul(TICK_MS))
 }
 
 fn malformed(path: &str) -> io::Error {
