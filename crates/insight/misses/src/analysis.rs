@@ -19,7 +19,7 @@ use crate::roots::{CauseTracer, Outputs};
 use crate::{Result, Sources};
 
 /// How many runs of a build are compared. The first ones usually cause the others.
-pub const MAX_COMPARED: usize = 10_000;
+pub(crate) const MAX_COMPARED: usize = 10_000;
 /// After this time without a run, the row archive has the rows of all nodes.
 pub(crate) const SETTLED_AFTER: Duration = Duration::from_secs(12);
 /// A build with more rows is not analysed, because they must fit into memory.

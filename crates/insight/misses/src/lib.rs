@@ -20,7 +20,6 @@ mod tests;
 
 use std::sync::Arc;
 
-pub use analysis::MAX_COMPARED;
 pub use explainer::Explainer;
 pub use finding::{Finding, Piece, Wording};
 pub use misses::{Group, Misses};

@@ -15,7 +15,6 @@ pub struct Misses {
     /// Ordered by `ts`.
     rows: Vec<MissRow>,
     groups: Vec<Group>,
-    is_partial: bool,
 }
 
 /// The actions that ran for the same root causes, or without one for the same reason. An action with several causes
@@ -46,7 +45,7 @@ impl Misses {
     pub(crate) fn new(mut rows: Vec<MissRow>, is_partial: bool) -> Self {
         rows.sort_by(|a, b| (a.ts, &a.action).cmp(&(b.ts, &b.action)));
         rows.dedup_by(|a, b| (a.ts, &a.action) == (b.ts, &b.action));
-        Self { groups: groups(&rows, is_partial), rows, is_partial }
+        Self { groups: groups(&rows, is_partial), rows }
     }
 
     /// One row for each explained run, earliest first.
@@ -62,11 +61,6 @@ impl Misses {
     /// The number of runs whose reason is not the one that the recording node gave.
     pub fn corrections(&self) -> u64 {
         self.rows.iter().filter(|row| row.reason != row.first_reason).count() as u64
-    }
-
-    /// Whether only the first [`MAX_COMPARED`](crate::MAX_COMPARED) runs were compared, or none.
-    pub fn is_partial(&self) -> bool {
-        self.is_partial
     }
 
     /// The row of the run that ended at `ts`, and whose digest begins with `hash`.

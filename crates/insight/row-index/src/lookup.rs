@@ -100,7 +100,7 @@ impl Index {
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
-        self.with_final_reasons(Some(hash_key(digest)), before, limit).await
+        self.with_final_reasons(hash_key(digest), before, limit).await
     }
 
     /// The actions of a shape: a hash of instance, target, mnemonic and output paths.
@@ -120,7 +120,7 @@ impl Index {
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
-        self.with_final_reasons(Some(LookupKey::Target(label.trim().into())), before, limit).await
+        self.with_final_reasons(LookupKey::Target(label.trim().into()), before, limit).await
     }
 
     /// The builds of a top-level target.
@@ -163,26 +163,17 @@ impl Index {
         self.latest(action.map(hash_key), before, limit).await
     }
 
-    /// The action rows of all invocations, with their final miss reasons.
-    pub async fn latest_actions(
-        &self,
-        before: Option<Timestamp>,
-        limit: usize,
-    ) -> Result<Vec<ActionRow>> {
-        self.with_final_reasons(None, before, limit).await
-    }
-
     /// Action rows whose `miss_reason` is the one in the table `misses`, where that has a row.
     async fn with_final_reasons(
         &self,
-        key: Option<LookupKey>,
+        key: LookupKey,
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
-        let mut rows: Vec<ActionRow> = self.latest(key.clone(), before, limit).await?;
+        let mut rows: Vec<ActionRow> = self.latest(Some(key.clone()), before, limit).await?;
         let runs = rows.iter().filter(|row| row.outcome.ran()).count();
         if runs > 0 {
-            let misses: Vec<MissRow> = self.latest(key, before, runs).await?;
+            let misses: Vec<MissRow> = self.latest(Some(key), before, runs).await?;
             let reasons: HashMap<_, _> =
                 misses.iter().map(|miss| ((miss.ts.0, &*miss.action), miss.reason)).collect();
             for row in rows.iter_mut().filter(|row| row.outcome.ran()) {

@@ -15,8 +15,6 @@ const MAX_URI_BYTES: usize = 8 << 10;
 /// `Display` is safe for logs and errors: it also omits the query, which may contain a signature.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AssetUri {
-    /// The original text. Return it only to the client that sent it.
-    original: Box<str>,
     /// The form used in record keys. Web URLs are normalised and have no user, password or
     /// fragment.
     name: Box<str>,
@@ -59,17 +57,7 @@ impl AssetUri {
             Some(url) if is_http || login.is_some() => url.as_str(),
             _ => original,
         };
-        Ok(Self {
-            original: original.into(),
-            name: name.into(),
-            login,
-            url: url.filter(|_| is_http),
-        })
-    }
-
-    /// The original text, including any credentials.
-    pub fn original(&self) -> &str {
-        &self.original
+        Ok(Self { name: name.into(), login, url: url.filter(|_| is_http) })
     }
 
     /// The form used in record keys.
