@@ -200,6 +200,13 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn the_end_of_a_longer_text_loses_its_first_line() {
+        let end = b"RD=secret\nthe following lines\n";
+        assert_eq!(whole_lines(end, end.len() as u64), end);
+        assert_eq!(whole_lines(end, 1000), b"the following lines\n");
+    }
+
     fn numbered(pattern: &str, lines: usize) -> String {
         (0..lines).map(|number| format!("{pattern}{number}\n")).collect()
     }

@@ -119,6 +119,7 @@ fn names_wrong_settings_of_the_machine() {
 fn names_wrong_addresses_and_exposed_secrets() {
     let folder = DoctorFolder::new();
     folder.write("key", KEY);
+    folder.write("aws.env", "AWS_SESSION_TOKEN=made-up\n");
     let mut params = rcgen::CertificateParams::new(vec!["node".to_owned()]).unwrap();
     params.not_after = (std::time::SystemTime::now() + std::time::Duration::from_hours(24)).into();
     let key = rcgen::KeyPair::generate().unwrap();
@@ -144,6 +145,7 @@ fn names_wrong_addresses_and_exposed_secrets() {
             "warning access",
             "every user may read the secret in key",
         ),
+        ("--config=aws.env", "warning access", "every user may read the secret in aws.env"),
         ("--worker_slots=1", "ok sandbox", "network=on reaches whatever this machine reaches"),
         ("--worker_slots=1 --sandbox_network", "warning sandbox", "its cloud role included"),
         ("--tls_cert=tls --tls_key=absent", "error tls", "--tls_key=absent"),
@@ -243,9 +245,9 @@ fn names_wrong_lines_of_a_bazelrc() {
         ("build --remote_cache=grpc://node:0", "", "warning", "--incompatible_strict_action_env"),
         (
             "build --remote_cache=grpc://node:0 --bes_backend=grpc://node:0",
-            "",
+            "--public_url=https://builds.example",
             "warning",
-            "--bes_results_url",
+            "--bes_results_url=https://builds.example/i/",
         ),
         ("import %workspace%/shared.rc", "", "error", "the node has no slots"),
         ("import shared.rc\ntry-import absent", guarded, "warning", "--jobs is not set"),
