@@ -12,7 +12,7 @@ use object_store::{
 
 use super::{
     BucketError, BucketLocation, BucketSettings, Objects, aws::AwsEnvironment, folder::Folder,
-    retention::SettingsClient,
+    settings_client::SettingsClient,
 };
 
 /// The HTTP client options that this module or the environment may have set.

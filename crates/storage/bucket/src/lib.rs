@@ -64,6 +64,7 @@ mod records;
 mod retention;
 mod retry;
 mod same_key;
+mod settings_client;
 mod shared_settings;
 mod stats;
 mod store;

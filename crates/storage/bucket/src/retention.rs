@@ -1,10 +1,9 @@
 //! Checks whether the bucket's own settings work against the cache: lifecycle rules that delete or archive its objects,
 //! and versioning that keeps what it deletes.
 //!
-//! `request` reads the two settings, and `rules` judges them. A server that does not show a setting gives a finding of
+//! `settings_client` reads the two settings, and `rules` judges them. A server that hides a setting gives a finding of
 //! its own, never a clean result.
 
-mod request;
 mod rules;
 
 use std::{sync::Arc, time::Duration};
@@ -13,8 +12,7 @@ use bbb_lifecycle::Stop;
 use bbb_sync::lock;
 use tokio::time::sleep;
 
-pub(crate) use self::request::SettingsClient;
-use crate::{Bucket, BucketSettings, Objects, keys::Keys, prefix};
+use crate::{Bucket, BucketSettings, Objects, keys::Keys, prefix, settings_client::Unread};
 
 /// How often a node checks. Servers apply lifecycle rules about once a day.
 const CHECK_EVERY: Duration = Duration::from_secs(3600);
@@ -64,9 +62,8 @@ pub(crate) struct Checked {
 pub(crate) async fn check(objects: &Objects, settings: &BucketSettings) -> Option<Checked> {
     let client = objects.settings_client.as_ref()?;
     let (lifecycle, versioning) = tokio::join!(client.get("lifecycle"), client.get("versioning"));
-    let is_answered = [&lifecycle, &versioning]
-        .iter()
-        .all(|read| !matches!(read, Err(request::Unread::NoAnswer(_))));
+    let is_answered =
+        [&lifecycle, &versioning].iter().all(|read| !matches!(read, Err(Unread::NoAnswer(_))));
     let keys = Keys::new(&prefix(&settings.location));
     let [lifecycle, versioning] =
         [lifecycle, versioning].map(|read| read.map_err(|unread| unread.to_string()));

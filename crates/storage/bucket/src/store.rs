@@ -24,8 +24,8 @@ use tokio::sync::Semaphore;
 use super::{
     folder::Folder,
     hang_up,
-    retention::SettingsClient,
     retry::{self, Failure},
+    settings_client::SettingsClient,
     stats::{Counters, Request, add},
 };
 

@@ -32,7 +32,7 @@ pub(crate) struct SettingsClient {
 
 /// Why a setting could not be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unread {
+pub(crate) enum Unread {
     /// The permission is missing, or the server lacks the request.
     #[error("{0}")]
     Refused(String),
@@ -42,7 +42,7 @@ pub(super) enum Unread {
 
 impl SettingsClient {
     /// The XML of a setting, such as `lifecycle`. It is empty if the bucket has no such setting.
-    pub(super) async fn get(&self, setting: &str) -> Result<String, Unread> {
+    pub(crate) async fn get(&self, setting: &str) -> Result<String, Unread> {
         // A refusal here is no fault of the bucket, so it stays out of the bucket's counters and health.
         let counters = Counters::default();
         match retry::run(DEADLINE, &counters, Request::Get, 0, || self.get_once(setting)).await {
