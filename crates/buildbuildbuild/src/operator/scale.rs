@@ -106,6 +106,7 @@ mod tests {
 
     #[test]
     fn an_idle_pool_needs_no_slots() {
+        // Actions without a pool run on any worker that is not draining: 8 + 4 slots.
         assert_eq!(
             demand(&cluster(), "", None, WAIT),
             SlotDemand { slots: 12, ..SlotDemand::default() }

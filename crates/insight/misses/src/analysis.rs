@@ -4,6 +4,9 @@
 //! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
 //! target and outputs, and other inputs or another command. A *root cause* is the changed source, option or variable
 //! that a miss goes back to.
+//!
+//! The node that recorded a request guessed its reason from that node's own history (`Request::miss_reason`). This
+//! module revises the guess with the rows of all nodes. A `MissRow` has both: `first_reason` and `reason`.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -82,7 +85,7 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let requests = rows.iter().filter_map(|row| Request::of(row, &mut names));
     let all = Requests::new(requests.chain([alone.clone()]).collect());
     let mut runs: Vec<_> = all.runs().collect();
-    // `all` holds no failed lookups, so one that is to be explained is added as if it were a run.
+    // `Requests` keeps no lookup that missed the cache, so one that is to be explained is added as if it were a run.
     runs.extend((!alone.outcome.ran()).then_some(&alone));
     let build = index.build(&row.invocation).await?.map(|build| build.row);
     let build =
@@ -99,7 +102,8 @@ pub(crate) fn run_count(build: &Build) -> u64 {
 
 /// The requests of a build; none if it has more than `MAX_ROWS` rows.
 async fn load(sources: &Sources, build: &Build) -> Result<Requests> {
-    if run_count(build) + build.totals.hits + build.totals.miss_rows > MAX_ROWS {
+    let lookups = build.totals.hits + build.totals.miss_rows;
+    if run_count(build) + lookups > MAX_ROWS {
         return Ok(Requests::default());
     }
     Requests::load(&sources.index, &build.row.invocation).await
@@ -134,6 +138,8 @@ fn reason_if_unchanged(run: &Request, same: Option<&Request>) -> Option<MissReas
     let always_looks_up = run.outcome == Outcome::Uploaded || &*run.tool == "bazel";
     let was_skipped = !run.was_looked_up && (always_looks_up || run.miss_reason == Skipped);
     match (run.miss_reason, same) {
+        // The recording node saw the first three causes itself. The other two say that it knew an earlier result, and
+        // stand if the rows have none to check them against.
         (NotCacheable | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
             Some(run.miss_reason)
         }
@@ -148,6 +154,7 @@ fn reason_if_unchanged(run: &Request, same: Option<&Request>) -> Option<MissReas
 /// The reason of a run that has no earlier version. `is_partial` says that the search did not reach the oldest rows.
 fn reason_without_history(run: &Request, is_partial: bool) -> MissReason {
     match run.miss_reason {
+        // The node guesses `Skipped` if it saw no lookup, but another node may have served one.
         MissReason::Skipped if !run.was_looked_up => MissReason::Skipped,
         MissReason::New | MissReason::Skipped if is_partial => MissReason::Unknown,
         MissReason::Skipped => MissReason::New,

@@ -64,6 +64,7 @@ impl Tracker {
             let rows = Arc::clone(&recording.rows);
             let stores = Arc::clone(&instances);
             let stop = tasks.stop();
+            // Reads the cached results that runs are about to replace, to notice if the new ones differ.
             tasks.spawn("earlier results", async move {
                 stop.until_requested(rows.read_unseen(&stores)).await;
             });
@@ -162,6 +163,8 @@ impl Tracker {
 }
 
 impl TrackerState {
+    /// Records what no call finishes: sums of transfers, the ends of executions whose clients have left (*detached*),
+    /// and results that wait to be compared with the ones that they replace.
     async fn run(
         self: Arc<Self>,
         instances: Arc<Instances>,
@@ -169,11 +172,11 @@ impl TrackerState {
         stop: Stop,
     ) {
         while stop.until_requested(tokio::time::sleep(TICK)).await.is_some() {
-            self.transfers.tick(&self.rows.recorder, false);
+            self.transfers.tick(&self.rows.recorder, /* is_last */ false);
             stop.until_requested(self.executions.poll_detached(&*dispatch)).await;
             self.rows.compare_waiting(&instances, &stop).await;
         }
-        self.transfers.tick(&self.rows.recorder, true);
+        self.transfers.tick(&self.rows.recorder, /* is_last */ true);
         let _ =
             tokio::time::timeout(LAST_POLL_WITHIN, self.executions.poll_detached(&*dispatch)).await;
         self.executions.abandon_detached();

@@ -15,7 +15,7 @@ use object_store::{
     },
 };
 
-/// How much of an error's body is read.
+/// How much of an error's body is parsed.
 const MAX_ERROR_BYTES: usize = 16 << 10;
 
 /// The start of an error in an XML body.

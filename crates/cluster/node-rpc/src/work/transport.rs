@@ -89,7 +89,7 @@ impl<Out, In> StreamEnds<Out, In> {
 pub enum ToScheduler {
     /// Heartbeat.
     Alive,
-    /// Submit and watch the operation whose id is in `known`. Idempotent.
+    /// Submit and watch an operation, under the id in `Submission::known`. Idempotent.
     Submit(Box<Submission>),
     /// Watch an operation, which another node may have submitted.
     Watch(OperationId),

@@ -51,7 +51,7 @@ impl Format {
         }
     }
 
-    /// Returns the decompressed tar stream.
+    /// Returns the decompressed tar stream. A zip archive passes through unchanged.
     pub(super) fn reader<'a>(
         self,
         archive: impl Archive + 'a,
