@@ -11,7 +11,7 @@ const NOISY_LIBRARIES: [&str; 7] =
     ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
 
 /// The path of a crate or module in a released version, and a path that has its lines today.
-const RELEASED_PATHS: [(&str, &str); 20] = [
+const RELEASED_PATHS: [(&str, &str); 25] = [
     ("bbb_asset", "bbb_assets"),
     ("bbb_cas", "bbb_store"),
     ("bbb_cluster", "bbb_membership"),
@@ -30,8 +30,13 @@ const RELEASED_PATHS: [(&str, &str); 20] = [
     ("bbb_journal", "bbb_row_archive"),
     ("bbb_peer", "bbb_node_rpc"),
     ("bbb_record", "bbb_tracker"),
+    ("bbb_storage", "bbb_store"),
     ("bbb_storage", "bbb_tiers"),
+    ("bbb_storage::bucket", "bbb_bucket"),
+    ("bbb_storage::disk", "bbb_disk"),
+    ("bbb_storage::logs", "bbb_logs"),
     ("bbb_storage::tiered", "bbb_tiers"),
+    ("bbb_storage::trees", "bbb_store::trees"),
 ];
 
 /// The filter for `directives`, which are separated by commas as in [`Settings::log_filter`](crate::flags::Settings::log_filter).
@@ -110,7 +115,13 @@ mod tests {
             ("bbb_journal", "bbb_row_archive"),
             ("bbb_peer::work", "bbb_node_rpc::work"),
             ("bbb_record", "bbb_tracker"),
+            ("bbb_storage", "bbb_bucket"),
+            ("bbb_storage", "bbb_disk"),
+            ("bbb_storage", "bbb_logs"),
+            ("bbb_storage", "bbb_store::complete"),
             ("bbb_storage", "bbb_tiers"),
+            ("bbb_storage::disk::index", "bbb_disk::index"),
+            ("bbb_storage::trees", "bbb_store::trees"),
             ("bbb_storage::tiered", "bbb_tiers"),
         ] {
             assert_eq!(level(&format!("info,{target}=debug"), path), Level::DEBUG, "{target}");
@@ -127,6 +138,7 @@ mod tests {
             ("bbb_grpc::port", "bbb_access"),
             ("bbb_grpc::port", "bbb_port::tls"),
             ("bbb_grpc::tls", "bbb_port::acceptor"),
+            ("bbb_storage::disk", "bbb_bucket"),
             ("bbb_store", "bbb_tiers"),
         ] {
             assert_eq!(level(&format!("info,{target}=debug"), path), Level::INFO, "{target}");

@@ -193,7 +193,6 @@ pub(crate) fn parse_log_filter(text: &str) -> Result<String, Refusal> {
             }
             Some(target) if !target.is_empty() && target.chars().all(is_name_char) => {
                 directives.push(format!("{target}={level}"));
-                directives.extend(storage_targets(target).map(|part| format!("{part}={level}")));
             }
             Some(_) => return Err(refused()),
         }
@@ -206,18 +205,4 @@ pub(crate) fn parse_log_filter(text: &str) -> Result<String, Refusal> {
         directives.insert(0, "info".to_owned());
     }
     Ok(directives.join(","))
-}
-
-/// The crates behind `bbb_storage` that a filter for it, or for `bbb_storage::disk` and the like, also selects.
-fn storage_targets(target: &str) -> impl Iterator<Item = String> {
-    const PARTS: [(&str, &str); 4] = [
-        ("bbb_storage::bucket", "bbb_bucket"),
-        ("bbb_storage::disk", "bbb_disk"),
-        ("bbb_storage::logs", "bbb_logs"),
-        ("bbb_storage::trees", "bbb_cas::trees"),
-    ];
-    PARTS.into_iter().filter_map(move |(module, part)| match target {
-        "bbb_storage" => part.split("::").next().map(str::to_owned),
-        _ => target.strip_prefix(module).map(|below| format!("{part}{below}")),
-    })
 }
