@@ -29,7 +29,7 @@ impl DoctorFolder {
         fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
     }
 
-    /// Each finding as `LEVEL CHECK: TEXT`. `DIR` in a flag stands for the folder.
+    /// Each finding as `LEVEL CHECK: TEXT`, with its fix on a second line. `DIR` in a flag stands for the folder.
     fn findings(&self, flags: &str) -> Vec<String> {
         let folder = self.0.path().to_str().unwrap();
         let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
@@ -58,7 +58,7 @@ impl DoctorFolder {
             assert!(
                 text("level") == "ok" || !text("consequence").is_empty() && !text("fix").is_empty()
             );
-            format!("{} {}: {}", text("level"), text("check"), text("finding"))
+            format!("{} {}: {}\n{}", text("level"), text("check"), text("finding"), text("fix"))
         });
         findings.collect()
     }
