@@ -27,7 +27,6 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::args::Address;
-use crate::wire::Data;
 
 /// Data per message of a read.
 const MESSAGE_BYTES: usize = 1 << 20;
@@ -126,6 +125,13 @@ pub(crate) async fn serve() -> anyhow::Result<()> {
         served = server => served.context("the bare server failed"),
         _ = wait => Ok(()),
     }
+}
+
+/// `google.bytestream.ReadResponse` and the data of `WriteRequest`, without copies.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Data {
+    #[prost(bytes = "bytes", tag = "10")]
+    data: Bytes,
 }
 
 #[derive(Clone)]

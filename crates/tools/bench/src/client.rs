@@ -1,7 +1,7 @@
 //! A minimal gRPC client on `hyper`, so that the load generator takes little CPU from the server.
 //!
 //! It spreads calls round-robin over several HTTP/2 connections with large windows, reopens broken
-//! ones, and sends encoded messages without copying them. It is independent of any service.
+//! ones, and passes bodies through without copying. It is independent of any service.
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,12 +1,15 @@
-//! The load generator's gRPC framing: request bodies, and the splitting of response bodies.
+//! gRPC message framing that avoids copying payloads.
 //!
-//! Messages are length-prefixed, as in the protocol of gRPC over HTTP/2. The only service that this
-//! module knows is ByteStream, whose messages it declares with `Bytes` as their data.
+//! Follows the gRPC over HTTP/2 protocol (length-prefixed messages) and the protobuf encoding. The
+//! only service it knows is ByteStream, whose data field it handles directly: with prost, the load
+//! generator needs a fifth to a half more CPU time for blobs of 1 MiB, and takes that from the server.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use bbb_reapi::proto::bytestream::WriteRequest;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body::{Body, Frame, SizeHint};
 use prost::Message;
@@ -15,108 +18,66 @@ use crate::failure::Failure;
 
 /// Bytes before each message: a flag (1 when compressed) and the length as big-endian `u32`.
 const PREFIX_BYTES: usize = 5;
-
+/// Payloads below this are copied behind their header: one HTTP/2 frame is cheaper than two.
+const COPY_BELOW_BYTES: usize = 8 << 10;
 /// The largest accepted response message.
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
+/// Tag byte of `google.bytestream.{ReadResponse,WriteRequest}.data`: field 10, length-delimited.
+const DATA_TAG: u8 = (10 << 3) | 2;
 
-/// `google.bytestream.ReadResponse`, or the data of a `WriteRequest`. Decoding does not copy.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct Data {
-    #[prost(bytes = "bytes", tag = "10")]
-    pub(crate) data: Bytes,
-}
-
-/// `google.bytestream.WriteRequest` that shares its data with the blob.
-#[derive(Clone, PartialEq, Message)]
-struct SharedWriteRequest {
-    #[prost(string, tag = "1")]
-    resource_name: String,
-    #[prost(int64, tag = "2")]
-    write_offset: i64,
-    #[prost(bool, tag = "3")]
-    finish_write: bool,
-    #[prost(bytes = "bytes", tag = "10")]
-    data: Bytes,
-}
-
-/// The body of a request.
+/// The body of a request: pieces that are sent as they are.
 #[derive(Debug, Default)]
-pub(crate) struct RequestBody {
-    /// Pieces that are sent as they are.
-    encoded: VecDeque<Bytes>,
-    /// Each is encoded only when it is sent, so that a large blob is never in memory twice.
-    writes: VecDeque<SharedWriteRequest>,
-}
+pub(crate) struct RequestBody(VecDeque<Bytes>);
 
 impl RequestBody {
     /// One message.
     pub(crate) fn message(message: &impl Message) -> Result<Self, Failure> {
-        Ok(Self { encoded: VecDeque::from([framed(message)?]), ..Self::default() })
+        let length = message.encoded_len();
+        let mut piece = prefixed(length)?;
+        message.encode(&mut piece).map_err(|error| Failure::wrong(error.to_string()))?;
+        Ok(Self(VecDeque::from([piece.freeze()])))
     }
 
     /// One message that is encoded already.
     pub(crate) fn encoded(message: &Bytes) -> Result<Self, Failure> {
         let prefix = prefixed(message.len())?.freeze();
-        Ok(Self { encoded: VecDeque::from([prefix, message.clone()]), ..Self::default() })
+        Ok(Self(VecDeque::from([prefix, message.clone()])))
     }
 
-    /// The `WriteRequest`s that carry `parts`, one after another, to `resource_name`, in messages
-    /// of at most `message_bytes` of data.
+    /// The `WriteRequest`s that carry `parts`, one after another, to `resource_name`, in messages of at most
+    /// `message_bytes` of data.
     pub(crate) fn write(
-        mut resource_name: String,
+        resource_name: String,
         parts: &[Bytes],
         message_bytes: usize,
     ) -> Result<Self, Failure> {
         let total: usize = parts.iter().map(Bytes::len).sum();
         let mut parts: VecDeque<Bytes> = parts.to_vec().into();
-        let mut writes = VecDeque::new();
+        let mut pieces = VecDeque::new();
+        let mut header = WriteRequest { resource_name, ..WriteRequest::default() };
         let mut sent = 0;
         loop {
             let size = message_bytes.min(total - sent);
-            let data = match take(&mut parts, size).as_slice() {
-                [whole] => whole.clone(),
-                pieces => pieces.concat().into(),
-            };
-            let request = SharedWriteRequest {
-                resource_name: std::mem::take(&mut resource_name),
-                write_offset: sent as i64,
-                finish_write: sent + size == total,
-                data,
-            };
-            announced_length(request.encoded_len())?;
-            writes.push_back(request);
+            header.write_offset = sent as i64;
+            header.finish_write = sent + size == total;
+            push_data_message(&mut pieces, &header, &take(&mut parts, size))?;
             sent += size;
-            if sent == total {
-                return Ok(Self { writes, ..Self::default() });
+            header.resource_name = String::new();
+            if header.finish_write {
+                return Ok(Self(pieces));
             }
         }
     }
-
-    fn next_piece(&mut self) -> Option<Result<Bytes, Failure>> {
-        self.encoded.pop_front().map(Ok).or_else(|| Some(framed(&self.writes.pop_front()?)))
-    }
 }
 
-/// A message with its prefix.
-fn framed(message: &impl Message) -> Result<Bytes, Failure> {
-    let mut piece = prefixed(message.encoded_len())?;
-    message.encode(&mut piece).map_err(|error| Failure::wrong(error.to_string()))?;
-    Ok(piece.freeze())
-}
-
-/// A buffer that starts with the prefix of a message of `length` bytes and has space for it.
+/// A buffer that starts with the prefix of a message of `length` bytes and has room for it.
 fn prefixed(length: usize) -> Result<BytesMut, Failure> {
-    let announced = announced_length(length)?;
+    let announced = u32::try_from(length)
+        .map_err(|_| Failure::wrong(format!("a message of {length} bytes cannot be sent")))?;
     let mut piece = BytesMut::with_capacity(PREFIX_BYTES + length);
     piece.put_u8(0);
     piece.put_u32(announced);
     Ok(piece)
-}
-
-/// A message's length as the prefix holds it. Fails if it does not fit.
-fn announced_length(length: usize) -> Result<u32, Failure> {
-    u32::try_from(length)
-        .map_err(|_| Failure::wrong(format!("a message of {length} bytes cannot be sent")))
 }
 
 /// The next `size` bytes of `parts`, without copying.
@@ -134,24 +95,48 @@ fn take(parts: &mut VecDeque<Bytes>, mut size: usize) -> Vec<Bytes> {
     taken
 }
 
+/// Appends one message: the fields of `header`, then `data` as field 10.
+fn push_data_message(
+    pieces: &mut VecDeque<Bytes>,
+    header: &WriteRequest,
+    data: &[Bytes],
+) -> Result<(), Failure> {
+    let size: usize = data.iter().map(Bytes::len).sum();
+    let mut fields = BytesMut::from(header.encode_to_vec().as_slice());
+    if size > 0 {
+        fields.put_u8(DATA_TAG);
+        prost::encode_length_delimiter(size, &mut fields)
+            .map_err(|error| Failure::wrong(error.to_string()))?;
+    }
+    let mut piece = prefixed(fields.len() + size)?;
+    piece.extend_from_slice(&fields);
+    if size < COPY_BELOW_BYTES {
+        data.iter().for_each(|part| piece.extend_from_slice(part));
+        pieces.push_back(piece.freeze());
+    } else {
+        pieces.push_back(piece.freeze());
+        pieces.extend(data.iter().cloned());
+    }
+    Ok(())
+}
+
 impl Body for RequestBody {
     type Data = Bytes;
-    type Error = Failure;
+    type Error = Infallible;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
-        Poll::Ready(self.next_piece().map(|piece| piece.map(Frame::data)))
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.encoded.is_empty() && self.writes.is_empty()
+        self.0.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let writes = self.writes.iter().map(|write| PREFIX_BYTES + write.encoded_len());
-        SizeHint::with_exact(self.encoded.iter().map(Bytes::len).chain(writes).sum::<usize>() as u64)
+        SizeHint::with_exact(self.0.iter().map(|piece| piece.len() as u64).sum())
     }
 }
 
@@ -195,30 +180,138 @@ fn message_length(prefix: [u8; PREFIX_BYTES]) -> Result<usize, Failure> {
     Ok(length)
 }
 
-/// Extracts the data from a body of `ReadResponse`s as it arrives.
+/// Extracts the data from a stream of `ReadResponse`s incrementally, without copying.
 #[derive(Debug, Default)]
-pub(crate) struct DataScanner(MessageBuffer);
+pub(crate) struct DataScanner {
+    state: Scan,
+    /// The bytes read so far of a prefix, tag or varint.
+    partial: Vec<u8>,
+    /// Bytes left of the message that is being scanned.
+    message: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Scan {
+    #[default]
+    Prefix,
+    Tag,
+    /// The length of a length-delimited field; whether it is the payload.
+    Length {
+        payload: bool,
+    },
+    /// A varint field to skip.
+    Varint,
+    /// Bytes of a field: how many are left, and whether they are payload.
+    Bytes {
+        left: usize,
+        payload: bool,
+    },
+}
 
 impl DataScanner {
-    /// Takes the next piece of the body, and passes the data of each message that it completes to
-    /// `sink`.
+    /// Scans the next piece of the body and passes its payload bytes to `sink`.
     pub(crate) fn push(
         &mut self,
-        piece: &[u8],
+        mut piece: &[u8],
         mut sink: impl FnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        self.0.push(piece);
-        while let Some(message) = self.0.pop()? {
-            let response =
-                Data::decode(message).map_err(|error| Failure::wrong(error.to_string()))?;
-            sink(&response.data)?;
+        while !piece.is_empty() {
+            if let Scan::Bytes { left, payload } = self.state {
+                let run = left.min(piece.len());
+                let (bytes, rest) = piece.split_at(run);
+                if payload {
+                    sink(bytes)?;
+                }
+                piece = rest;
+                self.consume(run)?;
+                let left = left - run;
+                self.state = Scan::Bytes { left, payload };
+                if left == 0 {
+                    self.next_field();
+                }
+            } else {
+                let byte = piece[0];
+                let rest = &piece[1..];
+                piece = rest;
+                self.step(byte)?;
+            }
         }
         Ok(())
     }
 
     /// Whether the body ended where a message ends.
     pub(crate) fn is_whole(&self) -> bool {
-        self.0.is_empty()
+        self.state == Scan::Prefix && self.partial.is_empty()
+    }
+
+    /// Consumes one byte of a prefix or varint.
+    fn step(&mut self, byte: u8) -> Result<(), Failure> {
+        self.partial.push(byte);
+        if self.state == Scan::Prefix {
+            if let Ok(prefix) = <[u8; PREFIX_BYTES]>::try_from(self.partial.as_slice()) {
+                self.message = message_length(prefix)?;
+                self.next_field();
+            }
+            return Ok(());
+        }
+        self.consume(1)?;
+        if byte >= 0x80 {
+            return match self.partial.len() {
+                0..10 => Ok(()),
+                _ => Err(Failure::wrong("a varint is longer than ten bytes")),
+            };
+        }
+        let number = self
+            .partial
+            .iter()
+            .rev()
+            .fold(0, |sum: u64, byte| sum.wrapping_shl(7) | u64::from(byte & 0x7f));
+        match self.state {
+            Scan::Tag => self.field(number),
+            Scan::Length { payload } => {
+                let left = usize::try_from(number).unwrap_or(usize::MAX);
+                self.bytes(left, payload);
+                Ok(())
+            }
+            Scan::Varint | Scan::Prefix | Scan::Bytes { .. } => {
+                self.next_field();
+                Ok(())
+            }
+        }
+    }
+
+    /// Starts the field with the tag `number`.
+    fn field(&mut self, number: u64) -> Result<(), Failure> {
+        self.partial.clear();
+        match number & 7 {
+            0 => self.state = Scan::Varint,
+            1 => self.bytes(8, false),
+            2 => self.state = Scan::Length { payload: number == u64::from(DATA_TAG) },
+            5 => self.bytes(4, false),
+            kind => return Err(Failure::wrong(format!("unsupported wire type {kind}"))),
+        }
+        Ok(())
+    }
+
+    fn bytes(&mut self, left: usize, payload: bool) {
+        self.partial.clear();
+        self.state = Scan::Bytes { left, payload };
+        if left == 0 {
+            self.next_field();
+        }
+    }
+
+    fn next_field(&mut self) {
+        self.partial.clear();
+        self.state = if self.message == 0 { Scan::Prefix } else { Scan::Tag };
+    }
+
+    fn consume(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.message = self
+            .message
+            .checked_sub(bytes)
+            .ok_or_else(|| Failure::wrong("a field that is longer than its message"))?;
+        Ok(())
     }
 }
 
