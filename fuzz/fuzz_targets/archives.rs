@@ -14,7 +14,7 @@ const LIMITS: UnpackLimits = UnpackLimits {
     entries: 100,
     bytes: 1 << 20,
     ratio: 50,
-    free_bytes: 64 << 10,
+    ratio_exempt_bytes: 64 << 10,
     depth: 10,
     path_bytes: 300,
 };
