@@ -13,11 +13,11 @@ use crate::visit::{Answer, Visit};
 /// Who may use a route when the pages need a sign-in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
-    /// Whoever sends a valid header or has signed in.
+    /// Callers who send a valid header or have signed in.
     Members,
-    /// Also whoever has a share link for the build `{id}`.
+    /// Also callers with a share link for the build `{id}`.
     Guests,
-    /// Also whoever has not signed in.
+    /// Also callers who have not signed in.
     Anyone,
 }
 

@@ -93,10 +93,8 @@ impl OutputTail {
 
     /// `bytes` end where the output of `size_bytes` ends.
     fn of_end(bytes: &[u8], size_bytes: u64, secrets: &Secrets) -> Self {
-        let mut tail = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
-        if size_bytes > tail.len() as u64 {
-            tail = excerpt::without_cut_line(tail);
-        }
+        let tail = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
+        let tail = excerpt::whole_lines(tail, size_bytes);
         Self { tail: secrets.output(tail), size_bytes, ..Self::default() }
     }
 
