@@ -14,7 +14,7 @@ use object_store::{
 use tokio::runtime::Handle;
 
 use super::{
-    retry::Failure,
+    retry::{Failure, Verdict},
     stats::{Request, add},
     store::Store,
 };
@@ -115,8 +115,8 @@ impl Upload {
                         // not find it.
                         Err(error) => match self.store.objects.store.head(&self.key).await {
                             Ok(meta) if meta.size == object_bytes && is_new(&meta) => Ok(()),
-                            // Without that answer, "no such upload" is not final.
-                            Err(unknown) if is_missing(&error) && !is_missing(&unknown) => {
+                            // Without that answer, "no such upload" or a refusal is not final.
+                            Err(unknown) if !is_retried(&error) && is_retried(&unknown) => {
                                 Err(unknown)
                             }
                             _ => Err(error),
@@ -161,6 +161,6 @@ impl Drop for Upload {
     }
 }
 
-fn is_missing(error: &object_store::Error) -> bool {
-    matches!(error, object_store::Error::NotFound { .. })
+fn is_retried(error: &object_store::Error) -> bool {
+    matches!(Verdict::of(error), Verdict::Fault | Verdict::Throttled)
 }

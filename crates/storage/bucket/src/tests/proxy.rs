@@ -4,7 +4,10 @@ use std::{
     convert::Infallible,
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -34,7 +37,8 @@ pub(super) struct WireFaults {
     pub(super) lost_answers: f64,
     /// The response body is interrupted half-way.
     pub(super) cut_bodies: f64,
-    /// One byte of the response body is corrupted.
+    /// One bit in the middle of the response body is flipped. It is another bit each time, because a reader takes the
+    /// same corruption twice for a damaged object.
     pub(super) wrong_bytes: f64,
 }
 
@@ -47,6 +51,8 @@ struct State {
     server: SocketAddr,
     group: TaskGroup,
     faults: Mutex<(WireFaults, StdRng)>,
+    /// How many bodies were corrupted.
+    corrupted: AtomicU32,
 }
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
@@ -65,7 +71,8 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let faults = Mutex::new((WireFaults::default(), StdRng::seed_from_u64(7)));
-        let state = Arc::new(State { server, group: group.clone(), faults });
+        let corrupted = AtomicU32::new(0);
+        let state = Arc::new(State { server, group: group.clone(), faults, corrupted });
         let served = Arc::clone(&state);
         let owner = group.clone();
         group.spawn("proxy", async move {
@@ -128,7 +135,7 @@ impl State {
             Fate::Cut if half > 0 => stream::iter([Ok(body.slice(..half)), Err(reset())]).boxed(),
             Fate::Wrong if half > 0 => {
                 let mut wrong = body.to_vec();
-                wrong[half] ^= 1;
+                wrong[half] ^= 1_u8.rotate_left(self.corrupted.fetch_add(1, Ordering::Relaxed));
                 stream::iter([Ok(wrong.into())]).boxed()
             }
             _ => stream::iter([Ok(body)]).boxed(),
