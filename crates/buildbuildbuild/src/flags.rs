@@ -50,7 +50,7 @@ pub use sources::{Environment, Sources};
 pub(crate) use sources::{
     Origin, RawSetting, is_for_libraries, read_bytes, read_text, variable_of,
 };
-pub use subcommand::{DoctorArgs, InitArgs, Subcommand};
+pub use subcommand::{BucketAction, BucketArgs, DoctorArgs, InitArgs, Subcommand};
 pub use tls::TlsFlags;
 pub use units::{format_bytes, format_duration};
 pub use values::RequiredHeader;

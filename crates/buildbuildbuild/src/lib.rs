@@ -3,6 +3,7 @@
 
 mod assets;
 pub mod bench;
+pub mod bucket_command;
 mod build_events;
 mod distrust;
 pub mod doctor;

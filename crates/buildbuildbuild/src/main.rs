@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 use bbb_client::print;
 use buildbuildbuild::{
-    bench, doctor,
+    bench, bucket_command, doctor,
     flags::{
         self, CommandLine, Environment, Flags, LogFormat, Machine, Refusal, Settings, Subcommand,
     },
@@ -95,6 +95,11 @@ fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
             let report = block_on(async { Ok(doctor::run(&args, flags, &machine()?).await) })?;
             print(&report.text);
             anyhow::ensure!(!report.has_errors, "the node would not work; see the errors above");
+        }
+        Subcommand::Bucket(args) => {
+            let outcome = block_on(async { bucket_command::run(&args, flags, &machine()?).await })?;
+            print(&outcome.text);
+            anyhow::ensure!(!outcome.is_damaged, "the bucket is damaged; see the problems above");
         }
         Subcommand::Sockaddr { template } => {
             let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);

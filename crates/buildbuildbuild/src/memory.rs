@@ -31,6 +31,8 @@ pub(crate) struct MemorySplit {
     pub(crate) results_bytes: u64,
     /// Buffers for bucket transfers.
     pub(crate) bucket_bytes: u64,
+    /// The bucket's index.
+    pub(crate) index_bytes: u64,
     /// Recorded rows on their way to the row archive.
     pub(crate) insight_bytes: u64,
     /// Build events and pages.
@@ -51,6 +53,7 @@ const EMBEDDED: MemorySplit = MemorySplit {
     hints_bytes: 0,
     results_bytes: 0,
     bucket_bytes: 0,
+    index_bytes: 0,
     insight_bytes: 1,
     events_bytes: 1,
 };
@@ -68,7 +71,8 @@ const WITH_BUCKET: MemorySplit = MemorySplit {
     peers_bytes: 1,
     hints_bytes: 1,
     results_bytes: 1,
-    bucket_bytes: 5,
+    bucket_bytes: 4,
+    index_bytes: 1,
     insight_bytes: 1,
     events_bytes: 1,
 };
@@ -109,6 +113,11 @@ impl MemorySplit {
         self.peers_bytes - self.first_reads_bytes()
     }
 
+    /// The part of `results_bytes` that a bucket of format 2 leaves for where chunks lie in cached blobs.
+    pub(crate) const fn chunk_origins_bytes(self) -> u64 {
+        self.results_bytes / 4
+    }
+
     /// Scales a table of shares to bytes.
     const fn of(self, memory_bytes: u64) -> Self {
         let part = memory_bytes / PARTS;
@@ -125,6 +134,7 @@ impl MemorySplit {
             hints_bytes: self.hints_bytes * part,
             results_bytes: self.results_bytes * part,
             bucket_bytes: self.bucket_bytes * part,
+            index_bytes: self.index_bytes * part,
             insight_bytes: self.insight_bytes * part,
             events_bytes: self.events_bytes * part,
         }
@@ -143,6 +153,7 @@ impl MemorySplit {
             + self.hints_bytes
             + self.results_bytes
             + self.bucket_bytes
+            + self.index_bytes
             + self.insight_bytes
             + self.events_bytes
     }

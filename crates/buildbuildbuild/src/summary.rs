@@ -9,7 +9,11 @@ use std::net::SocketAddr;
 pub use actions::WorkerCapabilities;
 pub(crate) use actions::{ALLOW_NAMESPACES, KILL_SINGLE_PROCESSES, sandbox_remedy};
 
+use bbb_bucket::PROMISE_WITH_LIMIT;
+
 use crate::exposure::{open_cluster, open_executor, unreachable_port};
+use bbb_bucket::PROMISE_WITH_LIMIT;
+
 use crate::flags::{BucketFlags, ClusterFlags, PagesMode, Settings, format_bytes, format_duration};
 
 /// Lines for the terminal or the log, in order.
@@ -121,12 +125,17 @@ fn cluster_line(cluster: &ClusterFlags, gossip: SocketAddr, port: SocketAddr) ->
 /// Where everything is kept, and for how long.
 fn bucket_line(bucket: &BucketFlags) -> String {
     // Another node's longer --expire_after wins.
-    let how_long = match bucket.expire_after {
-        Some(age) => format!(
+    let how_long = match (bucket.expire_after, bucket.size_bytes) {
+        (age, Some(size_bytes)) => format!(
+            "for at least {} after it was last written or looked up, and longer within {},",
+            format_duration(age.map_or(PROMISE_WITH_LIMIT, |age| PROMISE_WITH_LIMIT.min(age / 2))),
+            format_bytes(size_bytes)
+        ),
+        (Some(age), None) => format!(
             "for at least {} (half of --expire_after) after it was last written or looked up,",
             format_duration(age / 2)
         ),
-        None => "forever".to_owned(),
+        (None, None) => "forever".to_owned(),
     };
     let write_back =
         if bucket.write_back { "; writes are acknowledged before they are uploaded" } else { "" };

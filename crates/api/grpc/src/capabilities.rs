@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::{Router, routing::any};
 use bbb_access::Role;
 use bbb_digest::Function;
+use bbb_store::chunking::AVERAGE_CHUNK_BYTES;
 use bbb_reapi::{
     function_code,
     proto::{
@@ -21,7 +22,6 @@ use prost::Message as _;
 
 use crate::{
     ServiceContext, Settings, caller,
-    cas::chunking::AVERAGE_CHUNK_BYTES,
     context::{instance, undecodable},
     limits::MAX_BATCH_BYTES,
     wire::{Message, Request},

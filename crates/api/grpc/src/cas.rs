@@ -14,7 +14,6 @@ use crate::{
 
 mod batch_read;
 mod batch_update;
-pub(crate) mod chunking;
 mod chunks;
 mod find_missing;
 mod page_token;
@@ -24,8 +23,10 @@ mod tree;
 /// The full name of the service, as in the paths of its methods.
 pub const NAME: &str = "build.bazel.remote.execution.v2.ContentAddressableStorage";
 
-/// How many blobs of one call are read or written at once.
-const CONCURRENT_BLOBS: usize = 64;
+/// How many blobs of one call are read or written at once. With a bucket index, those share requests.
+fn concurrent_blobs(stores: &bbb_store::Stores) -> usize {
+    if stores.index().is_some() { 1024 } else { 64 }
+}
 
 /// The routes of the service.
 pub fn routes(context: ServiceContext) -> Router {

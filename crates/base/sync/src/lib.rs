@@ -7,7 +7,7 @@
 //! | space out retries | [`Backoff`] |
 //! | stop calling what does not answer | [`Breaker`] |
 //! | keep slow work off the async threads | [`spawn_blocking`] |
-//! | read the time of day, also in a simulation | [`wall_clock`] |
+//! | read the time of day or draw a number, also in a simulation | [`wall_clock`], [`random`] |
 //! | log a failure | [`Throttle`], [`with_causes`], [`OrBug`] |
 //!
 //! Nothing here spawns an async task or does I/O. Time is tokio's, so tests can pause it.
@@ -26,7 +26,7 @@ pub use backoff::Backoff;
 pub use blocking::spawn_blocking;
 pub use breaker::{Breaker, Permit};
 pub use budget::{Budget, Reservation};
-pub use machine::{SimulatedMachine, replace_machine, wall_clock};
+pub use machine::{SimulatedMachine, random, replace_machine, wall_clock};
 pub use mutex::lock;
 pub use report::{OrBug, with_causes};
 pub use single_flight::{SharedCall, SingleFlight};

@@ -28,7 +28,8 @@ pub fn wall_clock() -> SystemTime {
     simulated().map_or_else(SystemTime::now, |machine| machine.wall_clock())
 }
 
-pub(crate) fn random() -> u64 {
+/// A random number, for code that also runs in the simulation.
+pub fn random() -> u64 {
     simulated().map_or_else(rand::random, |machine| machine.random())
 }
 

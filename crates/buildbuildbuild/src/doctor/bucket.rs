@@ -37,7 +37,7 @@ pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) {
         let state = if found.is_new { "is new" } else { "holds a cache" };
         check.ok(format!("{} {state}, and allows all requests that a node makes", flags.location));
     }
-    if flags.expire_after.is_none() {
+    if flags.expire_after.is_none() && flags.size_bytes.is_none() {
         let consequence = "The bucket grows, and costs more, for ever.";
         check.warning("nothing expires", consequence, "Set --expire_after=30d on all nodes.");
     }

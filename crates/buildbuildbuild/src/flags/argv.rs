@@ -16,7 +16,7 @@ use super::spec::{self, FlagSpec};
 use super::subcommand::Subcommand;
 
 /// The subcommands that take the flags of a node besides their own.
-const WITH_NODE_FLAGS: [&str; 2] = ["init", "doctor"];
+const WITH_NODE_FLAGS: [&str; 3] = ["init", "doctor", "bucket"];
 
 /// What the command line asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -27,6 +27,8 @@ pub struct BucketFlags {
     pub compress: bool,
     /// Twice the time for which an unused entry is sure to be retained. `None` disables expiry.
     pub expire_after: Option<Duration>,
+    /// The size beyond which the least recently used entries expire.
+    pub size_bytes: Option<u64>,
     /// Whether writes are acknowledged before they are in the bucket.
     pub write_back: bool,
 }
@@ -40,10 +42,13 @@ impl BucketFlags {
             virtual_hosted_style: self.virtual_hosted_style,
             compress: self.compress,
             expire_after: self.expire_after,
+            limit_bytes: self.size_bytes,
             ..BucketSettings::new(self.location.clone())
         }
     }
 }
+
+const MIN_BUCKET_BYTES: u64 = 1 << 20;
 
 const DEFAULT_REGION: &str = "us-east-1";
 
@@ -87,6 +92,7 @@ pub(super) fn resolve(flags: &Flags, machine: &Machine) -> Result<Option<BucketF
         )?,
         compress,
         expire_after,
+        size_bytes: flags.bucket_size.as_deref().map(parse_limit).transpose()?,
         write_back: parse_boolean("write_back", flags.write_back.as_deref(), false)?,
     }))
 }
@@ -100,6 +106,11 @@ fn parse_expiry(text: &str) -> Result<Duration, Refusal> {
     Ok(after)
 }
 
+fn parse_limit(text: &str) -> Result<u64, Refusal> {
+    let bytes = super::units::parse_bytes(text).filter(|bytes| *bytes >= MIN_BUCKET_BYTES);
+    bytes.ok_or_else(|| Refusal::value("bucket_size", text, "use a size of at least 1MiB, like 2TB"))
+}
+
 /// Rejects flags that have no effect without a bucket.
 fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
     let dependent_flags = [
@@ -107,6 +118,7 @@ fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
         ("region", flags.region.is_some()),
         ("virtual_hosted_style", flags.virtual_hosted_style.is_some()),
         ("expire_after", flags.expire_after.is_some()),
+        ("bucket_size", flags.bucket_size.is_some()),
         ("write_back", flags.write_back.is_some()),
     ];
     match dependent_flags.iter().find(|(_, is_set)| *is_set) {

@@ -101,6 +101,10 @@ pub struct Flags {
     /// was last written or looked up [default: none, keep]
     #[arg(long, value_name = "DURATION", help_heading = BUCKET)]
     pub expire_after: Option<String>,
+    /// Delete the least recently used blobs, results and logs to keep the bucket near this size.
+    /// Each is kept for at least 3h after it was last written or looked up [default: none]
+    #[arg(long, value_name = "SIZE", help_heading = BUCKET)]
+    pub bucket_size: Option<String>,
     /// Acknowledge uploads from the local disk and copy them to the bucket in the background
     /// [default: false]
     #[arg(long, value_name = "BOOL", help_heading = BUCKET,

@@ -15,6 +15,9 @@ pub enum Subcommand {
     /// Check this machine and the settings, and say how to fix problems; takes the flags of a node
     #[command(display_order = 20)]
     Doctor(DoctorArgs),
+    /// Verify, repair or upgrade the bucket; takes the flags of a node
+    #[command(display_order = 30)]
+    Bucket(BucketArgs),
     /// Print what a go-sockaddr template gives on this machine
     #[command(display_order = 150)]
     Sockaddr {
@@ -50,4 +53,26 @@ pub struct DoctorArgs {
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+/// The arguments of `bucket`, besides the flags of a node.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct BucketArgs {
+    /// What to do. Nodes may keep running
+    pub(crate) action: BucketAction,
+    /// With check: rebuild the index from the data, without what is damaged
+    #[arg(long)]
+    pub(crate) repair: bool,
+    /// With upgrade: go on although members of an old release seem to run
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+/// The actions of `bucket`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum BucketAction {
+    /// Read and verify everything, and say what is damaged
+    Check,
+    /// Change a bucket of format 1 to format 2, for good
+    Upgrade,
 }

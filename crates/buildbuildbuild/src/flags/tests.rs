@@ -297,6 +297,7 @@ fn invalid_flags_give_one_line_errors() {
         ("--secret_key=topsecret", "--secret_key: key 1: secret key is weak: it is worth about"),
         ("--secret_key=", "--secret_key: key 1: secret key is missing; make one with"),
         ("--expire_after=30d", "--expire_after needs --bucket"),
+        ("--bucket_size=2TB", "--bucket_size needs --bucket"),
         ("--write_back", "--write_back needs --bucket"),
         ("--tls_cert=a", "--tls_cert and --tls_key belong together"),
         ("--secret_key_file=/nowhere", "--secret_key_file: /nowhere cannot be read: No such file"),
@@ -309,6 +310,7 @@ fn invalid_flags_give_one_line_errors() {
     let table: [(&[&str], &str); 9] = [
         (&["--bucket="], "--bucket=: '' names no bucket; write name, s3://name/prefix or"),
         (&["--bucket=ab"], "--bucket=ab: 'ab' is not a bucket name"),
+        (&["--bucket=abc", "--bucket_size=50%"], "--bucket_size=50%: use a size of at least"),
         (&["--bucket=abc", "--expire_after=5s"], "--expire_after=5s: use at least 1m"),
         (&["--port=1", "-port=2"], "--port is given more than once"),
         (&["--join", "--compress"], "--join needs a value: --join=HOST:PORT,..."),
@@ -518,7 +520,7 @@ fn a_machine_without_a_home_needs_a_cache_folder() {
 const DOCUMENTED: &str = "listen port required_header cluster_name node_name bind_host bind_port \
     advertise_host advertise_port autojoin_s3 autojoin_udp join secret_key secret_key_file bucket region \
     cache_dir worker_slots download_concurrency compress no_cleanup_execroot loglevel endpoint \
-    virtual_hosted_style cache_size memory expire_after write_back sync_writes platform sandbox sandbox_network sandbox_folder hard_link_inputs max_action_timeout action_timeout \
+    virtual_hosted_style cache_size memory expire_after bucket_size write_back sync_writes platform sandbox sandbox_network sandbox_folder hard_link_inputs max_action_timeout action_timeout \
     drain_timeout tls_cert tls_key tls_client_ca client_results distrust_results_before fetch_allow fetch_only log_format";
 
 #[test]

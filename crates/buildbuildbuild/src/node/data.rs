@@ -3,12 +3,12 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
-use bbb_bucket::{Bucket, BucketSettings};
+use bbb_bucket::{Bucket, BucketSettings, Format};
 use bbb_digest::InstanceName;
 use bbb_disk::{Disk, DiskSettings, Synced};
 use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::PeerTier;
-use bbb_store::{
+use bbb_store::{BackingStores, 
     ActionCache, Cas, Complete, Instances, LocalFiles, Stores, TreeCache, Trees, TrustCutoff,
     Trusted,
 };
@@ -64,6 +64,7 @@ impl NodeData {
         )?;
         let storage = match &bucket {
             Some(bucket) => {
+                bucket.cache_index_in(disk.records(&InstanceName::default()));
                 let tier = membership.as_ref().map(|membership| Arc::clone(membership.tier()));
                 let bucket = Arc::clone(bucket);
                 Storage::Tiered(
@@ -106,9 +107,19 @@ pub(super) async fn open_bucket(
         deadline: crate::speedup::TIMEOUTS.shorten(usual.deadline),
         concurrency: settings.download_concurrency,
         buffer_bytes: memory.bucket_bytes,
+        index_bytes: memory.index_bytes,
+        records_bytes: memory.results_bytes - memory.chunk_origins_bytes(),
         ..usual
     };
-    Ok(Bucket::open(bucket, tasks).await?)
+    let bucket = Bucket::open(bucket, tasks).await?;
+    if bucket.format() != Format::Two {
+        anyhow::ensure!(
+            flags.size_bytes.is_none(),
+            "--bucket_size needs bucket format 2: run `buildbuildbuild bucket upgrade` first"
+        );
+        tracing::info!("The bucket has format 1; `buildbuildbuild bucket upgrade` makes it faster and cheaper");
+    }
+    Ok(bucket)
 }
 
 /// Puts the local cache in front of the bucket. In a cluster, remote-owned blobs are read through
@@ -127,6 +138,7 @@ async fn tiers(
         peer_buffer_bytes: memory.peer_fetches_bytes(),
         first_reads_bytes: memory.first_reads_bytes(),
         results_bytes: memory.results_bytes,
+        chunk_origins_bytes: memory.chunk_origins_bytes(),
         ..TiersSettings::default()
     };
     let upstream = match peers.clone() {
@@ -222,7 +234,8 @@ pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) 
             cas = Arc::new(Synced::new(cas, disk, name));
             results = Arc::new(Synced::new(results, disk, name));
         }
-        let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
+        let trees = Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache));
+        let trees = Arc::new(trees.with_index(bucket.clone().and_then(BackingStores::index)));
         let results = Arc::new(Trusted::new(results, Arc::clone(&cutoff)));
         let records = bucket.as_ref().map_or_else(|| disk.records(name), |it| it.records(name));
         let tracker = tracker.clone();
@@ -231,4 +244,16 @@ pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) 
             .on_incomplete(move |action| tracker.found_incomplete(name.clone(), action));
         Stores { cas, action_cache: Arc::new(complete), records, trees }
     }))
+}
+
+/// The stores of `instances`, with results that go straight to the bucket. `None` if the disk acknowledges writes.
+pub(super) fn direct_results(data: &NodeData, instances: &Arc<Instances>) -> Option<Arc<Instances>> {
+    let has_queue = data.storage.tiers()?.pending_entries().is_some();
+    let bucket = data.bucket.clone().filter(|_| !has_queue)?;
+    let cutoff = Arc::clone(&data.cutoff) as Arc<dyn TrustCutoff>;
+    let instances = Arc::clone(instances);
+    Some(Arc::new(Instances::new(move |name| {
+        let action_cache = Arc::new(Trusted::new(bucket.action_cache(name), Arc::clone(&cutoff)));
+        Stores { action_cache, ..instances.get(name) }
+    })))
 }

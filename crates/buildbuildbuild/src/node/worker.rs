@@ -9,7 +9,7 @@ use bbb_sync::with_causes;
 use bbb_worker::{Keep, Local, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
-use super::{data::NodeData, parts::Parts};
+use super::{data::{NodeData, direct_results}, parts::Parts};
 use crate::{
     flags::{KeepExecRoot, Settings},
     groups::Groups,
@@ -24,7 +24,7 @@ const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
 /// capabilities.
 pub(super) async fn start(
     settings: &Settings,
-    NodeData { disk, memory, storage, .. }: &NodeData,
+    data @ NodeData { disk, memory, storage, .. }: &NodeData,
     Parts { instances, logs, work, offer, .. }: &Parts,
     groups: &Groups,
 ) -> anyhow::Result<WorkerCapabilities> {
@@ -38,6 +38,7 @@ pub(super) async fn start(
         Some(_) => settings.download_concurrency,
         None => settings.download_concurrency.max(MIN_LOCAL_UPLOAD_CONCURRENCY),
     };
+    worker.direct_results = direct_results(data, instances);
     worker.staged_bytes = memory.staged_bytes;
     worker.hard_link_inputs = settings.hard_link_inputs;
     worker.network = settings.sandbox_network;

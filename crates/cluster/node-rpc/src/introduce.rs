@@ -14,13 +14,14 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bbb_bucket::{Bucket, Mark};
+use bbb_bucket::{Announcement, Bucket, Mark};
 use bbb_membership::{
     INTRODUCTION_TIMEOUT, Introduce, IntroduceError, Member, MemberId, OwnProperties, Properties,
 };
+use tokio::time::Instant;
 use tonic::Code;
 
-use crate::{CallError, Connections, Writers, proto, wire};
+use crate::{CallError, Connections, Writers, announcements::{RELIED_ON_FOR, Subscribers}, proto, wire};
 
 /// The version of the node protocol. Nodes with different versions reject each other.
 pub const PROTOCOL: u32 = 2;
@@ -37,6 +38,7 @@ pub struct Introductions {
     bucket: Arc<Bucket>,
     own: OwnProperties,
     connections: Arc<Connections>,
+    subscribers: Arc<Subscribers>,
     writers: Arc<Writers>,
     callback: OnceLock<OnIntroduced>,
     /// Marks of other nodes that were found in the bucket.
@@ -55,7 +57,9 @@ impl Introductions {
     ) -> Arc<Self> {
         let callback = OnceLock::new();
         let seen = Mutex::default();
-        Arc::new(Self { mark, bucket, own, connections, writers, callback, seen })
+        let subscribers = Subscribers::new(&connections);
+        bucket.announce_by(Arc::clone(&subscribers) as _);
+        Arc::new(Self { mark, bucket, own, connections, subscribers, writers, callback, seen })
     }
 
     /// Registers a callback for each accepted incoming introduction. Only the first registration
@@ -75,7 +79,7 @@ impl Introductions {
     ) -> Result<proto::IntroduceResponse, IntroduceError> {
         let introduction = request.introduction.unwrap_or_default();
         self.validate(&me, &introduction).await?;
-        self.note_writer(&introduction);
+        self.note(&introduction);
         if let (Some(from), Some(callback)) =
             (wire::read_member(&introduction), self.callback.get())
         {
@@ -96,12 +100,25 @@ impl Introductions {
             port_address: me.port.to_string(),
             bucket_mark: self.mark.to_string(),
             is_writer: self.writers.is_writer(),
+            position: self.bucket.position().map(Into::into),
         }
     }
 
-    fn note_writer(&self, introduction: &proto::Introduction) {
-        if let Some(writer) = wire::read_member(introduction).filter(|_| introduction.is_writer) {
-            self.writers.add(&writer);
+    /// Takes in another node's announcement of a pack.
+    pub(crate) fn receive(&self, request: proto::AnnounceRequest) {
+        if let Some(position) = request.position {
+            self.bucket.receive(&Announcement { position: position.into(), head: request.head });
+        }
+    }
+
+    /// Notes whether a node has pending write-backs, and whether it wants announcements.
+    fn note(&self, introduction: &proto::Introduction) {
+        let Some(member) = wire::read_member(introduction) else { return };
+        if introduction.is_writer {
+            self.writers.add(&member);
+        }
+        if introduction.position.is_some() {
+            self.subscribers.add(member);
         }
     }
 
@@ -151,8 +168,11 @@ impl Introductions {
 #[async_trait]
 impl Introduce for Introductions {
     async fn introduce(&self, me: &Member, to: &MemberId) -> Result<Properties, IntroduceError> {
+        let began = Instant::now();
+        let own = self.introduction(&me.id);
+        let has_subscribed = own.position.is_some();
         let request = proto::IntroduceRequest {
-            introduction: Some(self.introduction(&me.id)),
+            introduction: Some(own),
             properties: Some(me.properties.clone().into()),
         };
         let path = "/bbb.peer.v1.Node/Introduce";
@@ -171,7 +191,11 @@ impl Introduce for Introductions {
             return Err(IntroduceError::Unreachable(what.into()));
         }
         self.validate(&me.id, &introduction).await?;
-        self.note_writer(&introduction);
+        self.note(&introduction);
+        // The node read its position after it had subscribed this one, so it announces all later packs.
+        if let Some(position) = introduction.position.filter(|_| has_subscribed) {
+            self.bucket.follow(position.into(), began + RELIED_ON_FOR);
+        }
         Ok(answer.properties.unwrap_or_default().into())
     }
 }

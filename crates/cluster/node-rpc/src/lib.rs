@@ -15,6 +15,7 @@
 //! This crate implements neither gossip, discovery nor the public gRPC services; it assumes that
 //! peers serve those.
 
+mod announcements;
 pub mod assets;
 mod bounds;
 mod call;

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     Introductions, PeerTier,
     proto::{
-        FindPendingRequest, FindPendingResponse, HoldRequest, HoldResponse, IntroduceRequest,
+        AnnounceRequest, AnnounceResponse, FindPendingRequest, FindPendingResponse, HoldRequest, HoldResponse, IntroduceRequest,
         IntroduceResponse, LocateRequest, LocateResponse, ReadPendingResultRequest,
         ReadPendingResultResponse,
         node_server::{Node, NodeServer},
@@ -58,6 +58,14 @@ impl Node for NodeService {
                 Err(Status::unavailable(format!("cannot look for the bucket's mark: {error}")))
             }
         }
+    }
+
+    async fn announce(
+        &self,
+        request: Request<AnnounceRequest>,
+    ) -> Result<Response<AnnounceResponse>, Status> {
+        self.introductions.receive(request.into_inner());
+        Ok(Response::new(AnnounceResponse {}))
     }
 
     async fn locate(

@@ -32,7 +32,7 @@ use std::{fmt, sync::Arc};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
-use bbb_store::{ActionCache, BackingStore, BackingStores, Cas, Existence, Result, SharedStore};
+use bbb_store::{ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Existence, Result, SharedStore};
 use bbb_tiers::{Owners, PendingEntries};
 use tokio::sync::watch;
 
@@ -154,6 +154,11 @@ impl PeerTier {
         }
     }
 
+    /// Whether every node can look up blobs and results itself, so that no owner is asked.
+    fn has_index(&self) -> bool {
+        Arc::clone(&self.bucket).index().is_some_and(|index| index.is_in_use())
+    }
+
     /// The owners of a digest, best first.
     fn owners(&self, digest: Digest) -> impl Iterator<Item = Owner> + use<> {
         let view = self.view.borrow();
@@ -183,6 +188,10 @@ impl BackingStores for PeerTier {
         let shared = self.shared(instance);
         let results = Arc::clone(&shared.bucket_results);
         BackingStore { cas: Arc::new(own::OwnedCas { shared }), results }
+    }
+
+    fn index(self: Arc<Self>) -> Option<Arc<dyn BucketIndex>> {
+        Arc::clone(&self.bucket).index()
     }
 }
 

@@ -15,7 +15,7 @@ use std::{
 
 use bbb_digest::InstanceName;
 use bbb_store::{LocalFiles, PinnedBlob, Stores};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::{
     error::{Error, blocking},
@@ -25,6 +25,7 @@ use crate::{
     layer::Layer,
     replicas::{ReplicaKey, Replicas},
     staging_method::FileOptions,
+    transfers::Transfers,
     tree_writer::{FileContent, TreeWriter},
 };
 
@@ -145,9 +146,10 @@ impl Filling<'_> {
     pub(crate) async fn fill(&self, prepare: impl BlockingStep) -> Result<Filled, Error> {
         self.check_duplicates_fit()?;
         let count = self.layer.blobs.len();
-        let fetched = stream::iter(0..count)
-            .map(|index| self.fetch(index))
-            .buffered(self.sources.concurrency.max(1));
+        let Sources { stores, instance, concurrency, .. } = self.sources;
+        let digests = self.layer.blobs.iter().map(|blob| blob.digest).collect();
+        let transfers = Transfers::of_inputs(stores, instance, digests, concurrency).await;
+        let fetched = transfers.run(|index| self.fetch(index)).boxed();
         // Most layers are small, and switching to a blocking thread is a large part of their cost: do that once.
         if count == 0 || (count <= BATCH && self.parent_exists) {
             let written = self.write_batch(prepare, fetched.try_collect().await?, true).await?;

@@ -45,6 +45,7 @@ mod staging_method;
 #[cfg(test)]
 mod test_trees;
 mod times;
+mod transfers;
 mod tree_writer;
 mod upload;
 mod usage;

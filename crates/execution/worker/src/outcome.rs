@@ -2,8 +2,9 @@
 //!
 //! # Why the order in `finish` is safe
 //! Each step runs only if all before it have succeeded.
-//! 1. The blobs are stored first, so a log, result or response names only acknowledged blobs.
-//! 2. The check for lost writes follows the last read of an output, and precedes the log, the result and the response.
+//! 1. The blobs are stored first, so a log or response names only acknowledged blobs. A few small ones are written
+//!    together with the result, to share its request. Should they fail, the result is incomplete and is not served.
+//! 2. The check for lost writes follows the hashing and the upload, and precedes the log, the result and the response.
 //! 3. The size check precedes caching, so the cache gets no result that cannot be delivered.
 //! 4. Caching precedes the response, so a client that asks again finds the result if it was cached.
 //! 5. The exec root is kept last, because that removes the layer that the outputs are read from.
@@ -20,6 +21,7 @@ use bbb_reapi::{
 };
 use bbb_sandbox::{ExecRoot, Mode, View, removal};
 use bbb_scheduler::Outcome;
+use bbb_store::ActionCache;
 use bbb_sync::with_causes;
 use prost::Message as _;
 use rustix::fs::OFlags;
@@ -33,16 +35,17 @@ use crate::{
     run::{Ran, is_too_large},
     settings::Settings,
     times::{Clock, Times},
-    upload::{Hashing, OutputBlobs, PartlyHashed, assemble},
+    upload::{Hashing, OutputBlobs, PartlyHashed, Upload, assemble},
     usage,
 };
 
-/// Outputs whose blobs the store has acknowledged.
-struct StoredOutputs {
+/// Outputs that are hashed and described in a result.
+struct HashedOutputs {
     result: reapi::ActionResult,
     scan: OutputScan,
     /// The digests of stdout and stderr.
     streams: Option<(Digest, Digest)>,
+    upload: Upload,
 }
 
 impl Ran {
@@ -68,22 +71,40 @@ impl Ran {
             Ok((self, scan, partly_hashed, is_truncated))
         })
         .await?;
-        let StoredOutputs { mut result, scan, streams } =
-            ran.store_outputs(settings, hashing, scan, partly_hashed).await?;
+        let HashedOutputs { mut result, scan, streams, upload } =
+            ran.hash_outputs(settings, hashing, scan, partly_hashed).await?;
+        let status = ran.status(&scan);
+        let describe = || Some(metadata(&ran, settings, clock, times, uploads_from));
+        let loaded = &ran.prepared.loaded;
+        let direct = settings.direct_results.as_ref().filter(|_| {
+            loaded.stores.index().is_some() && upload.is_one_step() && ran.is_cacheable(&status)
+        });
+        // A kept exec root retains its files and the store gets copies, so no space moves to the store.
+        let store = upload.store(&loaded.stores, (!keeps).then(|| &**ran.prepared.folder.claim()));
+        if let Some(direct) = direct {
+            ran.prepared.lost_writes.check()?;
+            result.execution_metadata = describe();
+            if refused_if_too_large(&result).is_some() {
+                store.await?;
+            } else {
+                let results = direct.get(&loaded.task.submission.key.instance).action_cache;
+                futures::try_join!(store, cache(&ran, &*results, &result))?;
+            }
+        } else {
+            store.await?;
+            result.execution_metadata = describe();
+        }
         ran.prepared.lost_writes.check()?;
         // A truncated log is dropped instead, so that readers see it as cut.
         if !is_truncated && let Some((live_logs, (stdout, stderr))) = live_logs.zip(streams) {
             live_logs.end(stdout, stderr);
         }
 
-        let metadata = metadata(&ran, settings, clock, times, uploads_from);
-        result.execution_metadata = Some(metadata);
         if let Some(refused) = refused_if_too_large(&result) {
             return Ok(refused);
         }
-        let status = ran.status(&scan);
-        if ran.is_cacheable(&status) {
-            cache(&ran, &result).await?;
+        if direct.is_none() && ran.is_cacheable(&status) {
+            cache(&ran, &*loaded.stores.action_cache, &result).await?;
         }
         let kept_path = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
         let message = ran.message(scan, kept_path);
@@ -96,16 +117,16 @@ impl Ran {
         Ok(Outcome::Decided(response.encode_to_vec().into()))
     }
 
-    /// Finishes hashing, stores all output blobs and describes them in a result.
-    async fn store_outputs(
+    /// Finishes hashing, describes the outputs in a result, and finds out which have to be stored.
+    async fn hash_outputs(
         &self,
         settings: &Settings,
         hashing: Hashing,
         scan: OutputScan,
         partly_hashed: PartlyHashed,
-    ) -> Result<StoredOutputs, Error> {
+    ) -> Result<HashedOutputs, Error> {
         let loaded = &self.prepared.loaded;
-        let Hashing { function, keep, .. } = hashing;
+        let function = hashing.function;
         let mut blobs = OutputBlobs::default();
         let mut digests = hashing.finish(&mut blobs, partly_hashed).await?;
         // `collect_and_hash` has put stdout and stderr after the output files.
@@ -126,10 +147,8 @@ impl Ran {
         result.exit_code = self.exit.status.code();
         result.stdout_digest = stdout.map(|digest| digest.to_proto());
         result.stderr_digest = stderr.map(|digest| digest.to_proto());
-        // A kept exec root retains its files and the store gets copies, so no space moves to the store.
-        let claim = (!keep).then(|| &**self.prepared.folder.claim());
-        blobs.store(&loaded.stores, settings.upload_concurrency, claim).await?;
-        Ok(StoredOutputs { result, scan, streams: stdout.zip(stderr) })
+        let upload = blobs.missing(&loaded.stores, settings.upload_concurrency).await?;
+        Ok(HashedOutputs { result, scan, streams: stdout.zip(stderr), upload })
     }
 
     fn is_cacheable(&self, status: &rpc::Status) -> bool {
@@ -272,10 +291,9 @@ fn truncate_streams(folder: &ActionFolder, mode: Mode) -> Result<bool, Error> {
 
 /// Caches a result whose blobs are durable. If only caching fails, the client still gets the
 /// result.
-async fn cache(ran: &Ran, result: &reapi::ActionResult) -> Result<(), Error> {
-    let loaded = &ran.prepared.loaded;
-    let action = loaded.task.submission.key.action;
-    match loaded.stores.action_cache.put(action, result.clone()).await {
+async fn cache(ran: &Ran, results: &dyn ActionCache, result: &reapi::ActionResult) -> Result<(), Error> {
+    let action = ran.prepared.loaded.task.submission.key.action;
+    match results.put(action, result.clone()).await {
         Ok(()) => Ok(()),
         // Blobs were lost meanwhile, so the client could not use the result either.
         Err(error @ bbb_store::Error::Incomplete(_)) => {

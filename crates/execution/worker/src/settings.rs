@@ -1,8 +1,9 @@
 //! The settings of [`crate::Local`] and its stages, with their defaults. The node fills them from its flags.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bbb_sandbox::Limits;
+use bbb_store::Instances;
 
 /// How a worker runs actions.
 #[derive(Clone, Debug)]
@@ -17,6 +18,8 @@ pub struct Settings {
     pub download_concurrency: usize,
     /// Concurrent writes of outputs per action.
     pub upload_concurrency: usize,
+    /// Stores whose action cache writes straight to the bucket, without checking that the outputs are there.
+    pub direct_results: Option<Arc<Instances>>,
     /// Small trees with up to this many files are copied instead of mounted as an overlay.
     pub copied_files: usize,
     /// The minimum node count for a staged tree to be shared with other actions.
@@ -82,6 +85,7 @@ impl Settings {
             folder: folder.into(),
             download_concurrency: 10,
             upload_concurrency: 10,
+            direct_results: None,
             copied_files: COPIED_FILES,
             shared_nodes: SHARED_NODES,
             staged_bytes: STAGED_BYTES,

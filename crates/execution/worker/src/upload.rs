@@ -4,7 +4,7 @@
 //! Each file is hashed once, on parallel blocking threads. Blobs that the store already has are
 //! skipped. Files are moved into the store, or copied if the exec root is kept.
 
-use std::{
+use std::{sync::Mutex, 
     collections::HashMap,
     io,
     path::{Path, PathBuf},
@@ -16,10 +16,12 @@ use bbb_reapi::{
     TreeBuilder, proto::reapi,
 };
 use bbb_store::{HashedFile, Source, SourceContent, Stores};
+use bbb_sync::lock;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
+    transfers::Transfers,
     cleanup::SharedFolder,
     collect::{DeclaredKind, FoundOutput, OutputFile, OutputNode, OutputScan},
     error::{Error, blocking},
@@ -40,34 +42,45 @@ impl OutputBlobs {
         self.0.entry(digest).or_insert_with(|| source.into());
     }
 
-    /// Stores all blobs durably. The space of each file moves from `claim` to the store.
-    pub(crate) async fn store(
-        mut self,
-        stores: &Stores,
-        concurrency: usize,
-        claim: Option<&SpaceClaim>,
-    ) -> Result<(), Error> {
+    /// Leaves out the blobs that the store has, and plans the upload of the others.
+    pub(crate) async fn missing(mut self, stores: &Stores, concurrency: usize) -> Result<Upload, Error> {
         // The empty blob is always there.
-        let digests: Vec<_> = self.0.keys().filter(|digest| !digest.is_empty()).copied().collect();
-        if digests.is_empty() {
-            return Ok(());
+        let mut digests: Vec<_> = self.0.keys().filter(|digest| !digest.is_empty()).copied().collect();
+        if !digests.is_empty() {
+            let missing = stores.cas.find_missing(&digests).await;
+            digests = missing.map_err(|error| Error::fault("look for outputs", error))?;
         }
-        let missing = stores.cas.find_missing(&digests).await;
-        let missing = missing.map_err(|error| Error::fault("look for outputs", error))?;
-        let sources: Vec<_> = (missing.into_iter())
-            .filter_map(|digest| Some((digest, self.0.remove(&digest)?)))
-            .collect();
-        stream::iter(sources.into_iter().map(Ok))
-            .try_for_each_concurrent(concurrency.max(1), |(digest, source)| async move {
-                if let Some(claim) =
-                    claim.filter(|_| matches!(source.content, SourceContent::File(_)))
-                {
-                    claim.hand_over(digest.size_bytes());
-                }
-                let stored = stores.cas.put(digest, source).await;
-                stored.map_err(|error| Error::fault(format!("store the output {digest}"), error))
-            })
-            .await
+        let transfers = Transfers::of_outputs(stores, &digests, concurrency);
+        let sources = digests.into_iter().map(|digest| Some((digest, self.0.remove(&digest)?)));
+        Ok(Upload { sources: Mutex::new(sources.collect()), transfers })
+    }
+}
+
+/// The blobs that the store lacks.
+pub(crate) struct Upload {
+    /// Each is taken when its transfer begins.
+    sources: Mutex<Vec<Option<(Digest, Source)>>>,
+    transfers: Transfers,
+}
+
+impl Upload {
+    /// Whether all blobs can share one request to the bucket, and the result with them.
+    pub(crate) fn is_one_step(&self) -> bool {
+        self.transfers.is_one_step()
+    }
+
+    /// Stores all blobs durably. The space of each file moves from `claim` to the store.
+    pub(crate) async fn store(self, stores: &Stores, claim: Option<&SpaceClaim>) -> Result<(), Error> {
+        let sources = &self.sources;
+        let store = |at: usize| async move {
+            let Some((digest, source)) = lock(sources)[at].take() else { return Ok(()) };
+            if let Some(claim) = claim.filter(|_| matches!(source.content, SourceContent::File(_))) {
+                claim.hand_over(digest.size_bytes());
+            }
+            let stored = stores.cas.put(digest, source).await;
+            stored.map_err(|error| Error::fault(format!("store the output {digest}"), error))
+        };
+        self.transfers.run(store).boxed().try_collect().await
     }
 }
 

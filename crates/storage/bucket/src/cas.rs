@@ -1,17 +1,20 @@
-//! Implements `Cas` for one instance in the bucket. `read`, `write` and `existence` do the work.
+//! Implements `Cas` and `Existence` for one instance, in whichever format the bucket has.
+//!
+//! A node may not have noticed an upgrade yet. So it checks the format after a miss and after a write in format 1.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, io, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, Existence as _, Result, Source, SourceStream, Wanted,
+    Blob, Cas, Content, Encoding, Error, Existence, Result, Source, SourceStream, Wanted,
     checked::Hashing,
 };
 use bytes::Bytes;
 
 use super::{
-    Bucket, existence::HeadExistence, existence_cache::ObjectId, keys::ObjectKind, read::BlobObject,
+    Bucket, existence::HeadExistence, existence_cache::ObjectId, keys::ObjectKind, packs::Found,
+    read::BlobObject,
 };
 
 /// The blobs of one instance.
@@ -19,13 +22,13 @@ use super::{
 pub(super) struct BucketCas {
     bucket: Arc<Bucket>,
     instance: InstanceName,
-    existence: HeadExistence,
+    objects: HeadExistence,
 }
 
 impl BucketCas {
     pub(super) fn new(bucket: &Arc<Bucket>, instance: &InstanceName) -> Self {
-        let existence = HeadExistence { bucket: Arc::clone(bucket), instance: instance.clone() };
-        Self { bucket: Arc::clone(bucket), instance: instance.clone(), existence }
+        let objects = HeadExistence { bucket: Arc::clone(bucket), instance: instance.clone() };
+        Self { bucket: Arc::clone(bucket), instance: instance.clone(), objects }
     }
 
     async fn store(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
@@ -36,7 +39,11 @@ impl BucketCas {
             let found = "no bytes, which have a different hash".to_owned();
             return Err(Error::Mismatch { expected: digest, found });
         }
-        self.object(digest).write(source, hashing).await
+        if let Some(packs) = self.bucket.packs() {
+            return packs.put(&self.instance, digest, source, hashing).await;
+        }
+        self.object(digest).write(source, hashing).await?;
+        self.bucket.note_loose(ObjectKind::Blob, &self.instance, digest, /* exists */ true).await
     }
 
     fn object(&self, digest: Digest) -> BlobObject {
@@ -57,7 +64,22 @@ impl Cas for BucketCas {
         if digest.size_bytes() == 0 {
             return Err(Error::Missing(digest));
         }
-        self.object(digest).read(wanted).await
+        if self.bucket.packs().is_none() {
+            match self.object(digest).read(wanted).await {
+                Err(Error::Missing(_)) => self.bucket.confirm_miss().await?,
+                read => return read,
+            }
+        }
+        let packs = self.bucket.packs().ok_or(Error::Missing(digest))?;
+        let entry = match packs.get(&self.instance, digest, wanted).await? {
+            Found::Packed(blob) => return Ok(blob),
+            Found::Loose(entry) => entry,
+        };
+        let read = self.object(digest).read(wanted).await;
+        if let Err(Error::Missing(_)) = read {
+            packs.discard(entry).await;
+        }
+        read
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
@@ -69,11 +91,45 @@ impl Cas for BucketCas {
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        self.existence.find_missing(digests).await
+        Existence::find_missing(self, digests).await
     }
 
     fn verifies_reads(&self) -> bool {
         true
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Existence for BucketCas {
+    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        let packs = match self.bucket.packs() {
+            Some(packs) => packs,
+            None => {
+                let missing = self.objects.find_missing(digests).await?;
+                let Some(packs) = self.bucket.packs() else { return Ok(missing) };
+                packs
+            }
+        };
+        let missing = packs.find_missing(&self.instance, digests).await;
+        missing.map_err(|failure| Error::unavailable("looking up blobs", io::Error::other(failure)))
+    }
+
+    fn unknown(&self, digests: &[Digest]) -> Vec<Digest> {
+        match self.bucket.packs() {
+            Some(packs) => packs.unknown(&self.instance, digests),
+            None => self.objects.unknown(digests),
+        }
+    }
+
+    fn note_written(&self, digests: &[Digest]) {
+        if self.bucket.packs().is_none() {
+            self.objects.note_written(digests);
+        }
+    }
+
+    fn note_missing(&self, digest: Digest) {
+        self.objects.note_missing(digest);
     }
 }
 

@@ -17,10 +17,17 @@ pub(crate) struct ClockPair {
 
 impl ClockPair {
     pub(crate) fn now() -> Self {
-        let wall = SystemTime::now();
+        let wall = bbb_sync::wall_clock();
         #[cfg(test)]
         let wall = wall + WALL_OFFSET.get();
         Self { monotonic: Instant::now(), wall }
+    }
+
+    /// The time since this reading, by whichever clock has advanced more.
+    pub(crate) fn elapsed(&self) -> Duration {
+        let now = Self::now();
+        let by_wall = now.wall.duration_since(self.wall).unwrap_or_default();
+        by_wall.max(now.monotonic.duration_since(self.monotonic))
     }
 
     /// Whether the clocks have advanced by different amounts since this reading.

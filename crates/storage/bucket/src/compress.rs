@@ -300,7 +300,7 @@ impl Frames {
 }
 
 /// Compresses a blob's first chunk, or returns `None` if that saves too little.
-fn first_frame(chunk: &[u8]) -> io::Result<Option<Bytes>> {
+pub(super) fn first_frame(chunk: &[u8]) -> io::Result<Option<Bytes>> {
     let pays = |from: &[u8], to: &[u8]| to.len() + to.len() / MIN_SAVING_DIVISOR < from.len();
     if let Some((sample, _)) = chunk.split_at_checked(SAMPLE_BYTES)
         && !pays(sample, &codec::encode_bytes(sample)?)

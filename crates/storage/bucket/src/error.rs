@@ -114,8 +114,7 @@ pub enum BucketError {
     },
     /// The bucket holds another version of the layout.
     #[error(
-        "--bucket={location}: has the layout '{found}', but this node supports 'buildbuildbuild \
-         bucket 1'; choose another prefix"
+        "--bucket={location}: has the layout '{found}', but this node supports the formats 1 and 2; use a newer release, or choose another prefix"
     )]
     Version {
         /// Which bucket.

@@ -1,4 +1,4 @@
-//! Implements `Existence` for bucket format 1: a HEAD request finds a blob, and a renewal (see `lifetime`) records its
+//! Which blobs exist in a bucket of format 1: a HEAD request finds a blob, and a renewal (see `lifetime`) records its
 //! use. `existence_cache` saves most of these requests.
 
 use std::{collections::HashSet, sync::Arc};
@@ -71,7 +71,7 @@ impl Bucket {
     /// Makes an object safe to report as present, renewing it if needed. Returns `false` if it
     /// counts as missing.
     pub(super) async fn ensure_alive(&self, kind: ObjectKind, meta: &ObjectMeta) -> Result<bool> {
-        let Some(lifetime) = &self.lifetime else { return Ok(true) };
+        let Some(lifetime) = self.lifetime() else { return Ok(true) };
         lifetime.ensure_alive(kind, meta, self.settings.deadline).await.map_err(|failure| {
             let what = format!("keeping {} from expiring", meta.location);
             Error::unavailable(what, std::io::Error::other(failure))
@@ -80,17 +80,17 @@ impl Bucket {
 
     /// Whether an object must be renewed on its next use.
     pub(super) fn is_aging(&self, kind: ObjectKind, meta: &ObjectMeta) -> bool {
-        self.lifetime.as_ref().is_some_and(|lifetime| lifetime.is_aging(kind, meta))
+        self.lifetime().is_some_and(|lifetime| lifetime.is_aging(kind, meta))
     }
 
     /// Whether an object is young enough to report as present without renewal.
     pub(super) fn is_fresh(&self, kind: ObjectKind, meta: &ObjectMeta) -> bool {
-        self.lifetime.as_ref().is_none_or(|lifetime| lifetime.is_fresh(kind, meta))
+        self.lifetime().is_none_or(|lifetime| lifetime.is_fresh(kind, meta))
     }
 
     /// Records a read of an object. Returns `false` if the object has expired.
     pub(super) async fn used(&self, kind: ObjectKind, id: ObjectId, meta: &ObjectMeta) -> bool {
-        let used = match &self.lifetime {
+        let used = match self.lifetime() {
             Some(lifetime) => lifetime.used(kind, meta).await,
             None => Used::Alive,
         };

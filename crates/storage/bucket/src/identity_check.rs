@@ -5,41 +5,17 @@
 //! miss only if the version object was seen recently: `meta/version`, which a starting node writes
 //! if it is missing.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use bbb_store::{Error, Result};
 use object_store::ObjectStoreExt as _;
-use tokio::time::Instant;
 
 use super::{
     Bucket,
-    existence_cache::ObjectId,
-    probe::VERSION_NAME,
+    format::VERSION_NAME,
     retry::{self, Failure},
     stats::Request,
 };
-
-/// How long misses are trusted after the version object was seen.
-const IDENTITY_TTL: Duration = Duration::from_secs(10);
-
-/// When the version object was last seen.
-#[derive(Debug, Default)]
-pub(super) struct IdentityCheck(Mutex<Option<Instant>>);
-
-impl IdentityCheck {
-    fn is_fresh(&self) -> bool {
-        let seen = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.is_some_and(|seen| seen.elapsed() < IDENTITY_TTL)
-    }
-
-    fn saw(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-    }
-}
 
 impl Bucket {
     /// Checks that the bucket answers within `deadline`, with retries, and is still the one that was opened.
@@ -63,27 +39,11 @@ impl Bucket {
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the version object is gone or the bucket does not answer.
-    pub(super) async fn confirm_miss(self: &Arc<Self>) -> Result<()> {
-        let Some(identity_check) = &self.identity_check else { return Ok(()) };
-        if identity_check.is_fresh() {
-            return Ok(());
-        }
-        let key = self.keys.meta(VERSION_NAME);
-        let bucket = Arc::clone(self);
-        let id = ObjectId::of(&key);
-        let look = async move {
-            match bucket.store.head(&key).await {
-                Ok(_) => Ok(true),
-                Err(Failure::Missing) => Ok(false),
-                Err(failure) => {
-                    let what = format!("looking for {key}");
-                    Err(Error::unavailable(what, io::Error::other(failure)))
-                }
-            }
-        };
-        let (is_there, _has_joined) = self.existence.look(id, look).await?;
+    pub(super) async fn confirm_miss(&self) -> Result<()> {
+        let is_there = self.format.confirm().await.map_err(|failure| {
+            Error::unavailable(format!("reading meta/{VERSION_NAME}"), io::Error::other(failure))
+        })?;
         if is_there {
-            identity_check.saw();
             return Ok(());
         }
         // Otherwise uploads of blobs that went with the bucket would be skipped as duplicates.

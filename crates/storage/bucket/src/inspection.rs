@@ -16,8 +16,7 @@ use tokio::time::Instant;
 use super::{
     BucketError, BucketSettings, RetentionFinding, connect,
     keys::Keys,
-    prefix,
-    probe::{VERSION, VERSION_NAME},
+    format::{Format, VERSION_NAME, Version},
     retention,
     retry::Failure,
     stats::Request,
@@ -45,6 +44,8 @@ pub struct Inspection {
     pub clock_ahead_s: Option<f64>,
     /// Whether no node has used the bucket yet.
     pub is_new: bool,
+    /// The bucket's format, if it has one that could be read.
+    pub format: Option<Format>,
     /// The findings about lifecycle rules and versioning; `None` for a folder.
     pub retention: Option<Vec<RetentionFinding>>,
 }
@@ -55,7 +56,7 @@ pub struct Inspection {
 /// If the bucket cannot be reached, does not exist, is full, or has an unknown layout.
 pub async fn inspect(settings: &BucketSettings) -> Result<Inspection, BucketError> {
     let objects = connect::connect(settings)?;
-    let keys = Keys::new(&prefix(&settings.location));
+    let keys = Keys::new(&settings.location.prefix());
     let mut inspector = Inspector {
         store: Arc::new(Store::new(objects.clone(), DEADLINE)),
         location: settings.location.to_string(),
@@ -73,7 +74,7 @@ pub async fn inspect(settings: &BucketSettings) -> Result<Inspection, BucketErro
     inspected.await.map_err(|error: BucketError| error.explained_by(settings))?;
     let deleted = inspector.store.delete(&key).await.and(inspector.store.delete(&copy).await);
     inspector.note("s3:DeleteObject", deleted)?;
-    let retention = retention::check(&inspector.store.objects, settings).await;
+    let retention = retention::check(&inspector.store.objects, settings, inspector.found.format.unwrap_or(Format::Two)).await;
     Ok(Inspection { retention: retention.map(|checked| checked.findings), ..inspector.found })
 }
 
@@ -85,13 +86,12 @@ struct Inspector {
 
 impl Inspector {
     async fn read_version(&mut self, key: &Path) -> Result<(), BucketError> {
-        match self.store.get(key, Part::All, 256, None).await {
-            Ok(found) if found.bytes == VERSION => {}
-            Ok(found) => {
-                let found = String::from_utf8_lossy(&found.bytes).trim().to_owned();
+        match Version::read(&self.store, key).await {
+            Ok(Version::Known(format)) => self.found.format = Some(format),
+            Ok(Version::Unknown(found)) => {
                 return Err(BucketError::Version { location: self.location.clone(), found });
             }
-            Err(Failure::Missing) => self.found.is_new = true,
+            Ok(Version::Absent) => self.found.is_new = true,
             // Either of two permissions may be missing. Later requests tell which.
             Err(Failure::Refused(_)) => {}
             Err(failure) => return Err(BucketError::of(&self.location, "read", failure)),

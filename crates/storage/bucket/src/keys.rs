@@ -1,4 +1,4 @@
-//! The key layout of the bucket. The rest of the crate builds its keys through this module.
+//! The keys of format 1, and of the metadata that both formats have. `packs/names.rs` has those of format 2.
 //!
 //! ```text
 //! <prefix>/v1/<hh>/cas/<instance>/<function>/<hash>-<size>   blobs
@@ -41,6 +41,16 @@ pub(crate) enum ObjectKind {
 impl ObjectKind {
     pub(crate) const ALL: [Self; 4] = [Self::Blob, Self::Result, Self::Log, Self::Asset];
 
+    /// The name of the kind in messages.
+    pub(crate) const fn noun(self) -> &'static str {
+        match self {
+            Self::Blob => "blob",
+            Self::Result => "result",
+            Self::Log => "log page",
+            Self::Asset => "asset record",
+        }
+    }
+
     const fn folder(self) -> &'static str {
         match self {
             Self::Blob => "cas",
@@ -80,6 +90,11 @@ impl Keys {
         &self.root
     }
 
+    /// The folder of all these keys.
+    pub(crate) fn folder(&self) -> Path {
+        raw(self.root.clone())
+    }
+
     /// The key of an *entry*: an object of an instance that is named by a digest.
     pub(crate) fn entry(&self, kind: ObjectKind, instance: &InstanceName, digest: Digest) -> Path {
         let root = &self.root;
@@ -88,7 +103,7 @@ impl Keys {
         let hex = digest.hex();
         let size_bytes = digest.size_bytes();
         let shard = &hex.as_str()[..2];
-        let instance = segment(instance, ESCAPE);
+        let instance = instance_segment(instance);
         raw(format!("{root}/{shard}/{folder}/{instance}/{function}/{hex}-{size_bytes}"))
     }
 
@@ -104,7 +119,7 @@ impl Keys {
         kind: ObjectKind,
         instance: &InstanceName,
     ) -> Path {
-        raw(format!("{}/{}", self.shard(shard, kind), segment(instance, ESCAPE)))
+        raw(format!("{}/{}", self.shard(shard, kind), instance_segment(instance)))
     }
 
     /// The key of a metadata object. `name` consists of letters, digits, `-` and `/`.
@@ -120,12 +135,17 @@ impl Keys {
 
     /// Parses an entry's key, of any instance. Returns `None` for other keys.
     pub(crate) fn parse(&self, key: &Path) -> Option<(ObjectKind, Digest)> {
+        self.parse_with_instance(key).map(|(kind, _, digest)| (kind, digest))
+    }
+
+    /// Like [`Self::parse`], with the [segment](instance_segment) of the instance.
+    pub(crate) fn parse_with_instance<'a>(&self, key: &'a Path) -> Option<(ObjectKind, &'a str, Digest)> {
         let rest = key.as_ref().strip_prefix(&self.root)?.strip_prefix('/')?;
         let mut segments = rest.split('/');
         let mut next = || segments.next();
         let shard = next()?;
         let folder = next()?;
-        let _instance = next()?;
+        let instance = next()?;
         let function = next()?;
         let name = next()?;
         let kind = ObjectKind::ALL.into_iter().find(|kind| kind.folder() == folder)?;
@@ -134,8 +154,13 @@ impl Keys {
         let size_bytes: i64 =
             size.parse().ok().filter(|parsed: &i64| parsed.to_string() == size)?;
         let digest = Digest::parse(Function::from_name(function)?, hex, size_bytes).ok()?;
-        (next().is_none() && hex.starts_with(shard) && shard.len() == 2).then_some((kind, digest))
+        (next().is_none() && hex.starts_with(shard) && shard.len() == 2).then_some((kind, instance, digest))
     }
+}
+
+/// The name of an instance as one segment of a key.
+pub(crate) fn instance_segment(instance: &InstanceName) -> String {
+    segment(instance, ESCAPE)
 }
 
 /// Converts an already escaped key without escaping it again.

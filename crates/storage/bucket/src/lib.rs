@@ -1,4 +1,4 @@
-//! The bucket tier: stores blobs and results as objects in an S3-compatible bucket or in a folder
+//! The bucket tier: stores blobs and results in an object store or in a folder
 //! that all nodes share. Nodes use it as the backing store behind their local cache.
 //!
 //! Guarantees:
@@ -8,9 +8,9 @@
 //! - All buffers count against one memory budget.
 //! - An operation ends within its deadline.
 //!
-//! `object.rs` defines the object format, `keys.rs` the key layout and `retry.rs` the retries of
-//! failed requests. The crate does not know about other tiers or about the blobs that a result
-//! references.
+//! A bucket has one of two formats (`format.rs`), and `cas.rs` and `records.rs` choose between them. `packs` is format 2.
+//! In format 1 each blob or record is one object (`object.rs`, `keys.rs`, `lifetime`). `store.rs` sends the requests of
+//! both. The crate does not know about other tiers or about the blobs that a result references.
 
 use std::{
     fmt,
@@ -21,7 +21,7 @@ use std::{
 use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{
-    ActionCache, BackingStore, BackingStores, Cas, Existence, Records, Result, ResultRecords,
+    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Existence, Records, Result, ResultRecords,
     SharedStore, blocking, journal::JournalStore,
 };
 use object_store::{ObjectStore, path::Path};
@@ -42,28 +42,35 @@ mod existence_cache;
 pub mod faulty;
 mod fetch;
 mod folder;
+mod format;
 mod hang_up;
 #[cfg(any(test, feature = "conformance"))]
 #[allow(clippy::panic, reason = "a check that fails panics")]
 pub mod hostile;
 mod identity_check;
+mod index;
 pub mod inspection;
 mod journal;
 mod keys;
 mod lifetime;
 mod location;
 mod lost_body;
+mod maintenance;
 mod marks;
 mod object;
+mod packs;
 mod parts;
 mod probe;
 mod put;
 mod quarantine;
 mod read;
+mod record_objects;
 mod records;
+mod report;
 mod retention;
 mod retry;
 mod same_key;
+mod settings;
 mod settings_client;
 mod shared_settings;
 mod stats;
@@ -74,8 +81,13 @@ mod write;
 pub use attempts::RecentAttempts;
 pub use aws::{aws_endpoint, aws_region};
 pub use error::BucketError;
+pub use format::Format;
 pub use lifetime::MIN_EXPIRE_AFTER;
 pub use location::{BucketLocation, LocationError};
+pub use maintenance::{Maintenance, MaintenanceError};
+pub use packs::{Announcement, Announcer, PROMISE_WITH_LIMIT, Position};
+pub use report::{Progress, Report};
+pub use settings::BucketSettings;
 pub use marks::{Mark, MarkError};
 pub use retention::{RetentionFinding, RetentionKind};
 pub use stats::BucketStats;
@@ -83,52 +95,14 @@ pub use store::Objects;
 
 use budget::Budget;
 use existence_cache::ExistenceCache;
-use identity_check::IdentityCheck;
+use format::FormatWatch;
+use packs::Packs;
+use probe::Probed;
 use keys::Keys;
 use lifetime::{Lifetime, Policy, Registry};
 use retry::Failure;
 use same_key::MergedWrites;
 use store::Store;
-
-/// The configuration of a bucket tier.
-#[derive(Clone, Debug)]
-pub struct BucketSettings {
-    /// Where the bucket is.
-    pub location: BucketLocation,
-    /// The region that requests are signed for.
-    pub region: String,
-    /// The URL of a server that is not Amazon's.
-    pub endpoint: Option<String>,
-    /// Whether the bucket's name is part of the host name, not of the path.
-    pub virtual_hosted_style: bool,
-    /// Whether to compress blobs that arrive uncompressed.
-    pub compress: bool,
-    /// How many transfers one operation may have at once.
-    pub concurrency: usize,
-    /// The memory for all buffers of the tier, in bytes. Values below 32 MiB are raised to that.
-    pub buffer_bytes: u64,
-    /// How long an operation may take, including retries.
-    pub deadline: Duration,
-    /// The age at which unused objects expire.
-    pub expire_after: Option<Duration>,
-}
-
-impl BucketSettings {
-    /// The defaults of the command-line flags.
-    pub fn new(location: BucketLocation) -> Self {
-        Self {
-            location,
-            region: "us-east-1".to_owned(),
-            endpoint: None,
-            virtual_hosted_style: false,
-            compress: true,
-            concurrency: 10,
-            buffer_bytes: 256 << 20,
-            deadline: Duration::from_secs(50),
-            expire_after: None,
-        }
-    }
-}
 
 /// A bucket of blobs and results.
 pub struct Bucket {
@@ -143,10 +117,11 @@ pub struct Bucket {
     honours_conditions: bool,
     /// The values of `--expire_after` that the nodes of the bucket use.
     registry: Arc<Registry>,
-    /// Expiry and renewal. `None` if no node can delete an object that this node reports as present.
+    /// Expiry and renewal in format 1. `None` if no node can delete an object that this node reports as present.
     lifetime: Option<Arc<Lifetime>>,
-    /// `None` if the bucket was not probed, so that it may have no version object.
-    identity_check: Option<IdentityCheck>,
+    format: Arc<FormatWatch>,
+    /// Format 2. It is started when it is first used.
+    packs: Packs,
     group: TaskGroup,
 }
 
@@ -178,29 +153,30 @@ impl Bucket {
         if let Some(Err(too_short)) = settings.expire_after.map(Policy::new) {
             return Err(BucketError::ExpireAfter { what: too_short.to_string() });
         }
-        let honours_conditions = probe::probe(&objects, &settings).await?;
-        let mut bucket = Self::assemble(objects, settings, honours_conditions, group);
+        let Probed { honours_conditions, format } = probe::probe(&objects, &settings).await?;
+        let mut bucket = Self::assemble(objects, settings, honours_conditions, Some(format), group);
         bucket.join_expiry().await.map_err(|failure| BucketError::Unreachable {
             location: bucket.settings.location.to_string(),
-            step: "read the bucket's expiry settings and clock",
+            step: "read the bucket's index, expiry settings and clock",
             what: failure.to_string(),
         })?;
         if let BucketLocation::Folder(root) = &bucket.settings.location {
             folder::maintain(root, group);
         }
-        let bucket = Arc::new(Self { identity_check: Some(IdentityCheck::default()), ..bucket });
+        let bucket = Arc::new(bucket);
+        group.spawn("bucket format", Arc::clone(&bucket).watch_format(group.stop()));
         group.spawn("bucket settings", Arc::clone(&bucket).watch_retention(group.stop()));
         Ok(bucket)
     }
 
-    /// Creates a tier from existing clients without probing the bucket.
+    /// Creates a tier of format 1 from existing clients, without probing the bucket.
     pub fn over(
         objects: Objects,
         settings: BucketSettings,
         honours_conditions: bool,
         group: &TaskGroup,
     ) -> Arc<Self> {
-        let mut bucket = Self::assemble(objects, settings, honours_conditions, group);
+        let mut bucket = Self::assemble(objects, settings, honours_conditions, None, group);
         if bucket.settings.expire_after.is_some() {
             bucket.start_heartbeat();
             bucket.start_lifetime();
@@ -208,10 +184,22 @@ impl Bucket {
         Arc::new(bucket)
     }
 
-    /// Registers this node's `expire_after`, and follows ages and deletions if any node may delete objects.
+    /// Creates a tier from existing clients, for a bucket that a node has set up in format 2. Sends no request.
+    #[cfg(any(test, feature = "conformance"))]
+    pub fn over_packs(objects: Objects, settings: BucketSettings, group: &TaskGroup) -> Arc<Self> {
+        let bucket = Self::assemble(objects, settings, /* honours_conditions */ true, Some(Format::Two), group);
+        bucket.started_packs();
+        Arc::new(bucket)
+    }
+
+    /// Registers this node's `expire_after`. Then reads the index, or in format 1 follows ages and deletions if any node
+    /// may delete objects.
     async fn join_expiry(&mut self) -> Result<(), Failure> {
         let may_others_delete = self.registry.register().await?;
         self.start_heartbeat();
+        if let Some(packs) = self.packs() {
+            return packs.ready().await;
+        }
         if may_others_delete || self.settings.expire_after.is_some() {
             self.start_lifetime().ready().await?;
         }
@@ -223,30 +211,39 @@ impl Bucket {
     }
 
     fn start_lifetime(&mut self) -> &Lifetime {
-        let Self { store, keys, registry, budget, honours_conditions, group, .. } = &*self;
-        let lifetime = Lifetime::start(store, keys, registry, budget, *honours_conditions, group);
+        let Self { store, keys, registry, budget, format, honours_conditions, group, .. } = &*self;
+        let lifetime = Lifetime::start(store, keys, registry, budget, format, *honours_conditions, group);
         self.lifetime.insert(lifetime)
     }
 
+    /// Expiry and renewal, while the bucket has format 1.
+    fn lifetime(&self) -> Option<&Lifetime> {
+        self.lifetime.as_deref().filter(|_| self.format() != Format::Two)
+    }
+
+    /// `probed` is the format that the version object states. Without it, the format is 1 for good.
     fn assemble(
         objects: Objects,
         settings: BucketSettings,
         honours_conditions: bool,
+        probed: Option<Format>,
         group: &TaskGroup,
     ) -> Self {
-        let keys = Keys::new(&prefix(&settings.location));
+        let keys = Keys::new(&settings.location.prefix());
         let store = Store::new(objects, settings.deadline);
         let store = Arc::new(store.with_space_probe(keys.meta(hang_up::PROBE_NAME)));
         let budget = Arc::new(Budget::new(settings.buffer_bytes, settings.deadline));
         let policy = settings.expire_after.map_or(Policy::KEEP_ALL, Policy::clamped);
+        let registry = Arc::new(Registry::new(&store, &keys, policy));
         Self {
+            format: FormatWatch::new(&store, probed.and(Some(&keys)), probed.unwrap_or(Format::One)),
+            packs: Packs::new(&store, &settings, &registry, &budget, group),
             existence: ExistenceCache::new(policy.existence_ttl()),
-            registry: Arc::new(Registry::new(&store, &keys, policy)),
+            registry,
             writes: MergedWrites::default(),
             retention: Mutex::default(),
             lifetime: None,
             honours_conditions,
-            identity_check: None,
             group: group.clone(),
             keys,
             store,
@@ -302,13 +299,15 @@ impl Bucket {
     /// The key for a caller-chosen name below the bucket's prefix.
     pub fn key(&self, name: &str) -> Path {
         let names = Path::from(name);
-        names.parts().fold(prefix(&self.settings.location), |key, part| key.join(part))
+        names.parts().fold(self.settings.location.prefix(), |key, part| key.join(part))
     }
 
     /// The minimum time for which an object stays readable after it was found or written. `None` if
     /// objects never expire.
     pub fn guaranteed_lifetime(&self) -> Option<Duration> {
-        self.settings.expire_after.map(|_| self.registry.policy().guaranteed_lifetime())
+        let by_age = self.settings.expire_after.map(|_| self.registry.policy().guaranteed_lifetime());
+        let is_limited = self.settings.limit_bytes.is_some() || self.packs.has_evicted();
+        by_age.into_iter().chain(is_limited.then_some(PROMISE_WITH_LIMIT)).min()
     }
 
     /// Whether a create-if-absent write fails when the object exists. Some servers ignore the
@@ -322,19 +321,15 @@ impl BackingStores for Bucket {
     fn backing_store(self: Arc<Self>, instance: &InstanceName) -> BackingStore {
         BackingStore { cas: self.cas(instance), results: self.action_cache(instance) }
     }
+
+    fn index(self: Arc<Self>) -> Option<Arc<dyn BucketIndex>> {
+        Some(self)
+    }
 }
 
 impl SharedStore for Bucket {
     fn existence(self: Arc<Self>, instance: &InstanceName) -> Arc<dyn Existence> {
-        Arc::new(existence::HeadExistence { bucket: self, instance: instance.clone() })
-    }
-}
-
-/// The prefix of all keys.
-fn prefix(location: &BucketLocation) -> Path {
-    match location {
-        BucketLocation::S3 { prefix, .. } => prefix.clone(),
-        BucketLocation::Folder(_) => Path::default(),
+        Arc::new(cas::BucketCas::new(&self, instance))
     }
 }
 

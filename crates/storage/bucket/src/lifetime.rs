@@ -1,4 +1,4 @@
-//! Expiry and renewal of objects, with `--expire_after` = E. The bucket's reads, writes and
+//! Expiry and renewal of the objects of format 1, with `--expire_after` = E. The bucket's reads, writes and
 //! existence checks call [`Lifetime`].
 //!
 //! The only record of an object's last use is its `Last-Modified`, by the server's clock. Its age
@@ -38,13 +38,14 @@
 //! Each node renews by its own E, and objects die by the longest E in the [`registry`].
 //!
 //! Each file imports only files before it: `policy`, `clock`, `registry`, `deletions`, `context`,
-//! `renewal`, `lease`, `collector`, this one. None knows the contents of objects.
+//! `renewal`, `lease`, `leftovers`, `collector`, this one. None knows the contents of objects.
 
 mod clock;
 mod collector;
 mod context;
 mod deletions;
 mod lease;
+mod leftovers;
 mod policy;
 mod registry;
 mod renewal;
@@ -60,11 +61,12 @@ use tokio::{sync::mpsc, time};
 
 pub use self::policy::MIN_EXPIRE_AFTER;
 use self::{
-    collector::Collector, context::Context, deletions::Schedule, policy::Stage, renewal::Renewer,
+    collector::Collector, context::Context, deletions::Schedule, renewal::Renewer,
 };
-pub(crate) use self::{policy::Policy, registry::Registry};
+pub(crate) use self::{clock::ServerClock, deletions::IN_FLIGHT, leftovers::delete_leftovers, policy::{MAX_DELETE_DELAY, Policy, Stage}, registry::Registry};
 use crate::{
     budget::Budget,
+    format::FormatWatch,
     keys::{Keys, ObjectKind},
     retry::Failure,
     stats::BucketStats,
@@ -113,12 +115,13 @@ impl Lifetime {
         keys: &Keys,
         registry: &Arc<Registry>,
         budget: &Arc<Budget>,
+        format: &Arc<FormatWatch>,
         honours_conditions: bool,
         group: &TaskGroup,
     ) -> Arc<Self> {
         let (renewals, queue) = mpsc::channel(MAX_QUEUED_RENEWALS);
         let renewer = Arc::new(Renewer::new(Arc::clone(store), keys, Arc::clone(budget), group));
-        let context = Arc::new(Context::new(store, keys, registry));
+        let context = Arc::new(Context::new(store, keys, registry, format));
         if registry.policy() != Policy::KEEP_ALL {
             let collector = Collector::new(Arc::clone(&context), honours_conditions, group);
             let stop = group.stop();
@@ -147,7 +150,7 @@ impl Lifetime {
 
     /// Adds the count of renewals.
     pub(crate) fn add_to(&self, stats: &mut BucketStats) {
-        stats.renewed = self.renewer.renewed();
+        stats.renewed += self.renewer.renewed();
     }
 
     /// Whether an object is young enough to promise without renewal.

@@ -19,7 +19,7 @@ use object_store::path::Path;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use super::{Bucket, retry::Failure};
+use super::{Bucket, keys::Keys, lifetime::ServerClock, retry::Failure, store::Store};
 
 /// The folder of marks, below `meta`.
 const FOLDER: &str = "nodes";
@@ -29,6 +29,12 @@ const RENEW_EVERY: Duration = Duration::from_secs(3600);
 
 /// The age at which a mark counts as abandoned.
 const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+/// The size of the mark of a release that reads only format 1.
+const OLD_MARK_BYTES: u64 = 32;
+
+/// The age at which a mark has missed its renewal.
+const STALE_AFTER: Duration = Duration::from_secs(3600 + 300);
 
 /// The most marks listed per sweep.
 const MAX_LISTED: usize = 10_000;
@@ -88,7 +94,7 @@ impl Bucket {
 
     async fn write_mark(&self, mark: Mark) -> Result<()> {
         let key = self.mark_key(mark);
-        let written = self.store.put(&key, Bytes::from(mark.to_string()).into()).await;
+        let written = self.store.put(&key, Bytes::from(format!("{mark} reads format 2\n")).into()).await;
         written.map_err(|failure| unavailable("writing this node's mark", failure))
     }
 
@@ -135,6 +141,18 @@ impl Bucket {
     fn mark_key(&self, mark: Mark) -> Path {
         self.keys.meta(&format!("{FOLDER}/{mark}"))
     }
+}
+
+/// How many members of a cluster run a release that reads only format 1. One that crashed counts for about an hour.
+pub(crate) async fn old_members(store: &Arc<Store>, keys: &Keys) -> Result<usize, Failure> {
+    let listed: Vec<_> = store.list(keys.meta(FOLDER)).take(MAX_LISTED).try_collect().await?;
+    let old: Vec<_> = listed.iter().filter(|meta| meta.size == OLD_MARK_BYTES).collect();
+    if old.is_empty() {
+        return Ok(0);
+    }
+    let clock = ServerClock::new(Arc::clone(store), keys);
+    clock.check().await?;
+    Ok(old.iter().filter(|meta| clock.age(meta.last_modified.into()) < STALE_AFTER).count())
 }
 
 fn unavailable(what: &str, failure: Failure) -> Error {

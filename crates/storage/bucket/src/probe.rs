@@ -1,31 +1,25 @@
 //! The startup check that `Bucket::open` runs. A node that cannot use its bucket exits with a
 //! one-line error.
 
-use std::time::Duration;
+use std::{pin::pin, sync::Arc, time::Duration};
 
+use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::{PutPayload, path::Path};
 use tokio::time::{self, Instant};
 
 use super::{
     BucketError, BucketLocation, BucketSettings, Objects,
     aws::AwsEnvironment,
+    format::{Format, VERSION_NAME, Version},
     keys::Keys,
-    prefix,
+    marks::old_members,
+    packs::Packs,
     retry::Failure,
-    store::{Part, Store},
+    store::{LIST_PAGE, Part, Store},
 };
 
 /// The timeout of the whole check.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The most reads of the version object before a mismatch is reported.
-const MAX_VERSION_READS: usize = 4;
-
-/// The content of the layout's version object.
-pub(super) const VERSION: &[u8] = b"buildbuildbuild bucket 1\n";
-
-/// The name of the version object, below `meta`.
-pub(super) const VERSION_NAME: &str = "version";
 
 impl BucketError {
     /// The error for a request that failed during `step`.
@@ -52,19 +46,27 @@ impl BucketError {
     }
 }
 
-/// Checks a bucket and returns whether it supports conditional writes.
+/// What the check has found out.
+pub(super) struct Probed {
+    pub(super) honours_conditions: bool,
+    pub(super) format: Format,
+}
+
+/// Checks a bucket, and sets it up if it is new.
 pub(super) async fn probe(
     objects: &Objects,
     settings: &BucketSettings,
-) -> Result<bool, BucketError> {
+
+) -> Result<Probed, BucketError> {
     let probe = Probe {
-        store: Store::new(objects.clone(), PROBE_TIMEOUT),
-        keys: Keys::new(&prefix(&settings.location)),
+        store: Arc::new(Store::new(objects.clone(), PROBE_TIMEOUT)),
+        keys: Keys::new(&settings.location.prefix()),
         location: &settings.location,
+        settings,
     };
     let began = Instant::now();
     match time::timeout(PROBE_TIMEOUT, probe.run()).await {
-        Ok(honours_conditions) => honours_conditions,
+        Ok(probed) => probed,
         Err(_) => Err(BucketError::Unreachable {
             location: settings.location.to_string(),
             step: "probe the bucket",
@@ -74,13 +76,14 @@ pub(super) async fn probe(
 }
 
 struct Probe<'a> {
-    store: Store,
+    store: Arc<Store>,
+    settings: &'a BucketSettings,
     keys: Keys,
     location: &'a BucketLocation,
 }
 
 impl Probe<'_> {
-    async fn run(&self) -> Result<bool, BucketError> {
+    async fn run(&self) -> Result<Probed, BucketError> {
         let token: [u8; 16] = rand::random();
         let name: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
         let key = self.keys.meta(&format!("probe/{name}"));
@@ -97,8 +100,7 @@ impl Probe<'_> {
         let honours_conditions = self.try_condition(&key, body()).await?;
         let deleted = self.store.delete(&key).await;
         deleted.map_err(|failure| self.error("delete (s3:DeleteObject)", failure))?;
-        self.check_version().await?;
-        Ok(honours_conditions)
+        Ok(Probed { honours_conditions, format: self.format().await? })
     }
 
     /// Reads the token back. Retries a mismatch once, in case of corruption in transit.
@@ -131,30 +133,43 @@ impl Probe<'_> {
         }
     }
 
-    async fn check_version(&self) -> Result<(), BucketError> {
+    async fn format(&self) -> Result<Format, BucketError> {
         let key = self.keys.meta(VERSION_NAME);
-        let mut before = None;
-        for _ in 0..MAX_VERSION_READS {
-            match self.store.get(&key, Part::All, 256, None).await {
-                Ok(found) if found.bytes == VERSION => return Ok(()),
-                // Two identical reads rule out corruption in transit.
-                Ok(found) if before.as_ref() == Some(&found.bytes) => break,
-                Ok(found) => before = Some(found.bytes),
-                Err(Failure::Missing) => {
-                    tracing::info!(
-                        bucket = %self.location,
-                        "Starting a new bucket; if it should hold data, check --bucket and that its share is mounted"
-                    );
-                    return self.write(&key, PutPayload::from_static(VERSION)).await;
-                }
-                Err(failure) => return Err(self.error("read (s3:GetObject)", failure)),
+        let version = Version::read(&self.store, &key).await;
+        match version.map_err(|failure| self.error("read (s3:GetObject)", failure))? {
+            Version::Known(format) => return Ok(format),
+            Version::Unknown(found) => {
+                return Err(BucketError::Version { location: self.location.to_string(), found });
+            }
+            Version::Absent => {}
+        }
+        tracing::info!(
+            bucket = %self.location,
+            "Starting a new bucket; if it should hold data, check --bucket and that its share is mounted"
+        );
+        let is_old = self.has_format_1().await;
+        let is_old = is_old.map_err(|failure| self.error("list (s3:ListBucket)", failure))?;
+        let format = if is_old { Format::One } else { Format::Two };
+        if format == Format::Two {
+            let created = Packs::create(&self.store, self.settings).await;
+            created.map_err(|failure| self.error("write (s3:PutObject)", failure))?;
+        }
+        self.write(&key, format.text().into()).await.map(|()| format)
+    }
+
+    /// Whether a bucket without a version object is in use with format 1, by its objects or by old members.
+    async fn has_format_1(&self) -> Result<bool, Failure> {
+        if Packs::exists(&self.store, self.settings).await? {
+            return Ok(false);
+        }
+        // The keys of blobs and results sort before `meta`.
+        let mut listed = pin!(self.store.list(self.keys.folder()).take(LIST_PAGE));
+        while let Some(meta) = listed.try_next().await? {
+            if self.keys.parse(&meta.location).is_some() {
+                return Ok(true);
             }
         }
-        let found = before.unwrap_or_default();
-        Err(BucketError::Version {
-            location: self.location.to_string(),
-            found: String::from_utf8_lossy(&found).trim().to_owned(),
-        })
+        Ok(old_members(&self.store, &self.keys).await? > 0)
     }
 
     fn error(&self, step: &'static str, failure: Failure) -> BucketError {

@@ -20,7 +20,7 @@ impl Bucket {
     where
         F: Future<Output = Result<(), Failure>>,
     {
-        let Some(lifetime) = &self.lifetime else { return write.await.map(|()| true) };
+        let Some(lifetime) = self.lifetime() else { return write.await.map(|()| true) };
         let begun = lifetime.begin_write();
         write.await?;
         lifetime.end_write(kind, key, begun).await

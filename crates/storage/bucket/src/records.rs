@@ -1,168 +1,110 @@
-//! Implements `Records` for one instance in the bucket. Each record is one object.
+//! Implements `Records` for one instance, in whichever format the bucket has.
+//!
+//! A node may not have noticed an upgrade yet. So it checks the format after each read and write in format 1.
 
 use std::{fmt, io, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_digest::{Digest, InstanceName};
-use bbb_store::{
-    ActionResult, Error, Namespace, Record, RecordName, Records, Result, list_by_reading,
-};
-use futures::{StreamExt as _, TryStreamExt as _, future::ready, stream};
-use object_store::{PutPayload, path::Path};
+use bbb_digest::InstanceName;
+use bbb_store::{Error, Namespace, Record, RecordName, Records, Result, list_by_reading};
 
-use super::{
-    Bucket,
-    keys::ObjectKind,
-    object::{MAX_RESULT_BYTES, decode_result, encode_result},
-    quarantine::{DamageAction, DamageHistory},
-    retry::Failure,
-    store::Part,
-};
-
-/// The memory reserved for reading a result. Few results are larger.
-const EXPECTED_BYTES: u64 = 64 << 10;
-
-/// How many shards are listed at once.
-const CONCURRENT_LISTINGS: usize = 16;
+use super::{Bucket, packs::Found, record_objects::RecordObjects};
 
 /// The records of one instance.
 #[derive(Clone, Debug)]
 pub(super) struct BucketRecords {
     bucket: Arc<Bucket>,
     instance: InstanceName,
+    objects: RecordObjects,
+}
+
+impl BucketRecords {
+    pub(super) fn new(bucket: &Arc<Bucket>, instance: &InstanceName) -> Self {
+        let objects = RecordObjects::new(bucket, instance);
+        Self { bucket: Arc::clone(bucket), instance: instance.clone(), objects }
+    }
 }
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Records for BucketRecords {
     async fn get(&self, namespace: Namespace, name: &RecordName) -> Result<Option<Record>> {
-        Ok(self.read(namespace.into(), name.key()).await?.map(Record::from_message))
+        let kind = namespace.into();
+        let key = name.key();
+        let packs = match self.bucket.packs() {
+            Some(packs) => packs,
+            None => {
+                let message = self.objects.read(kind, key).await?;
+                self.bucket.confirm_format().await?;
+                let Some(packs) = self.bucket.packs() else { return Ok(message.map(Record::from_message)) };
+                packs
+            }
+        };
+        let found = packs.get_record(kind, &self.instance, key).await;
+        let message = match found.map_err(|failure| failure.into_error("reading the result of", key))? {
+            None => None,
+            Some(Found::Packed(message)) => Some(Arc::new(message)),
+            Some(Found::Loose(entry)) => {
+                let message = self.objects.read(kind, key).await?;
+                if message.is_none() {
+                    packs.discard(entry).await;
+                }
+                message
+            }
+        };
+        Ok(message.map(Record::from_message))
     }
 
     async fn put(&self, namespace: Namespace, name: &RecordName, record: Record) -> Result<()> {
         let kind = namespace.into();
-        let key = self.key(kind, name.key());
-        let object = self.encode(&key, &record.into_message(name))?;
-        let _memory = self.bucket.budget.writes.take(object.content_length() as u64).await?;
-        let put = self.bucket.put(kind, &key, object).await;
-        put.map_err(|failure| failure.into_error("writing the result of", name.key()))
+        let message = record.into_message(name);
+        if let Some(packs) = self.bucket.packs() {
+            return packs.put_record(kind, &self.instance, name.key(), Arc::unwrap_or_clone(message)).await;
+        }
+        self.objects.put(kind, name.key(), &message).await?;
+        self.bucket.note_loose(kind, &self.instance, name.key(), /* exists */ true).await
     }
 
-    async fn put_if_absent(
-        &self,
-        namespace: Namespace,
-        name: &RecordName,
-        record: Record,
-    ) -> Result<bool> {
+    async fn put_if_absent(&self, namespace: Namespace, name: &RecordName, record: Record) -> Result<bool> {
+        let Self { bucket, instance, objects } = self;
         let kind = namespace.into();
-        let digest = name.key();
         let message = record.into_message(name);
-        if self.read(kind, digest).await?.is_some() {
-            return Ok(false);
+        bucket.confirm_format().await?;
+        if let Some(packs) = bucket.packs() {
+            let message = Arc::unwrap_or_clone(message);
+            return packs.create_record(kind, instance, name.key(), message, bucket.honours_conditions).await;
         }
-        if self.bucket.honours_conditions {
-            if self.create(kind, digest, &message).await? {
-                return Ok(true);
-            }
-            // An equal record may be this call's own, written by an attempt whose answer was lost.
-            if let Some(stored) = self.read(kind, digest).await? {
-                return Ok(stored == message);
-            }
+        let is_stored = objects.put_if_absent(kind, name.key(), &message).await?;
+        if is_stored {
+            bucket.note_loose(kind, instance, name.key(), /* exists */ true).await?;
         }
-        // The server ignores conditions, or an expired record is in the way.
-        self.put(namespace, name, Record::from_message(message)).await.map(|()| true)
+        Ok(is_stored)
     }
 
     async fn delete(&self, namespace: Namespace, name: &RecordName) -> Result<()> {
-        let deleted = self.bucket.store.delete(&self.key(namespace.into(), name.key())).await;
-        deleted.map_err(|failure| failure.into_error("deleting the record", name.key()))
+        let kind = namespace.into();
+        if let Some(packs) = self.bucket.packs() {
+            let deleted = packs.delete_record(kind, &self.instance, name.key()).await;
+            return deleted.map_err(|failure| failure.into_error("deleting the record", name.key()));
+        }
+        self.objects.delete(kind, name.key()).await?;
+        self.bucket.note_loose(kind, &self.instance, name.key(), /* exists */ false).await
     }
 
     async fn list(&self, namespace: Namespace, prefix: &str) -> Result<Vec<RecordName>> {
-        let Bucket { store, keys, .. } = &*self.bucket;
-        let listings = stream::iter(0..=u8::MAX).map(|shard| {
-            store
-                .list(keys.instance_shard(shard, namespace.into(), &self.instance))
-                .try_filter_map(|meta| ready(Ok(keys.parse(&meta.location).map(|(_, key)| key))))
-                .try_collect::<Vec<Digest>>()
-        });
-        let digests = listings.buffer_unordered(CONCURRENT_LISTINGS).try_concat().await;
-        let unavailable =
-            |failure| Error::unavailable("listing records", io::Error::other(failure));
-        list_by_reading(self, namespace, digests.map_err(unavailable)?, prefix).await
-    }
-}
-
-impl BucketRecords {
-    pub(super) fn new(bucket: &Arc<Bucket>, instance: &InstanceName) -> Self {
-        Self { bucket: Arc::clone(bucket), instance: instance.clone() }
-    }
-
-    fn key(&self, kind: ObjectKind, digest: Digest) -> Path {
-        self.bucket.keys.entry(kind, &self.instance, digest)
-    }
-
-    /// Reads a record, and renews it if it is aging. An expired record is a miss.
-    async fn read(&self, kind: ObjectKind, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        let key = self.key(kind, action);
-        let _memory = self.bucket.budget.reads.take(EXPECTED_BYTES).await?;
-        let mut damage_history = DamageHistory::default();
-        loop {
-            let fetched = match self.bucket.store.get(&key, Part::All, MAX_RESULT_BYTES, None).await
-            {
-                Ok(fetched) => fetched,
-                Err(Failure::Missing) => {
-                    return self.bucket.confirm_miss().await.map(|()| None);
-                }
-                Err(failure) => return Err(failure.into_error("reading the result of", action)),
-            };
-            let damage = match decode_result(&key, &fetched.bytes) {
-                Ok(result) => {
-                    let is_alive = self.bucket.ensure_alive(kind, &fetched.meta).await?;
-                    return Ok(is_alive.then(|| Arc::new(result)));
-                }
-                Err(damage) => damage.of_bytes(&fetched.bytes),
-            };
-            match damage_history.note(&damage) {
-                DamageAction::ReadAgain => continue,
-                DamageAction::GiveUp => {}
-                DamageAction::Quarantine => {
-                    self.bucket.quarantine(&key, &damage, &fetched.meta).await;
-                }
-            }
-            let source = io::Error::new(io::ErrorKind::InvalidData, damage);
-            let what = format!("the result of {action} in the bucket is damaged");
-            return Err(Error::unavailable(what, source));
+        let kind = namespace.into();
+        let unavailable = |failure| Error::unavailable("listing records", io::Error::other(failure));
+        self.bucket.confirm_format().await?;
+        let (mut keys, has_objects) = match self.bucket.packs() {
+            Some(packs) => packs.record_names(kind, &self.instance).await.map_err(unavailable)?,
+            None => (Vec::new(), true),
+        };
+        if has_objects {
+            keys.extend(self.objects.names(kind).await.map_err(unavailable)?);
+            keys.sort_unstable();
+            keys.dedup();
         }
-    }
-
-    /// Writes a record on the condition that its key is free. Returns whether it is known to be stored.
-    async fn create(
-        &self,
-        kind: ObjectKind,
-        digest: Digest,
-        message: &ActionResult,
-    ) -> Result<bool> {
-        let key = self.key(kind, digest);
-        let object = self.encode(&key, message)?;
-        let _memory = self.bucket.budget.writes.take(object.content_length() as u64).await?;
-        match self
-            .bucket
-            .write_and_confirm(kind, &key, self.bucket.store.create(&key, object))
-            .await
-        {
-            Err(Failure::Condition) => Ok(false),
-            created => created.map_err(|failure| failure.into_error("writing the record", digest)),
-        }
-    }
-
-    fn encode(&self, key: &Path, message: &ActionResult) -> Result<PutPayload> {
-        let object = encode_result(key, message, self.bucket.settings.compress);
-        if object.len() as u64 > MAX_RESULT_BYTES {
-            let what = format!("results are limited to {MAX_RESULT_BYTES} bytes");
-            return Err(Error::Full { size_bytes: object.len() as u64, what });
-        }
-        Ok(object.into())
+        list_by_reading(self, namespace, keys, prefix).await
     }
 }
 

@@ -12,7 +12,7 @@ use bbb_lifecycle::Stop;
 use bbb_sync::lock;
 use tokio::time::sleep;
 
-use crate::{Bucket, BucketSettings, Objects, keys::Keys, prefix, settings_client::Unread};
+use crate::{Bucket, BucketSettings, Objects, format::Format, keys::Keys, settings_client::Unread};
 
 /// How often a node checks. Servers apply lifecycle rules about once a day.
 const CHECK_EVERY: Duration = Duration::from_secs(3600);
@@ -59,15 +59,15 @@ pub(crate) struct Checked {
 }
 
 /// Reads and judges the settings, with two requests. Returns `None` for a folder, which has no such settings.
-pub(crate) async fn check(objects: &Objects, settings: &BucketSettings) -> Option<Checked> {
+pub(crate) async fn check(objects: &Objects, settings: &BucketSettings, format: Format) -> Option<Checked> {
     let client = objects.settings_client.as_ref()?;
     let (lifecycle, versioning) = tokio::join!(client.get("lifecycle"), client.get("versioning"));
     let is_answered =
         [&lifecycle, &versioning].iter().all(|read| !matches!(read, Err(Unread::NoAnswer(_))));
-    let keys = Keys::new(&prefix(&settings.location));
+    let keys = Keys::new(&settings.location.prefix());
     let [lifecycle, versioning] =
         [lifecycle, versioning].map(|read| read.map_err(|unread| unread.to_string()));
-    let findings = rules::judge(lifecycle, versioning, &keys, settings.expire_after);
+    let findings = rules::judge(lifecycle, versioning, &keys, settings.expire_after, format);
     Some(Checked { findings, is_answered })
 }
 
@@ -81,7 +81,7 @@ impl Bucket {
     /// Checks at once and then regularly.
     pub(crate) async fn watch_retention(self: Arc<Self>, stop: Stop) {
         let watch = async {
-            while let Some(checked) = check(&self.store.objects, &self.settings).await {
+            while let Some(checked) = check(&self.store.objects, &self.settings, self.format()).await {
                 let has_hazard = checked.findings.iter().any(|found| found.kind.is_hazard());
                 let is_settled = checked.is_answered && !has_hazard;
                 self.record_retention(checked);

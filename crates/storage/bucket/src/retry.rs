@@ -53,6 +53,9 @@ pub(super) enum Failure {
         "the bucket refuses the request; check permissions, size limits, --bucket and --region: {0}"
     )]
     Refused(String),
+    /// What the bucket returns is damaged or incomplete.
+    #[error("{0}")]
+    Broken(String),
     /// The outcome is unknown, usually because retries reached the deadline.
     #[error("the bucket did not answer in {tries} tries: {last}")]
     Unavailable {

@@ -91,6 +91,7 @@ pub(super) struct Counters {
     pub(super) retries: AtomicU64,
     pub(super) faults: AtomicU64,
     pub(super) damaged: AtomicU64,
+    pub(super) renewed: AtomicU64,
     pub(super) listed: AtomicU64,
     pub(super) expired: AtomicU64,
     pub(super) spared: AtomicU64,
@@ -125,7 +126,7 @@ impl Counters {
             spared: read(&self.spared),
             left: read(&self.left),
             rounds: read(&self.rounds),
-            ..BucketStats::default()
+            renewed: read(&self.renewed),
         }
     }
 }

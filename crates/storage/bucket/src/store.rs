@@ -107,6 +107,8 @@ impl fmt::Debug for Objects {
 pub(super) enum Part {
     All,
     Range(Range<u64>),
+    /// As much of a range as the object has.
+    Within(Range<u64>),
     /// The last bytes, or the whole object if it is shorter.
     End(u64),
 }
@@ -179,7 +181,7 @@ impl Store {
     ) -> object_store::Result<Fetched> {
         let range = match part {
             Part::All => None,
-            Part::Range(range) => Some(GetRange::Bounded(range.clone())),
+            Part::Range(range) | Part::Within(range) => Some(GetRange::Bounded(range.clone())),
             Part::End(len) => Some(GetRange::Suffix(*len)),
         };
         let options =
@@ -187,9 +189,12 @@ impl Store {
         let result = self.objects.store.get_opts(key, options).await?;
         let meta = result.meta.clone();
         let len = result.range.end - result.range.start;
-        if let Part::Range(range) = part
-            && *range != result.range
-        {
+        let expected = match part {
+            Part::Range(range) => Some(range.clone()),
+            Part::Within(range) => Some(range.start..range.end.min(meta.size)),
+            Part::All | Part::End(_) => None,
+        };
+        if let Some(range) = expected.filter(|range| *range != result.range) {
             return Err(broken(format!(
                 "returned the range {:?} instead of {range:?}",
                 result.range

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_digest::{Digest, InstanceName};
+use bbb_digest::{Digest, Function, InstanceName};
 
 use crate::{ActionCache, Cas, Result};
 
@@ -21,6 +21,40 @@ pub struct BackingStore {
 pub trait BackingStores: Send + Sync + 'static {
     /// The view of one instance. Cheap, and stores nothing.
     fn backing_store(self: Arc<Self>, instance: &InstanceName) -> BackingStore;
+
+    /// The index of the bucket behind this store, if the bucket can have one.
+    fn index(self: Arc<Self>) -> Option<Arc<dyn BucketIndex>> {
+        None
+    }
+}
+
+/// What a bucket with an index offers beyond blobs and results. Every node has the index, so a lookup needs neither an
+/// owner nor a cache, and concurrent reads and writes of small blobs share requests.
+///
+/// The methods fail with [`Error::Unavailable`](crate::Error::Unavailable) on any fault.
+#[async_trait]
+pub trait BucketIndex: Send + Sync + fmt::Debug + 'static {
+    /// Whether the bucket's format has an index. That can become true while the node runs. Until then, the other
+    /// methods do nothing and find nothing.
+    fn is_in_use(&self) -> bool;
+
+    /// Learns of every write that any node has acknowledged. A lookup can miss one whose announcement was lost, which
+    /// costs an upload; call this before an absence makes a request fail.
+    async fn catch_up(&self) -> Result<()>;
+
+    /// The chunks of a blob, in order, if it is stored as chunks.
+    async fn chunks(&self, instance: &InstanceName, digest: Digest) -> Result<Option<Vec<Digest>>>;
+
+    /// The positions in `digests`, in the order in which reading the blobs takes the fewest requests.
+    async fn read_order(&self, instance: &InstanceName, digests: &[Digest]) -> Result<Vec<usize>>;
+
+    /// The digest of the stored blob that has this hash, for protocols that name no size. Records no use.
+    async fn find_by_hash(
+        &self,
+        instance: &InstanceName,
+        function: Function,
+        hash: &[u8],
+    ) -> Result<Option<Digest>>;
 }
 
 /// The store that all nodes share. It has the last word on what exists.

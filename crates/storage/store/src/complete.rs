@@ -71,7 +71,12 @@ impl<T: ?Sized> Complete<T> {
     /// Touch them again after the write, so that an LRU store evicts the entry before them. A read detects any blob
     /// that was lost in between.
     async fn require(&self, key: Digest, entry: &ActionResult) -> Result<Vec<Digest>> {
-        let References { all, missing } = self.references(key, entry).await?;
+        let mut references = self.references(key, entry).await?;
+        if let Some(index) = self.trees.index().filter(|_| !references.missing.is_empty()) {
+            index.catch_up().await?;
+            references = self.references(key, entry).await?;
+        }
+        let References { all, missing } = references;
         if missing.is_empty() { Ok(all) } else { Err(Error::Incomplete(missing)) }
     }
 

@@ -8,7 +8,7 @@ use std::{
 
 use bbb_digest::InstanceName;
 
-use crate::{ActionCache, Cas, Records, Trees};
+use crate::{ActionCache, BucketIndex, Cas, Records, Trees};
 
 /// The stores of one instance.
 #[derive(Clone, Debug)]
@@ -21,6 +21,13 @@ pub struct Stores {
     pub records: Arc<dyn Records>,
     /// The file trees among its blobs.
     pub trees: Arc<Trees>,
+}
+
+impl Stores {
+    /// The index of the bucket behind these stores, if it is in use.
+    pub fn index(&self) -> Option<&dyn BucketIndex> {
+        self.trees.index()
+    }
 }
 
 /// Builds and caches each instance's stores on first use.

@@ -28,13 +28,14 @@ mod trees;
 mod trusted;
 
 pub mod checked;
+pub mod chunking;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod journal;
 pub mod zstd;
 
 pub use action_cache::{ActionCache, ActionResult, ResultRecords};
-pub use backing::{BackingStore, BackingStores, Existence, SharedStore};
+pub use backing::{BackingStore, BackingStores, BucketIndex, Existence, SharedStore};
 pub use blob::{Blob, Content, Encoding, FileGuard, PinnedFile, Wanted};
 pub use blocking::blocking;
 pub use buffer::READ_CHUNK_BYTES;

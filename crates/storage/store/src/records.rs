@@ -48,7 +48,7 @@ pub trait Records: Send + Sync + fmt::Debug + fmt::Display + 'static {
 
     /// The names whose text begins with `prefix`, sorted.
     ///
-    /// Format 1 has no index of names, so this reads, and thereby uses, every record of the namespace.
+    /// No store has an index of names, so this reads, and thereby uses, every record of the namespace.
     async fn list(&self, namespace: Namespace, prefix: &str) -> Result<Vec<RecordName>>;
 }
 

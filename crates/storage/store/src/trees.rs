@@ -20,7 +20,7 @@ use bbb_reapi::{Invalid, Tree, digest, proto::reapi::ActionResult};
 use bytes::Bytes;
 use quick_cache::{Weighter, sync::Cache};
 
-use crate::{Cas, CasExt as _, Error, Result, blocking::blocking};
+use crate::{BucketIndex, Cas, CasExt as _, Error, Result, blocking::blocking};
 use memory::{Reservation, TreeMemory, WaitLock};
 pub use pages::CachedPages;
 pub use presence::Found;
@@ -44,6 +44,7 @@ pub struct Trees {
     instance: InstanceName,
     cas: Arc<dyn Cas>,
     cache: Arc<TreeCache>,
+    index: Option<Arc<dyn BucketIndex>>,
 }
 
 /// The cache and memory budget for parsed trees, shared by all instances.
@@ -109,7 +110,18 @@ impl TreeCache {
 impl Trees {
     /// Reads the trees of `instance` from its `cas`.
     pub fn new(instance: InstanceName, cas: Arc<dyn Cas>, cache: Arc<TreeCache>) -> Self {
-        Self { instance, cas, cache }
+        Self { instance, cas, cache, index: None }
+    }
+
+    /// Names the index of the bucket behind the CAS.
+    #[must_use]
+    pub fn with_index(self, index: Option<Arc<dyn BucketIndex>>) -> Self {
+        Self { index, ..self }
+    }
+
+    /// The index of the bucket behind the CAS, if it is in use.
+    pub(crate) fn index(&self) -> Option<&dyn BucketIndex> {
+        self.index.as_deref().filter(|index| index.is_in_use())
     }
 
     /// Loads the tree at `root`. Subtrees already in memory are reused without checking that they

@@ -28,7 +28,8 @@
 //! | `read_once` | keeps small blobs of other owners off the disk until they are read again |
 //! | `write_through` | writes a blob to the local cache and the backing store at once |
 //! | `read_through` | reads from the local cache, and fills it on a miss |
-//! | `recent_results` | serves results from memory for a moment |
+//! | `reuse_chunks` | fetches only the chunks of a large blob that no cached blob has |
+//! | `recent_results` | serves results from memory for a moment, unless the bucket has an index |
 //!
 //! The crate knows the local and the backing store only by the traits of `bbb-store`.
 
@@ -37,6 +38,7 @@ mod direct;
 mod read_once;
 mod read_through;
 mod recent_results;
+mod reuse_chunks;
 mod stack;
 #[cfg(test)]
 mod tests;

@@ -15,7 +15,7 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
-use bbb_store::{ActionCache, ActionResult, Result};
+use bbb_store::{ActionCache, ActionResult, BucketIndex, Result};
 use prost::Message as _;
 use quick_cache::{Weighter, sync::Cache};
 use tokio::time::Instant;
@@ -74,12 +74,17 @@ pub(crate) struct RecentResults {
     pub(crate) instance: InstanceName,
     pub(crate) inner: Arc<dyn ActionCache>,
     pub(crate) memory: Arc<ResultMemory>,
+    /// An index knows the newest result, so this layer does nothing while one is in use.
+    pub(crate) index: Option<Arc<dyn BucketIndex>>,
 }
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for RecentResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+        if self.index.as_ref().is_some_and(|index| index.is_in_use()) {
+            return self.inner.get(action).await;
+        }
         let key = (self.instance.clone(), action);
         if let Some(result) = self.memory.get(&key) {
             return Ok(Some(result));

@@ -8,7 +8,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{
-    ActionCache, BackingStore, BackingStores, Cas, Complete, LocalFiles, LocalStore, TreeCache,
+    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Complete, LocalFiles, LocalStore, TreeCache,
     Trees,
 };
 
@@ -17,6 +17,7 @@ use crate::{
     read_once::{FirstReads, ReadOnce},
     read_through::{Fetches, FetchingFiles, ReadThrough},
     recent_results::{RecentResults, ResultMemory},
+    reuse_chunks::{ChunkOrigins, ReuseChunks},
     write_back::{
         PendingEntries, PendingWriteBacks, QueuedBlobs, QueuedResults, UploadTarget, WriteBackQueue,
     },
@@ -39,6 +40,8 @@ pub struct TiersSettings {
     pub results_bytes: u64,
     /// How long a result is served from memory. Another node may replace it in that time.
     pub results_fresh: Duration,
+    /// The memory for where chunks lie in cached blobs.
+    pub chunk_origins_bytes: u64,
 }
 
 impl Default for TiersSettings {
@@ -49,6 +52,7 @@ impl Default for TiersSettings {
             first_reads_bytes: 8 << 20,
             results_bytes: 16 << 20,
             results_fresh: Duration::from_secs(2),
+            chunk_origins_bytes: 8 << 20,
         }
     }
 }
@@ -70,6 +74,8 @@ pub struct Tiers {
     owned: Arc<dyn BackingStores>,
     pub(crate) fetches: Arc<Fetches>,
     result_memory: Arc<ResultMemory>,
+    index: Option<Arc<dyn BucketIndex>>,
+    chunk_origins: Arc<ChunkOrigins>,
     remote_owned: Option<RemoteOwned>,
     queue: Option<Arc<WriteBackQueue>>,
     write_back_trees: Arc<TreeCache>,
@@ -114,6 +120,8 @@ impl Tiers {
         };
         let tiers = Self {
             local,
+            index: Arc::clone(&owned).index(),
+            chunk_origins: Arc::new(ChunkOrigins::new(settings.chunk_origins_bytes)),
             owned,
             fetches: Arc::new(Fetches::new(settings.buffer_bytes, group)),
             result_memory: Arc::new(ResultMemory::new(
@@ -204,6 +212,7 @@ impl Tiers {
             instance: instance.clone(),
             inner: route.cached.results,
             memory: Arc::clone(&self.result_memory),
+            index: self.index.clone(),
         });
         route
     }
@@ -216,10 +225,19 @@ impl Tiers {
     fn route(
         &self,
         instance: &InstanceName,
-        backing_store: BackingStore,
+        mut backing_store: BackingStore,
         fetches: &Arc<Fetches>,
     ) -> Route {
         let local = Arc::clone(&self.local).local_cache(instance);
+        if let Some(index) = self.index.clone() {
+            backing_store.cas = Arc::new(ReuseChunks {
+                instance: instance.clone(),
+                inner: backing_store.cas,
+                local: Arc::clone(&local),
+                index,
+                origins: Arc::clone(&self.chunk_origins),
+            });
+        }
         let read_through = ReadThrough {
             instance: instance.clone(),
             local: Arc::clone(&local),
@@ -247,7 +265,7 @@ impl Tiers {
         // Reads may come from the local cache; presence is the backing store's alone.
         let BackingStore { cas, results } = self.by_owner(instance, |route| route.cached);
         let cache = Arc::clone(&self.write_back_trees);
-        let trees = Arc::new(Trees::new(instance.clone(), Arc::clone(&cas), cache));
+        let trees = Arc::new(Trees::new(instance.clone(), Arc::clone(&cas), cache).with_index(self.index.clone()));
         UploadTarget {
             instance: instance.clone(),
             cas: self.by_owner(instance, |route| route.backing_store).cas,

@@ -21,7 +21,7 @@ use prost::{
 };
 use tonic::Status;
 
-use super::CONCURRENT_BLOBS;
+use super::concurrent_blobs;
 use crate::{
     Reservation, ServiceContext, caller,
     context::{check_batch, check_parts, instance, undecodable},
@@ -55,13 +55,13 @@ pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Re
             check_batch("digests", total)?;
             let zstd = request.acceptable_compressors.contains(&(compressor::Value::Zstd as i32));
             let wanted = if zstd { Wanted::ALL_ZSTD } else { Wanted::ALL };
-            let cas = context.stores(&caller, &instance(&request.instance_name)?)?.cas;
+            let stores = context.stores(&caller, &instance(&request.instance_name)?)?;
             // The data is in memory twice: as read, and in the response.
             let overhead_bytes = digests.len() as u64 * ENTRY_BYTES;
             let memory = context.replies.reserve(2 * total + overhead_bytes).await?;
             let found: Vec<BlobLookup> = stream::iter(digests)
-                .map(|digest| find(cas.as_ref(), digest, wanted))
-                .buffered(CONCURRENT_BLOBS)
+                .map(|digest| find(&*stores.cas, digest, wanted))
+                .buffered(concurrent_blobs(&stores))
                 .collect()
                 .await;
             let sizes = found

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 
-use super::CONCURRENT_BLOBS;
+use super::concurrent_blobs;
 use crate::{
     ServiceContext, caller,
     context::{check_batch, check_parts, instance, undecodable},
@@ -59,11 +59,11 @@ pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Re
             let example = batch.requests.first().and_then(|update| update.digest.as_ref());
             let function = requested_function(batch.digest_function, example);
             let function = function.map_err(|error| error.into_status())?;
-            let cas = context.writable_stores(&caller, &instance(&batch.instance_name)?)?.cas;
+            let stores = context.writable_stores(&caller, &instance(&batch.instance_name)?)?;
             check_batch("requests", total_bytes(&batch))?;
             let responses = stream::iter(batch.requests)
-                .map(|update| store(&context, &cas, function, update))
-                .buffered(CONCURRENT_BLOBS)
+                .map(|update| store(&context, &stores.cas, function, update))
+                .buffered(concurrent_blobs(&stores))
                 .collect()
                 .await;
             let mut response = reapi::BatchUpdateBlobsResponse { responses };

@@ -2,7 +2,7 @@
 //! `SplitBlob` and `SpliceBlob`.
 //!
 //! Where a blob is cut follows from its bytes, so every node and every client that uses FastCDC 2020 finds the same
-//! chunks. A mapping that a client registers only serves to assemble the blob, which is verified and stored whole.
+//! chunks. A mapping that a client registers only serves to assemble the blob, which is verified and stored like an upload.
 
 use std::{io, sync::Arc};
 
@@ -12,7 +12,7 @@ use bbb_reapi::{
     proto::reapi::{self, chunking_function, digest_function},
     requested_function, required_digest,
 };
-use bbb_store::{Cas, Encoding, Error, Source, SourceContent, Wanted};
+use bbb_store::{Stores, Encoding, Error, Source, SourceContent, Wanted};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use tonic::Status;
@@ -117,10 +117,10 @@ pub(super) async fn splice(context: Arc<ServiceContext>, request: Request) -> Re
             let function =
                 requested_function(request.digest_function, request.blob_digest.as_ref())
                     .map_err(|error| error.into_status())?;
-            let cas = context.writable_stores(&caller, &instance(&request.instance_name)?)?.cas;
+            let stores = context.writable_stores(&caller, &instance(&request.instance_name)?)?;
             let mut splice = Splice::new(&context, function, request.blob_digest.as_ref())?;
             splice.extend(&context, &request.chunk_digests).await?;
-            let blob_digest = Some(splice.store(cas).await?.to_proto());
+            let blob_digest = Some(splice.store(&stores).await?.to_proto());
             let response = reapi::SpliceBlobResponse { blob_digest };
             Ok(Message::encoded(response.encode_to_vec()))
         })
@@ -139,13 +139,13 @@ pub(super) async fn register_mapping(context: Arc<ServiceContext>, request: Requ
                 );
             };
             let function = named_function(first.digest_function)?;
-            let cas = context.writable_stores(&caller, &instance(&first.instance_name)?)?.cas;
+            let stores = context.writable_stores(&caller, &instance(&first.instance_name)?)?;
             let mut splice = Splice::new(&context, function, first.blob_digest.as_ref())?;
             splice.extend(&context, &first.chunk_digests).await?;
             while let Some(more) = next(&mut requests).await? {
                 splice.extend(&context, &more.chunk_digests).await?;
             }
-            let blob_digest = Some(splice.store(cas).await?.to_proto());
+            let blob_digest = Some(splice.store(&stores).await?.to_proto());
             let response = reapi::RegisterChunkMappingResponse { blob_digest };
             Ok(unary(Message::encoded(response.encode_to_vec())))
         })
@@ -233,7 +233,8 @@ impl Splice {
     }
 
     /// Assembles, verifies and stores the blob, unless it already exists.
-    async fn store(self, cas: Arc<dyn Cas>) -> Result<Digest, Status> {
+    async fn store(self, stores: &Stores) -> Result<Digest, Status> {
+        let cas = &stores.cas;
         let known = cas.find_missing(&[self.blob]).await;
         if known.map_err(|error| error.into_status())?.is_empty() {
             return Ok(self.blob);
@@ -244,13 +245,17 @@ impl Splice {
             let what = format!("add up to {sum} bytes, but the blob has {size}");
             return Err(Invalid::new("chunk_digests", what).into_status());
         }
-        let absent = cas.find_missing(&self.chunks).await;
+        let mut absent = cas.find_missing(&self.chunks).await;
+        if let Some(index) = stores.index().filter(|_| absent.as_ref().is_ok_and(|it| !it.is_empty())) {
+            index.catch_up().await.map_err(|error| error.into_status())?;
+            absent = cas.find_missing(&self.chunks).await;
+        }
         let absent = absent.map_err(|error| error.into_status())?;
         if let Some(first) = absent.first() {
             let count = absent.len();
             return Err(not_found(format!("{count} chunks are not stored here, first {first}")));
         }
-        let chunks = Arc::clone(&cas);
+        let chunks = Arc::clone(cas);
         let pieces = stream::iter(self.chunks)
             .map(move |chunk| {
                 let cas = Arc::clone(&chunks);

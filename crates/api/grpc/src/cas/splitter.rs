@@ -8,21 +8,19 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use bbb_digest::{Digest, Function};
-use bbb_store::{Cas, Error, Wanted, blocking};
-use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use bbb_digest::Digest;
+use bbb_store::{Cas, Error, Wanted, chunking::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, cut}};
+use futures::{StreamExt as _, TryStreamExt as _};
 use quick_cache::{Weighter, unsync::Cache};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::chunking::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, first_chunk_len};
 use crate::{
     Budget,
     status::{IntoStatus as _, exhausted, not_found},
 };
 
-/// How many chunks of one blob are stored concurrently. With a bucket, each is a PUT.
+/// How many chunks of one blob are stored concurrently.
 const CONCURRENT_PUTS: usize = 32;
 
 /// Extra memory that one call takes for concurrent puts if the budget can spare it.
@@ -166,26 +164,3 @@ async fn stored_prefix(cas: &dyn Cas, blob: Digest, chunks: &[Digest]) -> Result
     Ok(chunks.iter().take_while(|chunk| !missing.contains(chunk)).count())
 }
 
-/// Cuts a stream into chunks and hashes them, off the reactor.
-fn cut(
-    pieces: BoxStream<'static, Result<Bytes, Error>>,
-    function: Function,
-) -> BoxStream<'static, Result<(Digest, Bytes), Error>> {
-    let start = (pieces.fuse(), BytesMut::new());
-    stream::try_unfold(start, move |(mut pieces, mut buffer)| async move {
-        while buffer.len() < MAX_CHUNK_BYTES {
-            let Some(piece) = pieces.try_next().await? else { break };
-            buffer.extend_from_slice(&piece);
-        }
-        if buffer.is_empty() {
-            return Ok(None);
-        }
-        blocking("splitting a blob", move || {
-            // A copy, because a slice would keep the whole buffer allocated while the chunk is stored.
-            let chunk = Bytes::copy_from_slice(&buffer.split_to(first_chunk_len(&buffer)));
-            Ok(Some(((Digest::of(function, &chunk), chunk), (pieces, buffer))))
-        })
-        .await
-    })
-    .boxed()
-}

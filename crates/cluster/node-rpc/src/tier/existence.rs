@@ -31,6 +31,9 @@ impl InstanceTier {
     /// Asks the owners which blobs are missing, and returns those without
     /// duplicates. Falls back to the bucket for an owner that fails.
     pub(super) async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        if self.tier.has_index() {
+            return self.missing_everywhere(digests).await;
+        }
         let mut seen = HashSet::with_capacity(digests.len());
         // Only the digests that this node does not already know to be in the bucket.
         let unknown = self.existence.unknown(digests);

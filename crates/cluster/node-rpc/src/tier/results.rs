@@ -2,7 +2,7 @@
 //!
 //! Only the owner caches a result, so a write through any node is visible on all. While the owner
 //! is unreachable, other nodes use the bucket directly; the owner's copy can then be stale until it
-//! expires.
+//! expires. In a bucket with an index, each node reads and writes results itself.
 
 use std::{fmt, sync::Arc};
 
@@ -31,6 +31,12 @@ pub(super) struct RemoteOwnedResults {
 }
 
 impl RemoteOwnedResults {
+    /// The node that has to be asked about an action, unless that is this one.
+    fn owner(&self, action: Digest) -> Option<MemberId> {
+        let tier = &self.shared.tier;
+        tier.owners(action).next().and_then(Owner::other).filter(|_| !tier.has_index())
+    }
+
     async fn get_from_owner(
         &self,
         owner: &MemberId,
@@ -84,7 +90,7 @@ impl RemoteOwnedResults {
 impl ActionCache for RemoteOwnedResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let tier = &self.shared.tier;
-        let Some(owner) = tier.owners(action).next().and_then(Owner::other) else {
+        let Some(owner) = self.owner(action) else {
             return self.own.get(action).await;
         };
         add(&tier.counters.results, 1);
@@ -99,7 +105,7 @@ impl ActionCache for RemoteOwnedResults {
 
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
         let tier = &self.shared.tier;
-        let Some(owner) = tier.owners(action).next().and_then(Owner::other) else {
+        let Some(owner) = self.owner(action) else {
             return self.own.put(action, result).await;
         };
         add(&tier.counters.results, 1);

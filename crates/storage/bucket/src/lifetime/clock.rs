@@ -54,7 +54,7 @@ impl ServerClock {
     /// behind by the duration of any suspend.
     pub(crate) fn now(&self) -> SystemTime {
         self.reading()
-            .map_or_else(SystemTime::now, |reading| reading.server + reading.taken.elapsed())
+            .map_or_else(bbb_sync::wall_clock, |reading| reading.server + reading.taken.elapsed())
     }
 
     /// The time since `last_modified`, by the server's clock.
@@ -72,7 +72,7 @@ impl ServerClock {
     }
 
     /// Measures if there is no reading yet, or if a local clock has jumped since the last one.
-    pub(super) async fn check(&self) -> Result<(), Failure> {
+    pub(crate) async fn check(&self) -> Result<(), Failure> {
         let is_valid = || self.reading().is_some_and(|reading| !reading.local.has_jumped());
         if is_valid() {
             return Ok(());
@@ -118,7 +118,7 @@ impl ServerClock {
     }
 
     /// Measures regularly, to bound the drift.
-    pub(super) async fn run(&self, stop: &Stop) {
+    pub(crate) async fn run(&self, stop: &Stop) {
         let follow = async {
             loop {
                 time::sleep(READING_TTL).await;

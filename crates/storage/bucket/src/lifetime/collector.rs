@@ -26,11 +26,12 @@ use super::{
     deletions::{ANNOUNCED, IN_FLIGHT, MAX_LISTED},
     lease::{LEASE_INTERVAL, Lease},
     policy::{Stage, Window},
-    renewal::TEMPORARY_COPIES,
+    leftovers::delete_leftovers,
 };
 use crate::{
     delete::Deleted,
-    keys::{JOURNAL, ObjectKind},
+    format::Format,
+    keys::ObjectKind,
     retry::Failure,
     stats::{BucketStats, add},
     store::{LIST_PAGE, Part},
@@ -61,12 +62,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The timeout for releasing the lease at shutdown.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The most leftover objects deleted per `meta` folder and round.
-const MAX_DROPPED: usize = 32 * LIST_PAGE;
-
-/// The age at which a temporary object counts as abandoned.
-const TEMPORARY_TTL: Duration = Duration::from_secs(3600);
 
 /// The position in the current round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,7 +140,7 @@ impl Collector {
     /// wait before the next call.
     async fn run_once(&mut self) -> Result<Duration, Failure> {
         let policy = self.context.registry.refresh().await?;
-        if !policy.may_collect() {
+        if !policy.may_collect() || self.context.format.known() != Format::One {
             self.lease.release().await;
             return Ok(RETRY_INTERVAL);
         }
@@ -269,27 +264,7 @@ impl Collector {
     /// Deletes leftover objects below `meta` and logs the collector's counters.
     async fn end_round(&self) {
         let context = &self.context;
-        let leftover_folders = [
-            (TEMPORARY_COPIES, TEMPORARY_TTL),
-            (ANNOUNCED, TEMPORARY_TTL),
-            (IN_FLIGHT, TEMPORARY_TTL),
-            ("probe", TEMPORARY_TTL),
-            ("quarantine", context.registry.policy().deletable(ObjectKind::Blob)),
-            (JOURNAL, context.registry.policy().deletable(ObjectKind::Log)),
-        ];
-        for (name, ttl) in leftover_folders {
-            let listed = context.store.list(context.keys.meta(name));
-            let old = listed.try_filter_map(|meta| {
-                let is_old = context.clock.age(meta.last_modified.into()) > ttl;
-                std::future::ready(Ok(is_old.then_some(meta.location)))
-            });
-            let old: Result<Vec<_>, _> = old.take(MAX_DROPPED).try_collect().await;
-            if let Ok(old) = old
-                && !old.is_empty()
-            {
-                context.store.delete_all(&old).await;
-            }
-        }
+        delete_leftovers(&context.store, &context.keys, &context.clock, context.registry.policy()).await;
         add(&context.store.counters.rounds, 1);
         let BucketStats { listed, expired, spared, left, .. } = context.store.counters.stats();
         tracing::info!(
@@ -311,14 +286,16 @@ async fn delete_page(
     if keys.is_empty() {
         return Ok(());
     }
-    let Context { store, clock, registry, deletions, .. } = &*context;
+    let Context { store, clock, registry, deletions, format, .. } = &*context;
     let list = deletions.list_key(IN_FLIGHT, window, &Uuid::new_v4().simple().to_string());
     let may_delete = async {
         deletions.publish(&list, &keys).await?;
         // A starting node registers and then reads the lists. So it sees this list, or this check sees the node.
         let policy = registry.refresh().await?;
+        // The same holds for an upgrade, which must not import an object that is about to be deleted.
+        format.read().await?;
         clock.check().await?;
-        Ok(policy.may_collect() && clock.now() < window.closes())
+        Ok(policy.may_collect() && format.known() == Format::One && clock.now() < window.closes())
     };
     let deleted = match may_delete.await {
         Ok(true) => store.delete_all(&keys).await,

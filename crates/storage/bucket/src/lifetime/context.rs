@@ -6,6 +6,7 @@ use object_store::ObjectMeta;
 
 use super::{clock::ServerClock, deletions::Deletions, policy::Stage, registry::Registry};
 use crate::{
+    format::FormatWatch,
     keys::{Keys, ObjectKind},
     retry::Failure,
     store::Store,
@@ -19,16 +20,18 @@ pub(super) struct Context {
     pub(super) clock: Arc<ServerClock>,
     pub(super) registry: Arc<Registry>,
     pub(super) deletions: Deletions,
+    pub(super) format: Arc<FormatWatch>,
 }
 
 impl Context {
-    pub(super) fn new(store: &Arc<Store>, keys: &Keys, registry: &Arc<Registry>) -> Self {
+    pub(super) fn new(store: &Arc<Store>, keys: &Keys, registry: &Arc<Registry>, format: &Arc<FormatWatch>) -> Self {
         let clock = Arc::new(ServerClock::new(Arc::clone(store), keys));
         Self {
             store: Arc::clone(store),
             keys: keys.clone(),
             deletions: Deletions::new(store, keys, &clock),
             registry: Arc::clone(registry),
+            format: Arc::clone(format),
             clock,
         }
     }

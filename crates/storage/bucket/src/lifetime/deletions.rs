@@ -43,7 +43,7 @@ pub(super) const MAX_LISTED: usize = 16_384;
 pub(super) const ANNOUNCED: &str = "doomed";
 
 /// The folder of the lists of deletes in flight, below `meta`.
-pub(super) const IN_FLIGHT: &str = "deleting";
+pub(crate) const IN_FLIGHT: &str = "deleting";
 
 /// How often the lists are read while deletes are in flight, and after a failure.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -33,7 +33,7 @@ const MAX_EXISTENCE_TTL: Duration = Duration::from_secs(3600);
 pub(super) const NEVER: Duration = Duration::from_secs(1 << 40);
 
 /// How long an unanswered delete is assumed to be able to take effect.
-pub(super) const MAX_DELETE_DELAY: Duration = Duration::from_secs(15 * 60);
+pub(crate) const MAX_DELETE_DELAY: Duration = Duration::from_secs(15 * 60);
 
 /// A deletion window opens at each multiple of this, by the server's clock.
 const WINDOW_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -106,11 +106,11 @@ impl Policy {
         Self { longest: others.fold(self.expire_after, Duration::max), ..self }
     }
 
-    pub(super) fn own(&self) -> Duration {
+    pub(crate) fn own(&self) -> Duration {
         self.expire_after
     }
 
-    pub(super) fn longest(&self) -> Duration {
+    pub(crate) fn longest(&self) -> Duration {
         self.longest
     }
 

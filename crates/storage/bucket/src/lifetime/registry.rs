@@ -85,7 +85,7 @@ impl Registry {
     }
 
     /// Returns the policy in force according to a listing that began after this call.
-    pub(super) async fn refresh(&self) -> Result<Policy, Failure> {
+    pub(crate) async fn refresh(&self) -> Result<Policy, Failure> {
         let begun_before = self.last_begun.load(SeqCst);
         let _permit = self.listing.acquire().await;
         let before = self.policy();

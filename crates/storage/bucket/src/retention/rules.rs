@@ -9,7 +9,7 @@ use super::{RetentionFinding, RetentionKind};
 use crate::{
     keys::{Keys, ObjectKind},
     lifetime::Policy,
-    probe::{VERSION, VERSION_NAME},
+    format::{Format, VERSION_NAME},
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -91,6 +91,7 @@ pub(super) fn judge(
     versioning: Result<String, String>,
     keys: &Keys,
     expire_after: Option<Duration>,
+    format: Format,
 ) -> Vec<RetentionFinding> {
     let lifecycle = lifecycle.and_then(|xml| parse::<Lifecycle>(&xml, "LifecycleConfiguration"));
     let versioning =
@@ -99,10 +100,18 @@ pub(super) fn judge(
     let rules = lifecycle.iter().flat_map(|lifecycle| &lifecycle.rules);
     let rules: Vec<&Rule> = rules.filter(|rule| rule.is_enabled_for_untagged()).collect();
     let version_object = rules.iter().find_map(|rule| rule.deletes_version_object(keys));
-    let entries = || rules.iter().find_map(|rule| rule.removes_entries(&root, expire_after));
+    // Format 2 renews no object, so a rule for any age reaches data that is in use.
+    let (data_root, expire_entries_after) = match format {
+        Format::One => (root.clone(), expire_after),
+        Format::Upgrading | Format::Two => (format!("{}v2/", &root[..root.len() - "v1/".len()]), None),
+    };
+    let entries = || {
+        let roots = [&root, &data_root].into_iter();
+        roots.flat_map(|root| rules.iter().filter_map(move |rule| rule.removes_entries(root, expire_entries_after))).next()
+    };
     let mut findings = Vec::from_iter(version_object.or_else(entries));
     let is_versioned = versioning.as_ref().is_ok_and(|it| it.status.as_deref() == Some("Enabled"));
-    if is_versioned && expire_after.is_some() && !rules.iter().any(|it| it.frees_versions(&root)) {
+    if is_versioned && expire_after.is_some() && !rules.iter().any(|it| it.frees_versions(&data_root)) {
         findings.push(keeps_versions(lifecycle.is_ok()));
     }
     findings.extend(lifecycle.err().map(|why| RetentionFinding {
@@ -143,7 +152,7 @@ impl Rule {
         let when = self.expiration.as_ref()?.when()?;
         let key = keys.meta(VERSION_NAME);
         let (above, below) = self.sizes();
-        let size_bytes = VERSION.len() as u64;
+        let size_bytes = Format::One.text().len() as u64;
         let applies = key.as_ref().starts_with(self.key_prefix())
             && above < size_bytes
             && below.is_none_or(|below| size_bytes < below);

@@ -87,6 +87,9 @@ impl Trees {
                 Ok(_) | Err(TreeError::Storage(Error::Missing(_))) => {}
                 Err(error) => return Err(error),
             }
+            if let Some(index) = self.index() {
+                index.catch_up().await?;
+            }
             let missing = self.missing(root).await?;
             if !missing.is_empty() {
                 return Ok(Found::Missing(missing));

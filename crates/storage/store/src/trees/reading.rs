@@ -22,7 +22,7 @@ use crate::{Error, Result, blocking::blocking};
 /// 4,096.
 const MAX_DEPTH: u32 = 2048;
 
-/// How many directories of one tree are read at once.
+/// How many directories of one tree are read at once. With a bucket index, where reads share requests, a whole batch is.
 const CONCURRENT_READS: usize = 32;
 
 /// How many encoded directories of one tree count against its memory at once.
@@ -150,7 +150,7 @@ impl Trees {
         }
         let mut read = stream::iter(batch.to_vec())
             .map(|digest| async move { (digest, self.directory(digest).await) })
-            .buffered(CONCURRENT_READS);
+            .buffered(if self.index().is_some() { BATCH_DIRECTORIES } else { CONCURRENT_READS });
         while let Some((digest, directory)) = read.next().await {
             match directory {
                 Ok((directory, bytes)) => {

@@ -1,0 +1,126 @@
+//! Chooses between the formats for a call, and gives the node access to the index of format 2.
+
+use std::{io, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bbb_digest::{Digest, Function, InstanceName};
+use bbb_lifecycle::Stop;
+use bbb_store::{BucketIndex, Error, Records, Result};
+use tokio::time::{self, Instant};
+
+use super::{
+    Bucket,
+    format::Format,
+    keys::ObjectKind,
+    packs::{Announcement, Announcer, Packs, Position},
+    retry::Failure,
+};
+
+/// How often an idle node of a bucket in format 1 looks for an upgrade.
+const WATCH_EVERY: Duration = Duration::from_secs(2 * 60);
+
+impl Bucket {
+    /// The bucket's format, as this node last saw it.
+    pub fn format(&self) -> Format {
+        self.format.known()
+    }
+
+    /// Keeps the pages of a large index in `disk`, the records of this node's own store.
+    pub fn cache_index_in(&self, disk: Arc<dyn Records>) {
+        self.packs.cache_pages_in(disk);
+    }
+
+    /// Has `announcer` send each pack's announcement before the pack is acknowledged.
+    pub fn announce_by(&self, announcer: Arc<dyn Announcer>) {
+        self.packs.announce_by(announcer);
+    }
+
+    /// How far this node has written, if it can write packs.
+    pub fn position(&self) -> Option<Position> {
+        self.packs.position()
+    }
+
+    /// Notes how far another node has written, and that it announces its packs to this one until `until`.
+    pub fn follow(&self, position: Position, until: Instant) {
+        self.packs.follow(position, until);
+    }
+
+    /// Takes in another node's announcement.
+    pub fn receive(&self, announcement: &Announcement) {
+        self.packs.receive(announcement);
+    }
+
+    /// The packs, if the bucket is known to have format 2.
+    pub(crate) fn packs(&self) -> Option<&Packs> {
+        (self.format() == Format::Two).then(|| self.started_packs())
+    }
+
+    pub(crate) fn started_packs(&self) -> &Packs {
+        let format = Arc::clone(&self.format);
+        self.packs.start(move || format.known() == Format::Two);
+        &self.packs
+    }
+
+    /// Notices an upgrade. Unlike [`Self::confirm_miss`], accepts a bucket that has lost its version object.
+    pub(crate) async fn confirm_format(&self) -> Result<()> {
+        if self.format() != Format::Two {
+            self.format.confirm().await.map_err(unavailable)?;
+        }
+        Ok(())
+    }
+
+    /// Call after writing or deleting an object of format 1. If an upgrade has begun, the index must learn of that.
+    pub(crate) async fn note_loose(&self, kind: ObjectKind, instance: &InstanceName, digest: Digest, exists: bool) -> Result<()> {
+        self.confirm_format().await?;
+        if self.format() == Format::One {
+            return Ok(());
+        }
+        let noted = self.started_packs().note_loose(kind, instance, digest, exists).await;
+        noted.map_err(|failure| failure.into_error("adding to the index", digest))
+    }
+
+    /// Returns once the bucket has format 2 and this node uses it.
+    pub(crate) async fn watch_format(self: Arc<Self>, stop: Stop) {
+        let watch = async {
+            while self.packs().is_none() {
+                time::sleep(WATCH_EVERY).await;
+                if let Err(error) = self.confirm_format().await {
+                    tracing::debug!(%error, "Failed to read the bucket's format");
+                }
+            }
+        };
+        stop.until_requested(watch).await;
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl BucketIndex for Bucket {
+    fn is_in_use(&self) -> bool {
+        self.format() == Format::Two
+    }
+
+    async fn catch_up(&self) -> Result<()> {
+        let Some(packs) = self.packs() else { return Ok(()) };
+        packs.catch_up().await.map_err(unavailable)
+    }
+
+    async fn chunks(&self, instance: &InstanceName, digest: Digest) -> Result<Option<Vec<Digest>>> {
+        let Some(packs) = self.packs() else { return Ok(None) };
+        packs.chunks(instance, digest).await.map_err(unavailable)
+    }
+
+    async fn read_order(&self, instance: &InstanceName, digests: &[Digest]) -> Result<Vec<usize>> {
+        let Some(packs) = self.packs() else { return Ok((0..digests.len()).collect()) };
+        packs.read_order(instance, digests).await.map_err(unavailable)
+    }
+
+    async fn find_by_hash(&self, instance: &InstanceName, function: Function, hash: &[u8]) -> Result<Option<Digest>> {
+        let Some(packs) = self.packs() else { return Ok(None) };
+        packs.find_by_hash(instance, function, hash).await.map_err(unavailable)
+    }
+}
+
+fn unavailable(failure: Failure) -> Error {
+    Error::unavailable("reading the bucket's index", io::Error::other(failure))
+}

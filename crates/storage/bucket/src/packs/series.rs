@@ -1,0 +1,183 @@
+//! The series that this node writes: its registration, and the path of a pack from its write to its acknowledgement.
+
+use std::{
+    fmt,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use object_store::PutPayload;
+use tokio::time::{self, Instant};
+
+use super::{
+    entry::{PackId, SeriesId},
+    index::{Index, LEASE},
+    names::StateObject,
+    pack::{Head, Pack},
+};
+use crate::{clock_jump::ClockPair, object::Damage, retry::Failure};
+
+/// Larger heads are not sent to other nodes, which read them from the bucket.
+const MAX_ANNOUNCED_BYTES: usize = 512 << 10;
+
+/// Items below this size are copied into one buffer, because each buffer costs the HTTP client a write.
+const MIN_SEPARATE_BYTES: usize = 64 << 10;
+
+/// How often a registration is renewed, and how soon after a failure.
+const RENEW_EVERY: Duration = Duration::from_secs(2 * 60);
+const RENEW_AGAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// How far a node has written: the packs of `series` that have a number below `end` are in the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    /// The random name of the node's current series of packs.
+    pub series: u64,
+    /// The number of its next pack.
+    pub end: u32,
+}
+
+/// Says that a pack is in the bucket.
+#[derive(Clone, Debug)]
+pub struct Announcement {
+    /// The position after the pack.
+    pub position: Position,
+    /// The pack's table and small records; empty if they are too large to send.
+    pub head: Bytes,
+}
+
+/// Sends a node's announcements to the other members of its cluster.
+#[async_trait]
+pub trait Announcer: Send + Sync + fmt::Debug + 'static {
+    /// Returns when all have received the announcement, or after a short time.
+    async fn announce(&self, announcement: Announcement);
+}
+
+/// A registered series.
+#[derive(Debug)]
+pub(super) struct OwnSeries {
+    index: Arc<Index>,
+    announcer: Arc<OnceLock<Arc<dyn Announcer>>>,
+    pub(super) id: SeriesId,
+    /// When the registration was published.
+    opened: Instant,
+    /// How many packs are written without a gap.
+    end: AtomicU32,
+}
+
+impl OwnSeries {
+    /// Registers a new series, and loads the index.
+    pub(super) async fn open(
+        index: &Arc<Index>,
+        announcer: &Arc<OnceLock<Arc<dyn Announcer>>>,
+    ) -> Result<Self, Failure> {
+        let began = ClockPair::now();
+        let mut series = Self {
+            index: Arc::clone(index),
+            announcer: Arc::clone(announcer),
+            id: bbb_sync::random(),
+            opened: Instant::now(),
+            end: AtomicU32::new(0),
+        };
+        series.register().await?;
+        index.context.publish_change().await?;
+        series.opened = Instant::now();
+        index.view().own = Some(series.id);
+        if let Err(failure) = index.reload().await {
+            series.end().await;
+            return Err(failure);
+        }
+        index.set_registered(Some(began));
+        Ok(series)
+    }
+
+    async fn register(&self) -> Result<(), Failure> {
+        let context = &self.index.context;
+        let key = context.names.state(StateObject::Series(self.id));
+        let content = format!("{0} {0}\n", self.end.load(Relaxed));
+        context.writes.run(0, || context.store.put(&key, content.clone().into())).await
+    }
+
+    /// Keeps the series registered. Returns when it has lapsed.
+    pub(super) async fn stay_registered(&self) {
+        let mut pause = RENEW_EVERY;
+        loop {
+            time::sleep(pause).await;
+            let began = ClockPair::now();
+            let renewed = self.register().await;
+            // Others may have closed a series whose registration had a gap.
+            if !self.is_usable() {
+                return;
+            }
+            pause = if renewed.is_ok() { RENEW_EVERY } else { RENEW_AGAIN_AFTER };
+            if renewed.is_ok() {
+                self.index.set_registered(Some(began));
+            }
+        }
+    }
+
+    /// Whether other nodes will read a pack that is written now.
+    pub(super) fn is_usable(&self) -> bool {
+        self.index.is_registered() && self.index.view().is_open(self.id)
+    }
+
+    /// Writes a pack. Several may be written at once.
+    pub(super) async fn write(&self, Pack { head, rest }: Pack) -> Result<Head, Failure> {
+        let mut buffers = vec![head.bytes.clone()];
+        let is_small = |item: &Bytes| item.len() < MIN_SEPARATE_BYTES;
+        for items in rest.chunk_by(|one, next| is_small(one) && is_small(next)) {
+            buffers.push(if let [item] = items { item.clone() } else { items.concat().into() });
+        }
+        let context = &self.index.context;
+        context.put(&context.names.pack(head.id), PutPayload::from_iter(buffers)).await?;
+        Ok(head)
+    }
+
+    /// Makes a written pack known. Call it for one pack at a time, in order. The pack may then be acknowledged.
+    pub(super) async fn publish(&self, head: Head) -> Result<(), Failure> {
+        if self.opened.elapsed() < LEASE && self.index.view().has_unannounced() {
+            time::sleep_until(self.opened + LEASE).await;
+        }
+        if !self.is_usable() {
+            return Err(Failure::unknown("this node's registration in the bucket has lapsed"));
+        }
+        self.index.context.cache_items(&head);
+        let Head { id: id @ PackId { series, number }, entries, mut bytes } = head;
+        self.end.store(number + 1, Relaxed);
+        self.index.add(id, entries);
+        if let Some(announcer) = self.announcer.get() {
+            if bytes.len() > MAX_ANNOUNCED_BYTES {
+                bytes = Bytes::new();
+            }
+            let position = Position { series, end: number + 1 };
+            announcer.announce(Announcement { position, head: bytes }).await;
+        }
+        Ok(())
+    }
+
+    /// Gives up the series, and tells other nodes that they need not read on. If that fails, it lapses.
+    pub(super) async fn end(&self) {
+        self.index.set_registered(None);
+        self.index.view().own = None;
+        let context = &self.index.context;
+        let key = context.names.state(StateObject::Ended(self.id));
+        let end = async {
+            context.store.put(&key, "\n".into()).await?;
+            context.publish_change().await
+        };
+        if !matches!(time::timeout(LEASE, end).await, Ok(Ok(()))) {
+            tracing::debug!(%key, "Failed to end a series of packs; nodes read it until it lapses");
+        }
+    }
+}
+
+/// The number of packs that a registration states. It is written twice, in place of a checksum.
+pub(super) fn parse_registration(content: &[u8]) -> Result<u32, Damage> {
+    let numbers = str::from_utf8(content).ok().and_then(|text| text.trim_end().split_once(' '));
+    let end = numbers.filter(|(one, other)| one == other).and_then(|(end, _)| end.parse().ok());
+    end.ok_or_else(|| Damage::new("is not a registration"))
+}

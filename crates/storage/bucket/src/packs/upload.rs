@@ -1,0 +1,174 @@
+//! Writes a blob from its source. A blob larger than the largest chunk is cut into chunks, of which only the new ones
+//! are written. Its list of chunks is written last, once the whole has matched its digest.
+
+use std::{convert::identity, io};
+
+use bbb_digest::Digest;
+use bbb_store::{
+    Encoding, Error, Result, Source, SourceContent,
+    checked::{Checked, Hashing, check_size, verify},
+    chunking::{MAX_CHUNK_BYTES, cut},
+    open_as_source, zstd,
+};
+use bytes::{Bytes, BytesMut};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+
+use super::{
+    blobs::{Blobs, Plan},
+    entry::{Entry, Location, Value},
+    item::{Chunks, DecodedBlob, OVERHEAD_BYTES},
+    pack::Addition,
+    uses,
+};
+use crate::{keys::ObjectKind, object::max_encoded_bytes, retry::Failure};
+
+/// How many chunks of one blob are written at once, if memory allows.
+const CONCURRENT_CHUNKS: usize = 64;
+
+type Pieces = BoxStream<'static, Result<Bytes>>;
+
+impl Blobs {
+    /// Stores a blob that is not empty.
+    pub(super) async fn put(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
+        let failed = |failure: Failure| failure.into_error("writing", digest);
+        if let SourceContent::File(file) = &source.content
+            && file.digest() != digest
+        {
+            return Err(Error::Mismatch { expected: digest, found: file.digest().to_string() });
+        }
+        let known = match self.plan_write(digest).await.map_err(failed)? {
+            // If a chunk was found damaged, this upload restores it.
+            Plan::Skip(entry) if self.items.is_whole(entry).await.map_err(failed)? => return Ok(()),
+            Plan::Skip(entry) => Some(entry),
+            Plan::Write(known) => known,
+        };
+        let encoding = source.encoding;
+        let pieces = pieces(digest, source).await?;
+        if digest.size_bytes() > MAX_CHUNK_BYTES as u64 {
+            return self.put_large(digest, decoded(digest, encoding, pieces, hashing), known).await;
+        }
+        let budget = &self.items.context.budget;
+        let memory = budget.writes.take(2 * digest.size_bytes() + OVERHEAD_BYTES).await?;
+        let blob = gather(digest, encoding, pieces, hashing).await?;
+        self.write_small(digest, blob, known, memory).await.map_err(failed)
+    }
+
+    async fn put_large(&self, digest: Digest, pieces: Pieces, known: Option<Entry>) -> Result<()> {
+        let context = &self.items.context;
+        let failed = |failure: Failure| failure.into_error("writing", digest);
+        let _buffer = context.budget.parts.take(2 * MAX_CHUNK_BYTES as u64).await?;
+        let digests: Vec<Digest> = cut(pieces, digest.function())
+            .and_then(|(chunk, bytes)| async move {
+                let memory = context.budget.writes.take(chunk.size_bytes() + OVERHEAD_BYTES).await?;
+                Ok(async move {
+                    // Large blobs are read from packs only, so a loose copy of a chunk does not count.
+                    let known = match self.plan_write(chunk).await.map_err(failed)? {
+                        Plan::Skip(entry) if entry.value != Value::Loose => return Ok(chunk),
+                        Plan::Skip(entry) => Some(entry),
+                        Plan::Write(known) => known,
+                    };
+                    let blob = DecodedBlob { bytes, frames: None };
+                    self.write_small(chunk, blob, known, memory).await.map_err(failed)?;
+                    Ok(chunk)
+                })
+            })
+            .try_buffered(CONCURRENT_CHUNKS)
+            .boxed()
+            .try_collect()
+            .await?;
+        check_size(digest, digests.iter().map(Digest::size_bytes).sum())?;
+        let key = self.space.key(digest);
+        let chunks = Chunks { space: self.space.clone(), digests };
+        let value = Value::Chunked(Location::default());
+        let entry = self.items.new_entry(key, ObjectKind::Blob, known, value, digest.size_bytes());
+        let mut additions = uses::of_blobs(chunks.keys(), entry.used);
+        additions.push(Addition { entry, item: chunks.encode(key, digest.function()).into() });
+        self.items.writer.append(additions).await.map_err(failed)
+    }
+}
+
+/// The bytes of a source. Fails if there are more than an encoding of the blob can have.
+async fn pieces(digest: Digest, source: Source) -> Result<Pieces> {
+    let limit_bytes = match source.encoding {
+        Encoding::Identity => digest.size_bytes(),
+        Encoding::Zstd => 2 * max_encoded_bytes(digest.size_bytes()),
+    };
+    let mut content = source.content;
+    let input = loop {
+        content = match content {
+            SourceContent::Bytes(bytes) => break stream::iter([Ok(bytes)]).boxed(),
+            SourceContent::Stream(stream) => break stream,
+            SourceContent::File(file) => {
+                let opened = open_as_source(digest, file.path().to_owned()).await;
+                opened.map_err(|error| Error::unavailable(format!("reading {digest}"), error))?.content
+            }
+        };
+    };
+    let mut read_bytes = 0;
+    let pieces = input.map(move |piece| {
+        let piece = piece.map_err(|source| Error::Interrupted { digest, source })?;
+        read_bytes += piece.len() as u64;
+        match source.encoding {
+            _ if read_bytes <= limit_bytes => Ok(piece),
+            Encoding::Identity => {
+                let found = format!("more than {limit_bytes} bytes");
+                Err(Error::Mismatch { expected: digest, found })
+            }
+            Encoding::Zstd => {
+                let what = "the compressed data is much longer than the blob".to_owned();
+                Err(Error::Unreadable { digest, what })
+            }
+        }
+    });
+    Ok(pieces.boxed())
+}
+
+/// Decodes a blob. The stream fails before its last piece if the digest differs, unless the caller checks that.
+fn decoded(digest: Digest, encoding: Encoding, pieces: Pieces, hashing: Hashing) -> Pieces {
+    match (encoding, hashing) {
+        (Encoding::Identity, Hashing::Skipped) => pieces,
+        (Encoding::Identity, Hashing::Needed) => verify(digest, pieces, identity),
+        (Encoding::Zstd, _) => {
+            // The outer error is the decoder's, which does not know the digest.
+            let plain = zstd::decode(pieces.map_err(Ok).boxed(), Err::<Error, io::Error>);
+            let plain = plain.map_err(move |error| {
+                error.unwrap_or_else(|error| Error::Unreadable { digest, what: error.to_string() })
+            });
+            verify(digest, plain.boxed(), identity)
+        }
+    }
+}
+
+/// Collects and verifies a small blob. Keeps the frames in which it arrived.
+async fn gather(
+    digest: Digest,
+    encoding: Encoding,
+    pieces: Pieces,
+    hashing: Hashing,
+) -> Result<DecodedBlob> {
+    let received = collect(pieces).await?;
+    if encoding == Encoding::Identity {
+        match hashing {
+            Hashing::Skipped => check_size(digest, received.len() as u64)?,
+            Hashing::Needed => drop(Checked::new(digest, received.clone()).await?),
+        }
+        return Ok(DecodedBlob { bytes: received, frames: None });
+    }
+    let frames = stream::iter([Ok(received.clone())]).boxed();
+    let bytes = collect(decoded(digest, encoding, frames, hashing)).await?;
+    Ok(DecodedBlob { bytes, frames: Some(received) })
+}
+
+async fn collect(mut pieces: Pieces) -> Result<Bytes> {
+    let Some(first) = pieces.try_next().await? else { return Ok(Bytes::new()) };
+    let Some(second) = pieces.try_next().await? else { return Ok(first) };
+    let mut all = BytesMut::from(&first[..]);
+    all.extend_from_slice(&second);
+    while let Some(piece) = pieces.try_next().await? {
+        all.extend_from_slice(&piece);
+    }
+    Ok(all.freeze())
+}

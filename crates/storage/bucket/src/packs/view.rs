@@ -1,0 +1,255 @@
+//! What a node knows of the index: a manifest, and the *tail*, which is the packs that the manifest does not cover. Does
+//! no I/O; `index.rs` keeps it up to date.
+//!
+//! A *round* is one pass of catching up with the bucket. Rounds are numbered, so that a caller can tell whether one
+//! began after its call did.
+
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque},
+    sync::Arc,
+};
+
+use tokio::time::Instant;
+
+use super::{
+    entry::{Entry, Key, PackId, SeriesId},
+    manifest::{Covered, Manifest},
+    names::{Ballot, Listing, Standing},
+};
+
+/// How long a closed series stays in the manifest, in seconds. A late write of its registration cannot reopen it.
+const CLOSED_KEPT_S: u32 = 24 * 3600;
+
+/// A node's copy of the index, without the pages of its runs.
+#[derive(Debug, Default)]
+pub(super) struct View {
+    pub(super) manifest: Arc<Manifest>,
+    /// The manifest's name. `None` before the first is read.
+    pub(super) ballot: Option<Ballot>,
+    /// The number of the last round that has begun.
+    pub(super) round: u64,
+    /// The series that this node writes.
+    pub(super) own: Option<SeriesId>,
+    series: BTreeMap<SeriesId, Series>,
+    /// The merged entries of all tables in `series`.
+    tail: HashMap<Key, Entry>,
+    /// The number of entries in those tables.
+    tail_len: usize,
+    /// How many tables were ever added.
+    added: u64,
+}
+
+/// A series that is not closed.
+#[derive(Debug)]
+struct Series {
+    /// The number of the first pack in `tables`.
+    first: u32,
+    tables: VecDeque<Box<[Entry]>>,
+    /// All packs below this number are known to have been written.
+    known_end: u32,
+    standing: Standing,
+    /// The round that was the last when the series became known.
+    noticed_in: u64,
+    /// The last round that read it to its end, if any has since its standing changed.
+    polled_in: Option<u64>,
+    /// Until then, its writer announces each pack to this node.
+    announced_until: Option<Instant>,
+}
+
+impl Series {
+    fn end(&self) -> u32 {
+        self.first + self.tables.len() as u32
+    }
+
+    fn is_announced(&self) -> bool {
+        self.announced_until.is_some_and(|until| Instant::now() < until)
+    }
+}
+
+/// Which open series have to be read from the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Poll {
+    None,
+    /// Those whose writers do not announce their packs to this node.
+    Unannounced,
+    All,
+}
+
+/// The tail at one moment, to be turned into a run.
+#[derive(Debug)]
+pub(super) struct Checkpoint {
+    pub(super) base: Arc<Manifest>,
+    pub(super) entries: Vec<Entry>,
+    /// What a manifest covers that has `entries` besides the runs of `base`.
+    pub(super) series: BTreeMap<SeriesId, Covered>,
+}
+
+impl View {
+    pub(super) fn get(&self, key: Key) -> Option<Entry> {
+        self.tail.get(&key).copied()
+    }
+
+    /// Changes whenever a lookup could have another answer.
+    pub(super) const fn generation(&self) -> (Option<Ballot>, u64) {
+        (self.ballot, self.added)
+    }
+
+    pub(super) const fn tail_len(&self) -> usize {
+        self.tail_len
+    }
+
+    pub(super) fn tail_packs(&self) -> usize {
+        self.series.values().map(|series| series.tables.len()).sum()
+    }
+
+    /// Adds the table of a pack. If earlier packs of its series are missing, only notes that it exists.
+    pub(super) fn add(&mut self, id: PackId, entries: Vec<Entry>) {
+        let Some(series) = self.notice(id.series) else { return };
+        series.known_end = series.known_end.max(id.number.saturating_add(1));
+        if id.number == series.end() {
+            series.tables.push_back(entries.as_slice().into());
+            self.added += 1;
+            self.tail_len += entries.len();
+            merge_into(&mut self.tail, &entries);
+        }
+    }
+
+    /// Notes that the packs before `next` exist, and for how long further ones will be announced.
+    pub(super) fn note_position(&mut self, next: PackId, announced_until: Option<Instant>) {
+        if let Some(series) = self.notice(next.series) {
+            series.known_end = series.known_end.max(next.number);
+            series.announced_until = series.announced_until.max(announced_until);
+        }
+    }
+
+    fn notice(&mut self, id: SeriesId) -> Option<&mut Series> {
+        if self.manifest.is_closed(id) {
+            return None;
+        }
+        Some(self.series.entry(id).or_insert_with(|| Series {
+            first: self.manifest.end(id),
+            tables: VecDeque::new(),
+            known_end: 0,
+            standing: Standing::Open,
+            noticed_in: self.round,
+            polled_in: None,
+            announced_until: None,
+        }))
+    }
+
+    /// Takes over a listing from the current round, and the newest manifest in it.
+    pub(super) fn adopt(&mut self, listing: &Listing, ballot: Ballot, manifest: &Arc<Manifest>) {
+        let is_new = self.ballot.replace(ballot) != Some(ballot);
+        self.manifest = Arc::clone(manifest);
+        let count = self.series.len();
+        // A series that became known during this round may be newer than the listing.
+        self.series.retain(|id, series| {
+            let is_listed = listing.series.contains_key(id) || series.noticed_in == self.round;
+            is_listed && !manifest.is_closed(*id)
+        });
+        let has_shrunk = self.series.len() < count;
+        for (id, standing) in &listing.series {
+            if let Some(series) = self.notice(*id).filter(|series| series.standing < *standing) {
+                series.standing = *standing;
+                series.polled_in = None;
+            }
+        }
+        if is_new || has_shrunk {
+            self.trim();
+        }
+    }
+
+    /// Drops the tables that the manifest covers.
+    fn trim(&mut self) {
+        for (id, series) in &mut self.series {
+            let first = self.manifest.end(*id);
+            series.known_end = series.known_end.max(series.end());
+            // A manifest may cover less than the one before it. The packs between are then read again.
+            let covered = first.checked_sub(series.first).map_or(usize::MAX, |it| it as usize);
+            series.tables.drain(..covered.min(series.tables.len()));
+            series.first = first;
+        }
+        self.tail = HashMap::new();
+        self.tail_len = 0;
+        for table in self.series.values().flat_map(|series| &series.tables) {
+            self.tail_len += table.len();
+            merge_into(&mut self.tail, table);
+        }
+    }
+
+    /// The series that may have acknowledged packs which this view lacks, given that `poll` must have been done after
+    /// the round `after`.
+    pub(super) fn behind(&self, poll: Poll, after: u64) -> impl Iterator<Item = SeriesId> {
+        let is_behind = move |id: SeriesId, series: &Series| match series.standing {
+            _ if series.end() < series.known_end => true,
+            _ if Some(id) == self.own => false,
+            Standing::Ended | Standing::Lapsed => series.polled_in.is_none(),
+            Standing::Open if series.polled_in > Some(after) => false,
+            Standing::Open if series.is_announced() => poll == Poll::All,
+            Standing::Open => poll != Poll::None || series.polled_in.is_none(),
+        };
+        self.series.iter().filter(move |(id, series)| is_behind(**id, series)).map(|(id, _)| *id)
+    }
+
+    /// The first pack of a series that this view lacks, and how many from it on are known to exist.
+    pub(super) fn next_pack(&self, id: SeriesId) -> Option<(PackId, u32)> {
+        let series = self.series.get(&id)?;
+        let next = PackId { series: id, number: series.end() };
+        Some((next, series.known_end.saturating_sub(next.number)))
+    }
+
+    /// Notes that the current round has read a series to its end.
+    pub(super) fn note_polled(&mut self, id: SeriesId) {
+        if let Some(series) = self.series.get_mut(&id) {
+            series.polled_in = Some(self.round);
+        }
+    }
+
+    pub(super) fn is_open(&self, id: SeriesId) -> bool {
+        self.series.get(&id).is_some_and(|series| series.standing == Standing::Open)
+    }
+
+    /// Whether a node may be running that this node exchanges no announcements with.
+    pub(super) fn has_unannounced(&self) -> bool {
+        self.open_others().any(|(_, series)| !series.is_announced())
+    }
+
+    /// This node's position among those that run. Work for one node is done by the first that is able to.
+    pub(super) fn rank(&self) -> u32 {
+        self.open_others().filter(|(id, _)| self.own.is_none_or(|own| **id < own)).count() as u32
+    }
+
+    pub(super) fn lapsed(&self) -> usize {
+        self.series.values().filter(|series| series.standing == Standing::Lapsed).count()
+    }
+
+    fn open_others(&self) -> impl Iterator<Item = (&SeriesId, &Series)> {
+        let series = self.series.iter();
+        series.filter(|(id, series)| series.standing == Standing::Open && Some(**id) != self.own)
+    }
+
+    /// The tail as it is at the time `now`.
+    pub(super) fn checkpoint(&self, now: u32) -> Checkpoint {
+        let mut covered = self.manifest.series.clone();
+        // A series that is open in the manifest and unknown here has lost its registration.
+        for old in covered.values_mut().filter(|old| old.closed_at == 0) {
+            old.closed_at = now;
+        }
+        covered.retain(|_, old| now.saturating_sub(old.closed_at) < CLOSED_KEPT_S);
+        for (id, series) in &self.series {
+            let is_complete = series.standing == Standing::Lapsed
+                && series.polled_in.is_some()
+                && series.end() >= series.known_end;
+            let closed_at = if is_complete { now } else { 0 };
+            covered.insert(*id, Covered { end: series.end(), closed_at });
+        }
+        let entries = self.tail.values().copied().collect();
+        Checkpoint { base: Arc::clone(&self.manifest), entries, series: covered }
+    }
+}
+
+fn merge_into(tail: &mut HashMap<Key, Entry>, entries: &[Entry]) {
+    for entry in entries {
+        tail.entry(entry.key).and_modify(|known| *known = known.merge(*entry)).or_insert(*entry);
+    }
+}
