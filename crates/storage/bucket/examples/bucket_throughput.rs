@@ -101,6 +101,9 @@ fn bare(settings: &BucketSettings) -> anyhow::Result<Arc<dyn ObjectStore>> {
             fs::create_dir_all(folder)?;
             Arc::new(LocalFileSystem::new_with_prefix(folder)?.with_fsync(true))
         }
+        BucketLocation::Cloud { cloud, .. } => {
+            anyhow::bail!("this compares S3 and folders, not {cloud}")
+        }
         BucketLocation::S3 { bucket, .. } => {
             let mut builder = AmazonS3Builder::from_env()
                 .with_bucket_name(bucket)

@@ -11,8 +11,8 @@ use object_store::{
 };
 
 use super::{
-    BucketError, BucketLocation, BucketSettings, Objects, aws::AwsEnvironment, folder::Folder,
-    settings_client::SettingsClient,
+    BucketError, BucketLocation, BucketSettings, Objects, aws::AwsEnvironment,
+    cloud::CloudEnvironment, folder::Folder, settings_client::SettingsClient,
 };
 
 /// The HTTP client options that this module or the environment may have set.
@@ -31,10 +31,23 @@ const CLIENT_KEYS: [ClientConfigKey; 12] = [
     ClientConfigKey::UserAgent,
 ];
 
-/// Builds the clients for an S3 bucket or a folder.
+/// The HTTP client options for all servers.
+const BASE_OPTIONS: [(ClientConfigKey, &str); 5] = [
+    (ClientConfigKey::ConnectTimeout, "5 seconds"),
+    // Long enough that the per-attempt timeout of `retry.rs` always fires first.
+    (ClientConfigKey::Timeout, "10 minutes"),
+    (ClientConfigKey::PoolIdleTimeout, "60 seconds"),
+    (ClientConfigKey::PoolMaxIdlePerHost, "256"),
+    (ClientConfigKey::UserAgent, concat!("buildbuildbuild/", env!("CARGO_PKG_VERSION"))),
+];
+
+/// Builds the clients for a bucket or a folder.
 pub(super) fn connect(settings: &BucketSettings) -> Result<Objects, BucketError> {
     match &settings.location {
         BucketLocation::S3 { bucket, .. } => s3(&AwsEnvironment::of_process(), bucket, settings),
+        BucketLocation::Cloud { cloud, bucket, .. } => {
+            cloud.connect(&CloudEnvironment::of_process(), bucket, settings)
+        }
         BucketLocation::Folder(folder) => Folder::open(folder)
             .map(Objects::folder)
             .map_err(|source| BucketError::Folder { folder: folder.clone(), source }),
@@ -55,17 +68,9 @@ pub(super) fn s3(
         .with_bucket_name(bucket)
         .with_region(&settings.region)
         .with_virtual_hosted_style_request(settings.virtual_hosted_style)
-        // `retry.rs` does the retries, under one overall deadline.
-        .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+        .with_retry(no_retries())
         .with_http_connector(wire.clone());
-    for (key, value) in [
-        (ClientConfigKey::ConnectTimeout, "5 seconds"),
-        // Long enough that the per-attempt timeout of `retry.rs` always fires first.
-        (ClientConfigKey::Timeout, "10 minutes"),
-        (ClientConfigKey::PoolIdleTimeout, "60 seconds"),
-        (ClientConfigKey::PoolMaxIdlePerHost, "256"),
-        (ClientConfigKey::UserAgent, concat!("buildbuildbuild/", env!("CARGO_PKG_VERSION"))),
-    ] {
+    for (key, value) in BASE_OPTIONS {
         builder = builder.with_config(AmazonS3ConfigKey::Client(key), value);
     }
     if settings.endpoint.is_some() || environment.endpoint().is_some() {
@@ -90,6 +95,18 @@ pub(super) fn s3(
         .with_copier(Arc::new(copier))
         .with_bulk_delete(Arc::new(bulk))
         .with_settings_client(SettingsClient { http, credentials, region, bucket_url }))
+}
+
+/// [`BASE_OPTIONS`] and the library's defaults.
+pub(super) fn base_options() -> ClientOptions {
+    BASE_OPTIONS
+        .into_iter()
+        .fold(ClientOptions::new(), |options, (key, value)| options.with_config(key, value))
+}
+
+/// `retry.rs` does the retries, under one overall deadline.
+pub(super) fn no_retries() -> RetryConfig {
+    RetryConfig { max_retries: 0, ..RetryConfig::default() }
 }
 
 /// Configures a client whose copies replace the metadata. S3 copies an object onto itself only in

@@ -2,6 +2,8 @@
 
 use std::{io, path::PathBuf};
 
+use crate::Cloud;
+
 /// Why a bucket cannot be used. Each message is one line and says what to check.
 #[derive(Debug, thiserror::Error)]
 pub enum BucketError {
@@ -43,6 +45,24 @@ pub enum BucketError {
         /// The configured path.
         bundle: String,
         /// What is wrong.
+        what: String,
+    },
+    /// The environment variables for Google or Azure are wrong.
+    #[error("cannot set up {cloud}: {what}")]
+    CloudSettings {
+        /// Which of the two.
+        cloud: Cloud,
+        /// Which variable is wrong, and how.
+        what: String,
+    },
+    /// A request to Google or Azure failed: [`Self::NoBucket`], [`Self::Refused`] or [`Self::Unreachable`] in their terms.
+    #[error("--bucket={location}: {problem}: {what}")]
+    CloudRequest {
+        /// Which bucket.
+        location: String,
+        /// What failed, and what to check.
+        problem: String,
+        /// The server's error.
         what: String,
     },
     /// The folder of a `file://` bucket cannot be used.

@@ -31,6 +31,7 @@ mod aws;
 mod budget;
 mod cas;
 mod clock_jump;
+mod cloud;
 mod compress;
 mod connect;
 mod decompress;
@@ -73,6 +74,7 @@ mod write;
 
 pub use attempts::RecentAttempts;
 pub use aws::{aws_endpoint, aws_region};
+pub use cloud::{Cloud, CloudVariable};
 pub use error::BucketError;
 pub use lifetime::MIN_EXPIRE_AFTER;
 pub use location::{BucketLocation, LocationError};
@@ -333,7 +335,7 @@ impl SharedStore for Bucket {
 /// The prefix of all keys.
 fn prefix(location: &BucketLocation) -> Path {
     match location {
-        BucketLocation::S3 { prefix, .. } => prefix.clone(),
+        BucketLocation::S3 { prefix, .. } | BucketLocation::Cloud { prefix, .. } => prefix.clone(),
         BucketLocation::Folder(_) => Path::default(),
     }
 }

@@ -9,6 +9,7 @@ use tokio::time::{self, Instant};
 use super::{
     BucketError, BucketLocation, BucketSettings, Objects,
     aws::AwsEnvironment,
+    cloud::CloudEnvironment,
     keys::Keys,
     prefix,
     retry::Failure,
@@ -39,8 +40,12 @@ impl BucketError {
         }
     }
 
-    /// Attributes a refusal or timeout to missing credentials, if an S3 bucket has none configured.
+    /// Attributes a refusal or timeout to missing credentials, if an S3 bucket has none configured. Gives the errors of
+    /// other clouds their own advice.
     pub(super) fn explained_by(self, settings: &BucketSettings) -> Self {
+        if let Some(cloud) = settings.location.cloud() {
+            return cloud.explain(&CloudEnvironment::of_process(), self);
+        }
         let lacks_keys = matches!(settings.location, BucketLocation::S3 { .. })
             && !AwsEnvironment::of_process().names_keys();
         match self {

@@ -12,7 +12,7 @@ use bbb_lifecycle::Stop;
 use bbb_sync::lock;
 use tokio::time::sleep;
 
-use crate::{Bucket, BucketSettings, Objects, keys::Keys, prefix, settings_client::Unread};
+use crate::{Bucket, BucketSettings, Cloud, Objects, keys::Keys, prefix, settings_client::Unread};
 
 /// How often a node checks. Servers apply lifecycle rules about once a day.
 const CHECK_EVERY: Duration = Duration::from_secs(3600);
@@ -60,6 +60,9 @@ pub(crate) struct Checked {
 
 /// Reads and judges the settings, with two requests. Returns `None` for a folder, which has no such settings.
 pub(crate) async fn check(objects: &Objects, settings: &BucketSettings) -> Option<Checked> {
+    if let Some(cloud) = settings.location.cloud() {
+        return Some(Checked { findings: vec![unchecked(cloud)], is_answered: true });
+    }
     let client = objects.settings_client.as_ref()?;
     let (lifecycle, versioning) = tokio::join!(client.get("lifecycle"), client.get("versioning"));
     let is_answered =
@@ -69,6 +72,16 @@ pub(crate) async fn check(objects: &Objects, settings: &BucketSettings) -> Optio
         [lifecycle, versioning].map(|read| read.map_err(|unread| unread.to_string()));
     let findings = rules::judge(lifecycle, versioning, &keys, settings.expire_after);
     Some(Checked { findings, is_answered })
+}
+
+/// The finding for a cloud whose settings a node does not read.
+fn unchecked(cloud: Cloud) -> RetentionFinding {
+    RetentionFinding {
+        kind: RetentionKind::Unknown,
+        what: format!("lifecycle rules, versioning and soft delete are not checked in {cloud}"),
+        consequence: "A rule may delete objects that are in use, and deleted objects may keep their cost.",
+        remedy: "Check yourself that no rule deletes or archives objects, and that versioning and soft delete are off.",
+    }
 }
 
 impl Bucket {

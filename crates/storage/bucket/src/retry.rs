@@ -50,7 +50,7 @@ pub(super) enum Failure {
     Gone(String),
     /// The server rejects the request permanently.
     #[error(
-        "the bucket refuses the request; check permissions, size limits, --bucket and --region: {0}"
+        "the bucket refuses the request; check credentials, permissions, size limits, --bucket and, for S3, --region: {0}"
     )]
     Refused(String),
     /// The outcome is unknown, usually because retries reached the deadline.
@@ -162,7 +162,7 @@ impl Verdict {
         }
     }
 
-    /// Classifies an S3 error response.
+    /// Classifies an error response of S3, Google or Azure.
     fn of_response(fault: &ServerFault) -> Self {
         match (fault.status, fault.code.as_str()) {
             // The codes of MinIO, Ceph, Garage and others.
@@ -176,12 +176,28 @@ impl Verdict {
                 | "StorageFull"
                 | "ServiceQuotaExceeded",
             ) => Self::Full,
-            (_, "SlowDown" | "Throttling" | "ThrottlingException" | "TooManyRequests")
+            (
+                _,
+                "SlowDown"
+                | "Throttling"
+                | "ThrottlingException"
+                | "TooManyRequests"
+                | "ServerBusy",
+            )
             | (429, _) => Self::Throttled,
             // The answer to a HEAD has no body that could say "SlowDown".
             (503, "") => Self::Throttled,
             (501, _) | (_, "NotImplemented") => Self::Refused,
-            (_, "NoSuchBucket") => Self::NoBucket,
+            (_, "NoSuchBucket" | "ContainerNotFound" | "ContainerBeingDeleted") => Self::NoBucket,
+            // The conflicts of Azure that last.
+            (
+                409,
+                "ContainerDisabled"
+                | "BlobArchived"
+                | "BlobImmutableDueToLegalHold"
+                | "BlobImmutableDueToPolicy"
+                | "InvalidBlobType",
+            ) => Self::Refused,
             (404, "NoSuchUpload") => Self::Missing,
             (_, "RequestTimeout" | "BadDigest" | "IncompleteBody") => Self::Fault,
             // Request Timeout, Conflict and Too Early.

@@ -14,6 +14,7 @@ use super::*;
 
 mod aws;
 mod big;
+pub(crate) mod clouds;
 mod damage;
 mod dialects;
 mod faults;

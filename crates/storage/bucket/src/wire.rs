@@ -1,4 +1,4 @@
-//! An HTTP layer below `object_store` that parses S3 error codes. `connect.rs` installs it.
+//! An HTTP layer below `object_store` that parses error codes. `connect.rs` installs it.
 //!
 //! `object_store` classifies errors by HTTP status alone and does not always expose even that. But
 //! a missing bucket must not look like a missing object, nor a full bucket like a server fault.
@@ -15,25 +15,43 @@ use object_store::{
     },
 };
 
+use crate::Cloud;
+
 /// How much of an error's body is parsed.
 const MAX_ERROR_BYTES: usize = 16 << 10;
 
 /// The start of an error in an XML body.
 const ERROR_TAG: &[u8] = b"<Error";
 
-/// An S3 error response.
+/// The header with Azure's error code. The answer to a HEAD has it too.
+const AZURE_CODE: &str = "x-ms-error-code";
+
+/// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the server answers {status} {code} {message}")]
 pub(crate) struct ServerFault {
     /// The HTTP status.
     pub(crate) status: u16,
-    /// The S3 error code; empty if there is none.
+    /// The error code; empty if there is none.
     pub(crate) code: String,
     /// The human-readable message.
     pub(crate) message: String,
 }
 
 impl ServerFault {
+    /// Parses the XML of a storage server, or the JSON of a token service (RFC 6749, section 5.2).
+    fn parse(status: u16, body: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(body);
+        let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        // Only a description marks the error of a token service. A proxy's JSON has no code to classify by.
+        let description = json["error_description"].as_str();
+        let code = element(&text, "Code").or(description.and(json["error"].as_str()));
+        // Azure's further lines are IDs and times. Google names the missing permission in `Details`.
+        let parts = [element(&text, "Message").or(description), element(&text, "Details")];
+        let lines: Vec<_> = parts.into_iter().filter_map(|part| part?.lines().next()).collect();
+        Self { status, code: code.unwrap_or_default().to_owned(), message: lines.join(" ") }
+    }
+
     /// Whether a proxy may have given up on the request while the server still works on it.
     pub(super) fn is_from_gateway(&self) -> bool {
         matches!(self.status, 502 | 504) || self.code.is_empty()
@@ -49,16 +67,50 @@ pub(super) struct Wire {
 
 impl HttpConnector for Wire {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        // Fails harmlessly if a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let authorities = self.authorities.iter().cloned();
         let options = authorities.fold(options.clone(), ClientOptions::with_root_certificate);
-        Ok(HttpClient::new(Service(ReqwestConnector::default().connect(&options)?)))
+        Service::client(&options, None)
+    }
+}
+
+/// Like [`Wire`], for Google or Azure and their token services.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CloudWire(pub(super) Cloud);
+
+impl HttpConnector for CloudWire {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        Service::client(options, Some(self.0))
     }
 }
 
 #[derive(Debug)]
-struct Service(HttpClient);
+struct Service {
+    http: HttpClient,
+    /// `None` for S3.
+    cloud: Option<Cloud>,
+}
+
+impl Service {
+    fn client(options: &ClientOptions, cloud: Option<Cloud>) -> object_store::Result<HttpClient> {
+        // Fails harmlessly if a provider is already installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        Ok(HttpClient::new(Self { http: ReqwestConnector::default().connect(options)?, cloud }))
+    }
+
+    /// Whether the library's reading of the status is right: 404 as a missing object, 409 and 412 as a failed condition.
+    fn is_left_to_library(&self, fault: &ServerFault) -> bool {
+        let code = fault.code.as_str();
+        match (fault.status, self.cloud) {
+            (404, _) => matches!(code, "" | "NoSuchKey" | "NoSuchVersion" | "BlobNotFound"),
+            // `OperationAborted` is a conflict to retry.
+            (409, None) => code != "OperationAborted",
+            (409, Some(Cloud::Azure)) => code == "BlobAlreadyExists",
+            // Azure also answers 412 if another program has a lease on the blob.
+            (412, _) => !code.starts_with("Lease"),
+            _ => false,
+        }
+    }
+}
 
 #[async_trait]
 impl HttpService for Service {
@@ -70,15 +122,13 @@ impl HttpService for Service {
         {
             request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(0));
         }
-        let is_head = request.method().as_str() == "HEAD";
         // Copies, bulk deletes and completions of multipart uploads can report errors under status 200.
         let may_fail_late = request.method().as_str() == "POST"
             || request.headers().contains_key("x-amz-copy-source");
-        let response = self.0.execute(request).await?;
+        let response = self.http.execute(request).await?;
         let status = response.status().as_u16();
         let is_success = status < 300;
-        // The library interprets these answers correctly.
-        if is_success && !may_fail_late || matches!(status, 304 | 412) || status == 404 && is_head {
+        if is_success && !may_fail_late || status == 304 {
             return Ok(response);
         }
         let (parts, body) = response.into_parts();
@@ -90,16 +140,13 @@ impl HttpService for Service {
             return Ok(HttpResponse::from_parts(parts, Vec::from(body).into()));
         }
         let error = &body[start.unwrap_or(0)..];
-        let text = String::from_utf8_lossy(&error[..error.len().min(MAX_ERROR_BYTES)]);
-        let code = element(&text, "Code").unwrap_or_default().to_owned();
-        let is_missing_object =
-            status == 404 && matches!(code.as_str(), "" | "NoSuchKey" | "NoSuchVersion");
-        // The library turns these into `NotFound` and `AlreadyExists`. `OperationAborted` is a conflict to retry.
-        if is_missing_object || status == 409 && code != "OperationAborted" {
+        let mut fault = ServerFault::parse(status, &error[..error.len().min(MAX_ERROR_BYTES)]);
+        if let Some(code) = parts.headers.get(AZURE_CODE).and_then(|code| code.to_str().ok()) {
+            code.clone_into(&mut fault.code);
+        }
+        if self.is_left_to_library(&fault) {
             return Ok(HttpResponse::from_parts(parts, Vec::from(body).into()));
         }
-        let message = element(&text, "Message").unwrap_or_default().to_owned();
-        let fault = ServerFault { status, code, message };
         Err(HttpError::new(HttpErrorKind::Unknown, fault))
     }
 }

@@ -1,6 +1,8 @@
-//! Tests against third-party S3 servers: Garage, which ignores conditional writes, and MinIO and moto,
-//! which honour them. They are ignored by default; `scripts/test servers moto` installs the servers and
+//! Tests against third-party S3 servers: Garage, which ignores conditional writes, and MinIO, SeaweedFS and moto,
+//! which honour them. They are ignored by default; `scripts/test servers emulators moto` installs the servers and
 //! runs them.
+
+mod emulators;
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -74,6 +76,10 @@ fn garage() -> Server {
 
 fn minio() -> Server {
     start("minio", "us-east-1", /* honours_conditions */ true)
+}
+
+fn seaweedfs() -> Server {
+    start("seaweedfs", "us-east-1", /* honours_conditions */ true)
 }
 
 fn moto() -> Server {
@@ -164,6 +170,12 @@ async fn minio_serves_the_tier() {
 }
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS: run by `scripts/test emulators`"]
+async fn seaweedfs_serves_the_tier() {
+    serves(seaweedfs()).await;
+}
+
+#[tokio::test]
 #[ignore = "needs moto: run by `scripts/test moto`"]
 async fn moto_serves_the_tier() {
     serves(moto()).await;
@@ -237,6 +249,12 @@ async fn minio_renews() {
 }
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS: run by `scripts/test emulators`"]
+async fn seaweedfs_renews() {
+    renews(seaweedfs()).await;
+}
+
+#[tokio::test]
 #[ignore = "needs moto: run by `scripts/test moto`"]
 async fn moto_renews() {
     renews(moto()).await;
@@ -279,6 +297,12 @@ async fn garage_refuses_what_is_wrong() {
 #[ignore = "needs MinIO: run by `scripts/test servers`"]
 async fn minio_refuses_what_is_wrong() {
     refuses(minio(), /* checks_keys */ true).await;
+}
+
+#[tokio::test]
+#[ignore = "needs SeaweedFS: run by `scripts/test emulators`"]
+async fn seaweedfs_refuses_what_is_wrong() {
+    refuses(seaweedfs(), /* checks_keys */ true).await;
 }
 
 #[tokio::test]
@@ -349,6 +373,12 @@ async fn nothing_is_lost_between_us_and_garage() {
 #[ignore = "needs MinIO: run by `scripts/test servers`"]
 async fn nothing_is_lost_between_us_and_minio() {
     survives_the_wire(minio()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs SeaweedFS: run by `scripts/test emulators`"]
+async fn nothing_is_lost_between_us_and_seaweedfs() {
+    survives_the_wire(seaweedfs()).await;
 }
 
 #[tokio::test]
