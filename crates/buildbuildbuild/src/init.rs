@@ -150,9 +150,10 @@ fn variables(
     for (name, value) in &inherited.variables {
         text += &assignment(name, value)?;
     }
-    if inherited.lacks_keys {
-        text += "\n# The bucket's credentials, unless the machine has a role:\n#AWS_ACCESS_KEY_ID=\n#AWS_SECRET_ACCESS_KEY=\n";
+    if !inherited.missing_keys.is_empty() {
+        text += "\n# The bucket's credentials, unless the machine has a role:\n";
     }
+    text.extend(inherited.missing_keys.iter().map(|name| format!("#{name}=\n")));
     Ok(text)
 }
 

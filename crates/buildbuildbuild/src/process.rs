@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bbb_bucket::CloudVariable;
 use bbb_lifecycle::TaskGroup;
 use bbb_sync::spawn_blocking;
 use rustix::time::{ClockId, clock_gettime};
@@ -23,7 +24,11 @@ pub fn conceal_secrets(flags: &Flags) {
             |setting: &&RawSetting| matches!(&setting.origin, Origin::Variable(it) if it == name);
         // A variable that a flag overrides is not among the given values.
         let is_header = name.to_ascii_uppercase().contains("HEADER");
-        secrets.iter().any(sets) || is_header || bbb_platform::redacted(name, value) != value
+        let is_cloud_key = CloudVariable::named(name).is_some_and(|(_, kind)| kind.is_secret());
+        secrets.iter().any(sets)
+            || is_header
+            || is_cloud_key
+            || bbb_platform::redacted(name, value) != value
     };
     if let Err(error) = bbb_sandbox::conceal_secrets(is_secret_variable, &values) {
         tracing::warn!(%error, "Failed to remove secrets from the process list; other processes may read those in flags and variables");

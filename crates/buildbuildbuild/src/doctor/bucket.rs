@@ -19,18 +19,31 @@ const MAX_CLOCK_OFFSET_S: f64 = 30.0;
 
 pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) {
     let mut check = findings.of("bucket");
+    let cloud = flags.location.cloud();
     let found = match inspect(&flags.settings()).await {
         Ok(found) => found,
         Err(error) => {
-            let fix = "Correct what is named; docs/reference/bucket.md has settings for each kind of server.";
+            let fix = match cloud {
+                Some(_) => {
+                    "Correct what is named; docs/reference/google-and-azure.md lists the variables."
+                }
+                None => {
+                    "Correct what is named; docs/reference/bucket.md has settings for each kind of server."
+                }
+            };
             return check.error(with_causes(&error), "The node does not start.", fix);
         }
     };
-    for (permission, answer) in &found.refusals {
+    let fix = match cloud {
+        Some(cloud) => format!("Check the credentials, and grant the role '{}'.", cloud.role()),
+        None => "Check the credentials and --region, and grant this permission.".to_owned(),
+    };
+    for &(permission, ref answer) in &found.refusals {
+        let permission = cloud.map_or(permission, |cloud| cloud.permission(permission));
         check.error(
             format!("{} denies {permission}: {answer}", flags.location),
             "The node does not start, or fails to store or to expire blobs.",
-            "Check the credentials and --region, and grant this permission.",
+            &fix,
         );
     }
     if found.refusals.is_empty() {

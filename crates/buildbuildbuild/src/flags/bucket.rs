@@ -15,11 +15,11 @@ use super::{
 /// `--bucket` and related flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketFlags {
-    /// An S3 bucket with its prefix, or a folder.
+    /// A bucket with its prefix, or a folder.
     pub location: BucketLocation,
     /// The region of an S3 bucket.
     pub region: String,
-    /// The URL of an S3 server other than Amazon's.
+    /// The URL of an S3 server other than Amazon's, or of an emulator of Google or Azure.
     pub endpoint: Option<String>,
     /// Whether the bucket is part of the endpoint's host name.
     pub virtual_hosted_style: bool,
@@ -75,9 +75,18 @@ pub(super) fn resolve(flags: &Flags, machine: &Machine) -> Result<Option<BucketF
         return refuse_without_bucket(flags).map(|()| None);
     };
     let location = bucket.parse::<BucketLocation>();
+    let location = location.map_err(|error| Refusal::value("bucket", bucket, error.to_string()))?;
+    let for_s3 = [("region", &flags.region), ("virtual_hosted_style", &flags.virtual_hosted_style)];
+    if let Some(cloud) = location.cloud()
+        && let Some((flag, _)) = for_s3.iter().find(|(_, value)| value.is_some())
+    {
+        return Err(Refusal::Contradiction(format!(
+            "--{flag} is for S3, not for {cloud}: leave it out"
+        )));
+    }
     let region = flags.region.as_deref().or(machine.aws_region.as_deref());
     Ok(Some(BucketFlags {
-        location: location.map_err(|error| Refusal::value("bucket", bucket, error.to_string()))?,
+        location,
         region: region.unwrap_or(DEFAULT_REGION).trim().to_owned(),
         endpoint: flags.endpoint.clone(),
         virtual_hosted_style: parse_boolean(

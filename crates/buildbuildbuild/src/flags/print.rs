@@ -1,6 +1,6 @@
 //! `--print_config`: the settings in the format of `--config`, with their origins and without secrets.
 
-use bbb_bucket::BucketLocation;
+use bbb_bucket::{BucketLocation, CloudVariable};
 use clap::CommandFactory as _;
 
 use super::{Flags, Machine, Settings, format_bytes, format_duration, sources::RawSetting, spec};
@@ -81,6 +81,9 @@ fn in_force(flag: &str, settings: &Settings, machine: &Machine) -> Option<String
 
 /// Of the `AWS_` variables, only those are shown that are known to hold no secret.
 fn is_secret_variable(name: &str) -> bool {
+    if let Some((_, kind)) = CloudVariable::named(name) {
+        return kind.is_secret();
+    }
     let endings = ["_REGION", "_PROFILE", "_FILE", "_BUNDLE", "_ARN", "_DISABLED"];
     name.starts_with("AWS_")
         && !name.contains("ENDPOINT")
@@ -93,6 +96,8 @@ pub(crate) fn without_secret(flag: &str, value: &str) -> String {
         // A pattern to redact may be the secret itself.
         ("secret_key" | "redact", _) => HIDDEN.to_owned(),
         _ if is_secret_variable(flag) => HIDDEN.to_owned(),
+        // The key itself, in the place of its path.
+        ("GOOGLE_APPLICATION_CREDENTIALS", _) if value.contains("private_key") => HIDDEN.to_owned(),
         ("required_header" | "read_only_header" | "otlp_header", Some((name, _))) => {
             format!("{name}={HIDDEN}")
         }

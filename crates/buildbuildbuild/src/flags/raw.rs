@@ -33,6 +33,9 @@ Environment:
                                      Precedence: flag, variable, --config
   AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_PROFILE, AWS_REGION,
   AWS_ENDPOINT_URL                   the bucket, as for the AWS tools
+  GOOGLE_APPLICATION_CREDENTIALS     a gs:// bucket
+  AZURE_STORAGE_ACCOUNT,
+  AZURE_STORAGE_KEY                  an az:// container
   HTTPS_PROXY, HTTP_PROXY, NO_PROXY  proxies for downloads
   XDG_CACHE_HOME, HOME               the default of --cache_dir"
 )]
@@ -83,14 +86,14 @@ pub struct Flags {
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub print_config: Option<String>,
 
-    /// Storage that the cluster shares: NAME, s3://NAME/PREFIX or /FOLDER [default: none, an
-    /// embedded store]
+    /// Storage that the cluster shares: NAME, s3://NAME/PREFIX, gs://NAME/PREFIX,
+    /// az://CONTAINER/PREFIX or /FOLDER [default: none, an embedded store]
     #[arg(long, help_heading = BUCKET)]
     pub bucket: Option<String>,
     /// Region of the bucket, also read from AWS_REGION or the AWS profile [default: us-east-1]
     #[arg(long, help_heading = BUCKET)]
     pub region: Option<String>,
-    /// URL of an S3 server other than Amazon's, also read from AWS_ENDPOINT_URL or the AWS profile [default: none]
+    /// URL of an S3 server other than Amazon's, also read from AWS_ENDPOINT_URL or the AWS profile. With gs:// or az://, of an emulator [default: none]
     #[arg(long, value_name = "URL", help_heading = BUCKET)]
     pub endpoint: Option<String>,
     /// Put the bucket's name in the host name instead of the path [default: false]

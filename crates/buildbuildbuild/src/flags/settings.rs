@@ -453,7 +453,10 @@ const SECRET_SETTINGS: [&str; 6] = [
 
 fn secret_files(flags: &Flags) -> Vec<PathBuf> {
     let settings = flags.sources.flag_values.iter().chain(&flags.sources.for_libraries);
-    let mut secrets = settings.filter(|it| SECRET_SETTINGS.contains(&it.name.as_str()));
+    let is_cloud_key =
+        |name| bbb_bucket::CloudVariable::named(name).is_some_and(|(_, kind)| kind.is_secret());
+    let mut secrets =
+        settings.filter(|it| SECRET_SETTINGS.contains(&it.name.as_str()) || is_cloud_key(&it.name));
     let config = secrets.find_map(|setting| match &setting.origin {
         Origin::File { path, .. } => Some(path),
         _ => None,

@@ -236,6 +236,7 @@ fn is_known_to_libraries(name: &str) -> bool {
 /// Whether `--config` may set a variable.
 pub(crate) fn is_for_libraries(name: &str) -> bool {
     name.starts_with("AWS_")
+        || bbb_bucket::CloudVariable::named(name).is_some()
         || name.starts_with("SSL_CERT_")
         || name.to_ascii_uppercase().ends_with("_PROXY")
         || name == "XDG_CACHE_HOME"

@@ -355,6 +355,8 @@ fn parses_bucket_flags() {
     assert!(!all.compress && all.write_back && all.virtual_hosted_style);
     assert_eq!(all.expire_after, Some(Duration::from_secs(30 * 24 * 3600)));
     assert!(settings(&["--compress=false"]).bucket.is_none());
+    let regional = flags(&["--bucket=gs://builds", "--region=eu"]).unwrap();
+    assert!(matches!(Settings::resolve(&regional, &machine()), Err(Refusal::Contradiction(_))));
 }
 
 const NEW: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";

@@ -1,6 +1,6 @@
-//! The settings that `init` finds in its environment. A service has neither that environment nor the user's AWS profile.
+//! The settings that `init` finds in its environment. A service has neither that environment nor the user's cloud logins.
 
-use bbb_bucket::BucketLocation;
+use bbb_bucket::{BucketLocation, Cloud, CloudVariable};
 
 use super::absolute;
 use crate::flags::{Flags, Machine, RawSetting, Settings};
@@ -15,8 +15,9 @@ const PROFILE_FILES: [&str; 2] = ["AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FIL
 pub(super) struct InheritedVariables {
     /// Names and values.
     pub(super) variables: Vec<(String, String)>,
-    /// Whether the bucket needs credentials that are not among them.
-    pub(super) lacks_keys: bool,
+    /// The variables to fill in, if the bucket needs credentials that are not among them.
+    pub(super) missing_keys: Vec<&'static str>,
+    cloud: Option<Cloud>,
     left_out: Vec<String>,
 }
 
@@ -32,7 +33,8 @@ impl InheritedVariables {
         let has = |name: &str| all.iter().any(|setting| setting.name == name);
         let is_s3 = (settings.bucket.as_ref())
             .is_some_and(|bucket| matches!(bucket.location, BucketLocation::S3 { .. }));
-        let mut this = Self::default();
+        let cloud = settings.bucket.as_ref().and_then(|bucket| bucket.location.cloud());
+        let mut this = Self { cloud, ..Self::default() };
         // The values in force, which may come from the profile. Unlike `--endpoint`, the variable may have a path or the bucket's name.
         for (name, flag, value) in [
             ("AWS_ENDPOINT_URL", &flags.endpoint, &machine.aws_endpoint),
@@ -47,21 +49,37 @@ impl InheritedVariables {
             if name == "XDG_CACHE_HOME" || name.starts_with("AWS_") && (!is_s3 || is_written) {
                 continue;
             }
+            let kind = match CloudVariable::named(name) {
+                Some((other, _)) if Some(other) != cloud => continue,
+                named => named.map(|(_, kind)| kind),
+            };
             let is_of_this_session = TEMPORARY.iter().any(|prefix| name.starts_with(prefix))
                 || KEYS.contains(&&**name) && has("AWS_SESSION_TOKEN")
                 || name.ends_with("_PROFILE") && !PROFILE_FILES.into_iter().any(has)
+                || matches!(kind, Some(CloudVariable::Token | CloudVariable::Session))
                 || value.starts_with("~/");
             if is_of_this_session {
                 this.left_out.push(name.clone());
             } else {
                 let value =
                     if names_a_file(name) { absolute(setting)? } else { value.trim().to_owned() };
+                // The files have a line for each value, and a key in JSON has many.
+                let is_json = name == "GOOGLE_SERVICE_ACCOUNT_KEY";
+                let value = if is_json { value.replace(['\r', '\n'], "") } else { value };
                 this.variables.push((name.clone(), value));
             }
         }
         let sources = [KEYS[0], "AWS_WEB_IDENTITY_TOKEN_FILE", PROFILE_FILES[0]];
-        this.lacks_keys =
-            is_s3 && !this.variables.iter().any(|(name, _)| sources.contains(&&**name));
+        let has_keys = this.variables.iter().any(|(name, _)| match CloudVariable::named(name) {
+            Some((_, kind)) => matches!(kind, CloudVariable::Secret | CloudVariable::File),
+            None => sources.contains(&&**name),
+        });
+        this.missing_keys = match cloud {
+            _ if has_keys => Vec::new(),
+            Some(cloud) => vec![cloud.key_variable()],
+            None if is_s3 => KEYS.to_vec(),
+            None => Vec::new(),
+        };
         Ok(this)
     }
 
@@ -78,9 +96,27 @@ impl InheritedVariables {
                 "the files lack {names}, which would work only for you or for some hours"
             ));
         }
-        if self.lacks_keys {
+        if !self.missing_keys.is_empty() {
+            let login = match self.cloud {
+                Some(Cloud::Google) => "gcloud login",
+                Some(Cloud::Azure) => "Azure CLI login",
+                None => "AWS profile",
+            };
+            notes.push(format!(
+                "the service cannot read your {login}. Unless the machine has a role, put the bucket's keys into the files"
+            ));
+        }
+        let names_account = |(name, _): &(String, String)| {
+            [
+                "AZURE_STORAGE_ACCOUNT",
+                "AZURE_STORAGE_ACCOUNT_NAME",
+                "AZURE_STORAGE_CONNECTION_STRING",
+            ]
+            .contains(&&**name)
+        };
+        if self.cloud == Some(Cloud::Azure) && !self.variables.iter().any(names_account) {
             notes.push(
-                "the service cannot read your AWS profile. Unless the machine has a role, put the bucket's keys into the files"
+                "put AZURE_STORAGE_ACCOUNT into the files, unless --endpoint names the account"
                     .to_owned(),
             );
         }
@@ -90,5 +126,7 @@ impl InheritedVariables {
 
 /// Whether the value of a variable for libraries is the path of a file.
 pub(super) fn names_a_file(name: &str) -> bool {
-    name.ends_with("_FILE") || name == "AWS_CA_BUNDLE"
+    name.ends_with("_FILE")
+        || name == "AWS_CA_BUNDLE"
+        || matches!(CloudVariable::named(name), Some((_, CloudVariable::File)))
 }

@@ -49,7 +49,7 @@ impl SystemdService {
     ) -> Self {
         let bucket = settings.bucket.as_ref().and_then(|bucket| match &bucket.location {
             BucketLocation::Folder(folder) => Some(folder.clone()),
-            BucketLocation::S3 { .. } => None,
+            BucketLocation::S3 { .. } | BucketLocation::Cloud { .. } => None,
         });
         let cache_dir = flags.cache_dir.as_ref().map(|_| settings.cache_dir.clone());
         let of_flags = FILE_FLAGS.iter().filter_map(|flag| flags.sources.find(flag));

@@ -142,6 +142,38 @@ fn the_service_gets_the_settings_with_which_init_ran() {
 }
 
 #[test]
+fn the_service_gets_only_the_lasting_variables_of_its_cloud() {
+    let folder = tempfile::tempdir().unwrap();
+    let variables = [
+        ("AZURE_STORAGE_ACCOUNT", "team"),
+        ("AZURE_STORAGE_KEY", "hunter1"),
+        ("GOOGLE_BEARER_TOKEN", "hunter2"),
+    ];
+    let init = |dir: &str, bucket: &str| {
+        let flags = [format!("--dir={dir}"), format!("--bucket={bucket}")];
+        let line = ["init", &flags[0], &flags[1], "--listen=127.0.0.1"];
+        (
+            run_with(folder.path(), &variables, &line),
+            folder.path().join(dir).join("this-machine.env"),
+        )
+    };
+    let (_, file) = init("azure", "az://builds");
+    let service = service_settings(&file);
+    assert!(service.contains("\nAZURE_STORAGE_ACCOUNT=team\n"), "{service}");
+    assert!(
+        service.contains("\nAZURE_STORAGE_KEY=<hidden>\n") && !service.contains("GOOGLE"),
+        "{service}"
+    );
+    let (steps, file) = init("google", "gs://builds");
+    assert!(steps.contains("the files lack GOOGLE_BEARER_TOKEN"), "{steps}");
+    let text = fs::read_to_string(file).unwrap();
+    assert!(
+        text.contains("\n#GOOGLE_APPLICATION_CREDENTIALS=\n") && !text.contains("hunter"),
+        "{text}"
+    );
+}
+
+#[test]
 fn temporary_credentials_and_foreign_files_are_left_alone() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("photo"), "").unwrap();

@@ -34,9 +34,11 @@ fn refusal(line: &[String], flags: &[&str]) -> String {
 #[tokio::test]
 async fn actions_see_neither_the_bucket_nor_credentials_below_opt() {
     let setup = format!(
-        "mount -t tmpfs none /opt; mkdir -p /opt/home/.aws /opt/tools; cd /opt
+        "mount -t tmpfs none /opt; mkdir -p /opt/home/.aws /opt/home/.azure /opt/home/.config/gcloud /opt/tools; cd /opt
          echo tool >tools/cc; echo {KEY} >key; echo loglevel=info >tools/settings
          for f in home/.aws/credentials home/.netrc token profile-token; do echo '# secret' >$f; done
+         for f in home/.azure/tokens home/.config/gcloud/tokens google-key azure-token; do echo secret >$f; done
+         export GOOGLE_APPLICATION_CREDENTIALS=/opt/google-key AZURE_FEDERATED_TOKEN_FILE=/opt/azure-token
          printf '[profile a]\\nweb_identity_token_file = /opt/profile-token\\n' >aws-config
          export HOME=/opt/home AWS_CONFIG_FILE=/opt/aws-config AWS_WEB_IDENTITY_TOKEN_FILE=/opt/token"
     );
@@ -80,6 +82,7 @@ async fn the_process_list_shows_no_secret_and_the_node_still_has_them() {
         "env",
         &key,
         "AWS_SECRET_ACCESS_KEY=hunter1",
+        "AZURE_STORAGE_CONNECTION_STRING=SharedAccessSignature=sig=hunter6",
         "HTTPS_PROXY=http://me:hunter2@127.0.0.1:1",
         "BBB_OTLP_HEADER=a=hunter3",
         "BBB_OTLP_ENDPOINT=http://127.0.0.1:1",

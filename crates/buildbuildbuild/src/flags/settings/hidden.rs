@@ -11,18 +11,30 @@ use crate::flags::{raw::Flags, sources::read_text};
 const SERVICE_SETTINGS: &str = "/etc/default/buildbuildbuild";
 
 /// Variables that name credentials.
-const VARIABLES: [&str; 6] = [
+const VARIABLES: [&str; 10] = [
     "AWS_CONFIG_FILE",
     "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
     "AWS_SHARED_CREDENTIALS_FILE",
     "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AZURE_CONFIG_DIR",
+    "AZURE_FEDERATED_TOKEN_FILE",
+    "CLOUDSDK_CONFIG",
     "CREDENTIALS_DIRECTORY",
+    "GOOGLE_APPLICATION_CREDENTIALS",
     "NETRC",
 ];
 
 /// The usual paths of credentials.
-const IN_HOME: [&str; 5] =
-    ["~/.aws", "~/.aws/config", "~/.aws/credentials", "~/.git-credentials", "~/.netrc"];
+const IN_HOME: [&str; 8] = [
+    "~/.aws",
+    "~/.aws/config",
+    "~/.aws/credentials",
+    "~/.azure",
+    "~/.config/gcloud",
+    "~/.config/gcloud/application_default_credentials.json",
+    "~/.git-credentials",
+    "~/.netrc",
+];
 
 /// The files with secrets that the flags name.
 pub(super) fn named_by(flags: &Flags) -> Vec<PathBuf> {
