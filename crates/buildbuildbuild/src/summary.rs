@@ -6,14 +6,12 @@ mod actions;
 
 use std::net::SocketAddr;
 
+use bbb_bucket::PROMISE_WITH_LIMIT;
+
 pub use actions::WorkerCapabilities;
 pub(crate) use actions::{ALLOW_NAMESPACES, KILL_SINGLE_PROCESSES, sandbox_remedy};
 
-use bbb_bucket::PROMISE_WITH_LIMIT;
-
 use crate::exposure::{open_cluster, open_executor, unreachable_port};
-use bbb_bucket::PROMISE_WITH_LIMIT;
-
 use crate::flags::{BucketFlags, ClusterFlags, PagesMode, Settings, format_bytes, format_duration};
 
 /// Lines for the terminal or the log, in order.

@@ -31,6 +31,7 @@ mod aws;
 mod budget;
 mod cas;
 mod clock_jump;
+mod cloud;
 mod compress;
 mod connect;
 mod decompress;
@@ -80,6 +81,7 @@ mod write;
 
 pub use attempts::RecentAttempts;
 pub use aws::{aws_endpoint, aws_region};
+pub use cloud::{Cloud, CloudVariable};
 pub use error::BucketError;
 pub use format::Format;
 pub use lifetime::MIN_EXPIRE_AFTER;
