@@ -8,6 +8,7 @@ fuzz_target!(|input: (u64, u16, &[u8], &[u8])| {
     let (size_bytes, cut, one, other) = input;
     hostile::any_aws_config(one);
     hostile::any_mount_table(one);
+    hostile::any_pack(one);
     hostile::any_object(one, other);
     hostile::any_index(size_bytes, one, other, usize::from(cut) + 1);
 });

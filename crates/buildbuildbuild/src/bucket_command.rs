@@ -34,24 +34,35 @@ pub struct Outcome {
 /// If the flags are wrong, the bucket fails, or an upgrade is refused.
 pub async fn run(args: &BucketArgs, flags: &Flags, machine: &Machine) -> anyhow::Result<Outcome> {
     let refusal = |what: &str| Refusal::Other(format!("bucket: {what}"));
-    ensure!(!args.repair || args.action == BucketAction::Check, refusal("--repair belongs to check"));
-    ensure!(!args.force || args.action == BucketAction::Upgrade, refusal("--force belongs to upgrade"));
+    ensure!(
+        !args.repair || args.action == BucketAction::Check,
+        refusal("--repair belongs to check")
+    );
+    ensure!(
+        !args.force || args.action == BucketAction::Upgrade,
+        refusal("--force belongs to upgrade")
+    );
     let settings = Settings::resolve(flags, machine)?.bucket;
-    let settings = settings.ok_or_else(|| refusal("give the --bucket or the --config of a node"))?;
+    let settings =
+        settings.ok_or_else(|| refusal("give the --bucket or the --config of a node"))?;
     let bucket = Maintenance::open(settings.settings()).await?;
     let bar = ProgressBar::default();
     let show = |progress| bar.show(progress);
     match args.action {
         BucketAction::Check => {
-            let report = bucket.check(args.repair, &show).await.context("cannot check the bucket")?;
+            let report =
+                bucket.check(args.repair, &show).await.context("cannot check the bucket")?;
             Ok(describe(&report, bucket.format()))
         }
         BucketAction::Upgrade if bucket.format() == Format::Two => {
             Ok(Outcome { text: "The bucket has format 2 already.\n".into(), is_damaged: false })
         }
         BucketAction::Upgrade => {
-            let objects = bucket.upgrade(args.force, &show).await.context("cannot upgrade the bucket")?;
-            let text = format!("The bucket has format 2. Its {objects} objects are in the index, and stay where they are.\n");
+            let objects =
+                bucket.upgrade(args.force, &show).await.context("cannot upgrade the bucket")?;
+            let text = format!(
+                "The bucket has format 2. Its {objects} objects are in the index, and stay where they are.\n"
+            );
             Ok(Outcome { text, is_damaged: false })
         }
     }
@@ -94,7 +105,11 @@ impl ProgressBar {
         }
         *last_shown = Some(Instant::now());
         let line = line(progress);
-        let _closed = if is_terminal { write!(io::stderr(), "\r\x1b[K{line}") } else { writeln!(io::stderr(), "{line}") };
+        let _closed = if is_terminal {
+            write!(io::stderr(), "\r\x1b[K{line}")
+        } else {
+            writeln!(io::stderr(), "{line}")
+        };
     }
 }
 
@@ -113,7 +128,11 @@ fn line(progress: Progress) -> String {
         Progress::Reading { done_bytes, total_bytes } => {
             let filled = "#".repeat((done_bytes * BAR_WIDTH / total_bytes.max(1)) as usize);
             let width = BAR_WIDTH as usize;
-            format!("[{filled:width$}] {} of {}", format_bytes(done_bytes), format_bytes(total_bytes))
+            format!(
+                "[{filled:width$}] {} of {}",
+                format_bytes(done_bytes),
+                format_bytes(total_bytes)
+            )
         }
     }
 }

@@ -84,7 +84,8 @@ fn retention(settings: &Settings) -> Retention {
     let renew_every = match &settings.bucket {
         // A blob stays for half of `--expire_after` from its last use. Under a size limit it competes with all others.
         Some(bucket) => {
-            let by_age = bucket.expire_after.filter(|after| *after / 2 < keep).map(|after| after / 4);
+            let by_age =
+                bucket.expire_after.filter(|after| *after / 2 < keep).map(|after| after / 4);
             by_age.into_iter().chain(bucket.size_bytes.and(Some(RENEW_ON_DISK_EVERY))).min()
         }
         None => Some(RENEW_ON_DISK_EVERY),

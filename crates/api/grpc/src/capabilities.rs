@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::{Router, routing::any};
 use bbb_access::Role;
 use bbb_digest::Function;
-use bbb_store::chunking::AVERAGE_CHUNK_BYTES;
 use bbb_reapi::{
     function_code,
     proto::{
@@ -18,6 +17,7 @@ use bbb_reapi::{
     },
 };
 use bbb_scheduler::PRIORITIES;
+use bbb_store::chunking::AVERAGE_CHUNK_BYTES;
 use prost::Message as _;
 
 use crate::{

@@ -117,7 +117,8 @@ fn parse_expiry(text: &str) -> Result<Duration, Refusal> {
 
 fn parse_limit(text: &str) -> Result<u64, Refusal> {
     let bytes = super::units::parse_bytes(text).filter(|bytes| *bytes >= MIN_BUCKET_BYTES);
-    bytes.ok_or_else(|| Refusal::value("bucket_size", text, "use a size of at least 1MiB, like 2TB"))
+    bytes
+        .ok_or_else(|| Refusal::value("bucket_size", text, "use a size of at least 1MiB, like 2TB"))
 }
 
 /// Rejects flags that have no effect without a bucket.

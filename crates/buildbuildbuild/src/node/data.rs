@@ -8,9 +8,9 @@ use bbb_digest::InstanceName;
 use bbb_disk::{Disk, DiskSettings, Synced};
 use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::PeerTier;
-use bbb_store::{BackingStores, 
-    ActionCache, Cas, Complete, Instances, LocalFiles, Stores, TreeCache, Trees, TrustCutoff,
-    Trusted,
+use bbb_store::{
+    ActionCache, BackingStores, Cas, Complete, Instances, LocalFiles, Stores, TreeCache, Trees,
+    TrustCutoff, Trusted,
 };
 use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use bbb_tracker::Tracker;
@@ -117,7 +117,9 @@ pub(super) async fn open_bucket(
             flags.size_bytes.is_none(),
             "--bucket_size needs bucket format 2: run `buildbuildbuild bucket upgrade` first"
         );
-        tracing::info!("The bucket has format 1; `buildbuildbuild bucket upgrade` makes it faster and cheaper");
+        tracing::info!(
+            "The bucket has format 1; `buildbuildbuild bucket upgrade` makes it faster and cheaper"
+        );
     }
     Ok(bucket)
 }
@@ -247,7 +249,10 @@ pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) 
 }
 
 /// The stores of `instances`, with results that go straight to the bucket. `None` if the disk acknowledges writes.
-pub(super) fn direct_results(data: &NodeData, instances: &Arc<Instances>) -> Option<Arc<Instances>> {
+pub(super) fn direct_results(
+    data: &NodeData,
+    instances: &Arc<Instances>,
+) -> Option<Arc<Instances>> {
     let has_queue = data.storage.tiers()?.pending_entries().is_some();
     let bucket = data.bucket.clone().filter(|_| !has_queue)?;
     let cutoff = Arc::clone(&data.cutoff) as Arc<dyn TrustCutoff>;

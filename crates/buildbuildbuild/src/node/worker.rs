@@ -9,7 +9,10 @@ use bbb_sync::with_causes;
 use bbb_worker::{Keep, Local, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
-use super::{data::{NodeData, direct_results}, parts::Parts};
+use super::{
+    data::{NodeData, direct_results},
+    parts::Parts,
+};
 use crate::{
     flags::{KeepExecRoot, Settings},
     groups::Groups,

@@ -51,7 +51,11 @@ impl Subscribers {
         }
     }
 
-    async fn send(&self, id: &MemberId, request: proto::AnnounceRequest) -> Result<proto::AnnounceResponse, CallError> {
+    async fn send(
+        &self,
+        id: &MemberId,
+        request: proto::AnnounceRequest,
+    ) -> Result<proto::AnnounceResponse, CallError> {
         let peer = self.connections.to(id);
         let within = self.connections.bounds().hint_batch;
         peer.call(peer.enter(WaitsFor::Node)?, "/bbb.peer.v1.Node/Announce", request, within).await

@@ -21,7 +21,11 @@ use bbb_membership::{
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::{CallError, Connections, Writers, announcements::{RELIED_ON_FOR, Subscribers}, proto, wire};
+use crate::{
+    CallError, Connections, Writers,
+    announcements::{RELIED_ON_FOR, Subscribers},
+    proto, wire,
+};
 
 /// The version of the node protocol. Nodes with different versions reject each other.
 pub const PROTOCOL: u32 = 2;

@@ -12,9 +12,9 @@ use tonic::{Request, Response, Status};
 use crate::{
     Introductions, PeerTier,
     proto::{
-        AnnounceRequest, AnnounceResponse, FindPendingRequest, FindPendingResponse, HoldRequest, HoldResponse, IntroduceRequest,
-        IntroduceResponse, LocateRequest, LocateResponse, ReadPendingResultRequest,
-        ReadPendingResultResponse,
+        AnnounceRequest, AnnounceResponse, FindPendingRequest, FindPendingResponse, HoldRequest,
+        HoldResponse, IntroduceRequest, IntroduceResponse, LocateRequest, LocateResponse,
+        ReadPendingResultRequest, ReadPendingResultResponse,
         node_server::{Node, NodeServer},
     },
     wire,

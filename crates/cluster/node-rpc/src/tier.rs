@@ -32,7 +32,9 @@ use std::{fmt, sync::Arc};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
-use bbb_store::{ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Existence, Result, SharedStore};
+use bbb_store::{
+    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Existence, Result, SharedStore,
+};
 use bbb_tiers::{Owners, PendingEntries};
 use tokio::sync::watch;
 

@@ -291,7 +291,11 @@ fn truncate_streams(folder: &ActionFolder, mode: Mode) -> Result<bool, Error> {
 
 /// Caches a result whose blobs are durable. If only caching fails, the client still gets the
 /// result.
-async fn cache(ran: &Ran, results: &dyn ActionCache, result: &reapi::ActionResult) -> Result<(), Error> {
+async fn cache(
+    ran: &Ran,
+    results: &dyn ActionCache,
+    result: &reapi::ActionResult,
+) -> Result<(), Error> {
     let action = ran.prepared.loaded.task.submission.key.action;
     match results.put(action, result.clone()).await {
         Ok(()) => Ok(()),

@@ -30,9 +30,15 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
-    pub(crate) async fn of_inputs(stores: &Stores, instance: &InstanceName, digests: Vec<Digest>, concurrency: usize) -> Self {
+    pub(crate) async fn of_inputs(
+        stores: &Stores,
+        instance: &InstanceName,
+        digests: Vec<Digest>,
+        concurrency: usize,
+    ) -> Self {
         if let Some(index) = stores.index().filter(|_| digests.len() > concurrency)
-            && let Ok(Ok(order)) = tokio::time::timeout(ORDER_TIMEOUT, index.read_order(instance, &digests)).await
+            && let Ok(Ok(order)) =
+                tokio::time::timeout(ORDER_TIMEOUT, index.read_order(instance, &digests)).await
         {
             return Self::grouped(&digests, order, concurrency);
         }
@@ -54,7 +60,9 @@ impl Transfers {
             let size_bytes = digests[at].size_bytes();
             match transfers.groups.last_mut() {
                 _ if size_bytes > MAX_SMALL_BYTES => transfers.single.push(at),
-                Some(group) if group.len() < GROUP_BLOBS && group_bytes + size_bytes <= GROUP_BYTES => {
+                Some(group)
+                    if group.len() < GROUP_BLOBS && group_bytes + size_bytes <= GROUP_BYTES =>
+                {
                     group.push(at);
                     group_bytes += size_bytes;
                 }
@@ -73,9 +81,13 @@ impl Transfers {
     }
 
     /// Runs `transfer` for each position, and yields the outcomes in any order.
-    pub(crate) fn run<F: Future>(self, transfer: impl Fn(usize) -> F + Clone) -> impl Stream<Item = F::Output> {
+    pub(crate) fn run<F: Future>(
+        self,
+        transfer: impl Fn(usize) -> F + Clone,
+    ) -> impl Stream<Item = F::Output> {
         let single = stream::iter(self.single).map(transfer.clone());
-        let groups = stream::iter(self.groups).map(move |group| join_all(group.into_iter().map(&transfer)));
+        let groups =
+            stream::iter(self.groups).map(move |group| join_all(group.into_iter().map(&transfer)));
         stream::select(
             groups.buffer_unordered(CONCURRENT_GROUPS).flat_map(stream::iter),
             single.buffer_unordered(self.concurrency.max(1)),

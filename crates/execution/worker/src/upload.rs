@@ -4,10 +4,11 @@
 //! Each file is hashed once, on parallel blocking threads. Blobs that the store already has are
 //! skipped. Files are moved into the store, or copied if the exec root is kept.
 
-use std::{sync::Mutex, 
+use std::{
     collections::HashMap,
     io,
     path::{Path, PathBuf},
+    sync::Mutex,
 };
 
 use bbb_digest::{Digest, Function};
@@ -21,11 +22,11 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
-    transfers::Transfers,
     cleanup::SharedFolder,
     collect::{DeclaredKind, FoundOutput, OutputFile, OutputNode, OutputScan},
     error::{Error, blocking},
     scratch::SpaceClaim,
+    transfers::Transfers,
 };
 
 /// Files hashed per blocking task, to avoid a thread wake-up for each small file.
@@ -43,9 +44,14 @@ impl OutputBlobs {
     }
 
     /// Leaves out the blobs that the store has, and plans the upload of the others.
-    pub(crate) async fn missing(mut self, stores: &Stores, concurrency: usize) -> Result<Upload, Error> {
+    pub(crate) async fn missing(
+        mut self,
+        stores: &Stores,
+        concurrency: usize,
+    ) -> Result<Upload, Error> {
         // The empty blob is always there.
-        let mut digests: Vec<_> = self.0.keys().filter(|digest| !digest.is_empty()).copied().collect();
+        let mut digests: Vec<_> =
+            self.0.keys().filter(|digest| !digest.is_empty()).copied().collect();
         if !digests.is_empty() {
             let missing = stores.cas.find_missing(&digests).await;
             digests = missing.map_err(|error| Error::fault("look for outputs", error))?;
@@ -70,11 +76,16 @@ impl Upload {
     }
 
     /// Stores all blobs durably. The space of each file moves from `claim` to the store.
-    pub(crate) async fn store(self, stores: &Stores, claim: Option<&SpaceClaim>) -> Result<(), Error> {
+    pub(crate) async fn store(
+        self,
+        stores: &Stores,
+        claim: Option<&SpaceClaim>,
+    ) -> Result<(), Error> {
         let sources = &self.sources;
         let store = |at: usize| async move {
             let Some((digest, source)) = lock(sources)[at].take() else { return Ok(()) };
-            if let Some(claim) = claim.filter(|_| matches!(source.content, SourceContent::File(_))) {
+            if let Some(claim) = claim.filter(|_| matches!(source.content, SourceContent::File(_)))
+            {
                 claim.hand_over(digest.size_bytes());
             }
             let stored = stores.cas.put(digest, source).await;

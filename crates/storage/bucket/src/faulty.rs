@@ -1,5 +1,7 @@
 //! An object store wrapper that injects faults at configurable rates, for tests.
 
+mod clocked;
+
 use std::{
     collections::{HashMap, HashSet},
     fmt,
@@ -20,6 +22,7 @@ use object_store::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::Instant;
 
+pub use self::clocked::Clocked;
 use crate::wire::ServerFault;
 
 /// The faults to inject. Numbers are probabilities per request, between 0 and 1.

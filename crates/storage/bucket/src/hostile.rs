@@ -17,6 +17,8 @@ use super::{
     read::check_small,
 };
 
+pub use crate::packs::hostile::any_pack;
+
 /// Checks that a profile's setting is found after any preceding text in an AWS config file.
 pub fn any_aws_config(above: &[u8]) {
     let text = bbb_textfile::decode(above) + "\n[profile x]\nregion = here\n";

@@ -70,7 +70,13 @@ impl Bucket {
     }
 
     /// Call after writing or deleting an object of format 1. If an upgrade has begun, the index must learn of that.
-    pub(crate) async fn note_loose(&self, kind: ObjectKind, instance: &InstanceName, digest: Digest, exists: bool) -> Result<()> {
+    pub(crate) async fn note_loose(
+        &self,
+        kind: ObjectKind,
+        instance: &InstanceName,
+        digest: Digest,
+        exists: bool,
+    ) -> Result<()> {
         self.confirm_format().await?;
         if self.format() == Format::One {
             return Ok(());
@@ -115,7 +121,12 @@ impl BucketIndex for Bucket {
         packs.read_order(instance, digests).await.map_err(unavailable)
     }
 
-    async fn find_by_hash(&self, instance: &InstanceName, function: Function, hash: &[u8]) -> Result<Option<Digest>> {
+    async fn find_by_hash(
+        &self,
+        instance: &InstanceName,
+        function: Function,
+        hash: &[u8],
+    ) -> Result<Option<Digest>> {
         let Some(packs) = self.packs() else { return Ok(None) };
         packs.find_by_hash(instance, function, hash).await.map_err(unavailable)
     }

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::{
     BucketError, BucketSettings, RetentionFinding, connect,
-    keys::Keys,
     format::{Format, VERSION_NAME, Version},
+    keys::Keys,
     retention,
     retry::Failure,
     stats::Request,
@@ -74,7 +74,12 @@ pub async fn inspect(settings: &BucketSettings) -> Result<Inspection, BucketErro
     inspected.await.map_err(|error: BucketError| error.explained_by(settings))?;
     let deleted = inspector.store.delete(&key).await.and(inspector.store.delete(&copy).await);
     inspector.note("s3:DeleteObject", deleted)?;
-    let retention = retention::check(&inspector.store.objects, settings, inspector.found.format.unwrap_or(Format::Two)).await;
+    let retention = retention::check(
+        &inspector.store.objects,
+        settings,
+        inspector.found.format.unwrap_or(Format::Two),
+    )
+    .await;
     Ok(Inspection { retention: retention.map(|checked| checked.findings), ..inspector.found })
 }
 

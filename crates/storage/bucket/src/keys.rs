@@ -139,7 +139,10 @@ impl Keys {
     }
 
     /// Like [`Self::parse`], with the [segment](instance_segment) of the instance.
-    pub(crate) fn parse_with_instance<'a>(&self, key: &'a Path) -> Option<(ObjectKind, &'a str, Digest)> {
+    pub(crate) fn parse_with_instance<'a>(
+        &self,
+        key: &'a Path,
+    ) -> Option<(ObjectKind, &'a str, Digest)> {
         let rest = key.as_ref().strip_prefix(&self.root)?.strip_prefix('/')?;
         let mut segments = rest.split('/');
         let mut next = || segments.next();
@@ -154,7 +157,8 @@ impl Keys {
         let size_bytes: i64 =
             size.parse().ok().filter(|parsed: &i64| parsed.to_string() == size)?;
         let digest = Digest::parse(Function::from_name(function)?, hex, size_bytes).ok()?;
-        (next().is_none() && hex.starts_with(shard) && shard.len() == 2).then_some((kind, instance, digest))
+        (next().is_none() && hex.starts_with(shard) && shard.len() == 2)
+            .then_some((kind, instance, digest))
     }
 }
 

@@ -21,8 +21,8 @@ use std::{
 use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{
-    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Existence, Records, Result, ResultRecords,
-    SharedStore, blocking, journal::JournalStore,
+    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Existence, Records, Result,
+    ResultRecords, SharedStore, blocking, journal::JournalStore,
 };
 use object_store::{ObjectStore, path::Path};
 
@@ -87,21 +87,21 @@ pub use format::Format;
 pub use lifetime::MIN_EXPIRE_AFTER;
 pub use location::{BucketLocation, LocationError};
 pub use maintenance::{Maintenance, MaintenanceError};
+pub use marks::{Mark, MarkError};
 pub use packs::{Announcement, Announcer, PROMISE_WITH_LIMIT, Position};
 pub use report::{Progress, Report};
-pub use settings::BucketSettings;
-pub use marks::{Mark, MarkError};
 pub use retention::{RetentionFinding, RetentionKind};
+pub use settings::BucketSettings;
 pub use stats::BucketStats;
 pub use store::Objects;
 
 use budget::Budget;
 use existence_cache::ExistenceCache;
 use format::FormatWatch;
-use packs::Packs;
-use probe::Probed;
 use keys::Keys;
 use lifetime::{Lifetime, Policy, Registry};
+use packs::Packs;
+use probe::Probed;
 use retry::Failure;
 use same_key::MergedWrites;
 use store::Store;
@@ -186,12 +186,27 @@ impl Bucket {
         Arc::new(bucket)
     }
 
-    /// Creates a tier from existing clients, for a bucket that a node has set up in format 2. Sends no request.
+    /// Creates a tier from existing clients, for a bucket that [`Self::create_packs`] has set up. Sends no request.
     #[cfg(any(test, feature = "conformance"))]
     pub fn over_packs(objects: Objects, settings: BucketSettings, group: &TaskGroup) -> Arc<Self> {
-        let bucket = Self::assemble(objects, settings, /* honours_conditions */ true, Some(Format::Two), group);
+        let bucket = Self::assemble(
+            objects,
+            settings,
+            /* honours_conditions */ true,
+            Some(Format::Two),
+            group,
+        );
         bucket.started_packs();
         Arc::new(bucket)
+    }
+
+    /// Sets up an empty bucket in format 2. Returns whether that has succeeded.
+    #[cfg(any(test, feature = "conformance"))]
+    pub async fn create_packs(objects: Objects, settings: &BucketSettings) -> bool {
+        let store = Store::new(objects, settings.deadline);
+        let version = Keys::new(&settings.location.prefix()).meta(format::VERSION_NAME);
+        Packs::create(&store, settings).await.is_ok()
+            && store.put(&version, Format::Two.text().into()).await.is_ok()
     }
 
     /// Registers this node's `expire_after`. Then reads the index, or in format 1 follows ages and deletions if any node
@@ -214,7 +229,8 @@ impl Bucket {
 
     fn start_lifetime(&mut self) -> &Lifetime {
         let Self { store, keys, registry, budget, format, honours_conditions, group, .. } = &*self;
-        let lifetime = Lifetime::start(store, keys, registry, budget, format, *honours_conditions, group);
+        let lifetime =
+            Lifetime::start(store, keys, registry, budget, format, *honours_conditions, group);
         self.lifetime.insert(lifetime)
     }
 
@@ -238,7 +254,11 @@ impl Bucket {
         let policy = settings.expire_after.map_or(Policy::KEEP_ALL, Policy::clamped);
         let registry = Arc::new(Registry::new(&store, &keys, policy));
         Self {
-            format: FormatWatch::new(&store, probed.and(Some(&keys)), probed.unwrap_or(Format::One)),
+            format: FormatWatch::new(
+                &store,
+                probed.and(Some(&keys)),
+                probed.unwrap_or(Format::One),
+            ),
             packs: Packs::new(&store, &settings, &registry, &budget, group),
             existence: ExistenceCache::new(policy.existence_ttl()),
             registry,
@@ -307,7 +327,8 @@ impl Bucket {
     /// The minimum time for which an object stays readable after it was found or written. `None` if
     /// objects never expire.
     pub fn guaranteed_lifetime(&self) -> Option<Duration> {
-        let by_age = self.settings.expire_after.map(|_| self.registry.policy().guaranteed_lifetime());
+        let by_age =
+            self.settings.expire_after.map(|_| self.registry.policy().guaranteed_lifetime());
         let is_limited = self.settings.limit_bytes.is_some() || self.packs.has_evicted();
         by_age.into_iter().chain(is_limited.then_some(PROMISE_WITH_LIMIT)).min()
     }

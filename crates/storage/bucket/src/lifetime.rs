@@ -60,10 +60,14 @@ use object_store::{ObjectMeta, path::Path};
 use tokio::{sync::mpsc, time};
 
 pub use self::policy::MIN_EXPIRE_AFTER;
-use self::{
-    collector::Collector, context::Context, deletions::Schedule, renewal::Renewer,
+pub(crate) use self::{
+    clock::ServerClock,
+    deletions::IN_FLIGHT,
+    leftovers::delete_leftovers,
+    policy::{MAX_DELETE_DELAY, Policy, Stage},
+    registry::Registry,
 };
-pub(crate) use self::{clock::ServerClock, deletions::IN_FLIGHT, leftovers::delete_leftovers, policy::{MAX_DELETE_DELAY, Policy, Stage}, registry::Registry};
+use self::{collector::Collector, context::Context, deletions::Schedule, renewal::Renewer};
 use crate::{
     budget::Budget,
     format::FormatWatch,

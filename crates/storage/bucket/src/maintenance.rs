@@ -72,11 +72,16 @@ impl Maintenance {
         Self::open_over(connect::connect(&settings)?, settings).await
     }
 
-    pub(crate) async fn open_over(objects: Objects, settings: BucketSettings) -> Result<Self, MaintenanceError> {
+    pub(crate) async fn open_over(
+        objects: Objects,
+        settings: BucketSettings,
+    ) -> Result<Self, MaintenanceError> {
         let location = settings.location.to_string();
         let key = Keys::new(&settings.location.prefix()).meta(VERSION_NAME);
         let version = Version::read(&Store::new(objects.clone(), settings.deadline), &key).await;
-        let unreadable = |failure| BucketError::of(&location, "read (s3:GetObject)", failure).explained_by(&settings);
+        let unreadable = |failure| {
+            BucketError::of(&location, "read (s3:GetObject)", failure).explained_by(&settings)
+        };
         let format = match version.map_err(unreadable)? {
             Version::Known(format) => format,
             Version::Unknown(found) => return Err(BucketError::Version { location, found }.into()),
@@ -84,7 +89,13 @@ impl Maintenance {
         };
         let settings = BucketSettings { expire_after: None, limit_bytes: None, ..settings };
         let group = TaskGroup::new("bucket command");
-        let bucket = Bucket::assemble(objects, settings, /* honours_conditions */ false, Some(format), &group);
+        let bucket = Bucket::assemble(
+            objects,
+            settings,
+            /* honours_conditions */ false,
+            Some(format),
+            &group,
+        );
         Ok(Self(Arc::new(bucket)))
     }
 
@@ -98,7 +109,11 @@ impl Maintenance {
     ///
     /// # Errors
     /// If requests fail. Damage is no error.
-    pub async fn check(&self, repair: bool, progress: &(dyn Fn(Progress) + Sync)) -> Result<Report, MaintenanceError> {
+    pub async fn check(
+        &self,
+        repair: bool,
+        progress: &(dyn Fn(Progress) + Sync),
+    ) -> Result<Report, MaintenanceError> {
         let mut report = Report::default();
         self.check_objects(&mut report, progress).await?;
         if self.format() != Format::One {
@@ -107,12 +122,19 @@ impl Maintenance {
         Ok(report)
     }
 
-    async fn check_objects(&self, report: &mut Report, progress: &(dyn Fn(Progress) + Sync)) -> Result<(), Failure> {
+    async fn check_objects(
+        &self,
+        report: &mut Report,
+        progress: &(dyn Fn(Progress) + Sync),
+    ) -> Result<(), Failure> {
         let Bucket { store, keys, .. } = &*self.0;
         // Two listings, because the keys of a large bucket do not fit in memory.
-        let list = || store.list(keys.folder()).try_filter(|meta| ready(keys.parse(&meta.location).is_some()));
+        let list = || {
+            store.list(keys.folder()).try_filter(|meta| ready(keys.parse(&meta.location).is_some()))
+        };
         let total_bytes = list().try_fold(0, |sum, meta| ready(Ok(sum + meta.size))).await?;
-        let checks = list().map_ok(|meta| async move { Ok((self.check_object(&meta).await?, meta)) });
+        let checks =
+            list().map_ok(|meta| async move { Ok((self.check_object(&meta).await?, meta)) });
         let mut checks = Box::pin(checks.try_buffer_unordered(CONCURRENT_OBJECTS));
         while let Some((is_whole, meta)) = checks.try_next().await? {
             report.objects += 1;
@@ -130,17 +152,30 @@ impl Maintenance {
         let bucket = &self.0;
         let key = &meta.location;
         let Some((ObjectKind::Blob, digest)) = bucket.keys.parse(key) else {
-            let read = || async { Ok(bucket.store.get(key, Part::All, MAX_RESULT_BYTES, None).await?.bytes) };
+            let read = || async {
+                Ok(bucket.store.get(key, Part::All, MAX_RESULT_BYTES, None).await?.bytes)
+            };
             return match read_verified(read, |object| decode_result(key, object)).await {
                 Err(Failure::Missing) => Ok(true),
                 verified => Ok(verified?.is_ok()),
             };
         };
-        let object = BlobObject { bucket: Arc::clone(bucket), digest, key: key.clone(), id: ObjectId::of(key) };
-        let read = async { object.read(Wanted::ALL).await?.into_stream().map_ok(drop).try_collect::<()>().await };
+        let object = BlobObject {
+            bucket: Arc::clone(bucket),
+            digest,
+            key: key.clone(),
+            id: ObjectId::of(key),
+        };
+        let read = async {
+            object.read(Wanted::ALL).await?.into_stream().map_ok(drop).try_collect::<()>().await
+        };
         match read.await {
             Ok(()) | Err(Error::Missing(_)) => Ok(true),
-            Err(Error::Unavailable { source, .. }) if source.kind() == std::io::ErrorKind::InvalidData => Ok(false),
+            Err(Error::Unavailable { source, .. })
+                if source.kind() == std::io::ErrorKind::InvalidData =>
+            {
+                Ok(false)
+            }
             Err(error) => Err(Failure::unknown(bbb_sync::with_causes(&error))),
         }
     }
@@ -150,7 +185,11 @@ impl Maintenance {
     ///
     /// # Errors
     /// If old nodes are members and `force` is not set, or if requests fail.
-    pub async fn upgrade(&self, force: bool, progress: &(dyn Fn(Progress) + Sync)) -> Result<u64, MaintenanceError> {
+    pub async fn upgrade(
+        &self,
+        force: bool,
+        progress: &(dyn Fn(Progress) + Sync),
+    ) -> Result<u64, MaintenanceError> {
         let Bucket { store, keys, settings, packs, group, .. } = &*self.0;
         let version = keys.meta(VERSION_NAME);
         if self.format() == Format::Two {

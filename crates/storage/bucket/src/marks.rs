@@ -94,7 +94,8 @@ impl Bucket {
 
     async fn write_mark(&self, mark: Mark) -> Result<()> {
         let key = self.mark_key(mark);
-        let written = self.store.put(&key, Bytes::from(format!("{mark} reads format 2\n")).into()).await;
+        let written =
+            self.store.put(&key, Bytes::from(format!("{mark} reads format 2\n")).into()).await;
         written.map_err(|failure| unavailable("writing this node's mark", failure))
     }
 

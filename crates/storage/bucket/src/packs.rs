@@ -27,6 +27,8 @@ mod commit;
 mod context;
 mod entry;
 mod hedge;
+#[cfg(any(test, feature = "conformance"))]
+pub(crate) mod hostile;
 mod index;
 mod item;
 mod items;
@@ -61,7 +63,6 @@ use futures::TryStreamExt as _;
 use tokio::time::Instant;
 
 pub(crate) use self::context::read_verified;
-pub use self::{ages::PROMISE_WITH_LIMIT, series::{Announcement, Announcer, Position}};
 use self::{
     ages::Age,
     blobs::{Blobs, WritesInFlight, read_error},
@@ -75,6 +76,10 @@ use self::{
     pack::Head,
     records::NamedRecords,
     uses::Uses,
+};
+pub use self::{
+    ages::PROMISE_WITH_LIMIT,
+    series::{Announcement, Announcer, Position},
 };
 use crate::{
     budget::Budget,
@@ -161,7 +166,11 @@ impl Packs {
                     )
                 };
                 let others = async {
-                    futures::join!(stop.until_requested(background), context.clock.run(&stop), uses.run(&stop));
+                    futures::join!(
+                        stop.until_requested(background),
+                        context.clock.run(&stop),
+                        uses.run(&stop)
+                    );
                     last.shut_down(Duration::ZERO).await;
                 };
                 futures::join!(writer.run(&writer_stop), others);
@@ -187,7 +196,12 @@ impl Packs {
         NamedRecords { items: Arc::clone(&self.items), uses: Arc::clone(&self.uses), space }
     }
 
-    pub(crate) async fn get(&self, instance: &InstanceName, digest: Digest, wanted: Wanted) -> Result<Found<Blob>> {
+    pub(crate) async fn get(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> Result<Found<Blob>> {
         let blobs = self.blobs(instance);
         let entry = blobs.locate(digest, Freshness::Complete).await;
         let entry = entry.map_err(|failure| read_error(failure, digest))?;
@@ -198,11 +212,21 @@ impl Packs {
         }
     }
 
-    pub(crate) async fn put(&self, instance: &InstanceName, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
+    pub(crate) async fn put(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+        source: Source,
+        hashing: Hashing,
+    ) -> Result<()> {
         self.blobs(instance).put(digest, source, hashing).await
     }
 
-    pub(crate) async fn find_missing(&self, instance: &InstanceName, digests: &[Digest]) -> Result<Vec<Digest>, Failure> {
+    pub(crate) async fn find_missing(
+        &self,
+        instance: &InstanceName,
+        digests: &[Digest],
+    ) -> Result<Vec<Digest>, Failure> {
         self.blobs(instance).find_missing(digests).await
     }
 
@@ -217,12 +241,21 @@ impl Packs {
         unknown.map(|(digest, _)| *digest).collect()
     }
 
-    pub(crate) async fn find_by_hash(&self, instance: &InstanceName, function: Function, hash: &[u8]) -> Result<Option<Digest>, Failure> {
+    pub(crate) async fn find_by_hash(
+        &self,
+        instance: &InstanceName,
+        function: Function,
+        hash: &[u8],
+    ) -> Result<Option<Digest>, Failure> {
         self.blobs(instance).find_by_hash(function, hash).await
     }
 
     /// The chunks of a blob, if it is stored as chunks.
-    pub(crate) async fn chunks(&self, instance: &InstanceName, digest: Digest) -> Result<Option<Vec<Digest>>, Failure> {
+    pub(crate) async fn chunks(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+    ) -> Result<Option<Vec<Digest>>, Failure> {
         let chunks = async {
             let entry = self.blobs(instance).locate(digest, Freshness::Presence).await?;
             let Value::Chunked(_) = entry.value else { return Ok(None) };
@@ -235,7 +268,11 @@ impl Packs {
     }
 
     /// The positions in `digests`, sorted by where the blobs are stored.
-    pub(crate) async fn read_order(&self, instance: &InstanceName, digests: &[Digest]) -> Result<Vec<usize>, Failure> {
+    pub(crate) async fn read_order(
+        &self,
+        instance: &InstanceName,
+        digests: &[Digest],
+    ) -> Result<Vec<usize>, Failure> {
         let (found, _) = self.blobs(instance).look_up(digests, Freshness::Presence).await?;
         let mut order: Vec<_> = (0..digests.len()).collect();
         order.sort_by_key(|at| found[*at].and_then(|entry| entry.value.location()));
@@ -247,34 +284,70 @@ impl Packs {
         self.items.index.catch_up(Freshness::Complete).await
     }
 
-    pub(crate) async fn get_record(&self, kind: ObjectKind, instance: &InstanceName, name: Digest) -> Result<Option<Found<ActionResult>>, Failure> {
+    pub(crate) async fn get_record(
+        &self,
+        kind: ObjectKind,
+        instance: &InstanceName,
+        name: Digest,
+    ) -> Result<Option<Found<ActionResult>>, Failure> {
         let records = self.records(kind, instance);
         let Some(entry) = records.locate(name).await? else { return Ok(None) };
         if entry.value == Value::Loose {
             return Ok(Some(Found::Loose(LooseEntry(entry))));
         }
-        Ok(records.read(entry).await?.map(|record| Found::Packed(record.message.unwrap_or_default())))
+        Ok(records
+            .read(entry)
+            .await?
+            .map(|record| Found::Packed(record.message.unwrap_or_default())))
     }
 
-    pub(crate) async fn put_record(&self, kind: ObjectKind, instance: &InstanceName, name: Digest, message: ActionResult) -> Result<()> {
+    pub(crate) async fn put_record(
+        &self,
+        kind: ObjectKind,
+        instance: &InstanceName,
+        name: Digest,
+        message: ActionResult,
+    ) -> Result<()> {
         self.records(kind, instance).put(name, message).await
     }
 
-    pub(crate) async fn create_record(&self, kind: ObjectKind, instance: &InstanceName, name: Digest, message: ActionResult, honours_conditions: bool) -> Result<bool> {
+    pub(crate) async fn create_record(
+        &self,
+        kind: ObjectKind,
+        instance: &InstanceName,
+        name: Digest,
+        message: ActionResult,
+        honours_conditions: bool,
+    ) -> Result<bool> {
         self.records(kind, instance).put_if_absent(name, message, honours_conditions).await
     }
 
-    pub(crate) async fn delete_record(&self, kind: ObjectKind, instance: &InstanceName, name: Digest) -> Result<(), Failure> {
+    pub(crate) async fn delete_record(
+        &self,
+        kind: ObjectKind,
+        instance: &InstanceName,
+        name: Digest,
+    ) -> Result<(), Failure> {
         self.records(kind, instance).delete(name).await
     }
 
     /// The names of the records in packs, and whether any record of the kind is loose.
-    pub(crate) async fn record_names(&self, kind: ObjectKind, instance: &InstanceName) -> Result<(Vec<Digest>, bool), Failure> {
+    pub(crate) async fn record_names(
+        &self,
+        kind: ObjectKind,
+        instance: &InstanceName,
+    ) -> Result<(Vec<Digest>, bool), Failure> {
         self.records(kind, instance).names().await
     }
 
     /// Adds an object of format 1 that this node has just written or deleted to the index.
-    pub(crate) async fn note_loose(&self, kind: ObjectKind, instance: &InstanceName, digest: Digest, exists: bool) -> Result<(), Failure> {
+    pub(crate) async fn note_loose(
+        &self,
+        kind: ObjectKind,
+        instance: &InstanceName,
+        digest: Digest,
+        exists: bool,
+    ) -> Result<(), Failure> {
         let key = KeySpace::new(kind, instance).key(digest);
         let known = self.items.index.get(key, Freshness::Usual).await?;
         // A blob in a pack may be a chunk, which must stay there.
@@ -292,7 +365,10 @@ impl Packs {
     }
 
     /// Adds all objects of format 1 to the index, as used now.
-    pub(crate) async fn import(&self, progress: &(dyn Fn(Progress) + Sync)) -> Result<u64, Failure> {
+    pub(crate) async fn import(
+        &self,
+        progress: &(dyn Fn(Progress) + Sync),
+    ) -> Result<u64, Failure> {
         let Items { context, index, writer, .. } = &*self.items;
         context.clock.check().await?;
         let mut batches = Box::pin(loose::list(context, context.now_s()));
@@ -306,7 +382,12 @@ impl Packs {
     }
 
     /// Verifies all packs and the index. With `repair`, rebuilds the index.
-    pub(crate) async fn check(&self, repair: bool, report: &mut Report, progress: &(dyn Fn(Progress) + Sync)) -> Result<(), Failure> {
+    pub(crate) async fn check(
+        &self,
+        repair: bool,
+        report: &mut Report,
+        progress: &(dyn Fn(Progress) + Sync),
+    ) -> Result<(), Failure> {
         Check::run(&self.items.index, repair, report, progress).await
     }
 

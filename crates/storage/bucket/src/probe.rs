@@ -52,6 +52,7 @@ impl BucketError {
 }
 
 /// What the check has found out.
+#[derive(Debug)]
 pub(super) struct Probed {
     pub(super) honours_conditions: bool,
     pub(super) format: Format,
@@ -61,7 +62,6 @@ pub(super) struct Probed {
 pub(super) async fn probe(
     objects: &Objects,
     settings: &BucketSettings,
-
 ) -> Result<Probed, BucketError> {
     let probe = Probe {
         store: Arc::new(Store::new(objects.clone(), PROBE_TIMEOUT)),
@@ -201,7 +201,7 @@ mod tests {
         let memory = Arc::new(InMemory::new());
         let objects = Objects::with_parts(Arc::clone(&memory));
         for _ in 0..2 {
-            assert!(probe(&objects, &settings()).await.unwrap());
+            assert!(probe(&objects, &settings()).await.unwrap().honours_conditions);
         }
         let left = memory.list_with_delimiter(Some(&Path::from("a/v1/meta"))).await.unwrap();
         assert_eq!(left.objects.len(), 1);

@@ -30,7 +30,12 @@ pub(super) struct RecordObjects {
 }
 
 impl RecordObjects {
-    pub(super) async fn put(&self, kind: ObjectKind, digest: Digest, message: &ActionResult) -> Result<()> {
+    pub(super) async fn put(
+        &self,
+        kind: ObjectKind,
+        digest: Digest,
+        message: &ActionResult,
+    ) -> Result<()> {
         let key = self.key(kind, digest);
         let object = self.encode(&key, message)?;
         let _memory = self.bucket.budget.writes.take(object.content_length() as u64).await?;
@@ -38,7 +43,12 @@ impl RecordObjects {
         put.map_err(|failure| failure.into_error("writing the result of", digest))
     }
 
-    pub(super) async fn put_if_absent(&self, kind: ObjectKind, digest: Digest, message: &ActionResult) -> Result<bool> {
+    pub(super) async fn put_if_absent(
+        &self,
+        kind: ObjectKind,
+        digest: Digest,
+        message: &ActionResult,
+    ) -> Result<bool> {
         if self.read(kind, digest).await?.is_some() {
             return Ok(false);
         }
@@ -81,7 +91,11 @@ impl RecordObjects {
     }
 
     /// Reads a record, and renews it if it is aging. An expired record is a miss.
-    pub(super) async fn read(&self, kind: ObjectKind, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+    pub(super) async fn read(
+        &self,
+        kind: ObjectKind,
+        action: Digest,
+    ) -> Result<Option<Arc<ActionResult>>> {
         let key = self.key(kind, action);
         let _memory = self.bucket.budget.reads.take(EXPECTED_BYTES).await?;
         let mut damage_history = DamageHistory::default();
@@ -143,4 +157,3 @@ impl RecordObjects {
         Ok(object.into())
     }
 }
-

@@ -36,22 +36,25 @@ impl Records for BucketRecords {
             None => {
                 let message = self.objects.read(kind, key).await?;
                 self.bucket.confirm_format().await?;
-                let Some(packs) = self.bucket.packs() else { return Ok(message.map(Record::from_message)) };
+                let Some(packs) = self.bucket.packs() else {
+                    return Ok(message.map(Record::from_message));
+                };
                 packs
             }
         };
         let found = packs.get_record(kind, &self.instance, key).await;
-        let message = match found.map_err(|failure| failure.into_error("reading the result of", key))? {
-            None => None,
-            Some(Found::Packed(message)) => Some(Arc::new(message)),
-            Some(Found::Loose(entry)) => {
-                let message = self.objects.read(kind, key).await?;
-                if message.is_none() {
-                    packs.discard(entry).await;
+        let message =
+            match found.map_err(|failure| failure.into_error("reading the result of", key))? {
+                None => None,
+                Some(Found::Packed(message)) => Some(Arc::new(message)),
+                Some(Found::Loose(entry)) => {
+                    let message = self.objects.read(kind, key).await?;
+                    if message.is_none() {
+                        packs.discard(entry).await;
+                    }
+                    message
                 }
-                message
-            }
-        };
+            };
         Ok(message.map(Record::from_message))
     }
 
@@ -59,20 +62,29 @@ impl Records for BucketRecords {
         let kind = namespace.into();
         let message = record.into_message(name);
         if let Some(packs) = self.bucket.packs() {
-            return packs.put_record(kind, &self.instance, name.key(), Arc::unwrap_or_clone(message)).await;
+            return packs
+                .put_record(kind, &self.instance, name.key(), Arc::unwrap_or_clone(message))
+                .await;
         }
         self.objects.put(kind, name.key(), &message).await?;
         self.bucket.note_loose(kind, &self.instance, name.key(), /* exists */ true).await
     }
 
-    async fn put_if_absent(&self, namespace: Namespace, name: &RecordName, record: Record) -> Result<bool> {
+    async fn put_if_absent(
+        &self,
+        namespace: Namespace,
+        name: &RecordName,
+        record: Record,
+    ) -> Result<bool> {
         let Self { bucket, instance, objects } = self;
         let kind = namespace.into();
         let message = record.into_message(name);
         bucket.confirm_format().await?;
         if let Some(packs) = bucket.packs() {
             let message = Arc::unwrap_or_clone(message);
-            return packs.create_record(kind, instance, name.key(), message, bucket.honours_conditions).await;
+            return packs
+                .create_record(kind, instance, name.key(), message, bucket.honours_conditions)
+                .await;
         }
         let is_stored = objects.put_if_absent(kind, name.key(), &message).await?;
         if is_stored {
@@ -85,7 +97,8 @@ impl Records for BucketRecords {
         let kind = namespace.into();
         if let Some(packs) = self.bucket.packs() {
             let deleted = packs.delete_record(kind, &self.instance, name.key()).await;
-            return deleted.map_err(|failure| failure.into_error("deleting the record", name.key()));
+            return deleted
+                .map_err(|failure| failure.into_error("deleting the record", name.key()));
         }
         self.objects.delete(kind, name.key()).await?;
         self.bucket.note_loose(kind, &self.instance, name.key(), /* exists */ false).await
@@ -93,7 +106,8 @@ impl Records for BucketRecords {
 
     async fn list(&self, namespace: Namespace, prefix: &str) -> Result<Vec<RecordName>> {
         let kind = namespace.into();
-        let unavailable = |failure| Error::unavailable("listing records", io::Error::other(failure));
+        let unavailable =
+            |failure| Error::unavailable("listing records", io::Error::other(failure));
         self.bucket.confirm_format().await?;
         let (mut keys, has_objects) = match self.bucket.packs() {
             Some(packs) => packs.record_names(kind, &self.instance).await.map_err(unavailable)?,

@@ -12,7 +12,9 @@ use bbb_lifecycle::Stop;
 use bbb_sync::lock;
 use tokio::time::sleep;
 
-use crate::{Bucket, BucketSettings, Cloud, Objects, format::Format, keys::Keys, settings_client::Unread};
+use crate::{
+    Bucket, BucketSettings, Cloud, Objects, format::Format, keys::Keys, settings_client::Unread,
+};
 
 /// How often a node checks. Servers apply lifecycle rules about once a day.
 const CHECK_EVERY: Duration = Duration::from_secs(3600);
@@ -59,7 +61,11 @@ pub(crate) struct Checked {
 }
 
 /// Reads and judges the settings, with two requests. Returns `None` for a folder, which has no such settings.
-pub(crate) async fn check(objects: &Objects, settings: &BucketSettings, format: Format) -> Option<Checked> {
+pub(crate) async fn check(
+    objects: &Objects,
+    settings: &BucketSettings,
+    format: Format,
+) -> Option<Checked> {
     if let Some(cloud) = settings.location.cloud() {
         return Some(Checked { findings: vec![unchecked(cloud)], is_answered: true });
     }
@@ -94,7 +100,9 @@ impl Bucket {
     /// Checks at once and then regularly.
     pub(crate) async fn watch_retention(self: Arc<Self>, stop: Stop) {
         let watch = async {
-            while let Some(checked) = check(&self.store.objects, &self.settings, self.format()).await {
+            while let Some(checked) =
+                check(&self.store.objects, &self.settings, self.format()).await
+            {
                 let has_hazard = checked.findings.iter().any(|found| found.kind.is_hazard());
                 let is_settled = checked.is_answered && !has_hazard;
                 self.record_retention(checked);

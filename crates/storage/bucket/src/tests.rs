@@ -37,6 +37,12 @@ fn settings() -> BucketSettings {
     BucketSettings::new("s3://builds/prefix".parse().unwrap())
 }
 
+/// Makes an empty bucket one of format 1.
+pub(crate) async fn begin_format_1(objects: &dyn ObjectStore, settings: &BucketSettings) {
+    let key = Keys::new(&settings.location.prefix()).meta(format::VERSION_NAME);
+    objects.put(&key, Format::One.text().into()).await.unwrap();
+}
+
 /// A tier, the faulty store below it, and the memory below that.
 struct Tier {
     bucket: Arc<Bucket>,
@@ -102,8 +108,14 @@ async fn conforms(bucket: Arc<Bucket>) {
 
 #[tokio::test]
 async fn conforms_in_memory() {
-    for compress in [true, false] {
-        let objects = Objects::with_parts(Arc::new(InMemory::new()));
+    for (format, compress) in
+        [Format::One, Format::Two].into_iter().flat_map(|it| [(it, true), (it, false)])
+    {
+        let memory = Arc::new(InMemory::new());
+        if format == Format::One {
+            begin_format_1(&*memory, &settings()).await;
+        }
+        let objects = Objects::with_parts(memory);
         let settings = BucketSettings { compress, ..settings() };
         conforms(Bucket::open_over(objects, settings, &TaskGroup::new("test")).await.unwrap())
             .await;
@@ -143,6 +155,7 @@ async fn cached_existence_saves_requests() {
 #[tokio::test]
 async fn replaced_bucket_returns_unavailable_instead_of_misses() {
     let memory = Arc::new(InMemory::new());
+    begin_format_1(&*memory, &settings()).await;
     let objects = Objects::with_parts(Arc::clone(&memory));
     let group = TaskGroup::new("test");
     let bucket = Bucket::open_over(objects, settings(), &group).await.unwrap();
@@ -160,7 +173,7 @@ async fn replaced_bucket_returns_unavailable_instead_of_misses() {
     assert!(matches!(missing, Err(Error::Unavailable { .. })), "{missing:?}");
     let result = results.get(small).await;
     assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
-    memory.put(&bucket.keys.meta("version"), probe::VERSION.into()).await.unwrap();
+    memory.put(&bucket.keys.meta("version"), Format::One.text().into()).await.unwrap();
     assert_eq!(cas.find_missing(&[small]).await.unwrap(), [small]);
     let heads = bucket.stats().head;
     assert_eq!(cas.find_missing(&[big]).await.unwrap(), [big]);

@@ -6,7 +6,10 @@
 use bbb_digest::{Digest, Function};
 use bytes::{Bytes, BytesMut};
 use fastcdc::v2020::{FastCDC, Normalization};
-use futures::{StreamExt as _, TryStreamExt as _, stream::{self, BoxStream}};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
 
 use crate::{Error, blocking};
 

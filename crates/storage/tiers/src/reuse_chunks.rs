@@ -71,8 +71,10 @@ impl ReuseChunks {
 
     /// The origin of each chunk in the local cache. `None` if less than half of the blob is there.
     async fn plan(&self, blob: Digest, chunks: &[Digest]) -> Option<Vec<(Digest, Option<Origin>)>> {
-        let mut plan: Vec<_> = chunks.iter().map(|chunk| (*chunk, self.origins.0.get(chunk))).collect();
-        let mut blobs: Vec<_> = plan.iter().filter_map(|(_, origin)| Some(origin.as_ref()?.0)).collect();
+        let mut plan: Vec<_> =
+            chunks.iter().map(|chunk| (*chunk, self.origins.0.get(chunk))).collect();
+        let mut blobs: Vec<_> =
+            plan.iter().filter_map(|(_, origin)| Some(origin.as_ref()?.0)).collect();
         blobs.sort_unstable();
         blobs.dedup();
         let evicted = self.local.find_missing(&blobs).await.ok()?;
@@ -87,7 +89,8 @@ impl ReuseChunks {
     /// Reads and verifies a chunk.
     async fn read(&self, chunk: Digest, origin: Option<Origin>) -> Result<Bytes> {
         if let Some((blob, offset)) = origin
-            && let Ok(part) = self.local.get(blob, Wanted::part(offset, Some(chunk.size_bytes()))).await
+            && let Ok(part) =
+                self.local.get(blob, Wanted::part(offset, Some(chunk.size_bytes()))).await
             && let Ok(bytes) = part.into_bytes().await
             && let Ok(checked) = Checked::new(chunk, bytes).await
         {

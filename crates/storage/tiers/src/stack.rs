@@ -8,8 +8,8 @@ use std::{fmt, sync::Arc, time::Duration};
 use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{
-    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Complete, LocalFiles, LocalStore, TreeCache,
-    Trees,
+    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Complete, LocalFiles, LocalStore,
+    TreeCache, Trees,
 };
 
 use crate::{
@@ -265,7 +265,9 @@ impl Tiers {
         // Reads may come from the local cache; presence is the backing store's alone.
         let BackingStore { cas, results } = self.by_owner(instance, |route| route.cached);
         let cache = Arc::clone(&self.write_back_trees);
-        let trees = Arc::new(Trees::new(instance.clone(), Arc::clone(&cas), cache).with_index(self.index.clone()));
+        let trees = Arc::new(
+            Trees::new(instance.clone(), Arc::clone(&cas), cache).with_index(self.index.clone()),
+        );
         UploadTarget {
             instance: instance.clone(),
             cas: self.by_owner(instance, |route| route.backing_store).cas,

@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_bucket::{
     Bucket, BucketLocation, BucketSettings, Objects,
-    faulty::{Faults, Faulty},
+    faulty::{Clocked, Faults, Faulty},
 };
 use bbb_lifecycle::TaskGroup;
-use object_store::memory::InMemory;
+use futures::FutureExt as _;
 
 use crate::world::{World, note};
 
@@ -16,21 +16,25 @@ const HEALTHY_LATENCY: Duration = Duration::from_millis(15);
 
 /// Objects in memory, behind a server that can be slow, fail, lose responses and return corrupt data.
 #[derive(Debug)]
-pub(crate) struct ObjectServer(Arc<Faulty<InMemory>>);
+pub(crate) struct ObjectServer(Arc<Faulty<Clocked>>);
 
 impl ObjectServer {
     pub(crate) fn new(world: &World) -> Self {
-        let server = Self(Arc::new(Faulty::new(Arc::default(), world.bits() as u64)));
+        let objects = Arc::new(Clocked::new(world.wall()));
+        // Without latency, this finishes at once.
+        let created = Bucket::create_packs(Objects::plain(Arc::clone(&objects) as _), &settings())
+            .now_or_never();
+        if created != Some(true) {
+            world.report_violation("cannot set up the bucket".to_owned());
+        }
+        let server = Self(Arc::new(Faulty::new(objects, world.bits() as u64)));
         server.heal();
         server
     }
 
-    /// A node's client. Objects never expire.
+    /// A node's client, for format 2. Objects never expire.
     pub(crate) fn connect(&self, tasks: &TaskGroup) -> Arc<Bucket> {
-        let location = BucketLocation::S3 { bucket: "builds".into(), prefix: Default::default() };
-        let objects = Objects::with_parts(Arc::clone(&self.0));
-        let honours_conditions = true;
-        Bucket::over(objects, BucketSettings::new(location), honours_conditions, tasks)
+        Bucket::over_packs(Objects::plain(Arc::clone(&self.0) as _), settings(), tasks)
     }
 
     /// Begins a random fault, which lasts until [`Self::heal`].
@@ -51,4 +55,8 @@ impl ObjectServer {
     pub(crate) fn heal(&self) {
         self.0.set(Faults { latency: HEALTHY_LATENCY, ..Faults::default() });
     }
+}
+
+fn settings() -> BucketSettings {
+    BucketSettings::new(BucketLocation::S3 { bucket: "builds".into(), prefix: Default::default() })
 }

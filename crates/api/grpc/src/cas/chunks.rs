@@ -12,7 +12,7 @@ use bbb_reapi::{
     proto::reapi::{self, chunking_function, digest_function},
     requested_function, required_digest,
 };
-use bbb_store::{Stores, Encoding, Error, Source, SourceContent, Wanted};
+use bbb_store::{Encoding, Error, Source, SourceContent, Stores, Wanted};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use tonic::Status;
@@ -246,7 +246,9 @@ impl Splice {
             return Err(Invalid::new("chunk_digests", what).into_status());
         }
         let mut absent = cas.find_missing(&self.chunks).await;
-        if let Some(index) = stores.index().filter(|_| absent.as_ref().is_ok_and(|it| !it.is_empty())) {
+        if let Some(index) =
+            stores.index().filter(|_| absent.as_ref().is_ok_and(|it| !it.is_empty()))
+        {
             index.catch_up().await.map_err(|error| error.into_status())?;
             absent = cas.find_missing(&self.chunks).await;
         }

@@ -9,7 +9,10 @@ use std::{
 };
 
 use bbb_digest::Digest;
-use bbb_store::{Cas, Error, Wanted, chunking::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, cut}};
+use bbb_store::{
+    Cas, Error, Wanted,
+    chunking::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, cut},
+};
 use futures::{StreamExt as _, TryStreamExt as _};
 use quick_cache::{Weighter, unsync::Cache};
 use tokio::sync::Semaphore;
@@ -163,4 +166,3 @@ async fn stored_prefix(cas: &dyn Cas, blob: Digest, chunks: &[Digest]) -> Result
     }
     Ok(chunks.iter().take_while(|chunk| !missing.contains(chunk)).count())
 }
-

@@ -25,8 +25,8 @@ use super::{
     context::Context,
     deletions::{ANNOUNCED, IN_FLIGHT, MAX_LISTED},
     lease::{LEASE_INTERVAL, Lease},
-    policy::{Stage, Window},
     leftovers::delete_leftovers,
+    policy::{Stage, Window},
 };
 use crate::{
     delete::Deleted,
@@ -264,7 +264,8 @@ impl Collector {
     /// Deletes leftover objects below `meta` and logs the collector's counters.
     async fn end_round(&self) {
         let context = &self.context;
-        delete_leftovers(&context.store, &context.keys, &context.clock, context.registry.policy()).await;
+        delete_leftovers(&context.store, &context.keys, &context.clock, context.registry.policy())
+            .await;
         add(&context.store.counters.rounds, 1);
         let BucketStats { listed, expired, spared, left, .. } = context.store.counters.stats();
         tracing::info!(

@@ -24,7 +24,12 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub(super) fn new(store: &Arc<Store>, keys: &Keys, registry: &Arc<Registry>, format: &Arc<FormatWatch>) -> Self {
+    pub(super) fn new(
+        store: &Arc<Store>,
+        keys: &Keys,
+        registry: &Arc<Registry>,
+        format: &Arc<FormatWatch>,
+    ) -> Self {
         let clock = Arc::new(ServerClock::new(Arc::clone(store), keys));
         Self {
             store: Arc::clone(store),

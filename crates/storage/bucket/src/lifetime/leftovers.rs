@@ -22,7 +22,12 @@ const MAX_DROPPED: usize = 32 * LIST_PAGE;
 const TEMPORARY_TTL: Duration = Duration::from_secs(3600);
 
 /// The next call finds what a failure leaves.
-pub(crate) async fn delete_leftovers(store: &Arc<Store>, keys: &Keys, clock: &ServerClock, policy: Policy) {
+pub(crate) async fn delete_leftovers(
+    store: &Arc<Store>,
+    keys: &Keys,
+    clock: &ServerClock,
+    policy: Policy,
+) {
     let folders = [
         (TEMPORARY_COPIES, TEMPORARY_TTL),
         (ANNOUNCED, TEMPORARY_TTL),

@@ -73,7 +73,8 @@ async fn start(aged: &Arc<Aged>, expire_after: Duration, tasks: &TaskGroup) -> A
     let honours_conditions = !aged.quirks.ignores_conditions;
     let store = bucket(objects(aged));
     let registry = Arc::new(Registry::new(&store, &keys(), policy));
-    let life = Lifetime::start(&store, &keys(), &registry, &budget(), honours_conditions, tasks);
+    let format = crate::FormatWatch::new(&store, None, crate::Format::One);
+    let life = Lifetime::start(&store, &keys(), &registry, &budget(), &format, honours_conditions, tasks);
     life.ready().await.unwrap();
     life
 }

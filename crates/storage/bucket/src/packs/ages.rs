@@ -53,7 +53,12 @@ pub(super) struct Ages {
 
 impl Ages {
     pub(super) const fn new(now: u32, policy: Policy, manifest: &Manifest) -> Self {
-        Self { now, policy, evicted_before: manifest.evicted_before, evicted_at: manifest.evicted_at }
+        Self {
+            now,
+            policy,
+            evicted_before: manifest.evicted_before,
+            evicted_at: manifest.evicted_at,
+        }
     }
 
     pub(super) fn of(&self, entry: &Entry) -> Age {

@@ -56,7 +56,8 @@ impl Blobs {
         let generation = index.view().generation();
         let mut found = index.look_up(&keys, Freshness::Presence).await?;
         let mut ages = index.ages().await?;
-        if digests.iter().zip(&found).any(|(digest, entry)| alive(*digest, *entry, &ages).is_none()) {
+        if digests.iter().zip(&found).any(|(digest, entry)| alive(*digest, *entry, &ages).is_none())
+        {
             index.catch_up(on_miss).await?;
             if index.view().generation() != generation {
                 found = index.look_up(&keys, Freshness::Presence).await?;
@@ -108,7 +109,11 @@ impl Blobs {
     }
 
     /// The entry of a blob that is about to be read. Counts as a use.
-    pub(super) async fn locate(&self, digest: Digest, on_miss: Freshness) -> Result<Entry, Failure> {
+    pub(super) async fn locate(
+        &self,
+        digest: Digest,
+        on_miss: Freshness,
+    ) -> Result<Entry, Failure> {
         let (found, ages) = self.look_up(&[digest], on_miss).await?;
         let mut located = alive(digest, found[0], &ages);
         // A node with a longer `--expire_after` may have started and reported the blob as present.
@@ -122,18 +127,29 @@ impl Blobs {
     }
 
     /// Reads and verifies a blob that is one item.
-    pub(super) async fn read_whole(&self, digest: Digest, entry: Entry) -> Result<DecodedBlob, Failure> {
+    pub(super) async fn read_whole(
+        &self,
+        digest: Digest,
+        entry: Entry,
+    ) -> Result<DecodedBlob, Failure> {
         self.items.read(entry, move |_, item| item::decode_blob(digest, item)).await
     }
 
     /// Reads a blob that is one item, or a part of it.
-    pub(super) async fn read_small(&self, digest: Digest, entry: Entry, wanted: Wanted) -> Result<Blob> {
+    pub(super) async fn read_small(
+        &self,
+        digest: Digest,
+        entry: Entry,
+        wanted: Wanted,
+    ) -> Result<Blob> {
         let read = self.read_whole(digest, entry).await;
         let DecodedBlob { bytes, frames } = read.map_err(|failure| read_error(failure, digest))?;
         let size_bytes = digest.size_bytes();
         let within = wanted.within(size_bytes);
         let (encoding, bytes) = match frames {
-            Some(frames) if wanted.is_all() && wanted.prefer == Encoding::Zstd => (Encoding::Zstd, frames),
+            Some(frames) if wanted.is_all() && wanted.prefer == Encoding::Zstd => {
+                (Encoding::Zstd, frames)
+            }
             _ => (Encoding::Identity, bytes.slice(within.start as usize..within.end as usize)),
         };
         Ok(Blob { size_bytes, encoding, content: Content::Bytes(bytes) })
@@ -165,7 +181,9 @@ impl Blobs {
             let size_bytes = digest.size_bytes();
             let compress = items.context.settings.compress;
             let encode = move || match blob.frames {
-                Some(frames) if frames.len() < blob.bytes.len() => item::wrap(key, Encoding::Zstd, &frames),
+                Some(frames) if frames.len() < blob.bytes.len() => {
+                    item::wrap(key, Encoding::Zstd, &frames)
+                }
                 _ => item::encode(key, &blob.bytes, compress),
             };
             let item: Bytes = memory.holding(compute(size_bytes, encode).await?);

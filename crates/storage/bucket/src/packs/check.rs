@@ -59,7 +59,14 @@ impl<'a> Check<'a> {
     ) -> Result<(), Failure> {
         let context = &index.context;
         let rebuilt = repair.then(Default::default);
-        let mut check = Self { index, context, report, packs: HashSet::new(), damaged: HashSet::new(), rebuilt };
+        let mut check = Self {
+            index,
+            context,
+            report,
+            packs: HashSet::new(),
+            damaged: HashSet::new(),
+            rebuilt,
+        };
         if repair {
             context.clock.check().await?;
         }
@@ -74,7 +81,8 @@ impl<'a> Check<'a> {
         let mut series = BTreeMap::new();
         for id in self.context.list_state().await?.series.into_keys() {
             let key = self.context.names.state(StateObject::Series(id));
-            let read = || async { Ok(self.context.store.get(&key, Part::All, 64, None).await?.bytes) };
+            let read =
+                || async { Ok(self.context.store.get(&key, Part::All, 64, None).await?.bytes) };
             match read_verified(read, |content| parse_registration(content)).await {
                 Ok(end) => _ = series.insert(id, Covered { end: end.unwrap_or(0), closed_at: 0 }),
                 Err(Failure::Missing) => {}
@@ -88,11 +96,14 @@ impl<'a> Check<'a> {
         let context = self.context;
         let listed = context.store.list(context.names.folder("packs"));
         let parse = |meta: ObjectMeta| Some((context.names.parse_pack(&meta.location)?, meta.size));
-        let packs: Vec<_> = listed.try_filter_map(|meta| ready(Ok(parse(meta)))).try_collect().await?;
+        let packs: Vec<_> =
+            listed.try_filter_map(|meta| ready(Ok(parse(meta)))).try_collect().await?;
         let total = packs.iter().map(|(_, size_bytes)| size_bytes).sum();
         let mut done = 0;
         let mut reads = stream::iter(packs)
-            .map(|(id, size_bytes)| async move { (id, size_bytes, read_pack(context, id, size_bytes).await) })
+            .map(|(id, size_bytes)| async move {
+                (id, size_bytes, read_pack(context, id, size_bytes).await)
+            })
             .buffer_unordered(CONCURRENT_PACKS);
         while let Some((id, size_bytes, read)) = reads.next().await {
             match read {
@@ -106,7 +117,12 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    async fn add_pack(&mut self, id: PackId, size_bytes: u64, read: Result<Vec<StoredItem>, Damage>) -> Result<(), Failure> {
+    async fn add_pack(
+        &mut self,
+        id: PackId,
+        size_bytes: u64,
+        read: Result<Vec<StoredItem>, Damage>,
+    ) -> Result<(), Failure> {
         self.report.objects += 1;
         self.report.bytes += size_bytes;
         self.packs.insert(id);
@@ -182,7 +198,12 @@ impl<'a> Check<'a> {
     async fn problem_of(&mut self, entry: Entry) -> Result<Option<String>, Failure> {
         let Some(location) = entry.value.location() else { return Ok(None) };
         let key = self.context.names.pack(location.pack);
-        let what = format!("the {} of {} bytes at offset {} of {key}", entry.kind.noun(), entry.size_bytes, location.offset);
+        let what = format!(
+            "the {} of {} bytes at offset {} of {key}",
+            entry.kind.noun(),
+            entry.size_bytes,
+            location.offset
+        );
         if self.damaged.contains(&location) {
             return Ok(Some(format!("{what} has a wrong checksum")));
         }
@@ -200,17 +221,25 @@ impl<'a> Check<'a> {
     }
 
     /// Whether `entry` is a large blob of which `runs`, and the tail if it counts, lack a whole chunk.
-    async fn lacks_chunk(&self, entry: Entry, runs: &[Run], with_tail: bool) -> Result<bool, Failure> {
+    async fn lacks_chunk(
+        &self,
+        entry: Entry,
+        runs: &[Run],
+        with_tail: bool,
+    ) -> Result<bool, Failure> {
         let Value::Chunked(location) = entry.value else { return Ok(false) };
         let key = self.context.names.pack(location.pack);
         let read = || self.context.get(&key, location.range());
-        let keys = match read_verified(read, |item| Chunks::decode(entry.key, item, entry.size_bytes)).await {
-            Ok(Ok(chunks)) => chunks.keys(),
-            Ok(Err(_)) => return Ok(true),
-            // Compaction has moved the list.
-            Err(Failure::Missing) => return Ok(false),
-            Err(failure) => return Err(failure),
-        };
+        let keys =
+            match read_verified(read, |item| Chunks::decode(entry.key, item, entry.size_bytes))
+                .await
+            {
+                Ok(Ok(chunks)) => chunks.keys(),
+                Ok(Err(_)) => return Ok(true),
+                // Compaction has moved the list.
+                Err(Failure::Missing) => return Ok(false),
+                Err(failure) => return Err(failure),
+            };
         let mut found: Vec<_> = {
             let view = self.index.view();
             keys.iter().map(|key| view.get(*key).filter(|_| with_tail)).collect()

@@ -49,7 +49,8 @@ struct Group {
 impl Group {
     /// The memory for the request's bytes and for the chunks that have to be decompressed.
     fn memory_bytes(&self) -> u64 {
-        let compressed = self.chunks.iter().filter(|it| u64::from(it.location.len) < it.entry.size_bytes);
+        let compressed =
+            self.chunks.iter().filter(|it| u64::from(it.location.len) < it.entry.size_bytes);
         u64::from(self.location.len) + compressed.map(|it| it.entry.size_bytes).sum::<u64>()
     }
 
@@ -86,7 +87,12 @@ struct Reader {
 
 impl Blobs {
     /// Streams a large blob or a part of it.
-    pub(super) async fn read_large(&self, digest: Digest, entry: Entry, wanted: Wanted) -> Result<Blob> {
+    pub(super) async fn read_large(
+        &self,
+        digest: Digest,
+        entry: Entry,
+        wanted: Wanted,
+    ) -> Result<Blob> {
         let size_bytes = digest.size_bytes();
         let groups = self.plan_read(entry, wanted.within(size_bytes)).await;
         let reader = Reader {
@@ -101,10 +107,18 @@ impl Blobs {
         let pieces = stream::try_unfold(reader, |mut reader| async move {
             Ok(reader.next().await?.map(|piece| (piece, reader)))
         });
-        Ok(Blob { size_bytes, encoding: Encoding::Identity, content: Content::Stream(pieces.boxed()) })
+        Ok(Blob {
+            size_bytes,
+            encoding: Encoding::Identity,
+            content: Content::Stream(pieces.boxed()),
+        })
     }
 
-    async fn plan_read(&self, entry: Entry, wanted: Range<u64>) -> Result<VecDeque<Group>, Failure> {
+    async fn plan_read(
+        &self,
+        entry: Entry,
+        wanted: Range<u64>,
+    ) -> Result<VecDeque<Group>, Failure> {
         let mut digests = Vec::new();
         let mut parts = Vec::new();
         let mut start = 0;
@@ -121,7 +135,8 @@ impl Blobs {
         let max_bytes = GROUP_BYTES.min(self.items.context.budget.ranges.bytes() / 4);
         let mut groups = VecDeque::<Group>::new();
         for ((digest, part), found) in digests.into_iter().zip(parts).zip(found) {
-            let Some((chunk, location)) = found.and_then(|it| Some((it, it.value.location()?))) else {
+            let Some((chunk, location)) = found.and_then(|it| Some((it, it.value.location()?)))
+            else {
                 self.items.discard(entry, "lacks a chunk").await;
                 return Err(Failure::Missing);
             };
@@ -135,7 +150,10 @@ impl Blobs {
     }
 
     /// Reads the wanted parts of a group's chunks.
-    async fn read_group(&self, Group { location, chunks, decoded_bytes }: Group) -> Result<Vec<Bytes>, Failure> {
+    async fn read_group(
+        &self,
+        Group { location, chunks, decoded_bytes }: Group,
+    ) -> Result<Vec<Bytes>, Failure> {
         let context = &self.items.context;
         let bytes = match context.get(&context.names.pack(location.pack), location.range()).await {
             Err(Failure::Missing) => Bytes::new(),
@@ -205,7 +223,9 @@ impl Reader {
 
     /// The error of a failed read. A blob that has lost a chunk leaves the index, so that clients upload it again.
     async fn fail(&self, failure: Failure) -> bbb_store::Error {
-        if matches!(failure, Failure::Missing | Failure::Broken(_)) && matches!(self.blobs.items.is_whole(self.entry).await, Ok(false)) {
+        if matches!(failure, Failure::Missing | Failure::Broken(_))
+            && matches!(self.blobs.items.is_whole(self.entry).await, Ok(false))
+        {
             self.blobs.items.discard(self.entry, "lacks a chunk").await;
         }
         read_error(failure, self.digest)

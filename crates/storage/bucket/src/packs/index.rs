@@ -17,7 +17,11 @@ use std::{
 
 use bbb_sync::{SingleFlight, lock};
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream::{self, BoxStream}};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    future::join_all,
+    stream::{self, BoxStream},
+};
 use tokio::{
     sync::{Notify, Semaphore},
     time::{self, Instant},
@@ -253,7 +257,9 @@ impl Index {
 
     async fn share_round(self: &Arc<Self>, poll: Poll) -> Result<(), Failure> {
         let index = Arc::clone(self);
-        let round = async move { index.round(poll, /* must_list */ false).await };
+        let round = async move {
+            index.round(poll, /* must_list */ false).await
+        };
         self.rounds.join_or_start(poll, round).0.await
     }
 
@@ -345,7 +351,8 @@ impl Index {
 
     /// Reads the series that may be behind. Returns the packs that are absent although they were written.
     async fn poll(&self, poll: Poll, after: u64) -> Result<Vec<PackId>, Failure> {
-        let reads: Vec<_> = self.view().behind(poll, after).map(|id| self.poll_series(id)).collect();
+        let reads: Vec<_> =
+            self.view().behind(poll, after).map(|id| self.poll_series(id)).collect();
         let lost: Vec<_> = stream::iter(reads).buffered(CONCURRENT_SERIES).try_collect().await?;
         Ok(lost.into_iter().flatten().collect())
     }
@@ -361,7 +368,9 @@ impl Index {
                 match head {
                     Ok(Ok(head)) => self.add(id, head.entries),
                     Ok(Err(damage)) => self.skip(id, &damage.0),
-                    Err(Failure::Missing) if id.number - next.number < known => return Ok(Some(id)),
+                    Err(Failure::Missing) if id.number - next.number < known => {
+                        return Ok(Some(id));
+                    }
                     Err(Failure::Missing) => {
                         self.view().note_polled(series);
                         return Ok(None);

@@ -36,7 +36,10 @@ pub(super) fn list(
         // Below the version of any write that a node has added to the index since, despite the error of its clock.
         let version = written.unwrap_or_default().as_secs();
         let size_bytes = digest.size_bytes();
-        Some((Entry { key, kind, version, moves: 0, value: Value::Loose, size_bytes, used: now }, meta))
+        Some((
+            Entry { key, kind, version, moves: 0, value: Value::Loose, size_bytes, used: now },
+            meta,
+        ))
     };
     let listed = context.store.list(context.keys.folder());
     let batches = listed.try_filter_map(move |meta| ready(Ok(entry_of(meta)))).try_chunks(BATCH);

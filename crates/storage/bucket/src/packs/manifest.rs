@@ -157,5 +157,8 @@ fn unseal(object: &Bytes, name: &[u8]) -> Result<Bytes, Damage> {
 }
 
 fn checksum(content: &[u8], name: &[u8]) -> blake3::Hash {
-    blake3::Hasher::new_derive_key("buildbuildbuild index 2").update(content).update(name).finalize()
+    blake3::Hasher::new_derive_key("buildbuildbuild index 2")
+        .update(content)
+        .update(name)
+        .finalize()
 }

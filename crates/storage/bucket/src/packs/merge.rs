@@ -25,7 +25,11 @@ pub(super) async fn checkpoint(index: &Arc<Index>) -> Result<Option<Manifest>, F
     let began = ClockPair::now();
     index.catch_up(Freshness::Newest).await?;
     let Checkpoint { base, entries, series } = index.view().checkpoint(index.context.now_s());
-    let run = if entries.is_empty() { None } else { Some(index.runs.write(&[], entries, |_| true).await?) };
+    let run = if entries.is_empty() {
+        None
+    } else {
+        Some(index.runs.write(&[], entries, |_| true).await?)
+    };
     // Adding packs a second time could bring back entries that a sweep has dropped.
     let edit = |parent: &Manifest| {
         let runs = parent.runs.iter().copied().chain(run).collect();

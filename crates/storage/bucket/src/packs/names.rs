@@ -60,7 +60,9 @@ impl Names {
     /// The low bits of the number come first, which spreads a series over 256 prefixes.
     pub(super) fn pack(&self, PackId { series, number }: PackId) -> Path {
         let shard = (series ^ u64::from(number)) as u8;
-        self.folder("packs").join(format!("{shard:02x}")).join(format!("{series:016x}-{number:08x}"))
+        self.folder("packs")
+            .join(format!("{shard:02x}"))
+            .join(format!("{series:016x}-{number:08x}"))
     }
 
     pub(super) fn page(&self, PageId { run, number }: PageId) -> Path {

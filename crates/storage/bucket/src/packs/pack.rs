@@ -71,7 +71,8 @@ impl Pack {
         let mut table = Vec::with_capacity(count * ENTRY_BYTES);
         for Addition { entry, item } in in_head.iter().chain(&others) {
             let len = item.len() as u32;
-            let entry = Entry { value: entry.value.at(Location { pack: id, offset, len }), ..*entry };
+            let entry =
+                Entry { value: entry.value.at(Location { pack: id, offset, len }), ..*entry };
             entry.encode(&mut table);
             entries.push(entry);
             offset += len;

@@ -45,7 +45,8 @@ impl NamedRecords {
     }
 
     pub(super) async fn read(&self, entry: Entry) -> Result<Option<StoredRecord>, Failure> {
-        let decode = |entry: &Entry, item: &Bytes| item::decode_message(entry.key, item, entry.size_bytes);
+        let decode =
+            |entry: &Entry, item: &Bytes| item::decode_message(entry.key, item, entry.size_bytes);
         match self.items.read(entry, decode).await {
             Err(Failure::Missing) => Ok(None),
             record => record.map(Some),
@@ -55,11 +56,17 @@ impl NamedRecords {
     pub(super) async fn put(&self, name: Digest, message: ActionResult) -> Result<()> {
         let failed = |failure: Failure| failure.into_error("writing the result of", name);
         let known = self.current(name).await.map_err(failed)?;
-        let addition = self.encode(name, StoredRecord::new(&self.space, name, message), known).await?;
+        let addition =
+            self.encode(name, StoredRecord::new(&self.space, name, message), known).await?;
         self.items.writer.append(vec![addition]).await.map_err(failed)
     }
 
-    async fn encode(&self, name: Digest, record: StoredRecord, known: Option<Entry>) -> Result<Addition> {
+    async fn encode(
+        &self,
+        name: Digest,
+        record: StoredRecord,
+        known: Option<Entry>,
+    ) -> Result<Addition> {
         let size_bytes = record.encoded_len() as u64;
         if size_bytes > MAX_MESSAGE_BYTES {
             let what = format!("results are limited to {MAX_MESSAGE_BYTES} bytes");
@@ -69,7 +76,8 @@ impl NamedRecords {
         let memory = context.budget.writes.take(2 * size_bytes).await?;
         let key = self.space.key(name);
         let compress = context.settings.compress;
-        let item = compute(size_bytes, move || item::encode(key, &record.encode_to_vec(), compress));
+        let item =
+            compute(size_bytes, move || item::encode(key, &record.encode_to_vec(), compress));
         let item = item.await.map_err(|failure| failure.into_error("encoding", name))?;
         let value = Value::Packed(Location::default());
         let entry = self.items.new_entry(key, self.space.kind, known, value, size_bytes);
@@ -108,7 +116,12 @@ impl NamedRecords {
     }
 
     /// The record that replaces `version`: the first that any call proposed.
-    async fn agree(&self, name: Digest, version: u64, own: &StoredRecord) -> Result<StoredRecord, Failure> {
+    async fn agree(
+        &self,
+        name: Digest,
+        version: u64,
+        own: &StoredRecord,
+    ) -> Result<StoredRecord, Failure> {
         let context = &self.items.context;
         let key = self.space.key(name);
         let path = context.names.creation(key, version);
@@ -121,14 +134,18 @@ impl NamedRecords {
         if context.clock.age(context.store.head(&path).await?.last_modified.into()) > CREATION_TTL {
             return Ok(own.clone());
         }
-        let read = || async { Ok(context.store.get(&path, Part::All, 2 * MAX_MESSAGE_BYTES, None).await?.bytes) };
+        let read = || async {
+            Ok(context.store.get(&path, Part::All, 2 * MAX_MESSAGE_BYTES, None).await?.bytes)
+        };
         let winner = read_verified(read, |object| item::decode_message(key, object, 0)).await?;
         winner.map_err(|damage| Failure::Broken(format!("{path} {damage}")))
     }
 
     pub(super) async fn delete(&self, name: Digest) -> Result<(), Failure> {
         let key = self.space.key(name);
-        let Some(known) = self.items.index.get(key, Freshness::Complete).await?.filter(Entry::exists) else {
+        let Some(known) =
+            self.items.index.get(key, Freshness::Complete).await?.filter(Entry::exists)
+        else {
             return Ok(());
         };
         let entry = self.items.new_entry(key, self.space.kind, Some(known), Value::Deleted, 0);
@@ -144,7 +161,9 @@ impl NamedRecords {
             for entry in page.into_iter().filter(|entry| entry.kind == self.space.kind) {
                 has_loose |= entry.value == Value::Loose;
                 let record = self.read(entry).await?;
-                names.extend(record.filter(|it| it.instance == self.space.instance).and_then(|it| it.name()));
+                names.extend(
+                    record.filter(|it| it.instance == self.space.instance).and_then(|it| it.name()),
+                );
             }
         }
         Ok((names, has_loose))

@@ -42,7 +42,8 @@ pub(super) async fn repack(items: &Items, packs: Vec<(PackId, u64)>) -> Result<(
             let paced_bytes: u64 = batch.iter().map(|(_, size)| MIN_PACK_BYTES.max(*size)).sum();
             repack_batch(items, mem::take(&mut batch)).await?;
             batch_bytes = 0;
-            time::sleep_until(began + Duration::from_millis(paced_bytes * 1000 / BYTES_PER_S)).await;
+            time::sleep_until(began + Duration::from_millis(paced_bytes * 1000 / BYTES_PER_S))
+                .await;
         }
     }
     Ok(())
@@ -65,8 +66,12 @@ async fn repack_batch(items: &Items, packs: Vec<(PackId, u64)>) -> Result<(), Fa
     let mut copies = Vec::new();
     for ((stored, item), current) in stored.into_iter().zip(current) {
         match (current.filter(|current| current.value == stored.value), item) {
-            (Some(current), Some(item)) => copies.push(Addition { entry: current.moved_to(current.value), item }),
-            (Some(current), None) => copies.push(items.removal(current, "has a wrong checksum").into()),
+            (Some(current), Some(item)) => {
+                copies.push(Addition { entry: current.moved_to(current.value), item });
+            }
+            (Some(current), None) => {
+                copies.push(items.removal(current, "has a wrong checksum").into());
+            }
             (None, _) => {}
         }
     }
@@ -79,7 +84,11 @@ async fn repack_batch(items: &Items, packs: Vec<(PackId, u64)>) -> Result<(), Fa
 pub(super) type StoredItem = (Entry, Option<Bytes>);
 
 /// Reads a pack. Returns `None` if another node has deleted it, or its table is damaged.
-async fn read(items: &Items, id: PackId, size_bytes: u64) -> Result<Option<(PackId, Vec<StoredItem>)>, Failure> {
+async fn read(
+    items: &Items,
+    id: PackId,
+    size_bytes: u64,
+) -> Result<Option<(PackId, Vec<StoredItem>)>, Failure> {
     match read_pack(&items.context, id, size_bytes).await {
         Ok(Ok(mut stored)) => {
             stored.retain(|(entry, _)| matches!(entry.value, Value::Packed(_) | Value::Chunked(_)));

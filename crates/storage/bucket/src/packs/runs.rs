@@ -220,7 +220,12 @@ struct Input {
 
 impl Input {
     /// Moves the entries that belong in one page of the output to `page`.
-    async fn take_page(&mut self, bits: u32, number: u32, page: &mut Vec<Entry>) -> Result<(), Failure> {
+    async fn take_page(
+        &mut self,
+        bits: u32,
+        number: u32,
+        page: &mut Vec<Entry>,
+    ) -> Result<(), Failure> {
         loop {
             let count = self.entries.partition_point(|entry| entry.key.page(bits) <= number);
             page.extend(self.entries.drain(..count));

@@ -129,7 +129,14 @@ pub(super) async fn sweep(items: &Items) -> Result<bool, Failure> {
     delete_leftovers(&context.store, &context.keys, &context.clock, policy).await;
     add(&context.store.counters.rounds, 1);
     let used_bytes: u64 = usage.by_use.values().sum();
-    tracing::info!(entries = run.entries, used_bytes, expired = usage.expired, deleted, repacked, "Finished a sweep of the bucket");
+    tracing::info!(
+        entries = run.entries,
+        used_bytes,
+        expired = usage.expired,
+        deleted,
+        repacked,
+        "Finished a sweep of the bucket"
+    );
     Ok(true)
 }
 
@@ -149,7 +156,8 @@ async fn delete_packs(
         add(&context.store.counters.listed, 1);
         let Some(id) = context.names.parse_pack(&meta.location) else { continue };
         // `base` has every series that was registered before the sweep, except those that were closed long ago.
-        let is_covered = base.series.get(&id.series).is_none_or(|it| id.number < it.end || it.closed_at != 0);
+        let is_covered =
+            base.series.get(&id.series).is_none_or(|it| id.number < it.end || it.closed_at != 0);
         if !is_covered || !is_older(&meta, began, MIN_PACK_AGE) {
             continue;
         }

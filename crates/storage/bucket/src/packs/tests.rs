@@ -1,1 +1,11 @@
-//! Tests.
+//! Tests of format 2, in simulated time unless they need real threads.
+
+mod costs;
+mod damage;
+mod expiry;
+mod formats;
+mod link;
+mod rig;
+mod sharing;
+mod simulation;
+mod upgrade;

@@ -119,9 +119,12 @@ pub(super) async fn compact(items: &Items, may_sweep: impl Fn() -> bool) {
             (view.manifest.runs.len(), view.manifest.swept_at, rank, view.ballot.is_some())
         };
         many_runs_since = (runs > MAX_RUNS).then(|| many_runs_since.unwrap_or_else(Instant::now));
-        let until_merge = many_runs_since.map(|since| (MERGE_TURN * rank).saturating_sub(since.elapsed()));
-        let sweep_at = Duration::from_secs(swept_at.into()) + sweep_interval(items) + SWEEP_TURN * rank;
-        let until_sweep = (is_loaded && may_sweep()).then(|| sweep_at.saturating_sub(context.now()));
+        let until_merge =
+            many_runs_since.map(|since| (MERGE_TURN * rank).saturating_sub(since.elapsed()));
+        let sweep_at =
+            Duration::from_secs(swept_at.into()) + sweep_interval(items) + SWEEP_TURN * rank;
+        let until_sweep =
+            (is_loaded && may_sweep()).then(|| sweep_at.saturating_sub(context.now()));
         if until_sweep == Some(Duration::ZERO) {
             let attempt = async {
                 index.catch_up(Freshness::Newest).await?;
@@ -134,7 +137,8 @@ pub(super) async fn compact(items: &Items, may_sweep: impl Fn() -> bool) {
             let merged = merge_runs(index).await.map(|()| index.view().ballot != before);
             back_off(merged, "merge runs of the bucket's index", &mut failures).await;
         } else {
-            let wait = [until_merge, until_sweep].into_iter().flatten().fold(REFRESH_EVERY, Duration::min);
+            let wait =
+                [until_merge, until_sweep].into_iter().flatten().fold(REFRESH_EVERY, Duration::min);
             let _unchanged = time::timeout(wait, changed).await;
         }
     }
@@ -142,7 +146,11 @@ pub(super) async fn compact(items: &Items, may_sweep: impl Fn() -> bool) {
 
 fn sweep_interval(items: &Items) -> Duration {
     let context = &items.context;
-    let longest = if context.settings.limit_bytes.is_some() { LIMITED_SWEEP_INTERVAL } else { MAX_SWEEP_INTERVAL };
+    let longest = if context.settings.limit_bytes.is_some() {
+        LIMITED_SWEEP_INTERVAL
+    } else {
+        MAX_SWEEP_INTERVAL
+    };
     (context.registry.policy().longest() / 16).clamp(MIN_SWEEP_INTERVAL, longest)
 }
 

@@ -62,7 +62,8 @@ impl Blobs {
         let _buffer = context.budget.parts.take(2 * MAX_CHUNK_BYTES as u64).await?;
         let digests: Vec<Digest> = cut(pieces, digest.function())
             .and_then(|(chunk, bytes)| async move {
-                let memory = context.budget.writes.take(chunk.size_bytes() + OVERHEAD_BYTES).await?;
+                let memory =
+                    context.budget.writes.take(chunk.size_bytes() + OVERHEAD_BYTES).await?;
                 Ok(async move {
                     // Large blobs are read from packs only, so a loose copy of a chunk does not count.
                     let known = match self.plan_write(chunk).await.map_err(failed)? {
@@ -103,7 +104,9 @@ async fn pieces(digest: Digest, source: Source) -> Result<Pieces> {
             SourceContent::Stream(stream) => break stream,
             SourceContent::File(file) => {
                 let opened = open_as_source(digest, file.path().to_owned()).await;
-                opened.map_err(|error| Error::unavailable(format!("reading {digest}"), error))?.content
+                opened
+                    .map_err(|error| Error::unavailable(format!("reading {digest}"), error))?
+                    .content
             }
         };
     };

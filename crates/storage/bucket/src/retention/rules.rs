@@ -7,9 +7,9 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{RetentionFinding, RetentionKind};
 use crate::{
+    format::{Format, VERSION_NAME},
     keys::{Keys, ObjectKind},
     lifetime::Policy,
-    format::{Format, VERSION_NAME},
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -103,15 +103,26 @@ pub(super) fn judge(
     // Format 2 renews no object, so a rule for any age reaches data that is in use.
     let (data_root, expire_entries_after) = match format {
         Format::One => (root.clone(), expire_after),
-        Format::Upgrading | Format::Two => (format!("{}v2/", &root[..root.len() - "v1/".len()]), None),
+        Format::Upgrading | Format::Two => {
+            (format!("{}v2/", &root[..root.len() - "v1/".len()]), None)
+        }
     };
     let entries = || {
         let roots = [&root, &data_root].into_iter();
-        roots.flat_map(|root| rules.iter().filter_map(move |rule| rule.removes_entries(root, expire_entries_after))).next()
+        roots
+            .flat_map(|root| {
+                rules
+                    .iter()
+                    .filter_map(move |rule| rule.removes_entries(root, expire_entries_after))
+            })
+            .next()
     };
     let mut findings = Vec::from_iter(version_object.or_else(entries));
     let is_versioned = versioning.as_ref().is_ok_and(|it| it.status.as_deref() == Some("Enabled"));
-    if is_versioned && expire_after.is_some() && !rules.iter().any(|it| it.frees_versions(&data_root)) {
+    if is_versioned
+        && expire_after.is_some()
+        && !rules.iter().any(|it| it.frees_versions(&data_root))
+    {
         findings.push(keeps_versions(lifecycle.is_ok()));
     }
     findings.extend(lifecycle.err().map(|why| RetentionFinding {
@@ -296,7 +307,8 @@ mod tests {
     fn found(lifecycle: &str, versioning: &str, expire_days: Option<u32>) -> String {
         let [lifecycle, versioning] = [lifecycle, versioning].map(|xml| Ok(xml.to_owned()));
         let expire_after = expire_days.map(|days| DAY * days);
-        let findings = judge(lifecycle, versioning, &Keys::new(&"a&b".into()), expire_after);
+        let findings =
+            judge(lifecycle, versioning, &Keys::new(&"a&b".into()), expire_after, Format::One);
         findings.iter().map(|finding| finding.what.as_str()).collect::<Vec<_>>().join("\n")
     }
 

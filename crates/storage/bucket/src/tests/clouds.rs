@@ -105,7 +105,7 @@ pub(super) async fn answers_all_requests(bucket: &Arc<Bucket>) {
 async fn google_answers_all_requests() {
     let bucket = open("gs://builds/a/prefix", &server::serve().await, &GOOGLE_KEYS).await.unwrap();
     answers_all_requests(&bucket).await;
-    let checked = retention::check(&bucket.store.objects, &bucket.settings).await.unwrap();
+    let checked = retention::check(&bucket.store.objects, &bucket.settings, bucket.format()).await.unwrap();
     assert!(matches!(
         checked.findings[..],
         [RetentionFinding { kind: RetentionKind::Unknown, .. }]

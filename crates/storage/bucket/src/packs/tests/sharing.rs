@@ -1,0 +1,125 @@
+//! What one node has acknowledged, the others serve.
+
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+use bbb_store::{BucketIndex as _, Error};
+use bbb_sync::lock;
+use object_store::ObjectStoreExt as _;
+use tokio::time::{Instant, sleep};
+
+use super::rig::*;
+use crate::{
+    faulty::Faults,
+    packs::{
+        commit::{Claim, Commit},
+        manifest::Manifest,
+    },
+};
+
+#[tokio::test(start_paused = true)]
+async fn nodes_without_a_cluster_see_each_others_writes_at_once() {
+    let world = World::new(1);
+    let first = world.start(settings()).await;
+    // The first node holds a lease from before the second one exists.
+    let all = blobs(1, 10);
+    let (second, ()) = tokio::join!(world.start(settings()), async {
+        assert_eq!(first.missing(&all).await, 1);
+    });
+    second.put_all(&all).await;
+    assert_eq!(first.missing(&all).await, 0);
+    for exit_code in 0..6 {
+        let [writer, reader] =
+            if exit_code % 2 == 0 { [&first, &second] } else { [&second, &first] };
+        writer.put_result("action", exit_code).await.unwrap();
+        assert_eq!(reader.result("action").await.unwrap(), Some(exit_code));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_announcement_costs_a_lookup_but_no_read() {
+    let world = World::new(1);
+    let cluster = Arc::<Cluster>::default();
+    let [writer, reader] = [world.start(settings()).await, world.start(settings()).await];
+    [&writer, &reader].into_iter().for_each(|node| cluster.join(node));
+    reader.bucket.catch_up().await.unwrap();
+    sleep(MINUTE).await;
+    reader.bucket.catch_up().await.unwrap();
+    cluster.lose_one_in.store(1, Relaxed);
+    let all = blobs(3, 10);
+    writer.put_all(&all[..1]).await;
+    assert_eq!(reader.missing(&all[..1]).await, 1);
+    reader.read(&all[0]).await.unwrap();
+
+    // The next announcement reveals the gap.
+    writer.put_all(&all[1..2]).await;
+    cluster.lose_one_in.store(0, Relaxed);
+    writer.put_all(&all[2..]).await;
+    assert_eq!(reader.missing(&all).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_is_no_miss_and_writes_resume_after_it() {
+    let world = World::new(1);
+    let node = world.start(settings()).await;
+    let all = blobs(2, 10);
+    node.put_all(&all[..1]).await;
+    node.link.faulty.set(Faults { outage: true, ..Faults::default() });
+    sleep(MINUTE).await;
+    assert_eq!(node.missing(&all[..1]).await, 0);
+    assert!(matches!(
+        node.cas.find_missing(&[all[1].digest]).await,
+        Err(Error::Unavailable { .. })
+    ));
+    assert!(matches!(node.result("action").await, Err(Error::Unavailable { .. })));
+    sleep(HOUR).await;
+    node.link.faulty.set(Faults { full: true, ..Faults::default() });
+    assert!(matches!(node.put_result("action", 1).await, Err(Error::Full { .. })));
+    node.link.faulty.set(Faults::default());
+    node.put_all(&all).await;
+    world.start(settings()).await.read_all(&all).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_was_paused_until_its_series_closed_writes_to_a_new_one() {
+    let world = World::new(1);
+    let [paused, other] = [world.start(expiring(HOUR)).await, world.start(expiring(HOUR)).await];
+    let old = paused.bucket.position().unwrap().series;
+    lock(&paused.link.conditions).paused_until = Some(Instant::now() + 40 * MINUTE);
+    sleep(41 * MINUTE).await;
+    assert!(other.bucket.packs.items.index.view().manifest.is_closed(old));
+    paused.put_result("action", 1).await.unwrap();
+    assert_eq!(other.result("action").await.unwrap(), Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_two_overlapping_commits_only_the_later_claim_is_chosen() {
+    let world = World::new(1);
+    let node = world.start(settings()).await;
+    let context = &node.bucket.packs.items.context;
+    let earlier = Claim::take(context).await.unwrap().unwrap();
+    let later = Claim::take(context).await.unwrap().unwrap();
+    let manifest = || Manifest { swept_at: context.now_s(), ..Manifest::default() };
+    assert!(matches!(earlier.write(manifest()).await.unwrap(), Commit::Contested));
+    assert!(matches!(later.write(manifest()).await.unwrap(), Commit::Chosen(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_emptied_bucket_is_unavailable_until_a_node_restarts() {
+    let world = World::new(1);
+    let node = world.start(settings()).await;
+    let all = blobs(2, 10);
+    node.put_all(&all[..1]).await;
+    for meta in world.list("").await {
+        world.server.delete(&meta.location).await.unwrap();
+    }
+    sleep(MINUTE).await;
+    for blob in all.iter().rev() {
+        let error =
+            bbb_sync::with_causes(&node.cas.find_missing(&[blob.digest]).await.unwrap_err());
+        assert!(error.contains("has lost its index"), "{error}");
+    }
+    let restarted = world.start(settings()).await;
+    assert_eq!(node.missing(&all).await, 2);
+    node.put_all(&all).await;
+    restarted.read_all(&all).await;
+}

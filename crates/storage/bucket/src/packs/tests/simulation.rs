@@ -1,0 +1,274 @@
+//! A seeded simulation of nodes that write, read, expire and compact one bucket under faults.
+//!
+//! Nodes crash and pause between any two requests. The bucket is slow, executes requests late, loses answers, returns
+//! wrong bytes and has outages for single nodes. The nodes' clock is wrong and jumps. Sweeps run side by side.
+//!
+//! Checked: a promised blob stays readable on every node, the newest acknowledged result wins, and once the faults have
+//! ceased every node serves, and `bucket check` finds nothing.
+//!
+//! `BBB_BUCKET_SEEDS=FROM..TO` runs other seeds.
+
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use bbb_store::{BucketIndex as _, Error};
+use bbb_sync::{lock, random};
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::rig::*;
+use crate::{
+    BucketSettings,
+    faulty::Faults,
+    packs::{merge, sweep::sweep},
+};
+
+const EXPIRE_AFTER: Duration = Duration::from_secs(16 * 60);
+const STEPS: usize = 40;
+
+fn below(count: usize) -> usize {
+    random() as usize % count
+}
+
+fn up_to(time: Duration) -> Duration {
+    time * below(1000) as u32 / 1000
+}
+
+/// What clients were told about an action.
+#[derive(Debug, Default)]
+struct Outcomes {
+    /// The last acknowledged result, and when its write began.
+    acknowledged: Option<(i32, Instant)>,
+    /// Writes that failed, and may have taken effect.
+    failed: Vec<i32>,
+}
+
+struct Simulation {
+    world: Arc<World>,
+    cluster: Option<Arc<Cluster>>,
+    nodes: Vec<Node>,
+    /// Each blob that was written, and until when it is promised.
+    blobs: Vec<(Blob, Instant)>,
+    results: BTreeMap<String, Outcomes>,
+    /// How many promised blobs were read.
+    kept_promises: u64,
+}
+
+impl Simulation {
+    async fn run(seed: u64) -> (u64, u64) {
+        let world = World::new(seed);
+        lock(&world.conditions).ignores_conditions = below(2) == 0;
+        let cluster = (below(2) == 0).then(|| Arc::new(Cluster::default()));
+        cluster.iter().for_each(|cluster| cluster.lose_one_in.store(below(4) as u64, Relaxed));
+        let mut simulation = Self {
+            world,
+            cluster,
+            nodes: Vec::new(),
+            blobs: Vec::new(),
+            results: BTreeMap::new(),
+            kept_promises: 0,
+        };
+        for _ in 0..2 + below(2) {
+            let node = simulation.start().await;
+            simulation.nodes.push(node);
+        }
+        for step in 0..STEPS {
+            simulation.step(step as i32).await;
+        }
+        simulation.settle().await;
+        let sweeps = simulation.nodes.iter().map(|node| node.bucket.stats().rounds).sum();
+        (simulation.kept_promises, sweeps)
+    }
+
+    async fn start(&self) -> Node {
+        // So little memory that checkpoints and merges are frequent.
+        let settings = BucketSettings { index_bytes: 640 * 16, ..expiring(EXPIRE_AFTER) };
+        let node = self.world.start(settings).await;
+        self.cluster.iter().for_each(|cluster| cluster.join(&node));
+        node
+    }
+
+    async fn replace_crashed(&mut self) {
+        for at in 0..self.nodes.len() {
+            if self.nodes[at].link.has_crashed() {
+                self.nodes[at].group.shut_down(Duration::ZERO).await;
+                self.nodes[at] = self.start().await;
+            }
+        }
+    }
+
+    async fn step(&mut self, number: i32) {
+        self.replace_crashed().await;
+        let node = self.nodes[below(self.nodes.len())].clone();
+        match below(12) {
+            0..=2 => self.write_blobs(&node).await,
+            3 => self.look_up(&node).await,
+            4 | 5 => self.read_blobs(&node, /* may_fail */ true).await,
+            6 => self.write_result(&node, number).await,
+            7 => self.read_results(&node, /* may_fail */ true).await,
+            8 => self.compact_everywhere(),
+            9 => sleep(up_to(EXPIRE_AFTER)).await,
+            _ => self.inject(&node),
+        }
+        sleep(up_to(Duration::from_millis(500))).await;
+    }
+
+    async fn write_blobs(&mut self, node: &Node) {
+        let mut batch = blobs(1 + below(6), 20);
+        batch.extend(self.blobs.get(below(100)).map(|(blob, _)| blob.clone()));
+        let puts = batch.iter().map(|blob| node.cas.put(blob.digest, blob.bytes.clone().into()));
+        let until = Instant::now() + EXPIRE_AFTER / 2;
+        let outcomes = join_all(puts).await;
+        let acknowledged = batch.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok());
+        self.blobs.extend(acknowledged.map(|(blob, _)| (blob, until)));
+    }
+
+    async fn look_up(&mut self, node: &Node) {
+        let mut chosen: Vec<_> = self.blobs.iter_mut().filter(|_| below(2) == 0).collect();
+        let digests: Vec<_> = chosen.iter().map(|(blob, _)| blob.digest).collect();
+        let until = Instant::now() + EXPIRE_AFTER / 2;
+        let Ok(missing) = node.cas.find_missing(&digests).await else { return };
+        for (blob, promised) in &mut chosen {
+            if !missing.contains(&blob.digest) {
+                *promised = until;
+            } else if self.cluster.is_none() {
+                assert!(*promised < Instant::now(), "a promised blob is reported missing");
+            }
+        }
+    }
+
+    async fn read_blobs(&mut self, node: &Node, may_fail: bool) {
+        let promised: Vec<_> =
+            self.blobs.iter().filter(|(_, until)| *until > Instant::now()).collect();
+        let outcomes = join_all(promised.iter().map(|(blob, _)| node.read(blob))).await;
+        for ((_, until), outcome) in promised.into_iter().zip(outcomes) {
+            match outcome {
+                Ok(()) => self.kept_promises += 1,
+                Err(Error::Missing(_)) => {
+                    assert!(*until < Instant::now(), "a promised blob is missing")
+                }
+                Err(error) => assert!(may_fail, "{}", bbb_sync::with_causes(&error)),
+            }
+        }
+    }
+
+    async fn write_result(&mut self, node: &Node, exit_code: i32) {
+        let action = below(3).to_string();
+        // Otherwise a lost announcement leaves the order of two writes to the clocks.
+        if node.bucket.catch_up().await.is_err() {
+            return;
+        }
+        let began = Instant::now();
+        let written = node.put_result(&action, exit_code).await;
+        let outcomes = self.results.entry(action).or_default();
+        match written {
+            Ok(()) => outcomes.acknowledged = Some((exit_code, began)),
+            Err(_) => outcomes.failed.push(exit_code),
+        }
+    }
+
+    async fn read_results(&self, node: &Node, may_fail: bool) {
+        for (action, Outcomes { acknowledged, failed }) in &self.results {
+            let read = async { node.bucket.catch_up().await.and(node.result(action).await) };
+            match (read.await, acknowledged) {
+                (Ok(Some(found)), _) => assert!(
+                    failed.contains(&found) || acknowledged.is_some_and(|(code, _)| code == found),
+                    "found the result {found} instead of {acknowledged:?}"
+                ),
+                (Ok(None), Some((_, written))) => {
+                    assert!(written.elapsed() > EXPIRE_AFTER / 2, "a result is lost")
+                }
+                (Ok(None), None) => {}
+                (Err(error), _) => assert!(may_fail, "{}", bbb_sync::with_causes(&error)),
+            }
+        }
+    }
+
+    /// Starts work on all nodes at once that is meant for one.
+    fn compact_everywhere(&self) {
+        for node in &self.nodes {
+            let items = Arc::clone(&node.bucket.packs.items);
+            let work = async move {
+                sleep(up_to(Duration::from_secs(1))).await;
+                match below(4) {
+                    0 => drop(merge::checkpoint(&items.index).await),
+                    1 => drop(merge::merge_runs(&items.index).await),
+                    _ => drop(sweep(&items).await),
+                }
+            };
+            let stop = node.group.stop();
+            node.group.spawn("compaction", async move { _ = stop.until_requested(work).await });
+        }
+    }
+
+    fn inject(&self, node: &Node) {
+        let mut conditions = lock(&node.link.conditions);
+        let mut faults = Faults::default();
+        match below(10) {
+            0 | 1 => conditions.crash_in = Some(below(40) as u64),
+            2 | 3 => conditions.pause = Some((below(40) as u64, up_to(EXPIRE_AFTER))),
+            4 => (conditions.slow_one_in, conditions.slow) = (8, up_to(MINUTE)),
+            5 => faults.outage = true,
+            6 => (faults.errors, faults.lost_answers) = (0.2, 0.2),
+            7 => (faults.cut_bodies, faults.wrong_bytes) = (0.1, 0.03),
+            8 => self.world.clock_ahead_s.store(random() % (48 * 3600), Relaxed),
+            _ => conditions.slow_one_in = 0,
+        }
+        node.link.faulty.set(faults);
+    }
+
+    async fn settle(&mut self) {
+        self.replace_crashed().await;
+        for node in &self.nodes {
+            *lock(&node.link.conditions) = *lock(&self.world.conditions);
+            node.link.faulty.set(Faults::default());
+        }
+        sleep(2 * MINUTE).await;
+        let mut nodes = self.nodes.clone();
+        nodes.push(self.start().await);
+        for node in &nodes {
+            self.read_blobs(node, /* may_fail */ false).await;
+            self.read_results(node, /* may_fail */ false).await;
+        }
+        nodes[0].put_all(&blobs(1, 10)).await;
+        assert_eq!(self.world.check(false).await.problems, [""; 0]);
+    }
+}
+
+fn seeds() -> Range<u64> {
+    let Ok(text) = std::env::var("BBB_BUCKET_SEEDS") else { return 0..200 };
+    let (from, to) = text.split_once("..").expect("BBB_BUCKET_SEEDS=FROM..TO");
+    from.parse().unwrap()..to.parse().unwrap()
+}
+
+#[test]
+fn promises_hold_under_faults() {
+    let mut kept_promises = 0;
+    let mut sweeps = 0;
+    let mut failed = Vec::new();
+    for seed in seeds() {
+        let run = move || {
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            runtime
+                .enable_time()
+                .start_paused(true)
+                .build()
+                .unwrap()
+                .block_on(Simulation::run(seed))
+        };
+        match std::thread::Builder::new().name(format!("seed {seed}")).spawn(run).unwrap().join() {
+            Ok(counts) => (kept_promises, sweeps) = (kept_promises + counts.0, sweeps + counts.1),
+            Err(_) => failed.push(seed),
+        }
+    }
+    assert_eq!(failed, [0; 0], "these seeds failed");
+    let count = seeds().count() as u64;
+    assert!(
+        count < 10 || kept_promises > 20 * count && sweeps > count,
+        "{kept_promises} reads, {sweeps} sweeps"
+    );
+}
