@@ -134,7 +134,11 @@ async fn tiers(
         None => Upstream::Bucket(bucket),
     };
     let write_back = if write_back {
-        WriteBackSettings { drain: settings.drain_timeout, ..WriteBackSettings::default() }
+        WriteBackSettings {
+            drain: settings.drain_timeout,
+            syncs_copies: must_sync(settings),
+            ..WriteBackSettings::default()
+        }
     } else {
         // Only uploads what an earlier process with `--write_back` has left pending.
         WriteBackSettings::leftovers()

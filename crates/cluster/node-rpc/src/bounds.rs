@@ -30,6 +30,8 @@ pub struct Bounds {
     pub locate: Duration,
     /// For asking a node about its pending write-backs. Nothing can stand in for that node.
     pub pending: Duration,
+    /// For copying a pending write-back to another node, in addition to a time for its size.
+    pub copy: Duration,
     /// For delivering a batch of hints to an owner.
     pub hint_batch: Duration,
     /// How long a write waits for the delivery of its hints before it is acknowledged anyway.
@@ -52,6 +54,7 @@ impl Default for Bounds {
             result: Duration::from_secs(5),
             locate: Duration::from_millis(500),
             pending: Duration::from_secs(5),
+            copy: Duration::from_secs(5),
             hint_batch: Duration::from_secs(1),
             hint_wait: Duration::from_millis(200),
             fetched: Duration::from_secs(10),
@@ -75,6 +78,7 @@ impl Bounds {
             result: self.result * factor,
             locate: self.locate * factor,
             pending: self.pending * factor,
+            copy: self.copy * factor,
             hint_batch: self.hint_batch * factor,
             hint_wait: self.hint_wait * factor,
             fetched: self.fetched * factor,

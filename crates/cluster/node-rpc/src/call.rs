@@ -108,6 +108,28 @@ impl Peer {
         permits.observe(within, answer).await.map(tonic::Response::into_inner)
     }
 
+    /// Makes a client-streaming call.
+    pub(crate) async fn send<Q, A>(
+        &self,
+        permits: Permits,
+        path: &'static str,
+        messages: impl Stream<Item = Q> + Send + 'static,
+        within: Duration,
+    ) -> Result<A, CallError>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let mut grpc = self.grpc(PeerScope::AllTiers);
+        let answer = async {
+            ready(&mut grpc).await?;
+            let codec = ProstCodec::<Q, A>::default();
+            grpc.client_streaming(Request::new(messages), PathAndQuery::from_static(path), codec)
+                .await
+        };
+        permits.observe(within, answer).await.map(tonic::Response::into_inner)
+    }
+
     /// Makes a server-streaming call. Returns the first message and the rest of the stream.
     pub(crate) async fn open<Q, A>(
         &self,

@@ -4,8 +4,11 @@
 //! bucket, it asks every writer. An entry stays pending until it is in the bucket, so in this order nothing that was
 //! acknowledged is missed. The answer depends on no owner, and no node keeps a copy of it that could become outdated.
 //!
-//! Without writers, no call is made. `writer` batches the questions to one node.
+//! Without writers, no call is made. `writer` batches the questions to one node. `copy_sender` and `copy_receiver`
+//! are the two ends of the call that copies an entry to a second writer.
 
+mod copy_receiver;
+mod copy_sender;
 mod writer;
 
 use std::{
@@ -18,14 +21,15 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
-use bbb_store::{ActionResult, EntryKind};
-use bbb_sync::lock;
-use bbb_tiers::{PendingEntries, PendingSince};
+use bbb_store::{ActionResult, EntryKind, QueueEntry};
+use bbb_sync::{Budget, lock};
+use bbb_tiers::{CopyOrigin, Original, PendingEntries, PendingSince};
 use futures::future::join_all;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use self::writer::{MAX_KEYS_PER_QUESTION, Writer};
+use self::writer::{Answer, MAX_KEYS_PER_QUESTION};
+pub(crate) use self::{copy_sender::CopyData, writer::Writer};
 use crate::{Connections, proto, wire};
 
 /// How long after its last introduction a writer is asked although it is no member. A new node acknowledges writes
@@ -41,6 +45,8 @@ pub struct Writers {
     group: TaskGroup,
     own: OnceLock<PendingEntries>,
     others: Mutex<BTreeMap<MemberId, KnownWriter>>,
+    /// The memory of the copies that are arriving.
+    copy_buffers: Budget,
 }
 
 struct KnownWriter {
@@ -72,7 +78,13 @@ impl Writers {
     /// Creates an empty set. Tasks in `group` make the calls; stop it after all readers.
     pub fn new(connections: Arc<Connections>, group: &TaskGroup) -> Arc<Self> {
         let group = group.clone();
-        Arc::new(Self { connections, group, own: OnceLock::new(), others: Mutex::default() })
+        Arc::new(Self {
+            connections,
+            group,
+            own: OnceLock::new(),
+            others: Mutex::default(),
+            copy_buffers: Budget::new(copy_receiver::BUFFER_BYTES),
+        })
     }
 
     /// Makes this node a writer. Call it before the node serves. Only the first call has an effect.
@@ -128,7 +140,7 @@ impl Writers {
             let answers = join_all(writers.iter().map(|writer| writer.query(&keys))).await;
             for (writer, answer) in std::mem::take(&mut writers).into_iter().zip(answers) {
                 let id = writer.id();
-                let Some(found) = answer else {
+                let Some(Answer { found, .. }) = answer else {
                     pending.silent =
                         pending.silent.or_else(|| is_member(view, id).then(|| id.clone()));
                     continue;
@@ -142,6 +154,43 @@ impl Writers {
             }
         }
         pending
+    }
+
+    /// The members that may take this node's copies, best first. Each node prefers the next one by name, so that the
+    /// load is even, and a result goes to the holder of its blobs.
+    pub(crate) fn copy_holders(&self, view: &ClusterView, limit: usize) -> Vec<Arc<Writer>> {
+        let members = view.members();
+        let (before, after) =
+            members.split_at(members.partition_point(|it| it.id.name <= view.me().name));
+        let others = lock(&self.others);
+        let staying = after.iter().chain(before).filter(|member| !member.properties.is_leaving);
+        let writers =
+            staying.filter_map(|member| others.get(&member.id)).map(|known| &known.writer);
+        writers.filter(|writer| writer.copies.is_supported()).take(limit).cloned().collect()
+    }
+
+    /// Asks the origin of a copy about its own entry.
+    pub(crate) async fn original(
+        &self,
+        view: &ClusterView,
+        origin: &CopyOrigin,
+        copy: &QueueEntry,
+    ) -> Original {
+        let writer = self.writers_to_query(view).into_iter().find(|writer| {
+            writer.id().name == origin.name && writer.id().generation == origin.generation
+        });
+        let Some(writer) = writer else { return Original::Unknown };
+        let keys = Arc::from([key(&copy.instance, copy.kind, copy.digest)]);
+        match writer.query(&keys).await {
+            // Another generation at the same address may have started with an empty disk.
+            Some(Answer { found, generation }) if generation == origin.generation => {
+                match found[..] {
+                    [] | [(_, PendingSince::Copied(_))] => Original::Finished,
+                    _ => Original::Pending,
+                }
+            }
+            _ => Original::Unknown,
+        }
     }
 
     /// Reads a pending result from another node. Returns `None` if it is no longer pending, or the call fails.
@@ -168,17 +217,26 @@ impl Writers {
     }
 
     /// Answers another node's question. Keys that this version cannot parse are not pending here.
-    pub(crate) fn answer(&self, keys: &[proto::PendingKey]) -> proto::FindPendingResponse {
+    pub(crate) fn answer(
+        &self,
+        me: &MemberId,
+        keys: &[proto::PendingKey],
+    ) -> proto::FindPendingResponse {
         let found = (0..).zip(keys).filter_map(|(index, key)| {
-            let kind = if key.is_result { EntryKind::Result } else { EntryKind::Blob };
-            let digest = wire::read_digest(key.digest.as_ref()?)?;
-            let age_us = match self.own_since(&key.instance_name.parse().ok()?, kind, digest)? {
-                PendingSince::Recently(age) => Some(age.as_micros() as u64),
-                PendingSince::Long => None,
-            };
-            Some(proto::FoundPending { index, age_us })
+            let (instance, kind, digest) = read_key(key)?;
+            let mut found = proto::FoundPending { index, age_us: None, copy_age_us: None };
+            match self.own_since(&instance, kind, digest)? {
+                PendingSince::Recently(age) => found.age_us = Some(age.as_micros() as u64),
+                PendingSince::Copied(age) => found.copy_age_us = Some(age.as_micros() as u64),
+                PendingSince::Long => {}
+            }
+            Some(found)
         });
-        proto::FindPendingResponse { found: found.collect(), is_writer: self.is_writer() }
+        proto::FindPendingResponse {
+            found: found.collect(),
+            is_writer: self.is_writer(),
+            generation: me.generation,
+        }
     }
 
     /// This node's pending result of an action.
@@ -228,6 +286,12 @@ fn key(instance: &InstanceName, kind: EntryKind, digest: Digest) -> proto::Pendi
         digest: Some(wire::digest(digest)),
         is_result: kind == EntryKind::Result,
     }
+}
+
+/// Returns `None` for a key that this version cannot parse.
+fn read_key(key: &proto::PendingKey) -> Option<(InstanceName, EntryKind, Digest)> {
+    let kind = if key.is_result { EntryKind::Result } else { EntryKind::Blob };
+    Some((key.instance_name.parse().ok()?, kind, wire::read_digest(key.digest.as_ref()?)?))
 }
 
 impl fmt::Debug for Writers {

@@ -7,14 +7,14 @@ use bbb_digest::InstanceName;
 use bbb_membership::IntroduceError;
 use bbb_store::LocalStore;
 use prost::Message as _;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
     Introductions, PeerTier,
     proto::{
-        FindPendingRequest, FindPendingResponse, HoldRequest, HoldResponse, IntroduceRequest,
-        IntroduceResponse, LocateRequest, LocateResponse, ReadPendingResultRequest,
-        ReadPendingResultResponse,
+        FindPendingRequest, FindPendingResponse, HoldCopyRequest, HoldCopyResponse, HoldRequest,
+        HoldResponse, IntroduceRequest, IntroduceResponse, LocateRequest, LocateResponse,
+        ReadPendingResultRequest, ReadPendingResultResponse,
         node_server::{Node, NodeServer},
     },
     wire,
@@ -96,7 +96,15 @@ impl Node for NodeService {
         &self,
         request: Request<FindPendingRequest>,
     ) -> Result<Response<FindPendingResponse>, Status> {
-        Ok(Response::new(self.tier.writers().answer(&request.get_ref().keys)))
+        Ok(Response::new(self.tier.writers().answer(&self.tier.me(), &request.get_ref().keys)))
+    }
+
+    async fn hold_copy(
+        &self,
+        request: Request<Streaming<HoldCopyRequest>>,
+    ) -> Result<Response<HoldCopyResponse>, Status> {
+        self.tier.writers().hold_copy(request.into_inner()).await?;
+        Ok(Response::new(HoldCopyResponse {}))
     }
 
     async fn read_pending_result(

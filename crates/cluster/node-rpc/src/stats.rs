@@ -25,6 +25,8 @@ pub struct PeerStats {
     pub results: u64,
     /// `Locate` calls to owners.
     pub locates: u64,
+    /// Pending write-backs that were copied to another node.
+    pub copies: u64,
     /// Hints delivered to owners.
     pub hints_told: u64,
     /// Calls that carried hints.
@@ -50,6 +52,7 @@ pub(crate) struct Counters {
     pub(crate) existence_calls: AtomicU64,
     pub(crate) results: AtomicU64,
     pub(crate) locates: AtomicU64,
+    pub(crate) copies: AtomicU64,
     pub(crate) hints_told: AtomicU64,
     pub(crate) hint_calls: AtomicU64,
     pub(crate) hints_dropped: AtomicU64,
@@ -70,6 +73,7 @@ impl Counters {
             existence_calls: read(&self.existence_calls),
             results: read(&self.results),
             locates: read(&self.locates),
+            copies: read(&self.copies),
             hints_told: read(&self.hints_told),
             hint_calls: read(&self.hint_calls),
             hints_dropped: read(&self.hints_dropped),

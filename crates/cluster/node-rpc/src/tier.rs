@@ -19,6 +19,7 @@
 //! the fallback to the bucket, and a failure is never reported as a miss. Peers are trusted:
 //! connections are mutually authenticated, and whole blobs are hashed again as they arrive.
 
+mod copies;
 mod existence;
 mod fetch;
 pub(crate) use fetch::{Piece, READ};
@@ -27,12 +28,16 @@ mod pending;
 mod remote_owned;
 mod results;
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+};
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_store::{ActionCache, BackingStore, BackingStores, Cas, Existence, Result, SharedStore};
+use bbb_sync::Throttle;
 use bbb_tiers::{Owners, PendingEntries};
 use tokio::sync::watch;
 
@@ -66,6 +71,7 @@ pub struct PeerTier {
     hints: Hints,
     hint_sender: Arc<HintSender>,
     counters: Arc<Counters>,
+    no_copy_log: Throttle,
 }
 
 impl PeerTier {
@@ -84,15 +90,29 @@ impl PeerTier {
         let hint_sender =
             HintSender::new(name, Arc::clone(&connections), Arc::clone(&counters), group);
         let hints = Hints::new(settings.hints_bytes);
-        Arc::new(Self { bucket, view, connections, writers, hints, hint_sender, counters })
+        Arc::new(Self {
+            bucket,
+            view,
+            connections,
+            writers,
+            hints,
+            hint_sender,
+            counters,
+            no_copy_log: Throttle::default(),
+        })
     }
 
-    /// Lets peers find this node's pending write-backs. Call it before the node serves. A task in
-    /// `group` ends write-back once this node is leaving and the cluster has other members.
-    pub fn share_pending(&self, entries: PendingEntries, group: &TaskGroup) {
+    /// Lets peers find this node's pending write-backs, and exchanges copies of them with peers. Call it before the node
+    /// serves. A task in `group` ends write-back once this node is leaving and the cluster has other members.
+    pub fn share_pending(self: &Arc<Self>, entries: PendingEntries, group: &TaskGroup) {
+        let holders: Weak<Self> = Arc::downgrade(self);
+        entries.copy_to(holders);
         self.writers.share(entries.clone());
         let mut view = self.view.clone();
         let end_write_back = async move {
+            if view.wait_for(|view| view.own().properties.is_leaving).await.is_ok() {
+                entries.prepare_stop();
+            }
             let leaves =
                 |view: &Arc<ClusterView>| view.own().properties.is_leaving && !view.is_alone();
             if view.wait_for(leaves).await.is_ok() {

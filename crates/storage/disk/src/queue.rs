@@ -17,6 +17,7 @@ use bbb_store::{
     blocking, open_as_source,
 };
 use bbb_sync::lock;
+use futures::future::BoxFuture;
 
 use self::folder::QueueFolder;
 use crate::{
@@ -149,6 +150,10 @@ impl QueueStore for DiskQueue {
             Ok(Some(Box::new(reservation)))
         };
         self.add((instance, EntryKind::Result, action), write, added).await
+    }
+
+    async fn durably(&self, write: BoxFuture<'_, Result<()>>) -> Result<()> {
+        self.disk.durably(write).await
     }
 
     async fn read_blob(&self, entry: &QueueEntry) -> io::Result<Source> {

@@ -4,6 +4,7 @@ use std::{any::Any, io};
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use futures::future::BoxFuture;
 
 use crate::{ActionResult, Result, Source};
 
@@ -36,6 +37,9 @@ pub trait QueueStore: Send + Sync + 'static {
         result: &ActionResult,
         added: OnAdded,
     ) -> Result<()>;
+
+    /// Runs `write`, which adds an entry, and returns once the entry would survive a power loss.
+    async fn durably(&self, write: BoxFuture<'_, Result<()>>) -> Result<()>;
 
     /// Opens a blob for its upload. The bytes are not verified.
     async fn read_blob(&self, entry: &QueueEntry) -> io::Result<Source>;

@@ -46,5 +46,6 @@ mod write_through;
 pub use by_owner::Owners;
 pub use stack::{Tiers, TiersSettings, Upstream};
 pub use write_back::{
-    PendingEntries, PendingSince, PendingWriteBacks, WriteBackQueue, WriteBackSettings,
+    CopyHolders, CopyOrigin, CopyOutlook, Original, PendingEntries, PendingSince,
+    PendingWriteBacks, WriteBackQueue, WriteBackSettings, is_written_later,
 };

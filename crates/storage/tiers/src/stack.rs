@@ -189,7 +189,7 @@ impl Tiers {
 
     /// The pending write-backs, for peers that ask. `None` if there are none and will be none.
     pub fn pending_entries(&self) -> Option<PendingEntries> {
-        self.queue.clone().map(PendingEntries)
+        Some(PendingEntries { queue: self.queue.clone()?, local: Arc::clone(&self.local) })
     }
 
     /// Whether write-backs are pending, not counting those that the backing store keeps refusing.

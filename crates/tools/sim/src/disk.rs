@@ -19,7 +19,7 @@ use bbb_store::{
 };
 use bbb_sync::lock;
 use bytes::Bytes;
-use futures::TryStreamExt as _;
+use futures::{TryStreamExt as _, future::BoxFuture};
 use tokio::time;
 
 use crate::world::{World, note};
@@ -223,6 +223,11 @@ impl QueueStore for Disk {
         added: OnAdded,
     ) -> Result<()> {
         self.enqueue(instance, action, Some(result.clone()), added).await
+    }
+
+    // This disk loses nothing in a power loss.
+    async fn durably(&self, write: BoxFuture<'_, Result<()>>) -> Result<()> {
+        write.await
     }
 
     async fn read_blob(&self, entry: &QueueEntry) -> io::Result<Source> {

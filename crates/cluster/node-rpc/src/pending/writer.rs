@@ -17,6 +17,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+use super::copy_sender::CopySender;
 use crate::{Connections, Peer, proto};
 
 /// A call has fewer than twice as many keys, which is below the service's limit of 1 MiB with the longest names.
@@ -25,17 +26,23 @@ pub(super) const MAX_KEYS_PER_QUESTION: usize = 1024;
 /// The most questions that wait for the next call. Further callers wait for a place.
 const MAX_QUEUED_QUESTIONS: usize = 4096;
 
-/// The positions of the pending keys in a question, each with how long it has been pending.
-type Found = Vec<(usize, PendingSince)>;
+/// The answer to one question.
+pub(super) struct Answer {
+    /// The positions of the pending keys in the question, each with how long it has been pending.
+    pub(super) found: Vec<(usize, PendingSince)>,
+    /// The generation of the node that answered.
+    pub(super) generation: u64,
+}
 
 struct PendingQuery {
     keys: Arc<[proto::PendingKey]>,
     /// Dropped if the call fails.
-    answer: oneshot::Sender<Found>,
+    answer: oneshot::Sender<Answer>,
 }
 
 /// Another node with `--write_back`. Its task ends when this is dropped.
-pub(super) struct Writer {
+pub(crate) struct Writer {
+    pub(crate) copies: CopySender,
     id: MemberId,
     questions: mpsc::Sender<PendingQuery>,
     /// Not the peer's usual breaker, which opens after timeouts short enough to hit a node that is merely busy.
@@ -54,10 +61,11 @@ impl Writer {
         let calls = send_all(peer, queue, within, Arc::clone(&has_finished));
         let stop = group.stop();
         group.spawn("pending lookups", async move { _ = stop.until_requested(calls).await });
-        Self { id: id.clone(), questions, breaker: Arc::default(), within, has_finished }
+        let copies = CopySender::new(connections, id);
+        Self { copies, id: id.clone(), questions, breaker: Arc::default(), within, has_finished }
     }
 
-    pub(super) const fn id(&self) -> &MemberId {
+    pub(crate) const fn id(&self) -> &MemberId {
         &self.id
     }
 
@@ -67,7 +75,7 @@ impl Writer {
     }
 
     /// Returns the answer of a call that begins after this one, or `None` if the node fails or has just failed.
-    pub(super) async fn query(&self, keys: &Arc<[proto::PendingKey]>) -> Option<Found> {
+    pub(super) async fn query(&self, keys: &Arc<[proto::PendingKey]>) -> Option<Answer> {
         let permit = self.breaker.enter(Instant::now())?;
         let (answer, answered) = oneshot::channel();
         let response = async {
@@ -105,9 +113,9 @@ async fn send_all(
         let request = proto::FindPendingRequest { keys };
         match peer.call(peer.enter_anyway(), "/bbb.peer.v1.Node/FindPending", request, within).await
         {
-            Ok(proto::FindPendingResponse { found, is_writer }) => {
+            Ok(proto::FindPendingResponse { found, is_writer, generation }) => {
                 has_finished.store(!is_writer, Ordering::Relaxed);
-                distribute(found, batch);
+                distribute(found, generation, batch);
             }
             Err(error) => {
                 tracing::debug!(?peer, %error, "Failed to ask a node for its pending entries");
@@ -117,19 +125,23 @@ async fn send_all(
 }
 
 /// Gives each question its part of the answer.
-fn distribute(mut found: Vec<proto::FoundPending>, batch: Vec<PendingQuery>) {
+fn distribute(mut found: Vec<proto::FoundPending>, generation: u64, batch: Vec<PendingQuery>) {
     found.sort_unstable_by_key(|found| found.index);
     let mut found = found.into_iter().peekable();
     let mut start = 0;
     for PendingQuery { keys, answer } in batch {
         let end = start + keys.len();
         let part = std::iter::from_fn(|| found.next_if(|found| (found.index as usize) < end));
-        let part = part.map(|proto::FoundPending { index, age_us }| {
-            let age = age_us.map(Duration::from_micros);
-            (index as usize - start, age.map_or(PendingSince::Long, PendingSince::Recently))
+        let part = part.map(|proto::FoundPending { index, age_us, copy_age_us }| {
+            let since = match (age_us, copy_age_us) {
+                (Some(age_us), _) => PendingSince::Recently(Duration::from_micros(age_us)),
+                (None, Some(age_us)) => PendingSince::Copied(Duration::from_micros(age_us)),
+                (None, None) => PendingSince::Long,
+            };
+            (index as usize - start, since)
         });
         // The caller may have stopped waiting.
-        let _left = answer.send(part.collect());
+        let _left = answer.send(Answer { found: part.collect(), generation });
         start = end;
     }
 }

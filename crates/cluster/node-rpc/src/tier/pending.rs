@@ -11,7 +11,7 @@ use std::{collections::HashSet, fmt, io, sync::Arc};
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{ActionCache, ActionResult, Blob, EntryKind, Error, Result, Wanted};
-use bbb_tiers::PendingSince;
+use bbb_tiers::{PendingSince, is_written_later};
 
 use super::{InstanceTier, fetch::PeerRead};
 use crate::pending::{Pending, PendingEntry};
@@ -86,14 +86,22 @@ impl ActionCache for WithPendingResults {
         let Some(PendingEntry { node: Some(writer), since, .. }) = newest else {
             return self.results.get(action).await;
         };
+        let stored = match since {
+            PendingSince::Recently(_) => None,
+            PendingSince::Copied(_) | PendingSince::Long => {
+                self.results.get(action).await.ok().flatten()
+            }
+        };
         // The entry has waited for minutes or over a restart, so a stored result may be newer.
-        if since == PendingSince::Long
-            && let Ok(Some(stored)) = self.results.get(action).await
-        {
-            return Ok(Some(stored));
+        if stored.is_some() && since == PendingSince::Long {
+            return Ok(stored);
         }
         match tier.writers.read_result(&writer, instance, action).await {
-            Some(result) => Ok(Some(Arc::new(result))),
+            Some(result) => {
+                // A copy outlives the upload of its original, which a newer result may have replaced since.
+                let stored = stored.filter(|stored| !is_written_later(&result, stored));
+                Ok(stored.or_else(|| Some(Arc::new(result))))
+            }
             // The writer has uploaded the result meanwhile.
             None => self.results.get(action).await,
         }

@@ -105,6 +105,17 @@ impl Rig {
 
     /// Like `add`, with or without `--write_back`.
     pub(crate) async fn add_node(&mut self, name: &str, write_back: bool) {
+        let brisk = WriteBackSettings {
+            flush_every: Duration::from_millis(10),
+            copy_delay: Duration::from_millis(200),
+            ..WriteBackSettings::default()
+        };
+        // Without write-back the queue takes no new entries.
+        self.add_with(name, if write_back { brisk } else { WriteBackSettings::leftovers() }).await;
+    }
+
+    /// Like `add`, with these settings of write-back.
+    pub(crate) async fn add_with(&mut self, name: &str, write_back: WriteBackSettings) {
         let node = Node::start(name, &self.objects, self.bounds, write_back).await;
         self.nodes.push(node);
     }
@@ -201,7 +212,12 @@ impl Rig {
 }
 
 impl Node {
-    async fn start(name: &str, objects: &Arc<InMemory>, bounds: Bounds, write_back: bool) -> Self {
+    async fn start(
+        name: &str,
+        objects: &Arc<InMemory>,
+        bounds: Bounds,
+        write_back: WriteBackSettings,
+    ) -> Self {
         let dir = TempDir::new().unwrap();
         let group = TaskGroup::new("node");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -346,13 +362,10 @@ impl Node {
 async fn tiers(
     disk: &Arc<Disk>,
     peers: &Arc<PeerTier>,
-    write_back: bool,
+    queue: WriteBackSettings,
     group: &TaskGroup,
 ) -> Tiers {
     let settings = TiersSettings { buffer_bytes: 64 << 20, ..TiersSettings::default() };
-    // Without write-back the queue takes no new entries.
-    let queue =
-        if write_back { WriteBackSettings::default() } else { WriteBackSettings::leftovers() };
     let queue = WriteBackQueue::open(queue, disk.write_back_queue().await.unwrap()).await.unwrap();
     let upstream = Upstream::Cluster(peers.clone());
     let tiers = Tiers::start(&settings, disk.clone(), upstream, queue, group);

@@ -7,6 +7,8 @@
 //! The exit code tells the versions of a result apart. `rig.see(node, names)` sets one node's view
 //! of the members, and `rig.meet()` puts all nodes in every view.
 
+mod copies;
+
 use std::time::Duration;
 
 use bbb_bucket::faulty::Faults;
@@ -32,6 +34,14 @@ async fn with_writers(writers: &[&str]) -> Rig {
         rig.introduce(name).await;
         rig.node(name).faulty.set(Faults { full: true, ..Faults::default() });
     }
+    rig
+}
+
+/// Like `with_writers(&["a"])`, but "a" sees no other member until `rig.meet()`. So it makes no copies, and other nodes
+/// can find its entries nowhere else.
+async fn with_lone_writer() -> Rig {
+    let rig = with_writers(&["a"]).await;
+    rig.see("a", &[]);
     rig
 }
 
@@ -68,7 +78,9 @@ async fn every_node_serves_pending_blobs_whoever_owns_them() {
     for owners in [["a", "b"], ["b", "a"], ["b", "c"], ["c", "b"]] {
         blobs.push(rig.blob_of(&owners, 1000));
     }
+    rig.see("a", &[]);
     join_all(blobs.iter().map(|blob| write(rig.node("a"), blob))).await;
+    rig.meet();
     for name in ["c", "b", "a"] {
         assert_serves(rig.node(name), &blobs).await;
     }
@@ -77,7 +89,7 @@ async fn every_node_serves_pending_blobs_whoever_owns_them() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_entries_are_found_while_owners_change() {
-    let mut rig = with_writers(&["a"]).await;
+    let mut rig = with_lone_writer().await;
     let blobs: Vec<_> = (0..20).map(|_| blob(500)).collect();
     for blob in &blobs {
         write(rig.node("a"), blob).await;
@@ -99,7 +111,7 @@ async fn pending_entries_are_found_while_owners_change() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_and_large_lookups_get_their_own_answers() {
-    let rig = with_writers(&["a"]).await;
+    let rig = with_lone_writer().await;
     let blobs: Vec<_> = (0..2500).map(|_| blob(20)).collect();
     join_all(blobs.iter().step_by(50).map(|blob| write(rig.node("a"), blob))).await;
     let digests: Vec<Digest> = blobs.iter().map(|blob| blob.0).collect();
@@ -137,8 +149,10 @@ async fn result_is_kept_if_its_blob_is_pending_on_another_node() {
     let b = rig.node("b");
     b.faulty.set(Faults::default());
     let output = blob(100);
-    write(rig.node("a"), &output).await;
     let (action, _) = rig.blob_of(&["b"], 100);
+    // Without a copy on "b", the result there does not wait for the blob.
+    rig.see("a", &[]);
+    write(rig.node("a"), &output).await;
     let digest = Some(output.0.to_proto());
     let output_files = vec![OutputFile { path: "out".into(), digest, ..OutputFile::default() }];
     b.results().put(action, ActionResult { output_files, ..result(1) }).await.unwrap();
@@ -148,7 +162,7 @@ async fn result_is_kept_if_its_blob_is_pending_on_another_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_entry_is_missed_at_the_moment_of_its_upload() {
-    let rig = with_writers(&["a"]).await;
+    let rig = with_lone_writer().await;
     rig.node("a").faulty.set(Faults::default());
     rig.node("b").faulty.set(Faults { latency: Duration::from_millis(2), ..Faults::default() });
     join_all((0..50).map(async |_| {
@@ -167,6 +181,7 @@ async fn dead_writer_makes_only_reads_of_absent_blobs_fail_until_it_has_left() {
     let rig = with_writers(&["a"]).await;
     let b = rig.node("b");
     let pending = rig.blob_of(&["b"], 100);
+    rig.see("a", &[]);
     write(rig.node("a"), &pending).await;
     rig.kill("a");
     let read = b.cas().get(pending.0, Wanted::ALL).await;
@@ -180,7 +195,7 @@ async fn dead_writer_makes_only_reads_of_absent_blobs_fail_until_it_has_left() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leaving_writer_writes_through() {
-    let rig = with_writers(&["a"]).await;
+    let rig = with_writers(&["a", "b"]).await;
     let a = rig.node("a");
     rig.cede_ownership("a", "b");
     // The bucket is full, so a write that goes through fails.

@@ -4,6 +4,8 @@
 //! keeps failing is *set aside*: it stays pending, but does not hold up the others. *Leftovers* are
 //! the pending entries of a previous run.
 
+mod gathering;
+
 use std::{io::Write as _, path::Path, sync::atomic::Ordering};
 
 use bbb_digest::{Digest, Function};
@@ -18,7 +20,11 @@ use super::{
 
 fn settings() -> WriteBackSettings {
     // No drain, so that a stop resembles a crash.
-    WriteBackSettings { drain: Duration::ZERO, ..WriteBackSettings::default() }
+    WriteBackSettings {
+        drain: Duration::ZERO,
+        flush_every: Duration::from_millis(10),
+        ..WriteBackSettings::default()
+    }
 }
 
 async fn rig() -> Rig {
@@ -399,7 +405,7 @@ async fn node(dir: &Path) -> Node {
             results: backing_store.action_cache(instance),
         }
     };
-    // One upload at a time, so that entries are pending when the process is killed.
+    // One large upload at a time, so that entries are pending when the process is killed.
     let settings = WriteBackSettings { concurrency: 1, ..settings() };
     Node { tiers: tiers(&local, stores, Some(settings), &group).await, backing_store, group }
 }

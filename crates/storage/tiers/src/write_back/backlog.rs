@@ -1,8 +1,8 @@
 //! Decides which pending write-back is uploaded next. Does no I/O and reads no clock.
 //!
-//! An entry is in one place at a time: ready, taken by the uploader, deferred after a failure, or blocked by
-//! another entry. An entry that keeps failing is also *set aside*: it is still retried, but a stopping node does not
-//! wait for it.
+//! An entry is in one place at a time: gathered for the next flush, ready, taken by the uploader, deferred, or blocked
+//! by another entry. An entry is deferred after a failure, and while it is a copy whose origin has time to upload it.
+//! An entry that keeps failing is also *set aside*: it is still retried, but a stopping node does not wait for it.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
@@ -15,6 +15,11 @@ use bbb_sync::Backoff;
 use tokio::time::Instant;
 
 use bbb_store::{EntryKind, QueueEntry, RetainedSpace};
+
+use super::{copies::CopyOrigin, shared::PendingSince};
+
+/// Larger blobs gain nothing from sharing an object, so they are not gathered.
+const MAX_SMALL_BYTES: u64 = 1 << 20;
 
 /// An entry is set aside after this many failures of its own.
 pub(super) const SET_ASIDE_AFTER: u32 = 3;
@@ -42,20 +47,53 @@ pub struct PendingWriteBacks {
     pub dropped: u64,
 }
 
+/// How an entry came into the queue.
+pub(super) enum Arrival {
+    /// From a previous run, in which it may have been a copy.
+    Leftover,
+    /// Written through this node at this time.
+    Written(SystemTime),
+    /// Copied from another node at the time `at`. The origin has until `due` for the upload.
+    Copied { at: SystemTime, origin: CopyOrigin, due: Instant },
+}
+
+/// The two classes of uploads, each with its own concurrency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SizeClass {
+    /// Results, and blobs of up to [`MAX_SMALL_BYTES`].
+    Small,
+    Large,
+}
+
+impl SizeClass {
+    pub(super) fn of(entry: &QueueEntry) -> Self {
+        if entry.kind == EntryKind::Blob && entry.digest.size_bytes() > MAX_SMALL_BYTES {
+            Self::Large
+        } else {
+            Self::Small
+        }
+    }
+}
+
 /// All pending entries, by their numbers in the queue.
 #[derive(Default)]
 pub(super) struct Backlog {
     items: HashMap<u64, Item>,
     /// The latest entry for each blob and action.
     latest: HashMap<(InstanceName, EntryKind, Digest), u64>,
-    ready: VecDeque<u64>,
-    /// Failed entries, by the time of their next attempt.
+    /// Small entries that become ready at the next flush.
+    gathered: Vec<u64>,
+    ready_small: VecDeque<u64>,
+    ready_large: VecDeque<u64>,
+    /// Failed entries and copies, by the time of their next attempt.
     deferred: BTreeSet<(Instant, u64)>,
     /// Pairs of an entry and a result that waits for it.
     blocked: BTreeSet<(u64, u64)>,
     set_aside: HashSet<u64>,
     blobs: usize,
     bytes: u64,
+    /// Whether the node stops soon, so that copies no longer wait for their origins.
+    is_stopping: bool,
     pub(super) written: u64,
     pub(super) dropped: u64,
 }
@@ -65,6 +103,8 @@ struct Item {
     space: RetainedSpace,
     /// `None` for an entry from a previous run.
     added: Option<SystemTime>,
+    /// For a copy, its origin and the time before which it is not attempted.
+    copy: Option<(CopyOrigin, Instant)>,
     parked: Option<Parked>,
     failures: u32,
     /// The value of `Backlog::written` when this entry last failed.
@@ -108,15 +148,19 @@ impl Backlog {
         self.find(&entry.instance, entry.kind, entry.digest) != Some(entry)
     }
 
-    /// Whether an entry has waited over a restart, or for longer than [`STALE_AFTER`].
-    pub(super) fn is_stale(&self, entry: &QueueEntry, now: SystemTime) -> bool {
-        self.age(entry, now).is_none()
+    /// How long an entry has waited; `None` if it has left the backlog.
+    pub(super) fn since(&self, entry: &QueueEntry, now: SystemTime) -> Option<PendingSince> {
+        let item = self.items.get(&entry.number)?;
+        Some(match item.added.map(|added| now.duration_since(added).unwrap_or_default()) {
+            Some(age) if item.copy.is_some() => PendingSince::Copied(age),
+            Some(age) if age <= STALE_AFTER => PendingSince::Recently(age),
+            _ => PendingSince::Long,
+        })
     }
 
-    /// How long an entry has waited; `None` if it is stale.
-    pub(super) fn age(&self, entry: &QueueEntry, now: SystemTime) -> Option<Duration> {
-        let added = self.items.get(&entry.number)?.added?;
-        Some(now.duration_since(added).unwrap_or_default()).filter(|age| *age <= STALE_AFTER)
+    /// The node that an entry is a copy from.
+    pub(super) fn origin(&self, entry: &QueueEntry) -> Option<CopyOrigin> {
+        self.items.get(&entry.number)?.copy.as_ref().map(|(origin, _)| origin.clone())
     }
 
     /// Whether every entry is set aside or waits for one that is. True for an empty backlog.
@@ -129,7 +173,7 @@ impl Backlog {
         &mut self,
         entry: QueueEntry,
         space: RetainedSpace,
-        added: Option<SystemTime>,
+        arrival: Arrival,
     ) -> bool {
         let number = entry.number;
         let key = (entry.instance.clone(), entry.kind, entry.digest);
@@ -140,26 +184,63 @@ impl Backlog {
             self.blobs += 1;
             self.bytes += entry.digest.size_bytes();
         }
-        match self.latest.insert(key, number) {
+        let older = self.latest.insert(key, number);
+        // This node owes the upload of the result that it acknowledged, or of one that replaces it.
+        let replaces_own = older.is_some_and(|older| self.items[&older].copy.is_none());
+        let (added, copy) = match arrival {
+            Arrival::Leftover => (None, None),
+            Arrival::Written(at) => (Some(at), None),
+            Arrival::Copied { at, .. } if replaces_own => (Some(at), None),
+            Arrival::Copied { at, origin, due } => (Some(at), Some((origin, due))),
+        };
+        let item = Item {
+            entry,
+            space,
+            added,
+            copy,
+            parked: None,
+            failures: 0,
+            written_at_last_failure: None,
+        };
+        self.items.insert(number, item);
+        match older {
             // The older result may be uploading, and must not land last. Otherwise the uploader discards it.
             Some(older) => {
                 self.blocked.insert((older, number));
                 self.unpark(older);
             }
-            None => self.ready.push_back(number),
+            None => self.schedule(number, Self::gather),
         }
-        let item =
-            Item { entry, space, added, parked: None, failures: 0, written_at_last_failure: None };
-        self.items.insert(number, item);
         true
     }
 
-    /// Takes the next entry. Hand it back with [`Self::remove`], [`Self::block`] or [`Self::fail`].
-    pub(super) fn take(&mut self, now: Instant) -> Option<QueueEntry> {
-        while self.next_retry().is_some_and(|due| due <= now) {
-            self.ready.extend(self.deferred.pop_first().map(|(_, number)| number));
+    /// Releases the deferred entries that are due. Copies join the next flush.
+    pub(super) fn release_due(&mut self, now: Instant) {
+        while let Some(&(due, number)) = self.deferred.first()
+            && due <= now
+        {
+            self.deferred.pop_first();
+            if self.items[&number].copy.is_some() {
+                self.gather(number);
+            } else {
+                self.make_ready(number);
+            }
         }
-        let number = self.ready.pop_front()?;
+    }
+
+    /// How many entries wait for the next flush.
+    pub(super) fn gathered(&self) -> usize {
+        self.gathered.len()
+    }
+
+    /// Makes the gathered entries ready.
+    pub(super) fn flush(&mut self) {
+        self.ready_small.extend(self.gathered.drain(..));
+    }
+
+    /// Takes the next entry. Hand it back with [`Self::remove`], [`Self::block`], [`Self::postpone`] or [`Self::fail`].
+    pub(super) fn take(&mut self, class: SizeClass) -> Option<QueueEntry> {
+        let number = self.ready(class).pop_front()?;
         Some(self.items[&number].entry.clone())
     }
 
@@ -168,9 +249,16 @@ impl Backlog {
         self.deferred.first().map(|(due, _)| *due)
     }
 
-    /// Makes all deferred entries ready.
-    pub(super) fn retry_all(&mut self) {
-        self.ready.extend(mem::take(&mut self.deferred).into_iter().map(|(_, number)| number));
+    /// Makes all deferred entries ready, and defers no more copies.
+    pub(super) fn prepare_stop(&mut self) {
+        self.is_stopping = true;
+        for (_, number) in mem::take(&mut self.deferred) {
+            self.make_ready(number);
+        }
+    }
+
+    pub(super) const fn is_stopping(&self) -> bool {
+        self.is_stopping
     }
 
     /// Makes a result wait until a blob has left the backlog.
@@ -179,8 +267,16 @@ impl Backlog {
         if self.items.contains_key(&blob) {
             self.park(result, Parked::ForBlob(blob));
         } else {
-            self.ready.push_front(result.number);
+            self.gather(result.number);
         }
+    }
+
+    /// Gives the origin of a copy until `until` for the upload.
+    pub(super) fn postpone(&mut self, entry: &QueueEntry, until: Instant) {
+        if let Some(Item { copy: Some((_, due)), .. }) = self.items.get_mut(&entry.number) {
+            *due = until;
+        }
+        self.schedule(entry.number, Self::gather);
     }
 
     /// Schedules a retry. Returns the count of the entry's own failures, or `None` if this may be an outage.
@@ -192,7 +288,7 @@ impl Backlog {
         let written_before = item.written_at_last_failure.replace(self.written);
         let others_succeed = written_before.is_some_and(|before| before < self.written);
         if !is_own && !others_succeed && item.failures < SET_ASIDE_AFTER {
-            self.ready.push_back(entry.number);
+            self.make_ready(entry.number);
             return None;
         }
         let delay = BACKOFF.delay(item.failures);
@@ -210,7 +306,7 @@ impl Backlog {
         self.items.get(&entry.number).map_or(0, |item| item.failures)
     }
 
-    /// Removes an entry, and makes the results that waited for it ready.
+    /// Removes an entry, and releases the results that waited for it.
     pub(super) fn remove(&mut self, entry: &QueueEntry) -> RetainedSpace {
         if !self.is_superseded(entry) {
             self.latest.remove(&(entry.instance.clone(), entry.kind, entry.digest));
@@ -223,9 +319,41 @@ impl Backlog {
         let waiters = (entry.number, 0)..=(entry.number, u64::MAX);
         while let Some(&pair @ (_, result)) = self.blocked.range(waiters.clone()).next() {
             self.blocked.remove(&pair);
-            self.ready.push_front(result);
+            // With a flush for each step, an action that is written often would never be uploaded.
+            let is_successor = entry.kind == EntryKind::Result;
+            self.schedule(result, if is_successor { Self::make_ready } else { Self::gather });
         }
         self.items.remove(&entry.number)?.space
+    }
+
+    /// Defers a copy until it is due, and passes any other entry to `release`.
+    fn schedule(&mut self, number: u64, release: fn(&mut Self, u64)) {
+        let item = &self.items[&number];
+        match item.copy {
+            Some((_, due)) if !self.is_stopping => {
+                let entry = item.entry.clone();
+                self.park(&entry, Parked::Until(due));
+            }
+            _ => release(self, number),
+        }
+    }
+
+    fn gather(&mut self, number: u64) {
+        match SizeClass::of(&self.items[&number].entry) {
+            SizeClass::Small => self.gathered.push(number),
+            SizeClass::Large => self.make_ready(number),
+        }
+    }
+
+    fn make_ready(&mut self, number: u64) {
+        self.ready(SizeClass::of(&self.items[&number].entry)).push_back(number);
+    }
+
+    const fn ready(&mut self, class: SizeClass) -> &mut VecDeque<u64> {
+        match class {
+            SizeClass::Small => &mut self.ready_small,
+            SizeClass::Large => &mut self.ready_large,
+        }
     }
 
     /// Makes an entry wait. A superseded result becomes ready instead, so that the uploader discards it.
@@ -248,65 +376,10 @@ impl Backlog {
             None => false,
         };
         if was_parked {
-            self.ready.push_back(number);
+            self.make_ready(number);
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use bbb_digest::Function;
-
-    use super::*;
-
-    fn add_result(backlog: &mut Backlog, number: u64) -> QueueEntry {
-        let digest = Digest::of(Function::Sha256, b"action");
-        let entry = QueueEntry {
-            number,
-            instance: InstanceName::default(),
-            kind: EntryKind::Result,
-            digest,
-        };
-        assert!(backlog.insert(entry.clone(), None, Some(SystemTime::UNIX_EPOCH)));
-        entry
-    }
-
-    #[test]
-    fn sets_aside_an_entry_that_fails_alone_but_not_in_an_outage() {
-        for (others_written, set_aside) in [(0, 0), (1, 1)] {
-            let mut backlog = Backlog::default();
-            let mut now = Instant::now();
-            add_result(&mut backlog, 0);
-            for _ in 0..100 {
-                let entry = backlog.take(now).unwrap();
-                backlog.fail(&entry, /* is_own */ false, now);
-                backlog.written += others_written;
-                now += BACKOFF.max;
-            }
-            assert_eq!(backlog.waiting().set_aside, set_aside);
-        }
-    }
-
-    #[test]
-    fn newer_result_waits_for_the_running_upload_but_not_for_its_retry() {
-        let mut backlog = Backlog::default();
-        let now = Instant::now();
-        add_result(&mut backlog, 0);
-        let older = backlog.take(now).unwrap();
-        let newer = add_result(&mut backlog, 1);
-        assert_eq!(backlog.take(now), None);
-        backlog.fail(&older, /* is_own */ true, now);
-        assert_eq!(backlog.take(now).as_ref(), Some(&older));
-        assert!(backlog.is_superseded(&older));
-        backlog.remove(&older);
-        assert_eq!(backlog.take(now), Some(newer));
-    }
-
-    #[test]
-    fn result_becomes_stale_without_a_restart() {
-        let mut backlog = Backlog::default();
-        let entry = add_result(&mut backlog, 0);
-        assert!(!backlog.is_stale(&entry, SystemTime::UNIX_EPOCH + STALE_AFTER / 2));
-        assert!(backlog.is_stale(&entry, SystemTime::UNIX_EPOCH + STALE_AFTER * 2));
-    }
-}
+mod tests;

@@ -1,4 +1,5 @@
-//! The `Cas` layer of write-back. A write returns once the blob is in the queue, or else in the backing store.
+//! The `Cas` layer of write-back. A write returns once the blob is in the queue and, in a cluster, on a second node;
+//! or else once it is in the backing store.
 //!
 //! To *write through* is to store a blob in the backing store before acknowledging it, as without write-back.
 
@@ -10,7 +11,10 @@ use bbb_store::{
     Blob, Cas, Error, LocalCache, Result, Source, SourceContent, SourceStream, Wanted,
 };
 
-use super::queue::{Claim, UploadTarget, WriteBackQueue};
+use super::{
+    copies::CopyOutlook,
+    queue::{Claim, UploadTarget, WriteBackQueue},
+};
 use crate::write_through::upload_from_local;
 
 /// The layer for one instance.
@@ -40,6 +44,10 @@ impl Cas for QueuedBlobs {
             Claim::AlreadyPending => return Ok(()),
             Claim::Full => return self.inner.put(digest, source).await,
         };
+        if queue.copy_outlook() == CopyOutlook::Impossible {
+            drop(slot);
+            return self.inner.put(digest, source).await;
+        }
         // Check for space first, because a stream cannot be replayed after a failed local write.
         if !queue.store.has_space(digest.size_bytes()).await {
             queue.back_off();
@@ -65,7 +73,13 @@ impl Cas for QueuedBlobs {
             }
             Err(error) => return Err(error),
         }
-        let Err(error) = queue.add_blob(&target.instance, digest, slot).await else {
+        // The copy comes first, because a queued blob is reported as present.
+        if !queue.copy_blob(&target.instance, digest, &*self.local).await {
+            drop(slot);
+            return upload_from_local(&*self.local, &*target.cas, digest).await;
+        }
+        let Err(error) = queue.add_blob(&target.instance, digest, /* origin */ None, slot).await
+        else {
             return Ok(());
         };
         tracing::warn!(%digest, %error, "Failed to queue a write-back; writing the blob to the bucket directly");

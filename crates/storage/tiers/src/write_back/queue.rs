@@ -4,7 +4,8 @@
 //! *written through*: stored in the backing store before it is acknowledged.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    io,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
     time::Duration,
 };
 
@@ -15,9 +16,16 @@ use bbb_store::{
 };
 use bbb_sync::wall_clock;
 use prost::Message as _;
-use tokio::{sync::Notify, time::Instant};
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
 
-use super::backlog::{Backlog, PendingWriteBacks};
+use super::{
+    backlog::{Arrival, Backlog, PendingWriteBacks},
+    copies::{CopyHolders, CopyOrigin},
+    shared::PendingSince,
+};
 
 /// The limit on pending entries. Each takes a few hundred bytes of memory.
 const MAX_WAITING: usize = 50_000;
@@ -25,20 +33,37 @@ const MAX_WAITING: usize = 50_000;
 /// How long blobs are written through after the local disk has failed to take one.
 const BACKOFF: Duration = Duration::from_secs(10);
 
+/// How long the write of a result waits for the uploader, if no other node has taken a copy.
+const MAX_UPLOAD_WAIT: Duration = Duration::from_secs(60);
+
 /// Settings of write-back.
 #[derive(Clone, Debug)]
 pub struct WriteBackSettings {
     /// The limit on the size of pending blobs, capped at half of the cache size.
     pub limit_bytes: u64,
-    /// How many uploads run at once.
+    /// How many large blobs are uploaded at once; while the backing store fails, also how many small entries.
     pub concurrency: usize,
+    /// The interval at which the gathered small entries are uploaded. With zero, none are gathered.
+    pub flush_every: Duration,
+    /// How long the copy of another node's entry waits before each question to that node. It must be the same on all
+    /// nodes, and should allow for two flushes: one for a result's blobs and one for the result.
+    pub copy_delay: Duration,
+    /// Whether a copy is confirmed only when it would survive a power loss.
+    pub syncs_copies: bool,
     /// How long uploads continue after a stop request. The rest resumes at the next start.
     pub drain: Duration,
 }
 
 impl Default for WriteBackSettings {
     fn default() -> Self {
-        Self { limit_bytes: 4 << 30, concurrency: 16, drain: Duration::from_secs(8) }
+        Self {
+            limit_bytes: 4 << 30,
+            concurrency: 16,
+            flush_every: Duration::from_secs(1),
+            copy_delay: Duration::from_secs(5),
+            syncs_copies: false,
+            drain: Duration::from_secs(8),
+        }
     }
 }
 
@@ -67,6 +92,10 @@ pub struct WriteBackQueue {
     state: Mutex<QueueState>,
     /// Wakes the uploader when an entry is added or a claim ends.
     pub(super) changed: Notify,
+    /// Wakes the writes that wait for the upload of a result.
+    pub(super) result_removed: Notify,
+    /// Weak, because the other nodes' side refers to this queue.
+    pub(super) holders: OnceLock<Weak<dyn CopyHolders>>,
 }
 
 #[derive(Default)]
@@ -77,6 +106,8 @@ pub(super) struct QueueState {
     claimed_bytes: u64,
     backoff_until: Option<Instant>,
     is_closing: bool,
+    /// How many writes wait for the upload of a result.
+    upload_waiters: usize,
 }
 
 /// The queue's answer to a new blob.
@@ -104,6 +135,23 @@ impl Drop for QueueSlot {
     }
 }
 
+/// Counts a write that waits for the uploader, until dropped.
+struct UploadWaiter<'a>(&'a WriteBackQueue);
+
+impl<'a> UploadWaiter<'a> {
+    fn new(queue: &'a WriteBackQueue) -> Self {
+        queue.state().upload_waiters += 1;
+        queue.changed.notify_one();
+        Self(queue)
+    }
+}
+
+impl Drop for UploadWaiter<'_> {
+    fn drop(&mut self) {
+        self.0.state().upload_waiters -= 1;
+    }
+}
+
 impl WriteBackQueue {
     /// Resumes the entries that the previous run left in `store`. Call it right after opening the disk. Returns `None`
     /// for [`WriteBackSettings::leftovers`] if there are none.
@@ -121,13 +169,20 @@ impl WriteBackQueue {
         settings.limit_bytes = settings.limit_bytes.min(store.limit_bytes() / 2);
         let mut state = QueueState::default();
         for (entry, space) in leftovers {
-            state.backlog.insert(entry, space, /* added */ None);
+            state.backlog.insert(entry, space, Arrival::Leftover);
         }
         let waiting = state.backlog.waiting();
         if waiting.blobs + waiting.results > 0 {
             tracing::info!(?waiting, "Resuming write-back of entries left by the previous run");
         }
-        Ok(Some(Arc::new(Self { settings, store, state: state.into(), changed: Notify::new() })))
+        Ok(Some(Arc::new(Self {
+            settings,
+            store,
+            state: state.into(),
+            changed: Notify::new(),
+            result_removed: Notify::new(),
+            holders: OnceLock::new(),
+        })))
     }
 
     pub(crate) fn waiting(&self) -> PendingWriteBacks {
@@ -167,17 +222,19 @@ impl WriteBackQueue {
         Claim::QueueSlot(QueueSlot { queue: Arc::clone(self), bytes })
     }
 
-    /// Adds a blob from the local cache. On return, the entry survives the end of the process.
+    /// Adds a blob from the local cache, as a copy if it has an `origin`. On return, the entry survives the end of
+    /// the process.
     pub(crate) async fn add_blob(
         self: &Arc<Self>,
         instance: &InstanceName,
         digest: Digest,
+        origin: Option<CopyOrigin>,
         slot: QueueSlot,
     ) -> Result<()> {
         let queue = Arc::clone(self);
         let added = move |entry, space| {
             // A concurrent put of the same blob may have been faster.
-            let is_new = queue.state().backlog.insert(entry, space, Some(wall_clock()));
+            let is_new = queue.state().backlog.insert(entry, space, queue.arrival(origin));
             drop(slot);
             is_new
         };
@@ -190,12 +247,13 @@ impl WriteBackQueue {
         self.settings.limit_bytes > 0 && !state.is_full() && !state.is_closing
     }
 
-    /// Adds a result. On return, the entry survives the end of the process.
+    /// Adds a result, as a copy if it has an `origin`. On return, the entry survives the end of the process.
     pub(super) async fn add_result(
         self: &Arc<Self>,
         instance: &InstanceName,
         action: Digest,
         result: &ActionResult,
+        origin: Option<CopyOrigin>,
     ) -> Result<()> {
         if self.state().is_full() {
             let what = format!("{MAX_WAITING} write-backs are pending");
@@ -203,11 +261,45 @@ impl WriteBackQueue {
         }
         let queue = Arc::clone(self);
         let added = move |entry, space| {
-            let is_new = queue.state().backlog.insert(entry, space, Some(wall_clock()));
+            let is_new = queue.state().backlog.insert(entry, space, queue.arrival(origin));
             queue.changed.notify_one();
             is_new
         };
         self.store.add_result(instance, action, result, Box::new(added)).await
+    }
+
+    fn arrival(&self, origin: Option<CopyOrigin>) -> Arrival {
+        let at = wall_clock();
+        let due = Instant::now() + self.settings.copy_delay;
+        origin.map_or(Arrival::Written(at), |origin| Arrival::Copied { at, origin, due })
+    }
+
+    /// Waits until this node has no own result of an action left to upload. Nothing is gathered meanwhile.
+    pub(super) async fn until_uploaded(
+        &self,
+        instance: &InstanceName,
+        action: Digest,
+    ) -> Result<()> {
+        let _waiter = UploadWaiter::new(self);
+        let is_pending = || {
+            let backlog = &self.state().backlog;
+            let entry = backlog.find(instance, EntryKind::Result, action);
+            entry.is_some_and(|entry| backlog.origin(entry).is_none())
+        };
+        let uploaded = async {
+            loop {
+                let removed = self.result_removed.notified();
+                if !is_pending() {
+                    return;
+                }
+                removed.await;
+            }
+        };
+        timeout(MAX_UPLOAD_WAIT, uploaded).await.map_err(|_| {
+            let what =
+                format!("uploading the result of {action}, of which no other node took a copy");
+            Error::unavailable(what, io::ErrorKind::TimedOut.into())
+        })
     }
 
     /// The latest pending result of an action.
@@ -219,9 +311,9 @@ impl WriteBackQueue {
         self.state().backlog.find(instance, EntryKind::Result, action).cloned()
     }
 
-    /// Whether a result in the backing store takes precedence over this pending one.
-    pub(super) fn is_stale(&self, entry: &QueueEntry) -> bool {
-        self.state().backlog.is_stale(entry, wall_clock())
+    /// How long an entry has waited; `None` if it has left the queue.
+    pub(super) fn since(&self, entry: &QueueEntry) -> Option<PendingSince> {
+        self.state().backlog.since(entry, wall_clock())
     }
 
     /// The number of the latest pending blob that a result needs.
@@ -252,7 +344,7 @@ impl WriteBackQueue {
     pub(super) fn close(&self) {
         let mut state = self.state();
         state.is_closing = true;
-        state.backlog.retry_all();
+        state.backlog.prepare_stop();
     }
 
     /// Whether nothing is left that a drain should wait for.
@@ -272,6 +364,15 @@ impl WriteBackQueue {
 }
 
 impl QueueState {
+    /// Whether entries must not be gathered: the node stops, a write waits for an upload, or the queue is half full.
+    pub(super) fn is_urgent(&self, settings: &WriteBackSettings) -> bool {
+        let PendingWriteBacks { blobs, results, bytes, .. } = self.backlog.waiting();
+        self.backlog.is_stopping()
+            || self.upload_waiters > 0
+            || blobs + results > MAX_WAITING / 2
+            || bytes > settings.limit_bytes / 2
+    }
+
     fn is_full(&self) -> bool {
         let PendingWriteBacks { blobs, results, .. } = self.backlog.waiting();
         blobs + results + self.claims >= MAX_WAITING

@@ -5,14 +5,28 @@ use std::{fmt, io, sync::Arc};
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{ActionCache, ActionResult, Error, Result};
+use tokio::time::Instant;
 
-use super::queue::{UploadTarget, WriteBackQueue};
+use super::{
+    copies::is_written_later,
+    queue::{UploadTarget, WriteBackQueue},
+    shared::PendingSince,
+};
 
 /// The layer that looks into the queue first.
 pub(crate) struct QueuedResults {
     pub(crate) inner: Arc<dyn ActionCache>,
     pub(crate) queue: Arc<WriteBackQueue>,
     pub(crate) target: UploadTarget,
+}
+
+impl QueuedResults {
+    /// Whether a result that is written through would overtake an older result of its action, or its own blobs.
+    async fn would_overtake(&self, action: Digest, result: &ActionResult) -> Result<bool> {
+        let Self { queue, target, .. } = self;
+        Ok(queue.pending_result(&target.instance, action).is_some()
+            || queue.pending_blob_of(target, action, result).await?.is_some())
+    }
 }
 
 #[async_trait]
@@ -24,14 +38,23 @@ impl ActionCache for QueuedResults {
         while let Some(entry) = self.queue.pending_result(&self.target.instance, action)
             && vanished != Some(entry.number)
         {
+            let since = self.queue.since(&entry);
+            let stored = match since {
+                Some(PendingSince::Copied(_) | PendingSince::Long) => {
+                    self.target.results.get(action).await.ok().flatten()
+                }
+                Some(PendingSince::Recently(_)) | None => None,
+            };
             // A result that has waited over a restart or for minutes gives way to one in the backing store.
-            if self.queue.is_stale(&entry)
-                && let Ok(Some(stored)) = self.target.results.get(action).await
-            {
-                return Ok(Some(stored));
+            if stored.is_some() && since == Some(PendingSince::Long) {
+                return Ok(stored);
             }
             match self.queue.store.read_result(&entry).await {
-                Ok(Some(result)) => return Ok(Some(Arc::new(result))),
+                Ok(Some(result)) => {
+                    // A copy outlives the upload of its original, which a newer result may have replaced since.
+                    let stored = stored.filter(|stored| !is_written_later(&result, stored));
+                    return Ok(stored.or_else(|| Some(Arc::new(result))));
+                }
                 // The entry is damaged.
                 Ok(None) => break,
                 // The entry was uploaded or superseded meanwhile.
@@ -46,15 +69,20 @@ impl ActionCache for QueuedResults {
 
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
         let Self { inner, queue, target } = self;
-        // A result must overtake neither an older result of its action nor its own blobs.
-        if queue.takes_results()
-            || queue.pending_result(&target.instance, action).is_some()
-            || queue.pending_blob_of(target, action, &result).await?.is_some()
-        {
-            queue.add_result(&target.instance, action, &result).await
-        } else {
-            inner.put(action, result).await
+        let instance = &target.instance;
+        if !queue.takes_results() && !self.would_overtake(action, &result).await? {
+            return inner.put(action, result).await;
         }
+        let began = Instant::now();
+        let mut is_safe = queue.copy_result(instance, action, &result).await;
+        if !is_safe && !self.would_overtake(action, &result).await? {
+            return inner.put(action, result).await;
+        }
+        queue.add_result(instance, action, &result, /* origin */ None).await?;
+        if is_safe && queue.may_have_been_asked(began.elapsed()) {
+            is_safe = queue.copy_result(instance, action, &result).await;
+        }
+        if is_safe { Ok(()) } else { queue.until_uploaded(instance, action).await }
     }
 }
 

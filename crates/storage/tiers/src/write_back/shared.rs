@@ -1,23 +1,38 @@
-//! A node's pending write-backs as its peers may see them.
+//! A node's pending write-backs as its peers may see them, and the way in for their copies.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_store::{ActionResult, EntryKind};
+use bbb_store::{ActionResult, EntryKind, Error, LocalStore, Result, Source};
 use bbb_sync::wall_clock;
+use prost::Message as _;
 
-use super::{backlog::PendingWriteBacks, queue::WriteBackQueue};
+use super::{
+    backlog::PendingWriteBacks,
+    copies::{CopyHolders, CopyOrigin, is_written_later},
+    queue::{Claim, WriteBackQueue},
+};
 
 /// Looks up the entries that this node has acknowledged and not uploaded. An entry is found from before its
 /// acknowledgement until after its upload, so a reader that asks here first and the bucket second cannot miss it.
 #[derive(Clone)]
-pub struct PendingEntries(pub(crate) Arc<WriteBackQueue>);
+pub struct PendingEntries {
+    pub(crate) queue: Arc<WriteBackQueue>,
+    pub(crate) local: Arc<dyn LocalStore>,
+}
 
 /// How long an entry has been pending. The smallest value belongs to the result that counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PendingSince {
     /// The entry was added this long ago.
     Recently(Duration),
+    /// The entry is a copy that arrived this long ago. A result in the bucket counts, unless the copy
+    /// [is written later](is_written_later).
+    Copied(Duration),
     /// The entry has waited over a restart or for minutes. A result in the bucket may be newer.
     Long,
 }
@@ -25,8 +40,8 @@ pub enum PendingSince {
 impl PendingEntries {
     /// Whether any entry is pending, or may be added later.
     pub fn is_in_use(&self) -> bool {
-        let PendingWriteBacks { blobs, results, .. } = self.0.waiting();
-        self.0.settings.limit_bytes > 0 || blobs + results > 0
+        let PendingWriteBacks { blobs, results, .. } = self.queue.waiting();
+        self.queue.settings.limit_bytes > 0 || blobs + results > 0
     }
 
     /// Whether a blob is pending. It is in the local cache then.
@@ -47,10 +62,10 @@ impl PendingEntries {
     ) -> Option<ActionResult> {
         let mut unreadable = None;
         // A file vanishes when its entry is uploaded or superseded.
-        while let Some(entry) = self.0.pending_result(instance, action)
+        while let Some(entry) = self.queue.pending_result(instance, action)
             && unreadable != Some(entry.number)
         {
-            match self.0.store.read_result(&entry).await {
+            match self.queue.store.read_result(&entry).await {
                 Ok(Some(result)) => return Some(result),
                 Ok(None) | Err(_) => unreadable = Some(entry.number),
             }
@@ -58,11 +73,79 @@ impl PendingEntries {
         None
     }
 
+    /// Makes the queue copy new entries to `holders`. Only the first call has an effect.
+    pub fn copy_to(&self, holders: Weak<dyn CopyHolders>) {
+        let _already_set = self.queue.holders.set(holders);
+    }
+
+    /// Queues the copy of a blob that is about to be pending on `origin`.
+    ///
+    /// # Errors
+    /// [`Error::Full`] if the queue takes no more, or as for [`Cas::put`](bbb_store::Cas::put).
+    pub async fn hold_blob(
+        &self,
+        origin: CopyOrigin,
+        instance: &InstanceName,
+        digest: Digest,
+        source: Source,
+    ) -> Result<()> {
+        let queue = &self.queue;
+        self.confirm(async {
+            let slot = match queue.claim(instance, digest) {
+                Claim::QueueSlot(slot) => slot,
+                Claim::AlreadyPending => return Ok(()),
+                Claim::Full => return Err(takes_no_copies(digest.size_bytes())),
+            };
+            Arc::clone(&self.local).local_cache(instance).put(digest, source).await?;
+            queue.add_blob(instance, digest, Some(origin), slot).await
+        })
+        .await
+    }
+
+    /// Queues the copy of a result that is about to be pending on `origin`, unless a newer result is pending here.
+    ///
+    /// # Errors
+    /// [`Error::Full`] if the queue takes no more, [`Error::Unavailable`] if its store fails.
+    pub async fn hold_result(
+        &self,
+        origin: CopyOrigin,
+        instance: &InstanceName,
+        action: Digest,
+        result: &ActionResult,
+    ) -> Result<()> {
+        if !self.queue.takes_results() {
+            return Err(takes_no_copies(result.encoded_len() as u64));
+        }
+        self.confirm(async {
+            let pending = self.read_result(instance, action).await;
+            if pending.is_some_and(|pending| is_written_later(&pending, result)) {
+                return Ok(());
+            }
+            self.queue.add_result(instance, action, result, Some(origin)).await
+        })
+        .await
+    }
+
+    /// Runs the write of a copy, and syncs it if the settings say so.
+    async fn confirm(&self, write: impl Future<Output = Result<()>> + Send) -> Result<()> {
+        if self.queue.settings.syncs_copies {
+            self.queue.store.durably(Box::pin(write)).await
+        } else {
+            write.await
+        }
+    }
+
+    /// Uploads all entries without delay from now on, including copies. For a node that begins to drain.
+    pub fn prepare_stop(&self) {
+        self.queue.state().backlog.prepare_stop();
+        self.queue.changed.notify_one();
+    }
+
     /// Writes new entries through from now on. For a node that leaves its cluster: once its port is closed, its peers
     /// cannot read what is pending.
     pub fn stop_adding(&self) {
-        self.0.close();
-        self.0.changed.notify_one();
+        self.queue.close();
+        self.queue.changed.notify_one();
     }
 
     fn since(
@@ -71,15 +154,18 @@ impl PendingEntries {
         kind: EntryKind,
         digest: Digest,
     ) -> Option<PendingSince> {
-        let state = self.0.state();
+        let state = self.queue.state();
         let entry = state.backlog.find(instance, kind, digest)?;
-        let age = state.backlog.age(entry, wall_clock());
-        Some(age.map_or(PendingSince::Long, PendingSince::Recently))
+        state.backlog.since(entry, wall_clock())
     }
+}
+
+fn takes_no_copies(size_bytes: u64) -> Error {
+    Error::Full { size_bytes, what: "the write-back queue is full or closed".to_owned() }
 }
 
 impl fmt::Debug for PendingEntries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.waiting().fmt(f)
+        self.queue.waiting().fmt(f)
     }
 }

@@ -1,69 +1,39 @@
 //! The task that uploads pending write-backs.
 //!
+//! Small entries are gathered until the next *flush* and then put concurrently, so that a backing store with group commit
+//! writes them as one object. A result whose blobs are in one flush goes with the next. Flushes follow the wall clock:
+//! all nodes then send their results to the owners at the moment when those write their own entries.
+//!
 //! A failure that may be an outage of the bucket pauses all uploads. An entry that fails while others succeed is
-//! retried alone, and after [`SET_ASIDE_AFTER`] such failures it is *set aside*: it stays in the queue, but a
+//! retried alone, and after a few such failures it is *set aside*: it stays in the queue, but a
 //! stopping node does not wait for it. The queue is *stalled* if only such entries, and those that need them, are left.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use bbb_digest::InstanceName;
 use bbb_lifecycle::Stop;
-use bbb_store::{EntryKind, Error, QueueEntry};
-use bbb_sync::Backoff;
+use bbb_store::QueueEntry;
+use bbb_sync::{Backoff, wall_clock};
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use rustix::io::Errno;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    backlog::SET_ASIDE_AFTER,
+    attempt::{AttemptLimits, Health},
+    backlog::SizeClass,
     queue::{UploadTarget, WriteBackQueue},
 };
+
+/// How many small entries are uploaded at once. So many gathered entries are flushed early.
+const MAX_SMALL_UPLOADS: usize = 1024;
 
 /// The pause of all uploads after a failure that may be an outage.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
 /// How long a stopping node waits for the next success when only set-aside entries are left.
 const LAST_TRY: Duration = Duration::from_secs(2);
-
-/// An entry whose file has a media error is dropped after this many failures, so that clients upload it again.
-const MAX_READ_FAILURES: u32 = 5;
-
-/// The outcome of one attempt to upload an entry.
-enum Outcome {
-    Written,
-    /// Another result of the same action takes precedence.
-    Superseded,
-    /// The result needs the pending blob with this number.
-    Blocked(u64),
-    /// The entry can never be uploaded.
-    Dropped(String),
-    /// The entry itself is the problem: the backing store refuses it, or its file cannot be read.
-    Refused(String),
-    /// The backing store failed.
-    Failed(String),
-}
-
-impl From<Error> for Outcome {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::Unavailable { source, .. }
-                if source.kind() == io::ErrorKind::PermissionDenied =>
-            {
-                Self::Refused(source.to_string())
-            }
-            Error::Unavailable { what, source } => Self::Failed(format!("{what}: {source}")),
-            Error::Full { .. } => Self::Failed(error.to_string()),
-            _ => Self::Dropped(error.to_string()),
-        }
-    }
-}
-
-/// What an attempt says about the backing store.
-enum Health {
-    Up,
-    Down,
-    Unknown,
-}
 
 impl WriteBackQueue {
     /// Uploads entries until a stop is requested, and then drains the queue.
@@ -72,58 +42,102 @@ impl WriteBackQueue {
         target: impl Fn(&InstanceName) -> UploadTarget + Send + Sync + 'static,
         stop: Stop,
     ) {
-        let mut running = FuturesUnordered::new();
+        let limits = Arc::new(AttemptLimits::default());
+        let mut small = FuturesUnordered::new();
+        let mut large = FuturesUnordered::new();
         let mut pauses = 0;
         let mut paused_until = Instant::now();
         let mut last_progress = Instant::now();
+        let mut flush_at = None;
         // Set once a stop is requested.
         let mut drain_deadline: Option<Instant> = None;
         loop {
             let now = Instant::now();
+            flush_at = self.release(flush_at, now);
             let is_paused = now < paused_until;
-            while !is_paused
-                && running.len() < self.settings.concurrency
-                && let Some(entry) = self.take(now)
+            let few = self.settings.concurrency;
+            // A few attempts are enough to learn whether an outage is over.
+            let many = if pauses == 0 { MAX_SMALL_UPLOADS } else { few };
+            for (class, running, limit) in
+                [(SizeClass::Small, &mut small, many), (SizeClass::Large, &mut large, few)]
             {
-                let target = target(&entry.instance);
-                running.push(Arc::clone(&self).attempt(entry, target));
+                while !is_paused
+                    && running.len() < limit
+                    && let Some(entry) = self.take(class)
+                {
+                    let target = target(&entry.instance);
+                    running.push(Arc::clone(&self).attempt(entry, target, Arc::clone(&limits)));
+                }
             }
             let mut stop_at = drain_deadline;
             if drain_deadline.is_some() && self.is_stalled() {
-                if running.is_empty() {
+                if small.is_empty() && large.is_empty() {
                     break;
                 }
                 stop_at = stop_at.min(Some(last_progress + LAST_TRY));
             }
-            let wake_at =
-                if is_paused { Some(paused_until) } else { self.state().backlog.next_retry() };
-            let has_capacity = running.len() < self.settings.concurrency;
-            tokio::select! {
+            let next_retry = self.state().backlog.next_retry();
+            let wake_at = if is_paused {
+                Some(paused_until)
+            } else {
+                next_retry.into_iter().chain(flush_at).min()
+            };
+            let health = tokio::select! {
                 biased;
                 () = stop.requested(), if drain_deadline.is_none() => {
                     self.close();
                     last_progress = Instant::now();
                     paused_until = last_progress;
                     drain_deadline = Some(last_progress + self.settings.drain);
+                    continue;
                 }
                 () = sleep_until(stop_at.unwrap_or(now)), if stop_at.is_some() => break,
-                Some(health) = running.next() => match health {
-                    Health::Up => {
-                        pauses = 0;
-                        last_progress = Instant::now();
-                        paused_until = last_progress;
-                    }
-                    // Uploads that fail together lengthen the pause once.
-                    Health::Down if paused_until <= Instant::now() => {
-                        paused_until = Instant::now() + PAUSE.jittered(pauses);
-                        pauses += 1;
-                    }
-                    Health::Down | Health::Unknown => {}
-                },
-                () = self.changed.notified() => {}
-                () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() && has_capacity => {}
+                Some(health) = large.next() => health,
+                Some(health) = small.next() => health,
+                () = self.changed.notified() => continue,
+                () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => continue,
+            };
+            match health {
+                Health::Up => {
+                    pauses = 0;
+                    last_progress = Instant::now();
+                    paused_until = last_progress;
+                }
+                // Uploads that fail together lengthen the pause once, and are logged once.
+                Health::Down(QueueEntry { kind, digest, .. }, error)
+                    if paused_until <= Instant::now() =>
+                {
+                    tracing::warn!(?kind, %digest, error, "Write-back failed; pausing uploads, then retrying");
+                    paused_until = Instant::now() + PAUSE.jittered(pauses);
+                    pauses += 1;
+                }
+                Health::Down(..) | Health::Unknown => {}
             }
         }
+        self.warn_of_leftovers();
+    }
+
+    /// Makes the entries ready whose time has come. Takes and returns the time of the next flush, if any is needed.
+    fn release(&self, flush_at: Option<Instant>, now: Instant) -> Option<Instant> {
+        let mut state = self.state();
+        state.backlog.release_due(now);
+        let gathered = state.backlog.gathered();
+        if gathered == 0 {
+            return None;
+        }
+        let flush_at = flush_at.unwrap_or_else(|| now + until_multiple(self.settings.flush_every));
+        if now < flush_at && gathered < MAX_SMALL_UPLOADS && !state.is_urgent(&self.settings) {
+            return Some(flush_at);
+        }
+        state.backlog.flush();
+        None
+    }
+
+    fn take(&self, class: SizeClass) -> Option<QueueEntry> {
+        self.state().backlog.take(class)
+    }
+
+    fn warn_of_leftovers(&self) {
         let pending = self.waiting();
         if pending.blobs + pending.results > 0 {
             tracing::warn!(
@@ -132,116 +146,11 @@ impl WriteBackQueue {
             );
         }
     }
+}
 
-    fn take(&self, now: Instant) -> Option<QueueEntry> {
-        self.state().backlog.take(now)
-    }
-
-    async fn attempt(self: Arc<Self>, entry: QueueEntry, target: UploadTarget) -> Health {
-        let outcome = match entry.kind {
-            EntryKind::Blob => self.write_blob(&entry, &target).await,
-            EntryKind::Result => self.write_result(&entry, &target).await,
-        };
-        match outcome.unwrap_or_else(Outcome::from) {
-            Outcome::Written => {
-                self.state().backlog.written += 1;
-                self.remove(entry).await;
-                return Health::Up;
-            }
-            Outcome::Superseded => self.remove(entry).await,
-            Outcome::Blocked(blob) => self.state().backlog.block(&entry, blob),
-            Outcome::Dropped(error) => {
-                let QueueEntry { kind, digest, .. } = entry;
-                tracing::error!(?kind, %digest, error, "Dropped a pending write-back that can never be uploaded; a client must upload or rebuild it");
-                self.state().backlog.dropped += 1;
-                self.remove(entry).await;
-            }
-            Outcome::Refused(error) => {
-                return self.retry_later(&entry, /* is_own_failure */ true, &error);
-            }
-            Outcome::Failed(error) => {
-                return self.retry_later(&entry, /* is_own_failure */ false, &error);
-            }
-        }
-        Health::Unknown
-    }
-
-    async fn write_blob(
-        &self,
-        entry: &QueueEntry,
-        target: &UploadTarget,
-    ) -> Result<Outcome, Error> {
-        let source = match self.store.read_blob(entry).await {
-            Ok(source) => source,
-            Err(error) => return Ok(self.unreadable(entry, &error)),
-        };
-        match target.cas.put(entry.digest, source).await {
-            Err(Error::Interrupted { source, .. }) => Ok(self.unreadable(entry, &source)),
-            put => put.map(|()| Outcome::Written),
-        }
-    }
-
-    async fn write_result(
-        &self,
-        entry: &QueueEntry,
-        target: &UploadTarget,
-    ) -> Result<Outcome, Error> {
-        if self.state().backlog.is_superseded(entry) {
-            return Ok(Outcome::Superseded);
-        }
-        let result = match self.store.read_result(entry).await {
-            Ok(Some(result)) => result,
-            Ok(None) => return Ok(Outcome::Dropped("wrong checksum".to_owned())),
-            Err(error) => return Ok(self.unreadable(entry, &error)),
-        };
-        if let Some(blob) = self.pending_blob_of(target, entry.digest, &result).await? {
-            return Ok(Outcome::Blocked(blob));
-        }
-        // A result that has waited long, or over a restart, must not replace a newer one.
-        if self.is_stale(entry) && target.results.get(entry.digest).await?.is_some() {
-            tracing::debug!(action = %entry.digest, "Discarded a stale write-back; the bucket has a result");
-            return Ok(Outcome::Superseded);
-        }
-        target.results.put(entry.digest, result).await.map(|()| Outcome::Written)
-    }
-
-    /// Classifies an error in reading an entry's file. The entry was acknowledged, so errors that may pass are retried.
-    fn unreadable(&self, entry: &QueueEntry, error: &io::Error) -> Outcome {
-        let is_gone =
-            matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof);
-        let is_media_error =
-            matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG));
-        let error = format!("cannot read the local file: {error}");
-        if is_gone || is_media_error && self.state().backlog.failures(entry) >= MAX_READ_FAILURES {
-            Outcome::Dropped(error)
-        } else {
-            Outcome::Refused(error)
-        }
-    }
-
-    fn retry_later(&self, entry: &QueueEntry, is_own_failure: bool, error: &str) -> Health {
-        let QueueEntry { kind, digest, .. } = entry;
-        let own_failures = self.state().backlog.fail(entry, is_own_failure, Instant::now());
-        let Some(failures) = own_failures else {
-            // Nothing shows that the entry is at fault, so the bucket may be down.
-            tracing::warn!(?kind, %digest, error, "Write-back failed; pausing uploads, then retrying");
-            return Health::Down;
-        };
-        if failures == SET_ASIDE_AFTER {
-            tracing::error!(
-                ?kind, %digest, error, file = %self.store.location(entry),
-                "Write-back keeps failing; the entry is set aside and exists only on this node. Fix the cause, or delete the file to give it up"
-            );
-        } else {
-            tracing::debug!(?kind, %digest, error, failures, "Write-back failed; retrying the entry later");
-        }
-        Health::Unknown
-    }
-
-    async fn remove(&self, entry: QueueEntry) {
-        // The stored entry goes first, so that a crash cannot leave an older result without the newer one.
-        self.store.remove(&entry).await;
-        // The entry's space in the store is released outside the lock.
-        let _space = self.state().backlog.remove(&entry);
-    }
+/// The time until the wall clock shows the next multiple of `interval`.
+fn until_multiple(interval: Duration) -> Duration {
+    let now = wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let past_nanos = now.as_nanos().checked_rem(interval.as_nanos()).unwrap_or(0);
+    interval.saturating_sub(Duration::from_nanos(past_nanos as u64))
 }

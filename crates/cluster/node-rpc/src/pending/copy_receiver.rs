@@ -1,0 +1,107 @@
+//! Receives the copy of another writer's entry, and hands it to this node's write-back queue.
+//!
+//! A copy that cannot be taken at once is refused, so that no call waits with unread data on the connection.
+
+use std::{io, time::Duration};
+
+use bbb_store::{ActionResult, EntryKind, Error, SourceStream};
+use bbb_tiers::CopyOrigin;
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
+
+use super::{Writers, read_key};
+use crate::proto::{CopyHeader, HoldCopyRequest};
+
+/// The memory for all arriving copies.
+pub(super) const BUFFER_BYTES: u64 = 32 << 20;
+
+/// Larger blobs are streamed to the disk, and count as this size against [`BUFFER_BYTES`].
+const MAX_BUFFERED_BLOB_BYTES: u64 = 1 << 20;
+
+/// The largest result; nodes read no larger one from each other.
+const MAX_RESULT_BYTES: u64 = 16 << 20;
+
+impl Writers {
+    /// Handles `HoldCopy`.
+    pub(crate) async fn hold_copy(
+        &self,
+        mut messages: Streaming<HoldCopyRequest>,
+    ) -> Result<(), Status> {
+        let own = self.own.get();
+        let own =
+            own.ok_or_else(|| Status::failed_precondition("this node has no write-back queue"))?;
+        let idle = self.connections.bounds().idle;
+        let Some(HoldCopyRequest { header: Some(header), data }) =
+            next(&mut messages, idle).await?
+        else {
+            return Err(Status::invalid_argument("header is missing"));
+        };
+        let CopyHeader { key, size_bytes, origin_name, origin_generation } = header;
+        let key = key.as_ref().and_then(read_key);
+        let (instance, kind, digest) =
+            key.ok_or_else(|| Status::invalid_argument("key is missing or invalid"))?;
+        let origin = CopyOrigin { name: origin_name.into(), generation: origin_generation };
+        let buffer_bytes = match kind {
+            EntryKind::Blob => size_bytes.min(MAX_BUFFERED_BLOB_BYTES),
+            EntryKind::Result if size_bytes <= MAX_RESULT_BYTES => size_bytes,
+            EntryKind::Result => return Err(Status::invalid_argument("the result is too large")),
+        };
+        let memory = self.copy_buffers.try_reserve(buffer_bytes);
+        let _memory =
+            memory.ok_or_else(|| Status::resource_exhausted("too many copies are arriving"))?;
+        let data = all_data(data, messages, idle);
+        let held = match kind {
+            EntryKind::Blob if size_bytes > buffer_bytes => {
+                own.hold_blob(origin, &instance, digest, data.into()).await
+            }
+            EntryKind::Blob => {
+                let bytes = collect(data, size_bytes).await?;
+                own.hold_blob(origin, &instance, digest, bytes.into()).await
+            }
+            EntryKind::Result => {
+                let result = ActionResult::decode(collect(data, size_bytes).await?);
+                let result = result.map_err(|error| Status::invalid_argument(error.to_string()))?;
+                own.hold_result(origin, &instance, digest, &result).await
+            }
+        };
+        held.map_err(|error| match error {
+            Error::Full { .. } => Status::resource_exhausted(error.to_string()),
+            _ => Status::unavailable(error.to_string()),
+        })
+    }
+}
+
+async fn next(
+    messages: &mut Streaming<HoldCopyRequest>,
+    idle: Duration,
+) -> Result<Option<HoldCopyRequest>, Status> {
+    let message = timeout(idle, messages.message()).await;
+    message.map_err(|_| Status::deadline_exceeded("the copy has stalled"))?
+}
+
+/// `first`, followed by the data of the remaining messages.
+fn all_data(first: Bytes, messages: Streaming<HoldCopyRequest>, idle: Duration) -> SourceStream {
+    let rest = stream::try_unfold(messages, move |mut messages| async move {
+        let message = next(&mut messages, idle).await.map_err(io::Error::other)?;
+        Ok(message.map(|message| (message.data, messages)))
+    });
+    stream::iter((!first.is_empty()).then_some(Ok(first))).chain(rest).boxed()
+}
+
+/// Reads data that must have exactly `size_bytes`.
+async fn collect(mut data: SourceStream, size_bytes: u64) -> Result<Bytes, Status> {
+    let wrong_size = || Status::invalid_argument("the data does not have the size in the header");
+    let mut bytes = BytesMut::with_capacity(size_bytes as usize);
+    while let Some(piece) =
+        data.try_next().await.map_err(|error| Status::aborted(error.to_string()))?
+    {
+        if (bytes.len() + piece.len()) as u64 > size_bytes {
+            return Err(wrong_size());
+        }
+        bytes.extend_from_slice(&piece);
+    }
+    if bytes.len() as u64 == size_bytes { Ok(bytes.freeze()) } else { Err(wrong_size()) }
+}

@@ -1,0 +1,120 @@
+//! Sends the copies of this node's pending write-backs to one other writer, with one call for each.
+
+use std::{
+    future::ready,
+    iter,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_membership::MemberId;
+use bbb_store::{Cas, EntryKind, Wanted};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use tokio::sync::Semaphore;
+use tonic::{Code, Status};
+
+use super::key;
+use crate::{CallError, Connections, Peer, call::WaitsFor, proto};
+
+/// The most data in one message.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// Copies up to this size never wait for larger ones.
+const MAX_SMALL_BYTES: u64 = 64 << 10;
+
+/// How many small copies are in flight to one node.
+const MAX_SMALL_COPIES: usize = 128;
+
+/// How many other copies are in flight to one node.
+const MAX_LARGE_COPIES: usize = 8;
+
+/// The transfer rate assumed for timeouts. It is low, because all copies may share a slow link or disk.
+const SLOWEST_BYTES_PER_S: u64 = 2 << 20;
+
+/// The content of a copy.
+#[derive(Clone)]
+pub(crate) enum CopyData<'a> {
+    /// The blob is in this store.
+    Blob(&'a dyn Cas),
+    /// The encoded result.
+    Result(Bytes),
+}
+
+/// The sending end for one node.
+pub(crate) struct CopySender {
+    /// A connection of its own. On the shared one, a copy could queue behind calls that wait for the bucket.
+    peer: Peer,
+    within: Duration,
+    small: Semaphore,
+    large: Semaphore,
+    is_supported: AtomicBool,
+}
+
+impl CopySender {
+    pub(super) fn new(connections: &Connections, id: &MemberId) -> Self {
+        Self {
+            peer: connections.connect(id),
+            within: connections.bounds().copy,
+            small: Semaphore::new(MAX_SMALL_COPIES),
+            large: Semaphore::new(MAX_LARGE_COPIES),
+            is_supported: AtomicBool::new(true),
+        }
+    }
+
+    /// False once the node has turned out to run a release that holds no copies.
+    pub(super) fn is_supported(&self) -> bool {
+        self.is_supported.load(Ordering::Relaxed)
+    }
+
+    /// Returns once the node has queued the copy. `me` is this node.
+    pub(crate) async fn send(
+        &self,
+        me: &MemberId,
+        instance: &InstanceName,
+        digest: Digest,
+        data: CopyData<'_>,
+    ) -> Result<(), CallError> {
+        let (kind, size_bytes) = match &data {
+            CopyData::Blob(_) => (EntryKind::Blob, digest.size_bytes()),
+            CopyData::Result(bytes) => (EntryKind::Result, bytes.len() as u64),
+        };
+        let slots = if size_bytes <= MAX_SMALL_BYTES { &self.small } else { &self.large };
+        let _slot = slots.acquire().await;
+        let permits = self.peer.enter(WaitsFor::Node)?;
+        let content = match data {
+            CopyData::Blob(local) => match local.get(digest, Wanted::ALL).await {
+                Ok(blob) => blob.into_stream(),
+                Err(error) => {
+                    return Err(CallError::Refused(Box::new(Status::data_loss(error.to_string()))));
+                }
+            },
+            CopyData::Result(bytes) => stream::iter([Ok(bytes)]).boxed(),
+        };
+        let header = proto::CopyHeader {
+            key: Some(key(instance, kind, digest)),
+            size_bytes,
+            origin_name: me.name.to_string(),
+            origin_generation: me.generation,
+        };
+        // After a read error the data ends early, and the other node refuses it.
+        let pieces =
+            content.scan((), |(), bytes| ready(bytes.ok().map(pieces))).flat_map(stream::iter);
+        let first = proto::HoldCopyRequest { header: Some(header), data: Bytes::new() };
+        let messages = stream::iter([first])
+            .chain(pieces.map(|data| proto::HoldCopyRequest { header: None, data }));
+        let within = self.within + Duration::from_secs(size_bytes / SLOWEST_BYTES_PER_S);
+        let sent =
+            self.peer.send(permits, "/bbb.peer.v1.Node/HoldCopy", messages.boxed(), within).await;
+        if matches!(&sent, Err(CallError::Refused(status)) if status.code() == Code::Unimplemented)
+        {
+            self.is_supported.store(false, Ordering::Relaxed);
+        }
+        sent.map(|proto::HoldCopyResponse {}| ())
+    }
+}
+
+fn pieces(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+    iter::from_fn(move || (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(PIECE_BYTES))))
+}

@@ -1,0 +1,252 @@
+//! One attempt to upload a pending write-back, and what follows from its outcome for the entry.
+
+use std::{io, sync::Arc};
+
+use bbb_store::{EntryKind, Error, QueueEntry};
+use bbb_sync::Budget;
+use prost::Message as _;
+use rustix::io::Errno;
+use tokio::{sync::Semaphore, time::Instant};
+
+use super::{
+    backlog::{SET_ASIDE_AFTER, SizeClass},
+    copies::{Original, is_written_later},
+    queue::{UploadTarget, WriteBackQueue},
+    shared::PendingSince,
+};
+
+/// The memory for the small entries that are being uploaded.
+const SMALL_UPLOADS_BYTES: u64 = 16 << 20;
+
+/// How many small entries are read from the disk at once, and how many entries are removed at once. Each takes a
+/// thread, and a read also an open file.
+const MAX_FILE_CALLS: usize = 16;
+
+/// An entry whose file has a media error is dropped after this many failures, so that clients upload it again.
+const MAX_READ_FAILURES: u32 = 5;
+
+/// The outcome of one attempt to upload an entry.
+enum Outcome {
+    Written,
+    /// Another result of the same action takes precedence, or the entry is a copy whose original was uploaded.
+    Superseded,
+    /// The entry is a copy whose original is still pending.
+    LeftToOrigin,
+    /// The result needs the pending blob with this number.
+    Blocked(u64),
+    /// The entry can never be uploaded.
+    Dropped(String),
+    /// The entry itself is the problem: the backing store refuses it, or its file cannot be read.
+    Refused(String),
+    /// The backing store failed.
+    Failed(String),
+}
+
+impl From<Error> for Outcome {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Unavailable { source, .. }
+                if source.kind() == io::ErrorKind::PermissionDenied =>
+            {
+                Self::Refused(source.to_string())
+            }
+            Error::Unavailable { what, source } => Self::Failed(format!("{what}: {source}")),
+            Error::Full { .. } => Self::Failed(error.to_string()),
+            _ => Self::Dropped(error.to_string()),
+        }
+    }
+}
+
+/// What an attempt says about the backing store.
+pub(super) enum Health {
+    Up,
+    /// With the entry that failed, and the error.
+    Down(QueueEntry, String),
+    Unknown,
+}
+
+/// The resources that all attempts share.
+pub(super) struct AttemptLimits {
+    /// Acquired before `memory`, and released before the upload.
+    reads: Semaphore,
+    memory: Budget,
+    removals: Semaphore,
+}
+
+impl Default for AttemptLimits {
+    fn default() -> Self {
+        Self {
+            reads: Semaphore::new(MAX_FILE_CALLS),
+            memory: Budget::new(SMALL_UPLOADS_BYTES),
+            removals: Semaphore::new(MAX_FILE_CALLS),
+        }
+    }
+}
+
+impl WriteBackQueue {
+    /// Tries to upload an entry that was taken from the backlog, and hands it back.
+    pub(super) async fn attempt(
+        self: Arc<Self>,
+        entry: QueueEntry,
+        target: UploadTarget,
+        limits: Arc<AttemptLimits>,
+    ) -> Health {
+        let mut health = Health::Unknown;
+        match self.write(&entry, &target, &limits).await.unwrap_or_else(Outcome::from) {
+            Outcome::Written => {
+                self.state().backlog.written += 1;
+                self.remove(&entry, &limits).await;
+                health = Health::Up;
+            }
+            Outcome::Superseded => self.remove(&entry, &limits).await,
+            Outcome::Blocked(blob) => self.state().backlog.block(&entry, blob),
+            Outcome::LeftToOrigin => {
+                self.state().backlog.postpone(&entry, Instant::now() + self.settings.copy_delay);
+            }
+            Outcome::Dropped(error) => {
+                let QueueEntry { kind, digest, .. } = entry;
+                tracing::error!(?kind, %digest, error, "Dropped a pending write-back that can never be uploaded; a client must upload or rebuild it");
+                self.state().backlog.dropped += 1;
+                self.remove(&entry, &limits).await;
+            }
+            Outcome::Refused(error) => {
+                health = self.retry_later(entry, /* is_own_failure */ true, error);
+            }
+            Outcome::Failed(error) => {
+                health = self.retry_later(entry, /* is_own_failure */ false, error);
+            }
+        }
+        health
+    }
+
+    async fn write(
+        &self,
+        entry: &QueueEntry,
+        target: &UploadTarget,
+        limits: &AttemptLimits,
+    ) -> Result<Outcome, Error> {
+        if self.state().backlog.is_superseded(entry) {
+            return Ok(Outcome::Superseded);
+        }
+        if let Some(outcome) = self.check_copy(entry).await? {
+            return Ok(outcome);
+        }
+        match entry.kind {
+            EntryKind::Blob => self.write_blob(entry, target, limits).await,
+            EntryKind::Result => self.write_result(entry, target, limits).await,
+        }
+    }
+
+    /// Returns the outcome for a copy that needs no upload now; see [`copies`](super::copies).
+    async fn check_copy(&self, entry: &QueueEntry) -> Result<Option<Outcome>, Error> {
+        let origin = self.state().backlog.origin(entry);
+        let Some((origin, holders)) = origin.zip(self.holders()) else { return Ok(None) };
+        let is_stopping = self.state().backlog.is_stopping();
+        let original =
+            if is_stopping { Original::Unknown } else { holders.original(&origin, entry).await };
+        let is_done = match (original, entry.kind) {
+            (Original::Pending, _) => return Ok(Some(Outcome::LeftToOrigin)),
+            // The origin may have dropped the blob as damaged.
+            (_, EntryKind::Blob) => holders.is_uploaded(&entry.instance, entry.digest).await?,
+            (original, EntryKind::Result) => original == Original::Finished,
+        };
+        Ok(is_done.then_some(Outcome::Superseded))
+    }
+
+    async fn write_blob(
+        &self,
+        entry: &QueueEntry,
+        target: &UploadTarget,
+        limits: &AttemptLimits,
+    ) -> Result<Outcome, Error> {
+        let mut reading = None;
+        let _memory = if SizeClass::of(entry) == SizeClass::Small {
+            reading = Some(limits.reads.acquire().await);
+            Some(limits.memory.reserve(entry.digest.size_bytes()).await)
+        } else {
+            None
+        };
+        let source = match self.store.read_blob(entry).await {
+            Ok(source) => source,
+            Err(error) => return Ok(self.unreadable(entry, &error)),
+        };
+        drop(reading);
+        match target.cas.put(entry.digest, source).await {
+            Err(Error::Interrupted { source, .. }) => Ok(self.unreadable(entry, &source)),
+            put => put.map(|()| Outcome::Written),
+        }
+    }
+
+    async fn write_result(
+        &self,
+        entry: &QueueEntry,
+        target: &UploadTarget,
+        limits: &AttemptLimits,
+    ) -> Result<Outcome, Error> {
+        let reading = limits.reads.acquire().await;
+        let result = match self.store.read_result(entry).await {
+            Ok(Some(result)) => result,
+            Ok(None) => return Ok(Outcome::Dropped("wrong checksum".to_owned())),
+            Err(error) => return Ok(self.unreadable(entry, &error)),
+        };
+        if let Some(blob) = self.pending_blob_of(target, entry.digest, &result).await? {
+            return Ok(Outcome::Blocked(blob));
+        }
+        // A message takes about twice its length in memory.
+        let _memory = limits.memory.reserve(2 * result.encoded_len() as u64).await;
+        drop(reading);
+        // A copy, and a result that has waited long or over a restart, must not replace a newer result.
+        let since = self.since(entry);
+        if matches!(since, Some(PendingSince::Copied(_) | PendingSince::Long))
+            && let Some(stored) = target.results.get(entry.digest).await?
+            && (since == Some(PendingSince::Long) || !is_written_later(&result, &stored))
+        {
+            tracing::debug!(action = %entry.digest, "Discarded a stale write-back; the bucket has a result");
+            return Ok(Outcome::Superseded);
+        }
+        target.results.put(entry.digest, result).await.map(|()| Outcome::Written)
+    }
+
+    /// Classifies an error in reading an entry's file. The entry was acknowledged, so errors that may pass are retried.
+    fn unreadable(&self, entry: &QueueEntry, error: &io::Error) -> Outcome {
+        let is_gone =
+            matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof);
+        let is_media_error =
+            matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG));
+        let error = format!("cannot read the local file: {error}");
+        if is_gone || is_media_error && self.state().backlog.failures(entry) >= MAX_READ_FAILURES {
+            Outcome::Dropped(error)
+        } else {
+            Outcome::Refused(error)
+        }
+    }
+
+    fn retry_later(&self, entry: QueueEntry, is_own_failure: bool, error: String) -> Health {
+        let QueueEntry { kind, digest, .. } = entry;
+        let own_failures = self.state().backlog.fail(&entry, is_own_failure, Instant::now());
+        let Some(failures) = own_failures else {
+            // Nothing shows that the entry is at fault, so the bucket may be down.
+            return Health::Down(entry, error);
+        };
+        if failures == SET_ASIDE_AFTER {
+            tracing::error!(
+                ?kind, %digest, error, file = %self.store.location(&entry),
+                "Write-back keeps failing; the entry is set aside and exists only on this node. Fix the cause, or delete the file to give it up"
+            );
+        } else {
+            tracing::debug!(?kind, %digest, error, failures, "Write-back failed; retrying the entry later");
+        }
+        Health::Unknown
+    }
+
+    async fn remove(&self, entry: &QueueEntry, limits: &AttemptLimits) {
+        let _removing = limits.removals.acquire().await;
+        // The stored entry goes first, so that a crash cannot leave an older result without the newer one.
+        self.store.remove(entry).await;
+        // The entry's space in the store is released outside the lock.
+        let _space = self.state().backlog.remove(entry);
+        if entry.kind == EntryKind::Result {
+            self.result_removed.notify_waiters();
+        }
+    }
+}

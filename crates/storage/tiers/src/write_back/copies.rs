@@ -1,0 +1,146 @@
+//! The copies that let a pending entry survive the loss of its machine.
+//!
+//! The *origin* of an entry sends a copy to one other node, the *holder*, before it queues the entry itself. So an
+//! entry that is reported as present is on two nodes. The holder queues the copy and serves it, but leaves the upload
+//! to the origin, and asks it at intervals:
+//!
+//! | the origin | a copied blob | a copied result |
+//! |---|---|---|
+//! | still has the entry | stays | stays |
+//! | is done with it | is uploaded if the bucket lacks it | is discarded |
+//! | does not answer, or has restarted | the same | is uploaded, unless the bucket has a result that may be as new |
+//!
+//! A holder that stops does not ask, and acts as in the last row. A copy is never copied again.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bbb_digest::{Digest, InstanceName};
+use bbb_store::{ActionResult, Cas, QueueEntry, Result};
+use prost::Message;
+
+use super::queue::WriteBackQueue;
+
+/// The type under which [`Trusted`](bbb_store::Trusted) records in a result when it was written.
+const WRITE_TIME_URL: &str = "buildbuildbuild/written/google.protobuf.Timestamp";
+
+/// The other nodes of a cluster, as the holders of this node's copies and the origins of the copies that it holds.
+#[async_trait]
+pub trait CopyHolders: Send + Sync + 'static {
+    /// Whether a new entry needs a copy, and whether one can be made. Calls no other node.
+    fn outlook(&self) -> CopyOutlook;
+
+    /// Copies a blob from `local`. Returns whether another node or the bucket has the blob now.
+    async fn copy_blob(&self, instance: &InstanceName, digest: Digest, local: &dyn Cas) -> bool;
+
+    /// Copies a result. Returns whether another node has it now.
+    async fn copy_result(
+        &self,
+        instance: &InstanceName,
+        action: Digest,
+        result: &ActionResult,
+    ) -> bool;
+
+    /// Asks the origin of a copy about its own entry.
+    async fn original(&self, origin: &CopyOrigin, copy: &QueueEntry) -> Original;
+
+    /// Whether the bucket has a blob. Pending entries do not count.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`](bbb_store::Error::Unavailable) on any fault.
+    async fn is_uploaded(&self, instance: &InstanceName, digest: Digest) -> Result<bool>;
+}
+
+/// What the members of the cluster mean for a new entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CopyOutlook {
+    /// There is no other member. The local disk acknowledges the entry.
+    Alone,
+    /// Some member may take a copy.
+    Possible,
+    /// No member takes copies. The entry is written through.
+    Impossible,
+}
+
+/// The process that sent a copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CopyOrigin {
+    /// The node's name.
+    pub name: Arc<str>,
+    /// The node's generation. A later one may have started with an empty disk.
+    pub generation: u64,
+}
+
+/// The state of an entry on its origin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Original {
+    /// The origin will upload the entry, or a newer result of the action.
+    Pending,
+    /// The origin has uploaded or dropped the entry.
+    Finished,
+    /// The origin does not answer, has left, or has restarted.
+    Unknown,
+}
+
+/// Whether `result` is known to have been written after `other`, by the clocks of the nodes that accepted them.
+pub fn is_written_later(result: &ActionResult, other: &ActionResult) -> bool {
+    write_time(result).zip(write_time(other)).is_some_and(|(time, other)| time > other)
+}
+
+/// A `google.protobuf.Timestamp` that can be compared.
+#[derive(Clone, Copy, PartialEq, PartialOrd, Message)]
+struct WriteTime {
+    #[prost(int64, tag = "1")]
+    seconds: i64,
+    #[prost(int32, tag = "2")]
+    nanos: i32,
+}
+
+fn write_time(result: &ActionResult) -> Option<WriteTime> {
+    let entries = &result.execution_metadata.as_ref()?.auxiliary_metadata;
+    let entry = entries.iter().find(|entry| entry.type_url == WRITE_TIME_URL)?;
+    WriteTime::decode(&*entry.value).ok()
+}
+
+impl WriteBackQueue {
+    /// The other nodes; `None` outside a cluster.
+    pub(super) fn holders(&self) -> Option<Arc<dyn CopyHolders>> {
+        self.holders.get().and_then(Weak::upgrade)
+    }
+
+    pub(super) fn copy_outlook(&self) -> CopyOutlook {
+        self.holders().map_or(CopyOutlook::Alone, |holders| holders.outlook())
+    }
+
+    /// Copies a blob if that is needed. Returns `false` if the blob must be written through.
+    pub(super) async fn copy_blob(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+        local: &dyn Cas,
+    ) -> bool {
+        let Some(holders) = self.holders() else { return true };
+        holders.outlook() == CopyOutlook::Alone || holders.copy_blob(instance, digest, local).await
+    }
+
+    /// Copies a result if that is needed. Returns `false` if the result must be written through.
+    pub(super) async fn copy_result(
+        &self,
+        instance: &InstanceName,
+        action: Digest,
+        result: &ActionResult,
+    ) -> bool {
+        let Some(holders) = self.holders() else { return true };
+        holders.outlook() == CopyOutlook::Alone
+            || holders.copy_result(instance, action, result).await
+    }
+
+    /// Whether the holder of a copy that began `elapsed` ago may have asked about it already. If the entry was not
+    /// queued here at that moment, the holder has discarded its copy.
+    pub(super) fn may_have_been_asked(&self, elapsed: Duration) -> bool {
+        elapsed >= self.settings.copy_delay / 2
+    }
+}
