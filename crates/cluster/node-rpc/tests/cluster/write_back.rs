@@ -183,6 +183,7 @@ async fn dead_writer_makes_only_reads_of_absent_blobs_fail_until_it_has_left() {
     let pending = rig.blob_of(&["b"], 100);
     rig.see("a", &[]);
     write(rig.node("a"), &pending).await;
+    rig.meet();
     rig.kill("a");
     let read = b.cas().get(pending.0, Wanted::ALL).await;
     assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
