@@ -176,6 +176,10 @@ impl Dependencies<'_> {
         }));
         let shared = Gate::for_nodes(Arc::new(shared));
         let local_cache = Gate::for_nodes(Arc::new(local_cache));
+        // A batch that a peer asks of this owner holds reply memory while it waits for a holder's disk. With one budget
+        // for both, two nodes could wait for each other. Only this budget's share for replies is used, and that is as
+        // large as the share of `budgets` for gzip, which nodes do not send.
+        let local_budgets = Budgets::new(self.memory.node_requests_bytes / 2, 0);
         let accepts_pushes = false;
         Services::for_nodes(
             max_blob_bytes,
@@ -187,7 +191,7 @@ impl Dependencies<'_> {
         .with_service(membership.service(disk))
         .with_services_under(
             "/near",
-            Services::for_nodes_local(max_blob_bytes, budgets, local_cache),
+            Services::for_nodes_local(max_blob_bytes, &local_budgets, local_cache),
         )
     }
 

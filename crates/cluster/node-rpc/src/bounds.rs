@@ -20,6 +20,8 @@ pub struct Bounds {
     pub owner_first_byte: Duration,
     /// For the first bytes of a blob from a peer's disk.
     pub holder_first_byte: Duration,
+    /// For a batch of reads or `Locate` questions that a peer answers from its disk.
+    pub disk_batch: Duration,
     /// Between two chunks of a blob.
     pub idle: Duration,
     /// For an existence check at an owner, which may have to look up every blob in the bucket.
@@ -49,6 +51,7 @@ impl Default for Bounds {
             ping: Duration::from_secs(2),
             owner_first_byte: Duration::from_secs(5),
             holder_first_byte: Duration::from_secs(1),
+            disk_batch: Duration::from_secs(2),
             idle: Duration::from_secs(5),
             existence: Duration::from_secs(10),
             result: Duration::from_secs(5),
@@ -73,6 +76,7 @@ impl Bounds {
             ping: self.ping * factor,
             owner_first_byte: self.owner_first_byte * factor,
             holder_first_byte: self.holder_first_byte * factor,
+            disk_batch: self.disk_batch * factor,
             idle: self.idle * factor,
             existence: self.existence * factor,
             result: self.result * factor,

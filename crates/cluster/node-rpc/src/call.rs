@@ -34,7 +34,7 @@ pub enum CallError {
 }
 
 /// Selects which stores of a peer serve a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum PeerScope {
     /// The peer's disk, then the disks of other nodes that hold the blob, then the bucket.
     AllTiers,
@@ -99,7 +99,23 @@ impl Peer {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let mut grpc = self.grpc(PeerScope::AllTiers);
+        self.call_in(PeerScope::AllTiers, permits, path, message, within).await
+    }
+
+    /// Makes a unary call to the stores that `scope` selects.
+    pub(crate) async fn call_in<Q, A>(
+        &self,
+        scope: PeerScope,
+        permits: Permits,
+        path: &'static str,
+        message: Q,
+        within: Duration,
+    ) -> Result<A, CallError>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let mut grpc = self.grpc(scope);
         let answer = async {
             ready(&mut grpc).await?;
             let codec = ProstCodec::<Q, A>::default();

@@ -17,6 +17,7 @@
 //! peers serve those.
 
 pub mod assets;
+mod batcher;
 mod bounds;
 mod call;
 mod connections;

@@ -1,9 +1,9 @@
 //! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, blob-location hints and pending
 //! write-backs.
 
-use std::{fmt, sync::Arc};
+use std::{collections::HashSet, fmt, sync::Arc};
 
-use bbb_digest::InstanceName;
+use bbb_digest::{Digest, InstanceName};
 use bbb_membership::IntroduceError;
 use bbb_store::LocalStore;
 use prost::Message as _;
@@ -13,7 +13,7 @@ use crate::{
     Introductions, PeerTier,
     proto::{
         FindPendingRequest, FindPendingResponse, HoldCopyRequest, HoldCopyResponse, HoldRequest,
-        HoldResponse, IntroduceRequest, IntroduceResponse, LocateRequest, LocateResponse,
+        HoldResponse, Holders, IntroduceRequest, IntroduceResponse, LocateRequest, LocateResponse,
         ReadPendingResultRequest, ReadPendingResultResponse,
         node_server::{Node, NodeServer},
     },
@@ -64,18 +64,24 @@ impl Node for NodeService {
         &self,
         request: Request<LocateRequest>,
     ) -> Result<Response<LocateResponse>, Status> {
-        let LocateRequest { instance_name, digest } = request.into_inner();
+        let LocateRequest { instance_name, digest, more_digests } = request.into_inner();
         let instance = instance(&instance_name)?;
-        let digest = digest.as_ref().and_then(wire::read_digest);
-        let digest =
-            digest.ok_or_else(|| Status::invalid_argument("digest is missing or invalid"))?;
-        let mut holders = Vec::new();
-        let absent = Arc::clone(&self.disk).local_cache(&instance).find_missing(&[digest]).await;
-        if absent.is_ok_and(|absent| absent.is_empty()) {
-            holders.push(self.tier.me().name.to_string());
-        }
-        holders.extend(self.tier.hinted(&instance, digest).map(|holder| holder.name.to_string()));
-        Ok(Response::new(LocateResponse { holders }))
+        let digests = [digest.unwrap_or_default()].into_iter().chain(more_digests);
+        let digests: Option<Vec<Digest>> =
+            digests.map(|digest| wire::read_digest(&digest)).collect();
+        let digests =
+            digests.ok_or_else(|| Status::invalid_argument("digest is missing or invalid"))?;
+        let absent = Arc::clone(&self.disk).local_cache(&instance).find_missing(&digests).await;
+        let absent: HashSet<Digest> =
+            absent.unwrap_or_else(|_| digests.clone()).into_iter().collect();
+        let me = self.tier.me();
+        let mut answers = digests.iter().map(|digest| {
+            let here = (!absent.contains(digest)).then(|| me.name.to_string());
+            let hinted = self.tier.hinted(&instance, *digest).map(|holder| holder.name.to_string());
+            Holders { names: here.into_iter().chain(hinted).collect() }
+        });
+        let holders = answers.next().unwrap_or_default().names;
+        Ok(Response::new(LocateResponse { holders, more_holders: answers.collect() }))
     }
 
     async fn hold(&self, request: Request<HoldRequest>) -> Result<Response<HoldResponse>, Status> {

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct PeerStats {
     /// Blob reads sent to peers, including partial reads.
     pub reads: u64,
+    /// `BatchReadBlobs` calls, each of which carries one or more of the reads.
+    pub read_batches: u64,
     /// Reads that the peer served.
     pub hits: u64,
     /// Reads that the peer answered with NOT_FOUND.
@@ -43,6 +45,7 @@ pub struct PeerStats {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) reads: AtomicU64,
+    pub(crate) read_batches: AtomicU64,
     pub(crate) hits: AtomicU64,
     pub(crate) misses: AtomicU64,
     pub(crate) bytes: AtomicU64,
@@ -64,6 +67,7 @@ impl Counters {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         PeerStats {
             reads: read(&self.reads),
+            read_batches: read(&self.read_batches),
             hits: read(&self.hits),
             misses: read(&self.misses),
             bytes: read(&self.bytes),

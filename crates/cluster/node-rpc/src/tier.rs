@@ -19,6 +19,7 @@
 //! the fallback to the bucket, and a failure is never reported as a miss. Peers are trusted:
 //! connections are mutually authenticated, and whole blobs are hashed again as they arrive.
 
+mod batches;
 mod copies;
 mod existence;
 mod fetch;
@@ -68,6 +69,7 @@ pub struct PeerTier {
     view: watch::Receiver<Arc<ClusterView>>,
     connections: Arc<Connections>,
     writers: Arc<Writers>,
+    batches: batches::Batches,
     hints: Hints,
     hint_sender: Arc<HintSender>,
     counters: Arc<Counters>,
@@ -75,7 +77,7 @@ pub struct PeerTier {
 }
 
 impl PeerTier {
-    /// Creates the tier. Hints are sent by tasks in `group`, which must be stopped after all
+    /// Creates the tier. Hints and batches are sent by tasks in `group`, which must be stopped after all
     /// readers and writers.
     pub fn new(
         settings: &PeerTierSettings,
@@ -89,12 +91,14 @@ impl PeerTier {
         let counters = Arc::new(Counters::default());
         let hint_sender =
             HintSender::new(name, Arc::clone(&connections), Arc::clone(&counters), group);
+        let batches = batches::Batches::new(&connections, &counters, group);
         let hints = Hints::new(settings.hints_bytes);
         Arc::new(Self {
             bucket,
             view,
             connections,
             writers,
+            batches,
             hints,
             hint_sender,
             counters,

@@ -1,7 +1,7 @@
 //! Reads blobs from peers for the peer tier, whichever node owns them. An interrupted read resumes from the bucket.
 //!
 //! An *owner* may fetch the blob from the bucket for this node. A *holder* or a *writer* (a node
-//! with `--write_back`) is asked only for what is on its disk.
+//! with `--write_back`) is asked only for what is on its disk. Concurrent reads of small blobs share calls; see `batches`.
 
 use std::{io, ops::Range, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
     stats::add,
 };
 
-use super::InstanceTier;
+use super::{InstanceTier, batches::Batched};
 
 pub(crate) const READ: &str = "/google.bytestream.ByteStream/Read";
 
@@ -52,6 +52,10 @@ impl InstanceTier {
         digest: Digest,
         wanted: Wanted,
     ) -> PeerRead {
+        let _single = match self.get_batched(owner, PeerScope::AllTiers, digest, wanted).await {
+            Batched::Done(read) => return read,
+            Batched::Single(guard) => guard,
+        };
         let peer = self.tier.peer(owner);
         match peer.enter(WaitsFor::Bucket) {
             Ok(permits) => {
@@ -81,6 +85,10 @@ impl InstanceTier {
         digest: Digest,
         wanted: Wanted,
     ) -> PeerRead {
+        let _single = match self.get_batched(holder, PeerScope::DiskOnly, digest, wanted).await {
+            Batched::Done(read) => return read,
+            Batched::Single(guard) => guard,
+        };
         let peer = self.tier.peer(holder);
         match peer.enter(WaitsFor::Node) {
             Ok(permits) => {
@@ -109,6 +117,11 @@ impl InstanceTier {
         digest: Digest,
         wanted: Wanted,
     ) -> PeerRead {
+        let _single = match self.get_batched(writer, PeerScope::DiskOnly, digest, wanted).await {
+            Batched::Done(read @ (PeerRead::Found(_) | PeerRead::Missing)) => return read,
+            Batched::Done(PeerRead::Lost | PeerRead::Failed) => None,
+            Batched::Single(guard) => guard,
+        };
         let peer = self.tier.peer(writer);
         let within = self.bounds().pending;
         self.get_from_peer(&peer, peer.enter_anyway(), PeerScope::DiskOnly, digest, wanted, within)
@@ -131,15 +144,8 @@ impl InstanceTier {
             Ok((first, incoming)) => {
                 add(&counters.hits, 1);
                 let first = first.map_or_else(Bytes::new, |piece: Piece| piece.data);
-                match verify_read(self.blob(first, incoming, scope, digest, wanted), digest, wanted)
-                    .await
-                {
-                    Ok(blob) => PeerRead::Found(blob),
-                    Err(error) => {
-                        tracing::warn!(?peer, %digest, %error, "Blob from a peer does not match its digest; using another source. Check the peer's disk and memory");
-                        PeerRead::Failed
-                    }
-                }
+                let blob = self.blob(first, incoming, scope, digest, wanted);
+                verified(&peer.id, blob, digest, wanted).await
             }
             Err(CallError::Refused(status)) if status.code() == Code::NotFound => {
                 add(&counters.misses, 1);
@@ -202,6 +208,22 @@ impl InstanceTier {
             )
         };
         Blob { size_bytes, encoding: Encoding::Identity, content }
+    }
+}
+
+/// Checks a blob from `peer` against its digest. A stream is checked as it is read.
+pub(super) async fn verified(
+    peer: &MemberId,
+    blob: Blob,
+    digest: Digest,
+    wanted: Wanted,
+) -> PeerRead {
+    match verify_read(blob, digest, wanted).await {
+        Ok(blob) => PeerRead::Found(blob),
+        Err(error) => {
+            tracing::warn!(%peer, %digest, %error, "Blob from a peer does not match its digest; using another source. Check the peer's disk and memory");
+            PeerRead::Failed
+        }
     }
 }
 

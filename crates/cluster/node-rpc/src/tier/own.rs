@@ -11,7 +11,7 @@ use bbb_digest::Digest;
 use bbb_membership::MemberId;
 use bbb_store::{Blob, Cas, Result, Source, SourceStream, Wanted};
 
-use crate::{CallError, call::WaitsFor, proto, stats::add, wire};
+use crate::wire;
 
 use super::{InstanceTier, Owner, fetch::PeerRead};
 
@@ -64,32 +64,10 @@ impl OwnedCas {
 
     /// Asks another owner which nodes hold a blob.
     async fn located(&self, owner: &MemberId, digest: Digest) -> Vec<MemberId> {
-        let InstanceTier { tier, instance, .. } = &self.shared;
-        add(&tier.counters.locates, 1);
-        let request = proto::LocateRequest {
-            instance_name: instance.to_string(),
-            digest: Some(wire::digest(digest)),
-        };
-        let answer: proto::LocateResponse = match self.send(owner, request).await {
-            Ok(answer) => answer,
-            Err(error) => {
-                tracing::debug!(%owner, %digest, %error, "Failed to get a blob's locations from its owner");
-                return Vec::new();
-            }
-        };
-        let view = tier.view.borrow();
-        let names = answer.holders.iter().take(MAX_HOLDERS_TRIED);
+        let holders = self.shared.locate(owner, digest).await;
+        let view = self.shared.tier.view.borrow();
+        let names = holders.iter().take(MAX_HOLDERS_TRIED);
         names.filter_map(|name| wire::other_member(&view, name).cloned()).collect()
-    }
-
-    async fn send(
-        &self,
-        owner: &MemberId,
-        request: proto::LocateRequest,
-    ) -> Result<proto::LocateResponse, CallError> {
-        let peer = self.shared.tier.peer(owner);
-        let permits = peer.enter(WaitsFor::Node)?;
-        peer.call(permits, "/bbb.peer.v1.Node/Locate", request, self.shared.bounds().locate).await
     }
 }
 

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 mod assets;
+mod batches;
 mod existence;
 mod faults;
 mod introductions;

@@ -1,0 +1,292 @@
+//! The shared calls of the peer tier: reads of small whole blobs, and `Locate`.
+//!
+//! A batch is answered when its slowest blob is. So an owner is first asked for what is on its disk, and only the misses
+//! share a call that may wait for the bucket. A question that a batch leaves open is asked again in a call of its own.
+
+use std::sync::Arc;
+
+use bbb_digest::{Digest, Function, InstanceName};
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::MemberId;
+use bbb_reapi::{
+    ToProto as _, function_code,
+    proto::reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse, batch_read_blobs_response},
+};
+use bbb_store::{Blob, Content, Encoding, Wanted};
+use bytes::Bytes;
+use futures::FutureExt as _;
+use tonic::Code;
+
+use super::{
+    InstanceTier,
+    fetch::{PeerRead, verified},
+};
+use crate::{
+    CallError, Connections,
+    batcher::{BatchLimits, Batcher, LaneKey, SingleCall},
+    call::{PeerScope, WaitsFor},
+    proto,
+    stats::{Counters, add},
+    wire,
+};
+
+const BATCH_READ: &str =
+    "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
+
+/// Larger blobs are read in calls of their own.
+const MAX_BATCHED_BYTES: u64 = 64 << 10;
+
+/// A node reads 64 blobs of a call at once, so a batch waits for the bucket no longer than a single read.
+const DISK_READS: BatchLimits = BatchLimits { calls: 4, questions: 64, bytes: 256 << 10 };
+
+/// More calls, because each may wait for the bucket.
+const OWNER_READS: BatchLimits = BatchLimits { calls: 32, ..DISK_READS };
+
+const LOCATES: BatchLimits = BatchLimits { calls: 2, questions: 512, bytes: u64::MAX };
+
+/// The lanes of a node.
+pub(super) struct Batches {
+    reads: Arc<Batcher<ReadLane>>,
+    locates: Arc<Batcher<LocateLane>>,
+}
+
+/// The reads that can share a `BatchReadBlobs` call.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct ReadLane {
+    peer: MemberId,
+    scope: PeerScope,
+    instance: InstanceName,
+    function: Function,
+}
+
+/// The questions that can share a `Locate` call.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct LocateLane {
+    owner: MemberId,
+    instance: InstanceName,
+}
+
+/// What a batch says about one blob.
+#[derive(Clone)]
+pub(super) enum BatchedRead {
+    /// Not verified yet.
+    Found(Bytes),
+    Missing,
+    /// As [`PeerRead::Lost`].
+    Lost,
+    /// As [`PeerRead::Failed`].
+    Failed,
+}
+
+/// How a read goes on after the attempt to share a call.
+pub(super) enum Batched<'a> {
+    Done(PeerRead),
+    /// The read needs a call of its own. Keep the guard until that call is answered.
+    Single(Option<SingleCall<'a, ReadLane>>),
+}
+
+impl LaneKey for ReadLane {
+    type Question = Digest;
+    type Answer = BatchedRead;
+
+    fn limits(&self) -> BatchLimits {
+        match self.scope {
+            PeerScope::DiskOnly => DISK_READS,
+            PeerScope::AllTiers => OWNER_READS,
+        }
+    }
+
+    fn answer_bytes(digest: &Digest) -> u64 {
+        digest.size_bytes()
+    }
+}
+
+impl LaneKey for LocateLane {
+    type Question = Digest;
+    /// The names of the holders.
+    type Answer = Vec<String>;
+
+    fn limits(&self) -> BatchLimits {
+        LOCATES
+    }
+
+    fn answer_bytes(_: &Digest) -> u64 {
+        0
+    }
+}
+
+impl Batches {
+    pub(super) fn new(
+        connections: &Arc<Connections>,
+        counters: &Arc<Counters>,
+        group: &TaskGroup,
+    ) -> Self {
+        let caller =
+            Caller { connections: Arc::clone(connections), counters: Arc::clone(counters) };
+        let reader = caller.clone();
+        Self {
+            reads: Batcher::new(group, move |lane, digests| {
+                reader.clone().read(lane, digests).boxed()
+            }),
+            locates: Batcher::new(group, move |lane, digests| {
+                caller.clone().locate(lane, digests).boxed()
+            }),
+        }
+    }
+}
+
+impl InstanceTier {
+    /// Reads a small whole blob in a shared call, if other reads from `peer` are in flight.
+    pub(super) async fn get_batched(
+        &self,
+        peer: &MemberId,
+        scope: PeerScope,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> Batched<'_> {
+        if !wanted.is_all() || digest.size_bytes() > MAX_BATCHED_BYTES {
+            return Batched::Single(None);
+        }
+        let reads = &self.tier.batches.reads;
+        let mut lane = ReadLane {
+            peer: peer.clone(),
+            scope: PeerScope::DiskOnly,
+            instance: self.instance.clone(),
+            function: digest.function(),
+        };
+        if let Some(single) = reads.try_single(&lane) {
+            return Batched::Single(Some(single));
+        }
+        let mut answer = reads.ask(&lane, digest).await;
+        if scope == PeerScope::AllTiers
+            && matches!(answer, Some(BatchedRead::Missing | BatchedRead::Failed))
+        {
+            lane.scope = scope;
+            answer = reads.ask(&lane, digest).await;
+        }
+        let Some(answer) = answer else { return Batched::Single(None) };
+        let counters = &self.tier.counters;
+        add(&counters.reads, 1);
+        Batched::Done(match answer {
+            BatchedRead::Found(bytes) => {
+                add(&counters.hits, 1);
+                add(&counters.bytes, bytes.len() as u64);
+                let blob = Blob {
+                    size_bytes: digest.size_bytes(),
+                    encoding: Encoding::Identity,
+                    content: Content::Bytes(bytes),
+                };
+                verified(peer, blob, digest, wanted).await
+            }
+            BatchedRead::Missing => {
+                add(&counters.misses, 1);
+                PeerRead::Missing
+            }
+            BatchedRead::Lost => PeerRead::Lost,
+            BatchedRead::Failed => PeerRead::Failed,
+        })
+    }
+
+    /// Asks another owner for the names of the nodes that hold a blob. Returns none if the owner fails.
+    pub(super) async fn locate(&self, owner: &MemberId, digest: Digest) -> Vec<String> {
+        let tier = &self.tier;
+        let lane = LocateLane { owner: owner.clone(), instance: self.instance.clone() };
+        let single = tier.batches.locates.try_single(&lane);
+        if single.is_none()
+            && let Some(holders) = tier.batches.locates.ask(&lane, digest).await
+        {
+            return holders;
+        }
+        let caller = Caller {
+            connections: Arc::clone(&tier.connections),
+            counters: Arc::clone(&tier.counters),
+        };
+        caller.locate(lane, vec![digest]).await.pop().unwrap_or_default()
+    }
+}
+
+/// Makes the calls.
+#[derive(Clone)]
+struct Caller {
+    connections: Arc<Connections>,
+    counters: Arc<Counters>,
+}
+
+impl Caller {
+    async fn read(self, lane: ReadLane, digests: Vec<Digest>) -> Vec<BatchedRead> {
+        let ReadLane { peer, scope, instance, function } = lane;
+        let bounds = self.connections.bounds();
+        let (waits_for, within) = match scope {
+            PeerScope::DiskOnly => (WaitsFor::Node, bounds.disk_batch),
+            PeerScope::AllTiers => (WaitsFor::Bucket, bounds.owner_first_byte),
+        };
+        let request = BatchReadBlobsRequest {
+            instance_name: instance.to_string(),
+            digests: digests.iter().map(|digest| digest.to_proto()).collect(),
+            digest_function: function_code(function) as i32,
+            ..BatchReadBlobsRequest::default()
+        };
+        let peer = self.connections.to(&peer);
+        // A single read knows what to do about an open breaker.
+        let Ok(permits) = peer.enter(waits_for) else { return Vec::new() };
+        add(&self.counters.read_batches, 1);
+        let error = match peer.call_in(scope, permits, BATCH_READ, request, within).await {
+            Ok(BatchReadBlobsResponse { responses }) => {
+                return digests.into_iter().zip(responses).map_while(read_of).collect();
+            }
+            Err(error) => error,
+        };
+        tracing::debug!(?peer, %error, count = digests.len(), "Failed to read a batch of blobs from a peer");
+        match error {
+            CallError::Refused(_) | CallError::Skipped => Vec::new(),
+            // The owner is waiting for the bucket. Another node would be no faster.
+            CallError::Late(_) if scope == PeerScope::AllTiers => {
+                vec![BatchedRead::Failed; digests.len()]
+            }
+            CallError::Late(_) | CallError::Lost(_) => vec![BatchedRead::Lost; digests.len()],
+        }
+    }
+
+    /// A node of an older release answers only for the first digest.
+    async fn locate(self, lane: LocateLane, digests: Vec<Digest>) -> Vec<Vec<String>> {
+        let LocateLane { owner, instance } = lane;
+        let mut asked = digests.iter().copied().map(wire::digest);
+        let digest = asked.next();
+        let request = proto::LocateRequest {
+            instance_name: instance.to_string(),
+            digest,
+            more_digests: asked.collect(),
+        };
+        let bounds = self.connections.bounds();
+        let within = if digests.len() > 1 { bounds.disk_batch } else { bounds.locate };
+        add(&self.counters.locates, 1);
+        let peer = self.connections.to(&owner);
+        let call = async {
+            peer.call(peer.enter(WaitsFor::Node)?, "/bbb.peer.v1.Node/Locate", request, within)
+                .await
+        };
+        match call.await {
+            Ok(proto::LocateResponse { holders, more_holders }) => std::iter::once(holders)
+                .chain(more_holders.into_iter().map(|more| more.names))
+                .collect(),
+            Err(error) => {
+                tracing::debug!(%owner, %error, "Failed to get the locations of blobs from their owner");
+                vec![Vec::new(); digests.len()]
+            }
+        }
+    }
+}
+
+/// Returns `None` if the response is for another digest. Nodes answer in the order of the request.
+fn read_of(
+    (digest, response): (Digest, batch_read_blobs_response::Response),
+) -> Option<BatchedRead> {
+    if response.digest? != digest.to_proto() {
+        return None;
+    }
+    Some(match response.status.map_or(Code::Ok, |status| Code::from(status.code)) {
+        Code::Ok => BatchedRead::Found(response.data.into()),
+        Code::NotFound => BatchedRead::Missing,
+        _ => BatchedRead::Failed,
+    })
+}
