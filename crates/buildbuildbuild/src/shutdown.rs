@@ -100,6 +100,9 @@ impl Shutdown<'_> {
     async fn finish_transfers(&self, deadline: Instant) {
         let _ = timeout_at(deadline, self.port.finish_transfers()).await;
         let Some(tiers) = self.tiers else { return };
+        if let Some(pending) = tiers.pending_entries() {
+            pending.prepare_stop();
+        }
         // Clients may keep adding entries, so half of the time is left for after the port has closed.
         let _ = timeout(time_left(deadline) / 2, poll_until(|| !tiers.is_writing_back())).await;
     }

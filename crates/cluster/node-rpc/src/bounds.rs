@@ -20,6 +20,8 @@ pub struct Bounds {
     pub owner_first_byte: Duration,
     /// For the first bytes of a blob from a peer's disk.
     pub holder_first_byte: Duration,
+    /// For a batch of reads or `Locate` questions that a peer answers from its disk.
+    pub disk_batch: Duration,
     /// Between two chunks of a blob.
     pub idle: Duration,
     /// For an existence check at an owner, which may have to look up every blob in the bucket.
@@ -30,6 +32,8 @@ pub struct Bounds {
     pub locate: Duration,
     /// For asking a node about its pending write-backs. Nothing can stand in for that node.
     pub pending: Duration,
+    /// For copying a pending write-back to another node, in addition to a time for its size.
+    pub copy: Duration,
     /// For delivering a batch of hints to an owner.
     pub hint_batch: Duration,
     /// How long a write waits for the delivery of its hints before it is acknowledged anyway.
@@ -47,11 +51,13 @@ impl Default for Bounds {
             ping: Duration::from_secs(2),
             owner_first_byte: Duration::from_secs(5),
             holder_first_byte: Duration::from_secs(1),
+            disk_batch: Duration::from_secs(2),
             idle: Duration::from_secs(5),
             existence: Duration::from_secs(10),
             result: Duration::from_secs(5),
             locate: Duration::from_millis(500),
             pending: Duration::from_secs(5),
+            copy: Duration::from_secs(5),
             hint_batch: Duration::from_secs(1),
             hint_wait: Duration::from_millis(200),
             fetched: Duration::from_secs(10),
@@ -70,11 +76,13 @@ impl Bounds {
             ping: self.ping * factor,
             owner_first_byte: self.owner_first_byte * factor,
             holder_first_byte: self.holder_first_byte * factor,
+            disk_batch: self.disk_batch * factor,
             idle: self.idle * factor,
             existence: self.existence * factor,
             result: self.result * factor,
             locate: self.locate * factor,
             pending: self.pending * factor,
+            copy: self.copy * factor,
             hint_batch: self.hint_batch * factor,
             hint_wait: self.hint_wait * factor,
             fetched: self.fetched * factor,

@@ -1,20 +1,21 @@
 //! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, blob-location hints and pending
 //! write-backs.
 
-use std::{fmt, sync::Arc};
+use std::{collections::HashSet, fmt, sync::Arc};
 
-use bbb_digest::InstanceName;
+use bbb_digest::{Digest, InstanceName};
 use bbb_membership::IntroduceError;
 use bbb_store::LocalStore;
 use prost::Message as _;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
     Introductions, PeerTier,
     proto::{
-        AnnounceRequest, AnnounceResponse, FindPendingRequest, FindPendingResponse, HoldRequest,
-        HoldResponse, IntroduceRequest, IntroduceResponse, LocateRequest, LocateResponse,
-        ReadPendingResultRequest, ReadPendingResultResponse,
+        AnnounceRequest, AnnounceResponse, FindPendingRequest, FindPendingResponse,
+        HoldCopyRequest, HoldCopyResponse, HoldRequest, HoldResponse, Holders, IntroduceRequest,
+        IntroduceResponse, LocateRequest, LocateResponse, ReadPendingResultRequest,
+        ReadPendingResultResponse,
         node_server::{Node, NodeServer},
     },
     wire,
@@ -72,18 +73,24 @@ impl Node for NodeService {
         &self,
         request: Request<LocateRequest>,
     ) -> Result<Response<LocateResponse>, Status> {
-        let LocateRequest { instance_name, digest } = request.into_inner();
+        let LocateRequest { instance_name, digest, more_digests } = request.into_inner();
         let instance = instance(&instance_name)?;
-        let digest = digest.as_ref().and_then(wire::read_digest);
-        let digest =
-            digest.ok_or_else(|| Status::invalid_argument("digest is missing or invalid"))?;
-        let mut holders = Vec::new();
-        let absent = Arc::clone(&self.disk).local_cache(&instance).find_missing(&[digest]).await;
-        if absent.is_ok_and(|absent| absent.is_empty()) {
-            holders.push(self.tier.me().name.to_string());
-        }
-        holders.extend(self.tier.hinted(&instance, digest).map(|holder| holder.name.to_string()));
-        Ok(Response::new(LocateResponse { holders }))
+        let digests = [digest.unwrap_or_default()].into_iter().chain(more_digests);
+        let digests: Option<Vec<Digest>> =
+            digests.map(|digest| wire::read_digest(&digest)).collect();
+        let digests =
+            digests.ok_or_else(|| Status::invalid_argument("digest is missing or invalid"))?;
+        let absent = Arc::clone(&self.disk).local_cache(&instance).find_missing(&digests).await;
+        let absent: HashSet<Digest> =
+            absent.unwrap_or_else(|_| digests.clone()).into_iter().collect();
+        let me = self.tier.me();
+        let mut answers = digests.iter().map(|digest| {
+            let here = (!absent.contains(digest)).then(|| me.name.to_string());
+            let hinted = self.tier.hinted(&instance, *digest).map(|holder| holder.name.to_string());
+            Holders { names: here.into_iter().chain(hinted).collect() }
+        });
+        let holders = answers.next().unwrap_or_default().names;
+        Ok(Response::new(LocateResponse { holders, more_holders: answers.collect() }))
     }
 
     async fn hold(&self, request: Request<HoldRequest>) -> Result<Response<HoldResponse>, Status> {
@@ -104,7 +111,15 @@ impl Node for NodeService {
         &self,
         request: Request<FindPendingRequest>,
     ) -> Result<Response<FindPendingResponse>, Status> {
-        Ok(Response::new(self.tier.writers().answer(&request.get_ref().keys)))
+        Ok(Response::new(self.tier.writers().answer(&self.tier.me(), &request.get_ref().keys)))
+    }
+
+    async fn hold_copy(
+        &self,
+        request: Request<Streaming<HoldCopyRequest>>,
+    ) -> Result<Response<HoldCopyResponse>, Status> {
+        self.tier.writers().hold_copy(request.into_inner()).await?;
+        Ok(Response::new(HoldCopyResponse {}))
     }
 
     async fn read_pending_result(

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct PeerStats {
     /// Blob reads sent to peers, including partial reads.
     pub reads: u64,
+    /// `BatchReadBlobs` calls, each of which carries one or more of the reads.
+    pub read_batches: u64,
     /// Reads that the peer served.
     pub hits: u64,
     /// Reads that the peer answered with NOT_FOUND.
@@ -25,6 +27,8 @@ pub struct PeerStats {
     pub results: u64,
     /// `Locate` calls to owners.
     pub locates: u64,
+    /// Pending write-backs that were copied to another node.
+    pub copies: u64,
     /// Hints delivered to owners.
     pub hints_told: u64,
     /// Calls that carried hints.
@@ -41,6 +45,7 @@ pub struct PeerStats {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) reads: AtomicU64,
+    pub(crate) read_batches: AtomicU64,
     pub(crate) hits: AtomicU64,
     pub(crate) misses: AtomicU64,
     pub(crate) bytes: AtomicU64,
@@ -50,6 +55,7 @@ pub(crate) struct Counters {
     pub(crate) existence_calls: AtomicU64,
     pub(crate) results: AtomicU64,
     pub(crate) locates: AtomicU64,
+    pub(crate) copies: AtomicU64,
     pub(crate) hints_told: AtomicU64,
     pub(crate) hint_calls: AtomicU64,
     pub(crate) hints_dropped: AtomicU64,
@@ -61,6 +67,7 @@ impl Counters {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         PeerStats {
             reads: read(&self.reads),
+            read_batches: read(&self.read_batches),
             hits: read(&self.hits),
             misses: read(&self.misses),
             bytes: read(&self.bytes),
@@ -70,6 +77,7 @@ impl Counters {
             existence_calls: read(&self.existence_calls),
             results: read(&self.results),
             locates: read(&self.locates),
+            copies: read(&self.copies),
             hints_told: read(&self.hints_told),
             hint_calls: read(&self.hint_calls),
             hints_dropped: read(&self.hints_dropped),

@@ -74,7 +74,8 @@ async fn start(aged: &Arc<Aged>, expire_after: Duration, tasks: &TaskGroup) -> A
     let store = bucket(objects(aged));
     let registry = Arc::new(Registry::new(&store, &keys(), policy));
     let format = crate::FormatWatch::new(&store, None, crate::Format::One);
-    let life = Lifetime::start(&store, &keys(), &registry, &budget(), &format, honours_conditions, tasks);
+    let life =
+        Lifetime::start(&store, &keys(), &registry, &budget(), &format, honours_conditions, tasks);
     life.ready().await.unwrap();
     life
 }

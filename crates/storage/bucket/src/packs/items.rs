@@ -85,6 +85,12 @@ impl Items {
             };
             self.context.items.remove(&location);
             if is_damaged(&mut history, &damage)? {
+                // Another node may have found the damage, and a client may have replaced the item.
+                let current = self.index.get(entry.key, Freshness::Complete).await?;
+                if current.is_none_or(|current| current.value != entry.value) {
+                    entry = current.ok_or(Failure::Missing)?;
+                    continue;
+                }
                 self.discard(entry, &damage.0).await;
                 let pack = self.context.names.pack(location.pack);
                 return Err(Failure::Broken(format!("its item in {pack} is damaged: it {damage}")));

@@ -1,7 +1,11 @@
 //! Writes a blob from its source. A blob larger than the largest chunk is cut into chunks, of which only the new ones
 //! are written. Its list of chunks is written last, once the whole has matched its digest.
 
-use std::{convert::identity, io};
+use std::{
+    convert::identity,
+    io, mem,
+    sync::{Arc, Mutex},
+};
 
 use bbb_digest::Digest;
 use bbb_store::{
@@ -10,6 +14,7 @@ use bbb_store::{
     chunking::{MAX_CHUNK_BYTES, cut},
     open_as_source, zstd,
 };
+use bbb_sync::lock;
 use bytes::{Bytes, BytesMut};
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -113,6 +118,7 @@ async fn pieces(digest: Digest, source: Source) -> Result<Pieces> {
     let mut read_bytes = 0;
     let pieces = input.map(move |piece| {
         let piece = piece.map_err(|source| Error::Interrupted { digest, source })?;
+        let before = read_bytes;
         read_bytes += piece.len() as u64;
         match source.encoding {
             _ if read_bytes <= limit_bytes => Ok(piece),
@@ -120,6 +126,8 @@ async fn pieces(digest: Digest, source: Source) -> Result<Pieces> {
                 let found = format!("more than {limit_bytes} bytes");
                 Err(Error::Mismatch { expected: digest, found })
             }
+            // The decoder may find a more precise fault in this piece.
+            Encoding::Zstd if before <= limit_bytes => Ok(piece),
             Encoding::Zstd => {
                 let what = "the compressed data is much longer than the blob".to_owned();
                 Err(Error::Unreadable { digest, what })
@@ -152,17 +160,19 @@ async fn gather(
     pieces: Pieces,
     hashing: Hashing,
 ) -> Result<DecodedBlob> {
-    let received = collect(pieces).await?;
     if encoding == Encoding::Identity {
+        let bytes = collect(pieces).await?;
         match hashing {
-            Hashing::Skipped => check_size(digest, received.len() as u64)?,
-            Hashing::Needed => drop(Checked::new(digest, received.clone()).await?),
+            Hashing::Skipped => check_size(digest, bytes.len() as u64)?,
+            Hashing::Needed => drop(Checked::new(digest, bytes.clone()).await?),
         }
-        return Ok(DecodedBlob { bytes: received, frames: None });
+        return Ok(DecodedBlob { bytes, frames: None });
     }
-    let frames = stream::iter([Ok(received.clone())]).boxed();
-    let bytes = collect(decoded(digest, encoding, frames, hashing)).await?;
-    Ok(DecodedBlob { bytes, frames: Some(received) })
+    let frames = Arc::new(Mutex::new(Vec::new()));
+    let received = Arc::clone(&frames);
+    let pieces = pieces.inspect_ok(move |piece| lock(&received).extend_from_slice(piece));
+    let bytes = collect(decoded(digest, encoding, pieces.boxed(), hashing)).await?;
+    Ok(DecodedBlob { bytes, frames: Some(mem::take(&mut *lock(&frames)).into()) })
 }
 
 async fn collect(mut pieces: Pieces) -> Result<Bytes> {

@@ -23,6 +23,7 @@ use super::{
 async fn open(aged: &Arc<Aged>, tasks: &TaskGroup) -> Arc<Bucket> {
     let mut settings = BucketSettings::new("s3://builds/test".parse().unwrap());
     settings.expire_after = Some(8 * HOUR);
+    crate::tests::begin_format_1(&**aged, &settings).await;
     Bucket::open_over(objects(aged), settings, tasks).await.unwrap()
 }
 

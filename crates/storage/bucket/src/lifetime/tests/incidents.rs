@@ -46,6 +46,7 @@ impl Node {
     async fn start(server: &Arc<Aged>, expire_after: Option<Duration>) -> Self {
         let tasks = TaskGroup::new("node");
         let settings = BucketSettings { expire_after, ..settings() };
+        crate::tests::begin_format_1(&**server, &settings).await;
         let bucket = Bucket::open_over(objects(server), settings, &tasks).await.unwrap();
         Self { cas: bucket.cas(&InstanceName::default()), tasks }
     }

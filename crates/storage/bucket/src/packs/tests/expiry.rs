@@ -25,7 +25,9 @@ async fn uses_four_days_later_take_one_write_and_no_copy() {
             sleep(MINUTE * 2 / 3).await;
         })
         .await;
-    assert_eq!((requests.put, requests.requests()), (1, 1));
+    // The others are heartbeats.
+    assert!(requests.put <= 3 && requests.requests() <= 6, "{requests:?}");
+    assert_eq!(node.bucket.stats().renewed, 900);
     node.stop().await;
 
     sleep(9 * DAY).await;

@@ -149,7 +149,7 @@ impl Simulation {
             match outcome {
                 Ok(()) => self.kept_promises += 1,
                 Err(Error::Missing(_)) => {
-                    assert!(*until < Instant::now(), "a promised blob is missing")
+                    assert!(*until < Instant::now(), "a promised blob is missing");
                 }
                 Err(error) => assert!(may_fail, "{}", bbb_sync::with_causes(&error)),
             }
@@ -180,7 +180,7 @@ impl Simulation {
                     "found the result {found} instead of {acknowledged:?}"
                 ),
                 (Ok(None), Some((_, written))) => {
-                    assert!(written.elapsed() > EXPIRE_AFTER / 2, "a result is lost")
+                    assert!(written.elapsed() > EXPIRE_AFTER / 2, "a result is lost");
                 }
                 (Ok(None), None) => {}
                 (Err(error), _) => assert!(may_fail, "{}", bbb_sync::with_causes(&error)),
