@@ -108,8 +108,8 @@ pub struct Flags {
     /// Each is kept for at least 3h after it was last written or looked up [default: none]
     #[arg(long, value_name = "SIZE", help_heading = BUCKET)]
     pub bucket_size: Option<String>,
-    /// Acknowledge uploads from the local disk and copy them to the bucket in the background
-    /// [default: false]
+    /// Acknowledge uploads from the local disk, and in a cluster from a second node's too, and
+    /// copy them to the bucket in the background [default: false]
     #[arg(long, value_name = "BOOL", help_heading = BUCKET,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub write_back: Option<String>,
@@ -224,7 +224,8 @@ pub struct Flags {
     /// Queue time that desired_slots of /api/v1/scale aims at [default: 30s]
     #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
     pub slot_wait: Option<String>,
-    /// Parallel transfers per action and per bulk operation, both ways [default: 10]
+    /// Parallel transfers of large files per action, both ways; with a bucket of format 1 or none,
+    /// of all files [default: 10]
     #[arg(long, value_name = "N", help_heading = ACTIONS)]
     pub download_concurrency: Option<String>,
     /// Where neither overlays nor reflinks work, stage inputs as read-only hard links instead of

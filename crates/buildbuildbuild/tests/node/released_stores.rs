@@ -34,6 +34,30 @@ async fn bucket_format_1_opens_whole() {
 }
 
 #[tokio::test]
+async fn bucket_format_2_opens_whole() {
+    serves_all(&on_bucket("bucket-2.tar.zst").await, "contents-2.json").await;
+}
+
+#[tokio::test]
+async fn bucket_format_1_opens_whole_after_an_upgrade_and_a_rebuilt_index() {
+    let folder = tempfile::tempdir().unwrap();
+    let bucket = folder.path().join("bucket");
+    unpack("bucket-1.tar.zst", &bucket);
+    let run = |words: &[&str], expected: &str| {
+        let mut command = std::process::Command::new(BINARY[0]);
+        command.arg("bucket").args(words).arg(format!("--bucket={}", bucket.display()));
+        let output = command.env("HOME", folder.path()).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && text.contains(expected), "{output:?}");
+    };
+    run(&["check"], "Nothing is damaged");
+    run(&["upgrade"], "are in the index");
+    run(&["upgrade"], "has format 2 already");
+    run(&["check", "--repair"], "Nothing is damaged.\nRebuilt the index");
+    serves_all(&start_on(folder).await, "contents-1.json").await;
+}
+
+#[tokio::test]
 async fn build_events_and_rows_of_version_1_open_whole() {
     let node = on_bucket("insight-1.tar.zst").await;
     node.await_text("/i.json", "00000003-").await;
@@ -49,9 +73,13 @@ async fn build_events_and_rows_of_version_1_open_whole() {
 
 async fn on_bucket(archive: &str) -> Node {
     let folder = tempfile::tempdir().unwrap();
-    let bucket = folder.path().join("bucket");
-    unpack(archive, &bucket);
-    let bucket = format!("--bucket={}", bucket.display());
+    unpack(archive, &folder.path().join("bucket"));
+    start_on(folder).await
+}
+
+/// Starts a node on the bucket in `folder`.
+async fn start_on(folder: tempfile::TempDir) -> Node {
+    let bucket = format!("--bucket={}", folder.path().join("bucket").display());
     let loopback = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
     let keep = ["--bes_keep=3650d", "--insight_keep=3650d"];
     Node::start_by(&BINARY, folder, &[&[OFFLINE, &bucket][..], &loopback, &keep].concat()).await

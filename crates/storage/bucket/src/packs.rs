@@ -1,4 +1,4 @@
-//! Bucket format 2: blobs and records share objects, and an index says what exists. `docs/internals/bucket.md`
+//! Bucket format 2: blobs and records share objects, and an index says what exists. `docs/internals/packs.md`
 //! explains the design.
 //!
 //! | term | meaning |
@@ -389,6 +389,12 @@ impl Packs {
         progress: &(dyn Fn(Progress) + Sync),
     ) -> Result<(), Failure> {
         Check::run(&self.items.index, repair, report, progress).await
+    }
+
+    /// Sweeps whether or not that is due. Returns whether the sweep was completed.
+    #[cfg(test)]
+    pub(crate) async fn sweep_now(&self) -> Result<bool, Failure> {
+        sweep::sweep(&self.items).await
     }
 
     /// Whether any node has evicted entries to keep the bucket within a size limit.

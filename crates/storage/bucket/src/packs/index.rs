@@ -80,7 +80,7 @@ struct Progress {
     stamp: Option<Stamp>,
     /// The last round that ended, and when it began.
     checked: Option<(u64, ClockPair)>,
-    /// When the last round began that read all series.
+    /// When the last round began that read all series which are not announced.
     complete: Option<ClockPair>,
     /// When this node began its last registration that succeeded. The lease holds only for a registered node.
     registered: Option<ClockPair>,
@@ -207,6 +207,13 @@ impl Index {
         self.round(Poll::All, /* must_list */ true).await
     }
 
+    /// Keeps the view recent, without a request for each member.
+    pub(super) async fn refresh(&self) -> Result<(), Failure> {
+        // Only a listing shows that a series has lapsed.
+        let must_list = self.view().has_unannounced();
+        self.round(Poll::Unannounced, must_list).await
+    }
+
     /// Notes that this node began a registration of its series at `began`, or that it has no series.
     pub(super) fn set_registered(&self, began: Option<ClockPair>) {
         lock(&self.progress).registered = began;
@@ -294,7 +301,7 @@ impl Index {
         let mut progress = lock(&self.progress);
         progress.stamp = Some(stamp);
         progress.checked = Some((round, began));
-        if poll == Poll::All {
+        if poll != Poll::None {
             progress.complete = Some(began);
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The keys of format 2's objects. `docs/internals/bucket.md` lists them. Pure.
+//! The keys of format 2's objects. `docs/internals/packs.md` lists them. Pure.
 
 use std::{
     collections::BTreeMap,

@@ -54,9 +54,7 @@ pub(super) async fn refresh(index: &Arc<Index>) {
             if context.registry.policy() != Policy::KEEP_ALL {
                 context.registry.refresh().await?;
             }
-            // Only a listing shows that a series has lapsed, and this node reads each open one that is not announced.
-            let may_lapse = index.view().has_unannounced();
-            if may_lapse { index.reload().await } else { index.catch_up(Freshness::Newest).await }
+            index.refresh().await
         };
         if let Err(error) = refresh.await {
             tracing::debug!(%error, "Failed to refresh the bucket's index");

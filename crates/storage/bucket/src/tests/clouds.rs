@@ -91,11 +91,11 @@ pub(super) async fn answers_all_requests(bucket: &Arc<Bucket>) {
     assert_eq!(store.list(prefix).try_collect::<Vec<_>>().await.unwrap(), []);
 
     let cas = bucket.cas(&instance("one"));
-    let (digest, bytes) = text(100_000);
-    put(&cas, digest, &bytes).await;
-    assert!(
-        conformance::read_all(cas.get(digest, Wanted::ALL).await.unwrap()).await.unwrap() == bytes
-    );
+    for (digest, bytes) in [text(100_000), text(5 << 20)] {
+        put(&cas, digest, &bytes).await;
+        let read = conformance::read_all(cas.get(digest, Wanted::ALL).await.unwrap()).await;
+        assert!(read.unwrap() == bytes);
+    }
     conformance::action_cache(bucket.action_cache(&instance("one"))).await;
     assert!(bucket.honours_conditions());
     assert_eq!(bucket.stats().faults, 0, "{:?}", bucket.stats());

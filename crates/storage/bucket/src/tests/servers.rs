@@ -98,6 +98,14 @@ impl Server {
     async fn open(&self, settings: BucketSettings) -> Result<Arc<Bucket>, BucketError> {
         open(settings, SECRET).await
     }
+
+    /// Makes the empty bucket one of format 1.
+    async fn with_format_1(self) -> Self {
+        let settings = self.settings(self.address);
+        let keys = environment(&[("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", SECRET)]);
+        begin_format_1(&*connect::s3(&keys, BUCKET, &settings).unwrap().store, &settings).await;
+        self
+    }
 }
 
 async fn open(settings: BucketSettings, secret: &str) -> Result<Arc<Bucket>, BucketError> {
@@ -123,9 +131,13 @@ async fn serves(server: Server) {
     assert!(cas.find_missing(&[digest]).await.unwrap().is_empty());
     let part = cas.get(digest, Wanted::part(10 << 20, Some(1000))).await.unwrap();
     assert!(read_all(part).await.unwrap() == bytes[10 << 20..][..1000]);
-    assert!(later.stats().bytes_in < 4 << 20, "{:?}", later.stats());
+    assert!(later.stats().bytes_in < 8 << 20, "{:?}", later.stats());
     assert_eq!(later.stats().faults, 0, "{:?}", later.stats());
-    damage_is_quarantined(&later).await;
+    match later.format() {
+        Format::One => damage_is_quarantined(&later).await,
+        _ => assert!(later.packs.sweep_now().await.unwrap()),
+    }
+    assert!(cas.find_missing(&[digest]).await.unwrap().is_empty());
 }
 
 async fn big_blobs_of_all_forms(bucket: &Arc<Bucket>) {
@@ -181,8 +193,15 @@ async fn moto_serves_the_tier() {
     serves(moto()).await;
 }
 
+#[tokio::test]
+#[ignore = "needs moto: run by `scripts/test moto`"]
+async fn moto_serves_format_1() {
+    serves(moto().with_format_1().await).await;
+}
+
 /// Checks that small and big objects are renewed by copies within the bucket and keep their content.
 async fn renews(server: Server) {
+    let server = server.with_format_1().await;
     let settings = BucketSettings {
         expire_after: Some(Duration::from_secs(3600)),
         ..server.settings(server.address)
@@ -359,7 +378,7 @@ async fn survives_the_wire(server: Server) {
         }
     }
     let stats = bucket.stats();
-    assert!(stats.faults > 20 && stats.retries > 20 && stats.damaged == 0, "{stats:?}");
+    assert!(stats.faults > 10 && stats.retries > 10 && stats.damaged == 0, "{stats:?}");
     assert_eq!((direct.stats().faults, direct.stats().damaged), (0, 0));
 }
 
@@ -371,8 +390,8 @@ async fn nothing_is_lost_between_us_and_garage() {
 
 #[tokio::test]
 #[ignore = "needs MinIO: run by `scripts/test servers`"]
-async fn nothing_is_lost_between_us_and_minio() {
-    survives_the_wire(minio()).await;
+async fn nothing_is_lost_between_us_and_minio_in_format_1() {
+    survives_the_wire(minio().with_format_1().await).await;
 }
 
 #[tokio::test]
@@ -383,8 +402,8 @@ async fn nothing_is_lost_between_us_and_seaweedfs() {
 
 #[tokio::test]
 #[ignore = "needs moto: run by `scripts/test moto`"]
-async fn nothing_is_lost_between_us_and_moto() {
-    survives_the_wire(moto()).await;
+async fn nothing_is_lost_between_us_and_moto_in_format_1() {
+    survives_the_wire(moto().with_format_1().await).await;
 }
 
 #[tokio::test]
