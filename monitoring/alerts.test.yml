@@ -363,6 +363,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="BbbBucketSlow"}', value: 1}
 
+  - name: most reads of the bucket are slow
+    interval: 1m
+    input_series:
+      - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
+      - {series: 'bbb_bucket_request_seconds_bucket{job="buildbuildbuild", instance="a", op="get", le="1"}', values: 0+20x40}
+      - {series: 'bbb_bucket_request_seconds_bucket{job="buildbuildbuild", instance="a", op="get", le="2.5"}', values: 0+100x40}
+      - {series: 'bbb_bucket_request_seconds_bucket{job="buildbuildbuild", instance="a", op="get", le="+Inf"}', values: 0+100x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="BbbBucketSlow"}', value: 1}
+
   - name: write-back makes no progress
     interval: 1m
     input_series:

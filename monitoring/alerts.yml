@@ -150,13 +150,15 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to the bucket fail."
           runbook: docs/runbook.md#bbbbucketerrors
-      # The duration of a HEAD does not depend on the size of the object.
+      # The duration of a HEAD does not depend on the size of the object. Format 2 sends few, and most of its GETs are small.
       - alert: BbbBucketSlow
-        expr: histogram_quantile(0.9, sum by (job, le) (rate(bbb_bucket_request_seconds_bucket{op="head"}[5m]))) > 1
+        expr: |
+          histogram_quantile(0.9, sum by (job, le) (rate(bbb_bucket_request_seconds_bucket{op="head"}[5m]))) > 1
+          or histogram_quantile(0.5, sum by (job, le) (rate(bbb_bucket_request_seconds_bucket{op="get"}[5m]))) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: A tenth of the lookups in the bucket take more than a second.
+          summary: A tenth of the lookups or half of the reads in the bucket take more than a second.
           runbook: docs/runbook.md#bbbbucketslow
       - alert: BbbWriteBackStuck
         expr: |

@@ -108,6 +108,11 @@ impl SplitWords {
                 break;
             }
             let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
+                // The action of `bucket`.
+                if line.rest.first().is_some_and(|subcommand| subcommand == "bucket") {
+                    line.rest.push(word);
+                    continue;
+                }
                 subcommand_flags = flags_of_subcommand(&word)?;
                 line.is_for_node = WITH_NODE_FLAGS.contains(&&*word);
                 if let Some(RawSetting { name, .. }) =

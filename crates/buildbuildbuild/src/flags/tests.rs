@@ -153,10 +153,11 @@ fn subcommands_parse_their_own_arguments() {
         message(&["--port=1", "sockaddr", "x"]),
         "--port is for running a node, not for sockaddr: leave it out"
     );
+    assert!(message(&["bucket", "chek", "--bucket=abc"]).contains("check, upgrade"));
     assert!(message(&["sockaddr"]).contains("required"), "{}", message(&["sockaddr"]));
     assert_eq!(
         message(&["nope"]),
-        "unexpected \"nope\": flags start with --, and subcommands are init, doctor, status, sockaddr, log, why, report, replay, bench, distrust, forget; see --help"
+        "unexpected \"nope\": flags start with --, and subcommands are init, doctor, bucket, status, sockaddr, log, why, report, replay, bench, distrust, forget; see --help"
     );
     for help in ["-h", "--help", "-help", "-V", "--version", "-version"] {
         assert!(matches!(parse(words(&[help])), Ok(CommandLine::Print(_))), "{help}");
@@ -307,7 +308,7 @@ fn invalid_flags_give_one_line_errors() {
         assert!(message.contains(expected), "{flag}\n  gave: {message}\n  not:  {expected}");
         assert!(!message.contains("topsecret"), "{message}");
     }
-    let table: [(&[&str], &str); 9] = [
+    let table: [(&[&str], &str); 10] = [
         (&["--bucket="], "--bucket=: '' names no bucket; write name, s3://name/prefix or"),
         (&["--bucket=ab"], "--bucket=ab: 'ab' is not a bucket name"),
         (&["--bucket=abc", "--bucket_size=50%"], "--bucket_size=50%: use a size of at least"),
