@@ -1,0 +1,93 @@
+"""One node's process. Its ports and its disk stay the same across restarts."""
+
+import asyncio
+import json
+import os
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from . import loopback
+from .loopback import HOST
+from .tasks import wait_until
+
+START_TIMEOUT_S = 120
+# A node with --write_back uploads its pending entries before it exits.
+STOP_TIMEOUT_S = 400
+LOG_TAIL_CHARACTERS = 1500
+
+
+class Node:
+    def __init__(self, binary: Path, folder: Path, slots: int, flags: Sequence[str]) -> None:
+        self.name = folder.name
+        self.folder = folder
+        self.slots = slots
+        self.port = loopback.free_port()
+        self.gossip_port = loopback.free_port()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._command = [
+            str(binary),
+            f"--node_name={self.name}",
+            f"--listen={HOST}",
+            f"--port={self.port}",
+            f"--bind_host={HOST}",
+            f"--bind_port={self.gossip_port}",
+            f"--advertise_host={HOST}",
+            "--autojoin_udp=false",
+            f"--cache_dir={folder / 'cache'}",
+            "--cache_size=2GiB",
+            "--memory=256MiB",
+            f"--worker_slots={slots}",
+            f"--sandbox={os.environ.get('BBB_SANDBOX', 'auto')}",
+            *flags,
+        ]
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None and self._process.poll() is None
+
+    async def start(self, peers: Sequence["Node"]) -> None:
+        """Starts the process, which joins the peers, and waits until it is healthy."""
+        join = ["--join=" + ",".join(f"{HOST}:{peer.gossip_port}" for peer in peers)] if peers else []
+        environment = {
+            "PATH": os.environ["PATH"],
+            "HOME": str(self.folder),
+            # The bucket's log tells nodes apart by their access keys.
+            "AWS_ACCESS_KEY_ID": self.name,
+            "AWS_SECRET_ACCESS_KEY": "not-a-secret",
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+        self.folder.mkdir(parents=True, exist_ok=True)
+        with (self.folder / "node.log").open("ab") as log:
+            self._process = subprocess.Popen([*self._command, *join], env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        await wait_until(f"node {self.name} is healthy", self._is_healthy, START_TIMEOUT_S)
+
+    async def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Lets the node drain and exit. If that takes too long, kills it and raises `subprocess.TimeoutExpired`."""
+        if self._process is None:
+            return
+        self._process.terminate()
+        try:
+            await asyncio.to_thread(self._process.wait, timeout_s)
+        finally:
+            self._process.kill()
+            self._process.wait()
+
+    async def cluster_page(self) -> dict[str, Any]:
+        page: dict[str, Any] = json.loads(await loopback.request(self.port, "/cluster"))
+        return page
+
+    async def peer_bytes(self) -> int:
+        """The blob bytes that this process has received from other nodes."""
+        return int((await self.cluster_page())["peers"]["bytes"])
+
+    async def _is_healthy(self) -> bool:
+        if not self.is_running:
+            log = (self.folder / "node.log").read_text(errors="replace")
+            raise RuntimeError(f"node {self.name} exited at startup; its log ends:\n{log[-LOG_TAIL_CHARACTERS:]}")
+        try:
+            await loopback.request(self.port, "/healthz")
+        except OSError:
+            return False
+        return True
