@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import shutil
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -24,7 +23,7 @@ VERSION_KEY = "v1/meta/version"
 class Setup:
     binary: Path
     bucket_format: int
-    folder: Path  # Each cluster gets a folder below it, in which the nodes' logs stay.
+    folder: Path  # Each cluster gets a folder below it, in which the nodes' logs and disks stay.
 
 
 class Cluster:
@@ -86,12 +85,10 @@ class Cluster:
         await self.start(nodes)
 
     async def close(self) -> None:
-        """Stops the nodes, deletes their disks, and writes the bucket's log to `requests.tsv`."""
+        """Stops the nodes, and writes the bucket's log to `requests.tsv`."""
         for client in self._clients:
             await client.close()
         stops = await asyncio.gather(*(node.stop(CLEANUP_TIMEOUT_S) for node in self.running()), return_exceptions=True)
-        for node in self._nodes:
-            await asyncio.to_thread(shutil.rmtree, node.folder / "cache", ignore_errors=True)
         with (self._folder / "requests.tsv").open("w") as log:
             for request in await self.bucket.traffic(since=0):
                 print(*request, sep="\t", file=log)

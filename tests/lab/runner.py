@@ -61,6 +61,8 @@ def main(program: str, experiments: Mapping[str, Experiment]) -> None:
     for name in dict.fromkeys(options.names or experiments):
         run = Run(name, Setup(options.binary.resolve(), options.format, folder / name), options.scale)
         passed &= tasks.run(attempt(experiments[name], run))
+        for disk in list(run.setup.folder.glob("*/*/cache")):
+            shutil.rmtree(disk)
     if passed and not options.keep:
         shutil.rmtree(folder)
     else:

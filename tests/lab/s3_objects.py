@@ -27,7 +27,7 @@ class HttpRequest:
     @property
     def kind(self) -> str:
         """The operation as Amazon bills it: GET, HEAD, LIST, PUT, COPY or DELETE."""
-        if self.method == "GET" and not self.key:
+        if self.method == "GET" and "list-type" in self.query:
             return "LIST"
         if "x-amz-copy-source" in self.headers:
             return "COPY"
@@ -62,6 +62,10 @@ class Objects:
     def answer(self, request: HttpRequest) -> HttpResponse:
         if "uploads" in request.query or "uploadId" in request.query:
             return self._multipart(request)
+        if "lifecycle" in request.query:
+            return error(404, "NoSuchLifecycleConfiguration")
+        if "versioning" in request.query:
+            return xml(element("VersioningConfiguration"))
         match request.kind:
             case "LIST":
                 return self._list(request.query)

@@ -26,9 +26,19 @@ MAX_SETTLING_S = 600
 class SlowBucket:
     def __init__(self, port: int) -> None:
         self.port = port
+        self._latency = INSTANT
 
     async def set_latency(self, latency: Latency) -> None:
         await loopback.request(self.port, f"/_latency?{urlencode(asdict(latency))}")
+        self._latency = latency
+
+    @asynccontextmanager
+    async def without_latency(self) -> AsyncIterator[None]:
+        """Speeds up a preparation. A node adapts its batching to the latency that it has seen, so do not measure its writes next."""
+        latency = self._latency
+        await self.set_latency(INSTANT)
+        yield
+        await self.set_latency(latency)
 
     async def advance_clock(self, seconds: float) -> None:
         """Nodes take the time from the bucket. Call this while none runs, or they see their clocks disagree."""

@@ -8,7 +8,7 @@ from ..actions import Action, Tree
 from ..cluster import Cluster, new_cluster
 from ..node import Node
 from ..runner import Run
-from ..slow_bucket import AMAZON, INSTANT
+from ..slow_bucket import AMAZON
 
 SMALL_FILES = 20_000
 FILES_PER_FOLDER = 16
@@ -37,10 +37,9 @@ async def measure(run: Run) -> None:
         )
 
     async with new_cluster(run.setup, "cluster") as cluster:
-        await cluster.bucket.set_latency(INSTANT)
-        [front] = await cluster.add_nodes(0)
-        await cluster.client(front).upload(toolchain.blobs.values())
-        await cluster.bucket.set_latency(AMAZON)
+        async with cluster.bucket.without_latency():
+            [front] = await cluster.add_nodes(0)
+            await cluster.client(front).upload(toolchain.blobs.values())
         [worker] = await cluster.add_nodes(4)
         await execute(cluster, front, worker, "from a peer")
         for case, latency in [("from the bucket", AMAZON), ("1 % of requests take 500 ms", replace(AMAZON, stalled_share=0.01))]:

@@ -38,9 +38,10 @@ async def write_through(setup: Setup) -> None:
         await count_find_missing(cluster, front, tree, "unknown")
         await cluster.client(front).upload(tree.blobs.values())
         await count_find_missing(cluster, second, tree, "uploaded")
-        await cluster.restart_all()
+        async with cluster.bucket.without_latency():
+            await cluster.stop_all()
+            await cluster.start([front])
         await count_find_missing(cluster, front, tree, "restarted")
-        await cluster.stop_all()
         await count_cold_worker(cluster, tree)
     report("small_blobs", len(tree.blobs))
     report("small_file_bytes", sum(map(len, files.values())))
@@ -85,6 +86,7 @@ async def count_find_missing(cluster: Cluster, node: Node, tree: Tree, name: str
 
 
 async def count_cold_worker(cluster: Cluster, tree: Tree) -> None:
+    await cluster.stop_all()
     [worker] = await cluster.add_nodes(1)
     client = cluster.client(worker)
     began = time.time()
