@@ -25,6 +25,11 @@ class HttpRequest:
         return key_of(self.path)
 
     @property
+    def deleted_keys(self) -> list[str]:
+        """The keys in the body of a DeleteObjects request."""
+        return [unescape(key) for key in re.findall(r"<Key>(.*?)</Key>", self.body.decode())] if "delete" in self.query else []
+
+    @property
     def kind(self) -> str:
         """The operation as Amazon bills it: GET, HEAD, LIST, PUT, COPY or DELETE."""
         if self.method == "GET" and "list-type" in self.query:
@@ -131,7 +136,7 @@ class Objects:
         if request.method == "DELETE":
             self.by_key.pop(request.key, None)
             return HttpResponse(204)
-        keys = [unescape(key) for key in re.findall(r"<Key>(.*?)</Key>", request.body.decode())]
+        keys = request.deleted_keys
         for key in keys:
             self.by_key.pop(key, None)
         return xml(f"<DeleteResult>{''.join(element('Deleted', Key=key) for key in keys)}</DeleteResult>")

@@ -70,7 +70,7 @@ class Server:
         read_bytes = 0 if request.method == "HEAD" else len(response.body)
         if delay_s and read_bytes / BYTES_PER_SECOND > MIN_TRANSFER_S:
             await asyncio.sleep(read_bytes / BYTES_PER_SECOND)
-        key = request.key or request.query.get("prefix", "")
+        key = request.key or request.query.get("prefix") or min(request.deleted_keys, default="")
         node = request.headers.get("authorization", "").partition("Credential=")[2].partition("/")[0]
         self._log.append(Request(began, time.time(), node, request.kind, key, response.status, len(request.body), read_bytes))
         return response

@@ -16,7 +16,7 @@ class Request(NamedTuple):
     ended: float
     node: str
     kind: str
-    key: str  # For a listing, its prefix.
+    key: str  # For a listing, its prefix. For a delete of several keys, the first.
     status: int
     written_bytes: int
     read_bytes: int

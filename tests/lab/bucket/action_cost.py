@@ -4,6 +4,7 @@ Each action is like a compilation: it has a new source file three folders deep a
 outputs. One in ten prints a warning.
 """
 
+import asyncio
 import os
 import time
 
@@ -29,7 +30,7 @@ async def measure(run: Run) -> None:
         front, *_ = await cluster.add_nodes(4, 4, 4)
         await cluster.client(front).upload(headers.blobs.values())
 
-    async def build(cluster: Cluster, case: str, expect_hits: bool, quiet_s: float = QUIET_S) -> None:
+    async def build(cluster: Cluster, case: str, expect_hits: bool, deferred_s: float = 0) -> None:
         client = cluster.client(cluster.running()[0])
         began = time.time()
         async with publishing_events(client):
@@ -37,7 +38,8 @@ async def measure(run: Run) -> None:
         took_s = time.time() - began
         if any(result.is_hit != expect_hits for result in results):
             raise WrongAnswer(f"{case}: {sum(result.is_hit for result in results)} of {len(results)} actions were hits")
-        await cluster.bucket.settle(quiet_s)
+        await asyncio.sleep(deferred_s)
+        await cluster.bucket.settle(QUIET_S)
         traffic = await cluster.bucket.traffic(began)
         run.report(
             f"{len(actions):,} {case}",
@@ -50,7 +52,7 @@ async def measure(run: Run) -> None:
         await build(cluster, "cold actions", expect_hits=False)
         await build(cluster, "hits", expect_hits=True)
         await cluster.restart_all(downtime_s=FOUR_DAYS_S)
-        await build(cluster, "hits four days later", expect_hits=True, quiet_s=USE_RECORDING_S)
+        await build(cluster, "hits four days later", expect_hits=True, deferred_s=USE_RECORDING_S)
     async with new_cluster(run.setup, "write_back", *FLAGS, "--write_back") as cluster:
         await start(cluster)
         await build(cluster, "cold actions, `--write_back`", expect_hits=False)

@@ -38,13 +38,13 @@ async def measure_cluster(run: Run, cluster: Cluster, size: str) -> None:
     blobs = [os.urandom(BLOB_BYTES) for _ in range(run.scaled(BLOBS, least=2))]
     digests = [Digest.of(data) for data in blobs]
 
-    async def find_missing(case: str, expected: int, quiet_s: float = 0) -> None:
+    async def find_missing(case: str, expected: int, deferred_s: float = 0) -> None:
         began = time.time()
         missing = await cluster.client(front).find_missing(digests)
         took_s = time.time() - began
         if len(missing) != expected:
             raise WrongAnswer(f"{case}: {len(missing)} blobs are missing instead of {expected}")
-        await cluster.bucket.settle(quiet_s)
+        await asyncio.sleep(deferred_s)
         traffic = (await cluster.bucket.traffic(began)).of_cache()
         figure = f"{took_s:.2f} s, {len(traffic):,} requests, ${traffic.dollars():.5f}"
         run.report(f"FindMissingBlobs of {len(digests):,}, {case}, {size}", figure, traffic)
@@ -73,7 +73,7 @@ async def measure_cluster(run: Run, cluster: Cluster, size: str) -> None:
     await cluster.restart_all()
     await find_missing("after a restart", expected=0)
     await cluster.restart_all(downtime_s=FOUR_DAYS_S)
-    await find_missing("when renewal is due", expected=0, quiet_s=USE_RECORDING_S)
+    await find_missing("when renewal is due", expected=0, deferred_s=USE_RECORDING_S)
 
 
 def time_lookups(port: int, done: threading.Event) -> list[float]:
