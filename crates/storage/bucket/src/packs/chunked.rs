@@ -20,7 +20,7 @@ use super::{
 };
 use crate::retry::Failure;
 
-/// The decoded size of the chunks of one request: this, or a quarter of the memory for ranges.
+/// The decoded size of the chunks of one request: this, or half of the memory for ranges.
 const GROUP_BYTES: u64 = 8 << 20;
 
 /// Other items between two chunks are read along up to this size.
@@ -132,7 +132,7 @@ impl Blobs {
             start = end;
         }
         let (found, _) = self.look_up(&digests, Freshness::Complete).await?;
-        let max_bytes = GROUP_BYTES.min(self.items.context.budget.ranges.bytes() / 4);
+        let max_bytes = GROUP_BYTES.min(self.items.context.budget.ranges.bytes() / 2);
         let mut groups = VecDeque::<Group>::new();
         for ((digest, part), found) in digests.into_iter().zip(parts).zip(found) {
             let Some((chunk, location)) = found.and_then(|it| Some((it, it.value.location()?)))

@@ -59,13 +59,15 @@ impl Items {
         decode: impl Fn(&Entry, &Bytes) -> Verified<T> + Clone + Send + 'static,
     ) -> Result<T, Failure> {
         let mut history = DamageHistory::default();
+        let mut has_failed = false;
         loop {
             let location = entry.value.location().ok_or(Failure::Missing)?;
             let is_data = entry.kind == ObjectKind::Blob && matches!(entry.value, Value::Packed(_));
-            let item = if is_data {
-                self.ranges.read(location).await
-            } else {
-                self.read_message(location).await
+            let item = match (is_data, has_failed) {
+                (true, false) => self.ranges.read(location).await,
+                // Shared bytes would repeat a fault in transit.
+                (true, true) => self.ranges.read_alone(location).await,
+                (false, _) => self.read_message(location).await,
             };
             let item = match item {
                 Err(Failure::Missing) => {
@@ -83,6 +85,7 @@ impl Items {
                 Ok(decoded) => return Ok(decoded),
                 Err(damage) => damage,
             };
+            has_failed = true;
             self.context.items.remove(&location);
             if is_damaged(&mut history, &damage)? {
                 // Another node may have found the damage, and a client may have replaced the item.
