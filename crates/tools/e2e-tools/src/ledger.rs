@@ -316,24 +316,29 @@ pub async fn verify(options: &Options) -> anyhow::Result<Totals> {
     Ok(totals)
 }
 
-/// Checks a listing of bucket keys, one per line: each ledger result in it must have all its blobs.
+/// Checks the keys in the tables of a bucket's packs, one per line in hexadecimal: each ledger result
+/// among them must have all its blobs. The totals count the ledger's entries that are listed.
 ///
 /// # Errors
 /// If a file cannot be read. Missing blobs are counted and printed to stderr.
 pub fn audit(ledger: &Path, keys: &Path) -> anyhow::Result<Totals> {
     let text = std::fs::read_to_string(keys);
     let text = text.with_context(|| format!("cannot read {}", keys.display()))?;
-    let blobs = hashes(&text, "cas");
-    let results = hashes(&text, "ac");
-    let mut totals = Totals { blobs: blobs.len() as u64, ..Totals::default() };
-    for entry in read(ledger)?.iter().filter(|entry| entry.part == StepPart::Result) {
+    Ok(audit_keys(&read(ledger)?, &text))
+}
+
+fn audit_keys(entries: &BTreeSet<LedgerEntry>, keys: &str) -> Totals {
+    let listed: BTreeSet<_> = keys.lines().collect();
+    let has_blob = |digest: Digest| listed.contains(&*index_key(b'b', 0, &digest));
+    let has_result = |name: Digest| listed.contains(&*index_key(b'r', name.size_bytes(), &name));
+    let mut totals = Totals::default();
+    for entry in entries {
         let step = entry.step();
-        if !results.contains(step.action().hex().as_str()) {
-            continue;
-        }
-        totals.results += 1;
-        for index in 0..step.blobs() {
-            if !blobs.contains(content(&step, index).0.hex().as_str()) {
+        if entry.part != StepPart::Result {
+            totals.blobs += u64::from(has_blob(digest_of(entry)));
+        } else if has_result(step.action()) {
+            totals.results += 1;
+            for index in (0..step.blobs()).filter(|index| !has_blob(content(&step, *index).0)) {
                 report_failure(
                     &mut totals,
                     &format!("{entry} is in the bucket without its blob {index}"),
@@ -341,13 +346,18 @@ pub fn audit(ledger: &Path, keys: &Path) -> anyhow::Result<Totals> {
             }
         }
     }
-    Ok(totals)
+    totals
 }
 
-/// The hashes of the keys of one kind, which are `…/KIND/INSTANCE…/FUNCTION/HASH-SIZE`.
-fn hashes<'a>(keys: &'a str, kind: &str) -> BTreeSet<&'a str> {
-    let of_kind = keys.lines().filter(|key| key.split('/').any(|part| part == kind));
-    of_kind.filter_map(|key| key.rsplit('/').next()?.split('-').next()).collect()
+/// The key that bucket format 2 gives a digest in the instance without a name.
+fn index_key(kind: u8, size_bytes: u64, digest: &Digest) -> String {
+    let mut input = vec![kind];
+    input.extend(size_bytes.to_le_bytes());
+    for part in [digest.function().name().as_bytes(), digest.hash(), b"-"] {
+        input.extend((part.len() as u16).to_le_bytes());
+        input.extend(part);
+    }
+    Digest::of(Function::Blake3, &input).hex().as_str()[..32].to_owned()
 }
 
 fn read(ledger: &Path) -> anyhow::Result<BTreeSet<LedgerEntry>> {
@@ -445,9 +455,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_found_in_keys() {
-        let keys = "p/v1/ab/cas/-/sha256/abcd-12\np/v1/ac/ac/-/sha256/ac01-3\np/v1/meta/version\n";
-        assert_eq!(hashes(keys, "cas"), BTreeSet::from(["abcd"]));
+    fn audit_fails_for_a_result_without_its_blob() {
+        let (number, step) = (0..)
+            .map(|number| (number, Step::of(7, number)))
+            .find(|(_, step)| step.blobs() > 1)
+            .unwrap();
+        let action = step.action();
+        let mut keys = vec![index_key(b'r', action.size_bytes(), &action)];
+        keys.extend((0..step.blobs()).map(|index| index_key(b'b', 0, &content(&step, index).0)));
+        let entries =
+            BTreeSet::from([StepPart::Blob(0), StepPart::Result].map(|part| LedgerEntry {
+                seed: 7,
+                step: number,
+                part,
+            }));
+        let totals = |keys: &[String]| audit_keys(&entries, &keys.join("\n")).to_string();
+        assert_eq!(totals(&keys), "blobs=1 results=1 failures=0");
+        assert_eq!(totals(&keys[..keys.len() - 1]), "blobs=1 results=1 failures=1");
+        assert_eq!(totals(&keys[2..]), "blobs=0 results=0 failures=0");
     }
 
     #[test]

@@ -9,7 +9,9 @@
 //! - `GET /faults` shows the active faults.
 //! - `GET /counts` returns `name value` lines: requests by kind, responses by status, faults and
 //!   bytes in each direction. `DELETE /counts` also resets them. Requests for recorded data count
-//!   as `insight` instead of their kind, and those for the bucket's metadata as `meta`.
+//!   as `insight` instead of their kind, those for the bucket's metadata and state as `meta`, and
+//!   those for pages of its index as `index`. `status_2xx_packs` and `bytes_down_packs` count the
+//!   reads that found a pack, and their length. Nodes also ask for packs that do not exist yet.
 //!
 //! Other requests are forwarded with their original Host header, which signatures cover. Faults are
 //! seeded, but with parallel requests a seed does not reproduce which request fails.
@@ -115,11 +117,17 @@ async fn accept(
     }
 }
 
-/// The count's name for a request that nodes make on timers, whatever their clients do.
+/// The count's name for a request that nodes make for their own upkeep, and not for a blob or result.
 fn background_name(uri: &Uri) -> Option<&'static str> {
     // A listing has its prefix in the query, percent-encoded.
     let uri = uri.to_string().replace("%2F", "/");
-    let folders = [("insight/v1/", "insight"), ("v1/meta/", "meta")];
+    let folders = [
+        ("insight/v1/", "insight"),
+        ("v1/meta/", "meta"),
+        ("v2/changed", "meta"),
+        ("v2/state", "meta"),
+        ("v2/index", "index"),
+    ];
     folders.into_iter().find_map(|(folder, name)| uri.contains(folder).then_some(name))
 }
 
@@ -150,6 +158,7 @@ impl Forwarder {
     ) -> Result<ProxyResponse, ConnectionCut> {
         let kind = S3Operation::of(request.method(), request.uri(), request.headers());
         self.state.count(background_name(request.uri()).unwrap_or(kind.name()), 1);
+        let reads_pack = kind == S3Operation::Get && request.uri().path().contains("/v2/packs/");
         let latency = self.state.faults().latency;
         if !latency.is_zero() {
             time::sleep(latency).await;
@@ -176,7 +185,13 @@ impl Forwarder {
             }
         };
         match &response {
-            Ok(response) => self.state.count(counted_status(response.status()), 1),
+            Ok(response) => {
+                self.state.count(counted_status(response.status()), 1);
+                if reads_pack && response.status().is_success() {
+                    self.state.count("status_2xx_packs", 1);
+                    self.state.count("bytes_down_packs", content_length(response).unwrap_or(0));
+                }
+            }
             Err(ConnectionCut) => reset.store(true, Ordering::Relaxed),
         }
         response
@@ -204,9 +219,7 @@ impl Forwarder {
 
     /// Truncates or corrupts the body of a successful response.
     fn damaged(&self, response: Response<ProxiedBody>, how: RandomFault) -> ProxyResponse {
-        let length = response.headers().get(header::CONTENT_LENGTH);
-        let length = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
-        let damage = match (how, length) {
+        let damage = match (how, content_length(&response)) {
             _ if !response.status().is_success() => None,
             (_, None | Some(0)) => None,
             (RandomFault::Truncate, Some(length)) => Some(Damage::CutAt(length / 2)),
@@ -214,6 +227,10 @@ impl Forwarder {
         };
         response.map(|body| Either::Left(body.damaged(damage)))
     }
+}
+
+fn content_length<B>(response: &Response<B>) -> Option<u64> {
+    response.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
 /// The name under which a fault is counted.

@@ -21,13 +21,12 @@ enum Args {
         #[command(flatten)]
         options: Options,
     },
-    /// Check a listing of the bucket's keys; fails if a recorded result exists without all its
-    /// blobs.
+    /// Check the keys in a bucket's packs; fails if a recorded result exists without all its blobs.
     Audit {
         /// The ledger file.
         #[arg(long)]
         ledger: PathBuf,
-        /// A file with one bucket key per line.
+        /// A file with one key per line, as `tests/e2e/packs.py` prints them.
         #[arg(long)]
         keys: PathBuf,
     },

@@ -102,9 +102,26 @@ async fn counts_background_requests_apart() {
     for path in ["/b/v1/meta/VERSION", "/b?prefix=p%2Fv1%2Fmeta%2Fexpiry", "/b/insight/v1/rows"] {
         fixture.request(Method::GET, path, b"").await;
     }
-    assert_eq!(fixture.count("meta").await, 2);
+    for path in ["/b/v2/changed", "/b?prefix=p%2Fv2%2Fstate%2F", "/b/v2/index/1-0"] {
+        fixture.request(Method::GET, path, b"").await;
+    }
+    assert_eq!(fixture.count("meta").await, 4);
+    assert_eq!(fixture.count("index").await, 1);
     assert_eq!(fixture.count("insight").await, 1);
     assert_eq!(fixture.count("get").await + fixture.count("list").await, 0);
+    fixture.end().await;
+}
+
+#[tokio::test]
+async fn counts_only_successful_reads_of_packs_as_such() {
+    let fixture = Fixture::start().await;
+    fixture.request(Method::GET, "/b/v2/packs/00/1-0", b"").await;
+    fixture.request(Method::PUT, "/b/v2/packs/01/1-1", b"pack").await;
+    fixture.request(Method::GET, "/b/v2/index/1-0", b"").await;
+    fixture.faults("error=100").await;
+    fixture.request(Method::GET, "/b/v2/packs/00/1-0", b"").await;
+    assert_eq!(fixture.count("status_2xx_packs").await, 1);
+    assert_eq!(fixture.count("bytes_down_packs").await, 200_000);
     fixture.end().await;
 }
 
