@@ -6,6 +6,11 @@ library=$root/tests/bazel/library
 
 # use_prefix PREFIX: sets the bucket prefix for nodes started later.
 use_prefix() { s3_flags[0]=--bucket=s3://$bucket/$1; }
+# use_format_1 PREFIX: the same for a new prefix, which then stays in bucket format 1.
+use_format_1() {
+  use_prefix "$1"
+  s3 PUT "$bucket/$1/v1/meta/version" --data-binary $'buildbuildbuild bucket 1\n' || die "cannot write the version of $1"
+}
 # bucket_node NAME FOLDER [FLAG...]: a node with worker slots on the bucket of s3_flags, with its cache in FOLDER.
 bucket_node() {
   local name=$1 folder=$2
@@ -18,6 +23,18 @@ fresh_node() {
   bucket_node "$@"
 }
 address_of() { echo "grpc://127.0.0.1:${node_port[$1]}"; }
+
+# bucket_check: verifies the bucket of s3_flags. The report goes to the log.
+bucket_check() { "$binary" bucket check "${s3_flags[@]:0:3}" >"$log" 2>&1 </dev/null; }
+# pack_entries PREFIX: prints the entries of the packs below the prefix, as packs.py does.
+pack_entries() {
+  local key heads=$work/heads
+  rm -rf "$heads"
+  for key in $(s3_keys | grep "^$1/v2/packs/"); do
+    s3 GET "$bucket/$key" --range 0-262143 --create-dirs --output "$heads/$key" || return
+  done
+  python3 "$root/tests/e2e/packs.py" "$heads"
+}
 
 # library_build NODE BASE ARGUMENT...: a clean build in tests/bazel/library by remote execution on that node.
 library_build() {
