@@ -353,7 +353,7 @@ fn audit_keys(entries: &BTreeSet<LedgerEntry>, keys: &str) -> Totals {
 fn index_key(kind: u8, size_bytes: u64, digest: &Digest) -> String {
     let mut input = vec![kind];
     input.extend(size_bytes.to_le_bytes());
-    for part in [digest.function().name().as_bytes(), digest.hash(), b"-"] {
+    for part in [digest.function().name().as_bytes(), digest.hash(), b"!"] {
         input.extend((part.len() as u16).to_le_bytes());
         input.extend(part);
     }
