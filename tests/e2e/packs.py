@@ -2,7 +2,8 @@
 
 packs.py FOLDER
 
-FOLDER has the beginning of each pack, under the pack's key. docs/internals/bucket.md describes the format. Each line is
+FOLDER has the beginning of each pack, under the pack's key. pack.rs and entry.rs in
+crates/storage/bucket/src/packs define the format. Each line is
 
     PACK KEY KIND VALUE SIZE OFFSET LENGTH
 
