@@ -1,7 +1,7 @@
 //! Reads small blobs from packs. Reads of one pack that wait at the same time share requests.
 //!
-//! The first read of a pack is sent at once. Those that arrive before its answer are sent together after it. If they
-//! are many, the request also covers what follows them, which the next ones will probably want.
+//! The first read of a pack waits a moment for others. Those that arrive before the answer are sent together after it.
+//! If they are many, the request also covers what follows them, which the next ones will probably want.
 
 use std::{
     collections::{HashMap, hash_map},
@@ -24,6 +24,10 @@ use super::{
     pack::slice,
 };
 use crate::retry::Failure;
+
+/// The first read waits for this fraction of the time of a GET, and at most for [`MAX_LINGER`].
+const LINGER_DIVISOR: u32 = 16;
+const MAX_LINGER: Duration = Duration::from_millis(2);
 
 /// Two items share a request if at most this lies between them. It takes less time to transfer than a request to answer.
 const MAX_GAP_BYTES: u64 = 512 << 10;
@@ -91,6 +95,11 @@ impl Ranges {
     }
 
     async fn serve(self: Arc<Self>, pack: PackId, mut queue: mpsc::UnboundedReceiver<Waiter>) {
+        let linger = (self.context.reads.median() / LINGER_DIVISOR).min(MAX_LINGER);
+        // Timers have a resolution of a millisecond.
+        if linger >= Duration::from_millis(1) {
+            time::sleep(linger).await;
+        }
         let mut ahead: Option<Fetched> = None;
         loop {
             let mut waiters = Vec::new();
