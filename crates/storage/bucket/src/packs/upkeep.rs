@@ -34,6 +34,9 @@ const CHECKPOINT_TURN: Duration = Duration::from_secs(2);
 const MERGE_TURN: Duration = Duration::from_secs(60);
 const SWEEP_TURN: Duration = Duration::from_secs(15 * 60);
 
+/// A node does not sweep this soon after its start, when other nodes may be about to start too.
+const START_PAUSE: Duration = Duration::from_secs(60);
+
 /// Later ranks wait no longer than this one.
 const LAST_RANK: u32 = 8;
 
@@ -109,6 +112,7 @@ pub(super) async fn compact(items: &Items, may_sweep: impl Fn() -> bool) {
     let Items { context, index, .. } = items;
     let mut failures = 0;
     let mut many_runs_since: Option<Instant> = None;
+    let started = Instant::now();
     loop {
         let changed = index.changed.notified();
         let (runs, swept_at, rank, is_loaded) = {
@@ -119,10 +123,12 @@ pub(super) async fn compact(items: &Items, may_sweep: impl Fn() -> bool) {
         many_runs_since = (runs > MAX_RUNS).then(|| many_runs_since.unwrap_or_else(Instant::now));
         let until_merge =
             many_runs_since.map(|since| (MERGE_TURN * rank).saturating_sub(since.elapsed()));
-        let sweep_at =
-            Duration::from_secs(swept_at.into()) + sweep_interval(items) + SWEEP_TURN * rank;
-        let until_sweep =
-            (is_loaded && may_sweep()).then(|| sweep_at.saturating_sub(context.now()));
+        let sweep_at = Duration::from_secs(swept_at.into()) + sweep_interval(items);
+        // After a time without nodes, the sweep is overdue for all ranks.
+        let turn_begins =
+            sweep_at.max(context.now().saturating_sub(started.elapsed()) + START_PAUSE);
+        let until_sweep = (turn_begins + SWEEP_TURN * rank).saturating_sub(context.now());
+        let until_sweep = (is_loaded && may_sweep()).then_some(until_sweep);
         if until_sweep == Some(Duration::ZERO) {
             let attempt = async {
                 index.catch_up(Freshness::Newest).await?;
