@@ -1,7 +1,7 @@
 //! Gathers the writes of a node into packs.
 //!
 //! One pack is in flight at a time while the next one fills, so the number of requests does not grow with the number of
-//! writes. Only full packs are written side by side. Packs are acknowledged in order. After a failure the series ends,
+//! writes. Only large packs are written side by side. Packs are acknowledged in order. After a failure the series ends,
 //! because the pack may or may not be in the bucket, and the next write opens a new one.
 
 use std::{
@@ -31,6 +31,10 @@ use crate::retry::Failure;
 const PACK_BYTES: u64 = 8 << 20;
 
 const MAX_PACKS_IN_FLIGHT: usize = 8;
+
+/// A second pack begins when its bytes take as long at this rate as a request does, and are at least this many.
+const BYTES_PER_MS: u64 = 100_000;
+const MIN_SECOND_PACK_BYTES: u64 = 1 << 20;
 
 /// A write waits for others for this fraction of the time of a PUT, and at most for [`MAX_LINGER`].
 const LINGER_DIVISOR: u32 = 10;
@@ -189,7 +193,12 @@ impl Writer {
         if queue.bytes >= self.pack_bytes {
             return (in_flight < MAX_PACKS_IN_FLIGHT).then_some(first);
         }
-        let linger = (self.index.context.writes.median() / LINGER_DIVISOR).min(MAX_LINGER);
+        let put_time = self.index.context.writes.median();
+        let worth_bytes = (put_time.as_millis() as u64 * BYTES_PER_MS).max(MIN_SECOND_PACK_BYTES);
+        if in_flight == 1 && queue.bytes >= worth_bytes {
+            return Some(first);
+        }
+        let linger = (put_time / LINGER_DIVISOR).min(MAX_LINGER);
         // Timers have a resolution of a millisecond.
         (in_flight == 0).then(|| first + Duration::from_millis(linger.as_millis() as u64))
     }
