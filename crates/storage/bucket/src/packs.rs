@@ -289,16 +289,13 @@ impl Packs {
         kind: ObjectKind,
         instance: &InstanceName,
         name: Digest,
-    ) -> Result<Option<Found<ActionResult>>, Failure> {
+    ) -> Result<Option<Found<Arc<ActionResult>>>, Failure> {
         let records = self.records(kind, instance);
         let Some(entry) = records.locate(name).await? else { return Ok(None) };
         if entry.value == Value::Loose {
             return Ok(Some(Found::Loose(LooseEntry(entry))));
         }
-        Ok(records
-            .read(entry)
-            .await?
-            .map(|record| Found::Packed(record.message.unwrap_or_default())))
+        Ok(records.message(entry).await?.map(Found::Packed))
     }
 
     pub(crate) async fn put_record(

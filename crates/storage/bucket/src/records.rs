@@ -46,7 +46,7 @@ impl Records for BucketRecords {
         let message =
             match found.map_err(|failure| failure.into_error("reading the result of", key))? {
                 None => None,
-                Some(Found::Packed(message)) => Some(Arc::new(message)),
+                Some(Found::Packed(message)) => Some(message),
                 Some(Found::Loose(entry)) => {
                     let message = self.objects.read(kind, key).await?;
                     if message.is_none() {

@@ -86,7 +86,7 @@ impl Blobs {
             }
         }
         if !urgent.is_empty() {
-            let incomplete = self.uses.record(urgent).await?;
+            let incomplete = Box::pin(self.uses.record(urgent)).await?;
             if !incomplete.is_empty() {
                 let is_incomplete = |digest: &Digest| incomplete.contains(&self.space.key(*digest));
                 missing.extend(digests.into_iter().filter(is_incomplete));

@@ -8,9 +8,11 @@ use std::{
 };
 
 use bbb_lifecycle::TaskGroup;
+use bbb_store::ActionResult;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use object_store::{PutPayload, path::Path};
+use prost::Message as _;
 use quick_cache::{Weighter, sync::Cache};
 
 use super::{
@@ -59,6 +61,8 @@ pub(super) struct Context {
     pub(super) writes: Hedge,
     /// Records and lists of chunks that were recently seen, not verified.
     pub(super) items: Cache<Location, Bytes, ItemWeight>,
+    /// Records that were recently read, verified and decoded.
+    pub(super) records: Cache<Location, Arc<ActionResult>, ItemWeight>,
 }
 
 #[derive(Clone)]
@@ -67,6 +71,13 @@ pub(super) struct ItemWeight;
 impl Weighter<Location, Bytes> for ItemWeight {
     fn weight(&self, _: &Location, item: &Bytes) -> u64 {
         128 + item.len() as u64
+    }
+}
+
+impl Weighter<Location, Arc<ActionResult>> for ItemWeight {
+    fn weight(&self, _: &Location, record: &Arc<ActionResult>) -> u64 {
+        // A message takes about twice its length in memory.
+        320 + 2 * record.encoded_len() as u64
     }
 }
 
@@ -83,7 +94,8 @@ impl Context {
     ) -> Self {
         let prefix = settings.location.prefix();
         let keys = Keys::new(&prefix);
-        let items = (settings.records_bytes >> 10) as usize;
+        let half_bytes = settings.records_bytes / 2;
+        let count = (half_bytes >> 10).max(1) as usize;
         Self {
             store: Arc::clone(store),
             settings: settings.clone(),
@@ -95,7 +107,8 @@ impl Context {
             group: group.clone(),
             reads: Hedge::default(),
             writes: Hedge::default(),
-            items: Cache::with_weighter(items.max(1), settings.records_bytes, ItemWeight),
+            items: Cache::with_weighter(count, half_bytes, ItemWeight),
+            records: Cache::with_weighter(count, half_bytes, ItemWeight),
         }
     }
 
@@ -114,7 +127,7 @@ impl Context {
         if self.registry.policy() == Policy::KEEP_ALL && self.settings.limit_bytes.is_none() {
             return Ok(());
         }
-        self.clock.check().await
+        Box::pin(self.clock.check()).await
     }
 
     /// Reads a range of an object that never changes. Returns fewer bytes if the object is shorter.

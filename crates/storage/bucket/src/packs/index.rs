@@ -198,7 +198,7 @@ impl Index {
             }
             Ok(())
         };
-        let outcome = time::timeout(self.context.settings.deadline, rounds).await;
+        let outcome = Box::pin(time::timeout(self.context.settings.deadline, rounds)).await;
         outcome.unwrap_or_else(|_| Err(Failure::unknown("no answer while reading the index")))
     }
 

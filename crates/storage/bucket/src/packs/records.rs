@@ -44,7 +44,21 @@ impl NamedRecords {
         Ok((age < Age::Dead).then_some(entry))
     }
 
-    pub(super) async fn read(&self, entry: Entry) -> Result<Option<StoredRecord>, Failure> {
+    /// The record of an entry, unless it is gone.
+    pub(super) async fn message(&self, entry: Entry) -> Result<Option<Arc<ActionResult>>, Failure> {
+        let cache = &self.items.context.records;
+        let Some(location) = entry.value.location() else { return Ok(None) };
+        if let Some(message) = cache.get(&location) {
+            return Ok(Some(message));
+        }
+        // The item may have been replaced meanwhile. Only a newer record then stands under an outdated location.
+        let message = Box::pin(self.read(entry))
+            .await?
+            .map(|record| Arc::new(record.message.unwrap_or_default()));
+        Ok(message.inspect(|message| cache.insert(location, Arc::clone(message))))
+    }
+
+    async fn read(&self, entry: Entry) -> Result<Option<StoredRecord>, Failure> {
         let decode =
             |entry: &Entry, item: &Bytes| item::decode_message(entry.key, item, entry.size_bytes);
         match self.items.read(entry, decode).await {

@@ -81,6 +81,19 @@ impl Runs {
                 wanted.entry((id, run.bits)).or_default().push(at);
             }
         }
+        let mut merge = |page: &Page, positions: &[usize]| {
+            for &at in positions {
+                if let Some(entry) = page.get(keys[at]) {
+                    found[at] = Some(found[at].map_or(entry, |known| known.merge(entry)));
+                }
+            }
+        };
+        wanted.retain(|(id, _), positions| {
+            self.memory.get(id).map(|page| merge(&page, positions)).is_none()
+        });
+        if wanted.is_empty() {
+            return Ok(());
+        }
         let mut pages = stream::iter(wanted)
             .map(|((id, bits), positions)| {
                 let runs = Arc::clone(self);
@@ -88,11 +101,7 @@ impl Runs {
             })
             .buffer_unordered(CONCURRENT_READS);
         while let Some((page, positions)) = pages.try_next().await? {
-            for at in positions {
-                if let Some(entry) = page.get(keys[at]) {
-                    found[at] = Some(found[at].map_or(entry, |known| known.merge(entry)));
-                }
-            }
+            merge(&page, &positions);
         }
         Ok(())
     }
