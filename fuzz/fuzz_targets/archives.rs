@@ -6,7 +6,7 @@ use std::{
     io::{self, Cursor, Read},
 };
 
-use bbb_assets::{EntryPath, Sink, UnpackLimits, unpack, unpack_tar};
+use bbb_archive::{EntryPath, Sink, UnpackLimits, unpack, unpack_tar};
 use libfuzzer_sys::fuzz_target;
 
 /// Low limits, so that decompression bombs fail quickly.

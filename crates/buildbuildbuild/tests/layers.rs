@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 42] = [
+const LAYERS: [(&str, u8); 45] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -30,6 +30,7 @@ const LAYERS: [(&str, u8); 42] = [
     ("bbb-rows", 1),
     ("bbb-reapi", 1),
     ("bbb-scheduler", 1),
+    ("bbb-archive", 2),
     ("bbb-store", 2),
     ("bbb-build-events", 2),
     ("bbb-row-archive", 2),
@@ -47,17 +48,19 @@ const LAYERS: [(&str, u8); 42] = [
     ("bbb-access", 5),
     ("bbb-port", 6),
     ("bbb-assets", 6),
-    ("bbb-node-rpc", 6),
     ("bbb-worker", 6),
-    ("bbb-bench", 7),
-    ("bbb-client", 7),
-    ("bbb-grpc", 7),
-    ("bbb-e2e-tools", 7),
-    ("bbb-web", 7),
-    ("bbb-fuzz", 8),
-    ("bbb-sim", 8),
-    ("buildbuildbuild", 8),
-    ("bbb-features", 9),
+    ("bbb-registry", 7),
+    ("bbb-images", 8),
+    ("bbb-node-rpc", 8),
+    ("bbb-bench", 9),
+    ("bbb-client", 9),
+    ("bbb-grpc", 9),
+    ("bbb-e2e-tools", 9),
+    ("bbb-web", 9),
+    ("bbb-fuzz", 10),
+    ("bbb-sim", 10),
+    ("buildbuildbuild", 10),
+    ("bbb-features", 11),
 ];
 
 /// Each row: a crate, the crates that it must not depend on, and the reason.

@@ -7,6 +7,7 @@
 
 use std::{fmt, io, sync::Arc, time::SystemTime};
 
+use bbb_archive::UnpackLimits;
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{Disk, Received};
 use bbb_lifecycle::TaskGroup;
@@ -21,7 +22,6 @@ use url::Url;
 
 use crate::{
     AssetKind, AssetUri, Failure, Fetch, FetchError, FetchStatus, Found, Origins, Push, Record,
-    UnpackLimits,
     directory::{TreeWriter, subdirectory},
     download::{DownloadRequest, Downloaded, download},
     failure::UriFailures,

@@ -10,6 +10,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use bbb_archive::{EntryPath, Sink, UnpackError, UnpackLimits, unpack};
 use bbb_digest::{Digest, Function};
 use bbb_disk::{Disk, Intake, Received};
 use bbb_reapi::{Directory, DirectoryNode, FileName, FileNode, SymlinkNode, ToProto as _};
@@ -23,9 +24,8 @@ use tokio::{
 };
 
 use crate::{
-    EntryPath, Qualifiers, Sink, UnpackError, UnpackLimits,
+    Qualifiers,
     failure::{Failure, FetchStatus},
-    unpack::unpack,
 };
 
 /// Files up to this size are buffered in memory. Larger ones go to a scratch file.

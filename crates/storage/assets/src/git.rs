@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use bbb_archive::{EntryPath, Sink, UnpackError, UnpackLimits, unpack_tar};
 use bbb_digest::Digest;
 use bbb_disk::Reservation;
 use bbb_sync::with_causes;
@@ -26,10 +27,9 @@ use tokio::time::{self, Instant};
 use url::Url;
 
 use crate::{
-    EntryPath, Origins, Qualifiers, Sink, UnpackError, UnpackLimits,
+    Origins, Qualifiers,
     directory::{TreeWriter, subdirectory},
     failure::{Failure, FetchStatus},
-    unpack::unpack_tar,
 };
 use program::{Git, GitError, bytes_in};
 use remote::Remote;

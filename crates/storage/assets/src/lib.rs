@@ -31,7 +31,6 @@ mod redirects;
 mod request;
 mod retry;
 mod sri;
-mod unpack;
 mod uri;
 
 pub use assets::Assets;
@@ -45,5 +44,4 @@ pub use qualifiers::Qualifiers;
 pub use record::{Origin, Record, Validators};
 pub use request::{Fetch, Found, Push};
 pub use sri::Integrity;
-pub use unpack::{Archive, EntryPath, Sink, UnpackError, UnpackLimits, unpack, unpack_tar};
 pub use uri::AssetUri;

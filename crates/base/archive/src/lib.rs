@@ -9,7 +9,7 @@
 //! tar and zip are parsed here because libraries are lenient, allocate what headers claim, and
 //! disagree on ambiguous archives. This code rejects ambiguous ones.
 //!
-//! All functions block. The module knows nothing of digests, stores or tasks.
+//! All functions block. The crate knows nothing of digests, stores or tasks.
 
 mod error;
 mod format;

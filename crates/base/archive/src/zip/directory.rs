@@ -5,7 +5,7 @@
 
 use std::io::{BufReader, Read};
 
-use crate::unpack::{
+use crate::{
     error::{UnpackError, bad_entry},
     layout::Layout,
     source::{Archive, ArchiveReader, seek},

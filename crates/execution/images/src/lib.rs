@@ -1,0 +1,1 @@
+//! Unpacks container images on a node, and stages actions in them.

@@ -1,0 +1,98 @@
+//! The interface through which workers get images.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_digest::{Digest, InstanceName};
+use tokio::sync::watch;
+
+/// Resolves references to images and brings their layers into the CAS.
+#[async_trait]
+pub trait ImageSource: Send + Sync + 'static {
+    /// The image that a reference names. Called for every action, so a recent answer comes from memory.
+    ///
+    /// # Errors
+    /// See [`PullError`].
+    async fn resolve(&self, pull: &Pull) -> Result<Arc<Image>, PullError>;
+
+    /// Makes sure that the CAS of the instance has all layers of `image`.
+    ///
+    /// # Errors
+    /// See [`PullError`].
+    async fn fetch_layers(
+        &self,
+        pull: &Pull,
+        image: &Image,
+        progress: &watch::Sender<Pulled>,
+    ) -> Result<(), PullError>;
+}
+
+/// A request for an image.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Pull {
+    /// The instance whose stores hold the image.
+    pub instance: InstanceName,
+    /// The reference as the user wrote it, with `docker://`.
+    pub reference: String,
+    /// The architecture, in the spelling of OCI: `amd64` or `arm64`.
+    pub architecture: String,
+    /// The client's login. Without one, the operator's applies.
+    pub login: Option<Login>,
+}
+
+/// A user name and password for a registry.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Login {
+    /// The user name.
+    pub username: String,
+    /// The password or access token.
+    pub password: String,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Login")
+    }
+}
+
+/// An image for one architecture.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Image {
+    /// The SHA-256 digest of the manifest for the architecture.
+    pub manifest: Digest,
+    /// A reference by digest to what was asked for, which may be an index: `docker://HOST/NAME@sha256:HEX`.
+    pub pinned: String,
+    /// The SHA-256 digests of the packed layers, the lowest first.
+    pub layers: Vec<Digest>,
+    /// The configuration's `Env`.
+    pub environment: Vec<(String, String)>,
+    /// Why the registry could not confirm that the tag still names this image.
+    pub unconfirmed: Option<String>,
+}
+
+/// How far the layers of an image have come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pulled {
+    /// This many layers, from the lowest, are in the CAS.
+    pub layers: usize,
+    /// The bytes of all layers that have arrived.
+    pub bytes: u64,
+}
+
+/// Why an image is not available. No text contains a password or token.
+#[derive(Debug, thiserror::Error)]
+pub enum PullError {
+    /// The reference is malformed.
+    #[error("{0}")]
+    Invalid(String),
+    /// Another attempt would fail too: the image is absent, broken, too large, forbidden or for another architecture,
+    /// or the login was refused.
+    #[error("{0}")]
+    Refused(String),
+    /// The registry did not answer, even after retries.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The store failed.
+    #[error(transparent)]
+    Storage(#[from] bbb_store::Error),
+}
