@@ -54,10 +54,10 @@ pub enum StartError {
         /// The OS error.
         source: io::Error,
     },
-    /// Actions could not read one of [`crate::Config::extra_system_folders`].
+    /// Actions could not read one of [`crate::Config::extra_system_folders`], or open one of [`crate::Config::devices`].
     #[error("cannot {what}")]
     Show {
-        /// The step that failed, with the folder.
+        /// The step that failed, with the folder or device.
         what: String,
         /// The OS error.
         source: io::Error,

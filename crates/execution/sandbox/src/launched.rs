@@ -19,7 +19,7 @@ use crate::link::Link;
 use crate::message::{Call, Features, Order, Pipes, Settings};
 use crate::probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
 use crate::process::{self, Process, Spawned};
-use crate::request::{DEFAULT_SEARCH_PATH, ExecRoot, Exit, Request, Staging, Status};
+use crate::request::{DEFAULT_SEARCH_PATH, ExecRoot, Exit, Request, Staging, Status, User};
 use crate::trial::Trial;
 use crate::wire;
 use crate::{Config, Mode, Sandbox};
@@ -82,6 +82,7 @@ fn check(config: &Config) -> Result<(), StartError> {
         .folders
         .iter()
         .chain(&config.extra_system_folders)
+        .chain(&config.devices)
         .find(|folder| !is_plain(folder, true))
     {
         Some(folder) => Err(StartError::Config(format!(
@@ -110,6 +111,8 @@ impl Launched {
                 .collect(),
             required_folders: config.extra_system_folders.clone(),
             hidden_paths: HiddenPaths::default(),
+            devices: config.devices.clone(),
+            nested_namespaces: config.nested_namespaces,
             shared_memory_bytes: config.shared_memory_bytes,
         };
         let current = start_link(&config, &settings, &HiddenPaths::default()).await?;
@@ -195,10 +198,9 @@ impl Launched {
             request.stdout.clone_from(&request.stderr);
         }
         validate(&request, self.probe.mode, &self.config.folders)?;
-        if request.network && self.config.forbids_network {
-            return Err(Error::Invalid("the host's network is forbidden".into()));
-        }
+        validate_features(&request, &self.probe, &self.config)?;
         if self.settings.namespaces
+            && request.image.is_none()
             && is_covered(&request.mount_point, &self.settings.system_folders)
         {
             let point = request.mount_point.display();
@@ -340,6 +342,7 @@ fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Result<(), Er
         return invalid(format!("exec root cannot be at {}", request.mount_point.display()));
     }
     let mut paths = vec![&request.temporary, &request.stdout, &request.stderr];
+    paths.extend(request.image.iter().flat_map(|image| [&image.files, &image.upper, &image.work]));
     match &request.root {
         ExecRoot::Plain(folder) => paths.push(folder),
         ExecRoot::Overlay { .. } if mode == Mode::None => {
@@ -362,6 +365,27 @@ fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Result<(), Er
         }
     }
     Ok(())
+}
+
+/// Rejects a request for something that this sandbox does not offer.
+fn validate_features(request: &Request, probe: &Probe, config: &Config) -> Result<(), Error> {
+    let invalid = |reason: &str| Err(Error::Invalid(reason.into()));
+    if request.network && config.forbids_network {
+        return invalid("the host's network is forbidden");
+    }
+    if request.image.is_some() && probe.staging != Staging::Overlay {
+        return invalid("images require overlays");
+    }
+    if request.image.is_some() && request.mount_point == Path::new("/") {
+        return invalid("the image and the exec root cannot both be at /");
+    }
+    if request.user != User::DEFAULT && probe.mode == Mode::None {
+        return invalid("another user requires namespaces");
+    }
+    match request.devices.iter().find(|device| !config.devices.contains(device)) {
+        Some(device) => invalid(&format!("{} is no device of the sandbox", device.display())),
+        None => Ok(()),
+    }
 }
 
 /// Whether `point` would have to be created inside a read-only system folder.
@@ -389,6 +413,9 @@ fn order(id: u64, mut request: Request, has_pipes: bool) -> Order {
         environment: request.environment,
         root: request.root,
         mount_point: request.mount_point,
+        image: request.image,
+        user: request.user,
+        devices: request.devices,
         uncovered: request.uncovered,
         working_directory: request.working_directory,
         temporary: request.temporary,

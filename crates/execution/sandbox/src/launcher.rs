@@ -9,7 +9,7 @@
 //! [`Report`]s, shared with every init.
 //!
 //! `template`, `hiding` and `identity` set up the state that all actions share, and `mount_points` creates mount
-//! points for exec roots. `init` is the first process of each action. It uses `mounts`, `network`
+//! points for exec roots. `init` is the first process of each action. It uses `mounts`, `image`, `devices`, `network`
 //! and `seccomp` for isolation, `command` to start the program, `streams` for output and `process_tree` for
 //! termination.
 //!
@@ -19,11 +19,13 @@ mod affinity;
 mod calls;
 mod cgroupfs;
 mod command;
+mod devices;
 mod group_helper;
 mod group_view;
 mod groups;
 mod hiding;
 mod identity;
+mod image;
 mod init;
 mod mount_paths;
 mod mount_points;
@@ -146,7 +148,7 @@ impl SharedState {
             controllers,
             shared_kills,
             group_view,
-            filter: seccomp::filter(),
+            filter: seccomp::filter(settings.nested_namespaces),
             pid_limit,
             alive,
             alive_writer: Some(alive_writer),
@@ -211,9 +213,10 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
         Err(fault) => {
             // The id 0 stands for the launcher itself.
             let report = match (init::failed(0, &fault), fault.step()) {
-                (Report::Failed { what, code, .. }, step @ (Step::Show | Step::Hide)) => {
-                    Report::BadPath { is_required: step == Step::Show, what, code }
-                }
+                (
+                    Report::Failed { what, code, .. },
+                    step @ (Step::Show | Step::ShowDevice | Step::Hide),
+                ) => Report::BadPath { is_required: step != Step::Hide, what, code },
                 (report, _) => report,
             };
             init::send(&report, &reports);
@@ -348,6 +351,8 @@ impl Launcher<'_> {
         }
         let namespaces = match &self.shared.template {
             None => 0,
+            // The init creates the mount point in the image's overlay.
+            Some(_) if order.image.is_some() => libc::CLONE_NEWPID,
             Some(template) => {
                 let in_use = self.running.values().map(|running| running.point.as_path());
                 if let Err(fault) = self.mount_points.make(template, &order.mount_point, in_use) {

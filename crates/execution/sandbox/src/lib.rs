@@ -19,6 +19,8 @@
 //! - `/dev` with null, zero, full, random, urandom, tty, shm (bounded) and pts;
 //! - `/etc/passwd` and `/etc/group` with `root`, `build` (1000) and `nobody`.
 //!
+//! With [`Request::image`], an overlay of that image replaces the system folders and the files in `/etc`.
+//!
 //! The rest of the host, including the node's cache, is not mounted. The action has `no_new_privs`,
 //! no capabilities, a system call filter (`launcher::seccomp`) and no core dumps. Loopback is up;
 //! the host's network is available on request.
@@ -63,8 +65,8 @@ pub use probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS};
 pub use process::{Process, Spawned};
 pub use removal::remove_tree;
 pub use request::{
-    DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, Limits, Request,
-    Staging, Status, Uncovered, Usage,
+    DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot, Limits,
+    Request, Staging, Status, Uncovered, Usage, User,
 };
 pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 pub use view::{FileKind, Origin, View, ViewEntry, ViewError};
@@ -125,6 +127,10 @@ pub struct Config {
     pub hidden: Vec<PathBuf>,
     /// Whether requests for the host's network are refused. [`Mode::Auto`] then requires namespaces.
     pub forbids_network: bool,
+    /// Character devices below `/dev` that a request may name. One that actions could not open is an error.
+    pub devices: Vec<PathBuf>,
+    /// Whether actions may create namespaces and mount file systems in them, which exposes much more of the kernel.
+    pub nested_namespaces: bool,
     /// Whether overlays may be used. If not, exec roots are plain folders.
     pub overlays: bool,
     /// Size of an action's `/dev/shm` in bytes, unless [`Limits::shared_memory_bytes`] sets it.
@@ -144,6 +150,8 @@ impl Config {
             extra_system_folders: Vec::new(),
             hidden: Vec::new(),
             forbids_network: false,
+            devices: Vec::new(),
+            nested_namespaces: false,
             overlays: true,
             shared_memory_bytes: 64 << 20,
             launcher: None,

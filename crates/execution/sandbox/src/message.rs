@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::hidden::HiddenPaths;
-use crate::request::{ExecRoot, Limits, Uncovered};
+use crate::request::{ExecRoot, ImageRoot, Limits, Uncovered, User};
 use crate::wire;
 
 /// The first message to a launcher: settings for all actions.
@@ -30,6 +30,11 @@ pub(crate) struct Settings {
     pub(crate) required_folders: Vec<PathBuf>,
     /// What is hidden inside `system_folders`.
     pub(crate) hidden_paths: HiddenPaths,
+    /// The devices that orders may name.
+    #[serde(with = "wire::paths")]
+    pub(crate) devices: Vec<PathBuf>,
+    /// Whether actions may create namespaces.
+    pub(crate) nested_namespaces: bool,
     /// Default size of an action's `/dev/shm`.
     pub(crate) shared_memory_bytes: u64,
 }
@@ -45,6 +50,10 @@ pub(crate) struct Order {
     /// Where the action sees them.
     #[serde(with = "wire::path")]
     pub(crate) mount_point: PathBuf,
+    pub(crate) image: Option<ImageRoot>,
+    pub(crate) user: User,
+    #[serde(with = "wire::paths")]
+    pub(crate) devices: Vec<PathBuf>,
     /// Whether `/tmp` and `/sys` hold the action's files, and so get no mounts of their own.
     pub(crate) uncovered: Uncovered,
     #[serde(with = "wire::path")]

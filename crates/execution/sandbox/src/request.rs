@@ -33,6 +33,12 @@ pub struct Request {
     pub environment: Vec<(OsString, OsString)>,
     /// The action's exec root.
     pub root: ExecRoot,
+    /// The root file system, instead of the host's system folders. Requires overlays, and a `mount_point` other than `/`.
+    pub image: Option<ImageRoot>,
+    /// The ids that the command sees as its own. They give no privileges. Requires namespaces, unless it is the default.
+    pub user: User,
+    /// Those of [`crate::Config::devices`] that the command sees. Without namespaces it sees all of the host's.
+    pub devices: Vec<PathBuf>,
     /// The absolute path of the exec root inside the sandbox, [`DEFAULT_MOUNT_POINT`] by default.
     /// With `/`, the exec root is the whole file system. Ignored without namespaces.
     pub mount_point: PathBuf,
@@ -73,6 +79,9 @@ impl Request {
             arguments,
             environment: Vec::new(),
             root,
+            image: None,
+            user: User::DEFAULT,
+            devices: Vec::new(),
             mount_point: DEFAULT_MOUNT_POINT.into(),
             uncovered: Uncovered::default(),
             working_directory: PathBuf::new(),
@@ -96,6 +105,34 @@ impl fmt::Debug for Request {
             .field("working_directory", &self.working_directory)
             .finish_non_exhaustive()
     }
+}
+
+/// An unpacked container image, and the folders of an overlay that takes an action's changes to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageRoot {
+    /// The image's files, which belong to the node's user. Many actions may share them at once.
+    #[serde(with = "wire::path")]
+    pub files: PathBuf,
+    /// An empty folder that takes all changes.
+    #[serde(with = "wire::path")]
+    pub upper: PathBuf,
+    /// An empty folder on the same file system as `upper`, for the kernel's own use.
+    #[serde(with = "wire::path")]
+    pub work: PathBuf,
+}
+
+/// The user and group of a command. It owns the same files whatever they are, and cannot change to other ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct User {
+    /// The user id.
+    pub uid: u32,
+    /// The group id.
+    pub gid: u32,
+}
+
+impl User {
+    /// The user `build`.
+    pub const DEFAULT: Self = Self { uid: 1000, gid: 1000 };
 }
 
 /// Directories of an exec root at `/` that the sandbox must not mount over, because they hold inputs or outputs.

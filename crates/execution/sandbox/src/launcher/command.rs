@@ -23,7 +23,7 @@ use super::groups::{Controllers, Group};
 use super::identity;
 use super::streams::Stdio;
 use crate::fault::{During, Fault, Step};
-use crate::request::Limits;
+use crate::request::{Limits, User};
 use crate::sys;
 
 const STACK_BYTES: usize = 256 << 10;
@@ -61,6 +61,7 @@ pub(crate) struct Command {
 /// The limits and restrictions that apply to a command.
 pub(crate) struct SandboxPolicy {
     pub(crate) limits: Limits,
+    pub(crate) user: User,
     /// The limits that the control group enforces.
     pub(crate) controllers: Controllers,
     pub(crate) group: Option<Group>,
@@ -245,12 +246,13 @@ impl Command {
         rustix::thread::set_no_new_privs(true).during(Step::ChangeIdentity)?;
         let has_namespaces = self.policy.filter.is_some();
         if has_namespaces {
-            if let Some(count) =
-                self.policy.limits.processes.filter(|_| !self.policy.controllers.processes)
-            {
-                identity::isolate_process_count()?;
-                limit(Resource::Nproc, Some(u64::from(count)))?;
+            let processes =
+                self.policy.limits.processes.filter(|_| !self.policy.controllers.processes);
+            if processes.is_some() || self.policy.user != User::DEFAULT {
+                identity::enter_own_namespace(self.policy.user)?;
+                limit(Resource::Nproc, processes.map(u64::from))?;
             }
+            // With `no_new_privs`, uid 0 does not regain them by executing a program.
             let none = CapabilitySet::empty();
             let sets = CapabilitySets { effective: none, permitted: none, inheritable: none };
             rustix::thread::set_capabilities(None, sets).during(Step::ChangeIdentity)?;

@@ -1,6 +1,6 @@
 //! Sets up the user namespaces and id maps of actions. Called by `template` and `command`.
 //!
-//! An action always runs as uid and gid 1000 in a user namespace, with no privileges outside it.
+//! An action runs as uid and gid 1000 in a user namespace, or as other ids that stand for these, with no privileges outside it.
 //! Outputs therefore do not depend on the node's user, and there is one code path to test. On the
 //! host, the action runs as:
 //! - The node's user, if that is not root. The kernel allows no other mapping.
@@ -16,13 +16,14 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 
 use rustix::mount::OpenTreeFlags;
-use rustix::process::{DumpableBehavior, Pid, Signal};
+use rustix::process::{DumpableBehavior, Gid, Pid, Signal};
 
 use crate::fault::{During, Fault, Step};
+use crate::request::User;
 use crate::sys::{self, Forked};
 
 /// The uid and gid of an action inside its namespace.
-pub(crate) const ACTION_ID: u32 = 1000;
+pub(crate) const ACTION_ID: u32 = User::DEFAULT.uid;
 
 /// The host uid and gid of actions if the node is root. Outside the ranges that distributions
 /// assign.
@@ -53,8 +54,8 @@ pub(crate) struct Identity {
 }
 
 /// Makes this process user [`ACTION_ID`] of a new user namespace, with all capabilities there, and
-/// moves it to a new mount namespace.
-pub(crate) fn assume(folders: &[PathBuf]) -> Result<Identity, Fault> {
+/// moves it to a new mount namespace. If the node is root, `groups` become its supplementary groups on the host.
+pub(crate) fn assume(folders: &[PathBuf], groups: &[Gid]) -> Result<Identity, Fault> {
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
     let mut notes = Vec::new();
@@ -79,9 +80,9 @@ pub(crate) fn assume(folders: &[PathBuf]) -> Result<Identity, Fault> {
     });
     let outer = if is_host_root { 0 } else { ACTION_HOST_ID };
     let namespace = user_namespace(&format!("{ACTION_ID} {outer} 1"), Step::UserNamespace)?;
-    drop_supplementary_groups()?;
+    set_supplementary_groups(groups)?;
     sys::enter(namespace.as_fd(), libc::CLONE_NEWUSER, Step::UserNamespace)?;
-    let gid = rustix::process::Gid::from_raw(ACTION_ID);
+    let gid = Gid::from_raw(ACTION_ID);
     rustix::thread::set_thread_res_gid(gid, gid, gid).during(Step::ChangeIdentity)?;
     let uid = rustix::process::Uid::from_raw(ACTION_ID);
     rustix::thread::set_thread_res_uid(uid, uid, uid).during(Step::ChangeIdentity)?;
@@ -90,10 +91,10 @@ pub(crate) fn assume(folders: &[PathBuf]) -> Result<Identity, Fault> {
     Ok(Identity { folders, is_host_root, notes, host_user: outer, input_owner })
 }
 
-/// Drops the supplementary groups, unless the user namespace denies `setgroups`. Root of such a
+/// Replaces the supplementary groups, unless the user namespace denies `setgroups`. Root of such a
 /// namespace is an ordinary user outside it and keeps that user's groups, like a non-root node.
-fn drop_supplementary_groups() -> Result<(), Fault> {
-    match rustix::thread::set_thread_groups(&[]) {
+fn set_supplementary_groups(groups: &[Gid]) -> Result<(), Fault> {
+    match rustix::thread::set_thread_groups(groups) {
         Err(rustix::io::Errno::PERM)
             if fs::read("/proc/self/setgroups")
                 .is_ok_and(|content| content.starts_with(b"deny")) =>
@@ -158,21 +159,21 @@ fn map_and_open_namespace(pid: Pid, map: &str, step: Step) -> Result<OwnedFd, Fa
     fs::File::open(format!("/proc/{pid}/ns/user")).map(OwnedFd::from).during(step)
 }
 
-/// Moves this process into a nested user namespace with the same ids.
+/// Moves this process into a nested user namespace, in which its ids are those of `user`.
 ///
 /// The kernel counts processes per user and namespace, so `RLIMIT_NPROC` then applies to this
 /// action alone.
-pub(crate) fn isolate_process_count() -> Result<(), Fault> {
+pub(crate) fn enter_own_namespace(user: User) -> Result<(), Fault> {
     sys::unshare(libc::CLONE_NEWUSER, Step::UserNamespace)?;
     // A process must be dumpable to write its own id maps. The init shares this memory and becomes
     // dumpable too. The action cannot exploit that: it has no process yet, and never has the init's
     // capabilities.
     let dumpable = rustix::process::set_dumpable_behavior;
     dumpable(DumpableBehavior::Dumpable).during(Step::IdMap)?;
-    let map = format!("{ACTION_ID} {ACTION_ID} 1");
+    let map = |id| format!("{id} {ACTION_ID} 1");
     let mapped = write_map("self", "setgroups", "deny")
-        .and_then(|()| write_map("self", "uid_map", &map))
-        .and_then(|()| write_map("self", "gid_map", &map));
+        .and_then(|()| write_map("self", "uid_map", &map(user.uid)))
+        .and_then(|()| write_map("self", "gid_map", &map(user.gid)));
     dumpable(DumpableBehavior::NotDumpable).during(Step::IdMap)?;
     mapped
 }

@@ -113,6 +113,7 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
     let is_limited = order.limits.memory_bytes.is_some() || order.limits.cpu_thousandths.is_some();
     let policy = SandboxPolicy {
         limits: order.limits,
+        user: order.user,
         controllers: shared.controllers,
         group: resources.group,
         group_view: (is_limited && has_sys).then(|| shared.group_view.clone()),

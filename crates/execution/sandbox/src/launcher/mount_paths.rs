@@ -1,6 +1,6 @@
 //! Operations on the paths of mounts, shared by the modules that build a sandbox's file system.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -25,4 +25,9 @@ pub(super) fn open_path(path: &Path, step: Step) -> Result<OwnedFd, Fault> {
     rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         .during(step)
         .map_err(|fault| fault.about(path.display()))
+}
+
+/// A path that leads to what `fd` refers to.
+pub(super) fn descriptor_path(fd: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", fd.as_raw_fd())
 }

@@ -7,14 +7,14 @@ use std::ffi::{CString, OsStr, OsString};
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
-use super::mount_paths::set_attributes;
-use super::pid_limit;
+use super::mount_paths::{inside, set_attributes};
 use super::template::Template;
+use super::{devices, image, pid_limit};
 use crate::fault::{During, Fault, Step};
 use crate::message::Order;
 use crate::request::{ExecRoot, Limits, Uncovered};
@@ -22,8 +22,8 @@ use crate::request::{ExecRoot, Limits, Uncovered};
 /// Parts of `/proc` that host uid 0 can write even without capabilities.
 const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
 
-/// The temporary mount point of an exec root that will become `/`.
-const TEMPORARY_MOUNT_POINT: &str = "/build";
+/// The temporary mount point of an image or an exec root that will become `/`.
+const NEW_ROOT: &str = "/build";
 
 /// Creates the mounts for `order` in the current mount namespace. Returns whether `/sys` is the sandbox's
 /// rather than part of the exec root.
@@ -34,26 +34,51 @@ pub(crate) fn add(
     pid_max: Option<u32>,
 ) -> Result<bool, Fault> {
     let is_at_root = order.mount_point == Path::new("/");
-    let point = if is_at_root { Path::new(TEMPORARY_MOUNT_POINT) } else { &order.mount_point };
-    let root = if is_at_root { point } else { Path::new("/") };
-    let mut has_sys = true;
-    if is_at_root {
-        mount_exec_root(&order.root, template, point)?;
-        has_sys = prepare_as_root(root, order.uncovered)?;
+    let has_new_root = is_at_root || order.image.is_some();
+    let root = Path::new(if has_new_root { NEW_ROOT } else { "/" });
+    // Names the directories that hold inputs or outputs, and so must not be mounted over.
+    let uncovered = if is_at_root { order.uncovered } else { Uncovered::default() };
+    if let Some(image) = &order.image {
+        let lowers = std::slice::from_ref(&image.files);
+        mount_overlay(lowers, [&image.upper, &image.work], template, root, Step::MountImage)?;
+        if order.network {
+            image::mount_name_files(root)?;
+        }
+    } else if is_at_root {
+        mount_exec_root(&order.root, template, root)?;
     }
-    // `uncovered` names the directories that hold inputs or outputs, and so must not be mounted over.
-    if !(is_at_root && order.uncovered.tmp) {
+    let has_sys = !has_new_root || prepare_as_root(root, uncovered)?;
+    if !order.devices.is_empty() {
+        devices::mount_own(&root.join("dev"), &order.devices)?;
+    } else if has_new_root {
+        rustix::mount::mount_bind_recursive("/dev", root.join("dev")).during(Step::Device)?;
+    }
+    if !uncovered.tmp {
         let tmp = root.join("tmp");
         rustix::mount::mount_bind(template.locate(&order.temporary)?, &tmp)
             .during(Step::MountTemporary)?;
         set_attributes(&tmp, false, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)?;
     }
     if !is_at_root {
-        if is_temporary(point) {
-            fs::create_dir_all(point).during(Step::MountPoint)?;
+        if order.image.is_some() {
+            image::make_mount_point(root, &order.mount_point)?;
+        } else if is_temporary(&order.mount_point) {
+            fs::create_dir_all(&order.mount_point).during(Step::MountPoint)?;
         }
-        mount_exec_root(&order.root, template, point)?;
+        mount_exec_root(&order.root, template, &inside(root, &order.mount_point))?;
     }
+    mount_proc(root, template, pid_max)?;
+    mount_shm_and_pts(root, shm_bytes(&order.limits, shared_memory_bytes))?;
+    if has_new_root {
+        return change_root(root).map(|()| has_sys);
+    }
+    for folder in template.private_mounts() {
+        rustix::mount::unmount(&folder, UnmountFlags::DETACH).during(Step::UnmountFolders)?;
+    }
+    Ok(has_sys)
+}
+
+fn mount_proc(root: &Path, template: &Template, pid_max: Option<u32>) -> Result<(), Fault> {
     let restricted = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     rustix::mount::mount("proc", root.join("proc"), "proc", restricted, None).map_err(|errno| {
         let fault = Fault::new(Step::MountProc, errno.into());
@@ -71,8 +96,11 @@ pub(crate) fn add(
     if template.is_host_root {
         protect_proc(&root.join("proc"))?;
     }
-    let bytes = shm_bytes(&order.limits, shared_memory_bytes);
-    let size = cstring(format!("mode=1777,size={bytes}").into())?;
+    Ok(())
+}
+
+fn mount_shm_and_pts(root: &Path, shm_bytes: u64) -> Result<(), Fault> {
+    let size = cstring(format!("mode=1777,size={shm_bytes}").into())?;
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     rustix::mount::mount("shm", root.join("dev/shm"), "tmpfs", flags, size.as_c_str())
         .during(Step::MountShm)?;
@@ -84,14 +112,7 @@ pub(crate) fn add(
         flags,
         c"newinstance,ptmxmode=0666,mode=0620",
     )
-    .during(Step::MountDevpts)?;
-    if is_at_root {
-        return change_root(root).map(|()| has_sys);
-    }
-    for folder in template.located_folders() {
-        rustix::mount::unmount(&folder, UnmountFlags::DETACH).during(Step::UnmountFolders)?;
-    }
-    Ok(has_sys)
+    .during(Step::MountDevpts)
 }
 
 /// The size of `/dev/shm`. tmpfs takes 0 for "unlimited", and so a size that overflows when it is rounded to pages.
@@ -106,40 +127,49 @@ fn shm_bytes(limits: &Limits, default: u64) -> u64 {
 fn mount_exec_root(root: &ExecRoot, template: &Template, point: &Path) -> Result<(), Fault> {
     match root {
         ExecRoot::Plain(folder) => {
-            rustix::mount::mount_bind(template.locate(folder)?, point).during(Step::MountPlain)?;
+            rustix::mount::mount_bind(template.locate(folder)?, point).during(Step::MountPlain)
         }
         ExecRoot::Overlay { lowers, upper, work } => {
-            let mut options =
-                OsString::from("userxattr,volatile,index=off,xino=off,metacopy=off,lowerdir=");
-            for (index, lower) in lowers.iter().enumerate() {
-                if index > 0 {
-                    options.push(":");
-                }
-                push_escaped(&mut options, template.locate(lower)?.as_os_str());
-            }
-            options.push(",upperdir=");
-            push_escaped(&mut options, template.locate(upper)?.as_os_str());
-            options.push(",workdir=");
-            push_escaped(&mut options, template.locate(work)?.as_os_str());
-            // mount(2) reads one page of options.
-            if options.len() >= 4096 {
-                return Err(Fault::new(Step::Layers, io::ErrorKind::ArgumentListTooLong.into()));
-            }
-            let flags = MountFlags::NOSUID | MountFlags::NODEV;
-            rustix::mount::mount("overlay", point, "overlay", flags, cstring(options)?.as_c_str())
-                .during(Step::MountOverlay)?;
+            mount_overlay(lowers, [upper, work], template, point, Step::MountOverlay)
         }
     }
-    Ok(())
 }
 
-/// Prepares the exec root at `root` to become `/`: creates missing mount points, and mounts `/dev` and `/sys`.
+fn mount_overlay(
+    lowers: &[PathBuf],
+    [upper, work]: [&Path; 2],
+    template: &Template,
+    point: &Path,
+    step: Step,
+) -> Result<(), Fault> {
+    let mut options =
+        OsString::from("userxattr,volatile,index=off,xino=off,metacopy=off,lowerdir=");
+    for (index, lower) in lowers.iter().enumerate() {
+        if index > 0 {
+            options.push(":");
+        }
+        push_escaped(&mut options, template.locate(lower)?.as_os_str());
+    }
+    options.push(",upperdir=");
+    push_escaped(&mut options, template.locate(upper)?.as_os_str());
+    options.push(",workdir=");
+    push_escaped(&mut options, template.locate(work)?.as_os_str());
+    // mount(2) reads one page of options.
+    if options.len() >= 4096 {
+        return Err(Fault::new(Step::Layers, io::ErrorKind::ArgumentListTooLong.into()));
+    }
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    rustix::mount::mount("overlay", point, "overlay", flags, cstring(options)?.as_c_str())
+        .during(step)
+}
+
+/// Prepares the image or exec root at `root` to become `/`: creates missing mount points, and mounts `/sys`.
 /// Returns whether it has mounted `/sys`.
 fn prepare_as_root(root: &Path, uncovered: Uncovered) -> Result<bool, Fault> {
     for name in ["proc", "dev", "tmp"] {
         let folder = root.join(name);
         match fs::symlink_metadata(&folder) {
-            // Never mount through a symlink among the inputs: it could point anywhere.
+            // Never mount through a symlink of the inputs or the image: it could point anywhere.
             Ok(found) if found.is_dir() => {}
             Ok(_) => {
                 return Err(
@@ -157,7 +187,6 @@ fn prepare_as_root(root: &Path, uncovered: Uncovered) -> Result<bool, Fault> {
     if has_sys {
         rustix::mount::mount_bind_recursive("/sys", sys).during(Step::SystemFolder)?;
     }
-    rustix::mount::mount_bind_recursive("/dev", root.join("dev")).during(Step::Device)?;
     Ok(has_sys)
 }
 

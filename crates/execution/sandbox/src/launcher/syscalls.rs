@@ -25,7 +25,7 @@ pub(super) enum Verdict {
 pub(super) struct Abi {
     /// Its `AUDIT_ARCH_*` value.
     pub(super) arch: u32,
-    /// Its column in [`RESTRICTED`].
+    /// Its column in a [`Call`].
     column: usize,
 }
 
@@ -39,9 +39,12 @@ pub(super) const ABIS: [Abi; 2] =
 
 impl Abi {
     /// The numbers and verdicts of the restricted calls that this ABI has.
-    pub(super) fn restricted(self) -> impl Iterator<Item = (u32, Verdict)> {
-        let calls =
-            RESTRICTED.iter().map(move |(_, verdict, numbers)| (numbers[self.column], *verdict));
+    pub(super) fn restricted(
+        self,
+        allows_namespaces: bool,
+    ) -> impl Iterator<Item = (u32, Verdict)> {
+        let calls = RESTRICTED.iter().chain(if allows_namespaces { &[] } else { FOR_NAMESPACES });
+        let calls = calls.map(move |(_, verdict, numbers)| (numbers[self.column], *verdict));
         calls.filter(|(number, _)| *number != NONE)
     }
 }
@@ -50,8 +53,14 @@ impl Abi {
 const NONE: u32 = u32::MAX;
 
 /// Name, verdict, and the numbers on x86-64, i386, AArch64 and ARM EABI.
+type Call = (&'static str, Verdict, [u32; 4]);
+
+/// The calls that create and use namespaces. The operator may allow them.
 #[rustfmt::skip]
-const RESTRICTED: &[(&str, Verdict, [u32; 4])] = &[
+const FOR_NAMESPACES: &[Call] = &[
+    ("clone3",            Unknown, [ 435,  435,  435,  435]),
+    ("clone",             Flags,   [  56,  120,  220,  120]),
+    ("unshare",           Flags,   [ 272,  310,   97,  337]),
     // Mounts, both interfaces, and changes of root.
     ("mount",             Refuse,  [ 165,   21,   40,   21]),
     ("umount",            Refuse,  [NONE,   22, NONE, NONE]),
@@ -66,6 +75,11 @@ const RESTRICTED: &[(&str, Verdict, [u32; 4])] = &[
     ("mount_setattr",     Refuse,  [ 442,  442,  442,  442]),
     ("open_tree_attr",    Refuse,  [ 467,  467,  467,  467]),
     ("setns",             Refuse,  [ 308,  346,  268,  375]),
+];
+
+/// The calls that are always restricted.
+#[rustfmt::skip]
+const RESTRICTED: &[Call] = &[
     // Kernel, modules and machine.
     ("kexec_load",        Refuse,  [ 246,  283,  104,  347]),
     ("kexec_file_load",   Refuse,  [ 320, NONE,  294,  401]),
@@ -103,9 +117,6 @@ const RESTRICTED: &[(&str, Verdict, [u32; 4])] = &[
     ("vm86",              Refuse,  [NONE,  166, NONE, NONE]),
     ("vm86old",           Refuse,  [NONE,  113, NONE, NONE]),
     // Harmless with most arguments.
-    ("clone3",            Unknown, [ 435,  435,  435,  435]),
-    ("clone",             Flags,   [  56,  120,  220,  120]),
-    ("unshare",           Flags,   [ 272,  310,   97,  337]),
     ("ioctl",             Request, [  16,   54,   29,   54]),
     ("prlimit64",         Limits,  [ 302,  340,  261,  369]),
 ];
@@ -122,7 +133,7 @@ mod tests {
             let arguments = ["-E", "-dM", "-include", header, "-xc", "/dev/null"];
             let output = std::process::Command::new("cc").args(arguments).output().unwrap();
             let macros = String::from_utf8(output.stdout).unwrap();
-            for (name, _, numbers) in RESTRICTED {
+            for (name, _, numbers) in RESTRICTED.iter().chain(FOR_NAMESPACES) {
                 let prefix = format!("#define __NR_{name} ");
                 match macros.lines().find_map(|line| line.strip_prefix(&prefix)) {
                     Some(number) => assert_eq!(numbers[abi.column].to_string(), number, "{name}"),

@@ -8,7 +8,7 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
 
@@ -17,9 +17,9 @@ use rustix::mount::{
 };
 
 use super::cgroupfs::CGROUP_ROOT;
-use super::hiding;
 use super::identity::{self, Folder};
-use super::mount_paths::{inside, open_path, set_attributes};
+use super::mount_paths::{descriptor_path, inside, open_path, set_attributes};
+use super::{devices, hiding};
 use crate::fault::{During, Fault, Step};
 use crate::hidden::HiddenPaths;
 use crate::message::Settings;
@@ -29,16 +29,6 @@ pub(crate) const FOLDERS: &str = "/.folders";
 
 /// Candidate mount points for building the new root. The chosen one's content is hidden meanwhile.
 const BASES: [&str; 6] = ["/tmp", "/mnt", "/media", "/srv", "/run", "/home"];
-
-const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
-
-const DEVICE_LINKS: [(&str, &str); 5] = [
-    ("fd", "/proc/self/fd"),
-    ("stdin", "/proc/self/fd/0"),
-    ("stdout", "/proc/self/fd/1"),
-    ("stderr", "/proc/self/fd/2"),
-    ("ptmx", "pts/ptmx"),
-];
 
 /// Hidden if actions have uid 0 on the host and could read them.
 const SECRETS: [&str; 6] = [
@@ -51,7 +41,7 @@ const SECRETS: [&str; 6] = [
 ];
 
 /// The DNS resolver configuration.
-const RESOLVER: &str = "/etc/resolv.conf";
+pub(super) const RESOLVER: &str = "/etc/resolv.conf";
 
 /// Replace the host's files, so that an action has the same user name on every node.
 const ACCOUNTS: [(&str, &str); 2] = [
@@ -75,6 +65,8 @@ pub(crate) fn root_only_paths<'a>() -> impl Iterator<Item = &'a Path> {
 /// The finished file system.
 pub(crate) struct Template {
     folders: Vec<PathBuf>,
+    /// Whether [`devices::OPTIONAL`] is mounted.
+    has_devices: bool,
     /// A writable mount of the root, which is otherwise read-only.
     pub(super) root: OwnedFd,
     /// Whether actions have uid 0 on the host, without capabilities.
@@ -92,7 +84,7 @@ impl Template {
     /// Builds the file system and makes it this process's root.
     pub(crate) fn enter(settings: &Settings) -> Result<Self, Fault> {
         // Enters new user and mount namespaces as the user that actions run as.
-        let identity = identity::assume(&settings.folders)?;
+        let identity = identity::assume(&settings.folders, &devices::groups(&settings.devices))?;
         rustix::mount::mount_change(
             "/",
             MountPropagationFlags::REC | MountPropagationFlags::PRIVATE,
@@ -125,6 +117,7 @@ impl Template {
         set_attributes(Path::new("/"), false, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
         Ok(Template {
             folders: settings.folders.clone(),
+            has_devices: !settings.devices.is_empty(),
             root,
             is_host_root: identity.is_host_root,
             notes: identity.notes,
@@ -151,9 +144,11 @@ impl Template {
         Ok(Path::new(FOLDERS).join(index.to_string()).join(rest))
     }
 
-    /// The mount points of the node's folders.
-    pub(crate) fn located_folders(&self) -> impl Iterator<Item = PathBuf> {
-        (0..self.folders.len()).map(|index| Path::new(FOLDERS).join(index.to_string()))
+    /// The mount points that no action may see: the node's folders, and the devices that only some actions get.
+    pub(crate) fn private_mounts(&self) -> impl Iterator<Item = PathBuf> {
+        let folders =
+            (0..self.folders.len()).map(|index| Path::new(FOLDERS).join(index.to_string()));
+        folders.chain(self.has_devices.then(|| devices::OPTIONAL.into()))
     }
 }
 
@@ -163,6 +158,7 @@ struct Sources {
     folders: Vec<Folder>,
     /// One for each of `folders`. `None` for a `Folder::Mapped`, which is already open.
     opened_folders: Vec<Option<OwnedFd>>,
+    devices: Vec<PathBuf>,
 }
 
 /// A system folder as the host has it. A `Link` holds its target.
@@ -198,12 +194,8 @@ impl Sources {
                 Folder::Mapped(_) => Ok(None),
             })
             .collect::<Result<_, _>>()?;
-        Ok(Sources { system, folders, opened_folders })
+        Ok(Sources { system, folders, opened_folders, devices: settings.devices.clone() })
     }
-}
-
-fn descriptor_path(fd: &OwnedFd) -> String {
-    format!("/proc/self/fd/{}", fd.as_raw_fd())
 }
 
 /// Fills the new root at `base`.
@@ -222,7 +214,8 @@ fn populate_root(
     hiding::mount(base, hidden)?;
     // Absolute links are fine: they are followed in the finished root.
     let _ = symlink("/tmp", base.join("var/tmp"));
-    populate_dev(&base.join("dev"))?;
+    devices::populate(&base.join("dev"))?;
+    devices::mount_optional(base, &sources.devices)?;
     mount_accounts(base)?;
     // The kernel lets an init mount its own `/proc` only while the mount namespace has one.
     let proc = base.join("proc");
@@ -286,25 +279,6 @@ fn mount_folder(folder: &Folder, opened: Option<&OwnedFd>, target: &Path) -> Res
         }
     }
     set_attributes(target, true, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)
-}
-
-/// Bind-mounts the standard devices from the host, because a user namespace cannot create device
-/// nodes.
-fn populate_dev(dev: &Path) -> Result<(), Fault> {
-    for device in DEVICES {
-        let target = dev.join(device);
-        fs::write(&target, b"").during(Step::Device)?;
-        rustix::mount::mount_bind(Path::new("/dev").join(device), &target)
-            .during(Step::Device)
-            .map_err(|fault| fault.about(device))?;
-    }
-    for (name, to) in DEVICE_LINKS {
-        symlink(to, dev.join(name)).during(Step::Device)?;
-    }
-    for folder in ["shm", "pts"] {
-        make_folder(&dev.join(folder))?;
-    }
-    Ok(())
 }
 
 fn mount_accounts(base: &Path) -> Result<(), Fault> {

@@ -38,6 +38,9 @@ prop_compose! {
                 ExecRoot::Overlay { lowers, upper: paths[0].clone(), work: paths[1].clone() }
             },
             mount_point: paths[2].clone(),
+            image: network.then(|| crate::ImageRoot { files: paths[1].clone(), upper: paths[2].clone(), work: paths[3].clone() }),
+            user: crate::User::DEFAULT,
+            devices: paths[4..].to_vec(),
             uncovered: Uncovered { tmp: network, sys: !network },
             working_directory: paths[3].clone(),
             temporary: paths[4].clone(),

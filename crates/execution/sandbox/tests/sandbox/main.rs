@@ -7,11 +7,14 @@
     reason = "a rig for tests; clippy sees tests only by their attribute"
 )]
 
+mod devices;
 mod ending;
 mod hidden;
+mod images;
 mod isolation;
 mod limits;
 mod machine;
+mod nesting;
 mod out_of_memory;
 mod rig;
 mod running;

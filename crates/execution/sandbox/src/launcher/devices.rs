@@ -1,0 +1,99 @@
+//! Builds `/dev`. Devices are bind mounts of the host's, because a user namespace cannot create device nodes.
+//!
+//! Most actions share the `/dev` of the `template`. One that asks for further devices gets its own.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::Access;
+use rustix::mount::MountFlags;
+use rustix::process::Gid;
+
+use super::mount_paths::{inside, set_attributes};
+use crate::fault::{During, Fault, Step};
+
+/// Where the template has the devices that an action may ask for, at their host paths.
+pub(super) const OPTIONAL: &str = "/.folders/devices";
+
+const STANDARD: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+
+const LINKS: [(&str, &str); 5] = [
+    ("fd", "/proc/self/fd"),
+    ("stdin", "/proc/self/fd/0"),
+    ("stdout", "/proc/self/fd/1"),
+    ("stderr", "/proc/self/fd/2"),
+    ("ptmx", "pts/ptmx"),
+];
+
+/// The host groups through which actions may open `devices`, such as `kvm` and `render`. Never root's.
+pub(super) fn groups(devices: &[PathBuf]) -> Vec<Gid> {
+    let found = devices.iter().filter_map(|device| fs::metadata(device).ok());
+    let restricted = found.filter(|device| device.mode() & 0o006 != 0o006 && device.gid() != 0);
+    restricted.map(|device| Gid::from_raw(device.gid())).collect()
+}
+
+/// Fills the empty folder `dev` with what every action has.
+pub(super) fn populate(dev: &Path) -> Result<(), Fault> {
+    for name in STANDARD {
+        bind(&Path::new("/dev").join(name), &dev.join(name))
+            .during(Step::Device)
+            .map_err(|fault| fault.about(name))?;
+    }
+    for (name, to) in LINKS {
+        symlink(to, dev.join(name)).during(Step::Device)?;
+    }
+    ["shm", "pts"].iter().try_for_each(|name| fs::create_dir(dev.join(name))).during(Step::Device)
+}
+
+/// Mounts `devices` at [`OPTIONAL`] in the new root at `base`. Fails for one that actions could not open.
+pub(super) fn mount_optional(base: &Path, devices: &[PathBuf]) -> Result<(), Fault> {
+    if devices.is_empty() {
+        return Ok(());
+    }
+    let folder = inside(base, Path::new(OPTIONAL));
+    fs::create_dir(&folder).during(Step::Device)?;
+    mount_empty(&folder)?;
+    for device in devices {
+        let mounted = check(device).and_then(|()| bind(device, &inside(&folder, device)));
+        mounted.during(Step::ShowDevice).map_err(|fault| fault.about(device.display()))?;
+    }
+    Ok(())
+}
+
+/// Mounts a `/dev` with the standard devices and `devices` at `dev`.
+pub(super) fn mount_own(dev: &Path, devices: &[PathBuf]) -> Result<(), Fault> {
+    // `dev` may be the `/dev` from which the standard devices come, so the new one is built elsewhere.
+    let new = Path::new("/run");
+    mount_empty(new)?;
+    populate(new)?;
+    for device in devices {
+        let name = device.strip_prefix("/dev").unwrap_or(device);
+        bind(&inside(Path::new(OPTIONAL), device), &inside(new, name))
+            .during(Step::Device)
+            .map_err(|fault| fault.about(device.display()))?;
+    }
+    set_attributes(new, false, libc::MOUNT_ATTR_RDONLY)?;
+    rustix::mount::mount_move(new, dev).during(Step::Device)
+}
+
+fn check(device: &Path) -> io::Result<()> {
+    if !fs::metadata(device)?.file_type().is_char_device() {
+        return Err(rustix::io::Errno::NODEV.into());
+    }
+    // Unlike open(2), access(2) ignores the launcher's capabilities.
+    Ok(rustix::fs::access(device, Access::READ_OK | Access::WRITE_OK)?)
+}
+
+fn bind(source: &Path, target: &Path) -> io::Result<()> {
+    target.parent().map(fs::create_dir_all).transpose()?;
+    fs::write(target, b"")?;
+    Ok(rustix::mount::mount_bind(source, target)?)
+}
+
+fn mount_empty(folder: &Path) -> Result<(), Fault> {
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    rustix::mount::mount("tmpfs", folder, "tmpfs", flags, c"mode=0755,size=64k")
+        .during(Step::Device)
+}
