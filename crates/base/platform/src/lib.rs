@@ -19,7 +19,10 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use matching::{Routing, advice, is_satisfied, requirement, routing, satisfies};
+pub use matching::{
+    Routing, advice, as_asked, is_provided, is_satisfied, offered_or_obeyed, requirement, routing,
+    satisfies,
+};
 pub use network::forbids_network;
-pub use options::{InvalidProperty, Options, Resources};
+pub use options::{InvalidProperty, Options, Resources, Sharing};
 pub use redact::redacted;

@@ -2,10 +2,10 @@
 //! properties by `--platform`; the scheduler compares them with those that an action requires.
 
 use crate::{
-    names::{NETWORK, is_own_property},
+    names::{ANY_IMAGE, DEVICE, IMAGE, IMAGE_SCHEME, NETWORK, is_own_property},
     network::{self, forbids_network},
     options::Options,
-    table::{EDITS_COMMAND, FALSE, Rule, is_one_of, rule},
+    table::{EDITS_COMMAND, FALSE, Rule, Setting, is_one_of, rule},
 };
 
 /// Each list names one architecture.
@@ -13,6 +13,15 @@ const ARCHITECTURES: [&[&str]; 2] =
     [&["x86_64", "x86-64", "amd64"], &["aarch64", "arm64", "arm-a64"]];
 
 const NO_NETWORK: &str = "is forbidden on workers that have --platform=network=off";
+
+const NO_DEVICE: &str = "needs a worker with --sandbox_device";
+const NO_SCHEME: &str =
+    "must begin with docker://, unless a worker offers the same value with --platform";
+const NO_IMAGES: &str = "needs a worker that has namespaces and overlays (`buildbuildbuild doctor` checks a machine), \
+                         or one that offers the same value with --platform";
+
+/// The name of a requirement that [`offered_or_obeyed`] made.
+const OFFERED_OR_OBEYED: &str = "offered-or-obeyed";
 
 /// How a property restricts the choice of worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +31,8 @@ pub enum Routing {
     Required,
     /// A hint. If some workers offer exactly this pair, they run the action; otherwise any worker does.
     IfOffered,
+    /// If some workers offer exactly this pair, they run the action; otherwise it requires [`offered_or_obeyed`].
+    IfOfferedElseObeyed,
     /// The property plays no part in scheduling.
     Never,
 }
@@ -33,9 +44,17 @@ pub fn routing(name: &str, value: &str) -> Routing {
         _ if (name, value) == network::REQUIRED => true,
         Rule::Credential => return Routing::Never,
         _ if is_own_property(name) || value.trim().is_empty() => return Routing::Never,
+        Rule::Obey(Setting::Devices | Setting::ExclusiveDevices) => true,
         Rule::Obey(_) | Rule::Reserve(_) | Rule::Ignore => false,
+        Rule::Contain { unset, .. } if is_one_of(value, unset) => false,
+        Rule::Contain { setting: Setting::Image, .. }
+            if !value.trim().starts_with(IMAGE_SCHEME) =>
+        {
+            true
+        }
+        Rule::Contain { .. } => return Routing::IfOfferedElseObeyed,
         Rule::MatchHost => true,
-        Rule::Match { unset, .. } => !is_one_of(value, &[unset]),
+        Rule::Match { unset } => !is_one_of(value, &[unset]),
         Rule::Refuse { except, .. } => !is_one_of(value, except),
         Rule::RefuseValue { value: refused, .. } => is_one_of(value, &[refused]),
         Rule::RefuseCommandEdit => !is_one_of(value, FALSE),
@@ -46,12 +65,38 @@ pub fn routing(name: &str, value: &str) -> Routing {
 /// The properties of an action that the scheduler gets. `options` are those parsed from `properties`.
 pub fn requirement<'a>(
     properties: impl Iterator<Item = (&'a str, &'a str)>,
-    options: &Options,
+    options: &'a Options,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    // Several properties can set the network. `options` holds their outcome, which is added in one spelling.
-    let routed = properties
-        .filter(|(name, value)| *name != NETWORK && routing(name, value) != Routing::Never);
-    routed.chain((options.network == Some(true)).then_some(network::REQUIRED))
+    // Several properties can set the network and the devices. `options` holds their outcome, which is added in one spelling.
+    let routed = properties.filter(|(name, value)| {
+        let is_device =
+            matches!(rule(name), Some(Rule::Obey(Setting::Devices | Setting::ExclusiveDevices)));
+        *name != NETWORK && !is_device && routing(name, value) != Routing::Never
+    });
+    let devices = options.devices.keys().map(|path| (DEVICE, path.as_str()));
+    routed.chain(devices).chain((options.network == Some(true)).then_some(network::REQUIRED))
+}
+
+/// A requirement that a worker satisfies if it offers `name=value`, or can run images.
+pub fn offered_or_obeyed(name: &str, value: &str) -> (String, String) {
+    (OFFERED_OR_OBEYED.to_owned(), format!("{name}={value}"))
+}
+
+/// The property of the action that a requirement stands for.
+pub fn as_asked<'a>(required: (&'a str, &'a str)) -> (&'a str, &'a str) {
+    match required {
+        (OFFERED_OR_OBEYED, pair) => pair.split_once('=').unwrap_or(required),
+        _ => required,
+    }
+}
+
+/// Whether a worker with the properties `offered` provides `name=value` as it is, and so leaves it out of the [`Options`].
+pub fn is_provided<'a>(
+    mut offered: impl Iterator<Item = (&'a str, &'a str)>,
+    (name, value): (&str, &str),
+) -> bool {
+    matches!(rule(name), Some(Rule::Contain { .. }))
+        && offered.any(|offered| offered != (IMAGE, ANY_IMAGE) && satisfies(offered, (name, value)))
 }
 
 /// Whether a worker with the properties `offered` satisfies one required property. Every worker gives the host's network
@@ -63,7 +108,11 @@ pub fn is_satisfied<'a>(
     if required == network::REQUIRED {
         return !offered.any(|(name, value)| forbids_network(name, value) == Ok(true));
     }
-    offered.any(|offered| satisfies(offered, required))
+    let may_be_obeyed = required.0 == OFFERED_OR_OBEYED;
+    let asked = as_asked(required);
+    offered.any(|offered| {
+        satisfies(offered, asked) || (may_be_obeyed && offered == (IMAGE, ANY_IMAGE))
+    })
 }
 
 /// Whether a name and value that a worker offers satisfy those that an action requires.
@@ -80,17 +129,23 @@ pub fn satisfies(offered: (&str, &str), required: (&str, &str)) -> bool {
 
 /// What to tell the user when no worker offers `name=value`: the rest of a sentence that starts with the name.
 pub fn advice(name: &str, value: &str) -> Option<&'static str> {
-    if routing(name, value) != Routing::Required {
-        return None;
+    match routing(name, value) {
+        Routing::Required => {}
+        Routing::IfOfferedElseObeyed => return Some(NO_IMAGES),
+        Routing::IfOffered | Routing::Never => return None,
     }
     match rule(name)? {
         _ if name == NETWORK => Some(NO_NETWORK),
-        Rule::Match { advice, .. } => advice,
+        Rule::Obey(Setting::Devices) => Some(NO_DEVICE),
+        Rule::Contain { .. } => Some(NO_SCHEME),
         Rule::Refuse { reason, .. } | Rule::RefuseValue { reason, .. } => Some(reason),
         Rule::RefuseCommandEdit => Some(EDITS_COMMAND),
-        Rule::Obey(_) | Rule::Reserve(_) | Rule::MatchHost | Rule::Ignore | Rule::Credential => {
-            None
-        }
+        Rule::Obey(_)
+        | Rule::Reserve(_)
+        | Rule::Match { .. }
+        | Rule::MatchHost
+        | Rule::Ignore
+        | Rule::Credential => None,
     }
 }
 

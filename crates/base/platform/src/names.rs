@@ -25,6 +25,30 @@ pub const MEMORY: &str = "memory";
 /// Ignored: the priority comes from `ExecutionPolicy`.
 pub const PRIORITY: &str = "priority";
 
+/// The image in which the action runs.
+pub const IMAGE: &str = "container-image";
+
+/// The start of a reference to an image that can be pulled.
+pub const IMAGE_SCHEME: &str = "docker://";
+
+/// A worker that can run actions in images offers this value of [`IMAGE`].
+pub const ANY_IMAGE: &str = "docker://*";
+
+/// The user name for the registry of [`IMAGE`].
+pub const REGISTRY_USERNAME: &str = "container-registry-username";
+
+/// The password for the registry of [`IMAGE`].
+pub const REGISTRY_PASSWORD: &str = "container-registry-password";
+
+/// The name of the one worker that may run the action. Every worker offers its own.
+pub const WORKER: &str = "worker-name";
+
+/// Devices that the action sees, separated by commas. A worker offers each of its devices by this name.
+pub const DEVICE: &str = "sandbox-device";
+
+/// Like [`DEVICE`], but no other action has these devices meanwhile.
+pub const EXCLUSIVE_DEVICE: &str = "sandbox-device-exclusive";
+
 /// Whether `name` is one of the properties that this server defines.
 pub fn is_own_property(name: &str) -> bool {
     matches!(name, NETWORK | INPUT_ROOT | STAGING | CPUS | MEMORY | PRIORITY)

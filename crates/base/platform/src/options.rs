@@ -1,6 +1,6 @@
 //! Parses the platform properties that control how an action runs, for admission and the worker.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     decimal::{self, Scaled},
@@ -40,6 +40,21 @@ pub struct Options {
     pub shared_memory_bytes: Option<u64>,
     /// The timeout to use if the `Action` has none.
     pub default_timeout: Option<Duration>,
+    /// The reference to the image that becomes the root, not validated. `None` leaves it to the worker.
+    pub image: Option<String>,
+    /// The user that the command sees, as `USER[:GROUP]` with names or numbers. `None` is the sandbox's own.
+    pub user: Option<String>,
+    /// The paths of the devices that the action sees, and how it shares each.
+    pub devices: BTreeMap<String, Sharing>,
+}
+
+/// Whether other actions may have a device at the same time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sharing {
+    /// Any number of actions may.
+    Shared,
+    /// No other action may.
+    Exclusive,
 }
 
 /// Amounts of CPU and memory. Zero means "not given".
@@ -84,6 +99,9 @@ impl Options {
                 let applied = match rule {
                     _ if value.trim().is_empty() && !is_own_property(name) => Ok(()),
                     Rule::Obey(setting) => options.apply_setting(setting, value),
+                    Rule::Contain { setting, unset } if !is_one_of(value, unset) => {
+                        options.apply_setting(setting, value)
+                    }
                     Rule::Reserve(estimate) => options.reserve(estimate, value),
                     _ => Ok(()),
                 };
@@ -124,6 +142,21 @@ impl Options {
                 let timeout = decimal::duration(value).ok_or("a duration like 90s or 1h30m")?;
                 self.default_timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
             }
+            Setting::Image => self.image = Some(value.trim().to_owned()),
+            Setting::User => self.user = Some(value.trim().to_owned()),
+            Setting::RootUser => self.user = Some("0:0".to_owned()),
+            Setting::Devices => self.add_devices(value, Sharing::Shared)?,
+            Setting::ExclusiveDevices => self.add_devices(value, Sharing::Exclusive)?,
+        }
+        Ok(())
+    }
+
+    fn add_devices(&mut self, list: &str, sharing: Sharing) -> Result<(), Expected> {
+        for path in list.split(',').map(str::trim).filter(|path| !path.is_empty()) {
+            if !path.starts_with("/dev/") {
+                return Err("paths like /dev/kvm, separated by commas");
+            }
+            self.devices.insert(path.to_owned(), sharing);
         }
         Ok(())
     }

@@ -1,22 +1,28 @@
 //! The table of known platform properties, with the rule by which each is handled.
 //! A test keeps `docs/reference/properties.md` in step with it.
 
-use crate::names::{CPUS, INPUT_ROOT, MEMORY, NETWORK, PRIORITY, STAGING, is_own_property};
+use crate::names::{
+    CPUS, DEVICE, EXCLUSIVE_DEVICE, IMAGE, INPUT_ROOT, MEMORY, NETWORK, PRIORITY,
+    REGISTRY_PASSWORD, REGISTRY_USERNAME, STAGING, WORKER, is_own_property,
+};
 
 /// How a property is handled. Lists of values are compared without case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// Changes how the action runs.
     Obey(Setting),
+    /// Changes how the action runs, unless the value is one of `unset`. Only a worker that can run images obeys it. A
+    /// worker that offers the same value is taken to provide it already.
+    Contain { setting: Setting, unset: &'static [&'static str] },
     /// Reserves a part of the worker without limiting the action.
     Reserve(Estimate),
     /// A worker must offer the same value, unless the value is `unset`.
-    Match { unset: &'static str, advice: Option<&'static str> },
+    Match { unset: &'static str },
     /// A worker must offer the same operating system or architecture, in any spelling.
     MatchHost,
     /// Has no effect.
     Ignore,
-    /// Has no effect, is not passed to the scheduler and is never printed.
+    /// A registry login. It is not passed to the scheduler and is never printed.
     Credential,
     /// Asks for a feature that workers lack, unless the value is one of `except`.
     Refuse { except: &'static [&'static str], reason: &'static str },
@@ -38,6 +44,11 @@ pub(crate) enum Setting {
     SharedMemory,
     DockerSharedMemory,
     DefaultTimeout,
+    Image,
+    User,
+    RootUser,
+    Devices,
+    ExclusiveDevices,
 }
 
 /// The resource that a property estimates.
@@ -51,14 +62,15 @@ pub(crate) enum Estimate {
 /// The values that turn a boolean property off.
 pub(crate) const FALSE: &[&str] = &["false", "0", "no", "off"];
 
+/// The ways to name the sandbox's own user.
+const DEFAULT_USER: &[&str] = &["1000", "1000:1000", "build", "build:build"];
+
 // Advice for the user. Each continues a sentence that starts with the property's name.
 pub(crate) const EDITS_COMMAND: &str = "changes the command; use --action_env";
 
 const NO_PRIVILEGES: &str = "asks for privileges that actions cannot have";
-const OTHER_USER: &str = "asks for another user; actions run as user and group 1000 here";
+const OTHER_USER: &str = "asks for another user; use dockerUser";
 const NO_VM: &str = "is not supported: actions run in namespaces here, not in virtual machines";
-const NO_IMAGES: &str = "is matched, not pulled: remove the property, or start workers that have \
-                         the image's tools with --platform=container-image=IMAGE";
 
 /// Where two properties set the same option, the later one in this table wins.
 pub(crate) const TABLE: &[(&[&str], Rule)] = &[
@@ -75,9 +87,14 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&["min-cores", "EstimatedCPU"], Rule::Reserve(Estimate::Cpus)),
     (&["min-mem", "EstimatedMemory"], Rule::Reserve(Estimate::Memory)),
     (&["OSFamily", "Arch", "ISA"], Rule::MatchHost),
-    (&["Pool"], Rule::Match { unset: "default", advice: None }),
-    (&["container-image"], Rule::Match { unset: "none", advice: Some(NO_IMAGES) }),
-    (&["container-registry-username", "container-registry-password"], Rule::Credential),
+    (&["Pool"], Rule::Match { unset: "default" }),
+    (&[WORKER], Rule::Match { unset: "any" }),
+    (&[DEVICE], Rule::Obey(Setting::Devices)),
+    (&[EXCLUSIVE_DEVICE], Rule::Obey(Setting::ExclusiveDevices)),
+    (&[IMAGE], Rule::Contain { setting: Setting::Image, unset: &["none"] }),
+    (&["dockerRunAsRoot"], Rule::Contain { setting: Setting::RootUser, unset: FALSE }),
+    (&["dockerUser"], Rule::Contain { setting: Setting::User, unset: DEFAULT_USER }),
+    (&[REGISTRY_USERNAME, REGISTRY_PASSWORD], Rule::Credential),
     (&["persistentWorkerKey", "persistentWorkerProtocol", "supports-workers"], Rule::Ignore),
     (&["recycle-runner", "dockerReuse", "preserve-workspace"], Rule::Ignore),
     (&["clean-workspace-inputs", "nonroot-workspace"], Rule::Ignore),
@@ -87,11 +104,6 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&[PRIORITY], Rule::Ignore),
     (&["workload-isolation-type"], Rule::RefuseValue { value: "firecracker", reason: NO_VM }),
     (&["unixUID", "unixGID"], Rule::Refuse { except: &["1000"], reason: OTHER_USER }),
-    (
-        &["dockerUser"],
-        Rule::Refuse { except: &["1000", "1000:1000", "build", "build:build"], reason: OTHER_USER },
-    ),
-    (&["dockerRunAsRoot"], Rule::Refuse { except: FALSE, reason: OTHER_USER }),
     (
         &["dockerPrivileged", "dockerSiblingContainers", "init-dockerd"],
         Rule::Refuse { except: FALSE, reason: NO_PRIVILEGES },

@@ -36,11 +36,12 @@ fn manual_documents_exactly_the_table() {
     }
     for (name, rule) in rules() {
         let (handling, values) = match rule {
-            Rule::Obey(_) => ("obey", vec![]),
+            Rule::Obey(_) | Rule::Credential => ("obey", vec![]),
+            Rule::Contain { unset, .. } => ("obey", unset.to_vec()),
             Rule::Reserve(_) => ("reserve", vec![]),
-            Rule::Match { unset, .. } => ("match", vec![unset]),
+            Rule::Match { unset } => ("match", vec![unset]),
             Rule::MatchHost => ("match", vec![]),
-            Rule::Ignore | Rule::Credential => ("ignore", vec![]),
+            Rule::Ignore => ("ignore", vec![]),
             Rule::Refuse { except, .. } => ("refuse", except.to_vec()),
             Rule::RefuseValue { value, .. } => ("refuse", vec![value]),
             Rule::RefuseCommandEdit => ("refuse", vec![]),
@@ -95,6 +96,41 @@ fn reads_settings_in_any_case() {
 }
 
 #[test]
+fn reads_the_image_the_user_and_the_devices() {
+    let options = parse("Container-Image= docker://a ;dockerRunAsRoot=True").unwrap();
+    assert_eq!(
+        (options.image.unwrap(), options.user.unwrap()),
+        ("docker://a".into(), "0:0".into())
+    );
+    assert_eq!(parse("dockerUser=me;dockerRunAsRoot=1").unwrap().user.unwrap(), "me");
+    assert_eq!(
+        parse("container-image=None;dockerUser=1000;dockerRunAsRoot=no"),
+        Ok(Options::default())
+    );
+
+    let text = "sandbox-device-exclusive=/dev/b;sandbox-device=/dev/a, /dev/b,";
+    let options = parse(text).unwrap();
+    assert_eq!(Vec::from_iter(options.devices.values()), [&Sharing::Shared, &Sharing::Exclusive]);
+    let required = Vec::from_iter(requirement(text.split(';').map(pair), &options));
+    assert_eq!(required, [("sandbox-device", "/dev/a"), ("sandbox-device", "/dev/b")]);
+    assert_eq!(parse("sandbox-device=kvm").unwrap_err().name, "sandbox-device");
+}
+
+#[test]
+fn an_image_is_satisfied_by_its_own_offer_or_by_the_offer_of_any() {
+    let asked = pair("container-image=docker://a");
+    let (name, value) = offered_or_obeyed(asked.0, asked.1);
+    assert_eq!(as_asked((&name, &value)), asked);
+    for (offer, is_enough, is_there) in
+        [("docker://a", true, true), ("docker://*", true, false), ("docker://b", false, false)]
+    {
+        let offered = || [("container-image", offer)].into_iter();
+        assert_eq!(is_satisfied(offered(), (&name, &value)), is_enough, "{offer}");
+        assert_eq!(is_provided(offered(), asked), is_there, "{offer}");
+    }
+}
+
+#[test]
 fn refuses_bad_values_by_name() {
     let bad = "network=yes dockerNetwork=wifi network=on;network=yes staging= staging=copy cpus=1G \
                memory=M EstimatedCPU=many default-timeout=5 shm-size=0 shm-size=2G;memory=1G";
@@ -123,13 +159,15 @@ fn tells_hints_from_requirements() {
     let hints = "persistentWorkerKey=ab dockerNetwork=off unixUID=1000 Pool=Default \
                  container-image=none dockerPrivileged=False workload-isolation-type=oci";
     let labels = "OSFamily=Linux Pool=gpu label:size=big choose-queue=q gpu=1 Network=fast";
-    let unsupported = "unixUID=0 dockerRunAsRoot=True dockerPrivileged=True dockerRuntime=runsc \
-                       workload-isolation-type=firecracker env-vars={} container-image=docker://a";
+    let unsupported = "unixUID=0 sandbox-device=/dev/kvm dockerPrivileged=True dockerRuntime=runsc \
+                       workload-isolation-type=firecracker env-vars={} container-image=ubuntu";
+    let obeyed = "container-image=docker://a dockerRunAsRoot=True dockerUser=nobody";
     for (texts, expected, has_advice) in [
         (never, Routing::Never, false),
         (hints, Routing::IfOffered, false),
         (labels, Routing::Required, false),
         (unsupported, Routing::Required, true),
+        (obeyed, Routing::IfOfferedElseObeyed, true),
     ] {
         for (name, value) in texts.split_whitespace().map(pair) {
             assert_eq!(routing(name, value), expected, "{name}");
