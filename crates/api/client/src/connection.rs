@@ -19,7 +19,10 @@ use rustls::{
 use rustls_platform_verifier::BuilderVerifierExt as _;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tonic::transport::{Channel, Endpoint};
+use tonic::{
+    metadata::MetadataMap,
+    transport::{Channel, Endpoint},
+};
 use tower::ServiceExt as _;
 
 const DEFAULT_SERVER: &str = "grpc://127.0.0.1:1234";
@@ -215,6 +218,13 @@ impl TlsArgs {
 }
 
 impl Connection {
+    /// A gRPC request with the connection's headers.
+    pub(crate) fn request<M>(&self, message: M) -> tonic::Request<M> {
+        let mut request = tonic::Request::new(message);
+        *request.metadata_mut() = MetadataMap::from_headers(self.headers.clone());
+        request
+    }
+
     /// Fetches a text page. If the node refuses, its answer is the error.
     pub(crate) async fn get_text(&self, path: &str) -> anyhow::Result<String> {
         self.text(Method::GET, path).await

@@ -7,6 +7,7 @@ mod connection;
 mod digest;
 mod distrust;
 mod forget;
+mod image;
 mod log;
 mod remote_cas;
 mod replay;
@@ -17,6 +18,7 @@ mod why;
 use std::io::{self, Write as _};
 
 pub use connection::TlsArgs;
+pub use image::ResolvedImage;
 
 /// A client command with its arguments.
 // `display_order` leaves gaps, where the help of `buildbuildbuild` lists subcommands of its own.
@@ -38,6 +40,9 @@ pub enum ClientCommand {
     /// Run an action on this machine, with its inputs and no sandbox
     #[command(display_order = 230)]
     Replay(Box<replay::Args>),
+    /// Pin the tag of a container image to its digest, or warm an image on all workers
+    #[command(display_order = 240)]
+    Image(image::Args),
     /// Make a running cluster treat action results written before a time as cache misses
     #[command(display_order = 300)]
     Distrust(distrust::Args),
@@ -62,6 +67,7 @@ impl ClientCommand {
             Self::Why(args) => print(&why::run(*args).await?),
             Self::Report(args) => print(&report::run(args).await?),
             Self::Replay(args) => replay::run(*args).await?,
+            Self::Image(args) => image::run(args).await?,
             Self::Distrust(args) => print(&distrust::run(args).await?),
             Self::Forget(args) => print(&forget::run(args).await?),
         }

@@ -6,7 +6,7 @@ use bbb_digest::{Digest, Hasher, InstanceName};
 use bbb_reapi::proto::bytestream::{ReadRequest, byte_stream_client::ByteStreamClient};
 use bbb_store::{Blob, Cas, Content, Encoding, Error, Result, Source, Wanted};
 use futures::{StreamExt as _, stream};
-use tonic::{Code, Request, Status, metadata::MetadataMap};
+use tonic::{Code, Status};
 
 use crate::connection::Connection;
 
@@ -25,8 +25,8 @@ impl Cas for RemoteCas {
         }
         let resource_name =
             format!("{}/blobs/{digest}", self.instance).trim_start_matches('/').to_owned();
-        let mut request = Request::new(ReadRequest { resource_name, ..ReadRequest::default() });
-        *request.metadata_mut() = MetadataMap::from_headers(self.connection.headers.clone());
+        let request =
+            self.connection.request(ReadRequest { resource_name, ..ReadRequest::default() });
         let failed = move |status: Status| match status.code() {
             Code::NotFound => Error::Missing(digest),
             _ => Error::unavailable("reading from the node", io::Error::other(status.message())),

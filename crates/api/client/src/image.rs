@@ -1,0 +1,87 @@
+//! The subcommand `image`: pins a tag to its digest, or has every worker unpack an image.
+
+mod warm;
+
+use anyhow::Context as _;
+use bbb_digest::{Digest, InstanceName};
+use http::Method;
+use serde_json::Value;
+
+use crate::connection::{Connection, ServerArgs};
+
+/// The command line of `image`.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    /// What to do
+    action: ImageAction,
+    /// The image, like docker://debian:12
+    #[arg(value_name = "IMAGE")]
+    image: String,
+    /// The instance name
+    #[arg(long, value_name = "NAME")]
+    instance: Option<InstanceName>,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum ImageAction {
+    /// Print the reference by digest of what the tag names now
+    Pin,
+    /// Have every worker pull and unpack the image
+    Warm,
+}
+
+/// An image as the node has resolved it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResolvedImage {
+    /// Its reference by digest.
+    pub pinned: String,
+    /// Its packed layers, the lowest first.
+    pub layers: Vec<Digest>,
+    /// Defaults for the environment of commands.
+    pub environment: Vec<(String, String)>,
+}
+
+/// Runs the subcommand and prints its output.
+///
+/// # Errors
+/// If the node cannot be reached, or the image cannot be had.
+pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
+    let connection = args.server.connect().await?;
+    let instance = args.instance.unwrap_or_default();
+    // People copy references from `docker pull` lines.
+    let image = args.image.trim();
+    let image = if image.contains("://") { image.to_owned() } else { format!("docker://{image}") };
+    match args.action {
+        ImageAction::Pin => {
+            let resolved = resolve(&connection, &instance, &image, "pin").await?;
+            crate::print(&format!("{}\n", resolved.pinned));
+            Ok(())
+        }
+        ImageAction::Warm => warm::run(&connection, &instance, &image).await,
+    }
+}
+
+/// Calls the route `PUT /images/VERB`.
+pub(crate) async fn resolve(
+    connection: &Connection,
+    instance: &InstanceName,
+    image: &str,
+    verb: &str,
+) -> anyhow::Result<ResolvedImage> {
+    let query = serde_urlencoded::to_string([("instance", instance.as_str()), ("image", image)])?;
+    let text = connection.text(Method::PUT, &format!("/images/{verb}?{query}")).await?;
+    let parse = || {
+        let answer: Value = serde_json::from_str(&text).ok()?;
+        let layers = answer["layers"].as_array()?.iter();
+        Some(ResolvedImage {
+            pinned: answer["pinned"].as_str()?.to_owned(),
+            layers: layers
+                .map(|layer| crate::digest::parse(layer.as_str()?).ok())
+                .collect::<Option<_>>()?,
+            environment: serde_json::from_value(answer["environment"].clone()).ok()?,
+        })
+    };
+    parse().context("the node's answer does not describe an image")
+}
