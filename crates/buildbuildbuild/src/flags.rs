@@ -4,6 +4,7 @@
 //! the flag, its value and the fix.
 
 mod access;
+mod actions;
 mod argv;
 mod bucket;
 mod cache_size;
@@ -31,6 +32,7 @@ mod units;
 mod values;
 
 pub use access::AccessFlags;
+pub use actions::ActionFlags;
 pub(crate) use argv::to_flags;
 pub use argv::{CommandLine, parse_in};
 pub use bucket::BucketFlags;

@@ -8,6 +8,7 @@ mod disk;
 mod findings;
 pub(crate) mod kinds;
 mod peers;
+mod tools;
 mod workers;
 
 use std::{
@@ -35,7 +36,7 @@ use self::{
     workers::{WorkerCheck, WorkerSample},
 };
 pub(crate) use self::{findings::Finding, peers::PeerSources};
-use crate::flags::Settings;
+use crate::{flags::Settings, work::Work};
 
 const UPDATE_EVERY: Duration = Duration::from_millis(250);
 
@@ -57,12 +58,13 @@ pub(crate) struct Sources {
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) peers: Option<PeerSources>,
     pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) work: Work,
 }
 
 impl NodeHealth {
     /// Keeps the findings up to date until `tasks` stops.
     pub(crate) fn start(settings: &Settings, sources: Sources, tasks: &TaskGroup) -> Self {
-        let Sources { disk, bucket, peers, telemetry } = sources;
+        let Sources { disk, bucket, peers, telemetry, work } = sources;
         let this = Self {
             health: Health::default(),
             name: settings.node_name.as_str().into(),
@@ -77,6 +79,11 @@ impl NodeHealth {
             let watching = bucket::watch(bucket, this.clone());
             let stop = tasks.stop();
             tasks.spawn("bucket health", async move { _ = stop.until_requested(watching).await });
+        }
+        if peers.is_some() {
+            let watching = tools::watch(work, this.clone());
+            let stop = tasks.stop();
+            tasks.spawn("tools health", async move { _ = stop.until_requested(watching).await });
         }
         let mut peer_check = peers.map(PeerCheck::new);
         let mut workers = WorkerCheck::new(!settings.worker_wait.is_zero());

@@ -133,6 +133,7 @@ fn start_health(
         bucket: data.bucket.clone(),
         peers,
         telemetry: Arc::clone(&parts.telemetry),
+        work: parts.work.clone(),
     };
     NodeHealth::start(settings, sources, &groups.services)
 }

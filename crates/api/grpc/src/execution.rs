@@ -10,8 +10,11 @@
 //! specification of `Execute` requires.
 
 mod admission;
+mod image;
 pub(crate) mod message;
 mod parts;
+
+pub use image::registry_login;
 
 use std::{sync::Arc, time::Duration};
 
@@ -99,12 +102,14 @@ impl execution_server::Execution for Execution {
         request: Request<ExecuteRequest>,
     ) -> Result<Response<Operations>, Status> {
         let (headers, mut extensions, request) = request.into_parts();
-        let client = client::of(&headers.into_headers(), &extensions);
+        let headers = headers.into_headers();
+        let client = client::of(&headers, &extensions);
         let caller = caller::of(&extensions);
         let metadata = extensions.remove::<RequestMetadata>().unwrap_or_default();
         let admission =
             Admission { gate: &self.gate, settings: self.settings, tracker: &self.tracker };
-        let operations = match admission.admit(&caller, request, metadata, client).await? {
+        let operations = match admission.admit(&caller, request, metadata, client, &headers).await?
+        {
             Verdict::Answered(operation) => stream::iter([Ok(*operation)]).boxed(),
             Verdict::Admitted(submission, inlining, pending) => {
                 let watch = self.dispatch.submit(*submission).await;

@@ -87,6 +87,7 @@ pub(crate) fn table(actions: &[LiveAction]) -> Table {
             } @else {
                 (label) " on " a.quiet.nowrap href=(urls::node(&action.worker)) { (action.worker) }
                 @if action.attempt > 1 { ", attempt " (action.attempt) }
+                @if !action.activity.is_empty() { span.muted { ": " (action.activity) } }
             }
         };
         table.row(&[&title, &state, &build_link(&action.invocation), &age(action)]);

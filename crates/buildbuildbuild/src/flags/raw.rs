@@ -212,6 +212,17 @@ pub struct Flags {
     /// none]
     #[arg(long, value_name = "DIR", help_heading = ACTIONS)]
     pub sandbox_folder: Vec<String>,
+    /// Device that actions may ask for with the platform property sandbox-device, repeatable [default: none]
+    #[arg(long, value_name = "PATH", help_heading = ACTIONS)]
+    pub sandbox_device: Vec<String>,
+    /// Let actions create namespaces, as Chromium and bwrap do; exposes more of the kernel to them [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = ACTIONS,
+          num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub sandbox_nested_namespaces: Option<String>,
+    /// How many compilers that speak Bazel's worker protocol keep running between actions; only for clients that
+    /// trust each other [default: 0]
+    #[arg(long, value_name = "N", help_heading = ACTIONS)]
+    pub persistent_workers: Option<String>,
     /// Timeout of actions that give none [default: 1h]
     #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
     pub action_timeout: Option<String>,

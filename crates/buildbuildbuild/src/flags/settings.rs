@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use bbb_sandbox::Mode;
 
 use super::access::AccessFlags;
+use super::actions::ActionFlags;
 use super::bucket::{self, BucketFlags};
 use super::cache_size;
 use super::cluster::{self, ClusterFlags};
@@ -64,6 +65,8 @@ pub struct Settings {
     pub sandbox_network: bool,
     /// Folders of the host that actions see, read-only, besides the system's; absolute.
     pub sandbox_folders: Vec<PathBuf>,
+    /// Features of actions that are off by default.
+    pub actions: ActionFlags,
     /// Whether inputs may be read-only hard links where neither overlays nor reflinks work.
     pub hard_link_inputs: bool,
     /// The longest timeout that an action may have; more than zero.
@@ -171,8 +174,6 @@ impl Settings {
         let sandbox = sandbox(flags)?;
         let sandbox_network =
             parse_boolean("sandbox_network", flags.sandbox_network.as_deref(), false)?;
-        let hard_link_inputs =
-            parse_boolean("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)?;
         let cache_dir = cache_dir(flags, machine)?;
         let sandbox_folders = folders::parse(&flags.sandbox_folder, &cache_dir)?;
         let (node_name, default_name) = node_name(flags, &cache_dir, machine)?;
@@ -191,7 +192,8 @@ impl Settings {
             sandbox,
             sandbox_network,
             sandbox_folders,
-            hard_link_inputs,
+            actions: ActionFlags::parse(flags)?,
+            hard_link_inputs: hard_link_inputs(flags)?,
             max_action_timeout: max_action_timeout(flags)?,
             action_timeout: action_timeout(flags)?,
             worker_wait: worker_wait(flags)?,
@@ -271,6 +273,8 @@ impl Settings {
             extra_system_folders: self.sandbox_folders.clone(),
             hidden: self.hidden_paths(),
             forbids_network: self.forbids_network(),
+            devices: self.actions.devices.clone(),
+            nested_namespaces: self.actions.nested_namespaces,
             ..bbb_sandbox::Config::new(folder.to_owned())
         }
     }
@@ -422,6 +426,10 @@ fn worker_wait(flags: &Flags) -> Result<Duration, Refusal> {
 
 fn sandbox(flags: &Flags) -> Result<SandboxChoice, Refusal> {
     parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, SandboxChoice::Auto)
+}
+
+fn hard_link_inputs(flags: &Flags) -> Result<bool, Refusal> {
+    parse_boolean("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)
 }
 
 fn insight_keep(flags: &Flags) -> Result<Duration, Refusal> {

@@ -50,6 +50,7 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &DISK_NEARLY_FULL,
     &REFUSED_ACTIONS,
     &BUCKET_VERSIONING,
+    &TOOLS_DIFFER,
 ];
 
 pub(crate) const DISK_FAILING: FindingKind = FindingKind {
@@ -140,6 +141,15 @@ pub(crate) const BUCKET_VERSIONING: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "The bucket's versioning keeps all that expires, so the bucket grows for ever",
     remedy: "Add a lifecycle rule that deletes noncurrent versions.",
+};
+
+pub(crate) const TOOLS_DIFFER: FindingKind = FindingKind {
+    bit: 1 << 10,
+    id: "tools_differ",
+    state: HealthState::Degraded("tools differ"),
+    severity: Severity::Warning,
+    title: "Workers of one pool have different tools, so the result of an action without an image depends on its worker",
+    remedy: "Give them the same --default_image, or install the same packages and restart them, or part them by --platform=Pool=NAME.",
 };
 
 #[cfg(test)]

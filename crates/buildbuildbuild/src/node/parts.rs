@@ -1,17 +1,18 @@
 //! Starts what stands between a node's stores and its port, for `node.rs`: the scheduler, the
 //! recording of actions, logs, build events and remote assets.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use anyhow::Context as _;
 use bbb_assets::Assets;
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
+use bbb_platform::names::DEVICE;
 use bbb_scheduler::{Demand, Scheduler, WorkerOffer, core::Limits};
 use bbb_store::Instances;
 use bbb_telemetry::{Telemetry, TraceExporter};
 use bbb_tracker::Tracker;
-use bbb_worker::default_prefetch;
+use bbb_worker::{default_prefetch, host_tools};
 
 use super::data::{NodeData, instances};
 use crate::{
@@ -173,8 +174,11 @@ fn telemetry(settings: &Settings, tasks: &TaskGroup) -> anyhow::Result<Arc<Telem
 /// The worker's offer to the scheduler: all cores, and the machine's memory minus `--memory`.
 fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
     let slots = u32::try_from(settings.worker_slots)?;
+    let devices =
+        settings.actions.devices.iter().map(|path| (DEVICE.to_owned(), path.display().to_string()));
     Ok(WorkerOffer {
-        platform: settings.platform.iter().cloned().collect(),
+        platform: settings.platform.iter().cloned().chain(devices).collect(),
+        tools: if slots > 0 { host_tools(Path::new("/usr")) } else { String::new() },
         prefetch: default_prefetch(slots),
         capacity: Demand {
             millicpus: 1000 * settings.cores as u64,

@@ -43,6 +43,9 @@ pub(super) async fn start(
     };
     worker.direct_results = direct_results(data, instances);
     worker.staged_bytes = memory.staged_bytes;
+    worker.offered = offer.platform.clone();
+    worker.host_tools = Some(offer.tools.clone());
+    worker.persistent_workers = settings.actions.persistent_workers;
     worker.hard_link_inputs = settings.hard_link_inputs;
     worker.network = settings.sandbox_network;
     worker.input_root = (settings.platform.iter())
@@ -62,6 +65,12 @@ pub(super) async fn start(
         .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?
         .with_live_logs(Arc::clone(&logs.local));
     let staging_choice = local.staging_choice().clone();
+    let local = local.wrap(
+        // The stager.
+        |stager| stager,
+        // The runner.
+        |runner| runner,
+    );
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
     Slots::new(offer.clone(), work.dispatch(), Arc::new(executor))
         .with_drain_timeout(settings.drain_timeout)

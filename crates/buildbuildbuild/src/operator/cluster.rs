@@ -8,6 +8,7 @@ use axum::{extract::State, http::header, response::IntoResponse};
 use bbb_bucket::BucketStats;
 use bbb_membership::{Departure, Member};
 use bbb_node_rpc::PeerStats;
+use bbb_platform::names::{ANY_IMAGE, IMAGE};
 use bbb_rows::Timestamp;
 use bbb_scheduler::{PoolState, Snapshot, WorkerState};
 use serde_json::{Value, json};
@@ -157,6 +158,8 @@ fn worker(worker: &WorkerState) -> Value {
         "slots": worker.offer.slots,
         "busy": worker.busy,
         "draining": worker.draining,
+        "runs_images": worker.offer.platform.iter().any(|pair| pair == (IMAGE, ANY_IMAGE)),
+        "tools": worker.offer.tools,
     })
 }
 

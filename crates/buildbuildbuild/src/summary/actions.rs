@@ -25,6 +25,10 @@ pub(crate) fn sandbox_remedy(
     settings: &Settings,
 ) -> (&'static str, &'static str) {
     match error {
+        StartError::Show { what, .. } if what.contains(": /dev/") => (
+            "--sandbox_device",
+            "Let a group other than root read and write the device, and add the node's user to that group unless it is root.",
+        ),
         StartError::Show { .. } => (
             "--sandbox_folder",
             "Name a folder outside the node's own that every user may reach and read; a node that is root runs \

@@ -25,8 +25,8 @@ pub use inline::InlineBlobs;
 pub use link::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
 pub use types::{
-    ActionKey, AttemptId, Demand, Description, FromWorker, Holding, HoldingState, InputPart, Known,
-    Lease, MAX_INPUT_PARTS, MAX_SLOTS, OperationId, Outcome, PRIORITIES, Platform, Progress,
-    Staged, Submission, Task, ToWorker, WorkerOffer,
+    ActionKey, AttemptId, Demand, Description, FromWorker, Holding, HoldingState, IMAGE_PART_BYTES,
+    InputPart, Known, Lease, MAX_INPUT_PARTS, MAX_SLOTS, OperationId, Outcome, PRIORITIES,
+    Platform, Progress, RegistryLogin, Staged, Submission, Task, ToWorker, WorkerOffer,
 };
 pub use watch::{Absence, Watch, Watched};

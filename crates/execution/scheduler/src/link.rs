@@ -22,8 +22,8 @@ pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 /// of time makes any pause of this process count as only one.
 pub const LOST_AFTER_BEATS: u32 = 4;
 
-/// Reports per lease: three of progress, one of staging and one of completion.
-const REPORTS_PER_LEASE: usize = 5;
+/// Reports per lease: three of progress, one of activity, one of staging and one of completion.
+const REPORTS_PER_LEASE: usize = 6;
 
 /// Channel capacity for reports that concern no lease.
 const SPARE_REPORTS: usize = 8;
@@ -44,6 +44,8 @@ const SPARE_ORDERS: usize = 8;
 pub struct WorkerLink {
     orders: mpsc::Receiver<ToWorker>,
     reports: mpsc::Sender<FromWorker>,
+    /// An activity is sent only while fewer reports than this are queued.
+    activities: usize,
     heartbeat: Interval,
     /// Heartbeats since the last message from the scheduler.
     silence: u32,
@@ -67,7 +69,7 @@ impl WorkerLink {
         let (report, reports) = mpsc::channel(REPORTS_PER_LEASE * max_leases + SPARE_REPORTS);
         let mut heartbeat = time::interval(HEARTBEAT_EVERY);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let link = Self { orders, reports: report, heartbeat, silence: 0 };
+        let link = Self { orders, reports: report, activities: max_leases, heartbeat, silence: 0 };
         (link, SchedulerEnd { orders: order, reports })
     }
 
@@ -100,6 +102,11 @@ impl WorkerLink {
 
     /// Sends a report. Returns false if the scheduler is gone or has stopped reading.
     pub fn report(&self, report: FromWorker) -> bool {
+        // Activities repeat without bound, so they leave the channel's capacity to the reports that must arrive.
+        let queued = self.reports.max_capacity() - self.reports.capacity();
+        if matches!(report, FromWorker::Activity(..)) && queued >= self.activities {
+            return true;
+        }
         match self.reports.try_send(report) {
             Ok(()) => true,
             Err(TrySendError::Closed(_)) => false,

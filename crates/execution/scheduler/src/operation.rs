@@ -44,6 +44,8 @@ pub enum Stage {
         since: SystemTime,
         /// The attempt's id; `None` while only the worker knows it.
         attempt_id: Option<AttemptId>,
+        /// What the task waits for while it fetches, such as the pull of its image.
+        activity: Option<Arc<str>>,
     },
     /// Finished.
     Completed {

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
+use bbb_platform::names::WORKER;
 use bytes::Bytes;
 
 use crate::InlineBlobs;
@@ -99,7 +100,9 @@ impl Platform {
 
     /// Names and values as they may be printed, with secret values replaced.
     pub fn redacted(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.iter().map(|(name, value)| (name, bbb_platform::redacted(name, value)))
+        self.iter()
+            .map(bbb_platform::as_asked)
+            .map(|(name, value)| (name, bbb_platform::redacted(name, value)))
     }
 
     /// Whether a worker with these properties satisfies one required property.
@@ -164,6 +167,8 @@ pub struct Submission {
     pub inputs: Arc<[InputPart]>,
     /// The encoded action and command, if they are small.
     pub blobs: InlineBlobs,
+    /// The login for the registry of the action's image, if the client sent one in headers.
+    pub registry_login: Option<Arc<RegistryLogin>>,
     /// Whether any result in the action cache will do. False if a client asked to skip the cache.
     pub accepts_cached: bool,
     /// Whether a worker may have run the command already. The next worker then looks in the action cache first.
@@ -189,11 +194,27 @@ impl Submission {
             demand: Demand::default(),
             inputs: Arc::default(),
             blobs: InlineBlobs::default(),
+            registry_login: None,
             accepts_cached: false,
             is_retry: false,
             retry_memory_bytes: 0,
             known: None,
         }
+    }
+}
+
+/// A user name and password that the scheduler only passes on.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RegistryLogin {
+    /// The user name.
+    pub username: String,
+    /// The password or access token.
+    pub password: String,
+}
+
+impl fmt::Debug for RegistryLogin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RegistryLogin")
     }
 }
 
@@ -253,6 +274,9 @@ pub struct InputPart {
     pub bytes: u64,
 }
 
+/// The size of the [`InputPart`] that stands for an action's image, whose real size only workers learn.
+pub const IMAGE_PART_BYTES: u64 = 256 << 20;
+
 /// Maximum number of input parts per submission.
 pub const MAX_INPUT_PARTS: usize = 8;
 
@@ -276,9 +300,17 @@ pub struct WorkerOffer {
     pub uptime: Option<Duration>,
     /// Whether it was already draining when it attached.
     pub is_draining: bool,
+    /// Identifies the tools of actions that name no image: a fingerprint of the host's, or the default image. Empty for
+    /// a worker of an earlier version.
+    pub tools: String,
 }
 
 impl WorkerOffer {
+    /// Whether the worker satisfies one required property.
+    pub fn satisfies(&self, required: (&str, &str)) -> bool {
+        self.platform.satisfies(required) || bbb_platform::satisfies((WORKER, &self.name), required)
+    }
+
     /// An offer without platform properties, prefetching or resource capacity.
     pub fn of(name: impl Into<String>, slots: u32) -> Self {
         Self {
@@ -289,6 +321,7 @@ impl WorkerOffer {
             capacity: Demand::default(),
             uptime: None,
             is_draining: false,
+            tools: String::new(),
         }
     }
 }
@@ -325,6 +358,8 @@ pub enum FromWorker {
     Alive,
     /// A task has reached this phase.
     Progress(Lease, Progress),
+    /// What a task that is fetching waits for, in words for people; empty for nothing special. It may be dropped.
+    Activity(Lease, Arc<str>),
     /// A task's inputs are staged.
     Staged(Lease, Staged),
     /// A task has ended and its capacity is free. After [`ToWorker::Revoke`] the outcome is

@@ -17,6 +17,9 @@ pub enum Error {
     /// Blobs that it needs are not stored: its client must upload them.
     #[error("{} required blobs are missing", .0.len())]
     Missing(Vec<Digest>),
+    /// No worker can run the action until something outside it changes, such as the registry of its image.
+    #[error("{0}")]
+    Refused(String),
     /// An infrastructure failure on this worker. A retry may succeed.
     #[error("cannot {what}")]
     Fault {
@@ -54,7 +57,7 @@ pub enum Error {
 
 impl Error {
     /// Wraps an error that occurred during the operation `what`.
-    pub(crate) fn fault(
+    pub fn fault(
         what: impl Into<String>,
         source: impl Into<Box<dyn error::Error + Send + Sync>>,
     ) -> Self {
@@ -94,6 +97,7 @@ impl Error {
         match &self {
             Self::Invalid(invalid) => decide(status::invalid(invalid)),
             Self::Missing(digests) => decide(status::missing(digests)),
+            Self::Refused(why) => decide(status::plain(status::Code::FailedPrecondition, why)),
             Self::DiskFull(details) => Outcome::disk_full(details),
             Self::OutOfMemory { peak_bytes, .. } => {
                 Outcome::out_of_memory(&self.to_string(), *peak_bytes)

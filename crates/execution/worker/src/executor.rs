@@ -32,10 +32,12 @@ pub struct Report {
 }
 
 /// An executor's update about a task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TaskUpdate {
     /// The task reached this phase.
     Progress(Progress),
+    /// What the task waits for while it fetches; empty for nothing special.
+    Activity(Arc<str>),
     /// All inputs are staged.
     Staged(Staged),
     /// The task needs a slot for its command.
@@ -47,7 +49,7 @@ impl Report {
     pub fn to(notify: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         let notify = move |update| match update {
             TaskUpdate::Progress(progress) => notify(progress),
-            TaskUpdate::Staged(_) | TaskUpdate::Ready => {}
+            TaskUpdate::Activity(_) | TaskUpdate::Staged(_) | TaskUpdate::Ready => {}
         };
         Self { notify: Arc::new(notify), has_slot: None }
     }
@@ -63,6 +65,12 @@ impl Report {
     /// Reports that the task reached a phase.
     pub fn progress(&self, progress: Progress) {
         (self.notify)(TaskUpdate::Progress(progress));
+    }
+
+    /// Says what the task waits for before its command runs, in lowercase words for people. An empty text ends that.
+    /// Call it at most about once a second.
+    pub fn activity(&self, text: &str) {
+        (self.notify)(TaskUpdate::Activity(text.into()));
     }
 
     /// Reports that all inputs are staged.

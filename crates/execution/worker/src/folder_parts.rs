@@ -42,14 +42,18 @@ pub(crate) enum FolderPart {
     Stdout,
     /// The action's standard error.
     Stderr,
+    /// The upper directory of the image's overlay.
+    ImageUpper,
+    /// The work directory of the image's overlay.
+    ImageWork,
 }
 
 /// A set of parts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FolderParts(u8);
+pub(crate) struct FolderParts(u16);
 
 impl FolderPart {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 9] = [
         Self::Root,
         Self::Lower,
         Self::Upper,
@@ -57,6 +61,8 @@ impl FolderPart {
         Self::Temporary,
         Self::Stdout,
         Self::Stderr,
+        Self::ImageUpper,
+        Self::ImageWork,
     ];
 
     /// Its name in the folder.
@@ -69,6 +75,8 @@ impl FolderPart {
             Self::Temporary => "tmp",
             Self::Stdout => "stdout",
             Self::Stderr => "stderr",
+            Self::ImageUpper => "image-upper",
+            Self::ImageWork => "image-work",
         }
     }
 
@@ -133,7 +141,10 @@ fn is_as_new(
     budget: &mut Budget,
 ) -> Result<bool, Incomplete> {
     // The kernel may still be unmounting the overlay after the action has ended.
-    if matches!(part, FolderPart::Upper | FolderPart::Work) {
+    if matches!(
+        part,
+        FolderPart::Upper | FolderPart::Work | FolderPart::ImageUpper | FolderPart::ImageWork
+    ) {
         return Ok(false);
     }
     if part.is_file() {
@@ -254,7 +265,8 @@ mod tests {
 
     /// All reusable parts except `removed`.
     fn without(removed: &[FolderPart]) -> Vec<FolderPart> {
-        let never = [FolderPart::Upper, FolderPart::Work];
+        let never =
+            [FolderPart::Upper, FolderPart::Work, FolderPart::ImageUpper, FolderPart::ImageWork];
         FolderPart::ALL
             .into_iter()
             .filter(|part| !never.contains(part) && !removed.contains(part))

@@ -1,9 +1,9 @@
 //! The first stage: loads and validates a task's action, command and input tree.
 
 use bbb_digest::Digest;
-use bbb_platform::Options;
-use bbb_reapi::{Action, Command, OutputPath};
-use bbb_scheduler::Task;
+use bbb_platform::{Options, is_provided, names::IMAGE};
+use bbb_reapi::{Action, Command, OutputPath, Properties};
+use bbb_scheduler::{Platform, Task};
 use bbb_store::{CasExt as _, Error as Storage, MAX_MESSAGE_BYTES, Stores, TreeError};
 use bytes::Bytes;
 
@@ -12,21 +12,29 @@ use crate::{error::Error, inputs::InputTree};
 /// A task with its loaded and validated action, before staging.
 #[derive(Debug)]
 pub struct LoadedAction {
-    pub(crate) task: Task,
-    pub(crate) stores: Stores,
+    /// The task as the scheduler sent it.
+    pub task: Task,
+    /// The stores of the action's instance.
+    pub stores: Stores,
     pub(crate) action: Action,
     /// The arguments, environment and declared outputs.
     pub command: Command,
     /// What the platform properties ask for.
     pub options: Options,
+    /// Whether the action names an image that this worker offers as its own tools.
+    pub is_image_provided: bool,
     pub(crate) inputs: InputTree,
     /// Directories that the command needs, parents first, relative to the input root.
     pub(crate) directories: Vec<OutputPath>,
 }
 
 impl LoadedAction {
-    /// Loads the task's action and rejects it if it is invalid.
-    pub(crate) async fn read(task: Task, stores: Stores) -> Result<Self, Error> {
+    /// Loads the task's action and rejects it if it is invalid. The worker has the properties `offered`.
+    pub(crate) async fn read(
+        task: Task,
+        stores: Stores,
+        offered: &Platform,
+    ) -> Result<Self, Error> {
         let digest = task.submission.key.action;
         let bytes = message(&task, &stores, digest).await;
         let bytes = bytes.map_err(|error| Error::storage("read the action", error))?;
@@ -47,8 +55,22 @@ impl LoadedAction {
         let inputs = InputTree::new(tree)?;
         let directories =
             inputs.directories_to_make(&command.working_directory, &command.outputs)?;
-        let options = action.properties(&command).options()?;
-        Ok(Self { task, stores, action, command, options, inputs, directories })
+        let properties = action.properties(&command);
+        let mut options = properties.options()?;
+        let mut is_image_provided = false;
+        for (name, _) in properties.iter().filter(|pair| is_provided(offered.iter(), *pair)) {
+            if name.eq_ignore_ascii_case(IMAGE) {
+                is_image_provided = options.image.take().is_some();
+            } else {
+                options.user = None;
+            }
+        }
+        Ok(Self { task, stores, action, command, options, is_image_provided, inputs, directories })
+    }
+
+    /// The action's platform properties.
+    pub fn properties(&self) -> &Properties {
+        self.action.properties(&self.command)
     }
 
     /// Extends `found` to all missing blobs of the action.

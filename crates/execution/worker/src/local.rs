@@ -1,7 +1,7 @@
 //! The executor that runs tasks on this machine. It takes each task through the stages in order, and sets their
 //! deadlines; a [`Stager`] builds the exec root and a [`Runner`] runs the command.
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{fmt, io, pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
@@ -17,6 +17,7 @@ use prost::Message as _;
 use crate::{
     bases::Bases,
     cleanup::{KEPT, TREES},
+    devices::{DeviceGrant, Devices},
     earlier_result,
     error::Error,
     executor::{Executor, Report},
@@ -39,6 +40,7 @@ pub struct Local<S = InputStager, R = SandboxRunner> {
     /// How the sandbox isolates commands.
     mode: Mode,
     reclaimer: Arc<Reclaimer>,
+    devices: Devices,
     stager: S,
     runner: R,
     kept_roots: Option<Arc<KeptRoots>>,
@@ -66,6 +68,7 @@ impl Local {
         let stager = InputStager::start(&settings, sandbox.probe(), tasks)?;
         let runner = SandboxRunner::start(&settings, sandbox, Arc::clone(&reclaimer), tasks);
         Ok(Self {
+            devices: Devices::new(&settings.offered),
             settings,
             instances,
             mode,
@@ -147,6 +150,7 @@ impl Local {
             instances: self.instances,
             mode: self.mode,
             reclaimer: self.reclaimer,
+            devices: self.devices,
             stager: stager(self.stager),
             runner: runner(self.runner),
             kept_roots: self.kept_roots,
@@ -185,25 +189,46 @@ impl<S: Stager, R: Runner> Local<S, R> {
         let settings = &self.settings;
         let clock = Clock::start();
         report.progress(Progress::Fetching);
-        let prepared = within("fetching inputs", settings.fetch_deadline, async {
+        let mut prepared = within("fetching inputs", settings.fetch_deadline, async {
             let stores = self.instances.get(&task.submission.key.instance);
-            self.stager.stage(LoadedAction::read(task, stores).await?, report).await
+            self.stager
+                .stage(LoadedAction::read(task, stores, &settings.offered).await?, report)
+                .await
         })
         .await?;
         let fetched = clock.now();
         report.staged(prepared.staged);
+        prepared.devices = self.take_devices(&prepared.loaded, report).await?;
         report.wait_for_slot().await;
         self.reclaimer.ensure_space().await?;
         // Register the logs before reporting Running, because clients may read them immediately.
         let live_logs = self.register_logs(&prepared);
         report.progress(Progress::Running);
-        let ran = self.runner.run(prepared).await?;
+        let mut ran = self.runner.run(prepared).await?;
+        // The next task need not wait for the upload.
+        ran.prepared.devices = DeviceGrant::default();
         self.check_space_after_failure(&ran)?;
         let times = Times { fetched, ran: clock.now() };
         report.progress(Progress::Uploading);
         let finishing =
             ran.finish(settings, self.mode, clock, times, live_logs, self.kept_roots.as_ref());
         within("storing outputs", settings.upload_deadline, finishing).await
+    }
+
+    /// Waits for the devices of an action, and says so if another action has one.
+    async fn take_devices(
+        &self,
+        loaded: &LoadedAction,
+        report: &Report,
+    ) -> Result<DeviceGrant, Error> {
+        let mut taking = pin!(self.devices.take(&loaded.options.devices));
+        if let Poll::Ready(taken) = futures::poll!(&mut taking) {
+            return taken;
+        }
+        report.activity("waiting for a device that another action has");
+        let taken = taking.await;
+        report.activity("");
+        taken
     }
 
     /// Fails if the command failed while the disk was almost full, because a retry may then succeed.

@@ -238,6 +238,7 @@ impl Ran {
         if self.excess.is_none() && is_too_large(self.exit.status) {
             notes.push("a file may not become larger than the worker's --cache_size".into());
         }
+        notes.extend(self.prepared.notes.iter().cloned());
         notes.extend(kept_path.map(|path| format!("exec root kept at {}", path.display())));
         notes.join("\n")
     }
@@ -319,7 +320,12 @@ fn metadata(
 ) -> reapi::ExecutedActionMetadata {
     let at = |time| Some(to_timestamp(time));
     let now = clock.now();
-    let source = ran.prepared.loaded.command.source_file();
+    let image = ran.prepared.image.as_ref().map(|image| image.pinned.as_str());
+    let texts = [
+        ("source", ran.prepared.loaded.command.source_file()),
+        ("image", image),
+        ("host_tools", settings.host_tools.as_deref().filter(|_| image.is_none())),
+    ];
     let ran_from = ran.exit.started.clamp(times.fetched, times.ran);
     reapi::ExecutedActionMetadata {
         worker: settings.worker.clone(),
@@ -333,7 +339,7 @@ fn metadata(
         output_upload_start_timestamp: at(uploads_from),
         output_upload_completed_timestamp: at(now),
         worker_completed_timestamp: at(now),
-        auxiliary_metadata: vec![usage::to_any(&ran.exit.usage, source)],
+        auxiliary_metadata: vec![usage::to_any(&ran.exit.usage, &texts)],
     }
 }
 

@@ -1,6 +1,7 @@
 //! The third stage: runs the command of a staged action. [`Runner`] is its interface.
 
 use std::{
+    any::Any,
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -22,6 +23,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     cleanup::SharedFolder,
+    devices::DeviceGrant,
     error::Error,
     folder_parts::FolderPart,
     reclaim::Reclaimer,
@@ -110,7 +112,10 @@ impl Runner for SandboxRunner {
     async fn run(&self, prepared: Prepared) -> Result<Ran, Error> {
         let probe = self.sandbox.probe();
         let options = &prepared.loaded.options;
-        let mount_point = mount_point(options, self.input_root.as_deref(), probe.mode)?;
+        // An image is the root, so the worker's default for inputs cannot be.
+        let default_point = (self.input_root.as_deref())
+            .filter(|point| prepared.image.is_none() || *point != Path::new("/"));
+        let mount_point = mount_point(options, default_point, probe.mode)?;
         let limits = action_limits(self.limits, options, probe.limits);
         let (alive, all_exited) = oneshot::channel();
         let network = network(options, self.network, probe)?;
@@ -175,15 +180,24 @@ impl Prepared {
     ) -> Request {
         let command = &self.loaded.command;
         Request {
-            environment: (command.environment.iter())
+            environment: self
+                .environment()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
+            image: self.image_root(),
+            user: self.user,
+            devices: self.loaded.options.devices.keys().map(Into::into).collect(),
             mount_point,
             working_directory: command.working_directory.as_str().into(),
             network,
             timeout: Some(self.loaded.task.submission.timeout),
             limits,
-            guard: Some(Arc::new(RunGuard { _folder: Arc::clone(&self.folder), _alive: alive })),
+            guard: Some(Arc::new(RunGuard {
+                _folder: Arc::clone(&self.folder),
+                _image: self.image.as_ref().map(|image| Arc::clone(&image.guard)),
+                _devices: Arc::clone(&self.devices),
+                _alive: alive,
+            })),
             ..Request::new(
                 command.arguments.iter().map(Into::into).collect(),
                 self.root.clone(),
@@ -229,6 +243,8 @@ impl Prepared {
 /// Held by the sandbox until all processes of the action have exited.
 struct RunGuard {
     _folder: SharedFolder,
+    _image: Option<Arc<dyn Any + Send + Sync>>,
+    _devices: DeviceGrant,
     _alive: oneshot::Sender<()>,
 }
 

@@ -3,6 +3,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bbb_sandbox::Limits;
+use bbb_scheduler::Platform;
 use bbb_store::Instances;
 
 /// How a worker runs actions.
@@ -38,6 +39,12 @@ pub struct Settings {
     /// The mount point of the input root for actions without the platform property
     /// `InputRootAbsolutePath`. Requires namespaces.
     pub input_root: Option<PathBuf>,
+    /// The platform properties that the worker offers.
+    pub offered: Platform,
+    /// The fingerprint of the machine's tools, for the results of actions without an image.
+    pub host_tools: Option<String>,
+    /// How many persistent workers may run; 0 for none.
+    pub persistent_workers: usize,
     /// Which exec roots are kept for debugging.
     pub keep: Keep,
     /// How long fetching and staging may take.
@@ -94,6 +101,9 @@ impl Settings {
             limits: Limits { processes: Some(PROCESSES), ..Limits::default() },
             network: false,
             input_root: None,
+            offered: Platform::default(),
+            host_tools: None,
+            persistent_workers: 0,
             keep: Keep::None,
             fetch_deadline: DEADLINE,
             upload_deadline: DEADLINE,

@@ -10,17 +10,19 @@ use bbb_digest::InstanceName;
 use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{NodeProperties, OutputPath};
-use bbb_sandbox::{ExecRoot, Mode, Probe};
+use bbb_sandbox::{ExecRoot, Mode, Probe, User};
 use bbb_scheduler::Staged;
 use bbb_store::LocalFiles;
 
 use crate::{
     bases::Bases,
     cleanup::{Cleaner, SharedFolder},
+    devices::DeviceGrant,
     error::{Error, blocking},
     executor::Report,
     fill::{Filling, Sources, lay_out},
     folder_parts::FolderPart,
+    image::StagedImage,
     inputs::Node,
     layer::Layer,
     load::LoadedAction,
@@ -55,6 +57,13 @@ pub struct Prepared {
     pub root: ExecRoot,
     /// How many bytes the action needs and how many were fetched, for the scheduler.
     pub staged: Staged,
+    /// The ids that the command sees as its own.
+    pub user: User,
+    /// Lines for the message of the response.
+    pub notes: Vec<String>,
+    pub(crate) image: Option<StagedImage>,
+    /// Empty until the task has waited for its devices.
+    pub(crate) devices: DeviceGrant,
     pub(crate) folder: SharedFolder,
     pub(crate) lost_writes: LostWrites,
 }
@@ -186,7 +195,17 @@ impl InputStager {
         let filled = or_all_missing(&loaded, filling.fill(prepare).await).await?;
         fetched_bytes += filled.fetched_bytes;
         let staged = Staged { needed_bytes: totals.bytes, fetched_bytes };
-        Ok(Prepared { loaded, root, staged, folder, lost_writes })
+        Ok(Prepared {
+            loaded,
+            root,
+            staged,
+            user: User::DEFAULT,
+            notes: Vec::new(),
+            image: None,
+            devices: DeviceGrant::default(),
+            folder,
+            lost_writes,
+        })
     }
 
     fn sources<'a>(

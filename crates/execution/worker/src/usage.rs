@@ -13,9 +13,13 @@ const STRUCT: &str = "type.googleapis.com/google.protobuf.Struct";
 
 /// The `auxiliary_metadata` of a result: a `google.protobuf.Struct` with the numbers `user_cpu_ms`,
 /// `system_cpu_ms`, `max_rss_bytes` (of the largest process), `peak_memory_bytes` (of all together, where
-/// control groups measure it), `read_bytes` and `written_bytes` (block devices). The text `source` is the
-/// file that the command compiled: a cache lookup reads no command, and has no other way to learn it.
-pub(crate) fn to_any(usage: &Usage, source: Option<&str>) -> Any {
+/// control groups measure it), `read_bytes` and `written_bytes` (block devices).
+///
+/// The `texts` that have a value are added:
+/// - `source` is the file that the command compiled: a cache lookup reads no command, and has no other way to learn it.
+/// - `image` is the reference by digest of the image that it ran in; without one, `host_tools` is the fingerprint of
+///   the worker's tools.
+pub(crate) fn to_any(usage: &Usage, texts: &[(&str, Option<&str>)]) -> Any {
     let number = |name: &str, number: f64| {
         (name.to_owned(), Value { kind: Some(Kind::NumberValue(number)) })
     };
@@ -27,6 +31,8 @@ pub(crate) fn to_any(usage: &Usage, source: Option<&str>) -> Any {
         number("written_bytes", usage.written_bytes as f64),
     ]);
     fields.extend(usage.peak_memory_bytes.map(|bytes| number("peak_memory_bytes", bytes as f64)));
-    fields.extend(source.map(|path| ("source".to_owned(), Value::from(path))));
+    fields.extend(
+        texts.iter().filter_map(|(name, text)| Some(((*name).to_owned(), Value::from((*text)?)))),
+    );
     Any { type_url: STRUCT.into(), value: Struct { fields }.encode_to_vec() }
 }

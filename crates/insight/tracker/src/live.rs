@@ -46,6 +46,8 @@ pub struct LiveAction {
     pub stage: LiveStage,
     /// While it is queued, what it waits for.
     pub waiting: String,
+    /// While it is fetching, what else it waits for, such as the pull of its image.
+    pub activity: String,
     /// Whether it is queued and no worker matches it.
     #[serde(skip)]
     pub has_no_worker: bool,
@@ -196,7 +198,8 @@ fn live_action(state: &OperationState) -> LiveAction {
         Stage::Queued(QueuePosition { ahead, .. }) => {
             live.waiting = format!("Waits for a slot, with about {ahead} ahead");
         }
-        Stage::Executing { worker, progress, attempt, attempt_id, .. } => {
+        Stage::Executing { worker, progress, attempt, attempt_id, activity, .. } => {
+            live.activity = activity.as_deref().unwrap_or_default().to_owned();
             live.worker = worker.to_string();
             live.attempt = *attempt;
             live.stage = match progress {

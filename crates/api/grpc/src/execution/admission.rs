@@ -16,9 +16,10 @@ use bbb_store::{CasExt as _, Error, Found, Stores, Totals};
 use bbb_telemetry::Client;
 use bbb_tracker::{Admitted, PendingExecution, Tracker, describe};
 use bytes::Bytes;
+use http::HeaderMap;
 use tonic::Status;
 
-use super::{ExecutionSettings, message, parts::parts};
+use super::{ExecutionSettings, image, message, parts::parts};
 use crate::{
     inline::{InlineHints, Inlining},
     status::{self, IntoStatus as _},
@@ -50,6 +51,7 @@ impl Admission<'_> {
         request: ExecuteRequest,
         metadata: RequestMetadata,
         client: Client,
+        headers: &HeaderMap,
     ) -> Result<Verdict, Status> {
         let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
         let stores = self.gate.writable_stores(caller, &instance).map_err(Error::into_status)?;
@@ -94,8 +96,10 @@ impl Admission<'_> {
             invocation: tracked.metadata().invocation.as_str().into(),
             description: describe(tracked.metadata(), &action, &command).into(),
             demand: Demand { millicpus, memory_bytes },
-            inputs,
+            inputs: image::with_part(inputs, options.image.as_deref()),
             blobs,
+            registry_login: image::registry_login(headers)
+                .map_err(|invalid| invalid.into_status())?,
             accepts_cached: !request.skip_cache_lookup,
             ..Submission::of(ActionKey { instance, action: digest })
         };

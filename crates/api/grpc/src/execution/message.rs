@@ -150,13 +150,14 @@ fn metadata(state: &OperationState) -> Any {
             partial.auxiliary_metadata = vec![queue_position_note(position, state.drains)];
             WireStage::Queued
         }
-        Stage::Executing { worker, progress, since, attempt_id, .. } => {
+        Stage::Executing { worker, progress, since, attempt_id, activity, .. } => {
             // The logs do not exist until the command runs.
             if let Some(attempt_id) = attempt_id
                 && *progress >= Progress::Running
             {
                 logs = log_names(&state.key.instance, worker, *attempt_id);
             }
+            partial.auxiliary_metadata.extend(activity.as_deref().map(|text| note(text.into())));
             partial.worker = worker.to_string();
             partial.worker_start_timestamp = Some(to_timestamp(*since));
             WireStage::Executing
@@ -193,6 +194,10 @@ fn queue_position_note(position: &QueuePosition, drains: u32) -> Any {
     if drains > 0 {
         value.push_str("; it runs again because its worker was drained");
     }
+    note(value)
+}
+
+fn note(value: String) -> Any {
     Any { type_url: STRING_VALUE.into(), value: StringValue { value }.encode_to_vec() }
 }
 
@@ -284,7 +289,14 @@ mod tests {
             priority: 0,
             queued_at: since,
             drains: 0,
-            stage: Stage::Executing { worker, progress, attempt: 1, since, attempt_id },
+            stage: Stage::Executing {
+                worker,
+                progress,
+                attempt: 1,
+                since,
+                attempt_id,
+                activity: None,
+            },
         };
         let metadata = ExecuteOperationMetadata::decode(&*metadata(&state).value).unwrap();
         [metadata.stdout_stream_name, metadata.stderr_stream_name]

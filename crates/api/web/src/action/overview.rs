@@ -155,6 +155,7 @@ fn progress(action: &LiveAction) -> Markup {
         .figure("Attempt", action.attempt.max(1), "");
     html! {
         @if !action.waiting.is_empty() { (banner(Tone::Waiting, "Waiting", &action.waiting)) }
+        @if !action.activity.is_empty() { (banner(Tone::Running, "Preparing", &action.activity)) }
         (figures)
     }
 }

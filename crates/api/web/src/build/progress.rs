@@ -120,6 +120,9 @@ fn waiting(unfinished: &LiveActions) -> Option<(Tone, Sentence)> {
     };
     let state = |sentence: Sentence| match oldest.stage {
         LiveStage::Queued => sentence.words("is still queued"),
+        LiveStage::Fetching if !oldest.activity.is_empty() => {
+            sentence.words("is on ").name(&oldest.worker).words(format!(", {}", oldest.activity))
+        }
         LiveStage::Fetching => sentence.words("is being prepared on ").name(&oldest.worker),
         LiveStage::Running => sentence.words("is running on ").name(&oldest.worker),
         LiveStage::Uploading => sentence.words("is storing its outputs on ").name(&oldest.worker),
@@ -184,7 +187,7 @@ pub(super) fn table(visit: &Visit, actions: &[LiveAction]) -> Table {
         let worker_or_wait_reason = first_non_empty([&action.worker, &action.waiting]);
         table.row(&[
             &live::title(action, |name| visit.link(&url, name)),
-            &labels::joined(&[live::stage(action).1, worker_or_wait_reason]),
+            &labels::joined(&[live::stage(action).1, worker_or_wait_reason, &action.activity]),
             &live::age(action),
         ]);
     }

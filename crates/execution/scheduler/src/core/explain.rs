@@ -4,7 +4,7 @@
 
 use std::fmt::{self, Write as _};
 
-use bbb_platform::{advice, redacted};
+use bbb_platform::{advice, as_asked, redacted};
 
 use crate::{Demand, Platform, WorkerOffer};
 
@@ -33,7 +33,7 @@ pub(super) fn explain<'a>(
     let mut text = format!("no worker offers {requested}; the nearest is {}, but", closest.name);
     let intro_len = text.len();
     // Writing to a String cannot fail.
-    for (name, value) in unsatisfied(requirement, closest).take(MAX_NAMED) {
+    for (name, value) in unsatisfied(requirement, closest).map(as_asked).take(MAX_NAMED) {
         let own = closest.platform.redacted().filter(|(other, _)| *other == name);
         let has: Vec<_> = own.map(|(_, has)| truncated(has)).take(MAX_NAMED).collect();
         let (name, value) = (truncated(name), truncated(redacted(name, value)));
@@ -51,7 +51,7 @@ pub(super) fn explain<'a>(
     if text.len() == intro_len {
         text.push_str(" it accepts no more tasks");
     }
-    for (name, value) in unsatisfied(requirement, closest).take(MAX_NAMED) {
+    for (name, value) in unsatisfied(requirement, closest).map(as_asked).take(MAX_NAMED) {
         if let Some(advice) = advice(name, value) {
             let _ = write!(text, "; {name} {advice}");
         }
@@ -86,7 +86,7 @@ fn unsatisfied<'a>(
     requirement: &'a Platform,
     offer: &'a WorkerOffer,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    requirement.iter().filter(|pair| !offer.platform.satisfies(*pair))
+    requirement.iter().filter(|pair| !offer.satisfies(*pair))
 }
 
 /// The available and the requested amount of each resource that is insufficient.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use bbb_platform::{Routing, routing};
+use bbb_platform::{Routing, offered_or_obeyed, routing};
 
 use super::WorkerId;
 use crate::Platform;
@@ -18,8 +18,9 @@ pub(super) struct OfferedHints(BTreeSet<(String, String, WorkerId)>);
 
 impl OfferedHints {
     pub(super) fn add(&mut self, worker: WorkerId, offered: &Platform) {
-        let hints =
-            offered.iter().filter(|(name, value)| routing(name, value) == Routing::IfOffered);
+        let hints = offered.iter().filter(|(name, value)| {
+            matches!(routing(name, value), Routing::IfOffered | Routing::IfOfferedElseObeyed)
+        });
         self.0.extend(hints.map(|(name, value)| (name.to_owned(), value.to_owned(), worker)));
     }
 
@@ -40,15 +41,20 @@ impl OfferedHints {
             return submitted;
         }
         let mut requirement: Platform = routed(Routing::Required).map(owned).collect();
-        for hint in routed(Routing::IfOffered) {
+        let with =
+            |requirement: &Platform, pair| requirement.iter().map(owned).chain([pair]).collect();
+        let narrowed = |requirement: &Platform, hint| {
             let mut workers = self.workers_offering(hint).peekable();
-            if workers.peek().is_none() {
-                continue;
-            }
-            let narrowed = requirement.iter().chain([hint]).map(owned).collect();
-            if workers.any(|worker| can_run(worker, &narrowed)) {
-                requirement = narrowed;
-            }
+            workers.peek()?;
+            let narrowed = with(requirement, owned(hint));
+            workers.any(|worker| can_run(worker, &narrowed)).then_some(narrowed)
+        };
+        for hint @ (name, value) in routed(Routing::IfOfferedElseObeyed) {
+            requirement = narrowed(&requirement, hint)
+                .unwrap_or_else(|| with(&requirement, offered_or_obeyed(name, value)));
+        }
+        for hint in routed(Routing::IfOffered) {
+            requirement = narrowed(&requirement, hint).unwrap_or(requirement);
         }
         requirement
     }

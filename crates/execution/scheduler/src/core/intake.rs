@@ -165,6 +165,8 @@ impl Core {
             description: submission.description,
             inputs: bounded_inputs(submission.inputs),
             blobs: submission.blobs.for_queue_length(unfinished),
+            registry_login: submission.registry_login,
+            activity: None,
             pool: pool_id,
             queued_at: now.since_start,
             waited_before,

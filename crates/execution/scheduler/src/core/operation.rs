@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     ActionKey, AttemptId, Description, InlineBlobs, InputPart, Lease, OperationId, OperationState,
-    Progress, QueuePosition, Stage, Submission, Task,
+    Progress, QueuePosition, RegistryLogin, Stage, Submission, Task,
 };
 
 /// One action from its submission until its result is forgotten.
@@ -34,6 +34,9 @@ pub(super) struct Operation {
     pub(super) description: Arc<Description>,
     pub(super) inputs: Arc<[InputPart]>,
     pub(super) blobs: InlineBlobs,
+    pub(super) registry_login: Option<Arc<RegistryLogin>>,
+    /// The latest activity, and the lease under which it was reported.
+    pub(super) activity: Option<Box<(Lease, Arc<str>)>>,
     pub(super) pool: PoolId,
     /// When this scheduler admitted the operation.
     pub(super) queued_at: Duration,
@@ -150,6 +153,7 @@ impl Operation {
                 demand: pool.demand,
                 inputs: Arc::clone(&self.inputs),
                 blobs: self.blobs.clone(),
+                registry_login: self.registry_login.clone(),
                 accepts_cached: self.accepts_cached,
                 is_retry: self.is_retry,
                 retry_memory_bytes: pool.retry_memory_bytes,

@@ -235,12 +235,7 @@ impl Core {
 }
 
 pub(super) fn can_run(offer: &WorkerOffer, requirement: &Platform, demand: Demand) -> bool {
-    matches(requirement, &offer.platform) && offer.capacity.covers(demand)
-}
-
-/// Whether `offered` satisfies every property of `requirement`.
-pub(crate) fn matches(requirement: &Platform, offered: &Platform) -> bool {
-    requirement.iter().all(|pair| offered.satisfies(pair))
+    requirement.iter().all(|pair| offer.satisfies(pair)) && offer.capacity.covers(demand)
 }
 
 #[cfg(test)]
@@ -281,10 +276,13 @@ mod tests {
 
     #[test]
     fn every_pair_must_be_offered() {
-        let offered = platform(&[("Arch", "x86"), ("OS", "linux"), ("OS", "posix")]);
-        assert!(matches(&platform(&[]), &offered));
-        assert!(matches(&platform(&[("OS", "linux"), ("OS", "posix")]), &offered));
-        assert!(!matches(&platform(&[("OS", "Linux")]), &offered));
-        assert!(!matches(&platform(&[("Arch", "x86"), ("gpu", "1")]), &offered));
+        let platform_offered = platform(&[("Arch", "x86"), ("OS", "linux"), ("OS", "posix")]);
+        let offer = WorkerOffer { platform: platform_offered, ..WorkerOffer::of("one", 1) };
+        let matches = |required| can_run(&offer, &platform(required), Demand::default());
+        assert!(matches(&[]));
+        assert!(matches(&[("OS", "linux"), ("OS", "posix"), ("worker-name", "one")]));
+        assert!(!matches(&[("OS", "Linux")]));
+        assert!(!matches(&[("Arch", "x86"), ("gpu", "1")]));
+        assert!(!matches(&[("worker-name", "two")]));
     }
 }

@@ -303,7 +303,16 @@ impl Core {
 
     fn stage(&self, seq: Seq) -> Option<Stage> {
         let operation = self.operations.get(&seq)?;
+        let activity = match (&operation.phase, operation.activity.as_deref()) {
+            (Phase::Leased(leased), Some((lease, text)))
+                if (leased.lease, leased.progress) == (*lease, Progress::Fetching) =>
+            {
+                Some(Arc::clone(text))
+            }
+            _ => None,
+        };
         let executing = |worker, progress, since, attempt_id| Stage::Executing {
+            activity,
             worker,
             progress,
             attempt: operation.attempt(),

@@ -94,6 +94,7 @@ impl Core {
         worker.last_seen = now.since_start;
         match report {
             FromWorker::Alive => {}
+            FromWorker::Activity(lease, text) => self.handle_activity(id, lease, text),
             FromWorker::Staged(lease, staged) => self.staged(id, lease, staged),
             FromWorker::Progress(lease, progress) => {
                 self.handle_progress(now, id, lease, progress);
@@ -108,6 +109,14 @@ impl Core {
         self.workers
             .get(&id)
             .map_or_else(|| "(disconnected)".into(), |worker| Arc::clone(&worker.name))
+    }
+
+    fn handle_activity(&mut self, id: WorkerId, lease: Lease, text: Arc<str>) {
+        let grant = self.workers.get(&id).and_then(|worker| worker.grants.get(&lease));
+        let Some(GrantState::For(seq)) = grant.map(|grant| grant.state) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        operation.activity = (!text.is_empty()).then(|| Box::new((lease, text)));
+        self.publish(seq);
     }
 
     /// Handles a progress report. A started task can no longer be recalled.

@@ -211,6 +211,11 @@ impl TaskTable {
         let Some(run) = self.runs.get_mut(&id) else { return };
         match update {
             TaskUpdate::Progress(progress) => self.progressed(id, progress),
+            TaskUpdate::Activity(text) => {
+                if let LeaseState::Leased(lease) = run.claim {
+                    self.report(FromWorker::Activity(lease, text));
+                }
+            }
             TaskUpdate::Staged(staged) => {
                 run.staged = Some(staged);
                 self.report_staged(id);

@@ -84,7 +84,14 @@ fn executing(id: OperationId, worker: &str, attempt: u32) -> Arc<OperationState>
     let progress = Progress::Running;
     state(
         id,
-        Stage::Executing { worker: worker.into(), progress, attempt, since, attempt_id: None },
+        Stage::Executing {
+            worker: worker.into(),
+            progress,
+            attempt,
+            since,
+            attempt_id: None,
+            activity: None,
+        },
     )
 }
 

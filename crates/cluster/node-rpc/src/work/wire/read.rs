@@ -10,8 +10,9 @@ use bbb_digest::Digest;
 use bbb_scheduler::{
     Absence, ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker,
     Holding, HoldingState, InlineBlobs, InputPart, Known, Lease, Listing, MAX_INPUT_PARTS,
-    OperationId, OperationState, Outcome, Platform, PoolState, Progress, QueuePosition, Snapshot,
-    Stage, StageKind, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
+    OperationId, OperationState, Outcome, Platform, PoolState, Progress, QueuePosition,
+    RegistryLogin, Snapshot, Stage, StageKind, Staged, Submission, Task, ToWorker, WorkerOffer,
+    WorkerState,
 };
 
 use crate::{
@@ -103,6 +104,11 @@ impl Read<proto::Submission> for Submission {
             demand: read(message.demand.unwrap_or_default())?,
             inputs: message.inputs.into_iter().take(MAX_INPUT_PARTS).map(part).collect(),
             blobs: InlineBlobs::new(&message.blobs),
+            registry_login: message.registry_login.map(
+                |proto::ClientLogin { username, password }| {
+                    Arc::new(RegistryLogin { username, password })
+                },
+            ),
             accepts_cached: message.accepts_cached,
             is_retry: message.is_retry,
             retry_memory_bytes: message.retry_memory_bytes,
@@ -143,6 +149,7 @@ impl Read<proto::OperationState> for Arc<OperationState> {
             Wire::Executing(executing) => Stage::Executing {
                 worker: executing.worker.into(),
                 progress: read(executing.progress)?,
+                activity: Some(executing.activity).filter(|text| !text.is_empty()).map(Arc::from),
                 attempt: executing.attempt,
                 since: time(executing.since_us)?,
                 attempt_id: if executing.attempt_id.is_empty() {
@@ -230,6 +237,7 @@ impl Read<proto::Offer> for WorkerOffer {
             capacity: read(message.capacity.unwrap_or_default())?,
             uptime: message.uptime_ms.map(Duration::from_millis),
             is_draining: message.is_draining,
+            tools: message.tools,
         })
     }
 }
@@ -258,6 +266,9 @@ impl Read<proto::Report> for FromWorker {
     fn read(message: proto::Report) -> Result<Self, Malformed> {
         use proto::report::Report;
         let lease = Lease(message.lease);
+        if let Some(text) = message.activity {
+            return Ok(Self::Activity(lease, text.into()));
+        }
         Ok(match message.report.ok_or(Malformed("report"))? {
             Report::Progress(progress) => Self::Progress(lease, read(progress)?),
             Report::Staged(proto::Staged { needed_bytes, fetched_bytes }) => {

@@ -50,6 +50,10 @@ fn submission() -> Submission {
         accepts_cached: true,
         is_retry: true,
         retry_memory_bytes: 11,
+        registry_login: Some(Arc::new(bbb_scheduler::RegistryLogin {
+            username: "u".into(),
+            password: "p".into(),
+        })),
         known: Some(Box::new(known)),
         ..Submission::of(key)
     }
@@ -79,6 +83,7 @@ fn states() -> Vec<Arc<OperationState>> {
     let completed = ends.map(|end| Stage::Completed { at: moment(3), end });
     let executing = [Progress::Fetching, Progress::Running, Progress::Uploading].map(|progress| {
         Stage::Executing {
+            activity: Some("pulling".into()),
             worker: "w".into(),
             progress,
             attempt: 2,
@@ -134,6 +139,8 @@ fn worker_messages_round_trip() {
         FromWorker::Done(lease, Outcome::Failed("why".into())),
         FromWorker::Returned(lease),
         FromWorker::Draining,
+        FromWorker::Activity(Lease(5), "pulling".into()),
+        FromWorker::Activity(Lease(5), "".into()),
     ] {
         assert_round_trip::<_, proto::Report>(message);
     }
@@ -168,6 +175,7 @@ fn answers_round_trip() {
     assert_eq!(read(proto::FindResponse::from(found.clone())), Ok(found));
     assert_eq!(read::<Option<FoundOperation>, _>(proto::FindResponse::from(None)), Ok(None));
     let offer = WorkerOffer {
+        tools: "0123456789ab".into(),
         platform: submission().requirement,
         prefetch: 2,
         uptime: Some(Duration::ZERO),

@@ -90,6 +90,10 @@ impl From<&Submission> for proto::Submission {
             demand: Some(submission.demand.into()),
             inputs: submission.inputs.iter().map(part).collect(),
             blobs: submission.blobs.all().to_vec(),
+            registry_login: submission.registry_login.as_deref().map(|login| proto::ClientLogin {
+                username: login.username.clone(),
+                password: login.password.clone(),
+            }),
             accepts_cached: submission.accepts_cached,
             is_retry: submission.is_retry,
             retry_memory_bytes: submission.retry_memory_bytes,
@@ -116,10 +120,11 @@ impl From<&OperationState> for proto::OperationState {
             Stage::Queued(QueuePosition { ahead, waiting, slots }) => {
                 Wire::Queued(proto::Queued { ahead: *ahead, waiting: *waiting, slots: *slots })
             }
-            Stage::Executing { worker, progress, attempt, since, attempt_id } => {
+            Stage::Executing { worker, progress, attempt, since, attempt_id, activity } => {
                 Wire::Executing(proto::Executing {
                     worker: worker.to_string(),
                     progress: proto::Progress::from(*progress).into(),
+                    activity: activity.as_deref().unwrap_or_default().to_owned(),
                     attempt: *attempt,
                     since_us: time_us(*since),
                     attempt_id: attempt_id.map(self::attempt).unwrap_or_default(),
@@ -218,6 +223,7 @@ impl From<WorkerOffer> for proto::Offer {
             capacity: Some(offer.capacity.into()),
             uptime_ms: offer.uptime.map(ms),
             is_draining: offer.is_draining,
+            tools: offer.tools,
         }
     }
 }
@@ -246,8 +252,13 @@ impl From<Outcome> for proto::Outcome {
 impl Write<proto::Report> for FromWorker {
     fn write(self) -> Option<proto::Report> {
         use proto::report::Report;
+        let mut activity = None;
         let (lease, report) = match self {
             Self::Alive => return None,
+            Self::Activity(lease, text) => {
+                activity = Some(text.to_string());
+                (lease.0, Report::Progress(proto::Progress::Fetching.into()))
+            }
             Self::Progress(lease, progress) => {
                 (lease.0, Report::Progress(proto::Progress::from(progress).into()))
             }
@@ -260,7 +271,7 @@ impl Write<proto::Report> for FromWorker {
             Self::Returned(lease) => (lease.0, Report::Returned(proto::Returned {})),
             Self::Draining => (0, Report::Draining(proto::Draining {})),
         };
-        Some(proto::Report { lease, report: Some(report) })
+        Some(proto::Report { lease, report: Some(report), activity })
     }
 }
 

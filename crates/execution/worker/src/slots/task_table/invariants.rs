@@ -203,7 +203,9 @@ impl World {
                         FromWorker::Done(lease, _) | FromWorker::Returned(lease) => {
                             assert!(self.leases.remove(&lease).is_some(), "{lease:?} ended twice");
                         }
-                        FromWorker::Progress(lease, _) | FromWorker::Staged(lease, _) => {
+                        FromWorker::Progress(lease, _)
+                        | FromWorker::Activity(lease, _)
+                        | FromWorker::Staged(lease, _) => {
                             assert!(self.leases.contains_key(&lease), "{lease:?} has ended");
                         }
                         FromWorker::Alive | FromWorker::Draining => {}

@@ -1,0 +1,95 @@
+//! `--sandbox_device`, `--sandbox_nested_namespaces`, `--persistent_workers`: what actions get beyond the usual sandbox.
+
+use std::{
+    os::unix::fs::FileTypeExt as _,
+    path::{Component, Path, PathBuf},
+};
+
+use super::{
+    raw::Flags,
+    refusal::Refusal,
+    values::{parse_boolean, parse_count},
+};
+
+const MAX_PERSISTENT_WORKERS: usize = 4_096;
+
+/// Names in `/dev` that the sandbox provides itself.
+const STANDARD_DEVICES: [&str; 13] = [
+    "fd", "full", "null", "ptmx", "pts", "random", "shm", "stderr", "stdin", "stdout", "tty",
+    "urandom", "zero",
+];
+
+/// Features of actions that are off by default.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ActionFlags {
+    /// Character devices below `/dev` that actions may ask for; sorted.
+    pub devices: Vec<PathBuf>,
+    /// Whether actions may create namespaces.
+    pub nested_namespaces: bool,
+    /// How many persistent workers may run.
+    pub persistent_workers: usize,
+}
+
+impl ActionFlags {
+    pub(super) fn parse(flags: &Flags) -> Result<Self, Refusal> {
+        let parse = |text: &String| {
+            device(text).map_err(|advice| Refusal::value("sandbox_device", text, advice))
+        };
+        let mut devices: Vec<_> =
+            flags.sandbox_device.iter().map(parse).collect::<Result<_, _>>()?;
+        devices.sort();
+        devices.dedup();
+        let nested = flags.sandbox_nested_namespaces.as_deref();
+        let workers = flags.persistent_workers.as_deref();
+        Ok(Self {
+            devices,
+            nested_namespaces: parse_boolean("sandbox_nested_namespaces", nested, false)?,
+            persistent_workers: parse_count(
+                "persistent_workers",
+                workers,
+                0,
+                0..=MAX_PERSISTENT_WORKERS,
+            )?,
+        })
+    }
+}
+
+fn device(text: &str) -> Result<PathBuf, String> {
+    let path: PathBuf = Path::new(text.trim()).components().collect();
+    let name = path.strip_prefix("/dev").unwrap_or(Path::new(".."));
+    if text.contains(',') || !name.components().all(|part| matches!(part, Component::Normal(_))) {
+        return Err("use one path below /dev, like /dev/kvm, and repeat the flag for more".into());
+    }
+    if STANDARD_DEVICES.iter().any(|standard| name.starts_with(standard)) {
+        return Err("every action has its own already".into());
+    }
+    let found = path.metadata().map_err(|error| format!("cannot be accessed: {error}"))?;
+    if found.is_dir() {
+        return Err("is a folder: name each device in it".into());
+    }
+    if !found.file_type().is_char_device() {
+        return Err("is not a character device".into());
+    }
+    Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn says_why_a_path_is_no_device_for_actions() {
+        for (text, advice) in [
+            ("kvm", "use one path below /dev"),
+            ("/dev/../etc/passwd", "use one path below /dev"),
+            ("/dev/kvm,/dev/fuse", "use one path below /dev"),
+            ("/dev//null", "every action has"),
+            ("/dev/pts/0", "every action has"),
+            ("/dev/absent", "cannot be accessed"),
+            ("/dev/", "is a folder"),
+        ] {
+            let found = device(text).unwrap_err();
+            assert!(found.starts_with(advice), "{text}: {found}");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! What a task knows of the container image that it runs in. A [`Stager`](crate::Stager) supplies it.
+
+use std::{any::Any, fmt, fs, path::PathBuf, sync::Arc};
+
+use bbb_digest::Digest;
+use bbb_sandbox::ImageRoot;
+
+use crate::{
+    error::{Error, blocking},
+    folder_parts::FolderPart,
+    stage::Prepared,
+};
+
+/// An image that is unpacked on this machine.
+#[derive(Clone)]
+pub struct StagedImage {
+    /// The digest of its manifest, which identifies its files and environment.
+    pub manifest: Digest,
+    /// Its reference by digest, for the result.
+    pub pinned: String,
+    /// The folder with its files, in one of the sandbox's folders.
+    pub files: PathBuf,
+    /// Defaults for the command's environment.
+    pub environment: Vec<(String, String)>,
+    /// Keeps `files` in place until it is dropped.
+    pub guard: Arc<dyn Any + Send + Sync>,
+}
+
+impl Prepared {
+    /// Makes `image` the root of the command.
+    ///
+    /// # Errors
+    /// If the folders for the command's changes to the image cannot be created.
+    pub async fn set_image(&mut self, image: StagedImage) -> Result<(), Error> {
+        let folder = Arc::clone(&self.folder);
+        let make = move || {
+            let parts = [FolderPart::ImageUpper, FolderPart::ImageWork];
+            let made = parts.into_iter().try_for_each(|part| fs::create_dir(folder.part(part)));
+            made.map_err(|error| Error::fault("create the overlay of the image", error))
+        };
+        blocking("create the overlay of the image", make).await?;
+        self.image = Some(image);
+        Ok(())
+    }
+
+    /// The image as the sandbox needs it.
+    pub(crate) fn image_root(&self) -> Option<ImageRoot> {
+        Some(ImageRoot {
+            files: self.image.as_ref()?.files.clone(),
+            upper: self.folder.part(FolderPart::ImageUpper),
+            work: self.folder.part(FolderPart::ImageWork),
+        })
+    }
+
+    /// The command's variables, after those of the image that it does not set.
+    pub(crate) fn environment(&self) -> impl Iterator<Item = &(String, String)> {
+        let own = &self.loaded.command.environment;
+        let defaults = self.image.iter().flat_map(|image| &image.environment);
+        defaults.filter(|(name, _)| !own.iter().any(|(set, _)| set == name)).chain(own)
+    }
+}
+
+impl fmt::Debug for StagedImage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StagedImage").field(&self.pinned).finish()
+    }
+}
