@@ -23,7 +23,7 @@ use url::Url;
 use crate::{
     AssetKind, AssetUri, Failure, Fetch, FetchError, FetchStatus, Found, Origins, Push, Record,
     directory::{TreeWriter, subdirectory},
-    download::{DownloadRequest, Downloaded, download},
+    download::{DownloadRequest, Downloaded, download, verify_checksum},
     failure::UriFailures,
     flight::InFlightFetches,
     git,
@@ -304,6 +304,7 @@ impl AssetsState {
             known: validators.filter(|known| known.etag.is_some() || known.last_modified.is_some()),
             limit_bytes: self.limit_bytes,
             retry_deadline,
+            on_progress: &|_| (),
         };
         let downloaded = download(&self.origins, &self.disk, &request, now).await?;
         match (downloaded, known) {
@@ -313,6 +314,7 @@ impl AssetsState {
                 "the server answered 304 to an unconditional request",
             )),
             (Downloaded::Bytes(received, validators), _) => {
+                verify_checksum(request.integrity, &received)?;
                 Ok((self.store_download(fetch, *received).await?, validators))
             }
         }

@@ -1,11 +1,11 @@
-//! Downloads one URL for `Assets`: follows redirects, resumes interrupted transfers, revalidates
+//! Downloads one URL into a scratch file: follows redirects, resumes interrupted transfers, revalidates
 //! cached copies, and enforces the size limit and checksum.
 
 use std::{sync::Arc, time::SystemTime};
 
 use bbb_digest::Function;
 use bbb_disk::{Disk, Intake, Received};
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::Instant;
 use url::{Position, Url};
 
@@ -34,6 +34,8 @@ pub(crate) struct DownloadRequest<'a> {
     pub(crate) limit_bytes: u64,
     /// The deadline for retries and for waiting on a slow origin.
     pub(crate) retry_deadline: Instant,
+    /// Called with the number of bytes received so far.
+    pub(crate) on_progress: &'a (dyn Fn(u64) + Sync),
 }
 
 /// The result of a successful download.
@@ -44,17 +46,16 @@ pub(crate) enum Downloaded {
     Unchanged(Validators),
 }
 
-/// Downloads a URL, retrying transient failures.
+/// Downloads a URL, retrying transient failures. The caller checks the content with [`verify_checksum`].
 pub(crate) async fn download(
     origins: &Origins,
     disk: &Arc<Disk>,
     request: &DownloadRequest<'_>,
     now: SystemTime,
-) -> Result<Downloaded, Failure> {
+) -> Result<Downloaded, AttemptError> {
     let intake =
-        Intake::begin(disk, request.function, request.integrity.map(Integrity::function)).await;
-    let mut download =
-        Download { origins, request, intake: intake.map_err(Failure::Storage)?, resume: None };
+        Intake::begin(disk, request.function, request.integrity.map(Integrity::function)).await?;
+    let mut download = Download { origins, request, intake, resume: None };
     let mut retries = Retries::new(request.url, origins.timeouts(), request.retry_deadline);
     loop {
         match download.attempt(now).await {
@@ -63,7 +64,6 @@ pub(crate) async fn download(
             }
             Ok(AttemptOutcome::Complete(validators)) => {
                 let received = download.intake.finish().await?;
-                verify_checksum(request.integrity, &received)?;
                 return Ok(Downloaded::Bytes(Box::new(received), validators));
             }
             Err(attempt_error) => retries.wait_for_retry(attempt_error).await?,
@@ -71,7 +71,10 @@ pub(crate) async fn download(
     }
 }
 
-fn verify_checksum(integrity: Option<&Integrity>, received: &Received) -> Result<(), Failure> {
+pub(crate) fn verify_checksum(
+    integrity: Option<&Integrity>,
+    received: &Received,
+) -> Result<(), Failure> {
     integrity.map_or(Ok(()), |integrity| integrity.check(&received.checksum())).map_err(|actual| {
         let what = format!("the checksum is {actual}, which differs from the requested one");
         Failure::new(FetchStatus::Aborted, what)
@@ -160,7 +163,7 @@ impl Download<'_> {
     async fn follow(&self, is_resuming: bool) -> Result<(Url, OriginResponse), AttemptError> {
         let DownloadRequest { url, integrity, retry_deadline, .. } = self.request;
         let headers = |url: &Url| self.headers_for(url, is_resuming);
-        follow(self.origins, url, integrity.is_some(), headers, *retry_deadline).await
+        follow(self.origins, &Method::GET, url, integrity.is_some(), headers, *retry_deadline).await
     }
 
     /// The headers for one hop. The client's headers go only to the requested URL's origin.
@@ -213,6 +216,7 @@ impl Download<'_> {
                         return Err(too_large());
                     }
                     self.intake.write(chunk).await?;
+                    (self.request.on_progress)(self.intake.size_bytes());
                 }
                 Ok(None) => return Ok(()),
                 Err(error) => {

@@ -41,6 +41,11 @@ impl FetchPolicy {
         Self { allow, only, is_own }
     }
 
+    pub(crate) fn allowing(mut self, hosts: impl IntoIterator<Item = HostPattern>) -> Self {
+        self.allow.extend(hosts);
+        self
+    }
+
     /// Checks a connection to `address`, which `host` resolved to.
     ///
     /// # Errors

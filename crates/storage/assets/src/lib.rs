@@ -31,6 +31,7 @@ mod redirects;
 mod request;
 mod retry;
 mod sri;
+mod transfer;
 mod uri;
 
 pub use assets::Assets;
@@ -44,4 +45,5 @@ pub use qualifiers::Qualifiers;
 pub use record::{Origin, Record, Validators};
 pub use request::{Fetch, Found, Push};
 pub use sri::Integrity;
+pub use transfer::{Document, Rejection, Transfer, TransferError};
 pub use uri::AssetUri;

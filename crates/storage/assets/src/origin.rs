@@ -1,7 +1,7 @@
 //! Sends requests to origins, the servers that asset URLs name. Downloads and git fetches use it.
 //!
-//! For each GET, [`Origins`] resolves the name, checks the addresses against the fetch policy, and
-//! gives `reqwest` one permitted address at a time. A hop is one such GET: `redirects.rs` follows
+//! For each request, [`Origins`] resolves the name, checks the addresses against the fetch policy, and
+//! gives `reqwest` one permitted address at a time. A hop is one such request: `redirects.rs` follows
 //! redirects, so that every hop is checked.
 
 mod client;
@@ -14,7 +14,7 @@ mod tunnel;
 use std::{fmt, io, net::SocketAddr, sync::Arc};
 
 use futures::future::BoxFuture;
-use http::{HeaderMap, header};
+use http::{HeaderMap, Method, header};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
 use rustls_platform_verifier::BuilderVerifierExt as _;
 use tokio::{net::lookup_host, time};
@@ -24,7 +24,7 @@ pub(crate) use error::{HopError, INVALID_LOCATION};
 pub(crate) use response::OriginResponse;
 pub use timeouts::Timeouts;
 
-use crate::{FetchPolicy, host_pattern::strip_brackets};
+use crate::{FetchPolicy, HostPattern, host_pattern::strip_brackets};
 use client::Endpoint;
 use proxy::{Proxies, Proxy};
 
@@ -114,14 +114,21 @@ impl Origins {
         Self { timeouts, ..self }
     }
 
+    /// Also permits `hosts`, as if `--fetch_allow` listed them.
+    #[must_use]
+    pub fn allowing(self, hosts: impl IntoIterator<Item = HostPattern>) -> Self {
+        Self { policy: Arc::new(FetchPolicy::clone(&self.policy).allowing(hosts)), ..self }
+    }
+
     pub(crate) fn timeouts(&self) -> &Timeouts {
         &self.timeouts
     }
 
-    /// Sends one GET and returns when the response headers have arrived. Uses the first address
+    /// Sends one request and returns when the response headers have arrived. Uses the first address
     /// that accepts a connection.
-    pub(crate) async fn get(
+    pub(crate) async fn send(
         &self,
+        method: &Method,
         url: &Url,
         headers: HeaderMap,
     ) -> Result<OriginResponse, HopError> {
@@ -137,7 +144,7 @@ impl Origins {
         };
         let mut last_cause = "the host has no address".to_owned();
         for address in addresses.into_iter().take(MAX_ADDRESSES) {
-            match self.get_at(address, proxy.as_ref(), url, headers.clone()).await {
+            match self.send_to(address, proxy.as_ref(), method, url, headers.clone()).await {
                 Err(HopError::NotConnected(cause)) => last_cause = cause,
                 outcome => return outcome,
             }
@@ -145,11 +152,12 @@ impl Origins {
         Err(HopError::Transient(format!("cannot connect to {server}: {last_cause}")))
     }
 
-    /// Sends the GET over a connection to `address`, which is that of `proxy` if there is one.
-    async fn get_at(
+    /// Sends the request over a connection to `address`, which is that of `proxy` if there is one.
+    async fn send_to(
         &self,
         address: SocketAddr,
         proxy: Option<&Proxy>,
+        method: &Method,
         url: &Url,
         mut headers: HeaderMap,
     ) -> Result<OriginResponse, HopError> {
@@ -166,7 +174,7 @@ impl Origins {
                 Endpoint::Proxy(address)
             }
         };
-        client::get(endpoint, tls, url, headers, self.timeouts).await
+        client::send(endpoint, tls, method.clone(), url, headers, self.timeouts).await
     }
 
     /// `reqwest` needs a TLS configuration for http URLs too. Those work without CA certificates.

@@ -1,7 +1,7 @@
 //! Follows redirects for downloads and git fetches. Each request, or hop, goes through `Origins`,
 //! which checks its address.
 
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, Method, StatusCode, header};
 use tokio::time::{self, Instant};
 use url::Url;
 
@@ -23,12 +23,13 @@ const MAX_REDIRECTS: usize = 10;
 /// a silent origin at `deadline`, to leave time for other URLs.
 pub(crate) async fn follow(
     origins: &Origins,
+    method: &Method,
     from: &Url,
     has_checksum: bool,
     headers: impl Fn(&Url) -> HeaderMap,
     deadline: Instant,
 ) -> Result<(Url, OriginResponse), AttemptError> {
-    let followed = follow_redirects(origins, from, has_checksum, headers);
+    let followed = follow_redirects(origins, method, from, has_checksum, headers);
     let Ok(followed) = time::timeout_at(deadline, followed).await else {
         let what = "no answer within this URL's share of the timeout";
         return Err(AttemptError::permanent(FetchStatus::TimedOut, what));
@@ -40,13 +41,14 @@ pub(crate) async fn follow(
 
 async fn follow_redirects(
     origins: &Origins,
+    method: &Method,
     from: &Url,
     has_checksum: bool,
     headers: impl Fn(&Url) -> HeaderMap,
 ) -> Result<(Url, OriginResponse), AttemptError> {
     let mut url = from.clone();
     for _ in 0..=MAX_REDIRECTS {
-        let response = origins.get(&url, headers(&url)).await.map_err(|error| {
+        let response = origins.send(method, &url, headers(&url)).await.map_err(|error| {
             let mut attempt_error = AttemptError::from(error);
             if url != *from {
                 attempt_error.failure = attempt_error

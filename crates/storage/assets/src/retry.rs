@@ -10,7 +10,7 @@ use tokio::time::{self, Instant};
 use url::Url;
 
 use crate::{
-    Timeouts,
+    Rejection, Timeouts,
     failure::{Failure, FetchStatus},
     origin::{HopError, OriginResponse},
     uri::redacted,
@@ -24,6 +24,8 @@ const BACKOFF_FACTOR: u32 = 3;
 pub(crate) struct AttemptError {
     pub(crate) failure: Failure,
     retry: Retry,
+    /// The response, if its status caused the failure.
+    pub(crate) rejection: Option<Box<Rejection>>,
 }
 
 /// When a failed attempt may be repeated.
@@ -38,18 +40,29 @@ enum Retry {
 impl AttemptError {
     /// A permanent failure, which is not retried.
     pub(crate) fn permanent(failed: FetchStatus, what: impl Into<String>) -> Self {
-        Self { failure: Failure::new(failed, what), retry: Retry::Never }
+        Self { failure: Failure::new(failed, what), retry: Retry::Never, rejection: None }
     }
 
     /// A transient failure, which may be retried.
     pub(crate) fn transient(failed: FetchStatus, what: impl Into<String>) -> Self {
-        Self { failure: Failure::new(failed, what), retry: Retry::AfterBackoff }
+        Self { failure: Failure::new(failed, what), retry: Retry::AfterBackoff, rejection: None }
+    }
+
+    /// Whether a later attempt may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
+        !matches!(self.retry, Retry::Never)
+    }
+}
+
+impl From<AttemptError> for Failure {
+    fn from(error: AttemptError) -> Self {
+        error.failure
     }
 }
 
 impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
-        Self { failure: Failure::Storage(error), retry: Retry::Never }
+        Self { failure: Failure::Storage(error), retry: Retry::Never, rejection: None }
     }
 }
 
@@ -90,7 +103,7 @@ impl<'a> Retries<'a> {
     pub(crate) async fn wait_for_retry(
         &mut self,
         attempt_error: AttemptError,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptError> {
         let delay = match attempt_error.retry {
             Retry::Never => None,
             Retry::AfterBackoff => Some(self.backoff),
@@ -101,7 +114,7 @@ impl<'a> Retries<'a> {
         };
         let Some(delay) = delay.filter(|_| self.attempts_made < MAX_ATTEMPTS).filter(is_acceptable)
         else {
-            return Err(attempt_error.failure);
+            return Err(attempt_error);
         };
         let url = redacted(self.url);
         let attempt = self.attempts_made;
@@ -125,7 +138,9 @@ pub(crate) fn status_error(response: &OriginResponse) -> AttemptError {
             response.header(header::DATE).and_then(|date| httpdate::parse_http_date(date).ok());
         parse_retry_after(after, now.unwrap_or_else(SystemTime::now))
     });
-    classify_status(status, what, delay)
+    let rejection =
+        Rejection { status, url: response.url().clone(), headers: response.headers().clone() };
+    AttemptError { rejection: Some(Box::new(rejection)), ..classify_status(status, what, delay) }
 }
 
 /// Classifies an unsuccessful HTTP status.

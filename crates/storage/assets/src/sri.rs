@@ -73,6 +73,11 @@ impl Integrity {
         Ok(Self { function, name, hashes })
     }
 
+    /// The checksum of content with this SHA-256 hash.
+    pub(crate) fn sha256(hash: &[u8]) -> Self {
+        Self { function: Function::Sha256, name: "sha256", hashes: vec![hash.into()] }
+    }
+
     /// The checksum's hash function. No supported function needs the size in advance.
     pub(crate) fn function(&self) -> Function {
         self.function

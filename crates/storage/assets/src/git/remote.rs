@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::Instant;
 use url::{Host, Url};
 
@@ -73,7 +73,8 @@ impl Remote {
         };
         // There is no checksum to protect the content, so redirects must not leave TLS.
         let (mut final_url, mut response) =
-            follow(origins, &refs_url, false, request_headers, retry_deadline).await?;
+            follow(origins, &Method::GET, &refs_url, false, request_headers, retry_deadline)
+                .await?;
         if response.status() != StatusCode::OK {
             return Err(status_error(&response));
         }

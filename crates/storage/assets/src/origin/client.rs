@@ -1,4 +1,4 @@
-//! Sends one GET for `Origins` with a `reqwest` client that can reach a single endpoint.
+//! Sends one request for `Origins` with a `reqwest` client that can reach a single endpoint.
 //!
 //! The client serves only that request. It looks up no name, reads no proxy variable, follows no
 //! redirect, does not retry and keeps no connection.
@@ -6,7 +6,7 @@
 use std::{error::Error, fmt::Display, io, iter, net::SocketAddr};
 
 use bbb_sync::with_causes;
-use http::{HeaderMap, HeaderValue, Uri, header};
+use http::{HeaderMap, HeaderValue, Method, Uri, header};
 use reqwest::{
     Client, ClientBuilder,
     dns::{Addrs, Name, Resolve, Resolving},
@@ -40,9 +40,10 @@ pub(super) enum Endpoint {
 }
 
 /// Sends the request and returns when the response headers have arrived.
-pub(super) async fn get(
+pub(super) async fn send(
     endpoint: Endpoint,
     tls: ClientConfig,
+    method: Method,
     url: &Url,
     mut headers: HeaderMap,
     timeouts: Timeouts,
@@ -67,7 +68,7 @@ pub(super) async fn get(
         HopError::Permanent(format!("cannot create the HTTP client: {}", with_causes(&error)))
     })?;
     headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-    let sent = relay.drive(client.get(url.clone()).headers(headers).send());
+    let sent = relay.drive(client.request(method, url.clone()).headers(headers).send());
     // `send` includes the handshake, whose own timeout must expire first.
     let timeout = if is_tls {
         timeouts.handshake + timeouts.response_headers

@@ -4,6 +4,7 @@ use bbb_sync::with_causes;
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode, header};
 use tokio::time::{self, Instant};
+use url::Url;
 
 use super::{
     error::{HopError, cause_of},
@@ -31,6 +32,11 @@ impl OriginResponse {
 
     pub(crate) fn headers(&self) -> &HeaderMap {
         self.response.headers()
+    }
+
+    /// The URL that gave this response.
+    pub(crate) fn url(&self) -> &Url {
+        self.response.url()
     }
 
     /// A header's value, if it is present and ASCII.
