@@ -1,5 +1,36 @@
 //! Pulls container images from registries into the CAS.
+//!
+//! [`Registries`] is the [`ImageSource`] of one node. It resolves a reference from memory, else from a record in the
+//! store, else at the registry's mirrors and the registry. Layers stay packed, each as one blob.
+//!
+//! Guarantees:
+//! - Every manifest, configuration and layer is bounded in size, and checked against its digest if one is known.
+//! - Every connection goes through the fetch policy of `bbb-assets`, also those to token servers and after redirects.
+//! - A login is sent only to its registry and that registry's token server. It is never logged or stored.
+//! - What a client's login has resolved is remembered for that login alone.
+//!
+//! This crate knows nothing about unpacking, actions or other nodes.
 
+mod challenge;
+mod docker_config;
+mod failure;
+mod layers;
+mod manifest;
+mod recent;
+mod record;
+mod reference;
+mod registries;
+mod remote;
+mod repository;
+mod resolver;
+mod settings;
 mod source;
 
+pub use challenge::Challenge;
+pub use docker_config::{DockerConfig, DockerConfigError, Logins};
+pub use manifest::{Index, Manifest, ManifestError, parse_environment};
+pub use recent::{RecentImages, Resolved};
+pub use reference::{Reference, ReferenceError, Version};
+pub use registries::Registries;
+pub use settings::{AllowedImages, Mirror, SettingError, Settings};
 pub use source::{Image, ImageSource, Login, Pull, PullError, Pulled};

@@ -70,6 +70,13 @@ pub struct Image {
     pub unconfirmed: Option<String>,
 }
 
+impl Image {
+    /// The size of all packed layers, which is the final value of [`Pulled::bytes`].
+    pub fn packed_bytes(&self) -> u64 {
+        self.layers.iter().map(Digest::size_bytes).fold(0, u64::saturating_add)
+    }
+}
+
 /// How far the layers of an image have come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pulled {
@@ -95,4 +102,15 @@ pub enum PullError {
     /// The store failed.
     #[error(transparent)]
     Storage(#[from] bbb_store::Error),
+}
+
+impl Clone for PullError {
+    fn clone(&self) -> Self {
+        match self {
+            Self::Invalid(why) => Self::Invalid(why.clone()),
+            Self::Refused(why) => Self::Refused(why.clone()),
+            Self::Unreachable(why) => Self::Unreachable(why.clone()),
+            Self::Storage(error) => Self::Storage(error.again()),
+        }
+    }
 }

@@ -1,0 +1,87 @@
+//! Why a registry did not supply something, classified by what is tried next.
+
+use bbb_assets::TransferError;
+
+use crate::{ManifestError, PullError, Reference};
+
+/// A failure of a request to a registry or mirror. The messages do not name the image.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    /// The server is down, slow or limits the rate. A stale tag may be used.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The server's answer is wrong, and would be wrong again. A stale tag may be used.
+    #[error("{0}")]
+    Faulty(String),
+    /// The server or the fetch policy denies access.
+    #[error("{0}")]
+    Denied(String),
+    /// The server does not have it.
+    #[error("{0}")]
+    Absent(String),
+    /// The image itself is unusable, so no other server is asked.
+    #[error("{0}")]
+    Unusable(String),
+    #[error(transparent)]
+    Storage(#[from] bbb_store::Error),
+}
+
+impl Failure {
+    /// Describes a failed request for `what` to `server`.
+    pub(crate) fn of_transfer(error: TransferError, server: &str, what: &str) -> Self {
+        let text = format!("cannot get {what} from {server}: {error}");
+        match error {
+            TransferError::Rejected(rejection) => match rejection.status.as_u16() {
+                404 | 410 => Self::Absent(format!("{server} does not have {what}")),
+                401 | 403 | 451 => Self::Denied(text),
+                _ => Self::Faulty(text),
+            },
+            TransferError::Forbidden(_) => Self::Denied(text),
+            TransferError::Unavailable(_) => Self::Unavailable(text),
+            TransferError::Misconfigured(_)
+            | TransferError::TooLarge(_)
+            | TransferError::Mismatch(_) => Self::Faulty(text),
+            TransferError::Storage(error) => Self::Storage(error),
+        }
+    }
+
+    /// Whether the failure says nothing about the image or the right to it.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(self, Self::Unavailable(_) | Self::Faulty(_))
+    }
+
+    /// Adds the failure of a mirror to that of its registry.
+    pub(crate) fn with_mirror(self, mirror: &Self) -> Self {
+        let text = format!("{self}; {mirror}");
+        match self {
+            // The nodes may be meant to reach the image only through the mirror.
+            Self::Denied(_) if matches!(mirror, Self::Unavailable(_)) => Self::Unavailable(text),
+            Self::Unavailable(_) => Self::Unavailable(text),
+            Self::Faulty(_) => Self::Faulty(text),
+            Self::Denied(_) => Self::Denied(text),
+            Self::Absent(_) => Self::Absent(text),
+            Self::Unusable(_) | Self::Storage(_) => self,
+        }
+    }
+
+    /// The error for the caller that asked for `reference`.
+    pub(crate) fn to_error(&self, reference: &Reference) -> PullError {
+        match self {
+            Self::Storage(error) => PullError::Storage(error.again()),
+            Self::Unavailable(why) => {
+                PullError::Unreachable(format!("cannot pull {reference}: {why}"))
+            }
+            _ => PullError::Refused(format!("cannot pull {reference}: {self}")),
+        }
+    }
+}
+
+impl From<ManifestError> for Failure {
+    fn from(error: ManifestError) -> Self {
+        match error {
+            // A proxy's error page looks like this too.
+            ManifestError::Malformed(..) => Self::Faulty(error.to_string()),
+            _ => Self::Unusable(error.to_string()),
+        }
+    }
+}

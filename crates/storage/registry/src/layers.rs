@@ -1,0 +1,244 @@
+//! Downloads the layers that the CAS lacks. Concurrent pulls share the download of a layer, which continues while any
+//! of them waits.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_disk::Disk;
+use bbb_store::Instances;
+use bbb_sync::{SingleFlight, lock};
+use futures::{StreamExt as _, stream};
+use quick_cache::unsync::Cache;
+use tokio::{
+    sync::{Semaphore, watch},
+    time::{self, Instant},
+};
+
+use crate::{
+    Image, Pull, PullError, Pulled, Reference, failure::Failure, reference::RegistryHost,
+    remote::Remote, repository::Repository,
+};
+
+/// How many layers are downloaded at once for one image, and on the whole node.
+const AT_ONCE_PER_IMAGE: usize = 4;
+const AT_ONCE: usize = 16;
+
+const PROGRESS_EVERY: Duration = Duration::from_millis(200);
+
+/// How many failed pulls are remembered.
+const MAX_FAILURES: usize = 256;
+
+pub(crate) struct Layers {
+    instances: Arc<Instances>,
+    disk: Arc<Disk>,
+    remote: Arc<Remote>,
+    downloads: SingleFlight<DownloadKey, Result<(), FailedDownload>>,
+    /// The bytes that each running download has received.
+    received: Mutex<HashMap<DownloadKey, u64>>,
+    downloading: Semaphore,
+    /// By pull and manifest: the error, and when to forget it.
+    failures: Mutex<Cache<(Pull, Digest), (PullError, Instant)>>,
+    failure_remembered_for: Duration,
+}
+
+/// Pulls share a download across repositories and logins. Not across registries, so that a slow one delays no other.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct DownloadKey {
+    instance: InstanceName,
+    registry: RegistryHost,
+    layer: Digest,
+    /// Set for the second attempt of a pull that had joined the failed download of another.
+    only_for: Option<Arc<Pull>>,
+}
+
+#[derive(Clone)]
+struct FailedDownload {
+    started_by: Arc<Pull>,
+    failure: Arc<Failure>,
+}
+
+impl Layers {
+    pub(crate) fn new(
+        instances: Arc<Instances>,
+        disk: Arc<Disk>,
+        remote: Arc<Remote>,
+        failure_remembered_for: Duration,
+    ) -> Self {
+        Self {
+            instances,
+            disk,
+            remote,
+            downloads: SingleFlight::default(),
+            received: Mutex::default(),
+            downloading: Semaphore::new(AT_ONCE),
+            failures: Mutex::new(Cache::new(MAX_FAILURES)),
+            failure_remembered_for,
+        }
+    }
+
+    /// The layers that the CAS lacks.
+    pub(crate) async fn missing(
+        &self,
+        instance: &InstanceName,
+        layers: &[Digest],
+    ) -> bbb_store::Result<HashSet<Digest>> {
+        let stores = self.instances.get(instance);
+        let mut missing = stores.cas.find_missing(layers).await?;
+        if let Some(index) = stores.index().filter(|_| !missing.is_empty()) {
+            // Another node may just have stored them.
+            index.catch_up().await?;
+            missing = stores.cas.find_missing(&missing).await?;
+        }
+        Ok(missing.into_iter().collect())
+    }
+
+    /// Brings the layers of `image` into the CAS. `reference` is that of `pull`.
+    pub(crate) async fn fetch(
+        self: &Arc<Self>,
+        pull: &Pull,
+        reference: &Reference,
+        image: &Image,
+        progress: &watch::Sender<Pulled>,
+    ) -> Result<(), PullError> {
+        let missing = self.missing(&pull.instance, &image.layers).await?;
+        let key = (pull.clone(), image.manifest);
+        if !missing.is_empty()
+            && let Some((error, expires)) = lock(&self.failures).get(&key)
+            && Instant::now() < *expires
+        {
+            return Err(error.clone());
+        }
+        let fetched = self.fetch_missing(pull, reference, image, missing, progress).await;
+        let fetched = fetched.map_err(|failure| failure.to_error(reference));
+        if let Err(error @ (PullError::Refused(_) | PullError::Unreachable(_))) = &fetched {
+            let expires = Instant::now() + self.failure_remembered_for;
+            lock(&self.failures).insert(key, (error.clone(), expires));
+        }
+        fetched
+    }
+
+    async fn fetch_missing(
+        self: &Arc<Self>,
+        pull: &Pull,
+        reference: &Reference,
+        image: &Image,
+        mut missing: HashSet<Digest>,
+        progress: &watch::Sender<Pulled>,
+    ) -> Result<(), Arc<Failure>> {
+        let pull = &Arc::new(pull.clone());
+        let key = |layer| DownloadKey {
+            instance: pull.instance.clone(),
+            registry: reference.registry().clone(),
+            layer,
+            only_for: None,
+        };
+        // An image may name a layer twice.
+        let mut unlisted = missing.clone();
+        let lowest_first = image.layers.iter().filter(|layer| unlisted.remove(layer));
+        let fetches: Vec<_> =
+            lowest_first.map(|layer| self.fetch_layer(key(*layer), pull, reference)).collect();
+        let mut fetches = stream::iter(fetches).buffer_unordered(AT_ONCE_PER_IMAGE);
+        let mut bytes = 0;
+        loop {
+            let arrived = |layer: &Digest| {
+                if !missing.contains(layer) {
+                    return layer.size_bytes();
+                }
+                lock(&self.received).get(&key(*layer)).copied().unwrap_or(0)
+            };
+            // A download that starts again does not move the figure back.
+            bytes = image.layers.iter().map(arrived).sum::<u64>().max(bytes);
+            let layers = image.layers.iter().take_while(|layer| !missing.contains(layer)).count();
+            let pulled = Pulled { layers, bytes };
+            progress.send_if_modified(|shown| std::mem::replace(shown, pulled) != pulled);
+            match time::timeout(PROGRESS_EVERY, fetches.next()).await {
+                Ok(Some(fetched)) => drop(missing.remove(&fetched?)),
+                Ok(None) => return Ok(()),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns the layer's digest when it is in the CAS.
+    async fn fetch_layer(
+        self: &Arc<Self>,
+        key: DownloadKey,
+        pull: &Arc<Pull>,
+        reference: &Reference,
+    ) -> Result<Digest, Arc<Failure>> {
+        let layer = key.layer;
+        let fetched = match self.share_download(key.clone(), pull, reference).await {
+            // The other pull's login or repository may be the cause.
+            Err(failed) if failed.started_by != *pull => {
+                let key = DownloadKey { only_for: Some(Arc::clone(pull)), ..key };
+                self.share_download(key, pull, reference).await
+            }
+            fetched => fetched,
+        };
+        fetched.map(|()| layer).map_err(|failed| failed.failure)
+    }
+
+    async fn share_download(
+        self: &Arc<Self>,
+        key: DownloadKey,
+        pull: &Arc<Pull>,
+        reference: &Reference,
+    ) -> Result<(), FailedDownload> {
+        let this = Arc::clone(self);
+        let started_by = Arc::clone(pull);
+        let reference = reference.clone();
+        let (download, _) = self.downloads.join_or_start(key.clone(), async move {
+            let downloaded = this.download(key, &started_by, &reference).await;
+            downloaded.map_err(|failure| FailedDownload { started_by, failure: Arc::new(failure) })
+        });
+        download.await
+    }
+
+    async fn download(
+        &self,
+        key: DownloadKey,
+        pull: &Pull,
+        reference: &Reference,
+    ) -> Result<(), Failure> {
+        // The semaphore is never closed.
+        let _permit = self.downloading.acquire().await;
+        let layer = key.layer;
+        let cas = self.instances.get(&key.instance).cas;
+        // Another download may have ended since the pull looked.
+        if cas.find_missing(&[layer]).await?.is_empty() {
+            return Ok(());
+        }
+        let counter = ByteCounter { layers: self, key: DownloadKey { only_for: None, ..key } };
+        let on_progress = &|bytes| counter.set(bytes);
+        let servers = self.remote.servers(reference, pull.login.as_ref()).await;
+        let download = |repository: Arc<Repository>| async move {
+            repository.layer(&self.disk, layer, on_progress).await
+        };
+        let received = self.remote.ask(&servers, download).await?;
+        cas.put(layer, received.source()).await?;
+        tracing::debug!(image = %reference, %layer, "Pulled a layer");
+        Ok(())
+    }
+}
+
+/// A download's entry in [`Layers::received`], which is removed on drop.
+struct ByteCounter<'a> {
+    layers: &'a Layers,
+    key: DownloadKey,
+}
+
+impl ByteCounter<'_> {
+    fn set(&self, bytes: u64) {
+        lock(&self.layers.received).insert(self.key.clone(), bytes);
+    }
+}
+
+impl Drop for ByteCounter<'_> {
+    fn drop(&mut self) {
+        lock(&self.layers.received).remove(&self.key);
+    }
+}

@@ -1,0 +1,198 @@
+//! The records in which the store remembers what references have resolved to.
+//!
+//! They lie among the remote assets, under names that the Remote Asset API cannot reach. A record refers to no blob:
+//! it is written before the layers arrive, and says which ones to fetch after they were evicted.
+
+use std::{
+    io,
+    num::NonZeroU32,
+    sync::Mutex,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use bbb_digest::{Digest, Function};
+use bbb_store::{Error, Record, RecordName};
+use bbb_sync::lock;
+use prost::Message as _;
+use quick_cache::unsync::Cache;
+use ring::pbkdf2;
+use tokio::sync::Semaphore;
+
+use crate::{Image, Login, Pull, Reference, repository::LoginSource};
+
+/// The cost of guessing a password from the name of a record: OWASP's figure for PBKDF2 with SHA-512.
+const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::new(210_000).unwrap();
+
+/// How many hashed passwords are kept, and how many are computed at once.
+const MAX_HASHED_LOGINS: usize = 256;
+const HASHED_AT_ONCE: usize = 2;
+
+/// What a reference has resolved to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ImageRecord {
+    /// The hash of the index or manifest that the reference names.
+    pub(crate) target: [u8; 32],
+    pub(crate) manifest: Digest,
+    pub(crate) layers: Vec<Digest>,
+    pub(crate) environment: Vec<(String, String)>,
+    /// When the registry was last asked.
+    pub(crate) confirmed: SystemTime,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct StoredImage {
+    #[prost(bytes, tag = "1")]
+    target: Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    manifest: Option<StoredDigest>,
+    #[prost(message, repeated, tag = "3")]
+    layers: Vec<StoredDigest>,
+    /// Each as `NAME=VALUE`.
+    #[prost(string, repeated, tag = "4")]
+    environment: Vec<String>,
+    #[prost(uint64, tag = "5")]
+    confirmed_ms: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct StoredDigest {
+    #[prost(bytes, tag = "1")]
+    sha256: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    size_bytes: u64,
+}
+
+impl ImageRecord {
+    pub(crate) fn image(&self, reference: &Reference, unconfirmed: Option<String>) -> Image {
+        Image {
+            manifest: self.manifest,
+            pinned: reference.pinned(self.target).to_string(),
+            layers: self.layers.clone(),
+            environment: self.environment.clone(),
+            unconfirmed,
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Record {
+        let digest =
+            |it: &Digest| StoredDigest { sha256: it.hash().to_vec(), size_bytes: it.size_bytes() };
+        let confirmed = self.confirmed.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let stored = StoredImage {
+            target: self.target.to_vec(),
+            manifest: Some(digest(&self.manifest)),
+            layers: self.layers.iter().map(digest).collect(),
+            environment: self.environment.iter().map(|(k, v)| format!("{k}={v}")).collect(),
+            confirmed_ms: confirmed.as_millis() as u64,
+        };
+        Record::new(stored.encode_to_vec(), [], [])
+    }
+
+    /// Returns `None` for a malformed record.
+    pub(crate) fn decode(record: &Record) -> Option<Self> {
+        let stored = StoredImage::decode(record.value()).ok()?;
+        let digest =
+            |it: &StoredDigest| Digest::from_raw(Function::Sha256, &it.sha256, it.size_bytes).ok();
+        let variable = |text: &String| text.split_once('=').map(|(k, v)| (k.into(), v.into()));
+        Some(Self {
+            target: stored.target.try_into().ok()?,
+            manifest: digest(&stored.manifest?)?,
+            layers: stored.layers.iter().map(digest).collect::<Option<_>>()?,
+            environment: stored.environment.iter().map(variable).collect::<Option<_>>()?,
+            confirmed: UNIX_EPOCH.checked_add(Duration::from_millis(stored.confirmed_ms))?,
+        })
+    }
+}
+
+/// Whose records a pull may use. It is part of their names, so its form must not change.
+#[derive(Clone, Debug)]
+pub(crate) struct Audience(String);
+
+impl Audience {
+    pub(crate) fn record_name(&self, reference: &Reference, architecture: &str) -> RecordName {
+        format!("image 1 {reference} {architecture} {}", self.0).as_str().into()
+    }
+}
+
+/// Finds the [`Audience`] of logins.
+pub(crate) struct Audiences {
+    hashed: Mutex<Cache<(String, Login), Audience>>,
+    hashing: Semaphore,
+}
+
+impl Audiences {
+    pub(crate) fn new() -> Self {
+        let hashed = Mutex::new(Cache::new(MAX_HASHED_LOGINS));
+        Self { hashed, hashing: Semaphore::new(HASHED_AT_ONCE) }
+    }
+
+    pub(crate) async fn of(
+        &self,
+        pull: &Pull,
+        reference: &Reference,
+        login: &LoginSource,
+    ) -> Result<Audience, Error> {
+        let login = match login {
+            LoginSource::Anonymous => return Ok(Audience("anonymous".to_owned())),
+            // Every client may use this login, so its password proves nothing. The records outlive its rotation.
+            LoginSource::Operator(_) => return Ok(Audience("operator".to_owned())),
+            LoginSource::Client(login) => login,
+        };
+        // The salt cannot be random, because every node must find the record from the login alone.
+        let salt = format!("{}\0{}\0{}", pull.instance, reference.registry(), login.username);
+        let key = (salt, login.clone());
+        if let Some(audience) = lock(&self.hashed).get(&key) {
+            return Ok(audience.clone());
+        }
+        let _permit = self.hashing.acquire().await;
+        let hashed = bbb_sync::spawn_blocking(move || (hash_login(&key.0, &key.1), key)).await;
+        let (audience, key) = hashed
+            .map_err(|error| Error::unavailable("hashing a login", io::Error::other(error)))?;
+        lock(&self.hashed).insert(key, audience.clone());
+        Ok(audience)
+    }
+}
+
+fn hash_login(salt: &str, login: &Login) -> Audience {
+    let mut hash = [0; 32];
+    let password = login.password.as_bytes();
+    let algorithm = pbkdf2::PBKDF2_HMAC_SHA512;
+    pbkdf2::derive(algorithm, PBKDF2_ITERATIONS, salt.as_bytes(), password, &mut hash);
+    Audience(format!("login:{}", const_hex::encode(hash)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_round_trips() {
+        let digest = |text: &str| Digest::of(Function::Sha256, text.as_bytes());
+        let record = ImageRecord {
+            target: [7; 32],
+            manifest: digest("manifest"),
+            layers: vec![digest("a"), digest("bb")],
+            environment: vec![("A".into(), "b=c".into()), ("D".into(), String::new())],
+            confirmed: UNIX_EPOCH + Duration::from_millis(1234),
+        };
+        assert_eq!(ImageRecord::decode(&record.encode()), Some(record));
+        assert_eq!(ImageRecord::decode(&Record::default()), None);
+    }
+
+    #[tokio::test]
+    async fn record_names_are_stable() {
+        let pull = Pull {
+            instance: "main".parse().unwrap(),
+            reference: "docker://debian".to_owned(),
+            architecture: "amd64".to_owned(),
+            login: None,
+        };
+        let reference = pull.reference.parse().unwrap();
+        let login = LoginSource::Client(Login { username: "me".into(), password: "secret".into() });
+        let audience = Audiences::new().of(&pull, &reference, &login).await.unwrap();
+        // From Python's `hashlib.pbkdf2_hmac`.
+        let hash = "e0a7b5544f56d2022a66cc60626d8879b4b1607cd9d85e3e581e8627ba29abe3";
+        let expected =
+            format!("image 1 docker://docker.io/library/debian:latest amd64 login:{hash}");
+        assert_eq!(audience.record_name(&reference, "amd64").to_string(), expected);
+    }
+}
