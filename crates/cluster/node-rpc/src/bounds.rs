@@ -1,4 +1,4 @@
-//! Timeouts for connections to peers and for cache and asset calls.
+//! Timeouts for connections to peers and for cache, asset and image calls.
 //!
 //! A *holder* is a node with a blob on its disk. A *hint* tells the blob's owner about a holder.
 
@@ -40,6 +40,10 @@ pub struct Bounds {
     pub hint_wait: Duration,
     /// For a forwarded asset fetch, in addition to the fetch's own timeout.
     pub fetched: Duration,
+    /// For an owner to resolve an image, which may take several requests to its registry.
+    pub image_resolved: Duration,
+    /// For an owner to make progress with an image's layers. Storing a large layer in the bucket shows none.
+    pub image_progress: Duration,
 }
 
 impl Default for Bounds {
@@ -61,6 +65,8 @@ impl Default for Bounds {
             hint_batch: Duration::from_secs(1),
             hint_wait: Duration::from_millis(200),
             fetched: Duration::from_secs(10),
+            image_resolved: Duration::from_secs(20),
+            image_progress: Duration::from_secs(120),
         }
     }
 }
@@ -86,6 +92,8 @@ impl Bounds {
             hint_batch: self.hint_batch * factor,
             hint_wait: self.hint_wait * factor,
             fetched: self.fetched * factor,
+            image_resolved: self.image_resolved * factor,
+            image_progress: self.image_progress * factor,
         }
     }
 }

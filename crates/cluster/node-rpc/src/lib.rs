@@ -7,6 +7,7 @@
 //!   first.
 //! - [`Writers`] finds the writes that nodes with `--write_back` have not uploaded yet, and copies each of
 //!   them to a second such node.
+//! - [`SharedImages`] has one node pull a container image for all.
 //! - [`work`] connects all nodes' clients and workers to one scheduler.
 //!
 //! Every wait for a peer has a named timeout. A slow or dead peer is skipped in favour of the
@@ -25,6 +26,7 @@ mod connections;
 mod dial;
 mod hint_sender;
 mod hints;
+mod images;
 mod introduce;
 mod logs;
 mod pending;
@@ -39,10 +41,11 @@ pub use bounds::Bounds;
 pub use call::CallError;
 pub use connections::{Connections, Peer};
 pub use dial::{Dialer, PeerChannel};
+pub use images::{ImagesService, SharedImages};
 pub use introduce::{Introductions, PROTOCOL};
 pub use logs::SharedLogs;
 pub use pending::Writers;
-pub use proto::node_server::NodeServer;
+pub use proto::{images_server::ImagesServer, node_server::NodeServer};
 pub use service::NodeService;
 pub use stats::PeerStats;
 pub use tier::{PeerTier, PeerTierSettings};

@@ -6,9 +6,12 @@ mod assets;
 mod batches;
 mod existence;
 mod faults;
+mod images;
 mod introductions;
 mod link;
 mod reads;
+#[path = "../../../../storage/registry/tests/registry/server.rs"]
+mod registry;
 mod results;
 mod rig;
 mod seams;

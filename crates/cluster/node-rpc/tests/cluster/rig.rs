@@ -16,8 +16,8 @@ use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, Introduce as _, KeyRing, Member, MemberId, NodeTls, Properties};
 use bbb_node_rpc::{
-    Bounds, Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings,
-    Writers,
+    Bounds, Connections, ImagesServer, ImagesService, Introductions, NodeServer, NodeService,
+    PeerTier, PeerTierSettings, SharedImages, Writers,
     assets::SharedAssets,
     work::{ClusterDispatch, PeerTransport, Work, WorkServer, WorkService, WorkSettings},
 };
@@ -35,6 +35,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     assets::Origin,
+    images,
     link::{Link, State},
 };
 
@@ -48,6 +49,8 @@ pub(crate) struct Rig {
     pub(crate) nodes: Vec<Node>,
     pub(crate) objects: Arc<InMemory>,
     bounds: Bounds,
+    /// For nodes that are added. With `None` they serve no images to peers, like older releases.
+    pub(crate) images: Option<bbb_registry::Settings>,
 }
 
 pub(crate) struct Node {
@@ -62,6 +65,7 @@ pub(crate) struct Node {
     pub(crate) assets: SharedAssets,
     /// Serves fetches that this node owns.
     pub(crate) origin: Arc<Origin>,
+    pub(crate) images: SharedImages,
     pub(crate) link: Link,
     pub(crate) dispatch: Arc<ClusterDispatch>,
     /// The tasks of dispatch and execution.
@@ -90,7 +94,8 @@ impl Rig {
 
     /// Starts a cluster with these timeouts.
     pub(crate) async fn with(names: &[&str], bounds: Bounds) -> Self {
-        let mut rig = Self { nodes: Vec::new(), objects: Arc::new(InMemory::new()), bounds };
+        let mut rig =
+            Self { nodes: Vec::new(), objects: Arc::new(InMemory::new()), bounds, images: None };
         for name in names {
             rig.add(name).await;
         }
@@ -116,7 +121,8 @@ impl Rig {
 
     /// Like `add`, with these settings of write-back.
     pub(crate) async fn add_with(&mut self, name: &str, write_back: WriteBackSettings) {
-        let node = Node::start(name, &self.objects, self.bounds, write_back).await;
+        let node =
+            Node::start(name, &self.objects, self.bounds, write_back, self.images.clone()).await;
         self.nodes.push(node);
     }
 
@@ -217,6 +223,7 @@ impl Node {
         objects: &Arc<InMemory>,
         bounds: Bounds,
         write_back: WriteBackSettings,
+        images: Option<bbb_registry::Settings>,
     ) -> Self {
         let dir = TempDir::new().unwrap();
         let group = TaskGroup::new("node");
@@ -245,7 +252,7 @@ impl Node {
         let peers = PeerTier::new(
             &PeerTierSettings::default(),
             bucket.clone(),
-            seen,
+            seen.clone(),
             Arc::clone(&connections),
             Arc::clone(&writers),
             &group,
@@ -257,14 +264,23 @@ impl Node {
         until(|| bucket.stats().list > 0).await;
         let heads_at_start = bucket.stats().head;
         let own_properties = Arc::new(Properties::default);
-        let introductions =
-            Introductions::new(Arc::clone(&bucket), mark, own_properties, connections, writers);
+        let introductions = Introductions::new(
+            Arc::clone(&bucket),
+            mark,
+            own_properties,
+            Arc::clone(&connections),
+            writers,
+        );
 
         let service =
             NodeService::new(disk.clone(), Arc::clone(&peers), Arc::clone(&introductions));
         let tiers = Arc::new(tiers);
         let fetches = FetchServer::from_arc(Arc::clone(&origin));
-        let port = port(&tiers, &disk, (service, work_service, fetches), &tls);
+        let registries =
+            images::registries(&tiers, &disk, &bucket, images.clone().unwrap_or_default(), &group);
+        let pulls = images.map(|_| ImagesService::new(registries.clone()));
+        let images = SharedImages::new(registries, seen, connections);
+        let port = port(&tiers, &disk, (service, work_service, fetches), pulls, &tls);
         port.serve(listener, &group);
         Self {
             member,
@@ -276,6 +292,7 @@ impl Node {
             introductions,
             assets,
             origin,
+            images,
             link,
             dispatch,
             work,
@@ -379,6 +396,7 @@ fn port(
     tiers: &Arc<Tiers>,
     disk: &Arc<Disk>,
     (service, work, fetches): (NodeServer<NodeService>, WorkServer, FetchServer<Origin>),
+    pulls: Option<ImagesServer<ImagesService>>,
     tls: &NodeTls,
 ) -> Port {
     let settings = Settings {
@@ -409,6 +427,7 @@ fn port(
         .with_service(fetches)
         // Under this prefix, peers read only what is on the disk.
         .with_services_under("/near", disk);
+    let nodes = pulls.into_iter().fold(nodes, Services::with_service);
     Port::new(
         256 << 20,
         Services::new(settings, &clients_budget, Gate::new(AccessRules::default(), clients)),

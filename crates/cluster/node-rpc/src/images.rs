@@ -1,0 +1,164 @@
+//! Has one node pull a container image for the whole cluster: the owner of its repository, by rendezvous hashing.
+//!
+//! A node pulls for itself if the owner is old, slow or gone, and also if the owner fails. The owner may lack a login
+//! or a route to the registry that this node has.
+
+mod service;
+mod wire;
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bbb_digest::{Digest, Function};
+use bbb_membership::ClusterView;
+use bbb_registry::{
+    Image, ImageSource, Pull, PullError, Pulled, RecentImages, Reference, Registries, Resolved,
+};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit, watch},
+    time::Instant,
+};
+
+pub use service::ImagesService;
+
+use crate::{
+    CallError, Connections, Peer,
+    call::{PeerScope, WaitsFor},
+    proto::{FetchLayersRequest, FetchLayersResponse, ResolveImageRequest, ResolveImageResponse},
+};
+
+const RESOLVE: &str = "/bbb.peer.v1.Images/Resolve";
+const FETCH_LAYERS: &str = "/bbb.peer.v1.Images/FetchLayers";
+
+/// Maximum number of forwarded calls in flight; further ones run locally. Each occupies a stream of a connection that
+/// also carries blobs and results.
+const MAX_FORWARDED: usize = 256;
+
+/// The [`ImageSource`] of a node in a cluster. This node's policy applies before the owner's.
+pub struct SharedImages {
+    recent: RecentImages,
+    forwarder: Arc<Forwarder>,
+}
+
+struct Forwarder {
+    local: Registries,
+    view: watch::Receiver<Arc<ClusterView>>,
+    connections: Arc<Connections>,
+    /// One permit for each forwarded call in flight.
+    calls: Semaphore,
+}
+
+impl SharedImages {
+    /// Creates a source that picks owners from `view`. Serve the same `local` with [`ImagesService`].
+    pub fn new(
+        local: Registries,
+        view: watch::Receiver<Arc<ClusterView>>,
+        connections: Arc<Connections>,
+    ) -> Self {
+        let recent = RecentImages::new(local.settings().failure_remembered_for);
+        let calls = Semaphore::new(MAX_FORWARDED);
+        Self { recent, forwarder: Arc::new(Forwarder { local, view, connections, calls }) }
+    }
+}
+
+#[async_trait]
+impl ImageSource for SharedImages {
+    async fn resolve(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
+        let look_up = || Arc::clone(&self.forwarder).resolve(pull.clone());
+        Ok(self.recent.get(pull, look_up).await?.image)
+    }
+
+    async fn fetch_layers(
+        &self,
+        pull: &Pull,
+        image: &Image,
+        progress: &watch::Sender<Pulled>,
+    ) -> Result<(), PullError> {
+        let Forwarder { local, .. } = &*self.forwarder;
+        let reference = local.admit(pull)?;
+        local.admit_size(&reference, image)?;
+        if let Some((owner, _call)) = self.forwarder.owner(pull, &reference)
+            && !local.has_layers(pull, image).await?
+            && let Err(error) = self.forwarder.fetch_layers_at(&owner, pull, image, progress).await
+        {
+            tracing::debug!(owner = %owner.id, image = %reference, %error, "Pull at the owner failed; pulling locally");
+        }
+        // After the owner's success, this only checks that the layers are visible from here.
+        local.fetch_layers(pull, image, progress).await
+    }
+}
+
+impl Forwarder {
+    async fn resolve(self: Arc<Self>, pull: Pull) -> Result<Resolved, PullError> {
+        let reference = self.local.admit(&pull)?;
+        if let Some((owner, _call)) = self.owner(&pull, &reference) {
+            match self.resolve_at(&owner, &pull).await {
+                Ok(resolved) => {
+                    self.local.admit_size(&reference, &resolved.image)?;
+                    return Ok(resolved);
+                }
+                Err(error) => {
+                    tracing::debug!(owner = %owner.id, image = %reference, %error, "Resolving at the owner failed; resolving locally");
+                }
+            }
+        }
+        self.local.resolve_with_expiry(&pull).await
+    }
+
+    /// The other node to ask, and the permit for the call. All tags of a repository have one owner, because they share
+    /// layers and tokens.
+    fn owner(
+        &self,
+        pull: &Pull,
+        reference: &Reference,
+    ) -> Option<(Arc<Peer>, SemaphorePermit<'_>)> {
+        let name = format!("{}\0{}", pull.instance, reference.name());
+        let key = Digest::of(Function::Sha256, name.as_bytes());
+        let view = Arc::clone(&self.view.borrow());
+        let [first, ..] = view.owners(key.hash());
+        let owner = first.filter(|owner| **owner != view.own().id)?;
+        Some((self.connections.to(owner), self.calls.try_acquire().ok()?))
+    }
+
+    async fn resolve_at(&self, owner: &Peer, pull: &Pull) -> Result<Resolved, CallError> {
+        // Counting from before the call, this node's copy never outlives the owner's.
+        let asked = Instant::now();
+        let permits = owner.enter(WaitsFor::Outside)?;
+        let request = ResolveImageRequest { pull: Some(wire::pull(pull)) };
+        let within = self.connections.bounds().image_resolved;
+        let answer: ResolveImageResponse = owner.call(permits, RESOLVE, request, within).await?;
+        let image =
+            wire::read_image(answer.image).map_err(|it| CallError::Refused(Box::new(it)))?;
+        Ok(Resolved {
+            image: Arc::new(image),
+            expires: asked.checked_add(Duration::from_millis(answer.valid_for_ms)).unwrap_or(asked),
+        })
+    }
+
+    async fn fetch_layers_at(
+        &self,
+        owner: &Peer,
+        pull: &Pull,
+        image: &Image,
+        progress: &watch::Sender<Pulled>,
+    ) -> Result<(), CallError> {
+        let permits = owner.enter(WaitsFor::Outside)?;
+        let request =
+            FetchLayersRequest { pull: Some(wire::pull(pull)), image: Some(wire::image(image)) };
+        let within = self.connections.bounds().image_progress;
+        let (mut message, mut rest) =
+            owner.open(permits, PeerScope::AllTiers, FETCH_LAYERS, request, within).await?;
+        while let Some(FetchLayersResponse { layers, bytes }) = message {
+            progress
+                .send_replace(Pulled { layers: image.layers.len().min(layers as usize), bytes });
+            message = rest.next(within).await?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for SharedImages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SharedImages").field(&self.forwarder.local).finish()
+    }
+}

@@ -1,0 +1,59 @@
+//! Converts between the `images.proto` messages and the types of `bbb-registry`.
+
+use std::fmt;
+
+use bbb_registry::{Image, Login, Pull};
+use tonic::Status;
+
+use crate::{
+    proto::{ImagePull, RegistryLogin, ResolvedImage},
+    wire::{digest, read_digest},
+};
+
+pub(super) fn pull(pull: &Pull) -> ImagePull {
+    let Pull { instance, reference, architecture, login } = pull.clone();
+    let login = login.map(|Login { username, password }| RegistryLogin { username, password });
+    ImagePull { instance_name: instance.to_string(), reference, architecture, login }
+}
+
+pub(super) fn read_pull(message: Option<ImagePull>) -> Result<Pull, Status> {
+    let ImagePull { instance_name, reference, architecture, login } =
+        message.ok_or_else(|| invalid("pull"))?;
+    let instance = instance_name.parse().map_err(|_| invalid("instance_name"))?;
+    let login = login.map(|RegistryLogin { username, password }| Login { username, password });
+    Ok(Pull { instance, reference, architecture, login })
+}
+
+pub(super) fn image(image: &Image) -> ResolvedImage {
+    ResolvedImage {
+        manifest: Some(digest(image.manifest)),
+        pinned: image.pinned.clone(),
+        layers: image.layers.iter().copied().map(digest).collect(),
+        environment: image.environment.iter().map(|(k, v)| format!("{k}={v}")).collect(),
+        unconfirmed: image.unconfirmed.clone(),
+    }
+}
+
+pub(super) fn read_image(message: Option<ResolvedImage>) -> Result<Image, Status> {
+    let read = |ResolvedImage { manifest, pinned, layers, environment, unconfirmed }| {
+        let variable = |text: &String| text.split_once('=').map(|(k, v)| (k.into(), v.into()));
+        Some(Image {
+            manifest: read_digest(&manifest?)?,
+            pinned,
+            layers: layers.iter().map(read_digest).collect::<Option<_>>()?,
+            environment: environment.iter().map(variable).collect::<Option<_>>()?,
+            unconfirmed,
+        })
+    };
+    message.and_then(read).ok_or_else(|| invalid("image"))
+}
+
+fn invalid(field: &str) -> Status {
+    Status::invalid_argument(format!("{field} is missing or invalid"))
+}
+
+impl fmt::Debug for RegistryLogin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RegistryLogin")
+    }
+}
