@@ -34,12 +34,17 @@ pub enum UnpackError {
 }
 
 impl UnpackError {
+    /// The error for a rejected entry. `what` is the predicate of the message, such as "is a device".
+    pub fn entry(path: &[u8], what: impl Into<String>) -> Self {
+        bad_entry(path, what)
+    }
+
     pub(super) fn damaged(what: impl Into<String>) -> Self {
         Self::Damaged(what.into())
     }
 
     /// Wraps the error so that it can pass through `Read`.
-    pub(super) fn into_io(self) -> io::Error {
+    pub fn into_io(self) -> io::Error {
         io::Error::other(self)
     }
 

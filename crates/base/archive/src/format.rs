@@ -1,4 +1,4 @@
-//! Detects an archive's format from its first bytes for `unpack`, and decompresses tar archives.
+//! Detects an archive's format from its first bytes, and decompresses tar archives.
 
 use std::io::{self, BufRead, BufReader, Read, SeekFrom};
 
@@ -18,6 +18,30 @@ const READ_BYTES: usize = 128 << 10;
 const ZSTD_WINDOW_LOG: u32 = 27;
 const XZ_MEMORY_KIB: u32 = 128 << 10;
 
+/// Returns the tar stream inside `packed`, which is plain or compressed with gzip, zstd or xz. No bytes at all count as
+/// a plain archive. The size of the output is not limited.
+///
+/// [`TarEntries`](crate::TarEntries) tells the returned reader's errors apart, also if they reach it through another
+/// reader.
+///
+/// # Errors
+/// If the first bytes cannot be read, or are of another format.
+pub fn decompress_tar<'a>(mut packed: impl Read + 'a) -> Result<Box<dyn Read + 'a>, UnpackError> {
+    let mut start = Vec::with_capacity(tar::BLOCK_BYTES);
+    let read = packed.by_ref().take(tar::BLOCK_BYTES as u64).read_to_end(&mut start);
+    read.map_err(UnpackError::Unreadable)?;
+    // The name of the first entry may begin like another format.
+    let format = if start.is_empty() || tar::is_first_block(&start) {
+        Format::Tar
+    } else {
+        match Format::starting_with(&start) {
+            Ok(format @ (Format::Gzip | Format::Zstd | Format::Xz)) => format,
+            _ => return Err(UnpackError::Format("it is neither tar, tar.gz, tar.zst nor tar.xz")),
+        }
+    };
+    format.reader(io::Cursor::new(start).chain(packed))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
     Tar,
@@ -36,7 +60,11 @@ impl Format {
             .and_then(|()| archive.take(tar::BLOCK_BYTES as u64).read_to_end(&mut start))
             .and_then(|_| archive.seek(SeekFrom::Start(0)))
             .map_err(UnpackError::Unreadable)?;
-        match &*start {
+        Self::starting_with(&start)
+    }
+
+    fn starting_with(start: &[u8]) -> Result<Self, UnpackError> {
+        match start {
             [] => Err(UnpackError::Format("it is empty")),
             [0x1f, 0x8b, ..] => Ok(Self::Gzip),
             // A zstd frame or a skippable frame.
@@ -54,7 +82,7 @@ impl Format {
     /// Returns the decompressed tar stream. A zip archive passes through unchanged.
     pub(super) fn reader<'a>(
         self,
-        archive: impl Archive + 'a,
+        archive: impl Read + 'a,
     ) -> Result<Box<dyn Read + 'a>, UnpackError> {
         let source = BufReader::with_capacity(READ_BYTES, ArchiveReader(archive));
         Ok(match self {

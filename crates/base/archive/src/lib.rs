@@ -9,6 +9,9 @@
 //! tar and zip are parsed here because libraries are lenient, allocate what headers claim, and
 //! disagree on ambiguous archives. This code rejects ambiguous ones.
 //!
+//! For the layers of container images, [`decompress_tar`] and [`TarEntries`] offer the entries of a tar stream
+//! as they are, without these checks.
+//!
 //! All functions block. The crate knows nothing of digests, stores or tasks.
 
 mod error;
@@ -28,10 +31,12 @@ mod zip;
 use std::io::{Read, SeekFrom};
 
 pub use error::UnpackError;
+pub use format::decompress_tar;
 pub use limits::UnpackLimits;
 pub use path::EntryPath;
 pub use sink::Sink;
 pub use source::Archive;
+pub use tar::entries::{Mtime, TarEntries, TarEntry, TarEntryKind};
 
 use format::Format;
 use layout::Layout;

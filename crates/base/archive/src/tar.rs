@@ -1,9 +1,10 @@
 //! Tar archives: v7, ustar (POSIX.1-1988), pax (POSIX.1-2001) and GNU.
 //!
-//! An archive without a final zero block is truncated. Data after that block is ignored, but still
+//! For [`unpack`], an archive without a final zero block is truncated. Data after that block is ignored, but still
 //! read so that the decompressor verifies its checksum. Sparse files, devices and multi-volume
-//! archives are rejected.
+//! archives are rejected. [`entries`] is more lenient.
 
+pub(super) mod entries;
 mod header;
 mod pax;
 
@@ -19,6 +20,8 @@ pub(super) use header::BLOCK_BYTES;
 
 /// Size limit of a GNU long name or a pax header. Extended attributes make the largest ones.
 const MAX_EXTENSION_BYTES: u64 = 1 << 20;
+
+const OWNER_EXECUTES: u32 = 0o100;
 
 /// Whether `start` is the first block of a tar archive, possibly an empty one.
 pub(super) fn is_first_block(start: &[u8]) -> bool {
@@ -39,16 +42,57 @@ struct Extensions {
 
 impl Extensions {
     fn is_empty(&self) -> bool {
-        self.pax == pax::Records::default() && self.gnu_path.is_none() && self.gnu_target.is_none()
+        !self.pax.changes_layout() && self.gnu_path.is_none() && self.gnu_target.is_none()
     }
+
+    fn apply(self, header: Header) -> Header {
+        let path = self.pax.path.or(self.gnu_path).unwrap_or(header.path);
+        Header {
+            // Before POSIX, a directory was a file whose name ends with a slash.
+            kind: match header.kind {
+                TypeFlag::File if path.ends_with(b"/") => TypeFlag::Directory,
+                kind => kind,
+            },
+            path,
+            target: self.pax.target.or(self.gnu_target).unwrap_or(header.target),
+            size_bytes: self.pax.size_bytes.unwrap_or(header.size_bytes),
+            mode: header.mode,
+            mtime: self.pax.mtime.unwrap_or(header.mtime),
+        }
+    }
+}
+
+/// How closely an archive must follow the standard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dialect {
+    /// Rejects what tools disagree on.
+    Strict,
+    /// Follows Go's `archive/tar`, which container runtimes use: the end blocks may be missing, and global pax
+    /// records are ignored.
+    Go,
 }
 
 /// Adds all entries to `layout`. Read errors are classified by [`UnpackError::from_reader`].
 pub(super) fn unpack(mut archive: impl Read, layout: &mut Layout<'_>) -> Result<(), UnpackError> {
+    let mut previous_path = Vec::new();
+    while let Some(header) = next_header(&mut archive, &previous_path, Dialect::Strict)? {
+        entry(&mut archive, &header, layout)?;
+        previous_path = header.path;
+    }
+    Ok(())
+}
+
+/// Reads the header of the next entry, with its extensions applied. After the last entry, reads the archive to its
+/// end and returns `None`.
+fn next_header(
+    archive: &mut impl Read,
+    previous_path: &[u8],
+    dialect: Dialect,
+) -> Result<Option<Header>, UnpackError> {
     let mut extensions = Extensions::default();
-    let mut previous_path = b"".to_vec();
     loop {
-        let block = read_block(&mut archive).map_err(|error| after_entry(error, &previous_path))?;
+        let block =
+            read_block(archive, dialect).map_err(|error| after_entry(error, previous_path))?;
         if is_end(&block) {
             break;
         }
@@ -56,89 +100,87 @@ pub(super) fn unpack(mut archive: impl Read, layout: &mut Layout<'_>) -> Result<
             if previous_path.is_empty() {
                 UnpackError::Format(what)
             } else {
-                after_entry(UnpackError::damaged(what), &previous_path)
+                after_entry(UnpackError::damaged(what), previous_path)
             }
         })?;
         match header.kind {
             TypeFlag::Path => {
-                extensions.gnu_path = Some(until_nul(read_extension(&mut archive, &header)?));
+                extensions.gnu_path = Some(until_nul(read_extension(archive, &header)?));
             }
             TypeFlag::Target => {
-                extensions.gnu_target = Some(until_nul(read_extension(&mut archive, &header)?));
+                extensions.gnu_target = Some(until_nul(read_extension(archive, &header)?));
             }
             TypeFlag::Records => {
-                let records = read_extension(&mut archive, &header)?;
+                let records = read_extension(archive, &header)?;
                 extensions.pax.read(&records).map_err(|what| bad_entry(&header.path, what))?;
             }
             TypeFlag::GlobalRecords => {
                 let mut records = pax::Records::default();
                 records
-                    .read(&read_extension(&mut archive, &header)?)
+                    .read(&read_extension(archive, &header)?)
                     .map_err(|what| bad_entry(&header.path, what))?;
-                if records != pax::Records::default() {
+                if dialect == Dialect::Strict && records.changes_layout() {
                     return Err(bad_entry(
                         &header.path,
                         "sets a path, link target or size for all entries",
                     ));
                 }
             }
-            TypeFlag::VolumeLabel => {
-                skip(&mut Body::new(&mut archive, header.size_bytes))?;
-            }
-            _ => {
-                previous_path =
-                    entry(&mut archive, header, std::mem::take(&mut extensions), layout)?;
-            }
+            TypeFlag::VolumeLabel => skip(&mut Body::new(archive, header.size_bytes))?,
+            _ => return Ok(Some(extensions.apply(header))),
         }
     }
     if !extensions.is_empty() {
         return Err(UnpackError::damaged("it ends before an entry that was announced"));
     }
-    io::copy(&mut archive, &mut io::sink()).map_err(UnpackError::from_reader)?;
-    Ok(())
+    io::copy(archive, &mut io::sink()).map_err(UnpackError::from_reader)?;
+    Ok(None)
 }
 
-/// Adds one entry to `layout` and returns its path.
+/// Adds one entry to `layout`.
 fn entry(
     archive: &mut impl Read,
-    header: Header,
-    extensions: Extensions,
+    header: &Header,
     layout: &mut Layout<'_>,
-) -> Result<Vec<u8>, UnpackError> {
-    let path = extensions.pax.path.or(extensions.gnu_path).unwrap_or(header.path);
-    let target = extensions.pax.target.or(extensions.gnu_target).unwrap_or(header.target);
-    let size_bytes = extensions.pax.size_bytes.unwrap_or(header.size_bytes);
-    // Before POSIX, a directory was a file whose name ends with a slash.
-    let kind = match header.kind {
-        TypeFlag::File if path.ends_with(b"/") => TypeFlag::Directory,
-        kind => kind,
-    };
-    if kind != TypeFlag::File && size_bytes > 0 {
-        return Err(bad_entry(&path, "has content but is not a regular file"));
+) -> Result<(), UnpackError> {
+    let Header { path, target, .. } = header;
+    if header.kind != TypeFlag::File && header.size_bytes > 0 {
+        return Err(bad_entry(path, "has content but is not a regular file"));
     }
-    match kind {
+    match header.kind {
         TypeFlag::File => {
-            let body = &mut Body::new(archive, size_bytes);
-            let added = layout.file(&path, header.executable, body);
-            added.and_then(|()| skip(body)).map_err(|error| within_entry(error, &path))?;
+            let body = &mut Body::new(archive, header.size_bytes);
+            let added = layout.file(path, header.mode & OWNER_EXECUTES != 0, body);
+            added.and_then(|()| skip(body)).map_err(|error| within_entry(error, path))
         }
-        TypeFlag::Directory => layout.directory(&path)?,
-        TypeFlag::Symlink => layout.symlink(&path, &target)?,
-        TypeFlag::Link => layout.link(&path, &target)?,
-        TypeFlag::Refused(what) => return Err(bad_entry(&path, what)),
-        // The caller handles these metadata headers.
+        TypeFlag::Directory => layout.directory(path),
+        TypeFlag::Symlink => layout.symlink(path, target),
+        TypeFlag::Link => layout.link(path, target),
+        TypeFlag::Device => Err(bad_entry(path, "is a device")),
+        TypeFlag::Pipe => Err(bad_entry(path, "is a named pipe")),
+        TypeFlag::Refused(what) => Err(bad_entry(path, what)),
+        // `next_header` handles these metadata headers.
         TypeFlag::Path
         | TypeFlag::Target
         | TypeFlag::Records
         | TypeFlag::GlobalRecords
-        | TypeFlag::VolumeLabel => {}
+        | TypeFlag::VolumeLabel => Ok(()),
     }
-    Ok(path)
 }
 
-fn read_block(archive: &mut impl Read) -> Result<[u8; BLOCK_BYTES], UnpackError> {
+/// In Go's dialect, the end of the stream reads as an end block.
+fn read_block(archive: &mut impl Read, dialect: Dialect) -> Result<[u8; BLOCK_BYTES], UnpackError> {
     let mut block = [0; BLOCK_BYTES];
-    archive.read_exact(&mut block).map_err(UnpackError::from_reader)?;
+    let mut rest = &mut block[..];
+    while !rest.is_empty() {
+        match archive.read(rest) {
+            Ok(0) if dialect == Dialect::Go && rest.len() == BLOCK_BYTES => break,
+            Ok(0) => return Err(UnpackError::damaged("it is truncated")),
+            Ok(count) => rest = &mut rest[count..],
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(UnpackError::from_reader(error)),
+        }
+    }
     Ok(block)
 }
 

@@ -1,19 +1,20 @@
 //! One header of a tar archive (POSIX.1-2017, pax, "ustar Interchange Format"; the GNU tar manual, "Basic Tar Format").
 //!
-//! The fields that are read, by byte offset: name 0..100, mode 100..108, size 124..136, checksum 148..156, type flag
-//! 156, link target 157..257, magic 257..263, prefix 345..500.
+//! The fields that are read, by byte offset: name 0..100, mode 100..108, size 124..136, mtime 136..148, checksum
+//! 148..156, type flag 156, link target 157..257, magic 257..263, prefix 345..500.
+
+use super::entries::Mtime;
 
 pub(crate) const BLOCK_BYTES: usize = 512;
-
-/// Whether the owner may execute a file.
-const EXECUTABLE: u64 = 0o100;
 
 pub(super) struct Header {
     pub(super) kind: TypeFlag,
     pub(super) path: Vec<u8>,
     pub(super) target: Vec<u8>,
     pub(super) size_bytes: u64,
-    pub(super) executable: bool,
+    /// The permission bits, with set-user-ID, set-group-ID and sticky.
+    pub(super) mode: u32,
+    pub(super) mtime: Mtime,
 }
 
 /// A header's type flag.
@@ -24,6 +25,8 @@ pub(super) enum TypeFlag {
     Symlink,
     /// A hard link.
     Link,
+    Device,
+    Pipe,
     /// GNU long path of the next entry.
     Path,
     /// GNU long link target of the next entry.
@@ -43,9 +46,9 @@ impl TypeFlag {
             0 | b'0' | b'7' => Self::File,
             b'1' => Self::Link,
             b'2' => Self::Symlink,
-            b'3' | b'4' => Self::Refused("is a device"),
+            b'3' | b'4' => Self::Device,
             b'5' => Self::Directory,
-            b'6' => Self::Refused("is a named pipe"),
+            b'6' => Self::Pipe,
             b'L' => Self::Path,
             b'K' => Self::Target,
             b'x' | b'X' => Self::Records,
@@ -75,7 +78,8 @@ impl Header {
             path,
             target: field(&block[157..257]).to_vec(),
             size_bytes: number(&block[124..136]).ok_or("a tar header has an invalid size")?,
-            executable: number(&block[100..108]).unwrap_or(0) & EXECUTABLE != 0,
+            mode: (number(&block[100..108]).unwrap_or(0) & 0o7777) as u32,
+            mtime: Mtime { seconds: signed_number(&block[136..148]).unwrap_or(0), nanos: 0 },
         })
     }
 }
@@ -111,6 +115,14 @@ fn number(bytes: &[u8]) -> Option<u64> {
     // `from_str_radix` would accept a plus sign.
     let are_digits = text.bytes().all(|byte| byte.is_ascii_digit());
     u64::from_str_radix(text, 8).ok().filter(|_| are_digits)
+}
+
+/// Like [`number`], but also parses GNU's negative numbers, in two's complement after a 0xff byte.
+fn signed_number(bytes: &[u8]) -> Option<i64> {
+    match bytes {
+        [0xff, ..] => bytes.last_chunk().copied().map(i64::from_be_bytes),
+        _ => number(bytes)?.try_into().ok(),
+    }
 }
 
 #[cfg(test)]

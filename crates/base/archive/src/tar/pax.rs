@@ -1,14 +1,22 @@
 //! Extended headers of pax (POSIX.1-2017, pax, "pax Extended Header").
 
+use super::entries::Mtime;
+
 /// The pax records that matter for unpacking. Others are ignored.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Records {
     pub(super) path: Option<Vec<u8>>,
     pub(super) target: Option<Vec<u8>>,
     pub(super) size_bytes: Option<u64>,
+    pub(super) mtime: Option<Mtime>,
 }
 
 impl Records {
+    /// Whether a record changes an entry's path, link target or size.
+    pub(super) const fn changes_layout(&self) -> bool {
+        self.path.is_some() || self.target.is_some() || self.size_bytes.is_some()
+    }
+
     /// Parses records, overriding earlier values.
     ///
     /// # Errors
@@ -23,6 +31,7 @@ impl Records {
                 b"path" => self.path = text,
                 b"linkpath" => self.target = text,
                 b"size" => self.size_bytes = size(value)?,
+                b"mtime" => self.mtime = time(value),
                 _ if key.starts_with(b"GNU.sparse.") => return Err("describes a sparse file"),
                 _ => {}
             }
@@ -37,6 +46,19 @@ fn size(value: &[u8]) -> Result<Option<u64>, &'static str> {
     }
     let digits = str::from_utf8(value).ok().filter(|text| text.bytes().all(|c| c.is_ascii_digit()));
     digits.and_then(|digits| digits.parse().ok()).map(Some).ok_or("has an invalid size")
+}
+
+/// Parses seconds with an optional sign and fraction. After an invalid time, the header's own applies.
+fn time(value: &[u8]) -> Option<Mtime> {
+    let text = str::from_utf8(value).ok()?;
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let seconds: i64 = whole.parse().ok()?;
+    let mut digits = fraction.chars().chain(std::iter::repeat('0')).take(9);
+    let nanos = digits.try_fold(0, |nanos, digit| Some(nanos * 10 + digit.to_digit(10)?))?;
+    if whole.starts_with('-') && nanos > 0 {
+        return Some(Mtime { seconds: seconds.checked_sub(1)?, nanos: 1_000_000_000 - nanos });
+    }
+    Some(Mtime { seconds, nanos })
 }
 
 /// Splits off one `LENGTH KEY=VALUE\n` record, where LENGTH covers the whole record. Returns (key,
@@ -72,7 +94,7 @@ mod tests {
     fn records_are_read_or_refused() {
         let records = read(b"9 path=a\n19 comment=x=1\nz y\n11 size=12\n").unwrap();
         let path = Some(b"a".to_vec());
-        assert_eq!(records, Records { path, target: None, size_bytes: Some(12) });
+        assert_eq!(records, Records { path, target: None, size_bytes: Some(12), mtime: None });
         assert_eq!(read(b"9 path=a\n8 path=\n"), Ok(Records::default()));
         for bytes in [
             b"9 path=a".as_slice(),
