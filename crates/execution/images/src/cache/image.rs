@@ -1,0 +1,116 @@
+//! An unpacked image, and the pin that keeps it.
+
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use bbb_digest::Digest;
+use bbb_disk::{ExternalEntry, ExternalPin};
+use bbb_sync::lock;
+use tokio::{sync::watch, time::Instant};
+
+use super::folder::ImageFolder;
+use crate::accounts::Accounts;
+
+/// An unpacked image that is not evicted until this value and its clones are dropped.
+#[derive(Clone)]
+pub struct PinnedImage(Arc<Pin>);
+
+struct Pin {
+    // Dropped before the receiver, so that a removal that waited for the pin frees the space at once.
+    _space: ExternalPin,
+    _user: watch::Receiver<()>,
+    unpacked: Arc<Unpacked>,
+}
+
+/// A complete tree and its space in the store. Dropping it leaves the files.
+pub(super) struct Unpacked {
+    pub(super) tree: FinishedTree,
+    root: PathBuf,
+    pub(super) space: ExternalEntry,
+    /// Each pin holds a receiver.
+    users: watch::Sender<()>,
+    last_used: Mutex<Instant>,
+}
+
+/// A tree with all layers applied.
+pub(super) struct FinishedTree {
+    pub(super) manifest: Digest,
+    pub(super) folder: ImageFolder,
+    pub(super) bytes: u64,
+    pub(super) accounts: Accounts,
+    /// The store's count of lost writes before the tree's first byte was written.
+    pub(super) damage_count: u64,
+    /// Whether the tree is known to be on the device, where later lost writes do not affect it.
+    pub(super) is_confirmed: AtomicBool,
+}
+
+impl PinnedImage {
+    /// The root of the image's tree, which must not be changed.
+    pub fn path(&self) -> &Path {
+        &self.0.unpacked.root
+    }
+
+    /// The space that the tree takes on the disk.
+    pub fn bytes(&self) -> u64 {
+        self.0.unpacked.tree.bytes
+    }
+
+    /// Resolves Docker's `USER[:GROUP]`, each a name or a number, to a user id and a group id. Without a group, the
+    /// user's primary group applies, or 0 for a number that the image does not list.
+    ///
+    /// # Errors
+    /// A message for the client, if the image lacks a name or a number is out of range.
+    pub fn user(&self, spec: &str) -> Result<(u32, u32), String> {
+        self.0.unpacked.tree.accounts.resolve(spec)
+    }
+
+    pub(super) fn unpacked(&self) -> &Arc<Unpacked> {
+        &self.0.unpacked
+    }
+}
+
+impl Unpacked {
+    pub(super) fn new(tree: FinishedTree, space: ExternalEntry) -> Arc<Self> {
+        Arc::new(Self {
+            root: tree.folder.root(),
+            tree,
+            space,
+            users: watch::Sender::new(()),
+            last_used: Mutex::new(Instant::now()),
+        })
+    }
+
+    /// Pins the image and marks it as used. Returns `None` if it is being evicted.
+    pub(super) fn pin(self: &Arc<Self>) -> Option<PinnedImage> {
+        let space = self.space.pin()?;
+        *lock(&self.last_used) = Instant::now();
+        let pin = Pin { _space: space, _user: self.users.subscribe(), unpacked: Arc::clone(self) };
+        Some(PinnedImage(Arc::new(pin)))
+    }
+
+    /// Whether the tree may read back wrong, given the store's current count of lost writes.
+    pub(super) fn is_suspect(&self, damage_count: u64) -> bool {
+        !self.tree.is_confirmed.load(Ordering::Relaxed) && self.tree.damage_count != damage_count
+    }
+
+    pub(super) fn last_used(&self) -> Instant {
+        *lock(&self.last_used)
+    }
+
+    /// Waits until no pin is left.
+    pub(super) async fn unpinned(&self) {
+        self.users.closed().await;
+    }
+}
+
+impl fmt::Debug for PinnedImage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("PinnedImage").field(&self.path()).finish()
+    }
+}

@@ -1,0 +1,49 @@
+//! Why a node cannot provide an image.
+
+use std::io;
+
+use bbb_registry::PullError;
+use bbb_sync::with_causes;
+
+/// Why a node cannot provide an image.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageError {
+    /// The layers did not arrive.
+    #[error(transparent)]
+    Pull(#[from] PullError),
+    /// A layer is damaged or unsupported. Fail the action.
+    #[error("{0}")]
+    Broken(String),
+    /// The image exceeds a limit. Fail the action.
+    #[error("{0}")]
+    TooLarge(String),
+    /// The node's file system failed, or the node is stopping. Retry elsewhere.
+    #[error("cannot unpack the image")]
+    Fault(#[from] io::Error),
+    /// The store failed, or all its space is in use. Retry elsewhere.
+    #[error(transparent)]
+    Storage(#[from] bbb_store::Error),
+}
+
+impl ImageError {
+    /// Copies the error for another waiter.
+    pub(crate) fn again(&self) -> Self {
+        match self {
+            Self::Pull(error) => Self::Pull(match error {
+                PullError::Invalid(why) => PullError::Invalid(why.clone()),
+                PullError::Refused(why) => PullError::Refused(why.clone()),
+                PullError::Unreachable(why) => PullError::Unreachable(why.clone()),
+                PullError::Storage(error) => PullError::Storage(error.again()),
+            }),
+            Self::Broken(why) => Self::Broken(why.clone()),
+            Self::TooLarge(why) => Self::TooLarge(why.clone()),
+            Self::Fault(error) => Self::Fault(io::Error::new(error.kind(), with_causes(error))),
+            Self::Storage(error) => Self::Storage(error.again()),
+        }
+    }
+
+    /// Whether a request with another login, registry or instance might succeed.
+    pub(crate) const fn depends_on_pull(&self) -> bool {
+        matches!(self, Self::Pull(_) | Self::Storage(_))
+    }
+}
