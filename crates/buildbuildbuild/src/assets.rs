@@ -7,30 +7,23 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{AssetKind, Assets, FetchPolicy, IsOwn, Origins};
+use bbb_assets::{AssetKind, FetchPolicy, IsOwn, Origins};
 use bbb_digest::Digest;
-use bbb_disk::Disk;
 use bbb_grpc::asset;
-use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
 use bbb_node_rpc::assets::{Asset, SharedAssets};
 use bbb_reapi::proto::asset::{FetchBlobRequest, FetchBlobResponse};
-use bbb_store::Instances;
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tonic::async_trait;
 
 use crate::flags::FetchFlags;
 
-/// Creates the asset service. Fetches run in `tasks` and are limited to `limit_bytes`.
-pub(crate) fn assets(
+/// Creates the client for downloads of assets and images.
+pub(crate) fn origins(
     flags: &FetchFlags,
-    disk: &Arc<Disk>,
     view: Option<watch::Receiver<Arc<ClusterView>>>,
-    instances: &Arc<Instances>,
-    limit_bytes: u64,
-    tasks: &TaskGroup,
-) -> Assets {
+) -> Origins {
     let is_own: IsOwn = Arc::new(move |address| {
         let is_member = view.as_ref().is_some_and(|view| {
             let view = view.borrow();
@@ -40,8 +33,7 @@ pub(crate) fn assets(
         is_member || is_of_this_machine(address)
     });
     let reach = FetchPolicy::new(flags.allow.clone(), flags.only.clone(), is_own);
-    let origins = Origins::from_env(reach);
-    Assets::new(Arc::clone(instances), Arc::clone(disk), origins, limit_bytes, tasks)
+    Origins::from_env(reach)
 }
 
 /// Forwards fetches from the gRPC service to the node that owns the asset.

@@ -17,7 +17,7 @@ use buildbuildbuild::{
     },
     init, log_filter,
     log_writer::LossyWriter,
-    node, process,
+    node, process, replay,
 };
 use tokio::runtime;
 
@@ -105,7 +105,7 @@ fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
             let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);
             print(&(text.map_err(|error| Refusal::Other(format!("sockaddr: {error}")))? + "\n"));
         }
-        Subcommand::Client(command) => block_on(command.run())?,
+        Subcommand::Client(command) => block_on(command.run(Some(replay::in_image)))?,
         Subcommand::Bench(args) => block_on(bench::run(*args))?,
     }
     Ok(())

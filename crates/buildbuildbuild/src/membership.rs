@@ -27,8 +27,10 @@ use bbb_membership::{
 use bbb_node_rpc::{
     Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings, SharedLogs,
     assets::SharedAssets,
+    images::SharedImages,
     work::{ClusterDispatch, PeerTransport, WorkSettings},
 };
+use bbb_registry::Registries;
 use bbb_scheduler::{Scheduler, core::Limits};
 use tokio::{net::UdpSocket, sync::watch};
 
@@ -192,6 +194,11 @@ impl Membership {
     /// Forwards asset fetches to their owners.
     pub(crate) fn share_assets(&self) -> AssetForwarder {
         AssetForwarder(SharedAssets::new(self.cluster.view(), Arc::clone(&self.connections)))
+    }
+
+    /// Forwards pulls of images to their owners.
+    pub(crate) fn share_images(&self, local: Registries) -> SharedImages {
+        SharedImages::new(local, self.cluster.view(), Arc::clone(&self.connections))
     }
 
     /// Subscribes to the cluster view.

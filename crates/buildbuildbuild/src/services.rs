@@ -17,7 +17,7 @@ use bbb_grpc::{
     operations::Operations,
 };
 use bbb_lifecycle::TaskGroup;
-use bbb_node_rpc::work::WorkService;
+use bbb_node_rpc::{images::ImagesService, work::WorkService};
 use bbb_port::{CallMetrics, ClientTls, Port, TlsFiles};
 use bbb_scheduler::WorkerOffer;
 use bbb_store::{BackingStore, Instances, Stores, TreeCache, Trees};
@@ -31,6 +31,7 @@ use crate::{
     flags::{PagesMode, RequiredHeader, Settings, TlsFlags},
     forget,
     health::NodeHealth,
+    images::NodeImages,
     insight::Insight,
     logs::NodeLogs,
     membership::Membership,
@@ -58,6 +59,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) telemetry: &'a Arc<Telemetry>,
     pub(crate) logs: &'a NodeLogs,
     pub(crate) assets: &'a Assets,
+    pub(crate) images: &'a NodeImages,
     pub(crate) build_events: &'a BuildEvents,
     pub(crate) explainer: &'a bbb_misses::Explainer,
     pub(crate) cutoff: &'a Arc<Cutoff>,
@@ -89,7 +91,8 @@ impl Dependencies<'_> {
             .with_compressed_blobs(memory.compressed_bytes());
         let calls = CallMetrics::default();
         let clients = self
-            .clients(&budgets, gate)
+            .clients(&budgets, gate.clone())
+            .with_operator_routes(self.images.routes(gate))
             .with_operator_routes(self.operator_routes(calls.clone()))
             .with_site(site);
         let mut port = Port::new(memory.windows_bytes, clients)
@@ -189,6 +192,7 @@ impl Dependencies<'_> {
         )
         .with_service(Asset::new(shared, self.assets.clone(), accepts_pushes).into_fetch_server())
         .with_service(membership.service(disk))
+        .with_service(ImagesService::new(self.images.local.clone()))
         .with_services_under(
             "/near",
             Services::for_nodes_local(max_blob_bytes, &local_budgets, local_cache),

@@ -4,6 +4,7 @@ mod warm;
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, InstanceName};
+use bbb_platform::names::IMAGE_SCHEME;
 use http::Method;
 use serde_json::Value;
 
@@ -34,13 +35,13 @@ enum ImageAction {
 
 /// An image as the node has resolved it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ResolvedImage {
+pub(crate) struct ResolvedImage {
     /// Its reference by digest.
-    pub pinned: String,
+    pub(crate) pinned: String,
     /// Its packed layers, the lowest first.
-    pub layers: Vec<Digest>,
+    pub(crate) layers: Vec<Digest>,
     /// Defaults for the environment of commands.
-    pub environment: Vec<(String, String)>,
+    pub(crate) environment: Vec<(String, String)>,
 }
 
 /// Runs the subcommand and prints its output.
@@ -50,9 +51,7 @@ pub struct ResolvedImage {
 pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     let connection = args.server.connect().await?;
     let instance = args.instance.unwrap_or_default();
-    // People copy references from `docker pull` lines.
-    let image = args.image.trim();
-    let image = if image.contains("://") { image.to_owned() } else { format!("docker://{image}") };
+    let image = with_scheme(&args.image);
     match args.action {
         ImageAction::Pin => {
             let resolved = resolve(&connection, &instance, &image, "pin").await?;
@@ -61,6 +60,12 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
         }
         ImageAction::Warm => warm::run(&connection, &instance, &image).await,
     }
+}
+
+/// People copy references from `docker pull` lines.
+pub(crate) fn with_scheme(image: &str) -> String {
+    let image = image.trim();
+    if image.contains("://") { image.to_owned() } else { format!("{IMAGE_SCHEME}{image}") }
 }
 
 /// Calls the route `PUT /images/VERB`.

@@ -18,7 +18,7 @@ mod why;
 use std::io::{self, Write as _};
 
 pub use connection::TlsArgs;
-pub use image::ResolvedImage;
+pub use replay::{ImageRunner, InImage};
 
 /// A client command with its arguments.
 // `display_order` leaves gaps, where the help of `buildbuildbuild` lists subcommands of its own.
@@ -37,7 +37,7 @@ pub enum ClientCommand {
     /// Print a build's verdict, failures and next steps as Markdown, for a CI job's summary
     #[command(display_order = 220)]
     Report(report::Args),
-    /// Run an action on this machine, with its inputs and no sandbox
+    /// Run an action on this machine, with its inputs, and in its image if it has one
     #[command(display_order = 230)]
     Replay(Box<replay::Args>),
     /// Pin the tag of a container image to its digest, or warm an image on all workers
@@ -56,7 +56,7 @@ impl ClientCommand {
     ///
     /// # Errors
     /// If the node cannot be reached or refuses, or `status --check` finds a problem.
-    pub async fn run(self) -> anyhow::Result<()> {
+    pub async fn run(self, image_runner: Option<ImageRunner>) -> anyhow::Result<()> {
         match self {
             Self::Status(args) => {
                 let status = status::run(args).await?;
@@ -66,7 +66,7 @@ impl ClientCommand {
             Self::Log(args) => log::run(args, &mut io::stdout()).await?,
             Self::Why(args) => print(&why::run(*args).await?),
             Self::Report(args) => print(&report::run(args).await?),
-            Self::Replay(args) => replay::run(*args).await?,
+            Self::Replay(args) => replay::run(*args, image_runner).await?,
             Self::Image(args) => image::run(args).await?,
             Self::Distrust(args) => print(&distrust::run(args).await?),
             Self::Forget(args) => print(&forget::run(args).await?),

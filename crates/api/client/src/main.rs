@@ -38,7 +38,7 @@ fn main() -> ExitCode {
 
 fn run(command: ClientCommand) -> anyhow::Result<()> {
     let runtime = Runtime::new().context("cannot start the runtime")?;
-    let result = runtime.block_on(command.run());
+    let result = runtime.block_on(command.run(None));
     // Do not wait for a name lookup that outlasted the timeout of its connection.
     runtime.shutdown_background();
     result

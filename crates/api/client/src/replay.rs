@@ -1,7 +1,9 @@
 //! The subcommand `replay`: downloads the inputs of an action and runs its command on this machine.
 //!
 //! The download writes only below its folder: names are single path segments, nothing is overwritten, and symbolic
-//! links are made last. The command itself runs without a sandbox.
+//! links are made last. The command itself runs without a sandbox, unless it needs an image.
+
+mod in_image;
 
 use std::{
     fs::{self, Permissions},
@@ -22,6 +24,7 @@ use bbb_store::{Cas, Wanted};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use tokio::io::AsyncWriteExt as _;
 
+pub use self::in_image::{ImageRunner, InImage};
 use crate::{connection::ServerArgs, digest, remote_cas::RemoteCas};
 
 const CONCURRENT_READS: usize = 32;
@@ -40,6 +43,9 @@ pub struct Args {
     /// A new or empty folder for the inputs and outputs [default: a new folder replay-HASH here]
     #[arg(long, value_name = "FOLDER")]
     dir: Option<PathBuf>,
+    /// The image to run it in, or none for this machine's tools [default: the action's container-image]
+    #[arg(long, value_name = "IMAGE")]
+    image: Option<String>,
     /// Download the inputs and print the command, but do not run it
     #[arg(long = "download_only")]
     download_only: bool,
@@ -47,11 +53,11 @@ pub struct Args {
     server: ServerArgs,
 }
 
-/// Downloads the inputs, then replaces this process with the command.
+/// Downloads the inputs, then replaces this process with the command, or exits with its code if it needs an image.
 ///
 /// # Errors
 /// If the action cannot be downloaded or its program cannot be started.
-pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
+pub(crate) async fn run(args: Args, image_runner: Option<ImageRunner>) -> anyhow::Result<()> {
     let cas = RemoteCas {
         connection: args.server.connect().await?,
         instance: args.instance.unwrap_or_default(),
@@ -81,6 +87,20 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     if args.download_only {
         return Ok(());
     }
+    let options = action.properties(&command).options()?;
+    let Some(image) = in_image::find(&cas, args.image.as_deref(), &options).await? else {
+        return execute(command, &folder);
+    };
+    let _ = writeln!(io::stderr(), "Image:       {}", Printable(&image.pinned));
+    let run = image_runner.context(
+        "bbb cannot run images: use `buildbuildbuild replay` on Linux, or --image=none for this machine's tools",
+    )?;
+    let code = run(in_image::download(&cas, image, &root, command, options).await?).await?;
+    process::exit(code)
+}
+
+/// Replaces this process with the command.
+fn execute(command: Command, folder: &Path) -> anyhow::Result<()> {
     let (name, arguments) = command.arguments.split_first().context("the command is empty")?;
     let in_folder = folder.join(name);
     let program = if name.contains('/') || in_folder.is_file() { in_folder } else { name.into() };
@@ -170,14 +190,18 @@ impl Inputs {
     }
 }
 
-async fn download_file(cas: &dyn Cas, node: &FileNode, path: &Path) -> anyhow::Result<()> {
-    let mut pieces = cas.get(node.digest, Wanted::ALL).await?.into_stream();
+async fn download_blob(cas: &dyn Cas, digest: Digest, path: &Path) -> anyhow::Result<fs::File> {
+    let mut pieces = cas.get(digest, Wanted::ALL).await?.into_stream();
     let mut file = tokio::fs::File::create_new(path).await?;
     while let Some(piece) = pieces.try_next().await? {
         file.write_all(&piece).await?;
     }
     file.flush().await?;
-    let file = file.into_std().await;
+    Ok(file.into_std().await)
+}
+
+async fn download_file(cas: &dyn Cas, node: &FileNode, path: &Path) -> anyhow::Result<()> {
+    let file = download_blob(cas, node.digest, path).await?;
     let usual_mode = if node.is_executable { 0o755 } else { 0o644 };
     file.set_permissions(Permissions::from_mode(node.properties.unix_mode.unwrap_or(usual_mode)))?;
     Ok(node.properties.mtime.map_or(Ok(()), |mtime| file.set_modified(mtime))?)

@@ -196,6 +196,14 @@ pub struct Flags {
     /// Restrict downloads to this host, repeatable [default: every public host]
     #[arg(long, value_name = "HOST", help_heading = ACCESS)]
     pub fetch_only: Vec<String>,
+    /// Restrict images to this registry or HOST/REPOSITORY, which may be private, repeatable [default: those of every
+    /// public host]
+    #[arg(long, value_name = "HOST", help_heading = ACCESS)]
+    pub allowed_images: Vec<String>,
+    /// Refuse images that are named by a tag [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = ACCESS,
+          num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub require_image_digests: Option<String>,
 
     /// Platform property that this worker offers, repeatable; an empty value removes a default
     /// [default: OSFamily and Arch of the host]
@@ -212,6 +220,15 @@ pub struct Flags {
     /// none]
     #[arg(long, value_name = "DIR", help_heading = ACTIONS)]
     pub sandbox_folder: Vec<String>,
+    /// Container image of actions that name none, like docker://debian:12 [default: this machine's tools]
+    #[arg(long, value_name = "IMAGE", help_heading = ACTIONS)]
+    pub default_image: Option<String>,
+    /// Docker's config.json with logins for registries; read again when it changes [default: none]
+    #[arg(long, value_name = "FILE", help_heading = ACTIONS)]
+    pub registry_config: Option<String>,
+    /// Server that is asked before a registry, like docker.io=https://mirror.example.com, repeatable [default: none]
+    #[arg(long, value_name = "HOST=URL", help_heading = ACTIONS)]
+    pub registry_mirror: Vec<String>,
     /// Device that actions may ask for with the platform property sandbox-device, repeatable [default: none]
     #[arg(long, value_name = "PATH", help_heading = ACTIONS)]
     pub sandbox_device: Vec<String>,

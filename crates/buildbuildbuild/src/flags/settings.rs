@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use bbb_platform::names::INPUT_ROOT;
 use bbb_sandbox::Mode;
 
 use super::access::AccessFlags;
@@ -20,13 +21,13 @@ use super::events::EventFlags;
 use super::fetch::FetchFlags;
 use super::folders;
 use super::hosts::{PRIVATE_IP, host_of};
+use super::images::ImageFlags;
 use super::machine::Machine;
 use super::node_name::DefaultName;
 use super::oversize;
 use super::pages::PagesFlags;
 use super::raw::Flags;
 use super::refusal::Refusal;
-use super::sources::Origin;
 use super::tls::{self, TlsFlags};
 use super::traces;
 use super::values::{
@@ -67,6 +68,8 @@ pub struct Settings {
     pub sandbox_folders: Vec<PathBuf>,
     /// Features of actions that are off by default.
     pub actions: ActionFlags,
+    /// Which images actions run in.
+    pub images: ImageFlags,
     /// Whether inputs may be read-only hard links where neither overlays nor reflinks work.
     pub hard_link_inputs: bool,
     /// The longest timeout that an action may have; more than zero.
@@ -170,10 +173,8 @@ impl Settings {
         let host = listen_host(flags.listen.as_deref(), machine, &mut notes)?;
         let explicit_host = flags.listen.as_ref().map(|_| host);
         let port = parse_port("port", flags.port.as_deref().unwrap_or("1234"), 0)?;
-        let fetch = FetchFlags::parse(flags)?;
         let sandbox = sandbox(flags)?;
-        let sandbox_network =
-            parse_boolean("sandbox_network", flags.sandbox_network.as_deref(), false)?;
+        let sandbox_network = sandbox_network(flags)?;
         let cache_dir = cache_dir(flags, machine)?;
         let sandbox_folders = folders::parse(&flags.sandbox_folder, &cache_dir)?;
         let (node_name, default_name) = node_name(flags, &cache_dir, machine)?;
@@ -193,6 +194,7 @@ impl Settings {
             sandbox_network,
             sandbox_folders,
             actions: ActionFlags::parse(flags)?,
+            images: ImageFlags::parse(flags)?,
             hard_link_inputs: hard_link_inputs(flags)?,
             max_action_timeout: max_action_timeout(flags)?,
             action_timeout: action_timeout(flags)?,
@@ -203,12 +205,12 @@ impl Settings {
             sync_writes: parse_boolean("sync_writes", flags.sync_writes.as_deref(), false)?,
             client_results: parse_boolean("client_results", flags.client_results.as_deref(), true)?,
             distrust_results_before: distrust_results_before(flags)?,
-            fetch,
+            fetch: FetchFlags::parse(flags)?,
             events: EventFlags::parse(flags)?,
             bucket: bucket::resolve(flags, machine)?,
             cluster: cluster::resolve(flags, machine, explicit_host, &mut notes)?,
             tls: tls::resolve(flags)?,
-            secret_files: secret_files(flags),
+            secret_files: hidden::secret_files(flags),
             hidden_files: hidden::named_by(flags),
             pages: PagesFlags::parse(flags, host)?,
             keep_exec_root: keep_exec_root(flags)?,
@@ -330,6 +332,12 @@ fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), Refusa
              --sandbox_network=false",
         );
     }
+    let are_inputs_the_root = |(name, value): &(String, String)| name == INPUT_ROOT && value == "/";
+    if settings.images.default.is_some() && settings.platform.iter().any(are_inputs_the_root) {
+        return refuse(
+            "--default_image and --platform=InputRootAbsolutePath=/ both name the root of actions: leave one out",
+        );
+    }
     Ok(())
 }
 
@@ -428,6 +436,10 @@ fn sandbox(flags: &Flags) -> Result<SandboxChoice, Refusal> {
     parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, SandboxChoice::Auto)
 }
 
+fn sandbox_network(flags: &Flags) -> Result<bool, Refusal> {
+    parse_boolean("sandbox_network", flags.sandbox_network.as_deref(), false)
+}
+
 fn hard_link_inputs(flags: &Flags) -> Result<bool, Refusal> {
     parse_boolean("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)
 }
@@ -447,27 +459,4 @@ fn keep_exec_root(flags: &Flags) -> Result<KeepExecRoot, Refusal> {
 
 fn log_format(flags: &Flags) -> Result<LogFormat, Refusal> {
     parse_choice("log_format", flags.log_format.as_deref(), &FORMATS, LogFormat::Text)
-}
-
-/// The flags and variables whose values are credentials.
-const SECRET_SETTINGS: [&str; 6] = [
-    "secret_key",
-    "required_header",
-    "read_only_header",
-    "otlp_header",
-    "AWS_SECRET_ACCESS_KEY",
-    "AWS_SESSION_TOKEN",
-];
-
-fn secret_files(flags: &Flags) -> Vec<PathBuf> {
-    let settings = flags.sources.flag_values.iter().chain(&flags.sources.for_libraries);
-    let is_cloud_key =
-        |name| bbb_bucket::CloudVariable::named(name).is_some_and(|(_, kind)| kind.is_secret());
-    let mut secrets =
-        settings.filter(|it| SECRET_SETTINGS.contains(&it.name.as_str()) || is_cloud_key(&it.name));
-    let config = secrets.find_map(|setting| match &setting.origin {
-        Origin::File { path, .. } => Some(path),
-        _ => None,
-    });
-    flags.secret_key_file.iter().chain(&flags.tls_key).chain(config).map(PathBuf::from).collect()
 }

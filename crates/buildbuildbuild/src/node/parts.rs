@@ -8,6 +8,7 @@ use bbb_assets::Assets;
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
 use bbb_platform::names::DEVICE;
+use bbb_registry::Registries;
 use bbb_scheduler::{Demand, Scheduler, WorkerOffer, core::Limits};
 use bbb_store::Instances;
 use bbb_telemetry::{Telemetry, TraceExporter};
@@ -16,15 +17,17 @@ use bbb_worker::{default_prefetch, host_tools};
 
 use super::data::{NodeData, instances};
 use crate::{
-    assets::assets,
+    assets::origins,
     build_events::{BuildEvents, redaction},
     flags::Settings,
     groups::Groups,
     health::NodeHealth,
+    images::NodeImages,
     logs::NodeLogs,
     membership::Membership,
     sampling::Sampler,
     services::{self, Dependencies},
+    speedup,
     work::Work,
 };
 
@@ -34,6 +37,7 @@ pub(super) struct Parts {
     pub(super) instances: Arc<Instances>,
     pub(super) offer: WorkerOffer,
     pub(super) logs: NodeLogs,
+    pub(super) images: NodeImages,
     pub(super) telemetry: Arc<Telemetry>,
     tracker: Tracker,
     build_events: BuildEvents,
@@ -83,12 +87,29 @@ impl Parts {
             BuildEvents::start(settings, insight, &instances, view(), memory.events_bytes, groups)?;
         let explainer = explainer(settings, data, &instances, &build_events, &tracker, groups);
         let max_bytes = services::max_blob_bytes(settings);
-        let assets = assets(&settings.fetch, disk, view(), &instances, max_bytes, &groups.assets);
+        let origins = || origins(&settings.fetch, view());
+        let assets = Assets::new(
+            Arc::clone(&instances),
+            Arc::clone(disk),
+            origins(),
+            max_bytes,
+            &groups.assets,
+        );
+        let mut registry = settings.images.registry_settings()?;
+        registry.tag_fresh_for = speedup::TIMEOUTS.shorten(registry.tag_fresh_for);
+        let registries = Registries::new(
+            Arc::clone(&instances),
+            Arc::clone(disk),
+            origins(),
+            &groups.assets,
+            registry,
+        );
         Ok(Self {
             work,
             instances,
             offer,
             logs,
+            images: NodeImages::new(registries, membership),
             telemetry,
             tracker,
             build_events,
@@ -118,6 +139,7 @@ impl Parts {
             telemetry: &self.telemetry,
             logs: &self.logs,
             assets: &self.assets,
+            images: &self.images,
             build_events: &self.build_events,
             explainer: &self.explainer,
             cutoff: &data.cutoff,

@@ -3,8 +3,11 @@
 use std::{path::Path, sync::Arc};
 
 use anyhow::Context as _;
-use bbb_platform::names::INPUT_ROOT;
+use bbb_images::{ImageStager, Images, UnpackedImages};
+use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT};
 use bbb_sandbox::{Launched, Mode, Sandbox as _};
+use bbb_scheduler::WorkerOffer;
+use bbb_store::Instances;
 use bbb_sync::with_causes;
 use bbb_worker::{Keep, Local, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
@@ -27,14 +30,62 @@ const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
 /// capabilities.
 pub(super) async fn start(
     settings: &Settings,
-    data @ NodeData { disk, memory, storage, .. }: &NodeData,
-    Parts { instances, logs, work, offer, .. }: &Parts,
+    data @ NodeData { disk, storage, .. }: &NodeData,
+    Parts { instances, logs, work, offer, images, .. }: &Parts,
     groups: &Groups,
 ) -> anyhow::Result<WorkerCapabilities> {
     let folder = disk.dir().join("actions");
-    let sandbox = start_sandbox(settings, &folder).await?;
+    let images_folder = disk.dir().join("images");
+    let sandbox = start_sandbox(settings, &folder, &images_folder).await?;
     let probe = sandbox.probe().clone();
-    let mut worker = bbb_worker::Settings::new(&settings.node_name, &folder);
+    let images = match (&probe.overlay_refused, &settings.images.default) {
+        (Some(why), Some(_)) => {
+            anyhow::bail!("--default_image needs namespaces and overlays: {why}")
+        }
+        (Some(_), None) => None,
+        (None, default) => Some(Images {
+            source: Arc::clone(&images.shared),
+            unpacked: UnpackedImages::start(
+                images_folder,
+                disk.external_entries(),
+                &groups.cleaning,
+            )
+            .context("cannot use the folder for images (--cache_dir)")?,
+            default: default.clone(),
+        }),
+    };
+    let worker = worker_settings(settings, &folder, offer, data, instances);
+    let offer = offer_with(offer, images.as_ref());
+    let storage = storage.clone();
+    let local = Local::new(worker, Arc::clone(instances), Arc::new(sandbox), &groups.cleaning)
+        .context("cannot set up the worker")?
+        .with_disk_accounting(disk.external_entries(), &groups.cleaning)
+        .with_linked_inputs(move |instance| storage.local_files(instance))
+        .with_tree_cache(disk.external_entries(), &groups.cleaning)
+        .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?
+        .with_live_logs(Arc::clone(&logs.local));
+    let staging_choice = local.staging_choice().clone();
+    let local = local.wrap(
+        // The stager.
+        |stager| ImageStager::new(stager, images),
+        // The runner.
+        |runner| runner,
+    );
+    let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
+    Slots::new(offer, work.dispatch(), Arc::new(executor))
+        .with_drain_timeout(settings.drain_timeout)
+        .start(&groups.worker);
+    Ok(WorkerCapabilities { probe, staging_choice, folder })
+}
+
+fn worker_settings(
+    settings: &Settings,
+    folder: &Path,
+    offer: &WorkerOffer,
+    data @ NodeData { memory, storage, .. }: &NodeData,
+    instances: &Arc<Instances>,
+) -> bbb_worker::Settings {
+    let mut worker = bbb_worker::Settings::new(&settings.node_name, folder);
     worker.download_concurrency = settings.download_concurrency;
     // The one flag bounds the transfers to a bucket in both directions.
     worker.upload_concurrency = match storage.tiers() {
@@ -56,38 +107,38 @@ pub(super) async fn start(
         KeepExecRoot::Failed => Keep::Failed,
         KeepExecRoot::All => Keep::All,
     };
-    let storage = storage.clone();
-    let local = Local::new(worker, Arc::clone(instances), Arc::new(sandbox), &groups.cleaning)
-        .context("cannot set up the worker")?
-        .with_disk_accounting(disk.external_entries(), &groups.cleaning)
-        .with_linked_inputs(move |instance| storage.local_files(instance))
-        .with_tree_cache(disk.external_entries(), &groups.cleaning)
-        .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?
-        .with_live_logs(Arc::clone(&logs.local));
-    let staging_choice = local.staging_choice().clone();
-    let local = local.wrap(
-        // The stager.
-        |stager| stager,
-        // The runner.
-        |runner| runner,
-    );
-    let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
-    Slots::new(offer.clone(), work.dispatch(), Arc::new(executor))
-        .with_drain_timeout(settings.drain_timeout)
-        .start(&groups.worker);
-    Ok(WorkerCapabilities { probe, staging_choice, folder })
+    worker
 }
 
-/// Prepares the worker's `folder`, and starts a sandbox whose actions work there.
-async fn start_sandbox(settings: &Settings, folder: &Path) -> anyhow::Result<Launched> {
-    // The sandbox opens its folders once, at its start.
-    std::fs::create_dir_all(folder).context(
-        "cannot create the worker's folder (--cache_dir); check its permissions and free space",
-    )?;
-    if let Err(error) = bbb_worker::stop_inheritance(folder) {
-        tracing::warn!(path = %folder.display(), %error, "Failed to reset the group and default ACL of the worker's folder; they may show in outputs");
+/// Adds what only the sandbox's trials have shown.
+fn offer_with(offer: &WorkerOffer, images: Option<&Images>) -> WorkerOffer {
+    let Some(images) = images else { return offer.clone() };
+    let platform = offer.platform.iter().chain([(IMAGE, ANY_IMAGE)]);
+    WorkerOffer {
+        platform: platform.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        tools: images.default.as_ref().unwrap_or(&offer.tools).clone(),
+        ..offer.clone()
     }
-    let sandbox = bbb_sandbox::start(settings.sandbox_config(folder)).await.map_err(|error| {
+}
+
+/// Prepares the worker's `folder` and that for `images`, and starts a sandbox whose actions work there.
+async fn start_sandbox(
+    settings: &Settings,
+    folder: &Path,
+    images: &Path,
+) -> anyhow::Result<Launched> {
+    // The sandbox opens its folders once, at its start.
+    for folder in [folder, images] {
+        std::fs::create_dir_all(folder).context(
+            "cannot create the worker's folder (--cache_dir); check its permissions and free space",
+        )?;
+        if let Err(error) = bbb_worker::stop_inheritance(folder) {
+            tracing::warn!(path = %folder.display(), %error, "Failed to reset the group and default ACL of the worker's folder; they may show in outputs");
+        }
+    }
+    let mut config = settings.sandbox_config(folder);
+    config.folders.push(images.to_owned());
+    let sandbox = bbb_sandbox::start(config).await.map_err(|error| {
         let (flag, remedy) = sandbox_remedy(&error, settings);
         anyhow::anyhow!("cannot start the sandbox ({flag}): {}. {remedy}", with_causes(&error))
     })?;

@@ -1,5 +1,5 @@
-//! The four lines of the startup summary about actions: sandbox and user, limits, staging method,
-//! and folders.
+//! The lines of the startup summary about actions: sandbox and user, limits, staging method,
+//! folders and images.
 //!
 //! Every fallback is shown with its reason.
 
@@ -57,12 +57,13 @@ pub struct WorkerCapabilities {
 }
 
 impl WorkerCapabilities {
-    pub(super) fn lines(&self, settings: &Settings) -> [String; 4] {
+    pub(super) fn lines(&self, settings: &Settings) -> [String; 5] {
         [
             self.sandbox(settings),
             self.limits(settings),
             self.staging_choice.to_string(),
             self.folders(settings),
+            self.images(settings),
         ]
     }
 
@@ -114,6 +115,20 @@ impl WorkerCapabilities {
             (_, false) => "no network unless an action sets network=on",
         };
         format!("limits {scopes} ({groups}); {network}")
+    }
+
+    fn images(&self, settings: &Settings) -> String {
+        match (&self.probe.overlay_refused, &settings.images.default) {
+            (Some(why), _) => {
+                format!("actions cannot run in container images, which need overlays: {why}")
+            }
+            (None, Some(image)) => {
+                format!("actions run in their container-image, or else in {image}")
+            }
+            (None, None) => {
+                "actions run in their container-image, or else with this machine's tools".into()
+            }
+        }
     }
 
     fn folders(&self, settings: &Settings) -> String {

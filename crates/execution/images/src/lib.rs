@@ -1,13 +1,17 @@
 //! Unpacks container images on a node, and stages actions in them.
 //!
 //! [`UnpackedImages`] is the node's cache. It makes each image one [`FlatTree`]: a folder with all layers applied,
-//! which serves as the lower layer of an overlay.
+//! which serves as the lower layer of an overlay. [`ImageStager`] gives it to the worker.
 
 mod accounts;
 mod cache;
 mod error;
+mod once;
+mod stager;
 mod tree;
 
 pub use cache::{ImageProgress, PinnedImage, UnpackedImages};
 pub use error::ImageError;
+pub use once::unpack_once;
+pub use stager::{ARCHITECTURE, ImageStager, Images};
 pub use tree::{FlatTree, TreeError, TreeLimits};

@@ -65,7 +65,11 @@ impl Registries {
     /// # Errors
     /// [`PullError::Invalid`] or [`PullError::Refused`].
     pub fn admit(&self, pull: &Pull) -> Result<Reference, PullError> {
-        let Settings { allowed, require_digests, .. } = self.settings();
+        self.admit_with(pull, self.settings().require_digests)
+    }
+
+    fn admit_with(&self, pull: &Pull, require_digests: bool) -> Result<Reference, PullError> {
+        let allowed = &self.settings().allowed;
         let invalid = |error: ReferenceError| PullError::Invalid(error.to_string());
         let reference: Reference = pull.reference.parse().map_err(invalid)?;
         let login_bytes = pull.login.as_ref().map_or(0, |it| it.username.len() + it.password.len());
@@ -80,7 +84,7 @@ impl Registries {
                 allowed.join(", ")
             )));
         }
-        if *require_digests && matches!(reference.version(), Version::Tag(_)) {
+        if require_digests && matches!(reference.version(), Version::Tag(_)) {
             return Err(PullError::Refused(format!(
                 "{reference} names a tag, but this cluster requires a digest \
                  (--require_image_digests): use docker://{}@sha256:HEX",
@@ -123,6 +127,16 @@ impl Registries {
             }
         };
         self.0.recent.get(pull, look_up).await
+    }
+
+    /// Asks the registry what a reference names now, whatever is recorded, and even if actions may not use tags.
+    ///
+    /// # Errors
+    /// See [`PullError`].
+    pub async fn resolve_now(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
+        let reference = self.admit_with(pull, false)?;
+        let image = self.0.resolver.resolve_now(pull, &reference).await;
+        Ok(Arc::new(image.map_err(|failure| failure.to_error(&reference))?))
     }
 
     /// Whether the CAS has all layers of `image`.

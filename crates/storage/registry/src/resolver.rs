@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use crate::{
-    Manifest, Pull, Reference, Resolved, Settings, Version,
+    Image, Manifest, Pull, Reference, Resolved, Settings, Version,
     failure::Failure,
     parse_environment,
     record::{Audience, Audiences, ImageRecord},
@@ -121,6 +121,16 @@ impl Resolver {
             known => self.refresh(lookup, known).0.await?,
         };
         Ok(resolved(&current, None, fresh_for(&current)))
+    }
+
+    /// Resolves `reference` at its registry, and renews the record.
+    pub(crate) async fn resolve_now(
+        self: &Arc<Self>,
+        pull: &Pull,
+        reference: &Reference,
+    ) -> Result<Image, Arc<Failure>> {
+        let (lookup, known) = self.read_record(pull, reference).await?;
+        Ok(self.refresh(lookup, known).0.await?.image(reference, None))
     }
 
     async fn read_record(

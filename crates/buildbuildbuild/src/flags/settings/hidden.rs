@@ -5,7 +5,10 @@ use std::path::PathBuf;
 use bbb_bucket::BucketLocation;
 
 use super::Settings;
-use crate::flags::{raw::Flags, sources::read_text};
+use crate::flags::{
+    raw::Flags,
+    sources::{Origin, read_text},
+};
 
 /// Where the Debian package and `init` keep the settings. systemd reads the file, so no flag names it.
 const SERVICE_SETTINGS: &str = "/etc/default/buildbuildbuild";
@@ -25,21 +28,47 @@ const VARIABLES: [&str; 10] = [
 ];
 
 /// The usual paths of credentials.
-const IN_HOME: [&str; 8] = [
+const IN_HOME: [&str; 9] = [
     "~/.aws",
     "~/.aws/config",
     "~/.aws/credentials",
     "~/.azure",
     "~/.config/gcloud",
     "~/.config/gcloud/application_default_credentials.json",
+    "~/.docker",
     "~/.git-credentials",
     "~/.netrc",
 ];
 
 /// The files with secrets that the flags name.
 pub(super) fn named_by(flags: &Flags) -> Vec<PathBuf> {
-    let files = [&flags.secret_key_file, &flags.tls_key, &flags.config];
+    let files = [&flags.secret_key_file, &flags.tls_key, &flags.registry_config, &flags.config];
     files.into_iter().flatten().map(PathBuf::from).collect()
+}
+
+/// The flags and variables whose values are credentials.
+const SECRET_SETTINGS: [&str; 6] = [
+    "secret_key",
+    "required_header",
+    "read_only_header",
+    "otlp_header",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+];
+
+/// The files with keys or other secrets: those that flags name, and `--config` if it has one.
+pub(super) fn secret_files(flags: &Flags) -> Vec<PathBuf> {
+    let settings = flags.sources.flag_values.iter().chain(&flags.sources.for_libraries);
+    let is_cloud_key =
+        |name| bbb_bucket::CloudVariable::named(name).is_some_and(|(_, kind)| kind.is_secret());
+    let mut secrets =
+        settings.filter(|it| SECRET_SETTINGS.contains(&it.name.as_str()) || is_cloud_key(&it.name));
+    let config = secrets.find_map(|setting| match &setting.origin {
+        Origin::File { path, .. } => Some(path),
+        _ => None,
+    });
+    let files = [&flags.secret_key_file, &flags.tls_key, &flags.registry_config];
+    files.into_iter().flatten().chain(config).map(PathBuf::from).collect()
 }
 
 impl Settings {

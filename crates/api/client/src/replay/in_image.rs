@@ -1,0 +1,92 @@
+//! The part of `replay` for an action that ran in a container image. Only a program with a sandbox can run it so.
+
+use std::{
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use bbb_action_diff::Printable;
+use bbb_platform::{
+    Options,
+    names::{IMAGE, IMAGE_SCHEME},
+    redacted,
+};
+use bbb_reapi::Command;
+use futures::future::BoxFuture;
+
+use super::download_blob;
+use crate::{
+    image::{self, ResolvedImage},
+    remote_cas::RemoteCas,
+};
+
+/// Runs a command in an image, with this process's stdout and stderr. Returns the command's exit code.
+pub type ImageRunner = fn(InImage) -> BoxFuture<'static, anyhow::Result<i32>>;
+
+/// A command, and all that it needs on this machine.
+#[derive(Debug)]
+pub struct InImage {
+    /// The arguments, environment and working directory.
+    pub command: Command,
+    /// What the action's platform properties ask for.
+    pub options: Options,
+    /// The folder with the inputs.
+    pub root: PathBuf,
+    /// The files with the image's packed layers, the lowest first.
+    pub layers: Vec<PathBuf>,
+    /// The image's defaults for the environment.
+    pub environment: Vec<(String, String)>,
+    /// A folder beside `root` that is removed afterwards.
+    pub scratch: tempfile::TempDir,
+}
+
+/// Has the node pull the image that `--image` or the action names. Warns and returns `None` if only the action names
+/// one and it cannot be had: workers may offer such a name for their own tools.
+pub(super) async fn find(
+    cas: &RemoteCas,
+    flag: Option<&str>,
+    options: &Options,
+) -> anyhow::Result<Option<ResolvedImage>> {
+    let named = options.image.as_deref().filter(|image| image.starts_with(IMAGE_SCHEME));
+    let Some(image) = flag.or(named).filter(|image| *image != "none") else { return Ok(None) };
+    match image::resolve(&cas.connection, &cas.instance, &image::with_scheme(image), "pull").await {
+        Err(error) if flag.is_none() => {
+            let image = Printable(redacted(IMAGE, image));
+            let _ = writeln!(
+                io::stderr(),
+                "Warning: using this machine's tools instead of {image}: {error:#}"
+            );
+            Ok(None)
+        }
+        resolved => resolved.map(Some),
+    }
+}
+
+/// Downloads the layers of `image` into a new folder beside `root`.
+pub(super) async fn download(
+    cas: &RemoteCas,
+    image: ResolvedImage,
+    root: &Path,
+    command: Command,
+    options: Options,
+) -> anyhow::Result<InImage> {
+    let parent = root.parent().unwrap_or(root);
+    let scratch = tempfile::Builder::new().prefix(".replay-image-").tempdir_in(parent);
+    let scratch = scratch
+        .with_context(|| format!("cannot make a folder for the image in {}", parent.display()))?;
+    let mut layers = Vec::new();
+    for (index, digest) in image.layers.into_iter().enumerate() {
+        let path = scratch.path().join(format!("layer-{index}"));
+        download_blob(cas, digest, &path).await.context("cannot download the image")?;
+        layers.push(path);
+    }
+    Ok(InImage {
+        command,
+        options,
+        root: root.to_owned(),
+        layers,
+        environment: image.environment,
+        scratch,
+    })
+}

@@ -1,0 +1,100 @@
+//! Wires up where the node gets container images from, and serves the routes `PUT /images/pin` and `PUT /images/pull`,
+//! which the subcommands `image pin` and `replay` call.
+
+use std::sync::Arc;
+
+use axum::{
+    Json, Router,
+    extract::{Path, Query, State},
+    http::{Extensions, HeaderMap, StatusCode, header::ORIGIN},
+    routing::put,
+};
+use bbb_access::{Caller, Gate, Role};
+use bbb_digest::InstanceName;
+use bbb_grpc::execution::registry_login;
+use bbb_images::ARCHITECTURE;
+use bbb_registry::{Image, ImageSource, Login, Pull, PullError, Registries};
+use bbb_sync::with_causes;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::membership::Membership;
+
+type Refusal = (StatusCode, String);
+
+/// The node's ways to images.
+#[derive(Clone)]
+pub(crate) struct NodeImages {
+    /// Asks registries itself.
+    pub(crate) local: Registries,
+    /// Leaves that to one node of the cluster.
+    pub(crate) shared: Arc<dyn ImageSource>,
+}
+
+impl NodeImages {
+    pub(crate) fn new(local: Registries, membership: Option<&Membership>) -> Self {
+        let shared: Arc<dyn ImageSource> = match membership {
+            Some(membership) => Arc::new(membership.share_images(local.clone())),
+            None => Arc::new(local.clone()),
+        };
+        Self { local, shared }
+    }
+
+    pub(crate) fn routes(&self, gate: Gate) -> Router {
+        Router::new().route("/images/{verb}", put(handle)).with_state((self.clone(), gate))
+    }
+
+    async fn pull(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
+        let image = self.shared.resolve(pull).await?;
+        self.shared.fetch_layers(pull, &image, &watch::Sender::default()).await?;
+        Ok(image)
+    }
+}
+
+async fn handle(
+    State((images, gate)): State<(NodeImages, Gate)>,
+    Path(verb): Path<String>,
+    Query(query): Query<Vec<(String, String)>>,
+    headers: HeaderMap,
+    extensions: Extensions,
+) -> Result<Json<Value>, Refusal> {
+    // A foreign page can reach an unprotected node through its reader's browser.
+    if headers.contains_key(ORIGIN) {
+        return Err((StatusCode::FORBIDDEN, "browsers cannot pull images".into()));
+    }
+    let pull =
+        parse(&query, &headers).map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?;
+    let caller = extensions.get().unwrap_or(&Caller::ANONYMOUS);
+    let allowed = gate.authorize(caller, &pull.instance, Role::Writer);
+    allowed.map_err(|error| (StatusCode::FORBIDDEN, error.to_string()))?;
+    let image = match verb.as_str() {
+        "pin" => images.local.resolve_now(&pull).await,
+        "pull" => images.pull(&pull).await,
+        _ => return Err((StatusCode::NOT_FOUND, "use /images/pin or /images/pull".into())),
+    };
+    let image = image.map_err(|error| (status(&error), with_causes(&error)))?;
+    let layers: Vec<_> = image.layers.iter().map(ToString::to_string).collect();
+    Ok(Json(json!({ "pinned": image.pinned, "layers": layers, "environment": image.environment })))
+}
+
+fn parse(query: &[(String, String)], headers: &HeaderMap) -> anyhow::Result<Pull> {
+    let value =
+        |wanted| query.iter().find(|(name, _)| name == wanted).map_or("", |(_, value)| value);
+    let login = registry_login(headers)?;
+    Ok(Pull {
+        instance: value("instance").parse::<InstanceName>()?,
+        reference: value("image").to_owned(),
+        architecture: ARCHITECTURE.to_owned(),
+        login: login
+            .map(|it| Login { username: it.username.clone(), password: it.password.clone() }),
+    })
+}
+
+const fn status(error: &PullError) -> StatusCode {
+    match error {
+        PullError::Invalid(_) => StatusCode::BAD_REQUEST,
+        PullError::Refused(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        PullError::Unreachable(_) => StatusCode::BAD_GATEWAY,
+        PullError::Storage(_) => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}

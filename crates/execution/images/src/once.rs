@@ -1,0 +1,30 @@
+//! Unpacks an image for one use, outside any node's cache.
+
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
+};
+
+use bbb_sandbox::User;
+
+use crate::{FlatTree, TreeError, TreeLimits, stager::user, tree::read_accounts};
+
+/// Applies the packed `layers` to the new folder `root`, and resolves `dockerUser` there. Only the disk limits it. Blocks.
+///
+/// # Errors
+/// If a layer is broken, the disk is full, or the image lacks the user.
+pub fn unpack_once(
+    layers: &[PathBuf],
+    root: &Path,
+    docker_user: Option<&str>,
+) -> Result<User, TreeError> {
+    let limits = TreeLimits { bytes: 1 << 50, entries: u32::MAX.into() };
+    let mut tree = FlatTree::create(root, limits, Ok)?;
+    for layer in layers {
+        tree.apply(File::open(layer)?)?;
+    }
+    tree.finish()?;
+    let accounts = read_accounts(root)?;
+    user(docker_user, |spec| accounts.resolve(spec))
+        .map_err(|invalid| TreeError::Broken(invalid.to_string()))
+}

@@ -1,0 +1,237 @@
+//! The [`Stager`] that gives an action its image and its user, while another stager builds its exec root.
+
+use std::{
+    fs,
+    path::Path,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use bbb_platform::{
+    names::{IMAGE, INPUT_ROOT, REGISTRY_PASSWORD, REGISTRY_USERNAME},
+    redacted,
+};
+use bbb_reapi::Invalid;
+use bbb_registry::{Image, ImageSource, Login, Pull, PullError};
+use bbb_sandbox::User;
+use bbb_scheduler::IMAGE_PART_BYTES;
+use bbb_sync::lock;
+use bbb_worker::{Error, LoadedAction, Prepared, Report, StagedImage, Stager};
+
+use crate::{ImageError, ImageProgress, PinnedImage, UnpackedImages, accounts::Accounts};
+
+/// How often a task says how far its image is.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+
+/// The accounts of an action without an image.
+const SANDBOX_USERS: &[u8] = b"root:x:0:0\nbuild:x:1000:1000\nnobody:x:65534:65534\n";
+const SANDBOX_GROUPS: &[u8] = b"root:x:0\nbuild:x:1000\nnogroup:x:65534\n";
+
+/// This machine's architecture, as images name it.
+pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+
+/// What a worker needs to run actions in images.
+pub struct Images {
+    /// Where images come from.
+    pub source: Arc<dyn ImageSource>,
+    /// Those that are on this machine.
+    pub unpacked: Arc<UnpackedImages>,
+    /// The image of actions that name none.
+    pub default: Option<String>,
+}
+
+/// Adds images to the exec roots of `S`.
+pub struct ImageStager<S> {
+    inputs: S,
+    /// `None` if the sandbox cannot run images.
+    images: Option<Images>,
+}
+
+/// An image that is ready.
+struct Ready {
+    image: Arc<Image>,
+    files: PinnedImage,
+    /// Whether the task had to wait for it.
+    was_awaited: bool,
+}
+
+impl<S> ImageStager<S> {
+    /// Wraps the stager of the inputs. Without `images`, a task that names one is left to other workers.
+    pub const fn new(inputs: S, images: Option<Images>) -> Self {
+        Self { inputs, images }
+    }
+}
+
+#[async_trait]
+impl<S: Stager> Stager for ImageStager<S> {
+    async fn stage(&self, loaded: LoadedAction, report: &Report) -> Result<Prepared, Error> {
+        let options = &loaded.options;
+        let Some(images) = &self.images else {
+            if options.image.is_some() || options.user.is_some() {
+                return Err(Error::Unable(
+                    "worker cannot run actions in images, or as other users".into(),
+                ));
+            }
+            return self.inputs.stage(loaded, report).await;
+        };
+        let Some(pull) = images.pull_of(&loaded)? else {
+            let accounts = || Accounts::parse(SANDBOX_USERS, SANDBOX_GROUPS);
+            let user = user(options.user.as_deref(), |spec| accounts().resolve(spec))?;
+            let mut prepared = self.inputs.stage(loaded, report).await?;
+            prepared.user = user;
+            return Ok(prepared);
+        };
+        let cas = Arc::clone(&loaded.stores.cas);
+        let (ready, mut prepared) = futures::try_join!(
+            images.ready(&pull, &cas, report),
+            self.inputs.stage(loaded, report)
+        )?;
+        ready.add_to(&mut prepared, &pull).await?;
+        Ok(prepared)
+    }
+}
+
+impl Images {
+    /// The image that an action runs in, if any.
+    fn pull_of(&self, loaded: &LoadedAction) -> Result<Option<Pull>, Error> {
+        let are_inputs_the_root =
+            loaded.options.input_root.as_deref().map(Path::new) == Some(Path::new("/"));
+        let (reference, login) = match (&loaded.options.image, &self.default) {
+            (Some(_), _) if are_inputs_the_root => {
+                let what =
+                    format!("{IMAGE} and {INPUT_ROOT}=/ both name the action's root: remove one");
+                return Err(Invalid::new("platform", what).into());
+            }
+            (Some(named), _) => (named, login(loaded)),
+            // The client's login is meant for another registry.
+            (None, Some(default)) if !are_inputs_the_root && !loaded.is_image_provided => {
+                (default, None)
+            }
+            (None, _) => return Ok(None),
+        };
+        Ok(Some(Pull {
+            instance: loaded.task.submission.key.instance.clone(),
+            reference: reference.clone(),
+            architecture: ARCHITECTURE.to_owned(),
+            login,
+        }))
+    }
+
+    async fn ready(
+        &self,
+        pull: &Pull,
+        cas: &Arc<dyn bbb_store::Cas>,
+        report: &Report,
+    ) -> Result<Ready, Error> {
+        let name = redacted(IMAGE, &pull.reference);
+        let image = self.source.resolve(pull).await.map_err(pull_error)?;
+        let reported_at = Mutex::new(None);
+        let on_progress = |progress| {
+            let mut reported_at = lock(&reported_at);
+            if reported_at.is_none_or(|at: Instant| at.elapsed() >= REPORT_EVERY) {
+                *reported_at = Some(Instant::now());
+                report.activity(&describe(name, progress));
+            }
+        };
+        let files = self.unpacked.get(&self.source, pull, &image, cas, &on_progress).await;
+        let files = files.map_err(|error| match error {
+            ImageError::Pull(error) => pull_error(error),
+            ImageError::Broken(why) | ImageError::TooLarge(why) => {
+                Error::Refused(format!("cannot use {name}: {why}"))
+            }
+            error => Error::fault(format!("prepare {name}"), error),
+        })?;
+        let was_awaited = lock(&reported_at).is_some();
+        if was_awaited {
+            report.activity("");
+        }
+        Ok(Ready { image, files, was_awaited })
+    }
+}
+
+impl Ready {
+    async fn add_to(self, prepared: &mut Prepared, pull: &Pull) -> Result<(), Error> {
+        let Self { image, files, was_awaited } = self;
+        let options = &prepared.loaded.options;
+        if let Some(point) = &options.input_root {
+            check_mount_point(files.path(), Path::new(point))?;
+        }
+        prepared.user = user(options.user.as_deref(), |spec| files.user(spec))?;
+        if options.image.is_some() {
+            // The scheduler counts the image among the inputs, with this size.
+            prepared.staged.needed_bytes += IMAGE_PART_BYTES;
+            prepared.staged.fetched_bytes += if was_awaited { IMAGE_PART_BYTES } else { 0 };
+        }
+        prepared.notes.push(format!("ran in {}", image.pinned));
+        let doubt = |why| format!("{} may have moved to another image: {why}", pull.reference);
+        prepared.notes.extend(image.unconfirmed.as_ref().map(doubt));
+        let staged = StagedImage {
+            manifest: image.manifest,
+            pinned: image.pinned.clone(),
+            files: files.path().to_owned(),
+            environment: image.environment.clone(),
+            guard: Arc::new(files),
+        };
+        prepared.set_image(staged).await
+    }
+}
+
+/// The client's login: from its headers, or else from the action's properties.
+fn login(loaded: &LoadedAction) -> Option<Login> {
+    if let Some(login) = &loaded.task.submission.registry_login {
+        return Some(Login { username: login.username.clone(), password: login.password.clone() });
+    }
+    let property = |wanted: &str| {
+        let found = loaded.properties().iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
+        found.map(|(_, value)| value.to_owned()).unwrap_or_default()
+    };
+    let login =
+        Login { username: property(REGISTRY_USERNAME), password: property(REGISTRY_PASSWORD) };
+    (!login.username.is_empty() || !login.password.is_empty()).then_some(login)
+}
+
+/// The user that `dockerUser` names, if it is set.
+pub(crate) fn user(
+    spec: Option<&str>,
+    resolve: impl FnOnce(&str) -> Result<(u32, u32), String>,
+) -> Result<User, Invalid> {
+    let ids =
+        spec.map(resolve).transpose().map_err(|what| Invalid::new("platform.dockerUser", what))?;
+    Ok(ids.map_or(User::DEFAULT, |(uid, gid)| User { uid, gid }))
+}
+
+/// The sandbox follows no symlink of an image, and would fail on every worker.
+fn check_mount_point(image: &Path, point: &Path) -> Result<(), Invalid> {
+    let mut path = image.to_owned();
+    for name in point.iter().skip(1) {
+        path.push(name);
+        if fs::symlink_metadata(&path).is_ok_and(|found| !found.is_dir()) {
+            let what = format!(
+                "{} leads through {}, which is not a folder in the image",
+                point.display(),
+                name.display()
+            );
+            return Err(Invalid::new(format!("platform.{INPUT_ROOT}"), what));
+        }
+    }
+    Ok(())
+}
+
+/// A registry that is down is so for every worker, and a retry would pause each worker that it reaches.
+fn pull_error(error: PullError) -> Error {
+    match error {
+        PullError::Invalid(what) => Invalid::new(format!("platform.{IMAGE}"), what).into(),
+        PullError::Refused(why) | PullError::Unreachable(why) => Error::Refused(why),
+        PullError::Storage(error) => Error::fault("store the image", error),
+    }
+}
+
+fn describe(name: &str, progress: ImageProgress) -> String {
+    const MB: u64 = 1_000_000;
+    let (verb, bytes, total_bytes) = match progress {
+        ImageProgress::Pulling { bytes, total_bytes } => ("pulling", bytes, total_bytes),
+        ImageProgress::Unpacking { bytes, total_bytes } => ("unpacking", bytes, total_bytes),
+    };
+    format!("{verb} {name}, {} of {} MB", bytes / MB, total_bytes.div_ceil(MB))
+}
