@@ -10,6 +10,9 @@ use crate::{
     FileName, Invalid, ToProto, parts, proto::protobuf, proto::reapi, required_digest, time,
 };
 
+/// The node property that Bazel gives to tool files under `--experimental_remote_mark_tool_inputs`.
+const TOOL_MARK: &str = "bazel_tool_input";
+
 /// One directory of a file tree. Names are unique within it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Directory {
@@ -32,6 +35,8 @@ pub struct FileNode {
     pub digest: Digest,
     /// Whether the file has the executable bit.
     pub is_executable: bool,
+    /// Whether Bazel marked it as part of a tool that can run as a persistent worker.
+    pub is_tool: bool,
     /// The mode and modification time, if the message sets them.
     pub properties: NodeProperties,
 }
@@ -133,12 +138,23 @@ fn parse_all<W, T>(
 
 impl FileNode {
     fn parse(function: Function, node: reapi::FileNode) -> Result<Self, Invalid> {
+        let mut marks = node.node_properties.iter().flat_map(|all| &all.properties);
         Ok(Self {
             name: FileName::new(&node.name)?,
             digest: required_digest(function, "digest", node.digest.as_ref())?,
             is_executable: node.is_executable,
+            is_tool: marks.any(|mark| mark.name == TOOL_MARK),
             properties: NodeProperties::parse(node.node_properties.as_ref())?,
         })
+    }
+
+    fn properties_to_proto(&self) -> Option<reapi::NodeProperties> {
+        let mut all = self.properties.to_proto();
+        if self.is_tool {
+            let mark = reapi::NodeProperty { name: TOOL_MARK.into(), value: String::new() };
+            all.get_or_insert_default().properties.push(mark);
+        }
+        all
     }
 }
 
@@ -193,7 +209,7 @@ impl ToProto for Directory {
             name: node.name.as_str().to_owned(),
             digest: Some(node.digest.to_proto()),
             is_executable: node.is_executable,
-            node_properties: node.properties.to_proto(),
+            node_properties: node.properties_to_proto(),
         });
         let directories = self.directories.iter().map(|node| reapi::DirectoryNode {
             name: node.name.as_str().to_owned(),
@@ -248,6 +264,21 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(parse(directory.clone()).unwrap().to_proto(), directory);
+    }
+
+    #[test]
+    fn a_tool_mark_is_kept_apart_from_the_properties() {
+        let marked = |name: &str| {
+            let properties = vec![reapi::NodeProperty { name: name.into(), value: String::new() }];
+            let node_properties = Some(reapi::NodeProperties { properties, ..Default::default() });
+            let files = vec![reapi::FileNode { node_properties, ..file("javac") }];
+            reapi::Directory { files, ..Default::default() }
+        };
+        let tool = parse(marked("bazel_tool_input")).unwrap();
+        assert!(tool.files[0].is_tool);
+        assert_eq!(tool.files[0].properties, NodeProperties::default());
+        assert_eq!(tool.to_proto(), marked("bazel_tool_input"));
+        assert!(!parse(marked("other")).unwrap().files[0].is_tool);
     }
 
     #[test]

@@ -155,6 +155,7 @@ mod tests {
             name: name(file_name),
             digest: Digest::of(FUNCTION, file_name.as_bytes()),
             is_executable: false,
+            is_tool: false,
             properties: Default::default(),
         }
     }

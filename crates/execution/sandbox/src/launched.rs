@@ -240,12 +240,11 @@ impl Sandbox for Launched {
     }
 
     async fn spawn(&self, request: Request) -> Result<Spawned, Error> {
-        let (stdin, stdout, pipes) = process::open_pipes().map_err(|source| Error::Setup {
-            what: "create pipes to the command".into(),
-            source,
+        let (stdin, stdout, control, pipes) = process::open_pipes().map_err(|source| {
+            Error::Setup { what: "create pipes to the command".into(), source }
         })?;
         let process = self.submit(request, Some(pipes)).await?;
-        Ok(Spawned { stdin, stdout, process })
+        Ok(Spawned { stdin, stdout, control, process })
     }
 
     fn probe(&self) -> &Probe {

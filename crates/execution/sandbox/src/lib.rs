@@ -7,7 +7,8 @@
 //! - [`start`] probes the machine, starts the [`launcher`] process and returns a [`Sandbox`].
 //! - [`Sandbox::run`] runs one [`Request`] and returns its [`Exit`]. Dropping the future kills the
 //!   action.
-//! - [`Sandbox::spawn`] starts a command that answers many requests over its stdin and stdout.
+//! - [`Sandbox::spawn`] starts a command that answers many requests over its stdin and stdout. Its [`Control`]
+//!   gives it another exec root for each.
 //! - [`View`] reads an exec root after the action, without following symlinks out of it.
 //!
 //! # With namespaces ([`Mode::Namespaces`])
@@ -36,6 +37,7 @@
 //!
 //! All `unsafe` code is in `sys`.
 
+mod control;
 mod error;
 mod fault;
 mod hidden;
@@ -57,9 +59,10 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 
+pub use control::{Control, Sample};
 pub use error::{Error, StartError};
 pub use launched::{Launched, start};
-pub use launcher::{is_mount_point, killed_together};
+pub use launcher::{MAX_EXCHANGED_ENTRIES, is_mount_point, killed_together};
 pub use own_process::conceal_secrets;
 pub use probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS};
 pub use process::{Process, Spawned};

@@ -185,8 +185,8 @@ fn write(mut to: &UnixStream, frames: &Receiver<(Vec<u8>, Option<Pipes>)>) {
 
 /// Sends `pipes` and the start of `frame`. Returns the number of bytes sent.
 fn send_with_pipes(to: &UnixStream, frame: &[u8], pipes: &Pipes) -> io::Result<usize> {
-    let descriptors = [pipes.stdin.as_fd(), pipes.stdout.as_fd()];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let descriptors = [pipes.stdin.as_fd(), pipes.stdout.as_fd(), pipes.control.as_fd()];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
     let frame = [IoSlice::new(frame)];

@@ -11,6 +11,7 @@ use rustix::fs::Mode;
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
+use crate::control::Control;
 use crate::error::Error;
 use crate::link::{Link, RunOutcome};
 use crate::message::{Ending, OomKill, Pipes};
@@ -23,6 +24,8 @@ pub struct Spawned {
     pub stdin: pipe::Sender,
     /// Reads the command's stdout. End-of-file comes once the command has ended, even if it closed its stdout earlier.
     pub stdout: pipe::Receiver,
+    /// Exchanges the command's exec root.
+    pub control: Control,
     /// Waits for the command's end, and kills the command on drop.
     pub process: Process,
 }
@@ -87,18 +90,19 @@ impl std::fmt::Debug for Process {
     }
 }
 
-/// Creates the pipes of a spawned command: the node's ends of stdin and stdout, and the command's ends.
-pub(crate) fn open_pipes() -> io::Result<(pipe::Sender, pipe::Receiver, Pipes)> {
+/// Creates the pipes of a spawned command: the node's ends, and the sandbox's.
+pub(crate) fn open_pipes() -> io::Result<(pipe::Sender, pipe::Receiver, Control, Pipes)> {
     let (stdin, to_stdin) = io::pipe()?;
     let (from_stdout, stdout) = io::pipe()?;
-    let pipes = Pipes { stdin: stdin.into(), stdout: stdout.into() };
+    let (to_init, control) = Control::pair()?;
+    let pipes = Pipes { stdin: stdin.into(), stdout: stdout.into(), control };
     // The command may run as another host user, and opening `/dev/stdin` or `/dev/stdout` checks the pipe's mode.
     for pipe in [&pipes.stdin, &pipes.stdout] {
         rustix::fs::fchmod(pipe, Mode::from_raw_mode(0o666))?;
     }
     let to_stdin = pipe::Sender::from_owned_fd(OwnedFd::from(to_stdin))?;
     let from_stdout = pipe::Receiver::from_owned_fd(OwnedFd::from(from_stdout))?;
-    Ok((to_stdin, from_stdout, pipes))
+    Ok((to_stdin, from_stdout, to_init, pipes))
 }
 
 /// Fails if a fault of the machine may have changed the result, whatever the exit code is.

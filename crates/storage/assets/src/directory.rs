@@ -261,6 +261,7 @@ impl TreeSink {
             name,
             digest,
             is_executable,
+            is_tool: false,
             properties,
         });
         directory.files = files.collect();

@@ -31,7 +31,7 @@ impl Calls {
     /// Reads once, through `buffer`, without blocking. Returns false if the node has gone.
     pub(super) fn receive(&mut self, buffer: &mut [u8]) -> bool {
         // One read returns the descriptors of at most one message (unix(7)).
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
         let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
         let mut slices = [IoSliceMut::new(buffer)];
@@ -41,8 +41,11 @@ impl Calls {
         };
         self.received.extend_from_slice(&buffer[..message.bytes]);
         if let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = ancillary.drain().next() {
-            let pair = descriptors.next().zip(descriptors.next());
-            self.pipes.push_back(pair.map(|(stdin, stdout)| Pipes { stdin, stdout }));
+            let mut pipes = || {
+                let mut next = || descriptors.next();
+                Some(Pipes { stdin: next()?, stdout: next()?, control: next()? })
+            };
+            self.pipes.push_back(pipes());
         } else if message.flags.contains(ReturnFlags::CTRUNC) {
             self.pipes.push_back(None);
         }

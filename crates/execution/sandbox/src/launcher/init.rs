@@ -9,7 +9,7 @@
 //! only with namespaces.
 
 use std::io::{PipeWriter, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,6 +17,8 @@ use rustix::process::{DumpableBehavior, Signal};
 use rustix::thread::CpuSet;
 
 use super::command::{Command, SandboxPolicy};
+use super::control::Control;
+use super::exchange::{self, Frame};
 use super::groups::Group;
 use super::oom::SharedKillCounter;
 use super::process_tree::{ProcessTree, WaitOutcome};
@@ -83,15 +85,20 @@ pub(crate) fn send(report: &Report, mut reports: &PipeWriter) {
     }
 }
 
-struct Prepared {
+struct Prepared<'a> {
     command: Command,
+    control: Option<Control<'a>>,
     streams: Streams,
     network: Option<OwnedFd>,
     timeout: Option<Duration>,
     grace: Duration,
 }
 
-fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<Prepared, Fault> {
+fn prepare(
+    order: Order,
+    shared: &SharedState,
+    resources: Resources,
+) -> Result<Prepared<'_>, Fault> {
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .during(Step::ChangeIdentity)?;
     // Without a pid namespace, the init must live to kill its descendants.
@@ -99,14 +106,16 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
     rustix::process::set_parent_process_death_signal(Some(death)).during(Step::DeathSignal)?;
     shared.check_launcher()?;
     rustix::process::setsid().during(Step::Spawn)?;
-    let (streams, stdio) = open_streams(&order, shared.template.as_ref(), resources.pipes)?;
-    let Isolated { folder, filter, network, has_sys } = match &shared.template {
+    let split = |Pipes { stdin, stdout, control }| ((stdin, stdout), control);
+    let (pipes, socket) = resources.pipes.map(split).unzip();
+    let (streams, stdio) = open_streams(&order, shared.template.as_ref(), pipes)?;
+    let Isolated { folder, filter, network, has_sys, frame } = match &shared.template {
         Some(template) => isolate(&order, template, shared, resources.network, resources.pid_max)?,
         None => {
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
                 .during(Step::ChildSubreaper)?;
             let folder = order.root.plain()?.to_owned();
-            Isolated { folder, filter: None, network: None, has_sys: false }
+            Isolated { folder, filter: None, network: None, has_sys: false, frame: None }
         }
     };
     let folder = folder.join(&order.working_directory);
@@ -121,21 +130,29 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
         filter,
     };
     let command = Command::new(order.arguments, order.environment, folder, stdio, policy)?;
-    Ok(Prepared { command, streams, network, timeout: order.timeout, grace: order.grace })
+    let control = socket.zip(frame).zip(shared.template.as_ref());
+    let control = control.map(|((socket, frame), template)| Control {
+        socket: socket.into(),
+        frame,
+        template,
+    });
+    Ok(Prepared { command, control, streams, network, timeout: order.timeout, grace: order.grace })
 }
 
 /// Must be called while the node's folders are still mounted.
 fn open_streams(
     order: &Order,
     template: Option<&Template>,
-    pipes: Option<Pipes>,
+    stdin_and_stdout: Option<(OwnedFd, OwnedFd)>,
 ) -> Result<(Streams, Stdio), Fault> {
     let locate = |path: &PathBuf| {
         template.map_or_else(|| Ok(path.clone()), |template| template.locate(path))
     };
     let stderr = locate(&order.stderr)?;
-    match pipes {
-        Some(pipes) => Streams::open_with_pipes(pipes, &stderr, order.limits.file_bytes),
+    match stdin_and_stdout {
+        Some((stdin, stdout)) => {
+            Streams::open_with_pipes(stdin, stdout, &stderr, order.limits.file_bytes)
+        }
         None => Streams::open(&locate(&order.stdout)?, &stderr, order.limits.file_bytes),
     }
 }
@@ -148,6 +165,8 @@ struct Isolated {
     network: Option<OwnedFd>,
     /// Whether `/sys` is the sandbox's.
     has_sys: bool,
+    /// Present if the exec root can be exchanged.
+    frame: Option<Frame>,
 }
 
 fn isolate(
@@ -157,16 +176,20 @@ fn isolate(
     network: Option<OwnedFd>,
     pid_max: Option<u32>,
 ) -> Result<Isolated, Fault> {
+    let launchers_namespace =
+        order.is_exchangeable().then(exchange::mount_namespace).transpose()?;
     sys::unshare(libc::CLONE_NEWNS | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS, Step::Namespaces)?;
     let network = if order.network { None } else { Some(shared.networks.enter(network)?) };
     rustix::system::sethostname(HOST_NAME).during(Step::HostName)?;
     let has_sys = mounts::add(order, template, shared.shared_memory_bytes, pid_max)?;
     let filter = Some(shared.filter.clone());
-    Ok(Isolated { folder: order.mount_point.clone(), filter, network, has_sys })
+    let frame = launchers_namespace.map(|launchers| Frame::start(order, launchers, template));
+    let folder = order.mount_point.clone();
+    Ok(Isolated { folder, filter, network, has_sys, frame: frame.transpose()? })
 }
 
 /// Runs the command and ends its tree; `None` if the run was cancelled.
-fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>, Fault> {
+fn supervise(prepared: Prepared<'_>, shared: &SharedState) -> Result<Option<Ending>, Fault> {
     let is_namespace = shared.template.is_some();
     let mut streams = prepared.streams;
     let signals = sys::signal_descriptor()?;
@@ -177,17 +200,30 @@ fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>,
     let main = prepared.command.spawn()?;
     let mut tree = ProcessTree { is_namespace, main, main_status: None, signals };
     let deadline = prepared.timeout.and_then(|timeout| start.checked_add(timeout));
-    let mut waited = tree.wait(&mut streams, deadline, |tree| tree.main_status.is_some());
+    let group = prepared.command.group();
+    let oom_kill = || {
+        let unattributed = (shared_kills() != kills_before).then_some(OomKill::Unattributed);
+        group.and_then(Group::oom_kill).or(unattributed)
+    };
+    let mut control = prepared.control;
+    let mut waited = loop {
+        let socket = control.as_ref().map(AsFd::as_fd);
+        match tree.wait(&mut streams, socket, deadline, |tree| tree.main_status.is_some()) {
+            WaitOutcome::Called => control.take_if(|it| !it.answer(|| oom_kill().is_some())),
+            waited => break waited,
+        };
+    };
     let timed_out = waited == WaitOutcome::TimedOut;
     if timed_out {
         tree.signal(Signal::TERM);
         // A stopped process handles SIGTERM only after it is continued.
         tree.signal(Signal::CONT);
         // Wait for all processes, not only the main one.
-        waited = tree.wait(&mut streams, Instant::now().checked_add(prepared.grace), |_| false);
+        waited =
+            tree.wait(&mut streams, None, Instant::now().checked_add(prepared.grace), |_| false);
     }
     let wall = start.elapsed();
-    if !is_namespace && let Some(group) = prepared.command.group() {
+    if !is_namespace && let Some(group) = group {
         // Kill the group atomically: a fork bomb can outrun a walk of the process tree.
         group.kill();
     }
@@ -199,12 +235,10 @@ fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>,
     if let Some(network) = &prepared.network {
         shared.networks.release(network);
     }
-    let group = prepared.command.group();
-    let unattributed = (shared_kills() != kills_before).then_some(OomKill::Unattributed);
     let mut ending = Ending {
         wait_status: tree.main_status.unwrap_or(Signal::KILL.as_raw()),
         timed_out,
-        oom_kill: group.and_then(Group::oom_kill).or(unattributed),
+        oom_kill: oom_kill(),
         started,
         wall,
         ..measure(group)

@@ -2,7 +2,7 @@
 //! launcher.
 
 use std::fs;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
@@ -63,10 +63,11 @@ impl ProcessTree {
         }
     }
 
-    /// Copies `streams` until `done` holds, the tree is empty or the deadline `until` has passed.
+    /// Copies `streams` until `done` holds, the tree is empty, `control` is readable or the deadline `until` has passed.
     pub(crate) fn wait(
         &mut self,
         streams: &mut Streams,
+        control: Option<BorrowedFd<'_>>,
         until: Option<Instant>,
         done: impl Fn(&Self) -> bool,
     ) -> WaitOutcome {
@@ -78,24 +79,38 @@ impl ProcessTree {
             if remaining == Some(Duration::ZERO) {
                 return WaitOutcome::TimedOut;
             }
+            let (signal, is_called) = self.next_event(streams, control, remaining);
             // Inside a pid namespace the action itself can send SIGTERM, so the launcher cancels with SIGKILL there.
-            if self.next_event(streams, remaining) == Some(libc::SIGTERM) && !self.is_namespace {
+            if signal == Some(libc::SIGTERM) && !self.is_namespace {
                 return WaitOutcome::Stopped;
             }
             streams.copy();
             if streams.truncation().is_some() {
                 return WaitOutcome::Truncated;
             }
+            if is_called {
+                return WaitOutcome::Called;
+            }
         }
     }
 
-    /// Sleeps until there is output or a signal, for at most `timeout`. Returns the signal.
-    fn next_event(&self, streams: &Streams, timeout: Option<Duration>) -> Option<i32> {
+    /// Sleeps until there is output, a signal or a call, for at most `timeout`. Returns the signal, and whether there is
+    /// a call.
+    fn next_event(
+        &self,
+        streams: &Streams,
+        control: Option<BorrowedFd<'_>>,
+        timeout: Option<Duration>,
+    ) -> (Option<i32>, bool) {
         let mut events = vec![PollFd::new(&self.signals, PollFlags::IN)];
+        events.extend(control.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)));
         events.extend(streams.events());
         let timeout = timeout.and_then(|timeout| timeout.try_into().ok());
-        rustix::event::poll(&mut events, timeout.as_ref()).ok()?;
-        if events[0].revents().is_empty() { None } else { sys::wait_signal(Some(Duration::ZERO)) }
+        // After an error no event is set.
+        let _ = rustix::event::poll(&mut events, timeout.as_ref());
+        let is_ready = |index: usize| !events[index].revents().is_empty();
+        let signal = is_ready(0).then(|| sys::wait_signal(Some(Duration::ZERO))).flatten();
+        (signal, control.is_some() && is_ready(1))
     }
 }
 
@@ -110,6 +125,8 @@ pub(crate) enum WaitOutcome {
     Stopped,
     /// Output was lost, so running on is pointless.
     Truncated,
+    /// The node has sent a call.
+    Called,
 }
 
 /// Sends `signal` to all descendants of `ancestor`, parents first. Before a SIGKILL, stops each

@@ -18,7 +18,6 @@ use rustix::io::Errno;
 use rustix::pipe::PipeFlags;
 
 use crate::fault::{During, Fault, Step};
-use crate::message::Pipes;
 
 /// Bytes copied at a time: the default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -75,7 +74,8 @@ impl Streams {
 
     /// Like [`Streams::open`], but only stderr goes to a file.
     pub(crate) fn open_with_pipes(
-        Pipes { stdin, stdout }: Pipes,
+        stdin: OwnedFd,
+        stdout: OwnedFd,
         stderr: &Path,
         limit_bytes: Option<u64>,
     ) -> Result<(Self, Stdio), Fault> {

@@ -9,6 +9,7 @@
 
 mod devices;
 mod ending;
+mod exchanging;
 mod hidden;
 mod images;
 mod isolation;

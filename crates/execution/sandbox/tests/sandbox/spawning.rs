@@ -9,14 +9,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::rig::{Rig, eventually, is_running, marker};
 
 /// Evaluates each line of stdin in the same shell.
-const SERVER: &str = r#"while read -r line; do eval "$line"; done"#;
+pub(crate) const SERVER: &str = r#"while read -r line; do eval "$line"; done"#;
 
 async fn spawn_server(rig: &Rig) -> Spawned {
     rig.sandbox.spawn(rig.stage().script(&rig.sandbox, SERVER)).await.unwrap()
 }
 
 /// Sends `line` to a [`SERVER`], and returns the next line of its stdout.
-async fn call(server: &mut Spawned, line: &str) -> String {
+pub(crate) async fn call(server: &mut Spawned, line: &str) -> String {
     server.stdin.write_all(format!("{line}\n").as_bytes()).await.unwrap();
     let mut response = String::new();
     loop {
@@ -103,7 +103,7 @@ async fn wait_reports_the_exit_and_stderr_goes_to_its_file() {
 #[tokio::test]
 async fn closing_stdin_ends_the_input() {
     for rig in Rig::all().await {
-        let Spawned { stdin, stdout: _stdout, mut process } = spawn_server(&rig).await;
+        let Spawned { stdin, stdout: _stdout, mut process, .. } = spawn_server(&rig).await;
         drop(stdin);
         assert_eq!(process.wait().await.unwrap().status, Status::Exited(0));
     }

@@ -285,6 +285,7 @@ mod tests {
             name: FileName::new(&format!("f{number}")).unwrap(),
             digest: empty,
             is_executable: false,
+            is_tool: false,
             properties: NodeProperties::default(),
         };
         let mut directory = Directory::default();

@@ -56,6 +56,8 @@ pub struct Totals {
     pub path_len: usize,
     /// Whether any directory has properties of its own.
     pub has_directory_properties: bool,
+    /// Whether any file is marked as part of a tool.
+    pub has_tools: bool,
     /// The size in memory, in bytes.
     pub memory_bytes: u64,
 }
@@ -170,6 +172,7 @@ impl Totals {
             depth: 1,
             path_len: longest,
             has_directory_properties: directory.properties != NodeProperties::default(),
+            has_tools: directory.files.iter().any(|file| file.is_tool),
             memory_bytes: memory_bytes(directory),
         };
         directory.directories.iter().zip(below).fold(own, |sum, (node, below)| Self {
@@ -180,6 +183,7 @@ impl Totals {
             path_len: sum.path_len.max(node.name.as_str().len() + 1 + below.totals.path_len),
             has_directory_properties: sum.has_directory_properties
                 || below.totals.has_directory_properties,
+            has_tools: sum.has_tools || below.totals.has_tools,
             memory_bytes: sum.memory_bytes.saturating_add(below.totals.memory_bytes),
         })
     }
