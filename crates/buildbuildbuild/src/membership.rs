@@ -25,9 +25,9 @@ use bbb_membership::{
     Load, MemberId, NodeTls, OwnProperties, Properties, Purpose, RefusalLog, Sealer, Udp,
 };
 use bbb_node_rpc::{
-    Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings, SharedLogs,
+    Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings, SharedImages,
+    SharedLogs,
     assets::SharedAssets,
-    images::SharedImages,
     work::{ClusterDispatch, PeerTransport, WorkSettings},
 };
 use bbb_registry::Registries;

@@ -17,7 +17,7 @@ use bbb_grpc::{
     operations::Operations,
 };
 use bbb_lifecycle::TaskGroup;
-use bbb_node_rpc::{images::ImagesService, work::WorkService};
+use bbb_node_rpc::{ImagesService, work::WorkService};
 use bbb_port::{CallMetrics, ClientTls, Port, TlsFiles};
 use bbb_scheduler::WorkerOffer;
 use bbb_store::{BackingStore, Instances, Stores, TreeCache, Trees};

@@ -96,6 +96,10 @@ pub(crate) async fn run(args: Args, image_runner: Option<ImageRunner>) -> anyhow
         "bbb cannot run images: use `buildbuildbuild replay` on Linux, or --image=none for this machine's tools",
     )?;
     let code = run(in_image::download(&cas, image, &root, command, options).await?).await?;
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "as in `execute`, the command takes the place of this process"
+    )]
     process::exit(code)
 }
 

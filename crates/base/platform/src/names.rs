@@ -53,3 +53,9 @@ pub const EXCLUSIVE_DEVICE: &str = "sandbox-device-exclusive";
 pub fn is_own_property(name: &str) -> bool {
     matches!(name, NETWORK | INPUT_ROOT | STAGING | CPUS | MEMORY | PRIORITY)
 }
+
+/// Bazel's digest of a tool that can run as a persistent worker.
+pub const PERSISTENT_WORKER_KEY: &str = "persistentWorkerKey";
+
+/// `json` or `proto`: what such a tool speaks. Most versions of Bazel do not send it.
+pub const PERSISTENT_WORKER_PROTOCOL: &str = "persistentWorkerProtocol";

@@ -101,6 +101,8 @@ pub(crate) fn without_secret(flag: &str, value: &str) -> String {
         ("required_header" | "read_only_header" | "otlp_header", Some((name, _))) => {
             format!("{name}={HIDDEN}")
         }
+        // The `@` before a digest is no login.
+        ("default_image", _) => bbb_platform::redacted("", value).to_owned(),
         ("platform", Some((name, value))) => {
             format!("{name}={}", bbb_platform::redacted(name, value))
         }

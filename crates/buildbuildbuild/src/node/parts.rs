@@ -96,6 +96,7 @@ impl Parts {
             &groups.assets,
         );
         let mut registry = settings.images.registry_settings()?;
+        registry.max_packed_bytes = registry.max_packed_bytes.min(max_bytes);
         registry.tag_fresh_for = speedup::TIMEOUTS.shorten(registry.tag_fresh_for);
         let registries = Registries::new(
             Arc::clone(&instances),

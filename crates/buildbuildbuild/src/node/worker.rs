@@ -65,12 +65,7 @@ pub(super) async fn start(
         .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?
         .with_live_logs(Arc::clone(&logs.local));
     let staging_choice = local.staging_choice().clone();
-    let local = local.wrap(
-        // The stager.
-        |stager| ImageStager::new(stager, images),
-        // The runner.
-        |runner| runner,
-    );
+    let local = local.wrap(|stager| ImageStager::new(stager, images), |runner| runner);
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
     Slots::new(offer, work.dispatch(), Arc::new(executor))
         .with_drain_timeout(settings.drain_timeout)
@@ -97,6 +92,7 @@ fn worker_settings(
     worker.offered = offer.platform.clone();
     worker.host_tools = Some(offer.tools.clone());
     worker.persistent_workers = settings.actions.persistent_workers;
+    worker.memory_bytes = offer.capacity.memory_bytes;
     worker.hard_link_inputs = settings.hard_link_inputs;
     worker.network = settings.sandbox_network;
     worker.input_root = (settings.platform.iter())

@@ -277,6 +277,9 @@ pub struct InputPart {
 /// The size of the [`InputPart`] that stands for an action's image, whose real size only workers learn.
 pub const IMAGE_PART_BYTES: u64 = 256 << 20;
 
+/// The size of the [`InputPart`] that stands for a persistent worker: fetching this much takes as long as a JVM's start.
+pub const TOOL_PART_BYTES: u64 = 128 << 20;
+
 /// Maximum number of input parts per submission.
 pub const MAX_INPUT_PARTS: usize = 8;
 

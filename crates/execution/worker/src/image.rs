@@ -1,11 +1,12 @@
 //! What a task knows of the container image that it runs in. A [`Stager`](crate::Stager) supplies it.
 
-use std::{any::Any, fmt, fs, path::PathBuf, sync::Arc};
+use std::{any::Any, fmt, fs, io, path::PathBuf, sync::Arc};
 
 use bbb_digest::Digest;
 use bbb_sandbox::ImageRoot;
 
 use crate::{
+    cleanup::ActionFolder,
     error::{Error, blocking},
     folder_parts::FolderPart,
     stage::Prepared,
@@ -34,8 +35,7 @@ impl Prepared {
     pub async fn set_image(&mut self, image: StagedImage) -> Result<(), Error> {
         let folder = Arc::clone(&self.folder);
         let make = move || {
-            let parts = [FolderPart::ImageUpper, FolderPart::ImageWork];
-            let made = parts.into_iter().try_for_each(|part| fs::create_dir(folder.part(part)));
+            let made = folder.make_image_parts();
             made.map_err(|error| Error::fault("create the overlay of the image", error))
         };
         blocking("create the overlay of the image", make).await?;
@@ -43,12 +43,12 @@ impl Prepared {
         Ok(())
     }
 
-    /// The image as the sandbox needs it.
-    pub(crate) fn image_root(&self) -> Option<ImageRoot> {
+    /// The image as the sandbox needs it, with the command's changes going to `folder`.
+    pub(crate) fn image_root(&self, folder: &ActionFolder) -> Option<ImageRoot> {
         Some(ImageRoot {
             files: self.image.as_ref()?.files.clone(),
-            upper: self.folder.part(FolderPart::ImageUpper),
-            work: self.folder.part(FolderPart::ImageWork),
+            upper: folder.part(FolderPart::ImageUpper),
+            work: folder.part(FolderPart::ImageWork),
         })
     }
 
@@ -57,6 +57,14 @@ impl Prepared {
         let own = &self.loaded.command.environment;
         let defaults = self.image.iter().flat_map(|image| &image.environment);
         defaults.filter(|(name, _)| !own.iter().any(|(set, _)| set == name)).chain(own)
+    }
+}
+
+impl ActionFolder {
+    /// Creates the folders for the overlay of an image, which no reused folder has. Blocks.
+    pub(crate) fn make_image_parts(&self) -> io::Result<()> {
+        let parts = [FolderPart::ImageUpper, FolderPart::ImageWork];
+        parts.into_iter().try_for_each(|part| fs::create_dir(self.part(part)))
     }
 }
 

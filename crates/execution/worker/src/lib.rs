@@ -7,7 +7,7 @@
 //!
 //! Guarantees:
 //! - A command sees exactly its inputs and environment, and changes to its inputs affect nothing
-//!   else.
+//!   else. A persistent worker also has its own memory and `/tmp` from earlier actions.
 //! - Only successful results are cached, and only after their blobs are durable.
 //! - Every phase has a deadline, and an action's disk usage is bounded.
 //! - An action leaves nothing behind, unless its exec root is kept on request.
@@ -37,6 +37,7 @@ mod load;
 mod local;
 mod lost_writes;
 mod outcome;
+mod persistent;
 mod reclaim;
 mod replicas;
 mod run;
@@ -61,6 +62,7 @@ pub use image::StagedImage;
 pub use inheritance::stop_inheritance;
 pub use load::LoadedAction;
 pub use local::Local;
+pub use persistent::{NoResponse, PersistentRunner, Protocol, WorkResponse};
 pub use run::{Ran, Runner, SandboxRunner};
 pub use settings::{Keep, Settings};
 pub use slots::{Slots, default_prefetch};

@@ -24,6 +24,7 @@ use crate::{
     free_space::DiskSample,
     kept_roots::KeptRoots,
     load::LoadedAction,
+    persistent::PersistentRunner,
     reclaim::Reclaimer,
     replicas::Replicas,
     run::{Ran, Runner, SandboxRunner, check_input_root},
@@ -34,7 +35,7 @@ use crate::{
 };
 
 /// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the outputs.
-pub struct Local<S = InputStager, R = SandboxRunner> {
+pub struct Local<S = InputStager, R = PersistentRunner> {
     settings: Settings,
     instances: Arc<Instances>,
     /// How the sandbox isolates commands.
@@ -66,7 +67,8 @@ impl Local {
         }
         let reclaimer = Arc::new(Reclaimer::new(settings.folder.clone()));
         let stager = InputStager::start(&settings, sandbox.probe(), tasks)?;
-        let runner = SandboxRunner::start(&settings, sandbox, Arc::clone(&reclaimer), tasks);
+        let plain = SandboxRunner::start(&settings, sandbox, Arc::clone(&reclaimer), tasks);
+        let runner = PersistentRunner::start(plain, &settings, Arc::clone(&stager.cleaner), tasks);
         Ok(Self {
             devices: Devices::new(&settings.offered),
             settings,
@@ -89,7 +91,7 @@ impl Local {
         external_entries: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> Self {
-        self.runner.limit_file_size(external_entries.limit_bytes());
+        self.runner.plain.limit_file_size(external_entries.limit_bytes());
         self.stager.store = Some(Arc::clone(&external_entries));
         let kept_roots = self.settings.folder.join(KEPT);
         self.kept_roots = Some(KeptRoots::start(kept_roots, Arc::clone(&external_entries), tasks));
@@ -143,7 +145,7 @@ impl Local {
     pub fn wrap<S: Stager, R: Runner>(
         self,
         stager: impl FnOnce(InputStager) -> S,
-        runner: impl FnOnce(SandboxRunner) -> R,
+        runner: impl FnOnce(PersistentRunner) -> R,
     ) -> Local<S, R> {
         Local {
             settings: self.settings,

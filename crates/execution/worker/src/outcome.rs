@@ -64,7 +64,8 @@ impl Ran {
         // Do not keep the exec root of an action that was killed for writing too much.
         let keeps = settings.keep.keeps(has_succeeded) && self.excess.is_none();
         let function = self.prepared.loaded.task.submission.key.action.function();
-        let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps };
+        let copies = keeps || self.has_live_process;
+        let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: copies };
         let first = hashing.clone();
         let (ran, scan, partly_hashed, is_truncated) = blocking("scan outputs", move || {
             let (scan, partly_hashed, is_truncated) = self.collect_and_hash(&first, mode)?;
@@ -79,8 +80,8 @@ impl Ran {
         let direct = settings.direct_results.as_ref().filter(|_| {
             loaded.stores.index().is_some() && upload.is_one_step() && ran.is_cacheable(&status)
         });
-        // A kept exec root retains its files and the store gets copies, so no space moves to the store.
-        let store = upload.store(&loaded.stores, (!keeps).then(|| &**ran.prepared.folder.claim()));
+        // If the store gets copies, the exec root retains its files, so no space moves to the store.
+        let store = upload.store(&loaded.stores, (!copies).then(|| &**ran.prepared.folder.claim()));
         if let Some(direct) = direct {
             ran.prepared.lost_writes.check()?;
             result.execution_metadata = describe();
@@ -324,6 +325,7 @@ fn metadata(
     let texts = [
         ("source", ran.prepared.loaded.command.source_file()),
         ("image", image),
+        ("persistent_worker", ran.prepared.persistent_worker.as_deref()),
         ("host_tools", settings.host_tools.as_deref().filter(|_| image.is_none())),
     ];
     let ran_from = ran.exit.started.clamp(times.fetched, times.ran);

@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// Extra time for sandbox setup and teardown beyond the command's timeout.
-const SLACK: Duration = Duration::from_secs(60);
+pub(crate) const SLACK: Duration = Duration::from_secs(60);
 
 /// Runs commands, either directly or by wrapping another runner to which it leaves some of them.
 #[async_trait]
@@ -62,19 +62,28 @@ pub struct Ran {
     /// Set if the machine ran out of memory on the last attempt. The client then gets this error together with the
     /// command's output, which shows what was killed.
     pub(crate) memory_fault: Option<String>,
+    /// Whether a process lives on that may have outputs mapped into its memory, so that the store must get copies.
+    pub(crate) has_live_process: bool,
 }
 
 impl Ran {
     /// The result of a command that saw its exec root at `mount_point`, and that the worker did not have to kill.
     pub fn new(prepared: Prepared, mount_point: PathBuf, exit: Exit) -> Self {
-        Self { prepared, mount_point, exit, excess: None, memory_fault: None }
+        Self {
+            prepared,
+            mount_point,
+            exit,
+            excess: None,
+            memory_fault: None,
+            has_live_process: false,
+        }
     }
 }
 
 /// The innermost runner: runs each command in a new sandbox, and kills it if it writes too much.
 pub struct SandboxRunner {
-    sandbox: Arc<dyn Sandbox>,
-    disk_monitor: DiskMonitor,
+    pub(crate) sandbox: Arc<dyn Sandbox>,
+    pub(crate) disk_monitor: DiskMonitor,
     /// Resource limits per command.
     limits: Limits,
     /// Whether commands get the host's network by default.
@@ -105,20 +114,27 @@ impl SandboxRunner {
         let limit = &mut self.limits.file_bytes;
         *limit = Some(limit.map_or(file_bytes, |bytes| bytes.min(file_bytes)));
     }
-}
 
-#[async_trait]
-impl Runner for SandboxRunner {
-    async fn run(&self, prepared: Prepared) -> Result<Ran, Error> {
+    /// Fails if this worker cannot give the action the sandbox that it asks for.
+    pub(crate) fn confinement(&self, prepared: &Prepared) -> Result<Confinement, Error> {
         let probe = self.sandbox.probe();
         let options = &prepared.loaded.options;
         // An image is the root, so the worker's default for inputs cannot be.
         let default_point = (self.input_root.as_deref())
             .filter(|point| prepared.image.is_none() || *point != Path::new("/"));
-        let mount_point = mount_point(options, default_point, probe.mode)?;
-        let limits = action_limits(self.limits, options, probe.limits);
+        Ok(Confinement {
+            mount_point: mount_point(options, default_point, probe.mode)?,
+            limits: action_limits(self.limits, options, probe.limits),
+            network: network(options, self.network, probe)?,
+        })
+    }
+}
+
+#[async_trait]
+impl Runner for SandboxRunner {
+    async fn run(&self, prepared: Prepared) -> Result<Ran, Error> {
+        let Confinement { mount_point, limits, network } = self.confinement(&prepared)?;
         let (alive, all_exited) = oneshot::channel();
-        let network = network(options, self.network, probe)?;
         let mut request = prepared.request(network, limits, mount_point.clone(), alive);
         if mount_point == Path::new("/") {
             request.uncovered =
@@ -148,14 +164,14 @@ impl Runner for SandboxRunner {
                 // On the host network, the action could have passed open files to other processes.
                 prepared.folder.set_reusable(!network);
                 let excess = check_disk_usage(&exit, &monitored).await?;
-                Ok(Ran { prepared, mount_point, exit, excess, memory_fault: None })
+                Ok(Ran { excess, ..Ran::new(prepared, mount_point, exit) })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
                 if prepared.loaded.task.attempt as usize >= MAX_ATTEMPTS =>
             {
                 let memory_fault = Some(format!("{fault}, on the last of {MAX_ATTEMPTS} attempts"));
                 let exit = Exit::clone(exit);
-                Ok(Ran { prepared, mount_point, exit, excess: None, memory_fault })
+                Ok(Ran { memory_fault, ..Ran::new(prepared, mount_point, exit) })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
                 let peak_bytes =
@@ -184,7 +200,7 @@ impl Prepared {
                 .environment()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
-            image: self.image_root(),
+            image: self.image_root(&self.folder),
             user: self.user,
             devices: self.loaded.options.devices.keys().map(Into::into).collect(),
             mount_point,
@@ -228,16 +244,27 @@ impl Prepared {
         if tokio::time::timeout(SLACK, all_exited).await.is_err() {
             return Err(Error::Late { phase: "killing the command", limit: SLACK });
         }
-        let wall = started.elapsed().unwrap_or_default();
-        let exit = Exit {
-            status: Status::Signaled(Signal::KILL.as_raw()),
-            timed_out: false,
-            out_of_memory: false,
-            started,
-            usage: Usage { wall, ..Usage::default() },
-        };
-        Ok(Ran { prepared: self, mount_point, exit, excess: Some(excess), memory_fault: None })
+        Ok(Ran { excess: Some(excess), ..Ran::new(self, mount_point, killed(started)) })
     }
+}
+
+/// The exit of a command that the worker has killed.
+pub(crate) fn killed(started: SystemTime) -> Exit {
+    Exit {
+        status: Status::Signaled(Signal::KILL.as_raw()),
+        timed_out: false,
+        out_of_memory: false,
+        started,
+        usage: Usage { wall: started.elapsed().unwrap_or_default(), ..Usage::default() },
+    }
+}
+
+/// What the worker's settings and an action's properties together say about its sandbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Confinement {
+    pub(crate) mount_point: PathBuf,
+    pub(crate) limits: Limits,
+    pub(crate) network: bool,
 }
 
 /// Held by the sandbox until all processes of the action have exited.

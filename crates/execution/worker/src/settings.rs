@@ -45,6 +45,8 @@ pub struct Settings {
     pub host_tools: Option<String>,
     /// How many persistent workers may run; 0 for none.
     pub persistent_workers: usize,
+    /// The memory that the worker offers. Idle persistent workers get what running actions have not reserved of it.
+    pub memory_bytes: u64,
     /// Which exec roots are kept for debugging.
     pub keep: Keep,
     /// How long fetching and staging may take.
@@ -104,6 +106,7 @@ impl Settings {
             offered: Platform::default(),
             host_tools: None,
             persistent_workers: 0,
+            memory_bytes: u64::MAX,
             keep: Keep::None,
             fetch_deadline: DEADLINE,
             upload_deadline: DEADLINE,

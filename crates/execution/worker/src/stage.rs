@@ -3,15 +3,16 @@
 //! A small tree is copied into a plain folder, because mounting an overlay makes the kernel create
 //! about ten files and directories. Actions can also request a plain folder (see `staging_method`).
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{fs, io, path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
 use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
+use bbb_platform::names::PERSISTENT_WORKER_KEY;
 use bbb_reapi::{NodeProperties, OutputPath};
-use bbb_sandbox::{ExecRoot, Mode, Probe, User};
-use bbb_scheduler::Staged;
+use bbb_sandbox::{ExecRoot, Mode, Probe, User, remove_tree};
+use bbb_scheduler::{Staged, TOOL_PART_BYTES};
 use bbb_store::LocalFiles;
 
 use crate::{
@@ -62,6 +63,8 @@ pub struct Prepared {
     /// Lines for the message of the response.
     pub notes: Vec<String>,
     pub(crate) image: Option<StagedImage>,
+    /// For an action with a marked tool: whether a persistent worker ran it, and why not.
+    pub(crate) persistent_worker: Option<String>,
     /// Empty until the task has waited for its devices.
     pub(crate) devices: DeviceGrant,
     pub(crate) folder: SharedFolder,
@@ -78,15 +81,33 @@ impl Prepared {
     pub fn stderr(&self) -> PathBuf {
         self.folder.part(FolderPart::Stderr)
     }
+
+    /// Makes an overlay as it was staged, so that it can be mounted again. No process may have it any more.
+    pub(crate) async fn discard_writes(&self) -> Result<(), Error> {
+        const WHAT: &str = "reset the exec root";
+        let loaded = Arc::clone(&self.loaded);
+        let folder = Arc::clone(&self.folder);
+        let root = self.root.clone();
+        blocking(WHAT, move || {
+            for path in [FolderPart::Upper, FolderPart::Work].map(|part| folder.part(part)) {
+                let made = remove_tree(&path).and_then(|()| fs::create_dir(&path));
+                made.map_err(|error| Error::fault(WHAT, error))?;
+            }
+            make_command_directories(&loaded, &root)
+        })
+        .await
+    }
 }
 
 /// The innermost stager: gives each action a folder, and stages the input tree there.
 pub struct InputStager {
     /// The available staging methods.
     pub(crate) staging_choice: StagingChoice,
-    cleaner: Cleaner,
+    pub(crate) cleaner: Arc<Cleaner>,
     /// Small trees with up to this many files are copied instead of mounted as an overlay.
     copied_files: usize,
+    /// Whether trees with marked tools are overlays however small, as persistent workers need them.
+    mounts_tools: bool,
     /// How many blobs are transferred at once.
     concurrency: usize,
     /// The store's files to link to.
@@ -125,8 +146,9 @@ impl InputStager {
         let cleaner = Cleaner::start(settings.folder.clone(), spare, tasks)?;
         Ok(Self {
             staging_choice: StagingChoice::find(&settings.folder, probe, settings.hard_link_inputs),
-            cleaner,
+            cleaner: Arc::new(cleaner),
             copied_files: settings.copied_files,
+            mounts_tools: settings.persistent_workers > 0,
             concurrency: settings.download_concurrency,
             links: None,
             bases: None,
@@ -145,7 +167,9 @@ impl InputStager {
         let lost_writes = LostWrites::from_now(self.store.as_ref());
         let loaded = Arc::new(loaded);
         let totals = loaded.inputs.totals();
-        let method = self.staging_choice.choose(&loaded.options, totals, self.copied_files);
+        let copied_files =
+            if self.mounts_tools && totals.has_tools { 0 } else { self.copied_files };
+        let method = self.staging_choice.choose(&loaded.options, totals, copied_files);
         let sources = self.sources(&loaded, method, links);
         let overlay_plan = match (method, &self.bases, sources.links) {
             (StagingMethod::Overlays, Some(bases), Some(_)) => {
@@ -194,7 +218,11 @@ impl InputStager {
         };
         let filled = or_all_missing(&loaded, filling.fill(prepare).await).await?;
         fetched_bytes += filled.fetched_bytes;
-        let staged = Staged { needed_bytes: totals.bytes, fetched_bytes };
+        // The scheduler counts a persistent worker among the inputs.
+        let tool_bytes =
+            loaded.properties().get(PERSISTENT_WORKER_KEY).map_or(0, |_| TOOL_PART_BYTES);
+        let staged =
+            Staged { needed_bytes: totals.bytes.saturating_add(tool_bytes), fetched_bytes };
         Ok(Prepared {
             loaded,
             root,
@@ -202,6 +230,7 @@ impl InputStager {
             user: User::DEFAULT,
             notes: Vec::new(),
             image: None,
+            persistent_worker: None,
             devices: DeviceGrant::default(),
             folder,
             lost_writes,

@@ -69,7 +69,7 @@ impl NodeSpec {
                     let digest = Digest::of(Function::Sha256, content.as_bytes());
                     let is_executable = *is_executable;
                     let properties = *properties;
-                    let file = FileNode { name, digest, is_executable, properties };
+                    let file = FileNode { name, digest, is_executable, is_tool: false, properties };
                     directory.files.push(file);
                 }
                 Self::Symlink { target, properties } => {

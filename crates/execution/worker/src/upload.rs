@@ -2,7 +2,7 @@
 //! of the result.
 //!
 //! Each file is hashed once, on parallel blocking threads. Blobs that the store already has are
-//! skipped. Files are moved into the store, or copied if the exec root is kept.
+//! skipped. Files are moved into the store, or copied if the exec root is kept or a persistent worker lives on.
 
 use std::{
     collections::HashMap,
@@ -274,6 +274,7 @@ fn add_directory(
                     name,
                     digest: digests[*index],
                     is_executable: *is_executable,
+                    is_tool: false,
                     properties: *properties,
                 });
             }

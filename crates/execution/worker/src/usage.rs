@@ -19,6 +19,7 @@ const STRUCT: &str = "type.googleapis.com/google.protobuf.Struct";
 /// - `source` is the file that the command compiled: a cache lookup reads no command, and has no other way to learn it.
 /// - `image` is the reference by digest of the image that it ran in; without one, `host_tools` is the fingerprint of
 ///   the worker's tools.
+/// - `persistent_worker` says whether one ran an action with a marked tool, and why not.
 pub(crate) fn to_any(usage: &Usage, texts: &[(&str, Option<&str>)]) -> Any {
     let number = |name: &str, number: f64| {
         (name.to_owned(), Value { kind: Some(Kind::NumberValue(number)) })

@@ -22,5 +22,6 @@ pub use action_rows::PendingUpload;
 pub use execution::{Admitted, PendingExecution, TrackedExecution};
 pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
 pub use request::ActionRequest;
+pub use result::worker_text;
 pub use tracker::Tracker;
 pub use transfers::{Meter, Transfer};

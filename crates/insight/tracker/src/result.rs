@@ -107,9 +107,16 @@ fn fill_usage(row: &mut ActionRow, entries: &[protobuf::Any]) {
 
 /// Reads the source file that `bbb-worker` names in its results.
 fn fill_source(row: &mut ActionRow, entries: &[protobuf::Any]) {
-    let source = worker_fields(entries).and_then(|mut all| all.fields.remove("source")?.kind);
-    if let Some(Kind::StringValue(path)) = source {
-        row.source = bounded(&path);
+    if let Some(path) = worker_text(entries, "source") {
+        row.source = path;
+    }
+}
+
+/// The text called `name` that `bbb-worker` has attached to a result's `auxiliary_metadata`, cut to the length of a column.
+pub fn worker_text(entries: &[protobuf::Any], name: &str) -> Option<String> {
+    match worker_fields(entries)?.fields.remove(name)?.kind? {
+        Kind::StringValue(text) => Some(bounded(&text)),
+        _ => None,
     }
 }
 

@@ -11,7 +11,10 @@ use bbb_reapi::{
     proto::{longrunning::Operation, reapi::ExecuteRequest},
     requested_function, required_digest,
 };
-use bbb_scheduler::{ActionKey, Demand, InlineBlobs, InputPart, Platform, Submission};
+use bbb_scheduler::{
+    ActionKey, Demand, IMAGE_PART_BYTES, InlineBlobs, InputPart, Platform, Submission,
+    TOOL_PART_BYTES,
+};
 use bbb_store::{CasExt as _, Error, Found, Stores, Totals};
 use bbb_telemetry::Client;
 use bbb_tracker::{Admitted, PendingExecution, Tracker, describe};
@@ -19,7 +22,10 @@ use bytes::Bytes;
 use http::HeaderMap;
 use tonic::Status;
 
-use super::{ExecutionSettings, image, message, parts::parts};
+use super::{
+    ExecutionSettings, image, message,
+    parts::{parts, with_named},
+};
 use crate::{
     inline::{InlineHints, Inlining},
     status::{self, IntoStatus as _},
@@ -88,6 +94,8 @@ impl Admission<'_> {
         let priority = request.execution_policy.map_or(0, |policy| policy.priority);
         let Resources { millicpus, memory_bytes } = options.reservation();
         let required = bbb_platform::requirement(properties.iter(), &options);
+        let tool = properties.get(bbb_platform::names::PERSISTENT_WORKER_KEY);
+        let inputs = with_named(inputs, tool, TOOL_PART_BYTES);
         let submission = Submission {
             mergeable: !action.do_not_cache,
             requirement: required.map(owned).collect::<Platform>(),
@@ -96,7 +104,7 @@ impl Admission<'_> {
             invocation: tracked.metadata().invocation.as_str().into(),
             description: describe(tracked.metadata(), &action, &command).into(),
             demand: Demand { millicpus, memory_bytes },
-            inputs: image::with_part(inputs, options.image.as_deref()),
+            inputs: with_named(inputs, options.image.as_deref(), IMAGE_PART_BYTES),
             blobs,
             registry_login: image::registry_login(headers)
                 .map_err(|invalid| invalid.into_status())?,

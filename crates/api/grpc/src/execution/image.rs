@@ -1,12 +1,10 @@
-//! What the scheduler gets to know of an action's image: the client's login for it, and a part of the inputs that
-//! stands for it.
+//! Reads the client's login for the registry of an action's image.
 
 use std::sync::Arc;
 
-use bbb_digest::{Digest, Function};
 use bbb_platform::names::{REGISTRY_PASSWORD, REGISTRY_USERNAME};
 use bbb_reapi::Invalid;
-use bbb_scheduler::{IMAGE_PART_BYTES, InputPart, MAX_INPUT_PARTS, RegistryLogin};
+use bbb_scheduler::RegistryLogin;
 use http::HeaderMap;
 
 /// BuildBuddy's clients send properties that must not be stored as headers with this prefix.
@@ -34,13 +32,4 @@ pub fn registry_login(headers: &HeaderMap) -> Result<Option<Arc<RegistryLogin>>,
     let password = header(REGISTRY_PASSWORD)?;
     let is_given = !username.is_empty() || !password.is_empty();
     Ok(is_given.then(|| Arc::new(RegistryLogin { username, password })))
-}
-
-/// Adds a part for `image`, so that workers that have unpacked it are preferred. The smallest of `parts` may make way.
-pub(super) fn with_part(parts: Arc<[InputPart]>, image: Option<&str>) -> Arc<[InputPart]> {
-    let Some(image) = image else { return parts };
-    let digest = Digest::of(Function::Sha256, image.as_bytes());
-    let key = digest.hash().first_chunk().copied().map_or(0, u64::from_le_bytes);
-    let image = InputPart { key, bytes: IMAGE_PART_BYTES };
-    [image].into_iter().chain(parts.iter().copied()).take(MAX_INPUT_PARTS).collect()
 }

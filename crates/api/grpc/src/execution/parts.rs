@@ -1,12 +1,12 @@
 //! Finds the largest subtrees of an action's inputs during admission. The scheduler uses them to
-//! prefer workers that already have those inputs.
+//! prefer workers that already have those inputs. An image and a persistent worker count as parts too.
 
 use std::{
     collections::{BinaryHeap, HashMap},
     sync::Arc,
 };
 
-use bbb_digest::{Digest, InstanceName};
+use bbb_digest::{Digest, Function, InstanceName};
 use bbb_scheduler::{InputPart, MAX_INPUT_PARTS};
 use bbb_store::Subtree;
 
@@ -49,6 +49,22 @@ pub(super) fn parts(instance: &InstanceName, tree: &Arc<Subtree>) -> Arc<[InputP
     parts.into_iter().map(part).collect()
 }
 
+/// Adds a part that stands for what is called `name`, if there is a name. The smallest of `parts` may make way.
+pub(super) fn with_named(
+    parts: Arc<[InputPart]>,
+    name: Option<&str>,
+    bytes: u64,
+) -> Arc<[InputPart]> {
+    let Some(name) = name else { return parts };
+    let digest = Digest::of(Function::Sha256, name.as_bytes());
+    let key = digest.hash().first_chunk().copied().map_or(0, u64::from_le_bytes);
+    [InputPart { key, bytes }]
+        .into_iter()
+        .chain(parts.iter().copied())
+        .take(MAX_INPUT_PARTS)
+        .collect()
+}
+
 /// A key for a directory that is the same on every node: FNV-1a of the instance name and the hash.
 fn key(instance: &InstanceName, digest: Digest) -> u64 {
     let bytes = instance.as_str().bytes().chain(digest.hash().iter().copied());
@@ -61,7 +77,6 @@ fn key(instance: &InstanceName, digest: Digest) -> u64 {
 mod tests {
     use std::collections::HashSet;
 
-    use bbb_digest::Function;
     use bbb_reapi::{ToProto as _, proto::reapi};
     use bbb_store::{Cas as _, TreeCache, Trees};
     use prost::Message as _;

@@ -9,7 +9,7 @@ use bbb_html::{
     section_with, stacked_bar,
 };
 use bbb_rows::{ActionRow, ConflictRow, Outcome, QueueCause};
-use bbb_tracker::LiveAction;
+use bbb_tracker::{LiveAction, worker_text};
 use maud::{Markup, html};
 use serde::Serialize;
 
@@ -40,6 +40,31 @@ struct OverviewView<'a> {
     outputs: Vec<TreeEntry>,
     conflict: Option<AllColumns<ConflictRow>>,
     replay: String,
+    /// How the result that is cached now was made.
+    made_with: MadeWith,
+}
+
+/// What a worker says of the tools that made a result.
+#[derive(Serialize)]
+struct MadeWith {
+    image: Option<String>,
+    host_tools: Option<String>,
+    persistent_worker: Option<String>,
+}
+
+impl MadeWith {
+    fn of(viewed: &ViewedAction) -> Self {
+        // A cached result beside a failed run is that of another run. The failure's details say the same.
+        let result =
+            viewed.result.as_ref().filter(|_| !viewed.run.as_ref().is_some_and(ActionRow::failed));
+        let text =
+            |name| worker_text(&result?.execution_metadata.as_ref()?.auxiliary_metadata, name);
+        Self {
+            image: text("image"),
+            host_tools: text("host_tools"),
+            persistent_worker: text("persistent_worker"),
+        }
+    }
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
@@ -64,6 +89,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
         stderr,
         outputs: outputs.unwrap_or_default(),
         replay: connect::tool_command(&visit, "replay", &stored.instance, &stored.digest),
+        made_with: MadeWith::of(&viewed),
     };
     let offset = visit.parsed("offset")?.unwrap_or(0).min(overview.outputs.len());
     visit.answer(&overview, |overview| draw(&viewed, overview, offset))
@@ -137,7 +163,7 @@ fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, offset: usize) -> Page {
             (section_with("Outputs", "From the cached result", outputs(viewed, &view.outputs, offset)))
         }
         div.columns {
-            (section("Details", details(viewed)))
+            (section("Details", details(viewed, &view.made_with)))
             @if let Some(action) = view.action {
                 (section("Environment", html! {
                     @if action.environment.is_empty() { p.muted { "No variables." } }
@@ -210,7 +236,7 @@ fn outputs(viewed: &ViewedAction, entries: &[TreeEntry], offset: usize) -> Marku
     html! { (table) (paging(&format::plural(entries.len() as u64, "output"), previous, next)) }
 }
 
-fn details(viewed: &ViewedAction) -> KeyValues {
+fn details(viewed: &ViewedAction, made_with: &MadeWith) -> KeyValues {
     let mut pairs = KeyValues::new();
     if let Some(run) = viewed.run.as_ref().filter(|run| run.outcome == Outcome::Executed) {
         let inputs = format!(
@@ -233,7 +259,11 @@ fn details(viewed: &ViewedAction) -> KeyValues {
             .optional("Cacheable", action.do_not_cache.then_some("No"));
     }
     let digest = viewed.stored.digest;
+    let as_code = |text: &Option<String>| text.as_ref().map(|text| html! { code { (text) } });
     pairs
+        .optional("Image", as_code(&made_with.image))
+        .optional("Tools of the host", as_code(&made_with.host_tools))
+        .optional("Persistent worker", made_with.persistent_worker.as_deref())
         .row("Instance", &viewed.stored.instance)
         .row("Digest", html! { code { (digest.hex()) wbr; "/" (digest.size_bytes()) } })
 }

@@ -51,6 +51,11 @@ impl SpaceClaim {
         Ok(())
     }
 
+    /// A command begins in the folder, maybe after another one has ended there.
+    pub(crate) fn open(&self) {
+        self.state().is_closed = false;
+    }
+
     /// The action has ended.
     pub(crate) fn close(&self) {
         self.state().is_closed = true;

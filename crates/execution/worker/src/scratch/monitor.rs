@@ -108,6 +108,7 @@ impl DiskMonitor {
 
     /// Starts watching the folder of a command.
     pub(crate) fn begin(&self, folder: &Path, claim: Arc<SpaceClaim>) -> MonitoredAction {
+        claim.open();
         let (end, ended) = oneshot::channel();
         let entry = RunningAction {
             folder: folder.to_owned(),
