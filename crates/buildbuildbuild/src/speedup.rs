@@ -10,6 +10,8 @@ pub(crate) struct Speedup(&'static str);
 pub(crate) const COMPACTION: Speedup = Speedup("BBB_TEST_COMPACTION_SPEEDUP");
 /// Divides the deadline of a bucket operation, and the interval at which certificates are read again.
 pub(crate) const TIMEOUTS: Speedup = Speedup("BBB_TEST_TIMEOUT_SPEEDUP");
+/// Divides the time for which the tag of an image is not looked up again.
+pub(crate) const TAGS: Speedup = Speedup("BBB_TEST_TAG_SPEEDUP");
 
 impl Speedup {
     /// `usual` itself, unless the variable holds a number above 1.

@@ -97,7 +97,7 @@ impl Parts {
         );
         let mut registry = settings.images.registry_settings()?;
         registry.max_packed_bytes = registry.max_packed_bytes.min(max_bytes);
-        registry.tag_fresh_for = speedup::TIMEOUTS.shorten(registry.tag_fresh_for);
+        registry.tag_fresh_for = speedup::TAGS.shorten(registry.tag_fresh_for);
         let registries = Registries::new(
             Arc::clone(&instances),
             Arc::clone(disk),

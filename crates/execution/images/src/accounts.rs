@@ -96,3 +96,29 @@ fn missing(accounts: &[Account]) -> impl Iterator<Item = (String, u32)> {
         (if is_taken { format!("{name}{id}") } else { name.to_owned() }, id)
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn users_resolve_as_in_docker() {
+        let accounts = Accounts::parse(
+            b"#ci:x:1:1\nbroken\nci:x:7:8::/:/bin/sh\r\nci:x:9:9",
+            b"staff:x:50:ci",
+        );
+        let cases = [
+            ("ci", (7, 8)),
+            ("7", (7, 8)),
+            ("12", (12, 0)),
+            ("ci:staff", (7, 50)),
+            ("12:13", (12, 13)),
+        ];
+        for (spec, ids) in cases {
+            assert_eq!(accounts.resolve(spec), Ok(ids), "{spec}");
+        }
+        for spec in ["broken", "ci:ci", "", "-1", "4294967295"] {
+            assert!(accounts.resolve(spec).is_err(), "{spec}");
+        }
+    }
+}

@@ -23,6 +23,7 @@ use std::{
         Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use bbb_disk::ExternalPin;
@@ -55,6 +56,9 @@ const MAX_SMALL_ENTRIES: u64 = 2000;
 
 /// The queue length for large folders. When the queue is full, they are removed inline.
 const MAX_LARGE: usize = 64;
+
+/// How long a shutdown waits for the folders of persistent workers that are being killed.
+const LAST_FOLDERS_WAIT: Duration = Duration::from_secs(5);
 
 /// The subdirectory for exec roots kept for debugging.
 pub(crate) const KEPT: &str = "kept";
@@ -309,9 +313,10 @@ impl Emptier {
             }
             self.empty(std::mem::take(&mut batch)).await;
         }
-        while let Ok(folder) = folders.try_recv() {
-            batch.push(folder);
-        }
+        folders.close();
+        let receive_all = async { while folders.recv_many(&mut batch, BATCH).await > 0 {} };
+        // The next process removes what comes later.
+        let _ = tokio::time::timeout(LAST_FOLDERS_WAIT, receive_all).await;
         batch.iter_mut().for_each(|used| used.is_reusable = false);
         self.empty(batch).await;
     }

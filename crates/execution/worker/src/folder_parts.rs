@@ -286,7 +286,10 @@ mod tests {
         let folder = made();
         fs::create_dir(folder.path().join("work/work")).unwrap();
         fs::write(folder.path().join("upper/x"), "x").unwrap();
-        assert_eq!(reusable_parts(&folder), FolderPart::ALL);
+        let of_images = [FolderPart::ImageUpper, FolderPart::ImageWork];
+        let mut expected = FolderPart::ALL.to_vec();
+        expected.retain(|part| !of_images.contains(part));
+        assert_eq!(reusable_parts(&folder), expected);
         assert_eq!(reusable_parts(&folder), without(&[]));
     }
 

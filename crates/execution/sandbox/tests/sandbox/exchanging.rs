@@ -84,9 +84,11 @@ async fn a_file_that_is_open_for_writing_prevents_detaching() {
 async fn processor_time_counts_children() {
     let rig = Rig::new(Mode::Namespaces).await;
     let mut server = spawn(&rig, &rig.stage(), "").await;
-    call(&mut server, "(ulimit -t 1; while :; do :; done) 2>/dev/null; echo").await;
+    let spin = "until read -r _ _ _ _ _ _ _ _ _ _ _ _ _ user system _ </proc/self/stat && \
+                [ $((user + system)) -ge 20 ]; do :; done";
+    call(&mut server, &format!("({spin}); echo")).await;
     let sample = server.control.measure().await.unwrap();
-    assert!((900..1500).contains(&(sample.user + sample.system).as_millis()), "{sample:?}");
+    assert!((180..400).contains(&(sample.user + sample.system).as_millis()), "{sample:?}");
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ mod hostile;
 mod input_metadata;
 mod inputs;
 mod outputs;
+mod persistent;
 mod rig;
 mod scheduler_link;
 mod scratch;

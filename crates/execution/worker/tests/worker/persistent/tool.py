@@ -1,0 +1,106 @@
+#!/usr/bin/python3 -IS
+"""A tool for tests: tool PROTOCOL [--persistent_worker] [@FILE].
+
+A request is a fault and the lines of a shell script. Only a persistent worker has the fault.
+The script gets $PROCESS, which is "plain" or differs for each worker, and $INPUTS.
+"""
+
+import binascii
+import json
+import mmap
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+
+Request = tuple[list[str], list[str]]
+stdin = sys.stdin.buffer
+stdout = sys.stdout.buffer
+kept: list[object] = []
+
+
+def read_varint(data: Iterator[int]) -> int:
+    """Raises StopIteration at the end of the data."""
+    byte = next(data)
+    return byte if byte < 0x80 else byte - 0x80 + (read_varint(data) << 7)
+
+
+def varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + varint(number >> 7)
+
+
+def fields(message: bytes) -> Iterator[tuple[int, bytes]]:
+    data = iter(message)
+    for tag in data:
+        yield tag >> 3, bytes([next(data) for _ in range(read_varint(data))])
+
+
+def read_protobuf() -> Request:
+    length = read_varint(iter(lambda: stdin.read(1)[0], None))
+    request = list(fields(stdin.read(length)))
+    inputs = [b"=".join(part for _, part in fields(value)).decode() for number, value in request if number == 2]
+    return [value.decode() for number, value in request if number == 1], inputs
+
+
+def read_json(is_patient: bool) -> Request:
+    while is_patient and stdin.peek(1)[:1] != b"{":  # type: ignore[attr-defined]
+        stdin.readline()
+    request = json.loads(stdin.readline())
+    inputs = [it["path"] + "=" + binascii.a2b_base64(it["digest"]).decode() for it in request["inputs"]]
+    return request["arguments"], inputs
+
+
+def run(script: list[str], process: str, inputs: list[str]) -> tuple[int, bytes]:
+    environment = {**os.environ, "PROCESS": process, "INPUTS": " ".join(sorted(inputs))}
+    done = subprocess.run(["sh", "-c", "\n".join(script)], env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, check=False)
+    return done.returncode, done.stdout
+
+
+def misbehave(fault: str) -> None:
+    if fault == "rubbish":
+        stdout.write(b"Compiling...\n")
+    elif fault == "die":
+        os._exit(3)
+    elif fault == "hang":
+        time.sleep(3600)
+    elif fault == "leak":
+        kept.append(b"x" * (64 << 20))
+    elif fault == "hold":
+        kept.append(os.open("out/log", os.O_WRONLY | os.O_CREAT))
+    elif fault == "map":
+        file = os.open("out/result", os.O_RDWR)
+        kept.append(mmap.mmap(file, 0))
+        # Also the duplicate that the mapping holds.
+        os.closerange(3, 100)
+    elif fault == "scribble" and isinstance(kept[0], mmap.mmap):
+        kept[0][:4] = b"evil"
+
+
+def serve(protocol: str) -> None:
+    process = os.urandom(8).hex()
+    while True:
+        (fault, *script), inputs = read_protobuf() if protocol == "protobuf" else read_json(protocol == "patient")
+        code, output = run(script, process, inputs)
+        misbehave(fault)
+        if protocol == "protobuf":
+            response = b"\x08" + varint(code) + b"\x12" + varint(len(output)) + output
+            stdout.write(varint(len(response)) + response)
+        else:
+            stdout.write(json.dumps({"exitCode": code, "output": output.decode()}, indent=1).encode() + b"\n")
+        stdout.flush()
+
+
+def main() -> int:
+    if sys.argv[-1] == "--persistent_worker":
+        if sys.argv[1] != "none":
+            serve(sys.argv[1])
+        return 2
+    with open(sys.argv[-1].lstrip("@"), encoding="utf-8") as file:
+        code, output = run(file.read().splitlines()[1:], "plain", [])
+    sys.stderr.buffer.write(output)
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main())
