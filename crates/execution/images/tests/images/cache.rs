@@ -125,13 +125,18 @@ async fn many_requests_share_one_unpacking() {
 async fn the_least_recently_used_image_is_evicted_unless_it_is_pinned() {
     let folder = tempfile::tempdir().unwrap();
     let rig = Rig::start(folder.path());
-    let path = async |name| rig.get(image(name, 5)).await.unwrap().path().to_owned();
+    let path = async |name| {
+        let path = rig.get(image(name, 5)).await.unwrap().path().to_owned();
+        // Writing the marker counts as a use.
+        until(|| path.with_file_name("complete").exists()).await;
+        path
+    };
     let pinned = rig.get(image("pinned", 5)).await.unwrap();
     let used = path("used").await;
     let unused = path("unused").await;
     assert_eq!(path("used").await, used);
     let new = path("new").await;
-    until(|| !unused.exists()).await;
+    assert_eq!([&used, &unused].map(|path| path.exists()), [true, false]);
     assert!([pinned.path(), &used, &new].iter().all(|path| path.join("etc/passwd").exists()));
     assert!(path("unused").await.join("unused/0").exists());
 }

@@ -254,9 +254,9 @@ async fn a_process_that_keeps_a_file_open_for_writing_is_ended() {
 async fn a_mapped_output_does_not_change_in_the_store() {
     let rig = rig(1).await;
     let done = Job::new("map", "head -c 1000000 /dev/zero >out/result").run(&rig).await;
-    assert_eq!(done.response.message, "persistent worker used: request 1 of its process");
-    let scribbled = Job::who("scribble").run(&rig).await;
-    assert_eq!(scribbled.response.message, "persistent worker used: request 2 of its process");
+    assert!(done.response.message.contains("request 1 of"), "{}", done.response.message);
+    // Some kernels count the mapping as an open file. The process has then been ended.
+    assert_ne!(Job::who("scribble").output(&rig).await, "plain");
     assert!(result_file(&rig, &done).await == "\0".repeat(1_000_000));
 }
 

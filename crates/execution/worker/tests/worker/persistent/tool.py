@@ -73,7 +73,7 @@ def misbehave(fault: str) -> None:
         kept.append(mmap.mmap(file, 0))
         # Also the duplicate that the mapping holds.
         os.closerange(3, 100)
-    elif fault == "scribble" and isinstance(kept[0], mmap.mmap):
+    elif fault == "scribble" and kept and isinstance(kept[0], mmap.mmap):
         kept[0][:4] = b"evil"
 
 
