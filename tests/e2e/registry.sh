@@ -9,7 +9,7 @@ registry_starts() {
   local name=$1
   shift
   : "${registry_at[$name]:=127.0.0.1:$(free_port)}"
-  printf '%s\n' 'version: 0.1' "storage: {filesystem: {rootdirectory: '$work/registry'}}" 'log: {level: panic}' \
+  printf '%s\n' 'version: 0.1' "storage: {filesystem: {rootdirectory: '$work/registry'}}" 'log: {level: error}' \
     "http: {addr: '${registry_at[$name]}'}" "$@" >"$work/$name.yml"
   "$clients/registry/usr/bin/docker-registry" serve "$work/$name.yml" >>"$work/$name.requests" 2>&1 </dev/null &
   registry_pid[$name]=$!

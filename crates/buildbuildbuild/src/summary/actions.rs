@@ -120,14 +120,12 @@ impl WorkerCapabilities {
     fn images(&self, settings: &Settings) -> String {
         match (&self.probe.overlay_refused, &settings.images.default) {
             (Some(why), _) => {
-                format!("actions cannot run in container images, which need overlays: {why}")
+                format!("container images are unavailable, because they need overlays: {why}")
             }
             (None, Some(image)) => {
-                format!("actions run in their container-image, or else in {image}")
+                format!("container images work; the default is {image}")
             }
-            (None, None) => {
-                "actions run in their container-image, or else with this machine's tools".into()
-            }
+            (None, None) => "container images work; the default is this machine's tools".into(),
         }
     }
 

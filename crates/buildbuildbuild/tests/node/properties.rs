@@ -96,7 +96,7 @@ async fn secrets_appear_in_no_refusal_page_or_log() {
     });
     let refusal = node.response(request).await.unwrap().status.unwrap();
     assert_eq!(refusal.code, Code::FailedPrecondition as i32);
-    assert!(refusal.message.contains("--platform=container-image="), "{refusal:?}");
+    assert!(refusal.message.contains("container-image=<redacted>"), "{refusal:?}");
     for text in pages.into_iter().chain([refusal.message, node.log()]) {
         assert!(!text.is_empty() && !text.contains("hunter"), "{text}");
     }

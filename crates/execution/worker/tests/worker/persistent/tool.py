@@ -44,7 +44,7 @@ def read_protobuf() -> Request:
 
 
 def read_json(is_patient: bool) -> Request:
-    while is_patient and stdin.peek(1)[:1] != b"{":  # type: ignore[attr-defined]
+    while is_patient and stdin.peek(1)[:1] != b"{":  # type: ignore[union-attr]
         stdin.readline()
     request = json.loads(stdin.readline())
     inputs = [it["path"] + "=" + binascii.a2b_base64(it["digest"]).decode() for it in request["inputs"]]

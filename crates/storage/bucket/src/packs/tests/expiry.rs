@@ -16,7 +16,8 @@ async fn uses_four_days_later_take_one_write_and_no_copy() {
     node.stop().await;
     sleep(4 * DAY).await;
     let node = world.start(expiring(7 * DAY)).await;
-    sleep(MINUTE).await;
+    // The overdue sweep is not to be counted.
+    sleep(2 * MINUTE).await;
     let (requests, _) = node
         .cost(async {
             for blob in all[..900].chunks(1) {
