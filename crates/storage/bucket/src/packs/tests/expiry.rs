@@ -16,8 +16,8 @@ async fn uses_four_days_later_take_one_write_and_no_copy() {
     node.stop().await;
     sleep(4 * DAY).await;
     let node = world.start(expiring(7 * DAY)).await;
-    // The overdue sweep is not to be counted.
-    sleep(2 * MINUTE).await;
+    // Past the overdue sweep and the first renewal of the node's registration.
+    sleep(MINUTE * 5 / 2).await;
     let (requests, _) = node
         .cost(async {
             for blob in all[..900].chunks(1) {
