@@ -95,15 +95,12 @@ impl Parts {
             max_bytes,
             &groups.assets,
         );
-        let mut registry = settings.images.registry_settings()?;
-        registry.max_packed_bytes = registry.max_packed_bytes.min(max_bytes);
-        registry.tag_fresh_for = speedup::TAGS.shorten(registry.tag_fresh_for);
         let registries = Registries::new(
             Arc::clone(&instances),
             Arc::clone(disk),
             origins(),
             &groups.assets,
-            registry,
+            registry_settings(settings, max_bytes)?,
         );
         Ok(Self {
             work,
@@ -148,6 +145,17 @@ impl Parts {
             cluster: data.membership.as_ref().zip(data.storage.tiers()),
         }
     }
+}
+
+/// A packed image may have at most `max_bytes`, the size of the largest blob.
+fn registry_settings(
+    settings: &Settings,
+    max_bytes: u64,
+) -> anyhow::Result<bbb_registry::Settings> {
+    let mut registry = settings.images.registry_settings()?;
+    registry.max_packed_bytes = registry.max_packed_bytes.min(max_bytes);
+    registry.tag_fresh_for = speedup::TAGS.shorten(registry.tag_fresh_for);
+    Ok(registry)
 }
 
 /// Starts this node's own scheduler, or its share of the cluster's.

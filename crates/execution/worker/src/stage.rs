@@ -166,10 +166,7 @@ impl InputStager {
     ) -> Result<Prepared, Error> {
         let lost_writes = LostWrites::from_now(self.store.as_ref());
         let loaded = Arc::new(loaded);
-        let totals = loaded.inputs.totals();
-        let copied_files =
-            if self.mounts_tools && totals.has_tools { 0 } else { self.copied_files };
-        let method = self.staging_choice.choose(&loaded.options, totals, copied_files);
+        let method = self.method(&loaded);
         let sources = self.sources(&loaded, method, links);
         let overlay_plan = match (method, &self.bases, sources.links) {
             (StagingMethod::Overlays, Some(bases), Some(_)) => {
@@ -218,11 +215,7 @@ impl InputStager {
         };
         let filled = or_all_missing(&loaded, filling.fill(prepare).await).await?;
         fetched_bytes += filled.fetched_bytes;
-        // The scheduler counts a persistent worker among the inputs.
-        let tool_bytes =
-            loaded.properties().get(PERSISTENT_WORKER_KEY).map_or(0, |_| TOOL_PART_BYTES);
-        let staged =
-            Staged { needed_bytes: totals.bytes.saturating_add(tool_bytes), fetched_bytes };
+        let staged = Staged { needed_bytes: needed_bytes(&loaded), fetched_bytes };
         Ok(Prepared {
             loaded,
             root,
@@ -235,6 +228,13 @@ impl InputStager {
             folder,
             lost_writes,
         })
+    }
+
+    fn method(&self, loaded: &LoadedAction) -> StagingMethod {
+        let totals = loaded.inputs.totals();
+        let copied_files =
+            if self.mounts_tools && totals.has_tools { 0 } else { self.copied_files };
+        self.staging_choice.choose(&loaded.options, totals, copied_files)
     }
 
     fn sources<'a>(
@@ -253,6 +253,12 @@ impl InputStager {
             concurrency: self.concurrency,
         }
     }
+}
+
+/// The size of the inputs as the scheduler counts them, with a persistent worker among them.
+fn needed_bytes(loaded: &LoadedAction) -> u64 {
+    let tool_bytes = loaded.properties().get(PERSISTENT_WORKER_KEY).map_or(0, |_| TOOL_PART_BYTES);
+    loaded.inputs.totals().bytes.saturating_add(tool_bytes)
 }
 
 /// Extends a `Missing` error to all missing blobs of the action.
