@@ -129,9 +129,11 @@ async fn serves(server: Server) {
     let later = server.open(settings).await.unwrap();
     let cas = later.cas(&instance("later"));
     assert!(cas.find_missing(&[digest]).await.unwrap().is_empty());
+    // The index is loaded now. Its size depends on how the writes above fell into packs.
+    let loaded_bytes = later.stats().bytes_in;
     let part = cas.get(digest, Wanted::part(10 << 20, Some(1000))).await.unwrap();
     assert!(read_all(part).await.unwrap() == bytes[10 << 20..][..1000]);
-    assert!(later.stats().bytes_in < 8 << 20, "{:?}", later.stats());
+    assert!(later.stats().bytes_in - loaded_bytes < 5 << 20, "{:?}", later.stats());
     assert_eq!(later.stats().faults, 0, "{:?}", later.stats());
     match later.format() {
         Format::One => damage_is_quarantined(&later).await,
