@@ -280,6 +280,13 @@ pub const IMAGE_PART_BYTES: u64 = 256 << 20;
 /// The size of the [`InputPart`] that stands for a persistent worker: fetching this much takes as long as a JVM's start.
 pub const TOOL_PART_BYTES: u64 = 128 << 20;
 
+impl InputPart {
+    /// Whether the part counts in a worker's [`Staged`]. A folder of just the size of an image or a tool is taken for one.
+    pub(crate) const fn is_staged(&self) -> bool {
+        !matches!(self.bytes, IMAGE_PART_BYTES | TOOL_PART_BYTES)
+    }
+}
+
 /// Maximum number of input parts per submission.
 pub const MAX_INPUT_PARTS: usize = 8;
 

@@ -46,8 +46,13 @@ impl Locality {
     }
 
     /// The bytes of these parts that a worker is believed to have.
-    pub(super) fn bytes(&self, worker: WorkerId, parts: &[InputPart]) -> u64 {
-        let cached = parts.iter().filter(|part| self.by_part.contains_key(&(part.key, worker)));
+    pub(super) fn bytes<'a>(
+        &self,
+        worker: WorkerId,
+        parts: impl IntoIterator<Item = &'a InputPart>,
+    ) -> u64 {
+        let cached =
+            parts.into_iter().filter(|part| self.by_part.contains_key(&(part.key, worker)));
         cached.map(|part| part.bytes).fold(0, u64::saturating_add)
     }
 

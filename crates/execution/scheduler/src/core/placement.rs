@@ -47,7 +47,7 @@ impl Core {
             let is_eligible = candidates.contains(&load)
                 && load.failures <= best.failures
                 && load.busy <= best.busy + LOCALITY_LOAD_MARGIN;
-            is_eligible.then(|| (self.locality.bytes(id, inputs), Reverse(load)))
+            is_eligible.then(|| (self.locality.bytes(id, inputs.iter()), Reverse(load)))
         });
         Some(with_inputs.max().map_or(best.worker, |(_, Reverse(load))| load.worker))
     }
@@ -98,7 +98,9 @@ impl Core {
             state: GrantState::For(seq),
             pool: operation.pool,
             need: pool.need(),
-            expected_cached_bytes: self.locality.bytes(id, &operation.inputs),
+            expected_cached_bytes: self
+                .locality
+                .bytes(id, operation.inputs.iter().filter(|part| part.is_staged())),
             is_out_of_order: false,
             recalled_for: None,
         };

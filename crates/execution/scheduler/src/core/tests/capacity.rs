@@ -291,6 +291,29 @@ fn a_free_worker_that_has_the_inputs_is_preferred() {
 }
 
 #[test]
+fn a_worker_stays_preferred_for_each_tool_and_image_that_it_has_run() {
+    let mut world = World::new(Limits::default());
+    join_prefetching(&mut world, 4, 0);
+    let warm = join_prefetching(&mut world, 4, 0);
+    let parts = [(7, crate::TOOL_PART_BYTES), (8, crate::IMAGE_PART_BYTES)];
+    // Occupies the other worker at first.
+    world.submit(submission(0, 0, 0));
+    let (other, _) = *world.granted.last().unwrap();
+    for (number, index) in (1..).zip([0, 1, 0, 0, 1, 1, 0]) {
+        let (key, bytes) = parts[index];
+        world.submit(Submission {
+            inputs: [InputPart { key, bytes }].into(),
+            ..submission(number, 0, 0)
+        });
+        assert_eq!(complete_last_grant(&mut world, 1000), warm, "action {number}");
+        if number == 2 {
+            let lease = first_lease(&world, other);
+            world.done(other, lease, decided());
+        }
+    }
+}
+
+#[test]
 fn unexpected_fetch_clears_the_locality_of_a_worker() {
     let mut world = World::new(Limits::default());
     let one = join_prefetching(&mut world, 4, 0);
