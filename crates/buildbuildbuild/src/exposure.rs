@@ -6,7 +6,7 @@ use crate::flags::{ClusterFlags, Settings};
 
 /// Warns if unauthenticated remote clients can run commands.
 pub(crate) fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<String> {
-    let guarded = settings.access.header().is_some() || settings.has_client_ca();
+    let guarded = settings.access.needs_credential() || settings.has_client_ca();
     let open = settings.takes_actions() && !guarded && !bound.ip().is_loopback();
     let machines = match settings.worker_slots {
         0 => "the machines of this cluster",
@@ -27,7 +27,7 @@ pub(crate) fn open_cluster(
     gossip: SocketAddr,
 ) -> Option<String> {
     // Client authentication does not apply to peers.
-    let auth_note = if settings.access.header().is_some() || settings.has_client_ca() {
+    let auth_note = if settings.access.needs_credential() || settings.has_client_ca() {
         ", bypassing client authentication"
     } else {
         ""

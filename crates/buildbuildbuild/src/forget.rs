@@ -7,18 +7,20 @@ use axum::{
     http::{Extensions, HeaderMap, StatusCode, header::ORIGIN},
     routing::put,
 };
+use bbb_access::Audit;
 use bbb_build_events::Builds;
 use bbb_row_archive::Subject;
 use bbb_row_index::Index;
+use bbb_rows::AuditEvent;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 /// How many builds have their events deleted at once.
 const CONCURRENT_BUILDS: usize = 16;
 
 /// Clients that may not write results (`client_results` is false) may not delete history either.
-pub(crate) fn routes(index: Index, events: Builds, client_results: bool) -> Router {
+pub(crate) fn routes(index: Index, events: Builds, audit: Audit, client_results: bool) -> Router {
     let method = if client_results { put(handle) } else { put(forbidden) };
-    Router::new().route("/forget", method).with_state(RecordedData { index, events })
+    Router::new().route("/forget", method).with_state(RecordedData { index, events, audit })
 }
 
 async fn handle(
@@ -38,6 +40,14 @@ async fn handle(
         _ => return (StatusCode::BAD_REQUEST, "give one of build=ID and user=NAME\n".into()),
     };
     let (kind, name) = query[0];
+    // A failed request may have removed a part. The name of a user must not outlive the request in the audit table.
+    if !matches!(outcome, Ok(false)) {
+        let detail =
+            if kind == "build" { format!("the build {name}") } else { "a user".to_owned() };
+        data.audit
+            .record(&crate::route_rules::caller(&headers, &extensions), AuditEvent::Forget, &detail)
+            .await;
+    }
     match outcome {
         Ok(true) => {
             let client = bbb_port::client::of(&headers, &extensions);
@@ -58,6 +68,7 @@ async fn forbidden() -> (StatusCode, &'static str) {
 struct RecordedData {
     index: Index,
     events: Builds,
+    audit: Audit,
 }
 
 impl RecordedData {

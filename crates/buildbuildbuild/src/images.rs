@@ -9,7 +9,7 @@ use axum::{
     http::{Extensions, HeaderMap, StatusCode, header::ORIGIN},
     routing::put,
 };
-use bbb_access::{Caller, Gate, Role};
+use bbb_access::{Gate, Rights};
 use bbb_digest::InstanceName;
 use bbb_grpc::execution::registry_login;
 use bbb_images::ARCHITECTURE;
@@ -18,7 +18,7 @@ use bbb_sync::with_causes;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::membership::Membership;
+use crate::{membership::Membership, route_rules::caller};
 
 type Refusal = (StatusCode, String);
 
@@ -64,8 +64,7 @@ async fn handle(
     }
     let pull =
         parse(&query, &headers).map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?;
-    let caller = extensions.get().unwrap_or(&Caller::ANONYMOUS);
-    let allowed = gate.authorize(caller, &pull.instance, Role::Writer);
+    let allowed = gate.authorize(&caller(&headers, &extensions), &pull.instance, Rights::EXECUTE);
     allowed.map_err(|error| (StatusCode::FORBIDDEN, error.to_string()))?;
     let image = match verb.as_str() {
         "pin" => images.local.resolve_now(&pull).await,

@@ -19,10 +19,18 @@ use crate::flags::{
 };
 
 /// The flags that name a file for the node to read.
-const FILE_FLAGS: [&str; 4] = ["secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
+const FILE_FLAGS: [&str; 5] = ["policy", "secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
 
 /// The flags that name this machine, and so are wrong on any other.
 const MACHINE_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
+
+/// The policy file, in which `HASH` stands for that of the developers' first token.
+const POLICY: &str = include_str!("init/policy.toml");
+const POLICY_FILE: &str = "policy.toml";
+
+/// With one of these flags, the user has chosen who may do what.
+const ACCESS_FLAGS: [&str; 5] =
+    ["policy", "required_header", "read_only_header", "anonymous_reads", "tls_client_ca"];
 
 /// Writes the files, and returns the instructions for using them.
 ///
@@ -35,7 +43,14 @@ pub fn run(
 ) -> anyhow::Result<String> {
     // Kept to tell whether a refusal is about the user's flags or about one that is added here.
     let own_flags = flags;
-    let flags = flags::to_flags(with_init_defaults(&flags.sources, machine)?, Vec::new())?;
+    let opens_pages =
+        flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
+    let writes_policy =
+        !opens_pages && !ACCESS_FLAGS.iter().any(|name| flags.sources.find(name).is_some());
+    let policy_path = writes_policy.then(|| dir.join(POLICY_FILE));
+    let token = writes_policy.then(bbb_access::new_token);
+    let sources = with_init_defaults(&flags.sources, machine, policy_path.as_deref())?;
+    let flags = flags::to_flags(sources, Vec::new())?;
     let settings =
         Settings::resolve(&flags, machine).map_err(|refusal| {
             match Settings::resolve(own_flags, machine) {
@@ -49,8 +64,10 @@ pub fn run(
     let mut files = vec![
         ("this-machine.env", variables(&flags, &inherited, |_| true)?),
         ("buildbuildbuild.service", service.unit()),
-        ("bazelrc", bazelrc(&settings)),
+        ("bazelrc", bazelrc(&settings, token.as_deref())),
     ];
+    let hash = token.as_deref().map(bbb_access::TokenHash::of);
+    files.extend(hash.map(|hash| (POLICY_FILE, POLICY.replace("HASH", &hash.to_string()))));
     if settings.cluster.is_some() {
         let suits_all = |setting: &RawSetting| {
             !MACHINE_FLAGS.contains(&&*setting.name) || is_generic(&setting.value)
@@ -72,7 +89,11 @@ pub fn run(
 }
 
 /// Adds secrets and defaults for what the flags leave open, and makes paths absolute, because a service starts in `/`.
-fn with_init_defaults(sources: &Sources, machine: &Machine) -> anyhow::Result<Sources> {
+fn with_init_defaults(
+    sources: &Sources,
+    machine: &Machine,
+    policy: Option<&Path>,
+) -> anyhow::Result<Sources> {
     let has = |names: &[&str]| names.iter().any(|name| sources.find(name).is_some());
     let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let is_cluster = has(&["bucket"]);
@@ -84,6 +105,11 @@ fn with_init_defaults(sources: &Sources, machine: &Machine) -> anyhow::Result<So
             !has(&["required_header", "tls_client_ca"]),
             "required_header",
             format!("x-build-key={}", secret()),
+        ),
+        (
+            policy.is_some(),
+            "policy",
+            policy.unwrap_or(Path::new("")).to_string_lossy().into_owned(),
         ),
         (is_cluster && !has(&["secret_key", "secret_key_file"]), "secret_key", secret()),
         // Broadcasts do not cross subnets, and clouds drop them.
@@ -165,7 +191,8 @@ fn assignment(name: &str, value: &str) -> anyhow::Result<String> {
     Ok(format!("{name}='{value}'\n"))
 }
 
-fn bazelrc(settings: &Settings) -> String {
+/// With a policy file, the required header is for administrators, and developers get `token`.
+fn bazelrc(settings: &Settings, token: Option<&str>) -> String {
     let server = settings.grpc_url(settings.listen);
     let role = if settings.takes_actions() { "executor" } else { "cache" };
     let mut options = vec![
@@ -175,8 +202,14 @@ fn bazelrc(settings: &Settings) -> String {
         format!("--bes_backend={server}"),
         format!("--bes_results_url={}/i/", settings.pages_url(settings.listen)),
     ];
-    if let Some(header) = settings.access.header() {
-        let header = format!("{}={}", header.name, header.value);
+    if token.is_some() {
+        options.push("--noremote_upload_local_results".to_owned());
+    }
+    let header = match (&settings.access.policy, settings.access.header()) {
+        (Some(_), _) => Some(format!("{}={}", bbb_access::TOKEN_HEADER, token.unwrap_or("TOKEN"))),
+        (None, header) => header.map(|header| format!("{}={}", header.name, header.value)),
+    };
+    if let Some(header) = header {
         let header = shlex::try_quote(&header).unwrap_or_default();
         options.push(format!("--remote_header={header}"));
         options.push(format!("--bes_header={header}  # Bazel 4: remove all three --bes_ lines"));
@@ -200,18 +233,18 @@ fn write_private(dir: &Path, path: &Path, text: &str) -> std::io::Result<()> {
 /// Bazel and the subcommands have the same flags for a client's certificate.
 const CLIENT_CERTIFICATE: &str = "--tls_client_certificate=client.pem --tls_client_key=client.key";
 
-/// The shell command that prints the status of this node. It reads the secret from the file.
-fn status_command(quoted_dir: &str, settings: &Settings) -> String {
-    let mut status =
-        format!("buildbuildbuild status --server={}", settings.grpc_url(settings.listen));
+/// The shell command that runs a client command on this node. It reads the secret from the file.
+fn client_command(command: &str, quoted_dir: &str, settings: &Settings) -> String {
+    let mut line =
+        format!("buildbuildbuild {command} --server={}", settings.grpc_url(settings.listen));
     if settings.has_client_ca() {
-        status = format!("{status} {CLIENT_CERTIFICATE}");
+        line = format!("{line} {CLIENT_CERTIFICATE}");
     }
     match settings.access.header() {
-        Some(_) => format!(
-            "(. {quoted_dir}/this-machine.env && {status} --header=\"$BBB_REQUIRED_HEADER\")"
-        ),
-        None => status,
+        Some(_) => {
+            format!("(. {quoted_dir}/this-machine.env && {line} --header=\"$BBB_REQUIRED_HEADER\")")
+        }
+        None => line,
     }
 }
 
@@ -226,6 +259,8 @@ fn instructions(
     service: &SystemdService,
     inherited: &InheritedVariables,
 ) -> String {
+    let commands: String =
+        service.commands(dir).iter().map(|line| format!("    {line}\n")).collect();
     let dir = quoted(dir);
     let others = settings.cluster.as_ref().map(|cluster| {
         format!(
@@ -237,9 +272,14 @@ fn instructions(
     let others = others.unwrap_or_else(|| {
         "This is a single node. For a cluster, run init with --bucket.".to_owned()
     });
-    let status = status_command(&dir, settings);
-    let commands: String =
-        service.commands(&dir).iter().map(|line| format!("    {line}\n")).collect();
+    let status = client_command("status", &dir, settings);
+    let tokens = settings.access.policy.as_ref().map_or(String::new(), |path| {
+        let create = client_command("token create ci/main", &dir, settings);
+        format!(
+            "{} says who may do what; every node needs it. To give CI a token:\n    {create}\n",
+            quoted(path)
+        )
+    });
     let notes = [settings.notes(), &inherited.notes(), &service.notes()].concat();
     let notes: String = notes.iter().map(|note| format!("\nNote: {note}.\n")).collect();
     format!(
@@ -256,6 +296,6 @@ Stop that node (kill $!; wait), then run it as a service, as root:
 {others}
 
 Add the lines of {dir}/bazelrc to your ~/.bazelrc.
-"
+{tokens}"
     )
 }

@@ -50,7 +50,7 @@ impl Insight {
         memory_bytes: u64,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
-        let objects = objects(bucket, disk)
+        let objects = objects(bucket, disk, &format!("{FOLDER}/{VERSION}"))
             .context("cannot use the folder for recorded rows (--cache_dir); check its permissions and free space")?;
         let store = RowArchive::new(Arc::clone(&objects));
         let half = usize::try_from(memory_bytes.max(MIN_MEMORY_BYTES) / 2)?;
@@ -91,10 +91,14 @@ pub(crate) fn server(settings: &Settings) -> Option<S3Server> {
     })
 }
 
-fn objects(bucket: Option<&Arc<Bucket>>, disk: &Disk) -> anyhow::Result<Arc<dyn ObjectStore>> {
-    let root = format!("{FOLDER}/{VERSION}");
+/// The objects below `root` in the bucket, or without one in `--cache_dir`.
+pub(crate) fn objects(
+    bucket: Option<&Arc<Bucket>>,
+    disk: &Disk,
+    root: &str,
+) -> anyhow::Result<Arc<dyn ObjectStore>> {
     if let Some(bucket) = bucket {
-        return Ok(Arc::new(PrefixStore::new(bucket.objects(), bucket.key(&root))));
+        return Ok(Arc::new(PrefixStore::new(bucket.objects(), bucket.key(root))));
     }
     let files = LocalFileSystem::new_with_prefix(disk.dir())?;
     Ok(Arc::new(PrefixStore::new(files.with_fsync(true).with_automatic_cleanup(true), root)))

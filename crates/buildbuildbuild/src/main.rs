@@ -61,7 +61,7 @@ fn run() -> anyhow::Result<()> {
         .collect();
     match flags::parse_in(std::env::args_os(), &environment)? {
         CommandLine::Print(text) => print(&text),
-        CommandLine::Subcommand(subcommand) => run_subcommand(subcommand, &Flags::default())?,
+        CommandLine::Subcommand(subcommand) => run_subcommand(*subcommand, &Flags::default())?,
         CommandLine::Node(flags) => {
             let missing = &flags.sources.variables;
             if missing.keys().any(|name| std::env::var_os(name).is_none()) {

@@ -76,7 +76,7 @@ fn site(
         endpoint: Endpoint {
             address,
             shares_port: settings.pages.listen.is_none(),
-            header_name: settings.access.header().map(|header| header.name.clone()),
+            header_name: settings.access.client_header().map(|(name, _)| name.to_owned()),
         },
         cluster: Box::new(ClusterState {
             members,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::Router;
-use bbb_access::{AccessRules, Gate};
+use bbb_access::{AccessRules, Audit, Gate, Identities};
 use bbb_assets::Assets;
 use bbb_bucket::Bucket;
 use bbb_digest::InstanceName;
@@ -31,12 +31,14 @@ use crate::{
     flags::{PagesMode, RequiredHeader, Settings, TlsFlags},
     forget,
     health::NodeHealth,
+    identities,
     images::NodeImages,
     insight::Insight,
     logs::NodeLogs,
     membership::Membership,
     memory::MemorySplit,
     operator::NodeState,
+    route_rules,
     work::Work,
 };
 
@@ -63,6 +65,8 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) build_events: &'a BuildEvents,
     pub(crate) explainer: &'a bbb_misses::Explainer,
     pub(crate) cutoff: &'a Arc<Cutoff>,
+    pub(crate) audit: &'a Audit,
+    pub(crate) identities: Option<&'a Arc<Identities>>,
     pub(crate) insight: &'a Insight,
     /// The membership and the store that serves peers.
     pub(crate) cluster: Option<(&'a Membership, &'a Arc<Tiers>)>,
@@ -74,7 +78,13 @@ impl Dependencies<'_> {
     /// # Errors
     /// If `--required_header` is invalid.
     pub(crate) fn gate(&self) -> anyhow::Result<Gate> {
-        Ok(Gate::new(access_rules(self.settings)?, Arc::clone(self.instances)))
+        Ok(Gate::for_clients(
+            &self.settings.node_name,
+            access_rules(self.settings)?,
+            self.identities.cloned(),
+            self.audit.clone(),
+            Arc::clone(self.instances),
+        ))
     }
 
     /// Builds the port with all its services. Peers' scheduler calls run in `scheduler`.
@@ -92,8 +102,7 @@ impl Dependencies<'_> {
         let calls = CallMetrics::default();
         let clients = self
             .clients(&budgets, gate.clone())
-            .with_operator_routes(self.images.routes(gate))
-            .with_operator_routes(self.operator_routes(calls.clone()))
+            .with_operator_routes(self.operator_routes(gate, calls.clone()), route_rules::RULES)
             .with_site(site);
         let mut port = Port::new(memory.windows_bytes, clients)
             .with_metrics(calls)
@@ -120,16 +129,10 @@ impl Dependencies<'_> {
     fn clients(&self, budgets: &Budgets, gate: Gate) -> Services {
         let Self { settings, work, logs, .. } = *self;
         let dispatch = work.dispatch();
-        // In a cluster other nodes may have slots.
-        let exec_enabled = settings.worker_slots > 0 || matches!(work, Work::Cluster(_));
-        let execution = ExecutionSettings {
-            action_timeout: settings.action_timeout,
-            max_action_timeout: settings.max_action_timeout,
-            enabled: exec_enabled,
-        };
+        let execution = execution_settings(settings, work);
         let for_clients = bbb_grpc::Settings {
             client_results: settings.client_results,
-            exec_enabled,
+            exec_enabled: execution.enabled,
             max_blob_bytes: max_blob_bytes(settings),
             tracker: self.tracker.clone(),
         };
@@ -200,7 +203,7 @@ impl Dependencies<'_> {
     }
 
     /// The HTTP routes for operators and for the subcommands.
-    fn operator_routes(&self, calls: CallMetrics) -> Router {
+    fn operator_routes(&self, gate: Gate, calls: CallMetrics) -> Router {
         let settings = self.settings;
         let state = NodeState {
             offer: self.offer.clone(),
@@ -219,12 +222,30 @@ impl Dependencies<'_> {
         };
         state
             .routes()
-            .merge(distrust::routes(Arc::clone(self.cutoff), settings.client_results))
+            .merge(self.images.routes(gate.clone()))
+            .merge(identities::routes(gate.clone(), settings))
+            .merge(distrust::routes(
+                Arc::clone(self.cutoff),
+                self.audit.clone(),
+                settings.client_results,
+            ))
+            .merge(distrust::writer_routes(gate, self.insight.index.clone()))
             .merge(forget::routes(
                 self.insight.index.clone(),
                 self.build_events.builds.clone(),
+                self.audit.clone(),
                 settings.client_results,
             ))
+    }
+}
+
+/// How the node admits actions.
+pub(crate) fn execution_settings(settings: &Settings, work: &Work) -> ExecutionSettings {
+    ExecutionSettings {
+        action_timeout: settings.action_timeout,
+        max_action_timeout: settings.max_action_timeout,
+        // In a cluster other nodes may have slots.
+        enabled: settings.worker_slots > 0 || matches!(work, Work::Cluster(_)),
     }
 }
 

@@ -79,9 +79,10 @@ pub fn summary(
 /// Where clients find the node, and what they need.
 fn client_line(settings: &Settings, bound: SocketAddr) -> String {
     let role = if settings.takes_actions() { "executor" } else { "cache" };
-    let header = settings.access.header().map_or(String::new(), |header| {
-        format!(" --remote_header={}=<the value of --required_header>", header.name)
-    });
+    let header = settings
+        .access
+        .client_header()
+        .map_or(String::new(), |(name, value)| format!(" --remote_header={name}=<{value}>"));
     let certificate = if settings.has_client_ca() {
         " --tls_client_certificate=<signed by --tls_client_ca> --tls_client_key=<its key>"
     } else {
@@ -97,9 +98,10 @@ fn client_line(settings: &Settings, bound: SocketAddr) -> String {
 fn pages_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
     let url = settings.pages_url(bound);
     let backend = settings.grpc_url(bound);
-    let header = settings.access.header().map_or(String::new(), |header| {
-        format!(" --bes_header={}=<the value of --required_header>", header.name)
-    });
+    let header = settings
+        .access
+        .client_header()
+        .map_or(String::new(), |(name, value)| format!(" --bes_header={name}=<{value}>"));
     (settings.pages.mode != PagesMode::Off).then(|| {
         format!("shows builds at {url}/ if you add: --bes_backend={backend} --bes_results_url={url}/i/{header}")
     })

@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 45] = [
+const LAYERS: [(&str, u8); 46] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -27,6 +27,7 @@ const LAYERS: [(&str, u8); 45] = [
     ("bbb-sync", 0),
     ("bbb-textfile", 0),
     ("bbb-membership", 1),
+    ("bbb-oidc", 1),
     ("bbb-rows", 1),
     ("bbb-reapi", 1),
     ("bbb-scheduler", 1),

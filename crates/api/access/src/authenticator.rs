@@ -4,11 +4,17 @@
 
 use std::{fmt, sync::Arc};
 
+use bbb_telemetry::Client;
 use http::{HeaderMap, header};
 
 use crate::{
     caller::{Caller, Credential, Interface, KnownHeader},
+    error::Error,
     header::RequiredHeader,
+    identities::Identities,
+    identity::Identity,
+    presented,
+    rights::Rights,
     rules::AccessRules,
     token::{Grant, TokenKey},
 };
@@ -16,12 +22,14 @@ use crate::{
 /// The name of the cookie that holds a session's token.
 pub const SESSION_COOKIE: &str = "bbb_session";
 
-/// Checks credentials. It knows no instance and grants no role.
+/// Checks credentials. It knows no instance and decides no request.
 #[derive(Debug, Default)]
 pub struct Authenticator {
-    /// Those of writers come first, so a request with several gets the highest role.
+    /// Those of writers come first, so a request with several gets the most rights.
     secrets: Vec<Secret>,
     protects_pages: bool,
+    /// `None` without a policy file.
+    identities: Option<Arc<Identities>>,
 }
 
 /// A configured header, and the key that signs the tokens of those who know its value.
@@ -29,6 +37,8 @@ struct Secret {
     id: KnownHeader,
     header: RequiredHeader,
     key: TokenKey,
+    /// Who knows the value, if there is a policy file.
+    identity: Arc<Identity>,
 }
 
 impl Authenticator {
@@ -40,8 +50,79 @@ impl Authenticator {
             id,
             header: header.clone(),
             key: TokenKey::derive(header.value()),
+            identity: Arc::new(match id {
+                KnownHeader::Writer(_) => Identity::of_header("required", Rights::ALL),
+                KnownHeader::Reader(_) => Identity::of_header("read_only", Rights::READER),
+            }),
         });
-        Self { secrets: secrets.collect(), protects_pages: rules.protects_pages() }
+        Self {
+            secrets: secrets.collect(),
+            protects_pages: rules.protects_pages(),
+            identities: None,
+        }
+    }
+
+    /// Also accepts the credentials that `identities` knows, and gives every caller an identity.
+    pub(crate) fn with_identities(self, identities: Arc<Identities>) -> Self {
+        Self { identities: Some(identities), ..self }
+    }
+
+    /// The tokens, people and issuers of the policy file, if there is one.
+    pub fn identities(&self) -> Option<&Arc<Identities>> {
+        self.identities.as_ref()
+    }
+
+    /// The sender of a request to the API. Cookies do not count there.
+    ///
+    /// # Errors
+    /// Only with a policy file: if a token or the certificate is not valid, or that cannot be found out.
+    pub async fn authenticate(
+        &self,
+        headers: &HeaderMap,
+        client: &Client,
+    ) -> Result<Caller, Error> {
+        let caller = self.client(headers, client.certificate_name.clone());
+        self.identified(caller.at(client.address), headers, client).await
+    }
+
+    /// The sender of a request for a page.
+    ///
+    /// # Errors
+    /// As [`Self::authenticate`]. A cookie that is not valid counts as none.
+    pub async fn authenticate_visitor(
+        &self,
+        headers: &HeaderMap,
+        client: &Client,
+        now: u64,
+    ) -> Result<Caller, Error> {
+        let caller = self.visitor(headers, now).at(client.address);
+        if let Some(identities) = &self.identities
+            && caller.credential == Credential::None
+            && let Some(cookie) = cookies(headers, SESSION_COOKIE).next()
+            && let Some(visitor) = identities.session(cookie, now).await
+        {
+            identities.check_certificate(client)?;
+            return Ok(visitor.at(client.address));
+        }
+        self.identified(caller, headers, client).await
+    }
+
+    /// Adds the identity to a caller whom the flags' headers have judged.
+    async fn identified(
+        &self,
+        caller: Caller,
+        headers: &HeaderMap,
+        client: &Client,
+    ) -> Result<Caller, Error> {
+        let Some(identities) = &self.identities else { return Ok(caller) };
+        identities.check_certificate(client)?;
+        if let Credential::Header(id) | Credential::Session(id) = caller.credential {
+            let secret = self.secrets.iter().find(|secret| secret.id == id);
+            return Ok(Caller { identity: secret.map(|it| Arc::clone(&it.identity)), ..caller });
+        }
+        let (credential, identity) =
+            identities.identify(presented::header(headers), client).await?;
+        Ok(Caller { credential, identity: Some(identity), ..caller })
     }
 
     /// The name of the header that advice to clients mentions, if any header is configured.
@@ -54,14 +135,14 @@ impl Authenticator {
         self.page_secrets().first().map(|secret| secret.header.name())
     }
 
-    /// The sender of a request to the API. Cookies do not count there. Does not allocate.
-    pub fn client(&self, headers: &HeaderMap, certificate_name: Option<Arc<str>>) -> Caller {
+    /// The sender of a request to the API, by the flags alone. Does not allocate.
+    pub(crate) fn client(&self, headers: &HeaderMap, certificate_name: Option<Arc<str>>) -> Caller {
         let credential = sent_header(&self.secrets, headers).unwrap_or(Credential::None);
-        Caller { interface: Interface::Api, credential, certificate_name }
+        Caller { certificate_name, ..Caller::new(Interface::Api, credential) }
     }
 
-    /// The sender of a request for a page.
-    pub fn visitor(&self, headers: &HeaderMap, now: u64) -> Caller {
+    /// The sender of a request for a page, by the flags alone.
+    pub(crate) fn visitor(&self, headers: &HeaderMap, now: u64) -> Caller {
         let secrets = self.page_secrets();
         let has_session = |secret: &&Secret| {
             cookies(headers, SESSION_COOKIE)
@@ -74,7 +155,10 @@ impl Authenticator {
     /// The holder of a share link, if its `token` opens the build with the id `build`.
     pub fn guest(&self, token: &str, build: &str, now: u64) -> Option<Caller> {
         let accepts = |secret: &Secret| secret.key.accepts(token, Grant::Build(build), now);
-        self.page_secrets().iter().any(accepts).then(|| on_pages(Credential::ShareLink))
+        let is_of_cluster = |all: &Arc<Identities>| all.accepts(token, Grant::Build(build), now);
+        let is_valid = self.page_secrets().iter().any(accepts)
+            || self.identities.as_ref().is_some_and(is_of_cluster);
+        is_valid.then(|| on_pages(Credential::ShareLink))
     }
 
     /// The token of a new session, if a person has typed a valid value: alone, as `name=value` or as `name: value`.
@@ -87,10 +171,15 @@ impl Authenticator {
         Some(secret.key.issue(Grant::Session, expires))
     }
 
-    /// The token of a share link for `build`, signed with the value that `caller` knows. `None` if it knows none.
+    /// The token of a share link for `build`, signed with the header value that `caller` knows, or else with the
+    /// cluster's secret. `None` if the caller needed no credential.
     pub fn share(&self, caller: &Caller, build: &str, expires: u64) -> Option<String> {
-        let (Credential::Header(id) | Credential::Session(id)) = caller.credential else {
-            return None;
+        let id = match caller.credential {
+            Credential::Header(id) | Credential::Session(id) => id,
+            Credential::Token | Credential::TokenSession(_) | Credential::Certificate => {
+                return self.identities.as_ref()?.sign(Grant::Build(build), expires);
+            }
+            Credential::None | Credential::ShareLink | Credential::Node => return None,
         };
         let secret = self.page_secrets().iter().find(|secret| secret.id == id)?;
         Some(secret.key.issue(Grant::Build(build), expires))
@@ -123,7 +212,7 @@ fn sent_header(secrets: &[Secret], headers: &HeaderMap) -> Option<Credential> {
 }
 
 fn on_pages(credential: Credential) -> Caller {
-    Caller { interface: Interface::Pages, credential, certificate_name: None }
+    Caller::new(Interface::Pages, credential)
 }
 
 #[cfg(test)]

@@ -1,6 +1,13 @@
-//! The result of authentication: what the sender of a request has proved. It holds no rights; a `Policy` grants those.
+//! The result of authentication: what the sender of a request has proved. A `Policy` turns that into rights.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
+
+use bbb_digest::InstanceName;
+
+use crate::{
+    entries::TokenHash,
+    identity::{Identity, Scope},
+};
 
 /// The sender of a request. Only the [`Authenticator`](crate::Authenticator) makes a client with a credential.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -8,6 +15,9 @@ pub struct Caller {
     pub(crate) interface: Interface,
     pub(crate) credential: Credential,
     pub(crate) certificate_name: Option<Arc<str>>,
+    /// `None` without a policy file, and for a credential that is not valid.
+    pub(crate) identity: Option<Arc<Identity>>,
+    pub(crate) address: Option<IpAddr>,
 }
 
 /// Where a request arrived.
@@ -28,6 +38,12 @@ pub enum Credential {
     Header(KnownHeader),
     /// The cookie of a browser whose user signed in with the value of this header.
     Session(KnownHeader),
+    /// A token of the cluster or of an issuer. Needs a policy file, as do the next two.
+    Token,
+    /// The cookie of a browser whose user signed in with this token, or got this session from an issuer.
+    TokenSession(TokenHash),
+    /// A client certificate alone.
+    Certificate,
     /// The token of a share link, which opens one build. The pages show nothing but that build's data for it.
     ShareLink,
     /// The certificate of another node of the cluster.
@@ -45,19 +61,27 @@ pub enum KnownHeader {
 
 impl Caller {
     /// A client of the API that has proved nothing.
-    pub const ANONYMOUS: Self =
-        Self { interface: Interface::Api, credential: Credential::None, certificate_name: None };
+    pub const ANONYMOUS: Self = Self::new(Interface::Api, Credential::None);
 
     /// Another node. Only for requests of a connection that has passed the cluster's mutual TLS handshake.
-    pub const NODE: Self =
-        Self { interface: Interface::Api, credential: Credential::Node, certificate_name: None };
+    pub const NODE: Self = Self::new(Interface::Api, Credential::Node);
+
+    pub(crate) const fn new(interface: Interface, credential: Credential) -> Self {
+        Self { interface, credential, certificate_name: None, identity: None, address: None }
+    }
+
+    /// The same caller, with the address that the audit table records.
+    #[must_use]
+    pub fn at(self, address: Option<IpAddr>) -> Self {
+        Self { address, ..self }
+    }
 
     /// Where the request arrived.
     pub fn interface(&self) -> Interface {
         self.interface
     }
 
-    /// What the request carried, apart from a client certificate.
+    /// What the request carried.
     pub fn credential(&self) -> Credential {
         self.credential
     }
@@ -65,5 +89,25 @@ impl Caller {
     /// The common name of the verified certificate of an API client.
     pub fn certificate_name(&self) -> Option<&str> {
         self.certificate_name.as_deref()
+    }
+
+    /// Who it is. `None` without a policy file.
+    pub fn identity(&self) -> Option<&Identity> {
+        self.identity.as_deref()
+    }
+
+    /// The name of its identity; empty if it has none.
+    pub fn name(&self) -> &str {
+        self.identity().map_or("", |identity| identity.name())
+    }
+
+    /// Its scope in `instance`, if its credential sets one.
+    pub fn scope(&self, instance: &InstanceName) -> Option<&Scope> {
+        self.identity()?.grant(instance.as_str())?.scope.as_ref()
+    }
+
+    /// The name of that scope; empty for none.
+    pub fn scope_name(&self, instance: &InstanceName) -> &str {
+        self.scope(instance).map_or("", |scope| &scope.name)
     }
 }

@@ -1,15 +1,20 @@
 //! The one way from a caller to the data of an instance, for the gRPC services and the pages.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bbb_digest::InstanceName;
-use bbb_store::{Cas, Error, Instances, Result, Stores};
+use bbb_store::{
+    ActionCache, ActionResult, Cas, Error, Instances, Provenance, Result, Scoped, Stores,
+};
 
 use crate::{
+    audit::Audit,
     authenticator::Authenticator,
     caller::Caller,
-    policy::{NodesOnly, Policy, Role},
+    identities::Identities,
+    policy::{ByIdentity, NodesOnly, Policy},
     read_only::read_only,
+    rights::Rights,
     rules::AccessRules,
 };
 
@@ -23,6 +28,9 @@ pub struct Gate(Arc<GateState>);
 struct GateState {
     authenticator: Authenticator,
     policy: Box<dyn Policy>,
+    audit: Audit,
+    /// The name that uploaded results get in their provenance. With `None` they are stored as they come.
+    node: Option<String>,
     writable: Arc<Instances>,
     /// The same stores behind the read-only layer, which is built once for an instance and not for each call.
     read_only: Instances,
@@ -32,6 +40,25 @@ impl Gate {
     /// Guards `instances` as the access flags say.
     pub fn new(rules: AccessRules, instances: Arc<Instances>) -> Self {
         Self::with_policy(Authenticator::new(&rules), rules, instances)
+    }
+
+    /// Guards `instances` for the clients of the node `node`: by the policy file of `identities` if there is one,
+    /// beside which the headers of `rules` keep their rights, and otherwise by `rules` alone.
+    pub fn for_clients(
+        node: &str,
+        rules: AccessRules,
+        identities: Option<Arc<Identities>>,
+        audit: Audit,
+        instances: Arc<Instances>,
+    ) -> Self {
+        let authenticator = Authenticator::new(&rules);
+        let state = match identities {
+            Some(identities) => {
+                GateState::new(authenticator.with_identities(identities), ByIdentity, instances)
+            }
+            None => GateState::new(authenticator, rules, instances),
+        };
+        Self(Arc::new(GateState { audit, node: Some(node.to_owned()), ..state }))
     }
 
     /// Opens `instances` to other nodes and to nobody else.
@@ -45,9 +72,7 @@ impl Gate {
         policy: impl Policy,
         instances: Arc<Instances>,
     ) -> Self {
-        let writable = Arc::clone(&instances);
-        let read_only = Instances::new(move |name| read_only(instances.get(name)));
-        Self(Arc::new(GateState { authenticator, policy: Box::new(policy), writable, read_only }))
+        Self(Arc::new(GateState::new(authenticator, policy, instances)))
     }
 
     /// Makes the callers that this gate judges.
@@ -60,25 +85,91 @@ impl Gate {
         &*self.0.policy
     }
 
-    /// The stores of `instance`. Those of a reader refuse every write.
+    /// Records administration and refusals.
+    pub fn audit(&self) -> &Audit {
+        &self.0.audit
+    }
+
+    /// The stores of `instance`. They refuse the writes for which `caller` has no right, and keep its results in its scope.
     ///
     /// # Errors
     /// If `caller` may not read the instance.
     pub fn stores(&self, caller: &Caller, instance: &InstanceName) -> Result<Stores> {
-        if self.authorize(caller, instance, Role::Reader)? == Role::Writer {
-            Ok(self.0.writable.get(instance))
-        } else {
-            Ok(self.0.read_only.get(instance))
-        }
+        self.stores_for(caller, instance, Rights::READ)
     }
 
     /// As [`Gate::stores`], for a request that is meant to write and should fail before it starts.
     ///
     /// # Errors
-    /// If `caller` may not write to the instance.
-    pub fn writable_stores(&self, caller: &Caller, instance: &InstanceName) -> Result<Stores> {
-        self.authorize(caller, instance, Role::Writer)?;
-        Ok(self.0.writable.get(instance))
+    /// If `caller` has none of `needed` in the instance.
+    pub fn stores_for(
+        &self,
+        caller: &Caller,
+        instance: &InstanceName,
+        needed: Rights,
+    ) -> Result<Stores> {
+        let rights = self.authorize(caller, instance, needed)?;
+        let scope = caller.scope(instance);
+        if rights.allow(Rights::UPLOAD) && scope.is_none() {
+            return Ok(self.0.writable.get(instance));
+        }
+        let mut stores = self.0.read_only.get(instance);
+        if rights.allow(Rights::STORE_BLOBS) {
+            let writable = self.0.writable.get(instance);
+            stores.cas = writable.cas;
+            if rights.allow(Rights::UPLOAD) {
+                stores.action_cache = writable.action_cache;
+            }
+        }
+        if let Some(scope) = scope {
+            let name = Arc::clone(&scope.name);
+            stores.action_cache = Arc::new(Scoped::new(stores.action_cache, name, scope.lifetime));
+        }
+        Ok(stores)
+    }
+
+    /// The results that the clients of `scope` have got, read-only, for the pages. Empty stands for no scope.
+    ///
+    /// # Errors
+    /// If `caller` may not see the pages of the instance.
+    pub fn results_of_scope(
+        &self,
+        caller: &Caller,
+        instance: &InstanceName,
+        scope: &str,
+    ) -> Result<Arc<dyn ActionCache>> {
+        self.authorize(caller, instance, Rights::PAGES)?;
+        let shared = self.0.read_only.get(instance).action_cache;
+        Ok(if scope.is_empty() {
+            shared
+        } else {
+            Arc::new(Scoped::new(shared, scope.into(), Duration::MAX))
+        })
+    }
+
+    /// Records in `result` that `caller` uploads it for `invocation`, whatever the client has claimed there.
+    pub fn attest(
+        &self,
+        caller: &Caller,
+        instance: &InstanceName,
+        invocation: &str,
+        result: &mut ActionResult,
+    ) {
+        if self.0.node.is_some() {
+            let invocation = invocation.to_owned();
+            Provenance { invocation, is_uploaded: true, ..self.writer(caller, instance) }
+                .attach(result);
+        }
+    }
+
+    /// Names `caller` and this node as the writers of something in `instance`.
+    pub fn writer(&self, caller: &Caller, instance: &InstanceName) -> Provenance {
+        Provenance {
+            identity: caller.name().to_owned(),
+            scope: caller.scope_name(instance).to_owned(),
+            node: self.0.node.clone().unwrap_or_default(),
+            ..Provenance::default()
+        }
     }
 
     /// The blobs of `instance`, writable also for a reader. Only for storing the chunks that the server cuts from a
@@ -91,27 +182,57 @@ impl Gate {
         caller: &Caller,
         instance: &InstanceName,
     ) -> Result<Arc<dyn Cas>> {
-        self.authorize(caller, instance, Role::Reader)?;
+        self.authorize(caller, instance, Rights::READ)?;
         Ok(self.0.writable.get(instance).cas)
     }
 
-    /// Returns the role of `caller` in `instance`. A service calls this before it hands a request to a component
+    /// Returns the rights of `caller` in `instance`. A service calls this before it hands a request to a component
     /// that has stores of its own: the scheduler, the assets or the logs.
     ///
     /// # Errors
-    /// If the role is below `needed`.
+    /// If it has none of `needed`. The message says which right is missing.
     pub fn authorize(
         &self,
         caller: &Caller,
         instance: &InstanceName,
-        needed: Role,
-    ) -> Result<Role> {
-        let role = self.0.policy.role(caller, instance);
-        if role >= needed {
-            return Ok(role);
+        needed: Rights,
+    ) -> Result<Rights> {
+        let rights = self.0.policy.rights(caller, instance);
+        if rights.allow(needed) {
+            return Ok(rights);
         }
-        let may = if role == Role::Reader { "may only read" } else { "may not use" };
-        Err(Error::Denied(format!("this client {may} the instance {:?}", instance.as_str())))
+        let name = instance.as_str();
+        let reason = match caller.identity() {
+            Some(identity) => {
+                let source = match identity.grant(name).map(|grant| (grant.line, grant.rights)) {
+                    Some((Some(line), rights)) => {
+                        format!("the rule at line {line} of the policy grants {rights}")
+                    }
+                    Some((None, rights)) => format!("its header grants {rights}"),
+                    None => "no rule of the policy gives it rights there".to_owned(),
+                };
+                let needed = needed.joined(" or ");
+                format!(
+                    "{} lacks the right {needed} in the instance {name:?}: {source}",
+                    identity.name()
+                )
+            }
+            None if rights.allow(Rights::READ) => {
+                format!("this client may only read the instance {name:?}")
+            }
+            None => format!("this client may not use the instance {name:?}"),
+        };
+        self.0.audit.refusal(caller, needed, name, &reason);
+        Err(Error::Denied(reason))
+    }
+}
+
+impl GateState {
+    fn new(authenticator: Authenticator, policy: impl Policy, instances: Arc<Instances>) -> Self {
+        let writable = Arc::clone(&instances);
+        let read_only = Instances::new(move |name| read_only(instances.get(name)));
+        let policy = Box::new(policy);
+        Self { authenticator, policy, audit: Audit::default(), node: None, writable, read_only }
     }
 }
 
@@ -122,8 +243,7 @@ mod tests {
     use async_trait::async_trait;
     use bbb_digest::{Digest, Function};
     use bbb_store::{
-        ActionCache, ActionResult, Blob, Namespace, Record, Source, TreeCache, Trees, Wanted,
-        conformance::MemoryRecords,
+        Blob, Namespace, Record, Source, TreeCache, Trees, Wanted, conformance::MemoryRecords,
     };
     use futures::{StreamExt as _, executor::block_on, stream};
     use http::HeaderMap;
@@ -212,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_role_decides_between_stores_read_only_stores_and_a_refusal() {
+    fn the_rights_decide_between_stores_read_only_stores_and_a_refusal() {
         let (gate, [writer, reader, unknown]) = gate_and_callers();
         let instance = InstanceName::default();
         assert_eq!(denied_writes(&gate.stores(&writer, &instance).unwrap()), [false; 6]);
@@ -220,7 +340,7 @@ mod tests {
         assert_eq!(denied_writes(&stores), [true; 6]);
         let digest = Digest::of(Function::Sha256, b"x");
         assert_eq!(block_on(stores.cas.find_missing(&[digest])).unwrap(), [digest]);
-        assert!(is_denied(gate.writable_stores(&reader, &instance)));
+        assert!(is_denied(gate.stores_for(&reader, &instance, Rights::STORE_BLOBS)));
         assert!(is_denied(gate.stores(&unknown, &instance)));
         assert!(is_denied(gate.cas_for_splitting(&unknown, &instance)));
     }
@@ -236,7 +356,7 @@ mod tests {
     fn the_stores_for_nodes_refuse_every_client() {
         let gate = Gate::for_nodes(sinks());
         let instance = InstanceName::default();
-        assert!(gate.writable_stores(&Caller::NODE, &instance).is_ok());
+        assert!(gate.stores_for(&Caller::NODE, &instance, Rights::UPLOAD).is_ok());
         assert!(
             gate_and_callers().1.iter().all(|client| is_denied(gate.stores(client, &instance)))
         );

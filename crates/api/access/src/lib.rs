@@ -1,23 +1,43 @@
 //! Who is calling, and what they may do. The gRPC services and the pages get stores only from this crate.
 //!
 //! There are two steps. The [`Authenticator`] turns a request's credentials into a [`Caller`], without knowing an
-//! instance. Once the request has named one, the [`Gate`] asks the [`Policy`] for the caller's [`Role`] in that
-//! instance, and returns its stores, the same stores behind a read-only layer, or a refusal.
+//! instance. Once the request has named one, the [`Gate`] asks the [`Policy`] for the caller's [`Rights`] in that
+//! instance, and returns its stores, the same stores behind layers that restrict them, or a refusal.
+//!
+//! Without `--policy` the [`AccessRules`] of the flags decide. With it, [`Identities`] gives each caller an
+//! [`Identity`] by the rules of the [`PolicyFile`].
 //!
 //! The crate knows no protocol beyond HTTP headers: its users word the refusals that name flags of a client.
 
+mod audit;
 mod authenticator;
 mod caller;
+mod entries;
+mod error;
 mod gate;
 mod header;
+mod identities;
+mod identity;
 mod policy;
+mod policy_file;
+mod presented;
 mod read_only;
+mod registry;
+mod rights;
 mod rules;
 mod token;
 
+pub use audit::Audit;
 pub use authenticator::{Authenticator, SESSION_COOKIE, cookies};
 pub use caller::{Caller, Credential, Interface, KnownHeader};
+pub use entries::{Distrusted, TokenHash, TokenKind, WriterKind, new_token};
+pub use error::Error;
 pub use gate::Gate;
 pub use header::{RequiredHeader, RequiredHeaderError};
-pub use policy::{Policy, Role};
+pub use identities::{Identities, ListedToken};
+pub use identity::{Identity, Scope};
+pub use policy::Policy;
+pub use policy_file::{PolicyError, PolicyFile};
+pub use presented::TOKEN_HEADER;
+pub use rights::Rights;
 pub use rules::AccessRules;

@@ -1,32 +1,28 @@
-//! Roles, and the trait by which the `Gate` learns a caller's role in an instance.
+//! The trait by which the `Gate` learns a caller's rights, and its implementations beside that of the flags.
 
 use std::fmt;
 
 use bbb_digest::InstanceName;
 
-use crate::caller::{Caller, Credential};
+use crate::{
+    caller::{Caller, Credential, Interface},
+    identity::Identity,
+    rights::Rights,
+};
 
-/// What a caller may do. Each role includes the ones before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
-    /// Ask for health and reflection. Load balancers have no credentials.
-    Anyone,
-    /// Read the cache, and whatever else cannot change what another client gets from it.
-    Reader,
-    /// Everything.
-    Writer,
-}
-
-/// Grants roles to callers. It is asked for every request, so it answers from memory.
+/// Grants rights to callers. It is asked for every request, so it answers from memory.
 pub trait Policy: Send + Sync + fmt::Debug + 'static {
-    /// The role of `caller` in `instance`.
-    fn role(&self, caller: &Caller, instance: &InstanceName) -> Role;
+    /// The rights of `caller` in `instance`.
+    fn rights(&self, caller: &Caller, instance: &InstanceName) -> Rights;
 
-    /// An upper bound of [`Policy::role`] over all instances. It decides requests that name no instance, and lets a
-    /// server refuse the others before it reads their body.
-    fn highest_role(&self, caller: &Caller) -> Role;
+    /// An upper bound of [`Policy::rights`] over all instances. It lets a server refuse a request before it reads the
+    /// body that names the instance.
+    fn rights_anywhere(&self, caller: &Caller) -> Rights;
 
-    /// Whether every client of the API may write to every instance, so that authenticating one is needless.
+    /// The rights that `caller` has in every instance. They decide requests about the whole cluster.
+    fn rights_everywhere(&self, caller: &Caller) -> Rights;
+
+    /// Whether every client of the API may do everything, so that authenticating one is needless.
     fn is_open(&self) -> bool {
         false
     }
@@ -37,11 +33,52 @@ pub trait Policy: Send + Sync + fmt::Debug + 'static {
 pub(crate) struct NodesOnly;
 
 impl Policy for NodesOnly {
-    fn role(&self, caller: &Caller, _: &InstanceName) -> Role {
-        self.highest_role(caller)
+    fn rights(&self, caller: &Caller, _: &InstanceName) -> Rights {
+        self.rights_everywhere(caller)
     }
 
-    fn highest_role(&self, caller: &Caller) -> Role {
-        if caller.credential() == Credential::Node { Role::Writer } else { Role::Anyone }
+    fn rights_anywhere(&self, caller: &Caller) -> Rights {
+        self.rights_everywhere(caller)
+    }
+
+    fn rights_everywhere(&self, caller: &Caller) -> Rights {
+        if caller.credential() == Credential::Node { Rights::ALL } else { Rights::NONE }
+    }
+}
+
+/// The policy with `--policy`: a caller has what the rules have granted its identity.
+#[derive(Debug)]
+pub(crate) struct ByIdentity;
+
+impl ByIdentity {
+    fn of(caller: &Caller, granted: impl FnOnce(&Identity) -> Rights) -> Rights {
+        if caller.credential() == Credential::ShareLink {
+            return Rights::READ;
+        }
+        let rights = caller.identity().map_or(Rights::NONE, granted);
+        match caller.interface() {
+            Interface::Api => rights,
+            // The pages show blobs, and write none.
+            Interface::Pages if rights.allow(Rights::PAGES) => {
+                rights.within(Rights::PAGES.with(Rights::ADMIN)).with(Rights::READ)
+            }
+            Interface::Pages => rights.within(Rights::ADMIN),
+        }
+    }
+}
+
+impl Policy for ByIdentity {
+    fn rights(&self, caller: &Caller, instance: &InstanceName) -> Rights {
+        Self::of(caller, |it| {
+            it.grant(instance.as_str()).map_or(Rights::NONE, |grant| grant.rights)
+        })
+    }
+
+    fn rights_anywhere(&self, caller: &Caller) -> Rights {
+        Self::of(caller, Identity::rights_anywhere)
+    }
+
+    fn rights_everywhere(&self, caller: &Caller) -> Rights {
+        Self::of(caller, Identity::rights_everywhere)
     }
 }

@@ -5,12 +5,13 @@ use bbb_digest::InstanceName;
 use crate::{
     caller::{Caller, Credential, Interface, KnownHeader},
     header::RequiredHeader,
-    policy::{Policy, Role},
+    policy::Policy,
+    rights::Rights,
 };
 
 /// Who may read and who may write. The default lets everybody do everything. The rules are the same in all instances.
 ///
-/// With rules for both headers and certificates, a client gets the lesser of its two roles.
+/// With rules for both headers and certificates, a client gets the lesser of its two sets of rights.
 #[derive(Clone, Debug, Default)]
 pub struct AccessRules {
     /// A client with one of these headers may write. If there is none, headers do not matter.
@@ -31,44 +32,48 @@ impl AccessRules {
         !self.open_pages && !self.writers.is_empty()
     }
 
-    fn role_by_header(&self, credential: Credential) -> Role {
+    fn rights_by_header(&self, credential: Credential) -> Rights {
         match credential {
-            _ if self.writers.is_empty() => Role::Writer,
-            Credential::Header(KnownHeader::Writer(_)) => Role::Writer,
-            Credential::Header(KnownHeader::Reader(_)) => Role::Reader,
-            _ if self.anonymous_reads => Role::Reader,
-            _ => Role::Anyone,
+            _ if self.writers.is_empty() => Rights::ALL,
+            Credential::Header(KnownHeader::Writer(_)) => Rights::ALL,
+            Credential::Header(KnownHeader::Reader(_)) => Rights::READER,
+            _ if self.anonymous_reads => Rights::READER,
+            _ => Rights::NONE,
         }
     }
 
-    fn role_by_certificate(&self, name: Option<&str>) -> Role {
+    fn rights_by_certificate(&self, name: Option<&str>) -> Rights {
         let matches = |pattern: &String| match (name, pattern.strip_suffix('*')) {
             (Some(name), Some(prefix)) => name.starts_with(prefix),
             (Some(name), None) => name == pattern,
             (None, _) => false,
         };
         if self.certificate_writers.is_empty() || self.certificate_writers.iter().any(matches) {
-            Role::Writer
+            Rights::ALL
         } else {
-            Role::Reader
+            Rights::READER
         }
     }
 }
 
 impl Policy for AccessRules {
-    fn role(&self, caller: &Caller, _: &InstanceName) -> Role {
-        self.highest_role(caller)
+    fn rights(&self, caller: &Caller, _: &InstanceName) -> Rights {
+        self.rights_everywhere(caller)
     }
 
-    fn highest_role(&self, caller: &Caller) -> Role {
+    fn rights_anywhere(&self, caller: &Caller) -> Rights {
+        self.rights_everywhere(caller)
+    }
+
+    fn rights_everywhere(&self, caller: &Caller) -> Rights {
         match (caller.interface(), caller.credential()) {
-            (Interface::Api, Credential::Node) => Role::Writer,
+            (Interface::Api, Credential::Node) => Rights::ALL,
             (Interface::Api, credential) => self
-                .role_by_header(credential)
-                .min(self.role_by_certificate(caller.certificate_name())),
-            (Interface::Pages, Credential::None) if self.protects_pages() => Role::Anyone,
+                .rights_by_header(credential)
+                .within(self.rights_by_certificate(caller.certificate_name())),
+            (Interface::Pages, Credential::None) if self.protects_pages() => Rights::NONE,
             // Pages change nothing in the cluster.
-            (Interface::Pages, _) => Role::Reader,
+            (Interface::Pages, _) => Rights::READER,
         }
     }
 
@@ -101,15 +106,15 @@ mod tests {
         let certificate_writers = vec!["ci-*".to_owned(), "admin".to_owned()];
         let rules = AccessRules { certificate_writers, ..rules() };
         for (value, name, role) in [
-            ("old", Some("ci-7"), Role::Writer),
-            ("new", Some("admin"), Role::Writer),
-            ("new", Some("admin2"), Role::Reader),
-            ("new", None, Role::Reader),
-            ("look", Some("admin"), Role::Reader),
-            ("wrong", Some("admin"), Role::Anyone),
+            ("old", Some("ci-7"), Rights::ALL),
+            ("new", Some("admin"), Rights::ALL),
+            ("new", Some("admin2"), Rights::READER),
+            ("new", None, Rights::READER),
+            ("look", Some("admin"), Rights::READER),
+            ("wrong", Some("admin"), Rights::NONE),
         ] {
             let caller = Authenticator::new(&rules).client(&key(value), name.map(Into::into));
-            assert_eq!(rules.highest_role(&caller), role, "{value} {name:?}");
+            assert_eq!(rules.rights_everywhere(&caller), role, "{value} {name:?}");
         }
     }
 
@@ -119,14 +124,14 @@ mod tests {
         let roles = |rules: AccessRules, value| {
             let authenticator = Authenticator::new(&rules);
             [authenticator.client(&key(value), None), authenticator.visitor(&key(value), 0)]
-                .map(|caller| rules.role(&caller, &InstanceName::default()))
+                .map(|caller| rules.rights(&caller, &InstanceName::default()))
         };
-        assert_eq!(roles(AccessRules::default(), "wrong"), [Role::Writer, Role::Reader]);
-        assert_eq!(roles(rules(), "wrong"), [Role::Anyone, Role::Anyone]);
-        assert_eq!(roles(rules(), "new"), [Role::Writer, Role::Reader]);
+        assert_eq!(roles(AccessRules::default(), "wrong"), [Rights::ALL, Rights::READER]);
+        assert_eq!(roles(rules(), "wrong"), [Rights::NONE, Rights::NONE]);
+        assert_eq!(roles(rules(), "new"), [Rights::ALL, Rights::READER]);
         let anonymous_reads = AccessRules { anonymous_reads: true, ..rules() };
-        assert_eq!(roles(anonymous_reads, "wrong"), [Role::Reader, Role::Anyone]);
+        assert_eq!(roles(anonymous_reads, "wrong"), [Rights::READER, Rights::NONE]);
         let open_pages = AccessRules { open_pages: true, ..rules() };
-        assert_eq!(roles(open_pages, "wrong"), [Role::Anyone, Role::Reader]);
+        assert_eq!(roles(open_pages, "wrong"), [Rights::NONE, Rights::READER]);
     }
 }

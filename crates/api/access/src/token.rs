@@ -3,7 +3,9 @@
 //! Browsers cannot send `--required_header`, so they exchange its value for a token. A token is signed with a key
 //! derived from that value: every node accepts it, none stores it, and it ends when the value is withdrawn.
 
-/// The signing key of one header value. Comparing two takes constant time.
+use crate::entries::TokenHash;
+
+/// The signing key of one header value, or of the cluster's secret. Comparing two takes constant time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TokenKey(blake3::Hash);
 
@@ -12,6 +14,8 @@ pub(crate) struct TokenKey(blake3::Hash);
 pub(crate) enum Grant<'a> {
     /// All pages.
     Session,
+    /// The pages that the token with this hash opens.
+    TokenSession(TokenHash),
     /// The pages of the build with this id.
     Build(&'a str),
 }
@@ -38,6 +42,7 @@ impl TokenKey {
     fn sign(self, grant: Grant<'_>, expires: u64) -> blake3::Hash {
         let message = match grant {
             Grant::Session => format!("{expires} session"),
+            Grant::TokenSession(hash) => format!("{expires} token {hash}"),
             Grant::Build(id) => format!("{expires} build {id}"),
         };
         blake3::keyed_hash(self.0.as_bytes(), message.as_bytes())

@@ -25,6 +25,8 @@ use tonic::{
 };
 use tower::ServiceExt as _;
 
+use crate::stored_login::{StoredLogin, bearer};
+
 const DEFAULT_SERVER: &str = "grpc://127.0.0.1:1234";
 const DEFAULT_PORT: u16 = 1234;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,7 +40,7 @@ pub(crate) struct ServerArgs {
     /// Any node: grpc://HOST:PORT, or grpcs://HOST:PORT with TLS [default: grpc://127.0.0.1:1234]
     #[arg(long, value_name = "URL")]
     server: Option<String>,
-    /// The node's --required_header
+    /// The node's --required_header, or x-build-key=TOKEN [default: the token of login]
     #[arg(long, value_name = "NAME=VALUE")]
     header: Vec<String>,
     #[command(flatten)]
@@ -93,7 +95,12 @@ impl ServerArgs {
     }
 
     pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
-        let headers = self.headers()?;
+        let headers = self.headers().await?;
+        Ok(Connection { headers, ..self.connect_anonymously().await? })
+    }
+
+    /// Connects without any header.
+    pub(crate) async fn connect_anonymously(&self) -> anyhow::Result<Connection> {
         let Target { endpoint, address, tls } = self.target()?;
         let endpoint = endpoint.timeout(RESPONSE_TIMEOUT);
         let channel = match tls {
@@ -110,11 +117,11 @@ impl ServerArgs {
                 anyhow::Error::new(error).root_cause()
             )
         })?;
-        Ok(Connection { channel, headers })
+        Ok(Connection { channel, headers: HeaderMap::new() })
     }
 
     /// For a client that retries, and whose responses may begin at any time: connects when a call needs it.
-    pub(crate) fn connect_lazily(&self) -> anyhow::Result<Connection> {
+    pub(crate) async fn connect_lazily(&self) -> anyhow::Result<Connection> {
         let Target { endpoint, address, tls } = self.target()?;
         let channel = match tls {
             Some((tls, name)) => {
@@ -123,7 +130,18 @@ impl ServerArgs {
             }
             None => endpoint.connect_lazy(),
         };
-        Ok(Connection { channel, headers: self.headers()? })
+        Ok(Connection { channel, headers: self.headers().await? })
+    }
+
+    /// The node's host, and its address as a browser writes it: `https://HOST:PORT`.
+    pub(crate) fn host_and_origin(&self) -> anyhow::Result<(String, String)> {
+        let Target { address, tls, .. } = self.target()?;
+        let host = address.rsplit_once(':').map_or(&*address, |(host, _)| host).to_owned();
+        let origin = match tls {
+            Some(_) => format!("https://{}", address.trim_end_matches(":443")),
+            None => format!("http://{address}"),
+        };
+        Ok((host, origin))
     }
 
     fn url(&self) -> String {
@@ -157,7 +175,17 @@ impl ServerArgs {
         Ok(Target { endpoint, address, tls: Some((self.tls.connector()?, name)) })
     }
 
-    fn headers(&self) -> anyhow::Result<HeaderMap> {
+    async fn headers(&self) -> anyhow::Result<HeaderMap> {
+        if self.header.is_empty() {
+            let (host, origin) = self.host_and_origin()?;
+            // A token that was meant for TLS must not travel without.
+            let login = StoredLogin::read(&host)?
+                .filter(|it| !it.needs_tls || origin.starts_with("https:"));
+            return match login {
+                Some(login) => bearer(&login.source.token().await?),
+                None => Ok(HeaderMap::new()),
+            };
+        }
         let parse = |header: &String| {
             let (name, value) = header.split_once(['=', ':'])?;
             Some((name.trim().parse::<HeaderName>().ok()?, value.trim().parse().ok()?))

@@ -14,6 +14,15 @@ pub struct Args {
     first: Option<String>,
     #[arg(hide = true)]
     second: Option<String>,
+    /// Only the results that this identity uploaded or had executed; a final * matches the rest of a name
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["scope", "node"])]
+    identity: Option<String>,
+    /// Only those of this scope, also the ones that it has shared
+    #[arg(long, value_name = "NAME", conflicts_with = "node")]
+    scope: Option<String>,
+    /// Only those that this node ran or accepted
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
     #[command(flatten)]
     server: ServerArgs,
 }
@@ -22,19 +31,29 @@ pub struct Args {
 ///
 /// # Errors
 /// If the node cannot be reached or refuses.
-pub(crate) async fn run(Args { first, second, server }: Args) -> anyhow::Result<String> {
+pub(crate) async fn run(
+    Args { first, second, identity, scope, node, server }: Args,
+) -> anyhow::Result<String> {
     // The arguments are `[URL] [BEFORE]`, so a single one can be either.
     let (url, before) = match (first, second) {
         (Some(only), None) if server.is_given() || is_cutoff(&only) => (None, Some(only)),
         both => both,
     };
     let connection = server.or_positional(url)?.connect().await?;
+    let writer =
+        serde_urlencoded::to_string([("identity", identity), ("scope", scope), ("node", node)])?;
+    // A path of its own, because a node of an earlier release would ignore the query and distrust everything.
+    let path = if writer.is_empty() {
+        "/distrust".to_owned()
+    } else {
+        format!("/distrust/writer?{writer}")
+    };
     match before {
-        None => connection.text(Method::GET, "/distrust").await,
+        None => connection.text(Method::GET, &path).await,
         Some(time) if time.eq_ignore_ascii_case("none") => {
-            connection.text(Method::DELETE, "/distrust").await
+            connection.text(Method::DELETE, &path).await
         }
-        Some(time) => connection.send(Method::PUT, "/distrust", time).await,
+        Some(time) => connection.send(Method::PUT, &path, time).await,
     }
 }
 

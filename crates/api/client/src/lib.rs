@@ -4,15 +4,20 @@
 //! not depend on the node, the sandbox, the disk store, the pages or a system call that only Linux has.
 
 mod connection;
+mod credential_helper;
 mod digest;
 mod distrust;
 mod forget;
 mod image;
 mod log;
+mod login;
 mod remote_cas;
 mod replay;
 mod report;
 mod status;
+mod stored_login;
+mod token;
+mod whoami;
 mod why;
 
 use std::io::{self, Write as _};
@@ -43,12 +48,27 @@ pub enum ClientCommand {
     /// Pin the tag of a container image to its digest, or warm an image on all workers
     #[command(display_order = 240)]
     Image(image::Args),
-    /// Make a running cluster treat action results written before a time as cache misses
+    /// Make a running cluster treat action results written before a time, or those of one writer, as cache misses
     #[command(display_order = 300)]
     Distrust(distrust::Args),
     /// Remove a build or a user's name from all recorded data
     #[command(display_order = 310)]
     Forget(forget::Args),
+    /// Make, list or revoke the tokens of a cluster
+    #[command(display_order = 320)]
+    Token(token::Args),
+    /// Explain what a credential may do, and by which rule
+    #[command(display_order = 330)]
+    Whoami(whoami::Args),
+    /// Sign in to a cluster, for these commands and for Bazel's --credential_helper
+    #[command(display_order = 340)]
+    Login(login::Args),
+    /// End that sign-in
+    #[command(display_order = 350)]
+    Logout(login::LogoutArgs),
+    /// Answer Bazel, which runs this when its --credential_helper names this program
+    #[command(display_order = 360)]
+    Get,
 }
 
 impl ClientCommand {
@@ -70,6 +90,11 @@ impl ClientCommand {
             Self::Image(args) => image::run(args).await?,
             Self::Distrust(args) => print(&distrust::run(args).await?),
             Self::Forget(args) => print(&forget::run(args).await?),
+            Self::Token(args) => print(&token::run(args).await?),
+            Self::Whoami(args) => print(&whoami::run(args).await?),
+            Self::Login(args) => print(&login::run(args).await?),
+            Self::Logout(args) => print(&login::log_out(args).await?),
+            Self::Get => print(&credential_helper::run().await?),
         }
         Ok(())
     }

@@ -47,7 +47,7 @@ pub(crate) async fn run(
         Some(name) => (Some(first), name),
         None => (None, first),
     };
-    let connection = server.or_positional(url)?.connect_lazily()?;
+    let connection = server.or_positional(url)?.connect_lazily().await?;
     let mut offset = 0;
     let mut failures = 0;
     loop {

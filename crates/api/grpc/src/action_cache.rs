@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use axum::{Router, routing::any};
-use bbb_access::Caller;
+use bbb_access::{Caller, Credential, Rights};
 use bbb_digest::{Digest, Function};
 use bbb_port::client;
 use bbb_reapi::{
@@ -13,6 +13,7 @@ use bbb_reapi::{
     proto::reapi::{self, ActionResult, GetActionResultRequest, UpdateActionResultRequest},
     requested_function, required_digest,
 };
+use bbb_store::Provenance;
 use bbb_telemetry::Client;
 use bytes::Bytes;
 use prost::Message as _;
@@ -66,7 +67,9 @@ async fn look_up(
         .map_err(|error| error.into_status())?;
     let instance = instance(&request.instance_name)?;
     let stores = context.stores(caller, &instance)?;
-    let tracked = context.tracker.request(instance, action, metadata, client);
+    let scope = caller.scope_name(&instance);
+    let tracked =
+        context.tracker.request(instance, action, metadata, client).by(caller.name(), scope);
     let load =
         || async { stores.action_cache.get(action).await.map_err(|error| error.into_status()) };
     let unknown = || not_found(format!("no cached result for action {action}"));
@@ -91,6 +94,9 @@ async fn look_up(
             memory
         }
     };
+    if caller.credential() != Credential::Node {
+        Provenance::remove(Arc::make_mut(&mut result));
+    }
     if let Some(inlining) = inlining.filter(|_| inlined_bytes > 0) {
         inlining.fill(Arc::make_mut(&mut result)).await;
     }
@@ -137,9 +143,12 @@ async fn store(
     check(action.function(), &result)
         .map_err(|error| error.within("action_result").into_status())?;
     let instance = instance(&request.instance_name)?;
-    let stores = context.writable_stores(caller, &instance)?;
-    let tracked = context.tracker.request(instance, action, metadata, client);
+    let stores = context.gate.stores_for(caller, &instance, Rights::UPLOAD);
+    let stores = stores.map_err(|error| error.into_status())?;
+    let tracked = context.tracker.request(instance.clone(), action, metadata, client);
+    let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
     let response = context.reply(&result).await?;
+    context.gate.attest(caller, &instance, &tracked.metadata().invocation, &mut result);
     let upload = context.tracker.upload(tracked, &result);
     stores.action_cache.put(action, result).await.map_err(|error| error.into_status())?;
     if let Some(upload) = upload {

@@ -13,8 +13,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_access::{Caller, Gate, Role};
-use bbb_assets::{AssetKind, Assets, FetchError};
+use bbb_access::{Caller, Gate, Rights, Scope};
+use bbb_assets::{AssetKind, Assets, FetchError, Found};
 use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{
     Invalid, RequestMetadata,
@@ -86,9 +86,33 @@ impl Asset {
         (self.into_fetch_server(), push)
     }
 
-    /// Also a fetch needs a writer: it stores what an origin answers, and other clients may be served that answer.
-    fn authorize(&self, caller: &Caller, instance: &InstanceName) -> Result<Role, Status> {
-        self.gate.authorize(caller, instance, Role::Writer).map_err(bbb_store::Error::into_status)
+    fn authorize(
+        &self,
+        caller: &Caller,
+        instance: &InstanceName,
+        needed: Rights,
+    ) -> Result<Rights, Status> {
+        self.gate.authorize(caller, instance, needed).map_err(bbb_store::Error::into_status)
+    }
+
+    /// Looks in the caller's scope and then among the shared assets, and stores a download in the scope. Only one that
+    /// a checksum pins may be shared.
+    async fn fetch_in_scope(
+        &self,
+        scope: &Scope,
+        shared: bbb_assets::Fetch,
+    ) -> Result<Found, FetchError> {
+        let now = SystemTime::now();
+        let mut own = shared.clone();
+        own.qualifiers.confine_to(&scope.name);
+        own.oldest = own.oldest.max(now.checked_sub(scope.lifetime));
+        for fetch in [&own, &shared] {
+            if let Some(found) = self.assets.find(fetch, now).await? {
+                return Ok(found);
+            }
+        }
+        let is_shared = scope.shares && shared.qualifiers.integrity().is_some();
+        self.assets.fetch(if is_shared { shared } else { own }, now).await
     }
 
     async fn fetch(
@@ -97,10 +121,15 @@ impl Asset {
         kind: AssetKind,
         request: FetchBlobRequest,
     ) -> Result<FetchBlobResponse, Status> {
-        let fetch = parse::fetch(kind, &request).map_err(Invalid::into_status)?;
-        self.authorize(caller, &fetch.instance)?;
+        let mut fetch = parse::fetch(kind, &request).map_err(Invalid::into_status)?;
+        self.authorize(caller, &fetch.instance, Rights::STORE_BLOBS)?;
+        fetch.writer = self.gate.writer(caller, &fetch.instance);
         let uris = request.uris.clone();
         let function = fetch.function;
+        // Not forwarded, because the owner would not know the scope.
+        if let Some(scope) = caller.scope(&fetch.instance) {
+            return answer(uris, function, self.fetch_in_scope(scope, fetch).await);
+        }
         let found = self.assets.find(&fetch, SystemTime::now()).await;
         if let Some(found) = found.map_err(FetchError::into_status)? {
             return answer(uris, function, Ok(found));
@@ -121,8 +150,12 @@ impl Asset {
         kind: AssetKind,
         request: PushBlobRequest,
     ) -> Result<(), Status> {
-        let push = parse::push(kind, &request).map_err(Invalid::into_status)?;
-        self.authorize(caller, &push.instance)?;
+        let mut push = parse::push(kind, &request).map_err(Invalid::into_status)?;
+        self.authorize(caller, &push.instance, Rights::UPLOAD)?;
+        push.writer = self.gate.writer(caller, &push.instance);
+        if let Some(scope) = caller.scope(&push.instance) {
+            push.qualifiers.confine_to(&scope.name);
+        }
         if !self.accepts_pushes {
             return Err(permission_denied("clients may not push here (--client_results)"));
         }

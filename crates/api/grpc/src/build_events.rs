@@ -1,7 +1,8 @@
 //! The Build Event Service, `PublishBuildEvent`: gRPC framing around [`Ingest`].
 
 use axum::{Router, body::BodyDataStream, routing::post};
-use bbb_build_events::{Acks, Ingest, Piece, StreamError};
+use bbb_access::{Caller, Rights};
+use bbb_build_events::{Acks, Ingest, Piece, Sender, StreamError};
 use bbb_reapi::Invalid;
 use bytes::{Buf as _, Bytes};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
@@ -37,8 +38,23 @@ async fn publish_lifecycle_event(request: Request) -> Response {
 }
 
 fn publish_stream(ingest: &Ingest, request: Request) -> Response {
-    let acks = ingest.receive(pieces(request).boxed());
+    let sender = request.extensions().get().and_then(sender);
+    let acks = ingest.receive(sender, pieces(request).boxed());
     wire::streaming(acks.map_err(stream_status).map_ok(responses).try_flatten(), None)
+}
+
+/// `None` without a policy file.
+fn sender(caller: &Caller) -> Option<Sender> {
+    let identity = caller.identity()?;
+    Some(Sender {
+        identity: identity.name().to_string(),
+        scope: identity
+            .scope_with(Rights::EVENTS)
+            .map(|it| it.name.to_string())
+            .unwrap_or_default(),
+        instances: identity.instances_with(Rights::EVENTS),
+        is_admin: identity.rights_everywhere().allow(Rights::ADMIN),
+    })
 }
 
 fn responses(acks: Acks) -> impl Stream<Item = Result<Message, Status>> {
@@ -49,6 +65,7 @@ fn responses(acks: Acks) -> impl Stream<Item = Result<Message, Status>> {
 fn stream_status(error: StreamError) -> Status {
     match error {
         StreamError::Invalid(what) => Invalid::new("request", what).into_status(),
+        StreamError::Foreign => status::failed_precondition(error.to_string()),
         StreamError::Interrupted | StreamError::Stopping => status::unavailable(error.to_string()),
     }
 }

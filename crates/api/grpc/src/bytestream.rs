@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use axum::{Router, routing::any};
-use bbb_access::{Caller, Role};
+use bbb_access::{Caller, Rights};
 use bbb_logs::Logs;
 use bbb_reapi::{
     Invalid, LogWriteResource, Resource, UploadResource,
@@ -142,7 +142,7 @@ impl ByteStream {
         let upload = match write_resource(&request.resource_name)? {
             WriteTarget::Blob(upload) => upload,
             WriteTarget::Log(log) => {
-                self.context.authorize(caller, &log.log.instance, Role::Reader)?;
+                self.context.authorize(caller, &log.log.instance, Rights::READ)?;
                 let logs = self.logs.as_deref().ok_or_else(no_logs)?;
                 return logs::write_status(logs, &log).await;
             }

@@ -1,9 +1,9 @@
-//! The `Capabilities` service. It has one response for writers and one for readers; both are encoded once.
+//! The `Capabilities` service. It announces what the caller may do; each possible response is encoded once.
 
 use std::sync::Arc;
 
 use axum::{Router, routing::any};
-use bbb_access::Role;
+use bbb_access::Rights;
 use bbb_digest::Function;
 use bbb_reapi::{
     function_code,
@@ -38,10 +38,17 @@ const HIGH: (i32, i32) = (2, 13);
 
 /// The routes of the service.
 pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
-    let for_writers = Message::encoded(capabilities(settings).encode_to_vec());
     // Bazel then warns instead of failing at its first upload.
-    let read_only = Settings { client_results: false, exec_enabled: false, ..settings.clone() };
-    let for_readers = Message::encoded(capabilities(&read_only).encode_to_vec());
+    let response = |may_upload: bool, may_execute: bool| {
+        let settings = Settings {
+            client_results: settings.client_results && may_upload,
+            exec_enabled: settings.exec_enabled && may_execute,
+            ..settings.clone()
+        };
+        Message::encoded(capabilities(&settings).encode_to_vec())
+    };
+    let responses =
+        [false, true].map(|may_upload| [false, true].map(|it| response(may_upload, it)));
     let context = Arc::new(context);
     Router::new().route(
         &format!("/{NAME}/GetCapabilities"),
@@ -52,8 +59,9 @@ pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
                 .unary(request, async |message| {
                     let request = GetCapabilitiesRequest::decode(message).map_err(undecodable)?;
                     let instance = instance(&request.instance_name)?;
-                    let role = context.authorize(&caller, &instance, Role::Reader)?;
-                    Ok(if role == Role::Writer { for_writers } else { for_readers })
+                    let rights = context.authorize(&caller, &instance, Rights::READ)?;
+                    let has = |right| usize::from(rights.allow(right));
+                    Ok(responses[has(Rights::UPLOAD)][has(Rights::EXECUTE)].clone())
                 })
                 .await
         }),

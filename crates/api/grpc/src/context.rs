@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use bbb_access::{Caller, Gate, Role};
+use bbb_access::{Caller, Gate, Rights};
 use bbb_digest::{Digest, InstanceName, InstanceNameError};
 use bbb_reapi::{Invalid, RequestMetadata, parts};
 use bbb_store::{Cas, Error, Stores};
@@ -59,13 +59,13 @@ impl ServiceContext {
         self.gate.stores(caller, instance).map_err(Error::into_status)
     }
 
-    /// The stores for a request that writes.
+    /// The stores for a request that writes blobs.
     pub(crate) fn writable_stores(
         &self,
         caller: &Caller,
         instance: &InstanceName,
     ) -> Result<Stores, Status> {
-        self.gate.writable_stores(caller, instance).map_err(Error::into_status)
+        self.gate.stores_for(caller, instance, Rights::STORE_BLOBS).map_err(Error::into_status)
     }
 
     /// See [`Gate::cas_for_splitting`].
@@ -77,13 +77,13 @@ impl ServiceContext {
         self.gate.cas_for_splitting(caller, instance).map_err(Error::into_status)
     }
 
-    /// The caller's role in an instance, if it is at least `needed`.
+    /// The caller's rights in an instance, if one of `needed` is among them.
     pub(crate) fn authorize(
         &self,
         caller: &Caller,
         instance: &InstanceName,
-        needed: Role,
-    ) -> Result<Role, Status> {
+        needed: Rights,
+    ) -> Result<Rights, Status> {
         self.gate.authorize(caller, instance, needed).map_err(Error::into_status)
     }
 

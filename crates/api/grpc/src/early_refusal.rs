@@ -1,94 +1,191 @@
-//! Authenticates each request of a client, and refuses it before its body is read if the caller's role is too low in
+//! Authenticates each request of a client, and refuses it before its body is read if the caller lacks the right in
 //! every instance. The refusal says what to change in the client, and is logged.
 //!
 //! The services decide the rest once they know the instance, by asking the [`Gate`].
 
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
-use bbb_access::{Gate, Role};
+use axum::response::{IntoResponse as _, Response};
+use bbb_access::{Caller, Credential, Error, Gate, Identity, Rights, TOKEN_HEADER};
 use bbb_port::{client, health, status::is_grpc};
 use bbb_sync::Throttle;
-use http::{Request, StatusCode};
+use http::{StatusCode, request::Parts};
 
 use crate::{
     build_events,
     methods::Method,
     request_metadata,
-    status::{permission_denied, unauthenticated},
+    status::{permission_denied, unauthenticated, unavailable},
     wire::refuse,
 };
+
+/// What a request needs before its body is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// One of these rights in some instance. The handler must then ask the gate about the request's own instance.
+    InItsInstance(Rights),
+    /// One of these rights in all instances, because the request is about the whole cluster.
+    Everywhere(Rights),
+}
+
+/// The method, the path and the need of an HTTP route for operators. `GET` includes `HEAD`.
+pub type RouteRule = (http::Method, &'static str, Need);
 
 /// The check in front of all routes for clients.
 pub(crate) struct EarlyRefusal {
     gate: Gate,
-    /// One for each role that can be refused, so that anonymous noise does not hide the attempts of readers.
-    audit: [Throttle; 2],
+    routes: &'static [RouteRule],
+    /// For callers without and with a credential, so that anonymous noise does not hide the attempts of the others.
+    log: [Throttle; 2],
+}
+
+/// How a refusal is reported.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Refusal {
+    Unauthenticated,
+    Forbidden,
+    Unavailable,
 }
 
 impl EarlyRefusal {
-    pub(crate) fn new(gate: Gate) -> Self {
-        Self { gate, audit: Default::default() }
+    pub(crate) fn new(gate: Gate, routes: &'static [RouteRule]) -> Self {
+        Self { gate, routes, log: Default::default() }
     }
 
-    /// Returns the refusal of a request, or adds its [`Caller`](bbb_access::Caller) to its extensions.
-    pub(crate) fn check(&self, request: &mut Request<Body>) -> Option<Response> {
-        let client = client::of(request.headers(), request.extensions());
-        let certificate_name = client.certificate_name.clone();
-        let caller = self.gate.authenticator().client(request.headers(), certificate_name);
-        let role = self.gate.policy().highest_role(&caller);
-        if role >= needed_role(request) {
-            request.extensions_mut().insert(caller);
-            return None;
-        }
-        let path = request.uri().path();
-        let reason = self.reason(role, request);
-        if let Some(left_out) = self.audit[role as usize].admit() {
+    /// Returns the refusal of a request, or adds its [`Caller`] to its extensions.
+    pub(crate) async fn check(&self, request: &mut Parts) -> Option<Response> {
+        let client = client::of(&request.headers, &request.extensions);
+        let need = self.need(request);
+        let (Need::InItsInstance(needed) | Need::Everywhere(needed)) = need;
+        let (caller, refusal, reason) =
+            match self.gate.authenticator().authenticate(&request.headers, &client).await {
+                Ok(caller) => {
+                    let policy = self.gate.policy();
+                    let rights = match need {
+                        Need::InItsInstance(_) => policy.rights_anywhere(&caller),
+                        Need::Everywhere(_) => policy.rights_everywhere(&caller),
+                    };
+                    if rights.allow(needed) {
+                        request.extensions.insert(caller);
+                        return None;
+                    }
+                    let (refusal, reason) = match caller.identity() {
+                        Some(identity) => {
+                            missing_right(identity, caller.credential(), need, request)
+                        }
+                        None => self.missing_header(rights, request),
+                    };
+                    (caller, refusal, reason)
+                }
+                Err(_) if needed == Rights::NONE => return None,
+                Err(Error::Invalid(why)) => {
+                    (Caller::ANONYMOUS.at(client.address), Refusal::Unauthenticated, why)
+                }
+                Err(Error::Unavailable(why)) => {
+                    (Caller::ANONYMOUS.at(client.address), Refusal::Unavailable, why)
+                }
+            };
+        let path = request.uri.path();
+        if let Some(left_out) = self.log[usize::from(refusal == Refusal::Forbidden)].admit() {
             tracing::info!(%client, path, reason, left_out, "Refused a call");
         }
-        Some(match (is_grpc(request.headers()), role) {
-            (true, Role::Anyone) => refuse(unauthenticated(reason)),
-            (true, _) => refuse(permission_denied(reason)),
-            (false, Role::Anyone) => (StatusCode::UNAUTHORIZED, reason + "\n").into_response(),
-            (false, _) => (StatusCode::FORBIDDEN, reason + "\n").into_response(),
+        self.gate.audit().refusal(&caller, needed, "", &format!("{path}: {reason}"));
+        Some(match (is_grpc(&request.headers), refusal) {
+            (true, Refusal::Unauthenticated) => refuse(unauthenticated(reason)),
+            (true, Refusal::Forbidden) => refuse(permission_denied(reason)),
+            (true, Refusal::Unavailable) => refuse(unavailable(reason)),
+            (false, Refusal::Unauthenticated) => {
+                (StatusCode::UNAUTHORIZED, reason + "\n").into_response()
+            }
+            (false, Refusal::Forbidden) => (StatusCode::FORBIDDEN, reason + "\n").into_response(),
+            (false, Refusal::Unavailable) => {
+                (StatusCode::SERVICE_UNAVAILABLE, reason + "\n").into_response()
+            }
         })
     }
 
-    fn reason(&self, role: Role, request: &Request<Body>) -> String {
-        let Some(name) = self.gate.authenticator().header_name().filter(|_| role == Role::Anyone)
+    /// A method or route that is not listed is for administrators, so that a new one is safe by default.
+    fn need(&self, request: &Parts) -> Need {
+        let path = request.uri.path();
+        if let Some(method) = Method::at(path) {
+            return Need::InItsInstance(method.needs);
+        }
+        let method =
+            if request.method == http::Method::HEAD { &http::Method::GET } else { &request.method };
+        match self.routes.iter().find(|rule| rule.0 == method && rule.1 == path) {
+            Some((.., need)) => *need,
+            None if path == health::PATH => Need::Everywhere(Rights::NONE),
+            None if method.is_safe() && self.gate.authenticator().identities().is_none() => {
+                Need::Everywhere(Rights::READ)
+            }
+            None => Need::Everywhere(Rights::ADMIN),
+        }
+    }
+
+    /// The refusal on a node without a policy file.
+    fn missing_header(&self, rights: Rights, request: &Parts) -> (Refusal, String) {
+        let Some(name) = self.gate.authenticator().header_name().filter(|_| rights == Rights::NONE)
         else {
-            return format!("this client may only read the cache; {}", advice_to_reader(request));
+            let reason =
+                format!("this client may only read the cache; {}", advice_to_reader(request));
+            return (Refusal::Forbidden, reason);
         };
-        let advice = if !is_grpc(request.headers()) {
-            format!("with curl: -H '{name}: VALUE'; with buildbuildbuild: --header={name}=VALUE")
-        } else if request.uri().path().contains(build_events::NAME) {
-            format!(
-                "with Bazel: --bes_header={name}=VALUE; Bazel 4 lacks that, so drop its --bes_backend"
-            )
-        } else {
-            format!("with Bazel: --remote_header={name}=VALUE")
-        };
-        format!("the required header {name} is missing or wrong; {advice}")
+        let advice = advice_to_send(name, "VALUE", request);
+        (
+            Refusal::Unauthenticated,
+            format!("the required header {name} is missing or wrong; {advice}"),
+        )
     }
 }
 
-fn advice_to_reader(request: &Request<Body>) -> &'static str {
+/// The refusal on a node with a policy file.
+fn missing_right(
+    identity: &Identity,
+    credential: Credential,
+    need: Need,
+    request: &Parts,
+) -> (Refusal, String) {
+    let lack = match need {
+        Need::InItsInstance(needed) => format!("the right {}", needed.joined(" or ")),
+        Need::Everywhere(needed) => format!("the right {} in all instances", needed.joined(" or ")),
+    };
+    if credential == Credential::None {
+        let advice = advice_to_send(TOKEN_HEADER, "TOKEN", request);
+        return (
+            Refusal::Unauthenticated,
+            format!("this call needs a credential with {lack}; {advice}"),
+        );
+    }
+    let advice = match need {
+        Need::InItsInstance(Rights::UPLOAD) => {
+            "; with Bazel: --noremote_upload_local_results".to_owned()
+        }
+        Need::InItsInstance(Rights::STORE_BLOBS) => format!("; {}", advice_to_reader(request)),
+        _ => String::new(),
+    };
+    let name = identity.name();
+    (
+        Refusal::Forbidden,
+        format!("{name} lacks {lack}; `buildbuildbuild whoami` shows its rules{advice}"),
+    )
+}
+
+fn advice_to_send(name: &str, value: &str, request: &Parts) -> String {
+    if !is_grpc(&request.headers) {
+        format!("with curl: -H '{name}: {value}'; with buildbuildbuild: --header={name}={value}")
+    } else if request.uri.path().contains(build_events::NAME) {
+        format!(
+            "with Bazel: --bes_header={name}={value}; Bazel 4 lacks that, so drop its --bes_backend"
+        )
+    } else {
+        format!("with Bazel: --remote_header={name}={value}")
+    }
+}
+
+fn advice_to_reader(request: &Parts) -> &'static str {
     // Bazel uploads the files that build events name even with --noremote_upload_local_results.
-    if request_metadata::of(request.headers()).action_id == "bes-upload" {
+    if request_metadata::of(&request.headers).action_id == "bes-upload" {
         "with Bazel: --experimental_build_event_upload_strategy=local keeps the files of build events on the client"
     } else {
         "with Bazel: --remote_cache instead of --remote_executor, --noremote_upload_local_results, \
          and with --bes_backend also --experimental_build_event_upload_strategy=local"
-    }
-}
-
-/// A method that is not listed needs the highest role, so that a new one is safe by default.
-fn needed_role(request: &Request<Body>) -> Role {
-    match Method::at(request.uri().path()) {
-        Some(method) => method.needs,
-        None if request.uri().path() == health::PATH => Role::Anyone,
-        None if request.method().is_safe() => Role::Reader,
-        None => Role::Writer,
     }
 }

@@ -11,14 +11,16 @@
 
 mod admission;
 mod image;
+mod loaded;
 pub(crate) mod message;
 mod parts;
 
 pub use image::registry_login;
+pub use loaded::Reruns;
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_access::{Caller, Gate, Role};
+use bbb_access::{Caller, Gate, Rights};
 use bbb_port::client;
 use bbb_reapi::{
     RequestMetadata,
@@ -127,17 +129,17 @@ impl execution_server::Execution for Execution {
     ) -> Result<Response<Operations>, Status> {
         let caller = caller::of(request.extensions());
         let name = &request.get_ref().name;
-        let watch = find(&self.gate, &*self.dispatch, &caller, Role::Reader, name).await?;
+        let watch = find(&self.gate, &*self.dispatch, &caller, Rights::READ, name).await?;
         Ok(Response::new(updates(watch, None, None)))
     }
 }
 
-/// Looks up an operation by name, for a caller that has the role `needed` in its instance.
+/// Looks up an operation by name, for a caller that has one of the rights `needed` in its instance.
 pub(crate) async fn find(
     gate: &Gate,
     dispatch: &dyn Dispatch,
     caller: &Caller,
-    needed: Role,
+    needed: Rights,
     name: &str,
 ) -> Result<Watch, Status> {
     let unknown = || {

@@ -40,6 +40,7 @@ pub mod wire;
 
 pub use budget::{Budget, Reservation};
 pub use context::ServiceContext;
+pub use early_refusal::{Need, RouteRule};
 pub use memory::Budgets;
 pub use services::Services;
 pub use settings::Settings;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use bbb_access::{Gate, Role};
+use bbb_access::{Gate, Rights};
 use bbb_logs::Logs;
 use bbb_reapi::{
     Invalid,
@@ -44,7 +44,7 @@ impl log_stream_service_server::LogStreamService for LogStreams {
             Invalid::new("parent", error).into_status()
         })?;
         self.gate
-            .authorize(&caller, &instance, Role::Writer)
+            .authorize(&caller, &instance, Rights::STORE_BLOBS)
             .map_err(|error| error.into_status())?;
         let created = self.logs.create(&instance).await.map_err(|error| error.into_status())?;
         Ok(Response::new(LogStream {

@@ -1,6 +1,6 @@
-//! The gRPC methods that clients can call, with the role that each needs and what ends a call of it.
+//! The gRPC methods that clients can call, with the rights that each needs and what ends a call of it.
 
-use bbb_access::Role::{self, Anyone, Reader, Writer};
+use bbb_access::Rights;
 use bbb_port::{
     CallKind,
     Ends::{self, Lookup, Operation, Subscription, Transfer},
@@ -16,78 +16,90 @@ pub(crate) struct Method {
     /// The name of its service, without the package.
     pub(crate) service: &'static str,
     pub(crate) name: &'static str,
-    /// The lowest role that may call it.
-    pub(crate) needs: Role,
+    /// The rights of which a caller needs one.
+    pub(crate) needs: Rights,
     pub(crate) ends: Ends,
 }
 
-/// A service's full name, and for each of its methods the name, the role that it needs and what ends a call of it.
-type Service = (&'static str, &'static [(&'static str, Role, Ends)]);
+/// A service's full name, and for each of its methods the name, the rights that it needs and what ends a call of it.
+type Service = (&'static str, &'static [(&'static str, Rights, Ends)]);
+
+const NONE: Rights = Rights::NONE;
+const READ: Rights = Rights::READ;
+const EXECUTE: Rights = Rights::EXECUTE;
+const UPLOAD: Rights = Rights::UPLOAD;
+const STORE_BLOBS: Rights = Rights::STORE_BLOBS;
+const EVENTS: Rights = Rights::EVENTS;
+/// Those who execute may end their own operations, and administrators any.
+pub(crate) const END_OPERATIONS: Rights = EXECUTE.with(Rights::ADMIN);
 
 const SERVICES: &[Service] = &[
     (
         "build.bazel.remote.execution.v2.ActionCache",
-        &[("GetActionResult", Reader, Lookup), ("UpdateActionResult", Writer, Transfer)],
+        &[("GetActionResult", READ, Lookup), ("UpdateActionResult", UPLOAD, Transfer)],
     ),
     (
         "google.bytestream.ByteStream",
         &[
-            ("Read", Reader, Lookup),
-            ("Write", Writer, Transfer),
-            ("QueryWriteStatus", Reader, Transfer),
+            ("Read", READ, Lookup),
+            ("Write", STORE_BLOBS, Transfer),
+            ("QueryWriteStatus", READ, Transfer),
         ],
     ),
     (
         "build.bazel.remote.execution.v2.ContentAddressableStorage",
         &[
-            ("FindMissingBlobs", Reader, Transfer),
-            ("BatchReadBlobs", Reader, Transfer),
-            ("BatchUpdateBlobs", Writer, Transfer),
-            ("GetTree", Reader, Transfer),
-            ("SplitBlob", Reader, Transfer),
-            ("SpliceBlob", Writer, Transfer),
-            ("GetChunkMapping", Reader, Transfer),
-            ("RegisterChunkMapping", Writer, Transfer),
+            ("FindMissingBlobs", READ, Transfer),
+            ("BatchReadBlobs", READ, Transfer),
+            ("BatchUpdateBlobs", STORE_BLOBS, Transfer),
+            ("GetTree", READ, Transfer),
+            ("SplitBlob", READ, Transfer),
+            ("SpliceBlob", STORE_BLOBS, Transfer),
+            ("GetChunkMapping", READ, Transfer),
+            ("RegisterChunkMapping", STORE_BLOBS, Transfer),
         ],
     ),
     (
         "build.bazel.remote.execution.v2.Execution",
-        &[("Execute", Writer, Operation), ("WaitExecution", Reader, Operation)],
+        &[("Execute", EXECUTE, Operation), ("WaitExecution", READ, Operation)],
     ),
-    ("build.bazel.remote.execution.v2.Capabilities", &[("GetCapabilities", Reader, Lookup)]),
+    ("build.bazel.remote.execution.v2.Capabilities", &[("GetCapabilities", READ, Lookup)]),
     (
         "google.devtools.build.v1.PublishBuildEvent",
         &[
-            ("PublishLifecycleEvent", Reader, Transfer),
-            ("PublishBuildToolEventStream", Reader, Subscription),
+            ("PublishLifecycleEvent", EVENTS, Transfer),
+            ("PublishBuildToolEventStream", EVENTS, Subscription),
         ],
     ),
     (
         "google.longrunning.Operations",
         &[
-            ("GetOperation", Reader, Transfer),
-            ("ListOperations", Reader, Transfer),
-            ("WaitOperation", Reader, Operation),
-            ("CancelOperation", Writer, Transfer),
-            ("DeleteOperation", Writer, Transfer),
+            ("GetOperation", READ, Transfer),
+            ("ListOperations", READ, Transfer),
+            ("WaitOperation", READ, Operation),
+            ("CancelOperation", END_OPERATIONS, Transfer),
+            ("DeleteOperation", END_OPERATIONS, Transfer),
         ],
     ),
-    // A fetch stores what an origin answers, and other clients may be served that answer.
+    // A fetch stores what an origin answers as blobs.
     (
         "build.bazel.remote.asset.v1.Fetch",
-        &[("FetchBlob", Writer, Transfer), ("FetchDirectory", Writer, Transfer)],
+        &[("FetchBlob", STORE_BLOBS, Transfer), ("FetchDirectory", STORE_BLOBS, Transfer)],
     ),
     (
         "build.bazel.remote.asset.v1.Push",
-        &[("PushBlob", Writer, Transfer), ("PushDirectory", Writer, Transfer)],
+        &[("PushBlob", UPLOAD, Transfer), ("PushDirectory", UPLOAD, Transfer)],
     ),
-    ("build.bazel.remote.logstream.v1.LogStreamService", &[("CreateLogStream", Writer, Transfer)]),
+    (
+        "build.bazel.remote.logstream.v1.LogStreamService",
+        &[("CreateLogStream", STORE_BLOBS, Transfer)],
+    ),
     (
         "grpc.health.v1.Health",
-        &[("Check", Anyone, Transfer), ("List", Anyone, Transfer), ("Watch", Anyone, Subscription)],
+        &[("Check", NONE, Transfer), ("List", NONE, Transfer), ("Watch", NONE, Subscription)],
     ),
-    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", Anyone, Subscription)]),
-    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", Anyone, Subscription)]),
+    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", NONE, Subscription)]),
+    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", NONE, Subscription)]),
 ];
 
 impl Method {

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_access::{Caller, Gate, Role};
+use bbb_access::{Caller, Gate, Rights};
 use bbb_digest::InstanceName;
 use bbb_reapi::{
     Invalid, duration,
@@ -29,6 +29,7 @@ use crate::{
         find,
         message::{self, parse_parent},
     },
+    methods::END_OPERATIONS,
     status::{self, IntoStatus as _},
 };
 
@@ -65,8 +66,23 @@ impl Operations {
         OperationsServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
-    async fn find(&self, caller: &Caller, needed: Role, name: &str) -> Result<Watch, Status> {
+    async fn find(&self, caller: &Caller, needed: Rights, name: &str) -> Result<Watch, Status> {
         find(&self.gate, &*self.dispatch, caller, needed, name).await
+    }
+
+    /// The id of an operation that `caller` has submitted first, or of any if it is an administrator.
+    async fn find_own(&self, caller: &Caller, name: &str) -> Result<OperationId, Status> {
+        let state = self.find(caller, END_OPERATIONS, name).await?.current();
+        let instance = &state.key.instance;
+        let scope = state.key.restrictions.scope.as_deref().unwrap_or_default();
+        let is_own =
+            state.description.identity == caller.name() && scope == caller.scope_name(instance);
+        if !is_own {
+            self.gate.authorize(caller, instance, Rights::ADMIN).map_err(|error| {
+                status::permission_denied(format!("the operation is another client's; {error}"))
+            })?;
+        }
+        Ok(state.id)
     }
 
     async fn list(
@@ -79,7 +95,7 @@ impl Operations {
         }
         let (instance, stage, page) = parse(request).map_err(|invalid| invalid.into_status())?;
         self.gate
-            .authorize(caller, &instance, Role::Reader)
+            .authorize(caller, &instance, Rights::READ)
             .map_err(|error| error.into_status())?;
         let filter = Filter { instance: Some(instance), stage };
         let listing =
@@ -120,7 +136,7 @@ impl operations_server::Operations for Operations {
         request: Request<GetOperationRequest>,
     ) -> Result<Response<Operation>, Status> {
         let caller = caller::of(request.extensions());
-        let mut watch = self.find(&caller, Role::Reader, &request.get_ref().name).await?;
+        let mut watch = self.find(&caller, Rights::READ, &request.get_ref().name).await?;
         Ok(Response::new(message::operation(&watch.current())))
     }
 
@@ -130,8 +146,7 @@ impl operations_server::Operations for Operations {
         request: Request<DeleteOperationRequest>,
     ) -> Result<Response<Empty>, Status> {
         let caller = caller::of(request.extensions());
-        let mut watch = self.find(&caller, Role::Writer, &request.get_ref().name).await?;
-        let id = watch.current().id;
+        let id = self.find_own(&caller, &request.get_ref().name).await?;
         self.dispatch.forget(id).await.map_err(|error| error.into_status())?;
         Ok(Response::new(Empty {}))
     }
@@ -142,8 +157,7 @@ impl operations_server::Operations for Operations {
         request: Request<CancelOperationRequest>,
     ) -> Result<Response<Empty>, Status> {
         let caller = caller::of(request.extensions());
-        let mut watch = self.find(&caller, Role::Writer, &request.get_ref().name).await?;
-        let id = watch.current().id;
+        let id = self.find_own(&caller, &request.get_ref().name).await?;
         self.dispatch.cancel(id).await.map_err(|error| error.into_status())?;
         Ok(Response::new(Empty {}))
     }
@@ -156,7 +170,7 @@ impl operations_server::Operations for Operations {
         let request = request.into_inner();
         let timeout = request.timeout.as_ref().map(duration).transpose();
         let timeout = timeout.map_err(|invalid| invalid.within("timeout").into_status())?;
-        let mut watch = self.find(&caller, Role::Reader, &request.name).await?;
+        let mut watch = self.find(&caller, Rights::READ, &request.name).await?;
         let wait = async {
             let mut state = watch.current();
             while !state.stage.is_completed() {

@@ -30,7 +30,7 @@ use crate::{
     build_events,
     bytestream::{self, Uploads},
     capabilities, cas,
-    early_refusal::EarlyRefusal,
+    early_refusal::{EarlyRefusal, RouteRule},
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
     methods, reflection, request_metadata, status,
@@ -56,8 +56,8 @@ pub struct Services {
 
 /// Who the requests of a router come from.
 enum Callers {
-    /// Clients, whom the router authenticates.
-    Clients(Gate),
+    /// Clients, whom the router authenticates. With the rules of the routes for operators.
+    Clients(Gate, &'static [RouteRule]),
     /// Other nodes, whom the port has authenticated.
     Nodes,
     /// Browsers only, whom the site authenticates.
@@ -106,7 +106,7 @@ impl Services {
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
             site: None,
-            callers: Callers::Clients(gate),
+            callers: Callers::Clients(gate, &[]),
             uploads: services.uploads,
             health: services.health,
             grpc_health: Some(GrpcHealth::new(reporter, names)),
@@ -237,9 +237,13 @@ impl Services {
         Self { health, ..self }
     }
 
-    /// Adds HTTP routes for operators, which need the same credentials as gRPC calls.
+    /// Adds HTTP routes for operators, which need the same credentials as gRPC calls. `rules` has the rights
+    /// that each needs.
     #[must_use]
-    pub fn with_operator_routes(mut self, routes: Router) -> Self {
+    pub fn with_operator_routes(mut self, routes: Router, rules: &'static [RouteRule]) -> Self {
+        if let Callers::Clients(_, known) = &mut self.callers {
+            *known = rules;
+        }
         self.router = self.router.merge(routes);
         self
     }
@@ -298,14 +302,15 @@ impl Callers {
     /// Wraps `router` in the layer that attaches a [`Caller`] to each request.
     fn authenticating(self, router: Router) -> Router {
         match self {
-            Self::Clients(gate) if !gate.policy().is_open() => {
-                let early_refusal = Arc::new(EarlyRefusal::new(gate));
-                router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
-                    let refusal = early_refusal.check(&mut request);
+            Self::Clients(gate, rules) if !gate.policy().is_open() => {
+                let early_refusal = Arc::new(EarlyRefusal::new(gate, rules));
+                router.layer(middleware::from_fn(move |request: Request, next: Next| {
+                    let early_refusal = Arc::clone(&early_refusal);
                     async move {
-                        match refusal {
+                        let (mut head, body) = request.into_parts();
+                        match early_refusal.check(&mut head).await {
                             Some(refusal) => refusal,
-                            None => next.run(request).await,
+                            None => next.run(Request::from_parts(head, body)).await,
                         }
                     }
                 }))
@@ -314,7 +319,7 @@ impl Callers {
                 request.extensions_mut().insert(Caller::NODE);
                 request
             })),
-            Self::Clients(_) | Self::Visitors => router,
+            Self::Clients(..) | Self::Visitors => router,
         }
     }
 }

@@ -156,7 +156,7 @@ impl Acceptor {
         let connection = Connection {
             version: identified.version,
             from,
-            certificate_name: identified.certificate_name,
+            certificate: identified.certificate,
             metrics: is_client.then(|| self.metrics.clone()),
             routes: identified.routes,
             window_bytes,

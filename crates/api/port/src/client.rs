@@ -4,19 +4,34 @@ use std::sync::Arc;
 
 use bbb_telemetry::{Client, TraceParent};
 use http::{Extensions, HeaderMap, header::USER_AGENT};
+use sha2::{Digest as _, Sha256};
 use tonic::transport::server::TcpConnectInfo;
 
-/// An extension of the requests of a connection whose client has a verified certificate: its common name.
+use crate::tls::common_name;
+
+/// An extension of the requests of a connection whose client has a verified certificate.
 #[derive(Clone, Debug)]
-pub(crate) struct CertificateName(pub(crate) Arc<str>);
+pub(crate) struct ClientCertificate {
+    name: Option<Arc<str>>,
+    fingerprint: [u8; 32],
+}
+
+impl ClientCertificate {
+    /// Describes a certificate in DER.
+    pub(crate) fn new(certificate: &[u8]) -> Self {
+        Self { name: common_name(certificate), fingerprint: Sha256::digest(certificate).into() }
+    }
+}
 
 /// The sender of a request with these headers and extensions.
 pub fn of(headers: &HeaderMap, extensions: &Extensions) -> Client {
     let address = extensions.get().and_then(TcpConnectInfo::remote_addr);
     let trace_parent = headers.get("traceparent").and_then(|value| value.to_str().ok());
+    let certificate = extensions.get::<ClientCertificate>();
     Client {
         address: address.map(|address| address.ip()),
-        certificate_name: extensions.get().map(|CertificateName(name)| Arc::clone(name)),
+        certificate_name: certificate.and_then(|it| it.name.clone()),
+        certificate_fingerprint: certificate.map(|it| it.fingerprint),
         trace_parent: trace_parent.and_then(TraceParent::parse),
         connection: extensions.get().cloned(),
     }

@@ -21,7 +21,7 @@ use tower::ServiceExt as _;
 use crate::{
     application::Routes,
     call::{Activity, OpenCall},
-    client::{self, CertificateName},
+    client::{self, ClientCertificate},
     coalesce::coalesce,
     drain::Drain,
     executor::CallExecutor,
@@ -68,7 +68,7 @@ pub(crate) enum HttpVersion {
 pub(crate) struct Connection<'a> {
     pub(crate) version: HttpVersion,
     pub(crate) from: SocketAddr,
-    pub(crate) certificate_name: Option<CertificateName>,
+    pub(crate) certificate: Option<ClientCertificate>,
     /// `None` for other nodes.
     pub(crate) metrics: Option<CallMetrics>,
     pub(crate) routes: Routes,
@@ -89,7 +89,7 @@ impl Connection<'_> {
         let Self {
             version,
             from,
-            certificate_name,
+            certificate,
             metrics,
             routes,
             window_bytes,
@@ -110,7 +110,7 @@ impl Connection<'_> {
             service_fn(move |mut request: http::Request<Incoming>| {
                 request.extensions_mut().insert(wait_budget.clone());
                 request.extensions_mut().insert(connect_info.clone());
-                if let Some(name) = &certificate_name {
+                if let Some(name) = &certificate {
                     request.extensions_mut().insert(name.clone());
                 }
                 // Please sends no invocation id, so its requests are tied together by their connection.

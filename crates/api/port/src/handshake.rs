@@ -18,11 +18,11 @@ use tokio_rustls::{
 
 use crate::{
     application::Routes,
-    client::CertificateName,
+    client::ClientCertificate,
     connection::HttpVersion,
     sniff::{Protocol, Rewound, detect_protocol},
     status::{self, is_grpc},
-    tls::{ClientTls, common_name},
+    tls::ClientTls,
     windows::Remote,
 };
 
@@ -45,7 +45,7 @@ pub(crate) struct Identified {
     pub(crate) remote: Remote,
     pub(crate) version: HttpVersion,
     pub(crate) routes: Routes,
-    pub(crate) certificate_name: Option<CertificateName>,
+    pub(crate) certificate: Option<ClientCertificate>,
     pub(crate) io: Io,
 }
 
@@ -126,7 +126,7 @@ impl Routers {
             remote: Remote::Client,
             version,
             routes,
-            certificate_name: None,
+            certificate: None,
             io: Io::Plain(stream),
         })
     }
@@ -155,15 +155,14 @@ impl Routers {
         let stream = hello.into_stream(tls).await;
         let stream = stream.map_err(|error| Refused::by_tls(error, failed))?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let name = certificate.and_then(|certificate| common_name(certificate));
-        let certificate_name = name.map(CertificateName);
+        let certificate = certificate.map(|certificate| ClientCertificate::new(certificate));
         let (protocol, stream) = detect_protocol(stream).await.map_err(Refused::Broken)?;
         let version = match protocol {
             Protocol::Http2 => HttpVersion::Http2,
             Protocol::Http1 | Protocol::Tls => HttpVersion::Http1,
         };
         let io = Io::Tls(Box::new(stream));
-        Ok(Identified { remote, version, routes: routes.clone(), certificate_name, io })
+        Ok(Identified { remote, version, routes: routes.clone(), certificate, io })
     }
 }
 

@@ -6,12 +6,15 @@
 pub(crate) mod tests;
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bbb_access::{Caller, Credential, Gate, Role};
+use bbb_access::{Caller, Credential, Gate, Rights};
 use bbb_digest::InstanceName;
 use bbb_html::Reader;
-use bbb_store::Stores;
+use bbb_rows::InstanceSet;
+use bbb_store::{ActionCache, Stores};
+use bbb_telemetry::Client;
 use http::uri::Authority;
 use http::{HeaderMap, Uri, header};
 
@@ -19,7 +22,9 @@ use http::{HeaderMap, Uri, header};
 #[derive(Clone)]
 pub(crate) struct Visitor {
     gate: Gate,
-    caller: Caller,
+    pub(crate) caller: Caller,
+    /// Why the credential that the request carried was not accepted.
+    pub(crate) rejection: Option<bbb_access::Error>,
 }
 
 /// How browsers reach the pages.
@@ -37,23 +42,51 @@ pub struct Access {
 
 impl Visitor {
     /// The sender of these headers at `now`, in Unix seconds.
-    pub(crate) fn of(gate: &Gate, headers: &HeaderMap, now: u64) -> Self {
-        Self { gate: gate.clone(), caller: gate.authenticator().visitor(headers, now) }
+    pub(crate) async fn of(gate: &Gate, headers: &HeaderMap, client: &Client, now: u64) -> Self {
+        let gate = gate.clone();
+        match gate.authenticator().authenticate_visitor(headers, client, now).await {
+            Ok(caller) => Self { gate, caller, rejection: None },
+            Err(error) => {
+                Self { gate, caller: Caller::ANONYMOUS.at(client.address), rejection: Some(error) }
+            }
+        }
     }
 
     /// The holder of a share link, if its `token` opens the build with the id `build`.
     pub(crate) fn guest(gate: &Gate, token: &str, build: &str, now: u64) -> Option<Self> {
-        Some(Self { gate: gate.clone(), caller: gate.authenticator().guest(token, build, now)? })
+        let caller = gate.authenticator().guest(token, build, now)?;
+        Some(Self { gate: gate.clone(), caller, rejection: None })
     }
 
     /// How much of the site the visitor may open.
     pub(crate) fn reader(&self) -> Reader {
         match self.caller.credential() {
-            _ if self.gate.policy().highest_role(&self.caller) < Role::Reader => Reader::Guest,
             Credential::ShareLink => Reader::Guest,
-            Credential::Session(_) => Reader::SignedIn,
-            Credential::None | Credential::Header(_) | Credential::Node => Reader::Member,
+            _ if !self.has_everywhere(Rights::PAGES) => Reader::Guest,
+            Credential::Session(_) | Credential::TokenSession(_) => Reader::SignedIn,
+            _ => Reader::Member,
         }
+    }
+
+    /// Whether the visitor has `right` in all instances.
+    pub(crate) fn has_everywhere(&self, right: Rights) -> bool {
+        self.gate.policy().rights_everywhere(&self.caller).allow(right)
+    }
+
+    /// The instances whose pages the visitor may see, if those are some but not all.
+    pub(crate) fn only_instances(&self) -> Option<InstanceSet> {
+        let is_limited = self.gate.policy().rights_anywhere(&self.caller).allow(Rights::PAGES)
+            && !self.has_everywhere(Rights::PAGES);
+        Some(self.caller.identity().filter(|_| is_limited)?.instances_with(Rights::PAGES))
+    }
+
+    /// The results that the clients of a scope have got.
+    pub(crate) fn results_of_scope(
+        &self,
+        instance: &InstanceName,
+        scope: &str,
+    ) -> bbb_store::Result<Arc<dyn ActionCache>> {
+        self.gate.results_of_scope(&self.caller, instance, scope)
     }
 
     /// The stores of an instance, which refuse writes. Fails with `Denied` if the visitor may not read them.

@@ -14,10 +14,10 @@ use crate::routes::Routes;
 use crate::visit::{Answer, Visit};
 
 pub(crate) fn routes(routes: &mut Routes) {
-    routes.get("/a/{function}/{hash}/{size}", overview::page);
-    routes.get("/a/{function}/{hash}/{size}/inputs", inputs);
+    routes.by_instance("/a/{function}/{hash}/{size}", overview::page);
+    routes.by_instance("/a/{function}/{hash}/{size}/inputs", inputs);
     routes.get("/a/{function}/{hash}/{size}/why", why::page);
-    routes.get("/a/{function}/{hash}/{size}/runs", runs::page);
+    routes.by_instance("/a/{function}/{hash}/{size}/runs", runs::page);
     routes.get("/why", why_text::answer);
 }
 

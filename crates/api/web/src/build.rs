@@ -76,7 +76,7 @@ where
     F: Future<Output = Answer> + Send + 'static,
 {
     move |visit: Visit| async move {
-        match Invocation::load(&visit.site, visit.param("id")).await? {
+        match Invocation::load_for(&visit).await? {
             Some(build) => page(visit, build).await,
             None => frame::waiting(&visit),
         }

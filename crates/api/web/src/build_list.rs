@@ -51,7 +51,7 @@ struct BuildListView {
 }
 
 pub(crate) fn routes(routes: &mut Routes) {
-    routes.get("/i", page);
+    routes.by_instance("/i", page);
 }
 
 /// The filter that the parameters of an address of this list describe.
@@ -74,6 +74,7 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
         id_prefix: text("id"),
         status: url.get("status").map(status).transpose()?,
         since: day("day")?.max(day("from")?),
+        instances: None,
         until: last_day.map(|start| Timestamp(start.0 + DAY_US)),
     })
 }
@@ -81,13 +82,19 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
 async fn page(visit: Visit) -> Answer {
     let index = &visit.site.index;
     let mut filter = filter(&visit.url)?;
-    if let Some(name) = filter.target.as_ref().filter(|target| !target.contains([':', '/'])) {
+    filter.instances = visit.visitor.only_instances();
+    // Labels and suggested values come from all instances.
+    let sees_all = filter.instances.is_none();
+    if let Some(name) =
+        filter.target.as_ref().filter(|target| sees_all && !target.contains([':', '/']))
+    {
         // A bare name stands for a label if exactly one label ends in it.
         let mut labels = index.labels_matching(name).await?.named;
         filter.target = labels.pop_first().filter(|_| labels.is_empty()).or(filter.target);
     }
     let found = index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS).await?;
-    let values = if visit.wants_json { Arc::default() } else { filter_values(&visit).await? };
+    let values =
+        if visit.wants_json || !sees_all { Arc::default() } else { filter_values(&visit).await? };
     let builds = found.builds.into_iter().map(Into::into).collect();
     visit.answer(&BuildListView { builds, next: found.next }, |history| {
         draw(&visit, history, &values)
@@ -103,7 +110,9 @@ async fn filter_values(visit: &Visit) -> Result<Arc<FilterValues>> {
 fn draw(visit: &Visit, history: &BuildListView, values: &FilterValues) -> Page {
     let url = &visit.url;
     let is_unfiltered = !url.to_string().contains('?');
-    let page = Page::new(Nav::Builds, "Builds").live(is_unfiltered);
+    let page = Page::new(Nav::Builds, "Builds")
+        .live(is_unfiltered)
+        .action(crate::session::sign_out_for_guests(visit));
     if history.builds.is_empty() && is_unfiltered {
         return page.body(empty(
             "No builds yet",

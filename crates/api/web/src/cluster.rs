@@ -7,6 +7,7 @@ mod overview;
 mod queue;
 mod refusals;
 mod state;
+mod suspects;
 
 use std::sync::Arc;
 

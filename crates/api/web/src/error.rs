@@ -63,6 +63,17 @@ impl From<bbb_store::Error> for Error {
     }
 }
 
+impl From<bbb_access::Error> for Error {
+    fn from(error: bbb_access::Error) -> Self {
+        match error {
+            bbb_access::Error::Invalid(why) => {
+                Self::bad_request(format!("Refused: {}.", why.trim_end_matches(['\n', '.'])))
+            }
+            fault => Self::unavailable(fault),
+        }
+    }
+}
+
 impl From<bbb_action_diff::Error> for Error {
     fn from(error: bbb_action_diff::Error) -> Self {
         match error {

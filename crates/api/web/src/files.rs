@@ -8,7 +8,7 @@ pub(crate) use tree::Listing;
 use crate::routes::Routes;
 
 pub(crate) fn routes(routes: &mut Routes) {
-    routes.get("/tree/{function}/{hash}/{size}", tree::page);
-    routes.get("/blob/{function}/{hash}/{size}", blob::page);
-    routes.get("/raw/{function}/{hash}/{size}", blob::download);
+    routes.by_instance("/tree/{function}/{hash}/{size}", tree::page);
+    routes.by_instance("/blob/{function}/{hash}/{size}", blob::page);
+    routes.by_instance("/raw/{function}/{hash}/{size}", blob::download);
 }

@@ -31,9 +31,11 @@ mod s3_server;
 mod search;
 mod secrets;
 mod session;
+mod single_sign_on;
 mod site;
 mod target;
 mod test_case;
+mod tokens;
 mod urls;
 mod visit;
 

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
+use bbb_access::{Credential, Rights};
 use bbb_html::{Nav, Page, Reader, Url};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HOST};
 use http::request::Parts;
@@ -64,6 +65,8 @@ fn all_routes() -> Routes {
         bbb_html::ICON,
     ]);
     routes.essential(session::routes);
+    routes.essential(crate::single_sign_on::routes);
+    routes.essential(crate::tokens::routes);
     routes.essential(crate::cluster::routes);
     crate::build_list::routes(&mut routes);
     crate::build::routes(&mut routes);
@@ -85,11 +88,12 @@ struct Server {
 
 impl Server {
     async fn serve(&self, request: Request) -> Response {
-        let (Parts { method, uri, headers, .. }, body) = request.into_parts();
+        let (Parts { method, uri, headers, extensions, .. }, body) = request.into_parts();
         let path = uri.path().strip_suffix(".json").unwrap_or(uri.path());
         let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let visitor = Visitor::of(&self.site.gate, &headers, now);
+        let client = bbb_port::client::of(&headers, &extensions);
+        let visitor = Visitor::of(&self.site.gate, &headers, &client, now).await;
         let mut visit = Visit {
             site: Arc::clone(&self.site),
             host: uri.authority().cloned().or(host).unwrap_or(Authority::from_static("localhost")),
@@ -120,8 +124,11 @@ impl Server {
             return Ok(asset);
         }
         let access = &self.site.access;
-        let sign_in_header = self.site.gate.authenticator().sign_in_header_name();
-        if sign_in_header.is_none() && !access.allows_host(&visit.host) {
+        let is_limited = visit.visitor.only_instances().is_some();
+        // A browser sends a credential to this host name only. Another site can make it send none.
+        let needs_no_credential = visit.visitor.caller.credential() == Credential::None
+            && (is_limited || !visit.is_guest());
+        if needs_no_credential && !access.allows_host(&visit.host) {
             // The error page then shows no navigation, notices or node name.
             visit.reader = Reader::Guest;
             return Err(forbidden("Unknown host name"));
@@ -129,12 +136,11 @@ impl Server {
         if !method.is_safe() && !access.allows_origin(&visit.headers, &visit.host) {
             return Err(forbidden("The form came from another site"));
         }
-        // The header's name, if the pages need a sign-in and the request has neither that header nor a session.
-        let missing_header = sign_in_header.filter(|_| visit.is_guest());
         let Some((route, params)) = self.routes.find(method, visit.url.path()) else {
-            return match missing_header {
-                Some(header_name) => session::refuse(visit, header_name),
-                None => Err(self.unknown_page()),
+            return if visit.is_guest() {
+                session::refuse(visit, Rights::PAGES)
+            } else {
+                Err(self.unknown_page())
             };
         };
         visit.params = params;
@@ -146,12 +152,21 @@ impl Server {
         let permits = if route.is_essential { &self.essential_permits } else { &self.permits };
         let permit = timeout(MAX_WAIT, permits.acquire()).await;
         let _permit = permit.map_err(|_| busy("Too many pages are loading"))?;
-        match (missing_header, route.audience) {
-            (None, _) | (_, Audience::Anyone) => route.handler.handle(visit.clone()).await,
-            (Some(header_name), Audience::Members) => session::refuse(visit, header_name),
-            (Some(header_name), Audience::Guests) => {
-                session::admit_guest(visit, header_name, &*route.handler).await
+        let handle = || route.handler.handle(visit.clone());
+        match route.audience {
+            Audience::Anyone => handle().await,
+            Audience::Administrators => {
+                visit.identities()?;
+                let is_admin = visit.visitor.has_everywhere(Rights::ADMIN);
+                if is_admin { handle().await } else { session::refuse(visit, Rights::ADMIN) }
             }
+            _ if !visit.is_guest() => handle().await,
+            Audience::Guests => session::admit_guest(visit, &*route.handler).await,
+            Audience::InstanceMembers if is_limited => handle().await,
+            Audience::Members if is_limited && route.pattern == "/" => {
+                visit.redirect(&crate::urls::history())
+            }
+            Audience::InstanceMembers | Audience::Members => session::refuse(visit, Rights::PAGES),
         }
     }
 
@@ -203,4 +218,46 @@ fn error_response(visit: &Visit, error: &Error) -> Response {
         format!("{}. {}\n", error.title, error.detail).into_response()
     };
     (error.status, response).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A route that `Routes::get` adds needs the right `pages` in all instances. Any other must be listed here.
+    #[test]
+    fn only_these_routes_are_open_to_others_than_members() {
+        let routes = all_routes();
+        let of = |audience| {
+            let chosen = routes.all().iter().filter(move |route| route.audience == audience);
+            chosen.map(|route| format!("{} {}", route.method, route.pattern)).collect::<Vec<_>>()
+        };
+        let anyone = [
+            "POST /login",
+            "POST /logout",
+            "POST /theme",
+            "GET /login",
+            "GET /login/start",
+            "GET /login/callback",
+            "GET /login/terminal/{hash}",
+            "POST /login/terminal/{hash}",
+        ];
+        assert_eq!(of(Audience::Anyone), anyone);
+        assert_eq!(
+            of(Audience::Administrators),
+            ["GET /tokens", "POST /tokens", "POST /tokens/revoke"]
+        );
+        let blob = "{function}/{hash}/{size}";
+        let by_instance =
+            ["/i", "/a/_", "/a/_/inputs", "/a/_/runs", "/tree/_", "/blob/_", "/raw/_"];
+        assert_eq!(
+            of(Audience::InstanceMembers),
+            by_instance.map(|path| format!("GET {}", path.replace('_', blob)))
+        );
+        let is_of_build = |route: &String| {
+            route.starts_with("GET /i/{id}") || route.starts_with("GET /invocation/{id}")
+        };
+        assert!(of(Audience::Guests).iter().all(is_of_build));
+        assert!(of(Audience::Members).iter().all(|route| route.starts_with("GET ")));
+    }
 }

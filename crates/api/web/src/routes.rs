@@ -13,9 +13,13 @@ use crate::visit::{Answer, Visit};
 /// Who may use a route when the pages need a sign-in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
-    /// Callers who send a valid header or have signed in.
+    /// Callers who administer all instances.
+    Administrators,
+    /// Callers who may see the pages of all instances.
     Members,
-    /// Also callers with a share link for the build `{id}`.
+    /// Also callers who may see those of some instances. The handler must show nothing of any other.
+    InstanceMembers,
+    /// Also those, if the build `{id}` is in one of their instances, and callers with a share link for it.
     Guests,
     /// Also callers who have not signed in.
     Anyone,
@@ -65,6 +69,16 @@ impl Routes {
         self.add(Method::GET, pattern, Audience::Guests, handler);
     }
 
+    /// Adds a page that shows only what the visitor may see in the instances that it asks the gate about.
+    pub(crate) fn by_instance(&mut self, pattern: &'static str, handler: impl Handler) {
+        self.add(Method::GET, pattern, Audience::InstanceMembers, handler);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn all(&self) -> &[Route] {
+        &self.routes
+    }
+
     /// Marks the routes that `add` adds as essential.
     pub(crate) fn essential(&mut self, add: fn(&mut Self)) {
         let first = self.routes.len();
@@ -94,7 +108,9 @@ impl Routes {
 
     /// The pages that a reader can open without knowing an id.
     pub(crate) fn entry_paths(&self) -> Vec<&'static str> {
-        let pages = self.routes.iter().filter(|route| route.method == Method::GET);
+        let pages = self.routes.iter().filter(|route| {
+            route.method == Method::GET && route.audience != Audience::Administrators
+        });
         let paths = pages.map(|route| route.pattern).filter(|path| path.rfind('/') == Some(0));
         paths
             .filter(|path| !["/index", "/login", "/t", "/invocation", "/why"].contains(path))

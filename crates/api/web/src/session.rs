@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use bbb_access::{SESSION_COOKIE, cookies};
+use bbb_access::{Credential, Rights, SESSION_COOKIE, TOKEN_HEADER, cookies};
 use bbb_html::{Nav, Page, Tabs, Theme, Tone, Url, banner, command, format};
+use bbb_rows::AuditEvent;
 use http::header::SET_COOKIE;
 use http::{Method, StatusCode};
-use maud::html;
+use maud::{Markup, html};
 use serde::Serialize;
 
 use crate::access::Visitor;
@@ -30,12 +31,13 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.add(Method::POST, "/login", Audience::Anyone, sign_in);
     routes.add(Method::POST, "/logout", Audience::Anyone, sign_out);
     routes.add(Method::POST, "/theme", Audience::Anyone, set_theme);
-    routes.get("/login", |visit: Visit| async move { visit.redirect(&Url::new("/")) });
+    routes.add(Method::GET, "/login", Audience::Anyone, sign_in_page);
     routes.get("/share/{id}", share);
 }
 
-/// Runs `handler` for a guest who has a share link for the build `{id}`, and refuses any other.
-pub(crate) async fn admit_guest(visit: &Visit, header_name: &str, handler: &dyn Handler) -> Answer {
+/// Runs `handler` for a guest who has a share link for the build `{id}` or may see some instances, and refuses
+/// any other.
+pub(crate) async fn admit_guest(visit: &Visit, handler: &dyn Handler) -> Answer {
     let as_guest = |token: &str| {
         let visitor = Visitor::guest(&visit.site.gate, token, visit.param("id"), visit.now)?;
         Some(Visit { visitor, ..visit.clone() })
@@ -53,54 +55,138 @@ pub(crate) async fn admit_guest(visit: &Visit, header_name: &str, handler: &dyn 
     if let Some(guest) = remembered().find_map(as_guest) {
         return handler.handle(guest).await;
     }
-    refuse(visit, header_name)
-}
-
-/// The sign-in form for a browser, an error for a program.
-pub(crate) fn refuse(visit: &Visit, header_name: &str) -> Answer {
-    if !visit.wants_html() {
-        let detail =
-            format!("Send the header {header_name}; with curl: -H '{header_name}: VALUE'.");
-        return Err(Error::new(StatusCode::UNAUTHORIZED, "Not signed in", detail));
+    if visit.visitor.only_instances().is_some() {
+        return handler.handle(visit.clone()).await;
     }
-    let problem = visit.url.get("share").map(|_| "This link has expired or is not for this page");
-    Ok(sign_in_form(visit, header_name, &visit.url.without("share"), problem))
+    refuse(visit, Rights::PAGES)
 }
 
-fn sign_in_form(visit: &Visit, header_name: &str, next: &Url, problem: Option<&str>) -> Response {
+/// For a visitor who lacks `needed`: the sign-in form for a browser, an error for a program.
+pub(crate) fn refuse(visit: &Visit, needed: Rights) -> Answer {
+    let Visitor { caller, rejection, .. } = &visit.visitor;
+    let audit = |reason: &str| {
+        visit.site.gate.audit().refusal(
+            caller,
+            needed,
+            "",
+            &format!("{}: {reason}", visit.url.path()),
+        );
+    };
+    let (status, title, problem) = match rejection {
+        Some(bbb_access::Error::Invalid(why)) => {
+            (StatusCode::UNAUTHORIZED, "Not signed in", Some(format!("Refused: {why}")))
+        }
+        Some(fault) => return Err(fault.clone().into()),
+        None if caller.credential() == Credential::None => {
+            (StatusCode::UNAUTHORIZED, "Not signed in", None)
+        }
+        None => {
+            let lack = format!(
+                "{} lacks the right {needed} in all instances, which this page needs",
+                caller.name()
+            );
+            (StatusCode::FORBIDDEN, "Not allowed", Some(lack))
+        }
+    };
+    problem.iter().for_each(|problem| audit(problem));
+    if !visit.wants_html() {
+        let name = header_name(visit);
+        let advice = || format!("Send the header {name}; with curl: -H '{name}: VALUE'");
+        return Err(Error::new(status, title, problem.unwrap_or_else(advice) + "."));
+    }
+    let stale_link =
+        visit.url.get("share").map(|_| "This link has expired or is not for this page");
+    let form = sign_in_form(visit, &visit.url.without("share"), stale_link.or(problem.as_deref()));
+    Ok((status, form).into_response())
+}
+
+/// The header whose value signs a visitor in.
+fn header_name(visit: &Visit) -> &str {
+    let authenticator = visit.site.gate.authenticator();
+    authenticator
+        .sign_in_header_name()
+        .filter(|_| authenticator.identities().is_none())
+        .unwrap_or(TOKEN_HEADER)
+}
+
+fn sign_in_form(visit: &Visit, next: &Url, problem: Option<&str>) -> Response {
+    let identities = visit.identities().ok();
+    let has_issuer = identities.is_some_and(|identities| identities.has_sign_in());
     let page = Page::new(Nav::None, "Sign in").body(html! {
         form.stack.narrow method="post" action="/login" {
             @if let Some(problem) = problem { (banner(Tone::Bad, problem, "")) }
+            @if has_issuer {
+                a.button.primary href=(Url::new("/login/start").with("next", next)) { "Use single sign-on" }
+            }
             p.muted {
-                "Enter the value that your build tool sends to this cluster. With Bazel, look for "
+                @if has_issuer { "Or enter" } @else { "Enter" }
+                " the value that your build tool sends to this cluster. With Bazel, look for "
                 code { "--remote_header" } " in your " code { ".bazelrc" } "."
             }
             input type="hidden" name="next" value=(next);
             label {
-                span { "Value of " (header_name) }
+                span { @if identities.is_some() { "Token" } @else { "Value of " (header_name(visit)) } }
                 input type="password" name="value" autocomplete="current-password" required autofocus;
             }
-            button.primary { "Sign in" }
+            button.primary[!has_issuer] { "Sign in" }
         }
     });
     (StatusCode::UNAUTHORIZED, visit.html(&page, false)).into_response()
 }
 
+/// With a policy file, also a visitor who may see the pages without a credential can sign in.
+async fn sign_in_page(visit: Visit) -> Answer {
+    let is_anonymous = visit.visitor.caller.credential() == Credential::None;
+    if is_anonymous && (visit.is_guest() || visit.identities().is_ok()) {
+        return Ok(sign_in_form(&visit, &Url::new("/"), None));
+    }
+    visit.redirect(&Url::new("/"))
+}
+
 async fn sign_in(visit: Visit) -> Answer {
     let next = Url::new(&visit.field("next"));
-    let authenticator = visit.site.gate.authenticator();
-    let Some(header_name) = authenticator.sign_in_header_name() else {
-        return visit.redirect(&next);
-    };
+    let gate = &visit.site.gate;
+    let caller = &visit.visitor.caller;
+    let typed = visit.field("value");
     let expires = visit.now + (DAY * SESSION_DAYS).as_secs();
-    let Some(token) = authenticator.sign_in(&visit.field("value"), expires) else {
-        return Ok(sign_in_form(&visit, header_name, &next, Some("That value is not correct")));
+    let session = match (gate.authenticator().sign_in(&typed, expires), visit.identities()) {
+        (Some(session), _) => {
+            gate.audit()
+                .record(caller, AuditEvent::SignedIn, "browser, with the value of a header")
+                .await;
+            Ok(session)
+        }
+        (None, Ok(identities)) => identities.sign_in_with_token(caller, &typed, expires).await,
+        (None, Err(_)) if gate.authenticator().sign_in_header_name().is_none() => {
+            return visit.redirect(&next);
+        }
+        (None, Err(_)) => Err(bbb_access::Error::Invalid("the value is not correct".to_owned())),
     };
-    with_cookie(&visit, visit.redirect(&next)?, SESSION_COOKIE, &token, SESSION_DAYS)
+    match session {
+        Ok(session) => {
+            with_cookie(&visit, visit.redirect(&next)?, SESSION_COOKIE, &session, SESSION_DAYS)
+        }
+        Err(bbb_access::Error::Invalid(why)) => {
+            gate.audit().refusal(caller, Rights::NONE, "", &format!("/login: {why}"));
+            Ok(sign_in_form(&visit, &next, Some("That value is not correct")))
+        }
+        Err(fault) => Err(fault.into()),
+    }
 }
 
 async fn sign_out(visit: Visit) -> Answer {
+    if let (Ok(identities), Credential::TokenSession(_)) =
+        (visit.identities(), visit.visitor.caller.credential())
+    {
+        identities.sign_out(&visit.visitor.caller, &visit.headers).await?;
+    }
     with_cookie(&visit, visit.redirect(&Url::new("/"))?, SESSION_COOKIE, "", 0)
+}
+
+/// The button for a visitor who has signed in and whose pages have no footer with one.
+pub(crate) fn sign_out_for_guests(visit: &Visit) -> Markup {
+    let has_session = matches!(visit.visitor.caller.credential(), Credential::TokenSession(_));
+    html! { @if has_session && visit.is_guest() { form method="post" action="/logout" { button { "Sign out" } } } }
 }
 
 async fn set_theme(visit: Visit) -> Answer {

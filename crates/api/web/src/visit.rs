@@ -5,9 +5,9 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use axum::response::{Html, IntoResponse, Redirect, Response};
-use bbb_access::cookies;
+use bbb_access::{Identities, cookies};
 use bbb_html::{Frame, Page, Reader, Theme, Url};
-use bbb_store::Stores;
+use bbb_store::{ActionCache, Stores};
 use bytes::Bytes;
 use http::HeaderMap;
 use http::header::ACCEPT;
@@ -76,7 +76,24 @@ impl Visit {
         Ok(self.visitor.stores(&name)?)
     }
 
-    /// Whether the reader has at most a share link, and can open nothing outside of its build.
+    /// The results that the clients of a scope have got in an instance, if the visitor may see its pages.
+    pub(crate) fn results_of_scope(
+        &self,
+        instance: &str,
+        scope: &str,
+    ) -> Result<Arc<dyn ActionCache>> {
+        let name = instance.parse().map_err(|error| Error::bad_request(format!("{error}")))?;
+        Ok(self.visitor.results_of_scope(&name, scope)?)
+    }
+
+    /// The tokens and people of the policy file.
+    pub(crate) fn identities(&self) -> Result<&Identities> {
+        let missing =
+            || Error::not_found("This cluster has no identities", "Start the nodes with --policy.");
+        Ok(self.site.gate.authenticator().identities().ok_or_else(missing)?)
+    }
+
+    /// Whether the reader has at most a share link or some instances. A build's pages then show nothing outside of it.
     pub(crate) fn is_guest(&self) -> bool {
         self.reader == Reader::Guest
     }

@@ -7,8 +7,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use bbb_access::Identities;
 use bbb_lifecycle::TaskGroup;
-use bbb_store::TrustCutoff;
+use bbb_store::{Provenance, TrustCutoff};
 use bbb_telemetry::Client;
 use tokio::{
     sync::{Mutex, Notify, watch},
@@ -37,6 +38,8 @@ pub(crate) struct Cutoff {
     /// When a refresh last ended, or a hit gave up waiting for one.
     checked_at: watch::Sender<Instant>,
     refresh_wanted: Notify,
+    /// Knows the distrusted writers.
+    identities: Option<Arc<Identities>>,
 }
 
 impl Cutoff {
@@ -47,6 +50,7 @@ impl Cutoff {
     pub(crate) async fn start(
         flag: Option<SystemTime>,
         store: CutoffStore,
+        identities: Option<Arc<Identities>>,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Arc<Self>> {
         let stored = store.read().await?;
@@ -57,6 +61,7 @@ impl Cutoff {
             in_force: watch::Sender::new(UNIX_EPOCH),
             checked_at: watch::Sender::new(Instant::now()),
             refresh_wanted: Notify::new(),
+            identities,
         });
         cutoff.publish(stored.unwrap_or(UNIX_EPOCH), None);
         if cutoff.is_shared {
@@ -104,14 +109,19 @@ impl Cutoff {
         Ok(())
     }
 
-    /// One sentence for the operator.
+    /// A line for the operator, and one for each distrusted writer.
     pub(super) fn describe(&self) -> String {
         let cutoff = *self.in_force.borrow();
-        if cutoff == UNIX_EPOCH {
-            return "All results are trusted.".to_owned();
+        let writers = self.identities.iter().flat_map(|identities| identities.distrusted());
+        let mut lines: Vec<_> = writers.map(|writer| super::writer::describe(&writer)).collect();
+        if cutoff > UNIX_EPOCH {
+            let source = if cutoff == self.flag { " (--distrust_results_before)" } else { "" };
+            lines.push(format!(
+                "Results written before {} are cache misses{source}.",
+                time::format(cutoff)
+            ));
         }
-        let source = if cutoff == self.flag { " (--distrust_results_before)" } else { "" };
-        format!("Results written before {} are cache misses{source}.", time::format(cutoff))
+        if lines.is_empty() { "All results are trusted.".to_owned() } else { lines.join("\n") }
     }
 
     fn is_refresh_due(&self) -> bool {
@@ -169,5 +179,9 @@ impl TrustCutoff for Cutoff {
     async fn current(&self) -> SystemTime {
         self.refresh_if_old().await;
         *self.in_force.borrow()
+    }
+
+    fn for_writer(&self, writer: &Provenance) -> SystemTime {
+        self.identities.as_ref().map_or(UNIX_EPOCH, |identities| identities.cutoff_for(writer))
     }
 }

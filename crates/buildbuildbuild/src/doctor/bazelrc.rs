@@ -91,7 +91,9 @@ fn check_credentials(check: &mut Check<'_>, options: &BazelOptions, settings: &S
         );
     }
     let access = &settings.access;
-    let Some(name) = access.header().map(|header| &header.name) else { return };
+    // Only a running node knows which tokens are valid.
+    let Some(header) = access.header().filter(|_| access.policy.is_none()) else { return };
+    let name = &header.name;
     // A credential helper supplies headers that are not in the file.
     if options.last("credential_helper").is_some() {
         return;

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bbb_access::PolicyFile;
+
 use super::finding::Check;
 use crate::{exposure, flags::Settings, services};
 
@@ -30,10 +32,22 @@ pub(super) fn check_tls(mut check: Check<'_>, settings: &Settings) {
 }
 
 pub(super) fn check_access(mut check: Check<'_>, settings: &Settings) {
+    if let Some(path) = &settings.access.policy {
+        let bytes = std::fs::read(path).map_err(|error| error.to_string());
+        if let Err(problem) =
+            bytes.and_then(|bytes| PolicyFile::parse(&bytes).map_err(|error| error.to_string()))
+        {
+            let fix = "Correct the file; docs/reference/policy.md lists its keys.";
+            check.error(format!("{}, {problem}", path.display()), "The node does not start.", fix);
+        }
+    }
     let consequence = "Anyone on that network can run commands and poison the cache.";
     match exposure::open_executor(settings, settings.listen) {
         Some(problem) => {
             check.warning(problem, consequence, "`buildbuildbuild init` makes a header.");
+        }
+        None if settings.access.policy.is_some() => {
+            check.ok("the policy file decides who may do what");
         }
         None if settings.access.header().is_some() => check.ok("writing needs a header"),
         None if settings.has_client_ca() => check.ok("clients need a certificate"),

@@ -1,10 +1,14 @@
 //! The flags that say who may read and who may write.
 
+use std::path::PathBuf;
+
 use super::{
     raw::Flags,
     refusal::Refusal,
-    values::{RequiredHeader, parse_boolean, parse_header},
+    values::{RequiredHeader, parse_boolean, parse_count, parse_header},
 };
+
+const DEFAULT_RECHECK_EVERY: usize = 100;
 
 /// The access rules for clients; see [`bbb_access::AccessRules`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,6 +21,10 @@ pub struct AccessFlags {
     pub anonymous_reads: bool,
     /// Common names or `PREFIX*` of the client certificates that may write; if empty, all may (`--tls_writer`).
     pub certificate_writers: Vec<String>,
+    /// The policy file (`--policy`). It is read when the node starts.
+    pub policy: Option<PathBuf>,
+    /// One of this many cache hits is run again; 0 for none (`--recheck_every`).
+    pub recheck_every: usize,
 }
 
 impl AccessFlags {
@@ -37,8 +45,24 @@ impl AccessFlags {
                 .iter()
                 .map(|name| name.trim().to_owned())
                 .collect(),
+            policy: flags.policy.as_deref().map(|path| path.trim().into()),
+            recheck_every: parse_count(
+                "recheck_every",
+                flags.recheck_every.as_deref(),
+                if flags.policy.is_some() { DEFAULT_RECHECK_EVERY } else { 0 },
+                0..=1_000_000_000,
+            )?,
         };
         let refuse = |what: &str| Err(Refusal::Contradiction(what.to_owned()));
+        let opens_pages =
+            flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
+        if access.policy.is_some()
+            && (access.anonymous_reads || opens_pages || !access.certificate_writers.is_empty())
+        {
+            return refuse(
+                "--policy takes the place of --anonymous_reads, --pages=open and --tls_writer: write a rule with anyone = true or certificate = \"NAME\"",
+            );
+        }
         if access.writers.is_empty() && (access.anonymous_reads || !access.readers.is_empty()) {
             return refuse(
                 "--read_only_header and --anonymous_reads need --required_header: without it every client may write",
@@ -58,6 +82,19 @@ impl AccessFlags {
     /// The header that advice to clients names.
     pub fn header(&self) -> Option<&RequiredHeader> {
         self.writers.first()
+    }
+
+    /// Whether a client needs a header or a token to write.
+    pub fn needs_credential(&self) -> bool {
+        self.header().is_some() || self.policy.is_some()
+    }
+
+    /// The name of the header that build tools send, and what its value is.
+    pub fn client_header(&self) -> Option<(&str, &'static str)> {
+        match self.policy {
+            Some(_) => Some((bbb_access::TOKEN_HEADER, "a token")),
+            None => self.header().map(|header| (&*header.name, "the value of --required_header")),
+        }
     }
 
     /// All valid headers, those of writers first.

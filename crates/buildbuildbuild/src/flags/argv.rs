@@ -24,7 +24,7 @@ pub enum CommandLine {
     /// Run a node, or the subcommand in [`Flags::subcommand`] with the flags of a node.
     Node(Box<Flags>),
     /// Run a subcommand that takes no flags of a node.
-    Subcommand(Subcommand),
+    Subcommand(Box<Subcommand>),
     /// Print this text: help or version.
     Print(String),
 }
@@ -54,7 +54,7 @@ pub fn parse_in(
     };
     match to_flags(sources, rest) {
         Ok(Flags { subcommand: Some(subcommand), .. }) if !is_for_node => {
-            Ok(CommandLine::Subcommand(subcommand))
+            Ok(CommandLine::Subcommand(Box::new(subcommand)))
         }
         Ok(flags) => Ok(CommandLine::Node(Box::new(flags))),
         Err(error) => match error.kind() {

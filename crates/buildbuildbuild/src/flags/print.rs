@@ -75,6 +75,7 @@ fn in_force(flag: &str, settings: &Settings, machine: &Machine) -> Option<String
             format_duration(settings.action_timeout.min(settings.max_action_timeout))
         }
         "max_action_timeout" => format_duration(settings.max_action_timeout),
+        "recheck_every" => settings.access.recheck_every.to_string(),
         _ => return None,
     })
 }

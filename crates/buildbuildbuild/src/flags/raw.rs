@@ -154,6 +154,15 @@ pub struct Flags {
     #[arg(long, value_name = "PORT", help_heading = CLUSTER)]
     pub advertise_port: Option<String>,
 
+    /// File with the rules that give tokens, CI jobs, people and certificates their rights; read again when it changes
+    /// [default: none]
+    #[arg(long, value_name = "FILE", help_heading = ACCESS)]
+    pub policy: Option<String>,
+
+    /// Idle slots run one of this many cache hits again, to find wrong results; 0 for none [default: 100 with --policy, else 0]
+    #[arg(long, value_name = "COUNT", help_heading = ACCESS)]
+    pub recheck_every: Option<String>,
+
     /// Header that clients must send (bazel --remote_header=); repeat it to accept several [default: none]
     #[arg(long, value_name = "NAME=VALUE", help_heading = ACCESS)]
     pub required_header: Vec<String>,

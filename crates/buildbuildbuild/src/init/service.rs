@@ -91,8 +91,10 @@ impl SystemdService {
             .replace(&stop_timeout(STOP_TIMEOUT), &stop_timeout(self.stop_timeout))
     }
 
-    /// The shell commands that install the files in `quoted_dir` and start the service.
-    pub(super) fn commands(&self, quoted_dir: &str) -> Vec<String> {
+    /// The shell commands that install the files in `dir` and start the service.
+    pub(super) fn commands(&self, dir: &Path) -> Vec<String> {
+        let quoted_dir = quoted(dir);
+        let absolute_dir = std::path::absolute(dir).unwrap_or_default();
         let mut lines =
             vec!["id buildbuildbuild || useradd --system --user-group buildbuildbuild".to_owned()];
         for folder in &self.writable {
@@ -110,7 +112,9 @@ impl SystemdService {
         ));
         for (variable, path) in &self.unreadable {
             let copy = format!("{COPIES}/{}", variable.trim_start_matches("BBB_").to_lowercase());
-            lines.push(format!("install -D -m 640 -g buildbuildbuild {} {copy}", quoted(path)));
+            // On another machine `dir` has another absolute path.
+            let path = path.strip_prefix(&absolute_dir).map_or(path.clone(), |name| dir.join(name));
+            lines.push(format!("install -D -m 640 -g buildbuildbuild {} {copy}", quoted(&path)));
             lines.push(format!("sed -i 's|^{variable}=.*|{variable}={copy}|' {SETTINGS_FILE}"));
         }
         lines.push(

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
+use bbb_access::{Audit, Identities};
 use bbb_bucket::{Bucket, BucketSettings, Format};
 use bbb_digest::InstanceName;
 use bbb_disk::{Disk, DiskSettings, Synced};
@@ -33,6 +34,9 @@ pub(super) struct NodeData {
     pub(super) insight: Insight,
     pub(super) storage: Storage,
     pub(super) cutoff: Arc<Cutoff>,
+    pub(super) audit: Audit,
+    /// `None` without `--policy`.
+    pub(super) identities: Option<Arc<Identities>>,
 }
 
 /// The implementation behind the storage traits.
@@ -74,10 +78,25 @@ impl NodeData {
             }
             None => Storage::Embedded(Arc::clone(&disk)),
         };
+        let audit =
+            Audit::new(&settings.node_name, insight.recorder.clone(), insight.row_writer.clone());
+        let identities = crate::identities::start(
+            settings,
+            bucket.as_ref(),
+            &disk,
+            audit.clone(),
+            &groups.bucket,
+        )
+        .await?;
         let stored = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
-        let cutoff =
-            Cutoff::start(settings.distrust_results_before, stored, &groups.bucket).await?;
-        Ok(Self { memory, bucket, membership, disk, insight, storage, cutoff })
+        let cutoff = Cutoff::start(
+            settings.distrust_results_before,
+            stored,
+            identities.clone(),
+            &groups.bucket,
+        )
+        .await?;
+        Ok(Self { memory, bucket, membership, disk, insight, storage, cutoff, audit, identities })
     }
 }
 

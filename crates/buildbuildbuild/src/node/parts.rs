@@ -5,6 +5,7 @@ use std::{path::Path, sync::Arc};
 
 use anyhow::Context as _;
 use bbb_assets::Assets;
+use bbb_grpc::execution::Reruns;
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
 use bbb_platform::names::DEVICE;
@@ -67,6 +68,9 @@ impl Parts {
         );
         let instances = instances(settings, data, tracker.clone());
         tracker.spawn(Arc::clone(&instances), &groups.recording);
+        let reruns =
+            Reruns::new(Arc::clone(&instances), services::execution_settings(settings, &work));
+        tracker.spawn_rechecks(settings.access.recheck_every, reruns, &groups.recording);
         let offer = offer(settings)?;
         let sampler = Sampler {
             recorder,
@@ -92,6 +96,7 @@ impl Parts {
             Arc::clone(&instances),
             Arc::clone(disk),
             origins(),
+            Some(Arc::clone(&data.cutoff) as _),
             max_bytes,
             &groups.assets,
         );
@@ -141,6 +146,8 @@ impl Parts {
             build_events: &self.build_events,
             explainer: &self.explainer,
             cutoff: &data.cutoff,
+            audit: &data.audit,
+            identities: data.identities.as_ref(),
             insight: &data.insight,
             cluster: data.membership.as_ref().zip(data.storage.tiers()),
         }

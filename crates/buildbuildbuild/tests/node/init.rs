@@ -40,16 +40,32 @@ async fn two_machines_with_the_written_files_form_a_closed_cluster() {
     assert_eq!(fs::metadata(path("this-machine.env")).unwrap().permissions().mode() & 0o777, 0o600);
     assert!(read("buildbuildbuild.service").contains(&format!("ExecStart={BINARY}\n")));
 
+    fs::write(
+        path("policy.toml"),
+        read("policy.toml") + "[[rule]]\nanyone = true\nrights = 'pages'\n",
+    )
+    .unwrap();
     let mut nodes = Vec::new();
     for name in ["this-machine.env", "other-machines.env"] {
         let config = format!("--config={}", path(name).display());
-        nodes.push(Node::start(&[&config, "--bind_port=0", "--anonymous_reads"]).await);
+        nodes.push(Node::start(&[&config, "--bind_port=0"]).await);
     }
     let page = nodes[1].await_text("/cluster", r#""name": "first""#).await;
     for expected in [r#""sealed": true"#, r#""a": "1 2""#, r#""b": "$""#] {
         assert!(page.contains(expected), "{expected} in {page}");
     }
     assert!(!nodes[1].summary[0].contains("first"), "{:?}", nodes[1].summary);
+
+    let header = read("bazelrc")
+        .lines()
+        .find_map(|line| line.strip_prefix("build --remote_header=").map(str::to_owned));
+    let header = format!("--header={}", header.unwrap().trim_matches('\''));
+    let (_, rights) = run(folder.path(), &["whoami", "--server", nodes[1].address(), &header]);
+    assert!(
+        rights.contains("token:dev/shared")
+            && rights.ends_with(": read, execute, events, pages.\n"),
+        "{rights}"
+    );
 
     let (_, report) =
         run(folder.path(), &["doctor", "--config=made/this-machine.env", "--bazelrc=made/bazelrc"]);

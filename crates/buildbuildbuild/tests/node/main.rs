@@ -16,6 +16,7 @@ mod findings;
 mod flags;
 mod forget;
 mod histories;
+mod identities;
 mod init;
 mod isolation;
 mod lifecycle;

@@ -45,6 +45,8 @@ pub(crate) struct Node {
     child: Child,
     /// The lines that the node prints to stdout at its start, up to `listens on`.
     pub(crate) summary: Vec<String>,
+    /// The token that the rig's requests carry.
+    pub(crate) token: Option<String>,
     channel: Channel,
     folder: tempfile::TempDir,
 }
@@ -122,7 +124,7 @@ impl Node {
         let address = address.unwrap_or_else(|| panic!("{summary:?}: {log}"));
         let address = address.split(';').next().unwrap();
         let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
-        Self { child, summary, channel, folder }
+        Self { child, summary, token: None, channel, folder }
     }
 
     /// Stops the node gracefully and waits for its exit.
@@ -148,13 +150,32 @@ impl Node {
         self.channel.clone()
     }
 
+    /// `message` with the token.
+    pub(crate) fn signed<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("x-build-key", token.parse().unwrap());
+        }
+        request
+    }
+
     /// The status code and the body of a page.
     pub(crate) async fn get(&self, path: &str) -> (u16, String) {
+        self.request("GET", path).await
+    }
+
+    /// The same for any method, without a body.
+    pub(crate) async fn request(&self, method: &str, path: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(self.address()).await.unwrap();
-        stream
-            .write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())
-            .await
-            .unwrap();
+        let token = self
+            .token
+            .as_ref()
+            .map(|token| format!("x-build-key: {token}\r\n"))
+            .unwrap_or_default();
+        let head = format!(
+            "{method} {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: 0\r\n{token}\r\n"
+        );
+        stream.write_all(head.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -214,7 +235,8 @@ impl Node {
         self.execute(self.upload(files, script, action).await).await
     }
 
-    /// Uploads `action` with a shell script as its command and `files` as its inputs.
+    /// Uploads `action` with a shell script as its command and `files` as its inputs. Its output is `rig.out`, if the
+    /// script names that.
     pub(crate) async fn upload(
         &self,
         files: &Files,
@@ -228,6 +250,11 @@ impl Node {
                 name: "PATH".into(),
                 value: "/usr/bin:/bin".into(),
             }],
+            output_paths: script
+                .contains("rig.out")
+                .then(|| "rig.out".to_owned())
+                .into_iter()
+                .collect(),
             ..reapi::Command::default()
         };
         let action = reapi::Action {
@@ -245,7 +272,7 @@ impl Node {
         let request =
             BatchUpdateBlobsRequest { requests: requests.collect(), ..Default::default() };
         let mut cas = ContentAddressableStorageClient::new(self.channel.clone());
-        let response = cas.batch_update_blobs(request).await.unwrap().into_inner();
+        let response = cas.batch_update_blobs(self.signed(request)).await.unwrap().into_inner();
         assert!(response.responses.iter().all(|one| one.status.as_ref().unwrap().code == 0));
         ExecuteRequest { action_digest: Some(action), ..Default::default() }
     }
@@ -253,7 +280,7 @@ impl Node {
     /// Executes an action and waits for its response.
     pub(crate) async fn response(&self, request: ExecuteRequest) -> tonic::Result<ExecuteResponse> {
         let mut client = ExecutionClient::new(self.channel.clone());
-        let mut stream = client.execute(request).await?.into_inner();
+        let mut stream = client.execute(self.signed(request)).await?.into_inner();
         let response = loop {
             let operation = stream.message().await.unwrap().unwrap();
             match operation.result {
@@ -294,7 +321,7 @@ impl Node {
                 ..Default::default()
             };
             let mut cas = ContentAddressableStorageClient::new(self.channel.clone());
-            let response = cas.batch_read_blobs(request).await.unwrap().into_inner();
+            let response = cas.batch_read_blobs(self.signed(request)).await.unwrap().into_inner();
             response.responses.into_iter().next().unwrap().data
         };
         String::from_utf8(bytes).unwrap()

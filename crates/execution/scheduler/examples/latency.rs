@@ -56,10 +56,10 @@ async fn main() -> Result<(), DispatchError> {
 }
 
 async fn run(scheduler: &dyn Dispatch, number: u64) {
-    let submission = Submission::of(ActionKey {
-        instance: InstanceName::default(),
-        action: Digest::of(Function::Sha256, &number.to_be_bytes()),
-    });
+    let submission = Submission::of(ActionKey::new(
+        InstanceName::default(),
+        Digest::of(Function::Sha256, &number.to_be_bytes()),
+    ));
     let Ok(mut watch) = scheduler.submit(submission).await else { return };
     let mut state = watch.current();
     while !state.stage.is_completed() {

@@ -162,10 +162,10 @@ fn submission(action: u64, builds: u64) -> Submission {
         timeout: Duration::from_secs(600),
         priority: i32::try_from(action % 3).unwrap_or_default(),
         invocation: format!("9b1c6b1e-8a5e-4a3c-8f7e-{build:012}").into(),
-        ..Submission::of(ActionKey {
-            instance: InstanceName::default(),
-            action: Digest::of(Function::Sha256, &action.to_be_bytes()),
-        })
+        ..Submission::of(ActionKey::new(
+            InstanceName::default(),
+            Digest::of(Function::Sha256, &action.to_be_bytes()),
+        ))
     }
 }
 

@@ -27,7 +27,7 @@ pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition,
 pub use types::{
     ActionKey, AttemptId, Demand, Description, FromWorker, Holding, HoldingState, IMAGE_PART_BYTES,
     InputPart, Known, Lease, MAX_INPUT_PARTS, MAX_SLOTS, OperationId, Outcome, PRIORITIES,
-    Platform, Progress, RegistryLogin, Staged, Submission, TOOL_PART_BYTES, Task, ToWorker,
-    WorkerOffer,
+    Platform, Progress, RegistryLogin, Restrictions, Staged, Submission, TOOL_PART_BYTES, Task,
+    ToWorker, WorkerOffer,
 };
 pub use watch::{Absence, Watch, Watched};

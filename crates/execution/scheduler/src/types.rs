@@ -76,6 +76,26 @@ pub struct ActionKey {
     pub instance: InstanceName,
     /// The digest of the `Action` message.
     pub action: Digest,
+    /// What the client's credential denies it. Clients with different restrictions never share a run.
+    pub restrictions: Restrictions,
+}
+
+impl ActionKey {
+    /// The key of an action without restrictions.
+    pub fn new(instance: InstanceName, action: Digest) -> Self {
+        Self { instance, action, restrictions: Restrictions::default() }
+    }
+}
+
+/// What a worker must enforce for the client of an action. The default is nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Restrictions {
+    /// The scope in which the result is cached; `None` for the results that all clients read.
+    pub scope: Option<Arc<str>>,
+    /// Whether the result is cached for all clients in spite of `scope`, if nothing but the action has determined it.
+    pub shares: bool,
+    /// Whether the action does not get the host's network even where that is the worker's default.
+    pub no_network: bool,
 }
 
 /// Platform properties that an action requires or a worker offers. Sorted, without duplicates, and
@@ -131,13 +151,15 @@ pub struct Description {
     pub pool: String,
     /// The one source file that the command compiles.
     pub source: String,
+    /// The verified identity that submitted it.
+    pub identity: String,
 }
 
 impl Description {
     /// The length of all parts.
     pub fn text_bytes(&self) -> usize {
-        let Self { target, mnemonic, output, pool, source } = self;
-        target.len() + mnemonic.len() + output.len() + pool.len() + source.len()
+        let Self { target, mnemonic, output, pool, source, identity } = self;
+        target.len() + mnemonic.len() + output.len() + pool.len() + source.len() + identity.len()
     }
 }
 
@@ -173,6 +195,8 @@ pub struct Submission {
     pub accepts_cached: bool,
     /// Whether a worker may have run the command already. The next worker then looks in the action cache first.
     pub is_retry: bool,
+    /// The names of workers that get the action only if no other can start it as soon.
+    pub avoids: Vec<String>,
     /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the scheduler.
     pub retry_memory_bytes: u64,
     /// Set if the submitter has already assigned an operation id. This makes it safe to submit
@@ -197,6 +221,7 @@ impl Submission {
             registry_login: None,
             accepts_cached: false,
             is_retry: false,
+            avoids: Vec::new(),
             retry_memory_bytes: 0,
             known: None,
         }

@@ -303,7 +303,7 @@ impl Bench {
             operation: OperationId(u128::from(number)),
             submission: Submission {
                 timeout: Duration::from_secs(600),
-                ..Submission::of(ActionKey { instance: InstanceName::default(), action })
+                ..Submission::of(ActionKey::new(InstanceName::default(), action))
             },
             queued_at: SystemTime::now(),
             attempt: 1,

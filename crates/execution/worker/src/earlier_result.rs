@@ -1,10 +1,10 @@
 //! Answers a retry from the action cache. An earlier run may have cached its result and then lost its report.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bbb_reapi::{proto::reapi, to_system_time};
 use bbb_scheduler::{Outcome, Task};
-use bbb_store::{ActionResult, Instances};
+use bbb_store::{ActionResult, Instances, Provenance, Scoped};
 use bbb_sync::with_causes;
 use prost::Message as _;
 use tokio::time::timeout;
@@ -23,7 +23,12 @@ pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcom
         return None;
     }
     let action = submission.key.action;
-    let cache = instances.get(&submission.key.instance).action_cache;
+    let mut cache = instances.get(&submission.key.instance).action_cache;
+    if let Some(scope) = &submission.key.restrictions.scope {
+        // The worker does not know the scope's lifetime. An earlier run of this operation is not older than the operation.
+        let lifetime = task.queued_at.elapsed().unwrap_or_default() + LOOKUP_DEADLINE;
+        cache = Arc::new(Scoped::new(cache, Arc::clone(scope), lifetime));
+    }
     let result = match timeout(LOOKUP_DEADLINE, cache.get(action)).await.ok()? {
         Ok(result) => result?,
         Err(error) => {
@@ -36,8 +41,10 @@ pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcom
     if !is_own && !submission.accepts_cached {
         return None;
     }
+    let mut result = Arc::unwrap_or_clone(result);
+    Provenance::remove(&mut result);
     let response = reapi::ExecuteResponse {
-        result: Some((*result).clone()),
+        result: Some(result),
         cached_result: !is_own,
         ..reapi::ExecuteResponse::default()
     };

@@ -18,6 +18,7 @@ mod bases;
 mod block_groups;
 mod cleanup;
 mod collect;
+mod destination;
 mod devices;
 mod earlier_result;
 mod error;

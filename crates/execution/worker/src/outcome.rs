@@ -29,6 +29,7 @@ use rustix::fs::OFlags;
 use crate::{
     cleanup::ActionFolder,
     collect::{OutputContext, OutputFile, OutputScan},
+    destination::Destination,
     error::{Error, blocking},
     folder_parts::FolderPart,
     kept_roots::KeptRoots,
@@ -75,6 +76,7 @@ impl Ran {
         let HashedOutputs { mut result, scan, streams, upload } =
             ran.hash_outputs(settings, hashing, scan, partly_hashed).await?;
         let status = ran.status(&scan);
+        let destination = Destination::of(&ran, settings, mode);
         let describe = || Some(metadata(&ran, settings, clock, times, uploads_from));
         let loaded = &ran.prepared.loaded;
         let direct = settings.direct_results.as_ref().filter(|_| {
@@ -89,7 +91,7 @@ impl Ran {
                 store.await?;
             } else {
                 let results = direct.get(&loaded.task.submission.key.instance).action_cache;
-                futures::try_join!(store, cache(&ran, &*results, &result))?;
+                futures::try_join!(store, cache(&ran, &destination, &*results, &result))?;
             }
         } else {
             store.await?;
@@ -105,7 +107,7 @@ impl Ran {
             return Ok(refused);
         }
         if direct.is_none() && ran.is_cacheable(&status) {
-            cache(&ran, &*loaded.stores.action_cache, &result).await?;
+            cache(&ran, &destination, &*loaded.stores.action_cache, &result).await?;
         }
         let kept_path = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
         let message = ran.message(scan, kept_path);
@@ -295,11 +297,12 @@ fn truncate_streams(folder: &ActionFolder, mode: Mode) -> Result<bool, Error> {
 /// result.
 async fn cache(
     ran: &Ran,
+    destination: &Destination,
     results: &dyn ActionCache,
     result: &reapi::ActionResult,
 ) -> Result<(), Error> {
     let action = ran.prepared.loaded.task.submission.key.action;
-    match results.put(action, result.clone()).await {
+    match results.put(destination.key, destination.stored(result)).await {
         Ok(()) => Ok(()),
         // Blobs were lost meanwhile, so the client could not use the result either.
         Err(error @ bbb_store::Error::Incomplete(_)) => {

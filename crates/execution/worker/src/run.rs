@@ -125,7 +125,7 @@ impl SandboxRunner {
         Ok(Confinement {
             mount_point: mount_point(options, default_point, probe.mode)?,
             limits: action_limits(self.limits, options, probe.limits),
-            network: network(options, self.network, probe)?,
+            network: network(options, prepared.loaded.gets_default_network(self.network), probe)?,
         })
     }
 }

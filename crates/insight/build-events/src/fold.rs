@@ -81,6 +81,11 @@ impl Fold {
         }
         let build = Arc::make_mut(&mut self.build);
         build.origin = origin::of(build);
+        if let Some(sender) = chunk.sender {
+            build.instance = sender.permitted(&build.instance);
+            build.identity = sender.identity;
+            build.scope = sender.scope;
+        }
     }
 
     /// Notes whether events have stopped arriving. Without a result the build is then abandoned.

@@ -7,6 +7,7 @@
 //! are counted and acknowledged.
 
 mod reader;
+mod sender;
 mod stats;
 mod writer;
 
@@ -26,6 +27,7 @@ use self::{
 };
 pub use self::{
     reader::{Piece, StreamError},
+    sender::Sender,
     stats::{ACK_LAG_BOUNDS, IngestStats},
     writer::Acks,
 };
@@ -61,9 +63,10 @@ impl Ingest {
     }
 
     /// Serves one `PublishBuildToolEventStream` call. Every event is acknowledged, in order, unless
-    /// the response stream ends with an error.
+    /// the response stream ends with an error. With a `sender`, the build of another sender is refused.
     pub fn receive(
         &self,
+        sender: Option<Sender>,
         requests: BoxStream<'static, Result<Piece, StreamError>>,
     ) -> BoxStream<'static, Result<Acks, StreamError>> {
         let (acks, mut responses) = mpsc::channel(MAX_UNREAD_ACKS);
@@ -71,7 +74,8 @@ impl Ingest {
         // As a task, the stream stores its last events even if the client is gone.
         self.tasks.spawn("build events", async move {
             lock(&ingest.context.stats).open_streams += 1;
-            let result = ingest.run(EventReader::new(requests, ingest.memory.clone()), &acks).await;
+            let reader = EventReader::new(requests, ingest.memory.clone());
+            let result = ingest.run(sender, reader, &acks).await;
             lock(&ingest.context.stats).open_streams -= 1;
             if let Err(error) = result {
                 ingest.tasks.stop().until_requested(acks.send(Err(error))).await;
@@ -87,13 +91,15 @@ impl Ingest {
 
     async fn run(
         &self,
+        sender: Option<Sender>,
         mut reader: EventReader,
         acks: &mpsc::Sender<Result<Acks, StreamError>>,
     ) -> Result<(), StreamError> {
         let stop = self.tasks.stop();
         let first = stop.until_requested(reader.next()).await.ok_or(StreamError::Stopping)?;
         let Some(first) = first? else { return Ok(()) };
-        let mut writer = ChunkWriter::new(&self.context, first)?;
+        let mut writer = ChunkWriter::new(&self.context, sender, first)?;
+        writer.check_owner().await?;
         loop {
             let ended = tokio::select! {
                 biased;

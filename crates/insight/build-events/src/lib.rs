@@ -38,7 +38,7 @@ pub use builds::Builds;
 pub use error::Error;
 pub use first_error::FirstError;
 pub use forge::CommitLink;
-pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, Piece, StreamError};
+pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, Piece, Sender, StreamError};
 pub use model::{
     Build, BuildOption, Configuration, Counts, FailedAction, File, FileSet, Log, Metrics,
     MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, REDACTED, RunnerCount, Target,

@@ -35,6 +35,10 @@ pub struct Build {
     pub build_id: String,
     /// `--remote_instance_name`, or else `--bes_instance_name`.
     pub instance: String,
+    /// The verified identity that sent the events; empty without a policy.
+    pub identity: String,
+    /// The scope of its credential; empty for none.
+    pub scope: String,
     /// Whether the build runs, or how it ended.
     pub outcome: Outcome,
     /// Whether the last event has arrived, or the stream fell silent after the result. Metrics and

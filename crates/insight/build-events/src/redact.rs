@@ -44,7 +44,7 @@ const KNOWN_SECRET_BYTES: Range<usize> = 8..4096;
 #[expect(clippy::expect_used, reason = "constant patterns, which the tests compile")]
 static BUILT_IN: LazyLock<[(SecretPattern, &str); 5]> = LazyLock::new(|| {
     let tokens = concat!(
-        r"\b(?:gh[pousr]_\w{36,}|github_pat_\w{22,}|glpat-[\w-]{20,}|xox[abprs]-[\w-]{10,}",
+        r"\b(?:bbb_[0-9a-f]{64}|gh[pousr]_\w{36,}|github_pat_\w{22,}|glpat-[\w-]{20,}|xox[abprs]-[\w-]{10,}",
         r"|A[KS]IA[0-9A-Z]{16}\b|eyJ[\w-]{8,}\.eyJ[\w-]+\.[\w-]+)",
         r"|-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]*",
     );

@@ -13,8 +13,8 @@ use std::{
 
 use bbb_row_archive::{LookupKey, blocking};
 use bbb_rows::{
-    ActionRow, AnyRow, ConflictRow, EvictionRow, MissRow, RowTable, TargetRow, TestRow, Timestamp,
-    TransferRow,
+    ActionRow, AnyRow, ConflictRow, EvictionRow, MissRow, RecheckRow, RowTable, TargetRow, TestRow,
+    Timestamp, TransferRow,
 };
 use bbb_sync::lock;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -52,6 +52,7 @@ stored! {
     Conflicts: Conflict(ConflictRow),
     Evictions: Eviction(EvictionRow),
     Misses: Miss(MissRow),
+    Rechecks: Recheck(RecheckRow),
     Targets: Target(TargetRow),
     Tests: Test(TestRow),
     Transfers: Transfer(TransferRow),
@@ -161,6 +162,11 @@ impl Index {
         limit: usize,
     ) -> Result<Vec<ConflictRow>> {
         self.latest(action.map(hash_key), before, limit).await
+    }
+
+    /// The latest cached results that new runs did not reproduce.
+    pub async fn rechecks(&self, limit: usize) -> Result<Vec<RecheckRow>> {
+        self.latest(None, None, limit).await
     }
 
     /// Action rows whose `miss_reason` is the one in the table `misses`, where that has a row.

@@ -110,7 +110,11 @@ impl Rollup {
             AnyRow::Miss(row) => self.add_miss(row),
             AnyRow::Eviction(row) => self.evictions.add(row.tier.as_str(), &row.into()),
             AnyRow::Pool(row) => self.pools.update(&row.pool, |load| load.add_sample(row)),
-            AnyRow::Invocation(_) | AnyRow::Target(_) | AnyRow::Node(_) => {}
+            AnyRow::Invocation(_)
+            | AnyRow::Target(_)
+            | AnyRow::Node(_)
+            | AnyRow::Audit(_)
+            | AnyRow::Recheck(_) => {}
         }
     }
 

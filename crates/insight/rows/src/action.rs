@@ -93,6 +93,18 @@ table! {
         source: String,
         /// For a failed execution, what the cluster told the client about it, such as that no worker matches; secrets are removed.
         message: String,
+        /// The verified identity of the client; empty without `--policy`.
+        identity: String,
+        /// The scope that the client's credential set; empty for none.
+        scope: String,
+        /// For `hit`, the verified identity that uploaded the result or had it executed.
+        writer: String,
+        /// For `hit`, the scope of that identity.
+        writer_scope: String,
+        /// For `hit`, the node that ran the action or accepted the upload.
+        writer_node: String,
+        /// For `hit`, the invocation that made the result.
+        writer_invocation: String,
     }
 }
 

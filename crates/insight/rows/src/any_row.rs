@@ -4,10 +4,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::action::{ActionRow, ConflictRow};
+use crate::audit::AuditRow;
 use crate::build::{InvocationRow, TargetRow, TestRow};
 use crate::column::{Column, Row, Timestamp, Value};
 use crate::miss::MissRow;
 use crate::node::{EvictionRow, NodeRow, PoolRow, TransferRow};
+use crate::recheck::RecheckRow;
 
 macro_rules! tables {
     ($($table:ident = $name:literal: $variant:ident($row:ident),)+) => {
@@ -108,4 +110,6 @@ tables! {
     Nodes = "nodes": Node(NodeRow),
     Pools = "pools": Pool(PoolRow),
     Misses = "misses": Miss(MissRow),
+    Audit = "audit": Audit(AuditRow),
+    Rechecks = "rechecks": Recheck(RecheckRow),
 }

@@ -79,6 +79,10 @@ table! {
         tests_failed_to_build: u64,
         /// How many of `tests` have no result, because they are incompatible or the build ended first.
         tests_skipped: u64,
+        /// The verified identity of the client; empty without `--policy`. `user_name` is only what the client claims.
+        identity: String,
+        /// The scope that the client's credential set; empty for none.
+        scope: String,
     }
 }
 

@@ -11,11 +11,14 @@
 
 mod action;
 mod any_row;
+mod audit;
 mod build;
 mod column;
 mod declare;
+mod instance_set;
 mod miss;
 mod node;
+mod recheck;
 mod recorder;
 mod run_id;
 pub mod spelling;
@@ -24,9 +27,12 @@ mod tests;
 
 pub use action::{ActionRow, ConflictRow, MissReason, Outcome, QueueCause, misses};
 pub use any_row::{AnyRow, RowTable};
+pub use audit::{AuditEvent, AuditRow};
 pub use build::{BuildStatus, InvocationRow, TargetRow, TargetStatus, TestRow, TestStatus};
 pub use column::{Cell, Column, ColumnType, Row, Timestamp, Value};
+pub use instance_set::InstanceSet;
 pub use miss::{Baseline, Cause, CauseKind, Change, MissRow};
 pub use node::{EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Tier, TransferRow};
+pub use recheck::{RecheckRow, Verdict};
 pub use recorder::{Recorder, RowReceiver};
 pub use run_id::{MAX_RUNS, RunId, build_id_in};

@@ -11,6 +11,8 @@ pub struct Client {
     pub address: Option<IpAddr>,
     /// The common name of the client's certificate.
     pub certificate_name: Option<Arc<str>>,
+    /// The SHA-256 hash of that certificate.
+    pub certificate_fingerprint: Option<[u8; 32]>,
     /// The span that the request continues.
     pub trace_parent: Option<TraceParent>,
     /// The connection of a client that may be the build tool Please, whose requests have no invocation id.

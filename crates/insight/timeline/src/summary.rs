@@ -20,6 +20,8 @@ pub struct BuildSummary {
     pub command: String,
     pub pattern: String,
     pub instance: String,
+    pub identity: String,
+    pub scope: String,
     #[serde(flatten)]
     pub origin: Origin,
     pub start_ms: i64,
@@ -45,6 +47,8 @@ impl BuildSummary {
             command: events.command.clone(),
             pattern: events.patterns.join(" "),
             instance: events.instance.clone(),
+            identity: events.identity.clone(),
+            scope: events.scope.clone(),
             origin: events.origin.clone(),
             start_ms: events.start_ms.try_into().unwrap_or(0),
             duration_ms: events.duration_ms(),
@@ -64,6 +68,8 @@ impl BuildSummary {
             command: row.command,
             pattern: row.pattern,
             instance: row.instance,
+            identity: row.identity,
+            scope: row.scope,
             origin: Origin {
                 user: row.user_name,
                 host: row.host,

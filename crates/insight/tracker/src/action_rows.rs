@@ -16,7 +16,7 @@ use bbb_digest::Digest;
 use bbb_lifecycle::Stop;
 use bbb_rows::{ActionRow, MissReason, Outcome, Recorder};
 use bbb_scheduler::ActionKey;
-use bbb_store::{ActionResult, Instances};
+use bbb_store::{ActionResult, Instances, Provenance};
 use bbb_sync::lock;
 use bbb_telemetry::{Client, Telemetry};
 use futures::{StreamExt as _, stream};
@@ -95,6 +95,12 @@ impl ActionRows {
 
     pub(crate) fn hit(&self, request: ActionRequest, result: &ActionResult) {
         let (key, mut row, client) = request.into_row(Outcome::Hit);
+        if let Some(writer) = Provenance::of(result) {
+            row.writer = writer.identity;
+            row.writer_scope = writer.scope;
+            row.writer_node = writer.node;
+            row.writer_invocation = writer.invocation;
+        }
         let outputs = fill(&key, &mut row, result);
         self.telemetry.report(&row, &client);
         self.remember(&key, &row, None, outputs);

@@ -16,6 +16,7 @@ use quick_cache::{Weighter, unsync::Cache};
 
 use crate::comparison::PartHashes;
 use crate::request::{bounded, digest_text};
+use crate::result::is_test;
 use crate::shape::hash;
 
 /// About the memory of a cache entry without its outputs.
@@ -174,10 +175,9 @@ impl ActionHistory {
         if first.is_some() && row.outcome == Outcome::Hit {
             return None;
         }
-        // The outputs of a test contain its run time.
-        let must_match = !row.failed() && row.mnemonic != "TestRunner";
+        let must_match = !row.failed() && !is_test(&row.mnemonic);
         let first = first.filter(|first| must_match && first.outputs_hash != row.outputs_hash);
-        let conflict = first.map(|first| conflict(row, first, &outputs));
+        let conflict = first.map(|first| conflict(row, (&first.worker, &first.outputs), &outputs));
         let result = KnownResult {
             failed: row.failed(),
             worker: row.worker.clone(),
@@ -189,9 +189,14 @@ impl ActionHistory {
     }
 }
 
-fn conflict(row: &ActionRow, first: &KnownResult, second: &[TreeEntry]) -> ConflictRow {
+/// The conflict of an earlier run, given as its worker and outputs, with the run of `row`.
+pub(crate) fn conflict(
+    row: &ActionRow,
+    (first_worker, first): (&str, &[TreeEntry]),
+    second: &[TreeEntry],
+) -> ConflictRow {
     let mut differing = BTreeMap::<&str, [Option<&TreeNode>; 2]>::new();
-    for (side, outputs) in [&*first.outputs, second].into_iter().enumerate() {
+    for (side, outputs) in [first, second].into_iter().enumerate() {
         for output in outputs {
             differing.entry(&output.name).or_default()[side] = Some(&output.node);
         }
@@ -217,7 +222,7 @@ fn conflict(row: &ActionRow, first: &KnownResult, second: &[TreeEntry]) -> Confl
         mnemonic: row.mnemonic.clone(),
         digest_function: row.digest_function.clone(),
         action: row.action.clone(),
-        first_worker: first.worker.clone(),
+        first_worker: first_worker.to_owned(),
         second_worker: row.worker.clone(),
         differing: differing.len() as u64,
         paths: paths.collect::<Vec<_>>().join("\n"),

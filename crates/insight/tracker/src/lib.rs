@@ -1,6 +1,6 @@
 //! Makes rows from REAPI calls: one for each cache lookup, uploaded result and execution, and sums of transferred
 //! blobs. It hands them to the recorder of `bbb-rows` and to `bbb-telemetry`. It also lists the queued and running
-//! actions for pages.
+//! actions for pages, and has some cache hits run again to check them.
 //!
 //! The gRPC services report to a [`Tracker`]. A report does no I/O and never waits; background tasks do the rest.
 //! The node that accepts a request records it, so a cluster needs no coordination to record it once.
@@ -12,6 +12,7 @@ mod execution;
 mod history;
 mod live;
 mod queue_cause;
+mod recheck;
 mod request;
 mod result;
 mod shape;
@@ -21,6 +22,7 @@ mod transfers;
 pub use action_rows::PendingUpload;
 pub use execution::{Admitted, PendingExecution, TrackedExecution};
 pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
+pub use recheck::Rerun;
 pub use request::ActionRequest;
 pub use result::worker_text;
 pub use tracker::Tracker;

@@ -2,7 +2,7 @@
 //! description and the log names of an action, which `Execute` uses too.
 
 use bbb_digest::InstanceName;
-use bbb_reapi::{Action, Channel, Command, LogHost, LogId, LogResource, RequestMetadata};
+use bbb_reapi::{Action, Channel, Command, LogHost, LogId, LogResource};
 use bbb_rows::Timestamp;
 use bbb_scheduler::{
     AttemptId, Description, Dispatch, Filter, OperationState, Page, Progress, QueuePosition, Stage,
@@ -10,7 +10,7 @@ use bbb_scheduler::{
 };
 use serde::Serialize;
 
-use crate::request::{bounded, digest_text};
+use crate::request::{ActionRequest, bounded, digest_text};
 
 const MAX_POOL_BYTES: usize = 128;
 const PAGE_SIZE: usize = 1000;
@@ -86,8 +86,10 @@ pub struct LiveActions {
 }
 
 /// Names an action for people.
-pub fn describe(metadata: &RequestMetadata, action: &Action, command: &Command) -> Description {
+pub fn describe(request: &ActionRequest, action: &Action, command: &Command) -> Description {
+    let metadata = &request.metadata;
     Description {
+        identity: request.identity.clone(),
         target: metadata.target.clone(),
         mnemonic: metadata.mnemonic.clone(),
         output: bounded(
@@ -167,7 +169,7 @@ async fn search(
 }
 
 fn live_action(state: &OperationState) -> LiveAction {
-    let Description { target, mnemonic, output, pool, source } =
+    let Description { target, mnemonic, output, pool, source, .. } =
         Description::clone(&state.description);
     let mut live = LiveAction {
         operation: state.id.to_string(),

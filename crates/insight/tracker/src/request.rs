@@ -16,9 +16,18 @@ pub struct ActionRequest {
     pub(crate) metadata: RequestMetadata,
     pub(crate) client: Client,
     pub(crate) arrived: Timestamp,
+    pub(crate) identity: String,
 }
 
 impl ActionRequest {
+    /// The same request from a verified `identity` with a `scope`. Either is empty if there is none.
+    #[must_use]
+    pub fn by(mut self, identity: &str, scope: &str) -> Self {
+        identity.clone_into(&mut self.identity);
+        self.key.restrictions.scope = (!scope.is_empty()).then(|| scope.into());
+        self
+    }
+
     /// What the client said about the request.
     pub fn metadata(&self) -> &RequestMetadata {
         &self.metadata
@@ -26,7 +35,7 @@ impl ActionRequest {
 
     /// The row of the request if it ends now.
     pub(crate) fn into_row(self, outcome: Outcome) -> (ActionKey, ActionRow, Client) {
-        let Self { key, metadata, client, arrived } = self;
+        let Self { key, metadata, client, arrived, identity } = self;
         let (tool, version) = metadata.tool.split_once(' ').unwrap_or((&metadata.tool, ""));
         let ts = Timestamp::now();
         let row = ActionRow {
@@ -42,6 +51,8 @@ impl ActionRequest {
             digest_function: key.action.function().name().to_owned(),
             action: digest_text(key.action),
             outcome,
+            identity,
+            scope: key.restrictions.scope.as_deref().unwrap_or_default().to_owned(),
             total_us: ts.micros_since(arrived),
             ..ActionRow::default()
         };

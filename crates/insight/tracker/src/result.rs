@@ -40,6 +40,11 @@ pub(crate) fn fill(
     outputs
 }
 
+/// Whether the action is a test. The outputs of a test contain its run time, so no two runs give the same.
+pub(crate) fn is_test(mnemonic: &str) -> bool {
+    mnemonic == "TestRunner"
+}
+
 /// Joins the message of a response's status with the response's notes, which may repeat it.
 pub(crate) fn explanation(status: String, notes: String) -> String {
     if notes.contains(&status) { notes } else { format!("{status}\n{notes}").trim_end().into() }

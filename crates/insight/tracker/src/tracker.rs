@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bbb_build_events::Redaction;
@@ -17,6 +18,7 @@ use crate::action_rows::{ActionRows, PendingUpload};
 use crate::anonymous::AnonymousInvocations;
 use crate::execution::{Admitted, Executions, PendingExecution};
 use crate::live::{self, LiveAction};
+use crate::recheck::{Rechecks, Rerun};
 use crate::request::ActionRequest;
 use crate::transfers::{Meter, Transfer, Transfers};
 
@@ -36,6 +38,7 @@ struct TrackerState {
     executions: Arc<Executions>,
     transfers: Transfers,
     anonymous: AnonymousInvocations,
+    rechecks: Rechecks,
 }
 
 impl Tracker {
@@ -54,6 +57,7 @@ impl Tracker {
             rows,
             transfers: Transfers::default(),
             anonymous: AnonymousInvocations::default(),
+            rechecks: Rechecks::new(),
         };
         Self { dispatch: Some(dispatch), recording: Some(Arc::new(recording)) }
     }
@@ -75,6 +79,26 @@ impl Tracker {
         }
     }
 
+    /// Starts to run one of `every` cache hits again, unless that is 0 or no rows are recorded. `tasks` is as above.
+    pub fn spawn_rechecks(&self, every: usize, reruns: impl Rerun, tasks: &TaskGroup) {
+        if let (Some(recording), Some(dispatch)) = (self.recording.clone(), self.dispatch.clone())
+            && every > 0
+            && recording.rows.recorder.is_on()
+        {
+            recording.rechecks.every.store(every, Ordering::Relaxed);
+            let stop = tasks.stop();
+            tasks.spawn("rechecks", async move {
+                let checks = recording.rechecks.run(&reruns, &*dispatch, &recording.rows.recorder);
+                stop.until_requested(checks).await;
+            });
+        }
+    }
+
+    /// How many of those checks have ended, by the name of their ending.
+    pub fn rechecks(&self) -> Vec<(&'static str, u64)> {
+        self.recording.as_ref().map(|recording| recording.rechecks.counts()).unwrap_or_default()
+    }
+
     /// Whether anything is recorded or reported.
     pub fn is_on(&self) -> bool {
         self.recording.is_some()
@@ -94,10 +118,11 @@ impl Tracker {
             recording.anonymous.complete(instance.as_str(), &mut metadata, &client, Instant::now());
         }
         ActionRequest {
-            key: ActionKey { instance, action },
+            key: ActionKey::new(instance, action),
             metadata,
             client,
             arrived: Timestamp::now(),
+            identity: String::new(),
         }
     }
 
@@ -105,7 +130,10 @@ impl Tracker {
     pub fn looked_up(&self, request: ActionRequest, result: Option<&ActionResult>) {
         let Some(recording) = &self.recording else { return };
         match result {
-            Some(result) => recording.rows.hit(request, result),
+            Some(result) => {
+                recording.rechecks.offer(&request, result);
+                recording.rows.hit(request, result);
+            }
             None => recording.rows.miss(request),
         }
     }
@@ -113,7 +141,7 @@ impl Tracker {
     /// Notes that a cached result was not served because an output is missing.
     pub fn found_incomplete(&self, instance: InstanceName, action: Digest) {
         if let Some(mut history) = self.recording.as_ref().and_then(|it| it.rows.history()) {
-            history.found_incomplete(&ActionKey { instance, action });
+            history.found_incomplete(&ActionKey::new(instance, action));
         }
     }
 

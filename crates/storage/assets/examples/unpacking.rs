@@ -226,7 +226,7 @@ async fn fetch(folder: &Path, kind: &str, url: &str) -> anyhow::Result<()> {
         Stores { cas, action_cache: local.action_cache(name), records: local.records(name), trees }
     }));
     let policy = FetchPolicy::new(vec!["127.0.0.1".parse()?], Vec::new(), Arc::new(|_| false));
-    let assets = Assets::new(instances, disk, Origins::from_env(policy), LIMIT_BYTES, &tasks);
+    let assets = Assets::new(instances, disk, Origins::from_env(policy), None, LIMIT_BYTES, &tasks);
     let uris = vec![AssetUri::parse("uris", url)?];
     let kind = if kind == "blob" { AssetKind::Blob } else { AssetKind::Directory };
     let request = Fetch {
@@ -237,6 +237,7 @@ async fn fetch(folder: &Path, kind: &str, url: &str) -> anyhow::Result<()> {
         uris,
         timeout: Some(Duration::from_secs(3600)),
         oldest: None,
+        writer: bbb_store::Provenance::default(),
     };
     let began = Instant::now();
     let before = cpu(CpuOf::Own)?;

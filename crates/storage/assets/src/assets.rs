@@ -11,7 +11,7 @@ use bbb_archive::UnpackLimits;
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{Disk, Received};
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{Complete, Error, Instances, Namespace, RecordName, Records};
+use bbb_store::{Complete, Error, Instances, Namespace, RecordName, Records, TrustCutoff};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::HeaderMap;
 use tokio::{
@@ -49,6 +49,8 @@ struct AssetsState {
     instances: Arc<Instances>,
     disk: Arc<Disk>,
     origins: Origins,
+    /// Knows the writers that are distrusted.
+    trust: Option<Arc<dyn TrustCutoff>>,
     /// The maximum size of a fetched asset.
     limit_bytes: u64,
     fetches: InFlightFetches<Result<Found, FetchError>>,
@@ -65,19 +67,29 @@ impl fmt::Debug for Assets {
 
 impl Assets {
     /// Creates a service that stores content and records in `instances`. Fetches run
-    /// in `tasks`, use the scratch directory of `disk` and are limited to `limit_bytes`.
+    /// in `tasks`, use the scratch directory of `disk` and are limited to `limit_bytes`. The records of
+    /// writers that `trust` distrusts are misses.
     pub fn new(
         instances: Arc<Instances>,
         disk: Arc<Disk>,
         origins: Origins,
+        trust: Option<Arc<dyn TrustCutoff>>,
         limit_bytes: u64,
         tasks: &TaskGroup,
     ) -> Self {
         let fetches = InFlightFetches::new(tasks.clone());
         let unpacking = Arc::new(Semaphore::new(UNPACKED_AT_ONCE));
         let cloning = Semaphore::new(CLONED_AT_ONCE);
-        let shared =
-            AssetsState { instances, disk, origins, limit_bytes, fetches, unpacking, cloning };
+        let shared = AssetsState {
+            instances,
+            disk,
+            origins,
+            trust,
+            limit_bytes,
+            fetches,
+            unpacking,
+            cloning,
+        };
         Self(Arc::new(shared))
     }
 
@@ -126,7 +138,8 @@ impl Assets {
     /// [`Error::Incomplete`] if its content or references are missing from the CAS. Otherwise as
     /// [`Records::put`].
     pub async fn push(&self, push: Push, now: SystemTime) -> Result<(), Error> {
-        let Push { instance, uris, qualifiers, kind, content, blobs, directories, expires } = push;
+        let Push { instance, uris, qualifiers, kind, content, blobs, directories, expires, writer } =
+            push;
         let record = Record {
             kind,
             content,
@@ -135,6 +148,7 @@ impl Assets {
             since: now,
             expires,
             origin: Origin::Pushed,
+            writer,
         };
         let records = &self.0.records(&instance);
         let stored = &record.encode();
@@ -162,6 +176,13 @@ impl AssetsState {
         Arc::new(Complete::records(stores.records, stores.cas, stores.trees))
     }
 
+    /// Decodes a stored record. `None` if it is unreadable or distrusted.
+    fn trusted(&self, fetch: &Fetch, stored: Option<bbb_store::Record>) -> Option<Record> {
+        let record = Record::decode(fetch.kind, fetch.function, &stored?)?;
+        let cutoff = self.trust.as_ref().map(|trust| trust.for_writer(&record.writer));
+        cutoff.is_none_or(|cutoff| record.since >= cutoff).then_some(record)
+    }
+
     async fn look_up(&self, fetch: &Fetch, now: SystemTime) -> Result<LookedUp, Error> {
         let records = &self.records(&fetch.instance);
         let name = |uri| RecordName::from(key(fetch.kind, fetch.function, uri, &fetch.qualifiers));
@@ -172,8 +193,7 @@ impl AssetsState {
         let known: Vec<_> = stream::iter(lookups).buffered(LOOKED_UP_AT_ONCE).try_collect().await?;
         let mut stale = Vec::new();
         for (index, stored) in known.into_iter().enumerate() {
-            let record = stored.and_then(|r| Record::decode(fetch.kind, fetch.function, &r));
-            let Some(record) = record else { continue };
+            let Some(record) = self.trusted(fetch, stored) else { continue };
             // Client headers without a checksum make a fetch private, so only a pushed record serves it.
             let may_be_served = record.origin == Origin::Pushed || fetch.qualifiers.may_be_shared();
             match standing(&record, fetch, now) {
@@ -255,7 +275,7 @@ impl AssetsState {
                 self.download(fetch, (index, url), known, retry_deadline, now).await?
             }
         };
-        let record = fetched(fetch.kind, content, validators, now);
+        let record = fetched(fetch, content, validators, now);
         self.store_record(fetch, uri, &record, now).await?;
         Ok(found(index, &record))
     }
@@ -276,7 +296,7 @@ impl AssetsState {
         // Do not overwrite a usable record written during the fetch: it may be an acknowledged
         // push.
         let current = records.get(Namespace::Assets, &name).await?;
-        let current = current.and_then(|r| Record::decode(fetch.kind, fetch.function, &r));
+        let current = self.trusted(fetch, current);
         if current.is_some_and(|current| standing(&current, fetch, now) == Standing::Usable) {
             return Ok(());
         }
@@ -377,9 +397,10 @@ fn found(uri: usize, record: &Record) -> Found {
     Found { uri, content: record.content, expires: record.expires }
 }
 
-fn fetched(kind: AssetKind, content: Digest, validators: Validators, since: SystemTime) -> Record {
+fn fetched(fetch: &Fetch, content: Digest, validators: Validators, since: SystemTime) -> Record {
     let blobs = Vec::new();
     let directories = Vec::new();
     let origin = Origin::Fetched(validators);
-    Record { kind, content, blobs, directories, since, expires: None, origin }
+    let writer = fetch.writer.clone();
+    Record { kind: fetch.kind, content, blobs, directories, since, expires: None, origin, writer }
 }

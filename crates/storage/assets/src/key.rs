@@ -14,7 +14,10 @@ pub(crate) fn key(
     uri: &AssetUri,
     qualifiers: &Qualifiers,
 ) -> Digest {
-    let mut bytes = b"bbb asset 1\0".to_vec();
+    let mut bytes = match qualifiers.scope() {
+        Some(scope) => format!("bbb scoped asset 1\0{}\0{scope}", scope.len()).into_bytes(),
+        None => b"bbb asset 1\0".to_vec(),
+    };
     bytes.push(match kind {
         AssetKind::Blob => b'b',
         AssetKind::Directory => b'd',

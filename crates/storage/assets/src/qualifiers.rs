@@ -24,6 +24,8 @@ pub struct Qualifiers {
     credentials: Credentials,
     /// The names of qualifiers that fetching does not support.
     unsupported: Vec<Box<str>>,
+    /// The scope whose own record is meant. No client can send this as a qualifier.
+    scope: Option<Box<str>>,
 }
 
 impl Qualifiers {
@@ -82,6 +84,15 @@ impl Qualifiers {
         }
         self.identity.insert(name.into(), value.into());
         Ok(())
+    }
+
+    /// Makes these the qualifiers of the record that only `scope` reads and writes.
+    pub fn confine_to(&mut self, scope: &str) {
+        self.scope = Some(scope.into());
+    }
+
+    pub(crate) fn scope(&self) -> Option<&str> {
+        self.scope.as_deref()
     }
 
     /// The expected checksum, if the client gave one.

@@ -5,6 +5,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bbb_digest::{Digest, Function};
+use bbb_store::Provenance;
 use prost::Message as _;
 
 use crate::AssetKind;
@@ -29,6 +30,8 @@ pub struct Record {
     pub expires: Option<SystemTime>,
     /// Whether the asset was pushed or fetched.
     pub origin: Origin,
+    /// Who had it stored. Empty in the records of earlier releases.
+    pub writer: Provenance,
 }
 
 /// How an asset was obtained.
@@ -68,6 +71,8 @@ struct RecordMetadata {
     last_modified: Option<String>,
     #[prost(uint64, optional, tag = "7")]
     fresh_until_ms: Option<u64>,
+    #[prost(message, optional, tag = "8")]
+    writer: Option<Provenance>,
 }
 
 impl Record {
@@ -77,6 +82,7 @@ impl Record {
             version: VERSION,
             since_ms: to_ms(self.since),
             expires_ms: self.expires.map(to_ms),
+            writer: Some(self.writer.clone()).filter(|it| *it != Provenance::default()),
             ..RecordMetadata::default()
         };
         if let Origin::Fetched(validators) = &self.origin {
@@ -132,6 +138,7 @@ impl Record {
             since: from_ms(metadata.since_ms),
             expires: metadata.expires_ms.map(from_ms),
             origin,
+            writer: metadata.writer.unwrap_or_default(),
         })
     }
 
@@ -193,6 +200,7 @@ mod tests {
             since: at(100),
             expires: Some(at(200)),
             origin,
+            writer: Provenance::default(),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_store::Provenance;
 
 use crate::{AssetKind, AssetUri, Qualifiers, key::key};
 
@@ -27,6 +28,8 @@ pub struct Fetch {
     pub timeout: Option<Duration>,
     /// The request's `oldest_content_accepted`.
     pub oldest: Option<SystemTime>,
+    /// Who asks, for the record of a download.
+    pub writer: Provenance,
 }
 
 /// A request to associate URIs with content in the CAS.
@@ -48,6 +51,8 @@ pub struct Push {
     pub directories: Vec<Digest>,
     /// When the asset expires; `None` if it has no expiry of its own.
     pub expires: Option<SystemTime>,
+    /// Who pushes.
+    pub writer: Provenance,
 }
 
 /// An asset that is available in the CAS.

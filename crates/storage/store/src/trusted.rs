@@ -21,7 +21,7 @@ use bbb_reapi::{
 };
 use prost::Message as _;
 
-use crate::{ActionCache, ActionResult, Result};
+use crate::{ActionCache, ActionResult, Provenance, Result};
 
 /// Marks the write time. The last segment is a well-known type, so clients can decode the entry if a node without
 /// this layer passes it on.
@@ -32,6 +32,11 @@ const WRITE_TIME_URL: &str = "buildbuildbuild/written/google.protobuf.Timestamp"
 pub trait TrustCutoff: Send + Sync + fmt::Debug {
     /// The cutoff in force; [`UNIX_EPOCH`] trusts every result. Called for each result that is found.
     async fn current(&self) -> SystemTime;
+
+    /// A further cutoff for what `writer` has written.
+    fn for_writer(&self, _writer: &Provenance) -> SystemTime {
+        UNIX_EPOCH
+    }
 }
 
 /// Records when each result is written, and serves only those written at or after a cutoff. Deletes nothing.
@@ -53,7 +58,9 @@ impl Trusted {
 impl ActionCache for Trusted {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let Some(mut result) = self.results.get(action).await? else { return Ok(None) };
-        if write_time(&result).unwrap_or(UNIX_EPOCH) < self.cutoff.current().await {
+        let writer = Provenance::of(&result).unwrap_or_default();
+        let cutoff = self.cutoff.current().await.max(self.cutoff.for_writer(&writer));
+        if write_time(&result).unwrap_or(UNIX_EPOCH) < cutoff {
             tracing::debug!(%action, "Result predates the distrust cutoff; reporting a miss");
             return Ok(None);
         }

@@ -332,7 +332,7 @@ impl Clients {
 
 impl ActionRequest {
     fn submission(&self) -> Submission {
-        let key = ActionKey { instance: Default::default(), action: self.job.digest() };
+        let key = ActionKey::new(Default::default(), self.job.digest());
         Submission {
             requirement: self.requirement.clone(),
             demand: self.demand,

@@ -10,6 +10,7 @@ use bbb_reapi::{
     },
     requested_function, required_digest, timestamp,
 };
+use bbb_store::Provenance;
 
 /// How many URIs one request may name, and how many references.
 const MAX_URIS: usize = 256;
@@ -28,6 +29,7 @@ pub(super) fn fetch(kind: AssetKind, request: &FetchBlobRequest) -> Result<Fetch
         qualifiers,
         timeout: timeout.map_err(|invalid| renamed(invalid, "timeout"))?,
         oldest: oldest.map_err(|invalid| renamed(invalid, "oldest_content_accepted"))?,
+        writer: Provenance::default(),
     })
 }
 
@@ -55,6 +57,7 @@ pub(super) fn push(kind: AssetKind, request: &PushBlobRequest) -> Result<Push, I
             &request.references_directories,
         )?,
         expires: expires.map_err(|invalid| renamed(invalid, "expire_at"))?,
+        writer: Provenance::default(),
     })
 }
 

@@ -1,6 +1,6 @@
 //! Handles `ByteStream.Read`: streams a range of a blob, uncompressed or as zstd.
 
-use bbb_access::{Caller, Role};
+use bbb_access::{Caller, Rights};
 use bbb_logs::Logs;
 use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
 use bbb_store::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, Wanted, zstd};
@@ -42,7 +42,7 @@ pub(super) async fn read(
     let resource = match (parsed, logs) {
         (Resource::Blob(resource), _) => resource,
         (Resource::Log(log), Some(logs)) => {
-            context.authorize(caller, &log.instance, Role::Reader)?;
+            context.authorize(caller, &log.instance, Rights::READ)?;
             return logs::read(logs, &log, &request, deadline).await;
         }
         (Resource::Log(_), None) => return Err(not_found("this node does not serve logs")),

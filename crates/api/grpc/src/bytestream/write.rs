@@ -9,7 +9,7 @@
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
-use bbb_access::{Caller, Role};
+use bbb_access::{Caller, Rights};
 use bbb_logs::Logs;
 use bbb_reapi::{Compressor, Invalid, UploadResource};
 use bbb_store::{Cas, Encoding, READ_CHUNK_BYTES, Source, SourceContent};
@@ -63,7 +63,7 @@ pub(super) async fn write(
     let upload = match write_resource(&first.resource_name)? {
         WriteTarget::Blob(upload) => upload,
         WriteTarget::Log(log) => {
-            context.authorize(caller, &log.log.instance, Role::Writer)?;
+            context.authorize(caller, &log.log.instance, Rights::STORE_BLOBS)?;
             let logs = logs.ok_or_else(no_logs)?;
             return super::logs::write(logs, &log, first, requests).await;
         }

@@ -283,7 +283,7 @@ mod tests {
         let action = Digest::empty(Function::Sha256);
         let state = OperationState {
             id: OperationId(1),
-            key: Arc::new(ActionKey { instance: "main".parse().unwrap(), action }),
+            key: Arc::new(ActionKey::new("main".parse().unwrap(), action)),
             invocation: "".into(),
             description: Default::default(),
             priority: 0,

@@ -1,10 +1,10 @@
-//! Every RPC that names an instance obeys the caller's role in that instance.
+//! Every RPC that names an instance obeys the caller's rights in that instance.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use axum::{Router, body::Body};
-use bbb_access::{Authenticator, Caller, Gate, Policy, Role};
+use bbb_access::{Authenticator, Caller, Gate, Policy, Rights};
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::{
@@ -33,21 +33,26 @@ use crate::{
     support::{FUNCTION, MemoryStores, memory_stores, noise, settings},
 };
 
-/// Gives every caller the role that the name of the instance states.
+/// Gives every caller the right that the instance is named after, and with `all-but-RIGHT` the others.
 #[derive(Debug)]
 struct ByInstanceName;
 
 impl Policy for ByInstanceName {
-    fn role(&self, _: &Caller, instance: &InstanceName) -> Role {
-        match instance.as_str() {
-            "writable" => Role::Writer,
-            "readable" => Role::Reader,
-            _ => Role::Anyone,
-        }
+    fn rights(&self, _: &Caller, instance: &InstanceName) -> Rights {
+        let is_granted = |right| match instance.as_str().strip_prefix("all-but-") {
+            Some(other) => other != right,
+            None => instance.as_str() == right,
+        };
+        let granted = Rights::NAMED.into_iter().filter(|(name, _)| is_granted(*name));
+        granted.fold(Rights::NONE, |all, (_, right)| all.with(right))
     }
 
-    fn highest_role(&self, _: &Caller) -> Role {
-        Role::Writer
+    fn rights_anywhere(&self, _: &Caller) -> Rights {
+        Rights::ALL
+    }
+
+    fn rights_everywhere(&self, _: &Caller) -> Rights {
+        Rights::NONE
     }
 }
 
@@ -119,19 +124,19 @@ impl Rig {
     }
 }
 
-/// A well-formed request, and the role that it needs in its instance.
+/// A well-formed request, and the rights of which it needs one in its instance.
 struct Call {
     path: String,
-    needs: Role,
+    needs: Rights,
     message: Vec<u8>,
 }
 
-/// The calls of one service: for each its method, the role that it needs, and its request with the fields to set.
+/// The calls of one service: for each its method, the rights that it needs, and its request with the fields to set.
 macro_rules! calls {
-    ($service:literal: $($method:ident, $needs:ident, $request:ty { $($field:ident: $value:expr),* };)*) => {
+    ($service:literal: $($method:ident, $($needs:ident)|+, $request:ty { $($field:ident: $value:expr),* };)*) => {
         vec![$(Call {
             path: format!("/{}/{}", $service, stringify!($method)),
-            needs: Role::$needs,
+            needs: Rights::NONE$(.with(Rights::$needs))+,
             message: {
                 let mut request = <$request>::default();
                 $(request.$field = $value.into();)*
@@ -146,25 +151,25 @@ fn cache_calls(name: &str) -> Vec<Vec<Call>> {
     let function = function_code(FUNCTION);
     vec![
         calls! { "build.bazel.remote.execution.v2.Capabilities":
-            GetCapabilities, Reader, reapi::GetCapabilitiesRequest { instance_name: name };
+            GetCapabilities, READ, reapi::GetCapabilitiesRequest { instance_name: name };
         },
         calls! { "build.bazel.remote.execution.v2.ActionCache":
-            GetActionResult, Reader, reapi::GetActionResultRequest { instance_name: name, action_digest: digest() };
-            UpdateActionResult, Writer, reapi::UpdateActionResultRequest {
+            GetActionResult, READ, reapi::GetActionResultRequest { instance_name: name, action_digest: digest() };
+            UpdateActionResult, UPLOAD, reapi::UpdateActionResultRequest {
                 instance_name: name, action_digest: digest(), action_result: reapi::ActionResult::default()
             };
         },
         calls! { "build.bazel.remote.execution.v2.ContentAddressableStorage":
-            FindMissingBlobs, Reader, reapi::FindMissingBlobsRequest { instance_name: name, blob_digests: [digest()] };
-            BatchReadBlobs, Reader, reapi::BatchReadBlobsRequest { instance_name: name, digests: [digest()] };
-            BatchUpdateBlobs, Writer, reapi::BatchUpdateBlobsRequest { instance_name: name, digest_function: function };
-            GetTree, Reader, reapi::GetTreeRequest { instance_name: name, root_digest: digest() };
-            SplitBlob, Reader, reapi::SplitBlobRequest { instance_name: name, blob_digest: digest() };
-            SpliceBlob, Writer, reapi::SpliceBlobRequest { instance_name: name, blob_digest: digest() };
-            GetChunkMapping, Reader, reapi::GetChunkMappingRequest {
+            FindMissingBlobs, READ, reapi::FindMissingBlobsRequest { instance_name: name, blob_digests: [digest()] };
+            BatchReadBlobs, READ, reapi::BatchReadBlobsRequest { instance_name: name, digests: [digest()] };
+            BatchUpdateBlobs, EXECUTE | UPLOAD, reapi::BatchUpdateBlobsRequest { instance_name: name, digest_function: function };
+            GetTree, READ, reapi::GetTreeRequest { instance_name: name, root_digest: digest() };
+            SplitBlob, READ, reapi::SplitBlobRequest { instance_name: name, blob_digest: digest() };
+            SpliceBlob, EXECUTE | UPLOAD, reapi::SpliceBlobRequest { instance_name: name, blob_digest: digest() };
+            GetChunkMapping, READ, reapi::GetChunkMappingRequest {
                 instance_name: name, blob_digest: digest(), digest_function: function
             };
-            RegisterChunkMapping, Writer, reapi::RegisterChunkMappingRequest {
+            RegisterChunkMapping, EXECUTE | UPLOAD, reapi::RegisterChunkMappingRequest {
                 instance_name: name, blob_digest: digest(), digest_function: function
             };
         },
@@ -178,15 +183,15 @@ fn stream_calls(name: &str) -> Vec<Vec<Call>> {
     let log_for_writer = format!("{log}/{:032x}", 3);
     vec![
         calls! { "google.bytestream.ByteStream":
-            Read, Reader, bytestream::ReadRequest { resource_name: format!("{name}/{blob}") };
-            Write, Writer, bytestream::WriteRequest { resource_name: &upload };
-            QueryWriteStatus, Reader, bytestream::QueryWriteStatusRequest { resource_name: &upload };
-            Read, Reader, bytestream::ReadRequest { resource_name: &log };
-            Write, Writer, bytestream::WriteRequest { resource_name: &log_for_writer };
-            QueryWriteStatus, Reader, bytestream::QueryWriteStatusRequest { resource_name: &log_for_writer };
+            Read, READ, bytestream::ReadRequest { resource_name: format!("{name}/{blob}") };
+            Write, EXECUTE | UPLOAD, bytestream::WriteRequest { resource_name: &upload };
+            QueryWriteStatus, READ, bytestream::QueryWriteStatusRequest { resource_name: &upload };
+            Read, READ, bytestream::ReadRequest { resource_name: &log };
+            Write, EXECUTE | UPLOAD, bytestream::WriteRequest { resource_name: &log_for_writer };
+            QueryWriteStatus, READ, bytestream::QueryWriteStatusRequest { resource_name: &log_for_writer };
         },
         calls! { "build.bazel.remote.logstream.v1.LogStreamService":
-            CreateLogStream, Writer, logstream::CreateLogStreamRequest { parent: name };
+            CreateLogStream, EXECUTE | UPLOAD, logstream::CreateLogStreamRequest { parent: name };
         },
     ]
 }
@@ -198,23 +203,23 @@ fn execution_and_asset_calls(name: &str) -> Vec<Vec<Call>> {
     let uris = || ["urn:test:asset".to_owned()];
     vec![
         calls! { "build.bazel.remote.execution.v2.Execution":
-            Execute, Writer, reapi::ExecuteRequest { instance_name: name, action_digest: digest() };
-            WaitExecution, Reader, reapi::WaitExecutionRequest { name: &operation };
+            Execute, EXECUTE, reapi::ExecuteRequest { instance_name: name, action_digest: digest() };
+            WaitExecution, READ, reapi::WaitExecutionRequest { name: &operation };
         },
         calls! { "google.longrunning.Operations":
-            ListOperations, Reader, longrunning::ListOperationsRequest { name: name };
-            GetOperation, Reader, longrunning::GetOperationRequest { name: &operation };
-            WaitOperation, Reader, longrunning::WaitOperationRequest { name: &operation };
-            CancelOperation, Writer, longrunning::CancelOperationRequest { name: &operation };
-            DeleteOperation, Writer, longrunning::DeleteOperationRequest { name: &operation };
+            ListOperations, READ, longrunning::ListOperationsRequest { name: name };
+            GetOperation, READ, longrunning::GetOperationRequest { name: &operation };
+            WaitOperation, READ, longrunning::WaitOperationRequest { name: &operation };
+            CancelOperation, EXECUTE | ADMIN, longrunning::CancelOperationRequest { name: &operation };
+            DeleteOperation, EXECUTE | ADMIN, longrunning::DeleteOperationRequest { name: &operation };
         },
         calls! { "build.bazel.remote.asset.v1.Fetch":
-            FetchBlob, Writer, asset::FetchBlobRequest { instance_name: name, uris: uris() };
-            FetchDirectory, Writer, asset::FetchDirectoryRequest { instance_name: name, uris: uris() };
+            FetchBlob, EXECUTE | UPLOAD, asset::FetchBlobRequest { instance_name: name, uris: uris() };
+            FetchDirectory, EXECUTE | UPLOAD, asset::FetchDirectoryRequest { instance_name: name, uris: uris() };
         },
         calls! { "build.bazel.remote.asset.v1.Push":
-            PushBlob, Writer, asset::PushBlobRequest { instance_name: name, uris: uris(), blob_digest: digest() };
-            PushDirectory, Writer, asset::PushDirectoryRequest {
+            PushBlob, UPLOAD, asset::PushBlobRequest { instance_name: name, uris: uris(), blob_digest: digest() };
+            PushDirectory, UPLOAD, asset::PushDirectoryRequest {
                 instance_name: name, uris: uris(), root_directory_digest: digest()
             };
         },
@@ -228,15 +233,22 @@ fn all_calls(instance: &str) -> impl Iterator<Item = Call> {
 }
 
 #[tokio::test]
-async fn every_rpc_obeys_the_role_in_its_instance() {
+async fn every_rpc_obeys_every_right_in_its_instance() {
     let rig = Rig::start();
-    for (instance, role) in
-        [("closed", Role::Anyone), ("readable", Role::Reader), ("writable", Role::Writer)]
-    {
-        for call in all_calls(instance) {
+    let names = Rights::NAMED
+        .into_iter()
+        .flat_map(|(name, _)| [name.to_owned(), format!("all-but-{name}")]);
+    for instance in names.chain(["closed".to_owned()]) {
+        let rights = ByInstanceName.rights(&Caller::ANONYMOUS, &instance.parse().unwrap());
+        for call in all_calls(&instance) {
             let code = rig.code_of(&call).await;
             let is_denied = code == Code::PermissionDenied;
-            assert_eq!(is_denied, role < call.needs, "{} in {instance}: {code:?}", call.path);
+            assert_eq!(
+                is_denied,
+                !rights.allow(call.needs),
+                "{} in {instance}: {code:?}",
+                call.path
+            );
         }
     }
     let opened = rig.memory_stores.lock().unwrap();
@@ -260,10 +272,10 @@ fn every_rpc_that_reflection_describes_has_a_call_here() {
 #[tokio::test]
 async fn a_split_stores_the_chunks_also_for_a_reader() {
     let rig = Rig::start();
-    let instance = "readable".parse().unwrap();
+    let instance = "read".parse().unwrap();
     let memory = Arc::clone(rig.memory_stores.lock().unwrap().entry(instance).or_default());
     let request = reapi::SplitBlobRequest {
-        instance_name: "readable".into(),
+        instance_name: "read".into(),
         blob_digest: Some(memory.add(noise(3 << 20)).to_proto()),
         ..Default::default()
     };

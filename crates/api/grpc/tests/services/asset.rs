@@ -60,7 +60,7 @@ pub(crate) fn assets(instances: Arc<Instances>, disk: Arc<Disk>, tasks: &TaskGro
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_no_client_auth();
     let origins = Origins::with(policy, system_lookup(), Arc::new(tls));
-    Assets::new(instances, disk, origins, 1 << 20, tasks)
+    Assets::new(instances, disk, origins, None, 1 << 20, tasks)
 }
 
 impl Rig {

@@ -1,14 +1,13 @@
 //! Tests of visitors and of the defences for browsers, and a visitor for the tests of other modules.
 
 use std::fmt;
-use std::sync::Arc;
 
 use async_trait::async_trait;
 use bbb_access::{AccessRules, Authenticator, Policy};
 use bbb_digest::{Digest, Function};
 use bbb_store::{
-    ActionCache, ActionResult, Blob, Cas, Content, Encoding, Error, Instances, Result, Source,
-    TreeCache, Trees, Wanted,
+    ActionResult, Blob, Cas, Content, Encoding, Error, Instances, Result, Source, TreeCache, Trees,
+    Wanted,
 };
 
 use super::*;
@@ -70,19 +69,27 @@ fn instances() -> Arc<Instances> {
 struct AllBut(&'static str);
 
 impl Policy for AllBut {
-    fn role(&self, _: &Caller, instance: &InstanceName) -> Role {
-        if instance.as_str() == self.0 { Role::Anyone } else { Role::Reader }
+    fn rights(&self, _: &Caller, instance: &InstanceName) -> Rights {
+        if instance.as_str() == self.0 { Rights::NONE } else { Rights::READER }
     }
 
-    fn highest_role(&self, _: &Caller) -> Role {
-        Role::Reader
+    fn rights_anywhere(&self, _: &Caller) -> Rights {
+        Rights::READER
     }
+
+    fn rights_everywhere(&self, _: &Caller) -> Rights {
+        Rights::NONE
+    }
+}
+
+fn visitor(gate: &Gate, headers: &HeaderMap, now: u64) -> Visitor {
+    futures::executor::block_on(Visitor::of(gate, headers, &Client::default(), now))
 }
 
 /// A visitor who may read all instances but one.
 pub(crate) fn visitor_refused_in(instance: &'static str) -> Visitor {
     let gate = Gate::with_policy(Authenticator::default(), AllBut(instance), instances());
-    Visitor::of(&gate, &HeaderMap::new(), 0)
+    visitor(&gate, &HeaderMap::new(), 0)
 }
 
 fn protected() -> Gate {
@@ -99,7 +106,7 @@ fn header_or_session_makes_a_member() {
     let gate = protected();
     let token = gate.authenticator().sign_in("a=b", 100).unwrap();
     let cookie = format!("other=é; bbb_session={token}");
-    let reader = |name, value: &str, now| Visitor::of(&gate, &headers(name, value), now).reader();
+    let reader = |name, value: &str, now| visitor(&gate, &headers(name, value), now).reader();
     assert_eq!(reader("x-key", "a=b", 0), Reader::Member);
     assert_eq!(reader("x-key", "a=c", 0), Reader::Guest);
     assert_eq!(reader("cookie", &cookie, 99), Reader::SignedIn);
@@ -117,8 +124,8 @@ fn a_visitor_gets_no_stores_of_a_refused_instance() {
 async fn stores_need_a_credential_and_are_read_only_for_every_visitor() {
     let gate = protected();
     let instance = InstanceName::default();
-    assert!(Visitor::of(&gate, &HeaderMap::new(), 0).stores(&instance).is_err());
-    let writer = Visitor::of(&gate, &headers("x-key", "a=b"), 0);
+    assert!(visitor(&gate, &HeaderMap::new(), 0).stores(&instance).is_err());
+    let writer = visitor(&gate, &headers("x-key", "a=b"), 0);
     let guest = Visitor::guest(&gate, &writer.share("one", 9).unwrap(), "one", 0).unwrap();
     assert_eq!(guest.reader(), Reader::Guest);
     for visitor in [writer, guest] {

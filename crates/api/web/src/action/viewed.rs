@@ -59,7 +59,8 @@ impl ViewedAction {
             live = live::find(&visit.site, &stored).await;
             run = run.filter(|_| live.is_none());
         }
-        let result = stored.stores.action_cache.get(stored.digest).await?;
+        let scope = run.as_ref().map_or("", |run| &run.scope);
+        let result = visit.results_of_scope(&stored.instance, scope)?.get(stored.digest).await?;
         if action.is_none() && result.is_none() && run.is_none() && live.is_none() {
             return Err(bbb_store::Error::Missing(stored.digest).into());
         }
@@ -79,6 +80,22 @@ impl ViewedAction {
     /// Whether the request may still end. Its row arrives shortly after it has left the scheduler.
     pub(super) fn is_pending(&self) -> bool {
         self.run.as_ref().is_none_or(|run| run.outcome == Outcome::Miss)
+    }
+
+    /// Who asked for the action, and for a hit, who made the result.
+    fn people(&self) -> maud::Markup {
+        let Some(run) = &self.run else { return html! {} };
+        let named = |identity: &str, scope: &str| html! { (identity) @if !scope.is_empty() { " in the scope " (scope) } };
+        html! {
+            @if !run.identity.is_empty() { "Requested by " (named(&run.identity, &run.scope)) ". " }
+            @if !run.writer_node.is_empty() {
+                "Cached on " (run.writer_node)
+                @if !run.writer.is_empty() { " by " (named(&run.writer, &run.writer_scope)) }
+                @if !run.writer_invocation.is_empty() {
+                    ", in build " a href=(urls::build(&run.writer_invocation)) { (format::short(&run.writer_invocation)) }
+                }
+            }
+        }
     }
 
     /// An empty page whose current tab is the one with the path segment `current`.
@@ -110,6 +127,7 @@ impl ViewedAction {
                     html! { @if !target.is_empty() { a href=(urls::target(target)) { (target) } } },
                 )
                 .meta(html! { @if let Some(run) = &self.run { (format::time(run.ts.0 / 1000)) } })
+                .meta(self.people())
                 .action(copy_button("Copy digest", &digest))
                 .tabs(tabs);
         if build.is_empty() { page } else { page.crumb(format::short(build), &urls::build(build)) }

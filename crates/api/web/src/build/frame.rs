@@ -133,7 +133,14 @@ fn heading(visit: &Visit, build: &Invocation, attempts: &[Attempt], tab: Tab) ->
         .meta(labels::build(summary.status))
         .meta(format::millis(summary.duration_ms))
         .meta(format::time(summary.start_ms))
-        .meta(filter("User", &origin.user, &origin.user))
+        .meta(html! { @if !summary.identity.is_empty() {
+            "Verified as " span.origin title=(summary.identity) { (format::clip(&summary.identity, 48)) }
+            @if !summary.scope.is_empty() { " in the scope " (format::clip(&summary.scope, 64)) }
+        } })
+        .meta(html! {
+            (filter("User", &origin.user, &origin.user))
+            @if !summary.identity.is_empty() && !origin.user.is_empty() { " (as the client says)" }
+        })
         .meta(filter("Branch", &origin.branch, &origin.branch))
         .meta(html! {
             (filter("Commit", &origin.commit, format::short(&origin.commit)))

@@ -21,7 +21,8 @@ use super::attempts::{self, Attempt};
 use crate::error::{Error, Result};
 use crate::memo::{Version, blocking};
 use crate::site::Site;
-use crate::urls;
+use crate::visit::Visit;
+use crate::{live, urls};
 
 /// Pages refresh for this long after the last event, because action rows can arrive later.
 const SETTLE_MS: u64 = 15_000;
@@ -63,6 +64,29 @@ pub(super) enum Source {
 }
 
 impl Invocation {
+    /// The build `{id}` of a route. For a visitor who may see only some instances, a build with any part in another is
+    /// unknown: clients choose invocation ids, so one id can have events and actions in several.
+    pub(super) async fn load_for(visit: &Visit) -> Result<Option<Self>> {
+        let site = &visit.site;
+        let found = Self::load(site, visit.param("id")).await?;
+        let (Some(build), Some(visible)) = (&found, visit.visitor.only_instances()) else {
+            return Ok(found);
+        };
+        if !visible.contains(&build.summary.instance) {
+            return Ok(None);
+        }
+        let is_hidden = |state: &bbb_scheduler::OperationState| {
+            *state.invocation == *build.id() && !visible.contains(state.key.instance.as_str())
+        };
+        let has_live = !live::search(site, is_hidden, 1).await.actions.is_empty();
+        let id = if build.indexed_id.is_empty() { build.id() } else { &build.indexed_id };
+        let hidden = site
+            .index
+            .map_actions_of(id, move |row| (!visible.contains(&row.instance)).then_some(()));
+        let is_visible = hidden.await?.is_empty() && !has_live;
+        Ok(found.filter(|_| is_visible))
+    }
+
     /// Finds a build by its id as typed, or else in lower case.
     pub(super) async fn load(site: &Site, id: &str) -> Result<Option<Self>> {
         let normalized = id.trim().to_ascii_lowercase();

@@ -31,7 +31,7 @@ const LINE_CHARS: usize = 200;
 /// Answers 202 instead of 200 while a later request may get more.
 pub(super) async fn page(visit: Visit) -> Answer {
     let id = visit.param("id");
-    let build = Invocation::load(&visit.site, id).await?.ok_or_else(|| frame::unknown(id))?;
+    let build = Invocation::load_for(&visit).await?.ok_or_else(|| frame::unknown(id))?;
     let view = overview::view(&visit, &build, MAX_FAILURES).await?;
     let links = Links { base: visit.site.access.base_url(&visit.host) };
     let text = [

@@ -13,12 +13,12 @@ use tokio::time::timeout;
 
 use super::refusals::RefusalMemo;
 use super::state::{ClusterState, MAX_WAIT};
-use super::{conclusions, nodes, notices};
+use super::{conclusions, nodes, notices, suspects};
 use crate::conclusion::{self, Conclusion};
 use crate::listings::{BuildListEntry, builds_table, quiet_link};
 use crate::site::{Notice, Site};
 use crate::visit::{Answer, Visit};
-use crate::{connect, live, urls};
+use crate::{connect, live, tokens, urls};
 
 /// The rows of each table. Each links to the whole list.
 const MAX_ROWS: usize = 8;
@@ -60,14 +60,17 @@ struct LastHourTotals {
 
 pub(super) async fn page(visit: Visit, refusals: Arc<RefusalMemo>) -> Answer {
     let site = &visit.site;
-    let (state, actions, history, refused) = tokio::join!(
+    let (state, actions, history, refused, suspects) = tokio::join!(
         ClusterState::read(site),
         live::list(site, MAX_ROWS),
         timeout(MAX_WAIT, history(site)),
-        timeout(MAX_WAIT, refusals.notice(&site.index))
+        timeout(MAX_WAIT, refusals.notice(&site.index)),
+        timeout(MAX_WAIT, suspects::notices(&site.index))
     );
+    let mut attention = notices::of_cluster(&state, refused.unwrap_or_default());
+    attention.extend(suspects.unwrap_or_default());
     let overview = OverviewView {
-        attention: notices::of_cluster(&state, refused.unwrap_or_default()),
+        attention,
         notices: site.notices(),
         conclusions: vec![conclusions::of_cluster(&state)],
         state,
@@ -76,7 +79,11 @@ pub(super) async fn page(visit: Visit, refusals: Arc<RefusalMemo>) -> Answer {
         has_bucket: site.cluster.has_bucket(),
         bazelrc: connect::bazelrc(&visit),
     };
-    visit.answer(&overview, |view| draw(view).findings(conclusion::draw(&visit, &view.conclusions)))
+    visit.answer(&overview, |view| {
+        draw(view)
+            .findings(conclusion::draw(&visit, &view.conclusions))
+            .action(tokens::link(&visit))
+    })
 }
 
 async fn history(site: &Site) -> Result<RecentBuilds, bbb_row_index::Error> {

@@ -19,6 +19,7 @@ pub(crate) struct BuildListEntry {
     command: String,
     pattern: String,
     user: String,
+    identity: String,
     repo: String,
     branch: String,
     commit: String,
@@ -46,6 +47,7 @@ impl From<bbb_row_index::Build> for BuildListEntry {
             command: row.command,
             pattern: row.pattern,
             user: row.user_name,
+            identity: row.identity,
             repo: row.repo,
             branch: row.branch,
             commit: row.commit_sha,
@@ -108,7 +110,12 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
         };
         table.row(&[
             &title,
-            &filter_link("user", &build.user),
+            &html! {
+                (filter_link("user", &build.user))
+                @if !build.identity.is_empty() {
+                    span.sub title=(build.identity) { "Verified as " (format::clip(&build.identity, 28)) }
+                }
+            },
             &branch,
             &quiet_link(
                 &build.url.join("cache"),

@@ -42,7 +42,13 @@ const IN_HOME: [&str; 9] = [
 
 /// The files with secrets that the flags name.
 pub(super) fn named_by(flags: &Flags) -> Vec<PathBuf> {
-    let files = [&flags.secret_key_file, &flags.tls_key, &flags.registry_config, &flags.config];
+    let files = [
+        &flags.secret_key_file,
+        &flags.tls_key,
+        &flags.registry_config,
+        &flags.policy,
+        &flags.config,
+    ];
     files.into_iter().flatten().map(PathBuf::from).collect()
 }
 

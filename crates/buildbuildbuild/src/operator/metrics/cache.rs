@@ -18,6 +18,12 @@ pub(super) fn add(scrape: &mut Scrape, node: &NodeState) {
         ["op"],
         [(["get"], bytes(Transfer::Read)), (["put"], bytes(Transfer::Write))],
     );
+    scrape.counters(
+        "bbb_rechecks_total",
+        "Cache hits whose action was run again, by verdict.",
+        ["verdict"],
+        node.tracker.rechecks().into_iter().map(|(verdict, count)| ([verdict], count as f64)),
+    );
     let of_disk = |bytes: u64| [(["disk"], bytes as f64)];
     scrape.gauges("bbb_cache_bytes", "Size of the cache.", ["tier"], of_disk(disk.taken_bytes));
     scrape.gauges(

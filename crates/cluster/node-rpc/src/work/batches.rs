@@ -242,8 +242,7 @@ mod tests {
     #[tokio::test]
     async fn large_items_do_not_make_oversized_messages() {
         let large = "x".repeat(MAX_BYTES);
-        let key =
-            ActionKey { instance: Default::default(), action: Digest::of(Function::Sha256, b"a") };
+        let key = ActionKey::new(Default::default(), Digest::of(Function::Sha256, b"a"));
         let submit = || {
             let known = Known {
                 id: OperationId(1),

@@ -251,7 +251,7 @@ impl Executor for CountingExecutor {
 
 fn key(action: &str) -> ActionKey {
     let action = Digest::of(Function::Sha256, action.as_bytes());
-    ActionKey { instance: InstanceName::default(), action }
+    ActionKey::new(InstanceName::default(), action)
 }
 
 fn submission(action: &str) -> Submission {

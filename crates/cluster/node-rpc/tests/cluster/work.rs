@@ -77,7 +77,7 @@ fn digest(action: &str) -> Digest {
 }
 
 fn submission(action: &str) -> Submission {
-    Submission::of(ActionKey { instance: instance(), action: digest(action) })
+    Submission::of(ActionKey::new(instance(), digest(action)))
 }
 
 async fn submit(rig: &Rig, node: &str, action: &str) -> Watch {

@@ -176,6 +176,7 @@ impl Core {
             accepts_cached: submission.accepts_cached,
             is_retry: submission.is_retry,
             failed_on: None,
+            avoids: submission.avoids.into(),
             drains: 0,
             recalls: 0,
             displacements: 0,

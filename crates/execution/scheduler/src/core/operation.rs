@@ -53,6 +53,8 @@ pub(super) struct Operation {
     pub(super) is_retry: bool,
     /// The worker of the last failed attempt.
     pub(super) failed_on: Option<Arc<str>>,
+    /// See [`Submission::avoids`].
+    pub(super) avoids: Box<[String]>,
     /// How often a draining worker stopped the command.
     pub(super) drains: u32,
     /// How often it was recalled for a free slot at another worker.
@@ -156,6 +158,7 @@ impl Operation {
                 registry_login: self.registry_login.clone(),
                 accepts_cached: self.accepts_cached,
                 is_retry: self.is_retry,
+                avoids: self.avoids.to_vec(),
                 retry_memory_bytes: pool.retry_memory_bytes,
                 known: None,
             },

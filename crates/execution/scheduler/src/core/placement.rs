@@ -20,7 +20,7 @@ use super::{
     operation::Phase,
     pool::Reservation,
     queue::{Head, Seq},
-    worker::{Grant, GrantState, Vacancy},
+    worker::{Grant, GrantState, Load, Vacancy},
 };
 use crate::{Lease, Progress, Staged, ToWorker};
 
@@ -37,6 +37,13 @@ impl Core {
         // Workers with a free slot, or else those that can prefetch. They are sorted best first.
         let candidates = if pool.free.is_empty() { &pool.spare } else { &pool.free };
         let best = candidates.first()?;
+        let is_welcome = |load: &&Load| {
+            let worker = self.workers.get(&load.worker);
+            worker.is_some_and(|worker| !operation.avoids.iter().any(|it| *it == *worker.name))
+        };
+        if !operation.avoids.is_empty() && !operation.is_retry {
+            return Some(candidates.iter().find(is_welcome).unwrap_or(best).worker);
+        }
         if operation.is_retry {
             let healthiest = candidates.iter().take_while(|load| load.failures <= best.failures);
             return self.choose_worker_for_retry(operation, healthiest);

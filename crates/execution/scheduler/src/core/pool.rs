@@ -257,10 +257,8 @@ mod tests {
         let mut core = Core::new(Limits::default());
         let submit = |number: usize, core: &mut Core| {
             let name = number.to_string();
-            let key = ActionKey {
-                instance: Default::default(),
-                action: Digest::of(Function::Sha256, name.as_bytes()),
-            };
+            let key =
+                ActionKey::new(Default::default(), Digest::of(Function::Sha256, name.as_bytes()));
             let requirement = platform(&[("number", &name)]);
             let submission = Submission { requirement, ..Submission::of(key) };
             core.submit(now, OperationId(number as u128), submission)

@@ -7,10 +7,10 @@ use super::*;
 use crate::{ActionKey, End, Failure, Known, Lease, Outcome, Progress, Task};
 
 fn submission(name: &str) -> Submission {
-    Submission::of(ActionKey {
-        instance: InstanceName::default(),
-        action: Digest::of(Function::Sha256, name.as_bytes()),
-    })
+    Submission::of(ActionKey::new(
+        InstanceName::default(),
+        Digest::of(Function::Sha256, name.as_bytes()),
+    ))
 }
 
 fn offer(slots: u32) -> WorkerOffer {

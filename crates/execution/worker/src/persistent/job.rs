@@ -38,6 +38,8 @@ pub(super) struct Key {
     /// Of the paths and contents of the marked files.
     tools: Digest,
     instance: InstanceName,
+    /// Scopes share no process, in which one could leave something for another.
+    restrictions: bbb_scheduler::Restrictions,
     clients_key: Option<String>,
     pub(super) arguments: Vec<String>,
     pub(super) environment: Vec<(String, String)>,
@@ -77,6 +79,7 @@ impl<'a> Job<'a> {
         let key = Key {
             tools,
             instance: loaded.task.submission.key.instance.clone(),
+            restrictions: loaded.task.submission.key.restrictions.clone(),
             clients_key: properties.get(PERSISTENT_WORKER_KEY).map(str::to_owned),
             arguments: start_arguments,
             environment: prepared.environment().cloned().collect(),

@@ -24,7 +24,10 @@ async fn successful_result_is_cached_with_metadata() {
     assert_eq!(rig.stdout(&done).await, "out\n");
     assert_eq!(rig.stderr(&done).await, "err\n");
     let cached = rig.stores.action_cache.get(done.action).await.unwrap().unwrap();
-    assert_eq!(&*cached, done.result());
+    assert_eq!(bbb_store::Provenance::of(&cached).unwrap().node, "worker-1");
+    let mut cached = (*cached).clone();
+    bbb_store::Provenance::remove(&mut cached);
+    assert_eq!(&cached, done.result());
     let metadata = cached.execution_metadata.as_ref().unwrap();
     assert_eq!(metadata.worker, "worker-1");
     let times = [

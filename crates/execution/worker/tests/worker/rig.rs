@@ -384,7 +384,7 @@ impl Rig {
             operation: OperationId(u128::from(action.hash()[0])),
             submission: Submission {
                 timeout: Duration::from_secs(60),
-                ..Submission::of(ActionKey { instance: InstanceName::default(), action })
+                ..Submission::of(ActionKey::new(InstanceName::default(), action))
             },
             queued_at: SystemTime::now(),
             attempt: 1,

@@ -49,7 +49,7 @@ impl Fixture {
 }
 
 fn submission(action: Digest) -> Submission {
-    Submission::of(ActionKey { instance: Default::default(), action })
+    Submission::of(ActionKey::new(Default::default(), action))
 }
 
 /// An executor that never finishes and passes each task's `Report` to the test.

@@ -10,6 +10,7 @@ use crate::{
     chunk,
     error::Error,
     fold::Fold,
+    ingest::Sender,
     keys::{BuildKey, Listing, RunKey, StreamTag},
     proto::Chunk,
 };
@@ -19,7 +20,11 @@ impl Builds {
     /// If the store does not answer soon, the invocation id is assumed to be unused.
     pub(crate) async fn stream_of(&self, key: &BuildKey, head: &Chunk) -> StreamTag {
         let build_id = head.stream.as_ref().map_or("", |stream| &stream.build_id);
-        let first = StreamTag::first(build_id);
+        // Senders never share a stream, so none can replace another's chunks even if `is_foreign` could not tell.
+        let first = match &head.sender {
+            Some(it) => StreamTag::first(&format!("{}\0{}\0{build_id}", it.identity, it.scope)),
+            None => StreamTag::first(build_id),
+        };
         let choose = async {
             let listings = self.list(key).await?;
             if let Some(related) = listings.iter().rfind(|run| run.stream.is_related(&first))
@@ -30,6 +35,25 @@ impl Builds {
             Ok(listings.last().map(|latest| first.after(&latest.stream)))
         };
         self.store.unless_slow(choose).await.flatten().unwrap_or(first)
+    }
+
+    /// Whether the first run of an invocation id is closed to `sender`. If the store does not answer soon, the id is
+    /// assumed to be unused, because a refusal would fail every build during an outage.
+    pub(crate) async fn is_foreign(&self, key: &BuildKey, sender: &Sender) -> bool {
+        let check = async {
+            let listings = self.list(key).await?;
+            let Some(run) = listings.first() else { return Ok(false) };
+            // A merge of the chunks can remove the listed one, and then the build exists.
+            let owner = match self.first_chunk(run).await {
+                Err(error) if error.is_not_found() => match self.list(key).await?.first() {
+                    Some(run) => self.first_chunk(run).await?,
+                    None => return Ok(false),
+                },
+                chunk => chunk?,
+            };
+            Ok(!sender.may_add_to(owner.and_then(|chunk| chunk.sender).as_ref()))
+        };
+        self.store.unless_slow(check).await.unwrap_or(false)
     }
 
     /// The key of the run with this [`RunId`]. `None` if no stored run has its start time.
@@ -51,6 +75,12 @@ impl Builds {
     async fn begins_another_run(&self, head: &Chunk, stored: &Listing) -> Result<bool, Error> {
         let Some(start_ms) = start_ms(head) else { return Ok(false) };
         Ok(self.start_of(stored).await?.is_some_and(|stored_ms| stored_ms != start_ms))
+    }
+
+    async fn first_chunk(&self, listing: &Listing) -> Result<Option<Chunk>, Error> {
+        let Some(head) = listing.chunks.first() else { return Ok(None) };
+        let object = self.store.get(&head.meta.location).await?;
+        Ok(bbb_sync::spawn_blocking(move || chunk::decode_next(&mut &*object)).await?)
     }
 
     async fn start_of(&self, listing: &Listing) -> Result<Option<u64>, Error> {

@@ -40,6 +40,9 @@ pub enum StreamError {
     /// The client does not follow the protocol. A retry would not help.
     #[error("{0}")]
     Invalid(&'static str),
+    /// The invocation id is that of another identity's build. A retry would not help.
+    #[error("another identity has sent a build with this invocation id: use a new id")]
+    Foreign,
     /// The client's data stopped. It should resume the stream.
     #[error("the stream was interrupted: resume it")]
     Interrupted,

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::{
     reader::{ReceivedEvent, StreamError},
+    sender::Sender,
     stats::IngestStats,
 };
 use crate::{
@@ -82,6 +83,7 @@ pub(super) struct ChunkWriter<'a> {
     key: BuildKey,
     stream: StreamId,
     project_id: String,
+    sender: Option<Sender>,
     redactor: Redactor,
     opened: Instant,
     /// When the last chunk or heartbeat was flushed.
@@ -108,6 +110,7 @@ struct EventBatch {
 impl<'a> ChunkWriter<'a> {
     pub(super) fn new(
         context: &'a WriterContext,
+        sender: Option<Sender>,
         first: ReceivedEvent,
     ) -> Result<Self, StreamError> {
         let stream = first.stream.clone();
@@ -125,6 +128,7 @@ impl<'a> ChunkWriter<'a> {
             key: BuildKey::new(&stream.invocation_id),
             stream,
             project_id: first.project_id.clone(),
+            sender,
             redactor: Redactor::new(&context.redaction),
             opened: Instant::now(),
             flushed: None,
@@ -136,6 +140,13 @@ impl<'a> ChunkWriter<'a> {
         };
         writer.push(first);
         Ok(writer)
+    }
+
+    /// Refuses a stream for the build of another sender.
+    pub(super) async fn check_owner(&self) -> Result<(), StreamError> {
+        let Some(sender) = &self.sender else { return Ok(()) };
+        let is_foreign = self.context.upkeep.builds().is_foreign(&self.key, sender).await;
+        if is_foreign { Err(StreamError::Foreign) } else { Ok(()) }
     }
 
     /// Adds an event. Not to be called while [`Self::must_flush`] holds.
@@ -232,6 +243,7 @@ impl<'a> ChunkWriter<'a> {
             received_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
             first_sequence: sequences.start,
             events: Vec::new(),
+            sender: self.sender.as_ref().map(Sender::stored),
         };
         let mut redactor = self.redactor.clone();
         let (bytes, chunk, redactor) = spawn_blocking(move || {

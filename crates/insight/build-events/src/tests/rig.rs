@@ -67,7 +67,7 @@ impl Node {
 
     /// Sends a stream, and returns the acknowledged numbers.
     pub(super) async fn send(&self, requests: &[Vec<u8>]) -> Vec<u64> {
-        let acks: Vec<_> = self.ingest.receive(pieces(requests)).try_collect().await.unwrap();
+        let acks: Vec<_> = self.ingest.receive(None, pieces(requests)).try_collect().await.unwrap();
         acks.into_iter().flat_map(numbers).collect()
     }
 
@@ -76,7 +76,7 @@ impl Node {
         &self,
         requests: &[Vec<u8>],
     ) -> BoxStream<'static, Result<Acks, StreamError>> {
-        self.ingest.receive(pieces(requests).chain(stream::pending()).boxed())
+        self.ingest.receive(None, pieces(requests).chain(stream::pending()).boxed())
     }
 
     /// The build, once a cached model has become stale.

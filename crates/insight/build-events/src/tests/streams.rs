@@ -169,7 +169,7 @@ async fn stalled_clients_do_not_hold_up_busy_streams() {
     let requests = encoded(vec![script::progress(&"a".repeat(200_000)); 2]);
     let stalled = [(); 2].map(|()| {
         let piece = Piece { bytes: requests[0][..190_000].to_vec().into(), ends_message: false };
-        node.ingest.receive(stream::iter([Ok(piece)]).chain(stream::pending()).boxed())
+        node.ingest.receive(None, stream::iter([Ok(piece)]).chain(stream::pending()).boxed())
     });
     let started = Instant::now();
     for acks in join_all((0..4).map(|_| node.send(&requests))).await {

@@ -104,6 +104,8 @@ fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
         actions: metrics.actions_executed,
         local_hits: metrics.local_cache_hits,
         truncated: build.omitted.any(),
+        identity: build.identity.clone(),
+        scope: build.scope.clone(),
         ..InvocationRow::default()
     };
     for target in targets(build) {

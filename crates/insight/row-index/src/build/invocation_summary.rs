@@ -37,6 +37,8 @@ impl InvocationSummary {
             build_id: action.build_id.clone(),
             tool: action.tool.clone(),
             tool_version: action.tool_version.clone(),
+            identity: action.identity.clone(),
+            scope: action.scope.clone(),
             ..InvocationRow::default()
         };
         Self { row, synthesised: true, totals: ActionTotals::of(action), earlier: Vec::new() }

@@ -229,6 +229,7 @@ impl Rig {
             instances,
             Arc::clone(&disk),
             origins,
+            None,
             LIMIT_BYTES,
             &TaskGroup::new("fetches"),
         );
@@ -321,6 +322,7 @@ pub(crate) fn fetch_request_of(kind: AssetKind, uris: &[&str], pairs: &[(&str, &
         qualifiers,
         timeout: Some(Duration::from_secs(30)),
         oldest: None,
+        writer: bbb_store::Provenance::default(),
     }
 }
 

@@ -19,7 +19,7 @@ const B: OperationId = OperationId(0xb);
 
 fn submission(name: &str) -> Submission {
     let action = Digest::of(Function::Sha256, name.as_bytes());
-    Submission::of(ActionKey { instance: InstanceName::default(), action })
+    Submission::of(ActionKey::new(InstanceName::default(), action))
 }
 
 fn at(seconds: u64) -> Duration {

@@ -11,8 +11,8 @@ use bbb_scheduler::{
     Absence, ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker,
     Holding, HoldingState, InlineBlobs, InputPart, Known, Lease, Listing, MAX_INPUT_PARTS,
     OperationId, OperationState, Outcome, Platform, PoolState, Progress, QueuePosition,
-    RegistryLogin, Snapshot, Stage, StageKind, Staged, Submission, Task, ToWorker, WorkerOffer,
-    WorkerState,
+    RegistryLogin, Restrictions, Snapshot, Stage, StageKind, Staged, Submission, Task, ToWorker,
+    WorkerOffer, WorkerState,
 };
 
 use crate::{
@@ -56,10 +56,17 @@ fn platform(properties: Vec<proto::Property>) -> Platform {
     properties.into_iter().map(|property| (property.name, property.value)).collect()
 }
 
-fn key(instance_name: &str, action: Option<&proto::Digest>) -> Result<ActionKey, Malformed> {
+fn key(
+    instance_name: &str,
+    action: Option<&proto::Digest>,
+    restrictions: Option<proto::Restrictions>,
+) -> Result<ActionKey, Malformed> {
     let instance = instance_name.parse().map_err(|_| Malformed("instance"))?;
     let action: Option<Digest> = action.and_then(read_digest);
-    Ok(ActionKey { instance, action: action.ok_or(Malformed("digest"))? })
+    let proto::Restrictions { scope, shares, no_network } = restrictions.unwrap_or_default();
+    let scope = (!scope.is_empty()).then(|| scope.into());
+    let restrictions = Restrictions { scope, shares, no_network };
+    Ok(ActionKey { instance, action: action.ok_or(Malformed("digest"))?, restrictions })
 }
 
 impl Read<bytes::Bytes> for OperationId {
@@ -78,8 +85,8 @@ impl Read<bytes::Bytes> for AttemptId {
 
 impl Read<proto::Description> for Description {
     fn read(message: proto::Description) -> Result<Self, Malformed> {
-        let proto::Description { target, mnemonic, output, pool, source } = message;
-        Ok(Self { target, mnemonic, output, pool, source })
+        let proto::Description { target, mnemonic, output, pool, source, identity } = message;
+        Ok(Self { target, mnemonic, output, pool, source, identity })
     }
 }
 
@@ -94,7 +101,7 @@ impl Read<proto::Submission> for Submission {
     fn read(message: proto::Submission) -> Result<Self, Malformed> {
         let part = |part: proto::InputPart| InputPart { key: part.key, bytes: part.bytes };
         Ok(Self {
-            key: key(&message.instance_name, message.action.as_ref())?,
+            key: key(&message.instance_name, message.action.as_ref(), message.restrictions)?,
             mergeable: message.mergeable,
             requirement: platform(message.requirement),
             timeout: Duration::from_millis(message.timeout_ms),
@@ -111,6 +118,7 @@ impl Read<proto::Submission> for Submission {
             ),
             accepts_cached: message.accepts_cached,
             is_retry: message.is_retry,
+            avoids: message.avoids,
             retry_memory_bytes: message.retry_memory_bytes,
             known: message.known.map(read).transpose()?.map(Box::new),
         })
@@ -164,7 +172,11 @@ impl Read<proto::OperationState> for Arc<OperationState> {
         };
         Ok(Self::new(OperationState {
             id: read(message.id)?,
-            key: Arc::new(key(&message.instance_name, message.action.as_ref())?),
+            key: Arc::new(key(
+                &message.instance_name,
+                message.action.as_ref(),
+                message.restrictions,
+            )?),
             invocation: message.invocation.into(),
             description: Description::read(message.description.unwrap_or_default())?.into(),
             priority: message.priority,

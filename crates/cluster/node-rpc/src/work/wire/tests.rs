@@ -32,10 +32,7 @@ fn submission() -> Submission {
         held_by: Some("w".into()),
         attempts: vec!["one".into()],
     };
-    let key = ActionKey {
-        instance: "main/ci".parse().unwrap(),
-        action: Digest::of(Function::Blake3, b"a"),
-    };
+    let key = ActionKey::new("main/ci".parse().unwrap(), Digest::of(Function::Blake3, b"a"));
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     Submission {
         mergeable: false,
@@ -50,6 +47,7 @@ fn submission() -> Submission {
         accepts_cached: true,
         is_retry: true,
         retry_memory_bytes: 11,
+        avoids: vec!["writer".into()],
         registry_login: Some(Arc::new(bbb_scheduler::RegistryLogin {
             username: "u".into(),
             password: "p".into(),

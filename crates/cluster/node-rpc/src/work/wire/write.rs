@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 use bbb_scheduler::{
     Absence, AttemptId, Demand, Description, End, Failure, FromWorker, Holding, HoldingState,
     InputPart, Known, Listing, OperationId, OperationState, Outcome, Platform, PoolState, Progress,
-    QueuePosition, Snapshot, Stage, StageKind, Submission, Task, ToWorker, WorkerOffer,
-    WorkerState,
+    QueuePosition, Restrictions, Snapshot, Stage, StageKind, Submission, Task, ToWorker,
+    WorkerOffer, WorkerState,
 };
 use bytes::Bytes;
 
@@ -61,10 +61,20 @@ fn properties(platform: &Platform) -> Vec<proto::Property> {
     platform.iter().map(property).collect()
 }
 
+fn restrictions(restrictions: &Restrictions) -> Option<proto::Restrictions> {
+    let &Restrictions { ref scope, shares, no_network } = restrictions;
+    let scope = scope.as_deref().unwrap_or_default().to_owned();
+    (*restrictions != Restrictions::default()).then_some(proto::Restrictions {
+        scope,
+        shares,
+        no_network,
+    })
+}
+
 impl From<&Description> for proto::Description {
     fn from(description: &Description) -> Self {
-        let Description { target, mnemonic, output, pool, source } = description.clone();
-        Self { target, mnemonic, output, pool, source }
+        let Description { target, mnemonic, output, pool, source, identity } = description.clone();
+        Self { target, mnemonic, output, pool, source, identity }
     }
 }
 
@@ -81,6 +91,7 @@ impl From<&Submission> for proto::Submission {
         Self {
             instance_name: submission.key.instance.to_string(),
             action: Some(digest(submission.key.action)),
+            restrictions: restrictions(&submission.key.restrictions),
             mergeable: submission.mergeable,
             requirement: properties(&submission.requirement),
             timeout_ms: ms(submission.timeout),
@@ -96,6 +107,7 @@ impl From<&Submission> for proto::Submission {
             }),
             accepts_cached: submission.accepts_cached,
             is_retry: submission.is_retry,
+            avoids: submission.avoids.clone(),
             retry_memory_bytes: submission.retry_memory_bytes,
             known: submission.known.as_deref().map(Into::into),
         }
@@ -138,6 +150,7 @@ impl From<&OperationState> for proto::OperationState {
             id: id(state.id),
             instance_name: state.key.instance.to_string(),
             action: Some(digest(state.key.action)),
+            restrictions: restrictions(&state.key.restrictions),
             invocation: state.invocation.to_string(),
             description: Some((&*state.description).into()),
             priority: state.priority,

@@ -34,10 +34,10 @@ pub(super) fn submission(key: u8, priority: i32, build: u8) -> Submission {
         timeout: Duration::from_secs(1),
         priority,
         invocation: format!("build {build}").into(),
-        ..Submission::of(ActionKey {
-            instance: InstanceName::default(),
-            action: Digest::of(Function::Sha256, &[key]),
-        })
+        ..Submission::of(ActionKey::new(
+            InstanceName::default(),
+            Digest::of(Function::Sha256, &[key]),
+        ))
     }
 }
 

@@ -244,10 +244,10 @@ fn outcome(good: bool) -> Outcome {
 fn task(operation: u128) -> Task {
     Task {
         operation: OperationId(operation),
-        submission: Submission::of(ActionKey {
-            instance: Default::default(),
-            action: Digest::of(Function::Sha256, &operation.to_be_bytes()),
-        }),
+        submission: Submission::of(ActionKey::new(
+            Default::default(),
+            Digest::of(Function::Sha256, &operation.to_be_bytes()),
+        )),
         queued_at: SystemTime::UNIX_EPOCH,
         attempt: 1,
         attempt_id: AttemptId(operation),

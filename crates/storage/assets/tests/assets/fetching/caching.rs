@@ -215,12 +215,21 @@ async fn fetch_does_not_overwrite_a_concurrent_push() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         rig.stores.cas.put(pushed, b"pushed".to_vec().into()).await.unwrap();
-        let Fetch { instance, uris, qualifiers, kind, .. } = fetch_request(&[&url], &[]);
+        let Fetch { instance, uris, qualifiers, kind, writer, .. } = fetch_request(&[&url], &[]);
         let blobs = Vec::new();
         let directories = Vec::new();
         let content = pushed;
-        let push =
-            Push { instance, uris, qualifiers, kind, content, blobs, directories, expires: None };
+        let push = Push {
+            instance,
+            uris,
+            qualifiers,
+            kind,
+            content,
+            blobs,
+            directories,
+            expires: None,
+            writer,
+        };
         rig.assets.push(push, SystemTime::now()).await.unwrap();
         go.add_permits(1);
     };

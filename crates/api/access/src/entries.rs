@@ -1,0 +1,168 @@
+//! The objects below `access/v1/` in the bucket, or in `--cache_dir` without one. Each entry is JSON, and
+//! never changes.
+//!
+//! | name | content |
+//! |---|---|
+//! | `token-HASH.json` | a [`StoredToken`]. Deleting it revokes the token |
+//! | `secret-RANDOM.json` | a key that signs sessions and share links |
+//! | `distrust-NUMBER-RANDOM.json` | a [`Distrusted`]. Of those with the same writer, the last name counts |
+//! | `changed` | random digits, rewritten after each change of the others |
+
+use std::fmt;
+
+use bbb_oidc::Claims;
+use bbb_store::Provenance;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+/// Every token of the cluster begins with this, so that redaction and secret scanners recognise it.
+pub(crate) const TOKEN_PREFIX: &str = "bbb_";
+const MAX_TOKEN_NAME_BYTES: usize = 128;
+/// How many digits of its hash name a token in lists.
+const ID_DIGITS: usize = 12;
+
+/// A new random token. The cluster stores only its [`TokenHash`].
+pub fn new_token() -> String {
+    format!("{TOKEN_PREFIX}{}", random_hex::<32>())
+}
+
+pub(crate) fn random_hex<const BYTES: usize>() -> String {
+    const_hex::encode(rand::random::<[u8; BYTES]>())
+}
+
+/// The SHA-256 hash of a token. Tokens are random, so a fast hash without a salt protects them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct TokenHash(pub(crate) [u8; 32]);
+
+impl TokenHash {
+    /// The hash of `token`.
+    pub fn of(token: &str) -> Self {
+        Self(Sha256::digest(token.as_bytes()).into())
+    }
+
+    /// Reads the form that `Display` writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        const_hex::decode_to_array(text).ok().map(Self)
+    }
+
+    /// The first digits, which name the token in lists.
+    pub fn id(self) -> String {
+        const_hex::encode(&self.0[..ID_DIGITS / 2])
+    }
+
+    pub(crate) fn object_name(self) -> String {
+        format!("token-{self}.json")
+    }
+}
+
+impl fmt::Display for TokenHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&const_hex::encode(self.0))
+    }
+}
+
+/// The error says what a name may consist of.
+pub(crate) fn check_token_name(name: &str) -> Result<(), String> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./@+".contains(&byte);
+    if (1..=MAX_TOKEN_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain) {
+        return Ok(());
+    }
+    Err(format!("a token's name has 1 to {MAX_TOKEN_NAME_BYTES} letters, digits and -_./@+"))
+}
+
+/// How a token came to be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TokenKind {
+    /// An administrator made it.
+    Named,
+    /// A person signed in to the pages.
+    Session,
+    /// A person let a terminal sign in.
+    Login,
+}
+
+impl fmt::Display for TokenKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Named => "named",
+            Self::Session => "session",
+            Self::Login => "login",
+        })
+    }
+}
+
+/// Times are in Unix seconds.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StoredToken {
+    pub(crate) kind: TokenKind,
+    /// That of a named token, or else the person's identity when it signed in.
+    pub(crate) name: String,
+    pub(crate) created: u64,
+    pub(crate) created_by: String,
+    pub(crate) expires: Option<u64>,
+    /// For the kinds other than `Named`. The rules are applied to it at each use, so a changed policy applies at once.
+    pub(crate) person: Option<Person>,
+}
+
+/// What an issuer has said about somebody who signed in.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Person {
+    pub(crate) issuer_url: String,
+    pub(crate) claims: Claims,
+}
+
+/// The part of a result's [`Provenance`] that a [`Distrusted`] names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum WriterKind {
+    /// The identity that uploaded a result or had it executed.
+    Identity,
+    /// The scope of that identity.
+    Scope,
+    /// The node that ran the action or accepted the upload.
+    Node,
+}
+
+impl WriterKind {
+    /// Each kind with its name.
+    pub const NAMED: [(&str, Self); 3] =
+        [("identity", Self::Identity), ("scope", Self::Scope), ("node", Self::Node)];
+}
+
+impl fmt::Display for WriterKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(Self::NAMED[*self as usize].0)
+    }
+}
+
+/// A writer whose earlier results are cache misses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Distrusted {
+    /// What `name` is compared with.
+    pub kind: WriterKind,
+    /// A whole name, or the start of names followed by `*`.
+    pub name: String,
+    /// The cutoff in Unix nanoseconds; 0 if the writer is trusted again.
+    pub before_ns: u64,
+}
+
+impl Distrusted {
+    pub(crate) fn matches(&self, writer: &Provenance) -> bool {
+        let name = match self.kind {
+            WriterKind::Identity => &writer.identity,
+            WriterKind::Scope => &writer.scope,
+            WriterKind::Node => &writer.node,
+        };
+        !name.is_empty() && bbb_rows::InstanceSet::matches(&self.name, name)
+    }
+}
+
+/// The content of one object.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Entry {
+    Token(StoredToken),
+    Secret(String),
+    Distrust(Distrusted),
+}

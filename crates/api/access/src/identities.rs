@@ -1,0 +1,269 @@
+//! [`Identities`]: verifies credentials on a node with `--policy`, and keeps the policy file, the stored tokens and the
+//! issuers' keys current.
+//!
+//! A credential is verified once and then remembered, so a request costs one lookup in a hash table. It is checked when
+//! a request begins: one that expires or is revoked during a call does not end the call. Times are in Unix seconds.
+
+mod distrust;
+mod people;
+#[cfg(test)]
+mod tests;
+mod tokens;
+
+use std::{
+    collections::HashMap,
+    fmt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, UNIX_EPOCH},
+};
+
+use bbb_lifecycle::TaskGroup;
+use bbb_oidc::{Issuer, LEEWAY_SECONDS};
+use bbb_rows::AuditEvent;
+use bbb_sync::lock;
+use bbb_telemetry::Client;
+use futures::future::join_all;
+use object_store::ObjectStore;
+use quick_cache::sync::Cache;
+use serde_json::Value;
+use tokio::time::sleep;
+
+pub use self::tokens::ListedToken;
+use crate::{
+    audit::Audit,
+    caller::{Caller, Credential},
+    entries::{TOKEN_PREFIX, TokenHash},
+    error::Error,
+    identity::Identity,
+    policy_file::{PolicyFile, Subject},
+    presented,
+    registry::Registry,
+};
+
+/// How often the policy file is read. A change applies once two reads agree, so a half-written file never does.
+const POLICY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often issuers are asked whether their keys are due.
+const KEYS_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_REMEMBERED: usize = 4096;
+/// After this time an issuer's token is verified again, because the issuer may have withdrawn its key.
+const REMEMBER_SECONDS: u64 = 60;
+
+/// The identities of a cluster, as this node knows them.
+pub struct Identities {
+    policy: Mutex<Arc<PolicyFile>>,
+    /// Grows after each change of `policy`.
+    policy_version: AtomicU64,
+    registry: Registry,
+    /// By URL. They outlive changes of the policy, and so do their keys.
+    issuers: Mutex<HashMap<String, Arc<Issuer>>>,
+    /// By the value of the header.
+    by_header: Cache<Box<[u8]>, Remembered>,
+    /// By the certificate's name.
+    without_token: Cache<Option<Arc<str>>, Remembered>,
+    audit: Audit,
+}
+
+#[derive(Clone)]
+struct Remembered {
+    identity: Arc<Identity>,
+    version: u64,
+    until: u64,
+}
+
+impl Identities {
+    /// Reads the policy file at `path` and the entries in `store`, and follows both in `tasks`.
+    ///
+    /// # Errors
+    /// If the file is wrong or either cannot be read.
+    pub async fn start(
+        path: PathBuf,
+        store: Arc<dyn ObjectStore>,
+        audit: Audit,
+        tasks: &TaskGroup,
+    ) -> Result<Arc<Self>, Error> {
+        let bytes = read(&path).await;
+        let policy = parse(&path, &bytes).map_err(Error::Invalid)?;
+        let identities = Arc::new(Self {
+            policy: Mutex::new(Arc::new(policy)),
+            policy_version: AtomicU64::new(0),
+            registry: Registry::open(store).await?,
+            issuers: Mutex::default(),
+            by_header: Cache::new(MAX_REMEMBERED),
+            without_token: Cache::new(MAX_REMEMBERED),
+            audit,
+        });
+        let this = Arc::clone(&identities);
+        let stop = tasks.stop();
+        tasks.spawn("identities", async move {
+            let all = async {
+                tokio::join!(
+                    this.follow_policy(&path, bytes),
+                    this.follow_keys(),
+                    this.registry.run(),
+                    this.sweep_sign_ins()
+                )
+            };
+            stop.until_requested(all).await;
+        });
+        Ok(identities)
+    }
+
+    /// Who sends a request with the token `header`, or else with the client's certificate, or else with neither.
+    /// A token that is wrong is refused, and does not count as none.
+    pub(crate) async fn identify(
+        &self,
+        header: Option<&[u8]>,
+        client: &Client,
+    ) -> Result<(Credential, Arc<Identity>), Error> {
+        // Read before the state that it stands for, so that a change in between makes the entry outdated.
+        let version = self.registry.version() + self.policy_version.load(Ordering::Acquire);
+        let Some(header) = header else { return self.identify_without_token(client, version) };
+        let is_current = |it: &Remembered| it.version == version && now() < it.until;
+        if let Some(remembered) = self.by_header.get(header).filter(is_current) {
+            return Ok((Credential::Token, remembered.identity));
+        }
+        let (identity, until) = Box::pin(self.verify(header)).await?;
+        let identity = Arc::new(identity);
+        self.by_header
+            .insert(header.into(), Remembered { identity: Arc::clone(&identity), version, until });
+        Ok((Credential::Token, identity))
+    }
+
+    /// Refuses a revoked certificate, whatever else its client shows.
+    pub(crate) fn check_certificate(&self, client: &Client) -> Result<(), Error> {
+        match &client.certificate_fingerprint {
+            Some(fingerprint) if self.policy().revoked_certificates.contains(fingerprint) => {
+                Err(Error::invalid("the client certificate is revoked"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn identify_without_token(
+        &self,
+        client: &Client,
+        version: u64,
+    ) -> Result<(Credential, Arc<Identity>), Error> {
+        let name = &client.certificate_name;
+        let credential = if name.is_some() { Credential::Certificate } else { Credential::None };
+        if let Some(remembered) = self.without_token.get(name).filter(|it| it.version == version) {
+            return Ok((credential, remembered.identity));
+        }
+        let subject = name.as_deref().map_or(Subject::Anonymous, Subject::Certificate);
+        let identity = Arc::new(self.policy().identify(subject)?);
+        let remembered = Remembered { identity: Arc::clone(&identity), version, until: u64::MAX };
+        self.without_token.insert(name.clone(), remembered);
+        Ok((credential, identity))
+    }
+
+    /// The identity, and until when it may be remembered.
+    async fn verify(&self, header: &[u8]) -> Result<(Identity, u64), Error> {
+        let malformed = || {
+            Error::invalid("the credential is neither a token of this cluster nor one of an issuer")
+        };
+        let token = presented::token(header).ok_or_else(malformed)?;
+        if token.starts_with(TOKEN_PREFIX) {
+            return self.identify_token(TokenHash::of(&token)).await;
+        }
+        let claimed = bbb_oidc::unverified_claims(&token).ok_or_else(malformed)?;
+        let url = claimed.get("iss").and_then(Value::as_str).unwrap_or_default();
+        let policy = self.policy();
+        let shown = &url[..url.floor_char_boundary(200)];
+        let mut refusal =
+            Error::Invalid(format!("the token's issuer {shown:?} is not in the policy"));
+        for (name, settings) in policy.issuers.iter().filter(|(_, settings)| settings.url == url) {
+            match self.issuer(url).verify(&token, &settings.audience).await {
+                Ok(claims) => {
+                    let expires = claims.get("exp").and_then(Value::as_u64).unwrap_or(0);
+                    let until =
+                        expires.saturating_add(LEEWAY_SECONDS).min(now() + REMEMBER_SECONDS);
+                    return Ok((policy.identify(Subject::Claims(name, &claims))?, until));
+                }
+                Err(error) => refusal = error.into(),
+            }
+        }
+        Err(refusal)
+    }
+
+    fn policy(&self) -> Arc<PolicyFile> {
+        Arc::clone(&lock(&self.policy))
+    }
+
+    /// Only for URLs of the policy file.
+    fn issuer(&self, url: &str) -> Arc<Issuer> {
+        Arc::clone(
+            lock(&self.issuers).entry(url.to_owned()).or_insert_with(|| Arc::new(Issuer::new(url))),
+        )
+    }
+
+    /// Reads keys before a token needs them, so that they are known when the issuer goes down.
+    async fn follow_keys(&self) {
+        loop {
+            let issuers: Vec<_> =
+                self.policy().issuers.values().map(|it| self.issuer(&it.url)).collect();
+            join_all(issuers.iter().map(|issuer| issuer.refresh())).await;
+            sleep(KEYS_INTERVAL).await;
+        }
+    }
+
+    async fn follow_policy(&self, path: &Path, mut handled: FileBytes) {
+        self.audit.record(&Caller::ANONYMOUS, AuditEvent::PolicyLoaded, &describe(&handled)).await;
+        let mut previous = handled.clone();
+        loop {
+            sleep(POLICY_INTERVAL).await;
+            let bytes = read(path).await;
+            let is_settled = std::mem::replace(&mut previous, bytes.clone()) == bytes;
+            if !is_settled || bytes == handled {
+                continue;
+            }
+            let (event, detail) = match parse(path, &bytes) {
+                Ok(policy) => {
+                    *lock(&self.policy) = Arc::new(policy);
+                    self.policy_version.fetch_add(1, Ordering::Release);
+                    tracing::info!(path = %path.display(), "Loaded the changed policy file");
+                    (AuditEvent::PolicyLoaded, describe(&bytes))
+                }
+                Err(error) => {
+                    tracing::warn!(error, "Refused the changed policy file; keeping the last one");
+                    (AuditEvent::PolicyRefused, error)
+                }
+            };
+            self.audit.record(&Caller::ANONYMOUS, event, &detail).await;
+            handled = bytes;
+        }
+    }
+}
+
+impl fmt::Debug for Identities {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Identities").finish_non_exhaustive()
+    }
+}
+
+/// The content of the policy file, or why it cannot be read.
+type FileBytes = Result<Vec<u8>, String>;
+
+async fn read(path: &Path) -> FileBytes {
+    tokio::fs::read(path).await.map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+fn parse(path: &Path, bytes: &FileBytes) -> Result<PolicyFile, String> {
+    PolicyFile::parse(bytes.as_ref()?).map_err(|error| format!("{}, {error}", path.display()))
+}
+
+/// Names a version of the file as `sha256sum` does.
+fn describe(bytes: &FileBytes) -> String {
+    use sha2::Digest as _;
+    format!(
+        "sha256 {}",
+        const_hex::encode(sha2::Sha256::digest(bytes.as_deref().unwrap_or_default()))
+    )
+}
+
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}

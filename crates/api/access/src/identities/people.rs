@@ -1,0 +1,198 @@
+//! Single sign-on: a person signs in at the issuer of `[sign_in]`, and the cluster stores the issuer's claims as a
+//! session. A person with a session can let a terminal sign in, by confirming the hash of the token that it has made up.
+
+use std::time::Duration;
+
+use bbb_oidc::{Attempt, Registration};
+use bbb_rows::AuditEvent;
+use http::HeaderMap;
+use tokio::time::sleep;
+
+use super::{Identities, now, tokens::after};
+use crate::{
+    caller::{Caller, Credential},
+    entries::{Person, StoredToken, TokenHash, TokenKind, new_token, random_hex},
+    error::Error,
+    policy_file::{IssuerSettings, PolicyFile, SignInSettings, Subject},
+    presented,
+};
+
+/// A further sign-in of one person ends the oldest.
+const MAX_SIGN_INS: usize = 20;
+const MAX_CLAIMS_BYTES: usize = 32 << 10;
+/// How often expired sign-ins are deleted, and how long they stay, so that their holders are told why they fail.
+const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
+
+impl Identities {
+    /// Whether the policy has `[sign_in]`.
+    pub fn has_sign_in(&self) -> bool {
+        self.policy().sign_in.is_some()
+    }
+
+    /// Returns the issuer's page for signing in, and a secret that the browser must bring to `redirect_url`.
+    ///
+    /// # Errors
+    /// If there is no `[sign_in]`, or the issuer does not answer.
+    pub async fn begin_sign_in(&self, redirect_url: &str) -> Result<(String, String), Error> {
+        let policy = self.policy();
+        let (settings, issuer) = sign_in_settings(&policy)?;
+        let secret = random_hex::<32>();
+        let registration = registration(settings, issuer, redirect_url);
+        Ok((self.issuer(&issuer.url).sign_in_url(registration, Attempt(&secret)).await?, secret))
+    }
+
+    /// Returns the value of the session cookie and its lifetime, for a `visitor` who comes back from the issuer with
+    /// `state` and `code`, and has the `secret` of [`Self::begin_sign_in`].
+    ///
+    /// # Errors
+    /// If the sign-in is not this browser's, the issuer refuses it, or no rule is for the person.
+    pub async fn finish_sign_in(
+        &self,
+        visitor: &Caller,
+        redirect_url: &str,
+        secret: &str,
+        (state, code): (&str, &str),
+    ) -> Result<(String, Duration), Error> {
+        let policy = self.policy();
+        let (settings, issuer) = sign_in_settings(&policy)?;
+        let attempt = Attempt(secret);
+        if secret.is_empty() || attempt.state() != state {
+            return Err(Error::invalid("this browser did not begin the sign-in, or took too long"));
+        }
+        let registration = registration(settings, issuer, redirect_url);
+        let claims = self.issuer(&issuer.url).finish_sign_in(registration, attempt, code).await?;
+        let identity = policy.identify(Subject::Claims(&settings.issuer, &claims))?;
+        if !identity.has_own_rule() {
+            return Err(Error::Invalid(format!("no rule of the policy is for you. {identity}")));
+        }
+        if serde_json::to_vec(&claims).map_or(true, |json| json.len() > MAX_CLAIMS_BYTES) {
+            return Err(Error::Invalid(format!(
+                "your claims have more than {MAX_CLAIMS_BYTES} bytes"
+            )));
+        }
+        // Nobody learns this token: only the signed cookie refers to it.
+        let hash = TokenHash::of(&new_token());
+        let expires = after(settings.lifetime);
+        let session = StoredToken {
+            kind: TokenKind::Session,
+            name: identity.name().to_string(),
+            created: now(),
+            created_by: identity.name().to_string(),
+            expires: Some(expires),
+            person: Some(Person { issuer_url: issuer.url.clone(), claims }),
+        };
+        self.store_sign_in(hash, session).await?;
+        Ok((self.start_session(visitor, identity, hash, expires).await?, settings.lifetime))
+    }
+
+    /// Whether `visitor` has signed in at the issuer, and so can let a terminal sign in.
+    pub fn is_person(&self, visitor: &Caller) -> bool {
+        self.session_of(visitor).is_some()
+    }
+
+    /// Makes the token with this hash stand for `visitor`.
+    ///
+    /// # Errors
+    /// Unless [`Self::is_person`]; if the token exists, or the store fails.
+    pub async fn approve_terminal(&self, visitor: &Caller, hash: TokenHash) -> Result<(), Error> {
+        let policy = self.policy();
+        let (settings, _) = sign_in_settings(&policy)?;
+        let session =
+            self.session_of(visitor).ok_or_else(|| Error::invalid("use single sign-on first"))?;
+        if self.registry.catch_up().await?.tokens.contains_key(&hash)
+            || policy.tokens.contains_key(&hash)
+        {
+            return Err(Error::invalid("this terminal has signed in already"));
+        }
+        let expires = Some(after(settings.lifetime));
+        self.store_sign_in(
+            hash,
+            StoredToken { kind: TokenKind::Login, created: now(), expires, ..session },
+        )
+        .await?;
+        self.audit
+            .record(visitor, AuditEvent::SignedIn, &format!("terminal, id {}", hash.id()))
+            .await;
+        Ok(())
+    }
+
+    /// Ends the session of a person, or the login whose token is in `headers`. A named token stays.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn sign_out(&self, caller: &Caller, headers: &HeaderMap) -> Result<(), Error> {
+        let (hash, kind) = match caller.credential() {
+            Credential::TokenSession(hash) => (Some(hash), TokenKind::Session),
+            Credential::Token => {
+                let token = presented::header(headers).and_then(presented::token);
+                (token.as_deref().map(TokenHash::of), TokenKind::Login)
+            }
+            _ => return Ok(()),
+        };
+        let contents = self.registry.contents();
+        if let Some(hash) =
+            hash.filter(|hash| contents.tokens.get(hash).is_some_and(|it| it.kind == kind))
+        {
+            self.registry.delete_token(hash).await?;
+            self.audit.record(caller, AuditEvent::SignedOut, &format!("id {}", hash.id())).await;
+        }
+        Ok(())
+    }
+
+    /// Deletes expired sessions and logins. Never returns.
+    pub(super) async fn sweep_sign_ins(&self) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let limit = now().saturating_sub(SWEEP_INTERVAL.as_secs());
+            for (hash, token) in &self.registry.contents().tokens {
+                let is_due = token.person.is_some() && token.expires.is_some_and(|at| at < limit);
+                if is_due && self.registry.delete_token(*hash).await.is_err() {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// A login cannot make another, so nobody stays signed in for long without the issuer.
+    fn session_of(&self, visitor: &Caller) -> Option<StoredToken> {
+        let Credential::TokenSession(hash) = visitor.credential() else { return None };
+        self.registry
+            .contents()
+            .tokens
+            .get(&hash)
+            .filter(|it| it.kind == TokenKind::Session)
+            .cloned()
+    }
+
+    async fn store_sign_in(&self, hash: TokenHash, new: StoredToken) -> Result<(), Error> {
+        let contents = self.registry.contents();
+        let own =
+            contents.tokens.iter().filter(|(_, it)| it.person.is_some() && it.name == new.name);
+        let mut own: Vec<_> = own.collect();
+        own.sort_by_key(|(_, token)| std::cmp::Reverse(token.created));
+        for (oldest, _) in own.into_iter().skip(MAX_SIGN_INS - 1) {
+            self.registry.delete_token(*oldest).await?;
+        }
+        self.store_token(hash, new).await
+    }
+}
+
+fn sign_in_settings(policy: &PolicyFile) -> Result<(&SignInSettings, &IssuerSettings), Error> {
+    let settings = policy.sign_in.as_ref();
+    let both =
+        settings.and_then(|settings| Some((settings, policy.issuers.get(&settings.issuer)?)));
+    both.ok_or_else(|| Error::invalid("the policy has no table [sign_in]"))
+}
+
+fn registration<'a>(
+    settings: &'a SignInSettings,
+    issuer: &'a IssuerSettings,
+    redirect_url: &'a str,
+) -> Registration<'a> {
+    Registration {
+        client_id: &issuer.audience,
+        client_secret: settings.client_secret.as_deref(),
+        scopes: &settings.scopes,
+        redirect_url,
+    }
+}

@@ -1,0 +1,244 @@
+//! The tokens of the cluster: making, listing, revoking and recognising them, and the cookies and links that the
+//! cluster's secret signs.
+
+use std::time::Duration;
+
+use bbb_rows::AuditEvent;
+use serde::Serialize;
+
+use super::{Identities, now};
+use crate::{
+    caller::{Caller, Credential, Interface},
+    entries::{
+        Entry, StoredToken, TOKEN_PREFIX, TokenHash, TokenKind, check_token_name, new_token,
+    },
+    error::Error,
+    identity::Identity,
+    policy_file::Subject,
+    token::Grant,
+};
+
+/// Every node holds all tokens in memory, and lists them after each change.
+const MAX_TOKENS: usize = 10_000;
+
+/// A stored token, without its secret. Times are in Unix milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ListedToken {
+    /// The start of its hash.
+    pub id: String,
+    /// The identity that it stands for.
+    pub identity: String,
+    /// How it came to be.
+    pub kind: TokenKind,
+    /// When it was made.
+    pub created_ms: u64,
+    /// The identity that made it.
+    pub created_by: String,
+    /// When it stops working; `None` for never.
+    pub expires_ms: Option<u64>,
+}
+
+impl Identities {
+    /// Makes a token with this name, and returns it. Several tokens may have one name, so that one can be rotated.
+    ///
+    /// # Errors
+    /// If the name is invalid or no rule is for it, or the store fails.
+    pub async fn create_token(
+        &self,
+        by: &Caller,
+        name: &str,
+        lifetime: Option<&str>,
+    ) -> Result<String, Error> {
+        let name = name.trim().trim_start_matches("token:");
+        check_token_name(name).map_err(Error::Invalid)?;
+        let lifetime = lifetime.map(str::trim).filter(|text| !text.is_empty()).map(|text| {
+            let parsed = bbb_reapi::decimal::duration(text).filter(|it| it.as_secs() > 0);
+            parsed.ok_or_else(|| {
+                Error::Invalid(format!("{text:?} is no duration such as 12h or 90d"))
+            })
+        });
+        let expires = lifetime.transpose()?.map(after);
+        if !self.policy().identify(Subject::Token(name))?.has_own_rule() {
+            let what = format!(
+                "no rule of the policy is for the token {name:?}; add one, or choose a name that a rule has"
+            );
+            return Err(Error::Invalid(what));
+        }
+        let token = new_token();
+        let hash = TokenHash::of(&token);
+        let stored = StoredToken {
+            kind: TokenKind::Named,
+            name: name.to_owned(),
+            created: now(),
+            created_by: by.name().to_owned(),
+            expires,
+            person: None,
+        };
+        self.store_token(hash, stored).await?;
+        self.audit
+            .record(by, AuditEvent::TokenCreated, &format!("token:{name}, id {}", hash.id()))
+            .await;
+        Ok(token)
+    }
+
+    /// All stored tokens, by identity and age. Those of the policy file are not among them.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn tokens(&self) -> Result<Vec<ListedToken>, Error> {
+        let contents = self.registry.catch_up().await?;
+        let mut all: Vec<_> =
+            contents.tokens.iter().map(|(hash, token)| listed(*hash, token)).collect();
+        all.sort_by_cached_key(|it| (it.identity.clone(), it.created_ms, it.id.clone()));
+        Ok(all)
+    }
+
+    /// Revokes the token with the id `which`, or all tokens and sessions with that name or identity.
+    ///
+    /// # Errors
+    /// If there is none, or the store fails.
+    pub async fn revoke(&self, by: &Caller, which: &str) -> Result<Vec<ListedToken>, Error> {
+        let which = which.trim();
+        let name = which.trim_start_matches("token:");
+        if self.policy().tokens.values().any(|defined| defined == name) {
+            let what = format!(
+                "the policy file defines the token {name:?}; remove its line there, on every node"
+            );
+            return Err(Error::Invalid(what));
+        }
+        let mut revoked = Vec::new();
+        for (hash, token) in &self.registry.catch_up().await?.tokens {
+            let listed = listed(*hash, token);
+            if listed.id.eq_ignore_ascii_case(which)
+                || listed.identity == which
+                || token.name == which
+            {
+                self.registry.delete_token(*hash).await?;
+                let detail = format!("{}, id {}", listed.identity, listed.id);
+                self.audit.record(by, AuditEvent::TokenRevoked, &detail).await;
+                revoked.push(listed);
+            }
+        }
+        if revoked.is_empty() {
+            return Err(Error::Invalid(format!("no token has the id, name or identity {which:?}")));
+        }
+        Ok(revoked)
+    }
+
+    /// The value of a session cookie that lasts until `expires`, for the `visitor` who has typed a token of the cluster.
+    ///
+    /// # Errors
+    /// If the token is not valid.
+    pub async fn sign_in_with_token(
+        &self,
+        visitor: &Caller,
+        typed: &str,
+        expires: u64,
+    ) -> Result<String, Error> {
+        // People paste whole lines of a `.bazelrc`.
+        let start = typed
+            .rfind(TOKEN_PREFIX)
+            .ok_or_else(|| Error::invalid("that is no token of this cluster"))?;
+        let hash = TokenHash::of(typed[start..].trim().trim_end_matches(['"', '\'']));
+        let (identity, _) = self.identify_token(hash).await?;
+        self.start_session(visitor, identity, hash, expires).await
+    }
+
+    pub(super) async fn start_session(
+        &self,
+        visitor: &Caller,
+        identity: Identity,
+        hash: TokenHash,
+        expires: u64,
+    ) -> Result<String, Error> {
+        let signed = self.sign(Grant::TokenSession(hash), expires);
+        let signed = signed.ok_or_else(|| {
+            Error::Unavailable("the cluster's secret is gone; restart a node".into())
+        })?;
+        let caller = Caller { identity: Some(identity.into()), ..visitor.clone() };
+        self.audit
+            .record(&caller, AuditEvent::SignedIn, &format!("browser, id {}", hash.id()))
+            .await;
+        Ok(format!("{hash}_{signed}"))
+    }
+
+    /// The visitor with this session cookie. The session ends with its token.
+    pub(crate) async fn session(&self, cookie: &str, now: u64) -> Option<Caller> {
+        let (hash, signed) = cookie.split_once('_')?;
+        let hash = TokenHash::parse(hash)?;
+        // The lookup comes first, because it also learns the secret of a node that has just started.
+        let (identity, _) = self.identify_token(hash).await.ok()?;
+        let caller = Caller::new(Interface::Pages, Credential::TokenSession(hash));
+        self.accepts(signed, Grant::TokenSession(hash), now)
+            .then(|| Caller { identity: Some(identity.into()), ..caller })
+    }
+
+    pub(crate) fn sign(&self, grant: Grant<'_>, expires: u64) -> Option<String> {
+        Some(self.registry.contents().keys.first()?.issue(grant, expires))
+    }
+
+    pub(crate) fn accepts(&self, signed: &str, grant: Grant<'_>, now: u64) -> bool {
+        self.registry.contents().keys.iter().any(|key| key.accepts(signed, grant, now))
+    }
+
+    /// The identity of a token, and when that expires. An unknown one may have just been made on another node.
+    pub(super) async fn identify_token(&self, hash: TokenHash) -> Result<(Identity, u64), Error> {
+        let policy = self.policy();
+        if let Some(name) = policy.tokens.get(&hash) {
+            return Ok((policy.identify(Subject::Token(name))?, u64::MAX));
+        }
+        let mut contents = self.registry.contents();
+        if !contents.tokens.contains_key(&hash) {
+            contents = self.registry.catch_up().await?;
+        }
+        let token = contents.tokens.get(&hash);
+        let token =
+            token.ok_or_else(|| Error::invalid("the token is not known, or was revoked"))?;
+        let expires = token.expires.unwrap_or(u64::MAX);
+        if expires <= now() {
+            return Err(Error::invalid("the token has expired"));
+        }
+        let subject = match &token.person {
+            None => Subject::Token(&token.name),
+            Some(person) => {
+                let issuer = policy.sign_in.as_ref().map(|it| &it.issuer);
+                let issuer = issuer.filter(|it| policy.issuers[*it].url == person.issuer_url);
+                let gone = || {
+                    Error::invalid("the issuer at which you signed in is no longer in the policy")
+                };
+                Subject::Claims(issuer.ok_or_else(gone)?, &person.claims)
+            }
+        };
+        Ok((policy.identify(subject)?, expires))
+    }
+
+    pub(super) async fn store_token(
+        &self,
+        hash: TokenHash,
+        token: StoredToken,
+    ) -> Result<(), Error> {
+        if self.registry.contents().tokens.len() >= MAX_TOKENS {
+            return Err(Error::Invalid(format!(
+                "the cluster has {MAX_TOKENS} tokens; revoke some"
+            )));
+        }
+        self.registry.put(hash.object_name(), Entry::Token(token)).await
+    }
+}
+
+/// The time at which something that begins now ends.
+pub(super) fn after(lifetime: Duration) -> u64 {
+    now().saturating_add(lifetime.as_secs())
+}
+
+fn listed(hash: TokenHash, token: &StoredToken) -> ListedToken {
+    let kind = if token.person.is_none() { "token:" } else { "" };
+    ListedToken {
+        id: hash.id(),
+        identity: format!("{kind}{}", token.name),
+        kind: token.kind,
+        created_ms: token.created.saturating_mul(1000),
+        created_by: token.created_by.clone(),
+        expires_ms: token.expires.map(|expires| expires.saturating_mul(1000)),
+    }
+}

@@ -1,0 +1,135 @@
+//! [`Identity`]: a verified name, with what the rules of the policy file grant it.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use bbb_rows::InstanceSet;
+
+use crate::rights::Rights;
+
+/// The name of a caller who has shown no credential.
+pub(crate) const ANONYMOUS: &str = "anonymous";
+
+/// Who a caller is, and what it may do. It is computed once for a credential, not for each request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// `KIND:NAME`, where the kind is `token`, `certificate`, `header` or an issuer; or `anonymous`.
+    pub(crate) name: Arc<str>,
+    /// From the rules that match the credential. In each instance the first that covers it decides.
+    pub(crate) grants: Vec<Grant>,
+    /// The lines of the other rules for the credential's issuer, each with why it does not match.
+    pub(crate) skipped: Vec<(usize, String)>,
+}
+
+/// What one rule gives one identity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Grant {
+    /// The line of the rule; `None` for a header of the flags.
+    pub(crate) line: Option<usize>,
+    /// Patterns of [`InstanceSet`].
+    pub(crate) instances: Arc<[String]>,
+    pub(crate) rights: Rights,
+    pub(crate) scope: Option<Scope>,
+    /// Whether the rule names the credential, and is not for anyone.
+    pub(crate) is_specific: bool,
+}
+
+/// The part of an instance to which a caller's results and assets are confined.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scope {
+    /// Not empty.
+    pub name: Arc<str>,
+    /// Whether what the client could not influence, beyond the action's digest, is stored for everybody.
+    pub shares: bool,
+    /// How long its results and assets are used.
+    pub lifetime: Duration,
+}
+
+impl Identity {
+    /// The identity of a header of the flags, which has the same rights in all instances.
+    pub(crate) fn of_header(name: &str, rights: Rights) -> Self {
+        let instances = ["*".to_owned()].into();
+        let grant = Grant { line: None, instances, rights, scope: None, is_specific: true };
+        Self { name: format!("header:{name}").into(), grants: vec![grant], skipped: Vec::new() }
+    }
+
+    /// The verified name, such as `token:ci` or `github:acme/app@ann`.
+    pub fn name(&self) -> &Arc<str> {
+        &self.name
+    }
+
+    /// Whether a rule names this identity's credential.
+    pub(crate) fn has_own_rule(&self) -> bool {
+        self.grants.iter().any(|grant| grant.is_specific)
+    }
+
+    pub(crate) fn grant(&self, instance: &str) -> Option<&Grant> {
+        let covers =
+            |grant: &&Grant| grant.instances.iter().any(|it| InstanceSet::matches(it, instance));
+        self.grants.iter().find(covers)
+    }
+
+    /// An upper bound of the rights in any instance.
+    pub(crate) fn rights_anywhere(&self) -> Rights {
+        self.grants.iter().fold(Rights::NONE, |all, grant| all.with(grant.rights))
+    }
+
+    /// The rights that it has in every instance.
+    pub fn rights_everywhere(&self) -> Rights {
+        if !self.grants.last().is_some_and(Grant::covers_all) {
+            return Rights::NONE;
+        }
+        self.grants.iter().fold(Rights::ALL, |common, grant| common.within(grant.rights))
+    }
+
+    /// The instances in which it has `right`.
+    pub fn instances_with(&self, right: Rights) -> InstanceSet {
+        let patterns = self.grants.iter().flat_map(|grant| {
+            grant.instances.iter().map(move |pattern| (pattern.clone(), grant.rights.allow(right)))
+        });
+        InstanceSet(patterns.collect())
+    }
+
+    /// The scope of the first rule that grants `right`.
+    pub fn scope_with(&self, right: Rights) -> Option<&Scope> {
+        self.grants.iter().find(|grant| grant.rights.allow(right))?.scope.as_ref()
+    }
+}
+
+impl Grant {
+    pub(crate) fn covers_all(&self) -> bool {
+        self.instances.iter().any(|pattern| pattern == "*")
+    }
+}
+
+/// Explains, in lines, what the identity may do and by which rule.
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "You are {}.", self.name)?;
+        for (index, grant) in self.grants.iter().enumerate() {
+            match (grant.covers_all(), index) {
+                (true, 0) => write!(f, "In all instances")?,
+                (true, _) => write!(f, "In all other instances")?,
+                (false, _) => write!(f, "In the instances {:?}", grant.instances)?,
+            }
+            match grant.line {
+                Some(line) => writeln!(f, ", by the rule at line {line}: {}.", grant.rights)?,
+                None => writeln!(f, ", by the node's flags: {}.", grant.rights)?,
+            }
+            if let Some(Scope { name, shares, .. }) = &grant.scope {
+                let shared = if *shares {
+                    ", except those that a sandbox has made hermetically"
+                } else {
+                    ""
+                };
+                writeln!(f, "  Your results stay in the scope {name}{shared}.")?;
+            }
+        }
+        if self.grants.is_empty() {
+            writeln!(f, "No rule of the policy matches, so you have no rights.")?;
+        }
+        for (line, why) in &self.skipped {
+            writeln!(f, "The rule at line {line} grants nothing: {why}.")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,221 @@
+//! [`PolicyFile`]: the rules of `--policy`, which turn a verified credential into an [`Identity`].
+//! `docs/reference/policy.md` describes the file for operators.
+//!
+//! This module is pure: it verifies no credential and reads no clock.
+
+mod parse;
+mod pattern;
+mod preset;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
+
+use bbb_oidc::Claims;
+
+pub use self::parse::PolicyError;
+use self::{
+    pattern::{Pattern, Template, claim_texts},
+    preset::{Preset, Repository},
+};
+use crate::{
+    entries::TokenHash,
+    error::Error,
+    identity::{ANONYMOUS, Grant, Identity, Scope},
+    rights::Rights,
+};
+
+/// The longest name of an identity or a scope. Both are stored in every result.
+const MAX_NAME_BYTES: usize = 512;
+
+/// A valid policy file.
+pub struct PolicyFile {
+    /// By the name that rules and identities use.
+    pub(crate) issuers: BTreeMap<String, IssuerSettings>,
+    pub(crate) sign_in: Option<SignInSettings>,
+    /// The tokens that the file itself defines, with their names.
+    pub(crate) tokens: HashMap<TokenHash, String>,
+    pub(crate) revoked_certificates: HashSet<[u8; 32]>,
+    scope_lifetime: Duration,
+    rules: Vec<Rule>,
+}
+
+pub(crate) struct IssuerSettings {
+    pub(crate) url: String,
+    pub(crate) audience: String,
+    name: Template,
+    preset: Option<Preset>,
+}
+
+pub(crate) struct SignInSettings {
+    /// A key of [`PolicyFile::issuers`].
+    pub(crate) issuer: String,
+    pub(crate) client_secret: Option<String>,
+    /// Separated by spaces.
+    pub(crate) scopes: String,
+    pub(crate) lifetime: Duration,
+}
+
+struct Rule {
+    line: usize,
+    selector: Selector,
+    instances: Arc<[String]>,
+    rights: Rights,
+    scope: Option<Template>,
+    shares: bool,
+}
+
+/// The credentials that a rule is for.
+enum Selector {
+    Anyone,
+    Token(Vec<Pattern>),
+    Certificate(Vec<Pattern>),
+    /// Each claim must match one of its patterns. `repository` is set if the issuer has a preset.
+    Issuer {
+        name: String,
+        claims: Vec<(String, Vec<Pattern>)>,
+        repository: Option<Repository>,
+    },
+}
+
+/// A credential that has been verified.
+#[derive(Clone, Copy)]
+pub(crate) enum Subject<'a> {
+    Anonymous,
+    /// The name of a token of the cluster.
+    Token(&'a str),
+    /// The common name of a client certificate.
+    Certificate(&'a str),
+    /// A key of [`PolicyFile::issuers`], and the claims that this issuer has signed.
+    Claims(&'a str, &'a Claims),
+}
+
+impl PolicyFile {
+    /// Applies the rules.
+    ///
+    /// # Errors
+    /// If the credential gives no usable name.
+    pub(crate) fn identify(&self, subject: Subject<'_>) -> Result<Identity, Error> {
+        let name = self.name_of(subject)?;
+        let mut identity = Identity { name: name.into(), grants: Vec::new(), skipped: Vec::new() };
+        for rule in &self.rules {
+            match rule.selector.matches(subject) {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(why) => {
+                    identity.skipped.push((rule.line, why));
+                    continue;
+                }
+            }
+            let mut grant = Grant {
+                line: Some(rule.line),
+                instances: Arc::clone(&rule.instances),
+                rights: rule.rights,
+                scope: None,
+                is_specific: !matches!(rule.selector, Selector::Anyone),
+            };
+            match self.scope_of(rule, subject, &identity.name) {
+                Ok(scope) => grant.scope = scope,
+                // The rule still decides its instances: neither a missing scope nor a later rule may take its place.
+                Err(why) => {
+                    grant.rights = Rights::NONE;
+                    identity.skipped.push((rule.line, why));
+                }
+            }
+            let is_last = grant.covers_all();
+            identity.grants.push(grant);
+            if is_last {
+                break;
+            }
+        }
+        Ok(identity)
+    }
+
+    fn name_of(&self, subject: Subject<'_>) -> Result<String, Error> {
+        let name = match subject {
+            Subject::Anonymous => ANONYMOUS.to_owned(),
+            Subject::Token(name) => format!("token:{name}"),
+            Subject::Certificate(name) => format!("certificate:{name}"),
+            Subject::Claims(issuer, claims) => {
+                let settings = self.issuers.get(issuer);
+                let settings = settings
+                    .ok_or_else(|| Error::invalid("the issuer is no longer in the policy"))?;
+                let name = settings.name.render(Some(claims), "");
+                format!(
+                    "{issuer}:{}",
+                    name.map_err(|why| Error::Invalid(format!("the token has no name: {why}")))?
+                )
+            }
+        };
+        checked(name).map_err(|why| Error::Invalid(format!("the credential's name {why}")))
+    }
+
+    fn scope_of(
+        &self,
+        rule: &Rule,
+        subject: Subject<'_>,
+        identity: &str,
+    ) -> Result<Option<Scope>, String> {
+        let claims = if let Subject::Claims(_, claims) = subject { Some(claims) } else { None };
+        let mut shares = rule.shares;
+        let name = match (&rule.selector, claims) {
+            (Selector::Issuer { name, repository: Some(repository), .. }, Some(claims)) => {
+                let Some(job) = repository.untrusted_job(claims)? else { return Ok(None) };
+                shares &= job.may_share;
+                format!("{name}/{}", job.scope)
+            }
+            _ => match &rule.scope {
+                Some(template) => template.render(claims, identity)?,
+                None => return Ok(None),
+            },
+        };
+        let name = checked(name).map_err(|why| format!("its scope {why}"))?;
+        Ok(Some(Scope { name: name.into(), shares, lifetime: self.scope_lifetime }))
+    }
+}
+
+impl Selector {
+    /// The error says why a rule for the subject's own issuer does not match.
+    fn matches(&self, subject: Subject<'_>) -> Result<bool, String> {
+        let any = |patterns: &[Pattern], text: &str| patterns.iter().any(|it| it.matches(text));
+        match (self, subject) {
+            (Self::Anyone, _) => Ok(true),
+            (Self::Token(patterns), Subject::Token(name))
+            | (Self::Certificate(patterns), Subject::Certificate(name)) => Ok(any(patterns, name)),
+            (Self::Issuer { name, claims: wanted, .. }, Subject::Claims(issuer, claims))
+                if name == issuer =>
+            {
+                for (claim, patterns) in wanted {
+                    let values = claim_texts(claims, claim);
+                    if !values.iter().any(|value| any(patterns, value)) {
+                        return Err(format!("the claim {claim} is {values:?}"));
+                    }
+                }
+                Ok(true)
+            }
+            _ => Ok(false),
+        }
+    }
+}
+
+fn checked(name: String) -> Result<String, String> {
+    if name.len() > MAX_NAME_BYTES {
+        Err(format!("has more than {MAX_NAME_BYTES} bytes"))
+    } else if name.contains(char::is_control) {
+        Err("has control characters".to_owned())
+    } else {
+        Ok(name)
+    }
+}
+
+/// Leaves out the secrets.
+impl fmt::Debug for PolicyFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PolicyFile").field("rules", &self.rules.len()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,348 @@
+//! Reads and checks the text of a policy file. Whatever could grant more than its author meant is refused.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt,
+    ops::Range,
+    time::Duration,
+};
+
+use bbb_digest::InstanceName;
+use serde::Deserialize;
+use toml::{Spanned, Value};
+
+use super::{
+    IssuerSettings, PolicyFile, Rule, Selector, SignInSettings,
+    pattern::{Pattern, Template},
+    preset::{Preset, Repository},
+};
+use crate::{
+    entries::{TokenHash, check_token_name},
+    rights::Rights,
+};
+
+const DEFAULT_SCOPE_LIFETIME: Duration = Duration::from_hours(14 * 24);
+const DEFAULT_SIGN_IN_LIFETIME: Duration = Duration::from_hours(24);
+const DEFAULT_SIGN_IN_SCOPES: &str = "openid email profile";
+/// The kinds of identities that are no issuers.
+const RESERVED_ISSUER_NAMES: [&str; 3] = ["token", "certificate", "header"];
+
+/// Why a policy file is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {what}")]
+pub struct PolicyError {
+    /// Counts from 1.
+    pub line: usize,
+    /// What is wrong there.
+    pub what: String,
+}
+
+/// An error at these bytes of the text.
+struct Located(Range<usize>, String);
+
+fn at<T>(value: &Spanned<T>, what: impl fmt::Display) -> Located {
+    Located(value.span(), what.to_string())
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawFile {
+    scope_lifetime: Option<Spanned<String>>,
+    #[serde(default)]
+    revoked_certificates: Vec<Spanned<String>>,
+    #[serde(default)]
+    tokens: BTreeMap<String, Spanned<String>>,
+    #[serde(default)]
+    issuer: BTreeMap<String, Spanned<RawIssuer>>,
+    sign_in: Option<RawSignIn>,
+    #[serde(default)]
+    rule: Vec<Spanned<RawRule>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawIssuer {
+    preset: Option<Preset>,
+    url: Option<Spanned<String>>,
+    audience: Spanned<String>,
+    name: Option<Spanned<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawSignIn {
+    issuer: Spanned<String>,
+    client_secret: Option<String>,
+    scopes: Option<Spanned<Value>>,
+    lifetime: Option<Spanned<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawRule {
+    anyone: Option<Spanned<bool>>,
+    token: Option<Spanned<Value>>,
+    certificate: Option<Spanned<Value>>,
+    issuer: Option<Spanned<String>>,
+    #[serde(default)]
+    claims: BTreeMap<String, Spanned<Value>>,
+    repository_id: Option<Spanned<Value>>,
+    trusted_branches: Option<Spanned<Value>>,
+    instances: Option<Spanned<Value>>,
+    rights: Spanned<Value>,
+    scope: Option<Spanned<String>>,
+    share: Option<Spanned<bool>>,
+}
+
+impl PolicyFile {
+    /// Parses a file as any editor saves it.
+    ///
+    /// # Errors
+    /// The first problem.
+    pub fn parse(bytes: &[u8]) -> Result<Self, PolicyError> {
+        let text = bbb_textfile::decode(bytes);
+        let line_of =
+            |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+        let raw = toml::from_str::<RawFile>(&text)
+            .map_err(|error| Located(error.span().unwrap_or(0..0), error.message().to_owned()));
+        let file = raw.and_then(|raw| raw.checked(line_of));
+        file.map_err(|Located(span, what)| PolicyError { line: line_of(span.start), what })
+    }
+}
+
+impl RawFile {
+    fn checked(self, line_of: impl Fn(usize) -> usize) -> Result<PolicyFile, Located> {
+        let mut issuers = BTreeMap::<String, IssuerSettings>::new();
+        for (name, raw) in &self.issuer {
+            let new = issuer(name, raw)?;
+            if issuers.values().any(|it| it.url == new.url && it.audience == new.audience) {
+                return Err(at(raw, "another issuer has the same url and audience"));
+            }
+            issuers.insert(name.clone(), new);
+        }
+        let mut tokens = HashMap::new();
+        for (name, hash) in &self.tokens {
+            check_token_name(name).map_err(|what| at(hash, what))?;
+            if tokens.insert(TokenHash(sha256(hash)?), name.clone()).is_some() {
+                return Err(at(hash, "another token has the same hash"));
+            }
+        }
+        let rules = self.rule.iter().map(|raw| rule(raw, line_of(raw.span().start), &issuers));
+        Ok(PolicyFile {
+            rules: rules.collect::<Result<_, _>>()?,
+            sign_in: self.sign_in.map(|raw| sign_in(raw, &issuers)).transpose()?,
+            revoked_certificates: self
+                .revoked_certificates
+                .iter()
+                .map(sha256)
+                .collect::<Result<_, _>>()?,
+            scope_lifetime: lifetime(self.scope_lifetime.as_ref(), DEFAULT_SCOPE_LIFETIME)?,
+            tokens,
+            issuers,
+        })
+    }
+}
+
+fn issuer(key: &str, table: &Spanned<RawIssuer>) -> Result<IssuerSettings, Located> {
+    let RawIssuer { preset, url, audience, name } = table.get_ref();
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    if key.is_empty() || !key.bytes().all(is_plain) || RESERVED_ISSUER_NAMES.contains(&key) {
+        let what = "an issuer's name has letters, digits, - and _, and is not token, certificate or header";
+        return Err(at(table, what));
+    }
+    let url = match (url, preset) {
+        (Some(url), _) if bbb_oidc::secure_url(url.get_ref()).is_some() => url.get_ref().trim(),
+        (Some(url), _) => return Err(at(url, "url must begin with https://, as in the claim iss")),
+        (None, Some(preset)) => preset.url(),
+        (None, None) => return Err(at(table, "an issuer needs a url or a preset")),
+    };
+    if audience.get_ref().trim().is_empty() {
+        return Err(at(audience, "audience is empty"));
+    }
+    let template =
+        name.as_ref().map_or(preset.map_or("{sub}", Preset::name), |name| name.get_ref());
+    let span = name.as_ref().map_or(table.span(), Spanned::span);
+    Ok(IssuerSettings {
+        url: url.to_owned(),
+        audience: audience.get_ref().trim().to_owned(),
+        name: Template::parse(template).map_err(|what| Located(span, what))?,
+        preset: *preset,
+    })
+}
+
+fn sign_in(
+    raw: RawSignIn,
+    issuers: &BTreeMap<String, IssuerSettings>,
+) -> Result<SignInSettings, Located> {
+    if named_issuer(&raw.issuer, issuers)?.preset.is_some() {
+        return Err(at(&raw.issuer, "an issuer with a preset is for CI jobs, not for people"));
+    }
+    let scopes = match &raw.scopes {
+        Some(scopes) => Some(texts(scopes)?.join(" "))
+            .filter(|all| all.split(' ').any(|scope| scope == "openid"))
+            .ok_or_else(|| at(scopes, "scopes must include openid"))?,
+        None => DEFAULT_SIGN_IN_SCOPES.to_owned(),
+    };
+    Ok(SignInSettings {
+        issuer: raw.issuer.into_inner(),
+        client_secret: raw.client_secret.map(|secret| secret.trim().to_owned()),
+        scopes,
+        lifetime: lifetime(raw.lifetime.as_ref(), DEFAULT_SIGN_IN_LIFETIME)?,
+    })
+}
+
+fn rule(
+    table: &Spanned<RawRule>,
+    line: usize,
+    issuers: &BTreeMap<String, IssuerSettings>,
+) -> Result<Rule, Located> {
+    let raw = table.get_ref();
+    let selector = selector(table, issuers)?;
+    let rights = rights(&raw.rights)?;
+    if matches!(selector, Selector::Anyone) && rights.allow(Rights::ADMIN) {
+        return Err(at(&raw.rights, "a rule for anyone cannot grant admin"));
+    }
+    let has_preset = matches!(selector, Selector::Issuer { repository: Some(_), .. });
+    let scope = raw.scope.as_ref().map(|text| {
+        let template = Template::parse(text.get_ref().trim()).map_err(|what| at(text, what))?;
+        if has_preset {
+            Err(at(
+                text,
+                "the preset chooses the scope; leave this out, or use an issuer without a preset",
+            ))
+        } else if template.claims().next().is_some() && raw.issuer.is_none() {
+            Err(at(text, "without an issuer, the only placeholder is {identity}"))
+        } else {
+            Ok(template)
+        }
+    });
+    let shares = raw.share.as_ref().filter(|share| *share.get_ref());
+    if let Some(share) = shares.filter(|_| scope.is_none() && !has_preset) {
+        return Err(at(share, "share needs a scope; without one, all results are shared"));
+    }
+    let instances = raw.instances.as_ref().map(instances).transpose()?;
+    Ok(Rule {
+        line,
+        selector,
+        instances: instances.unwrap_or_else(|| vec!["*".to_owned()]).into(),
+        rights,
+        scope: scope.transpose()?,
+        shares: shares.is_some(),
+    })
+}
+
+fn selector(
+    table: &Spanned<RawRule>,
+    issuers: &BTreeMap<String, IssuerSettings>,
+) -> Result<Selector, Located> {
+    let raw = table.get_ref();
+    let preset = raw.issuer.as_ref().map(|name| named_issuer(name, issuers)).transpose()?;
+    let preset = preset.and_then(|issuer| issuer.preset);
+    let of_preset = raw.repository_id.as_ref().or(raw.trusted_branches.as_ref());
+    if let Some(key) = of_preset.filter(|_| preset.is_none()) {
+        return Err(at(key, "this key needs an issuer with a preset"));
+    }
+    if let Some(claim) = raw.claims.values().next().filter(|_| raw.issuer.is_none()) {
+        return Err(at(claim, "claims need an issuer"));
+    }
+    match (&raw.anyone, &raw.token, &raw.certificate, &raw.issuer) {
+        (Some(anyone), None, None, None) if *anyone.get_ref() => Ok(Selector::Anyone),
+        (None, Some(token), None, None) => Ok(Selector::Token(patterns(token)?)),
+        (None, None, Some(name), None) => Ok(Selector::Certificate(patterns(name)?)),
+        (None, None, None, Some(name)) => issuer_selector(raw, name, preset),
+        _ => Err(at(
+            table,
+            "a rule needs exactly one of token, certificate, issuer and anyone = true",
+        )),
+    }
+}
+
+fn issuer_selector(
+    raw: &RawRule,
+    name: &Spanned<String>,
+    preset: Option<Preset>,
+) -> Result<Selector, Located> {
+    let claims = raw.claims.iter().map(|(claim, wanted)| Ok((claim.clone(), patterns(wanted)?)));
+    let mut claims = claims.collect::<Result<Vec<_>, _>>()?;
+    let mut repository = None;
+    if let Some(preset) = preset {
+        let needed =
+            "a rule for this issuer needs repository_id, because anybody can get its tokens";
+        let ids = raw.repository_id.as_ref().ok_or_else(|| at(name, needed))?;
+        if !texts(ids)?.iter().all(|id| id.parse::<u64>().is_ok()) {
+            return Err(at(ids, "repository_id is a number, not a name"));
+        }
+        claims.insert(0, (preset.id_claim().to_owned(), patterns(ids)?));
+        let branches = raw.trusted_branches.as_ref().map(patterns).transpose()?;
+        repository = Some(Repository { preset, trusted_branches: branches.unwrap_or_default() });
+    }
+    if claims.is_empty() {
+        let what =
+            r#"a rule for an issuer needs claims; claims = { sub = "*" } means all of its users"#;
+        return Err(at(name, what));
+    }
+    Ok(Selector::Issuer { name: name.get_ref().clone(), claims, repository })
+}
+
+fn named_issuer<'a>(
+    name: &Spanned<String>,
+    issuers: &'a BTreeMap<String, IssuerSettings>,
+) -> Result<&'a IssuerSettings, Located> {
+    let unknown = || at(name, format!("there is no table [issuer.{}]", name.get_ref()));
+    issuers.get(name.get_ref()).ok_or_else(unknown)
+}
+
+/// Executing and uploading are useless without reading, so each includes it.
+fn rights(value: &Spanned<Value>) -> Result<Rights, Located> {
+    let mut rights = Rights::NONE;
+    for text in texts(value)? {
+        let named = Rights::NAMED.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(&text));
+        let unknown = || at(value, format!("{text:?} is not among the rights {}", Rights::ALL));
+        rights = rights.with(named.ok_or_else(unknown)?.1);
+    }
+    Ok(if rights.allow(Rights::STORE_BLOBS) { rights.with(Rights::READ) } else { rights })
+}
+
+fn instances(value: &Spanned<Value>) -> Result<Vec<String>, Located> {
+    let patterns = texts(value)?;
+    for pattern in &patterns {
+        let example =
+            pattern.strip_suffix('*').map_or(pattern.clone(), |start| format!("{start}x"));
+        if example.contains('*') {
+            return Err(at(value, format!("{pattern:?} may have a * only at its end")));
+        }
+        example.parse::<InstanceName>().map_err(|error| at(value, error))?;
+    }
+    if patterns.is_empty() { Err(at(value, "instances is empty")) } else { Ok(patterns) }
+}
+
+fn patterns(value: &Spanned<Value>) -> Result<Vec<Pattern>, Located> {
+    texts(value)?.iter().map(|text| Pattern::parse(text).map_err(|what| at(value, what))).collect()
+}
+
+/// One value or a list of them, as text.
+fn texts(value: &Spanned<Value>) -> Result<Vec<String>, Located> {
+    let text = |item: &Value| match item {
+        Value::String(text) => Ok(text.trim().to_owned()),
+        Value::Integer(number) => Ok(number.to_string()),
+        Value::Boolean(flag) => Ok(flag.to_string()),
+        _ => Err(at(value, "expected a text or a list of texts")),
+    };
+    match value.get_ref() {
+        Value::Array(items) => items.iter().map(text).collect(),
+        item => Ok(vec![text(item)?]),
+    }
+}
+
+/// As `sha256sum` and `openssl x509 -fingerprint -sha256` print it.
+fn sha256(text: &Spanned<String>) -> Result<[u8; 32], Located> {
+    let digits = text.get_ref().rsplit('=').next().unwrap_or_default().trim().replace(':', "");
+    const_hex::decode_to_array(digits)
+        .map_err(|_| at(text, "expected a SHA-256 hash of 64 hexadecimal digits"))
+}
+
+fn lifetime(text: Option<&Spanned<String>>, default: Duration) -> Result<Duration, Located> {
+    let Some(text) = text else { return Ok(default) };
+    let parsed = bbb_reapi::decimal::duration(text.get_ref().trim()).filter(|it| !it.is_zero());
+    parsed.ok_or_else(|| at(text, "expected a duration such as 12h or 14d"))
+}

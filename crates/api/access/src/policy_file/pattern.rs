@@ -1,0 +1,96 @@
+//! The two small notations of the policy file: patterns with a `*`, and templates with `{claim}`.
+
+use bbb_oidc::Claims;
+use serde_json::Value;
+
+/// The placeholder for the name of the identity.
+const IDENTITY: &str = "identity";
+
+/// A text in which one `*` stands for any characters.
+pub(super) struct Pattern(String);
+
+impl Pattern {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        if text.is_empty() || text.matches('*').count() > 1 {
+            return Err(format!("the pattern {text:?} must not be empty, and may have one *"));
+        }
+        Ok(Self(text.to_owned()))
+    }
+
+    pub(super) fn matches(&self, text: &str) -> bool {
+        match self.0.split_once('*') {
+            Some((start, end)) => text.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+            None => self.0 == text,
+        }
+    }
+}
+
+/// A text with placeholders: each part is a literal text, and the placeholder after it.
+pub(super) struct Template(Vec<(String, Option<String>)>);
+
+impl Template {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let wrong = || format!("{text:?} must be a text with placeholders such as {{sub}}");
+        let mut parts = Vec::new();
+        for piece in text.split_inclusive('}') {
+            let (literal, name) = match piece.strip_suffix('}') {
+                Some(piece) => piece
+                    .split_once('{')
+                    .map(|(it, name)| (it, Some(name.trim())))
+                    .ok_or_else(wrong)?,
+                None => (piece, None),
+            };
+            if literal.contains('{')
+                || name.is_some_and(|name| name.is_empty() || name.contains('{'))
+            {
+                return Err(wrong());
+            }
+            parts.push((literal.to_owned(), name.map(str::to_owned)));
+        }
+        if parts.is_empty() { Err(wrong()) } else { Ok(Self(parts)) }
+    }
+
+    /// The claims that it needs.
+    pub(super) fn claims(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|(_, name)| name.as_deref()).filter(|name| *name != IDENTITY)
+    }
+
+    /// The text, which is never empty, or which claim it lacks.
+    pub(super) fn render(&self, claims: Option<&Claims>, identity: &str) -> Result<String, String> {
+        let mut text = String::new();
+        for (literal, name) in &self.0 {
+            text += literal;
+            match name.as_deref() {
+                None => {}
+                Some(IDENTITY) if !identity.is_empty() => text += identity,
+                Some(name) => text += &single_claim(claims.unwrap_or(&Claims::new()), name)?,
+            }
+        }
+        Ok(text)
+    }
+}
+
+/// The value of a claim as text, or the values of a list. An address that the issuer calls unverified does not count.
+pub(super) fn claim_texts(claims: &Claims, name: &str) -> Vec<String> {
+    let text = |value: &Value| match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        _ => None,
+    };
+    if name == "email" && claims.get("email_verified").and_then(text).is_some_and(|it| it != "true")
+    {
+        return Vec::new();
+    }
+    match claims.get(name) {
+        Some(Value::Array(values)) => values.iter().filter_map(text).collect(),
+        value => value.and_then(text).into_iter().collect(),
+    }
+}
+
+/// The value of a claim that must have exactly one.
+pub(super) fn single_claim(claims: &Claims, name: &str) -> Result<String, String> {
+    match <[String; 1]>::try_from(claim_texts(claims, name)) {
+        Ok([value]) if !value.is_empty() => Ok(value),
+        _ => Err(format!("the claim {name} is missing, unverified or not one text")),
+    }
+}

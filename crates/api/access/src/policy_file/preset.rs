@@ -1,0 +1,90 @@
+//! What the claims of GitHub Actions and GitLab CI mean: which job builds a trusted branch, and the scope of any other.
+//!
+//! A claim that names the branch is not enough. GitHub's events `pull_request_target`, `issue_comment` and
+//! `workflow_run` name the default branch while they may build anybody's code, and a name of a repository can be taken
+//! over. So a trusted job needs the event, the branch and the repository's id.
+
+use bbb_oidc::Claims;
+use serde::Deserialize;
+
+use super::pattern::{Pattern, single_claim};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Preset {
+    Github,
+    Gitlab,
+}
+
+/// The events that build the commit at the head of a branch, and take no input from whoever starts them.
+const TRUSTED_EVENTS: [&str; 2] = ["push", "schedule"];
+/// The further events whose ref names the code that they build.
+const REVIEW_EVENTS: [&str; 3] = ["pull_request", "merge_group", "merge_request_event"];
+
+impl Preset {
+    pub(super) const fn url(self) -> &'static str {
+        match self {
+            Self::Github => "https://token.actions.githubusercontent.com",
+            Self::Gitlab => "https://gitlab.com",
+        }
+    }
+
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Github => "{repository}@{actor}",
+            Self::Gitlab => "{project_path}@{user_login}",
+        }
+    }
+
+    /// The claim with the repository's id.
+    pub(super) const fn id_claim(self) -> &'static str {
+        match self {
+            Self::Github => "repository_id",
+            Self::Gitlab => "project_id",
+        }
+    }
+}
+
+/// The part of a rule that is about a repository.
+pub(super) struct Repository {
+    pub(super) preset: Preset,
+    pub(super) trusted_branches: Vec<Pattern>,
+}
+
+/// A job that is confined to a scope.
+pub(super) struct UntrustedJob {
+    pub(super) scope: String,
+    /// Whether only people with write access can have caused it to run their code.
+    pub(super) may_share: bool,
+}
+
+impl Repository {
+    /// `None` for a job that builds a trusted branch. The error names a claim that the token lacks.
+    pub(super) fn untrusted_job(&self, claims: &Claims) -> Result<Option<UntrustedJob>, String> {
+        let claim = |name| single_claim(claims, name);
+        let (event, reference, run, is_protected) = match self.preset {
+            Preset::Github => (claim("event_name")?, claim("ref")?, "run_id", true),
+            Preset::Gitlab => {
+                let folder = if claim("ref_type")? == "branch" { "heads" } else { "tags" };
+                let reference = format!("refs/{folder}/{}", claim("ref")?);
+                (
+                    claim("pipeline_source")?,
+                    reference,
+                    "pipeline_id",
+                    claim("ref_protected")? == "true",
+                )
+            }
+        };
+        let is_trusted_event = TRUSTED_EVENTS.contains(&&*event);
+        let branch =
+            reference.strip_prefix("refs/heads/").filter(|_| is_trusted_event && is_protected);
+        if branch.is_some_and(|branch| self.trusted_branches.iter().any(|it| it.matches(branch))) {
+            return Ok(None);
+        }
+        // Jobs of other events may build different people's code under one ref, so each run has its own scope.
+        let may_share = is_trusted_event || REVIEW_EVENTS.contains(&&*event);
+        let last = if may_share { reference } else { claim(run)? };
+        let scope = format!("{}/{event}/{last}", claim(self.preset.id_claim())?);
+        Ok(Some(UntrustedJob { scope, may_share }))
+    }
+}

@@ -1,0 +1,58 @@
+//! Finds the token in the headers of a request, in any of the ways in which clients can send one.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use http::{HeaderMap, HeaderName, header::AUTHORIZATION};
+
+/// The header for a token, for clients that cannot send `Authorization` or whose proxy uses it.
+pub const TOKEN_HEADER: &str = "x-build-key";
+
+static TOKEN_HEADER_NAME: HeaderName = HeaderName::from_static(TOKEN_HEADER);
+
+/// The longest header that is parsed. The tokens of issuers have 1 to 4 KiB.
+const MAX_HEADER_BYTES: usize = 16 << 10;
+
+/// The value of the header that carries a token, if there is one.
+pub(crate) fn header(headers: &HeaderMap) -> Option<&[u8]> {
+    let value = headers.get(&TOKEN_HEADER_NAME).or_else(|| headers.get(AUTHORIZATION))?;
+    Some(value.as_bytes())
+}
+
+/// The token in that value: alone, after `Bearer`, or as the password of basic authentication, or else its user name.
+pub(crate) fn token(value: &[u8]) -> Option<String> {
+    let value = str::from_utf8(value).ok().filter(|it| it.len() <= MAX_HEADER_BYTES)?.trim();
+    match value.split_once(' ') {
+        None => Some(value.to_owned()),
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+            Some(token.trim().to_owned())
+        }
+        Some((scheme, encoded)) if scheme.eq_ignore_ascii_case("basic") => {
+            let pair = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
+            let (user, password) = pair.split_once(':')?;
+            Some(if password.trim().is_empty() { user } else { password }.trim().to_owned())
+        }
+        Some(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn every_form_gives_the_token_and_no_bytes_panic(secret in "[a-z0-9_.]{1,80}", bytes: Vec<u8>) {
+            let basic = |pair: String| format!("basic {}", STANDARD.encode(pair));
+            for value in [
+                format!(" {secret} "),
+                format!("BEARER  {secret}"),
+                basic(format!("ann:{secret}\n")),
+                basic(format!("{secret}:")),
+            ] {
+                prop_assert_eq!(token(value.as_bytes()), Some(secret.clone()));
+            }
+            token(&bytes);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! [`Rights`]: what a caller may do. `docs/reference/policy.md` describes each for operators.
+
+use std::fmt;
+
+/// A set of rights. Where it states a need, any one of them is enough.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct Rights(u8);
+
+impl Rights {
+    /// No right. Health and reflection need none, because load balancers have no credentials.
+    pub const NONE: Self = Self(0);
+    /// Read blobs, results, operations and logs.
+    pub const READ: Self = Self(1);
+    /// Have workers run actions.
+    pub const EXECUTE: Self = Self(1 << 1);
+    /// Store action results and push assets.
+    pub const UPLOAD: Self = Self(1 << 2);
+    /// Run actions on the host's network.
+    pub const NETWORK: Self = Self(1 << 3);
+    /// Send build events.
+    pub const EVENTS: Self = Self(1 << 4);
+    /// See the pages, and through them the blobs.
+    pub const PAGES: Self = Self(1 << 5);
+    /// Read the metrics and the advice to autoscalers.
+    pub const METRICS: Self = Self(1 << 6);
+    /// Manage tokens, distrust and forget, and act on the operations and builds of others.
+    pub const ADMIN: Self = Self(1 << 7);
+    /// Every right.
+    pub const ALL: Self = Self(u8::MAX);
+
+    /// The need of a request that stores blobs. A blob cannot be wrong, because its digest names it.
+    pub const STORE_BLOBS: Self = Self::EXECUTE.with(Self::UPLOAD);
+    /// Whatever cannot change what another client gets from the cache: the rights of `--read_only_header`.
+    pub const READER: Self = Self::READ.with(Self::EVENTS).with(Self::PAGES).with(Self::METRICS);
+
+    /// Each right with its name in the policy file.
+    pub const NAMED: [(&str, Self); 8] = [
+        ("read", Self::READ),
+        ("execute", Self::EXECUTE),
+        ("upload", Self::UPLOAD),
+        ("network", Self::NETWORK),
+        ("events", Self::EVENTS),
+        ("pages", Self::PAGES),
+        ("metrics", Self::METRICS),
+        ("admin", Self::ADMIN),
+    ];
+
+    /// The union.
+    #[must_use]
+    pub const fn with(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    /// The intersection.
+    #[must_use]
+    pub const fn within(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
+    /// Whether these rights have one of `needed`, or nothing is needed.
+    pub const fn allow(self, needed: Self) -> bool {
+        needed.0 == 0 || self.0 & needed.0 != 0
+    }
+
+    /// The names, joined by `separator`.
+    pub fn joined(self, separator: &str) -> String {
+        let named = Self::NAMED.into_iter().filter(|(_, right)| self.allow(*right));
+        named.map(|(name, _)| name).collect::<Vec<_>>().join(separator)
+    }
+}
+
+impl fmt::Display for Rights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Self::NONE { f.write_str("no rights") } else { f.write_str(&self.joined(", ")) }
+    }
+}
+
+impl fmt::Debug for Rights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

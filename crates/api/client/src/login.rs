@@ -1,0 +1,118 @@
+//! The subcommands `login` and `logout`.
+//!
+//! For a person, `login` makes up a token and shows a link with its hash. The person signs in there, on any machine,
+//! and confirms. The token itself never passes through a browser.
+
+use std::{
+    env,
+    io::{self, Read as _},
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use bbb_digest::{Digest, Function};
+use http::{Method, StatusCode};
+
+use crate::{
+    connection::{Connection, ServerArgs},
+    print,
+    stored_login::{StoredLogin, TokenSource, bearer},
+    whoami,
+};
+
+const PATH: &str = "/access/login";
+const MAX_WAIT: Duration = Duration::from_mins(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How many digits of the token's hash the page shows.
+const CODE_DIGITS: usize = 12;
+
+/// The command line of `login`.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    /// Use the token in this file, which is read at each use; - reads it once from stdin [default: sign in with a browser]
+    #[arg(long = "token_file", value_name = "FILE", conflicts_with = "header")]
+    token_file: Option<PathBuf>,
+    /// In GitHub Actions: use the job's own tokens for this audience
+    #[arg(long = "github_audience", value_name = "AUDIENCE", conflicts_with_all = ["token_file", "header"])]
+    github_audience: Option<String>,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+/// The command line of `logout`.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct LogoutArgs {
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+/// Stores a login once the node has accepted it, and returns what it may do and how Bazel uses it.
+///
+/// # Errors
+/// If the node cannot be reached or refuses the token.
+pub(crate) async fn run(
+    Args { token_file, github_audience, server }: Args,
+) -> anyhow::Result<String> {
+    let (host, origin) = server.host_and_origin()?;
+    let mut connection = server.connect_anonymously().await?;
+    let source = match (token_file, github_audience) {
+        (Some(path), _) if path.as_os_str() == "-" => {
+            let mut bytes = Vec::new();
+            io::stdin().read_to_end(&mut bytes).context("cannot read the token from stdin")?;
+            TokenSource::Token(bbb_textfile::decode(&bytes))
+        }
+        (Some(path), _) => TokenSource::File(std::path::absolute(path)?),
+        (None, Some(audience)) => TokenSource::of_github_job(audience.trim())?,
+        (None, None) => TokenSource::Token(in_browser(connection.clone(), &origin).await?),
+    };
+    connection.headers = bearer(&source.token().await?)?;
+    let rights = connection.get_text(whoami::PATH).await?;
+    StoredLogin { source, needs_tls: origin.starts_with("https:") }.write(&host)?;
+    let program = env::current_exe().context("cannot find the path of this program")?;
+    Ok(format!("{rights}For Bazel: --credential_helper={host}={}\n", program.display()))
+}
+
+/// Ends the login at the cluster if it is a person's, and removes it from this machine.
+///
+/// # Errors
+/// If there is none, or the node cannot be reached.
+pub(crate) async fn log_out(LogoutArgs { server }: LogoutArgs) -> anyhow::Result<String> {
+    let (host, _) = server.host_and_origin()?;
+    let login =
+        StoredLogin::read(&host)?.with_context(|| format!("you are not signed in to {host}"))?;
+    if let TokenSource::Token(_) = login.source {
+        let end = async { server.connect().await?.text(Method::DELETE, PATH).await };
+        let outcome = end.await;
+        StoredLogin::remove(&host)?;
+        outcome.context("the token is gone from this machine, but works until it expires")?;
+    } else {
+        StoredLogin::remove(&host)?;
+    }
+    Ok(format!("Signed out of {host}.\n"))
+}
+
+/// Returns a token once a person has confirmed it.
+async fn in_browser(mut connection: Connection, origin: &str) -> anyhow::Result<String> {
+    let pages = connection.get_text(PATH).await?;
+    let pages = if pages.is_empty() { origin } else { &pages };
+    let sha256 = |bytes: &[u8]| Digest::of(Function::Sha256, bytes).hex().to_string();
+    let token = format!("bbb_{}", sha256(&rand::random::<[u8; 32]>()));
+    let hash = sha256(token.as_bytes());
+    print(&format!(
+        "Open this link on any machine, and confirm the code {}:\n{pages}/login/terminal/{hash}\n",
+        &hash[..CODE_DIGITS]
+    ));
+    connection.headers = bearer(&token)?;
+    let started = Instant::now();
+    while started.elapsed() < MAX_WAIT {
+        match connection.get(whoami::PATH).await? {
+            (StatusCode::OK, _) => return Ok(token),
+            (StatusCode::UNAUTHORIZED | StatusCode::SERVICE_UNAVAILABLE, _) => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            (status, text) => anyhow::bail!("{} ({status})", text.trim()),
+        }
+    }
+    anyhow::bail!("nobody has confirmed the code within {} minutes", MAX_WAIT.as_secs() / 60)
+}

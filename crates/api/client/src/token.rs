@@ -1,0 +1,93 @@
+//! The subcommand `token`, a client of the route `/access/tokens`.
+
+use anyhow::Context as _;
+use chrono::{DateTime, SecondsFormat};
+use http::Method;
+use serde::Deserialize;
+
+use crate::connection::ServerArgs;
+
+const PATH: &str = "/access/tokens";
+
+/// The command line of `token`.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    action: TokenAction,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
+enum TokenAction {
+    /// Make a token and print it. The cluster keeps only its hash
+    Create {
+        /// Its name, for which the policy file has a rule
+        name: String,
+        /// How long it works, like 12h or 90d [default: until it is revoked]
+        #[arg(long = "expires_in", value_name = "DURATION")]
+        expires_in: Option<String>,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+    /// List the tokens, sessions and logins
+    List {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+    /// Revoke one token by its id, or all with a name or identity
+    Revoke {
+        /// An id, name or identity from the list
+        name: String,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+}
+
+#[derive(Deserialize)]
+struct Listing {
+    tokens: Vec<ListedToken>,
+}
+
+#[derive(Deserialize)]
+struct ListedToken {
+    id: String,
+    identity: String,
+    kind: String,
+    expires_ms: Option<u64>,
+}
+
+/// Sends the request and returns the text to print.
+///
+/// # Errors
+/// If the node cannot be reached or refuses.
+pub(crate) async fn run(Args { action }: Args) -> anyhow::Result<String> {
+    let (method, name, expires_in, server) = match action {
+        TokenAction::Create { name, expires_in, server } => (Method::PUT, name, expires_in, server),
+        TokenAction::Revoke { name, server } => (Method::DELETE, name, None, server),
+        TokenAction::List { json, server } => {
+            let text = server.connect().await?.get_text(PATH).await?;
+            return if json { Ok(text + "\n") } else { table(&text) };
+        }
+    };
+    let query = serde_urlencoded::to_string([("name", Some(name)), ("expires_in", expires_in)])?;
+    server.connect().await?.text(method, &format!("{PATH}?{query}")).await
+}
+
+fn table(json: &str) -> anyhow::Result<String> {
+    let Listing { tokens } =
+        serde_json::from_str(json).context("the server's answer is no list of tokens")?;
+    let line = |id: &str, kind: &str, expires: &str, identity: &str| {
+        format!("{id:14}{kind:9}{expires:22}{identity}\n")
+    };
+    let mut text = line("ID", "KIND", "EXPIRES", "IDENTITY");
+    for token in tokens {
+        let time =
+            token.expires_ms.and_then(|ms| DateTime::from_timestamp_millis(ms.try_into().ok()?));
+        let expires =
+            time.map_or("never".to_owned(), |time| time.to_rfc3339_opts(SecondsFormat::Secs, true));
+        text += &line(&token.id, &token.kind, &expires, &token.identity);
+    }
+    Ok(text)
+}

@@ -1,0 +1,172 @@
+//! Reads an action from the store and turns it into a submission: for a client, or to check a cached result.
+
+use std::{sync::Arc, time::Duration};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_platform::{Options, Resources};
+use bbb_reapi::{Action, Command, Invalid};
+use bbb_scheduler::{
+    ActionKey, Demand, IMAGE_PART_BYTES, InlineBlobs, InputPart, Submission, TOOL_PART_BYTES,
+};
+use bbb_store::{CasExt as _, Error, Found, Instances, Stores, Totals};
+use bbb_tracker::Rerun;
+use bytes::Bytes;
+use tonic::Status;
+
+use super::{
+    ExecutionSettings,
+    parts::{parts, with_named},
+};
+use crate::status::IntoStatus as _;
+
+/// The maximum size of an `Action` or `Command` in bytes. No system allows a command line this
+/// long.
+const MAX_MESSAGE_BYTES: u64 = 16 << 20;
+
+/// Makes the submissions with which the tracker checks cached results.
+#[derive(Debug)]
+pub struct Reruns {
+    instances: Arc<Instances>,
+    settings: ExecutionSettings,
+}
+
+impl Reruns {
+    /// Reads the actions from `instances`.
+    pub fn new(instances: Arc<Instances>, settings: ExecutionSettings) -> Self {
+        Self { instances, settings }
+    }
+}
+
+impl Rerun for Reruns {
+    async fn submission(&self, key: ActionKey) -> Option<Submission> {
+        let stores = self.instances.get(&key.instance);
+        let Ok(ActionLookup::Loaded(loaded)) = read(&stores, &key.instance, key.action).await
+        else {
+            return None;
+        };
+        let options = loaded.options().ok()?;
+        let is_contained = options.network != Some(true) && options.devices.is_empty();
+        loaded.submission(key, &options, self.settings).ok().filter(|_| is_contained)
+    }
+}
+
+pub(super) enum ActionLookup {
+    Loaded(Box<LoadedAction>),
+    Missing(Vec<Digest>),
+}
+
+/// An action whose command and inputs are all present.
+pub(super) struct LoadedAction {
+    pub(super) action: Action,
+    pub(super) command: Command,
+    blobs: InlineBlobs,
+    inputs: Arc<[InputPart]>,
+    pub(super) totals: Totals,
+}
+
+impl LoadedAction {
+    pub(super) fn options(&self) -> Result<Options, Invalid> {
+        self.action.properties(&self.command).options()
+    }
+
+    /// The part of the submission that the action determines.
+    pub(super) fn submission(
+        &self,
+        key: ActionKey,
+        options: &Options,
+        settings: ExecutionSettings,
+    ) -> Result<Submission, Invalid> {
+        let properties = self.action.properties(&self.command);
+        let Resources { millicpus, memory_bytes } = options.reservation();
+        let required = bbb_platform::requirement(properties.iter(), options);
+        let tool = properties.get(bbb_platform::names::PERSISTENT_WORKER_KEY);
+        let inputs = with_named(Arc::clone(&self.inputs), tool, TOOL_PART_BYTES);
+        Ok(Submission {
+            mergeable: !self.action.do_not_cache,
+            requirement: required
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect(),
+            timeout: self.timeout(options, settings)?,
+            demand: Demand { millicpus, memory_bytes },
+            inputs: with_named(inputs, options.image.as_deref(), IMAGE_PART_BYTES),
+            blobs: self.blobs.clone(),
+            ..Submission::of(key)
+        })
+    }
+
+    /// How long the command may run. A timeout of zero counts as none, since nothing could run with it.
+    fn timeout(&self, options: &Options, settings: ExecutionSettings) -> Result<Duration, Invalid> {
+        let longest = settings.max_action_timeout;
+        match self.action.timeout {
+            Some(timeout) if timeout > longest => {
+                let what = format!(
+                    "{} s is longer than the {} s that are allowed here; shorten it, or raise the \
+                     server's --max_action_timeout (which defaults to --action_timeout if that is set)",
+                    timeout.as_secs_f64(),
+                    longest.as_secs_f64(),
+                );
+                Err(Invalid::new("action.timeout", what))
+            }
+            Some(timeout) if !timeout.is_zero() => Ok(timeout),
+            _ => Ok(options.default_timeout.unwrap_or(settings.action_timeout).min(longest)),
+        }
+    }
+}
+
+/// Loads an action and its command, and checks the inputs. Reports all missing blobs together.
+pub(super) async fn read(
+    stores: &Stores,
+    instance: &InstanceName,
+    digest: Digest,
+) -> Result<ActionLookup, Status> {
+    let Some(bytes) = message(stores, digest).await? else {
+        return Ok(ActionLookup::Missing(vec![digest]));
+    };
+    let action = Action::decode(digest.function(), &bytes).map_err(|error| error.into_status())?;
+    let (command, tree) =
+        futures::join!(message(stores, action.command), stores.trees.find(action.input_root));
+    let (inputs, totals, mut missing) = match tree.map_err(|error| error.into_status())? {
+        Found::Whole(tree) => (parts(instance, &tree), tree.totals(), Vec::new()),
+        Found::Missing(missing) => (Arc::default(), Totals::default(), missing),
+    };
+    let command = match command? {
+        Some(bytes) => Some((Command::decode(&bytes).map_err(|error| error.into_status())?, bytes)),
+        None => {
+            missing.push(action.command);
+            None
+        }
+    };
+    match command {
+        Some((command, command_bytes)) if missing.is_empty() => {
+            let blobs = InlineBlobs::new(&[bytes, command_bytes]);
+            Ok(ActionLookup::Loaded(Box::new(LoadedAction {
+                action,
+                command,
+                blobs,
+                inputs,
+                totals,
+            })))
+        }
+        _ => {
+            missing.sort();
+            missing.dedup();
+            Ok(ActionLookup::Missing(missing))
+        }
+    }
+}
+
+/// Reads an encoded message from the CAS. Returns `None` if it is missing.
+async fn message(stores: &Stores, digest: Digest) -> Result<Option<Bytes>, Status> {
+    if digest.is_empty() {
+        return Ok(Some(Bytes::new()));
+    }
+    if digest.size_bytes() > MAX_MESSAGE_BYTES {
+        let what = format!("{digest} is larger than the {MAX_MESSAGE_BYTES} bytes of a message");
+        return Err(Invalid::new("action_digest.size_bytes", what).into_status());
+    }
+    match stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(Error::Missing(_)) => Ok(None),
+        Err(error) => Err(error.into_status()),
+    }
+}

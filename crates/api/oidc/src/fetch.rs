@@ -1,0 +1,84 @@
+//! The requests to an issuer: over TLS, without redirects, and bounded in time and size.
+
+use std::time::Duration;
+
+use bbb_sync::with_causes;
+use reqwest::{Client, Method, RequestBuilder, redirect};
+use serde::de::DeserializeOwned;
+use url::{Host, Url};
+
+use crate::Error;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// How much of a refusal is quoted.
+const MAX_QUOTED_CHARS: usize = 200;
+
+/// Parses an address from which keys may come: one with TLS, or on this machine.
+pub fn secure_url(text: &str) -> Option<Url> {
+    let url = Url::parse(text).ok()?;
+    (url.scheme() == "https" || url.scheme() == "http" && is_loopback(&url)).then_some(url)
+}
+
+fn is_loopback(url: &Url) -> bool {
+    match url.host() {
+        Some(Host::Domain(name)) => name == "localhost",
+        Some(Host::Ipv4(address)) => address.is_loopback(),
+        Some(Host::Ipv6(address)) => address.is_loopback(),
+        None => false,
+    }
+}
+
+/// Sends a request, which `complete` may add to, and parses the JSON of its response.
+pub(crate) async fn json<T: DeserializeOwned>(
+    method: Method,
+    url: &str,
+    complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
+) -> Result<T, Error> {
+    let failed = |cause: String| Error::Unavailable(format!("cannot read {url}: {cause}"));
+    let broken = |error: reqwest::Error| failed(with_causes(&error.without_url()));
+    let parsed = secure_url(url).ok_or_else(|| failed("it is no https URL".to_owned()))?;
+    let client = client(&parsed).map_err(broken)?;
+    let mut response = complete(client.request(method, parsed)).send().await.map_err(broken)?;
+    let mut body = Vec::new();
+    while let Some(piece) = response.chunk().await.map_err(broken)? {
+        body.extend_from_slice(&piece);
+        if body.len() > MAX_RESPONSE_BYTES {
+            return Err(failed(format!("it has more than {MAX_RESPONSE_BYTES} bytes")));
+        }
+    }
+    if !response.status().is_success() {
+        let text: String = String::from_utf8_lossy(&body).chars().take(MAX_QUOTED_CHARS).collect();
+        return Err(failed(format!("{} {text:?}", response.status())));
+    }
+    serde_json::from_slice(&body).map_err(|error| failed(error.to_string()))
+}
+
+/// Requests are rare, so each has its own client.
+fn client(url: &Url) -> reqwest::Result<Client> {
+    let _already_installed = rustls::crypto::ring::default_provider().install_default();
+    let mut builder = Client::builder().timeout(TIMEOUT).redirect(redirect::Policy::none());
+    if is_loopback(url) {
+        builder = builder.no_proxy();
+    }
+    if url.scheme() == "http" {
+        // The machine may have no root certificates.
+        builder = builder.tls_certs_only([]);
+    }
+    builder.build()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_http_is_only_for_this_machine() {
+        for url in ["https://a.example", "http://127.0.0.1:1", "http://localhost", "http://[::1]"] {
+            assert!(secure_url(url).is_some(), "{url}");
+        }
+        for url in ["http://a.example", "http://127.0.0.1.example", "file:///a", "a.example"] {
+            assert!(secure_url(url).is_none(), "{url}");
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! One issuer's discovery document and keys, and the check of its tokens (OpenID Connect Core, section 3.1.3.7).
+//!
+//! Keys stay in use until the issuer publishes others, so an issuer that is down stops no token whose key is known.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bbb_sync::{Throttle, lock};
+use jsonwebtoken::{
+    DecodingKey, Validation,
+    errors::ErrorKind,
+    jwk::{Jwk, PublicKeyUse},
+};
+use reqwest::Method;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::time::{Instant, sleep_until};
+
+use crate::{Error, fetch, signature};
+
+/// How far the clocks of an issuer and of this machine may differ.
+pub const LEEWAY_SECONDS: u64 = 30;
+/// After this time keys are read again, so that one that the issuer has withdrawn stops working.
+const KEYS_MAX_AGE: Duration = Duration::from_mins(10);
+/// How soon a failed read is repeated without a token that needs it.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+/// The least time between two reads, however many tokens name unknown keys.
+const MIN_READ_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The claims of a token.
+pub type Claims = serde_json::Map<String, Value>;
+
+/// An issuer of tokens.
+#[derive(Debug)]
+pub struct Issuer {
+    url: String,
+    published: Mutex<Option<Arc<Published>>>,
+    /// The start and the outcome of the last read. Locked during a read, so that all who wait share the next one.
+    last_read: tokio::sync::Mutex<Option<(Instant, Result<(), Error>)>>,
+    warnings: Throttle,
+}
+
+#[derive(Debug)]
+pub(crate) struct Published {
+    pub(crate) discovery: Discovery,
+    keys: Vec<(Option<String>, DecodingKey)>,
+}
+
+/// OpenID Connect Discovery, section 3. Issuers for CI have no endpoints for signing in.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Discovery {
+    issuer: String,
+    jwks_uri: String,
+    pub(crate) authorization_endpoint: Option<String>,
+    pub(crate) token_endpoint: Option<String>,
+    pub(crate) userinfo_endpoint: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct KeySet {
+    keys: Vec<Value>,
+}
+
+/// The claims of a token that anybody may have written. They serve only to choose the issuer that verifies it.
+pub fn unverified_claims(token: &str) -> Option<Claims> {
+    jsonwebtoken::dangerous::insecure_decode_claims(token).ok()
+}
+
+impl Issuer {
+    /// The issuer whose tokens have `url` as their claim `iss`. Sends no request.
+    pub fn new(url: &str) -> Self {
+        signature::install();
+        Self {
+            url: url.to_owned(),
+            published: Mutex::default(),
+            last_read: tokio::sync::Mutex::default(),
+            warnings: Throttle::default(),
+        }
+    }
+
+    /// Checks the signature, issuer, audience and times of `token`, and returns its claims. A key that is not known
+    /// makes it read the keys again.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] only if the key is not known and the issuer does not answer.
+    pub async fn verify(&self, token: &str, audience: &str) -> Result<Claims, Error> {
+        let invalid = |what: &str| Error::Invalid(what.to_owned());
+        let header = jsonwebtoken::decode_header(token)
+            .map_err(|_| invalid("the token is not signed with a known algorithm"))?;
+        let keys = || {
+            let published = lock(&self.published).clone();
+            let all = published.iter().flat_map(|published| &published.keys);
+            let named = all.filter(|(id, _)| header.kid.is_none() || *id == header.kid);
+            named.map(|(_, key)| key.clone()).collect::<Vec<_>>()
+        };
+        if keys().is_empty() {
+            self.read_again().await?;
+        }
+        let mut validation = Validation::new(header.alg);
+        validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+        validation.set_issuer(&[&self.url]);
+        validation.set_audience(&[audience]);
+        validation.validate_nbf = true;
+        validation.leeway = LEEWAY_SECONDS;
+        for key in keys() {
+            let error = match jsonwebtoken::decode::<Claims>(token, &key, &validation) {
+                Ok(decoded) => return Ok(decoded.claims),
+                Err(error) => error,
+            };
+            return Err(match error.kind() {
+                ErrorKind::InvalidSignature | ErrorKind::InvalidAlgorithm => continue,
+                ErrorKind::ExpiredSignature => invalid("the token has expired"),
+                ErrorKind::ImmatureSignature => invalid("the token is not valid yet"),
+                ErrorKind::InvalidAudience => {
+                    Error::Invalid(format!("the token is not for the audience {audience:?}"))
+                }
+                _ => Error::Invalid(format!("the token is malformed: {error}")),
+            });
+        }
+        Err(Error::Invalid(format!("the token is not signed with a key of {}", self.url)))
+    }
+
+    /// Reads the keys if they are old or were never read. A failure is logged.
+    pub async fn refresh(&self) {
+        let is_due = self.last_read.lock().await.as_ref().is_none_or(|(started, outcome)| {
+            started.elapsed() >= if outcome.is_ok() { KEYS_MAX_AGE } else { RETRY_AFTER }
+        });
+        if is_due {
+            let _logged = self.read_again().await;
+        }
+    }
+
+    /// What the issuer has published, read now if nothing is known.
+    pub(crate) async fn published(&self) -> Result<Arc<Published>, Error> {
+        let known = || lock(&self.published).clone();
+        if known().is_none() {
+            self.read_again().await?;
+        }
+        known().ok_or_else(|| Error::Unavailable(format!("{} has not answered", self.url)))
+    }
+
+    /// Returns the outcome of a read that has started after this call.
+    async fn read_again(&self) -> Result<(), Error> {
+        let asked = Instant::now();
+        let mut last_read = self.last_read.lock().await;
+        match &*last_read {
+            Some((started, outcome)) if *started >= asked => return outcome.clone(),
+            Some((started, _)) => sleep_until(*started + MIN_READ_INTERVAL).await,
+            None => {}
+        }
+        let started = Instant::now();
+        // A caller that goes away cancels the read. The next one must still keep the interval, and read itself.
+        *last_read =
+            Some((asked, Err(Error::Unavailable(format!("{} has not answered", self.url)))));
+        let outcome = self.read().await.map(|new| *lock(&self.published) = Some(Arc::new(new)));
+        if let Err(error) = &outcome
+            && let Some(left_out) = self.warnings.admit()
+        {
+            tracing::warn!(issuer = self.url, %error, left_out, "Failed to read the keys of an issuer; keeping the known ones");
+        }
+        *last_read = Some((started, outcome.clone()));
+        outcome
+    }
+
+    async fn read(&self) -> Result<Published, Error> {
+        let url = format!("{}/.well-known/openid-configuration", self.url.trim_end_matches('/'));
+        let discovery: Discovery = fetch::json(Method::GET, &url, |request| request).await?;
+        if discovery.issuer != self.url {
+            let other = discovery.issuer;
+            return Err(Error::Unavailable(format!("{url} is that of the issuer {other:?}")));
+        }
+        let set: KeySet = fetch::json(Method::GET, &discovery.jwks_uri, |request| request).await?;
+        // A key of an unknown kind must not make the others unusable.
+        let keys = set.keys.into_iter().filter_map(|key| serde_json::from_value::<Jwk>(key).ok());
+        let keys = keys
+            .filter(|key| matches!(key.common.public_key_use, None | Some(PublicKeyUse::Signature)))
+            .filter_map(|key| Some((key.common.key_id.clone(), DecodingKey::from_jwk(&key).ok()?)));
+        Ok(Published { discovery, keys: keys.collect() })
+    }
+}

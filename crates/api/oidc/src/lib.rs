@@ -1,0 +1,16 @@
+//! OpenID Connect: [`Issuer`] verifies the tokens of one issuer with its published keys, and signs people in by the
+//! authorization code flow.
+//!
+//! The crate knows no rule and no right. It contacts only the issuers that its user names, and the addresses in their
+//! discovery documents.
+
+mod error;
+mod fetch;
+mod issuer;
+mod sign_in;
+mod signature;
+
+pub use error::Error;
+pub use fetch::secure_url;
+pub use issuer::{Claims, Issuer, LEEWAY_SECONDS, unverified_claims};
+pub use sign_in::{Attempt, Registration};

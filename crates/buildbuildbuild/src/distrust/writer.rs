@@ -1,0 +1,111 @@
+//! The route `/distrust/writer`, for the identity, scope or node in its query: PUT distrusts what that writer wrote
+//! before the time in the body, DELETE trusts it again, and GET changes nothing. Each lists the builds that used its results.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use axum::{
+    Router,
+    extract::{Query, State},
+    http::{Extensions, HeaderMap, Method, StatusCode},
+    routing::get,
+};
+use bbb_access::{Distrusted, Gate, WriterKind};
+use bbb_row_index::Index;
+use bbb_rows::AuditEvent;
+
+use super::{routes::parse_body, time};
+use crate::{
+    identities::{Refusal, identities, refusal},
+    route_rules::caller,
+};
+
+/// Longer than any name of an identity or a scope.
+const MAX_NAME_BYTES: usize = 1024;
+
+pub(crate) fn routes(gate: Gate, index: Index) -> Router {
+    Router::new()
+        .route("/distrust/writer", get(handle).put(handle).delete(handle))
+        .with_state((gate, index))
+}
+
+pub(super) fn describe(Distrusted { kind, name, before_ns }: &Distrusted) -> String {
+    let before = time::format(UNIX_EPOCH + Duration::from_nanos(*before_ns));
+    format!("Results that the {kind} {name:?} wrote before {before} are cache misses.")
+}
+
+async fn handle(
+    State((gate, index)): State<(Gate, Index)>,
+    method: Method,
+    headers: HeaderMap,
+    extensions: Extensions,
+    Query(query): Query<Vec<(String, String)>>,
+    body: String,
+) -> Result<String, Refusal> {
+    let identities = identities(&gate)?;
+    let (kind, name) = writer(&query)?;
+    if !method.is_safe() {
+        let before = (method == Method::PUT).then(|| parse_body(&body)).transpose()?;
+        identities.distrust(kind, name, before).await.map_err(refusal)?;
+        let change =
+            before.map_or("withdrawn".to_owned(), |it| format!("before {}", time::format(it)));
+        let detail = format!("the {kind} {name}, {change}");
+        gate.audit().record(&caller(&headers, &extensions), AuditEvent::Distrust, &detail).await;
+    }
+    let state = identities.distrusted().into_iter().find(|it| it.kind == kind && it.name == name);
+    let state = state
+        .as_ref()
+        .map_or_else(|| format!("The {kind} {name:?} has no cutoff of its own."), describe);
+    let others = if method.is_safe() { "" } else { " Other nodes follow within 10 s." };
+    Ok(format!("{state}{others}\n{}", users(&index, kind, name).await))
+}
+
+fn writer(query: &[(String, String)]) -> Result<(WriterKind, &str), Refusal> {
+    let named = |(kind, name): &'_ (String, String)| {
+        let kind = WriterKind::NAMED.into_iter().find(|(word, _)| word == kind)?.1;
+        let is_valid =
+            (1..=MAX_NAME_BYTES).contains(&name.trim().len()) && !name.contains(char::is_control);
+        is_valid.then_some(kind)
+    };
+    match query {
+        [only] => named(only).map(|kind| (kind, only.1.trim())),
+        _ => None,
+    }
+    .ok_or((
+        StatusCode::BAD_REQUEST,
+        "give one of identity=NAME, scope=NAME and node=NAME\n".to_owned(),
+    ))
+}
+
+/// Lines about the builds that got cache hits from a writer.
+async fn users(index: &Index, kind: WriterKind, name: &str) -> String {
+    let column = match kind {
+        WriterKind::Identity => "writer",
+        WriterKind::Scope => "writer_scope",
+        WriterKind::Node => "writer_node",
+    };
+    let literal = |text: &str| format!("'{}'", text.replace('\'', "''"));
+    let condition = match name.strip_suffix('*') {
+        Some(start) => format!("{column} != '' AND instr({column}, {}) = 1", literal(start)),
+        None => format!("{column} = {}", literal(name)),
+    };
+    let sql = format!(
+        "SELECT invocation, identity, count(*) FROM actions WHERE outcome = 'hit' AND {condition}
+         GROUP BY 1, 2 ORDER BY max(ts) DESC"
+    );
+    let answer = match index.sql(&sql).await {
+        Ok(answer) => answer,
+        Err(error) => return format!("The builds that used its results are not known: {error}.\n"),
+    };
+    let mut text = match answer.rows.len() {
+        0 => "No recorded build has used its results. Records take some seconds to arrive.\n"
+            .to_owned(),
+        _ => "These builds have used its results, the latest first:\n".to_owned(),
+    };
+    for row in &answer.rows {
+        // As JSON, so that a client's text cannot control the reader's terminal.
+        text += &format!("  {} of {}, hits: {}\n", row[0], row[1], row[2]);
+    }
+    let cut = answer.truncated.then(|| "There are more.".to_owned());
+    text.extend(answer.notes.into_iter().chain(cut).map(|note| note + "\n"));
+    text
+}

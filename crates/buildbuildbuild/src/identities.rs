@@ -1,0 +1,148 @@
+//! Starts the identities of `--policy`, and serves the routes below `/access`, which the subcommands `token`, `whoami`,
+//! `login` and `logout` call.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use axum::{
+    Json, Router,
+    extract::{Query, State},
+    http::{Extensions, HeaderMap, StatusCode},
+    routing::get,
+};
+use bbb_access::{Audit, Error, Gate, Identities};
+use bbb_bucket::Bucket;
+use bbb_disk::Disk;
+use bbb_lifecycle::TaskGroup;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{
+    flags::{PagesMode, Settings},
+    insight,
+    route_rules::caller,
+};
+
+/// The folder in the bucket or in `--cache_dir`. It lies outside all that expiry and eviction look at.
+const FOLDER: &str = "access/v1";
+
+pub(crate) type Refusal = (StatusCode, String);
+
+/// `None` without `--policy`.
+pub(crate) async fn start(
+    settings: &Settings,
+    bucket: Option<&Arc<Bucket>>,
+    disk: &Disk,
+    audit: Audit,
+    tasks: &TaskGroup,
+) -> anyhow::Result<Option<Arc<Identities>>> {
+    let Some(path) = settings.access.policy.clone() else { return Ok(None) };
+    let store = insight::objects(bucket, disk, FOLDER)
+        .context("cannot use the folder for tokens (--cache_dir)")?;
+    Ok(Some(Identities::start(path, store, audit, tasks).await.context("cannot use --policy")?))
+}
+
+pub(crate) fn routes(gate: Gate, settings: &Settings) -> Router {
+    let pages = &settings.pages;
+    let is_elsewhere = pages.public_url.is_some() || pages.listen.is_some();
+    let pages_url = is_elsewhere.then(|| settings.pages_url(settings.listen));
+    let pages_url = (pages.mode != PagesMode::Off).then(|| pages_url.unwrap_or_default());
+    let sign_in_pages = async move |State(gate): State<Gate>| {
+        let has_sign_in = identities(&gate)?.has_sign_in();
+        let missing = "this cluster has no single sign-on; give a token with --token_file\n";
+        pages_url.filter(|_| has_sign_in).ok_or((StatusCode::NOT_FOUND, missing.to_owned()))
+    };
+    Router::new()
+        .route("/access/whoami", get(whoami))
+        // Answers with the address of the pages, or with nothing if they are on this port.
+        .route("/access/login", get(sign_in_pages).delete(log_out))
+        .route("/access/tokens", get(list).put(create).delete(revoke))
+        .with_state(gate)
+}
+
+pub(crate) fn identities(gate: &Gate) -> Result<&Identities, Refusal> {
+    let missing =
+        || (StatusCode::NOT_FOUND, "this node has no --policy, and so no identities\n".to_owned());
+    Ok(gate.authenticator().identities().ok_or_else(missing)?)
+}
+
+pub(crate) fn refusal(error: Error) -> Refusal {
+    match error {
+        Error::Invalid(why) => (StatusCode::BAD_REQUEST, why + "\n"),
+        Error::Unavailable(why) => {
+            (StatusCode::SERVICE_UNAVAILABLE, why + "; repeat the request\n")
+        }
+    }
+}
+
+/// Authenticates again, because the router lets a wrong credential pass where no right is needed.
+async fn whoami(
+    State(gate): State<Gate>,
+    headers: HeaderMap,
+    extensions: Extensions,
+) -> Result<String, Refusal> {
+    let client = bbb_port::client::of(&headers, &extensions);
+    let caller = match gate.authenticator().authenticate(&headers, &client).await {
+        Err(Error::Invalid(why)) => return Err((StatusCode::UNAUTHORIZED, why + "\n")),
+        outcome => outcome.map_err(refusal)?,
+    };
+    Ok(caller.identity().map_or_else(
+        || {
+            format!(
+                "This node has no --policy. Its flags give you: {}.\n",
+                gate.policy().rights_everywhere(&caller)
+            )
+        },
+        ToString::to_string,
+    ))
+}
+
+async fn log_out(
+    State(gate): State<Gate>,
+    headers: HeaderMap,
+    extensions: Extensions,
+) -> Result<(), Refusal> {
+    let identities = identities(&gate)?;
+    let client = bbb_port::client::of(&headers, &extensions);
+    match gate.authenticator().authenticate(&headers, &client).await {
+        Ok(caller) => identities.sign_out(&caller, &headers).await.map_err(refusal),
+        // The login has ended already.
+        Err(Error::Invalid(_)) => Ok(()),
+        Err(fault) => Err(refusal(fault)),
+    }
+}
+
+#[derive(Deserialize)]
+struct TokenQuery {
+    name: String,
+    expires_in: Option<String>,
+}
+
+async fn list(State(gate): State<Gate>) -> Result<Json<Value>, Refusal> {
+    Ok(Json(json!({ "tokens": identities(&gate)?.tokens().await.map_err(refusal)? })))
+}
+
+async fn create(
+    State(gate): State<Gate>,
+    headers: HeaderMap,
+    extensions: Extensions,
+    Query(TokenQuery { name, expires_in }): Query<TokenQuery>,
+) -> Result<String, Refusal> {
+    let by = caller(&headers, &extensions);
+    let token = identities(&gate)?.create_token(&by, &name, expires_in.as_deref()).await;
+    Ok(token.map_err(refusal)? + "\n")
+}
+
+async fn revoke(
+    State(gate): State<Gate>,
+    headers: HeaderMap,
+    extensions: Extensions,
+    Query(TokenQuery { name, .. }): Query<TokenQuery>,
+) -> Result<String, Refusal> {
+    let revoked = identities(&gate)?.revoke(&caller(&headers, &extensions), &name).await;
+    let lines = revoked
+        .map_err(refusal)?
+        .into_iter()
+        .map(|it| format!("Revoked {} of {}.\n", it.id, it.identity));
+    Ok(lines.collect::<String>() + "Other nodes follow within 10 s.\n")
+}

@@ -1,0 +1,98 @@
+//! [`Provenance`]: who wrote an action result or an asset. It travels inside the stored result, like the write time of
+//! [`Trusted`](crate::Trusted), and is removed before a client gets the result.
+
+use std::time::UNIX_EPOCH;
+
+use bbb_reapi::proto::{protobuf::Any, reapi::ExecutedActionMetadata};
+use prost::Message as _;
+
+use crate::ActionResult;
+
+/// Marks the entry of `auxiliary_metadata`. Every message decodes as `Empty`, so clients can decode the entry if a node
+/// of an earlier release passes it on.
+const TYPE_URL: &str = "buildbuildbuild/provenance/google.protobuf.Empty";
+
+/// What the cluster knows about the writer of a result. This message is a stored format.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Provenance {
+    /// The verified identity that uploaded the result or had it executed; empty without a policy.
+    #[prost(string, tag = "1")]
+    pub identity: String,
+    /// The scope of that identity, also if the result was shared with all scopes; empty for none.
+    #[prost(string, tag = "2")]
+    pub scope: String,
+    /// The node that ran the action or accepted the upload.
+    #[prost(string, tag = "3")]
+    pub node: String,
+    /// The invocation, as the client named it.
+    #[prost(string, tag = "4")]
+    pub invocation: String,
+    /// When the result was written, in Unix milliseconds. [`Self::attach`] sets it.
+    #[prost(uint64, tag = "5")]
+    pub written_ms: u64,
+    /// Whether a client uploaded the result. Otherwise a worker ran the action.
+    #[prost(bool, tag = "6")]
+    pub is_uploaded: bool,
+    /// Whether a worker ran the action on the host's network.
+    #[prost(bool, tag = "7")]
+    pub had_network: bool,
+}
+
+impl Provenance {
+    /// The provenance in a stored result. Earlier releases stored none.
+    pub fn of(result: &ActionResult) -> Option<Self> {
+        let entries = &result.execution_metadata.as_ref()?.auxiliary_metadata;
+        Self::decode(&*entries.iter().find(|entry| entry.type_url == TYPE_URL)?.value).ok()
+    }
+
+    /// Puts this provenance into `result`, in the place of any that a client has sent.
+    pub fn attach(mut self, result: &mut ActionResult) {
+        Self::remove(result);
+        self.written_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let entry = Any { type_url: TYPE_URL.into(), value: self.encode_to_vec() };
+        result.execution_metadata.get_or_insert_default().auxiliary_metadata.push(entry);
+    }
+
+    /// Makes `result` again what its writer stored.
+    pub fn remove(result: &mut ActionResult) {
+        let Some(metadata) = &mut result.execution_metadata else { return };
+        let entries = metadata.auxiliary_metadata.len();
+        metadata.auxiliary_metadata.retain(|entry| entry.type_url != TYPE_URL);
+        let is_removed = metadata.auxiliary_metadata.len() < entries;
+        if is_removed && *metadata == ExecutedActionMetadata::default() {
+            result.execution_metadata = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claimed_provenance_is_replaced_and_removal_restores_the_result() {
+        let of = |identity: &str| Provenance { identity: identity.into(), ..Provenance::default() };
+        let mut result = ActionResult::default();
+        of("claimed").attach(&mut result);
+        of("verified").attach(&mut result);
+        assert_eq!(Provenance::of(&result).unwrap().identity, "verified");
+        Provenance::remove(&mut result);
+        assert_eq!(result, ActionResult::default());
+    }
+
+    #[test]
+    fn the_stored_form_never_changes() {
+        let stored = b"\x0a\x01i\x12\x01s\x1a\x01n\x22\x01b\x28\x07\x30\x01\x38\x01";
+        let [identity, scope, node, invocation] = ["i", "s", "n", "b"].map(str::to_owned);
+        let expected = Provenance {
+            identity,
+            scope,
+            node,
+            invocation,
+            written_ms: 7,
+            is_uploaded: true,
+            had_network: true,
+        };
+        assert_eq!(Provenance::decode(&stored[..]).unwrap(), expected);
+    }
+}
