@@ -6,15 +6,15 @@ import { resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 
 const clients = process.env.BBB_CLIENTS ?? fileURLToPath(new URL("../../../target/clients", import.meta.url));
-const require = createRequire(resolve(clients, "npm/package.json"));
+export const installed = createRequire(resolve(clients, "npm/package.json"));
 
-const AXE = readFileSync(require.resolve("axe-core/axe.min.js"), "utf8");
+const AXE = readFileSync(installed.resolve("axe-core/axe.min.js"), "utf8");
 
 export const TIMEOUT_MS = 120000;
 
 // Starts a browser that can reach nothing but loopback.
 export function launch() {
-  return require("playwright-core").chromium.launch({
+  return installed("playwright-core").chromium.launch({
     executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
     args: ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
   });
