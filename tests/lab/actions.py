@@ -73,6 +73,7 @@ class Action(Tree):
         outputs: Iterable[str] = (),
         platform: Mapping[str, str] | None = None,
         target: str = "//lab:action",
+        timeout_s: int | None = None,
     ) -> None:
         super().__init__(inputs or {})
         self.target = target
@@ -80,4 +81,6 @@ class Action(Tree):
         command = reapi.Command(arguments=["/bin/sh", "-c", script], output_paths=sorted(outputs), platform=properties)
         command_digest = self._add(command.SerializeToString())
         action = reapi.Action(command_digest=command_digest.message(), input_root_digest=self.root.message(), platform=properties)
+        if timeout_s is not None:
+            action.timeout.FromSeconds(timeout_s)
         self.digest = self._add(action.SerializeToString())

@@ -32,6 +32,10 @@ class WrongAnswer(Exception):
     """A node failed an action, refused a blob, or lost one."""
 
 
+class ActionFailed(WrongAnswer):
+    """An operation has ended with an exit code or an error."""
+
+
 @dataclass
 class Result:
     """A successful action. Times are Unix times."""
@@ -57,7 +61,9 @@ class Result:
 class Client:
     """One invocation of a build tool."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, token: str | None = None, priority: int = 0) -> None:
+        self._credentials = [("authorization", f"Bearer {token}")] if token else []
+        self._priority = priority
         self.invocation = str(uuid.uuid4())
         self.channel = grpc.aio.insecure_channel(f"{HOST}:{port}", CHANNEL_OPTIONS)
         self._cache = services.ActionCacheStub(self.channel)
@@ -102,14 +108,25 @@ class Client:
             return None
 
     async def execute(self, action: Action) -> Result:
-        request = reapi.ExecuteRequest(action_digest=action.digest.message())
+        request = reapi.ExecuteRequest(action_digest=action.digest.message(), execution_policy={"priority": self._priority})
         operations = [operation async for operation in self._execution.Execute(request, **self._options(action))]
         if not operations or not operations[-1].done:
             raise WrongAnswer(f"{action.target}: the stream ended before the operation")
         response = reapi.ExecuteResponse.FromString(operations[-1].response.value)
         if response.status.code or response.result.exit_code:
-            raise WrongAnswer(f"{action.target}: exit code {response.result.exit_code}, status {response.status}")
+            raise ActionFailed(f"{action.target}: exit code {response.result.exit_code}, status {response.status}")
         return Result.from_message(response.result, response.cached_result)
+
+    async def passes(self, action: Action) -> bool:
+        """Builds the action. False if its command or all its attempts failed."""
+        try:
+            await self.build(action)
+        except ActionFailed:
+            return False
+        return True
+
+    async def upload_inputs(self, actions: Iterable[Action]) -> None:
+        await self.upload({digest: data for action in actions for digest, data in action.blobs.items()}.values())
 
     async def find_missing(self, digests: Iterable[Digest]) -> list[Digest]:
         request = reapi.FindMissingBlobsRequest(blob_digests=[digest.message() for digest in digests])
@@ -152,7 +169,8 @@ class Client:
             action_mnemonic="Genrule",
             target_id=action.target if action else "",
         )
-        return {"timeout": DEADLINE_S, "metadata": [("build.bazel.remote.execution.v2.requestmetadata-bin", metadata.SerializeToString())]}
+        header = ("build.bazel.remote.execution.v2.requestmetadata-bin", metadata.SerializeToString())
+        return {"timeout": DEADLINE_S, "metadata": [header, *self._credentials]}
 
 
 def write_requests(digest: Digest, data: bytes) -> Iterator[bytestream_pb2.WriteRequest]:

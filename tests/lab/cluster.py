@@ -47,15 +47,15 @@ class Cluster:
     def running(self) -> list[Node]:
         return [node for node in self._nodes if node.is_running]
 
-    def client(self, node: Node) -> Client:
+    def client(self, node: Node, token: str | None = None, priority: int = 0) -> Client:
         """A new invocation of a build tool, with a connection of its own."""
-        self._clients.append(Client(node.port))
+        self._clients.append(Client(node.port, token, priority))
         return self._clients[-1]
 
-    async def add_nodes(self, *slots: int, flags: Sequence[str] = ()) -> list[Node]:
+    async def add_nodes(self, *slots: int | str, flags: Sequence[str] = (), prelude: str = "true") -> list[Node]:
         """Starts a node with an empty disk for each number of worker slots. The oldest node of a cluster schedules."""
         nodes = [
-            Node(self._setup.binary, self._folder / f"n{number}", count, [*self._flags, *flags])
+            Node(self._setup.binary, self._folder / f"n{number}", count, [*self._flags, *flags], prelude)
             for number, count in enumerate(slots, start=len(self._nodes))
         ]
         self._nodes += nodes

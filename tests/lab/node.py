@@ -19,7 +19,8 @@ LOG_TAIL_CHARACTERS = 1500
 
 
 class Node:
-    def __init__(self, binary: Path, folder: Path, slots: int, flags: Sequence[str]) -> None:
+    def __init__(self, binary: Path, folder: Path, slots: int | str, flags: Sequence[str], prelude: str) -> None:
+        """`prelude` is a shell command that the node's process runs first."""
         self.name = folder.name
         self.folder = folder
         self.slots = slots
@@ -27,6 +28,7 @@ class Node:
         self.gossip_port = loopback.free_port()
         self._process: subprocess.Popen[bytes] | None = None
         self._command = [
+            *("sh", "-c", f'{prelude} && exec "$@"', "sh"),
             str(binary),
             f"--node_name={self.name}",
             f"--listen={HOST}",

@@ -3,6 +3,7 @@
 It is a process of its own, so that a busy client does not add to the delays. These paths control it, and answer with JSON:
 
     /_latency?read_s=0.03&write_s=0.06&stalled_share=0.01   sets the delays
+    /_refuse?NODE=1                                         answers 500 to the node with this name from now on
     /_clock?advance_s=N                                     moves the clock of Date and Last-Modified ahead
     /_log?since=TIME                                        the answered requests that began at this Unix time or later
     /_stored                                                the bytes of all objects
@@ -44,6 +45,7 @@ class Server:
         self._objects = Objects()
         self._latency = Latency()
         self._log: list[Request] = []
+        self._refused: set[str] = set()
         self._random = random.Random(1)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -66,12 +68,12 @@ class Server:
             if self._random.random() < self._latency.stalled_share:
                 delay_s = STALL_S
             await asyncio.sleep(began + delay_s + len(request.body) / BYTES_PER_SECOND - time.time())
-        response = self._objects.answer(request)
+        node = request.headers.get("authorization", "").partition("Credential=")[2].partition("/")[0]
+        response = error(500, "InternalError") if node in self._refused else self._objects.answer(request)
         read_bytes = 0 if request.method == "HEAD" else len(response.body)
         if delay_s and read_bytes / BYTES_PER_SECOND > MIN_TRANSFER_S:
             await asyncio.sleep(read_bytes / BYTES_PER_SECOND)
         key = request.key or request.query.get("prefix") or min(request.deleted_keys, default="")
-        node = request.headers.get("authorization", "").partition("Credential=")[2].partition("/")[0]
         self._log.append(Request(began, time.time(), node, request.kind, key, response.status, len(request.body), read_bytes))
         return response
 
@@ -81,6 +83,8 @@ class Server:
         match request.path:
             case "/_latency":
                 self._latency = Latency(**arguments)
+            case "/_refuse":
+                self._refused.update(arguments)
             case "/_clock":
                 self._objects.clock_offset_s += arguments["advance_s"]
             case "/_log":

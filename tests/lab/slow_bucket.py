@@ -40,6 +40,9 @@ class SlowBucket:
         yield
         await self.set_latency(latency)
 
+    async def refuse(self, node: str) -> None:
+        await loopback.request(self.port, f"/_refuse?{node}=1")
+
     async def advance_clock(self, seconds: float) -> None:
         """Nodes take the time from the bucket. Call this while none runs, or they see their clocks disagree."""
         await loopback.request(self.port, f"/_clock?advance_s={seconds}")

@@ -18,6 +18,7 @@ mod machine;
 mod node_name;
 mod oversize;
 mod pages;
+mod placement;
 mod print;
 mod raw;
 mod refusal;

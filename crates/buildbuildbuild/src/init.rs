@@ -49,7 +49,7 @@ pub fn run(
         !opens_pages && !ACCESS_FLAGS.iter().any(|name| flags.sources.find(name).is_some());
     let policy_path = writes_policy.then(|| dir.join(POLICY_FILE));
     let token = writes_policy.then(bbb_access::new_token);
-    let sources = with_init_defaults(&flags.sources, machine, policy_path.as_deref())?;
+    let sources = with_init_defaults(&flags.sources, policy_path.as_deref())?;
     let flags = flags::to_flags(sources, Vec::new())?;
     let settings =
         Settings::resolve(&flags, machine).map_err(|refusal| {
@@ -89,16 +89,12 @@ pub fn run(
 }
 
 /// Adds secrets and defaults for what the flags leave open, and makes paths absolute, because a service starts in `/`.
-fn with_init_defaults(
-    sources: &Sources,
-    machine: &Machine,
-    policy: Option<&Path>,
-) -> anyhow::Result<Sources> {
+fn with_init_defaults(sources: &Sources, policy: Option<&Path>) -> anyhow::Result<Sources> {
     let has = |names: &[&str]| names.iter().any(|name| sources.find(name).is_some());
     let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let is_cluster = has(&["bucket"]);
     let additions = [
-        (!has(&["worker_slots"]), "worker_slots", machine.cores.to_string()),
+        (!has(&["worker_slots"]), "worker_slots", "auto".to_owned()),
         // As in the package's file, which this one replaces. Actions without a sandbox could read these secrets.
         (!has(&["sandbox"]), "sandbox", "namespaces".to_owned()),
         (

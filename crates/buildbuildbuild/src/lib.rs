@@ -7,6 +7,7 @@ pub mod bucket_command;
 mod build_events;
 mod distrust;
 pub mod doctor;
+mod estimates;
 mod exposure;
 pub mod flags;
 mod forget;

@@ -28,10 +28,9 @@ use bbb_node_rpc::{
     Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings, SharedImages,
     SharedLogs,
     assets::SharedAssets,
-    work::{ClusterDispatch, PeerTransport, WorkSettings},
+    work::{ClusterDispatch, MakeScheduler, PeerTransport, WorkSettings},
 };
 use bbb_registry::Registries;
-use bbb_scheduler::{Scheduler, core::Limits};
 use tokio::{net::UdpSocket, sync::watch};
 
 use crate::{
@@ -65,6 +64,8 @@ impl About {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             slots: u32::try_from(settings.worker_slots).unwrap_or(u32::MAX),
             platform: settings.platform.iter().cloned().collect(),
+            zone: settings.placement.zone.clone(),
+            is_preemptible: settings.placement.is_preemptible,
             ..Properties::default()
         };
         let load = watch::Sender::new(Load::default());
@@ -181,12 +182,11 @@ impl Membership {
     /// Starts cluster-wide dispatch in `scheduler`. Its peer streams run in `peers`.
     pub(crate) fn share_work(
         &self,
-        limits: Limits,
+        start: MakeScheduler,
         scheduler: &TaskGroup,
         peers: &TaskGroup,
     ) -> Arc<ClusterDispatch> {
         let reach = PeerTransport::new(Arc::clone(&self.connections), peers);
-        let start = Arc::new(move |tasks: &TaskGroup| Scheduler::start(tasks, limits));
         let settings = WorkSettings { scheduler: start, ..WorkSettings::default() };
         ClusterDispatch::start(settings, self.cluster.view(), reach, scheduler)
     }

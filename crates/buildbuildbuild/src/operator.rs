@@ -25,8 +25,6 @@ use crate::{build_events::BuildEvents, health::NodeHealth, insight::Insight, wor
 pub(crate) struct NodeState {
     /// The node's name, slots and platform.
     pub(crate) offer: WorkerOffer,
-    /// `--slot_wait`
-    pub(crate) slot_wait: Duration,
     pub(crate) health: NodeHealth,
     pub(crate) disk: Arc<Disk>,
     pub(crate) bucket: Option<Arc<Bucket>>,

@@ -144,8 +144,8 @@ impl Cluster for ClusterState {
                     version: env!("CARGO_PKG_VERSION").to_owned(),
                     slots: settings.worker_slots as u32,
                     platform: settings.platform.iter().cloned().collect(),
-                    is_leaving: false,
                     load: *load.borrow(),
+                    ..Properties::default()
                 };
                 let node = node(&settings.node_name, *address, &properties);
                 vec![Node { started_ms: *started_ms, schedules: true, ..node }]
@@ -176,7 +176,7 @@ impl Cluster for ClusterState {
 }
 
 fn node(name: &str, address: SocketAddr, properties: &Properties) -> Node {
-    let Properties { version, slots, platform, is_leaving, load } = properties;
+    let Properties { version, slots, platform, is_leaving, load, .. } = properties;
     let platform = platform
         .iter()
         .map(|(name, value)| (name.clone(), bbb_platform::redacted(name, value).to_owned()));

@@ -207,7 +207,6 @@ impl Dependencies<'_> {
         let settings = self.settings;
         let state = NodeState {
             offer: self.offer.clone(),
-            slot_wait: settings.slot_wait,
             health: self.health.clone(),
             disk: Arc::clone(self.disk),
             bucket: self.bucket.cloned(),

@@ -41,6 +41,9 @@ pub fn summary(
     let slots = settings.worker_slots;
     let work = match slots {
         0 => "runs no actions".to_owned(),
+        _ if settings.has_auto_slots => {
+            "runs as many actions at a time as the machine bears".to_owned()
+        }
         1 => "runs 1 action at a time".to_owned(),
         slots => format!("runs {slots} actions at a time"),
     };

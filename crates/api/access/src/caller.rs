@@ -6,7 +6,7 @@ use bbb_digest::InstanceName;
 
 use crate::{
     entries::TokenHash,
-    identity::{Identity, Scope},
+    identity::{Allowance, Identity, Scope},
 };
 
 /// The sender of a request. Only the [`Authenticator`](crate::Authenticator) makes a client with a credential.
@@ -104,6 +104,12 @@ impl Caller {
     /// Its scope in `instance`, if its credential sets one.
     pub fn scope(&self, instance: &InstanceName) -> Option<&Scope> {
         self.identity()?.grant(instance.as_str())?.scope.as_ref()
+    }
+
+    /// How much of the workers it gets in `instance`.
+    pub fn allowance(&self, instance: &InstanceName) -> Allowance {
+        let grant = self.identity().and_then(|identity| identity.grant(instance.as_str()));
+        grant.map_or(Allowance::UNLIMITED, |grant| grant.allowance)
     }
 
     /// The name of that scope; empty for none.

@@ -29,8 +29,25 @@ pub(crate) struct Grant {
     pub(crate) instances: Arc<[String]>,
     pub(crate) rights: Rights,
     pub(crate) scope: Option<Scope>,
+    pub(crate) allowance: Allowance,
     /// Whether the rule names the credential, and is not for anyone.
     pub(crate) is_specific: bool,
+}
+
+/// How much of the workers an identity gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Allowance {
+    /// While others wait, twice the weight gets twice the slots.
+    pub weight: u32,
+    /// The most actions that it runs at once; 0 for no limit.
+    pub max_slots: u32,
+    /// A more urgent priority, which is a lower number, counts as this one.
+    pub highest_priority: i32,
+}
+
+impl Allowance {
+    /// That of a caller to whom no rule applies.
+    pub(crate) const UNLIMITED: Self = Self { weight: 1, max_slots: 0, highest_priority: i32::MIN };
 }
 
 /// The part of an instance to which a caller's results and assets are confined.
@@ -48,7 +65,14 @@ impl Identity {
     /// The identity of a header of the flags, which has the same rights in all instances.
     pub(crate) fn of_header(name: &str, rights: Rights) -> Self {
         let instances = ["*".to_owned()].into();
-        let grant = Grant { line: None, instances, rights, scope: None, is_specific: true };
+        let grant = Grant {
+            line: None,
+            instances,
+            rights,
+            scope: None,
+            allowance: Allowance::UNLIMITED,
+            is_specific: true,
+        };
         Self { name: format!("header:{name}").into(), grants: vec![grant], skipped: Vec::new() }
     }
 
@@ -114,6 +138,13 @@ impl fmt::Display for Identity {
             match grant.line {
                 Some(line) => writeln!(f, ", by the rule at line {line}: {}.", grant.rights)?,
                 None => writeln!(f, ", by the node's flags: {}.", grant.rights)?,
+            }
+            if grant.allowance.max_slots > 0 {
+                writeln!(
+                    f,
+                    "  At most {} of your actions run at once.",
+                    grant.allowance.max_slots
+                )?;
             }
             if let Some(Scope { name, shares, .. }) = &grant.scope {
                 let shared = if *shares {

@@ -35,7 +35,7 @@ pub use error::Error;
 pub use gate::Gate;
 pub use header::{RequiredHeader, RequiredHeaderError};
 pub use identities::{Identities, ListedToken};
-pub use identity::{Identity, Scope};
+pub use identity::{Allowance, Identity, Scope};
 pub use policy::Policy;
 pub use policy_file::{PolicyError, PolicyFile};
 pub use presented::TOKEN_HEADER;

@@ -26,7 +26,7 @@ use self::{
 use crate::{
     entries::TokenHash,
     error::Error,
-    identity::{ANONYMOUS, Grant, Identity, Scope},
+    identity::{ANONYMOUS, Allowance, Grant, Identity, Scope},
     rights::Rights,
 };
 
@@ -67,6 +67,7 @@ struct Rule {
     instances: Arc<[String]>,
     rights: Rights,
     scope: Option<Template>,
+    allowance: Allowance,
     shares: bool,
 }
 
@@ -117,6 +118,7 @@ impl PolicyFile {
                 instances: Arc::clone(&rule.instances),
                 rights: rule.rights,
                 scope: None,
+                allowance: rule.allowance,
                 is_specific: !matches!(rule.selector, Selector::Anyone),
             };
             match self.scope_of(rule, subject, &identity.name) {

@@ -10,6 +10,7 @@
 //! specification of `Execute` requires.
 
 mod admission;
+mod dependencies;
 mod image;
 mod loaded;
 pub(crate) mod message;
@@ -40,6 +41,7 @@ use tonic::{Request, Response, Status};
 
 use self::{
     admission::{Admission, Verdict},
+    dependencies::{ExpectedOutputs, RecentOutputs},
     message::OperationName,
 };
 use crate::{
@@ -72,6 +74,7 @@ pub struct Execution {
     dispatch: Arc<dyn Dispatch>,
     settings: ExecutionSettings,
     tracker: Tracker,
+    recent_outputs: Arc<RecentOutputs>,
 }
 
 type Operations = BoxStream<'static, Result<Operation, Status>>;
@@ -79,7 +82,13 @@ type Operations = BoxStream<'static, Result<Operation, Status>>;
 impl Execution {
     /// Admits the actions of callers that pass `gate`, and hands them to `dispatch`.
     pub fn new(gate: Gate, dispatch: Arc<dyn Dispatch>, settings: ExecutionSettings) -> Self {
-        Self { gate, dispatch, settings, tracker: Tracker::default() }
+        Self {
+            gate,
+            dispatch,
+            settings,
+            tracker: Tracker::default(),
+            recent_outputs: Arc::new(RecentOutputs::new()),
+        }
     }
 
     /// Records cache hits and executions.
@@ -108,16 +117,20 @@ impl execution_server::Execution for Execution {
         let client = client::of(&headers, &extensions);
         let caller = caller::of(&extensions);
         let metadata = extensions.remove::<RequestMetadata>().unwrap_or_default();
-        let admission =
-            Admission { gate: &self.gate, settings: self.settings, tracker: &self.tracker };
+        let admission = Admission {
+            gate: &self.gate,
+            settings: self.settings,
+            tracker: &self.tracker,
+            recent_outputs: &self.recent_outputs,
+        };
         let operations = match admission.admit(&caller, request, metadata, client, &headers).await?
         {
             Verdict::Answered(operation) => stream::iter([Ok(*operation)]).boxed(),
-            Verdict::Admitted(submission, inlining, pending) => {
+            Verdict::Admitted(submission, inlining, pending, outputs) => {
                 let watch = self.dispatch.submit(*submission).await;
                 let mut watch = watch.map_err(|error| error.into_status())?;
                 let tracked = pending.map(|pending| pending.submitted(&watch.current()));
-                updates(watch, inlining, tracked)
+                updates(watch, inlining, tracked, outputs)
             }
         };
         Ok(Response::new(operations))
@@ -130,7 +143,7 @@ impl execution_server::Execution for Execution {
         let caller = caller::of(request.extensions());
         let name = &request.get_ref().name;
         let watch = find(&self.gate, &*self.dispatch, &caller, Rights::READ, name).await?;
-        Ok(Response::new(updates(watch, None, None)))
+        Ok(Response::new(updates(watch, None, None, None)))
     }
 }
 
@@ -160,9 +173,10 @@ fn updates(
     mut watch: Watch,
     inlining: Option<Inlining>,
     tracked: Option<TrackedExecution>,
+    outputs: Option<ExpectedOutputs>,
 ) -> Operations {
     watch.on_drop(Absence::Left);
-    let begin = OperationStream { watch, inlining, tracked, next: NextUpdate::Current };
+    let begin = OperationStream { watch, inlining, tracked, outputs, next: NextUpdate::Current };
     stream::unfold(begin, |mut stream_state| async move {
         let state = match stream_state.next {
             NextUpdate::Current => Some(stream_state.watch.current()),
@@ -177,6 +191,9 @@ fn updates(
         if let Some(tracked) = &mut stream_state.tracked {
             tracked.observe(&state);
         }
+        if let Some(outputs) = stream_state.outputs.take_if(|_| state.stage.is_completed()) {
+            outputs.ended();
+        }
         stream_state.next =
             if state.stage.is_completed() { NextUpdate::End } else { NextUpdate::Changed };
         let operation = stream_state.operation(&state).await;
@@ -189,6 +206,7 @@ struct OperationStream {
     watch: Watch,
     inlining: Option<Inlining>,
     tracked: Option<TrackedExecution>,
+    outputs: Option<ExpectedOutputs>,
     next: NextUpdate,
 }
 

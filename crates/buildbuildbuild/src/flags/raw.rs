@@ -47,7 +47,7 @@ pub struct Flags {
     /// Port for clients [default: 1234]
     #[arg(long, help_heading = NODE)]
     pub port: Option<String>,
-    /// Actions that this node runs at once; 0 makes it a cache only [default: 0]
+    /// Actions that this node runs at once; auto follows the load of the machine, 0 makes it a cache only [default: 0]
     #[arg(long, value_name = "N", help_heading = NODE)]
     pub worker_slots: Option<String>,
     /// Folder for the local cache and for running actions [default: under the user's cache folder]
@@ -153,6 +153,13 @@ pub struct Flags {
     /// Gossip port at which other nodes reach this one [default: the bind port]
     #[arg(long, value_name = "PORT", help_heading = CLUSTER)]
     pub advertise_port: Option<String>,
+    /// Zone of the machine; nodes read only from those of their zone, and from the bucket [default: none]
+    #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
+    pub zone: Option<String>,
+    /// The machine may be taken away, so long actions, retries and the shared cache prefer others [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = CLUSTER,
+          num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub preemptible: Option<String>,
 
     /// File with the rules that give tokens, CI jobs, people and certificates their rights; read again when it changes
     /// [default: none]

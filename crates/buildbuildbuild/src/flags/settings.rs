@@ -26,6 +26,7 @@ use super::machine::Machine;
 use super::node_name::DefaultName;
 use super::oversize;
 use super::pages::PagesFlags;
+use super::placement::PlacementFlags;
 use super::raw::Flags;
 use super::refusal::Refusal;
 use super::tls::{self, TlsFlags};
@@ -56,6 +57,10 @@ pub struct Settings {
     pub memory_bytes: u64,
     /// Concurrent actions, 0 for none.
     pub worker_slots: usize,
+    /// Whether that number follows the load, from one for each core (`--worker_slots=auto`).
+    pub has_auto_slots: bool,
+    /// The machine's zone, and whether it lasts.
+    pub placement: PlacementFlags,
     /// Parallel transfers per action and per bulk operation; at least 1.
     pub download_concurrency: usize,
     /// The worker's platform properties, sorted and deduplicated.
@@ -187,7 +192,9 @@ impl Settings {
             cache_size_bytes: cache_size(flags, &cache_dir)?,
             cache_dir,
             memory_bytes: memory(flags, machine)?,
-            worker_slots: worker_slots(flags)?,
+            worker_slots: worker_slots(flags, machine)?,
+            has_auto_slots: has_auto_slots(flags),
+            placement: PlacementFlags::parse(flags)?,
             download_concurrency: download_concurrency(flags)?,
             platform: platform(&flags.platform)?,
             sandbox,
@@ -395,7 +402,14 @@ fn memory(flags: &Flags, machine: &Machine) -> Result<u64, Refusal> {
     }
 }
 
-fn worker_slots(flags: &Flags) -> Result<usize, Refusal> {
+fn has_auto_slots(flags: &Flags) -> bool {
+    flags.worker_slots.as_deref().is_some_and(|text| text.trim().eq_ignore_ascii_case("auto"))
+}
+
+fn worker_slots(flags: &Flags, machine: &Machine) -> Result<usize, Refusal> {
+    if has_auto_slots(flags) {
+        return Ok(machine.cores.min(MAX_WORKER_SLOTS));
+    }
     parse_count("worker_slots", flags.worker_slots.as_deref(), 0, 0..=MAX_WORKER_SLOTS)
 }
 

@@ -51,6 +51,7 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &REFUSED_ACTIONS,
     &BUCKET_VERSIONING,
     &TOOLS_DIFFER,
+    &WORKER_OUT,
 ];
 
 pub(crate) const DISK_FAILING: FindingKind = FindingKind {
@@ -150,6 +151,15 @@ pub(crate) const TOOLS_DIFFER: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "Workers of one pool have different tools, so the result of an action without an image depends on its worker",
     remedy: "Give them the same --default_image, or install the same packages and restart them, or part them by --platform=Pool=NAME.",
+};
+
+pub(crate) const WORKER_OUT: FindingKind = FindingKind {
+    bit: 1 << 11,
+    id: "worker_out",
+    state: HealthState::Degraded("worker out"),
+    severity: Severity::Warning,
+    title: "The scheduler has taken out a worker that fails, or is slow at, what others pass",
+    remedy: "The first page names it. Check its tools, disk and network; it comes back by itself once it passes.",
 };
 
 #[cfg(test)]

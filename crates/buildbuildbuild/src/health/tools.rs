@@ -1,4 +1,5 @@
-//! Finds workers that get the same actions but have different tools. Only the scheduling node knows them all.
+//! Finds workers that get the same actions but have different tools, and those that the scheduler has taken out.
+//! Only the scheduling node knows them all.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,6 +22,13 @@ pub(super) async fn watch(work: Work, health: NodeHealth) {
         let workers = work.scheduled_here().await.unwrap_or_default().workers;
         let active = workers.iter().filter(|worker| !worker.draining);
         health.report(&kinds::TOOLS_DIFFER, difference(active.map(|worker| &worker.offer)));
+        let out = workers
+            .iter()
+            .filter_map(|it| Some(format!("{}: {}", it.offer.name, it.trouble.as_ref()?)));
+        health.report(
+            &kinds::WORKER_OUT,
+            out.take(MAX_NAMED).reduce(|all, one| format!("{all}; {one}")),
+        );
     }
 }
 

@@ -10,20 +10,22 @@ use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
 use bbb_platform::names::DEVICE;
 use bbb_registry::Registries;
-use bbb_scheduler::{Demand, Scheduler, WorkerOffer, core::Limits};
+use bbb_scheduler::{Demand, MAX_SLOTS, WorkerOffer, core::Limits};
 use bbb_store::Instances;
 use bbb_telemetry::{Telemetry, TraceExporter};
 use bbb_tracker::Tracker;
-use bbb_worker::{default_prefetch, host_tools};
+use bbb_worker::{MAX_SLOTS_PER_CORE, default_prefetch, host_tools};
 
 use super::data::{NodeData, instances};
 use crate::{
     assets::origins,
     build_events::{BuildEvents, redaction},
+    estimates,
     flags::Settings,
     groups::Groups,
     health::NodeHealth,
     images::NodeImages,
+    insight,
     logs::NodeLogs,
     membership::Membership,
     sampling::Sampler,
@@ -55,7 +57,7 @@ impl Parts {
         let NodeData { memory, disk, insight, .. } = data;
         let bucket = data.bucket.as_ref();
         let membership = data.membership.as_ref();
-        let work = start_scheduling(settings, membership, groups);
+        let work = start_scheduling(settings, data, groups)?;
         let recorder = insight.recorder.clone();
         let telemetry = telemetry(settings, &groups.insight)?;
         let history_bytes = memory.history_bytes() as usize;
@@ -166,14 +168,21 @@ fn registry_settings(
 }
 
 /// Starts this node's own scheduler, or its share of the cluster's.
-fn start_scheduling(settings: &Settings, membership: Option<&Membership>, groups: &Groups) -> Work {
-    let limits = Limits { worker_wait: settings.worker_wait, ..Limits::default() };
-    match membership {
+fn start_scheduling(settings: &Settings, data: &NodeData, groups: &Groups) -> anyhow::Result<Work> {
+    let limits = Limits {
+        worker_wait: settings.worker_wait,
+        slot_wait: settings.slot_wait,
+        ..Limits::default()
+    };
+    let store = insight::objects(data.bucket.as_ref(), &data.disk, estimates::FOLDER)
+        .context("cannot use the folder for estimates (--cache_dir)")?;
+    let start = estimates::schedulers(limits, store);
+    Ok(match &data.membership {
         Some(membership) => {
-            Work::Cluster(membership.share_work(limits, &groups.scheduler, &groups.peers))
+            Work::Cluster(membership.share_work(start, &groups.scheduler, &groups.peers))
         }
-        None => Work::Standalone(Scheduler::start(&groups.scheduler, limits)),
-    }
+        None => Work::Standalone(start(&groups.scheduler)),
+    })
 }
 
 /// Starts the analysis of cache misses, which also stores its results if rows are recorded.
@@ -218,6 +227,12 @@ fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
         platform: settings.platform.iter().cloned().chain(devices).collect(),
         tools: if slots > 0 { host_tools(Path::new("/usr")) } else { String::new() },
         prefetch: default_prefetch(slots),
+        max_slots: if settings.has_auto_slots {
+            (slots * MAX_SLOTS_PER_CORE).min(MAX_SLOTS)
+        } else {
+            0
+        },
+        is_preemptible: settings.placement.is_preemptible,
         capacity: Demand {
             millicpus: 1000 * settings.cores as u64,
             memory_bytes: settings.machine_memory_bytes.saturating_sub(settings.memory_bytes),

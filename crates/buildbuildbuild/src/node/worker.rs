@@ -55,7 +55,8 @@ pub(super) async fn start(
         }),
     };
     let worker = worker_settings(settings, &folder, offer, data, instances);
-    let offer = offer_with(offer, images.as_ref());
+    let is_isolated = probe.mode == Mode::Namespaces && !settings.sandbox_network;
+    let offer = WorkerOffer { is_isolated, ..offer_with(offer, images.as_ref()) };
     let storage = storage.clone();
     let local = Local::new(worker, Arc::clone(instances), Arc::new(sandbox), &groups.cleaning)
         .context("cannot set up the worker")?

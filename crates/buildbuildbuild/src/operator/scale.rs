@@ -8,9 +8,10 @@ use axum::{
     http::StatusCode,
 };
 use bbb_rows::PoolRow;
-use bbb_scheduler::Snapshot;
+use bbb_scheduler::{PoolState, Snapshot, WorkerState};
 use bbb_tracker::pools;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use super::NodeState;
 use crate::work::pool_loads;
@@ -30,6 +31,8 @@ pub(super) struct SlotDemand {
     running: u64,
     slots: u64,
     desired_slots: u64,
+    /// The workers to remove first.
+    idle_workers: Vec<String>,
 }
 
 /// Without an answer from the scheduler this fails, because zeros would remove all workers.
@@ -37,80 +40,87 @@ pub(super) async fn page(
     State(node): State<Arc<NodeState>>,
     Query(ScaleQuery { pool }): Query<ScaleQuery>,
 ) -> Result<Json<SlotDemand>, (StatusCode, String)> {
-    let snapshot = node.scheduler_snapshot(SCHEDULER_TIMEOUT).await;
-    let snapshot = snapshot.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error + "\n"))?;
     // Normalizes the name: `default` becomes the empty name of the default pool.
     let pool = pools([("Pool", pool.trim())].into_iter()).next().unwrap_or_default();
-    let run_time = node.telemetry.metrics.mean_run_time(pool);
-    Ok(Json(demand(&snapshot, pool, run_time, node.slot_wait)))
+    let dispatch = node.work.dispatch();
+    let why = match timeout(SCHEDULER_TIMEOUT, dispatch.snapshot_for_autoscaler(pool)).await {
+        Ok(Ok(snapshot)) => return Ok(Json(demand(&snapshot, pool))),
+        Ok(Err(error)) => format!("{error}\n"),
+        Err(_) => "the scheduler does not answer\n".to_owned(),
+    };
+    Err((StatusCode::SERVICE_UNAVAILABLE, why))
 }
 
-/// Counts the slots that are in use, and enough further ones to start all queued actions within `wait`.
-fn demand(
-    snapshot: &Snapshot,
-    pool: &str,
-    run_time: Option<Duration>,
-    wait: Duration,
-) -> SlotDemand {
+fn demand(snapshot: &Snapshot, pool: &str) -> SlotDemand {
     let PoolRow { queued, running, slots, .. } =
         pool_loads(snapshot).remove(pool).unwrap_or_default();
-    // One slot runs `wait / run_time` actions in time. The lower bound keeps one slot for any queue.
-    let slots_per_action =
-        run_time.map_or(1.0, |time| time.div_duration_f64(wait).clamp(1e-6, 1.0));
-    let desired_slots = running + (queued as f64 * slots_per_action).ceil() as u64;
-    SlotDemand { queued, running, slots, desired_slots }
+    let queues = snapshot
+        .pools
+        .iter()
+        .filter(|queue| pools(queue.requirement.iter()).next().unwrap_or_default() == pool);
+    // A scheduler of an earlier version says nothing.
+    let wanted = |queue: &PoolState| match queue.wanted_slots {
+        0 => (queue.queued + queue.executing) as u64,
+        wanted => wanted,
+    };
+    let is_idle = |worker: &&WorkerState| {
+        worker.busy == 0
+            && !worker.draining
+            && (pool.is_empty() || pools(worker.offer.platform.iter()).any(|it| it == pool))
+    };
+    let idle_workers =
+        snapshot.workers.iter().filter(is_idle).map(|worker| worker.offer.name.clone()).collect();
+    SlotDemand { queued, running, slots, desired_slots: queues.map(wanted).sum(), idle_workers }
 }
 
 #[cfg(test)]
 mod tests {
-    use bbb_scheduler::{Platform, PoolState, WorkerOffer, WorkerState};
+    use bbb_scheduler::{Platform, WorkerOffer};
 
     use super::*;
 
-    const WAIT: Duration = Duration::from_secs(30);
-
-    fn cluster() -> Snapshot {
+    #[test]
+    fn sums_the_queues_of_one_pool_and_names_its_idle_workers() {
         let gpu: Platform = [("Pool".to_owned(), "gpu".to_owned())].into_iter().collect();
-        let worker = |platform: &Platform, slots, draining| WorkerState {
-            offer: WorkerOffer { platform: platform.clone(), ..WorkerOffer::of("w", slots) },
-            busy: 0,
+        let worker = |name, platform: &Platform, busy, draining| WorkerState {
+            offer: WorkerOffer { platform: platform.clone(), ..WorkerOffer::of(name, 4) },
+            busy,
             draining,
+            trouble: None,
         };
-        Snapshot {
+        let queue = |queued, executing, wanted_slots| PoolState {
+            requirement: gpu.clone(),
+            queued,
+            executing,
+            slots: 4,
+            wanted_slots,
+            ..PoolState::default()
+        };
+        let snapshot = Snapshot {
             workers: vec![
-                worker(&gpu, 4, false),
-                worker(&gpu, 4, true),
-                worker(&Platform::default(), 8, false),
+                worker("busy", &gpu, 4, false),
+                worker("leaving", &gpu, 0, true),
+                worker("idle", &Platform::default(), 0, false),
             ],
-            pools: vec![PoolState {
-                requirement: gpu,
-                queued: 98,
-                executing: 6,
-                slots: 4,
-                ..PoolState::default()
-            }],
+            pools: vec![queue(98, 6, 14), queue(3, 0, 0)],
             ..Snapshot::default()
-        }
-    }
-
-    #[test]
-    fn short_actions_need_fewer_slots_and_none_needs_more_than_one() {
-        // Of the 6 executing actions, 2 have no slot and count as queued. At 3 s each, 100 need 10 slots for `WAIT`.
-        for (run_time_s, desired_slots) in
-            [(None, 104), (Some(600), 104), (Some(3), 14), (Some(0), 5)]
-        {
-            let found = demand(&cluster(), "gpu", run_time_s.map(Duration::from_secs), WAIT);
-            assert_eq!(found, SlotDemand { queued: 100, running: 4, slots: 4, desired_slots });
-        }
-    }
-
-    #[test]
-    fn an_idle_pool_needs_no_slots() {
-        // Actions without a pool run on any worker that is not draining: 8 + 4 slots.
+        };
+        // Of the 6 executing actions, 2 have no slot and count as queued.
         assert_eq!(
-            demand(&cluster(), "", None, WAIT),
-            SlotDemand { slots: 12, ..SlotDemand::default() }
+            demand(&snapshot, "gpu"),
+            SlotDemand {
+                queued: 103,
+                running: 4,
+                slots: 4,
+                desired_slots: 17,
+                idle_workers: Vec::new()
+            }
         );
-        assert_eq!(demand(&cluster(), "unknown", None, WAIT), SlotDemand::default());
+        // Actions without a pool run on any worker that is not draining.
+        assert_eq!(
+            demand(&snapshot, ""),
+            SlotDemand { slots: 8, idle_workers: vec!["idle".into()], ..SlotDemand::default() }
+        );
+        assert_eq!(demand(&snapshot, "unknown"), SlotDemand::default());
     }
 }

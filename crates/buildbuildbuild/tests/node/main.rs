@@ -27,5 +27,6 @@ mod properties;
 mod recording;
 mod released_stores;
 mod rig;
+mod scheduling;
 mod subcommands;
 mod summary;

@@ -128,7 +128,7 @@ async fn status_shows_health_work_speed_users_and_cache() {
 #[tokio::test]
 async fn a_pool_scales_up_from_zero_and_back() {
     let bucket = tempfile::tempdir().unwrap();
-    let entry = Node::start_member(bucket.path(), &["--worker_wait=10m"]).await;
+    let entry = Node::start_member(bucket.path(), &[]).await;
     let property = reapi::platform::Property { name: "Pool".into(), value: "gpu".into() };
     let action = reapi::Action {
         platform: Some(reapi::Platform { properties: vec![property] }),
@@ -136,14 +136,15 @@ async fn a_pool_scales_up_from_zero_and_back() {
         ..Default::default()
     };
     let request = entry.upload(&Files::new(), "echo done", action).await;
-    let idle = json!({ "queued": 0, "running": 0, "slots": 0, "desired_slots": 0 });
+    let idle =
+        json!({ "queued": 0, "running": 0, "slots": 0, "desired_slots": 0, "idle_workers": [] });
     for round in 0..2 {
         assert_eq!(json_of(&entry, "/api/v1/scale?pool=gpu").await, idle);
         let autoscaler = async {
             entry.await_text("/api/v1/scale?pool=gpu", r#""desired_slots":1"#).await;
             assert_eq!(json_of(&entry, "/api/v1/scale").await["desired_slots"], 0);
             if round == 0 {
-                // Without --worker_wait the action fails after 8 s at the latest.
+                // Without an autoscaler the action fails after 8 s at the latest.
                 entry.await_text("/metrics", "\nbuildbuildbuild_oldest_wait_seconds 9").await;
             }
             Node::start_member(bucket.path(), &["--platform=Pool=gpu", &entry.join_flag()]).await

@@ -38,6 +38,10 @@ pub struct Properties {
     pub platform: BTreeMap<String, String>,
     /// Whether the node is draining. It then owns no digests and takes no work.
     pub is_leaving: bool,
+    /// The zone of its machine; empty if it has none. Each zone has its own owners.
+    pub zone: String,
+    /// Whether its machine may be taken away at any time. It then owns digests only if no other member of its zone does.
+    pub is_preemptible: bool,
     /// Usage and health figures, which may be a few seconds old.
     pub load: Load,
 }

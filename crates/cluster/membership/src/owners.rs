@@ -2,15 +2,18 @@
 //!
 //! Each member has a score for each key, and the highest scores own the key. When a member joins or
 //! leaves, only its own share of the keys moves.
+//!
+//! Each zone has its own owners, so that reads between nodes stay within it. Preemptible members own keys only in a zone
+//! without others.
 
-use crate::{ClusterView, Member, MemberId};
+use crate::{ClusterView, MemberId};
 
 /// Owners per key. The first serves the key. The second owned it before the first joined, and takes
 /// over if the first leaves.
 pub const OWNERS: usize = 2;
 
 impl ClusterView {
-    /// The owners of `key`, best first, excluding members that are leaving. Trailing elements are
+    /// The owners of `key`, best first, among the members of this node's zone that are not leaving. Trailing elements are
     /// `None` if there are too few members.
     ///
     /// `key` must be uniformly distributed, like a digest's hash. Only its first eight bytes are
@@ -22,9 +25,8 @@ impl ClusterView {
         }
         let key = u64::from_le_bytes(prefix);
         let mut best: [Option<(u64, &MemberId)>; OWNERS] = [None; OWNERS];
-        let is_staying = |(member, _): &(&Member, &u64)| !member.properties.is_leaving;
-        for (member, seed) in self.members().iter().zip(&*self.seeds).filter(is_staying) {
-            let mut scored = Some((score(*seed, key), &member.id));
+        for &(index, seed) in &*self.candidates {
+            let mut scored = Some((score(seed, key), &self.members()[index].id));
             // Inserts into `best`, which is in descending order. `None` ranks below every score.
             for ranked in &mut best {
                 if scored > *ranked {
@@ -51,7 +53,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::Properties;
+    use crate::{Member, Properties};
 
     /// Enough keys that, with ten members, a share varies by less than 5% by chance.
     const KEYS: u64 = 20_000;
@@ -167,6 +169,36 @@ mod tests {
             for key in keys().take(500) {
                 prop_assert_eq!(owners(&leaving, &key), owners(&rest, &key));
             }
+        }
+    }
+
+    #[test]
+    fn owners_are_lasting_members_of_the_own_zone_if_it_has_any() {
+        let members =
+            [("a1", "a", false), ("a2", "a", true), ("a3", "a", false), ("b1", "b", true)].map(
+                |(name, zone, is_preemptible)| {
+                    let properties =
+                        Properties { zone: zone.into(), is_preemptible, ..Default::default() };
+                    let address = ([127, 0, 0, 1], 1).into();
+                    Member {
+                        id: MemberId {
+                            name: name.into(),
+                            generation: 1,
+                            gossip: address,
+                            port: address,
+                        },
+                        properties,
+                    }
+                },
+            );
+        for (me, expected) in [(0, "a1 a3"), (1, "a1 a3"), (3, "b1")] {
+            let others = members.iter().filter(|other| other.id != members[me].id).cloned();
+            let view = ClusterView::new(members[me].clone(), others);
+            let all = (0..=255).flat_map(|key| view.owners(&[key])).flatten().map(|id| &*id.name);
+            assert_eq!(
+                Vec::from_iter(all.collect::<std::collections::BTreeSet<_>>()).join(" "),
+                expected
+            );
         }
     }
 }

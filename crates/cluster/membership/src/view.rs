@@ -11,9 +11,9 @@ pub struct ClusterView {
     /// This node.
     me: MemberId,
     members: Arc<[Member]>,
-    /// The rendezvous hashing seed of each member. Precomputed because every owner lookup needs
-    /// them.
-    pub(crate) seeds: Arc<[u64]>,
+    /// The index and the rendezvous hashing seed of each member that may own keys. Precomputed because every owner
+    /// lookup needs them.
+    pub(crate) candidates: Arc<[(usize, u64)]>,
     departures: Arc<[Departure]>,
 }
 
@@ -21,10 +21,21 @@ impl ClusterView {
     /// A view of `others` and of this node.
     pub fn new(me: Member, others: impl IntoIterator<Item = Member>) -> Self {
         let id = me.id.clone();
+        let zone = me.properties.zone.clone();
         let mut members: Vec<Member> = others.into_iter().chain([me]).collect();
         members.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
-        let seeds = members.iter().map(|member| seed(&member.id.name)).collect();
-        Self { me: id, members: members.into(), seeds, departures: Arc::default() }
+        let near = || {
+            members
+                .iter()
+                .enumerate()
+                .filter(|(_, it)| !it.properties.is_leaving && it.properties.zone == zone)
+        };
+        let has_lasting = near().any(|(_, member)| !member.properties.is_preemptible);
+        let candidates = near()
+            .filter(|(_, member)| !(has_lasting && member.properties.is_preemptible))
+            .map(|(index, member)| (index, seed(&member.id.name)))
+            .collect();
+        Self { me: id, members: members.into(), candidates, departures: Arc::default() }
     }
 
     /// Makes this the view that follows `previous`: it remembers the members that are gone.

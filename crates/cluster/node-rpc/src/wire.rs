@@ -38,12 +38,15 @@ pub(crate) fn read_member(introduction: &proto::Introduction) -> Option<MemberId
 
 impl From<Properties> for proto::Properties {
     fn from(properties: Properties) -> Self {
-        let Properties { version, slots, platform, is_leaving, load } = properties;
+        let Properties { version, slots, platform, is_leaving, load, zone, is_preemptible } =
+            properties;
         Self {
             version,
             slots,
             platform: platform.into_iter().collect(),
             is_leaving,
+            zone,
+            is_preemptible,
             load: Some(proto::Load {
                 running: load.running,
                 queued: load.queued,
@@ -62,13 +65,16 @@ impl From<Properties> for proto::Properties {
 
 impl From<proto::Properties> for Properties {
     fn from(message: proto::Properties) -> Self {
-        let proto::Properties { version, slots, platform, is_leaving, load } = message;
+        let proto::Properties { version, slots, platform, is_leaving, load, zone, is_preemptible } =
+            message;
         let load = load.unwrap_or_default();
         Self {
             version,
             slots,
             platform: platform.into_iter().collect(),
             is_leaving,
+            zone,
+            is_preemptible,
             load: Load {
                 running: load.running,
                 queued: load.queued,

@@ -18,7 +18,8 @@
 //! - *Prefetched* task: one that a worker has beyond its slots. A *recall* asks the worker to return it.
 //! - *Holding*: a task that a worker still has from an earlier connection.
 //! - *Decided*: a worker produced a final result, successful or not, that a retry would not change.
-//! - *Parked* operation: one that is out of the queue because all its clients have left.
+//! - *Parked* operation: one that is out of the queue because all its clients have left, or its share is at its limit.
+//! - *Share*: the operations of one identity. *Backup*: a second run of a task that takes too long.
 //!
 //! # Which lookups cannot fail
 //! These use `or_bug`, which panics on `None` in debug builds, so the property tests and the simulation check them.
@@ -32,9 +33,12 @@
 
 mod abandoned;
 mod disk_full;
+mod estimates;
 mod explain;
+mod health;
 mod hints;
 mod intake;
+mod lasting;
 mod limits;
 mod locality;
 mod operation;
@@ -47,7 +51,10 @@ mod queue;
 mod reservation;
 mod restarts;
 mod retry;
+mod scale;
+mod shares;
 mod snapshot;
+mod stragglers;
 mod takeover;
 mod timers;
 mod transitions;
@@ -69,13 +76,14 @@ use limits::STALLED_AFTER;
 pub use limits::{Limits, MAX_ATTEMPTS};
 use locality::Locality;
 use operation::Operation;
-use pool::Pool;
+use pool::{Pool, PoolName};
 use queue::Seq;
 use restarts::Restarts;
+use shares::ShareState;
 use timers::{TimerOwner, Timers};
 use worker::Worker;
 
-use crate::{ActionKey, Demand, Lease, OperationId, OperationState, Platform, ToWorker};
+use crate::{ActionKey, History, Lease, OperationId, OperationState, ToWorker};
 
 /// The current time on two clocks.
 #[derive(Clone, Copy, Debug)]
@@ -132,8 +140,7 @@ pub struct Core {
     executing: usize,
     parked: usize,
     pools: BTreeMap<PoolId, Pool>,
-    /// Pools by requirement, demand and the bytes of memory reserved for a retry.
-    pool_names: HashMap<(Platform, Demand, u64), PoolId>,
+    pool_names: HashMap<PoolName, PoolId>,
     /// The pools without unfinished operations.
     idle_pools: BTreeSet<PoolId>,
     workers: BTreeMap<WorkerId, Worker>,
@@ -141,6 +148,13 @@ pub struct Core {
     hints: OfferedHints,
     restarts: Restarts,
     locality: Locality,
+    history: History,
+    /// The shares with unfinished operations, by name.
+    shares: HashMap<Arc<str>, ShareState>,
+    /// The stragglers without a backup, each with the time from which its backup may go before queued work.
+    overdue: BTreeMap<Seq, Duration>,
+    /// How many of the workers are preemptible.
+    preemptible: usize,
     timers: Timers,
     effects: Vec<Effect>,
     /// How many queued operations were granted so far.
@@ -180,6 +194,10 @@ impl Core {
             hints: OfferedHints::default(),
             restarts: Restarts::default(),
             locality: Locality::default(),
+            history: History::default(),
+            shares: HashMap::new(),
+            overdue: BTreeMap::new(),
+            preemptible: 0,
             timers: Timers::default(),
             effects: Vec::new(),
             granted: 0,

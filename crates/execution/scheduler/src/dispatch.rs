@@ -63,6 +63,14 @@ pub trait Dispatch: Send + Sync + fmt::Debug + 'static {
     /// # Errors
     /// [`DispatchError::Stopped`] if the scheduler is gone.
     async fn snapshot(&self) -> Result<Snapshot, DispatchError>;
+
+    /// The same for an autoscaler of `pool`. While one keeps asking, actions wait for the workers that it will start.
+    ///
+    /// # Errors
+    /// [`DispatchError::Stopped`] if the scheduler is gone.
+    async fn snapshot_for_autoscaler(&self, _pool: &str) -> Result<Snapshot, DispatchError> {
+        self.snapshot().await
+    }
 }
 
 /// Why the scheduler refused a request.
@@ -159,6 +167,11 @@ pub struct PoolState {
     pub oldest_wait: Duration,
     /// The slots of workers that can run them, busy ones included.
     pub slots: u64,
+    /// The slots that would run the assigned operations and start the others within [`Limits::slot_wait`](crate::core::Limits).
+    /// 0 from a scheduler of an earlier version.
+    pub wanted_slots: u64,
+    /// Whether no worker can run them, but an autoscaler is expected to start one.
+    pub is_asleep: bool,
 }
 
 /// A worker at one moment.
@@ -170,4 +183,6 @@ pub struct WorkerState {
     pub busy: u32,
     /// Whether it takes no further tasks.
     pub draining: bool,
+    /// Why the scheduler has taken it out, until it has passed its trial.
+    pub trouble: Option<String>,
 }

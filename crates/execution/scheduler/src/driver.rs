@@ -19,7 +19,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    Dispatch, DispatchError, Filter, FromWorker, Holding, Ids, Listing, OperationId,
+    Dispatch, DispatchError, Filter, FromWorker, History, Holding, Ids, Listing, OperationId,
     OperationState, Page, Snapshot, Stage, StageKind, Submission, SystemIds, ToWorker, Watch,
     Watched, WorkerLink, WorkerOffer,
     core::{Core, Effect, Limits, Now, WorkerId},
@@ -44,6 +44,8 @@ const MAX_SCANNED: usize = 20_000;
 /// The scheduler of this process.
 pub struct Scheduler {
     inbox: mpsc::Sender<Request>,
+    /// What the scheduler had learned when it stopped.
+    last_history: watch::Receiver<Option<History>>,
 }
 
 enum Request {
@@ -53,7 +55,10 @@ enum Request {
     Cancel(OperationId, Reply<()>),
     Forget(OperationId, Reply<()>),
     Attach(WorkerOffer, Vec<Holding>, Reply<Result<WorkerLink, DispatchError>>),
-    Snapshot(Reply<Snapshot>),
+    /// With the pool of the autoscaler that asks.
+    Snapshot(Option<String>, Reply<Snapshot>),
+    History(u64, Reply<Option<History>>),
+    Restore(Box<History>, Reply<()>),
 }
 
 type Reply<T> = oneshot::Sender<T>;
@@ -68,9 +73,32 @@ impl Scheduler {
     /// deterministic given the same `ids`, a paused clock and one thread.
     pub fn start_with(group: &TaskGroup, limits: Limits, ids: Arc<dyn Ids>) -> Arc<Self> {
         let (inbox, requests) = mpsc::channel(INBOX);
-        let driver = Driver::new(limits, ids);
-        group.spawn("scheduler", driver.run(requests, group.stop()));
-        Arc::new(Self { inbox })
+        let mut driver = Driver::new(limits, ids);
+        let (ended, last_history) = watch::channel(None);
+        let stop = group.stop();
+        group.spawn("scheduler", async move {
+            driver.run(requests, stop).await;
+            ended.send_replace(Some(driver.core.into_history()));
+        });
+        Arc::new(Self { inbox, last_history })
+    }
+
+    /// Adds what an earlier scheduler has learned.
+    ///
+    /// # Errors
+    /// [`DispatchError::Stopped`] if this one is gone.
+    pub async fn restore(&self, history: History) -> Result<(), DispatchError> {
+        self.call(|reply| Request::Restore(Box::new(history), reply)).await
+    }
+
+    /// What the scheduler has learned, also after its end. `None` if that still has the version `known`.
+    pub async fn history_after(&self, known: u64) -> Option<History> {
+        if let Ok(history) = self.call(|reply| Request::History(known, reply)).await {
+            return history;
+        }
+        let mut last = self.last_history.clone();
+        let last = last.wait_for(Option::is_some).await.ok()?;
+        last.as_ref().filter(|history| history.version() != known).cloned()
     }
 
     async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, DispatchError> {
@@ -111,7 +139,11 @@ impl Dispatch for Scheduler {
     }
 
     async fn snapshot(&self) -> Result<Snapshot, DispatchError> {
-        self.call(Request::Snapshot).await
+        self.call(|reply| Request::Snapshot(None, reply)).await
+    }
+
+    async fn snapshot_for_autoscaler(&self, pool: &str) -> Result<Snapshot, DispatchError> {
+        self.call(|reply| Request::Snapshot(Some(pool.to_owned()), reply)).await
     }
 }
 
@@ -158,7 +190,7 @@ impl Driver {
         }
     }
 
-    async fn run(mut self, mut requests: mpsc::Receiver<Request>, stop: Stop) {
+    async fn run(&mut self, mut requests: mpsc::Receiver<Request>, stop: Stop) {
         let mut alarm = Box::pin(time::sleep_until(self.deadline()));
         loop {
             // Reports go before requests, because they free slots and the leases bound their
@@ -271,7 +303,20 @@ impl Driver {
             Request::Attach(offer, holdings, reply) => {
                 drop(reply.send(self.attach(now, offer, holdings)));
             }
-            Request::Snapshot(reply) => drop(reply.send(self.core.snapshot(now))),
+            Request::Snapshot(pool, reply) => {
+                if let Some(pool) = pool {
+                    self.core.note_autoscaler(now, &pool);
+                }
+                drop(reply.send(self.core.snapshot(now)));
+            }
+            Request::History(known, reply) => {
+                let history = self.core.history();
+                drop(reply.send((history.version() != known).then(|| history.clone())));
+            }
+            Request::Restore(history, reply) => {
+                self.core.restore(*history);
+                let _ = reply.send(());
+            }
         }
     }
 
@@ -317,7 +362,11 @@ impl Driver {
         holdings: Vec<Holding>,
     ) -> Result<WorkerLink, DispatchError> {
         let holding_count = u32::try_from(holdings.len()).unwrap_or(u32::MAX);
-        let max_leases = offer.slots.saturating_add(offer.prefetch).saturating_add(holding_count);
+        let max_leases = offer
+            .slots
+            .max(offer.max_slots)
+            .saturating_add(offer.prefetch)
+            .saturating_add(holding_count);
         let (link, end) = WorkerLink::pair(max_leases);
         self.last_worker += 1;
         let id = WorkerId(self.last_worker);

@@ -8,10 +8,13 @@
 pub mod core;
 mod dispatch;
 mod driver;
+mod estimate;
+mod history;
 mod ids;
 mod inline;
 mod link;
 mod operation;
+mod protocol;
 mod types;
 mod watch;
 
@@ -20,14 +23,19 @@ pub use dispatch::{
     WorkerState,
 };
 pub use driver::Scheduler;
+pub use estimate::{Basis, Estimate, Kind, Measurement};
+pub use history::History;
 pub use ids::{Ids, SystemIds};
 pub use inline::InlineBlobs;
 pub use link::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
+pub use protocol::{
+    FromWorker, Holding, HoldingState, Lease, MAX_SLOTS, Outcome, Progress, Staged, Task, ToWorker,
+    WorkerOffer,
+};
 pub use types::{
-    ActionKey, AttemptId, Demand, Description, FromWorker, Holding, HoldingState, IMAGE_PART_BYTES,
-    InputPart, Known, Lease, MAX_INPUT_PARTS, MAX_SLOTS, OperationId, Outcome, PRIORITIES,
-    Platform, Progress, RegistryLogin, Restrictions, Staged, Submission, TOOL_PART_BYTES, Task,
-    ToWorker, WorkerOffer,
+    ActionKey, AttemptId, Demand, Description, IMAGE_PART_BYTES, InputPart, Known, MAX_INPUT_PARTS,
+    OperationId, PRIORITIES, Platform, RegistryLogin, Restrictions, Share, Submission,
+    TOOL_PART_BYTES,
 };
 pub use watch::{Absence, Watch, Watched};

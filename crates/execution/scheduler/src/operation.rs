@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 
-use crate::{ActionKey, AttemptId, Description, OperationId, Progress};
+use crate::{ActionKey, AttemptId, Description, Estimate, OperationId, Progress};
 
 /// An operation at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub struct OperationState {
     pub queued_at: SystemTime,
     /// How often a draining worker stopped the command. A drain is not an attempt.
     pub drains: u32,
+    /// What the scheduler expected when it admitted the action.
+    pub estimate: Option<Estimate>,
     /// Where the operation is queued or runs, or how it ended.
     pub stage: Stage,
 }

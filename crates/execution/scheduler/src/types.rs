@@ -1,4 +1,4 @@
-//! Domain types shared by the scheduler, its clients and workers: submissions, tasks and outcomes.
+//! Domain types shared by the scheduler, its clients and workers: submissions and their parts.
 //!
 //! They contain no protocol types. Data that only clients and workers interpret stays encoded.
 
@@ -10,10 +10,8 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_platform::names::WORKER;
-use bytes::Bytes;
 
-use crate::InlineBlobs;
+use crate::{InlineBlobs, Kind};
 
 /// Identifies an operation. It is random, so that other clients cannot guess it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -125,6 +123,14 @@ impl Platform {
             .map(|(name, value)| (name, bbb_platform::redacted(name, value)))
     }
 
+    /// The values of the property `Pool`, by which autoscalers name workers. The default pool is not among them.
+    pub fn pools(&self) -> impl Iterator<Item = &str> {
+        let named = self.iter().filter(|(name, value)| {
+            name.eq_ignore_ascii_case("pool") && !value.eq_ignore_ascii_case("default")
+        });
+        named.map(|(_, pool)| pool)
+    }
+
     /// Whether a worker with these properties satisfies one required property.
     pub fn satisfies(&self, required: (&str, &str)) -> bool {
         bbb_platform::is_satisfied(self.iter(), required)
@@ -180,6 +186,8 @@ pub struct Submission {
     /// The build that the action belongs to; empty if unknown. Slots are shared fairly between
     /// builds.
     pub invocation: Arc<str>,
+    /// Whose slots the build takes.
+    pub share: Share,
     /// What the action is, for people.
     pub description: Arc<Description>,
     /// The resources that the action needs in addition to a slot.
@@ -197,6 +205,10 @@ pub struct Submission {
     pub is_retry: bool,
     /// The names of workers that get the action only if no other can start it as soon.
     pub avoids: Vec<String>,
+    /// Whether two runs at once can do no harm: the action asks for neither the network nor a device.
+    pub may_repeat: bool,
+    /// The kinds of some actions of the same build whose outputs it reads.
+    pub after: Vec<Kind>,
     /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the scheduler.
     pub retry_memory_bytes: u64,
     /// Set if the submitter has already assigned an operation id. This makes it safe to submit
@@ -214,6 +226,7 @@ impl Submission {
             timeout: Duration::from_secs(3600),
             priority: 0,
             invocation: "".into(),
+            share: Share::default(),
             description: Arc::default(),
             demand: Demand::default(),
             inputs: Arc::default(),
@@ -222,9 +235,28 @@ impl Submission {
             accepts_cached: false,
             is_retry: false,
             avoids: Vec::new(),
+            may_repeat: false,
+            after: Vec::new(),
             retry_memory_bytes: 0,
             known: None,
         }
+    }
+}
+
+/// An identity's claim on the slots. Shares divide them first, and then the builds of each share.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Share {
+    /// The identity, or what stands for it.
+    pub name: Arc<str>,
+    /// While others wait, a share of twice the weight gets twice the slots. 0 counts as 1.
+    pub weight: u32,
+    /// The most actions that it has queued or running at once; 0 for no limit. Further ones wait outside of the queue.
+    pub max_slots: u32,
+}
+
+impl Default for Share {
+    fn default() -> Self {
+        Self { name: "".into(), weight: 1, max_slots: 0 }
     }
 }
 
@@ -281,6 +313,14 @@ impl Demand {
         }
     }
 
+    /// The lesser amount of each resource.
+    pub fn at_most(self, other: Self) -> Self {
+        Self {
+            millicpus: self.millicpus.min(other.millicpus),
+            memory_bytes: self.memory_bytes.min(other.memory_bytes),
+        }
+    }
+
     /// The saturating difference.
     pub fn minus(self, other: Self) -> Self {
         Self {
@@ -317,157 +357,3 @@ pub const MAX_INPUT_PARTS: usize = 8;
 
 /// The range of distinct priorities.
 pub const PRIORITIES: RangeInclusive<i32> = -1000..=1000;
-
-/// The description that a worker sends when it attaches.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WorkerOffer {
-    /// The name shown to clients and operators.
-    pub name: String,
-    /// How many tasks it runs at once; at most [`MAX_SLOTS`].
-    pub slots: u32,
-    /// The platform properties that it offers.
-    pub platform: Platform,
-    /// How many tasks it takes beyond its slots, to fetch their inputs before a slot becomes free.
-    pub prefetch: u32,
-    /// The processors and the memory that its tasks may ask for.
-    pub capacity: Demand,
-    /// How long the worker had been running when it attached. `None` for a worker of an earlier version.
-    pub uptime: Option<Duration>,
-    /// Whether it was already draining when it attached.
-    pub is_draining: bool,
-    /// Identifies the tools of actions that name no image: a fingerprint of the host's, or the default image. Empty for
-    /// a worker of an earlier version.
-    pub tools: String,
-}
-
-impl WorkerOffer {
-    /// Whether the worker satisfies one required property.
-    pub fn satisfies(&self, required: (&str, &str)) -> bool {
-        self.platform.satisfies(required) || bbb_platform::satisfies((WORKER, &self.name), required)
-    }
-
-    /// An offer without platform properties, prefetching or resource capacity.
-    pub fn of(name: impl Into<String>, slots: u32) -> Self {
-        Self {
-            name: name.into(),
-            slots,
-            platform: Platform::default(),
-            prefetch: 0,
-            capacity: Demand::default(),
-            uptime: None,
-            is_draining: false,
-            tools: String::new(),
-        }
-    }
-}
-
-/// The most slots that one worker may have.
-pub const MAX_SLOTS: u32 = 4096;
-
-/// Identifies one grant of a task to a worker. Leases strictly increase within a scheduler, so a
-/// report about a revoked grant cannot be mistaken for one about its successor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Lease(pub u64);
-
-/// A message from the scheduler to a worker.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ToWorker {
-    /// Heartbeat.
-    Alive,
-    /// Fetch the task's inputs and run it as soon as a slot is free.
-    Run(Lease, Box<Task>),
-    /// Continue this holding under the new lease.
-    Keep(Lease, OperationId),
-    /// Stop and forget this holding. It is no longer needed, or its outcome was received.
-    Abandon(OperationId),
-    /// Return the task with [`FromWorker::Returned`], unless its command has started.
-    Recall(Lease),
-    /// Stop the task. It uses capacity until the worker reports its end.
-    Revoke(Lease),
-}
-
-/// A message from a worker to the scheduler.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FromWorker {
-    /// Heartbeat. Renews all leases of the worker.
-    Alive,
-    /// A task has reached this phase.
-    Progress(Lease, Progress),
-    /// What a task that is fetching waits for, in words for people; empty for nothing special. It may be dropped.
-    Activity(Lease, Arc<str>),
-    /// A task's inputs are staged.
-    Staged(Lease, Staged),
-    /// A task has ended and its capacity is free. After [`ToWorker::Revoke`] the outcome is
-    /// ignored.
-    Done(Lease, Outcome),
-    /// The worker returns a task because it was recalled before it started, or the worker is
-    /// leaving. This frees its capacity and does not count as an attempt.
-    Returned(Lease),
-    /// The worker takes no further tasks but continues its current ones.
-    Draining,
-}
-
-/// Statistics about staging a task's inputs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Staged {
-    /// The total size of all input files, including duplicates.
-    pub needed_bytes: u64,
-    /// How many of those bytes had to be fetched.
-    pub fetched_bytes: u64,
-}
-
-/// An operation as sent to a worker. It includes everything that another scheduler needs to adopt
-/// it; the worker reads the rest from the action.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Task {
-    /// The operation that the task belongs to.
-    pub operation: OperationId,
-    /// The submission, without `known`: the other fields carry that information.
-    pub submission: Submission,
-    /// When the operation was queued.
-    pub queued_at: SystemTime,
-    /// The attempt number, starting at 1.
-    pub attempt: u32,
-    /// Names the attempt's live logs.
-    pub attempt_id: AttemptId,
-}
-
-/// A task that an attaching worker still holds from an earlier connection, to this scheduler or
-/// another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holding {
-    /// The task as the earlier scheduler sent it.
-    pub task: Task,
-    /// The task's progress or outcome.
-    pub state: HoldingState,
-}
-
-/// The state of a [`Holding`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HoldingState {
-    /// The task is in progress.
-    Held(Progress),
-    /// The task has ended, and no scheduler has received the outcome.
-    Ended(Outcome),
-}
-
-/// The phase of a task at its worker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Progress {
-    /// Inputs are being fetched and staged.
-    Fetching,
-    /// The command runs.
-    Running,
-    /// Outputs are being stored.
-    Uploading,
-}
-
-/// The outcome of one attempt.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// A final result, successful or not, that a retry would not change: an encoded
-    /// `ExecuteResponse`.
-    Decided(Bytes),
-    /// This worker failed, but a retry may succeed. Holds a human-readable reason.
-    Failed(String),
-}

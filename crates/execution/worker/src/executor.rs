@@ -6,7 +6,7 @@
 use std::{fmt, future, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_scheduler::{Outcome, Progress, Staged, Task};
+use bbb_scheduler::{Measurement, Outcome, Progress, Staged, Task};
 use tokio::sync::watch;
 
 /// Runs tasks, either directly or by wrapping another executor to add a policy.
@@ -40,6 +40,8 @@ pub enum TaskUpdate {
     Activity(Arc<str>),
     /// All inputs are staged.
     Staged(Staged),
+    /// The command has ended, so the task has reached [`Progress::Uploading`].
+    Ran(Measurement),
     /// The task needs a slot for its command.
     Ready,
 }
@@ -49,6 +51,7 @@ impl Report {
     pub fn to(notify: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         let notify = move |update| match update {
             TaskUpdate::Progress(progress) => notify(progress),
+            TaskUpdate::Ran(_) => notify(Progress::Uploading),
             TaskUpdate::Activity(_) | TaskUpdate::Staged(_) | TaskUpdate::Ready => {}
         };
         Self { notify: Arc::new(notify), has_slot: None }
@@ -76,6 +79,11 @@ impl Report {
     /// Reports that all inputs are staged.
     pub fn staged(&self, staged: Staged) {
         (self.notify)(TaskUpdate::Staged(staged));
+    }
+
+    /// Reports that the command has ended, in the place of [`Progress::Uploading`].
+    pub fn ran(&self, run: Measurement) {
+        (self.notify)(TaskUpdate::Ran(run));
     }
 
     /// Waits for a slot to run the command in. The slot is released when the executor reports

@@ -66,6 +66,6 @@ pub use local::Local;
 pub use persistent::{NoResponse, PersistentRunner, Protocol, WorkResponse};
 pub use run::{Ran, Runner, SandboxRunner};
 pub use settings::{Keep, Settings};
-pub use slots::{Slots, default_prefetch};
+pub use slots::{MAX_SLOTS_PER_CORE, Slots, default_prefetch};
 pub use stage::{InputStager, Prepared, Stager};
 pub use staging_method::{StagingChoice, StagingMethod};

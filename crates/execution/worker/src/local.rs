@@ -32,6 +32,7 @@ use crate::{
     stage::{InputStager, Prepared, Stager},
     staging_method::StagingChoice,
     times::{Clock, Times},
+    usage,
 };
 
 /// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the outputs.
@@ -211,7 +212,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
         ran.prepared.devices = DeviceGrant::default();
         self.check_space_after_failure(&ran)?;
         let times = Times { fetched, ran: clock.now() };
-        report.progress(Progress::Uploading);
+        report.ran(usage::measurement(&ran.exit));
         let finishing =
             ran.finish(settings, self.mode, clock, times, live_logs, self.kept_roots.as_ref());
         within("storing outputs", settings.upload_deadline, finishing).await

@@ -4,6 +4,7 @@
 //! task owns the task table and never blocks. A worker therefore stays responsive when its
 //! executors hang, and silence means that the worker itself is down.
 
+mod auto;
 mod connection;
 mod retained;
 mod task_table;
@@ -12,15 +13,18 @@ use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_scheduler::{Dispatch, Outcome, Task, WorkerOffer};
+use futures::future::OptionFuture;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{self, Instant, MissedTickBehavior},
 };
 
+pub use self::auto::MAX_SLOTS_PER_CORE;
 use crate::{
     Executor, Report,
     executor::TaskUpdate,
     slots::{
+        auto::AutoSlots,
         connection::{Connection, ConnectionEvent},
         task_table::{Effect, RunId, TaskTable},
     },
@@ -79,6 +83,8 @@ impl Slots {
         let (events, receiver) = mpsc::unbounded_channel();
         let worker = WorkerLoop {
             table: TaskTable::new(&self.offer),
+            auto: (self.offer.max_slots > 0)
+                .then(|| AutoSlots::new(self.offer.slots, self.offer.max_slots)),
             connection: Connection::new(self.dispatch, self.offer),
             executor: self.executor,
             drain: self.drain,
@@ -122,6 +128,8 @@ struct Control {
 /// The owner of the table.
 struct WorkerLoop {
     table: TaskTable,
+    /// `None` if the number of slots is fixed.
+    auto: Option<AutoSlots>,
     connection: Connection,
     executor: Arc<dyn Executor>,
     drain: Duration,
@@ -159,6 +167,7 @@ impl WorkerLoop {
                 }
                 event = self.connection.next() => self.on_connection_event(event),
                 Some((id, event)) = events.recv() => self.on_task_event(id, event),
+                Some(()) = OptionFuture::from(self.auto.as_mut().map(|it| it.due(self.table.usage()))) => self.adjust_slots(),
                 _ = ticks.tick() => self.table.tick(Instant::now()),
                 () = shutdown.deadline() => match shutdown {
                     ShutdownPhase::Killing(_) => break,
@@ -181,12 +190,27 @@ impl WorkerLoop {
             ConnectionEvent::Due => {
                 self.connection.attach(self.table.holdings(), self.table.is_draining());
             }
-            ConnectionEvent::Attached => self.table.attached(),
+            ConnectionEvent::Attached => {
+                self.table.attached();
+                // The offer has the number of slots at the start.
+                if self.auto.is_some() {
+                    self.table.resize(self.table.usage().slots);
+                }
+            }
             ConnectionEvent::Order(order) => self.table.order(Instant::now(), order),
             ConnectionEvent::Lost => {
                 tracing::debug!("Lost the connection to the scheduler");
                 self.table.lost(Instant::now());
             }
+        }
+    }
+
+    fn adjust_slots(&mut self) {
+        let usage = self.table.usage();
+        if let Some(slots) =
+            self.auto.as_mut().map(|auto| auto.choose(usage)).filter(|it| *it != usage.slots)
+        {
+            self.table.resize(slots);
         }
     }
 

@@ -1,15 +1,27 @@
-//! Encodes an action's resource usage for its result.
+//! Encodes an action's resource usage for its result, and for the scheduler.
 
 use std::collections::BTreeMap;
 
 use bbb_reapi::proto::protobuf::Any;
-use bbb_sandbox::Usage;
+use bbb_sandbox::{Exit, Usage};
+use bbb_scheduler::Measurement;
 use prost::Message as _;
 use prost_types::{Struct, Value, value::Kind};
 
 /// The well-known type that carries names and numbers: unlike a type of our own, every client and tool can
 /// decode and print it.
 const STRUCT: &str = "type.googleapis.com/google.protobuf.Struct";
+
+/// What the scheduler learns of a run. The peak of a control group is left out, because it counts cached files.
+pub(crate) fn measurement(exit: &Exit) -> Measurement {
+    let Usage { wall, user, system, max_rss_bytes, .. } = exit.usage;
+    Measurement {
+        has_passed: exit.status.code() == 0 && !exit.timed_out,
+        run: wall,
+        cpu: user + system,
+        memory_bytes: max_rss_bytes,
+    }
+}
 
 /// The `auxiliary_metadata` of a result: a `google.protobuf.Struct` with the numbers `user_cpu_ms`,
 /// `system_cpu_ms`, `max_rss_bytes` (of the largest process), `peak_memory_bytes` (of all together, where

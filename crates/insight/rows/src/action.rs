@@ -105,6 +105,14 @@ table! {
         writer_node: String,
         /// For `hit`, the invocation that made the result.
         writer_invocation: String,
+        /// For an execution, the runs from which the scheduler estimated it: `action`, `target` or `mnemonic`; empty for none.
+        estimate_basis: String,
+        /// The run time that the scheduler expected.
+        estimated_us: u64,
+        /// The run time of the longest known chain of actions that begins with this one. A longer one starts sooner.
+        estimated_path_us: u64,
+        /// The peak of memory that the scheduler expected.
+        estimated_memory_bytes: u64,
     }
 }
 

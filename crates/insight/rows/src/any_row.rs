@@ -21,6 +21,7 @@ macro_rules! tables {
 
         /// A row of any table. In JSON it is `{"TABLE": {COLUMNS}}`, without the empty columns.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[expect(clippy::large_enum_variant, reason = "most rows are of the largest kind")]
         pub enum AnyRow {
             $(#[doc = concat!("A row of `", $name, "`.")] #[serde(rename = $name)] $variant($row),)+
         }

@@ -1,18 +1,12 @@
-//! Prometheus metrics of actions by outcome, pool and client, and each pool's mean run time. The node's `/metrics`
-//! and status read them.
+//! Prometheus metrics of actions by outcome, pool and client. The node's `/metrics` and status read them.
 
 use std::{
-    collections::HashMap,
-    sync::{
-        Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
 use bbb_metrics::{Counters, Histograms, Scrape, SeriesLimit, counters, histograms};
 use bbb_rows::{ActionRow, Outcome};
-use bbb_sync::lock;
 
 use crate::{Client, outcome_label};
 
@@ -21,9 +15,6 @@ const FAILED_PRECONDITION: u64 = 9;
 const MAX_POOLS: usize = 50;
 const MAX_CLIENTS: usize = 100;
 const PHASE_SECONDS: [f64; 10] = [0.01, 0.05, 0.25, 1.0, 2.5, 10.0, 30.0, 120.0, 600.0, 3600.0];
-
-/// The mean run time of a pool follows about this many of its latest actions.
-const RECENT_ACTIONS: u32 = 50;
 
 /// The metrics of the actions that this node accepted.
 #[derive(Debug)]
@@ -38,7 +29,6 @@ pub struct ActionMetrics {
     runs: AtomicU64,
     refusals: AtomicU64,
     saved_us: AtomicU64,
-    mean_run_times: Mutex<HashMap<String, Duration>>,
 }
 
 impl Default for ActionMetrics {
@@ -67,7 +57,6 @@ impl Default for ActionMetrics {
             runs: AtomicU64::new(0),
             refusals: AtomicU64::new(0),
             saved_us: AtomicU64::new(0),
-            mean_run_times: Mutex::default(),
         }
     }
 }
@@ -86,11 +75,6 @@ impl ActionMetrics {
     /// How many actions failed because no worker matched them.
     pub fn refusals(&self) -> u64 {
         self.refusals.load(Relaxed)
-    }
-
-    /// How long the latest actions of a pool ran on average, if any has run.
-    pub fn mean_run_time(&self, pool: &str) -> Option<Duration> {
-        lock(&self.mean_run_times).get(pool).copied()
     }
 
     /// Adds all metrics but hits and misses, which share a family with those of blobs.
@@ -143,10 +127,6 @@ impl ActionMetrics {
             let seconds = Duration::from_micros(us).as_secs_f64();
             self.phases.with_label_values(&[pool, phase]).observe(seconds);
         }
-        let run_time = Duration::from_micros(row.exec_us);
-        let mut means = lock(&self.mean_run_times);
-        let mean = means.entry(pool.to_owned()).or_insert(run_time);
-        *mean = (*mean * (RECENT_ACTIONS - 1) + run_time) / RECENT_ACTIONS;
     }
 }
 
@@ -184,15 +164,5 @@ mod tests {
         assert_eq!(series_after(0..1_000), series_after(1_000..100_000));
         // All but the first `MAX_POOLS` of the 100,000 pools count as `other`.
         assert_eq!(metrics.by_outcome.with_label_values(&["other", "succeeded"]).get(), 99_950);
-    }
-
-    #[test]
-    fn the_mean_run_time_follows_recent_actions_of_its_pool() {
-        let metrics = ActionMetrics::default();
-        metrics.count(&executed("gpu", 60_000_000), &Client::default());
-        assert_eq!(metrics.mean_run_time("gpu"), Some(Duration::from_secs(60)));
-        (0..500).for_each(|_| metrics.count(&executed("gpu", 2_000_000), &Client::default()));
-        assert_eq!(metrics.mean_run_time("gpu").unwrap().as_secs(), 2);
-        assert_eq!(metrics.mean_run_time(""), None);
     }
 }

@@ -352,6 +352,9 @@ impl Execution {
     fn observe(&mut self, state: &OperationState) {
         let now = Timestamp::now();
         self.queue.observe(now, &state.stage, state.drains);
+        if let Some(estimate) = state.estimate.filter(|_| self.row.estimate_basis.is_empty()) {
+            result::fill_estimate(&mut self.row, estimate);
+        }
         match &state.stage {
             Stage::Queued(_) => self.attempt_started = None,
             Stage::Executing { worker, attempt, attempt_id, progress, .. } => {

@@ -5,6 +5,7 @@ use bbb_action_diff::{TreeEntry, TreeNode};
 use bbb_digest::Function;
 use bbb_reapi::proto::{protobuf, reapi};
 use bbb_rows::{ActionRow, MissReason, Outcome};
+use bbb_scheduler::{Basis, Estimate};
 use bbb_store::ActionResult;
 use prost::Message as _;
 use prost_types::{Struct, value::Kind};
@@ -38,6 +39,19 @@ pub(crate) fn fill(
     let outputs = bbb_action_diff::outputs(function, result);
     fill_outputs(row, &outputs);
     outputs
+}
+
+/// Fills in what the scheduler has expected.
+pub(crate) fn fill_estimate(row: &mut ActionRow, estimate: Estimate) {
+    let basis = match estimate.basis {
+        Basis::Action => "action",
+        Basis::Target => "target",
+        Basis::Mnemonic => "mnemonic",
+    };
+    row.estimate_basis = basis.to_owned();
+    row.estimated_us = u64::from(estimate.run_ms) * 1000;
+    row.estimated_path_us = u64::from(estimate.path_ms) * 1000;
+    row.estimated_memory_bytes = u64::from(estimate.memory_mib) << 20;
 }
 
 /// Whether the action is a test. The outputs of a test contain its run time, so no two runs give the same.

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     fmt,
+    num::{NonZeroU16, NonZeroU32},
     ops::Range,
     time::Duration,
 };
@@ -18,6 +19,7 @@ use super::{
 };
 use crate::{
     entries::{TokenHash, check_token_name},
+    identity::Allowance,
     rights::Rights,
 };
 
@@ -92,6 +94,9 @@ struct RawRule {
     rights: Spanned<Value>,
     scope: Option<Spanned<String>>,
     share: Option<Spanned<bool>>,
+    weight: Option<NonZeroU16>,
+    max_slots: Option<NonZeroU32>,
+    highest_priority: Option<i32>,
 }
 
 impl PolicyFile {
@@ -228,6 +233,11 @@ fn rule(
         rights,
         scope: scope.transpose()?,
         shares: shares.is_some(),
+        allowance: Allowance {
+            weight: raw.weight.map_or(1, |weight| weight.get().into()),
+            max_slots: raw.max_slots.map_or(0, NonZeroU32::get),
+            highest_priority: raw.highest_priority.unwrap_or(0),
+        },
     })
 }
 

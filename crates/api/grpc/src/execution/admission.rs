@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use bbb_access::{Caller, Gate, Rights};
+use bbb_access::{Allowance, Caller, Credential, Gate, Rights};
 use bbb_digest::{Digest, InstanceName};
 use bbb_platform::Options;
 use bbb_reapi::{
@@ -11,7 +11,7 @@ use bbb_reapi::{
     proto::{longrunning::Operation, reapi::ExecuteRequest},
     requested_function, required_digest,
 };
-use bbb_scheduler::{ActionKey, Restrictions, Submission};
+use bbb_scheduler::{ActionKey, Restrictions, Share, Submission};
 use bbb_store::{Error, Provenance};
 use bbb_telemetry::Client;
 use bbb_tracker::{Admitted, PendingExecution, Tracker, describe};
@@ -19,7 +19,9 @@ use http::HeaderMap;
 use tonic::Status;
 
 use super::{
-    ExecutionSettings, image,
+    ExecutionSettings,
+    dependencies::{ExpectedOutputs, RecentOutputs},
+    image,
     loaded::{ActionLookup, read},
     message,
 };
@@ -33,13 +35,14 @@ pub(super) struct Admission<'a> {
     pub(super) gate: &'a Gate,
     pub(super) settings: ExecutionSettings,
     pub(super) tracker: &'a Tracker,
+    pub(super) recent_outputs: &'a RecentOutputs,
 }
 
 pub(super) enum Verdict {
     /// A cache hit or missing inputs: the finished operation to return.
     Answered(Box<Operation>),
     /// The action is to be submitted, and its outputs inlined when it completes.
-    Admitted(Box<Submission>, Option<Inlining>, Option<PendingExecution>),
+    Admitted(Box<Submission>, Option<Inlining>, Option<PendingExecution>, Option<ExpectedOutputs>),
 }
 
 impl Admission<'_> {
@@ -55,6 +58,8 @@ impl Admission<'_> {
         let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
         let stores =
             self.gate.stores_for(caller, &instance, Rights::EXECUTE).map_err(Error::into_status)?;
+        let allowance = caller.allowance(&instance);
+        let share = share(caller, &client, allowance);
         let tracked = self.tracker.request(instance.clone(), digest, metadata, client);
         let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
         let hints = InlineHints {
@@ -79,7 +84,7 @@ impl Admission<'_> {
             let what = "no node runs actions here: start some with --worker_slots";
             return Err(status::failed_precondition(what));
         }
-        let loaded = match read(&stores, &instance, digest).await? {
+        let loaded = match read(&stores, digest).await? {
             ActionLookup::Loaded(loaded) => loaded,
             ActionLookup::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
         };
@@ -87,8 +92,12 @@ impl Admission<'_> {
         let restrictions = self.restrictions(caller, &instance, &options)?;
         let key = ActionKey { instance, action: digest, restrictions };
         let submission = loaded.submission(key, &options, self.settings);
-        let submission = Submission {
-            priority: request.execution_policy.map_or(0, |policy| policy.priority),
+        let mut submission = Submission {
+            priority: request
+                .execution_policy
+                .map_or(0, |policy| policy.priority)
+                .max(allowance.highest_priority),
+            share,
             invocation: tracked.metadata().invocation.as_str().into(),
             description: describe(&tracked, &loaded.action, &loaded.command).into(),
             registry_login: image::registry_login(headers)
@@ -96,15 +105,16 @@ impl Admission<'_> {
             accepts_cached: !request.skip_cache_lookup,
             ..submission.map_err(|invalid| invalid.into_status())?
         };
+        let outputs = self.recent_outputs.link(&mut submission, &loaded.command, &loaded.tree);
         let admitted = Admitted {
             action: &loaded.action,
             command: &loaded.command,
             description: &submission.description,
-            inputs: loaded.totals,
+            inputs: loaded.tree.totals(),
             skip_cache_lookup: request.skip_cache_lookup,
         };
         let pending = self.tracker.execute(tracked, admitted);
-        Ok(Verdict::Admitted(Box::new(submission), inlining, pending))
+        Ok(Verdict::Admitted(Box::new(submission), inlining, pending, outputs))
     }
 
     /// What the worker must enforce for `caller`. Refuses an action that asks for the network without the right.
@@ -123,6 +133,19 @@ impl Admission<'_> {
             no_network: !rights.allow(Rights::NETWORK),
         })
     }
+}
+
+/// Whose slots an action takes. A caller without a name of its own counts by its address.
+fn share(
+    caller: &Caller,
+    client: &Client,
+    Allowance { weight, max_slots, .. }: Allowance,
+) -> Share {
+    let name = match caller.identity().filter(|_| caller.credential() != Credential::None) {
+        Some(identity) => Arc::clone(identity.name()),
+        None => client.address.map(|address| address.to_string()).unwrap_or_default().into(),
+    };
+    Share { name, weight, max_slots }
 }
 
 fn parse(request: &ExecuteRequest) -> Result<(InstanceName, Digest), Invalid> {

@@ -2,13 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_digest::{Digest, InstanceName};
+use bbb_digest::Digest;
 use bbb_platform::{Options, Resources};
 use bbb_reapi::{Action, Command, Invalid};
 use bbb_scheduler::{
-    ActionKey, Demand, IMAGE_PART_BYTES, InlineBlobs, InputPart, Submission, TOOL_PART_BYTES,
+    ActionKey, Demand, IMAGE_PART_BYTES, InlineBlobs, Submission, TOOL_PART_BYTES,
 };
-use bbb_store::{CasExt as _, Error, Found, Instances, Stores, Totals};
+use bbb_store::{CasExt as _, Error, Found, Instances, Stores, Subtree};
 use bbb_tracker::Rerun;
 use bytes::Bytes;
 use tonic::Status;
@@ -40,13 +40,11 @@ impl Reruns {
 impl Rerun for Reruns {
     async fn submission(&self, key: ActionKey) -> Option<Submission> {
         let stores = self.instances.get(&key.instance);
-        let Ok(ActionLookup::Loaded(loaded)) = read(&stores, &key.instance, key.action).await
-        else {
+        let Ok(ActionLookup::Loaded(loaded)) = read(&stores, key.action).await else {
             return None;
         };
         let options = loaded.options().ok()?;
-        let is_contained = options.network != Some(true) && options.devices.is_empty();
-        loaded.submission(key, &options, self.settings).ok().filter(|_| is_contained)
+        loaded.submission(key, &options, self.settings).ok().filter(|it| it.may_repeat)
     }
 }
 
@@ -60,8 +58,7 @@ pub(super) struct LoadedAction {
     pub(super) action: Action,
     pub(super) command: Command,
     blobs: InlineBlobs,
-    inputs: Arc<[InputPart]>,
-    pub(super) totals: Totals,
+    pub(super) tree: Arc<Subtree>,
 }
 
 impl LoadedAction {
@@ -80,7 +77,7 @@ impl LoadedAction {
         let Resources { millicpus, memory_bytes } = options.reservation();
         let required = bbb_platform::requirement(properties.iter(), options);
         let tool = properties.get(bbb_platform::names::PERSISTENT_WORKER_KEY);
-        let inputs = with_named(Arc::clone(&self.inputs), tool, TOOL_PART_BYTES);
+        let inputs = with_named(parts(&key.instance, &self.tree), tool, TOOL_PART_BYTES);
         Ok(Submission {
             mergeable: !self.action.do_not_cache,
             requirement: required
@@ -90,6 +87,7 @@ impl LoadedAction {
             demand: Demand { millicpus, memory_bytes },
             inputs: with_named(inputs, options.image.as_deref(), IMAGE_PART_BYTES),
             blobs: self.blobs.clone(),
+            may_repeat: options.network != Some(true) && options.devices.is_empty(),
             ..Submission::of(key)
         })
     }
@@ -114,20 +112,16 @@ impl LoadedAction {
 }
 
 /// Loads an action and its command, and checks the inputs. Reports all missing blobs together.
-pub(super) async fn read(
-    stores: &Stores,
-    instance: &InstanceName,
-    digest: Digest,
-) -> Result<ActionLookup, Status> {
+pub(super) async fn read(stores: &Stores, digest: Digest) -> Result<ActionLookup, Status> {
     let Some(bytes) = message(stores, digest).await? else {
         return Ok(ActionLookup::Missing(vec![digest]));
     };
     let action = Action::decode(digest.function(), &bytes).map_err(|error| error.into_status())?;
     let (command, tree) =
         futures::join!(message(stores, action.command), stores.trees.find(action.input_root));
-    let (inputs, totals, mut missing) = match tree.map_err(|error| error.into_status())? {
-        Found::Whole(tree) => (parts(instance, &tree), tree.totals(), Vec::new()),
-        Found::Missing(missing) => (Arc::default(), Totals::default(), missing),
+    let (tree, mut missing) = match tree.map_err(|error| error.into_status())? {
+        Found::Whole(tree) => (Some(tree), Vec::new()),
+        Found::Missing(missing) => (None, missing),
     };
     let command = match command? {
         Some(bytes) => Some((Command::decode(&bytes).map_err(|error| error.into_status())?, bytes)),
@@ -136,16 +130,10 @@ pub(super) async fn read(
             None
         }
     };
-    match command {
-        Some((command, command_bytes)) if missing.is_empty() => {
+    match (command, tree) {
+        (Some((command, command_bytes)), Some(tree)) => {
             let blobs = InlineBlobs::new(&[bytes, command_bytes]);
-            Ok(ActionLookup::Loaded(Box::new(LoadedAction {
-                action,
-                command,
-                blobs,
-                inputs,
-                totals,
-            })))
+            Ok(ActionLookup::Loaded(Box::new(LoadedAction { action, command, blobs, tree })))
         }
         _ => {
             missing.sort();

@@ -289,6 +289,7 @@ mod tests {
             priority: 0,
             queued_at: since,
             drains: 0,
+            estimate: None,
             stage: Stage::Executing {
                 worker,
                 progress,

@@ -247,6 +247,7 @@ fn details(viewed: &ViewedAction, made_with: &MadeWith) -> KeyValues {
         pairs = pairs
             .row("Worker", html! { @if !run.worker.is_empty() { a href=(urls::node(&run.worker)) { (run.worker) } } })
             .row("Attempts", run.attempts)
+            .optional("Expected", expected(run))
             .optional("Queued because", (run.queue_cause != QueueCause::Unknown).then(|| run.queue_cause.doc()))
             .row("Inputs", html! { a href=(viewed.url.join("inputs")) { (inputs) } });
     }
@@ -270,4 +271,18 @@ fn details(viewed: &ViewedAction, made_with: &MadeWith) -> KeyValues {
 
 fn variables(variables: &[Variable]) -> Markup {
     html! { @for Variable { name, value } in variables { code.line { span.muted { (name) "=" } (value) } } }
+}
+
+/// What the scheduler estimated, and from what.
+fn expected(run: &ActionRow) -> Option<String> {
+    let basis = match &*run.estimate_basis {
+        "" => return None,
+        "action" => "its earlier runs".to_owned(),
+        basis => format!("other actions of its {basis}"),
+    };
+    let after = run.estimated_path_us.saturating_sub(run.estimated_us);
+    let path = (after > 0).then(|| format!("; actions of {} wait for it", format::micros(after)));
+    let (time, memory) =
+        (format::micros(run.estimated_us), format::bytes(run.estimated_memory_bytes));
+    Some(format!("{time} and {memory}, from {basis}{}", path.unwrap_or_default()))
 }

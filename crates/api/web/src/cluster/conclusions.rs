@@ -101,8 +101,12 @@ fn load(state: &ClusterState) -> Option<(Tone, String)> {
         is_or_are(state.queued),
         format::millis(wait_ms)
     );
-    let unmatched: u64 =
-        state.pools.iter().filter(|pool| pool.slots == 0).map(|pool| pool.queued).sum();
+    let unmatched: u64 = state
+        .pools
+        .iter()
+        .filter(|pool| pool.slots == 0 && !pool.is_asleep)
+        .map(|pool| pool.queued)
+        .sum();
     if unmatched > 0 {
         return Some((
             Tone::Bad,

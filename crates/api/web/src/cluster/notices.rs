@@ -20,6 +20,12 @@ const MAX_NAMED: usize = 3;
 pub(super) fn of_cluster(state: &ClusterState, refused: Option<Notice>) -> Vec<Notice> {
     let mut specific = of_queue(state);
     specific.extend(refused);
+    specific.extend(state.workers_out.iter().take(MAX_NAMED).map(|(name, why)| Notice {
+        kind: "worker_out",
+        tone: Tone::Warn,
+        title: format!("The worker {name} is taken out: {why}"),
+        detail: "It gets one action at a time now and then, and is back once it has passed three. Check its tools, disk and network.".to_owned(),
+    }));
     let mut notices = of_nodes(&state.nodes, &state.findings);
     notices.retain(|notice| specific.iter().all(|other| other.kind != notice.kind));
     notices.extend(specific);
@@ -65,6 +71,17 @@ pub(super) fn of_queue(state: &ClusterState) -> Vec<Notice> {
 
 fn of_pool(pool: &QueuePool) -> Option<Notice> {
     let actions = format::plural(pool.queued, "queued action");
+    if pool.is_asleep {
+        return Some(Notice {
+            kind: "pool_asleep",
+            tone: Tone::Running,
+            title: format!("Waiting for the autoscaler to start a worker for {actions}"),
+            detail: format!(
+                "They ask for {}, and fail if none comes within 15 minutes.",
+                pool.name()
+            ),
+        });
+    }
     if pool.queued > 0 && pool.slots == 0 {
         let detail = if pool.asks_for.is_empty() {
             "Start a node with --worker_slots above 0.".to_owned()

@@ -30,6 +30,9 @@ pub(super) struct ClusterState {
     pub(super) running: u64,
     pub(super) queued: u64,
     pub(super) pools: Vec<QueuePool>,
+    /// The workers that the scheduler has taken out, each with why. The overview has them under `attention`.
+    #[serde(skip)]
+    pub(super) workers_out: Vec<(String, String)>,
 }
 
 /// The unfinished actions that ask for the same kind of worker.
@@ -42,6 +45,8 @@ pub(super) struct QueuePool {
     /// The slots of the workers that match; 0 if none does.
     pub(super) slots: u64,
     pub(super) oldest_wait_ms: u64,
+    /// Whether no worker matches, but an autoscaler is expected to start one.
+    pub(super) is_asleep: bool,
 }
 
 impl ClusterState {
@@ -53,11 +58,17 @@ impl ClusterState {
             return Self { nodes, findings, ..Self::default() };
         };
         // The scheduler's numbers are newer than those that the nodes reported.
-        let busy: HashMap<_, _> =
-            snapshot.workers.iter().map(|worker| (&worker.offer.name, worker.busy)).collect();
+        let workers: HashMap<_, _> =
+            snapshot.workers.iter().map(|worker| (&worker.offer.name, worker)).collect();
         for node in &mut nodes {
-            node.busy_slots = busy.get(&node.name).map_or(0, |&busy| busy.min(node.slots));
+            let worker = workers.get(&node.name);
+            node.slots = worker.map_or(node.slots, |worker| worker.offer.slots);
+            node.busy_slots = worker.map_or(0, |worker| worker.busy);
         }
+        let workers_out = snapshot
+            .workers
+            .iter()
+            .filter_map(|it| Some((it.offer.name.clone(), it.trouble.clone()?)));
         let mut pools: Vec<_> = snapshot.pools.iter().map(QueuePool::from).collect();
         pools.sort_by_key(|pool| (pool.slots > 0, Reverse(pool.queued)));
         pools.truncate(MAX_POOLS);
@@ -68,6 +79,7 @@ impl ClusterState {
             running: snapshot.executing as u64,
             queued: snapshot.queued as u64,
             pools,
+            workers_out: workers_out.collect(),
         }
     }
 
@@ -112,6 +124,7 @@ impl From<&PoolState> for QueuePool {
             queued: pool.queued as u64,
             slots: pool.slots,
             oldest_wait_ms: pool.oldest_wait.as_millis() as u64,
+            is_asleep: pool.is_asleep,
         }
     }
 }

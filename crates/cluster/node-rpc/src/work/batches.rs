@@ -265,6 +265,7 @@ mod tests {
                 priority: 0,
                 queued_at: SystemTime::UNIX_EPOCH,
                 drains: 0,
+                estimate: None,
                 stage: Stage::Completed { at: SystemTime::UNIX_EPOCH, end },
             };
             FromScheduler::State(OperationId(1), Arc::new(state))

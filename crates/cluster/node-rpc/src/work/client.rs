@@ -139,9 +139,9 @@ impl Work for WorkClient {
                     .await
                     .map(WorkResponse::Listing)
             }
-            WorkRequest::Snapshot => {
+            WorkRequest::Snapshot(scaled_pool) => {
                 let path = "/bbb.peer.v1.Work/Snapshot";
-                let request = proto::SnapshotRequest {};
+                let request = proto::SnapshotRequest { scaled_pool };
                 let answer = self.call::<_, _, proto::SnapshotResponse>(path, request).await;
                 answer.map(WorkResponse::Snapshot)
             }

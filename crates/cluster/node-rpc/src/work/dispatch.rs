@@ -208,7 +208,10 @@ impl Dispatch for ClusterDispatch {
         let scheduler = self.scheduler();
         let slots = offer.slots;
         let existing_tasks = u32::try_from(holdings.len()).unwrap_or(u32::MAX);
-        let max_leases = slots.saturating_add(offer.prefetch).saturating_add(existing_tasks);
+        let max_leases = slots
+            .max(offer.max_slots)
+            .saturating_add(offer.prefetch)
+            .saturating_add(existing_tasks);
         let opening = async {
             match self.peer_client(&scheduler) {
                 Some(node) => node.worker(offer, holdings).await,
@@ -239,7 +242,17 @@ impl Dispatch for ClusterDispatch {
     }
 
     async fn snapshot(&self) -> Result<Snapshot, DispatchError> {
-        match self.call_scheduler(WorkRequest::Snapshot).await? {
+        self.snapshot_for(None).await
+    }
+
+    async fn snapshot_for_autoscaler(&self, pool: &str) -> Result<Snapshot, DispatchError> {
+        self.snapshot_for(Some(pool.to_owned())).await
+    }
+}
+
+impl ClusterDispatch {
+    async fn snapshot_for(&self, scaled_pool: Option<String>) -> Result<Snapshot, DispatchError> {
+        match self.call_scheduler(WorkRequest::Snapshot(scaled_pool)).await? {
             WorkResponse::Snapshot(snapshot) => Ok(snapshot),
             _ => Err(DispatchError::Stopped),
         }
@@ -269,7 +282,7 @@ impl Work for ClusterDispatch {
             }
             WorkRequest::Cancel(id) => self.request(|reply| Request::Cancel(id, reply)).await,
             WorkRequest::Forget(id) => self.request(|reply| Request::Forget(id, reply)).await,
-            WorkRequest::List(..) | WorkRequest::Snapshot => {
+            WorkRequest::List(..) | WorkRequest::Snapshot(_) => {
                 return self.terms.unary(work_request).await;
             }
         };

@@ -133,9 +133,14 @@ impl work_server::Work for WorkService {
 
     async fn snapshot(
         &self,
-        _: Request<proto::SnapshotRequest>,
+        request: Request<proto::SnapshotRequest>,
     ) -> Result<Response<proto::SnapshotResponse>, Status> {
-        match self.work.unary(WorkRequest::Snapshot).await.map_err(to_status)? {
+        match self
+            .work
+            .unary(WorkRequest::Snapshot(request.into_inner().scaled_pool))
+            .await
+            .map_err(to_status)?
+        {
             WorkResponse::Snapshot(snapshot) => Ok(Response::new(snapshot.into())),
             _ => Err(mismatched_response()),
         }

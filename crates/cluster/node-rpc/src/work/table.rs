@@ -151,6 +151,7 @@ impl OperationTable {
             priority: submission.priority,
             queued_at: wall,
             drains: 0,
+            estimate: None,
             stage: Stage::Queued(QueuePosition::default()),
         };
         let state = Arc::new(state);

@@ -134,7 +134,10 @@ impl SchedulerTerms {
             WorkRequest::List(filter, page) => {
                 scheduler.list(filter, page).await.map(WorkResponse::Listing)
             }
-            WorkRequest::Snapshot => scheduler.snapshot().await.map(WorkResponse::Snapshot),
+            WorkRequest::Snapshot(None) => scheduler.snapshot().await.map(WorkResponse::Snapshot),
+            WorkRequest::Snapshot(Some(pool)) => {
+                scheduler.snapshot_for_autoscaler(&pool).await.map(WorkResponse::Snapshot)
+            }
             WorkRequest::Cancel(id) => match scheduler.find(id).await {
                 Ok(None) => Ok(WorkResponse::Done(false)),
                 Ok(Some(_)) => scheduler.cancel(id).await.map(|()| WorkResponse::Done(true)),

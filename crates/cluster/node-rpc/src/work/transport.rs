@@ -126,8 +126,8 @@ pub enum WorkRequest {
     Forget(OperationId),
     /// List the operations that the node schedules.
     List(Filter, Page),
-    /// Summarize the state of the node's scheduler.
-    Snapshot,
+    /// Summarize the state of the node's scheduler; for an autoscaler, with the name of its pool.
+    Snapshot(Option<String>),
 }
 
 /// The response to a [`WorkRequest`].

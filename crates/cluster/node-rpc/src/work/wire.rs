@@ -3,6 +3,7 @@
 //! Incoming messages are validated only here. A malformed message fails its call or closes its
 //! stream.
 
+mod estimates;
 mod read;
 mod write;
 

@@ -4,6 +4,8 @@
 //! stays out of the queue, and returns to its old position when a client watches it again. A task that has a slot
 //! keeps it until other work waits for its worker, and at least for [`LEFT_GRACE`]. Parking is not an attempt.
 
+use std::sync::Arc;
+
 use bbb_sync::OrBug as _;
 
 use super::{
@@ -51,24 +53,27 @@ impl Core {
     }
 
     /// Parks an operation that was detached from its previous phase.
-    pub(super) fn enter_parked(&mut self, seq: Seq) {
+    pub(super) fn enter_parked(&mut self, now: Now, seq: Seq) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let Some(pool) = self.pools.get_mut(&operation.pool).or_bug() else { return };
         operation.phase = Phase::Parked;
         pool.parked += 1;
         self.parked += 1;
+        let flow = Arc::clone(&operation.flow);
         self.update_timer(seq);
         self.publish(seq);
+        self.pass_on_place(now, seq, &flow.share);
     }
 
     /// Takes an operation out of the queue, or from its worker.
     fn park(&mut self, now: Now, seq: Seq) {
         let leased = self.detach(now, seq);
-        self.enter_parked(seq);
-        let Some(leased) = leased else { return };
-        self.revoke(now, leased);
-        if let Some(operation) = self.operations.get_mut(&seq).or_bug() {
-            operation.is_retry |= leased.progress > Progress::Fetching;
+        if let Some(leased) = leased {
+            self.revoke(now, leased);
+            if let Some(operation) = self.operations.get_mut(&seq).or_bug() {
+                operation.is_retry |= leased.progress > Progress::Fetching;
+            }
         }
+        self.enter_parked(now, seq);
     }
 }

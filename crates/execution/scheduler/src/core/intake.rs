@@ -6,21 +6,28 @@
 //! merged operation has several. A submission is *known* if its submitter chose the id.
 //! A *pool* is the operations with the same platform and demand; a *flow* is those of one build.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use bbb_sync::OrBug as _;
 
 use super::{
-    Core, Full, Now,
-    limits::{MAX_ATTEMPTS, MAX_IDS, MAX_QUEUED_FOR, MAX_REASON_LEN, RESUBMIT_GRACE},
+    Core, Full, Now, PoolId,
+    estimates::reservation,
+    limits::{
+        MAX_AFTER, MAX_ATTEMPTS, MAX_IDS, MAX_POOLS, MAX_QUEUED_FOR, MAX_REASON_LEN, RESUBMIT_GRACE,
+    },
     operation::{Awaiting, Operation, Phase},
     operation_ids::OperationIds,
+    pool::PoolName,
     queue::{Flow, Seq},
     timers::Deadline,
 };
 use crate::{
-    Absence, ActionKey, End, Failure, Known, MAX_INPUT_PARTS, OperationId, PRIORITIES, Progress,
-    Submission,
+    Absence, ActionKey, End, Estimate, Failure, Known, MAX_INPUT_PARTS, OperationId, PRIORITIES,
+    Progress, Submission,
 };
 
 impl Core {
@@ -137,24 +144,23 @@ impl Core {
                 self.limits.unfinished
             )));
         }
-        let pool_id =
-            self.pool(submission.requirement, submission.demand, submission.retry_memory_bytes)?;
+        let estimate = self.history.estimate((&submission.key.instance, &submission.description));
+        let pool_id = self.pool_for(&submission, estimate)?;
         self.last_seq += 1;
         let seq = Seq(self.last_seq);
         let key = Arc::new(submission.key);
-        let flow = Flow { instance: key.instance.clone(), invocation: submission.invocation };
+        self.entered_share(&submission.share);
+        let flow = Flow {
+            instance: key.instance.clone(),
+            invocation: submission.invocation,
+            share: submission.share,
+        };
         let flow = self.entered_pool(pool_id, flow);
         if submission.mergeable {
             self.mergeable.entry(Arc::clone(&key)).or_insert(seq);
         }
-        let known = submission.known.map(|known| *known);
-        let (queued_wall, waited_before, failed_attempts) = match known {
-            Some(Known { queued_at, attempts, .. }) => {
-                let waited = now.wall.duration_since(queued_at).unwrap_or_default();
-                (queued_at.min(now.wall), waited.min(MAX_QUEUED_FOR), bounded_attempts(attempts))
-            }
-            None => (now.wall, Duration::ZERO, Vec::new()),
-        };
+        let (queued_wall, waited_before, failed_attempts) =
+            past(now, submission.known.map(|known| *known));
         let operation = Operation {
             ids: OperationIds::new(id, watched),
             key,
@@ -177,6 +183,12 @@ impl Core {
             is_retry: submission.is_retry,
             failed_on: None,
             avoids: submission.avoids.into(),
+            estimate,
+            after: submission.after.into_iter().take(MAX_AFTER).collect(),
+            may_repeat: submission.may_repeat,
+            review_at: None,
+            backup: None,
+            doubted: None,
             drains: 0,
             recalls: 0,
             displacements: 0,
@@ -187,6 +199,25 @@ impl Core {
         self.operations.insert(seq, Box::new(operation));
         self.by_id.insert(id, seq);
         Ok(seq)
+    }
+
+    /// The pool of a new operation. At the limit on pools, it does without its estimate.
+    fn pool_for(
+        &mut self,
+        submission: &Submission,
+        estimate: Option<Estimate>,
+    ) -> Result<PoolId, Full> {
+        let mut name = PoolName {
+            requirement: self.requirement(submission.requirement.clone(), submission.demand),
+            demand: submission.demand,
+            retry_memory_bytes: submission.retry_memory_bytes,
+            ..PoolName::default()
+        };
+        if self.pools.len() < MAX_POOLS / 2 {
+            name.estimated = reservation(estimate, submission.demand);
+            name.wants_lasting = self.wants_lasting(&name, estimate, submission.is_retry);
+        }
+        self.pool(name)
     }
 
     /// Adds `own` as a further id of the operation, unless it has too many. Returns the id to use.
@@ -206,20 +237,22 @@ impl Core {
 
     /// Adds a submitter to an operation, which takes the more urgent (lower) of the two priorities.
     fn add_submitter(&mut self, now: Now, seq: Seq, id: OperationId, submission: &Submission) {
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
+        let standing = self.standing(&operation.flow.share);
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let priority = clamped_priority(submission.priority);
         operation.accepts_cached &= submission.accepts_cached;
         operation.ids.set_forget(id, false);
-        let before = operation.priority;
-        if priority < before
+        let before = operation.turn(seq);
+        if priority < before.priority
             && !operation.has_ended()
             && let Some(pool) = self.pools.get_mut(&operation.pool)
         {
             let most_urgent_before = pool.most_urgent();
             operation.priority = priority;
             if let Phase::Queued { .. } = operation.phase {
-                pool.queue.remove(before, &operation.flow, seq);
-                pool.queue.push(priority, &operation.flow, seq);
+                pool.queue.remove(before, &operation.flow);
+                pool.queue.push(operation.turn(seq), &operation.flow, standing);
             } else if let Phase::Leased(leased) = operation.phase
                 && let Some(holder) = pool.prefetched.remove(leased.lease)
             {
@@ -232,6 +265,15 @@ impl Core {
         }
         self.watched(now, id);
     }
+}
+
+/// When an operation was first queued, how long it has waited, and its failed attempts.
+fn past(now: Now, known: Option<Known>) -> (SystemTime, Duration, Vec<String>) {
+    let Some(Known { queued_at, attempts, .. }) = known else {
+        return (now.wall, Duration::ZERO, Vec::new());
+    };
+    let waited = now.wall.duration_since(queued_at).unwrap_or_default();
+    (queued_at.min(now.wall), waited.min(MAX_QUEUED_FOR), bounded_attempts(attempts))
 }
 
 fn clamped_priority(priority: i32) -> i32 {

@@ -22,6 +22,8 @@ pub struct Limits {
     pub workers: usize,
     /// How long an operation waits for a suitable worker, if that is longer than the built-in grace periods.
     pub worker_wait: Duration,
+    /// Within which time an autoscaler is asked to start the queued operations.
+    pub slot_wait: Duration,
 }
 
 impl Default for Limits {
@@ -32,6 +34,7 @@ impl Default for Limits {
             finished_bytes: 64 << 20,
             workers: 20_000,
             worker_wait: Duration::ZERO,
+            slot_wait: Duration::from_secs(30),
         }
     }
 }
@@ -44,6 +47,9 @@ pub(crate) const MAX_REASON_LEN: usize = 1024;
 
 /// Identical submissions share one operation, each under its own id. Beyond this many, they get an existing id.
 pub(crate) const MAX_IDS: usize = 32;
+
+/// How many of the kinds that an action follows are noted.
+pub(crate) const MAX_AFTER: usize = 32;
 
 /// Maximum number of pools. Every free slot causes a scan of all pools of its worker.
 pub(crate) const MAX_POOLS: usize = 1024;

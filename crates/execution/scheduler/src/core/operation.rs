@@ -4,21 +4,24 @@
 //! platform and demand. A *recall* asks a worker to return a task that it has not started.
 
 use std::{
+    cmp::Reverse,
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use super::{
     PoolId, WorkerId,
+    estimates::rank,
     limits::{FINISHED_RETENTION, MAX_QUEUED_FOR, UNWATCHED_GRACE},
     operation_ids::OperationIds,
     pool::Pool,
-    queue::{Flow, Seq},
+    queue::{Flow, Seq, Turn},
     timers::Deadline,
 };
 use crate::{
-    ActionKey, AttemptId, Description, InlineBlobs, InputPart, Lease, OperationId, OperationState,
-    Progress, QueuePosition, RegistryLogin, Stage, Submission, Task,
+    ActionKey, AttemptId, Description, Estimate, InlineBlobs, InputPart, Kind, Lease, OperationId,
+    OperationState, Progress, QueuePosition, RegistryLogin, Stage, Submission, Task,
+    history::Action,
 };
 
 /// One action from its submission until its result is forgotten.
@@ -55,6 +58,17 @@ pub(super) struct Operation {
     pub(super) failed_on: Option<Arc<str>>,
     /// See [`Submission::avoids`].
     pub(super) avoids: Box<[String]>,
+    pub(super) estimate: Option<Estimate>,
+    /// See [`Submission::after`].
+    pub(super) after: Box<[Kind]>,
+    /// See [`Submission::may_repeat`].
+    pub(super) may_repeat: bool,
+    /// When to check whether its task is overdue, or to open it to preemptible workers.
+    pub(super) review_at: Option<Duration>,
+    /// The second run of a straggler.
+    pub(super) backup: Option<Box<Leased>>,
+    /// The worker whose failure of the command is to be checked by another run; see `health.rs`.
+    pub(super) doubted: Option<WorkerId>,
     /// How often a draining worker stopped the command.
     pub(super) drains: u32,
     /// How often it was recalled for a free slot at another worker.
@@ -72,7 +86,7 @@ pub(super) struct Operation {
 pub(super) enum Phase {
     /// Waiting for a slot. Its queue position is next published at `position_at`.
     Queued { since: Duration, position_at: Duration },
-    /// Out of the queue until a client returns; see `abandoned.rs`.
+    /// Out of the queue until a client returns or its share has room; see `abandoned.rs` and `shares.rs`.
     Parked,
     /// Leased to an attached worker.
     Leased(Leased),
@@ -109,6 +123,16 @@ pub(super) struct Awaiting {
 }
 
 impl Operation {
+    pub(super) fn action(&self) -> Action<'_> {
+        (&self.key.instance, &self.description)
+    }
+
+    /// Its place in its flow. A run that checks a worker goes first, because the worker waits for it.
+    pub(super) fn turn(&self, seq: Seq) -> Turn {
+        let rank = if self.doubted.is_some() { Reverse(u8::MAX) } else { rank(self.estimate) };
+        Turn { priority: self.priority, rank, seq }
+    }
+
     pub(super) fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Ended { .. })
     }
@@ -137,6 +161,7 @@ impl Operation {
             Phase::Awaiting(awaiting) => awaiting.until,
             Phase::Ended { at, .. } => return *at + FINISHED_RETENTION,
         };
+        let at = at.min(self.review_at.unwrap_or(Duration::MAX));
         self.unwatched_since.map_or(at, |since| at.min(since + UNWATCHED_GRACE))
     }
 
@@ -147,19 +172,22 @@ impl Operation {
             submission: Submission {
                 key: (*self.key).clone(),
                 mergeable: self.mergeable,
-                requirement: pool.requirement.clone(),
+                requirement: pool.name.requirement.clone(),
                 timeout: self.timeout,
                 priority: self.priority,
                 invocation: Arc::clone(&self.flow.invocation),
                 description: Arc::clone(&self.description),
-                demand: pool.demand,
+                demand: pool.name.demand,
                 inputs: Arc::clone(&self.inputs),
                 blobs: self.blobs.clone(),
                 registry_login: self.registry_login.clone(),
                 accepts_cached: self.accepts_cached,
                 is_retry: self.is_retry,
                 avoids: self.avoids.to_vec(),
-                retry_memory_bytes: pool.retry_memory_bytes,
+                may_repeat: self.may_repeat,
+                after: self.after.to_vec(),
+                share: self.flow.share.clone(),
+                retry_memory_bytes: pool.name.retry_memory_bytes,
                 known: None,
             },
             queued_at: self.queued_wall,
@@ -178,6 +206,7 @@ impl Operation {
             priority: self.priority,
             queued_at: self.queued_wall,
             drains: self.drains,
+            estimate: self.estimate,
             stage,
         }
     }
@@ -185,7 +214,7 @@ impl Operation {
     /// The operation's position in its pool's queue.
     pub(super) fn queue_position(&self, seq: Seq, pool: Option<&Pool>) -> QueuePosition {
         pool.map_or_else(QueuePosition::default, |pool| QueuePosition {
-            ahead: pool.queue.ahead(self.priority, &self.flow, seq),
+            ahead: pool.queue.ahead(self.turn(seq), &self.flow),
             // The length includes this operation, and a parked one is not in the queue.
             waiting: pool.queue.len() as u64 + u64::from(matches!(self.phase, Phase::Parked)),
             slots: pool.slots,

@@ -38,7 +38,7 @@ impl Core {
     pub(super) fn reserve_memory_for_retry(&mut self, seq: Seq, peak_bytes: Option<u64>) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Some(pool) = self.pools.get(&operation.pool).or_bug() else { return };
-        let before = pool.retry_memory_bytes;
+        let before = pool.name.retry_memory_bytes;
         let is_last = operation.failed_attempts.len() + 1 >= MAX_ATTEMPTS;
         let wanted = match peak_bytes {
             // This failure was not for lack of memory. Only the last attempt after one that was gets more.
@@ -54,7 +54,7 @@ impl Core {
 
     /// Lowers the reservations in a pool that has lost its workers to what the remaining workers have.
     pub(super) fn lower_retry_memory(&mut self, now: Now, id: PoolId) {
-        let Some(pool) = self.pools.get(&id).filter(|pool| pool.retry_memory_bytes > 0) else {
+        let Some(pool) = self.pools.get(&id).filter(|pool| pool.name.retry_memory_bytes > 0) else {
             return;
         };
         let Some(most) = self.most_retry_memory(id) else { return };
@@ -70,24 +70,14 @@ impl Core {
     fn most_retry_memory(&self, id: PoolId) -> Option<u64> {
         let pool = self.pools.get(&id).or_bug()?;
         let suitable = self.workers.values().filter(|worker| {
-            !worker.draining && can_run(&worker.offer, &pool.requirement, pool.demand)
+            !worker.draining && can_run(&worker.offer, &pool.name.requirement, pool.name.demand)
         });
         suitable.map(|worker| round_down(worker.offer.capacity.memory_bytes)).max()
     }
 
-    /// Moves a detached operation to the pool with this reservation. At the limit on pools it stays where it is.
+    /// Moves a detached operation to the pool with this reservation.
     fn set_retry_memory(&mut self, seq: Seq, bytes: u64) {
-        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
-        let from = operation.pool;
-        let flow = (*operation.flow).clone();
-        let Some(pool) = self.pools.get(&from).or_bug() else { return };
-        let Ok(to) = self.pool(pool.requirement.clone(), pool.demand, bytes) else { return };
-        let flow = self.entered_pool(to, flow);
-        self.left_pool(from);
-        if let Some(operation) = self.operations.get_mut(&seq).or_bug() {
-            operation.pool = to;
-            operation.flow = flow;
-        }
+        self.move_to_pool(seq, |name| name.retry_memory_bytes = bytes);
     }
 }
 
@@ -96,7 +86,7 @@ fn step(bytes: u64) -> u64 {
     1 << (u64::BITS - bytes.leading_zeros()).saturating_sub(SIGNIFICANT_BITS)
 }
 
-fn round_down(bytes: u64) -> u64 {
+pub(super) fn round_down(bytes: u64) -> u64 {
     bytes - bytes % step(bytes)
 }
 

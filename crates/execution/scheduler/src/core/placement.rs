@@ -20,6 +20,7 @@ use super::{
     operation::Phase,
     pool::Reservation,
     queue::{Head, Seq},
+    stragglers::OVERDUE_MARGIN,
     worker::{Grant, GrantState, Load, Vacancy},
 };
 use crate::{Lease, Progress, Staged, ToWorker};
@@ -76,6 +77,7 @@ impl Core {
     /// Grants tasks to a worker until it is full or no suitable operation is queued.
     pub(super) fn fill(&mut self, now: Now, id: WorkerId) {
         self.end_outranked_reservation(id);
+        self.grant_backups(now, id);
         while let Some(seq) = self.pick(now, id)
             && let Some((lease, task)) = self.grant(now, seq, id)
         {
@@ -101,16 +103,14 @@ impl Core {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let Some(pool) = self.pools.get_mut(&operation.pool).or_bug() else { return };
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
+        let staged = operation.inputs.iter().filter(|part| part.is_staged());
         let grant = Grant {
-            state: GrantState::For(seq),
-            pool: operation.pool,
-            need: pool.need(),
-            expected_cached_bytes: self
-                .locality
-                .bytes(id, operation.inputs.iter().filter(|part| part.is_staged())),
-            is_out_of_order: false,
-            recalled_for: None,
+            expected_cached_bytes: self.locality.bytes(id, staged),
+            ..Grant::new(GrantState::For(seq), operation.pool, pool.need(), now)
         };
+        if operation.may_repeat && worker.offer.is_isolated && pool.members > 1 {
+            operation.review_at = Some(now.since_start + OVERDUE_MARGIN);
+        }
         worker.add_grant(lease, grant, progress > Progress::Fetching);
         if worker.waits(lease) {
             pool.prefetched.insert(lease, operation.priority, id);
@@ -120,8 +120,26 @@ impl Core {
             if let Phase::Leased(leased) = &mut operation.phase {
                 leased.deadline = now.since_start + MAX_QUEUED_FOR;
             }
-            self.update_timer(seq);
         }
+        self.update_timer(seq);
+    }
+
+    /// Changes the number of a worker's slots.
+    pub(super) fn resize(&mut self, now: Now, id: WorkerId, slots: u32) {
+        let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.offer.max_slots > 0)
+        else {
+            return;
+        };
+        let slots = slots.clamp(1, worker.offer.max_slots);
+        let before = std::mem::replace(&mut worker.offer.slots, slots);
+        for pool in &worker.pools {
+            let Some(pool) = self.pools.get_mut(pool).or_bug() else { continue };
+            pool.slots = pool.slots + u64::from(slots) - u64::from(before);
+        }
+        for lease in worker.promote() {
+            self.on_slot_granted(now, id, lease);
+        }
+        self.fill(now, id);
     }
 
     /// Removes a grant from its worker and passes the slot to the next prefetched task.
@@ -177,8 +195,10 @@ impl Core {
 
     /// Starts the phase deadline of a prefetched task that should now have a slot.
     fn on_slot_granted(&mut self, now: Now, id: WorkerId, lease: Lease) {
-        let Some(worker) = self.workers.get(&id).or_bug() else { return };
-        let Some(grant) = worker.grants.get(&lease).copied() else { return };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
+        let Some(grant) = worker.grants.get_mut(&lease) else { return };
+        grant.since = now.since_start;
+        let grant = *grant;
         self.clear_prefetched(grant.pool, lease);
         let GrantState::For(seq) = grant.state else { return };
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };

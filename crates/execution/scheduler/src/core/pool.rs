@@ -27,13 +27,23 @@ use super::{
 };
 use crate::{Demand, End, Failure, Lease, Platform, WorkerOffer};
 
-#[derive(Debug)]
-pub(crate) struct Pool {
+/// What the operations of a pool have in common.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct PoolName {
     pub(crate) requirement: Platform,
     /// The resources that each operation declares in addition to a slot.
     pub(crate) demand: Demand,
+    /// What each is expected to need of the resources that it does not declare; see `estimates.rs`.
+    pub(crate) estimated: Demand,
     /// The memory reserved for each operation because it ran out of memory before; otherwise 0.
     pub(crate) retry_memory_bytes: u64,
+    /// See `lasting.rs`.
+    pub(crate) wants_lasting: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Pool {
+    pub(crate) name: PoolName,
     pub(crate) queue: Queue,
     /// Members with a free slot for an operation of this pool.
     pub(crate) free: BTreeSet<Load>,
@@ -55,6 +65,8 @@ pub(crate) struct Pool {
     pub(crate) parked: usize,
     /// When the queued operations fail for lack of a suitable worker.
     pub(crate) refuses_at: Option<Duration>,
+    /// When one of its operations last went to a worker or came back.
+    pub(crate) last_turnover: Duration,
     pub(crate) due: Deadline,
 }
 
@@ -69,11 +81,9 @@ pub(crate) struct Reservation {
 }
 
 impl Pool {
-    pub(crate) fn new(requirement: Platform, demand: Demand, retry_memory_bytes: u64) -> Self {
+    pub(crate) fn new(name: PoolName) -> Self {
         Self {
-            requirement,
-            demand,
-            retry_memory_bytes,
+            name,
             queue: Queue::default(),
             free: BTreeSet::new(),
             spare: BTreeSet::new(),
@@ -85,17 +95,22 @@ impl Pool {
             operations: 0,
             parked: 0,
             refuses_at: None,
+            last_turnover: Duration::ZERO,
             due: Deadline::default(),
         }
     }
 
-    /// What each operation takes from its worker.
+    /// What each operation takes from its worker, as far as that has it.
     pub(super) fn need(&self) -> Need {
-        let memory_bytes = self.demand.memory_bytes.max(self.retry_memory_bytes);
+        let demand = self.name.demand.plus(self.name.estimated);
         Need {
-            demand: Demand { memory_bytes, ..self.demand },
-            ran_out_of_memory: self.retry_memory_bytes > 0,
+            demand: self.with_retry_memory(demand),
+            ran_out_of_memory: self.name.retry_memory_bytes > 0,
         }
+    }
+
+    fn with_retry_memory(&self, demand: Demand) -> Demand {
+        Demand { memory_bytes: demand.memory_bytes.max(self.name.retry_memory_bytes), ..demand }
     }
 
     /// Priorities of its operations without a slot, queued or prefetched. Includes the most and the least urgent.
@@ -119,22 +134,21 @@ impl Pool {
 
     /// Whether this worker, when idle, can run the pool's operations.
     pub(super) fn suits(&self, offer: &WorkerOffer) -> bool {
-        can_run(offer, &self.requirement, self.need().demand)
+        can_run(offer, &self.name.requirement, self.with_retry_memory(self.name.demand))
+            && !(self.name.wants_lasting && offer.is_preemptible)
     }
 }
 
 impl Core {
-    /// Finds or creates the pool for operations with these properties and this demand.
-    pub(super) fn pool(
-        &mut self,
-        requirement: Platform,
-        demand: Demand,
-        retry_memory_bytes: u64,
-    ) -> Result<PoolId, Full> {
-        let requirement = self.hints.requirement(requirement, |id, requirement| {
+    /// The part of what a client asks for that restricts the choice of worker; see `hints.rs`.
+    pub(super) fn requirement(&self, submitted: Platform, demand: Demand) -> Platform {
+        self.hints.requirement(submitted, |id, requirement| {
             self.workers.get(&id).is_some_and(|worker| can_run(&worker.offer, requirement, demand))
-        });
-        let name = (requirement, demand, retry_memory_bytes);
+        })
+    }
+
+    /// Finds or creates a pool.
+    pub(super) fn pool(&mut self, name: PoolName) -> Result<PoolId, Full> {
         if let Some(&id) = self.pool_names.get(&name) {
             return Ok(id);
         }
@@ -149,7 +163,7 @@ impl Core {
         }
         self.last_pool += 1;
         let id = PoolId(self.last_pool);
-        let mut pool = Pool::new(name.0.clone(), demand, retry_memory_bytes);
+        let mut pool = Pool::new(name.clone());
         for worker in self.workers.values_mut() {
             if !worker.draining && pool.suits(&worker.offer) {
                 worker.pools.push(id);
@@ -169,9 +183,28 @@ impl Core {
     fn drop_pool(&mut self, id: PoolId) {
         let Some(mut pool) = self.pools.remove(&id).or_bug() else { return };
         self.timers.set(TimerOwner::Pool(id), &mut pool.due, None);
-        self.pool_names.remove(&(pool.requirement, pool.demand, pool.retry_memory_bytes));
+        self.pool_names.remove(&pool.name);
         for worker in self.workers.values_mut() {
             worker.pools.retain(|other| *other != id);
+        }
+    }
+
+    /// Moves a detached operation to the pool whose name differs by `change`. At the limit on pools it stays where it is.
+    pub(super) fn move_to_pool(&mut self, seq: Seq, change: impl FnOnce(&mut PoolName)) {
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
+        let from = operation.pool;
+        let flow = (*operation.flow).clone();
+        let Some(mut name) = self.pools.get(&from).map(|pool| pool.name.clone()).or_bug() else {
+            return;
+        };
+        change(&mut name);
+        name.requirement = self.requirement(name.requirement, name.demand);
+        let Ok(to) = self.pool(name) else { return };
+        let flow = self.entered_pool(to, flow);
+        self.left_pool(from);
+        if let Some(operation) = self.operations.get_mut(&seq).or_bug() {
+            operation.pool = to;
+            operation.flow = flow;
         }
     }
 
@@ -209,7 +242,7 @@ impl Core {
         }
     }
 
-    /// Refuses the queued operations of a pool without workers, unless a suitable worker is restarting.
+    /// Refuses the queued operations of a pool without workers, unless a suitable worker is restarting or about to be started.
     pub(super) fn on_pool_timer(&mut self, now: Now, id: PoolId) {
         let Some(pool) = self.pools.get_mut(&id).or_bug() else { return };
         let refuses_at = pool.refuses_at.take();
@@ -217,16 +250,23 @@ impl Core {
         if refuses_at.is_none() || pool.members > 0 {
             return;
         }
-        pool.refuses_at =
-            self.restarts.expected_until(now.since_start, pool, self.workers.values());
-        if pool.refuses_at.is_some() {
+        if pool.name.wants_lasting {
+            let waiting: Vec<Seq> = pool.queue.iter().collect();
+            return waiting.into_iter().for_each(|seq| self.stop_wanting_lasting(now, seq));
+        }
+        let pool = &self.pools[&id];
+        let restarting = self.restarts.expected_until(now.since_start, pool, self.workers.values());
+        if let Some(until) = restarting.or_else(|| self.asleep_until(now, pool))
+            && let Some(pool) = self.pools.get_mut(&id)
+        {
+            pool.refuses_at = Some(until);
             return self.timers.set(TimerOwner::Pool(id), &mut pool.due, pool.refuses_at);
         }
         self.lower_retry_memory(now, id);
         // A pool that was emptied may have been dropped for a new one.
         let Some(pool) = self.pools.get(&id) else { return };
         let offers = self.workers.values().map(|worker| &worker.offer);
-        let why: Arc<str> = explain(&pool.requirement, pool.demand, offers).into();
+        let why: Arc<str> = explain(&pool.name.requirement, pool.name.demand, offers).into();
         let waiting: Vec<Seq> = pool.queue.iter().collect();
         for seq in waiting {
             self.end(now, seq, End::Failed(Failure::Unsatisfiable(Arc::clone(&why))));

@@ -26,6 +26,10 @@ impl Prefetched {
         self.holders.remove(&(priority, lease))
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.holders.len()
+    }
+
     /// The most and the least urgent priority; nothing if the index is empty.
     pub(super) fn priority_bounds(&self) -> impl Iterator<Item = i32> {
         let ends = [self.holders.first_key_value(), self.holders.last_key_value()];

@@ -1,11 +1,12 @@
-//! The queue of one pool, ordered by priority, then fairly between flows, then by age. A flow is
-//! the set of operations of one build.
+//! The queue of one pool, ordered by priority, then fairly between shares, then fairly between the flows of a share, then
+//! by rank and age. A *flow* is the set of operations of one build, and a *share* that of one identity.
 //!
-//! The flow with the fewest tasks on workers goes first. This is fair for short and long tasks
-//! alike and needs no duration estimates. Ties go to the flow that was served longest ago, so flows
-//! alternate when they outnumber the slots. Updates take time logarithmic in the queue's length.
+//! The share, and then the flow, with the fewest tasks on workers goes first. This is fair for short and long tasks
+//! alike. Ties go to the one that was served longest ago, so they alternate when they outnumber the slots. Updates take
+//! time logarithmic in the queue's length.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
 };
@@ -13,37 +14,62 @@ use std::{
 use bbb_digest::InstanceName;
 
 use super::limits::{MAX_EXACT_POSITION, MAX_IDLE_FLOWS};
+use crate::Share;
 
 /// An operation's sequence number, in order of admission. Requeueing does not change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Seq(pub(crate) u64);
 
-/// The unit of fair sharing: one build in one instance.
+/// An operation's place within its flow. The smallest goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Turn {
+    /// A lower number is more urgent.
+    pub(crate) priority: i32,
+    /// Grows with the time that the build still needs once the operation starts.
+    pub(crate) rank: Reverse<u8>,
+    pub(crate) seq: Seq,
+}
+
+/// One build in one instance.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Flow {
     pub(crate) instance: InstanceName,
     pub(crate) invocation: Arc<str>,
+    pub(crate) share: Share,
+}
+
+/// How well a share is served, in all pools together. The smallest goes first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Standing {
+    /// Its tasks on workers, divided by its weight.
+    pub(crate) load: u64,
+    /// When a task last went to a worker, as a number that grows.
+    pub(crate) served: u64,
 }
 
 /// Queued operations in dispatch order.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    /// By priority. A lower number is more urgent.
-    levels: BTreeMap<i32, Level>,
+    /// The next operation of each share.
+    heads: BTreeSet<Head>,
+    /// The shares with queued operations, by name.
+    shares: HashMap<Arc<str>, QueuedShare>,
     flows: HashMap<Arc<Flow>, FlowState>,
+    /// How many of the flows have queued operations.
+    waiting_flows: usize,
+    /// How many operations wait at each priority.
+    levels: BTreeMap<i32, usize>,
     by_age: BTreeSet<Seq>,
     /// Flows without operations, by when they were served. If they were forgotten at once, a build that sends one action
     /// after another would always count as never served.
     idle: BTreeMap<u64, Arc<Flow>>,
 }
 
-/// The flows that wait at one priority.
 #[derive(Debug, Default)]
-struct Level {
-    /// Keyed by the flow's number of tasks on workers, then by when it was served, then by its oldest
-    /// operation at this priority.
-    order: BTreeMap<(u32, u64, Seq), Arc<Flow>>,
-    operations: usize,
+struct QueuedShare {
+    standing: Standing,
+    /// The next operation of each of its flows, with the default standing.
+    heads: BTreeSet<Head>,
 }
 
 #[derive(Debug, Default)]
@@ -52,16 +78,17 @@ struct FlowState {
     running: u32,
     /// When a task last went to a worker, as a number that grows; 0 if none has.
     served: u64,
-    /// Its queued operations, each with its priority.
-    waiting: BTreeSet<(i32, Seq)>,
+    waiting: BTreeSet<Turn>,
 }
 
 /// Sort key of a queue's next operation. Among several queues, the smallest goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Head {
     pub(crate) priority: i32,
-    pub(crate) running: u32,
-    pub(crate) served: u64,
+    standing: Standing,
+    running: u32,
+    served: u64,
+    rank: Reverse<u8>,
     pub(crate) seq: Seq,
 }
 
@@ -72,7 +99,7 @@ impl Queue {
 
     /// How many operations wait at this priority.
     pub(crate) fn len_at(&self, priority: i32) -> usize {
-        self.levels.get(&priority).map_or(0, |level| level.operations)
+        self.levels.get(&priority).copied().unwrap_or(0)
     }
 
     /// The most and the least urgent priority; nothing if the queue is empty.
@@ -89,32 +116,39 @@ impl Queue {
         }
     }
 
-    pub(crate) fn push(&mut self, priority: i32, flow: &Arc<Flow>, seq: Seq) {
-        self.by_age.insert(seq);
-        self.levels.entry(priority).or_default().operations += 1;
-        self.change(flow, |state| {
-            state.waiting.insert((priority, seq));
+    /// Adds an operation. `standing` is that of the flow's share.
+    pub(crate) fn push(&mut self, turn: Turn, flow: &Arc<Flow>, standing: Standing) {
+        self.by_age.insert(turn.seq);
+        *self.levels.entry(turn.priority).or_default() += 1;
+        if !self.shares.contains_key(&flow.share.name) {
+            self.shares.insert(
+                Arc::clone(&flow.share.name),
+                QueuedShare { standing, heads: BTreeSet::new() },
+            );
+        }
+        self.change_flow(flow, |state| {
+            state.waiting.insert(turn);
         });
     }
 
-    pub(crate) fn remove(&mut self, priority: i32, flow: &Arc<Flow>, seq: Seq) {
-        if !self.by_age.remove(&seq) {
+    pub(crate) fn remove(&mut self, turn: Turn, flow: &Arc<Flow>) {
+        if !self.by_age.remove(&turn.seq) {
             return;
         }
-        self.change(flow, |state| {
-            state.waiting.remove(&(priority, seq));
+        self.change_flow(flow, |state| {
+            state.waiting.remove(&turn);
         });
-        if let Some(level) = self.levels.get_mut(&priority) {
-            level.operations -= 1;
-            if level.operations == 0 {
-                self.levels.remove(&priority);
+        if let Some(count) = self.levels.get_mut(&turn.priority) {
+            *count -= 1;
+            if *count == 0 {
+                self.levels.remove(&turn.priority);
             }
         }
     }
 
     /// A task of the flow went to a worker. `served` must be greater at each call.
     pub(crate) fn started(&mut self, flow: &Arc<Flow>, served: u64) {
-        self.change(flow, |state| {
+        self.change_flow(flow, |state| {
             state.running += 1;
             state.served = served;
         });
@@ -122,14 +156,17 @@ impl Queue {
 
     /// A task of the flow came back from a worker.
     pub(crate) fn ended(&mut self, flow: &Arc<Flow>) {
-        self.change(flow, |state| state.running = state.running.saturating_sub(1));
+        self.change_flow(flow, |state| state.running = state.running.saturating_sub(1));
+    }
+
+    /// Re-sorts a share, if it waits here.
+    pub(crate) fn set_standing(&mut self, share: &str, standing: Standing) {
+        self.change_share(share, |share| share.standing = standing);
     }
 
     /// The next operation in dispatch order.
     pub(crate) fn head(&self) -> Option<Head> {
-        let (&priority, level) = self.levels.first_key_value()?;
-        let (&(running, served, seq), _) = level.order.first_key_value()?;
-        Some(Head { priority, running, served, seq })
+        self.heads.first().copied()
     }
 
     pub(crate) fn oldest(&self) -> Option<Seq> {
@@ -137,48 +174,70 @@ impl Queue {
     }
 
     /// Estimates how many operations go before this one: all more urgent ones, plus as many from
-    /// each flow at its priority as precede it in its own flow.
-    pub(crate) fn ahead(&self, priority: i32, flow: &Arc<Flow>, seq: Seq) -> u64 {
-        let urgent: usize = self.levels.range(..priority).map(|(_, level)| level.operations).sum();
-        let Some(level) = self.levels.get(&priority) else { return urgent as u64 };
-        let own = self.flows.get(flow).map_or(0, |state| state.before(priority, seq));
-        let fair = own.saturating_mul(level.order.len());
-        (urgent + fair.min(level.operations.saturating_sub(1))) as u64
+    /// each flow as precede it in its own flow.
+    pub(crate) fn ahead(&self, turn: Turn, flow: &Arc<Flow>) -> u64 {
+        let urgent: usize = self.levels.range(..turn.priority).map(|(_, count)| count).sum();
+        let own = self.flows.get(flow).map_or(0, |state| state.before(turn));
+        let fair = own.saturating_mul(self.waiting_flows);
+        (urgent + fair.min(self.len_at(turn.priority).saturating_sub(1))) as u64
     }
 
     /// All queued operations, oldest first.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = Seq> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = Seq> {
         self.by_age.iter().copied()
     }
 
-    /// Applies `change` to a flow and re-sorts the flow at each of its priorities.
-    fn change(&mut self, flow: &Arc<Flow>, change: impl FnOnce(&mut FlowState)) {
+    /// Applies `change` to a flow, and re-sorts the flow and its share.
+    fn change_flow(&mut self, flow: &Arc<Flow>, change: impl FnOnce(&mut FlowState)) {
         let state = self.flows.entry(Arc::clone(flow)).or_default();
         if state.is_idle() {
             self.idle.remove(&state.served);
         }
-        for (priority, key) in state.sort_keys() {
-            if let Some(level) = self.levels.get_mut(&priority) {
-                level.order.remove(&key);
+        let before = state.head();
+        change(state);
+        let after = state.head();
+        let idle_since = state.is_idle().then_some(state.served);
+        if before != after {
+            self.waiting_flows =
+                self.waiting_flows + usize::from(after.is_some()) - usize::from(before.is_some());
+            self.change_share(&flow.share.name, |share| replace(&mut share.heads, before, after));
+        }
+        match idle_since {
+            None => {}
+            Some(0) => drop(self.flows.remove(flow)),
+            Some(served) => {
+                self.idle.insert(served, Arc::clone(flow));
+                if self.idle.len() > MAX_IDLE_FLOWS
+                    && let Some((_, oldest)) = self.idle.pop_first()
+                {
+                    self.flows.remove(&oldest);
+                }
             }
         }
-        change(state);
-        for (priority, key) in state.sort_keys() {
-            self.levels.entry(priority).or_default().order.insert(key, Arc::clone(flow));
+    }
+
+    fn change_share(&mut self, name: &str, change: impl FnOnce(&mut QueuedShare)) {
+        let Some(share) = self.shares.get_mut(name) else { return };
+        let before = share.head();
+        change(share);
+        let after = share.head();
+        replace(&mut self.heads, before, after);
+        if after.is_none() {
+            self.shares.remove(name);
         }
-        if !state.is_idle() {
-            return;
-        }
-        if state.served == 0 {
-            self.flows.remove(flow);
-            return;
-        }
-        self.idle.insert(state.served, Arc::clone(flow));
-        if self.idle.len() > MAX_IDLE_FLOWS
-            && let Some((_, oldest)) = self.idle.pop_first()
-        {
-            self.flows.remove(&oldest);
-        }
+    }
+}
+
+fn replace(heads: &mut BTreeSet<Head>, before: Option<Head>, after: Option<Head>) {
+    if let Some(before) = before {
+        heads.remove(&before);
+    }
+    heads.extend(after);
+}
+
+impl QueuedShare {
+    fn head(&self) -> Option<Head> {
+        Some(Head { standing: self.standing, ..*self.heads.first()? })
     }
 }
 
@@ -187,33 +246,33 @@ impl FlowState {
         self.running == 0 && self.waiting.is_empty()
     }
 
-    /// How many of the flow's operations precede `seq` at this priority. Exact below
+    fn head(&self) -> Option<Head> {
+        let &Turn { priority, rank, seq } = self.waiting.first()?;
+        Some(Head {
+            priority,
+            standing: Standing::default(),
+            running: self.running,
+            served: self.served,
+            rank,
+            seq,
+        })
+    }
+
+    /// How many of the flow's operations precede `turn` at its priority. Exact below
     /// [`MAX_EXACT_POSITION`], otherwise interpolated from the sequence numbers.
-    fn before(&self, priority: i32, seq: Seq) -> usize {
-        let level = (priority, Seq(0))..=(priority, Seq(u64::MAX));
-        let counted = self.waiting.range(level.clone()).take_while(|(_, other)| *other < seq);
-        let counted = counted.take(MAX_EXACT_POSITION).count();
+    fn before(&self, turn: Turn) -> usize {
+        let level = Turn { rank: Reverse(u8::MAX), seq: Seq(0), ..turn }..turn;
+        let counted = self.waiting.range(level).take(MAX_EXACT_POSITION).count();
         if counted < MAX_EXACT_POSITION {
             return counted;
         }
-        let mut ends = self.waiting.range(level);
-        let first = ends.next();
-        let last = ends.next_back();
-        let (Some((_, first)), Some((_, last))) = (first, last) else { return counted };
-        let offset = seq.0.saturating_sub(first.0);
-        let span = last.0.saturating_sub(first.0).max(1);
+        let mut ends =
+            self.waiting.range(Turn { seq: Seq(0), ..turn }..=Turn { seq: Seq(u64::MAX), ..turn });
+        let (Some(first), Some(last)) = (ends.next(), ends.next_back()) else { return counted };
+        let offset = turn.seq.0.saturating_sub(first.seq.0);
+        let span = last.seq.0.saturating_sub(first.seq.0).max(1);
         let guess = u128::from(offset) * self.waiting.len() as u128 / u128::from(span);
         usize::try_from(guess).unwrap_or(usize::MAX).max(counted)
-    }
-
-    /// The flow's key at each priority where it waits.
-    fn sort_keys(&self) -> impl Iterator<Item = (i32, (u32, u64, Seq))> {
-        let first = self.waiting.first().copied();
-        let next = |&(priority, _): &(i32, Seq)| {
-            self.waiting.range((priority + 1, Seq(0))..).next().copied()
-        };
-        std::iter::successors(first, next)
-            .map(|(priority, seq)| (priority, (self.running, self.served, seq)))
     }
 }
 
@@ -222,13 +281,21 @@ mod tests {
     use super::*;
 
     fn flow(name: &str) -> Arc<Flow> {
-        Arc::new(Flow { instance: InstanceName::default(), invocation: name.into() })
+        Arc::new(Flow {
+            instance: InstanceName::default(),
+            invocation: name.into(),
+            share: Share::default(),
+        })
+    }
+
+    fn turn(priority: i32, seq: u64) -> Turn {
+        Turn { priority, rank: Reverse(0), seq: Seq(seq) }
     }
 
     fn take(queue: &mut Queue, flows: &[(Seq, Arc<Flow>)], served: u64) -> Option<u64> {
         let head = queue.head()?;
         let flow = &flows.iter().find(|(seq, _)| *seq == head.seq).unwrap().1;
-        queue.remove(head.priority, flow, head.seq);
+        queue.remove(turn(head.priority, head.seq.0), flow);
         queue.started(flow, served);
         Some(head.seq.0)
     }
@@ -248,11 +315,11 @@ mod tests {
             (7, &small, 6),
         ];
         for (priority, flow, seq) in entries {
-            queue.push(priority, flow, Seq(seq));
+            queue.push(turn(priority, seq), flow, Standing::default());
             flows.push((Seq(seq), Arc::clone(flow)));
         }
         // One is more urgent. One precedes it in its own flow, and the estimate counts that for each of the two flows.
-        assert_eq!(queue.ahead(0, &big, Seq(2)), 1 + 2);
+        assert_eq!(queue.ahead(turn(0, 2), &big), 1 + 2);
         assert_eq!(queue.oldest(), Some(Seq(1)));
         let order: Vec<_> = (1..).map_while(|served| take(&mut queue, &flows, served)).collect();
         // 5 is the most urgent. It gives `big` a task on a worker, so 4 of `small` goes before the older 1, 2 and 3.
@@ -261,7 +328,7 @@ mod tests {
         for (_, flow) in &flows {
             queue.ended(flow);
         }
-        assert!(queue.levels.is_empty());
+        assert!(queue.levels.is_empty() && queue.shares.is_empty());
         assert_eq!((queue.flows.len(), queue.idle.len()), (2, 2));
     }
 

@@ -22,7 +22,7 @@ impl Core {
         let Some(worker) = self.workers.get_mut(&reservation.worker).or_bug() else { return };
         let Some(pool) = self.pools.get_mut(&pool_id).or_bug() else { return };
         let since = Lease(self.last_lease + 1);
-        worker.reserved = Some(ReservedFor { pool: pool_id, need: pool.need(), since });
+        worker.reserved = Some(ReservedFor { pool: pool_id, need: worker.own(pool.need()), since });
         pool.reserved = Some(reservation);
     }
 

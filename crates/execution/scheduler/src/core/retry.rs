@@ -28,6 +28,9 @@ impl Core {
             Outcome::Failed(_) if self.is_draining(worker) => self.drained(now, seq),
             Outcome::Failed(mut reason) => {
                 let peak_bytes = peak_bytes_in(&reason);
+                if peak_bytes.is_some() {
+                    self.learn_lack_of_memory(seq);
+                }
                 reason.truncate(reason.floor_char_boundary(MAX_REASON_LEN));
                 self.retries.worker_failed += 1;
                 let description = format!("worker {worker}: {reason}");
@@ -64,7 +67,11 @@ impl Core {
             operation.is_retry = true;
             operation.drains = operation.drains.saturating_add(1);
         }
-        self.requeue(now, seq);
+        self.detach(now, seq);
+        if has_begun {
+            self.retry_on_lasting(seq);
+        }
+        self.enqueue(now, seq);
     }
 
     /// Whether an attached worker of this name is draining.
@@ -108,6 +115,7 @@ impl Core {
         operation.failed_on = Some(Arc::clone(worker));
         self.detach(now, seq);
         self.reserve_memory_for_retry(seq, peak_bytes);
+        self.retry_on_lasting(seq);
         self.enqueue(now, seq);
     }
 }

@@ -1,6 +1,8 @@
 //! Read-only summaries of the core's state, for status pages and metrics.
 
-use super::{Core, Now};
+use std::collections::HashMap;
+
+use super::{Core, Now, pool::PoolName};
 use crate::{PoolState, Snapshot, WorkerState};
 
 impl Core {
@@ -21,29 +23,46 @@ impl Core {
                 offer: worker.offer.clone(),
                 busy: worker.busy().min(worker.offer.slots),
                 draining: worker.draining,
+                trouble: worker.health.trouble.map(str::to_owned),
             })
             .collect();
         workers.sort_by(|one, other| one.offer.name.cmp(&other.offer.name));
-        let pools = self.pools.values().filter(|pool| pool.operations > pool.parked);
-        let pools = pools.map(|pool| PoolState {
-            requirement: pool.requirement.clone(),
-            demand: pool.demand,
-            queued: pool.queue.len(),
-            executing: pool.operations - pool.parked - pool.queue.len(),
-            oldest_wait: (pool.queue.oldest())
-                .and_then(|seq| self.operations.get(&seq))
-                .map_or_else(Default::default, |oldest| oldest.age(now.since_start)),
-            slots: pool.slots,
-        });
         Snapshot {
             queued,
             executing,
             completed,
             workers,
-            pools: pools.collect(),
+            pools: self.pool_states(now),
             granted: self.granted,
             retries: self.retries,
             waited: self.waited,
         }
+    }
+
+    /// Pools that differ only in what the scheduler has chosen are one for those who look.
+    fn pool_states(&self, now: Now) -> Vec<PoolState> {
+        let mut states = Vec::new();
+        let mut places = HashMap::new();
+        for (id, pool) in self.pools.iter().filter(|(_, pool)| pool.operations > pool.parked) {
+            let PoolName { requirement, demand, .. } = &pool.name;
+            let place = *places.entry((requirement, demand)).or_insert_with(|| {
+                states.push(PoolState {
+                    requirement: requirement.clone(),
+                    demand: *demand,
+                    ..PoolState::default()
+                });
+                states.len() - 1
+            });
+            let state = &mut states[place];
+            let oldest = pool.queue.oldest().and_then(|seq| self.operations.get(&seq));
+            state.queued += pool.queue.len();
+            state.executing += pool.operations - pool.parked - pool.queue.len();
+            state.oldest_wait =
+                state.oldest_wait.max(oldest.map(|it| it.age(now.since_start)).unwrap_or_default());
+            state.slots = state.slots.max(pool.slots);
+            state.wanted_slots += self.wanted_slots(now, *id, pool);
+            state.is_asleep = state.slots == 0 && self.asleep_until(now, pool).is_some();
+        }
+        states
     }
 }

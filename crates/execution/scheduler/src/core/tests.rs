@@ -10,11 +10,16 @@
 //! (worker, operation).
 
 mod abandoned;
+mod bad_workers;
 mod capacity;
 mod drains;
 mod fairness;
+mod farm;
 mod hints;
+mod learning;
 mod out_of_memory;
+mod scale;
+mod shares;
 mod takeover;
 mod urgency;
 mod world;
@@ -32,8 +37,8 @@ use super::{
     *,
 };
 use crate::{
-    Absence, Demand, End, Failure, FromWorker, InputPart, Outcome, Progress, Staged, Submission,
-    WorkerOffer,
+    Absence, Demand, Description, End, Failure, FromWorker, InputPart, Measurement, Outcome,
+    Progress, Share, Staged, Submission, WorkerOffer,
 };
 
 const LIMITS: Limits = Limits {
@@ -42,6 +47,7 @@ const LIMITS: Limits = Limits {
     finished_bytes: 20,
     workers: 5,
     worker_wait: Duration::ZERO,
+    slot_wait: Duration::from_secs(30),
 };
 
 /// One event of a script. Indexes select among the existing workers, operations or tasks.
@@ -86,6 +92,10 @@ enum Step {
     Progress(u8, Progress),
     /// A task ends: with a result if true, otherwise with a failure.
     Done(u8, bool),
+    /// A command passes or fails after this many seconds, and its task ends.
+    Ran(u8, bool, u8),
+    /// A worker changes the number of its slots.
+    Slots(u8, u32),
     /// A task is killed at this peak, in MiB.
     OutOfMemory(u8, u16),
     /// This many milliseconds pass.
@@ -120,6 +130,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<u8>().prop_map(Step::Drain),
         2 => (any::<u8>(), progress).prop_map(|(which, progress)| Step::Progress(which, progress)),
         8 => (any::<u8>(), prop::bool::weighted(0.8)).prop_map(|(which, good)| Step::Done(which, good)),
+        8 => any::<(u8, bool, u8)>().prop_map(|(which, good, seconds)| Step::Ran(which, good, seconds)),
+        1 => (any::<u8>(), 1..5u32).prop_map(|(which, slots)| Step::Slots(which, slots)),
         2 => (any::<u8>(), 0..3000u16).prop_map(|(which, peak)| Step::OutOfMemory(which, peak)),
         4 => (0..3000u16).prop_map(Step::Wait),
     ]
@@ -133,7 +145,22 @@ fn play(world: &mut World, step: Step) {
             let submission = submission(key ^ (properties << 6), priority, build);
             let demand = self::cpus(cpus);
             let inputs = [InputPart { key: (key % 5).into(), bytes: 1000 }].into();
-            let submission = Submission { requirement, demand, mergeable, inputs, ..submission };
+            let target = (key % 7).to_string();
+            let description = Description { target, ..Description::default() }.into();
+            // The last build is that of a second identity, which has a limit.
+            let limited = Share { name: "limited".into(), weight: 2, max_slots: 2 };
+            let share = if build == 3 { limited } else { Share::default() };
+            let may_repeat = key % 4 != 0;
+            let submission = Submission {
+                requirement,
+                demand,
+                mergeable,
+                inputs,
+                description,
+                share,
+                may_repeat,
+                ..submission
+            };
             if named {
                 world.submit_known(submission)
             } else {
@@ -178,6 +205,9 @@ fn play(world: &mut World, step: Step) {
                 },
                 uptime: Some(Duration::from_secs(cpus.into())),
                 prefetch,
+                max_slots: if cpus % 2 == 0 { 4 } else { 0 },
+                is_isolated: true,
+                is_preemptible: cpus == 3,
                 ..world.worker(slots)
             };
             world.join_as(offer);
@@ -222,6 +252,8 @@ fn play_worker(world: &mut World, step: Step) {
                 world.done(worker, lease, outcome(good));
             }
         }
+        Step::Ran(which, has_passed, seconds) => run_command(world, which, has_passed, seconds),
+        Step::Slots(which, slots) => world.resize(which, slots),
         Step::OutOfMemory(which, peak_mib) => {
             if let Some((worker, lease)) = world.nth_held(which) {
                 world.done(worker, lease, Outcome::out_of_memory("bad", u64::from(peak_mib) << 20));
@@ -234,6 +266,17 @@ fn play_worker(world: &mut World, step: Step) {
         }
         Step::AnswerRecall(which) => answer_recall(world, which),
         other => unreachable!("{other:?} is no worker's"),
+    }
+}
+
+fn run_command(world: &mut World, which: u8, has_passed: bool, seconds: u8) {
+    let Some((worker, lease)) = world.nth_held(which) else { return };
+    if world.has_slot(worker, lease) {
+        let run = Duration::from_secs(seconds.into());
+        let cpu = run * u32::from(seconds % 3);
+        let measured = Measurement { has_passed, run, cpu, memory_bytes: 0 };
+        world.on_report(worker, FromWorker::Ran(lease, measured));
+        world.done(worker, lease, decided());
     }
 }
 
@@ -271,6 +314,7 @@ proptest! {
         prop_assert!(world.core.operations.is_empty());
         prop_assert!(world.core.mergeable.is_empty() && world.core.decided.is_empty());
         prop_assert!(world.core.by_id.is_empty() && world.core.awaited.is_empty());
+        prop_assert!(world.core.shares.is_empty() && world.core.overdue.is_empty());
     }
 
     /// Uses one worker, so that the next grant can be predicted from the queue alone.

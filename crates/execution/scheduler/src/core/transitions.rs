@@ -13,6 +13,7 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Effect, Now, WorkerId,
+    lasting::LASTING_WAIT,
     limits::{
         MAX_QUEUED_FOR, MIN_RECONNECT_GRACE, POSITION_EVERY, POSITIONS_PER_SECOND, UNWATCHED_GRACE,
         phase_limit,
@@ -27,17 +28,20 @@ use crate::{
 };
 
 impl Core {
-    /// Queues an operation and dispatches it at once if a worker has capacity. Parks it if its clients have left.
+    /// Queues an operation and dispatches it at once if a worker has capacity. Parks it if its clients have left or its share is at its limit.
     pub(super) fn enqueue(&mut self, now: Now, seq: Seq) {
-        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
+        let standing = self.standing(&operation.flow.share);
         // `yields_at` is set exactly while all its clients have left.
-        if operation.yields_at.is_some() {
-            return self.enter_parked(seq);
+        if operation.yields_at.is_some() || !self.admit_to_share(seq) {
+            return self.enter_parked(now, seq);
         }
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let id = operation.pool;
         let Some(pool) = self.pools.get_mut(&id).or_bug() else { return };
         let most_urgent_before = pool.most_urgent();
-        pool.queue.push(operation.priority, &operation.flow, seq);
+        pool.queue.push(operation.turn(seq), &operation.flow, standing);
+        operation.review_at = pool.name.wants_lasting.then(|| now.since_start + LASTING_WAIT);
         let position_at = now.since_start + position_interval(pool);
         operation.phase = Phase::Queued { since: now.since_start, position_at };
         self.arm_unsatisfiable_timer(now, seq);
@@ -98,11 +102,12 @@ impl Core {
     /// Removes an operation from the bookkeeping of its current phase and returns its lease, if
     /// any. The caller must set the next phase immediately.
     pub(super) fn detach(&mut self, now: Now, seq: Seq) -> Option<Leased> {
+        self.drop_backup(now, seq);
         let operation = self.operations.get_mut(&seq)?;
         let pool = self.pools.get_mut(&operation.pool)?;
         let leased = match &operation.phase {
             Phase::Queued { .. } => {
-                pool.queue.remove(operation.priority, &operation.flow, seq);
+                pool.queue.remove(operation.turn(seq), &operation.flow);
                 if pool.reserved.is_some_and(|reservation| reservation.seq == seq) {
                     let pool = operation.pool;
                     self.end_reservation(now, pool);
@@ -123,6 +128,8 @@ impl Core {
         };
         self.executing -= 1;
         pool.queue.ended(&operation.flow);
+        pool.last_turnover = now.since_start;
+        self.count_for_share(seq, /* has_started */ false);
         leased
     }
 
@@ -133,7 +140,9 @@ impl Core {
         if let Some(pool) = self.pools.get_mut(&operation.pool) {
             self.last_served += 1;
             pool.queue.started(&operation.flow, self.last_served);
+            pool.last_turnover = self.last_event;
         }
+        self.count_for_share(seq, /* has_started */ true);
         self.update_timer(seq);
     }
 
@@ -155,6 +164,7 @@ impl Core {
         operation.failed_attempts = Vec::new();
         operation.blobs = InlineBlobs::default();
         let pool = operation.pool;
+        let flow = Arc::clone(&operation.flow);
         self.finished.insert((now.since_start, seq));
         self.finished_bytes += bytes;
         let stage = Stage::Completed { at: now.wall, end };
@@ -170,6 +180,8 @@ impl Core {
             self.drop_id(seq, id);
         }
         self.forget_oldest();
+        self.left_share(&flow.share);
+        self.pass_on_place(now, seq, &flow.share);
     }
 
     /// Records which worker produced a result, because other nodes may still resubmit the same
@@ -228,6 +240,7 @@ impl Core {
         let passed = |at: Duration| at <= now.since_start;
         let unwatched = operation.unwatched_since.is_some_and(|at| passed(at + UNWATCHED_GRACE));
         let queue_deadline = operation.queue_deadline();
+        let is_review_due = operation.review_at.is_some_and(passed);
         match &mut operation.phase {
             Phase::Ended { .. } => self.drop_operation(seq),
             _ if unwatched => {
@@ -237,6 +250,7 @@ impl Core {
             Phase::Queued { .. } if passed(queue_deadline) => {
                 self.end(now, seq, End::Failed(Failure::Starved(MAX_QUEUED_FOR)));
             }
+            Phase::Queued { .. } if is_review_due => self.stop_wanting_lasting(now, seq),
             Phase::Queued { position_at, .. } => {
                 if passed(*position_at) {
                     let interval = self.pools.get(&operation.pool).map(position_interval);
@@ -256,6 +270,10 @@ impl Core {
             Phase::Leased(leased) if operation.yields_at.is_some_and(passed) => {
                 let leased = *leased;
                 self.yield_slot_if_needed(now, seq, leased);
+            }
+            Phase::Leased(leased) if is_review_due => {
+                let leased = *leased;
+                self.review_task(now, seq, leased);
             }
             Phase::Leased(_) | Phase::Parked => self.update_timer(seq),
             Phase::Awaiting(awaiting) => {

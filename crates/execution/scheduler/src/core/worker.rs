@@ -16,8 +16,8 @@ use std::{
     time::Duration,
 };
 
-use super::{PoolId, WorkerId, queue::Seq, timers::Deadline};
-use crate::{Demand, Lease, WorkerOffer};
+use super::{Now, PoolId, WorkerId, health::Health, queue::Seq, timers::Deadline};
+use crate::{Demand, Lease, Measurement, WorkerOffer};
 
 #[derive(Debug)]
 pub(super) struct Worker {
@@ -42,6 +42,7 @@ pub(super) struct Worker {
     /// Until when its last report of a full disk is valid.
     pub(super) disk_full_until: Option<Duration>,
     pub(super) draining: bool,
+    pub(super) health: Health,
     /// How many tasks it was granted.
     pub(super) granted_count: u64,
     /// If set, the worker takes no task that would keep this pool's next operation from fitting.
@@ -82,12 +83,33 @@ pub(super) struct Grant {
     pub(super) is_out_of_order: bool,
     /// A recall is pending, on behalf of this worker: one with a free slot, or the holder itself if it has to make way.
     pub(super) recalled_for: Option<WorkerId>,
+    /// When it got its slot, or until then when it was granted.
+    pub(super) since: Duration,
+    /// Set once its command has ended.
+    pub(super) measured: Option<Measurement>,
+}
+
+impl Grant {
+    pub(super) const fn new(state: GrantState, pool: PoolId, need: Need, now: Now) -> Self {
+        Self {
+            state,
+            pool,
+            need,
+            expected_cached_bytes: 0,
+            is_out_of_order: false,
+            recalled_for: None,
+            since: now.since_start,
+            measured: None,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum GrantState {
     /// The lease is valid for this operation.
     For(Seq),
+    /// The lease is that of this operation's backup; see `stragglers.rs`.
+    Backup(Seq),
     /// The lease was revoked, and the worker must stop the task by this time.
     Revoked { by: Duration },
 }
@@ -127,6 +149,7 @@ impl Worker {
             memory_retries: 0,
             last_seen,
             failures: 0,
+            health: Health::default(),
             disk_full_until: None,
             backoff_until: None,
             granted_count: 0,
@@ -140,7 +163,8 @@ impl Worker {
     /// Whether and how the worker can take a task of this pool.
     pub(super) fn vacancy(&self, pool: PoolId, need: Need) -> Option<Vacancy> {
         let reserved_by_other = self.reserved.filter(|reserved| reserved.pool != pool);
-        if !self.takes_tasks()
+        let need = self.own(need);
+        if !self.has_vacancy()
             || reserved_by_other.is_some_and(|reserved| !self.fits_beside(reserved, need))
         {
             return None;
@@ -151,15 +175,38 @@ impl Worker {
                 && (!guards_memory || self.has_memory_for_all(need));
             return fits.then_some(Vacancy::Slot);
         }
-        let max_grants = self.offer.slots.saturating_add(self.offer.prefetch) as usize;
-        let may_wait = self.reserved.is_none() && !guards_memory && self.grants.len() < max_grants;
-        (may_wait && self.fits_after_any_task(need.demand)).then_some(Vacancy::Prefetch)
+        let may_wait = self.reserved.is_none() && !guards_memory;
+        let fits = if self.offer.max_slots > 0 {
+            self.fits_beside_all(need.demand)
+        } else {
+            self.fits_after_any_task(need.demand)
+        };
+        (may_wait && fits).then_some(Vacancy::Prefetch)
+    }
+
+    /// A worker that opens slots by itself may start a prefetched task before any other has ended.
+    fn fits_beside_all(&self, demand: Demand) -> bool {
+        let waiting = self.prefetched().map(|(_, grant)| grant.need.demand);
+        self.has_resources_for(waiting.fold(demand, Demand::plus))
     }
 
     /// Whether the worker can take another task, ignoring demands and reservations.
     pub(super) fn has_vacancy(&self) -> bool {
         let max_grants = self.offer.slots.saturating_add(self.offer.prefetch) as usize;
-        self.takes_tasks() && self.grants.len() < max_grants
+        self.takes_tasks() && self.grants.len() < self.health.max_tasks().unwrap_or(max_grants)
+    }
+
+    /// What a task takes here. An estimate can exceed what the worker has.
+    pub(super) fn own(&self, need: Need) -> Need {
+        Need { demand: need.demand.at_most(self.offer.capacity), ..need }
+    }
+
+    /// Gives free slots to prefetched tasks, after the number of slots has grown. Returns their leases.
+    pub(super) fn promote(&mut self) -> Vec<Lease> {
+        let promoted: Vec<_> =
+            self.waiting.iter().copied().take(self.free_slots() as usize).collect();
+        promoted.iter().for_each(|lease| self.begin(*lease));
+        promoted
     }
 
     pub(super) fn free_slots(&self) -> u32 {
@@ -192,7 +239,8 @@ impl Worker {
     }
 
     /// Adds a grant. A started task counts as having a slot even if none appears to be free.
-    pub(super) fn add_grant(&mut self, lease: Lease, grant: Grant, has_begun: bool) {
+    pub(super) fn add_grant(&mut self, lease: Lease, mut grant: Grant, has_begun: bool) {
+        grant.need = self.own(grant.need);
         if has_begun || self.free_slots() > 0 {
             self.used = self.used.plus(grant.need.demand);
         } else {
@@ -230,7 +278,7 @@ impl Worker {
     /// The earliest deadline for stopping a revoked task.
     pub(super) fn revoked_by(&self) -> Option<Duration> {
         let revoked = self.grants.values().filter_map(|grant| match grant.state {
-            GrantState::For(_) => None,
+            GrantState::For(_) | GrantState::Backup(_) => None,
             GrantState::Revoked { by } => Some(by),
         });
         revoked.min()

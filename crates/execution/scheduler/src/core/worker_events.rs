@@ -17,8 +17,9 @@ use super::{
         REVOKE_GRACE,
     },
     operation::Leased,
+    queue::Seq,
     timers::TimerOwner,
-    worker::{GrantState, Worker},
+    worker::{Grant, GrantState, Worker},
 };
 use crate::{FromWorker, Holding, Lease, MAX_SLOTS, Outcome, Progress, WorkerOffer};
 
@@ -55,6 +56,7 @@ impl Core {
             self.lose_worker(now, before, Loss::MayReturn);
         }
         offer.slots = offer.slots.min(MAX_SLOTS);
+        offer.max_slots = offer.max_slots.min(MAX_SLOTS);
         offer.prefetch = offer.prefetch.min(MAX_PREFETCH);
         let slots = u64::from(offer.slots);
         let takes_tasks = slots > 0 && !offer.is_draining;
@@ -70,7 +72,9 @@ impl Core {
         }
         if takes_tasks {
             self.hints.add(id, &offer.platform);
+            self.history.note_worker(&offer);
         }
+        self.preemptible += usize::from(offer.is_preemptible);
         let worker = Worker::new(offer, pools, now.since_start);
         self.workers.insert(id, worker);
         self.worker_names.insert(name, id);
@@ -99,6 +103,11 @@ impl Core {
             FromWorker::Progress(lease, progress) => {
                 self.handle_progress(now, id, lease, progress);
             }
+            FromWorker::Ran(lease, run) => {
+                worker.grants.entry(lease).and_modify(|grant| grant.measured = Some(run));
+                self.handle_progress(now, id, lease, Progress::Uploading);
+            }
+            FromWorker::Slots(slots) => self.resize(now, id, slots),
             FromWorker::Done(lease, outcome) => self.done(now, id, lease, outcome),
             FromWorker::Returned(lease) => self.returned(now, id, lease),
             FromWorker::Draining => self.drain(now, id),
@@ -124,6 +133,9 @@ impl Core {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let Some(grant) = worker.grants.get(&lease).copied() else { return };
         if progress > Progress::Fetching {
+            if worker.waits(lease) {
+                worker.grants.insert(lease, Grant { since: now.since_start, ..grant });
+            }
             worker.begin(lease);
             self.clear_prefetched(grant.pool, lease);
             self.index(id);
@@ -165,8 +177,8 @@ impl Core {
             let why = Loss::Gone("it did not stop a revoked task");
             return self.lose_worker(now, id, why);
         }
-        if worker.backoff_until.is_some_and(|until| until <= now_at) {
-            worker.backoff_until = None;
+        let has_backed_off = worker.backoff_until.take_if(|until| *until <= now_at).is_some();
+        if self.review_health(now, id) || has_backed_off {
             self.fill(now, id);
         }
         self.update_worker_timer(id);
@@ -175,26 +187,40 @@ impl Core {
     fn done(&mut self, now: Now, id: WorkerId, lease: Lease, outcome: Outcome) {
         let receiver = self.recall_answered(id, lease);
         let Some(grant) = self.release(now, id, lease) else { return };
-        if let GrantState::For(seq) = grant.state
-            && !self.fail_if_all_disks_are_full(now, id, seq, &outcome)
-            && let Some(worker) = self.workers.get_mut(&id)
-        {
-            match &outcome {
-                Outcome::Decided(_) => worker.failures = 0,
-                Outcome::Failed(_) => {
-                    worker.backoff_until = Some(now.since_start + BACKOFF.delay(worker.failures));
-                    worker.failures = worker.failures.saturating_add(1);
-                }
-            }
-            let name = Arc::clone(&worker.name);
-            self.index(id);
-            self.decided(now, seq, outcome, &name);
+        match grant.state {
+            GrantState::For(seq) => self.task_ended(now, id, seq, grant, outcome),
+            GrantState::Backup(_) => self.backup_ended(now, id, grant, Some(outcome)),
+            GrantState::Revoked { .. } => {}
         }
         self.update_worker_timer(id);
         self.fill(now, id);
         if let Some(receiver) = receiver {
             self.fill(now, receiver);
         }
+    }
+
+    /// Acts on the outcome of a valid grant, which is released.
+    fn task_ended(&mut self, now: Now, id: WorkerId, seq: Seq, grant: Grant, outcome: Outcome) {
+        if self.fail_if_all_disks_are_full(now, id, seq, &outcome) {
+            return;
+        }
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
+        match &outcome {
+            Outcome::Decided(_) => worker.failures = 0,
+            Outcome::Failed(_) => {
+                worker.backoff_until = Some(now.since_start + BACKOFF.delay(worker.failures));
+                worker.failures = worker.failures.saturating_add(1);
+            }
+        }
+        let name = Arc::clone(&worker.name);
+        self.index(id);
+        if let (Outcome::Decided(_), Some(run)) = (&outcome, grant.measured) {
+            self.learn(seq, run, now.since_start.saturating_sub(grant.since));
+            if self.judge(now, id, seq, run) {
+                return self.requeue(now, seq);
+            }
+        }
+        self.decided(now, seq, outcome, &name);
     }
 
     /// Requeues a task that a worker returned. The operation keeps its age and uses up no attempt.
@@ -215,6 +241,7 @@ impl Core {
                 self.requeue(now, seq);
             }
         }
+        self.backup_ended(now, id, grant, None);
         self.update_worker_timer(id);
         self.fill(now, id);
     }
@@ -233,6 +260,7 @@ impl Core {
         let Some(mut worker) = self.workers.remove(&id) else { return };
         self.timers.set(TimerOwner::Worker(id), &mut worker.due, None);
         self.worker_names.remove(&worker.name);
+        self.preemptible -= usize::from(worker.offer.is_preemptible);
         self.restarts.note_detached(now.since_start, &worker);
         self.locality.forget(id);
         // Silence before the disconnect shortens the grace period.
@@ -244,10 +272,11 @@ impl Core {
             if let Some(receiver) = grant.recalled_for.and_then(|id| self.workers.get_mut(&id)) {
                 receiver.recalls -= 1;
             }
+            self.backup_ended(now, id, *grant, None);
         }
         for grant in worker.grants.values() {
             match (grant.state, loss) {
-                (GrantState::Revoked { .. }, _) => {}
+                (GrantState::Revoked { .. } | GrantState::Backup(_), _) => {}
                 (GrantState::For(seq), Loss::MayReturn) => {
                     self.wait_for_reconnect(now, seq, &worker, returns_by);
                 }
@@ -290,7 +319,7 @@ impl Core {
         let resumed_at = self.resumed_at;
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let lost_at = worker.last_seen.max(resumed_at) + LOST_AFTER;
-        let at = [worker.backoff_until, worker.revoked_by()]
+        let at = [worker.backoff_until, worker.revoked_by(), worker.health.due_at()]
             .into_iter()
             .flatten()
             .fold(lost_at, Ord::min);

@@ -234,7 +234,8 @@ async fn worker_receives_a_heartbeat_every_second() {
     driver.orders.insert(worker, sender);
     let (_inbox, requests) = mpsc::channel(1);
     let group = TaskGroup::new("test");
-    group.spawn("scheduler", driver.run(requests, group.stop()));
+    let stop = group.stop();
+    group.spawn("scheduler", async move { driver.run(requests, stop).await });
     let began = Instant::now();
     for second in 1..=3 {
         assert_eq!(receiver.recv().await, Some(ToWorker::Alive));

@@ -6,7 +6,7 @@
 //! Each of them is called a *holding*.
 //!
 //! Guarantees:
-//! - Running commands stay within the worker's slots and capacity.
+//! - A command starts only within the worker's slots and capacity.
 //! - Ready tasks get slots in arrival order.
 //! - A task that no scheduler claims for [`ORPHANED_AFTER`] is stopped.
 //! - Each lease ends with one report, sent after the task has fully stopped.
@@ -17,13 +17,13 @@ use std::{
 };
 
 use bbb_scheduler::{
-    Demand, FromWorker, Holding, HoldingState, Lease, OperationId, Outcome, Progress, Staged, Task,
-    ToWorker, WorkerOffer,
+    Demand, FromWorker, Holding, HoldingState, Lease, Measurement, OperationId, Outcome, Progress,
+    Staged, Task, ToWorker, WorkerOffer,
 };
 use bbb_sync::OrBug as _;
 use tokio::time::Instant;
 
-use super::retained::RetainedOutcomes;
+use super::{auto::SlotUse, retained::RetainedOutcomes};
 use crate::executor::TaskUpdate;
 
 /// How long a task goes on without a scheduler that claims it.
@@ -116,7 +116,7 @@ impl TaskTable {
     pub(super) fn new(offer: &WorkerOffer) -> Self {
         Self {
             slots: offer.slots as usize,
-            max_tasks: offer.slots.saturating_add(offer.prefetch) as usize,
+            max_tasks: offer.slots.max(offer.max_slots).saturating_add(offer.prefetch) as usize,
             capacity: offer.capacity,
             runs: BTreeMap::new(),
             leases: HashMap::new(),
@@ -166,6 +166,20 @@ impl TaskTable {
         }
     }
 
+    /// How the slots are used.
+    pub(super) fn usage(&self) -> SlotUse {
+        SlotUse { slots: self.slots, busy: self.in_slots, has_waiting: !self.waiting.is_empty() }
+    }
+
+    /// Changes the number of slots, and tells the scheduler. Running commands go on.
+    pub(super) fn resize(&mut self, slots: usize) {
+        self.slots = slots;
+        if self.is_attached {
+            self.report(FromWorker::Slots(slots as u32));
+        }
+        self.grant_slots();
+    }
+
     /// Records the loss of the scheduler, which voids all leases.
     pub(super) fn lost(&mut self, now: Instant) {
         self.is_attached = false;
@@ -210,7 +224,8 @@ impl TaskTable {
     pub(super) fn on_update(&mut self, now: Instant, id: RunId, update: TaskUpdate) {
         let Some(run) = self.runs.get_mut(&id) else { return };
         match update {
-            TaskUpdate::Progress(progress) => self.progressed(id, progress),
+            TaskUpdate::Progress(progress) => self.progressed(id, progress, None),
+            TaskUpdate::Ran(run) => self.progressed(id, Progress::Uploading, Some(run)),
             TaskUpdate::Activity(text) => {
                 if let LeaseState::Leased(lease) = run.claim {
                     self.report(FromWorker::Activity(lease, text));
@@ -347,7 +362,7 @@ impl TaskTable {
         self.report_staged(id);
     }
 
-    fn progressed(&mut self, id: RunId, progress: Progress) {
+    fn progressed(&mut self, id: RunId, progress: Progress, measured: Option<Measurement>) {
         let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
         // Only forward progress is reported.
         if run.progress > progress {
@@ -356,7 +371,10 @@ impl TaskTable {
         let is_new = run.progress < progress;
         run.progress = progress;
         if is_new && let LeaseState::Leased(lease) = run.claim {
-            self.report(FromWorker::Progress(lease, progress));
+            self.report(
+                measured
+                    .map_or(FromWorker::Progress(lease, progress), |it| FromWorker::Ran(lease, it)),
+            );
         }
         match progress {
             Progress::Fetching => {}

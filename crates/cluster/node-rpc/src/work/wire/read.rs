@@ -9,7 +9,7 @@ use std::{
 use bbb_digest::Digest;
 use bbb_scheduler::{
     Absence, ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker,
-    Holding, HoldingState, InlineBlobs, InputPart, Known, Lease, Listing, MAX_INPUT_PARTS,
+    Holding, HoldingState, InlineBlobs, InputPart, Kind, Known, Lease, Listing, MAX_INPUT_PARTS,
     OperationId, OperationState, Outcome, Platform, PoolState, Progress, QueuePosition,
     RegistryLogin, Restrictions, Snapshot, Stage, StageKind, Staged, Submission, Task, ToWorker,
     WorkerOffer, WorkerState,
@@ -119,6 +119,9 @@ impl Read<proto::Submission> for Submission {
             accepts_cached: message.accepts_cached,
             is_retry: message.is_retry,
             avoids: message.avoids,
+            may_repeat: message.may_repeat,
+            after: message.after.into_iter().map(Kind).collect(),
+            share: message.share.map(Into::into).unwrap_or_default(),
             retry_memory_bytes: message.retry_memory_bytes,
             known: message.known.map(read).transpose()?.map(Box::new),
         })
@@ -182,6 +185,7 @@ impl Read<proto::OperationState> for Arc<OperationState> {
             priority: message.priority,
             queued_at: time(message.queued_at_us)?,
             drains: message.drains,
+            estimate: message.estimate.map(Into::into),
             stage,
         }))
     }
@@ -250,6 +254,9 @@ impl Read<proto::Offer> for WorkerOffer {
             uptime: message.uptime_ms.map(Duration::from_millis),
             is_draining: message.is_draining,
             tools: message.tools,
+            max_slots: message.max_slots,
+            is_isolated: message.is_isolated,
+            is_preemptible: message.is_preemptible,
         })
     }
 }
@@ -280,6 +287,12 @@ impl Read<proto::Report> for FromWorker {
         let lease = Lease(message.lease);
         if let Some(text) = message.activity {
             return Ok(Self::Activity(lease, text.into()));
+        }
+        if let Some(slots) = message.slots {
+            return Ok(Self::Slots(slots));
+        }
+        if let Some(run) = message.measurement {
+            return Ok(Self::Ran(lease, run.into()));
         }
         Ok(match message.report.ok_or(Malformed("report"))? {
             Report::Progress(progress) => Self::Progress(lease, read(progress)?),
@@ -358,8 +371,8 @@ impl Read<proto::SnapshotResponse> for Snapshot {
 
 impl Read<proto::WorkerState> for WorkerState {
     fn read(message: proto::WorkerState) -> Result<Self, Malformed> {
-        let proto::WorkerState { offer, busy, is_draining } = message;
-        Ok(Self { offer: required("offer", offer)?, busy, draining: is_draining })
+        let proto::WorkerState { offer, busy, is_draining, trouble } = message;
+        Ok(Self { offer: required("offer", offer)?, busy, draining: is_draining, trouble })
     }
 }
 
@@ -372,6 +385,8 @@ impl Read<proto::PoolState> for PoolState {
             executing: count(message.executing),
             oldest_wait: Duration::from_micros(message.oldest_wait_us),
             slots: message.slots,
+            wanted_slots: message.wanted_slots,
+            is_asleep: message.is_asleep,
         })
     }
 }

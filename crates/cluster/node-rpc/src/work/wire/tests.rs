@@ -48,6 +48,9 @@ fn submission() -> Submission {
         is_retry: true,
         retry_memory_bytes: 11,
         avoids: vec!["writer".into()],
+        may_repeat: true,
+        after: vec![bbb_scheduler::Kind(u64::MAX)],
+        share: bbb_scheduler::Share { name: "token:ci".into(), weight: 3, max_slots: 4 },
         registry_login: Some(Arc::new(bbb_scheduler::RegistryLogin {
             username: "u".into(),
             password: "p".into(),
@@ -66,6 +69,13 @@ fn state(stage: Stage) -> Arc<OperationState> {
         priority: 5,
         queued_at: moment(2),
         drains: 2,
+        estimate: Some(bbb_scheduler::Estimate {
+            basis: bbb_scheduler::Basis::Target,
+            run_ms: 1,
+            path_ms: 2,
+            millicpus: 3,
+            memory_mib: 4,
+        }),
         stage,
     })
 }
@@ -132,6 +142,16 @@ fn worker_messages_round_trip() {
     let lease = Lease(7);
     for message in [
         FromWorker::Progress(lease, Progress::Uploading),
+        FromWorker::Slots(5),
+        FromWorker::Ran(
+            lease,
+            bbb_scheduler::Measurement {
+                has_passed: true,
+                run: Duration::from_millis(1),
+                cpu: Duration::from_millis(2),
+                memory_bytes: 3,
+            },
+        ),
         FromWorker::Staged(lease, Staged { needed_bytes: 1, fetched_bytes: 2 }),
         FromWorker::Done(lease, Outcome::Decided("response".into())),
         FromWorker::Done(lease, Outcome::Failed("why".into())),
@@ -185,7 +205,7 @@ fn answers_round_trip() {
         queued: 1,
         executing: 2,
         completed: 3,
-        workers: vec![WorkerState { offer, busy: 3, draining: true }],
+        workers: vec![WorkerState { offer, busy: 3, draining: true, trouble: Some("slow".into()) }],
         pools: vec![PoolState {
             requirement: submission().requirement,
             demand: submission().demand,
@@ -193,6 +213,8 @@ fn answers_round_trip() {
             executing: 5,
             oldest_wait: Duration::from_micros(6),
             slots: 7,
+            wanted_slots: 9,
+            is_asleep: true,
         }],
         granted: 8,
         retries: bbb_scheduler::Retries::default(),

@@ -108,6 +108,9 @@ impl From<&Submission> for proto::Submission {
             accepts_cached: submission.accepts_cached,
             is_retry: submission.is_retry,
             avoids: submission.avoids.clone(),
+            may_repeat: submission.may_repeat,
+            after: submission.after.iter().map(|kind| kind.0).collect(),
+            share: Some((&submission.share).into()),
             retry_memory_bytes: submission.retry_memory_bytes,
             known: submission.known.as_deref().map(Into::into),
         }
@@ -156,6 +159,7 @@ impl From<&OperationState> for proto::OperationState {
             priority: state.priority,
             queued_at_us: time_us(state.queued_at),
             drains: state.drains,
+            estimate: state.estimate.map(Into::into),
             stage: Some(stage),
         }
     }
@@ -237,6 +241,9 @@ impl From<WorkerOffer> for proto::Offer {
             uptime_ms: offer.uptime.map(ms),
             is_draining: offer.is_draining,
             tools: offer.tools,
+            max_slots: offer.max_slots,
+            is_isolated: offer.is_isolated,
+            is_preemptible: offer.is_preemptible,
         }
     }
 }
@@ -265,12 +272,20 @@ impl From<Outcome> for proto::Outcome {
 impl Write<proto::Report> for FromWorker {
     fn write(self) -> Option<proto::Report> {
         use proto::report::Report;
-        let mut activity = None;
+        let mut message = proto::Report::default();
         let (lease, report) = match self {
             Self::Alive => return None,
             Self::Activity(lease, text) => {
-                activity = Some(text.to_string());
+                message.activity = Some(text.to_string());
                 (lease.0, Report::Progress(proto::Progress::Fetching.into()))
+            }
+            Self::Slots(slots) => {
+                message.slots = Some(slots);
+                (0, Report::Progress(proto::Progress::Fetching.into()))
+            }
+            Self::Ran(lease, run) => {
+                message.measurement = Some(run.into());
+                (lease.0, Report::Progress(proto::Progress::Uploading.into()))
             }
             Self::Progress(lease, progress) => {
                 (lease.0, Report::Progress(proto::Progress::from(progress).into()))
@@ -284,7 +299,7 @@ impl Write<proto::Report> for FromWorker {
             Self::Returned(lease) => (lease.0, Report::Returned(proto::Returned {})),
             Self::Draining => (0, Report::Draining(proto::Draining {})),
         };
-        Some(proto::Report { lease, report: Some(report), activity })
+        Some(proto::Report { lease, report: Some(report), ..message })
     }
 }
 
@@ -346,8 +361,8 @@ impl From<Snapshot> for proto::SnapshotResponse {
 
 impl From<WorkerState> for proto::WorkerState {
     fn from(worker: WorkerState) -> Self {
-        let WorkerState { offer, busy, draining } = worker;
-        Self { offer: Some(offer.into()), busy, is_draining: draining }
+        let WorkerState { offer, busy, draining, trouble } = worker;
+        Self { offer: Some(offer.into()), busy, is_draining: draining, trouble }
     }
 }
 
@@ -360,6 +375,8 @@ impl From<PoolState> for proto::PoolState {
             executing: pool.executing as u64,
             oldest_wait_us: us(pool.oldest_wait),
             slots: pool.slots,
+            wanted_slots: pool.wanted_slots,
+            is_asleep: pool.is_asleep,
         }
     }
 }

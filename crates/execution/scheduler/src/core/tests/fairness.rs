@@ -9,7 +9,7 @@
 
 use super::super::*;
 use super::world::{World, decided, submission};
-use crate::{Submission, WorkerOffer};
+use crate::{Demand, Submission, WorkerOffer};
 
 fn needing(cpus: u64, key: u8, priority: i32, build: u8) -> Submission {
     let demand = Demand { millicpus: cpus * 1000, memory_bytes: 0 };

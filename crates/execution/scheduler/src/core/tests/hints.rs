@@ -6,7 +6,7 @@
 
 use super::super::*;
 use super::world::{World, submission};
-use crate::{Submission, WorkerOffer};
+use crate::{Platform, Submission, WorkerOffer};
 
 fn properties(text: &str) -> Platform {
     let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use super::super::{limits::LOST_POOL_GRACE, *};
 use super::world::{World, decided, submission};
-use crate::{End, Outcome, WorkerOffer};
+use crate::{Demand, End, Outcome, WorkerOffer};
 
 const MIB: u64 = 1 << 20;
 

@@ -16,8 +16,8 @@ use super::super::{
     *,
 };
 use crate::{
-    End, FromWorker, Holding, HoldingState, Known, Outcome, Progress, Stage, Submission, Task,
-    WorkerOffer,
+    Demand, End, FromWorker, Holding, HoldingState, Known, Outcome, Platform, Progress, Stage,
+    Submission, Task, WorkerOffer,
 };
 
 /// A platform with property `a` if bit 0 is set, and `b` if bit 1 is set.
@@ -56,6 +56,8 @@ pub(super) struct HeldTask {
     pub(super) recalled: bool,
     /// The scheduler adopted another worker's copy of the task.
     superseded: bool,
+    /// It is the second run of a straggler.
+    is_backup: bool,
     /// The outcome, if the task ended while the worker was disconnected.
     pub(super) ended: Option<Outcome>,
 }
@@ -314,6 +316,17 @@ impl World {
         self.on_report(worker, FromWorker::Done(lease, outcome));
     }
 
+    /// Changes the slots of a worker that may do so. As a real one, it keeps those that are in use.
+    pub(super) fn resize(&mut self, which: u8, slots: u32) {
+        let Some(id) = self.nth_worker(which) else { return };
+        let fake = self.connected.get_mut(&id).unwrap();
+        if fake.offer.max_slots > 0 {
+            fake.offer.slots = slots.max(fake.offer.slots.min(fake.tasks.len() as u32));
+            let slots = fake.offer.slots;
+            self.on_report(id, FromWorker::Slots(slots));
+        }
+    }
+
     pub(super) fn return_task(&mut self, worker: WorkerId, lease: Lease) {
         self.take(worker, lease);
         self.on_report(worker, FromWorker::Returned(lease));
@@ -411,8 +424,13 @@ impl World {
         match order {
             ToWorker::Run(lease, task) => {
                 self.check_lease(lease);
-                self.check_single(task.operation);
-                self.check_order(task.operation);
+                let is_backup = self.is_backup(worker, lease);
+                if is_backup {
+                    assert!(task.submission.may_repeat, "{task:?} must not run twice");
+                } else {
+                    self.check_single(task.operation);
+                    self.check_order(task.operation);
+                }
                 self.check_wanted(task.operation);
                 self.granted.push((worker, task.operation));
                 let fake = self.connected.get_mut(&worker).expect("orders go to connected workers");
@@ -423,6 +441,7 @@ impl World {
                     revoked: false,
                     recalled: false,
                     superseded: false,
+                    is_backup,
                     ended: None,
                 });
                 let most = (fake.offer.slots + fake.offer.prefetch) as usize;
@@ -437,6 +456,7 @@ impl World {
                 assert!(held_task.lease == Lease(0) && held_task.ended.is_none());
                 held_task.lease = lease;
                 held_task.superseded = false;
+                held_task.is_backup = false;
                 fake.tasks.sort_by_key(|held_task| held_task.lease);
                 for other in self.disconnected.iter_mut().flat_map(|fake| &mut fake.tasks) {
                     other.superseded |= other.task.operation == id;
@@ -464,6 +484,11 @@ impl World {
         }
     }
 
+    fn is_backup(&self, worker: WorkerId, lease: Lease) -> bool {
+        let grant = self.core.workers.get(&worker).and_then(|worker| worker.grants.get(&lease));
+        grant.is_some_and(|grant| matches!(grant.state, worker::GrantState::Backup(_)))
+    }
+
     fn check_lease(&mut self, lease: Lease) {
         assert!(lease > self.greatest_lease, "a lease was used twice");
         self.greatest_lease = lease;
@@ -473,8 +498,10 @@ impl World {
     fn check_single(&self, id: OperationId) {
         let has = |fake: &FakeWorker| {
             fake.tasks.iter().any(|held_task| {
-                let goes_on =
-                    !held_task.revoked && !held_task.superseded && held_task.ended.is_none();
+                let goes_on = !held_task.revoked
+                    && !held_task.superseded
+                    && !held_task.is_backup
+                    && held_task.ended.is_none();
                 held_task.task.operation == id && goes_on
             })
         };
@@ -526,10 +553,15 @@ impl World {
         let count =
             |state: &OperationState| running.get(&*state.invocation).map_or(0, BTreeSet::len);
         for (other_seq, other) in waiting {
+            assert!(state.priority <= other.priority, "{state:?} was granted before {other:?}");
+            let [own, others] = [seq, other_seq].map(|seq| &self.core.operations[&seq]);
+            if own.flow.share != others.flow.share {
+                continue;
+            }
             let rank = |state: &OperationState| (state.priority, count(state));
             assert!(rank(state) <= rank(other), "{state:?} was granted before {other:?}");
             if rank(state) == rank(other) && state.invocation == other.invocation {
-                assert!(seq < other_seq, "a younger one was granted");
+                assert!(own.turn(seq) < others.turn(other_seq), "it was not its turn");
             }
         }
     }
@@ -557,7 +589,9 @@ impl World {
         assert_eq!(core.pools.values().map(|pool| pool.parked).sum::<usize>(), core.parked);
         for operation in core.operations.values() {
             match operation.phase {
-                Phase::Parked => assert!(!operation.ids.are_watched(), "{operation:?}"),
+                Phase::Parked if operation.flow.share.max_slots == 0 => {
+                    assert!(!operation.ids.are_watched(), "{operation:?}");
+                }
                 Phase::Queued { .. } => assert!(!operation.ids.have_left(), "{operation:?}"),
                 _ => {}
             }
@@ -578,7 +612,7 @@ impl World {
         self.check_workers();
         self.check_no_priority_inversion();
         let tasks = self.connected.values().flat_map(|fake| &fake.tasks);
-        let valid = tasks.filter(|held_task| !held_task.revoked).count();
+        let valid = tasks.filter(|held_task| !held_task.revoked && !held_task.is_backup).count();
         assert_eq!(valid + core.awaited.len(), executing);
     }
 
@@ -677,7 +711,8 @@ impl World {
     /// Reconnects workers, resubmits operations and completes tasks until all operations have
     /// ended.
     pub(super) fn finish(&mut self) {
-        for _ in 0..200 {
+        // A share with a limit has its actions refused a few at a time.
+        for _ in 0..4000 {
             if self.accepted.values().all(Accepted::has_ended) {
                 return;
             }

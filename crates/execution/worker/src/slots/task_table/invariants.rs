@@ -205,10 +205,11 @@ impl World {
                         }
                         FromWorker::Progress(lease, _)
                         | FromWorker::Activity(lease, _)
+                        | FromWorker::Ran(lease, _)
                         | FromWorker::Staged(lease, _) => {
                             assert!(self.leases.contains_key(&lease), "{lease:?} has ended");
                         }
-                        FromWorker::Alive | FromWorker::Draining => {}
+                        FromWorker::Alive | FromWorker::Draining | FromWorker::Slots(_) => {}
                     }
                 }
             }

@@ -1,0 +1,54 @@
+//! What the scheduler learns from real workers, and what the pages say of it.
+
+use futures::future::join_all;
+
+use crate::rig::{Files, Node};
+
+/// Commands inherit this limit, and so know that they are on the bad worker.
+const MARK: &str = "98765";
+
+#[tokio::test]
+async fn the_next_scheduling_node_knows_what_an_action_took() {
+    let bucket = tempfile::tempdir().unwrap();
+    let script = "echo >rig.out";
+    let mut first = Node::start_member(bucket.path(), &[]).await;
+    first.run(&Files::new(), script).await;
+    first.terminate();
+
+    let second = Node::start_member(bucket.path(), &[]).await;
+    // It reads the estimates while it already serves. A run that fails teaches it nothing.
+    let failing =
+        second.upload(&Files::new(), &format!("{script}; false"), Default::default()).await;
+    let digest = failing.action_digest.as_ref().unwrap();
+    let page = format!("/a/sha256/{}/{}", digest.hash, digest.size_bytes);
+    let is_estimated = async {
+        while !second.get(&page).await.1.contains("from its earlier runs") {
+            second.execute(failing.clone()).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_mins(1), is_estimated).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_worker_that_fails_everything_is_taken_out_and_named() {
+    let bucket = tempfile::tempdir().unwrap();
+    let good = Node::start_member(bucket.path(), &[]).await;
+    let line = ["prlimit", &format!("--cpu={MARK}"), env!("CARGO_BIN_EXE_buildbuildbuild")];
+    let flags = [
+        &format!("--bucket=file://{}", bucket.path().display()),
+        "--bind_host=127.0.0.1",
+        "--advertise_host=127.0.0.1",
+        "--bind_port=0",
+        "--node_name=bad",
+        &good.join_flag(),
+    ];
+    let _bad = Node::start_by(&line, tempfile::tempdir().unwrap(), &flags).await;
+    good.await_text("/api/v1/scale", r#""slots":2"#).await;
+
+    let (files, script) = (Files::new(), format!("test $(ulimit -t) != {MARK}"));
+    let outcomes = join_all((0..40).map(|_| good.run(&files, &script))).await;
+    assert_eq!(outcomes.iter().filter(|outcome| outcome.code != 0).count(), 2);
+    let cause = "actions that failed on it passed on other workers";
+    good.await_text("/", &format!("The worker bad is taken out: {cause}")).await;
+    good.await_text("/healthz", "worker out").await;
+}

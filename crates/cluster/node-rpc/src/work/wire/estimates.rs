@@ -1,0 +1,62 @@
+//! The messages of estimates, measurements and shares, in both directions. No value of them is malformed.
+
+use std::time::Duration;
+
+use bbb_scheduler::{Basis, Estimate, Measurement, Share};
+
+use crate::proto::{self, estimate::Basis as WireBasis};
+
+impl From<Estimate> for proto::Estimate {
+    fn from(Estimate { basis, run_ms, path_ms, millicpus, memory_mib }: Estimate) -> Self {
+        let basis = match basis {
+            Basis::Action => WireBasis::Action,
+            Basis::Target => WireBasis::Target,
+            Basis::Mnemonic => WireBasis::Mnemonic,
+        };
+        Self { basis: basis.into(), run_ms, path_ms, millicpus, memory_mib }
+    }
+}
+
+impl From<proto::Estimate> for Estimate {
+    fn from(message: proto::Estimate) -> Self {
+        let proto::Estimate { run_ms, path_ms, millicpus, memory_mib, .. } = message;
+        let basis = match message.basis() {
+            WireBasis::Action => Basis::Action,
+            WireBasis::Target => Basis::Target,
+            WireBasis::Mnemonic => Basis::Mnemonic,
+        };
+        Self { basis, run_ms, path_ms, millicpus, memory_mib }
+    }
+}
+
+impl From<Measurement> for proto::Measurement {
+    fn from(Measurement { has_passed, run, cpu, memory_bytes }: Measurement) -> Self {
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        Self { has_passed, run_ms: ms(run), cpu_ms: ms(cpu), memory_bytes }
+    }
+}
+
+impl From<proto::Measurement> for Measurement {
+    fn from(
+        proto::Measurement { has_passed, run_ms, cpu_ms, memory_bytes }: proto::Measurement,
+    ) -> Self {
+        Self {
+            has_passed,
+            run: Duration::from_millis(run_ms),
+            cpu: Duration::from_millis(cpu_ms),
+            memory_bytes,
+        }
+    }
+}
+
+impl From<&Share> for proto::Share {
+    fn from(share: &Share) -> Self {
+        Self { name: share.name.to_string(), weight: share.weight, max_slots: share.max_slots }
+    }
+}
+
+impl From<proto::Share> for Share {
+    fn from(proto::Share { name, weight, max_slots }: proto::Share) -> Self {
+        Self { name: name.into(), weight, max_slots }
+    }
+}

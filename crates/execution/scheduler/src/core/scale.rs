@@ -1,0 +1,97 @@
+//! What an autoscaler needs: how many slots a pool wants, and that its operations wait while it has no worker.
+//!
+//! An autoscaler names its workers by a value of the property `Pool`. That *named pool* is *asleep* while it has no
+//! worker and an autoscaler keeps asking about it.
+
+use std::time::Duration;
+
+use super::{Core, Now, PoolId, pool::Pool};
+use crate::{Demand, Platform};
+
+/// An autoscaler counts as present for this long after its last question.
+const AUTOSCALER_PRESENT: Duration = Duration::from_mins(5);
+/// How long operations wait for a sleeping pool. New machines take minutes.
+const MAX_WAKE_TIME: Duration = Duration::from_mins(15);
+/// How often they check that it is still asleep.
+const WAKE_CHECK: Duration = Duration::from_secs(5);
+/// How many of the oldest, and of the newest, queued operations stand for all.
+const SAMPLE: usize = 32;
+const MAX_NAME_BYTES: usize = 256;
+
+impl Core {
+    /// Notes that an autoscaler has asked about the named pool.
+    pub fn note_autoscaler(&mut self, now: Now, pool: &str) {
+        if pool.len() <= MAX_NAME_BYTES {
+            self.history.note_autoscaler(pool, now.wall);
+        }
+    }
+
+    /// When to look again at a pool without members, if an autoscaler is about to start a worker that suits it.
+    pub(super) fn asleep_until(&self, now: Now, pool: &Pool) -> Option<Duration> {
+        let name = pool.name.requirement.pools().next().unwrap_or_default();
+        let asked = now.wall.duration_since(self.history.scaled_at(name)?).unwrap_or_default();
+        let waited = self.operations.get(&pool.queue.oldest()?)?.age(now.since_start);
+        let is_of_pool =
+            |platform: &Platform| name.is_empty() || platform.pools().any(|it| it == name);
+        let suits = |(platform, capacity): &(Platform, Demand)| {
+            capacity.covers(pool.name.demand)
+                && pool.name.requirement.iter().all(|pair| platform.satisfies(pair))
+        };
+        // Until a worker of the pool has been seen, any property may be right.
+        let mut shapes = self
+            .history
+            .worker_shapes
+            .iter()
+            .filter(|(platform, _)| is_of_pool(platform))
+            .peekable();
+        let may_suit = shapes.peek().is_none() || shapes.any(suits);
+        let is_asleep = asked < AUTOSCALER_PRESENT && waited < MAX_WAKE_TIME && may_suit;
+        is_asleep.then(|| now.since_start + WAKE_CHECK)
+    }
+
+    /// See [`PoolState::wanted_slots`](crate::PoolState::wanted_slots).
+    pub(super) fn wanted_slots(&self, now: Now, id: PoolId, pool: &Pool) -> u64 {
+        let waiting = pool.queue.len() + pool.prefetched.len();
+        let running = pool.operations - pool.parked - waiting;
+        let age = |seq| self.operations.get(&seq).map(|it| it.age(now.since_start));
+        let oldest = pool.queue.oldest().and_then(age).unwrap_or_default();
+        // An old queue has less time left.
+        let left = self.limits.slot_wait.saturating_sub(oldest).max(self.limits.slot_wait / 4);
+        // While none ends, the operations take at least this long, whatever their estimates say.
+        let stalled = if running > 0 {
+            now.since_start.saturating_sub(pool.last_turnover)
+        } else {
+            Duration::ZERO
+        };
+        let sample: Vec<_> =
+            pool.queue.iter().take(SAMPLE).chain(pool.queue.iter().rev().take(SAMPLE)).collect();
+        let slots_of = |seq| {
+            let estimate = self.history.estimate(self.operations.get(seq)?.action())?;
+            Some(
+                Duration::from_millis(estimate.run_ms.into())
+                    .max(stalled)
+                    .div_duration_f64(left)
+                    .min(1.0),
+            )
+        };
+        let sum: f64 = sample.iter().map(|seq| slots_of(seq).unwrap_or(1.0)).sum();
+        let each = if sample.is_empty() { 1.0 } else { sum / sample.len() as f64 };
+        let starting = (waiting as f64 * each).max(f64::from(waiting > 0));
+        ((running as f64 + starting) * self.slots_per_operation(id, pool)).ceil() as u64
+    }
+
+    /// Above 1 if a worker's processors or memory run out before its slots do.
+    fn slots_per_operation(&self, id: PoolId, pool: &Pool) -> f64 {
+        let Some(worker) = self.workers.values().find(|worker| worker.pools.contains(&id)) else {
+            return 1.0;
+        };
+        let capacity = worker.offer.capacity;
+        let need = pool.need().demand.at_most(capacity);
+        let fitting = [
+            capacity.millicpus.checked_div(need.millicpus),
+            capacity.memory_bytes.checked_div(need.memory_bytes),
+        ];
+        let fitting = fitting.into_iter().flatten().min().unwrap_or(u64::MAX);
+        (f64::from(worker.offer.slots) / fitting as f64).max(1.0)
+    }
+}

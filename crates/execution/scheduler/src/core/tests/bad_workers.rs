@@ -1,0 +1,110 @@
+//! Workers that fail or crawl, and commits that are broken on all of them. See `farm.rs` for the harness.
+
+use super::super::*;
+use super::farm::{Farm, Job, Report, Symptom};
+use crate::{Demand, Measurement};
+
+const SICK: WorkerId = WorkerId(3);
+const FAILS: Symptom = |run| Measurement { has_passed: false, run: run.run / 100, ..run };
+const CRAWLS: Symptom = |run| Measurement { run: run.run * 20, ..run };
+const TIMES_OUT: Symptom = |run| Measurement { has_passed: false, run: run.run * 30, ..run };
+
+fn three_workers() -> Farm {
+    Farm::new(3, 4, Demand::default())
+}
+
+/// Takes 10 s on three workers, and 15 s on two.
+fn build(farm: &mut Farm) -> Report {
+    farm.build(&vec![Job::of(1000); 120], 24)
+}
+
+fn starts_on(report: &Report, worker: WorkerId) -> usize {
+    report.starts.iter().filter(|(_, other)| *other == worker).count()
+}
+
+#[test]
+fn a_worker_that_fails_everything_is_taken_out_and_comes_back_when_it_is_mended() {
+    let mut farm = three_workers();
+    farm.symptoms.insert(SICK, FAILS);
+    let first = build(&mut farm);
+    assert_eq!(first.failed.len(), 2);
+    assert!(first.took <= Duration::from_secs(16), "{:?}", first.took);
+    let cause = "actions that failed on it passed on other workers";
+    assert_eq!(farm.troubles(), [("w3".to_owned(), cause.to_owned())]);
+
+    farm.world.wait_alive(Duration::from_mins(1));
+    let trial = build(&mut farm);
+    assert_eq!((trial.failed.len(), starts_on(&trial, SICK)), (0, 1));
+
+    farm.symptoms.clear();
+    farm.world.wait_alive(Duration::from_mins(2));
+    assert!(starts_on(&build(&mut farm), SICK) > 25);
+    assert_eq!(farm.troubles(), []);
+}
+
+#[test]
+fn a_slow_or_hanging_worker_is_overtaken_and_taken_out() {
+    for symptom in [CRAWLS, TIMES_OUT] {
+        let mut farm = three_workers();
+        farm.symptoms.insert(SICK, symptom);
+        let report = build(&mut farm);
+        assert!(report.failed.is_empty());
+        assert!(report.took <= Duration::from_secs(17), "{:?}", report.took);
+        let cause = "it took far longer for actions than other workers did";
+        assert_eq!(farm.troubles(), [("w3".to_owned(), cause.to_owned())]);
+    }
+}
+
+#[test]
+fn an_action_that_may_have_effects_never_runs_twice_at_once() {
+    let mut farm = three_workers();
+    farm.symptoms.insert(SICK, CRAWLS);
+    let report = farm.build(&vec![Job { may_repeat: false, ..Job::of(1000) }; 120], 24);
+    assert_eq!(report.starts.len(), 120);
+}
+
+#[test]
+fn a_broken_commit_is_reported_and_takes_out_no_worker() {
+    let mut farm = three_workers();
+    let broken = Job { run: FAILS(Job::of(50_000).run), ..Job::of(0) };
+    let report = farm.build(&vec![broken; 120], 24);
+    assert_eq!(report.failed.len(), 120);
+    assert!(report.starts.len() <= 140, "{} runs", report.starts.len());
+    assert_eq!(farm.troubles(), []);
+}
+
+#[test]
+fn a_few_failing_tests_run_once() {
+    let mut farm = three_workers();
+    let mut jobs = vec![Job::of(1000); 120];
+    jobs.iter_mut().step_by(10).for_each(|job| job.run.has_passed = false);
+    let report = farm.build(&jobs, 24);
+    assert_eq!((report.failed.len(), report.starts.len()), (12, 120));
+}
+
+#[test]
+fn a_commit_that_slows_every_action_takes_out_no_worker() {
+    let mut farm = three_workers();
+    build(&mut farm);
+    assert!(farm.build(&vec![Job::of(20_000); 60], 24).failed.is_empty());
+    assert_eq!(farm.troubles(), []);
+}
+
+#[test]
+fn the_only_worker_stays_in() {
+    let mut farm = Farm::new(1, 4, Demand::default());
+    farm.symptoms.insert(WorkerId(1), FAILS);
+    let report = build(&mut farm);
+    assert_eq!((report.failed.len(), report.starts.len()), (120, 120));
+}
+
+#[test]
+fn a_worker_that_is_out_works_again_when_the_others_leave() {
+    let mut farm = three_workers();
+    farm.symptoms.insert(SICK, CRAWLS);
+    build(&mut farm);
+    farm.symptoms.clear();
+    farm.world.kill(WorkerId(1));
+    farm.world.kill(WorkerId(2));
+    assert!(farm.build(&[Job::of(1000)], 1).took <= limits::LOST_AFTER + Duration::from_secs(1));
+}

@@ -1,0 +1,302 @@
+//! [`History`]: what a scheduler has learned, and passes on to its successor. Pure.
+//!
+//! Each kind of action has a record of its runs. It also names the kind that reads its outputs and begins the longest
+//! chain, so that following these links gives the path that remains of a build.
+
+use std::{
+    collections::HashMap,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use bbb_digest::InstanceName;
+use prost::Message as _;
+
+use crate::{Basis, Demand, Description, Estimate, Kind, Measurement, Platform, WorkerOffer};
+
+/// The kinds of one generation. When the newer is full, the older is dropped with the kinds that have not run since.
+const GENERATION: usize = 100_000;
+/// The most links of a path that are followed. It also ends a cycle.
+const MAX_PATH: usize = 64;
+/// The actions of one mnemonic differ much, so their longest time counts only after this many runs.
+const MIN_MNEMONIC_RUNS: u32 = 8;
+const MAX_WORKER_SHAPES: usize = 64;
+const MAX_SCALED_POOLS: usize = 256;
+
+/// The records of earlier runs, and what is known about the workers that may come.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    newer: HashMap<Kind, Record>,
+    older: HashMap<Kind, Record>,
+    /// The distinct properties and capacities of the latest workers, the newest last.
+    pub(crate) worker_shapes: Vec<(Platform, Demand)>,
+    /// When an autoscaler last asked about each pool, the latest last.
+    scaled_pools: Vec<(String, SystemTime)>,
+    /// Grows with each change that is worth storing.
+    changes: u64,
+}
+
+/// The runs of one kind. This message and those below are a stored format.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct Record {
+    #[prost(fixed64, tag = "1")]
+    kind: u64,
+    #[prost(uint32, tag = "2")]
+    runs: u32,
+    #[prost(uint32, tag = "3")]
+    run_ms: u32,
+    /// How long the slowest of the latest runs had its slot, with transfers.
+    #[prost(uint32, tag = "4")]
+    longest_ms: u32,
+    #[prost(uint32, tag = "5")]
+    millicpus: u32,
+    #[prost(uint32, tag = "6")]
+    memory_mib: u32,
+    /// The next kind on the longest path; 0 for none.
+    #[prost(fixed64, tag = "7")]
+    next: u64,
+}
+
+#[derive(PartialEq, prost::Message)]
+struct StoredHistory {
+    /// The oldest first.
+    #[prost(message, repeated, tag = "1")]
+    records: Vec<Record>,
+    #[prost(message, repeated, tag = "2")]
+    worker_shapes: Vec<StoredShape>,
+    /// Unix seconds, by pool.
+    #[prost(map = "string, uint64", tag = "3")]
+    scaled_pools: HashMap<String, u64>,
+}
+
+#[derive(PartialEq, prost::Message)]
+struct StoredShape {
+    #[prost(string, repeated, tag = "1")]
+    names: Vec<String>,
+    #[prost(string, repeated, tag = "2")]
+    values: Vec<String>,
+    #[prost(uint64, tag = "3")]
+    millicpus: u64,
+    #[prost(uint64, tag = "4")]
+    memory_bytes: u64,
+}
+
+/// An action, as far as its kinds go.
+pub(crate) type Action<'a> = (&'a InstanceName, &'a Description);
+
+impl History {
+    /// Differs whenever the history has changed.
+    pub const fn version(&self) -> u64 {
+        self.changes
+    }
+
+    /// The stored form, without the values of secret properties.
+    pub fn encode(&self) -> Vec<u8> {
+        let shape = |(platform, capacity): &(Platform, Demand)| {
+            let (names, values) = platform
+                .redacted()
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .unzip();
+            StoredShape {
+                names,
+                values,
+                millicpus: capacity.millicpus,
+                memory_bytes: capacity.memory_bytes,
+            }
+        };
+        let seconds = |at: &SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let stored = StoredHistory {
+            records: self.older.values().chain(self.newer.values()).copied().collect(),
+            worker_shapes: self.worker_shapes.iter().map(shape).collect(),
+            scaled_pools: self
+                .scaled_pools
+                .iter()
+                .map(|(pool, at)| (pool.clone(), seconds(at)))
+                .collect(),
+        };
+        stored.encode_to_vec()
+    }
+
+    /// Reads the stored form. `None` if it is damaged.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredHistory::decode(bytes).ok()?;
+        let mut history = Self::default();
+        for record in stored.records {
+            history.put(record);
+        }
+        for StoredShape { names, values, millicpus, memory_bytes } in stored.worker_shapes {
+            history.note_shape(
+                names.into_iter().zip(values).collect(),
+                Demand { millicpus, memory_bytes },
+            );
+        }
+        for (pool, seconds) in stored.scaled_pools {
+            history.note_autoscaler(&pool, UNIX_EPOCH.checked_add(Duration::from_secs(seconds))?);
+        }
+        Some(history)
+    }
+
+    /// Adds what only `earlier` knows.
+    pub(crate) fn merge(&mut self, earlier: Self) {
+        let own = std::mem::replace(self, earlier);
+        for record in own.older.into_values().chain(own.newer.into_values()) {
+            self.put(record);
+        }
+        for (platform, capacity) in own.worker_shapes {
+            self.note_shape(platform, capacity);
+        }
+        for (pool, at) in own.scaled_pools {
+            self.note_autoscaler(&pool, at);
+        }
+        self.changes = own.changes;
+    }
+
+    pub(crate) fn estimate(&self, action: Action<'_>) -> Option<Estimate> {
+        let (basis, record) = self.closest(action)?;
+        let Record { run_ms, millicpus, memory_mib, .. } = *record;
+        Some(Estimate { basis, run_ms, path_ms: self.path_ms(record), millicpus, memory_mib })
+    }
+
+    /// How long the slowest of the latest runs had its slot.
+    pub(crate) fn longest(&self, action: Action<'_>) -> Option<Duration> {
+        let (basis, record) = self.closest(action)?;
+        let is_reliable = basis != Basis::Mnemonic || record.runs >= MIN_MNEMONIC_RUNS;
+        is_reliable.then(|| Duration::from_millis(record.longest_ms.into()))
+    }
+
+    /// Takes in a run that has passed, had its slot for `held`, and read the outputs of the kinds `after`.
+    pub(crate) fn learn(
+        &mut self,
+        action: Action<'_>,
+        run: Measurement,
+        held: Duration,
+        after: &[Kind],
+    ) {
+        let run_ms = millis(run.run);
+        let millicpus = (u64::from(millis(run.cpu)) * 1000 / u64::from(run_ms.max(1)))
+            .min(u32::MAX.into()) as u32;
+        let memory_mib = u32::try_from(run.memory_bytes >> 20).unwrap_or(u32::MAX);
+        for (basis, kind) in kinds(action) {
+            let mut record =
+                self.get(kind).copied().unwrap_or(Record { kind: kind.0, ..Record::default() });
+            record.runs = record.runs.saturating_add(1);
+            // A run counts for a half, or among those of a mnemonic for a sixteenth.
+            let span = record.runs.min(if basis == Basis::Mnemonic { 16 } else { 2 });
+            record.run_ms = toward(record.run_ms, run_ms, span);
+            record.millicpus = toward(record.millicpus, millicpus, span);
+            record.longest_ms =
+                toward(record.longest_ms, millis(held), span * span * 2).max(millis(held));
+            record.memory_mib = toward(record.memory_mib, memory_mib, span);
+            if basis != Basis::Mnemonic {
+                record.memory_mib = record.memory_mib.max(memory_mib);
+            }
+            self.put(record);
+        }
+        if let Some(kind) = Kind::of_action(action.0, action.1) {
+            after
+                .iter()
+                .filter(|earlier| **earlier != kind)
+                .for_each(|earlier| self.link(*earlier, kind));
+        }
+    }
+
+    /// Notes that an action was killed for lack of memory although its own estimate was reserved.
+    pub(crate) fn raise_memory(&mut self, (instance, description): Action<'_>) {
+        if let Some(&record) =
+            Kind::of_action(instance, description).and_then(|kind| self.get(kind))
+        {
+            // The next run halves the difference again.
+            self.put(Record { memory_mib: record.memory_mib.saturating_mul(2), ..record });
+        }
+    }
+
+    pub(crate) fn note_worker(&mut self, offer: &WorkerOffer) {
+        self.note_shape(offer.platform.clone(), offer.capacity);
+    }
+
+    pub(crate) fn note_autoscaler(&mut self, pool: &str, at: SystemTime) {
+        let before = self.scaled_at(pool);
+        // Only a new minute is worth a write.
+        let minute =
+            |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
+        self.changes += u64::from(before.map(minute) != Some(minute(at)));
+        self.scaled_pools.retain(|(other, _)| other != pool);
+        push_bounded(
+            &mut self.scaled_pools,
+            (pool.to_owned(), before.map_or(at, |it| it.max(at))),
+            MAX_SCALED_POOLS,
+        );
+    }
+
+    /// When an autoscaler last asked about `pool`.
+    pub(crate) fn scaled_at(&self, pool: &str) -> Option<SystemTime> {
+        self.scaled_pools.iter().find(|(other, _)| other == pool).map(|(_, at)| *at)
+    }
+
+    fn note_shape(&mut self, platform: Platform, capacity: Demand) {
+        let shape = (platform, capacity);
+        self.changes += u64::from(!self.worker_shapes.contains(&shape));
+        self.worker_shapes.retain(|other| *other != shape);
+        push_bounded(&mut self.worker_shapes, shape, MAX_WORKER_SHAPES);
+    }
+
+    fn link(&mut self, earlier: Kind, later: Kind) {
+        let Some(&record) = self.get(earlier) else { return };
+        let path_ms = |kind| self.get(kind).map_or(0, |record| self.path_ms(record));
+        if record.next != later.0 && path_ms(later) >= path_ms(Kind(record.next)) {
+            self.put(Record { next: later.0, ..record });
+        }
+    }
+
+    fn path_ms(&self, first: &Record) -> u32 {
+        let path = std::iter::successors(Some(first), |record| self.get(Kind(record.next)));
+        path.take(MAX_PATH).fold(0, |sum, record| sum.saturating_add(record.run_ms))
+    }
+
+    fn closest(&self, action: Action<'_>) -> Option<(Basis, &Record)> {
+        kinds(action).find_map(|(basis, kind)| Some((basis, self.get(kind)?)))
+    }
+
+    fn get(&self, kind: Kind) -> Option<&Record> {
+        self.newer.get(&kind).or_else(|| self.older.get(&kind))
+    }
+
+    fn put(&mut self, record: Record) {
+        if self.newer.len() >= GENERATION {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.older.remove(&Kind(record.kind));
+        self.newer.insert(Kind(record.kind), record);
+        self.changes += 1;
+    }
+}
+
+/// The kinds of an action, the closest first.
+fn kinds((instance, description): Action<'_>) -> impl Iterator<Item = (Basis, Kind)> {
+    [Basis::Action, Basis::Target, Basis::Mnemonic].into_iter().filter_map(move |basis| {
+        let kind = match basis {
+            Basis::Action => Kind::of_action(instance, description)?,
+            Basis::Target => Kind::of_target(instance, description)?,
+            Basis::Mnemonic => Kind::of_mnemonic(instance, description),
+        };
+        Some((basis, kind))
+    })
+}
+
+/// Moves `mean` by the `span`-th part of its distance from `new`.
+fn toward(mean: u32, new: u32, span: u32) -> u32 {
+    if new > mean { mean + (new - mean).div_ceil(span) } else { mean - (mean - new).div_ceil(span) }
+}
+
+fn millis(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
+}
+
+fn push_bounded<T>(items: &mut Vec<T>, item: T, most: usize) {
+    if items.len() >= most {
+        items.remove(0);
+    }
+    items.push(item);
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,178 @@
+//! What a worker and a scheduler tell each other.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use bbb_platform::names::WORKER;
+use bytes::Bytes;
+
+use crate::{AttemptId, Demand, Measurement, OperationId, Platform, Submission};
+
+/// The description that a worker sends when it attaches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WorkerOffer {
+    /// The name shown to clients and operators.
+    pub name: String,
+    /// How many tasks it runs at once; at most [`MAX_SLOTS`].
+    pub slots: u32,
+    /// The platform properties that it offers.
+    pub platform: Platform,
+    /// How many tasks it takes beyond its slots, to fetch their inputs before a slot becomes free.
+    pub prefetch: u32,
+    /// The processors and the memory that its tasks may ask for.
+    pub capacity: Demand,
+    /// How long the worker had been running when it attached. `None` for a worker of an earlier version.
+    pub uptime: Option<Duration>,
+    /// Whether it was already draining when it attached.
+    pub is_draining: bool,
+    /// Identifies the tools of actions that name no image: a fingerprint of the host's, or the default image. Empty for
+    /// a worker of an earlier version.
+    pub tools: String,
+    /// The most slots that it may open with [`FromWorker::Slots`]; 0 if their number is fixed.
+    pub max_slots: u32,
+    /// Whether its actions have no network unless they ask for it.
+    pub is_isolated: bool,
+    /// Whether its machine may be taken away at any time.
+    pub is_preemptible: bool,
+}
+
+impl WorkerOffer {
+    /// Whether the worker satisfies one required property.
+    pub fn satisfies(&self, required: (&str, &str)) -> bool {
+        self.platform.satisfies(required) || bbb_platform::satisfies((WORKER, &self.name), required)
+    }
+
+    /// An offer without platform properties, prefetching or resource capacity.
+    pub fn of(name: impl Into<String>, slots: u32) -> Self {
+        Self {
+            name: name.into(),
+            slots,
+            platform: Platform::default(),
+            prefetch: 0,
+            capacity: Demand::default(),
+            uptime: None,
+            is_draining: false,
+            tools: String::new(),
+            max_slots: 0,
+            is_isolated: false,
+            is_preemptible: false,
+        }
+    }
+}
+
+/// The most slots that one worker may have.
+pub const MAX_SLOTS: u32 = 4096;
+
+/// Identifies one grant of a task to a worker. Leases strictly increase within a scheduler, so a
+/// report about a revoked grant cannot be mistaken for one about its successor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Lease(pub u64);
+
+/// A message from the scheduler to a worker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ToWorker {
+    /// Heartbeat.
+    Alive,
+    /// Fetch the task's inputs and run it as soon as a slot is free.
+    Run(Lease, Box<Task>),
+    /// Continue this holding under the new lease.
+    Keep(Lease, OperationId),
+    /// Stop and forget this holding. It is no longer needed, or its outcome was received.
+    Abandon(OperationId),
+    /// Return the task with [`FromWorker::Returned`], unless its command has started.
+    Recall(Lease),
+    /// Stop the task. It uses capacity until the worker reports its end.
+    Revoke(Lease),
+}
+
+/// A message from a worker to the scheduler.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FromWorker {
+    /// Heartbeat. Renews all leases of the worker.
+    Alive,
+    /// A task has reached this phase.
+    Progress(Lease, Progress),
+    /// What a task that is fetching waits for, in words for people; empty for nothing special. It may be dropped.
+    Activity(Lease, Arc<str>),
+    /// A task's inputs are staged.
+    Staged(Lease, Staged),
+    /// A task's command has ended, so the task has reached [`Progress::Uploading`].
+    Ran(Lease, Measurement),
+    /// A task has ended and its capacity is free. After [`ToWorker::Revoke`] the outcome is
+    /// ignored.
+    Done(Lease, Outcome),
+    /// The worker returns a task because it was recalled before it started, or the worker is
+    /// leaving. This frees its capacity and does not count as an attempt.
+    Returned(Lease),
+    /// The worker takes no further tasks but continues its current ones.
+    Draining,
+    /// The worker now has this many slots, at most [`WorkerOffer::max_slots`].
+    Slots(u32),
+}
+
+/// Statistics about staging a task's inputs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Staged {
+    /// The total size of all input files, including duplicates.
+    pub needed_bytes: u64,
+    /// How many of those bytes had to be fetched.
+    pub fetched_bytes: u64,
+}
+
+/// An operation as sent to a worker. It includes everything that another scheduler needs to adopt
+/// it; the worker reads the rest from the action.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Task {
+    /// The operation that the task belongs to.
+    pub operation: OperationId,
+    /// The submission, without `known`: the other fields carry that information.
+    pub submission: Submission,
+    /// When the operation was queued.
+    pub queued_at: SystemTime,
+    /// The attempt number, starting at 1.
+    pub attempt: u32,
+    /// Names the attempt's live logs.
+    pub attempt_id: AttemptId,
+}
+
+/// A task that an attaching worker still holds from an earlier connection, to this scheduler or
+/// another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holding {
+    /// The task as the earlier scheduler sent it.
+    pub task: Task,
+    /// The task's progress or outcome.
+    pub state: HoldingState,
+}
+
+/// The state of a [`Holding`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HoldingState {
+    /// The task is in progress.
+    Held(Progress),
+    /// The task has ended, and no scheduler has received the outcome.
+    Ended(Outcome),
+}
+
+/// The phase of a task at its worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Progress {
+    /// Inputs are being fetched and staged.
+    Fetching,
+    /// The command runs.
+    Running,
+    /// Outputs are being stored.
+    Uploading,
+}
+
+/// The outcome of one attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// A final result, successful or not, that a retry would not change: an encoded
+    /// `ExecuteResponse`.
+    Decided(Bytes),
+    /// This worker failed, but a retry may succeed. Holds a human-readable reason.
+    Failed(String),
+}
