@@ -23,6 +23,7 @@ use std::{
     hash::BuildHasher as _,
 };
 
+use bbb_digest::Digest;
 use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::{
@@ -152,6 +153,17 @@ impl Index {
         let hash = hash_of(&self.hasher, key);
         let slot = *self.table.find(hash, |slot| self.entry(*slot).is(key))?;
         Some(Known { slot: Slot(slot), checked: self.entry(slot).flags & CHECKED != 0 })
+    }
+
+    /// The digest of the blob that `key` names but for its size.
+    pub(super) fn find_by_hash(&self, key: &Key) -> Option<Digest> {
+        let slots = self.table.iter_hash(hash_of(&self.hasher, key));
+        let is_match = |found: &Key| {
+            (found.instance, found.kind) == (key.instance, key.kind)
+                && found.digest.function() == key.digest.function()
+                && found.digest.hash() == key.digest.hash()
+        };
+        slots.filter_map(|slot| self.entry(*slot).key()).find(is_match).map(|found| found.digest)
     }
 
     /// Finds an entry and counts it as used if it is checked.
@@ -445,7 +457,9 @@ impl fmt::Debug for VictimKind {
 }
 
 fn hash_of(hasher: &DefaultHashBuilder, key: &Key) -> u64 {
-    hasher.hash_one((key.instance.0, key.kind as u8, key.digest))
+    // Blobs are also found without their size. Clients choose the keys of results, and could make them collide.
+    let size_bytes = if key.kind == FileKind::Blob { 0 } else { key.digest.size_bytes() };
+    hasher.hash_one((key.instance.0, key.kind as u8, key.digest.hash(), size_bytes))
 }
 
 fn hash_at(entries: &[Box<[IndexEntry]>], hasher: &DefaultHashBuilder, slot: u32) -> u64 {

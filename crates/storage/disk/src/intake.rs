@@ -23,7 +23,8 @@ use crate::{Disk, Reservation};
 /// The number of bytes buffered before writing and hashing.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The unit in which disk cache space is reserved.
+/// The smallest and the largest step in which disk cache space is reserved.
+const MIN_STEP_BYTES: u64 = 256 << 10;
 const RESERVATION_STEP_BYTES: u64 = 8 << 20;
 
 /// How often a write is retried on a full file system: others may take the space that eviction frees.
@@ -118,10 +119,13 @@ impl Intake {
         if self.batch_bytes >= BATCH_BYTES { self.flush().await } else { Ok(()) }
     }
 
-    async fn flush(&mut self) -> Result<(), Error> {
+    /// Writes the chunks that are still in memory.
+    pub async fn flush(&mut self) -> Result<(), Error> {
         let total_bytes = self.size_bytes();
         while self.reservation.bytes() < total_bytes {
-            self.reservation.grow(RESERVATION_STEP_BYTES).await?;
+            // Small steps at first, or many small streams would reserve the whole cache.
+            let step_bytes = (total_bytes / 2).clamp(MIN_STEP_BYTES, RESERVATION_STEP_BYTES);
+            self.reservation.grow(step_bytes).await?;
         }
         let mut evictions = 0;
         while let Err(error) = self.write_batch().await {

@@ -293,6 +293,26 @@ impl Disk {
         Arc::new(ResultRecords(records::DiskRecords::new(self, instance)))
     }
 
+    /// The digest of the blob that has the function and hash of `hash`, whose size is ignored. Records no use.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the blob is not known while the index is still loading.
+    pub fn find_by_hash(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        hash: Digest,
+    ) -> Result<Option<Digest>> {
+        let is_complete = self.is_complete();
+        let key = View::new(self, instance).key(FileKind::Blob, hash);
+        match key.and_then(|key| self.index().find_by_hash(&key)) {
+            None if !is_complete => {
+                let cause = io::Error::other("the index of the disk is still loading");
+                Err(Error::unavailable("finding a blob by its hash", cause))
+            }
+            found => Ok(found),
+        }
+    }
+
     /// The named records of an instance.
     pub fn records(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn Records> {
         Arc::new(records::DiskRecords::new(self, instance))
