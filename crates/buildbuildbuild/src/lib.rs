@@ -38,4 +38,5 @@ mod shutdown;
 mod speedup;
 pub mod summary;
 mod terminated;
+mod tool_caches;
 mod work;

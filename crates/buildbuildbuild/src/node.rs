@@ -81,7 +81,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         recorder: insight.recorder.clone(),
     }
     .spawn_sampler(load, &groups.gossip);
-    let port = dependencies.port(gate, site, client_tls, &groups.scheduler);
+    let port = dependencies.port(gate, site, client_tls, &groups);
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {
         groups: &groups,

@@ -16,7 +16,6 @@ use bbb_grpc::{
     execution::{Execution, ExecutionSettings},
     operations::Operations,
 };
-use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::{ImagesService, work::WorkService};
 use bbb_port::{CallMetrics, ClientTls, Port, TlsFiles};
 use bbb_scheduler::WorkerOffer;
@@ -30,6 +29,7 @@ use crate::{
     distrust::{self, Cutoff},
     flags::{PagesMode, RequiredHeader, Settings, TlsFlags},
     forget,
+    groups::Groups,
     health::NodeHealth,
     identities,
     images::NodeImages,
@@ -38,7 +38,7 @@ use crate::{
     membership::Membership,
     memory::MemorySplit,
     operator::NodeState,
-    route_rules,
+    route_rules, tool_caches,
     work::Work,
 };
 
@@ -87,22 +87,24 @@ impl Dependencies<'_> {
         ))
     }
 
-    /// Builds the port with all its services. Peers' scheduler calls run in `scheduler`.
+    /// Builds the port with all its services.
     pub(crate) fn port(
         &self,
         gate: Gate,
         site: Option<Router>,
         client_tls: Option<Arc<ClientTls>>,
-        scheduler: &TaskGroup,
+        groups: &Groups,
     ) -> Port {
         let memory = self.memory;
         let budgets = Budgets::new(memory.requests_bytes, memory.uploads_bytes)
             .with_spools(Arc::clone(self.disk))
             .with_compressed_blobs(memory.compressed_bytes());
         let calls = CallMetrics::default();
+        let tool_caches = tool_caches::start(self, gate.clone(), &budgets, &groups.recording);
         let clients = self
             .clients(&budgets, gate.clone())
             .with_operator_routes(self.operator_routes(gate, calls.clone()), route_rules::RULES)
+            .with_other_protocol(tool_caches)
             .with_site(site);
         let mut port = Port::new(memory.windows_bytes, clients)
             .with_metrics(calls)
@@ -116,7 +118,7 @@ impl Dependencies<'_> {
             let mut services = self.nodes(&budgets, membership, tiers);
             if let Work::Cluster(dispatch) = self.work {
                 let work = Arc::clone(dispatch) as Arc<dyn bbb_node_rpc::work::Work>;
-                services = services.with_service(WorkService::new(work, scheduler));
+                services = services.with_service(WorkService::new(work, &groups.scheduler));
             }
             port = port
                 .with_nodes(services, membership.server_tls())

@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 46] = [
+const LAYERS: [(&str, u8); 47] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -51,6 +51,7 @@ const LAYERS: [(&str, u8); 46] = [
     ("bbb-assets", 6),
     ("bbb-worker", 6),
     ("bbb-registry", 7),
+    ("bbb-tool-caches", 7),
     ("bbb-images", 8),
     ("bbb-node-rpc", 8),
     ("bbb-bench", 9),

@@ -85,6 +85,27 @@ impl Authenticator {
         self.identified(caller.at(client.address), headers, client).await
     }
 
+    /// Like [`Self::authenticate`], for tools that cannot send a header of any name: the value of a configured header
+    /// also counts as a bearer token or as the password of basic authentication.
+    ///
+    /// # Errors
+    /// As [`Self::authenticate`].
+    pub async fn authenticate_tool(
+        &self,
+        headers: &HeaderMap,
+        client: &Client,
+    ) -> Result<Caller, Error> {
+        let mut caller = self.client(headers, client.certificate_name.clone());
+        if caller.credential == Credential::None
+            && !self.secrets.is_empty()
+            && let Some(token) = presented::header(headers).and_then(presented::token)
+            && let Some(secret) = self.secrets.iter().find(|it| it.header.has_value(&token))
+        {
+            caller.credential = Credential::Header(secret.id);
+        }
+        self.identified(caller.at(client.address), headers, client).await
+    }
+
     /// The sender of a request for a page.
     ///
     /// # Errors

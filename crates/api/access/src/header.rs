@@ -49,6 +49,11 @@ impl RequiredHeader {
         self.value.as_bytes()
     }
 
+    /// Whether `value` is the secret. Compares in constant time.
+    pub(crate) fn has_value(&self, value: &str) -> bool {
+        value.as_bytes().ct_eq(self.value.as_bytes()).into()
+    }
+
     /// Whether `headers` has the required value. Compares in constant time.
     pub(crate) fn is_in(&self, headers: &HeaderMap) -> bool {
         let wanted = self.value.as_bytes();

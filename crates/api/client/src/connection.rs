@@ -280,11 +280,12 @@ impl Connection {
         self.exchange(Method::GET, path, String::new()).await
     }
 
-    async fn exchange(
+    /// Sends any body, and leaves the status to the caller.
+    pub(crate) async fn exchange(
         &self,
         method: Method,
         path: &str,
-        body: String,
+        body: impl http_body::Body<Data = bytes::Bytes, Error: Into<tower::BoxError>> + Send + 'static,
     ) -> anyhow::Result<(StatusCode, String)> {
         let mut request =
             Request::builder().method(method).uri(path).body(tonic::body::Body::new(body))?;

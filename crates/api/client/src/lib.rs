@@ -3,17 +3,22 @@
 //! The binaries `bbb` and `buildbuildbuild` both offer [`ClientCommand`]. The crate compiles for macOS too, so it must
 //! not depend on the node, the sandbox, the disk store, the pages or a system call that only Linux has.
 
+mod blobs;
+mod cache;
 mod connection;
 mod credential_helper;
 mod digest;
 mod distrust;
 mod forget;
+mod gocacheprog;
 mod image;
 mod log;
 mod login;
+mod progress;
 mod remote_cas;
 mod replay;
 mod report;
+mod setup;
 mod status;
 mod stored_login;
 mod token;
@@ -48,6 +53,15 @@ pub enum ClientCommand {
     /// Pin the tag of a container image to its digest, or warm an image on all workers
     #[command(display_order = 240)]
     Image(image::Args),
+    /// Print the lines that connect a build tool to a cluster's cache
+    #[command(display_order = 260)]
+    Setup(setup::Args),
+    /// Save or restore the folders of a CI job, or import the cache of bazel-remote
+    #[command(display_order = 270)]
+    Cache(cache::Args),
+    /// Answer Go, which runs this when GOCACHEPROG names it
+    #[command(display_order = 280)]
+    Gocacheprog(gocacheprog::Args),
     /// Make a running cluster treat action results written before a time, or those of one writer, as cache misses
     #[command(display_order = 300)]
     Distrust(distrust::Args),
@@ -88,6 +102,9 @@ impl ClientCommand {
             Self::Report(args) => print(&report::run(args).await?),
             Self::Replay(args) => replay::run(*args, image_runner).await?,
             Self::Image(args) => image::run(args).await?,
+            Self::Setup(args) => print(&setup::run(args).await?),
+            Self::Cache(args) => print(&cache::run(args).await?),
+            Self::Gocacheprog(args) => gocacheprog::run(args).await?,
             Self::Distrust(args) => print(&distrust::run(args).await?),
             Self::Forget(args) => print(&forget::run(args).await?),
             Self::Token(args) => print(&token::run(args).await?),
@@ -103,4 +120,9 @@ impl ClientCommand {
 /// Writes to stdout. A reader that closes the pipe early is not an error.
 pub fn print(text: &str) {
     let _closed = io::stdout().write_all(text.as_bytes());
+}
+
+/// Writes a line to stderr, for a problem that must not fail a build.
+fn warn(text: &str) {
+    let _closed = writeln!(io::stderr(), "buildbuildbuild: {text}");
 }

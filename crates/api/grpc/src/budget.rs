@@ -43,6 +43,11 @@ impl Budget {
         Self { spools: spools.clone(), ..self }
     }
 
+    /// The memory itself, for users that are no gRPC services.
+    pub(crate) fn memory(&self) -> bbb_sync::Budget {
+        self.memory.clone()
+    }
+
     /// Where the data of slow clients goes.
     pub(crate) fn spools(&self) -> &SpoolSpace {
         &self.spools

@@ -42,5 +42,5 @@ pub use budget::{Budget, Reservation};
 pub use context::ServiceContext;
 pub use early_refusal::{Need, RouteRule};
 pub use memory::Budgets;
-pub use services::Services;
+pub use services::{OtherProtocol, Services};
 pub use settings::Settings;

@@ -58,6 +58,11 @@ impl Budgets {
         }
     }
 
+    /// The memory for requests, which the other protocols of the port share.
+    pub fn request_memory(&self) -> bbb_sync::Budget {
+        self.requests.memory()
+    }
+
     /// Keeps up to `bytes` of blobs that were compressed for a reader, for the next one.
     #[must_use]
     pub fn with_compressed_blobs(self, bytes: u64) -> Self {

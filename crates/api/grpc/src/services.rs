@@ -18,7 +18,7 @@ use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_logs::Logs;
 use bbb_port::{Application, GrpcHealth, Health, Routes, health, status::is_grpc};
 use bbb_tracker::Tracker;
-use futures::future::{join, join_all};
+use futures::future::{BoxFuture, join, join_all};
 use http::{StatusCode, Uri};
 use tokio::time::interval;
 use tonic::server::NamedService;
@@ -47,11 +47,24 @@ pub struct Services {
     /// Answers the HTTP requests that `router` has no route for.
     site: Option<Router>,
     gzip: Budget,
+    other_protocol: Option<Arc<dyn OtherProtocol>>,
     callers: Callers,
     uploads: Vec<Arc<Uploads>>,
     health: Health,
     /// `None` for other nodes, which learn each other's health by gossip.
     grpc_health: Option<GrpcHealth>,
+}
+
+/// A protocol over HTTP that shares the port. It must authenticate its callers itself.
+pub trait OtherProtocol: Send + Sync + 'static {
+    /// Answers `request`, or returns it if it does not belong to the protocol.
+    ///
+    /// # Errors
+    /// The request, for the pages.
+    fn answer(
+        self: Arc<Self>,
+        request: Request,
+    ) -> Result<BoxFuture<'static, Response>, Box<Request>>;
 }
 
 /// Who the requests of a router come from.
@@ -106,6 +119,7 @@ impl Services {
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
             site: None,
+            other_protocol: None,
             callers: Callers::Clients(gate, &[]),
             uploads: services.uploads,
             health: services.health,
@@ -185,6 +199,7 @@ impl Services {
             replies: budgets.replies.clone(),
             callers: Callers::Nodes,
             site: None,
+            other_protocol: None,
             uploads: vec![uploads],
             health: Health::default(),
             grpc_health: None,
@@ -255,11 +270,18 @@ impl Services {
         Self { site, ..self }
     }
 
+    /// Offers `protocol` each HTTP request that has no route here, before the site gets it.
+    #[must_use]
+    pub fn with_other_protocol(self, protocol: Arc<dyn OtherProtocol>) -> Self {
+        Self { other_protocol: Some(protocol), ..self }
+    }
+
     /// The services of a port that serves nothing but `site`.
     pub fn only_site(site: Router) -> Self {
         Self {
             router: Router::new(),
             site: Some(site),
+            other_protocol: None,
             gzip: Budget::new(0),
             replies: Budget::new(0),
             callers: Callers::Visitors,
@@ -290,10 +312,20 @@ impl Services {
         let inflate = move |request| inflated(request, &self.gzip);
         let router = router.fallback(unknown).layer(MapRequestLayer::new(inflate));
         let api = self.callers.authenticating(router);
-        let Some(site) = self.site else { return api };
-        api.clone().fallback(move |request: Request| {
-            let router = if is_grpc(request.headers()) { api } else { site };
-            router.oneshot(request)
+        if self.site.is_none() && self.other_protocol.is_none() {
+            return api;
+        }
+        let site = self.site.unwrap_or_else(|| api.clone());
+        let other_protocol = self.other_protocol;
+        api.clone().fallback(async move |request: Request| {
+            if is_grpc(request.headers()) {
+                return api.oneshot(request).await;
+            }
+            let Some(protocol) = other_protocol else { return site.oneshot(request).await };
+            match protocol.answer(request) {
+                Ok(response) => Ok(response.await),
+                Err(request) => site.oneshot(*request).await,
+            }
         })
     }
 }

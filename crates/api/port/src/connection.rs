@@ -202,6 +202,8 @@ fn builder(
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE);
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    // By default each connection that uploads would hold 400 KiB.
+    builder.http1().max_buf_size(MAX_HEADER_BYTES as usize);
     match version {
         HttpVersion::Http1 => builder.http1_only(),
         HttpVersion::Http2 => builder.http2_only(),

@@ -21,6 +21,7 @@ mod slowdown;
 mod sql_snippets;
 mod summary;
 mod test_history;
+mod tool_caches;
 
 use crate::routes::Routes;
 
@@ -38,6 +39,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.get("/cache/targets", |visit| cache::page(visit, cache::TARGETS));
     routes.get("/cache/determinism", |visit| cache::page(visit, cache::DETERMINISM));
     routes.get("/cache/evictions", |visit| cache::page(visit, cache::EVICTIONS));
+    routes.get("/cache/tools", tool_caches::page);
     routes.get("/cost", cost::usage);
     routes.get("/cost/savings", cost::savings);
     routes.get("/capacity", capacity::page);

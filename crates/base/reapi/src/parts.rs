@@ -55,7 +55,8 @@ pub const GET_ACTION_RESULT: &Shape = &Shape(&[(5, LEAF)]);
 /// `UpdateActionResultRequest`.
 pub const UPDATE_ACTION_RESULT: &Shape = &Shape(&[(3, ACTION_RESULT)]);
 
-const ACTION_RESULT: &Shape = &Shape(&[
+/// An `ActionResult`.
+pub const ACTION_RESULT: &Shape = &Shape(&[
     (2, &Shape(&[(7, PROPERTIES)])),
     (3, LEAF),
     (9, METADATA),

@@ -114,7 +114,8 @@ impl Rollup {
             | AnyRow::Target(_)
             | AnyRow::Node(_)
             | AnyRow::Audit(_)
-            | AnyRow::Recheck(_) => {}
+            | AnyRow::Recheck(_)
+            | AnyRow::ToolCache(_) => {}
         }
     }
 

@@ -10,6 +10,7 @@ use crate::column::{Column, Row, Timestamp, Value};
 use crate::miss::MissRow;
 use crate::node::{EvictionRow, NodeRow, PoolRow, TransferRow};
 use crate::recheck::RecheckRow;
+use crate::tool_cache::ToolCacheRow;
 
 macro_rules! tables {
     ($($table:ident = $name:literal: $variant:ident($row:ident),)+) => {
@@ -113,4 +114,5 @@ tables! {
     Misses = "misses": Miss(MissRow),
     Audit = "audit": Audit(AuditRow),
     Rechecks = "rechecks": Recheck(RecheckRow),
+    ToolCaches = "tool_caches": ToolCache(ToolCacheRow),
 }

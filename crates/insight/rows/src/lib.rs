@@ -24,6 +24,7 @@ mod run_id;
 pub mod spelling;
 #[cfg(test)]
 mod tests;
+mod tool_cache;
 
 pub use action::{ActionRow, ConflictRow, MissReason, Outcome, QueueCause, misses};
 pub use any_row::{AnyRow, RowTable};
@@ -36,3 +37,4 @@ pub use node::{EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, T
 pub use recheck::{RecheckRow, Verdict};
 pub use recorder::{Recorder, RowReceiver};
 pub use run_id::{MAX_RUNS, RunId, build_id_in};
+pub use tool_cache::ToolCacheRow;

@@ -32,6 +32,7 @@ pub(super) fn tabbed(visit: &Visit, nav: Nav) -> Page {
                 ("Targets", "/cache/targets"),
                 ("Determinism", "/cache/determinism"),
                 ("Evictions", "/cache/evictions"),
+                ("Tools", "/cache/tools"),
             ],
         ),
         Nav::Cost => ("Cost", &[("Usage", "/cost"), ("Savings", "/cost/savings")]),

@@ -1,0 +1,168 @@
+//! `cache import`: copies the folder or the bucket of bazel-remote through the node's HTTP cache, which checks each hash.
+//!
+//! Blobs go first, because the node takes a result only with its blobs. A second run skips the blobs that are there.
+
+use std::{env, io, path::Path as FilePath, sync::Arc};
+
+use anyhow::Context as _;
+use bbb_store::zstd;
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::{Method, StatusCode};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use object_store::{
+    ObjectMeta, ObjectStore, ObjectStoreExt as _, local::LocalFileSystem, path::Path,
+};
+
+use crate::{
+    blobs::Blobs,
+    progress::{Progress, size},
+    warn,
+};
+
+const CONCURRENT_COPIES: usize = 64;
+const MAX_WARNINGS: u64 = 10;
+
+/// The folders of bazel-remote in the order of the import, each with its kind. `raw` has what it did not validate.
+const FOLDERS: [(&str, &str); 6] = [
+    ("cas.v2", "cas"),
+    ("cas", "cas"),
+    ("ac.v2", "ac"),
+    ("ac", "ac"),
+    ("raw.v2", "raw"),
+    ("raw", "raw"),
+];
+
+#[derive(Default)]
+struct Totals {
+    copied: u64,
+    present: u64,
+    skipped: u64,
+}
+
+enum Outcome {
+    Copied,
+    Present,
+    /// The entry is damaged, too large, or a result without its blobs.
+    Skipped(String),
+}
+
+pub(super) async fn run(source: &str, node: &Blobs) -> anyhow::Result<String> {
+    let (store, prefix) = open(source).with_context(|| format!("cannot open {source}"))?;
+    let progress = Progress::new("Importing");
+    let mut totals = Totals::default();
+    for (folder, kind) in FOLDERS {
+        let folder_path = Path::from_iter(prefix.parts().chain([folder.into()]));
+        let listed = store.list(Some(&folder_path)).map_err(anyhow::Error::new);
+        let copy_one = async |object: ObjectMeta| {
+            progress.expect_bytes(object.size);
+            let outcome = copy(&*store, &object, folder, kind, node).await;
+            progress.advance(object.size);
+            Ok((outcome.with_context(|| format!("cannot import {}", object.location))?, object))
+        };
+        let mut copies =
+            std::pin::pin!(listed.map_ok(copy_one).try_buffer_unordered(CONCURRENT_COPIES));
+        while let Some((outcome, object)) = copies.try_next().await? {
+            match outcome {
+                Outcome::Copied => totals.copied += 1,
+                Outcome::Present => totals.present += 1,
+                Outcome::Skipped(reason) => {
+                    totals.skipped += 1;
+                    if totals.skipped <= MAX_WARNINGS {
+                        warn(&format!("skipping {}: {}", object.location, reason.trim()));
+                    }
+                }
+            }
+        }
+    }
+    let Totals { copied, present, skipped } = totals;
+    anyhow::ensure!(
+        copied + present + skipped > 0,
+        "{source} has no entries of bazel-remote: expected folders like cas.v2 and ac.v2 there"
+    );
+    let size = size(progress.done_bytes());
+    Ok(format!(
+        "imported {copied} entries; {present} were there, {skipped} were skipped; {size} in all\n"
+    ))
+}
+
+fn open(source: &str) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
+    if !source.contains("://") {
+        return Ok((
+            Arc::new(LocalFileSystem::new_with_prefix(FilePath::new(source))?),
+            Path::default(),
+        ));
+    }
+    let _already_installed = rustls::crypto::ring::default_provider().install_default();
+    let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+        Some((name.to_str()?.to_ascii_lowercase(), value.into_string().ok()?))
+    };
+    let is_setting =
+        |name: &str| ["aws_", "google_", "azure_"].iter().any(|it| name.starts_with(it));
+    let settings = env::vars_os().filter_map(text).filter(|(name, _)| is_setting(name));
+    let settings = settings.chain([("allow_http".to_owned(), "true".to_owned())]);
+    let (store, prefix) = object_store::parse_url_opts(&source.parse::<url::Url>()?, settings)?;
+    Ok((store.into(), prefix))
+}
+
+async fn copy(
+    store: &dyn ObjectStore,
+    object: &ObjectMeta,
+    folder: &str,
+    kind: &str,
+    node: &Blobs,
+) -> anyhow::Result<Outcome> {
+    // In a folder, the hash is followed by a size and a random text.
+    let name = object.location.filename().unwrap_or_default();
+    let Some(hash) = name.get(..64).filter(|hash| hash.bytes().all(|it| it.is_ascii_hexdigit()))
+    else {
+        return Ok(Outcome::Skipped("its name is no SHA-256 hash".into()));
+    };
+    let of_bazel = |kind| format!("/{}/{kind}/{hash}", node.instance_segment()).replace("//", "/");
+    // bazel-remote's own header is a frame that zstd skips.
+    let is_compressed = folder == "cas.v2" && !name.ends_with(".v1");
+    let put = async |path: String| put(store, object, is_compressed, node, &path).await;
+    match kind {
+        "cas" => {
+            let (status, _) =
+                node.connection.exchange(Method::HEAD, &of_bazel(kind), String::new()).await?;
+            if status == StatusCode::OK { Ok(Outcome::Present) } else { put(of_bazel(kind)).await }
+        }
+        "ac" => put(of_bazel(kind)).await,
+        _ if is_of_ccache(hash) => put(node.path("ccache", &format!("ac/{hash}"))).await,
+        _ => put(of_bazel("ac")).await,
+    }
+}
+
+/// ccache fills its 40 digits up to 64 by repeating them.
+fn is_of_ccache(hash: &str) -> bool {
+    hash[40..] == hash[..24]
+}
+
+async fn put(
+    store: &dyn ObjectStore,
+    object: &ObjectMeta,
+    is_compressed: bool,
+    node: &Blobs,
+    path: &str,
+) -> anyhow::Result<Outcome> {
+    let mut pieces = match store.get(&object.location).await {
+        Ok(content) => content.into_stream().map_err(io::Error::other).boxed(),
+        Err(object_store::Error::NotFound { .. }) => {
+            return Ok(Outcome::Skipped("it was deleted meanwhile".into()));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    if is_compressed {
+        // The node refuses what is left of a damaged blob, for its hash.
+        let decoded = zstd::decode(pieces, |error| error);
+        pieces = decoded.take_while(|piece| std::future::ready(piece.is_ok())).boxed();
+    }
+    let body = StreamBody::new(pieces.map_ok(Frame::data));
+    let (status, text) = node.connection.exchange(Method::PUT, path, body).await?;
+    match status {
+        StatusCode::OK => Ok(Outcome::Copied),
+        StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE => Ok(Outcome::Skipped(text)),
+        _ => anyhow::bail!("{} ({status}); run the command again to continue", text.trim()),
+    }
+}

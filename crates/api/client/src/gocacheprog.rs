@@ -1,0 +1,234 @@
+//! The subcommand `gocacheprog`, which Go starts as its build cache (`go doc cmd/go/internal/cacheprog`).
+//!
+//! Go reads outputs from files, so each has a local copy. Requests that arrive while others are under way share a
+//! call. Uploads run in the background, and end before Go exits. If the cluster fails, the build goes on without it.
+
+mod local;
+mod protocol;
+
+use std::{
+    collections::HashMap,
+    io,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use bbb_digest::InstanceName;
+use futures::{SinkExt as _, StreamExt as _, channel::mpsc, executor::block_on, future::join};
+
+use self::{
+    local::{LocalCopy, Output},
+    protocol::{Command, Request, Response},
+};
+use crate::{
+    blobs::{Blobs, Content, Destination},
+    connection::ServerArgs,
+    progress::Progress,
+    warn,
+};
+
+const TOOL: &str = "go";
+/// The node's limit.
+const MAX_BATCH: usize = 256;
+const CONCURRENT_BATCHES: usize = 4;
+const MAX_QUEUED: usize = 16_384;
+/// The token of a CI job lasts minutes, so the connection is made anew after this time.
+const RECONNECT_EVERY: Duration = Duration::from_secs(120);
+
+/// The command line of `gocacheprog`.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    /// The folder of the local copy [default: ~/.cache/buildbuildbuild/go]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Print the numbers of hits and misses at the end
+    #[arg(long)]
+    stats: bool,
+    /// The instance name
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+    instance: InstanceName,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+/// A `get` that the local copy cannot answer: the id of the request, and the action.
+type Lookup = (i64, String);
+
+struct Session {
+    args: Args,
+    local: LocalCopy,
+    connection: tokio::sync::Mutex<(Instant, Blobs)>,
+    reads_failed: AtomicBool,
+    writes_failed: AtomicBool,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    local_hits: u64,
+    remote_hits: u64,
+    /// When each action was missed. Go works on it until its `put`.
+    misses: HashMap<String, Instant>,
+}
+
+/// Serves Go on stdin and stdout.
+///
+/// # Errors
+/// If the flags are wrong, the local copy cannot be written, or stdin does not have Go's protocol.
+pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
+    let session = Arc::new(Session {
+        local: LocalCopy::open(args.dir.clone())?,
+        connection: (Instant::now(), connect(&args).await?).into(),
+        args,
+        reads_failed: AtomicBool::new(false),
+        writes_failed: AtomicBool::new(false),
+        counts: Mutex::default(),
+    });
+    let (lookups, queued_lookups) = mpsc::channel(MAX_QUEUED);
+    let (uploads, queued_uploads) = mpsc::channel(MAX_QUEUED);
+    Response::greeting().send();
+    let reading = Arc::clone(&session);
+    let reader = thread::spawn(move || reading.read_requests(lookups, uploads));
+    let lookups = (queued_lookups.ready_chunks(MAX_BATCH))
+        .for_each_concurrent(CONCURRENT_BATCHES, |batch| session.look_up(batch));
+    let uploads = (queued_uploads.ready_chunks(MAX_BATCH))
+        .for_each_concurrent(CONCURRENT_BATCHES, |batch| session.upload(batch));
+    join(lookups, uploads).await;
+    let close = reader.join().ok().context("the thread that reads requests has failed")??;
+    session.local.trim();
+    if session.args.stats {
+        let Counts { local_hits, remote_hits, misses } = &*session.counts();
+        warn(&format!(
+            "{remote_hits} remote hits, {local_hits} local hits, {} misses",
+            misses.len()
+        ));
+    }
+    if let Some(id) = close {
+        Response::to(id).send();
+    }
+    Ok(())
+}
+
+async fn connect(args: &Args) -> anyhow::Result<Blobs> {
+    Ok(Blobs { connection: args.server.connect_lazily().await?, instance: args.instance.clone() })
+}
+
+impl Session {
+    /// Returns the id of the request `close`, unless the input just ends. Blocks.
+    fn read_requests(
+        &self,
+        mut lookups: mpsc::Sender<Lookup>,
+        mut uploads: mpsc::Sender<Output>,
+    ) -> anyhow::Result<Option<i64>> {
+        let mut input = io::stdin().lock();
+        while let Some(request) = Request::read(&mut input)? {
+            let Request { id, command, action, output_id, body_bytes } = request;
+            match command {
+                Command::Close => return Ok(Some(id)),
+                Command::Get => match self.local.get(&action) {
+                    Some((output, path)) => {
+                        self.counts().local_hits += 1;
+                        Response::found(id, &output, path).send();
+                    }
+                    None => block_on(lookups.send((id, action)))?,
+                },
+                Command::Put => {
+                    let digest = protocol::read_body(&mut input, body_bytes, |body| {
+                        self.local.add_blob(body)
+                    })?;
+                    let made_in = self.counts().misses.get(&action).map(Instant::elapsed);
+                    let output =
+                        Output::new(action, output_id, digest, made_in.unwrap_or_default());
+                    Response::found(id, &output, self.local.put(&output)?).send();
+                    block_on(uploads.send(output))?;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn look_up(&self, batch: Vec<Lookup>) {
+        let mut found = Vec::new();
+        if !self.reads_failed.load(Ordering::Relaxed) {
+            match self.fetch(&batch).await {
+                Ok(outputs) => found = outputs,
+                Err(error) => give_up(&self.reads_failed, "the cluster's cache", &error),
+            }
+        }
+        let mut found = found.into_iter();
+        for (id, action) in batch {
+            let output = found.next().flatten().filter(|output| output.action == action);
+            match output.and_then(|output| Some((self.local.put(&output).ok()?, output))) {
+                Some((path, output)) => {
+                    self.counts().remote_hits += 1;
+                    Response::found(id, &output, path).send();
+                }
+                None => {
+                    self.counts().misses.insert(action, Instant::now());
+                    Response::miss(id).send();
+                }
+            }
+        }
+    }
+
+    /// Returns the output of each action, with its blob in the local copy.
+    async fn fetch(&self, batch: &[Lookup]) -> anyhow::Result<Vec<Option<Output>>> {
+        let blobs = self.blobs().await?;
+        let actions: Vec<_> = batch.iter().map(|(_, action)| action).collect();
+        let outputs: Vec<Option<Output>> =
+            serde_json::from_str(&blobs.post(TOOL, "lookup", &actions).await?)?;
+        let mut wanted = HashMap::new();
+        for output in outputs.iter().flatten() {
+            let digest = output.digest()?;
+            if !self.local.use_blob(digest) {
+                let path = self.local.blob_path(digest);
+                wanted.insert(digest, vec![Destination { path, is_executable: false }]);
+            }
+        }
+        blobs.download(&wanted, &Progress::default()).await?;
+        Ok(outputs)
+    }
+
+    async fn upload(&self, batch: Vec<Output>) {
+        if self.reads_failed.load(Ordering::Relaxed) || self.writes_failed.load(Ordering::Relaxed) {
+            return;
+        }
+        let stored = async {
+            let blobs = self.blobs().await?;
+            let mut files = HashMap::new();
+            for output in &batch {
+                let digest = output.digest()?;
+                files.insert(digest, Content::File(self.local.blob_path(digest)));
+            }
+            blobs.upload(&files, &Progress::default()).await?;
+            blobs.post(TOOL, "store", &batch).await
+        };
+        if let Err(error) = stored.await {
+            give_up(&self.writes_failed, "uploads", &error);
+        }
+    }
+
+    async fn blobs(&self) -> anyhow::Result<Blobs> {
+        let mut connection = self.connection.lock().await;
+        if connection.0.elapsed() > RECONNECT_EVERY {
+            *connection = (Instant::now(), connect(&self.args).await?);
+        }
+        Ok(connection.1.clone())
+    }
+
+    fn counts(&self) -> std::sync::MutexGuard<'_, Counts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn give_up(has_failed: &AtomicBool, what: &str, error: &anyhow::Error) {
+    if !has_failed.swap(true, Ordering::Relaxed) {
+        warn(&format!("building on without {what}: {error:#}"));
+    }
+}

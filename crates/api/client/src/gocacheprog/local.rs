@@ -1,0 +1,130 @@
+//! The local copy of Go's cache: `actions/ID` describes an output, and `blobs/HASH` is its content. Several processes
+//! may share the folder, because files are renamed into place.
+
+use std::{
+    env,
+    fs::{self, File},
+    io::{Read, Write as _},
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use anyhow::Context as _;
+use bbb_digest::{Digest, Function, Hasher};
+use serde::{Deserialize, Serialize};
+
+use crate::blobs::{Destination, cannot_write};
+
+/// As in Go's own cache, a file is removed after five days without use, and that is checked once a day.
+const MAX_UNUSED: Duration = Duration::from_hours(5 * 24);
+const TRIM_EVERY: Duration = Duration::from_hours(24);
+/// A file's time is its last use, to this precision.
+const TOUCH_EVERY: Duration = Duration::from_hours(1);
+const FOLDERS: [&str; 2] = ["actions", "blobs"];
+
+/// An action's output, as the local copy and the node have it.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Output {
+    pub(super) action: String,
+    hash: String,
+    pub(super) size: i64,
+    /// Go's id of the output.
+    pub(super) id: String,
+    made_in_us: u64,
+}
+
+impl Output {
+    pub(super) fn new(action: String, id: String, digest: Digest, made_in: Duration) -> Self {
+        let hash = digest.hex().to_string();
+        let size = digest.size_bytes().cast_signed();
+        Self { action, hash, size, id, made_in_us: made_in.as_micros() as u64 }
+    }
+
+    pub(super) fn digest(&self) -> anyhow::Result<Digest> {
+        Ok(Digest::parse(Function::Sha256, &self.hash, self.size)?)
+    }
+}
+
+pub(super) struct LocalCopy(PathBuf);
+
+impl LocalCopy {
+    pub(super) fn open(folder: Option<PathBuf>) -> anyhow::Result<Self> {
+        let variable = |name| env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+        let caches = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
+        let folder = folder.or_else(|| Some(caches?.join("buildbuildbuild/go")));
+        let folder = std::path::absolute(folder.context("HOME is not set: give --dir")?)?;
+        anyhow::ensure!(folder.to_str().is_some(), "--dir is not UTF-8");
+        for name in FOLDERS {
+            fs::create_dir_all(folder.join(name)).with_context(|| cannot_write(&folder))?;
+        }
+        Ok(Self(folder))
+    }
+
+    /// The output of an action, and its file.
+    pub(super) fn get(&self, action: &str) -> Option<(Output, PathBuf)> {
+        let path = self.0.join("actions").join(action);
+        let output: Output = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
+        let digest = output.digest().ok()?;
+        touch(&path);
+        self.use_blob(digest).then(|| (output, self.blob_path(digest)))
+    }
+
+    /// Stores the description of an output whose blob is here, and returns the blob's file.
+    pub(super) fn put(&self, output: &Output) -> anyhow::Result<PathBuf> {
+        let path = self.0.join("actions").join(&output.action);
+        Destination { path, is_executable: false }
+            .replace_with(&mut &*serde_json::to_vec(output)?)?;
+        Ok(self.blob_path(output.digest()?))
+    }
+
+    pub(super) fn add_blob(&self, content: &mut dyn Read) -> anyhow::Result<Digest> {
+        let failed = || cannot_write(&self.0);
+        let mut file =
+            tempfile::NamedTempFile::new_in(self.0.join("blobs")).with_context(failed)?;
+        let mut hasher = Hasher::new(Function::Sha256, 0);
+        let mut buffer = Vec::new();
+        while content.take(256 << 10).read_to_end(&mut buffer)? > 0 {
+            hasher.update(&buffer);
+            file.write_all(&buffer).with_context(failed)?;
+            buffer.clear();
+        }
+        let digest = hasher.finish();
+        file.persist(self.blob_path(digest)).with_context(failed)?;
+        Ok(digest)
+    }
+
+    /// Whether the blob is here. Counts as a use.
+    pub(super) fn use_blob(&self, digest: Digest) -> bool {
+        let path = self.blob_path(digest);
+        touch(&path);
+        path.metadata().is_ok_and(|metadata| metadata.len() == digest.size_bytes())
+    }
+
+    pub(super) fn blob_path(&self, digest: Digest) -> PathBuf {
+        self.0.join("blobs").join(digest.hex().as_str())
+    }
+
+    /// Removes unused files. A failure only leaves them there.
+    pub(super) fn trim(&self) {
+        let mark = self.0.join("trimmed");
+        if age(&mark).is_some_and(|age| age < TRIM_EVERY) || fs::write(mark, "\n").is_err() {
+            return;
+        }
+        let folders = FOLDERS.iter().filter_map(|name| fs::read_dir(self.0.join(name)).ok());
+        for path in folders.flatten().flatten().map(|entry| entry.path()) {
+            if age(&path).is_some_and(|age| age > MAX_UNUSED) {
+                let _stays = fs::remove_file(path);
+            }
+        }
+    }
+}
+
+fn age(path: &Path) -> Option<Duration> {
+    path.metadata().ok()?.modified().ok()?.elapsed().ok()
+}
+
+fn touch(path: &Path) {
+    if age(path).is_some_and(|age| age > TOUCH_EVERY) {
+        let _trimmed_early = File::open(path).and_then(|file| file.set_modified(SystemTime::now()));
+    }
+}

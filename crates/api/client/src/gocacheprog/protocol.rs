@@ -1,0 +1,154 @@
+//! The messages of `GOCACHEPROG`: lines of JSON. The body of a `put` follows its request, as a string in base64.
+
+use std::{
+    io::{BufRead, Read},
+    path::PathBuf,
+};
+
+use anyhow::Context as _;
+use base64::{Engine as _, engine::general_purpose::STANDARD, read::DecoderReader};
+use bbb_digest::Digest;
+use serde::{Deserialize, Serialize};
+
+use super::local::Output;
+
+const MAX_LINE_BYTES: u64 = 4096;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Request {
+    pub(super) id: i64,
+    pub(super) command: Command,
+    /// In hex.
+    pub(super) action: String,
+    /// In base64, as Go wants it back.
+    pub(super) output_id: String,
+    pub(super) body_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Command {
+    Get,
+    Put,
+    Close,
+}
+
+#[derive(Deserialize)]
+struct WireRequest {
+    #[serde(rename = "ID")]
+    id: i64,
+    #[serde(rename = "Command")]
+    command: Command,
+    #[serde(rename = "ActionID", default)]
+    action: String,
+    #[serde(rename = "OutputID", default)]
+    output_id: String,
+    #[serde(rename = "BodySize", default)]
+    body_bytes: u64,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Response {
+    #[serde(rename = "ID")]
+    id: i64,
+    known_commands: &'static [&'static str],
+    miss: bool,
+    #[serde(rename = "OutputID")]
+    output_id: String,
+    size: i64,
+    disk_path: PathBuf,
+}
+
+impl Request {
+    /// `None` at the end of the input.
+    pub(super) fn read(input: &mut impl BufRead) -> anyhow::Result<Option<Self>> {
+        let mut line = String::new();
+        while line.trim().is_empty() {
+            line.clear();
+            if input.take(MAX_LINE_BYTES).read_line(&mut line)? == 0 {
+                return Ok(None);
+            }
+        }
+        let WireRequest { id, command, action, output_id, body_bytes } =
+            serde_json::from_str(&line)
+                .context("stdin has no request of Go; name this command in GOCACHEPROG")?;
+        let action = const_hex::encode(STANDARD.decode(action).context("ActionID is not base64")?);
+        Ok(Some(Self { id, command, action, output_id, body_bytes }))
+    }
+}
+
+/// Gives `store` the decoded body of a `put`. It must read all of it, and return its digest.
+pub(super) fn read_body(
+    input: &mut impl BufRead,
+    size_bytes: u64,
+    store: impl FnOnce(&mut dyn Read) -> anyhow::Result<Digest>,
+) -> anyhow::Result<Digest> {
+    if size_bytes == 0 {
+        return store(&mut std::io::empty());
+    }
+    input.skip_until(b'"')?;
+    let encoded = input.take(size_bytes.div_ceil(3).saturating_mul(4));
+    let digest = store(&mut DecoderReader::new(encoded, &STANDARD))?;
+    let is_whole = digest.size_bytes() == size_bytes && input.skip_until(b'"')? == 1;
+    anyhow::ensure!(is_whole, "the body of a put does not have its BodySize");
+    Ok(digest)
+}
+
+impl Response {
+    pub(super) fn greeting() -> Self {
+        Self { known_commands: &["get", "put", "close"], ..Self::default() }
+    }
+
+    pub(super) fn to(id: i64) -> Self {
+        Self { id, ..Self::default() }
+    }
+
+    pub(super) fn miss(id: i64) -> Self {
+        Self { miss: true, ..Self::to(id) }
+    }
+
+    pub(super) fn found(id: i64, output: &Output, disk_path: PathBuf) -> Self {
+        Self { output_id: output.id.clone(), size: output.size, disk_path, ..Self::to(id) }
+    }
+
+    /// Writes one line to stdout, which no other thread interrupts.
+    pub(super) fn send(&self) {
+        // `LocalCopy::open` has checked that paths are text.
+        crate::print(&(serde_json::to_string(self).unwrap_or_default() + "\n"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_digest::Function;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn hash(body: &mut dyn Read) -> anyhow::Result<Digest> {
+        let mut bytes = Vec::new();
+        body.read_to_end(&mut bytes)?;
+        Ok(Digest::of(Function::Sha256, &bytes))
+    }
+
+    proptest! {
+        #[test]
+        fn a_put_is_read_whole_or_refused(body: Vec<u8>, error in 0..3_u64, junk: Vec<u8>) {
+            let size = body.len() as u64 + error;
+            let encoded = if body.is_empty() { String::new() } else { format!("\"{}\"\n", STANDARD.encode(&body)) };
+            let text = format!(
+                "{{\"ID\":1,\"Command\":\"put\",\"ActionID\":\"/w==\",\"BodySize\":{size}}}\n\n{encoded}{{\"ID\":2,\"Command\":\"close\"}}\n"
+            );
+            let mut input = text.as_bytes();
+            let request = Request::read(&mut input).unwrap().unwrap();
+            prop_assert_eq!(&request.action, "ff");
+            let digest = read_body(&mut input, request.body_bytes, hash).ok();
+            prop_assert_eq!(digest, (error == 0).then(|| Digest::of(Function::Sha256, &body)));
+            if error == 0 {
+                prop_assert_eq!(Request::read(&mut input).unwrap().unwrap().command, Command::Close);
+            }
+            let _must_not_panic = Request::read(&mut &*junk);
+        }
+    }
+}

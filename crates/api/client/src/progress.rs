@@ -1,0 +1,74 @@
+//! A progress bar on stderr, if that is a terminal.
+
+use std::{
+    io::{self, IsTerminal as _, Write as _},
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+const WIDTH: u64 = 30;
+const REDRAW_EVERY: Duration = Duration::from_millis(100);
+
+/// Counts the bytes of a transfer. The default draws nothing.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    label: Option<&'static str>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    done_bytes: u64,
+    total_bytes: u64,
+    drawn: Option<Instant>,
+}
+
+impl Progress {
+    pub(crate) fn new(label: &'static str) -> Self {
+        Self { label: io::stderr().is_terminal().then_some(label), state: Mutex::default() }
+    }
+
+    /// Adds to the bytes that are to be moved.
+    pub(crate) fn expect_bytes(&self, bytes: u64) {
+        self.state().total_bytes += bytes;
+    }
+
+    pub(crate) fn advance(&self, bytes: u64) {
+        let mut state = self.state();
+        state.done_bytes += bytes;
+        let Some(label) = self.label else { return };
+        if state.drawn.is_some_and(|drawn| drawn.elapsed() < REDRAW_EVERY) {
+            return;
+        }
+        state.drawn = Some(Instant::now());
+        let filled = (state.done_bytes * WIDTH / state.total_bytes.max(1)).min(WIDTH);
+        let bar = "#".repeat(filled as usize) + &"-".repeat((WIDTH - filled) as usize);
+        let [done, total] = [state.done_bytes, state.total_bytes].map(size);
+        let _closed = write!(io::stderr(), "\r\x1b[K{label} [{bar}] {done} of {total}");
+    }
+
+    pub(crate) fn done_bytes(&self) -> u64 {
+        self.state().done_bytes
+    }
+
+    fn state(&self) -> std::sync::MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if self.state().drawn.is_some() {
+            let _closed = write!(io::stderr(), "\r\x1b[K");
+        }
+    }
+}
+
+/// A number of bytes for people.
+pub(crate) fn size(bytes: u64) -> String {
+    let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    match units.into_iter().find(|(_, bits)| bytes >> bits > 0) {
+        Some((unit, bits)) => format!("{:.1} {unit}", bytes as f64 / f64::from(1_u32 << bits)),
+        None => format!("{bytes} B"),
+    }
+}

@@ -1,0 +1,30 @@
+//! The subcommand `setup`, a client of the route `/setup/TOOL`.
+
+use bbb_digest::InstanceName;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use crate::connection::ServerArgs;
+
+/// The command line of `setup`.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    /// bazel, ccache, sccache, gradle, turborepo, nx, go, or files for any CI job
+    tool: String,
+    /// The instance name
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+    instance: InstanceName,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+/// Returns the lines, with the address by which this client has reached the node.
+///
+/// # Errors
+/// If the node cannot be reached, or does not know the tool.
+pub(crate) async fn run(Args { tool, instance, server }: Args) -> anyhow::Result<String> {
+    let (_, origin) = server.host_and_origin()?;
+    let query =
+        serde_urlencoded::to_string([("origin", &*origin), ("instance", instance.as_str())])?;
+    let path = format!("/setup/{}?{query}", utf8_percent_encode(&tool, NON_ALPHANUMERIC));
+    server.connect_anonymously().await?.get_text(&path).await
+}

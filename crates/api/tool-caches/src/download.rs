@@ -1,0 +1,102 @@
+//! Sends a blob, with ranges and conditions (RFC 9110, sections 13 and 14), and never as a page.
+
+use axum::{body::Body, response::Response};
+use bbb_digest::Digest;
+use bbb_store::{Blob, Content, Encoding, PinnedFile, READ_CHUNK_BYTES, Wanted};
+use bbb_sync::Budget;
+use futures::stream;
+use http::{HeaderValue, Method, StatusCode, header};
+
+use crate::{
+    call::Call,
+    error::{Error, Result},
+    range::ByteRange,
+};
+
+/// A file is read in pieces of this size while memory is short. The port would copy smaller ones.
+const SMALL_PIECE_BYTES: u64 = 36 << 10;
+
+impl Call<'_> {
+    /// Answers GET or HEAD with a blob. For HEAD, the caller must know that it exists.
+    pub(crate) async fn send(&mut self, digest: Digest) -> Result<Response> {
+        let size_bytes = digest.size_bytes();
+        let tag = format!("\"{}\"", digest.hex());
+        if self.header(header::IF_MATCH).is_some_and(|tags| !matches_tag(tags, digest)) {
+            return Err(Error::Precondition);
+        }
+        let is_get = self.head.method == Method::GET;
+        let range = (self.header(header::RANGE))
+            .filter(|_| is_get && self.header(header::IF_RANGE).is_none_or(|it| it == tag))
+            .map_or(ByteRange::Whole, |range| ByteRange::parse(range, size_bytes));
+        let is_known = self.header(header::IF_NONE_MATCH).is_some_and(|it| matches_tag(it, digest));
+        let response = Response::builder()
+            .header(header::ETAG, tag)
+            .header(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        let (response, part) = match range {
+            _ if is_known => (response.status(StatusCode::NOT_MODIFIED), None),
+            ByteRange::Whole => (response, Some(0..size_bytes)),
+            ByteRange::Part(part) => {
+                let range = format!("bytes {}-{}/{size_bytes}", part.start, part.end - 1);
+                let response = response.header(header::CONTENT_RANGE, range);
+                (response.status(StatusCode::PARTIAL_CONTENT), Some(part))
+            }
+            ByteRange::Unsatisfiable => {
+                let response = response.status(StatusCode::RANGE_NOT_SATISFIABLE);
+                (response.header(header::CONTENT_RANGE, format!("bytes */{size_bytes}")), None)
+            }
+        };
+        let Some(part) = part else { return finish(response, Body::empty()) };
+        let length = part.end - part.start;
+        let mut body = Body::empty();
+        if is_get {
+            let part = Wanted::part(part.start, Some(length));
+            let wanted = if length == size_bytes { Wanted::ALL } else { part };
+            let blob = self.stores.cas.get(digest, wanted).await?;
+            body = self.body_of(blob);
+            self.counts.read_bytes += length;
+        }
+        finish(response.header(header::CONTENT_LENGTH, length), body)
+    }
+
+    fn body_of(&self, blob: Blob) -> Body {
+        match blob {
+            Blob { encoding: Encoding::Identity, content: Content::Bytes(bytes), .. } => {
+                bytes.into()
+            }
+            Blob { encoding: Encoding::Identity, content: Content::File(file), .. } => {
+                file_body(file, self.caches.settings.memory.clone())
+            }
+            blob => Body::from_stream(blob.into_stream()),
+        }
+    }
+}
+
+/// Completes a response whose body a client has uploaded, so that no browser shows or runs it.
+pub(crate) fn finish(response: http::response::Builder, body: Body) -> Result<Response> {
+    response
+        .header(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"))
+        .header(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"))
+        .body(body)
+        .map_err(|error| Error::Unavailable(format!("cannot make the response: {error}")))
+}
+
+/// Whether the value of `If-Match` or `If-None-Match` names the blob.
+pub(crate) fn matches_tag(tags: &str, digest: Digest) -> bool {
+    let hash = digest.hex();
+    let mut tags = tags.split(',').map(|tag| tag.trim().trim_start_matches("W/"));
+    tags.any(|tag| tag == "*" || tag.trim_matches('"') == hash.as_str())
+}
+
+fn file_body(file: PinnedFile, memory: Budget) -> Body {
+    Body::from_stream(stream::try_unfold((file, memory), |(mut file, memory)| async move {
+        let rest = file.range.clone();
+        if rest.is_empty() {
+            return Ok::<_, bbb_store::Error>(None);
+        }
+        let reserved = memory.try_reserve_spare(READ_CHUNK_BYTES.min(rest.end - rest.start));
+        let piece_bytes = if reserved.is_some() { READ_CHUNK_BYTES } else { SMALL_PIECE_BYTES };
+        file.range.start = rest.end.min(rest.start + piece_bytes);
+        let piece = file.read(rest.start..file.range.start).await?;
+        Ok(Some((reserved.unwrap_or_default().holding(piece), (file, memory))))
+    }))
+}

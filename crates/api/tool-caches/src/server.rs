@@ -1,0 +1,231 @@
+//! The steps of a request: path, caller, the tool's protocol, counts, response headers.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::{
+    body::Body,
+    extract::Request,
+    response::{IntoResponse as _, Response},
+};
+use bbb_access::{Caller, Credential, Gate, Rights};
+use bbb_digest::{Digest, InstanceName};
+use bbb_disk::Disk;
+use bbb_lifecycle::TaskGroup;
+use bbb_rows::Recorder;
+use bbb_sync::{Budget, Throttle};
+use futures::StreamExt as _;
+use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts};
+use quick_cache::sync::Cache;
+use serde::Deserialize;
+use tokio::time::{interval, timeout};
+
+use crate::{
+    call::Call,
+    error::{Error, Result},
+    path::Target,
+    setup::Setup,
+    tools::{TOOLS, Tool},
+    usage::{self, Counts, Usage},
+};
+
+/// `GET /setup/TOOL?origin=URL&instance=NAME` returns the lines for a tool. It needs no right.
+const SETUP_PATH: &str = "/setup/";
+
+/// How many misses are remembered, to time the work until their upload.
+const MAX_MISSES: usize = 8192;
+
+/// How long the body of a refused upload is read.
+const MAX_DISCARD_TIME: Duration = Duration::from_secs(30);
+
+/// What the caches need of a node.
+#[derive(Debug)]
+pub struct Settings {
+    /// The way to the stores.
+    pub gate: Gate,
+    /// Takes uploads until their digest is known, and finds blobs by their hash.
+    pub disk: Arc<Disk>,
+    /// The memory for bodies. A transfer that gets none continues in small pieces.
+    pub memory: Budget,
+    /// The limit of a body.
+    pub max_body_bytes: u64,
+    /// Whether clients may store results and entries.
+    pub client_results: bool,
+    /// Takes the rows of `tool_caches`.
+    pub recorder: Recorder,
+}
+
+/// The caches of all tools.
+#[derive(Debug)]
+pub struct ToolCaches {
+    pub(crate) settings: Settings,
+    /// When each key was last missed.
+    pub(crate) misses: Cache<Digest, Instant>,
+    /// Bounds the uploads that are on their way from a scratch file to the stores, whose buffers they fill.
+    pub(crate) storing: Budget,
+    usage: Usage,
+    log: Throttle,
+}
+
+impl ToolCaches {
+    /// Starts to record their use in `tasks`.
+    pub fn start(settings: Settings, tasks: &TaskGroup) -> Arc<Self> {
+        let misses = Cache::new(MAX_MISSES);
+        let storing = Budget::new(settings.memory.total_bytes());
+        let caches = Arc::new(Self {
+            settings,
+            misses,
+            storing,
+            usage: Usage::default(),
+            log: Throttle::default(),
+        });
+        let stop = tasks.stop();
+        let this = Arc::clone(&caches);
+        tasks.spawn("tool caches", async move {
+            let mut ticks = interval(usage::TICK);
+            while stop.until_requested(ticks.tick()).await.is_some() {
+                this.usage.tick(&this.settings.recorder, /* is_last */ false);
+            }
+            this.usage.tick(&this.settings.recorder, /* is_last */ true);
+        });
+        caches
+    }
+
+    /// Whether a path is one of theirs.
+    pub fn serves(path: &str) -> bool {
+        Target::of(path).is_some() || path.starts_with(SETUP_PATH)
+    }
+
+    /// Answers a request. It authenticates the caller itself.
+    pub async fn serve(self: Arc<Self>, request: Request) -> Response {
+        let (head, body) = request.into_parts();
+        let mut body = Some(body);
+        let answer = match Target::of(head.uri.path()) {
+            Some(target) => self.answer(target, &head, &mut body).await,
+            None => self.setup(&head),
+        };
+        let mut response = answer.unwrap_or_else(|error| {
+            let is_notable = matches!(
+                error,
+                Error::Unauthenticated(_)
+                    | Error::Forbidden(_)
+                    | Error::TooLarge(_)
+                    | Error::Full(_)
+            );
+            if is_notable && let Some(left_out) = self.log.admit() {
+                let client = bbb_port::client::of(&head.headers, &head.extensions);
+                let path = head.uri.path();
+                tracing::info!(%client, path, reason = %error, left_out, "Refused a call");
+            }
+            error.into_response()
+        });
+        let waits_to_send = head.headers.contains_key(header::EXPECT);
+        if !head.method.is_safe()
+            && !waits_to_send
+            && response.status() != StatusCode::PAYLOAD_TOO_LARGE
+            && let Some(body) = body
+        {
+            discard(body).await;
+        }
+        let headers = response.headers_mut();
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        // What a key stands for depends on the caller's scope, so no proxy may keep it.
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
+        response
+    }
+
+    async fn answer(
+        &self,
+        target: Target<'_>,
+        head: &Parts,
+        body: &mut Option<Body>,
+    ) -> Result<Response> {
+        let instance = target.instance().map_err(Error::Invalid)?;
+        let caller = self.caller(head).await?;
+        let stores = self.settings.gate.stores(&caller, &instance).map_err(|error| {
+            if caller.credential() != Credential::None {
+                return error.into();
+            }
+            Error::Unauthenticated(
+                "the credential is missing or wrong; send a token as the bearer token or as the password".into(),
+            )
+        })?;
+        // With its layout `bazel`, ccache may have been given the address of a cache for Bazel.
+        let is_ccache = target.tool.name == "bazel" && agent_is(&head.headers, "ccache/");
+        let tool = is_ccache.then(|| Tool::named("ccache")).flatten().unwrap_or(target.tool);
+        let mut call = Call {
+            caches: self,
+            tool,
+            key: target.key,
+            head,
+            body,
+            caller,
+            instance,
+            stores,
+            counts: Counts::default(),
+        };
+        let answer = (tool.serve)(&mut call).await;
+        if matches!(answer, Err(Error::TooLarge(_))) {
+            call.counts.refused += 1;
+        }
+        self.usage.add(tool.name, call.caller.name(), call.instance.as_str(), call.counts);
+        answer
+    }
+
+    async fn caller(&self, head: &Parts) -> Result<Caller> {
+        let gate = &self.settings.gate;
+        let client = bbb_port::client::of(&head.headers, &head.extensions);
+        let caller = match gate.authenticator().authenticate_tool(&head.headers, &client).await {
+            Ok(caller) => caller,
+            Err(bbb_access::Error::Unavailable(reason)) => return Err(Error::Unavailable(reason)),
+            Err(bbb_access::Error::Invalid(reason)) => {
+                let caller = Caller::ANONYMOUS.at(client.address);
+                gate.audit().refusal(&caller, Rights::READ, "", &reason);
+                return Err(Error::Unauthenticated(reason));
+            }
+        };
+        // By DNS rebinding, any site could have its visitors' browsers use a node that needs no token.
+        let is_browser =
+            head.headers.contains_key(header::ORIGIN) || agent_is(&head.headers, "Mozilla/");
+        if is_browser && caller.credential() == Credential::None {
+            return Err(Error::Forbidden("this address is for build tools, not browsers".into()));
+        }
+        Ok(caller)
+    }
+
+    fn setup(&self, head: &Parts) -> Result<Response> {
+        #[derive(Deserialize)]
+        struct Query {
+            origin: String,
+            #[serde(default)]
+            instance: String,
+        }
+        let name = head.uri.path().strip_prefix(SETUP_PATH).unwrap_or_default();
+        let tool = Tool::named(&name.to_ascii_lowercase()).ok_or_else(|| {
+            let names = TOOLS.map(|tool| tool.name).join(", ");
+            Error::Invalid(format!("unknown tool; there are: {names}"))
+        })?;
+        let query: Query = serde_urlencoded::from_str(head.uri.query().unwrap_or_default())
+            .map_err(|error| Error::Invalid(format!("cannot read the query: {error}")))?;
+        let instance = query.instance.parse::<InstanceName>();
+        let instance = instance.map_err(|error| Error::Invalid(error.to_string()))?;
+        let needs_token = !self.settings.gate.policy().is_open();
+        let setup = Setup::new(&query.origin, instance, needs_token)
+            .ok_or_else(|| Error::Invalid("origin must be http[s]://HOST[:PORT]".into()))?;
+        Ok((tool.setup)(&setup).into_response())
+    }
+}
+
+fn agent_is(headers: &HeaderMap, start: &str) -> bool {
+    headers.get(header::USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(start.as_bytes()))
+}
+
+/// Reads a body that nobody wants. Most clients read no response until they have sent all, and a connection that
+/// closes before that fails their build.
+async fn discard(body: Body) {
+    let mut pieces = body.into_data_stream();
+    let read_all = async { while let Some(Ok(_)) = pieces.next().await {} };
+    let _closes_the_connection = timeout(MAX_DISCARD_TIME, read_all).await;
+}

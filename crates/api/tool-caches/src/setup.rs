@@ -1,0 +1,60 @@
+//! What the lines that connect a tool are made from. The command `setup` and the page show the same lines.
+
+use bbb_digest::InstanceName;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+
+/// How a client reaches the cluster. Its URLs need no quotes in a shell.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    origin: String,
+    instance: InstanceName,
+    needs_token: bool,
+}
+
+impl Setup {
+    /// `None` unless `origin` is `http://HOST[:PORT]` or `https://HOST[:PORT]`.
+    pub fn new(origin: &str, instance: InstanceName, needs_token: bool) -> Option<Self> {
+        let origin = origin.trim_end_matches('/');
+        let host = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"))?;
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte);
+        let is_host = !host.is_empty() && host.bytes().all(is_plain);
+        is_host.then(|| Self { origin: origin.to_owned(), instance, needs_token })
+    }
+
+    pub(crate) fn origin(&self) -> &str {
+        &self.origin
+    }
+
+    /// The instance as a path with a leading slash; empty for the default instance.
+    pub(crate) fn instance_path(&self) -> String {
+        let segments = self.instance.as_str().split('/').filter(|it| !it.is_empty());
+        let encode = |segment| match segment {
+            // This segment would end the instance name.
+            "-" => "/%2D".to_owned(),
+            _ => format!("/{}", utf8_percent_encode(segment, ESCAPED)),
+        };
+        segments.map(encode).collect()
+    }
+
+    /// The URL of a tool's cache, without a slash at its end.
+    pub(crate) fn url(&self, tool: &str) -> String {
+        let end = if self.instance.is_empty() { "" } else { "/-" };
+        format!("{}/{tool}{}{end}", self.origin, self.instance_path())
+    }
+
+    /// The flags of a client command.
+    pub(crate) fn flags(&self) -> String {
+        let server = self.origin.replacen("http", "grpc", 1);
+        match self.instance.as_str() {
+            "" => format!("--server={server}"),
+            name => format!("--server={server} '--instance={}'", name.replace('\'', r"'\''")),
+        }
+    }
+
+    /// `text` if clients need a token, which the lines expect in the variable `BBB_TOKEN`.
+    pub(crate) fn if_token(&self, text: &'static str) -> &'static str {
+        if self.needs_token { text } else { "" }
+    }
+}

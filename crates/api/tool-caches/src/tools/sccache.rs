@@ -1,0 +1,66 @@
+//! The part of WebDAV (RFC 4918) that sccache's client, OpenDAL, sends. Every folder exists, and lists nothing.
+
+use axum::response::{IntoResponse as _, Response};
+use http::{StatusCode, header};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
+use crate::{
+    call::Call,
+    error::{Error, Result},
+    setup::Setup,
+    tools::Tool,
+    usage::Counts,
+};
+
+pub(super) static TOOL: Tool =
+    Tool { name: "sccache", title: "sccache", setup, serve: |call| Box::pin(serve(call)) };
+
+/// sccache reads and writes this key at its start. If the write is refused, it only reads from then on.
+const PROBE: &str = ".sccache_check";
+
+const MARKUP: &AsciiSet = &CONTROLS.add(b'<').add(b'>').add(b'&');
+
+async fn serve(call: &mut Call<'_>) -> Result<Response> {
+    let key = call.key;
+    let is_folder = key.is_empty() || key.ends_with('/');
+    let answer = match call.head.method.as_str() {
+        "GET" | "HEAD" => call.get(key).await.map(|(response, _)| response),
+        "PUT" => call.put(key).await.map(|_| StatusCode::CREATED.into_response()),
+        "DELETE" => call.delete(key).await,
+        "MKCOL" => Ok(StatusCode::CREATED.into_response()),
+        "PROPFIND" if is_folder => {
+            Ok(properties(call, "<resourcetype><collection/></resourcetype>"))
+        }
+        "PROPFIND" => {
+            let size = call.find(key).await?.ok_or(Error::Missing)?.digest.size_bytes();
+            Ok(properties(
+                call,
+                &format!("<resourcetype/><getcontentlength>{size}</getcontentlength>"),
+            ))
+        }
+        _ => Err(Error::Method("GET, HEAD, PUT, DELETE, MKCOL, PROPFIND")),
+    };
+    if key.ends_with(PROBE) {
+        call.counts = Counts::default();
+    }
+    answer
+}
+
+fn properties(call: &Call<'_>, properties: &str) -> Response {
+    let path = utf8_percent_encode(call.head.uri.path(), MARKUP);
+    // OpenDAL requires a time.
+    let body = format!(
+        "<?xml version=\"1.0\" encoding=\"utf-8\"?><multistatus xmlns=\"DAV:\"><response><href>{path}</href>\
+         <propstat><prop>{properties}<getlastmodified>Thu, 01 Jan 1970 00:00:00 GMT</getlastmodified></prop>\
+         <status>HTTP/1.1 200 OK</status></propstat></response></multistatus>"
+    );
+    (StatusCode::MULTI_STATUS, [(header::CONTENT_TYPE, "application/xml")], body).into_response()
+}
+
+fn setup(setup: &Setup) -> String {
+    let token = setup.if_token("export SCCACHE_WEBDAV_TOKEN=\"$BBB_TOKEN\"\n");
+    let url = setup.url(TOOL.name);
+    format!(
+        "export SCCACHE_WEBDAV_ENDPOINT={url}\n{token}export RUSTC_WRAPPER=sccache CARGO_INCREMENTAL=0\n"
+    )
+}

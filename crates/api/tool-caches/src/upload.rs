@@ -1,0 +1,161 @@
+//! Reads the bodies of requests. Nothing is stored before a body has arrived whole and its hash is checked.
+
+use std::time::Duration;
+
+use bbb_digest::{Digest, Function};
+use bbb_disk::Intake;
+use bbb_store::zstd;
+use bbb_sync::Reservation;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use http::header;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use crate::{
+    call::Call,
+    error::{Error, Result},
+};
+
+/// How long a client may send nothing.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// How long a request waits for memory.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
+/// A body up to this size needs no scratch file.
+const MAX_SMALL_BYTES: u64 = 128 << 10;
+/// The most that an [`Intake`] holds in memory.
+const INTAKE_BYTES: u64 = 1200 << 10;
+/// The most that the decoder of a compressed body holds.
+const DECODER_BYTES: u64 = 33 << 20;
+/// What the stores hold of one file that they take.
+const MAX_STORING_BYTES: u64 = 4 << 20;
+const MAX_JSON_BYTES: u64 = 1 << 20;
+
+/// A body, with its limit.
+struct Pieces {
+    stream: BoxStream<'static, Result<Bytes>>,
+    /// The size, if the request states it.
+    size_bytes: Option<u64>,
+    received_bytes: u64,
+    limit_bytes: u64,
+    _decoder: Reservation,
+}
+
+impl Call<'_> {
+    /// Stores the body as a blob. With `expected`, whose size is ignored, the body must have that hash.
+    pub(crate) async fn receive(&mut self, expected: Option<Digest>) -> Result<Digest> {
+        let settings = &self.caches.settings;
+        let mut pieces = self.pieces(settings.max_body_bytes).await?;
+        let check = |digest: Digest| match expected {
+            Some(expected) if expected.hash() != digest.hash() => Err(Error::Invalid(format!(
+                "the body has the SHA-256 hash {}, not {}",
+                digest.hex(),
+                expected.hex()
+            ))),
+            _ => Ok(digest),
+        };
+        let small = pieces.size_bytes.filter(|size| *size <= MAX_SMALL_BYTES);
+        let digest = match small.and_then(|size| settings.memory.try_reserve_spare(size)) {
+            Some(memory) => {
+                let bytes = memory.holding(pieces.collect().await?);
+                let digest = check(Digest::of(Function::Sha256, &bytes))?;
+                self.stores.cas.put(digest, bytes.into()).await?;
+                digest
+            }
+            None => {
+                let batch = settings.memory.try_reserve_spare(INTAKE_BYTES);
+                let mut intake = Intake::begin(&settings.disk, Function::Sha256, None).await?;
+                while let Some(piece) = pieces.next().await? {
+                    intake.write(piece).await?;
+                    if batch.is_none() {
+                        intake.flush().await?;
+                    }
+                }
+                let received = intake.finish().await?;
+                drop((batch, pieces));
+                let buffer_bytes = MAX_STORING_BYTES.min(2 * received.digest().size_bytes());
+                let _storing = self.caches.storing.reserve(buffer_bytes).await;
+                self.stores.cas.put(check(received.digest())?, received.source()).await?;
+                received.digest()
+            }
+        };
+        self.counts.written_bytes += digest.size_bytes();
+        Ok(digest)
+    }
+
+    /// Reads a body of at most `limit_bytes` into memory.
+    pub(crate) async fn message(&mut self, limit_bytes: u64) -> Result<Bytes> {
+        // A call that waits for memory must hold none.
+        if self.header(header::CONTENT_ENCODING).is_some_and(|it| it != "identity") {
+            return Err(Error::Invalid("this body must not have a Content-Encoding".into()));
+        }
+        let mut pieces = self.pieces(limit_bytes).await?;
+        let memory = self.reserve(pieces.size_bytes.unwrap_or(limit_bytes)).await?;
+        Ok(memory.holding(pieces.collect().await?))
+    }
+
+    pub(crate) async fn json<T: DeserializeOwned>(&mut self) -> Result<T> {
+        serde_json::from_slice(&self.message(MAX_JSON_BYTES).await?)
+            .map_err(|error| Error::Invalid(format!("cannot read the body as JSON: {error}")))
+    }
+
+    async fn pieces(&mut self, limit_bytes: u64) -> Result<Pieces> {
+        let size_bytes = self.header(header::CONTENT_LENGTH).and_then(|it| it.parse().ok());
+        if size_bytes.is_some_and(|size| size > limit_bytes) {
+            return Err(Error::TooLarge(limit_bytes));
+        }
+        if self.head.headers.contains_key(header::CONTENT_RANGE) {
+            return Err(Error::Invalid("an upload must be whole, without Content-Range".into()));
+        }
+        let decoder = match self.header(header::CONTENT_ENCODING) {
+            None | Some("identity") => None,
+            Some("zstd") => Some(self.reserve(DECODER_BYTES).await?),
+            Some(_) => return Err(Error::Invalid("the only Content-Encoding is zstd".into())),
+        };
+        let interrupted = |error| Error::Invalid(format!("the upload was interrupted: {error}"));
+        let body = self.body.take().unwrap_or_default();
+        let mut stream = body.into_data_stream().map_err(interrupted).boxed();
+        if decoder.is_some() {
+            stream = zstd::decode(stream, |error| Error::Invalid(format!("invalid zstd: {error}")));
+        }
+        Ok(Pieces {
+            stream,
+            size_bytes: size_bytes.filter(|_| decoder.is_none()),
+            received_bytes: 0,
+            limit_bytes,
+            _decoder: decoder.unwrap_or_default(),
+        })
+    }
+
+    async fn reserve(&mut self, bytes: u64) -> Result<Reservation> {
+        timeout(MAX_MEMORY_WAIT, self.caches.settings.memory.reserve(bytes)).await.map_err(|_| {
+            Error::Unavailable(
+                "the node's memory for calls is used up: try again, or raise --memory".into(),
+            )
+        })
+    }
+}
+
+impl Pieces {
+    async fn next(&mut self) -> Result<Option<Bytes>> {
+        let piece = timeout(MAX_PAUSE, self.stream.try_next()).await;
+        let piece = piece.map_err(|_| Error::Invalid("the client stopped sending".into()))??;
+        self.received_bytes += piece.as_ref().map_or(0, |piece| piece.len() as u64);
+        if self.received_bytes > self.limit_bytes {
+            return Err(Error::TooLarge(self.limit_bytes));
+        }
+        // Over HTTP/2, a stream that its client has reset can end without an error.
+        if piece.is_none() && self.size_bytes.is_some_and(|size| size != self.received_bytes) {
+            return Err(Error::Invalid("the body is not as long as its Content-Length".into()));
+        }
+        Ok(piece)
+    }
+
+    async fn collect(&mut self) -> Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(self.size_bytes.unwrap_or(0) as usize);
+        while let Some(piece) = self.next().await? {
+            bytes.extend_from_slice(&piece);
+        }
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,101 @@
+//! Sums up the use of the caches by tool and identity, as rows of `tool_caches`.
+
+use std::{
+    collections::HashMap,
+    hash::{BuildHasher as _, RandomState},
+    sync::Mutex,
+    time::Duration,
+};
+
+use bbb_rows::{Recorder, ToolCacheRow};
+use bbb_sync::lock;
+
+/// The interval between calls of [`Usage::tick`].
+pub(crate) const TICK: Duration = Duration::from_secs(2);
+/// Sums that keep growing are recorded after this many ticks.
+const MAX_TICKS: u32 = 30;
+/// The most open sums. Further use is recorded without identity and instance.
+const MAX_OPEN_SUMS: usize = 4096;
+/// Clients report some durations themselves. One hit counts for no more than this.
+const MAX_SAVED: Duration = Duration::from_hours(24);
+
+/// What one request has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counts {
+    pub(crate) hits: u64,
+    pub(crate) misses: u64,
+    pub(crate) uploads: u64,
+    pub(crate) refused: u64,
+    pub(crate) read_bytes: u64,
+    pub(crate) written_bytes: u64,
+    saved_us: u64,
+}
+
+impl Counts {
+    /// Counts a hit on content that took so long to make, or a miss.
+    pub(crate) fn lookup(&mut self, made_in: Option<Duration>) {
+        match made_in {
+            Some(made_in) => {
+                self.hits += 1;
+                self.saved_us += made_in.min(MAX_SAVED).as_micros() as u64;
+            }
+            None => self.misses += 1,
+        }
+    }
+}
+
+/// The sums that are not recorded yet.
+#[derive(Debug, Default)]
+pub(crate) struct Usage {
+    hasher: RandomState,
+    open: Mutex<HashMap<u64, Sum>>,
+}
+
+#[derive(Debug, Default)]
+struct Sum {
+    row: ToolCacheRow,
+    ticks: u32,
+    has_grown: bool,
+}
+
+impl Usage {
+    pub(crate) fn add(&self, tool: &str, identity: &str, instance: &str, counts: Counts) {
+        if counts == Counts::default() {
+            return;
+        }
+        let mut names = [tool, identity, instance];
+        let mut key = self.hasher.hash_one(names);
+        let mut open = lock(&self.open);
+        if open.len() >= MAX_OPEN_SUMS && !open.contains_key(&key) {
+            names = [tool, "", ""];
+            key = self.hasher.hash_one(names);
+        }
+        let Sum { row, has_grown, .. } = open.entry(key).or_insert_with(|| {
+            let [tool, identity, instance] = names.map(str::to_owned);
+            let row = ToolCacheRow { tool, identity, instance, ..ToolCacheRow::default() };
+            Sum { row, ..Sum::default() }
+        });
+        *has_grown = true;
+        for (sum, count) in [
+            (&mut row.hits, counts.hits),
+            (&mut row.misses, counts.misses),
+            (&mut row.uploads, counts.uploads),
+            (&mut row.refused, counts.refused),
+            (&mut row.read_bytes, counts.read_bytes),
+            (&mut row.written_bytes, counts.written_bytes),
+            (&mut row.saved_us, counts.saved_us),
+        ] {
+            *sum = sum.saturating_add(count);
+        }
+    }
+
+    /// Records the sums that are old or have not grown since the last tick; with `is_last`, all of them.
+    pub(crate) fn tick(&self, recorder: &Recorder, is_last: bool) {
+        let is_due = |_: &u64, sum: &mut Sum| {
+            sum.ticks += 1;
+            !std::mem::take(&mut sum.has_grown) || sum.ticks >= MAX_TICKS || is_last
+        };
+        let due: Vec<_> = lock(&self.open).extract_if(is_due).collect();
+        due.into_iter().for_each(|(_, sum)| recorder.record(sum.row));
+    }
+}

@@ -1,0 +1,150 @@
+//! `/cache/tools`: the use of the HTTP caches by tool and by identity, and the lines that connect each tool.
+
+use bbb_digest::InstanceName;
+use bbb_html::format::{self, count};
+use bbb_html::{Column, Nav, Table, Tabs, command, empty, section, section_with};
+use bbb_tool_caches::{Setup, TOOLS, Tool};
+use bbb_trends::Period;
+use maud::{Markup, html};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::cells::clipped;
+use super::{layout, parameters, response};
+use crate::error::{Error, Result};
+use crate::visit::{Answer, Visit};
+
+const MICROS_PER_DAY: i64 = 86_400_000_000;
+const MAX_IDENTITIES: usize = 200;
+
+#[derive(Serialize)]
+struct ToolCachesView {
+    tools: Vec<ToolUse>,
+    identities: Vec<ToolUse>,
+    /// Says so if the period has more rows than one query reads.
+    notes: Vec<String>,
+    setup: String,
+}
+
+#[derive(Serialize)]
+struct ToolUse {
+    tool: String,
+    identity: String,
+    hits: u64,
+    misses: u64,
+    uploads: u64,
+    refused: u64,
+    read_bytes: u64,
+    written_bytes: u64,
+    saved_us: u64,
+}
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let period = parameters::period(&visit)?;
+    let tool = Tool::named(visit.url.get("tool").unwrap_or("ccache"))
+        .ok_or_else(|| Error::bad_request("There is no such tool."))?;
+    let view = read(&visit, period, tool).await?;
+    let page = layout::page(&visit, Nav::Cache, period);
+    response::send(&visit, page, &[], &view, || {
+        let add = |tabs: Tabs, it: &&Tool| {
+            tabs.tab(it.title, &visit.url.with("tool", it.name), it.name == tool.name)
+        };
+        let connect = html! { (TOOLS.iter().fold(Tabs::new(), add).segmented("Tool")) (command(view.setup.trim_end())) };
+        let unused = empty("No tool used its HTTP cache in this period", "Connect one as below.");
+        html! {
+            (section("By tool", table(&view.tools, false).or(unused)))
+            @if view.identities.iter().any(|it| !it.identity.is_empty()) {
+                (section_with("By identity", "The most lookups first", table(&view.identities, true).or(html! {})))
+            }
+            @for note in &view.notes { (layout::remark(note)) }
+            (section_with("Connect a tool", format!("As buildbuildbuild setup {} prints it", tool.name), connect))
+        }
+    })
+}
+
+async fn read(visit: &Visit, period: Period, tool: &Tool) -> Result<ToolCachesView> {
+    let days = period.range();
+    let sums = ["hits", "misses", "uploads", "refused", "read_bytes", "written_bytes", "saved_us"]
+        .map(|column| format!("total({column})"))
+        .join(", ");
+    let sums_by = |identity: &str, group: &str, limit: usize| {
+        format!(
+            "SELECT * FROM (SELECT tool, {identity}, {sums} FROM tool_caches WHERE ts >= {} AND ts < {} \
+             GROUP BY {group} ORDER BY total(hits) + total(misses) DESC, 1, 2 LIMIT {limit})",
+            days.start * MICROS_PER_DAY,
+            days.end * MICROS_PER_DAY,
+        )
+    };
+    let by_tool = sums_by("NULL", "tool", TOOLS.len() * 2);
+    let by_identity = sums_by("coalesce(identity, '')", "tool, identity", MAX_IDENTITIES);
+    let result = visit.site.index.sql(&format!("{by_tool} UNION ALL {by_identity}")).await?;
+    let (tools, identities): (Vec<_>, Vec<_>) = result.rows.iter().partition(|it| it[1].is_null());
+    let instance: InstanceName = visit.parsed("instance")?.unwrap_or_default();
+    let setup = Setup::new(&origin(visit), instance, !visit.site.gate.policy().is_open());
+    Ok(ToolCachesView {
+        tools: tools.into_iter().map(|row| tool_use(row)).collect(),
+        identities: identities.into_iter().map(|row| tool_use(row)).collect(),
+        notes: result.notes,
+        setup: setup.map(|setup| (tool.setup)(&setup)).unwrap_or_default(),
+    })
+}
+
+/// The reader's own address, unless the pages have a port of their own.
+fn origin(visit: &Visit) -> String {
+    let site = &visit.site;
+    if site.endpoint.shares_port {
+        return site.access.base_url(&visit.host);
+    }
+    let address = site.endpoint.address;
+    format!("{}://{address}", if site.access.tls { "https" } else { "http" })
+}
+
+fn tool_use(row: &[Value]) -> ToolUse {
+    let text = |column: usize| row[column].as_str().unwrap_or_default().to_owned();
+    let sum = |column: usize| row[column].as_f64().unwrap_or_default() as u64;
+    ToolUse {
+        tool: text(0),
+        identity: text(1),
+        hits: sum(2),
+        misses: sum(3),
+        uploads: sum(4),
+        refused: sum(5),
+        read_bytes: sum(6),
+        written_bytes: sum(7),
+        saved_us: sum(8),
+    }
+}
+
+fn table(uses: &[ToolUse], by_identity: bool) -> Table {
+    let first = if by_identity { "Identity and tool" } else { "Tool" };
+    let columns = [
+        Column::main(first),
+        Column::number("Hit rate"),
+        Column::number("Hits").wide_only(),
+        Column::number("Misses").wide_only(),
+        Column::number("Uploads").wide_only(),
+        Column::number("Refused").wide_only(),
+        Column::number("Read").wide_only(),
+        Column::number("Written").wide_only(),
+        Column::number("Time saved"),
+    ];
+    let mut table = Table::new(first, columns);
+    for it in uses {
+        let title = Tool::named(&it.tool).map_or(&*it.tool, |tool| tool.title);
+        let name: Markup = html! {
+            @if by_identity { (clipped(&it.identity)) " " span.muted { (title) } } @else { (title) }
+        };
+        table.row(&[
+            &name,
+            &format::percent(it.hits, it.hits.saturating_add(it.misses)),
+            &count(it.hits),
+            &count(it.misses),
+            &count(it.uploads),
+            &count(it.refused),
+            &format::bytes(it.read_bytes),
+            &format::bytes(it.written_bytes),
+            &format::micros(it.saved_us),
+        ]);
+    }
+    table
+}
