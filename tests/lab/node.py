@@ -49,6 +49,11 @@ class Node:
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
+    def peak_memory_bytes(self) -> int:
+        assert self._process is not None
+        status = Path(f"/proc/{self._process.pid}/status").read_text()
+        return int(status.split("VmHWM:")[1].split()[0]) << 10
+
     async def start(self, peers: Sequence["Node"]) -> None:
         """Starts the process, which joins the peers, and waits until it is healthy."""
         join = ["--join=" + ",".join(f"{HOST}:{peer.gossip_port}" for peer in peers)] if peers else []
