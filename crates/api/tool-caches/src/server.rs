@@ -39,6 +39,8 @@ const MAX_MISSES: usize = 8192;
 
 /// How long the body of a refused upload is read.
 const MAX_DISCARD_TIME: Duration = Duration::from_secs(30);
+/// How long a body that is too large is read after its refusal.
+const MAX_LINGER_TIME: Duration = Duration::from_secs(2);
 
 /// What the caches need of a node.
 #[derive(Debug)]
@@ -122,12 +124,12 @@ impl ToolCaches {
             error.into_response()
         });
         let waits_to_send = head.headers.contains_key(header::EXPECT);
-        if !head.method.is_safe()
-            && !waits_to_send
-            && response.status() != StatusCode::PAYLOAD_TOO_LARGE
-            && let Some(body) = body
-        {
-            discard(body).await;
+        if let Some(body) = body.filter(|_| !head.method.is_safe() && !waits_to_send) {
+            if response.status() == StatusCode::PAYLOAD_TOO_LARGE {
+                response = response.map(|message| lingering(message, body));
+            } else {
+                discard(body, MAX_DISCARD_TIME).await;
+            }
         }
         let headers = response.headers_mut();
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -224,8 +226,15 @@ fn agent_is(headers: &HeaderMap, start: &str) -> bool {
 
 /// Reads a body that nobody wants. Most clients read no response until they have sent all, and a connection that
 /// closes before that fails their build.
-async fn discard(body: Body) {
+async fn discard(body: Body, limit: Duration) {
     let mut pieces = body.into_data_stream();
     let read_all = async { while let Some(Ok(_)) = pieces.next().await {} };
-    let _closes_the_connection = timeout(MAX_DISCARD_TIME, read_all).await;
+    let _closes_the_connection = timeout(limit, read_all).await;
+}
+
+/// Sends `message` at once, and ends it only after reading on for a moment. A proxy whose write fails before it has
+/// read the response answers 502.
+fn lingering(message: Body, unwanted: Body) -> Body {
+    let end = futures::stream::once(discard(unwanted, MAX_LINGER_TIME)).filter_map(async |()| None);
+    Body::from_stream(message.into_data_stream().chain(end))
 }
