@@ -23,7 +23,7 @@ start_cluster() {
   mkdir "$work/bucket"
   # shellcheck disable=SC2034 # read by bucket.sh and members.sh
   s3_flags=(--bucket="file://$work/bucket") slots=0
-  member_flags=(--policy="$work/policy.toml" --required_header=x-admin=open-sesame --cache_size=1GiB "$@")
+  member_flags=(--policy="$work/policy.toml" --required_header=x-admin=open-sesame --cache_size=1GiB)
   members one two
   check "two nodes are a cluster" wait_until 30 knows_both one
   wait_until 30 knows_both two
@@ -132,7 +132,7 @@ def parts = (1..$parts).collect { n ->
 }
 tasks.register('all') { dependsOn parts }
 END
-  "$clients/gradle/bin/gradle" --build-cache --offline --no-daemon --console=plain ${GRADLE_MORE:+--info} all >"$log" 2>&1 || return
+  "$clients/gradle/bin/gradle" --build-cache --no-daemon --console=plain ${GRADLE_MORE:+--info} all >"$log" 2>&1 || return
   hits=$(grep -c FROM-CACHE "$log")
   outputs_are "$2" out/*.txt
 }

@@ -39,7 +39,7 @@ class Node:
             "--autojoin_udp=false",
             f"--cache_dir={folder / 'cache'}",
             "--cache_size=2GiB",
-            "--memory=256MiB",
+            *([] if any(flag.startswith("--memory=") for flag in flags) else ["--memory=256MiB"]),
             f"--worker_slots={slots}",
             f"--sandbox={os.environ.get('BBB_SANDBOX', 'auto')}",
             *flags,

@@ -44,7 +44,11 @@ def round_trip() -> None:
     Path("saved/deps/run").write_bytes(b"changed")
     expect("a save uploads only what changed", cache(ONE, "save", "deps-linux-2", "deps", "--directory=saved").endswith(" B\n"), True)
     said = cache(TWO, "restore", "deps-linux-3", "--fallback=deps-mac-", "--fallback=deps-", "--directory=restored")
-    expect("a fallback finds the latest save, and writes what changed", said.split(", down")[0], 'fallback "deps-linux-2": 9.5 MiB; wrote 1 files')
+    expect(
+        "a fallback finds the latest save, and writes what changed",
+        said.split(", down")[0],
+        'fallback "deps-linux-2": 9.5 MiB; wrote 1 files',
+    )
     expect("so that all is equal again", contents("restored"), contents("saved"))
     expect("a fallback must end in a separator", "ends in one of" in cache(TWO, "restore", "k", "--fallback=dep"), True)
     for path in ["../saved", "/etc", "absent"]:

@@ -28,8 +28,18 @@ def first_line(head: str, body: bytes = b"", hang_up: bool = False) -> bytes:
 def rights() -> None:
     hash_ = sha256(b"")
     keys = [f"/ac/{hash_}", f"/cas/{hash_}", "/ccache/k", "/sccache/k", "/gradle/k", "/v8/artifacts/k", "/v1/cache/k"]
-    writes = [("PUT", key) for key in keys] + [("POST", "/go/store"), ("POST", "/files/save"), ("DELETE", "/ccache/k"), ("DELETE", "/sccache/k")]
-    reads = [("GET", key) for key in keys] + [("POST", "/go/lookup"), ("POST", "/files/restore"), ("POST", "/v8/artifacts"), ("PROPFIND", "/sccache/k")]
+    writes = [("PUT", key) for key in keys] + [
+        ("POST", "/go/store"),
+        ("POST", "/files/save"),
+        ("DELETE", "/ccache/k"),
+        ("DELETE", "/sccache/k"),
+    ]
+    reads = [("GET", key) for key in keys] + [
+        ("POST", "/go/lookup"),
+        ("POST", "/files/restore"),
+        ("POST", "/v8/artifacts"),
+        ("PROPFIND", "/sccache/k"),
+    ]
     for token, routes, status in [("", reads + writes, 401), ("bbb_wrong", reads + writes, 401), ("bbb_reader", writes, 403)]:
         others = [route for route in routes if call(*route, b"", token=token).status != status]
         expect(f"the token {token or 'none'} gets {status} on {len(routes)} routes", others, [])

@@ -26,13 +26,15 @@ async def main(setup: Setup) -> None:
         await count_misses(cluster, first, second)
         await count_crowd("small", first, second, None)
         await count_restore(setup, first, second)
-    # A node of a cluster serves three connections for 4 MiB of memory. Above, the others had to wait.
+    # A node of a cluster serves three connections for 4 MiB of memory. Above, the others waited or were refused.
     async with new_cluster(setup, "large", "--memory=1400MiB") as cluster:
         first, second = await cluster.add_nodes(0, 0)
         await count_crowd("large", first, second, asyncio.Barrier(CLIENTS))
 
 
-async def exchange(node: Node, method: str, path: str, body: tuple[bytes, ...] = (), together: asyncio.Barrier | None = None) -> tuple[int, str]:
+async def exchange(
+    node: Node, method: str, path: str, body: tuple[bytes, ...] = (), together: asyncio.Barrier | None = None
+) -> tuple[int, str]:
     """Returns the status, and the hash of the response's body. With `together`, all clients wait for each other in mid-transfer."""
     reader, writer = await asyncio.open_connection(loopback.HOST, node.port)
     writer.write(f"{method} {path} HTTP/1.1\r\nhost: h\r\nconnection: close\r\ncontent-length: {sum(map(len, body))}\r\n\r\n".encode())
@@ -89,7 +91,9 @@ async def count_restore(setup: Setup, first: Node, second: Node) -> None:
         path.write_bytes(chance.randbytes(min(int(chance.lognormvariate(7.3, 1.5)), 500_000)))
 
     async def cache(port: int, *arguments: str) -> None:
-        process = await asyncio.create_subprocess_exec(setup.binary, "cache", *arguments, f"--server=grpc://{loopback.HOST}:{port}", stdout=sys.stderr)
+        process = await asyncio.create_subprocess_exec(
+            setup.binary, "cache", *arguments, f"--server=grpc://{loopback.HOST}:{port}", stdout=sys.stderr
+        )
         assert await process.wait() == 0
 
     for path in files:

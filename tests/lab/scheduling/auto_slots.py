@@ -23,4 +23,6 @@ async def measure(run: Run) -> None:
                 began = time.time()
                 await asyncio.gather(*map(cluster.client(node).build, actions))
                 took_s[slots] = time.time() - began
-        run.report(f"actions that {kind}", f"{took_s['auto']:.1f} s", f"{took_s[str(cores)]:.1f} s with {cores} slots; {len(actions)} actions")
+        run.report(
+            f"actions that {kind}", f"{took_s['auto']:.1f} s", f"{took_s[str(cores)]:.1f} s with {cores} slots; {len(actions)} actions"
+        )

@@ -25,7 +25,10 @@ async def measure(run: Run) -> None:
 
 async def build(run: Run, client: Client, case: str) -> None:
     def actions(count: int, seconds: int) -> list[Action]:
-        return [Action(f"sleep {seconds}; cat in >out", {"in": f"{case} {n}".encode()}, ["out"], target=f"//{seconds}:{n}") for n in range(count)]
+        return [
+            Action(f"sleep {seconds}; cat in >out", {"in": f"{case} {n}".encode()}, ["out"], target=f"//{seconds}:{n}")
+            for n in range(count)
+        ]
 
     long_s = run.scaled(LONG_S, least=3)
     short, long = actions(run.scaled(SHORT_COUNT), SHORT_S), actions(LONG_COUNT, long_s)

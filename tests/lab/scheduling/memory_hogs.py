@@ -33,7 +33,9 @@ async def measure(run: Run) -> None:
                 took = time.time() - began
                 again = (await front.cluster_page())["work"]["granted"] - granted - len(actions)
                 ratio = took / (len(actions) / FITTING * HOLD_S)
-                run.report(case, f"{passed.count(False)} failed, {ratio:.2f} times the best possible", f"{took:.1f} s; {again} further grants")
+                run.report(
+                    case, f"{passed.count(False)} failed, {ratio:.2f} times the best possible", f"{took:.1f} s; {again} further grants"
+                )
 
 
 @contextmanager
