@@ -23,6 +23,7 @@ start_cluster() {
   mkdir "$work/bucket"
   # shellcheck disable=SC2034 # read by bucket.sh and members.sh
   s3_flags=(--bucket="file://$work/bucket") slots=0
+  # shellcheck disable=SC2034
   member_flags=(--policy="$work/policy.toml" --required_header=x-admin=open-sesame --cache_size=1GiB)
   members one two
   check "two nodes are a cluster" wait_until 30 knows_both one
@@ -53,9 +54,9 @@ shares() {
   local one two
   one=$(url_of one) two=$(url_of two)
   check "$1: main fills the cache" gets 0 main "$1" "$one" 1
-  check "$1: a reader gets all parts through another node" gets $parts reader "$1" "$two" 1
+  check "$1: a reader gets all parts through another node" gets "$parts" reader "$1" "$two" 1
   check "$1: a pull request uploads" gets 0 pull "$1" "$one" 2
-  check "$1: and gets its own parts" gets $parts pull "$1" "$two" 2
+  check "$1: and gets its own parts" gets "$parts" pull "$1" "$two" 2
   check "$1: others get none of them, and a reader's uploads do not fail its build" gets 0 reader "$1" "$two" 2
   check "$1: nor does main get them, or the reader's" gets 0 main "$1" "$two" 2
 }
@@ -65,7 +66,7 @@ new_project() {
   cd "$work/$1" || die "cannot enter $work/$1"
 }
 # outputs_are VERSION FILE...: each part's output is there, and has the version.
-outputs_are() { equal "$(cat "${@:2}" | grep -c "^$1\$")" $parts; }
+outputs_are() { equal "$(cat "${@:2}" | grep -c "^$1\$")" "$parts"; }
 
 bazel_builds() {
   mkdir -p "$work/bazel"
@@ -82,11 +83,11 @@ bazel_builds() {
 # c_builds COMPILER_CACHE VERSION
 c_builds() {
   local part
-  for part in $(seq $parts); do
-    echo "const char *part$part = \"\\n$2\\n\";" >"$part.c"
+  for part in $(seq "$parts"); do
+    printf 'const char *part%s = "\\n%s\\n";\n' "$part" "$2" >"$part.c"
     "$1" gcc -c "$part.c" -o "$part.o" >"$log" 2>&1 || return
   done
-  equal "$(grep -alx "$2" ./*.o | wc -l)" $parts
+  equal "$(grep -alx "$2" ./*.o | wc -l)" "$parts"
 }
 ccache_builds() {
   local -x CCACHE_DIR=$work/ccache/local CCACHE_REMOTE_STORAGE
@@ -144,7 +145,7 @@ npm_workspace() {
   git init -q
   printf '%s\n' out .turbo .nx node_modules >.gitignore
   echo '{"name": "root", "private": true, "packageManager": "npm@10.0.0", "workspaces": ["p/*"]}' >package.json
-  for part in $(seq $parts); do
+  for part in $(seq "$parts"); do
     mkdir -p "p/$part"
     echo "{\"name\": \"p$part\", \"scripts\": {\"build\": \"mkdir -p out && echo $2 >out/part\"}}" >"p/$part/package.json"
     locked+=", \"p/$part\": {\"name\": \"p$part\"}, \"node_modules/p$part\": {\"resolved\": \"p/$part\", \"link\": true}"
@@ -180,7 +181,7 @@ go_builds() {
   new_project go
   "$clients/go/bin/go" telemetry off
   printf 'module parts\ngo 1.24\n' >go.mod
-  for part in $(seq $parts); do
+  for part in $(seq "$parts"); do
     mkdir "p$part"
     printf 'package p%s\nvar Version = "version%s"\n' "$part" "$2" >"p$part/p.go"
   done
@@ -188,7 +189,7 @@ go_builds() {
   GOCACHEPROG+=" --stats --header=x-build-key=$BBB_TOKEN ${client_flags[*]}"
   "$clients/go/bin/go" build -x ./p... >"$log" 2>&1 || return
   hits=$((parts - $(grep -c '/compile -o' "$log")))
-  equal "$("$clients/go/bin/go" list -export -f '{{.Export}}' ./p... 2>/dev/null | xargs grep -al "version$2" | wc -l)" $parts
+  equal "$("$clients/go/bin/go" list -export -f '{{.Export}}' ./p... 2>/dev/null | xargs grep -al "version$2" | wc -l)" "$parts"
 }
 
 # cache SERVER ACTION ARGUMENT...
@@ -200,7 +201,7 @@ files_builds() {
   hits=$(find . -type f | wc -l)
   if [ "$hits" = 0 ]; then
     mkdir out
-    for part in $(seq $parts); do printf '%s\n' "$2" "part$part" >"out/$part"; done
+    for part in $(seq "$parts"); do printf '%s\n' "$2" "part$part" >"out/$part"; done
     cache "$1" save "parts-$2" out || return
   fi
   outputs_are "$2" out/*
