@@ -77,7 +77,7 @@ const UNKNOWN_TO: [(&str, &[&str], &str); 9] = [
         "membership speaks by gossip; calls are bbb-node-rpc's",
     ),
     ("bbb-digest", &["tokio"], "digests are values; nothing in them waits"),
-    ("bbb-scheduler", &["tonic", "prost"], "a result is bytes to the scheduler"),
+    ("bbb-scheduler", &["tonic", "bbb-reapi"], "a result is bytes to the scheduler"),
     ("bbb-tiers", &["tonic"], "RPC stops at bbb-grpc; only stored messages go lower"),
     ("bbb-worker", &["tonic"], "RPC stops at bbb-grpc; only stored messages go lower"),
 ];
