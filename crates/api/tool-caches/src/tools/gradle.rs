@@ -1,6 +1,6 @@
 //! Gradle's HTTP build cache: GET and PUT of a key. An entry may be replaced.
 //!
-//! Gradle skips an entry after 413. With `Expect: 100-continue` it gets that answer before it sends the body.
+//! After a 413 Gradle builds on without the cache. With `Expect: 100-continue` it gets that answer before it sends the body.
 
 use axum::response::Response;
 use http::Method;
