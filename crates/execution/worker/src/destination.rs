@@ -50,7 +50,7 @@ fn had_network(ran: &Ran, settings: &Settings) -> bool {
 /// Whether a run without the network was determined by what the action's digest covers, as far as a client has a say.
 fn is_hermetic(ran: &Ran, mode: Mode) -> bool {
     let options = &ran.prepared.loaded.options;
-    // Whoever owns a tag can move it.
+    // The owner of a tag can move it.
     let has_tag = options.image.as_ref().is_some_and(|image| !image.contains("@sha256:"));
     mode == Mode::Namespaces && !has_tag && options.devices.is_empty() && !ran.has_live_process
 }

@@ -16,7 +16,7 @@ pub(super) enum Preset {
     Gitlab,
 }
 
-/// The events that build the commit at the head of a branch, and take no input from whoever starts them.
+/// The events that build the commit at the head of a branch, and take no input from the person who starts them.
 const TRUSTED_EVENTS: [&str; 2] = ["push", "schedule"];
 /// The further events whose ref names the code that they build.
 const REVIEW_EVENTS: [&str; 3] = ["pull_request", "merge_group", "merge_request_event"];
