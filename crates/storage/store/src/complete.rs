@@ -50,7 +50,7 @@ impl Complete<dyn Records> {
 impl<T: ?Sized> Complete<T> {
     /// Whether an entry that was read may be served.
     async fn is_complete(&self, action: Digest, result: &ActionResult) -> Result<bool> {
-        match self.references(action, result).await {
+        match self.current_references(action, result).await {
             Ok(References { missing, .. }) if missing.is_empty() => Ok(true),
             Ok(References { missing, .. }) => {
                 tracing::debug!(%action, missing = missing.len(), "Result references missing blobs; reporting a miss");
@@ -71,13 +71,21 @@ impl<T: ?Sized> Complete<T> {
     /// Touch them again after the write, so that an LRU store evicts the entry before them. A read detects any blob
     /// that was lost in between.
     async fn require(&self, key: Digest, entry: &ActionResult) -> Result<Vec<Digest>> {
-        let mut references = self.references(key, entry).await?;
-        if let Some(index) = self.trees.index().filter(|_| !references.missing.is_empty()) {
-            index.catch_up().await?;
-            references = self.references(key, entry).await?;
-        }
-        let References { all, missing } = references;
+        let References { all, missing } = self.current_references(key, entry).await?;
         if missing.is_empty() { Ok(all) } else { Err(Error::Incomplete(missing)) }
+    }
+
+    /// Looks a second time before it reports a blob as missing. The entry's writer may have found the blob in a pack
+    /// that a crashed node wrote but never announced.
+    async fn current_references(&self, key: Digest, entry: &ActionResult) -> Result<References> {
+        let references = self.references(key, entry).await?;
+        match self.trees.index().filter(|_| !references.missing.is_empty()) {
+            None => Ok(references),
+            Some(index) => {
+                index.catch_up().await?;
+                Box::pin(self.references(key, entry)).await
+            }
+        }
     }
 
     /// Counts as a use of the blobs that exist.
