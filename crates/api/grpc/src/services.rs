@@ -5,24 +5,18 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use axum::{
-    Router,
-    extract::Request,
-    middleware::{self, Next},
-    response::{IntoResponse, Response},
-    routing::get,
-};
-use bbb_access::{Caller, Gate};
+use axum::{Router, extract::Request, response::IntoResponse, routing::get};
+use bbb_access::Gate;
 use bbb_build_events::Ingest;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_logs::Logs;
-use bbb_port::{Application, GrpcHealth, Health, Routes, health, status::is_grpc};
+use bbb_port::{Application, GrpcHealth, Health, Routes, health};
 use bbb_tracker::Tracker;
-use futures::future::{BoxFuture, join, join_all};
-use http::{StatusCode, Uri};
+use futures::future::{join, join_all};
+use http::Uri;
 use tokio::time::interval;
 use tonic::server::NamedService;
-use tower::{Service, ServiceExt as _, util::MapRequestLayer};
+use tower::{Service, ServiceExt as _};
 
 use crate::{
     Budget, Budgets, ServiceContext, Settings, action_cache,
@@ -30,11 +24,12 @@ use crate::{
     build_events,
     bytestream::{self, Uploads},
     capabilities, cas,
-    early_refusal::{EarlyRefusal, RouteRule},
+    early_refusal::RouteRule,
+    entrance::{Callers, Entrance, OtherProtocol, unknown},
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
-    methods, reflection, request_metadata, status,
-    wire::{Wire, counted, inflated, refuse},
+    methods, reflection, request_metadata,
+    wire::{Wire, counted},
 };
 
 /// The interval at which expired uploads are dropped.
@@ -53,28 +48,6 @@ pub struct Services {
     health: Health,
     /// `None` for other nodes, which learn each other's health by gossip.
     grpc_health: Option<GrpcHealth>,
-}
-
-/// A protocol over HTTP that shares the port. It must authenticate its callers itself.
-pub trait OtherProtocol: Send + Sync + 'static {
-    /// Answers `request`, or returns it if it does not belong to the protocol.
-    ///
-    /// # Errors
-    /// The request, for the pages.
-    fn answer(
-        self: Arc<Self>,
-        request: Request,
-    ) -> Result<BoxFuture<'static, Response>, Box<Request>>;
-}
-
-/// Who the requests of a router come from.
-enum Callers {
-    /// Clients, whom the router authenticates. With the rules of the routes for operators.
-    Clients(Gate, &'static [RouteRule]),
-    /// Other nodes, whom the port has authenticated.
-    Nodes,
-    /// Browsers only, whom the site authenticates.
-    Visitors,
 }
 
 impl Services {
@@ -270,7 +243,7 @@ impl Services {
         Self { site, ..self }
     }
 
-    /// Offers `protocol` each HTTP request that has no route here, before the site gets it.
+    /// Offers `protocol` each request that is no gRPC call, before the routes and the site get it.
     #[must_use]
     pub fn with_other_protocol(self, protocol: Arc<dyn OtherProtocol>) -> Self {
         Self { other_protocol: Some(protocol), ..self }
@@ -303,56 +276,18 @@ impl Services {
     /// Builds the final router, and adds `/healthz` for clients. Uploads can be resumed only if a port starts the
     /// services instead.
     pub fn into_router(self, stop: Stop) -> Router {
+        let entrance = Arc::new(self.into_entrance(stop));
+        Router::new().fallback(move |request| entrance.answer(request))
+    }
+
+    fn into_entrance(self, stop: Stop) -> Entrance {
         let health = self.health;
         let page = async move |uri: Uri| health.page(&uri, stop.is_requested());
         let router = match self.grpc_health {
             Some(_) => self.router.route(health::PATH, get(page)),
             None => self.router,
         };
-        let inflate = move |request| inflated(request, &self.gzip);
-        let router = router.fallback(unknown).layer(MapRequestLayer::new(inflate));
-        let api = self.callers.authenticating(router);
-        if self.site.is_none() && self.other_protocol.is_none() {
-            return api;
-        }
-        let site = self.site.unwrap_or_else(|| api.clone());
-        let other_protocol = self.other_protocol;
-        api.clone().fallback(async move |request: Request| {
-            if is_grpc(request.headers()) {
-                return api.oneshot(request).await;
-            }
-            let Some(protocol) = other_protocol else { return site.oneshot(request).await };
-            match protocol.answer(request) {
-                Ok(response) => Ok(response.await),
-                Err(request) => site.oneshot(*request).await,
-            }
-        })
-    }
-}
-
-impl Callers {
-    /// Wraps `router` in the layer that attaches a [`Caller`] to each request.
-    fn authenticating(self, router: Router) -> Router {
-        match self {
-            Self::Clients(gate, rules) if !gate.policy().is_open() => {
-                let early_refusal = Arc::new(EarlyRefusal::new(gate, rules));
-                router.layer(middleware::from_fn(move |request: Request, next: Next| {
-                    let early_refusal = Arc::clone(&early_refusal);
-                    async move {
-                        let (mut head, body) = request.into_parts();
-                        match early_refusal.check(&mut head).await {
-                            Some(refusal) => refusal,
-                            None => next.run(Request::from_parts(head, body)).await,
-                        }
-                    }
-                }))
-            }
-            Self::Nodes => router.layer(MapRequestLayer::new(|mut request: Request| {
-                request.extensions_mut().insert(Caller::NODE);
-                request
-            })),
-            Self::Clients(..) | Self::Visitors => router,
-        }
+        Entrance::new(router, self.callers, self.gzip, self.other_protocol, self.site)
     }
 }
 
@@ -367,7 +302,11 @@ impl Application for Services {
 
     fn start(self: Box<Self>, tasks: &TaskGroup) -> Routes {
         tasks.spawn("uploads", maintain_uploads(self.uploads.clone(), tasks.stop()));
-        Routes { router: self.into_router(tasks.stop()), classify: methods::classify }
+        let entrance = self.into_entrance(tasks.stop());
+        Routes {
+            answer: Arc::new(move |request| entrance.answer(request)),
+            classify: methods::classify,
+        }
     }
 }
 
@@ -382,18 +321,4 @@ async fn maintain_uploads(tables: Vec<Arc<Uploads>>, stop: Stop) {
         }
     };
     stop.until_requested(join(driving, sweeping)).await;
-}
-
-/// The fallback for unknown paths.
-async fn unknown(request: Request) -> Response {
-    let path = request.uri().path();
-    if is_grpc(request.headers()) {
-        refuse(status::unimplemented(format!("unknown method {path}")))
-    } else {
-        (
-            StatusCode::NOT_FOUND,
-            "no such page; a node has /api/v1/scale, /status, /cluster, /distrust, /healthz and /metrics\n",
-        )
-            .into_response()
-    }
 }

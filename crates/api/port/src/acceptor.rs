@@ -20,6 +20,7 @@ use crate::{
     handshake::{Identified, Io, Routers},
     metrics::CallMetrics,
     pending::{PendingConnection, PendingConnections},
+    sniff::Rewound,
     status::{self, is_grpc},
     windows::{MIN_WINDOW_BYTES, Remote, Window, Windows},
 };
@@ -166,8 +167,8 @@ impl Acceptor {
             stop: &self.stop,
         };
         match identified.io {
-            Io::Plain(io) => Box::pin(connection.serve(io)).await,
-            Io::Tls(io) => Box::pin(connection.serve(io)).await,
+            Io::Plain(io) => Box::pin(connection.serve(io, Some(Rewound::inner))).await,
+            Io::Tls(io) => Box::pin(connection.serve(io, None)).await,
         }
     }
 }

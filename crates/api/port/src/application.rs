@@ -1,11 +1,15 @@
-//! What a port needs of the code that answers its requests: a router, and the kind of each call.
+//! What a port needs of the code that answers its requests: the answer to each, and the kind of each call.
 //!
 //! The kind decides whether a drain waits for the call, where the call first runs, and its labels in the metrics.
 
-use axum::Router;
+use std::sync::Arc;
+
+use axum::{Router, extract::Request, response::Response};
 use bbb_lifecycle::TaskGroup;
+use futures::{FutureExt as _, future::BoxFuture};
 use http::HeaderMap;
 use tonic::Status;
+use tower::ServiceExt as _;
 
 use crate::health::{GrpcHealth, Health};
 
@@ -25,7 +29,7 @@ pub trait Application: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct Routes {
     /// Answers every request.
-    pub router: Router,
+    pub answer: Answer,
     /// Runs on the connection's task before each request is routed.
     pub classify: Classify,
 }
@@ -33,9 +37,13 @@ pub struct Routes {
 impl Routes {
     /// Routes that classify calls as these do, but answer with `router`, so that refusals are counted too.
     pub(crate) fn answered_by(&self, router: Router) -> Self {
-        Self { router, classify: self.classify }
+        let answer = move |request| router.clone().oneshot(request).map(|Ok(it)| it).boxed();
+        Self { answer: Arc::new(answer), classify: self.classify }
     }
 }
+
+/// Begins to answer a request.
+pub type Answer = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// Finds the kind of a call from its path and headers. A call without a kind is an [`Ends::Transfer`] and is not measured.
 pub type Classify = fn(&str, &HeaderMap) -> Option<CallKind>;

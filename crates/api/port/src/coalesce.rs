@@ -89,6 +89,19 @@ impl<I: AsyncWrite + Unpin> Buffered<I> {
     }
 }
 
+impl<I: AsyncWrite + Unpin> Coalescing<I> {
+    /// Sends what is buffered, and then lets `write` use the socket itself.
+    pub(crate) fn poll_past_buffer<T>(
+        &self,
+        context: &mut Context<'_>,
+        write: impl FnOnce(&I, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let mut buffered = lock(&self.0);
+        ready!(buffered.poll_send(context))?;
+        write(&buffered.io, context)
+    }
+}
+
 impl<I: AsyncWrite + Unpin> AsyncWrite for Coalescing<I> {
     fn poll_write(
         self: Pin<&mut Self>,

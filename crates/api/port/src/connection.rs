@@ -1,10 +1,10 @@
 //! Serves HTTP on one identified connection, and decides when to close it.
 
-use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use axum::{BoxError, body::Body};
 use bbb_lifecycle::Stop;
-use futures::TryFutureExt as _;
+use futures::FutureExt as _;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
@@ -16,7 +16,6 @@ use tokio::{
     time::sleep,
 };
 use tonic::transport::server::TcpConnectInfo;
-use tower::ServiceExt as _;
 
 use crate::{
     application::Routes,
@@ -26,6 +25,7 @@ use crate::{
     drain::Drain,
     executor::CallExecutor,
     metrics::CallMetrics,
+    send_file::{FileSender, SocketOf, WithFiles},
     windows::{WaitBudget, stream_window_bytes},
 };
 
@@ -82,7 +82,7 @@ pub(crate) struct Connection<'a> {
 
 impl Connection<'_> {
     /// Serves `io` until the connection ends. Requests carry the remote address as tonic's [`TcpConnectInfo`].
-    pub(crate) async fn serve<I>(self, io: I)
+    pub(crate) async fn serve<I>(self, io: I, socket_of: Option<SocketOf<I>>)
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -101,15 +101,22 @@ impl Connection<'_> {
         let mut redirects = drain.redirects.subscribe();
         let executor = CallExecutor::default();
         let builder = builder(version, window_bytes, executor.clone());
+        let files = socket_of
+            .filter(|_| version == HttpVersion::Http1)
+            .map(|it| (FileSender::default(), it));
         let service = {
             let connect_info = TcpConnectInfo { local_addr: None, remote_addr: Some(from) };
             let wait_budget = WaitBudget::of_window(u64::from(window_bytes));
             let activity = Arc::clone(&activity);
             let stop = stop.clone();
+            let file_sender = files.as_ref().map(|(sender, _)| sender.clone());
             let open = bbb_telemetry::OpenConnection::default();
             service_fn(move |mut request: http::Request<Incoming>| {
                 request.extensions_mut().insert(wait_budget.clone());
                 request.extensions_mut().insert(connect_info.clone());
+                if let Some(sender) = &file_sender {
+                    request.extensions_mut().insert(sender.clone());
+                }
                 if let Some(name) = &certificate {
                     request.extensions_mut().insert(name.clone());
                 }
@@ -120,14 +127,15 @@ impl Connection<'_> {
                 let kind = (routes.classify)(request.uri().path(), request.headers());
                 executor.announce(kind.map(|kind| kind.ends));
                 let call = OpenCall::start(kind, &activity, &drain, metrics.as_ref(), &stop);
-                let response = routes.router.clone().oneshot(request.map(Body::new));
-                response.map_ok(|response| call.respond(response))
+                let response = (routes.answer)(request.map(Body::new));
+                response.map(|response| Ok::<_, Infallible>(call.respond(response)))
             })
         };
         let buffer_bytes = (window_bytes / WRITE_BUFFER_PART).min(MAX_WRITE_BUFFER_BYTES);
         let (io, flusher) = coalesce(io, buffer_bytes as usize);
         let has_many_calls = || activity.open() > 1;
-        let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+        let io = TokioIo::new(WithFiles { io, files });
+        let mut connection = pin!(builder.serve_connection(io, service));
         let is_evicted = tokio::select! {
             ended = flusher.run(connection.as_mut(), has_many_calls) => return log_end(from, ended),
             () = stop.requested() => false,
@@ -204,6 +212,8 @@ fn builder(
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     // By default each connection that uploads would hold 400 KiB.
     builder.http1().max_buf_size(MAX_HEADER_BYTES as usize);
+    // Otherwise hyper might copy the placeholders of files.
+    builder.http1().writev(true);
     match version {
         HttpVersion::Http1 => builder.http1_only(),
         HttpVersion::Http2 => builder.http2_only(),

@@ -61,6 +61,12 @@ pub(crate) struct Rewound<I> {
     io: I,
 }
 
+impl<I> Rewound<I> {
+    pub(crate) const fn inner(&self) -> &I {
+        &self.io
+    }
+}
+
 impl<I: AsyncRead + Unpin> AsyncRead for Rewound<I> {
     fn poll_read(
         mut self: Pin<&mut Self>,

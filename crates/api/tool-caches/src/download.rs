@@ -2,8 +2,10 @@
 
 use axum::{body::Body, response::Response};
 use bbb_digest::Digest;
+use bbb_port::FileSender;
 use bbb_store::{Blob, Content, Encoding, PinnedFile, READ_CHUNK_BYTES, Wanted};
 use bbb_sync::Budget;
+use bytes::Bytes;
 use futures::stream;
 use http::{HeaderValue, Method, StatusCode, header};
 
@@ -64,7 +66,8 @@ impl Call<'_> {
                 bytes.into()
             }
             Blob { encoding: Encoding::Identity, content: Content::File(file), .. } => {
-                file_body(file, self.caches.settings.memory.clone())
+                let sender = self.head.extensions.get().cloned();
+                file_body(file, sender, self.caches.settings.memory.clone())
             }
             blob => Body::from_stream(blob.into_stream()),
         }
@@ -87,16 +90,32 @@ pub(crate) fn matches_tag(tags: &str, digest: Digest) -> bool {
     tags.any(|tag| tag == "*" || tag.trim_matches('"') == hash.as_str())
 }
 
-fn file_body(file: PinnedFile, memory: Budget) -> Body {
-    Body::from_stream(stream::try_unfold((file, memory), |(mut file, memory)| async move {
-        let rest = file.range.clone();
-        if rest.is_empty() {
+fn file_body(file: PinnedFile, sender: Option<FileSender>, memory: Budget) -> Body {
+    Body::from_stream(stream::try_unfold((file, sender, memory), async |mut state| {
+        let (file, sender, memory) = &mut state;
+        if file.range.is_empty() {
             return Ok::<_, bbb_store::Error>(None);
         }
-        let reserved = memory.try_reserve_spare(READ_CHUNK_BYTES.min(rest.end - rest.start));
-        let piece_bytes = if reserved.is_some() { READ_CHUNK_BYTES } else { SMALL_PIECE_BYTES };
-        file.range.start = rest.end.min(rest.start + piece_bytes);
-        let piece = file.read(rest.start..file.range.start).await?;
-        Ok(Some((reserved.unwrap_or_default().holding(piece), (file, memory))))
+        let piece = next_piece(file, sender.as_ref(), memory).await?;
+        file.range.start += piece.len() as u64;
+        Ok(Some((piece, state)))
     }))
+}
+
+/// The start of the file's range.
+async fn next_piece(
+    file: &PinnedFile,
+    sender: Option<&FileSender>,
+    memory: &Budget,
+) -> bbb_store::Result<Bytes> {
+    let first = |bytes: u64| file.range.start..file.range.end.min(file.range.start + bytes);
+    if let Some(sender) = sender
+        && let Some(cached) = file.cached_file(&first(FileSender::MAX_PART_BYTES))
+    {
+        return Ok(sender.placeholder(cached, file.range.clone()));
+    }
+    let reserved =
+        memory.try_reserve_spare(READ_CHUNK_BYTES.min(file.range.end - file.range.start));
+    let piece_bytes = if reserved.is_some() { READ_CHUNK_BYTES } else { SMALL_PIECE_BYTES };
+    Ok(reserved.unwrap_or_default().holding(file.read(first(piece_bytes)).await?))
 }

@@ -2,7 +2,7 @@
 //! file's `FileGuard`. If a read fails, it continues from the file's fallback, if any:
 //! another source of the same blob.
 
-use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _, sync::Arc};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
@@ -82,6 +82,14 @@ impl PinnedFile {
             Ok(bytes) => Ok(bytes),
             Err(error) => concat(self.fall_back(part, error)).await,
         }
+    }
+
+    /// The open file, if a part of it may be sent without being read: its bytes need no check, and its last one is in the
+    /// page cache, so that the rest very probably is.
+    pub fn cached_file(&self, part: &Range<u64>) -> Option<&Arc<File>> {
+        let last = part.end.checked_sub(1)?;
+        (self.guard.is_confirmed() && read_now(&self.file, &mut [0], last) == 1)
+            .then_some(&self.file)
     }
 
     /// Reads a part of the file. Call it on a blocking thread of the runtime.
