@@ -174,6 +174,7 @@ impl Blobs {
         blob: DecodedBlob,
         known: Option<Entry>,
         memory: Reservation,
+        chunk_of: Option<(Key, u64)>,
     ) -> Result<(), Failure> {
         let key = self.space.key(digest);
         let items = Arc::clone(&self.items);
@@ -189,7 +190,7 @@ impl Blobs {
             let item: Bytes = memory.holding(compute(size_bytes, encode).await?);
             let value = Value::Packed(Location::default());
             let entry = items.new_entry(key, ObjectKind::Blob, known, value, size_bytes);
-            items.writer.append(vec![Addition { entry, item }]).await
+            items.writer.append(vec![Addition { entry, item, chunk_of }]).await
         };
         self.writes.join_or_start(key, write).0.await
     }

@@ -38,8 +38,7 @@ pub fn any_pack(bytes: &[u8]) {
     let item_of = |entry: &Entry| {
         entry.value.location().map_or(Bytes::new(), |_| entry.key.0.to_vec().into())
     };
-    let additions: Vec<_> =
-        entries.map(|entry| Addition { item: item_of(&entry), entry }).collect();
+    let additions: Vec<_> = entries.map(|entry| Addition::new(entry, item_of(&entry))).collect();
     let Pack { head, rest } = Pack::assemble(id, additions.clone());
     let pack = Bytes::from([head.bytes.to_vec(), rest.concat()].concat());
     let entries = Head::parse(id, &pack).map(|head| head.entries).unwrap_or_default();

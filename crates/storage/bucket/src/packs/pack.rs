@@ -11,7 +11,7 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-use super::entry::{ENTRY_BYTES, Entry, Location, PackId, Value};
+use super::entry::{ENTRY_BYTES, Entry, Key, Location, PackId, Value};
 use crate::{keys::ObjectKind, object::Damage};
 
 const MAGIC: &[u8; 8] = b"bbbpack2";
@@ -30,9 +30,16 @@ pub(super) const MAX_PACK_BYTES: u64 = 96 << 20;
 pub(super) struct Addition {
     pub(super) entry: Entry,
     pub(super) item: Bytes,
+    /// For a chunk: the key of its blob, and where it begins there. A pack has the chunks of one blob side by side, so
+    /// that one request reads them.
+    pub(super) chunk_of: Option<(Key, u64)>,
 }
 
 impl Addition {
+    pub(super) const fn new(entry: Entry, item: Bytes) -> Self {
+        Self { entry, item, chunk_of: None }
+    }
+
     pub(super) fn len(&self) -> u64 {
         (ENTRY_BYTES + self.item.len()) as u64
     }
@@ -40,7 +47,7 @@ impl Addition {
 
 impl From<Entry> for Addition {
     fn from(entry: Entry) -> Self {
-        Self { entry, item: Bytes::new() }
+        Self::new(entry, Bytes::new())
     }
 }
 
@@ -54,8 +61,8 @@ pub(super) struct Pack {
 impl Pack {
     pub(super) fn assemble(id: PackId, additions: Vec<Addition>) -> Self {
         let mut free_bytes = MAX_HEAD_ITEMS_BYTES;
-        let (in_head, others): (Vec<_>, Vec<_>) =
-            additions.into_iter().partition(|Addition { entry, item }| {
+        let (in_head, mut others): (Vec<_>, Vec<_>) =
+            additions.into_iter().partition(|Addition { entry, item, .. }| {
                 let is_data =
                     entry.kind == ObjectKind::Blob && matches!(entry.value, Value::Packed(_));
                 let fits = !is_data && item.len() <= MAX_HEAD_ITEM_BYTES.min(free_bytes);
@@ -64,12 +71,13 @@ impl Pack {
                 }
                 fits
             });
+        others.sort_by_key(|addition| addition.chunk_of);
         let count = in_head.len() + others.len();
         let mut offset = (HEADER_BYTES + count * ENTRY_BYTES) as u32;
         let head_bytes = offset as usize + MAX_HEAD_ITEMS_BYTES - free_bytes;
         let mut entries = Vec::with_capacity(count);
         let mut table = Vec::with_capacity(count * ENTRY_BYTES);
-        for Addition { entry, item } in in_head.iter().chain(&others) {
+        for Addition { entry, item, .. } in in_head.iter().chain(&others) {
             let len = item.len() as u32;
             let entry =
                 Entry { value: entry.value.at(Location { pack: id, offset, len }), ..*entry };

@@ -95,7 +95,7 @@ impl NamedRecords {
         let item = item.await.map_err(|failure| failure.into_error("encoding", name))?;
         let value = Value::Packed(Location::default());
         let entry = self.items.new_entry(key, self.space.kind, known, value, size_bytes);
-        Ok(Addition { entry, item: memory.holding(item) })
+        Ok(Addition::new(entry, memory.holding(item)))
     }
 
     /// Stores a record unless the name has one, and returns whether it did.

@@ -67,7 +67,7 @@ async fn repack_batch(items: &Items, packs: Vec<(PackId, u64)>) -> Result<(), Fa
     for ((stored, item), current) in stored.into_iter().zip(current) {
         match (current.filter(|current| current.value == stored.value), item) {
             (Some(current), Some(item)) => {
-                copies.push(Addition { entry: current.moved_to(current.value), item });
+                copies.push(Addition::new(current.moved_to(current.value), item));
             }
             (Some(current), None) => {
                 copies.push(items.removal(current, "has a wrong checksum").into());

@@ -58,15 +58,21 @@ impl Blobs {
         let budget = &self.items.context.budget;
         let memory = budget.writes.take(2 * digest.size_bytes() + OVERHEAD_BYTES).await?;
         let blob = gather(digest, encoding, pieces, hashing).await?;
-        self.write_small(digest, blob, known, memory).await.map_err(failed)
+        self.write_small(digest, blob, known, memory, None).await.map_err(failed)
     }
 
     async fn put_large(&self, digest: Digest, pieces: Pieces, known: Option<Entry>) -> Result<()> {
         let context = &self.items.context;
         let failed = |failure: Failure| failure.into_error("writing", digest);
         let _buffer = context.budget.parts.take(2 * MAX_CHUNK_BYTES as u64).await?;
+        let key = self.space.key(digest);
+        let mut end = 0;
         let digests: Vec<Digest> = cut(pieces, digest.function())
-            .and_then(|(chunk, bytes)| async move {
+            .map_ok(|(chunk, bytes)| {
+                end += chunk.size_bytes();
+                (end - chunk.size_bytes(), chunk, bytes)
+            })
+            .and_then(|(start, chunk, bytes)| async move {
                 let memory =
                     context.budget.writes.take(chunk.size_bytes() + OVERHEAD_BYTES).await?;
                 Ok(async move {
@@ -77,7 +83,9 @@ impl Blobs {
                         Plan::Write(known) => known,
                     };
                     let blob = DecodedBlob { bytes, frames: None };
-                    self.write_small(chunk, blob, known, memory).await.map_err(failed)?;
+                    self.write_small(chunk, blob, known, memory, Some((key, start)))
+                        .await
+                        .map_err(failed)?;
                     Ok(chunk)
                 })
             })
@@ -86,12 +94,11 @@ impl Blobs {
             .try_collect()
             .await?;
         check_size(digest, digests.iter().map(Digest::size_bytes).sum())?;
-        let key = self.space.key(digest);
         let chunks = Chunks { space: self.space.clone(), digests };
         let value = Value::Chunked(Location::default());
         let entry = self.items.new_entry(key, ObjectKind::Blob, known, value, digest.size_bytes());
         let mut additions = uses::of_blobs(chunks.keys(), entry.used);
-        additions.push(Addition { entry, item: chunks.encode(key, digest.function()).into() });
+        additions.push(Addition::new(entry, chunks.encode(key, digest.function()).into()));
         self.items.writer.append(additions).await.map_err(failed)
     }
 }

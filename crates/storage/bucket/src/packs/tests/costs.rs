@@ -113,6 +113,20 @@ async fn a_changed_large_blob_adds_only_its_new_chunks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_blob_that_was_written_beside_others_takes_one_request_for_each_pack() {
+    let world = World::new(1);
+    let node = world.start(settings()).await;
+    let all = [(); 3].map(|()| Blob::random(6 << 20));
+    node.put_all(&all).await;
+    let packs = world.list("v2/packs").await.len() as u64;
+    let other = world.start(settings()).await;
+    for blob in &all {
+        let (requests, _) = other.cost(other.read(blob)).await;
+        assert!(requests.get <= packs && requests.bytes_in < 7 << 20, "{packs}: {requests:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_request_gets_a_second_one() {
     let world = World::new(1);
     let node = world.start(settings()).await;
