@@ -37,7 +37,8 @@ pub(super) const EXAMPLES: &[SqlSnippet<&str>] = &[
     },
 ];
 
-/// For each tool, statements that define `tables`. `root` is a folder, or an `s3://` address on `server`.
+/// For each tool, statements that define `tables`. `root` is a folder, a `gs://` or `az://` address, or an `s3://`
+/// address on `server`.
 ///
 /// Files of different releases can have different columns, so each statement matches them by name.
 pub(super) fn definitions(
@@ -50,7 +51,14 @@ pub(super) fn definitions(
     let each = |define: &dyn Fn(RowTable) -> String| {
         tables.iter().copied().map(define).collect::<Vec<_>>().join("\n")
     };
-    let secret = server.map(|server| duckdb_secret(server, endpoint)).unwrap_or_default();
+    let secret = match (server, root.split_once("://")) {
+        (Some(server), _) => duckdb_secret(server, endpoint),
+        (None, Some(("gs", _))) => "CREATE SECRET (TYPE gcs, KEY_ID 'HMAC_KEY', SECRET 'HMAC_SECRET');\n".into(),
+        (None, Some(("az", _))) => {
+            "CREATE SECRET (TYPE azure, PROVIDER credential_chain, ACCOUNT_NAME 'ACCOUNT');\n".into()
+        }
+        _ => String::new(),
+    };
     let union = "SET schema_inference_mode = 'union';\n".to_owned();
     let mut tools = vec![
         SqlSnippet { name: "DuckDB", sql: secret + &each(&|table| duckdb(root, table)) },
@@ -60,6 +68,10 @@ pub(super) fn definitions(
         },
         SqlSnippet { name: "Spark", sql: each(&|table| spark(root, endpoint, table)) },
     ];
+    // ClickHouse and Spark name Azure's objects in forms of their own.
+    if root.starts_with("az://") {
+        tools.truncate(1);
+    }
     // Athena reads only from Amazon.
     if server.is_some() && endpoint.is_none_or(|it| it.address.contains(".amazonaws.com")) {
         tools.push(SqlSnippet {
@@ -137,10 +149,13 @@ fn duckdb(root: &str, table: RowTable) -> String {
 
 fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: RowTable) -> String {
     let name = table.name();
-    let source = if root.starts_with("s3://") { "s3" } else { "file" };
-    let root = escape_with_backslash(
-        &endpoint.map_or_else(|| root.to_owned(), |endpoint| endpoint.url(root)),
-    );
+    let (source, root) = match (root.split_once("://"), endpoint) {
+        (_, Some(endpoint)) => ("s3", endpoint.url(root)),
+        (Some(("s3", _)), None) => ("s3", root.to_owned()),
+        (Some(("gs", path)), None) => ("gcs", format!("https://storage.googleapis.com/{path}")),
+        _ => ("file", root.to_owned()),
+    };
+    let root = escape_with_backslash(&root);
     format!(
         "CREATE VIEW {name} AS SELECT * FROM {source}('{root}/tables/{name}/*/*.parquet', 'Parquet');"
     )
@@ -240,5 +255,15 @@ mod tests {
         for (index, literal) in expected.into_iter().enumerate() {
             assert!(tools[index].sql.contains(literal), "{}", tools[index].sql);
         }
+    }
+
+    #[test]
+    fn buckets_of_google_and_azure_are_not_taken_for_folders() {
+        let of = |root| definitions(root, None, &[RowTable::Actions]).into_iter().map(|it| it.sql);
+        let google = Vec::from_iter(of("gs://b/p"));
+        assert!(google[0].contains("TYPE gcs") && google[2].contains("'gs://b/p/tables/actions'"));
+        assert!(google[1].contains("gcs('https://storage.googleapis.com/b/p/tables/"));
+        let azure = Vec::from_iter(of("az://b/p"));
+        assert!(azure.len() == 1 && azure[0].contains("TYPE azure"), "{azure:?}");
     }
 }
