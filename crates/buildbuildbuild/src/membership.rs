@@ -135,6 +135,9 @@ impl Membership {
         let told = cluster.clone();
         introductions
             .on_introduction(move |member, properties| told.update_properties(member, properties));
+        let asked = cluster.clone();
+        introductions.repeat_by(move |member| asked.introduce_again(member));
+        introductions.follow(cluster.view(), peers);
         connections.follow(cluster.view(), peers);
         let tier = PeerTier::new(
             &PeerTierSettings { hints_bytes },
@@ -201,6 +204,10 @@ impl Membership {
         SharedImages::new(local, self.cluster.view(), Arc::clone(&self.connections))
     }
 
+    pub(crate) const fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
     /// Subscribes to the cluster view.
     pub(crate) fn view(&self) -> watch::Receiver<Arc<ClusterView>> {
         self.cluster.view()
@@ -258,7 +265,7 @@ impl Membership {
         InCluster {
             name: self.ring.cluster_name().to_owned(),
             is_sealed: !self.ring.is_open(),
-            view: self.cluster.view(),
+            members: self.cluster.clone(),
             stats: Arc::new(move || tier.stats()),
         }
     }

@@ -10,14 +10,14 @@ use std::{sync::Arc, time::Duration};
 use axum::{Router, routing::get};
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
-use bbb_membership::ClusterView;
+use bbb_membership::{Cluster, ClusterView};
 use bbb_node_rpc::PeerStats;
 use bbb_port::CallMetrics;
 use bbb_scheduler::{Snapshot, WorkerOffer};
 use bbb_telemetry::Telemetry;
 use bbb_tiers::Tiers;
 use bbb_tracker::Tracker;
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
 
 use crate::{build_events::BuildEvents, health::NodeHealth, insight::Insight, work::Work};
 
@@ -46,7 +46,7 @@ pub(crate) struct InCluster {
     pub(crate) name: String,
     /// Whether the cluster has a secret key.
     pub(crate) is_sealed: bool,
-    pub(crate) view: watch::Receiver<Arc<ClusterView>>,
+    pub(crate) members: Cluster,
     /// Counters of peer traffic.
     pub(crate) stats: Arc<dyn Fn() -> PeerStats + Send + Sync>,
 }
@@ -63,7 +63,7 @@ impl NodeState {
     }
 
     fn view(&self) -> Option<Arc<ClusterView>> {
-        self.cluster.as_ref().map(|cluster| Arc::clone(&cluster.view.borrow()))
+        self.cluster.as_ref().map(|cluster| Arc::clone(&cluster.members.view().borrow()))
     }
 
     /// The state of the scheduler, wherever it runs, or why that is not known after `limit`.

@@ -7,7 +7,7 @@ use axum::Router;
 use bbb_access::Gate;
 use bbb_grpc::Services;
 use bbb_lifecycle::TaskGroup;
-use bbb_membership::{ClusterView, Load, Properties};
+use bbb_membership::{Load, Properties};
 use bbb_port::{ClientTls, Port};
 use bbb_row_archive::RowWriter;
 use bbb_rows::Timestamp;
@@ -61,7 +61,7 @@ fn site(
 ) -> Site {
     let Dependencies { settings, insight, .. } = *node;
     let members = match node.cluster {
-        Some((membership, _)) => Members::Cluster(membership.view()),
+        Some((membership, _)) => Members::Cluster(membership.cluster().clone()),
         None => Members::Alone {
             settings: Box::new(settings.clone()),
             address,
@@ -116,7 +116,7 @@ struct ClusterState {
 }
 
 enum Members {
-    Cluster(watch::Receiver<Arc<ClusterView>>),
+    Cluster(bbb_membership::Cluster),
     Alone {
         settings: Box<Settings>,
         address: SocketAddr,
@@ -128,8 +128,8 @@ enum Members {
 impl Cluster for ClusterState {
     fn nodes(&self) -> Vec<Node> {
         match &self.members {
-            Members::Cluster(view) => {
-                let view = Arc::clone(&view.borrow());
+            Members::Cluster(cluster) => {
+                let view = cluster.view_for_loads();
                 let scheduler = &view.scheduler().id;
                 let nodes = view.members().iter().map(|member| Node {
                     // The generation is the time at which the member started or rejoined, in Unix milliseconds.

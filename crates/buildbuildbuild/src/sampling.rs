@@ -1,4 +1,4 @@
-//! Records the load of this node, its bucket requests and its evictions: each minute while it is in use, each hour
+//! Records the load of this node, its traffic and its evictions: each minute while it is in use, each hour
 //! while it is idle, and when it stops after use.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bbb_bucket::{Bucket, BucketStats};
 use bbb_disk::Disk;
 use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_node_rpc::PeerTier;
 use bbb_rows::{
     EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Recorder, Tier, TransferRow,
 };
@@ -30,6 +31,7 @@ pub(crate) struct Sampler {
     pub(crate) work: Work,
     pub(crate) disk: Arc<Disk>,
     pub(crate) bucket: Option<Arc<Bucket>>,
+    pub(crate) peers: Option<Arc<PeerTier>>,
     pub(crate) offer: WorkerOffer,
 }
 
@@ -50,6 +52,7 @@ struct Counters {
     cpu: Duration,
     dropped_rows: u64,
     bucket: BucketStats,
+    other_zone_bytes: u64,
 }
 
 impl Sampler {
@@ -98,6 +101,7 @@ impl Sampler {
         Counters {
             at: Instant::now(),
             cpu: process::cpu_time(),
+            other_zone_bytes: self.peers.as_ref().map_or(0, |peers| peers.stats().zone_bytes.other),
             dropped_rows: self.recorder.dropped_total(),
             bucket: self.bucket.as_ref().map(|bucket| bucket.stats()).unwrap_or_default(),
         }
@@ -126,6 +130,16 @@ impl Sampler {
             self.recorder.record(PoolRow { pool, period_us, ..row });
         }
         self.record_bucket(&start.bucket, &end.bucket);
+        let bytes = end.other_zone_bytes - start.other_zone_bytes;
+        if bytes > 0 {
+            let op = "other_zone".into();
+            self.recorder.record(TransferRow {
+                peer: Peer::Node,
+                op,
+                bytes,
+                ..TransferRow::default()
+            });
+        }
         for eviction in self.disk.take_evictions() {
             self.recorder.record(EvictionRow {
                 digest: eviction.digest.map(|digest| digest.hex().to_string()).unwrap_or_default(),

@@ -37,6 +37,10 @@ impl<E: Executor> Executor for RetryTerminated<E> {
         tracing::warn!(%action, "An action got SIGTERM with the node and will run again. Under systemd, set KillMode=mixed");
         Outcome::Failed("the action got SIGTERM while its node was stopping".to_owned())
     }
+
+    async fn warm(&self, task: Task) {
+        self.executor.warm(task).await;
+    }
 }
 
 impl<E: fmt::Display> fmt::Display for RetryTerminated<E> {

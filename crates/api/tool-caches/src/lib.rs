@@ -18,6 +18,6 @@ mod usage;
 
 pub use path::Target;
 pub use range::ByteRange;
-pub use server::{Settings, ToolCaches};
+pub use server::{PendingBlobs, Settings, ToolCaches};
 pub use setup::Setup;
 pub use tools::{TOOLS, Tool};

@@ -16,7 +16,7 @@ use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
 use bbb_rows::Recorder;
 use bbb_sync::{Budget, Throttle};
-use futures::StreamExt as _;
+use futures::{StreamExt as _, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts};
 use quick_cache::sync::Cache;
 use serde::Deserialize;
@@ -49,6 +49,8 @@ pub struct Settings {
     pub gate: Gate,
     /// Takes uploads until their digest is known, and finds blobs by their hash.
     pub disk: Arc<Disk>,
+    /// `None` outside a cluster.
+    pub pending: Option<Arc<dyn PendingBlobs>>,
     /// The memory for bodies. A transfer that gets none continues in small pieces.
     pub memory: Budget,
     /// The limit of a body.
@@ -57,6 +59,16 @@ pub struct Settings {
     pub client_results: bool,
     /// Takes the rows of `tool_caches`.
     pub recorder: Recorder,
+}
+
+/// The blobs that other nodes have acknowledged and not yet written to the bucket.
+pub trait PendingBlobs: Send + Sync + std::fmt::Debug {
+    /// The one that has the hash of `hash`.
+    fn find<'a>(
+        &'a self,
+        instance: &'a InstanceName,
+        hash: Digest,
+    ) -> BoxFuture<'a, Option<Digest>>;
 }
 
 /// The caches of all tools.

@@ -79,6 +79,7 @@ impl Parts {
             work: work.clone(),
             disk: Arc::clone(disk),
             bucket: bucket.cloned(),
+            peers: membership.map(|membership| Arc::clone(membership.tier())),
             offer: offer.clone(),
         };
         sampler.spawn(&groups.recording);
@@ -233,6 +234,7 @@ fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
             0
         },
         is_preemptible: settings.placement.is_preemptible,
+        can_warm: true,
         capacity: Demand {
             millicpus: 1000 * settings.cores as u64,
             memory_bytes: settings.machine_memory_bytes.saturating_sub(settings.memory_bytes),

@@ -67,7 +67,7 @@ impl NodeState {
             page["bucket"] = requests(&bucket.stats());
         }
         if let Some(cluster) = &self.cluster {
-            let view = cluster.view.borrow().clone();
+            let view = cluster.members.view_for_loads();
             page["node"]["generation"] = view.me().generation.into();
             page["cluster"] = cluster.name.as_str().into();
             page["sealed"] = cluster.is_sealed.into();
@@ -82,8 +82,8 @@ impl NodeState {
     /// This node's work, and the cluster's as reported by the scheduler.
     async fn work_as_json(&self) -> Value {
         let OwnWork { busy_slots, accepted } = self.work.own().await;
-        let scheduler = match &self.cluster {
-            Some(cluster) => cluster.view.borrow().scheduler().id.name.to_string(),
+        let scheduler = match self.view() {
+            Some(view) => view.scheduler().id.name.to_string(),
             None => self.offer.name.clone(),
         };
         let mut work = json!({
@@ -199,5 +199,7 @@ fn between_nodes(stats: &PeerStats) -> Value {
         "hints_dropped": stats.hints_dropped,
         "hints_heard": stats.hints_heard,
         "hints": stats.hints,
+        "same_zone_bytes": stats.zone_bytes.same,
+        "other_zone_bytes": stats.zone_bytes.other,
     })
 }

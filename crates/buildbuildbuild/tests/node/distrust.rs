@@ -148,3 +148,14 @@ async fn command_needs_the_required_header() {
     assert!(distrust(&node, &["now"]).unwrap_err().contains("x-team"));
     assert_eq!(distrust(&node, &["--header=x-team=a"]).unwrap(), "All results are trusted.\n");
 }
+
+#[tokio::test]
+async fn entries_of_other_tools_are_distrusted_too() {
+    let node = Node::start(&[]).await;
+    assert_eq!(node.send("PUT", "/gradle/old", "bad").await.0, 200);
+    let between = now();
+    assert_eq!(node.send("PUT", "/gradle/new", "good").await.0, 200);
+    distrust(&node, &[&between]).unwrap();
+    assert_eq!(node.get("/gradle/old").await.0, 404);
+    assert_eq!(node.get("/gradle/new").await, (200, "good".to_owned()));
+}

@@ -30,3 +30,4 @@ mod rig;
 mod scheduling;
 mod subcommands;
 mod summary;
+mod tool_caches;

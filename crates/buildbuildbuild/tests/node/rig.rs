@@ -166,6 +166,11 @@ impl Node {
 
     /// The same for any method, without a body.
     pub(crate) async fn request(&self, method: &str, path: &str) -> (u16, String) {
+        self.send(method, path, "").await
+    }
+
+    /// The same with a body.
+    pub(crate) async fn send(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(self.address()).await.unwrap();
         let token = self
             .token
@@ -173,7 +178,8 @@ impl Node {
             .map(|token| format!("x-build-key: {token}\r\n"))
             .unwrap_or_default();
         let head = format!(
-            "{method} {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: 0\r\n{token}\r\n"
+            "{method} {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}\r\n{token}\r\n{body}",
+            body.len()
         );
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut response = String::new();

@@ -2,7 +2,7 @@
 
 use futures::future::join_all;
 
-use crate::rig::{Files, Node};
+use crate::rig::{Files, Node, files, until};
 
 /// Commands inherit this limit, and so know that they are on the bad worker.
 const MARK: &str = "98765";
@@ -51,4 +51,24 @@ async fn a_worker_that_fails_everything_is_taken_out_and_named() {
     let cause = "actions that failed on it passed on other workers";
     good.await_text("/", &format!("The worker bad is taken out: {cause}")).await;
     good.await_text("/healthz", "worker out").await;
+}
+
+#[tokio::test]
+async fn a_new_worker_loads_what_its_pool_uses_and_its_zone_counts_the_bytes() {
+    let bucket = tempfile::tempdir().unwrap();
+    let first = Node::start_member(bucket.path(), &["--zone=a"]).await;
+    let tool = "x".repeat(3 << 20);
+    for source in ["one", "two"] {
+        let inputs = files([("tools/compiler", &tool), ("source", source)]);
+        assert_eq!(first.run(&inputs, "true").await.code, 0);
+    }
+    let flags = ["--zone=b", "--node_name=new", &first.join_flag()];
+    let new = Node::start_member(bucket.path(), &flags).await;
+    let loaded = || new.log().lines().find(|it| it.contains("Loaded inputs")).map(str::to_owned);
+    assert!(until(|| loaded().is_some()).await, "{}", new.log());
+    assert!(loaded().unwrap().contains("bytes=314"), "{:?}", loaded());
+
+    let page: serde_json::Value = serde_json::from_str(&new.get("/cluster").await.1).unwrap();
+    let crossed = page["peers"]["other_zone_bytes"].as_u64().unwrap();
+    assert!((1..1 << 20).contains(&crossed), "the tool comes from the bucket: {crossed}");
 }

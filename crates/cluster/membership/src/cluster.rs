@@ -16,7 +16,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use self::{gossip_task::GossipTask, introduction_task::IntroductionTask};
+use self::{
+    gossip_task::GossipTask,
+    introduction_task::{IntroductionTask, Notice},
+};
 use crate::{
     ClusterView, Introduce, Member, MemberId, Properties, Sealer,
     gossip::{Gossip, GossipId, InvalidId, MAX_PACKET_BYTES},
@@ -45,9 +48,9 @@ const MAX_DATAGRAM_BYTES: usize = MAX_PACKET_BYTES + MAX_SEAL_BYTES;
 /// The queue length for discovered addresses. Discovery waits when the queue is full.
 const MAX_CANDIDATES: usize = 256;
 
-/// The queue length for unsolicited property updates. Overflow is dropped; the next refresh
-/// recovers it.
-const MAX_PROPERTY_UPDATES: usize = 256;
+/// The queue length for notices; as many as gossip tracks members. Overflow is dropped, and the next
+/// regular introduction makes up for it.
+const MAX_NOTICES: usize = 4_096;
 
 /// How long leaving may take.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,7 +73,7 @@ pub type OwnProperties = Arc<dyn Fn() -> Properties + Send + Sync>;
 pub struct Cluster {
     view: watch::Receiver<Arc<ClusterView>>,
     candidates: mpsc::Sender<SocketAddr>,
-    property_updates: mpsc::Sender<(MemberId, Properties)>,
+    notices: mpsc::Sender<Notice>,
     is_leaving: Arc<watch::Sender<bool>>,
     leave: mpsc::Sender<oneshot::Sender<()>>,
 }
@@ -112,7 +115,7 @@ impl Cluster {
         let node = GossipId::try_from(me.clone()).map_err(|cause| StartError { name, cause })?;
         let start = Instant::now();
         let (candidates_sender, candidates) = mpsc::channel(MAX_CANDIDATES);
-        let (property_updates_sender, property_updates) = mpsc::channel(MAX_PROPERTY_UPDATES);
+        let (notices_sender, notices) = mpsc::channel(MAX_NOTICES);
         let (leave_sender, leave) = mpsc::channel(1);
         let (live_sender, live) =
             watch::channel(Arc::new(LiveNodes { me: me.clone(), others: Vec::new() }));
@@ -126,7 +129,7 @@ impl Cluster {
             GossipTask { gossip, socket, envelope, candidates, leave, live: live_sender, start };
         let introduction_task = IntroductionTask {
             live,
-            property_updates,
+            notices,
             is_leaving,
             introduce,
             own_properties,
@@ -138,7 +141,7 @@ impl Cluster {
         Ok(Self {
             view,
             candidates: candidates_sender,
-            property_updates: property_updates_sender,
+            notices: notices_sender,
             is_leaving: Arc::new(is_leaving_sender),
             leave: leave_sender,
         })
@@ -168,8 +171,20 @@ impl Cluster {
     /// Records the properties from an incoming introduction. A member's entry updates immediately;
     /// a live non-member is contacted immediately. The caller must have authenticated `from`.
     pub fn update_properties(&self, from: &MemberId, properties: Properties) {
-        // If the queue is full, a refresh fetches the properties within seconds.
-        let _ = self.property_updates.try_send((from.clone(), properties));
+        let _dropped =
+            self.notices.try_send(Notice::Properties(from.clone(), Box::new(properties)));
+    }
+
+    /// Repeats the introduction to a member now, and until it answers.
+    pub fn introduce_again(&self, to: &MemberId) {
+        let _dropped = self.notices.try_send(Notice::Introduce(to.clone()));
+    }
+
+    /// The view, for showing the members' loads. In a large cluster those can be minutes old; this call has them
+    /// fetched again, for the next one.
+    pub fn view_for_loads(&self) -> Arc<ClusterView> {
+        let _dropped = self.notices.try_send(Notice::LoadsRead);
+        Arc::clone(&self.view.borrow())
     }
 
     /// Marks this node as leaving in its own view and notifies all members.

@@ -3,11 +3,14 @@
 //! Gossip only shows that a node is alive. An introduction verifies that the node belongs to this
 //! cluster and fetches its properties.
 
-use std::error::Error;
+use std::{error::Error, time::Duration};
 
 use async_trait::async_trait;
 
 use crate::{Member, MemberId, Properties};
+
+/// The longest pause between two introductions to one member in a small cluster. It is longer in a large one.
+pub const SMALL_CLUSTER_PAUSE: Duration = Duration::from_secs(6);
 
 /// Verifies members and fetches their properties.
 #[async_trait]
@@ -15,12 +18,20 @@ pub trait Introduce: Send + Sync + 'static {
     /// Sends `me` to the member `to` and returns that member's properties.
     ///
     /// The future is dropped after [`INTRODUCTION_TIMEOUT`](crate::INTRODUCTION_TIMEOUT). The call
-    /// repeats every few seconds per member, so implementations should reuse connections.
+    /// repeats within `longest_pause` of its end.
     ///
     /// # Errors
     /// [`IntroduceError::Unreachable`] if the member does not answer, [`IntroduceError::Refused`]
     /// if it does not belong to this cluster.
-    async fn introduce(&self, me: &Member, to: &MemberId) -> Result<Properties, IntroduceError>;
+    async fn introduce(
+        &self,
+        me: &Member,
+        to: &MemberId,
+        longest_pause: Duration,
+    ) -> Result<Properties, IntroduceError>;
+
+    /// A value that stands for what introductions carry besides the properties. When it changes, all are repeated.
+    fn revision(&self) -> u64;
 }
 
 /// Why an introduction failed.

@@ -30,7 +30,7 @@ pub use discovery::{
     BucketList, Discovery, DiscoveryContext, HostPort, JoinError, JoinList, Resolve,
     SystemResolver, Udp, UdpTarget, UdpTargetError,
 };
-pub use introduce::{Introduce, IntroduceError};
+pub use introduce::{Introduce, IntroduceError, SMALL_CLUSTER_PAUSE};
 pub use keys::{ClusterTag, KeyError, KeyPosition, KeyRing, MAX_KEYS, SecretKey};
 pub use member::{Load, Member, MemberId, Properties};
 pub use owners::OWNERS;

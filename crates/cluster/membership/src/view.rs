@@ -57,12 +57,28 @@ impl ClusterView {
     /// This node, with its properties.
     pub fn own(&self) -> &Member {
         // `new` always adds this node, so the fallback is never used.
-        self.members.iter().find(|member| member.id == self.me).unwrap_or(&self.members[0])
+        self.member(&self.me).unwrap_or(&self.members[0])
     }
 
     /// All members including this node, sorted by name and generation.
     pub fn members(&self) -> &[Member] {
         &self.members
+    }
+
+    /// Whether a node is a member.
+    pub fn contains(&self, id: &MemberId) -> bool {
+        self.member(id).is_some()
+    }
+
+    /// Whether a node is a member with another zone than this node's.
+    pub fn is_in_other_zone(&self, id: &MemberId) -> bool {
+        self.member(id).is_some_and(|member| member.properties.zone != self.own().properties.zone)
+    }
+
+    fn member(&self, id: &MemberId) -> Option<&Member> {
+        let found =
+            self.members.binary_search_by(|it| it.sort_key().cmp(&(&id.name, id.generation)));
+        self.members.get(found.ok()?)
     }
 
     /// Everyone but this node.

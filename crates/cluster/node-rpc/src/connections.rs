@@ -14,7 +14,9 @@ use tokio::sync::watch;
 
 use crate::{
     Bounds,
+    departures::on_departure,
     dial::{Dialer, PeerChannel, TlsDialer},
+    traffic::{Traffic, ZoneBytes},
 };
 
 /// Maximum number of pooled connections. At the limit the pool is cleared.
@@ -25,6 +27,7 @@ pub struct Connections {
     dialer: Box<dyn Dialer>,
     bounds: Bounds,
     peers: Mutex<HashMap<MemberId, Arc<Peer>>>,
+    traffic: Arc<Traffic>,
 }
 
 /// Another node, and the connection to it.
@@ -55,12 +58,20 @@ impl Connections {
         bounds: Bounds,
         group: &TaskGroup,
     ) -> Arc<Self> {
-        Self::over(Box::new(TlsDialer { tls, server_name, group: group.clone() }), bounds)
+        let traffic = Arc::default();
+        let dialer =
+            TlsDialer { tls, server_name, traffic: Arc::clone(&traffic), group: group.clone() };
+        Arc::new(Self { dialer: Box::new(dialer), bounds, peers: Mutex::default(), traffic })
     }
 
     /// Creates an empty pool whose channels `dialer` opens.
     pub fn over(dialer: Box<dyn Dialer>, bounds: Bounds) -> Arc<Self> {
-        Arc::new(Self { dialer, bounds, peers: Mutex::default() })
+        Arc::new(Self { dialer, bounds, peers: Mutex::default(), traffic: Arc::default() })
+    }
+
+    /// The bytes that the connections have carried.
+    pub fn zone_bytes(&self) -> ZoneBytes {
+        self.traffic.bytes()
     }
 
     pub(crate) const fn bounds(&self) -> Bounds {
@@ -68,27 +79,10 @@ impl Connections {
     }
 
     /// Spawns a task in `group` that drops the connections to members that leave the view.
-    pub fn follow(
-        self: &Arc<Self>,
-        mut view: watch::Receiver<Arc<ClusterView>>,
-        group: &TaskGroup,
-    ) {
+    pub fn follow(self: &Arc<Self>, view: watch::Receiver<Arc<ClusterView>>, group: &TaskGroup) {
+        self.traffic.view.get_or_init(|| view.clone());
         let connections = Arc::clone(self);
-        let stop = group.stop();
-        let follow = async move {
-            let mut before = Arc::clone(&view.borrow_and_update());
-            while view.changed().await.is_ok() {
-                let after = Arc::clone(&view.borrow_and_update());
-                let is_there = |id: &MemberId| after.others().any(|member| member.id == *id);
-                for gone in before.others().filter(|member| !is_there(&member.id)) {
-                    connections.forget(&gone.id);
-                }
-                before = after;
-            }
-        };
-        group.spawn("connections", async move {
-            stop.until_requested(follow).await;
-        });
+        on_departure("connections", view, group, move |gone| connections.forget(gone));
     }
 
     /// Returns the handle for a node. It connects on first use.

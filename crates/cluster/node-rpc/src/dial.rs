@@ -1,6 +1,7 @@
 //! How calls reach another node: the trait [`Dialer`], and its implementation by HTTP/2 over mutual TLS.
 
 mod connector;
+mod on_demand;
 
 use std::{io, sync::Arc};
 
@@ -8,10 +9,10 @@ use bbb_lifecycle::TaskGroup;
 use bbb_membership::MemberId;
 use rustls::pki_types::ServerName;
 use tonic::{body::Body, transport::Endpoint};
-use tower::{ServiceExt as _, util::BoxCloneSyncService};
+use tower::{ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
-use self::connector::Connector;
-use crate::Bounds;
+use self::{connector::Connector, on_demand::OnDemand};
+use crate::{Bounds, traffic::Traffic};
 
 /// HTTP/2 receive windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -33,6 +34,7 @@ pub trait Dialer: Send + Sync + 'static {
 pub(crate) struct TlsDialer {
     pub(crate) tls: Arc<rustls::ClientConfig>,
     pub(crate) server_name: ServerName<'static>,
+    pub(crate) traffic: Arc<Traffic>,
     pub(crate) group: TaskGroup,
 }
 
@@ -41,15 +43,18 @@ impl Dialer for TlsDialer {
         let tls = Arc::clone(&self.tls);
         let server_name = self.server_name.clone();
         // The URI is a placeholder; the connector supplies the address and TLS.
-        let channel = Endpoint::from_static("http://node")
+        let endpoint = Endpoint::from_static("http://node")
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(MAX_FRAME_BYTES)
             .http2_keep_alive_interval(bounds.ping_after)
             .keep_alive_timeout(bounds.ping)
-            .executor(Executor { group: self.group.clone() })
-            .connect_with_connector_lazy(Connector::new(to.port, tls, server_name, bounds));
-        PeerChannel::new(channel.map_err(io::Error::other))
+            .executor(Executor { group: self.group.clone() });
+        let connector = Connector::new(to, tls, server_name, bounds, &self.traffic);
+        let open = move || endpoint.connect_with_connector_lazy(connector.clone());
+        let on_demand = OnDemand::new(open, &self.group);
+        let call = service_fn(move |request| on_demand.channel().oneshot(request));
+        PeerChannel::new(call.map_err(io::Error::other))
     }
 }
 

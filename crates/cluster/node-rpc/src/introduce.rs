@@ -8,22 +8,28 @@
 //! its own bucket knows that the two share it.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     fmt,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    time::Duration,
 };
 
 use async_trait::async_trait;
 use bbb_bucket::{Announcement, Bucket, Mark};
+use bbb_lifecycle::TaskGroup;
 use bbb_membership::{
-    INTRODUCTION_TIMEOUT, Introduce, IntroduceError, Member, MemberId, OwnProperties, Properties,
+    ClusterView, INTRODUCTION_TIMEOUT, Introduce, IntroduceError, Member, MemberId, OwnProperties,
+    Properties,
 };
-use tokio::time::Instant;
+use bbb_sync::lock;
+use bytes::Bytes;
+use tokio::{sync::watch, time::Instant};
 use tonic::Code;
 
 use crate::{
     CallError, Connections, Writers,
-    announcements::{RELIED_ON_FOR, Subscribers},
+    announcements::{Subscribers, relied_on_for},
+    departures::on_departure,
     proto, wire,
 };
 
@@ -47,6 +53,8 @@ pub struct Introductions {
     callback: OnceLock<OnIntroduced>,
     /// Marks of other nodes that were found in the bucket.
     seen: Mutex<HashSet<Mark>>,
+    /// The series of each member whose announcements this node relies on.
+    followed: Mutex<HashMap<MemberId, u64>>,
 }
 
 impl Introductions {
@@ -63,7 +71,34 @@ impl Introductions {
         let seen = Mutex::default();
         let subscribers = Subscribers::new(&connections);
         bucket.announce_by(Arc::clone(&subscribers) as _);
-        Arc::new(Self { mark, bucket, own, connections, subscribers, writers, callback, seen })
+        let followed = Mutex::default();
+        Arc::new(Self {
+            mark,
+            bucket,
+            own,
+            connections,
+            subscribers,
+            writers,
+            callback,
+            seen,
+            followed,
+        })
+    }
+
+    /// Spawns a task in `group` that stops relying on the announcements of members that leave the view. They may be
+    /// cut off from this node and still write to the bucket.
+    pub fn follow(self: &Arc<Self>, view: watch::Receiver<Arc<ClusterView>>, group: &TaskGroup) {
+        let this = Arc::clone(self);
+        on_departure("announcers", view, group, move |gone| {
+            if let Some(series) = lock(&this.followed).remove(gone) {
+                this.bucket.unfollow(series);
+            }
+        });
+    }
+
+    /// Registers how to have an introduction repeated ahead of its time. Only the first registration has an effect.
+    pub fn repeat_by(&self, introduce_again: impl Fn(&MemberId) + Send + Sync + 'static) {
+        let _already_set = self.subscribers.introduce_again.set(Box::new(introduce_again));
     }
 
     /// Registers a callback for each accepted incoming introduction. Only the first registration
@@ -83,11 +118,15 @@ impl Introductions {
     ) -> Result<proto::IntroduceResponse, IntroduceError> {
         let introduction = request.introduction.unwrap_or_default();
         self.validate(&me, &introduction).await?;
-        self.note(&introduction);
-        if let (Some(from), Some(callback)) =
-            (wire::read_member(&introduction), self.callback.get())
-        {
-            callback(&from, request.properties.unwrap_or_default().into());
+        self.note(&introduction, Duration::from_secs(request.longest_pause_s.into()));
+        if let Some(from) = wire::read_member(&introduction) {
+            if let Some(callback) = self.callback.get() {
+                callback(&from, request.properties.unwrap_or_default().into());
+            }
+            let series = introduction.position.map(|position| position.series);
+            if series.is_some() && lock(&self.followed).get(&from).copied() != series {
+                self.subscribers.introduce_again(&from);
+            }
         }
         Ok(proto::IntroduceResponse {
             introduction: Some(self.introduction(&me)),
@@ -115,14 +154,15 @@ impl Introductions {
         }
     }
 
-    /// Notes whether a node has pending write-backs, and whether it wants announcements.
-    fn note(&self, introduction: &proto::Introduction) {
+    /// Notes whether a node has pending write-backs, how far it has written, and whether it wants announcements.
+    fn note(&self, introduction: &proto::Introduction, longest_pause: Duration) {
         let Some(member) = wire::read_member(introduction) else { return };
         if introduction.is_writer {
             self.writers.add(&member);
         }
-        if introduction.position.is_some() {
-            self.subscribers.add(member);
+        if let Some(position) = introduction.position {
+            self.bucket.receive(&Announcement { position: position.into(), head: Bytes::new() });
+            self.subscribers.add(member, longest_pause);
         }
     }
 
@@ -165,19 +205,26 @@ impl Introductions {
     }
 
     fn seen(&self) -> MutexGuard<'_, HashSet<Mark>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.seen)
     }
 }
 
 #[async_trait]
 impl Introduce for Introductions {
-    async fn introduce(&self, me: &Member, to: &MemberId) -> Result<Properties, IntroduceError> {
+    async fn introduce(
+        &self,
+        me: &Member,
+        to: &MemberId,
+        longest_pause: Duration,
+    ) -> Result<Properties, IntroduceError> {
         let began = Instant::now();
+        self.subscribers.resume(to);
         let own = self.introduction(&me.id);
         let has_subscribed = own.position.is_some();
         let request = proto::IntroduceRequest {
             introduction: Some(own),
             properties: Some(me.properties.clone().into()),
+            longest_pause_s: longest_pause.as_secs() as u32,
         };
         let path = "/bbb.peer.v1.Node/Introduce";
         let peer = self.connections.to(to);
@@ -195,12 +242,17 @@ impl Introduce for Introductions {
             return Err(IntroduceError::Unreachable(what.into()));
         }
         self.validate(&me.id, &introduction).await?;
-        self.note(&introduction);
+        self.note(&introduction, Duration::ZERO);
         // The node read its position after it had subscribed this one, so it announces all later packs.
         if let Some(position) = introduction.position.filter(|_| has_subscribed) {
-            self.bucket.follow(position.into(), began + RELIED_ON_FOR);
+            self.bucket.follow(position.into(), began + relied_on_for(longest_pause));
+            lock(&self.followed).insert(to.clone(), position.series);
         }
         Ok(answer.properties.unwrap_or_default().into())
+    }
+
+    fn revision(&self) -> u64 {
+        self.bucket.position().map_or(0, |position| position.series)
     }
 }
 

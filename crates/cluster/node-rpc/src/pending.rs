@@ -24,16 +24,16 @@ use bbb_membership::{ClusterView, MemberId};
 use bbb_store::{ActionResult, EntryKind, QueueEntry};
 use bbb_sync::{Budget, lock};
 use bbb_tiers::{CopyOrigin, Original, PendingEntries, PendingSince};
-use futures::future::join_all;
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::time::Instant;
 
 use self::writer::{Answer, MAX_KEYS_PER_QUESTION};
 pub(crate) use self::{copy_sender::CopyData, writer::Writer};
-use crate::{Connections, proto, wire};
+use crate::{Connections, call::WaitsFor, proto, wire};
 
 /// How long after its last introduction a writer is asked although it is no member. A new node acknowledges writes
-/// before gossip has made it known everywhere. Introductions are repeated every 5 s.
+/// before gossip has made it known everywhere.
 const NEWCOMER_QUERIED_FOR: Duration = Duration::from_secs(12);
 
 /// The most writers; as many as gossip tracks members.
@@ -142,7 +142,7 @@ impl Writers {
                 let id = writer.id();
                 let Some(Answer { found, .. }) = answer else {
                     pending.silent =
-                        pending.silent.or_else(|| is_member(view, id).then(|| id.clone()));
+                        pending.silent.or_else(|| view.contains(id).then(|| id.clone()));
                     continue;
                 };
                 pending.entries.extend(found.into_iter().map(|(at, since)| PendingEntry {
@@ -156,16 +156,56 @@ impl Writers {
         pending
     }
 
-    /// The members that may take this node's copies, best first. Each node prefers the next one by name, so that the
-    /// load is even, and a result goes to the holder of its blobs.
+    /// Asks the other writers for a pending blob with the hash of `hash`. One that does not answer has none.
+    pub(crate) async fn find_by_hash(
+        &self,
+        view: &ClusterView,
+        instance: &InstanceName,
+        hash: Digest,
+    ) -> Option<Digest> {
+        let ask = async |writer: Arc<Writer>| {
+            let peer = self.connections.to(writer.id());
+            let request = key(instance, EntryKind::Blob, hash);
+            let path = "/bbb.peer.v1.Node/FindPendingByHash";
+            let within = self.connections.bounds().pending;
+            let answer = peer.call(peer.enter(WaitsFor::Node).ok()?, path, request, within).await;
+            let proto::FindPendingByHashResponse { digest } = answer.ok()?;
+            wire::read_digest(&digest?).filter(|digest| digest.hash() == hash.hash())
+        };
+        let mut answers: FuturesUnordered<_> =
+            self.writers_to_query(view).into_iter().map(&ask).collect();
+        while let Some(answer) = answers.next().await {
+            if answer.is_some() {
+                return answer;
+            }
+        }
+        None
+    }
+
+    /// Answers another node's [`Self::find_by_hash`].
+    pub(crate) fn answer_by_hash(
+        &self,
+        key: &proto::PendingKey,
+    ) -> proto::FindPendingByHashResponse {
+        let found = read_key(key)
+            .and_then(|(instance, _, hash)| self.own.get()?.blob_by_hash(&instance, hash));
+        proto::FindPendingByHashResponse { digest: found.map(wire::digest) }
+    }
+
+    /// The members that may take this node's copies, best first. Each node prefers its own zone, and there the next one
+    /// by name, so that the load is even, and a result goes to the holder of its blobs.
     pub(crate) fn copy_holders(&self, view: &ClusterView, limit: usize) -> Vec<Arc<Writer>> {
         let members = view.members();
         let (before, after) =
             members.split_at(members.partition_point(|it| it.id.name <= view.me().name));
         let others = lock(&self.others);
         let staying = after.iter().chain(before).filter(|member| !member.properties.is_leaving);
-        let writers =
-            staying.filter_map(|member| others.get(&member.id)).map(|known| &known.writer);
+        let in_zone =
+            |is_other| staying.clone().filter(move |it| view.is_in_other_zone(&it.id) == is_other);
+        let writers = in_zone(false)
+            .chain(in_zone(true))
+            .filter_map(|member| others.get(&member.id))
+            .map(|known| &known.writer);
         writers.filter(|writer| writer.copies.is_supported()).take(limit).cloned().collect()
     }
 
@@ -265,7 +305,7 @@ impl Writers {
     fn writers_to_query(&self, view: &ClusterView) -> Vec<Arc<Writer>> {
         let mut others = lock(&self.others);
         others.retain(|id, known| {
-            let is_member = is_member(view, id);
+            let is_member = view.contains(id);
             known.was_member |= is_member;
             let is_newcomer =
                 !known.was_member && known.introduced.elapsed() < NEWCOMER_QUERIED_FOR;
@@ -273,11 +313,6 @@ impl Writers {
         });
         others.values().map(|known| Arc::clone(&known.writer)).collect()
     }
-}
-
-fn is_member(view: &ClusterView, id: &MemberId) -> bool {
-    let order = (&id.name, id.generation);
-    view.members().binary_search_by(|it| (&it.id.name, it.id.generation).cmp(&order)).is_ok()
 }
 
 fn key(instance: &InstanceName, kind: EntryKind, digest: Digest) -> proto::PendingKey {

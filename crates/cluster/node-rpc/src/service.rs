@@ -12,10 +12,10 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     Introductions, PeerTier,
     proto::{
-        AnnounceRequest, AnnounceResponse, FindPendingRequest, FindPendingResponse,
-        HoldCopyRequest, HoldCopyResponse, HoldRequest, HoldResponse, Holders, IntroduceRequest,
-        IntroduceResponse, LocateRequest, LocateResponse, ReadPendingResultRequest,
-        ReadPendingResultResponse,
+        AnnounceRequest, AnnounceResponse, FindPendingByHashResponse, FindPendingRequest,
+        FindPendingResponse, HoldCopyRequest, HoldCopyResponse, HoldRequest, HoldResponse, Holders,
+        IntroduceRequest, IntroduceResponse, LocateRequest, LocateResponse, PendingKey,
+        ReadPendingResultRequest, ReadPendingResultResponse,
         node_server::{Node, NodeServer},
     },
     wire,
@@ -105,6 +105,13 @@ impl Node for NodeService {
             self.tier.record_hints(&instance, &digests, &holder, holding.is_written);
         }
         Ok(Response::new(HoldResponse {}))
+    }
+
+    async fn find_pending_by_hash(
+        &self,
+        request: Request<PendingKey>,
+    ) -> Result<Response<FindPendingByHashResponse>, Status> {
+        Ok(Response::new(self.tier.writers().answer_by_hash(request.get_ref())))
     }
 
     async fn find_pending(

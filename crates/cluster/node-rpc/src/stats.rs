@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::ZoneBytes;
+
 /// Peer traffic since this node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerStats {
@@ -39,6 +41,8 @@ pub struct PeerStats {
     pub hints_heard: u64,
     /// Hints currently cached.
     pub hints: u64,
+    /// All bytes of the connections that this node opened.
+    pub zone_bytes: ZoneBytes,
 }
 
 /// The live counters behind [`PeerStats`].
@@ -83,6 +87,7 @@ impl Counters {
             hints_dropped: read(&self.hints_dropped),
             hints_heard: read(&self.hints_heard),
             hints: 0,
+            zone_bytes: ZoneBytes::default(),
         }
     }
 }

@@ -144,7 +144,14 @@ impl PeerTier {
 
     /// Peer traffic since this node started.
     pub fn stats(&self) -> PeerStats {
-        PeerStats { hints: self.hints.len() as u64, ..self.counters.stats() }
+        let zone_bytes = self.connections.zone_bytes();
+        PeerStats { hints: self.hints.len() as u64, zone_bytes, ..self.counters.stats() }
+    }
+
+    /// The blob with the hash of `hash` that waits for write-back on another node, if there is one.
+    pub async fn pending_by_hash(&self, instance: &InstanceName, hash: Digest) -> Option<Digest> {
+        let view = Arc::clone(&self.view.borrow());
+        self.writers.find_by_hash(&view, instance, hash).await
     }
 
     pub(crate) fn writers(&self) -> &Writers {

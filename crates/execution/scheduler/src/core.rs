@@ -59,6 +59,7 @@ mod takeover;
 mod timers;
 mod transitions;
 mod urgency;
+mod warming;
 mod worker;
 mod worker_events;
 
@@ -81,6 +82,7 @@ use queue::Seq;
 use restarts::Restarts;
 use shares::ShareState;
 use timers::{TimerOwner, Timers};
+use warming::HotParts;
 use worker::Worker;
 
 use crate::{ActionKey, History, Lease, OperationId, OperationState, ToWorker};
@@ -148,6 +150,7 @@ pub struct Core {
     hints: OfferedHints,
     restarts: Restarts,
     locality: Locality,
+    hot_parts: HotParts,
     history: History,
     /// The shares with unfinished operations, by name.
     shares: HashMap<Arc<str>, ShareState>,
@@ -194,6 +197,7 @@ impl Core {
             hints: OfferedHints::default(),
             restarts: Restarts::default(),
             locality: Locality::default(),
+            hot_parts: HotParts::default(),
             history: History::default(),
             shares: HashMap::new(),
             overdue: BTreeMap::new(),

@@ -30,8 +30,8 @@ pub use inline::InlineBlobs;
 pub use link::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
 pub use protocol::{
-    FromWorker, Holding, HoldingState, Lease, MAX_SLOTS, Outcome, Progress, Staged, Task, ToWorker,
-    WorkerOffer,
+    FromWorker, Holding, HoldingState, Lease, MAX_SLOTS, MAX_WARM_TASKS, Outcome, Progress, Staged,
+    Task, ToWorker, WorkerOffer,
 };
 pub use types::{
     ActionKey, AttemptId, Demand, Description, IMAGE_PART_BYTES, InputPart, Known, MAX_INPUT_PARTS,

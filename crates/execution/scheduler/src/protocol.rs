@@ -36,6 +36,8 @@ pub struct WorkerOffer {
     pub is_isolated: bool,
     /// Whether its machine may be taken away at any time.
     pub is_preemptible: bool,
+    /// Whether it understands [`ToWorker::Warm`].
+    pub can_warm: bool,
 }
 
 impl WorkerOffer {
@@ -58,12 +60,16 @@ impl WorkerOffer {
             max_slots: 0,
             is_isolated: false,
             is_preemptible: false,
+            can_warm: false,
         }
     }
 }
 
 /// The most slots that one worker may have.
 pub const MAX_SLOTS: u32 = 4096;
+
+/// The most tasks that a worker gets by [`ToWorker::Warm`] when it attaches.
+pub const MAX_WARM_TASKS: usize = 8;
 
 /// Identifies one grant of a task to a worker. Leases strictly increase within a scheduler, so a
 /// report about a revoked grant cannot be mistaken for one about its successor.
@@ -85,6 +91,8 @@ pub enum ToWorker {
     Recall(Lease),
     /// Stop the task. It uses capacity until the worker reports its end.
     Revoke(Lease),
+    /// While idle, fetch the inputs and the image of this earlier task, which later ones are likely to share.
+    Warm(Box<Task>),
 }
 
 /// A message from a worker to the scheduler.

@@ -19,6 +19,9 @@ pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// Dropping the future kills the task's processes and releases its folder. A clone of `report`
     /// stays alive until that is done.
     async fn execute(&self, task: Task, report: Report) -> Outcome;
+
+    /// Fetches what a task needs into this machine's caches, without running it. Failures are only logged.
+    async fn warm(&self, _task: Task) {}
 }
 
 /// The handle through which an executor reports progress. Cheap to clone, never blocks.

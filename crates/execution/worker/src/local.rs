@@ -187,18 +187,22 @@ impl<S: Stager, R: Runner> Local<S, R> {
         outcome
     }
 
+    /// Loads a task and builds its exec root.
+    async fn stage(&self, task: Task, report: &Report) -> Result<Prepared, Error> {
+        let Settings { fetch_deadline, offered, .. } = &self.settings;
+        within("fetching inputs", *fetch_deadline, async {
+            let stores = self.instances.get(&task.submission.key.instance);
+            self.stager.stage(LoadedAction::read(task, stores, offered).await?, report).await
+        })
+        .await
+    }
+
     /// Takes a task through all stages.
     async fn stages(&self, task: Task, report: &Report) -> Result<Outcome, Error> {
         let settings = &self.settings;
         let clock = Clock::start();
         report.progress(Progress::Fetching);
-        let mut prepared = within("fetching inputs", settings.fetch_deadline, async {
-            let stores = self.instances.get(&task.submission.key.instance);
-            self.stager
-                .stage(LoadedAction::read(task, stores, &settings.offered).await?, report)
-                .await
-        })
-        .await?;
+        let mut prepared = self.stage(task, report).await?;
         let fetched = clock.now();
         report.staged(prepared.staged);
         prepared.devices = self.take_devices(&prepared.loaded, report).await?;
@@ -279,6 +283,18 @@ impl<S: Stager, R: Runner> Executor for Local<S, R> {
             }
         }
         outcome
+    }
+
+    async fn warm(&self, task: Task) {
+        let action = task.submission.key.action;
+        match self.stage(task, &Report::to(drop)).await {
+            Ok(Prepared { staged, .. }) => {
+                tracing::info!(%action, bytes = staged.fetched_bytes, "Loaded inputs that many actions have");
+            }
+            Err(error) => {
+                tracing::debug!(%action, %error, "Failed to load inputs ahead of their use");
+            }
+        }
     }
 }
 

@@ -8,11 +8,12 @@ mod auto;
 mod connection;
 mod retained;
 mod task_table;
+mod warming;
 
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
 use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_scheduler::{Dispatch, Outcome, Task, WorkerOffer};
+use bbb_scheduler::{Dispatch, Outcome, Task, ToWorker, WorkerOffer};
 use futures::future::OptionFuture;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -27,6 +28,7 @@ use crate::{
         auto::AutoSlots,
         connection::{Connection, ConnectionEvent},
         task_table::{Effect, RunId, TaskTable},
+        warming::Warming,
     },
 };
 
@@ -89,6 +91,7 @@ impl Slots {
             executor: self.executor,
             drain: self.drain,
             controls: HashMap::new(),
+            warming: Warming::default(),
             tasks: tasks.clone(),
             events,
         };
@@ -134,6 +137,7 @@ struct WorkerLoop {
     executor: Arc<dyn Executor>,
     drain: Duration,
     controls: HashMap<RunId, Control>,
+    warming: Warming,
     tasks: TaskGroup,
     /// Bounded in practice: each execution sends a few events, and executions are limited.
     events: mpsc::UnboundedSender<(RunId, ExecutionEvent)>,
@@ -168,6 +172,7 @@ impl WorkerLoop {
                 event = self.connection.next() => self.on_connection_event(event),
                 Some((id, event)) = events.recv() => self.on_task_event(id, event),
                 Some(()) = OptionFuture::from(self.auto.as_mut().map(|it| it.due(self.table.usage()))) => self.adjust_slots(),
+                () = self.warming.ended() => {}
                 _ = ticks.tick() => self.table.tick(Instant::now()),
                 () = shutdown.deadline() => match shutdown {
                     ShutdownPhase::Killing(_) => break,
@@ -178,6 +183,9 @@ impl WorkerLoop {
                 },
             }
             self.apply();
+            if self.controls.is_empty() && !self.table.is_draining() {
+                self.warming.start_next(&self.executor, &self.tasks);
+            }
             if self.table.is_drained() {
                 break;
             }
@@ -197,6 +205,7 @@ impl WorkerLoop {
                     self.table.resize(self.table.usage().slots);
                 }
             }
+            ConnectionEvent::Order(ToWorker::Warm(task)) => self.warming.add(*task),
             ConnectionEvent::Order(order) => self.table.order(Instant::now(), order),
             ConnectionEvent::Lost => {
                 tracing::debug!("Lost the connection to the scheduler");

@@ -72,8 +72,8 @@ pub const CAUSES: Series<CauseUsage> = Series::new("causes", 16);
 pub const EVICTIONS: Series<Evictions> = Series::new("evictions", 1);
 /// Requests to the bucket by operation.
 pub const BUCKET_REQUESTS: Series<u64> = Series::new("bucket_requests", 1);
-/// Bytes exchanged with clients, by `read` and `write`.
-pub const CLIENT_BYTES: Series<u64> = Series::new("client_bytes", 1);
+/// Bytes exchanged with clients, by `read` and `write`; and between nodes, by `other_zone`.
+pub const TRANSFERRED_BYTES: Series<u64> = Series::new("client_bytes", 1);
 
 /// The sums of some rows of one day.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -146,7 +146,7 @@ impl Rollup {
         CAUSES.add(db, day, &self.causes)?;
         EVICTIONS.add(db, day, &self.evictions)?;
         BUCKET_REQUESTS.add(db, day, &self.bucket_requests)?;
-        CLIENT_BYTES.add(db, day, &self.client_bytes)?;
+        TRANSFERRED_BYTES.add(db, day, &self.client_bytes)?;
         self.test_runs.apply(db, day)
     }
 
@@ -186,6 +186,7 @@ impl Rollup {
                     self.builds.update(&row.invocation, |it| it.downloaded_bytes.merge(&row.bytes));
                 }
             }
+            Peer::Node => self.client_bytes.add(&row.op, &row.bytes),
             Peer::Unknown => {}
         }
     }

@@ -14,6 +14,7 @@ table! {
         peer: Peer,
         /// For clients `read`, `write`, or the answer to an existence check: `present` or `missing`.
         /// For the bucket `get`, `put`, `head`, `list`, `copy`, `delete`, or `fault` in a row that only counts errors.
+        /// For nodes `other_zone`: only the bytes that cross zones are recorded.
         op: String,
         /// The number of requests to the bucket; for clients, the number of blobs.
         requests: u64,
@@ -31,6 +32,8 @@ text_enum! {
         Client = "client",
         /// The bucket.
         Bucket = "bucket",
+        /// Another node.
+        Node = "node",
     }
 }
 

@@ -44,6 +44,8 @@ pub struct Report {
     pub total: Spending,
     /// The slot time that workers offered and no action used. It is not part of `total`.
     pub idle: Spending,
+    /// The bytes that nodes of different zones exchanged. They are not part of `total`.
+    pub other_zone_bytes: u64,
     /// By day or week.
     pub series: Vec<StepSpending>,
     /// What `groups` are grouped by.
@@ -124,6 +126,10 @@ pub fn report(
         target: target.map(str::to_owned),
         total: spending(period.range())?,
         idle: Spending::new(Resources { slot_us, ..Resources::default() }, prices),
+        other_zone_bytes: match target {
+            Some(_) => 0,
+            None => rollup::TRANSFERRED_BYTES.get(db, period.range(), "other_zone")?,
+        },
         series: period.steps().into_iter().map(point).collect::<Result<_>>()?,
         by,
         groups: top.into_vec(),
@@ -148,7 +154,7 @@ impl ClusterTotals {
         let mut used = Resources {
             slot_us: usage.slot_us,
             written_bytes: usage.written_bytes,
-            downloaded_bytes: rollup::CLIENT_BYTES.get(db, days.clone(), "read")?,
+            downloaded_bytes: rollup::TRANSFERRED_BYTES.get(db, days.clone(), "read")?,
             ..Resources::default()
         };
         rollup::BUCKET_REQUESTS.by_name(db, days, |op, requests| match op.as_str() {

@@ -45,6 +45,11 @@ impl Bucket {
         self.packs.follow(position, until);
     }
 
+    /// Notes that the writer of a series may no longer announce its packs to this node.
+    pub fn unfollow(&self, series: u64) {
+        self.packs.unfollow(series);
+    }
+
     /// Takes in another node's announcement.
     pub fn receive(&self, announcement: &Announcement) {
         self.packs.receive(announcement);

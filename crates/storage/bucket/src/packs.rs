@@ -417,6 +417,10 @@ impl Packs {
         self.items.index.view().note_position(PackId { series, number: end }, Some(until));
     }
 
+    pub(crate) fn unfollow(&self, series: u64) {
+        self.items.index.view().note_unannounced(series);
+    }
+
     pub(crate) fn receive(&self, Announcement { position, head }: &Announcement) {
         let Items { context, index, .. } = &*self.items;
         let next = PackId { series: position.series, number: position.end };

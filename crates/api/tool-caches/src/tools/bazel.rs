@@ -19,6 +19,7 @@ use crate::{
     download::finish,
     entry::record_name,
     error::{Error, Result},
+    server::Settings,
     setup::Setup,
     tools::Tool,
 };
@@ -98,12 +99,20 @@ async fn with_size(call: &mut Call<'_>, hash: Digest) -> Result<Option<Digest>> 
     if hash.hash() == empty.hash() {
         return Ok(Some(empty));
     }
-    let on_disk = call.caches.settings.disk.find_by_hash(&call.instance, hash);
-    match (on_disk, call.stores.index()) {
-        (Ok(None) | Err(_), Some(index)) => {
-            Ok(index.find_by_hash(&call.instance, Function::Sha256, hash.hash()).await?)
-        }
-        (on_disk, _) => Ok(on_disk?),
+    let Settings { disk, pending, .. } = &call.caches.settings;
+    let instance = &call.instance;
+    let index = match (disk.find_by_hash(instance, hash), call.stores.index()) {
+        (Ok(None) | Err(_), Some(index)) => index,
+        (on_disk, _) => return Ok(on_disk?),
+    };
+    let stored = || index.find_by_hash(instance, Function::Sha256, hash.hash());
+    match (stored().await?, pending) {
+        // A blob that is no longer pending has been uploaded since the first lookup.
+        (None, Some(pending)) => match pending.find(instance, hash).await {
+            None => Ok(stored().await?),
+            found => Ok(found),
+        },
+        (found, _) => Ok(found),
     }
 }
 

@@ -227,7 +227,7 @@ fn figures(visit: &Visit, report: &Report) -> Figures {
             "",
         );
     }
-    let figures = figures
+    figures = figures
         .figure("Slot time", number_link(&url, hours(used.slot_us)), "")
         .figure("Downloads", secondary_number_link(&url, bytes(used.downloaded_bytes)), "")
         .figure("Outputs", secondary_number_link(&url, bytes(used.written_bytes)), "")
@@ -236,6 +236,13 @@ fn figures(visit: &Visit, report: &Report) -> Figures {
             secondary_number_link(&url, count(used.bucket_reads + used.bucket_writes)),
             "",
         );
+    if report.other_zone_bytes > 0 {
+        let by_node = links::query(
+            "SELECT node, sum(bytes) FROM transfers\nWHERE op = 'other_zone' GROUP BY node ORDER BY 2 DESC LIMIT 100",
+        );
+        let crossed = secondary_number_link(&by_node, bytes(report.other_zone_bytes));
+        figures = figures.figure("Between zones", crossed, "not part of the usage");
+    }
     if report.idle.used.slot_us == 0 {
         return figures;
     }

@@ -2,17 +2,27 @@
 //! Pure; `introduction_task.rs` drives it.
 //!
 //! A live node becomes a member after a successful introduction: a handshake that checks the bucket
-//! and exchanges properties, repeated every few seconds. An unreachable member is dropped only
-//! after [`DROP_AFTER`], because gossip still considers it alive.
+//! and exchanges properties. An unreachable member is dropped only after [`DROP_AFTER`], because
+//! gossip still considers it alive.
+//!
+//! A node repeats about one introduction a second, whatever the number of members. What must be
+//! known sooner is sent when it changes.
 
-use std::{collections::BTreeMap, error::Error, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    time::Duration,
+};
 
 use bbb_sync::Backoff;
 
-use crate::{IntroduceError, Member, MemberId, Properties};
+use crate::{IntroduceError, Member, MemberId, Properties, SMALL_CLUSTER_PAUSE};
 
-/// How often a member's properties are refreshed.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest pause between two introductions to a member.
+const MIN_PAUSE: Duration = Duration::from_secs(4);
+
+/// The longest pause grows by this with each live node.
+const PAUSE_PER_NODE: Duration = Duration::from_secs(2);
 
 /// The backoff for an unreachable node.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
@@ -43,6 +53,8 @@ struct LiveNode {
     last_success: Duration,
     /// The time of the next introduction.
     due: Duration,
+    /// The longest pause that the last introduction promised.
+    longest_pause: Duration,
     /// Consecutive failures to reach the node.
     failures: u32,
     is_in_flight: bool,
@@ -55,10 +67,16 @@ struct LiveNode {
 impl Admission {
     /// Replaces the set of live nodes.
     pub(super) fn set_live(&mut self, live: &[MemberId], now: Duration) {
+        let live = BTreeSet::from_iter(live);
         self.nodes.retain(|id, _| live.contains(id));
         for id in live {
             self.nodes.entry(id.clone()).or_insert_with(|| LiveNode::new(now));
         }
+    }
+
+    /// The longest time from an introduction that begins now to the next one.
+    pub(super) fn longest_pause(&self) -> Duration {
+        (PAUSE_PER_NODE * self.nodes.len() as u32).max(SMALL_CLUSTER_PAUSE)
     }
 
     /// Returns the nodes to contact now. A node is not returned again until
@@ -77,9 +95,11 @@ impl Admission {
             .take(MAX_INTRODUCTIONS.saturating_sub(running))
             .map(|(_, id)| id.clone())
             .collect();
+        let longest_pause = self.longest_pause();
         for id in &due {
             if let Some(node) = self.nodes.get_mut(id) {
                 node.is_in_flight = true;
+                node.longest_pause = longest_pause;
             }
         }
         due
@@ -138,10 +158,20 @@ impl Admission {
 
     /// Makes all nodes due, to send them our changed properties.
     pub(super) fn make_all_due(&mut self, now: Duration) {
-        for node in self.nodes.values_mut() {
-            node.due = node.due.min(now);
-            // A running introduction carries the old properties.
-            node.sent_stale_properties = node.is_in_flight;
+        self.nodes.values_mut().for_each(|node| node.make_due(now));
+    }
+
+    /// Makes one node due, unless it is being retried already.
+    pub(super) fn make_due(&mut self, id: &MemberId, now: Duration) {
+        if let Some(node) = self.nodes.get_mut(id).filter(|node| node.is_answering()) {
+            node.make_due(now);
+        }
+    }
+
+    /// Makes the members due whose properties are older than in a small cluster.
+    pub(super) fn make_old_due(&mut self, now: Duration) {
+        for node in self.nodes.values_mut().filter(|node| node.is_answering()) {
+            node.due = node.due.min(now.max(node.last_success + SMALL_CLUSTER_PAUSE));
         }
     }
 
@@ -169,11 +199,22 @@ impl LiveNode {
             properties: None,
             last_success: now,
             due: now,
+            longest_pause: SMALL_CLUSTER_PAUSE,
             failures: 0,
             is_in_flight: false,
             sent_stale_properties: false,
             is_logged: false,
         }
+    }
+
+    const fn is_answering(&self) -> bool {
+        self.failures == 0 && !self.is_logged
+    }
+
+    fn make_due(&mut self, now: Duration) {
+        self.due = self.due.min(now);
+        // A running introduction carries the old properties.
+        self.sent_stale_properties = self.is_in_flight;
     }
 
     fn admit(&mut self, id: &MemberId, properties: Properties, now: Duration, jitter: f64) {
@@ -182,7 +223,7 @@ impl LiveNode {
         }
         self.properties = Some(properties);
         self.last_success = now;
-        self.due = now + REFRESH_INTERVAL.mul_f64(0.8 + 0.4 * jitter);
+        self.due = now + MIN_PAUSE + self.longest_pause.saturating_sub(MIN_PAUSE).mul_f64(jitter);
         self.failures = 0;
         self.is_logged = false;
     }
@@ -194,6 +235,10 @@ impl LiveNode {
         error: &(dyn Error + Send + Sync + 'static),
         now: Duration,
     ) {
+        if self.failures == 0 {
+            // A long pause is no sign of a fault.
+            self.last_success = self.last_success.max(now.saturating_sub(SMALL_CLUSTER_PAUSE));
+        }
         self.due = now + BACKOFF.delay(self.failures);
         self.failures = self.failures.saturating_add(1);
         let grace_period = if self.properties.is_some() { DROP_AFTER } else { WARN_AFTER };

@@ -20,11 +20,21 @@ const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 type Introduction =
     Pin<Box<dyn Future<Output = (MemberId, Result<Properties, IntroduceError>)> + Send>>;
 
+/// What other parts of the node tell the task.
+#[derive(Debug)]
+pub(super) enum Notice {
+    /// The properties from an incoming introduction.
+    Properties(MemberId, Box<Properties>),
+    /// An introduction to this node is needed.
+    Introduce(MemberId),
+    /// Somebody is reading the members' loads.
+    LoadsRead,
+}
+
 /// The inputs and the output of the task.
 pub(super) struct IntroductionTask {
     pub(super) live: watch::Receiver<Arc<LiveNodes>>,
-    /// Properties from incoming introductions.
-    pub(super) property_updates: mpsc::Receiver<(MemberId, Properties)>,
+    pub(super) notices: mpsc::Receiver<Notice>,
     pub(super) is_leaving: watch::Receiver<bool>,
     pub(super) introduce: Arc<dyn Introduce>,
     pub(super) own_properties: OwnProperties,
@@ -39,6 +49,7 @@ impl IntroductionTask {
         let mut running: FuturesUnordered<Introduction> = FuturesUnordered::new();
         let mut load = time::interval(LOAD_INTERVAL);
         load.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut told = self.urgent_state(&self.me());
         loop {
             let due = admission.next_due().map(|due| self.start + due);
             let mut is_load_due = false;
@@ -54,14 +65,18 @@ impl IntroductionTask {
                 Some((id, outcome)) = running.next() => {
                     admission.introduced(&id, outcome, self.start.elapsed(), rand::random());
                 }
-                Some((id, properties)) = self.property_updates.recv() => admission.update_properties(&id, properties, self.start.elapsed()),
+                Some(notice) = self.notices.recv() => apply(notice, &mut admission, self.start.elapsed()),
                 Ok(()) = self.is_leaving.changed() => admission.make_all_due(self.start.elapsed()),
                 _ = load.tick() => is_load_due = true,
                 () = until(due) => {}
             }
             let me = self.me();
+            if is_load_due && told != self.urgent_state(&me) {
+                told = self.urgent_state(&me);
+                admission.make_all_due(self.start.elapsed());
+            }
             for id in admission.take_due(self.start.elapsed()) {
-                running.push(self.introduction(me.clone(), id));
+                running.push(self.introduction(me.clone(), id, admission.longest_pause()));
             }
             self.publish(ClusterView::new(me, admission.members()), is_load_due);
         }
@@ -74,10 +89,17 @@ impl IntroductionTask {
         Member { id: self.live.borrow().me.clone(), properties }
     }
 
-    fn introduction(&self, me: Member, id: MemberId) -> Introduction {
+    /// What the members must learn without waiting for the next regular introduction.
+    fn urgent_state(&self, me: &Member) -> (u64, u64, u64, bool) {
+        let Load { findings, bucket_faults, .. } = me.properties.load;
+        (me.id.generation, self.introduce.revision(), findings, bucket_faults > 0)
+    }
+
+    fn introduction(&self, me: Member, id: MemberId, longest_pause: Duration) -> Introduction {
         let introduce = Arc::clone(&self.introduce);
         Box::pin(async move {
-            let outcome = time::timeout(INTRODUCTION_TIMEOUT, introduce.introduce(&me, &id)).await;
+            let call = introduce.introduce(&me, &id, longest_pause);
+            let outcome = time::timeout(INTRODUCTION_TIMEOUT, call).await;
             let outcome =
                 outcome.unwrap_or_else(|elapsed| Err(IntroduceError::Unreachable(elapsed.into())));
             (id, outcome)
@@ -96,6 +118,14 @@ impl IntroductionTask {
             }
             is_due
         });
+    }
+}
+
+fn apply(notice: Notice, admission: &mut Admission, now: Duration) {
+    match notice {
+        Notice::Properties(id, properties) => admission.update_properties(&id, *properties, now),
+        Notice::Introduce(id) => admission.make_due(&id, now),
+        Notice::LoadsRead => admission.make_old_due(now),
     }
 }
 

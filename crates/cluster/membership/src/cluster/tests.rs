@@ -51,7 +51,16 @@ struct TestNetwork {
 
 #[async_trait]
 impl Introduce for TestNetwork {
-    async fn introduce(&self, me: &Member, to: &MemberId) -> Result<Properties, IntroduceError> {
+    fn revision(&self) -> u64 {
+        0
+    }
+
+    async fn introduce(
+        &self,
+        me: &Member,
+        to: &MemberId,
+        _: Duration,
+    ) -> Result<Properties, IntroduceError> {
         if self.refused.lock().unwrap().contains(&to.name) {
             return Err(IntroduceError::Refused("it has another bucket".to_owned()));
         }

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use foca::Member;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{Gossip, GossipId, MAX_PACKET_BYTES};
@@ -97,6 +98,20 @@ impl Net {
         }
         let took = net.run_until(20 * SECOND, Self::has_converged);
         assert!(took.is_some(), "seed {seed}: {hosts} nodes form a cluster");
+        net
+    }
+
+    /// A cluster whose nodes know each other from the start.
+    fn preformed(seed: u64, hosts: usize) -> Self {
+        let mut net = Self::new(seed, hosts);
+        (0..hosts).for_each(|host| net.start_as(host, 1));
+        let all: Vec<_> = (0..hosts).map(|host| net.node(host).foca.identity().clone()).collect();
+        for Gossip { foca, effects, .. } in net.hosts.iter_mut().filter_map(|it| it.node.as_mut()) {
+            let others: Vec<_> = all.iter().filter(|id| *id != foca.identity()).cloned().collect();
+            let should_broadcast = false;
+            foca.apply_many(others.into_iter().map(Member::alive), should_broadcast, effects)
+                .unwrap();
+        }
         net
     }
 

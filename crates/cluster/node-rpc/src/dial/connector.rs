@@ -2,12 +2,12 @@
 
 use std::{
     io,
-    net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},
     task::{Context, Poll},
     time::Duration,
 };
 
+use bbb_membership::MemberId;
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -17,18 +17,23 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::io::{InspectReader, InspectWriter};
 use tower::Service;
 
-use crate::Bounds;
+use crate::{Bounds, traffic::Traffic};
 
 /// After a failed attempt, further attempts fail at once for this long. Otherwise queued calls
 /// would wait out one connect timeout after another.
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
 
+type Count = Box<dyn FnMut(&[u8]) + Send>;
+type Stream = TokioIo<TlsStream<InspectReader<InspectWriter<TcpStream, Count>, Count>>>;
+
 /// Connects to one address.
 #[derive(Clone)]
 pub(crate) struct Connector {
-    to: SocketAddr,
+    to: MemberId,
+    traffic: Arc<Traffic>,
     tls: Arc<rustls::ClientConfig>,
     server_name: ServerName<'static>,
     bounds: Bounds,
@@ -37,15 +42,17 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(
-        to: SocketAddr,
+        to: &MemberId,
         tls: Arc<rustls::ClientConfig>,
         server_name: ServerName<'static>,
         bounds: Bounds,
+        traffic: &Arc<Traffic>,
     ) -> Self {
-        Self { to, tls, server_name, bounds, failed_at: Arc::default() }
+        let traffic = Arc::clone(traffic);
+        Self { to: to.clone(), traffic, tls, server_name, bounds, failed_at: Arc::default() }
     }
 
-    async fn connect(self) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+    async fn connect(self) -> io::Result<Stream> {
         let failed_at = Arc::clone(&self.failed_at);
         let failed_at = || failed_at.lock().unwrap_or_else(PoisonError::into_inner);
         let last = *failed_at();
@@ -58,10 +65,15 @@ impl Connector {
         connected
     }
 
-    async fn connect_now(self) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
-        let stream = within(self.bounds.connect, TcpStream::connect(self.to)).await?;
+    async fn connect_now(self) -> io::Result<Stream> {
+        let stream = within(self.bounds.connect, TcpStream::connect(self.to.port)).await?;
         // Nagle's algorithm would delay small messages.
         stream.set_nodelay(true)?;
+        let count = || -> Count {
+            let (traffic, to) = (Arc::clone(&self.traffic), self.to.clone());
+            Box::new(move |bytes| traffic.add(&to, bytes.len()))
+        };
+        let stream = InspectReader::new(InspectWriter::new(stream, count()), count());
         let handshake = TlsConnector::from(self.tls).connect(self.server_name, stream);
         Ok(TokioIo::new(within(self.bounds.handshake, handshake).await?))
     }
@@ -75,7 +87,7 @@ async fn within<T>(
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Response = Stream;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 

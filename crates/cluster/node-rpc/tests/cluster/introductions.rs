@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use bbb_membership::{Introduce as _, IntroduceError, Properties};
+use bbb_membership::{Introduce as _, IntroduceError, Properties, SMALL_CLUSTER_PAUSE};
 
 use crate::rig::Rig;
 
@@ -19,7 +19,8 @@ async fn nodes_of_one_bucket_are_introduced_and_look_for_marks_once() {
     let mut me = a.member.clone();
     me.properties = Properties { version: "1.2".into(), slots: 3, ..Properties::default() };
     for _ in 0..5 {
-        let properties = a.introductions.introduce(&me, &b.member.id).await.unwrap();
+        let properties =
+            a.introductions.introduce(&me, &b.member.id, SMALL_CLUSTER_PAUSE).await.unwrap();
         assert_eq!(properties, Properties::default());
     }
     // Each node looks for the other's marker object in the bucket once, with a HEAD request.
@@ -35,7 +36,7 @@ async fn node_of_another_bucket_is_refused_with_advice() {
     let other = Rig::of(&["b"]).await;
     let a = rig.node("a");
     let b = other.node("b");
-    let refused = a.introductions.introduce(&a.member, &b.member.id).await;
+    let refused = a.introductions.introduce(&a.member, &b.member.id, SMALL_CLUSTER_PAUSE).await;
     match refused {
         Err(IntroduceError::Refused(why)) => assert!(why.contains("--bucket"), "{why}"),
         other => panic!("{other:?}"),
@@ -54,7 +55,7 @@ async fn dead_or_replaced_node_is_unreachable_rather_than_refused() {
         rig.kill("c");
         c.member.id.clone()
     }] {
-        let answer = a.introductions.introduce(&a.member, to).await;
+        let answer = a.introductions.introduce(&a.member, to, SMALL_CLUSTER_PAUSE).await;
         assert!(matches!(answer, Err(IntroduceError::Unreachable(_))), "{answer:?}");
     }
 }

@@ -2,6 +2,7 @@
 //! gRPC services and real TLS connections.
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
+mod announcements;
 mod assets;
 mod batches;
 mod existence;

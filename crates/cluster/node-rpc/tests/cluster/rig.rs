@@ -14,7 +14,10 @@ use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
-use bbb_membership::{ClusterView, Introduce as _, KeyRing, Member, MemberId, NodeTls, Properties};
+use bbb_membership::{
+    ClusterView, Introduce as _, KeyRing, Member, MemberId, NodeTls, Properties,
+    SMALL_CLUSTER_PAUSE,
+};
 use bbb_node_rpc::{
     Bounds, Connections, ImagesServer, ImagesService, Introductions, NodeServer, NodeService,
     PeerTier, PeerTierSettings, SharedImages, Writers,
@@ -49,6 +52,8 @@ pub(crate) struct Rig {
     pub(crate) nodes: Vec<Node>,
     pub(crate) objects: Arc<InMemory>,
     bounds: Bounds,
+    /// Whether the bucket has format 2.
+    has_packs: bool,
     /// For nodes that are added. With `None` they serve no images to peers, like older releases.
     pub(crate) images: Option<bbb_registry::Settings>,
 }
@@ -92,10 +97,29 @@ impl Rig {
         Self::with(names, bounds).await
     }
 
+    /// Like `of`, with a bucket of format 2. Every node has registered its series.
+    pub(crate) async fn with_packs(names: &[&str]) -> Self {
+        let mut rig = Self::of(&[]).await;
+        rig.has_packs = true;
+        let objects = Objects::with_parts(Arc::clone(&rig.objects));
+        assert!(Bucket::create_packs(objects, &bucket_settings()).await);
+        for name in names {
+            rig.add(name).await;
+            until(|| rig.node(name).bucket.position().is_some()).await;
+        }
+        rig.meet();
+        rig
+    }
+
     /// Starts a cluster with these timeouts.
     pub(crate) async fn with(names: &[&str], bounds: Bounds) -> Self {
-        let mut rig =
-            Self { nodes: Vec::new(), objects: Arc::new(InMemory::new()), bounds, images: None };
+        let mut rig = Self {
+            nodes: Vec::new(),
+            objects: Arc::new(InMemory::new()),
+            bounds,
+            has_packs: false,
+            images: None,
+        };
         for name in names {
             rig.add(name).await;
         }
@@ -121,8 +145,7 @@ impl Rig {
 
     /// Like `add`, with these settings of write-back.
     pub(crate) async fn add_with(&mut self, name: &str, write_back: WriteBackSettings) {
-        let node =
-            Node::start(name, &self.objects, self.bounds, write_back, self.images.clone()).await;
+        let node = Node::start(name, self, write_back).await;
         self.nodes.push(node);
     }
 
@@ -130,7 +153,10 @@ impl Rig {
     pub(crate) async fn introduce(&self, name: &str) {
         let from = self.node(name);
         for to in self.nodes.iter().filter(|to| to.name() != name) {
-            from.introductions.introduce(&from.member, &to.member.id).await.unwrap();
+            from.introductions
+                .introduce(&from.member, &to.member.id, SMALL_CLUSTER_PAUSE)
+                .await
+                .unwrap();
         }
     }
 
@@ -190,7 +216,8 @@ impl Rig {
     pub(crate) async fn stored(&self, owners: &[&str], len: usize) -> (Digest, Bytes) {
         let (digest, bytes) = self.blob_of(owners, len);
         let group = TaskGroup::new("elsewhere");
-        let elsewhere = bucket(&Arc::new(Faulty::new(Arc::clone(&self.objects), 1)), &group);
+        let elsewhere =
+            bucket(&Arc::new(Faulty::new(Arc::clone(&self.objects), 1)), self.has_packs, &group);
         elsewhere.cas(&instance()).put(digest, bytes.clone().into()).await.unwrap();
         (digest, bytes)
     }
@@ -218,13 +245,8 @@ impl Rig {
 }
 
 impl Node {
-    async fn start(
-        name: &str,
-        objects: &Arc<InMemory>,
-        bounds: Bounds,
-        write_back: WriteBackSettings,
-        images: Option<bbb_registry::Settings>,
-    ) -> Self {
+    async fn start(name: &str, rig: &Rig, write_back: WriteBackSettings) -> Self {
+        let (objects, bounds, images) = (&rig.objects, rig.bounds, rig.images.clone());
         let dir = TempDir::new().unwrap();
         let group = TaskGroup::new("node");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -235,7 +257,7 @@ impl Node {
         let (view, seen) = watch::channel(Arc::new(ClusterView::new(member.clone(), [])));
 
         let faulty = Arc::new(Faulty::new(Arc::clone(objects), 7));
-        let bucket = bucket(&faulty, &group);
+        let bucket = bucket(&faulty, rig.has_packs, &group);
         let settings = DiskSettings::new(dir.path().join("disk"), 1 << 30);
         let disk = Disk::open(settings, &group).unwrap();
         let tls = NodeTls::new(&KeyRing::open("test")).unwrap();
@@ -271,6 +293,7 @@ impl Node {
             Arc::clone(&connections),
             writers,
         );
+        introductions.follow(seen.clone(), &group);
 
         let service =
             NodeService::new(disk.clone(), Arc::clone(&peers), Arc::clone(&introductions));
@@ -451,15 +474,17 @@ fn instances(
     }))
 }
 
-fn bucket(objects: &Arc<Faulty<InMemory>>, group: &TaskGroup) -> Arc<Bucket> {
+fn bucket_settings() -> BucketSettings {
     let settings = BucketSettings::new("s3://builds/prefix".parse().unwrap());
-    let settings = BucketSettings { deadline: BUCKET_DEADLINE, ..settings };
-    Bucket::over(
-        Objects::with_parts(Arc::clone(objects)),
-        settings,
-        /* honours_conditions */ true,
-        group,
-    )
+    BucketSettings { deadline: BUCKET_DEADLINE, ..settings }
+}
+
+fn bucket(objects: &Arc<Faulty<InMemory>>, has_packs: bool, group: &TaskGroup) -> Arc<Bucket> {
+    let objects = Objects::with_parts(Arc::clone(objects));
+    if has_packs {
+        return Bucket::over_packs(objects, bucket_settings(), group);
+    }
+    Bucket::over(objects, bucket_settings(), /* honours_conditions */ true, group)
 }
 
 /// Polls until the condition holds.

@@ -23,7 +23,7 @@ use super::{
     stragglers::OVERDUE_MARGIN,
     worker::{Grant, GrantState, Load, Vacancy},
 };
-use crate::{Lease, Progress, Staged, ToWorker};
+use crate::{AttemptId, Lease, Progress, Staged, ToWorker};
 
 impl Core {
     /// Chooses a worker for a queued operation: one with a free slot, or else one that can
@@ -72,6 +72,9 @@ impl Core {
             self.locality.forget(id);
         }
         self.locality.learn(id, &operation.inputs);
+        if let Some(pool) = self.pools.get(&operation.pool).or_bug() {
+            self.hot_parts.count(&operation.inputs, || operation.task(pool, AttemptId(0)));
+        }
     }
 
     /// Grants tasks to a worker until it is full or no suitable operation is queued.

@@ -22,6 +22,7 @@ mod scale;
 mod shares;
 mod takeover;
 mod urgency;
+mod warming;
 mod world;
 
 use std::collections::BTreeMap;

@@ -82,6 +82,7 @@ impl Core {
         self.take_over(now, id, holdings);
         self.fill(now, id);
         self.displace_after_takeover(id);
+        self.warm(id);
         Ok(())
     }
 

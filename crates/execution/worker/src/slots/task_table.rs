@@ -198,7 +198,7 @@ impl TaskTable {
     /// Handles a message from the scheduler.
     pub(super) fn order(&mut self, now: Instant, order: ToWorker) {
         match order {
-            ToWorker::Alive => {}
+            ToWorker::Alive | ToWorker::Warm(_) => {}
             ToWorker::Run(lease, task) => self.accept(lease, *task),
             ToWorker::Keep(lease, operation) => self.keep(now, lease, operation),
             ToWorker::Abandon(operation) => {

@@ -8,7 +8,7 @@
 //!    absent pack is the end of its series if the last round was recent, or if `changed` stays the same around the read.
 //!
 //! Members of a cluster announce their packs before they acknowledge them, so [`Freshness::Usual`] sends no request
-//! there. An announcement that is lost makes such a lookup stale until the writer's next one or its next introduction.
+//! there. An announcement that is lost makes such a lookup stale until the writer reaches this node again, or leaves its cluster.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},

@@ -122,6 +122,12 @@ impl View {
         }
     }
 
+    pub(super) fn note_unannounced(&mut self, id: SeriesId) {
+        if let Some(series) = self.series.get_mut(&id) {
+            series.announced_until = None;
+        }
+    }
+
     fn notice(&mut self, id: SeriesId) -> Option<&mut Series> {
         if self.manifest.is_closed(id) {
             return None;

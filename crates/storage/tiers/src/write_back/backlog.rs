@@ -79,7 +79,7 @@ impl SizeClass {
 #[derive(Default)]
 pub(super) struct Backlog {
     items: HashMap<u64, Item>,
-    /// The latest entry for each blob and action.
+    /// The latest entry for each blob and action, by [`key`].
     latest: HashMap<(InstanceName, EntryKind, Digest), u64>,
     /// Small entries that become ready at the next flush.
     gathered: Vec<u64>,
@@ -118,6 +118,16 @@ enum Parked {
     ForBlob(u64),
 }
 
+/// Leaves out the size of a blob, which its hash determines.
+fn key(
+    instance: &InstanceName,
+    kind: EntryKind,
+    digest: Digest,
+) -> (InstanceName, EntryKind, Digest) {
+    let sizeless = Digest::from_raw(digest.function(), digest.hash(), 1).ok();
+    (instance.clone(), kind, sizeless.filter(|_| kind == EntryKind::Blob).unwrap_or(digest))
+}
+
 impl Backlog {
     pub(super) fn waiting(&self) -> PendingWriteBacks {
         let Self { blobs, bytes, written, dropped, .. } = *self;
@@ -139,7 +149,17 @@ impl Backlog {
         kind: EntryKind,
         digest: Digest,
     ) -> Option<&QueueEntry> {
-        let number = self.latest.get(&(instance.clone(), kind, digest))?;
+        self.find_by_hash(instance, kind, digest).filter(|entry| entry.digest == digest)
+    }
+
+    /// Like [`Self::find`], but a blob may have any size.
+    pub(super) fn find_by_hash(
+        &self,
+        instance: &InstanceName,
+        kind: EntryKind,
+        digest: Digest,
+    ) -> Option<&QueueEntry> {
+        let number = self.latest.get(&key(instance, kind, digest))?;
         self.items.get(number).map(|item| &item.entry)
     }
 
@@ -176,7 +196,7 @@ impl Backlog {
         arrival: Arrival,
     ) -> bool {
         let number = entry.number;
-        let key = (entry.instance.clone(), entry.kind, entry.digest);
+        let key = key(&entry.instance, entry.kind, entry.digest);
         if entry.kind == EntryKind::Blob {
             if self.latest.contains_key(&key) {
                 return false;
@@ -309,7 +329,7 @@ impl Backlog {
     /// Removes an entry, and releases the results that waited for it.
     pub(super) fn remove(&mut self, entry: &QueueEntry) -> RetainedSpace {
         if !self.is_superseded(entry) {
-            self.latest.remove(&(entry.instance.clone(), entry.kind, entry.digest));
+            self.latest.remove(&key(&entry.instance, entry.kind, entry.digest));
         }
         if entry.kind == EntryKind::Blob {
             self.blobs -= 1;

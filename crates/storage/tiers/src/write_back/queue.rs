@@ -59,7 +59,7 @@ impl Default for WriteBackSettings {
         Self {
             limit_bytes: 4 << 30,
             concurrency: 16,
-            flush_every: Duration::from_secs(1),
+            flush_every: Duration::from_secs(2),
             copy_delay: Duration::from_secs(5),
             syncs_copies: false,
             drain: Duration::from_secs(8),

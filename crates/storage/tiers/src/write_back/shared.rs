@@ -49,6 +49,11 @@ impl PendingEntries {
         self.since(instance, EntryKind::Blob, digest)
     }
 
+    /// The pending blob that has the hash of `hash`, whose size does not count.
+    pub fn blob_by_hash(&self, instance: &InstanceName, hash: Digest) -> Option<Digest> {
+        Some(self.queue.state().backlog.find_by_hash(instance, EntryKind::Blob, hash)?.digest)
+    }
+
     /// Whether a result of an action is pending.
     pub fn result(&self, instance: &InstanceName, action: Digest) -> Option<PendingSince> {
         self.since(instance, EntryKind::Result, action)

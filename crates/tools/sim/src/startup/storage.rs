@@ -10,7 +10,7 @@ use bbb_bucket::Bucket;
 use bbb_digest::InstanceName;
 use bbb_grpc::{Budgets, Services};
 use bbb_lifecycle::TaskGroup;
-use bbb_membership::{ClusterView, Introduce as _, MemberId, Properties};
+use bbb_membership::{ClusterView, Introduce as _, MemberId, Properties, SMALL_CLUSTER_PAUSE};
 use bbb_node_rpc::{
     Bounds, Connections, Introductions, NodeService, PeerTier, PeerTierSettings, Writers,
 };
@@ -110,12 +110,13 @@ impl NodeStorage {
             Arc::clone(&parts.connections),
             Arc::clone(&parts.writers),
         );
+        introductions.follow(self.view.clone(), &tasks);
         self.services.get_or_init(|| parts.services(&introductions).into_router(tasks.stop()));
         let mut view = self.view.clone();
         loop {
             let members = Arc::clone(&view.borrow_and_update());
             let introduce = async |id: &MemberId| {
-                if introductions.introduce(members.own(), id).await.is_ok() {
+                if introductions.introduce(members.own(), id, SMALL_CLUSTER_PAUSE).await.is_ok() {
                     lock(&self.introduced).insert(id.clone());
                 }
             };

@@ -2,9 +2,11 @@
 //! introduction (the handshake between nodes) is due.
 //!
 //! `id` takes a name and a generation. The last argument of `introduced` is the jitter: with 0.5, a
-//! member's next introduction is due after exactly 5 s (`REFRESH_INTERVAL`).
+//! member's next introduction is due after exactly 5 s in a small cluster.
 
 use std::net::SocketAddr;
+
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 
@@ -144,4 +146,53 @@ fn introductions_are_bounded() {
         admission.introduced(id, Ok(Properties::default()), SECOND, 0.0);
     }
     assert_eq!(admission.take_due(SECOND).len(), 10);
+}
+
+/// Runs until `end` with members that all answer. Returns the number of introductions.
+fn answer_all(admission: &mut Admission, end: Duration, rng: &mut StdRng) -> usize {
+    let mut count = 0;
+    while let Some(now) = admission.next_due().filter(|due| *due < end) {
+        for id in admission.take_due(now) {
+            admission.introduced(&id, Ok(Properties::default()), now, rng.random());
+            count += 1;
+        }
+    }
+    count
+}
+
+/// A node that admitted `count` members at the time 1 s.
+fn with_members(count: usize, rng: &mut StdRng) -> Admission {
+    let mut admission = Admission::default();
+    admission.set_live(&Vec::from_iter((0..count).map(|it| id(&it.to_string(), 1))), SECOND);
+    assert_eq!(answer_all(&mut admission, 2 * SECOND, rng), count);
+    admission
+}
+
+#[test]
+fn an_idle_node_makes_about_one_introduction_a_second_in_a_cluster_of_any_size() {
+    let rng = &mut StdRng::seed_from_u64(1);
+    for count in [3, 24, 100, 2_000] {
+        let made = answer_all(&mut with_members(count, rng), 600 * SECOND, rng);
+        assert!((250..700).contains(&made), "{count} members: {made} in ten minutes");
+    }
+}
+
+#[test]
+fn a_reader_of_the_loads_refreshes_each_old_one_once() {
+    let rng = &mut StdRng::seed_from_u64(1);
+    let mut admission = with_members(100, rng);
+    admission.make_old_due(3 * SECOND);
+    assert_eq!(answer_all(&mut admission, 4 * SECOND, rng), 0);
+    assert_eq!(answer_all(&mut admission, 8 * SECOND, rng), 100);
+}
+
+#[test]
+fn a_failure_after_a_long_pause_drops_no_member_and_its_retries_are_not_hurried() {
+    let mut admission = with_members(100, &mut StdRng::seed_from_u64(1));
+    let now = 300 * SECOND;
+    let due = admission.take_due(now);
+    admission.introduced(&due[0], unreachable(), now, 0.5);
+    assert_eq!(names(&admission).len(), 100);
+    admission.make_due(&due[0], now);
+    assert!(admission.nodes[&due[0]].due > now);
 }

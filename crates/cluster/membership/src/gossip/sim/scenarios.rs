@@ -301,3 +301,27 @@ fn malformed_packets_do_not_change_membership() {
     }
     assert_eq!(net.node(0).live().len(), 4);
 }
+
+/// The packets and bytes that each node of an idle cluster sends in a second.
+fn idle_traffic(hosts: usize) -> (u64, u64) {
+    let mut net = Net::preformed(1, hosts);
+    net.run(2 * SECOND);
+    net.counts_flaps = true;
+    net.sent = (0, 0);
+    net.run(10 * SECOND);
+    assert!(net.flaps == 0 && net.has_converged());
+    let traffic = (net.sent.0 / 10 / hosts as u64, net.sent.1 / 10 / hosts as u64);
+    println!(
+        "{hosts} idle nodes: each sends {} packets and {} bytes a second",
+        traffic.0, traffic.1
+    );
+    traffic
+}
+
+/// `BBB_SIM_NODES` sets the size of the larger cluster.
+#[test]
+fn an_idle_node_sends_as_much_in_a_large_cluster_as_in_a_small_one() {
+    let hosts = std::env::var("BBB_SIM_NODES").ok().and_then(|hosts| hosts.parse().ok());
+    let (small, large) = (idle_traffic(24), idle_traffic(hosts.unwrap_or(100)));
+    assert!(large.0 <= small.0 + 1 && large.1 < small.1 * 3 / 2, "{small:?}, {large:?}");
+}

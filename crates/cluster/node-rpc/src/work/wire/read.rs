@@ -257,6 +257,7 @@ impl Read<proto::Offer> for WorkerOffer {
             max_slots: message.max_slots,
             is_isolated: message.is_isolated,
             is_preemptible: message.is_preemptible,
+            can_warm: message.can_warm,
         })
     }
 }
@@ -316,6 +317,7 @@ impl Read<proto::Order> for ToWorker {
             Order::Abandon(id) => Self::Abandon(read(id)?),
             Order::Recall(proto::Recall {}) => Self::Recall(lease),
             Order::Revoke(proto::Revoke {}) => Self::Revoke(lease),
+            Order::Warm(task) => Self::Warm(Box::new(read(task)?)),
         })
     }
 }

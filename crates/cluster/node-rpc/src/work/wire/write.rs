@@ -244,6 +244,7 @@ impl From<WorkerOffer> for proto::Offer {
             max_slots: offer.max_slots,
             is_isolated: offer.is_isolated,
             is_preemptible: offer.is_preemptible,
+            can_warm: offer.can_warm,
         }
     }
 }
@@ -313,6 +314,7 @@ impl Write<proto::Order> for ToWorker {
             Self::Abandon(operation) => (0, Order::Abandon(id(operation))),
             Self::Recall(lease) => (lease.0, Order::Recall(proto::Recall {})),
             Self::Revoke(lease) => (lease.0, Order::Revoke(proto::Revoke {})),
+            Self::Warm(task) => (0, Order::Warm((*task).into())),
         };
         Some(proto::Order { lease, order: Some(order) })
     }

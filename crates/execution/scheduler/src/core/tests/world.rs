@@ -109,6 +109,8 @@ pub(super) struct World {
     greatest_lease: Lease,
     /// All grants, in order.
     pub(super) granted: Vec<(WorkerId, OperationId)>,
+    /// All tasks that workers were told to fetch ahead, in order.
+    pub(super) warmed: Vec<(WorkerId, Task)>,
 }
 
 impl World {
@@ -127,6 +129,7 @@ impl World {
             priorities: BTreeSet::new(),
             greatest_lease: Lease(0),
             granted: Vec::new(),
+            warmed: Vec::new(),
         }
     }
 
@@ -480,6 +483,7 @@ impl World {
                 assert!(!held_task.revoked, "revoked twice");
                 held_task.revoked = true;
             }
+            ToWorker::Warm(task) => self.warmed.push((worker, *task)),
             ToWorker::Alive => panic!("only the driver sends heartbeats"),
         }
     }

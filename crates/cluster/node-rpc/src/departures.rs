@@ -1,0 +1,26 @@
+//! Tells the parts of this crate that keep state for each member when one has left the view.
+
+use std::sync::Arc;
+
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::{ClusterView, MemberId};
+use tokio::sync::watch;
+
+/// Spawns a task in `group` that calls `forget` with each member that leaves the view.
+pub(crate) fn on_departure(
+    name: &'static str,
+    mut view: watch::Receiver<Arc<ClusterView>>,
+    group: &TaskGroup,
+    forget: impl Fn(&MemberId) + Send + 'static,
+) {
+    let mut before = Arc::clone(&view.borrow_and_update());
+    let follow = async move {
+        while view.changed().await.is_ok() {
+            let after = Arc::clone(&view.borrow_and_update());
+            before.others().filter(|it| !after.contains(&it.id)).for_each(|it| forget(&it.id));
+            before = after;
+        }
+    };
+    let stop = group.stop();
+    group.spawn(name, async move { _ = stop.until_requested(follow).await });
+}

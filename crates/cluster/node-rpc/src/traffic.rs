@@ -1,0 +1,36 @@
+//! Counts the bytes of the connections that this node opens to others, by whether they cross zones. Clouds bill those.
+
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use bbb_membership::{ClusterView, MemberId};
+use tokio::sync::watch;
+
+/// Bytes in both directions, with TLS. Only the node that opened a connection counts it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ZoneBytes {
+    /// With nodes of the same zone, and those that are no members yet.
+    pub same: u64,
+    /// With members of other zones.
+    pub other: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    pub(crate) view: OnceLock<watch::Receiver<Arc<ClusterView>>>,
+    same: AtomicU64,
+    other: AtomicU64,
+}
+
+impl Traffic {
+    pub(crate) fn add(&self, peer: &MemberId, bytes: usize) {
+        let is_far = self.view.get().is_some_and(|view| view.borrow().is_in_other_zone(peer));
+        if is_far { &self.other } else { &self.same }.fetch_add(bytes as u64, Relaxed);
+    }
+
+    pub(crate) fn bytes(&self) -> ZoneBytes {
+        ZoneBytes { same: self.same.load(Relaxed), other: self.other.load(Relaxed) }
+    }
+}
