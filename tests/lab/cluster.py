@@ -52,13 +52,14 @@ class Cluster:
         self._clients.append(Client(node.port, token, priority))
         return self._clients[-1]
 
+    def new_node(self, slots: int | str, flags: Sequence[str] = (), prelude: str = "true") -> Node:
+        """A node with an empty disk, which is not started yet."""
+        self._nodes.append(Node(self._setup.binary, self._folder / f"n{len(self._nodes)}", slots, [*self._flags, *flags], prelude))
+        return self._nodes[-1]
+
     async def add_nodes(self, *slots: int | str, flags: Sequence[str] = (), prelude: str = "true") -> list[Node]:
         """Starts a node with an empty disk for each number of worker slots. The oldest node of a cluster schedules."""
-        nodes = [
-            Node(self._setup.binary, self._folder / f"n{number}", count, [*self._flags, *flags], prelude)
-            for number, count in enumerate(slots, start=len(self._nodes))
-        ]
-        self._nodes += nodes
+        nodes = [self.new_node(count, flags, prelude) for count in slots]
         await self.start(nodes)
         return nodes
 

@@ -54,6 +54,15 @@ class Node:
         status = Path(f"/proc/{self._process.pid}/status").read_text()
         return int(status.split("VmHWM:")[1].split()[0]) << 10
 
+    def cpu_s(self) -> float:
+        """The processor time of the process itself, without its actions."""
+        assert self._process is not None
+        fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def log(self) -> str:
+        return (self.folder / "node.log").read_text(errors="replace")
+
     async def start(self, peers: Sequence["Node"]) -> None:
         """Starts the process, which joins the peers, and waits until it is healthy."""
         join = ["--join=" + ",".join(f"{HOST}:{peer.gossip_port}" for peer in peers)] if peers else []
@@ -91,8 +100,7 @@ class Node:
 
     async def _is_healthy(self) -> bool:
         if not self.is_running:
-            log = (self.folder / "node.log").read_text(errors="replace")
-            raise RuntimeError(f"node {self.name} exited at startup; its log ends:\n{log[-LOG_TAIL_CHARACTERS:]}")
+            raise RuntimeError(f"node {self.name} exited at startup; its log ends:\n{self.log()[-LOG_TAIL_CHARACTERS:]}")
         try:
             await loopback.request(self.port, "/healthz")
         except OSError:

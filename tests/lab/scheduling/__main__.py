@@ -1,5 +1,5 @@
 from .. import runner
-from . import auto_slots, flood, large_action, long_last, memory_hogs, sick_worker
+from . import auto_slots, flood, large_action, long_last, many_nodes, memory_hogs, new_worker, sick_worker, working_day, zones
 
 runner.main(
     "scripts/bench-scheduling",
@@ -10,5 +10,9 @@ runner.main(
         "sick_worker": sick_worker.measure,
         "flood": flood.measure,
         "auto_slots": auto_slots.measure,
+        "new_worker": new_worker.measure,
+        "zones": zones.measure,
+        "many_nodes": many_nodes.measure,
+        "working_day": working_day.measure,
     },
 )

@@ -1,0 +1,111 @@
+"""A working day at sixty times its speed, so that a second stands for a minute. The builds are generated from a seed.
+
+An autoscaler starts from zero workers, and a worker is taken away every ten minutes, with two minutes of notice.
+"""
+
+import asyncio
+import json
+import math
+import random
+import subprocess
+import time
+from contextlib import suppress
+
+from .. import loopback
+from ..actions import Action
+from ..client import Client
+from ..cluster import Cluster, new_cluster
+from ..node import Node
+from ..runner import Run
+
+DAY_S = 480
+BUILDS = 100
+TARGETS = 300
+SLOTS = 4
+MAX_WORKERS = 16
+SCALE_EVERY_S = 0.25
+RECLAIM_EVERY_S = 10
+NOTICE_S = 2
+SLOT_WAIT = "--slot_wait=5s"
+
+
+class Fleet:
+    """The workers, and the autoscaler that follows the cluster's signal."""
+
+    def __init__(self, cluster: Cluster, front: Node, tasks: asyncio.TaskGroup) -> None:
+        self.paid_slot_s = 0.0
+        self.reclaimed = 0
+        self.started = 0
+        self._cluster = cluster
+        self._front = front
+        self._tasks = tasks
+        # Setting a worker's event stops it.
+        self._workers: dict[str, asyncio.Event] = {}
+
+    async def scale(self) -> None:
+        signal = json.loads(await loopback.request(self._front.port, "/api/v1/scale"))
+        wanted = min(math.ceil(signal["desired_slots"] / SLOTS), MAX_WORKERS)
+        for _ in range(wanted - len(self._workers)):
+            node = self._cluster.new_node(SLOTS, ["--preemptible", f"--drain_timeout={NOTICE_S - 1}s"])
+            self._workers[node.name] = asyncio.Event()
+            self._tasks.create_task(self._live(node, self._workers[node.name]))
+        idle = [name for name in signal["idle_workers"] if name in self._workers]
+        for name in idle[: max(0, len(self._workers) - wanted)]:
+            self._workers.pop(name).set()
+
+    async def run(self, is_over: asyncio.Event) -> None:
+        reclaim_at = time.time() + RECLAIM_EVERY_S
+        while not is_over.is_set() or self._workers:
+            await self.scale()
+            if time.time() >= reclaim_at and self._workers:
+                self._workers.pop(random.choice(list(self._workers))).set()
+                self.reclaimed += 1
+                reclaim_at = time.time() + RECLAIM_EVERY_S
+            await asyncio.sleep(SCALE_EVERY_S)
+
+    async def _live(self, node: Node, is_stopped: asyncio.Event) -> None:
+        began = time.time()
+        self.started += 1
+        await node.start([self._front])
+        await is_stopped.wait()
+        with suppress(subprocess.TimeoutExpired):
+            await node.stop(NOTICE_S)
+        self.paid_slot_s += (time.time() - began) * SLOTS
+
+
+async def measure(run: Run) -> None:
+    generator = random.Random(1)
+    day_s = DAY_S * run.scale
+    seconds = [round(min(generator.lognormvariate(0, 0.7), 5), 2) for _ in range(TARGETS)]
+    # Most builds begin in the late morning or in the afternoon.
+    starts = [generator.triangular(*generator.choice([(0, 0.5, 0.3), (0.5, 1, 0.75)])) * day_s for _ in range(run.scaled(BUILDS))]
+    builds = [generator.sample(range(TARGETS), min(TARGETS, 5 + round(generator.expovariate(1 / 50)))) for _ in starts]
+
+    async def build(client: Client, start: float, targets: list[int]) -> tuple[bool, float]:
+        """Compiles, links and tests. Returns whether all actions passed, and the time."""
+        await asyncio.sleep(start)
+        began = time.time()
+        passed = True
+        tests = max(1, len(targets) // 4)
+        for stage in (targets[tests + 1 :], targets[tests : tests + 1], targets[:tests]):
+            actions = [Action(f"sleep {seconds[n]}; echo {start} {n} >out", outputs=["out"], target=f"//t:{n}") for n in stage]
+            passed &= all(await asyncio.gather(*map(client.passes, actions)))
+        return passed, time.time() - began
+
+    async with new_cluster(run.setup, "cluster", SLOT_WAIT) as cluster:
+        (front,) = await cluster.add_nodes(0)
+        is_over = asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            fleet = Fleet(cluster, front, tasks)
+            await fleet.scale()
+            tasks.create_task(fleet.run(is_over))
+            results = await asyncio.gather(*(build(cluster.client(front), *it) for it in zip(starts, builds, strict=True)))
+            is_over.set()
+    busy_s = sum(seconds[target] for targets in builds for target in targets)
+    failed = sum(not passed for passed, _ in results)
+    times = sorted(took for _, took in results)
+    run.report(
+        f"{len(builds)} builds of {sum(map(len, builds)):,} actions",
+        f"{failed} failed; paid slot time is {fleet.paid_slot_s / busy_s:.2f} times the busy time",
+        f"{fleet.started} workers started, {fleet.reclaimed} taken away; the median build takes {times[len(times) // 2]:.1f} s",
+    )
