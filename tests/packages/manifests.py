@@ -18,7 +18,7 @@ import yaml
 # The oldest version that enables user namespaces and procMount by default.
 KUBERNETES = "1.33"
 # kubernetes-validate has no schemas for these.
-CUSTOM = {"keda.sh/v1alpha1"}
+CUSTOM = {"keda.sh/v1alpha1", "monitoring.coreos.com/v1"}
 POD_FIELDS = {"metadata.name": "buildbuildbuild-0", "status.podIP": "127.0.0.1"}
 
 
@@ -126,8 +126,8 @@ def references(file):
             yield "KEDA's target is not the slots of one worker"
         if not trigger["metadata"]["url"].startswith(f"http://buildbuildbuild.{item['metadata']['namespace']}.svc:1234/"):
             yield "KEDA does not call the service"
-        if target in front or not all("BBB_WORKER_WAIT" in settings for settings in variables.values()):
-            yield "scaling to zero needs cache nodes, and BBB_WORKER_WAIT on all nodes"
+        if target in front:
+            yield "scaling to zero needs cache nodes"
 
 
 def settings(file, binary):

@@ -5,6 +5,13 @@ namespace: buildbuildbuild
 resources:
   # Or ../cache, ../workers or ../cluster-keda.
   - ../cluster
+# Each says in its kustomization.yaml what it needs.
+components:
+#  - ../components/policy
+#  - ../components/pod-monitor
+#  - ../components/tls
+#  - ../components/network-policy
+#  - ../components/zones
 images:
   - name: buildbuildbuild
     newName: registry.example.org/buildbuildbuild

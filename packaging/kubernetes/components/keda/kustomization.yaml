@@ -4,8 +4,3 @@ apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:
   - keda.yaml
-configMapGenerator:
-  - name: buildbuildbuild
-    behavior: merge
-    literals:
-      - BBB_WORKER_WAIT=10m
