@@ -11,7 +11,7 @@ compression=${BBB_COMPRESSION:-9}
 # The time of every file, so that the same binary gives the same archives.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
-# The user and group of the image. The manifests in kubernetes/ repeat the number.
+# The user and group of the image. The manifests in kubernetes/ and helm/ repeat the number.
 image_user=10001
 
 cpu_of() {
@@ -200,4 +200,13 @@ make_manifests() (
   cp -r "$packaging/kubernetes" "$stage/$name"
   sed -i "s/newTag: .*/newTag: \"$version\"/" "$stage/$name/example/kustomization.yaml"
   stable_tar "$stage" --mode=u=rwX,go=rX "$name" | gzip -n "-$compression" >"$1"
+)
+
+# make_chart OUTPUT: the Helm chart of this version, as 'helm package' would write it.
+make_chart() (
+  stage=$(mktemp -d)
+  trap 'rm -rf "$stage"' EXIT
+  cp -r "$packaging/helm/buildbuildbuild" "$stage"
+  sed -Ei "s/^(version|appVersion): .*/\1: \"$version\"/" "$stage/buildbuildbuild/Chart.yaml"
+  stable_tar "$stage" --mode=u=rwX,go=rX buildbuildbuild | gzip -n "-$compression" >"$1"
 )

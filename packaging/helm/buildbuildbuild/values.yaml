@@ -1,0 +1,137 @@
+# docs/how-to/kubernetes.md is the manual. 'image.repository' and 'bucket.url' are required.
+
+image:
+  repository: ""
+  # The default is the chart's version.
+  tag: ""
+  pullSecrets: []
+
+bucket:
+  # s3://NAME/PREFIX, gs://NAME/PREFIX or az://CONTAINER/PREFIX.
+  url: ""
+  # A Secret with 'aws-access-key-id' and 'aws-secret-access-key'. Not needed with a cloud role.
+  existingSecret: ""
+
+serviceAccount:
+  # Attach a cloud role for the bucket here.
+  annotations: {}
+
+# Flags of all nodes, as variables: BBB_ENDPOINT, BBB_REGION, BBB_EXPIRE_AFTER and so on. A change restarts the pods.
+settings: {}
+
+# A Secret with 'cluster-key' and 'token'. Without one the chart makes both, and keeps them in an upgrade.
+# That needs access to the cluster, which 'helm template' and Argo CD lack: they would make new ones each time.
+existingSecret: ""
+
+policy:
+  # Without a policy there are no named tokens, and KEDA gets the administrator's.
+  enabled: true
+  # A Secret with 'policy.toml', 'scaler-token' and 'scraper-token'. Without one the chart makes it, like the other.
+  existingSecret: ""
+  # The policy file, without the table [tokens] and the rule for 'metrics/*', which the chart adds. Nodes read a change without a restart.
+  rules: |
+    # Developers read the cache and have workers run actions. They upload no results.
+    [[rule]]
+    token = "dev/*"
+    rights = ["execute", "events", "pages"]
+
+    # CI for trusted branches also uploads results, which everybody then uses.
+    [[rule]]
+    token = "ci/*"
+    rights = ["execute", "upload", "network", "events", "pages"]
+
+    # CI for pull requests reads those results, and keeps its own apart.
+    [[rule]]
+    token = "pr/*"
+    rights = ["execute", "upload", "events", "pages"]
+    scope = "{identity}"
+
+tls:
+  # A Secret of type kubernetes.io/tls. Its certificate must cover NAME.NAMESPACE.svc, and the names that clients use.
+  existingSecret: ""
+
+# Gives each pod the zone of its node as --zone. Needs Kubernetes 1.35, or the feature gate PodTopologyLabelsAdmission.
+zones: false
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+networkPolicy:
+  enabled: false
+  # Who may reach the port for clients. Include KEDA and Prometheus.
+  clients:
+    - namespaceSelector:
+        matchLabels: { buildbuildbuild-client: "true" }
+  # Rules for what pods may reach besides each other. Include DNS, the bucket and registries. Empty allows everything.
+  egress: []
+
+# Scraping by the Prometheus operator. Needs the policy.
+podMonitor:
+  enabled: false
+  labels: {}
+  # With TLS: the key of the authority's certificate in its Secret. Empty for a public authority.
+  caKey: ca.crt
+
+# Nodes without slots, on persistent disks. They serve the clients; without them the workers do.
+cache:
+  enabled: true
+  replicas: 2
+  storage: 100Gi
+  storageClassName: ""
+  drainSeconds: 45
+  settings:
+    BBB_CACHE_SIZE: 80GiB
+    BBB_MEMORY: 1GiB
+  resources:
+    requests: { cpu: "1", memory: 3Gi }
+    limits: { memory: 3Gi }
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+  # Further entries of the container's 'env' and 'volumeMounts', and of the pod's 'volumes'.
+  env: []
+  volumeMounts: []
+  volumes: []
+
+# Nodes with slots, on disks that end with the pod.
+workers:
+  enabled: true
+  # A number, or 'auto'. That needs 'resources.limits.cpu' in whole processors, because the pod would otherwise count those of its node.
+  slots: 4
+  # The value of the platform property Pool that these workers serve. Empty for actions that name none.
+  pool: ""
+  # For spot machines, and for workers that come and go often.
+  preemptible: false
+  # 'cpu' needs the metrics server. 'keda' follows the queue, and needs KEDA and cache nodes. 'none' runs 'minReplicas' workers.
+  autoscaler: cpu
+  # The default is 0 with KEDA, and otherwise 2.
+  minReplicas: null
+  maxReplicas: 20
+  # A new worker starts with an empty disk, so keep workers between builds.
+  scaleDownSeconds: 600
+  storage: 50Gi
+  drainSeconds: 285
+  # The default profile forbids the sandbox's mounts. Ubuntu 24.04 needs { type: Localhost, localhostProfile: buildbuildbuild }.
+  appArmorProfile: { type: Unconfined }
+  seLinuxOptions: {}
+  settings:
+    BBB_CACHE_SIZE: 40GiB
+    BBB_MEMORY: 1GiB
+  resources:
+    requests: { cpu: "4", memory: 10Gi, ephemeral-storage: 50Gi }
+    limits: { memory: 10Gi }
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+  env: []
+  volumeMounts: []
+  volumes: []
+
+# Further groups of workers by name, each with its differences from 'workers':
+#   large: { pool: large, slots: 16, resources: { requests: { cpu: "16" } } }
+extraWorkers: {}
