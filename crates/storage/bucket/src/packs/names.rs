@@ -15,8 +15,11 @@ use super::{
 /// How long a series may grow after its writer began to register it or to renew the registration.
 pub(super) const REGISTRATION_TTL: Duration = Duration::from_secs(5 * 60);
 
-/// The age at which others take a registration as lapsed. The difference allows for writes that arrive late.
-const LAPSED_AFTER: Duration = Duration::from_secs(7 * 60);
+/// How long after a node has given up a write the bucket may still execute it.
+pub(super) const MAX_WRITE_DELAY: Duration = Duration::from_secs(2 * 60);
+
+/// The age at which others take a registration as lapsed.
+const LAPSED_AFTER: Duration = REGISTRATION_TTL.saturating_add(MAX_WRITE_DELAY);
 
 /// Orders the attempts to replace the manifest (see `commit.rs`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,7 +4,7 @@ use std::{
     fmt,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -15,9 +15,10 @@ use object_store::PutPayload;
 use tokio::time::{self, Instant};
 
 use super::{
+    context::Context,
     entry::{PackId, SeriesId},
     index::{Index, LEASE},
-    names::StateObject,
+    names::{MAX_WRITE_DELAY, StateObject},
     pack::{Head, Pack},
 };
 use crate::{clock_jump::ClockPair, object::Damage, retry::Failure};
@@ -67,6 +68,8 @@ pub(super) struct OwnSeries {
     opened: Instant,
     /// How many packs are written without a gap.
     end: AtomicU32,
+    /// Whether the write of a pack has failed. Its request may still arrive.
+    has_failed: AtomicBool,
 }
 
 impl OwnSeries {
@@ -82,6 +85,7 @@ impl OwnSeries {
             id: bbb_sync::random(),
             opened: Instant::now(),
             end: AtomicU32::new(0),
+            has_failed: AtomicBool::new(false),
         };
         series.register().await?;
         index.context.publish_change().await?;
@@ -133,8 +137,10 @@ impl OwnSeries {
             buffers.push(if let [item] = items { item.clone() } else { items.concat().into() });
         }
         let context = &self.index.context;
-        context.put(&context.names.pack(head.id), PutPayload::from_iter(buffers)).await?;
-        Ok(head)
+        let written =
+            context.put(&context.names.pack(head.id), PutPayload::from_iter(buffers)).await;
+        self.has_failed.fetch_or(written.is_err(), Relaxed);
+        written.map(|()| head)
     }
 
     /// Makes a written pack known. Call it for one pack at a time, in order. The pack may then be acknowledged.
@@ -163,15 +169,29 @@ impl OwnSeries {
     pub(super) async fn end(&self) {
         self.index.set_registered(None);
         self.index.view().own = None;
-        let context = &self.index.context;
-        let key = context.names.state(StateObject::Ended(self.id));
-        let end = async {
-            context.store.put(&key, "\n".into()).await?;
-            context.publish_change().await
-        };
-        if !matches!(time::timeout(LEASE, end).await, Ok(Ok(()))) {
-            tracing::debug!(%key, "Failed to end a series of packs; nodes read it until it lapses");
+        let context = Arc::clone(&self.index.context);
+        if !self.has_failed.load(Relaxed) {
+            return mark_ended(&context, self.id).await;
         }
+        // Nodes read an ended series only once. If a pack arrived after that, some would serve its blobs and others not.
+        let (id, stop) = (self.id, context.group.stop());
+        let later = async move {
+            time::sleep(MAX_WRITE_DELAY).await;
+            mark_ended(&context, id).await;
+        };
+        let later = async move { _ = stop.until_requested(later).await };
+        self.index.context.group.spawn("end of a series", later);
+    }
+}
+
+async fn mark_ended(context: &Context, id: SeriesId) {
+    let key = context.names.state(StateObject::Ended(id));
+    let end = async {
+        context.store.put(&key, "\n".into()).await?;
+        context.publish_change().await
+    };
+    if !matches!(time::timeout(LEASE, end).await, Ok(Ok(()))) {
+        tracing::debug!(%key, "Failed to end a series of packs; nodes read it until it lapses");
     }
 }
 
