@@ -3,7 +3,10 @@
 //! The monotonic clock stops during a suspend or a paused VM, and the wall clock can be set to anything. When the
 //! two disagree, neither says how much time has passed, so callers discard what they cached and ask the bucket.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
+
+// A simulation advances this clock together with the wall clock.
+use tokio::time::Instant;
 
 /// The largest difference between the two clocks that does not count as a jump.
 const TOLERANCE: Duration = Duration::from_secs(1);
