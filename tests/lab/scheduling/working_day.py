@@ -1,4 +1,4 @@
-"""A working day at sixty times its speed, so that a second stands for a minute. The builds are generated from a seed.
+"""A working day in which a second stands for a minute. Its builds are generated from a seed; their actions take seconds.
 
 An autoscaler starts from zero workers, and a worker is taken away every ten minutes, with two minutes of notice.
 """
@@ -9,6 +9,7 @@ import math
 import random
 import subprocess
 import time
+from collections import deque
 from contextlib import suppress
 
 from .. import loopback
@@ -19,18 +20,20 @@ from ..node import Node
 from ..runner import Run
 
 DAY_S = 480
-BUILDS = 100
+BUILDS = 160
 TARGETS = 300
-SLOTS = 4
+SLOTS = 8
 MAX_WORKERS = 16
 SCALE_EVERY_S = 0.25
 RECLAIM_EVERY_S = 10
 NOTICE_S = 2
-SLOT_WAIT = "--slot_wait=5s"
+# Like that of Kubernetes, the autoscaler keeps the most workers that it has wanted in this time.
+STABLE_S = 1
+DRAIN_S = 10
 
 
 class Fleet:
-    """The workers, and the autoscaler that follows the cluster's signal."""
+    """The workers, and the autoscaler that follows the cluster's signal. It starts one worker at each of its turns."""
 
     def __init__(self, cluster: Cluster, front: Node, tasks: asyncio.TaskGroup) -> None:
         self.paid_slot_s = 0.0
@@ -39,44 +42,44 @@ class Fleet:
         self._cluster = cluster
         self._front = front
         self._tasks = tasks
-        # Setting a worker's event stops it.
-        self._workers: dict[str, asyncio.Event] = {}
+        # Setting a worker's future stops it, and gives the time that it has for that.
+        self._workers: dict[str, asyncio.Future[float]] = {}
+        self._wanted: deque[int] = deque(maxlen=round(STABLE_S / SCALE_EVERY_S))
 
     async def scale(self) -> None:
         signal = json.loads(await loopback.request(self._front.port, "/api/v1/scale"))
-        wanted = min(math.ceil(signal["desired_slots"] / SLOTS), MAX_WORKERS)
-        for _ in range(wanted - len(self._workers)):
-            node = self._cluster.new_node(SLOTS, ["--preemptible", f"--drain_timeout={NOTICE_S - 1}s"])
-            self._workers[node.name] = asyncio.Event()
+        self._wanted.append(min(math.ceil(signal["desired_slots"] / SLOTS), MAX_WORKERS))
+        if self._wanted[-1] > len(self._workers):
+            node = await asyncio.to_thread(self._cluster.new_node, SLOTS, ["--preemptible"])
+            self._workers[node.name] = asyncio.Future()
             self._tasks.create_task(self._live(node, self._workers[node.name]))
-        idle = [name for name in signal["idle_workers"] if name in self._workers]
-        for name in idle[: max(0, len(self._workers) - wanted)]:
-            self._workers.pop(name).set()
+        idle_first = sorted(self._workers, key=lambda name: name not in signal["idle_workers"])
+        for name in idle_first[: max(0, len(self._workers) - max(self._wanted))]:
+            self._workers.pop(name).set_result(DRAIN_S)
 
     async def run(self, is_over: asyncio.Event) -> None:
         reclaim_at = time.time() + RECLAIM_EVERY_S
         while not is_over.is_set() or self._workers:
             await self.scale()
             if time.time() >= reclaim_at and self._workers:
-                self._workers.pop(random.choice(list(self._workers))).set()
+                self._workers.pop(random.choice(list(self._workers))).set_result(NOTICE_S)
                 self.reclaimed += 1
                 reclaim_at = time.time() + RECLAIM_EVERY_S
             await asyncio.sleep(SCALE_EVERY_S)
 
-    async def _live(self, node: Node, is_stopped: asyncio.Event) -> None:
+    async def _live(self, node: Node, stop: asyncio.Future[float]) -> None:
         began = time.time()
         self.started += 1
         await node.start([self._front])
-        await is_stopped.wait()
         with suppress(subprocess.TimeoutExpired):
-            await node.stop(NOTICE_S)
+            await node.stop(await stop)
         self.paid_slot_s += (time.time() - began) * SLOTS
 
 
 async def measure(run: Run) -> None:
     generator = random.Random(1)
     day_s = DAY_S * run.scale
-    seconds = [round(min(generator.lognormvariate(0, 0.7), 5), 2) for _ in range(TARGETS)]
+    seconds = [round(min(2 * generator.lognormvariate(0, 0.6), 6), 2) for _ in range(TARGETS)]
     # Most builds begin in the late morning or in the afternoon.
     starts = [generator.triangular(*generator.choice([(0, 0.5, 0.3), (0.5, 1, 0.75)])) * day_s for _ in range(run.scaled(BUILDS))]
     builds = [generator.sample(range(TARGETS), min(TARGETS, 5 + round(generator.expovariate(1 / 50)))) for _ in starts]
@@ -92,7 +95,7 @@ async def measure(run: Run) -> None:
             passed &= all(await asyncio.gather(*map(client.passes, actions)))
         return passed, time.time() - began
 
-    async with new_cluster(run.setup, "cluster", SLOT_WAIT) as cluster:
+    async with new_cluster(run.setup, "cluster") as cluster:
         (front,) = await cluster.add_nodes(0)
         is_over = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
