@@ -112,6 +112,8 @@ fn member(member: &Member) -> Value {
         "slots": properties.slots,
         "platform": platform,
         "leaving": properties.is_leaving,
+        "zone": properties.zone,
+        "preemptible": properties.is_preemptible,
         "load": {
             "running": properties.load.running,
             "queued": properties.load.queued,

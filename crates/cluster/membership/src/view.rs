@@ -87,13 +87,15 @@ impl ClusterView {
     }
 
     /// The member that schedules for the cluster: the oldest one, preferring members that are not
-    /// leaving.
+    /// leaving, and then those that are not preemptible.
     ///
-    /// Joining nodes have later generations, so the scheduler changes only when it leaves or is
-    /// lost. This assumes that clock skew, which sealing limits to minutes, is less than its
+    /// Joining nodes have later generations, so the scheduler changes only when it leaves, is
+    /// lost, or is preemptible. This assumes that clock skew, which sealing limits to minutes, is less than its
     /// uptime. A lost node rejoins with a new generation.
     pub fn scheduler(&self) -> &Member {
-        let seniority = |member: &&Member| (member.properties.is_leaving, member.id.generation);
+        let seniority = |Member { id, properties }: &&Member| {
+            (properties.is_leaving, properties.is_preemptible, id.generation)
+        };
         // `members` is never empty. Ties go to the first name.
         self.members.iter().min_by_key(seniority).unwrap_or(&self.members[0])
     }
@@ -145,5 +147,15 @@ mod tests {
         assert_eq!(named(&ClusterView::new(me.clone(), [member("c", 3, true), young])), "b");
         assert_eq!(named(&ClusterView::new(member("b", 5, true), [member("c", 3, true)])), "c");
         assert_eq!(named(&ClusterView::new(me, [member("a", 5, false)])), "a");
+    }
+
+    #[test]
+    fn a_preemptible_node_schedules_only_while_no_other_stays() {
+        let mut old = member("old", 1, false);
+        old.properties.is_preemptible = true;
+        for (is_leaving, expected) in [(false, "young"), (true, "old")] {
+            let view = ClusterView::new(old.clone(), [member("young", 2, is_leaving)]);
+            assert_eq!(&*view.scheduler().id.name, expected);
+        }
     }
 }

@@ -53,9 +53,12 @@ pub(super) fn definitions(
     };
     let secret = match (server, root.split_once("://")) {
         (Some(server), _) => duckdb_secret(server, endpoint),
-        (None, Some(("gs", _))) => "CREATE SECRET (TYPE gcs, KEY_ID 'HMAC_KEY', SECRET 'HMAC_SECRET');\n".into(),
+        (None, Some(("gs", _))) => {
+            "CREATE SECRET (TYPE gcs, KEY_ID 'HMAC_KEY', SECRET 'HMAC_SECRET');\n".into()
+        }
         (None, Some(("az", _))) => {
-            "CREATE SECRET (TYPE azure, PROVIDER credential_chain, ACCOUNT_NAME 'ACCOUNT');\n".into()
+            "CREATE SECRET (TYPE azure, PROVIDER credential_chain, ACCOUNT_NAME 'ACCOUNT');\n"
+                .into()
         }
         _ => String::new(),
     };

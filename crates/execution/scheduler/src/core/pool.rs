@@ -265,7 +265,8 @@ impl Core {
         self.lower_retry_memory(now, id);
         // A pool that was emptied may have been dropped for a new one.
         let Some(pool) = self.pools.get(&id) else { return };
-        let offers = self.workers.values().map(|worker| &worker.offer);
+        let sleeping = self.sleeping_workers(now, pool);
+        let offers = self.workers.values().map(|worker| &worker.offer).chain(&sleeping);
         let why: Arc<str> = explain(&pool.name.requirement, pool.name.demand, offers).into();
         let waiting: Vec<Seq> = pool.queue.iter().collect();
         for seq in waiting {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::{Core, Now, PoolId, pool::Pool};
-use crate::{Demand, Platform};
+use crate::{Demand, Platform, WorkerOffer};
 
 /// An autoscaler counts as present for this long after its last question.
 const AUTOSCALER_PRESENT: Duration = Duration::from_mins(5);
@@ -18,6 +18,14 @@ const WAKE_CHECK: Duration = Duration::from_secs(5);
 const SAMPLE: usize = 32;
 const MAX_NAME_BYTES: usize = 256;
 
+/// The properties and the capacity of a worker that has been seen.
+type Shape = (Platform, Demand);
+
+fn suits((platform, capacity): &Shape, pool: &Pool) -> bool {
+    capacity.covers(pool.name.demand)
+        && pool.name.requirement.iter().all(|pair| platform.satisfies(pair))
+}
+
 impl Core {
     /// Notes that an autoscaler has asked about the named pool.
     pub fn note_autoscaler(&mut self, now: Now, pool: &str) {
@@ -28,25 +36,32 @@ impl Core {
 
     /// When to look again at a pool without members, if an autoscaler is about to start a worker that suits it.
     pub(super) fn asleep_until(&self, now: Now, pool: &Pool) -> Option<Duration> {
+        let shapes = self.scaled_shapes(now, pool)?;
+        let waited = self.operations.get(&pool.queue.oldest()?)?.age(now.since_start);
+        // Until a worker of the pool has been seen, any property may be right.
+        let may_suit = shapes.is_empty() || shapes.iter().any(|shape| suits(shape, pool));
+        (waited < MAX_WAKE_TIME && may_suit).then(|| now.since_start + WAKE_CHECK)
+    }
+
+    /// The workers that an autoscaler would start for a pool and that do not suit it, to explain a refusal.
+    pub(super) fn sleeping_workers(&self, now: Now, pool: &Pool) -> Vec<WorkerOffer> {
+        let shapes = self.scaled_shapes(now, pool).into_iter().flatten();
+        let offer = |(platform, capacity): &Shape| WorkerOffer {
+            platform: platform.clone(),
+            capacity: *capacity,
+            ..WorkerOffer::of("an earlier worker of the pool", 1)
+        };
+        shapes.filter(|shape| !suits(shape, pool)).map(offer).collect()
+    }
+
+    /// The workers that the named pool has had. `None` if no autoscaler looks after it.
+    fn scaled_shapes(&self, now: Now, pool: &Pool) -> Option<Vec<&Shape>> {
         let name = pool.name.requirement.pools().next().unwrap_or_default();
         let asked = now.wall.duration_since(self.history.scaled_at(name)?).unwrap_or_default();
-        let waited = self.operations.get(&pool.queue.oldest()?)?.age(now.since_start);
         let is_of_pool =
-            |platform: &Platform| name.is_empty() || platform.pools().any(|it| it == name);
-        let suits = |(platform, capacity): &(Platform, Demand)| {
-            capacity.covers(pool.name.demand)
-                && pool.name.requirement.iter().all(|pair| platform.satisfies(pair))
-        };
-        // Until a worker of the pool has been seen, any property may be right.
-        let mut shapes = self
-            .history
-            .worker_shapes
-            .iter()
-            .filter(|(platform, _)| is_of_pool(platform))
-            .peekable();
-        let may_suit = shapes.peek().is_none() || shapes.any(suits);
-        let is_asleep = asked < AUTOSCALER_PRESENT && waited < MAX_WAKE_TIME && may_suit;
-        is_asleep.then(|| now.since_start + WAKE_CHECK)
+            |(platform, _): &&Shape| name.is_empty() || platform.pools().any(|it| it == name);
+        (asked < AUTOSCALER_PRESENT)
+            .then(|| self.history.worker_shapes.iter().filter(is_of_pool).collect())
     }
 
     /// See [`PoolState::wanted_slots`](crate::PoolState::wanted_slots).

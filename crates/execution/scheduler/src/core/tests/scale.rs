@@ -102,7 +102,11 @@ fn a_misspelled_property_of_a_sleeping_pool_fails_within_seconds() {
     let mut world = scaled_to_zero();
     let id = submit_for(&mut world, gpu_pool("adm"));
     world.wait_alive(limits::UNSATISFIABLE_GRACE);
-    assert!(is_refused(&world, id));
+    let end = format!("{:?}", world.end(id.unwrap()));
+    assert!(
+        end.contains("an earlier worker of the pool, but its") && end.contains("amd instead of"),
+        "{end}"
+    );
 }
 
 #[test]
