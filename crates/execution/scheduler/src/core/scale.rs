@@ -91,8 +91,9 @@ impl Core {
         };
         let sum: f64 = sample.iter().map(|seq| slots_of(seq).unwrap_or(1.0)).sum();
         let each = if sample.is_empty() { 1.0 } else { sum / sample.len() as f64 };
-        let starting = (waiting as f64 * each).max(f64::from(waiting > 0));
-        ((running as f64 + starting) * self.slots_per_operation(id, pool)).ceil() as u64
+        // Running operations make way for queued ones, so their slots count towards the queue too.
+        let for_all = if waiting > 0 { ((running + waiting) as f64 * each).max(1.0) } else { 0.0 };
+        (for_all.max(running as f64) * self.slots_per_operation(id, pool)).ceil() as u64
     }
 
     /// Above 1 if a worker's processors or memory run out before its slots do.

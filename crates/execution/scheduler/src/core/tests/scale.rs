@@ -39,7 +39,7 @@ fn backlog(mnemonic: &str) -> World {
 
 #[test]
 fn the_wanted_slots_follow_what_waits_and_not_what_ran_last() {
-    assert_eq!(wanted_slots(&backlog("Copy")), 3);
+    assert_eq!(wanted_slots(&backlog("Copy")), 2, "the present slots are soon done with them");
     assert_eq!(wanted_slots(&backlog("Test")), 40);
     assert_eq!(wanted_slots(&backlog("NeverSeen")), 40);
 }
