@@ -98,24 +98,30 @@ impl Subscribers {
 
 #[async_trait]
 impl Announcer for Subscribers {
-    async fn announce(&self, Announcement { position, head }: Announcement) {
+    async fn announce(&self, Announcement { position, head }: Announcement) -> bool {
         let request = proto::AnnounceRequest { position: Some(position.into()), head };
         let now = Instant::now();
         let nodes: Vec<_> = lock(&self.nodes)
             .iter()
             .filter(|(_, it)| now < it.until)
-            .filter(|(_, it)| it.failing_since.is_none_or(|since| now < since + GIVE_UP_AFTER))
-            .map(|(id, _)| id.clone())
+            .map(|(id, it)| (id.clone(), it.failing_since))
             .collect();
-        let sends = nodes.iter().map(|node| async {
-            let Err(error) = self.send(node, request.clone()).await else { return self.resume(node) };
+        let sends = nodes.iter().map(|(node, failing_since)| async {
+            if failing_since.is_some_and(|since| since + GIVE_UP_AFTER <= now) {
+                return false;
+            }
+            let Err(error) = self.send(node, request.clone()).await else {
+                self.resume(node);
+                return true;
+            };
             tracing::debug!(node = %*node, %error, "Failed to announce a pack; the node reads it from the bucket");
             if let Some(subscription) = lock(&self.nodes).get_mut(node) {
                 subscription.failing_since.get_or_insert(now);
             }
             self.introduce_again(node);
+            false
         });
-        join_all(sends).await;
+        join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
     }
 }
 

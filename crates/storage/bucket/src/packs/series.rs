@@ -54,8 +54,8 @@ pub struct Announcement {
 /// Sends a node's announcements to the other members of its cluster.
 #[async_trait]
 pub trait Announcer: Send + Sync + fmt::Debug + 'static {
-    /// Returns when all have received the announcement, or after a short time.
-    async fn announce(&self, announcement: Announcement);
+    /// Returns when all have received the announcement, or after a short time. The result says which.
+    async fn announce(&self, announcement: Announcement) -> bool;
 }
 
 /// A registered series.
@@ -160,7 +160,10 @@ impl OwnSeries {
                 bytes = Bytes::new();
             }
             let position = Position { series, end: number + 1 };
-            announcer.announce(Announcement { position, head: bytes }).await;
+            // A member that missed it may not know this series yet, and so would not read it.
+            if !announcer.announce(Announcement { position, head: bytes }).await {
+                time::sleep_until(self.opened + LEASE).await;
+            }
         }
         Ok(())
     }

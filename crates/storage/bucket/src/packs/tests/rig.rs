@@ -245,12 +245,16 @@ impl Cluster {
 
 #[async_trait]
 impl Announcer for Cluster {
-    async fn announce(&self, announcement: Announcement) {
+    async fn announce(&self, announcement: Announcement) -> bool {
+        let mut is_delivered = true;
         let lose_one_in = self.lose_one_in.load(Relaxed);
         for member in lock(&self.members).iter().filter_map(Weak::upgrade) {
             if lose_one_in == 0 || !random().is_multiple_of(lose_one_in) {
                 member.receive(&announcement);
+            } else {
+                is_delivered = false;
             }
         }
+        is_delivered
     }
 }
