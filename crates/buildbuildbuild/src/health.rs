@@ -73,17 +73,14 @@ impl NodeHealth {
             bucket_round_began: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
         };
         let watching = disk::watch(disk, bucket.is_some(), this.clone());
-        let stop = tasks.stop();
-        tasks.spawn("disk health", async move { _ = stop.until_requested(watching).await });
+        tasks.spawn_until_stop("disk health", watching);
         if let Some(bucket) = bucket {
             let watching = bucket::watch(bucket, this.clone());
-            let stop = tasks.stop();
-            tasks.spawn("bucket health", async move { _ = stop.until_requested(watching).await });
+            tasks.spawn_until_stop("bucket health", watching);
         }
         if peers.is_some() {
             let watching = tools::watch(work, this.clone());
-            let stop = tasks.stop();
-            tasks.spawn("tools health", async move { _ = stop.until_requested(watching).await });
+            tasks.spawn_until_stop("tools health", watching);
         }
         let mut peer_check = peers.map(PeerCheck::new);
         let mut workers = WorkerCheck::new(!settings.worker_wait.is_zero());

@@ -29,10 +29,7 @@ pub(crate) struct LoadSources {
 impl LoadSources {
     /// Keeps `load` up to date until `tasks` stops.
     pub(crate) fn spawn_sampler(self, load: watch::Sender<Load>, tasks: &TaskGroup) {
-        let stop = tasks.stop();
-        tasks.spawn("load", async move {
-            stop.until_requested(self.run(&load)).await;
-        });
+        tasks.spawn_until_stop("load", async move { self.run(&load).await });
     }
 
     async fn run(&self, load: &watch::Sender<Load>) {

@@ -99,10 +99,7 @@ impl Port {
     pub fn serve(self, listener: TcpListener, tasks: &TaskGroup) -> Drain {
         let stop = tasks.stop();
         if let Some(tls) = self.client_tls.clone() {
-            let stop = tasks.stop();
-            tasks.spawn("certificates", async move {
-                stop.until_requested(tls.reload_periodically()).await;
-            });
+            tasks.spawn_until_stop("certificates", async move { tls.reload_periodically().await });
         }
         let health = self.health();
         let grpc_health = self.clients.grpc_health();

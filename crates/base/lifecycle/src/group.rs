@@ -63,6 +63,12 @@ impl TaskGroup {
         self.spawn_boxed(name, Box::pin(task))
     }
 
+    /// Spawns a task that is dropped when the group is asked to stop.
+    pub fn spawn_until_stop(&self, name: &'static str, task: impl Future + Send + 'static) {
+        let stop = self.stop();
+        self.spawn(name, async move { _ = stop.until_requested(task).await });
+    }
+
     /// Not generic, because tokio's code for each type of task would add kilobytes to the binary.
     fn spawn_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) -> AbortHandle {
         let group = self.name;
@@ -147,7 +153,8 @@ mod tests {
         let group = TaskGroup::new("test");
         let stop = group.stop();
         group.spawn("waiter", async move { stop.requested().await });
-        assert_eq!(group.len(), 1);
+        group.spawn_until_stop("endless", std::future::pending::<()>());
+        assert_eq!(group.len(), 2);
         assert_eq!(group.shut_down(Duration::from_secs(60)).await, 0);
     }
 

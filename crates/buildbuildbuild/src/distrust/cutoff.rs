@@ -66,10 +66,7 @@ impl Cutoff {
         cutoff.publish(stored.unwrap_or(UNIX_EPOCH), None);
         if cutoff.is_shared {
             let cutoff = Arc::clone(&cutoff);
-            let stop = tasks.stop();
-            tasks.spawn("distrust cutoff", async move {
-                stop.until_requested(cutoff.run_refreshes()).await;
-            });
+            tasks.spawn_until_stop("distrust cutoff", async move { cutoff.run_refreshes().await });
         }
         Ok(cutoff)
     }

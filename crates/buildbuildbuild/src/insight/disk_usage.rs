@@ -32,10 +32,7 @@ pub(super) struct DiskUsage {
 
 impl DiskUsage {
     pub(super) fn spawn(self, disk: Arc<dyn ExternalEntries>, tasks: &TaskGroup) {
-        let stop = tasks.stop();
-        tasks.spawn("insight disk usage", async move {
-            stop.until_requested(self.run(disk)).await;
-        });
+        tasks.spawn_until_stop("insight disk usage", async move { self.run(disk).await });
     }
 
     async fn run(self, disk: Arc<dyn ExternalEntries>) {

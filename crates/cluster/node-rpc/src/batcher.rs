@@ -126,9 +126,7 @@ impl<K: LaneKey> Batcher<K> {
 
     fn spawn_task(self: &Arc<Self>, key: &K) {
         let task = LaneTask { batcher: Arc::clone(self), key: key.clone(), is_counted: true };
-        let stop = self.group.stop();
-        self.group
-            .spawn("batched calls", async move { _ = stop.until_requested(task.run()).await });
+        self.group.spawn_until_stop("batched calls", async move { task.run().await });
     }
 
     /// Changes a lane, and removes it if it is idle then.

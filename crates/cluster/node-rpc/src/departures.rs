@@ -21,6 +21,5 @@ pub(crate) fn on_departure(
             before = after;
         }
     };
-    let stop = group.stop();
-    group.spawn(name, async move { _ = stop.until_requested(follow).await });
+    group.spawn_until_stop(name, follow);
 }

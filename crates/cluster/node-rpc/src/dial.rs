@@ -69,9 +69,6 @@ where
     F: Future + Send + 'static,
 {
     fn execute(&self, task: F) {
-        let stop = self.group.stop();
-        self.group.spawn("peer connection", async move {
-            stop.until_requested(task).await;
-        });
+        self.group.spawn_until_stop("peer connection", task);
     }
 }

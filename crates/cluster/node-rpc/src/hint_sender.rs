@@ -100,11 +100,8 @@ impl HintSender {
                 drop(waiting);
                 let hint_sender = Arc::clone(self);
                 let owner = owner.clone();
-                let stop = self.group.stop();
-                let sending = async move {
-                    stop.until_requested(hint_sender.send_all(owner)).await;
-                };
-                self.group.spawn("hints", sending);
+                let sending = async move { hint_sender.send_all(owner).await };
+                self.group.spawn_until_stop("hints", sending);
             }
         }
         Some(is_attempted)

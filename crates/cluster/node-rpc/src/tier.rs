@@ -125,11 +125,7 @@ impl PeerTier {
                 entries.stop_adding();
             }
         };
-        let stop = group.stop();
-        group.spawn(
-            "end of write-back",
-            async move { _ = stop.until_requested(end_write_back).await },
-        );
+        group.spawn_until_stop("end of write-back", end_write_back);
     }
 
     /// Adds the results that are pending on other nodes to `results`, the action cache of this

@@ -56,6 +56,7 @@ const MAX_ATTEMPTS: usize = 4;
 pub struct UnpackedImages {
     folder: PathBuf,
     entries: Arc<dyn ExternalEntries>,
+    /// The next process removes the files that stopped tasks leave.
     tasks: TaskGroup,
     table: Mutex<Table>,
     /// Whether the images of the previous process are in the table.
@@ -130,7 +131,7 @@ impl UnpackedImages {
             layers: Semaphore::new(MAX_LAYERS_AT_ONCE),
             syncing: tokio::sync::Mutex::default(),
         });
-        images.spawn("image restore", Arc::clone(&images).restore(found));
+        images.tasks.spawn_until_stop("image restore", Arc::clone(&images).restore(found));
         Ok(images)
     }
 
@@ -195,7 +196,7 @@ impl UnpackedImages {
     ) -> watch::Receiver<Stage> {
         let stages = unpacking.stage.subscribe();
         table.in_flight.insert(unpacking.image.manifest, unpacking.stage.clone());
-        self.spawn("image unpacking", Arc::clone(self).unpack(unpacking));
+        self.tasks.spawn_until_stop("image unpacking", Arc::clone(self).unpack(unpacking));
         stages
     }
 
@@ -215,7 +216,7 @@ impl UnpackedImages {
                 table.failures.remove(&manifest);
                 self.insert(&mut table, Arc::clone(pinned.unpacked()));
                 let confirming = Arc::clone(&self).confirm(Arc::clone(pinned.unpacked()), sync_fd);
-                self.spawn("image sync", confirming);
+                self.tasks.spawn_until_stop("image sync", confirming);
                 Stage::Ready(pinned)
             }
             Err(error) => {
@@ -247,14 +248,6 @@ impl UnpackedImages {
                 return None;
             }
         }
-    }
-
-    /// Runs `task` until the node stops. The next process removes the files that it leaves.
-    fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.tasks.stop();
-        self.tasks.spawn(name, async move {
-            stop.until_requested(task).await;
-        });
     }
 }
 

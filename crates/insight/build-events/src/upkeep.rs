@@ -66,18 +66,14 @@ impl Upkeep {
         tasks: &TaskGroup,
     ) -> Self {
         let store = Arc::clone(&builds.store);
-        let stop = tasks.stop();
-        tasks.spawn("event spool", async move {
-            stop.until_requested(store.run_uploader()).await;
-        });
+        tasks.spawn_until_stop("event spool", async move { store.run_uploader().await });
         let settler = Settler::new(builds, host);
         let shared =
             Arc::new(UpkeepState { settler, jobs: Mutex::default(), job_added: Notify::new() });
         tasks.spawn("ended builds", Arc::clone(&shared).run_jobs(tasks.stop()));
         let upkeep = Self(Arc::clone(&shared));
-        let stop = tasks.stop();
-        tasks.spawn("old builds", async move {
-            stop.until_requested(sweep::run(&shared.settler, retention)).await;
+        tasks.spawn_until_stop("old builds", async move {
+            sweep::run(&shared.settler, retention).await;
         });
         upkeep
     }

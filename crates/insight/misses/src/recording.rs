@@ -33,10 +33,7 @@ impl Explainer {
         tasks: &TaskGroup,
     ) {
         let recording = MissRecorder { sources: self.sources().clone(), node, row_writer };
-        let stop = tasks.stop();
-        tasks.spawn("miss recording", async move {
-            stop.until_requested(recording.run(active)).await;
-        });
+        tasks.spawn_until_stop("miss recording", async move { recording.run(active).await });
     }
 }
 

@@ -104,10 +104,7 @@ impl<S: RowSummary> Compactor<S> {
                 }
             }
         };
-        let stop = tasks.stop();
-        tasks.spawn("compactor", async move {
-            stop.until_requested(passes).await;
-        });
+        tasks.spawn_until_stop("compactor", passes);
     }
 
     /// Does all that is due at `now`, a time of the object store's clock. A day that fails does not hold up the others.

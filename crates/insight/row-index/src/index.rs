@@ -93,10 +93,7 @@ impl Index {
             settings.max_bytes,
             Arc::clone(&control),
         );
-        let stop = tasks.stop();
-        tasks.spawn("index", async move {
-            stop.until_requested(updater.run(sender)).await;
-        });
+        tasks.spawn_until_stop("index", async move { updater.run(sender).await });
         let queries = Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES));
         Self {
             archive,

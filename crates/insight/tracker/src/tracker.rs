@@ -67,11 +67,11 @@ impl Tracker {
         if let (Some(recording), Some(dispatch)) = (&self.recording, &self.dispatch) {
             let rows = Arc::clone(&recording.rows);
             let stores = Arc::clone(&instances);
-            let stop = tasks.stop();
             // Reads the cached results that runs are about to replace, to notice if the new ones differ.
-            tasks.spawn("earlier results", async move {
-                stop.until_requested(rows.read_unseen(&stores)).await;
-            });
+            tasks.spawn_until_stop(
+                "earlier results",
+                async move { rows.read_unseen(&stores).await },
+            );
             tasks.spawn(
                 "tracker",
                 Arc::clone(recording).run(instances, Arc::clone(dispatch), tasks.stop()),

@@ -32,9 +32,7 @@ impl<F: Fn() -> Channel + Send + Sync + 'static> OnDemand<F> {
         let channel = current.take().map_or_else(
             || {
                 let close = Self::close_when_idle(Arc::downgrade(self));
-                let stop = self.group.stop();
-                let close = async move { _ = stop.until_requested(close).await };
-                self.group.spawn("idle peer connection", close);
+                self.group.spawn_until_stop("idle peer connection", close);
                 (self.open)()
             },
             |(channel, _)| channel,

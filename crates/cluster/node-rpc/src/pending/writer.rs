@@ -59,8 +59,7 @@ impl Writer {
         let (questions, queue) = mpsc::channel(MAX_QUEUED_QUESTIONS);
         let has_finished = Arc::new(AtomicBool::new(false));
         let calls = send_all(peer, queue, within, Arc::clone(&has_finished));
-        let stop = group.stop();
-        group.spawn("pending lookups", async move { _ = stop.until_requested(calls).await });
+        group.spawn_until_stop("pending lookups", calls);
         let copies = CopySender::new(connections, id);
         Self { copies, id: id.clone(), questions, breaker: Arc::default(), within, has_finished }
     }

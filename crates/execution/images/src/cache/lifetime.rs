@@ -80,7 +80,7 @@ impl UnpackedImages {
         // Without a pin, eviction is removing the files already.
         let Some(space) = unpacked.space.pin() else { return };
         let unpacked = Arc::clone(unpacked);
-        self.spawn("image removal", async move {
+        self.tasks.spawn_until_stop("image removal", async move {
             unpacked.unpinned().await;
             remove(unpacked.tree.folder.clone()).await;
             drop((unpacked, space));

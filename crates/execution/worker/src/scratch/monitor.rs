@@ -99,10 +99,10 @@ impl DiskMonitor {
         let sampler = Sampler { shared: Arc::clone(&shared), pace: Pace::default(), ending: None };
         tasks.spawn("scratch", sampler.run(tasks.stop()));
         let detector = Arc::clone(&shared);
-        let stop = tasks.stop();
-        tasks.spawn("full disk detector", async move {
-            stop.until_requested(detector.detect_full_disk()).await;
-        });
+        tasks.spawn_until_stop(
+            "full disk detector",
+            async move { detector.detect_full_disk().await },
+        );
         Self(shared)
     }
 

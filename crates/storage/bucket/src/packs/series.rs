@@ -177,13 +177,11 @@ impl OwnSeries {
             return mark_ended(&context, self.id).await;
         }
         // Nodes read an ended series only once. If a pack arrived after that, some would serve its blobs and others not.
-        let (id, stop) = (self.id, context.group.stop());
-        let later = async move {
+        let id = self.id;
+        self.index.context.group.spawn_until_stop("end of a series", async move {
             time::sleep(MAX_WRITE_DELAY).await;
             mark_ended(&context, id).await;
-        };
-        let later = async move { _ = stop.until_requested(later).await };
-        self.index.context.group.spawn("end of a series", later);
+        });
     }
 }
 

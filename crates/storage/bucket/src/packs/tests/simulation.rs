@@ -200,8 +200,7 @@ impl Simulation {
                     _ => drop(sweep(&items).await),
                 }
             };
-            let stop = node.group.stop();
-            node.group.spawn("compaction", async move { _ = stop.until_requested(work).await });
+            node.group.spawn_until_stop("compaction", work);
         }
     }
 
