@@ -1,6 +1,6 @@
 //! The first steps of a request: who sends it, and whether a service, another protocol or the site answers it.
 //!
-//! gRPC calls take these steps as plain code. As layers of the router, they would add a fifth to the cost of a cache hit.
+//! gRPC calls take these steps as plain code. Each layer of a router would cost every call a clone and a boxed future.
 
 use std::sync::Arc;
 

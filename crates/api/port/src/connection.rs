@@ -105,25 +105,17 @@ impl Connection<'_> {
             .filter(|_| version == HttpVersion::Http1)
             .map(|it| (FileSender::default(), it));
         let service = {
-            let connect_info = TcpConnectInfo { local_addr: None, remote_addr: Some(from) };
-            let wait_budget = WaitBudget::of_window(u64::from(window_bytes));
+            let extensions = RequestExtensions {
+                connect_info: TcpConnectInfo { local_addr: None, remote_addr: Some(from) },
+                wait_budget: WaitBudget::of_window(u64::from(window_bytes)),
+                file_sender: files.as_ref().map(|(sender, _)| sender.clone()),
+                certificate,
+                open: bbb_telemetry::OpenConnection::default(),
+            };
             let activity = Arc::clone(&activity);
             let stop = stop.clone();
-            let file_sender = files.as_ref().map(|(sender, _)| sender.clone());
-            let open = bbb_telemetry::OpenConnection::default();
             service_fn(move |mut request: http::Request<Incoming>| {
-                request.extensions_mut().insert(wait_budget.clone());
-                request.extensions_mut().insert(connect_info.clone());
-                if let Some(sender) = &file_sender {
-                    request.extensions_mut().insert(sender.clone());
-                }
-                if let Some(name) = &certificate {
-                    request.extensions_mut().insert(name.clone());
-                }
-                // Please sends no invocation id, so its requests are tied together by their connection.
-                if client::is_go(request.headers()) {
-                    request.extensions_mut().insert(open.handle());
-                }
+                extensions.add_to(&mut request);
                 let kind = (routes.classify)(request.uri().path(), request.headers());
                 executor.announce(kind.map(|kind| kind.ends));
                 let call = OpenCall::start(kind, &activity, &drain, metrics.as_ref(), &stop);
@@ -152,6 +144,33 @@ impl Connection<'_> {
                     tracing::info!(%from, calls, "Interrupting open calls because the node stops");
                 }
             }
+        }
+    }
+}
+
+/// What each request learns about its connection.
+struct RequestExtensions {
+    connect_info: TcpConnectInfo,
+    wait_budget: WaitBudget,
+    file_sender: Option<FileSender>,
+    certificate: Option<ClientCertificate>,
+    open: bbb_telemetry::OpenConnection,
+}
+
+impl RequestExtensions {
+    fn add_to(&self, request: &mut http::Request<Incoming>) {
+        // Please sends no invocation id, so its requests are tied together by their connection.
+        if client::is_go(request.headers()) {
+            request.extensions_mut().insert(self.open.handle());
+        }
+        let extensions = request.extensions_mut();
+        extensions.insert(self.wait_budget.clone());
+        extensions.insert(self.connect_info.clone());
+        if let Some(sender) = &self.file_sender {
+            extensions.insert(sender.clone());
+        }
+        if let Some(name) = &self.certificate {
+            extensions.insert(name.clone());
         }
     }
 }
