@@ -22,7 +22,6 @@ use bbb_membership::{
     Properties,
 };
 use bbb_sync::lock;
-use bytes::Bytes;
 use tokio::{sync::watch, time::Instant};
 use tonic::Code;
 
@@ -161,7 +160,7 @@ impl Introductions {
             self.writers.add(&member);
         }
         if let Some(position) = introduction.position {
-            self.bucket.receive(&Announcement { position: position.into(), head: Bytes::new() });
+            self.bucket.note_position(position.into());
             self.subscribers.add(member, longest_pause);
         }
     }

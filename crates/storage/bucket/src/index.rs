@@ -55,6 +55,11 @@ impl Bucket {
         self.packs.receive(announcement);
     }
 
+    /// Notes how far another node has written, so that the next lookup reads the packs that this node lacks.
+    pub fn note_position(&self, position: Position) {
+        self.packs.note_position(position);
+    }
+
     /// The packs, if the bucket is known to have format 2.
     pub(crate) fn packs(&self) -> Option<&Packs> {
         (self.format() == Format::Two).then(|| self.started_packs())

@@ -16,7 +16,7 @@ use bbb_store::{Error, Result};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use super::{Bucket, keys::Keys, lifetime::ServerClock, retry::Failure, store::Store};
@@ -35,6 +35,9 @@ const OLD_MARK_BYTES: u64 = 32;
 
 /// The age at which a mark has missed its renewal.
 const STALE_AFTER: Duration = Duration::from_secs(3600 + 300);
+
+/// How long the deletion of its mark may delay the exit of a node.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most marks listed per sweep.
 const MAX_LISTED: usize = 10_000;
@@ -113,7 +116,8 @@ impl Bucket {
             }
         };
         stop.until_requested(maintain).await;
-        if let Err(error) = self.store.delete(&self.mark_key(mark)).await {
+        let deleted = timeout(DELETE_TIMEOUT, self.store.delete(&self.mark_key(mark))).await;
+        if let Err(error) = deleted.unwrap_or_else(|_| Err(Failure::unknown("no answer in time"))) {
             tracing::debug!(%error, "Failed to delete this node's mark");
         }
     }

@@ -15,7 +15,7 @@
 //! |---|---|
 //! | formats and rules, without I/O | `entry`, `item`, `pack`, `manifest`, `names`, `ages`, `view` |
 //! | requests | `hedge`, `context`, `ranges`, `runs` |
-//! | the index, and appending to it | `index`, `series`, `writer`, `items`, `uses` |
+//! | the index, and appending to it | `index`, `series`, `dormant`, `writer`, `items`, `uses` |
 //! | blobs and records | `blobs`, `upload`, `chunked`, `records` |
 //! | in the background | `commit`, `merge`, `repack`, `loose`, `sweep`, `upkeep`, `check` |
 
@@ -25,6 +25,7 @@ mod check;
 mod chunked;
 mod commit;
 mod context;
+mod dormant;
 mod entry;
 mod hedge;
 #[cfg(any(test, feature = "conformance"))]
@@ -418,19 +419,28 @@ impl Packs {
     }
 
     pub(crate) fn unfollow(&self, series: u64) {
-        self.items.index.view().note_unannounced(series);
+        let index = Arc::clone(&self.items.index);
+        index.view().note_unannounced(series);
+        self.items.context.group.spawn_until_stop("series of a lost member", async move {
+            if let Err(error) = dormant::watch(&index, series).await {
+                tracing::debug!(%error, "Failed to make a series dormant; lookups read it until it lapses");
+            }
+        });
     }
 
     pub(crate) fn receive(&self, Announcement { position, head }: &Announcement) {
         let Items { context, index, .. } = &*self.items;
-        let next = PackId { series: position.series, number: position.end };
-        let id = PackId { number: next.number.saturating_sub(1), ..next };
+        let id = PackId { series: position.series, number: position.end.saturating_sub(1) };
         match Head::parse(id, head) {
             Ok(head) => {
                 context.cache_items(&head);
                 index.add(id, head.entries);
             }
-            Err(_) => index.view().note_position(next, None),
+            Err(_) => self.note_position(*position),
         }
+    }
+
+    pub(crate) fn note_position(&self, Position { series, end }: Position) {
+        self.items.index.view().note_position(PackId { series, number: end }, None);
     }
 }

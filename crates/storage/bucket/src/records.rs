@@ -31,11 +31,12 @@ impl Records for BucketRecords {
     async fn get(&self, namespace: Namespace, name: &RecordName) -> Result<Option<Record>> {
         let kind = namespace.into();
         let key = name.key();
+        // The rare paths are boxed, because each hit allocates and moves this future.
         let packs = match self.bucket.packs() {
             Some(packs) => packs,
             None => {
-                let message = self.objects.read(kind, key).await?;
-                self.bucket.confirm_format().await?;
+                let message = Box::pin(self.objects.read(kind, key)).await?;
+                Box::pin(self.bucket.confirm_format()).await?;
                 let Some(packs) = self.bucket.packs() else {
                     return Ok(message.map(Record::from_message));
                 };
@@ -48,9 +49,9 @@ impl Records for BucketRecords {
                 None => None,
                 Some(Found::Packed(message)) => Some(message),
                 Some(Found::Loose(entry)) => {
-                    let message = self.objects.read(kind, key).await?;
+                    let message = Box::pin(self.objects.read(kind, key)).await?;
                     if message.is_none() {
-                        packs.discard(entry).await;
+                        Box::pin(packs.discard(entry)).await;
                     }
                     message
                 }

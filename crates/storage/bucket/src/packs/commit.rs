@@ -61,7 +61,10 @@ impl<'a> Claim<'a> {
     async fn delete_outdated(&self, listing: &Listing, manifest: &Manifest) {
         let outdated = listing.objects.iter().filter(|object| match object {
             StateObject::Claim(ballot) | StateObject::Manifest(ballot) => *ballot < self.ballot,
-            StateObject::Series(id) | StateObject::Ended(id) => manifest.is_closed(*id),
+            StateObject::Series(id)
+            | StateObject::Suspect(id)
+            | StateObject::Dormant(id)
+            | StateObject::Ended(id) => manifest.is_closed(*id),
         });
         let keys: Vec<_> = outdated.map(|object| self.context.names.state(*object)).collect();
         self.context.store.delete_all(&keys).await;

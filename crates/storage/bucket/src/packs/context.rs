@@ -208,6 +208,12 @@ impl Context {
         let content = format!("{:016x}\n", bbb_sync::random());
         self.store.put_shared(&self.names.changed(), content.into()).await
     }
+
+    /// Adds an object without content to the state.
+    pub(super) async fn publish(&self, object: StateObject) -> Result<(), Failure> {
+        self.store.put(&self.names.state(object), "\n".into()).await?;
+        self.publish_change().await
+    }
 }
 
 /// Reads until `parse` accepts the bytes. The same wrong bytes twice in a row are damage, and not a fault in transit.

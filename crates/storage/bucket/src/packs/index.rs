@@ -62,6 +62,8 @@ const MAX_LOOKUPS: usize = 4;
 pub(super) enum Freshness {
     /// Enough to report a blob as present.
     Presence,
+    /// It has each change of the state that is older than a [`LEASE`].
+    State,
     /// It has every acknowledged write, unless an announcement was lost.
     Usual,
     /// It has every acknowledged write.
@@ -192,13 +194,17 @@ impl Index {
         if self.lacks(freshness, after).is_none() {
             return Ok(());
         }
+        Box::pin(self.run_rounds(freshness, after)).await
+    }
+
+    async fn run_rounds(self: &Arc<Self>, freshness: Freshness, after: u64) -> Result<(), Failure> {
         let rounds = async {
             while let Some(poll) = self.lacks(freshness, after) {
                 self.share_round(poll).await?;
             }
             Ok(())
         };
-        let outcome = Box::pin(time::timeout(self.context.settings.deadline, rounds)).await;
+        let outcome = time::timeout(self.context.settings.deadline, rounds).await;
         outcome.unwrap_or_else(|_| Err(Failure::unknown("no answer while reading the index")))
     }
 
@@ -251,15 +257,20 @@ impl Index {
         }
         let poll = match freshness {
             Freshness::Presence => return None,
+            Freshness::State => Poll::None,
             Freshness::Usual => Poll::Unannounced,
             Freshness::Complete | Freshness::Newest => Poll::All,
         };
         let has_lease = |began: ClockPair| {
-            freshness != Freshness::Newest && progress.is_registered() && began.elapsed() < LEASE
+            freshness != Freshness::Newest
+                && progress.is_registered()
+                && view.is_own_open()
+                && began.elapsed() < LEASE
         };
         let is_checked =
             progress.checked.is_some_and(|(round, began)| round > after || has_lease(began));
-        (!is_checked || view.behind(poll, after).next().is_some()).then_some(poll)
+        let is_behind = freshness != Freshness::State && view.behind(poll, after).next().is_some();
+        (!is_checked || is_behind).then_some(poll)
     }
 
     async fn share_round(self: &Arc<Self>, poll: Poll) -> Result<(), Failure> {

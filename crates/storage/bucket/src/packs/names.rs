@@ -35,6 +35,9 @@ pub(super) enum StateObject {
     Manifest(Ballot),
     /// Registers a series. It holds the number of its packs at the last renewal.
     Series(SeriesId),
+    /// The two steps by which others stop reading a series; see `dormant.rs`.
+    Suspect(SeriesId),
+    Dormant(SeriesId),
     /// Says that no further pack of a series will be acknowledged.
     Ended(SeriesId),
 }
@@ -83,6 +86,8 @@ impl Names {
             StateObject::Claim(claim) => format!("claim-{}", ballot(claim)),
             StateObject::Manifest(claim) => format!("manifest-{}", ballot(claim)),
             StateObject::Series(series) => format!("series-{series:016x}"),
+            StateObject::Suspect(series) => format!("suspect-{series:016x}"),
+            StateObject::Dormant(series) => format!("dormant-{series:016x}"),
             StateObject::Ended(series) => format!("ended-{series:016x}"),
         })
     }
@@ -106,6 +111,8 @@ impl Names {
             "claim" => StateObject::Claim(ballot()?),
             "manifest" => StateObject::Manifest(ballot()?),
             "series" => StateObject::Series(series()?),
+            "suspect" => StateObject::Suspect(series()?),
+            "dormant" => StateObject::Dormant(series()?),
             "ended" => StateObject::Ended(series()?),
             _ => return None,
         };
@@ -122,6 +129,10 @@ fn two_numbers(text: &str) -> Option<(u64, u64)> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Standing {
     Open,
+    /// It is about to become dormant.
+    Suspect,
+    /// Its writer acknowledges a pack only after a change of the state.
+    Dormant,
     /// Its writer acknowledges no further pack, but a write that it gave up may still arrive.
     Ended,
     /// Its registration has run out, so it can be closed.
@@ -151,9 +162,15 @@ impl Listing {
             }
         }
         for (object, _) in &dated {
-            if let StateObject::Ended(id) = object {
-                series.entry(*id).and_modify(|it| *it = Standing::Ended.max(*it));
-            }
+            let (id, standing) = match object {
+                StateObject::Suspect(id) => (id, Standing::Suspect),
+                StateObject::Dormant(id) => (id, Standing::Dormant),
+                StateObject::Ended(id) => (id, Standing::Ended),
+                StateObject::Claim(_) | StateObject::Manifest(_) | StateObject::Series(_) => {
+                    continue;
+                }
+            };
+            series.entry(*id).and_modify(|it| *it = standing.max(*it));
         }
         Self { objects: dated.into_iter().map(|(object, _)| object).collect(), series }
     }
@@ -170,7 +187,7 @@ impl Listing {
     pub(super) fn highest_ballot(&self) -> Ballot {
         let ballots = self.objects.iter().filter_map(|object| match object {
             StateObject::Claim(ballot) | StateObject::Manifest(ballot) => Some(*ballot),
-            StateObject::Series(_) | StateObject::Ended(_) => None,
+            _ => None,
         });
         ballots.max().unwrap_or_default()
     }

@@ -33,6 +33,9 @@ const MERGE_WRITES: usize = 8;
 /// A run of up to `1 << SMALL_BITS` pages is read as soon as it appears, and not kept on the disk.
 const SMALL_BITS: u32 = 2;
 
+/// The positions of the keys to look up, by page and the `bits` of its run.
+type WantedPages = BTreeMap<(PageId, u32), Vec<usize>>;
+
 /// The pages of all runs.
 pub(super) struct Runs {
     context: Arc<Context>,
@@ -74,26 +77,30 @@ impl Runs {
         keys: &[Key],
         found: &mut [Option<Entry>],
     ) -> Result<(), Failure> {
-        let mut wanted: BTreeMap<(PageId, u32), Vec<usize>> = BTreeMap::new();
+        let mut uncached = WantedPages::new();
         for run in runs {
+            let mut last = None;
             for (at, key) in keys.iter().enumerate() {
                 let id = PageId { run: run.id, number: key.page(run.bits) };
-                wanted.entry((id, run.bits)).or_default().push(at);
-            }
-        }
-        let mut merge = |page: &Page, positions: &[usize]| {
-            for &at in positions {
-                if let Some(entry) = page.get(keys[at]) {
-                    found[at] = Some(found[at].map_or(entry, |known| known.merge(entry)));
+                last.take_if(|(known, _)| *known != id);
+                match last.get_or_insert_with(|| (id, self.memory.get(&id))) {
+                    (_, Some(page)) => merge_from(page, *key, &mut found[at]),
+                    (_, None) => uncached.entry((id, run.bits)).or_default().push(at),
                 }
             }
-        };
-        wanted.retain(|(id, _), positions| {
-            self.memory.get(id).map(|page| merge(&page, positions)).is_none()
-        });
-        if wanted.is_empty() {
+        }
+        if uncached.is_empty() {
             return Ok(());
         }
+        Box::pin(self.look_up_uncached(uncached, keys, found)).await
+    }
+
+    async fn look_up_uncached(
+        self: &Arc<Self>,
+        wanted: WantedPages,
+        keys: &[Key],
+        found: &mut [Option<Entry>],
+    ) -> Result<(), Failure> {
         let mut pages = stream::iter(wanted)
             .map(|((id, bits), positions)| {
                 let runs = Arc::clone(self);
@@ -101,7 +108,7 @@ impl Runs {
             })
             .buffer_unordered(CONCURRENT_READS);
         while let Some((page, positions)) = pages.try_next().await? {
-            merge(&page, &positions);
+            positions.into_iter().for_each(|at| merge_from(&page, keys[at], &mut found[at]));
         }
         Ok(())
     }
@@ -250,5 +257,11 @@ impl Input {
 impl fmt::Debug for Runs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Runs").field("cached_bytes", &self.memory.weight()).finish()
+    }
+}
+
+fn merge_from(page: &Page, key: Key, found: &mut Option<Entry>) {
+    if let Some(entry) = page.get(key) {
+        *found = Some(found.map_or(entry, |known| known.merge(entry)));
     }
 }

@@ -16,9 +16,10 @@ use tokio::time::{self, Instant};
 
 use super::{
     context::Context,
+    dormant::wake_readers,
     entry::{PackId, SeriesId},
     index::{Index, LEASE},
-    names::{MAX_WRITE_DELAY, StateObject},
+    names::{MAX_WRITE_DELAY, Standing, StateObject},
     pack::{Head, Pack},
 };
 use crate::{clock_jump::ClockPair, object::Damage, retry::Failure};
@@ -126,7 +127,7 @@ impl OwnSeries {
 
     /// Whether other nodes will read a pack that is written now.
     pub(super) fn is_usable(&self) -> bool {
-        self.index.is_registered() && self.index.view().is_open(self.id)
+        self.index.is_registered() && self.index.view().is_own_open()
     }
 
     /// Writes a pack. Several may be written at once.
@@ -148,7 +149,9 @@ impl OwnSeries {
         if self.opened.elapsed() < LEASE && self.index.view().has_unannounced() {
             time::sleep_until(self.opened + LEASE).await;
         }
-        if !self.is_usable() {
+        wake_readers(&self.index, self.id).await?;
+        let standing = self.index.view().standing(self.id);
+        if !self.index.is_registered() || standing.is_none_or(|it| it >= Standing::Ended) {
             return Err(Failure::unknown("this node's registration in the bucket has lapsed"));
         }
         self.index.context.cache_items(&head);
@@ -186,13 +189,9 @@ impl OwnSeries {
 }
 
 async fn mark_ended(context: &Context, id: SeriesId) {
-    let key = context.names.state(StateObject::Ended(id));
-    let end = async {
-        context.store.put(&key, "\n".into()).await?;
-        context.publish_change().await
-    };
+    let end = context.publish(StateObject::Ended(id));
     if !matches!(time::timeout(LEASE, end).await, Ok(Ok(()))) {
-        tracing::debug!(%key, "Failed to end a series of packs; nodes read it until it lapses");
+        tracing::debug!(id, "Failed to end a series of packs; nodes read it until it lapses");
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod costs;
 mod damage;
+mod dormant;
 mod expiry;
 mod formats;
 mod link;

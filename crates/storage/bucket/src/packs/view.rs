@@ -155,8 +155,10 @@ impl View {
         });
         let has_shrunk = self.series.len() < count;
         for (id, standing) in &listing.series {
-            if let Some(series) = self.notice(*id).filter(|series| series.standing < *standing) {
-                series.standing = *standing;
+            if let Some(series) = self.notice(*id)
+                && (series.standing < *standing || series.standing == Standing::Dormant)
+            {
+                series.standing = series.standing.max(*standing);
                 series.polled_in = None;
             }
         }
@@ -190,9 +192,11 @@ impl View {
             _ if series.end() < series.known_end => true,
             _ if Some(id) == self.own => false,
             Standing::Ended | Standing::Lapsed => series.polled_in.is_none(),
-            Standing::Open if series.polled_in > Some(after) => false,
-            Standing::Open if series.is_announced() => poll == Poll::All,
-            Standing::Open => poll != Poll::None || series.polled_in.is_none(),
+            _ if series.polled_in > Some(after) => false,
+            // As in an announced series, another node may know a pack that was never acknowledged.
+            Standing::Dormant => poll == Poll::All || series.polled_in.is_none(),
+            _ if series.is_announced() => poll == Poll::All,
+            _ => poll != Poll::None || series.polled_in.is_none(),
         };
         self.series.iter().filter(move |(id, series)| is_behind(**id, series)).map(|(id, _)| *id)
     }
@@ -211,8 +215,24 @@ impl View {
         }
     }
 
-    pub(super) fn is_open(&self, id: SeriesId) -> bool {
-        self.series.get(&id).is_some_and(|series| series.standing == Standing::Open)
+    /// `None` for a series that is closed or unknown.
+    pub(super) fn standing(&self, id: SeriesId) -> Option<Standing> {
+        Some(self.series.get(&id)?.standing)
+    }
+
+    /// How many packs of a series are known to exist.
+    pub(super) fn known_end(&self, id: SeriesId) -> u32 {
+        self.series.get(&id).map_or(0, |series| series.known_end.max(series.end()))
+    }
+
+    /// Whether this node has a series, and others take it for running.
+    pub(super) fn is_own_open(&self) -> bool {
+        self.own.and_then(|id| self.standing(id)) == Some(Standing::Open)
+    }
+
+    /// Whether each lookup has to read this series.
+    pub(super) fn is_unannounced(&self, id: SeriesId) -> bool {
+        self.open_others().any(|(other, series)| *other == id && !series.is_announced())
     }
 
     /// Whether a node may be running that this node exchanges no announcements with.
@@ -222,16 +242,26 @@ impl View {
 
     /// This node's position among those that run. Work for one node is done by the first that is able to.
     pub(super) fn rank(&self) -> u32 {
-        self.open_others().filter(|(id, _)| self.own.is_none_or(|own| **id < own)).count() as u32
+        self.ranked_before().count() as u32
+    }
+
+    /// The same among those that announce their packs to this node.
+    pub(super) fn rank_among_members(&self) -> u32 {
+        self.ranked_before().filter(|series| series.is_announced()).count() as u32
     }
 
     pub(super) fn lapsed(&self) -> usize {
         self.series.values().filter(|series| series.standing == Standing::Lapsed).count()
     }
 
+    fn ranked_before(&self) -> impl Iterator<Item = &Series> {
+        let before = self.open_others().filter(|(id, _)| self.own.is_none_or(|own| **id < own));
+        before.map(|(_, series)| series)
+    }
+
     fn open_others(&self) -> impl Iterator<Item = (&SeriesId, &Series)> {
         let series = self.series.iter();
-        series.filter(|(id, series)| series.standing == Standing::Open && Some(**id) != self.own)
+        series.filter(|(id, series)| series.standing < Standing::Dormant && Some(**id) != self.own)
     }
 
     /// The tail as it is at the time `now`.

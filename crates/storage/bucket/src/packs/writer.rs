@@ -46,6 +46,9 @@ const MIN_OPEN_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node without a series waits for a write before it registers anyway.
 const IDLE_OPEN_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How long a failing bucket may delay the exit of a node.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The additions of one call, which go into one pack.
 #[derive(Debug)]
 struct Write {
@@ -120,8 +123,18 @@ impl Writer {
         }
     }
 
-    /// Writes packs until `stop` is requested and the queue is empty.
+    /// Writes packs until `stop` is requested and the queue is empty, or [`STOP_TIMEOUT`] has passed.
     pub(super) async fn run(&self, stop: &Stop) {
+        tokio::select! {
+            biased;
+            () = self.write_series(stop) => {}
+            // As after a crash, the series lapses. The writes in flight were not acknowledged.
+            () = stop.requested().then(|()| time::sleep(STOP_TIMEOUT)) => {}
+        }
+        *lock(&self.queue) = Queue { is_closed: true, ..Queue::default() };
+    }
+
+    async fn write_series(&self, stop: &Stop) {
         loop {
             let began = Instant::now();
             let open = OwnSeries::open(&self.index, &self.announcer);
@@ -145,7 +158,6 @@ impl Writer {
                 break;
             }
         }
-        *lock(&self.queue) = Queue { is_closed: true, ..Queue::default() };
     }
 
     async fn wait_for_write(&self) {

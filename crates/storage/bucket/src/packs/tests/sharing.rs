@@ -1,6 +1,9 @@
 //! What one node has acknowledged, the others serve.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use bbb_store::{BucketIndex as _, Error};
 use bbb_sync::lock;
@@ -13,6 +16,7 @@ use crate::{
     packs::{
         commit::{Claim, Commit},
         manifest::Manifest,
+        names::MAX_WRITE_DELAY,
     },
 };
 
@@ -77,6 +81,37 @@ async fn an_outage_is_no_miss_and_writes_resume_after_it() {
     node.link.faulty.set(Faults::default());
     node.put_all(&all).await;
     world.start(settings()).await.read_all(&all).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_delays_the_stop_of_a_node_by_seconds_and_acknowledges_nothing() {
+    let world = World::new(1);
+    let node = world.start(settings()).await;
+    node.put_result("action", 0).await.unwrap();
+    node.link.faulty.set(Faults { outage: true, ..Faults::default() });
+    let (written, tasks_left) = tokio::join!(node.put_result("action", 1), async {
+        sleep(Duration::from_millis(100)).await;
+        node.group.shut_down(Duration::from_secs(3)).await
+    });
+    assert!(matches!(written, Err(Error::Unavailable { .. })), "{written:?}");
+    assert_eq!(tasks_left, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_series_stays_open_while_its_failed_write_may_still_arrive() {
+    let world = World::new(1);
+    let node = world.start(settings()).await;
+    node.put_result("action", 0).await.unwrap();
+    node.link.faulty.set(Faults { full: true, ..Faults::default() });
+    node.put_result("action", 1).await.unwrap_err();
+    node.link.faulty.set(Faults::default());
+    let has_ended = async || {
+        world.list("v2/state").await.iter().any(|it| it.location.as_ref().contains("/ended-"))
+    };
+    sleep(MAX_WRITE_DELAY * 9 / 10).await;
+    assert!(!has_ended().await);
+    sleep(MAX_WRITE_DELAY / 5).await;
+    assert!(has_ended().await);
 }
 
 #[tokio::test(start_paused = true)]

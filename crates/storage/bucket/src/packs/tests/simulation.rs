@@ -2,6 +2,7 @@
 //!
 //! Nodes crash and pause between any two requests. The bucket is slow, executes requests late, loses answers, returns
 //! wrong bytes and has outages for single nodes. The nodes' clock is wrong and jumps. Sweeps run side by side.
+//! The series of nodes that live are made dormant.
 //!
 //! Checked: a promised blob stays readable on every node, the newest acknowledged result wins, and once the faults have
 //! ceased every node serves, and `bucket check` finds nothing.
@@ -24,7 +25,7 @@ use super::rig::*;
 use crate::{
     BucketSettings,
     faulty::Faults,
-    packs::{merge, sweep::sweep},
+    packs::{dormant::make_dormant, merge, sweep::sweep},
 };
 
 const EXPIRE_AFTER: Duration = Duration::from_secs(16 * 60);
@@ -104,7 +105,7 @@ impl Simulation {
     async fn step(&mut self, number: i32) {
         self.replace_crashed().await;
         let node = self.nodes[below(self.nodes.len())].clone();
-        match below(12) {
+        match below(13) {
             0..=2 => self.write_blobs(&node).await,
             3 => self.look_up(&node).await,
             4 | 5 => self.read_blobs(&node, /* may_fail */ true).await,
@@ -112,6 +113,7 @@ impl Simulation {
             7 => self.read_results(&node, /* may_fail */ true).await,
             8 => self.compact_everywhere(),
             9 => sleep(up_to(EXPIRE_AFTER)).await,
+            10 => self.take_for_dead(&node),
             _ => self.inject(&node),
         }
         sleep(up_to(Duration::from_millis(500))).await;
@@ -202,6 +204,14 @@ impl Simulation {
             };
             node.group.spawn_until_stop("compaction", work);
         }
+    }
+
+    fn take_for_dead(&self, node: &Node) {
+        let Some(position) = node.bucket.position() else { return };
+        let other = &self.nodes[below(self.nodes.len())];
+        let context = Arc::clone(&other.bucket.packs.items.context);
+        let work = async move { make_dormant(&context, position.series).await };
+        other.group.spawn_until_stop("dormant series", work);
     }
 
     fn inject(&self, node: &Node) {
