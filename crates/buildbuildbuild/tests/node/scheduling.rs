@@ -63,7 +63,7 @@ async fn a_new_worker_loads_what_its_pool_uses_and_its_zone_counts_the_bytes() {
         assert_eq!(first.run(&inputs, "true").await.code, 0);
     }
     let flags = ["--zone=b", "--node_name=new", &first.join_flag()];
-    let new = Node::start_member(bucket.path(), &flags).await;
+    let mut new = Node::start_member(bucket.path(), &flags).await;
     let loaded = || new.log().lines().find(|it| it.contains("Loaded inputs")).map(str::to_owned);
     assert!(until(|| loaded().is_some()).await, "{}", new.log());
     assert!(loaded().unwrap().contains("bytes=314"), "{:?}", loaded());
@@ -71,4 +71,10 @@ async fn a_new_worker_loads_what_its_pool_uses_and_its_zone_counts_the_bytes() {
     let page: serde_json::Value = serde_json::from_str(&new.get("/cluster").await.1).unwrap();
     let crossed = page["peers"]["other_zone_bytes"].as_u64().unwrap();
     assert!((1..1 << 20).contains(&crossed), "the tool comes from the bucket: {crossed}");
+
+    // A node records its last period when it stops.
+    new.terminate();
+    first.await_text("/cost", "Between zones").await;
+    let cost: serde_json::Value = serde_json::from_str(&first.get("/api/v1/cost").await.1).unwrap();
+    assert!((crossed..1 << 20).contains(&cost["other_zone_bytes"].as_u64().unwrap()), "{cost}");
 }

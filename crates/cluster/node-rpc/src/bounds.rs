@@ -32,6 +32,8 @@ pub struct Bounds {
     pub locate: Duration,
     /// For asking a node about its pending write-backs. Nothing can stand in for that node.
     pub pending: Duration,
+    /// For getting a pending blob of another zone through the bucket. Well below `owner_first_byte`.
+    pub through_bucket: Duration,
     /// For copying a pending write-back to another node, in addition to a time for its size.
     pub copy: Duration,
     /// For delivering a batch of hints to an owner.
@@ -61,6 +63,7 @@ impl Default for Bounds {
             result: Duration::from_secs(5),
             locate: Duration::from_millis(500),
             pending: Duration::from_secs(5),
+            through_bucket: Duration::from_secs(2),
             copy: Duration::from_secs(5),
             hint_batch: Duration::from_secs(1),
             hint_wait: Duration::from_millis(200),
@@ -88,6 +91,7 @@ impl Bounds {
             result: self.result * factor,
             locate: self.locate * factor,
             pending: self.pending * factor,
+            through_bucket: self.through_bucket * factor,
             copy: self.copy * factor,
             hint_batch: self.hint_batch * factor,
             hint_wait: self.hint_wait * factor,

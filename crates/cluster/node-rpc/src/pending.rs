@@ -13,7 +13,7 @@ mod writer;
 
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, io,
     sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
@@ -22,7 +22,7 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_store::{ActionResult, EntryKind, QueueEntry};
-use bbb_sync::{Budget, lock};
+use bbb_sync::{Breaker, Budget, lock};
 use bbb_tiers::{CopyOrigin, Original, PendingEntries, PendingSince};
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use prost::Message as _;
@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use self::writer::{Answer, MAX_KEYS_PER_QUESTION};
 pub(crate) use self::{copy_sender::CopyData, writer::Writer};
-use crate::{Connections, call::WaitsFor, proto, wire};
+use crate::{CallError, Connections, call::WaitsFor, proto, wire};
 
 /// How long after its last introduction a writer is asked although it is no member. A new node acknowledges writes
 /// before gossip has made it known everywhere.
@@ -47,6 +47,8 @@ pub struct Writers {
     others: Mutex<BTreeMap<MemberId, KnownWriter>>,
     /// The memory of the copies that are arriving.
     copy_buffers: Budget,
+    /// Opens when a requested upload was late, so that a failing bucket does not delay each read.
+    pub(crate) requested_uploads: Arc<Breaker>,
 }
 
 struct KnownWriter {
@@ -84,6 +86,7 @@ impl Writers {
             own: OnceLock::new(),
             others: Mutex::default(),
             copy_buffers: Budget::new(copy_receiver::BUFFER_BYTES),
+            requested_uploads: Arc::default(),
         })
     }
 
@@ -190,6 +193,28 @@ impl Writers {
         let found = read_key(key)
             .and_then(|(instance, _, hash)| self.own.get()?.blob_by_hash(&instance, hash));
         proto::FindPendingByHashResponse { digest: found.map(wire::digest) }
+    }
+
+    /// Has another node upload a pending blob now, and waits for that.
+    pub(crate) async fn request_upload(
+        &self,
+        node: &MemberId,
+        instance: &InstanceName,
+        digest: Digest,
+    ) -> Result<proto::UploadPendingResponse, CallError> {
+        let peer = self.connections.to(node);
+        let request = key(instance, EntryKind::Blob, digest);
+        let path = "/bbb.peer.v1.Node/UploadPending";
+        let within = self.connections.bounds().pending;
+        peer.call(peer.enter(WaitsFor::Bucket)?, path, request, within).await
+    }
+
+    /// Answers another node's [`Self::request_upload`].
+    pub(crate) async fn upload_own(&self, key: &proto::PendingKey) -> io::Result<()> {
+        match self.own.get().zip(read_key(key)) {
+            Some((own, (instance, kind, digest))) => own.upload_now(&instance, kind, digest).await,
+            None => Ok(()),
+        }
     }
 
     /// The members that may take this node's copies, best first. Each node prefers its own zone, and there the next one

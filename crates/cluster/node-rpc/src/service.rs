@@ -15,7 +15,7 @@ use crate::{
         AnnounceRequest, AnnounceResponse, FindPendingByHashResponse, FindPendingRequest,
         FindPendingResponse, HoldCopyRequest, HoldCopyResponse, HoldRequest, HoldResponse, Holders,
         IntroduceRequest, IntroduceResponse, LocateRequest, LocateResponse, PendingKey,
-        ReadPendingResultRequest, ReadPendingResultResponse,
+        ReadPendingResultRequest, ReadPendingResultResponse, UploadPendingResponse,
         node_server::{Node, NodeServer},
     },
     wire,
@@ -119,6 +119,14 @@ impl Node for NodeService {
         request: Request<FindPendingRequest>,
     ) -> Result<Response<FindPendingResponse>, Status> {
         Ok(Response::new(self.tier.writers().answer(&self.tier.me(), &request.get_ref().keys)))
+    }
+
+    async fn upload_pending(
+        &self,
+        request: Request<PendingKey>,
+    ) -> Result<Response<UploadPendingResponse>, Status> {
+        self.tier.writers().upload_own(request.get_ref()).await?;
+        Ok(Response::new(UploadPendingResponse {}))
     }
 
     async fn hold_copy(

@@ -10,14 +10,19 @@ use std::{collections::HashSet, fmt, io, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_membership::MemberId;
 use bbb_store::{ActionCache, ActionResult, Blob, EntryKind, Error, Result, Wanted};
 use bbb_tiers::{PendingSince, is_written_later};
+use tokio::time::{Instant, timeout};
 
 use super::{InstanceTier, fetch::PeerRead};
 use crate::pending::{Pending, PendingEntry};
 
 /// How many nodes with the same pending blob are tried before the bucket.
 const MAX_WRITERS_READ: usize = 3;
+
+/// From this size on, a PUT and a GET cost less than moving the blob between zones, at Amazon's $0.02 for a GB.
+const MIN_THROUGH_BUCKET_BYTES: u64 = 256 << 10;
 
 impl InstanceTier {
     /// Reads a blob that is not on this node's disk from a node where it is pending, or else from the bucket.
@@ -30,7 +35,19 @@ impl InstanceTier {
             return self.bucket.get(digest, wanted).await;
         }
         let Pending { entries, mut silent } = self.pending(EntryKind::Blob, &[digest]).await;
-        for writer in entries.into_iter().filter_map(|entry| entry.node).take(MAX_WRITERS_READ) {
+        let view = Arc::clone(&self.tier.view.borrow());
+        let mut writers: Vec<_> =
+            entries.into_iter().filter_map(|it| Some((it.node?, it.since))).collect();
+        // This node's zone first, and an original before its copy.
+        writers.sort_by_key(|(writer, since)| (view.is_in_other_zone(writer), *since));
+        if let Some((nearest, _)) = writers.first()
+            && view.is_in_other_zone(nearest)
+            && digest.size_bytes() >= MIN_THROUGH_BUCKET_BYTES
+            && let Some(blob) = Box::pin(self.get_through_bucket(nearest, digest, wanted)).await
+        {
+            return Ok(blob);
+        }
+        for (writer, _) in writers.into_iter().take(MAX_WRITERS_READ) {
             match self.get_from_writer(&writer, digest, wanted).await {
                 PeerRead::Found(blob) => return Ok(blob),
                 PeerRead::Missing => {}
@@ -44,6 +61,27 @@ impl InstanceTier {
             }
             (read, _) => read,
         }
+    }
+
+    /// Has a writer upload a blob, and reads it from the bucket. Returns `None` if that fails or is slow.
+    async fn get_through_bucket(
+        &self,
+        writer: &MemberId,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> Option<Blob> {
+        let writers = &self.tier.writers;
+        let permit = writers.requested_uploads.enter(Instant::now())?;
+        let read = async {
+            writers.request_upload(writer, &self.instance, digest).await.ok()?;
+            self.bucket.get(digest, wanted).await.ok()
+        };
+        let Ok(blob) = timeout(self.bounds().through_bucket, read).await else {
+            permit.failed(Instant::now());
+            return None;
+        };
+        permit.answered();
+        blob
     }
 
     /// Returns the blobs that are neither pending on a node nor in the bucket.
@@ -72,14 +110,9 @@ pub(super) struct WithPendingResults {
     pub(super) results: Arc<dyn ActionCache>,
 }
 
-#[async_trait]
-#[deny(clippy::missing_trait_methods)]
-impl ActionCache for WithPendingResults {
-    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+impl WithPendingResults {
+    async fn get_newest(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let InstanceTier { tier, instance, .. } = &self.shared;
-        if !tier.writers.has_others() {
-            return self.results.get(action).await;
-        }
         let pending = self.shared.pending(EntryKind::Result, &[action]).await;
         // `since` is an age. If the newest result is this node's (`node` is `None`), `results` serves it.
         let newest = pending.entries.into_iter().min_by_key(|entry| entry.since);
@@ -105,6 +138,17 @@ impl ActionCache for WithPendingResults {
             // The writer has uploaded the result meanwhile.
             None => self.results.get(action).await,
         }
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl ActionCache for WithPendingResults {
+    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+        if !self.shared.tier.writers.has_others() {
+            return self.results.get(action).await;
+        }
+        Box::pin(self.get_newest(action)).await
     }
 
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {

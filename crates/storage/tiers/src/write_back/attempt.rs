@@ -245,8 +245,6 @@ impl WriteBackQueue {
         self.store.remove(entry).await;
         // The entry's space in the store is released outside the lock.
         let _space = self.state().backlog.remove(entry);
-        if entry.kind == EntryKind::Result {
-            self.result_removed.notify_waiters();
-        }
+        self.removed.notify_waiters();
     }
 }

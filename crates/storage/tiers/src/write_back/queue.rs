@@ -33,7 +33,7 @@ const MAX_WAITING: usize = 50_000;
 /// How long blobs are written through after the local disk has failed to take one.
 const BACKOFF: Duration = Duration::from_secs(10);
 
-/// How long the write of a result waits for the uploader, if no other node has taken a copy.
+/// How long a call waits for the uploader.
 const MAX_UPLOAD_WAIT: Duration = Duration::from_secs(60);
 
 /// Settings of write-back.
@@ -92,8 +92,8 @@ pub struct WriteBackQueue {
     state: Mutex<QueueState>,
     /// Wakes the uploader when an entry is added or a claim ends.
     pub(super) changed: Notify,
-    /// Wakes the writes that wait for the upload of a result.
-    pub(super) result_removed: Notify,
+    /// Wakes the calls that wait for an upload.
+    pub(super) removed: Notify,
     /// Weak, because the other nodes' side refers to this queue.
     pub(super) holders: OnceLock<Weak<dyn CopyHolders>>,
 }
@@ -106,7 +106,7 @@ pub(super) struct QueueState {
     claimed_bytes: u64,
     backoff_until: Option<Instant>,
     is_closing: bool,
-    /// How many writes wait for the upload of a result.
+    /// How many calls wait for an upload.
     upload_waiters: usize,
 }
 
@@ -135,7 +135,7 @@ impl Drop for QueueSlot {
     }
 }
 
-/// Counts a write that waits for the uploader, until dropped.
+/// Counts a call that waits for the uploader, until dropped.
 struct UploadWaiter<'a>(&'a WriteBackQueue);
 
 impl<'a> UploadWaiter<'a> {
@@ -180,7 +180,7 @@ impl WriteBackQueue {
             store,
             state: state.into(),
             changed: Notify::new(),
-            result_removed: Notify::new(),
+            removed: Notify::new(),
             holders: OnceLock::new(),
         })))
     }
@@ -274,32 +274,30 @@ impl WriteBackQueue {
         origin.map_or(Arrival::Written(at), |origin| Arrival::Copied { at, origin, due })
     }
 
-    /// Waits until this node has no own result of an action left to upload. Nothing is gathered meanwhile.
+    /// Waits until this node has no own entry for `digest` left to upload. Nothing is gathered meanwhile.
     pub(super) async fn until_uploaded(
         &self,
         instance: &InstanceName,
-        action: Digest,
-    ) -> Result<()> {
-        let _waiter = UploadWaiter::new(self);
+        kind: EntryKind,
+        digest: Digest,
+    ) -> io::Result<()> {
+        let mut waiter = None;
         let is_pending = || {
             let backlog = &self.state().backlog;
-            let entry = backlog.find(instance, EntryKind::Result, action);
+            let entry = backlog.find(instance, kind, digest);
             entry.is_some_and(|entry| backlog.origin(entry).is_none())
         };
         let uploaded = async {
             loop {
-                let removed = self.result_removed.notified();
+                let removed = self.removed.notified();
                 if !is_pending() {
                     return;
                 }
+                waiter.get_or_insert_with(|| UploadWaiter::new(self));
                 removed.await;
             }
         };
-        timeout(MAX_UPLOAD_WAIT, uploaded).await.map_err(|_| {
-            let what =
-                format!("uploading the result of {action}, of which no other node took a copy");
-            Error::unavailable(what, io::ErrorKind::TimedOut.into())
-        })
+        Ok(timeout(MAX_UPLOAD_WAIT, uploaded).await?)
     }
 
     /// The latest pending result of an action.
@@ -364,7 +362,7 @@ impl WriteBackQueue {
 }
 
 impl QueueState {
-    /// Whether entries must not be gathered: the node stops, a write waits for an upload, or the queue is half full.
+    /// Whether entries must not be gathered: the node stops, a call waits for an upload, or the queue is half full.
     pub(super) fn is_urgent(&self, settings: &WriteBackSettings) -> bool {
         let PendingWriteBacks { blobs, results, bytes, .. } = self.backlog.waiting();
         self.backlog.is_stopping()

@@ -4,7 +4,7 @@ use std::{fmt, io, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
-use bbb_store::{ActionCache, ActionResult, Error, Result};
+use bbb_store::{ActionCache, ActionResult, EntryKind, Error, Result};
 use tokio::time::Instant;
 
 use super::{
@@ -82,7 +82,14 @@ impl ActionCache for QueuedResults {
         if is_safe && queue.may_have_been_asked(began.elapsed()) {
             is_safe = queue.copy_result(instance, action, &result).await;
         }
-        if is_safe { Ok(()) } else { queue.until_uploaded(instance, action).await }
+        if is_safe {
+            return Ok(());
+        }
+        queue.until_uploaded(instance, EntryKind::Result, action).await.map_err(|error| {
+            let what =
+                format!("uploading the result of {action}, of which no other node took a copy");
+            Error::unavailable(what, error)
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! A node's pending write-backs as its peers may see them, and the way in for their copies.
 
 use std::{
-    fmt,
+    fmt, io,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -76,6 +76,19 @@ impl PendingEntries {
             }
         }
         None
+    }
+
+    /// Uploads a pending entry without delay, and waits for that. A copy is left to its origin.
+    ///
+    /// # Errors
+    /// If the upload takes too long.
+    pub async fn upload_now(
+        &self,
+        instance: &InstanceName,
+        kind: EntryKind,
+        digest: Digest,
+    ) -> io::Result<()> {
+        self.queue.until_uploaded(instance, kind, digest).await
     }
 
     /// Makes the queue copy new entries to `holders`. Only the first call has an effect.

@@ -45,15 +45,14 @@ impl WriteBackQueue {
         let limits = Arc::new(AttemptLimits::default());
         let mut small = FuturesUnordered::new();
         let mut large = FuturesUnordered::new();
-        let mut pauses = 0;
-        let mut paused_until = Instant::now();
-        let mut last_progress = Instant::now();
+        let mut pacing = Pacing::new();
         let mut flush_at = None;
         // Set once a stop is requested.
         let mut drain_deadline: Option<Instant> = None;
         loop {
             let now = Instant::now();
             flush_at = self.release(flush_at, now);
+            let Pacing { pauses, paused_until, last_progress } = pacing;
             let is_paused = now < paused_until;
             let few = self.settings.concurrency;
             // A few attempts are enough to learn whether an outage is over.
@@ -86,9 +85,8 @@ impl WriteBackQueue {
                 biased;
                 () = stop.requested(), if drain_deadline.is_none() => {
                     self.close();
-                    last_progress = Instant::now();
-                    paused_until = last_progress;
-                    drain_deadline = Some(last_progress + self.settings.drain);
+                    pacing = Pacing { pauses, ..Pacing::new() };
+                    drain_deadline = Some(Instant::now() + self.settings.drain);
                     continue;
                 }
                 () = sleep_until(stop_at.unwrap_or(now)), if stop_at.is_some() => break,
@@ -97,22 +95,7 @@ impl WriteBackQueue {
                 () = self.changed.notified() => continue,
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => continue,
             };
-            match health {
-                Health::Up => {
-                    pauses = 0;
-                    last_progress = Instant::now();
-                    paused_until = last_progress;
-                }
-                // Uploads that fail together lengthen the pause once, and are logged once.
-                Health::Down(QueueEntry { kind, digest, .. }, error)
-                    if paused_until <= Instant::now() =>
-                {
-                    tracing::warn!(?kind, %digest, error, "Write-back failed; pausing uploads, then retrying");
-                    paused_until = Instant::now() + PAUSE.jittered(pauses);
-                    pauses += 1;
-                }
-                Health::Down(..) | Health::Unknown => {}
-            }
+            pacing.note(health);
         }
         self.warn_of_leftovers();
     }
@@ -144,6 +127,37 @@ impl WriteBackQueue {
                 ?pending,
                 "Stopping with pending write-backs; they resume at the next start with this --cache_dir"
             );
+        }
+    }
+}
+
+/// How the latest uploads went.
+#[derive(Clone, Copy)]
+struct Pacing {
+    /// The number of pauses since the last success.
+    pauses: u32,
+    paused_until: Instant,
+    last_progress: Instant,
+}
+
+impl Pacing {
+    fn new() -> Self {
+        let now = Instant::now();
+        Self { pauses: 0, paused_until: now, last_progress: now }
+    }
+
+    fn note(&mut self, health: Health) {
+        match health {
+            Health::Up => *self = Self::new(),
+            // Uploads that fail together lengthen the pause once, and are logged once.
+            Health::Down(QueueEntry { kind, digest, .. }, error)
+                if self.paused_until <= Instant::now() =>
+            {
+                tracing::warn!(?kind, %digest, error, "Write-back failed; pausing uploads, then retrying");
+                self.paused_until = Instant::now() + PAUSE.jittered(self.pauses);
+                self.pauses += 1;
+            }
+            Health::Down(..) | Health::Unknown => {}
         }
     }
 }
