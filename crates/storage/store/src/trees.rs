@@ -166,15 +166,16 @@ impl Trees {
         let files = result.output_files.iter().filter_map(|file| file.digest.as_ref());
         let streams = [&result.stdout_digest, &result.stderr_digest].into_iter().flatten();
         let mut closure = files.chain(streams).map(parse).collect::<Result<Vec<_>, _>>()?;
+        // Boxed, because each cache hit allocates this future, and few results have directories.
         for directory in &result.output_directories {
             if let Some(tree) = &directory.tree_digest {
                 let tree = parse(tree)?;
                 closure.push(tree);
-                closure.extend_from_slice(&self.files_of_tree(tree).await?);
+                closure.extend_from_slice(&Box::pin(self.files_of_tree(tree)).await?);
             }
             if let Some(root) = &directory.root_directory_digest {
                 let root = parse(root)?;
-                let walk = self.walk(root).await?;
+                let walk = Box::pin(self.walk(root)).await?;
                 closure.extend(walk.digests());
                 closure.extend(walk.missing);
             }
