@@ -167,8 +167,8 @@ pub struct PoolState {
     pub oldest_wait: Duration,
     /// The slots of workers that can run them, busy ones included.
     pub slots: u64,
-    /// The slots that would run the assigned operations and start the others within [`Limits::slot_wait`](crate::core::Limits).
-    /// 0 from a scheduler of an earlier version.
+    /// The slots that would finish the operations within [`Limits::slot_wait`](crate::core::Limits), and at least those
+    /// in use on workers that are not draining. 0 only from a scheduler of an earlier version.
     pub wanted_slots: u64,
     /// Whether no worker can run them, but an autoscaler is expected to start one.
     pub is_asleep: bool,

@@ -19,7 +19,7 @@ const TOLERATED_FAILURES: u32 = 2;
 const CLEARED_FOR: Duration = Duration::from_mins(10);
 /// The longest that a worker waits for the outcome of a run elsewhere.
 const PAUSE: Duration = Duration::from_secs(10);
-const STRIKES: u32 = 2;
+pub(super) const STRIKES: u32 = 2;
 /// How long a worker is out, the first and each further time.
 const OUT_FOR: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_mins(10));
 const TRIAL_PASSES: u32 = 3;
@@ -145,6 +145,7 @@ impl Core {
             health.trouble = Some(trouble);
             health.trial_passes = 0;
         });
+        self.review_tasks_of(now, id);
     }
 
     /// Ends the pause and the time out that are over, or that a pool cannot afford. Returns whether any has ended.

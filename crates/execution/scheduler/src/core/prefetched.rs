@@ -30,6 +30,11 @@ impl Prefetched {
         self.holders.len()
     }
 
+    /// Each lease with its holder, the most urgent first.
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (Lease, WorkerId)> {
+        self.holders.iter().map(|((_, lease), holder)| (*lease, *holder))
+    }
+
     /// The most and the least urgent priority; nothing if the index is empty.
     pub(super) fn priority_bounds(&self) -> impl Iterator<Item = i32> {
         let ends = [self.holders.first_key_value(), self.holders.last_key_value()];

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Core, Now, PoolId, pool::Pool};
+use super::{Core, Now, PoolId, pool::Pool, queue::Seq, worker::Worker};
 use crate::{Demand, Platform, WorkerOffer};
 
 /// An autoscaler counts as present for this long after its last question.
@@ -14,7 +14,7 @@ const AUTOSCALER_PRESENT: Duration = Duration::from_mins(5);
 const MAX_WAKE_TIME: Duration = Duration::from_mins(15);
 /// How often they check that it is still asleep.
 const WAKE_CHECK: Duration = Duration::from_secs(5);
-/// How many of the oldest, and of the newest, queued operations stand for all.
+/// How many of the oldest, and of the newest, waiting operations stand for all.
 const SAMPLE: usize = 32;
 const MAX_NAME_BYTES: usize = 256;
 
@@ -67,7 +67,7 @@ impl Core {
     /// See [`PoolState::wanted_slots`](crate::PoolState::wanted_slots).
     pub(super) fn wanted_slots(&self, now: Now, id: PoolId, pool: &Pool) -> u64 {
         let waiting = pool.queue.len() + pool.prefetched.len();
-        let running = pool.operations - pool.parked - waiting;
+        let running = self.slots_in_use(id, pool, waiting);
         let age = |seq| self.operations.get(&seq).map(|it| it.age(now.since_start));
         let oldest = pool.queue.oldest().and_then(age).unwrap_or_default();
         // An old queue has less time left.
@@ -78,8 +78,7 @@ impl Core {
         } else {
             Duration::ZERO
         };
-        let sample: Vec<_> =
-            pool.queue.iter().take(SAMPLE).chain(pool.queue.iter().rev().take(SAMPLE)).collect();
+        let sample = self.sample_of_waiting(pool);
         let slots_of = |seq| {
             let estimate = self.history.estimate(self.operations.get(seq)?.action())?;
             Some(
@@ -90,10 +89,33 @@ impl Core {
             )
         };
         let sum: f64 = sample.iter().map(|seq| slots_of(seq).unwrap_or(1.0)).sum();
-        let each = if sample.is_empty() { 1.0 } else { sum / sample.len() as f64 };
+        let each = sum / sample.len().max(1) as f64;
         // Running operations make way for queued ones, so their slots count towards the queue too.
-        let for_all = if waiting > 0 { ((running + waiting) as f64 * each).max(1.0) } else { 0.0 };
-        (for_all.max(running as f64) * self.slots_per_operation(id, pool)).ceil() as u64
+        let for_all = (running + waiting) as f64 * each;
+        (for_all.max(running.max(1) as f64) * self.slots_per_operation(id, pool)).ceil() as u64
+    }
+
+    /// How many slots of its members a pool uses. Any more would have a full fleet grow, however short its queue is.
+    fn slots_in_use(&self, id: PoolId, pool: &Pool, waiting: usize) -> usize {
+        let running = |worker: &Worker| {
+            let grants = worker.grants.iter().filter(|(lease, _)| !worker.waits(**lease));
+            grants.filter(|(_, grant)| grant.pool == id && grant.operation().is_some()).count()
+        };
+        let draining = self.workers.values().filter(|worker| worker.draining).map(running).sum();
+        let started = (pool.operations - pool.parked - waiting).saturating_sub(draining);
+        // An operation that stores its outputs has passed its slot on.
+        started.min(pool.slots as usize)
+    }
+
+    /// Some of the operations that have no slot, whether queued or prefetched.
+    fn sample_of_waiting(&self, pool: &Pool) -> Vec<Seq> {
+        let prefetched = pool.prefetched.iter().filter_map(|(lease, holder)| {
+            self.workers.get(&holder)?.grants.get(&lease)?.operation()
+        });
+        let mut waiting = prefetched.chain(pool.queue.iter());
+        let mut sample: Vec<_> = waiting.by_ref().take(SAMPLE).collect();
+        sample.extend(waiting.rev().take(SAMPLE));
+        sample
     }
 
     /// Above 1 if a worker's processors or memory run out before its slots do.

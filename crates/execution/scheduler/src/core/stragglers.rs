@@ -1,8 +1,8 @@
 //! Runs a task a second time, on another worker, if it takes far longer than its kind has before.
 //!
 //! Such a task is *overdue*, and its second run is its *backup*. The first of the two to pass ends the operation. A backup
-//! takes only an idle slot, with two exceptions that let a busy cluster find a bad worker: one very late task of each
-//! worker, and the tasks of a worker that was taken out. Only actions without the network are run twice.
+//! takes only an idle slot, with two exceptions that let a busy cluster find a bad worker: as many very late tasks of each
+//! worker as can take it out, and all tasks of a worker that was taken out. Only actions without the network are run twice.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Effect, Now, WorkerId,
+    health::STRIKES,
     operation::{Leased, Phase},
     queue::Seq,
     worker::{Grant, GrantState, Vacancy, Worker},
@@ -31,6 +32,7 @@ impl Core {
         let limit =
             self.history.longest(operation.action()).map(|longest| 2 * longest + OVERDUE_MARGIN);
         let pause = match limit.filter(|_| !worker.waits(leased.lease)) {
+            _ if worker.health.is_out() => None,
             Some(limit) => limit.checked_sub(held).filter(|rest| !rest.is_zero()),
             None => Some((held / 4).max(OVERDUE_MARGIN / 2)),
         };
@@ -45,6 +47,18 @@ impl Core {
         let mut others = pool.free.iter().chain(&pool.spare).map(|load| load.worker);
         if let Some(other) = others.find(|other| *other != leased.worker) {
             self.fill(now, other);
+        }
+    }
+
+    /// Has the tasks of a worker that was taken out reviewed at once, by their timers.
+    pub(super) fn review_tasks_of(&mut self, now: Now, id: WorkerId) {
+        let Some(worker) = self.workers.get(&id).or_bug() else { return };
+        let started = worker.grants.iter().filter(|(lease, _)| !worker.waits(**lease));
+        for seq in started.filter_map(|(_, grant)| grant.operation()).collect::<Vec<_>>() {
+            if let Some(at) = self.operations.get_mut(&seq).and_then(|it| it.review_at.as_mut()) {
+                *at = now.since_start;
+                self.update_timer(seq);
+            }
         }
     }
 
@@ -96,17 +110,19 @@ impl Core {
                 .filter(|_| worker.pools.contains(&operation.pool))?;
             let is_idle =
                 worker.vacancy(operation.pool, pool.need())? == Vacancy::Slot && !has_queue;
-            let is_probe = || very_late_at <= now.since_start && !self.has_backed_up_task(holder);
+            let is_probe =
+                || very_late_at <= now.since_start && self.backups_for(holder) < STRIKES as usize;
             Some(operation.yields_at.is_none() && (is_idle || holder.health.is_out() || is_probe()))
         };
         let mut overdue = self.overdue.iter().take(MAX_CONSIDERED);
         overdue.find(|(seq, at)| suits(seq, **at) == Some(true)).map(|(seq, _)| *seq)
     }
 
-    fn has_backed_up_task(&self, worker: &Worker) -> bool {
-        worker.grants.values().any(|grant| {
-            matches!(grant.state, GrantState::For(seq) if self.operations.get(&seq).is_some_and(|it| it.backup.is_some()))
-        })
+    /// How many of a worker's tasks have a backup.
+    fn backups_for(&self, worker: &Worker) -> usize {
+        let operations =
+            worker.grants.values().filter_map(|it| self.operations.get(&it.operation()?));
+        operations.filter(|operation| operation.backup.is_some()).count()
     }
 
     /// Handles the end of a backup on the worker `id`, whose grant is released. Only one that has passed counts.

@@ -18,6 +18,7 @@ mod farm;
 mod hints;
 mod learning;
 mod out_of_memory;
+mod replay;
 mod scale;
 mod shares;
 mod takeover;

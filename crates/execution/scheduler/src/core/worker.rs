@@ -102,6 +102,14 @@ impl Grant {
             measured: None,
         }
     }
+
+    /// The operation whose lease this is. `None` for a backup, and once the lease is revoked.
+    pub(super) const fn operation(&self) -> Option<Seq> {
+        match self.state {
+            GrantState::For(seq) => Some(seq),
+            GrantState::Backup(_) | GrantState::Revoked { .. } => None,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -56,6 +56,19 @@ fn a_slow_or_hanging_worker_is_overtaken_and_taken_out() {
 }
 
 #[test]
+fn a_long_task_runs_again_as_soon_as_its_worker_is_taken_out() {
+    let mut farm = three_workers();
+    let mut jobs = vec![Job::of(1000); 120];
+    jobs[..3].fill(Job::of(20_000));
+    farm.build(&jobs, 24);
+    farm.symptoms.insert(SICK, TIMES_OUT);
+    let report = farm.build(&jobs, 24);
+    assert!(report.starts.iter().any(|(job, worker)| *job < 3 && *worker == SICK));
+    // It would be overdue after 42 s.
+    assert!(report.took < Duration::from_secs(35), "{:?}", report.took);
+}
+
+#[test]
 fn an_action_that_may_have_effects_never_runs_twice_at_once() {
     let mut farm = three_workers();
     farm.symptoms.insert(SICK, CRAWLS);

@@ -17,9 +17,11 @@ const FAILED: Bytes = Bytes::from_static(b"failed");
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const MAX_BUILD_TIME: Duration = Duration::from_hours(1);
 
-/// One action of a build. Its index is its target.
+/// One action of a build.
 #[derive(Clone, Debug)]
 pub(super) struct Job {
+    /// Without one, its index is its target.
+    pub(super) description: Option<Description>,
     pub(super) run: Measurement,
     /// The earlier jobs whose outputs it reads.
     pub(super) needs: Vec<usize>,
@@ -33,6 +35,7 @@ impl Job {
         let run = Duration::from_millis(millis);
         Self {
             run: Measurement { has_passed: true, run, cpu: run, memory_bytes: 0 },
+            description: None,
             needs: Vec::new(),
             demand: Demand::default(),
             may_repeat: true,
@@ -93,7 +96,7 @@ impl Farm {
                 && let Some(place) = unsent.iter().position(is_ready)
             {
                 let index = unsent.remove(place);
-                let submission = self.submission(index, &jobs[index]);
+                let submission = self.submission(index, jobs);
                 open.insert(self.world.submit(submission).unwrap(), index);
             }
             while self.obey(|id| (open[&id], jobs[open[&id]].run), &mut report) {}
@@ -117,12 +120,15 @@ impl Farm {
         workers.into_iter().filter_map(|it| Some((it.offer.name, it.trouble?))).collect()
     }
 
-    fn submission(&self, index: usize, job: &Job) -> Submission {
+    fn submission(&self, index: usize, jobs: &[Job]) -> Submission {
+        let job = &jobs[index];
         let instance = InstanceName::default();
-        let description = |index: usize| Description {
-            target: format!("//:{index}"),
-            mnemonic: "Genrule".into(),
-            ..Description::default()
+        let description = |index: usize| {
+            jobs[index].description.clone().unwrap_or_else(|| Description {
+                target: format!("//:{index}"),
+                mnemonic: "Genrule".into(),
+                ..Description::default()
+            })
         };
         let kind = |index: &usize| Kind::of_action(&instance, &description(*index));
         let digest = Digest::of(Function::Sha256, format!("{} {index}", self.builds).as_bytes());
@@ -179,4 +185,24 @@ impl Farm {
             self.world.done(worker, lease, Outcome::Decided(result));
         }
     }
+}
+
+/// The time of a build on workers with four slots each, over its lower bound, after the `earlier` builds.
+pub(super) fn over_lower_bound(jobs: &[Job], earlier: &[&[Job]], workers: u32) -> f64 {
+    let mut farm = Farm::new(workers, 4, Demand::default());
+    for jobs in earlier {
+        farm.build(jobs, usize::MAX);
+    }
+    farm.build(jobs, usize::MAX).took.div_duration_f64(lower_bound(jobs, workers * 4))
+}
+
+/// No order on this many slots ends sooner.
+fn lower_bound(jobs: &[Job], slots: u32) -> Duration {
+    let mut ends: Vec<Duration> = Vec::new();
+    for job in jobs {
+        let start = job.needs.iter().map(|index| ends[*index]).max().unwrap_or_default();
+        ends.push(start + job.run.run);
+    }
+    let work: Duration = jobs.iter().map(|job| job.run.run).sum();
+    ends.into_iter().fold(work / slots, Duration::max)
 }

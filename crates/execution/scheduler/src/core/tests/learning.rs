@@ -1,21 +1,10 @@
 //! What a build gains from the builds before it. See `farm.rs` for the harness.
 
 use super::super::*;
-use super::farm::{Farm, Job};
+use super::farm::{Farm, Job, over_lower_bound};
 use crate::{Demand, History, Measurement};
 
 const GIB: u64 = 1 << 30;
-
-/// No order on this many slots ends sooner.
-fn lower_bound(jobs: &[Job], slots: u32) -> Duration {
-    let mut ends: Vec<Duration> = Vec::new();
-    for job in jobs {
-        let start = job.needs.iter().map(|index| ends[*index]).max().unwrap_or_default();
-        ends.push(start + job.run.run);
-    }
-    let work: Duration = jobs.iter().map(|job| job.run.run).sum();
-    ends.into_iter().fold(work / slots, Duration::max)
-}
 
 fn long_last() -> Vec<Job> {
     [vec![Job::of(1000); 200], vec![Job::of(25_000); 2]].concat()
@@ -36,13 +25,8 @@ fn graph(seed: u64) -> Vec<Job> {
     (0..120).map(job).collect()
 }
 
-/// The time of a build on 8 slots, over its lower bound, after the `earlier` builds.
 fn ratio(jobs: &[Job], earlier: &[&[Job]]) -> f64 {
-    let mut farm = Farm::new(2, 4, Demand::default());
-    for jobs in earlier {
-        farm.build(jobs, usize::MAX);
-    }
-    farm.build(jobs, usize::MAX).took.div_duration_f64(lower_bound(jobs, 8))
+    over_lower_bound(jobs, earlier, 2)
 }
 
 #[test]

@@ -45,6 +45,34 @@ fn the_wanted_slots_follow_what_waits_and_not_what_ran_last() {
 }
 
 #[test]
+fn a_full_worker_with_a_short_queue_wants_no_further_slot() {
+    let mut world = World::new(Limits::default());
+    world.join_as(WorkerOffer { prefetch: 4, ..world.worker(4) });
+    teach(&mut world, 200, "Copy", 0.1);
+    for key in 0..12 {
+        world.submit(of_mnemonic(key, "Copy"));
+        assert_eq!(wanted_slots(&world), u64::from(key + 1).min(4));
+    }
+    // The worker starts the prefetched ones while the others store their outputs.
+    for (worker, lease) in world.leases() {
+        world.begin(worker, lease);
+    }
+    assert_eq!(wanted_slots(&world), 4);
+}
+
+#[test]
+fn actions_that_end_on_a_draining_worker_want_no_slot() {
+    let mut world = World::new(Limits::default());
+    let [leaving, _] = [world.join(4, 0), world.join(4, 0)];
+    for key in 0..6 {
+        world.submit(submission(key, 0, 0));
+    }
+    assert_eq!(wanted_slots(&world), 6);
+    world.on_report(leaving, FromWorker::Draining);
+    assert_eq!(wanted_slots(&world), 3);
+}
+
+#[test]
 fn a_queue_that_stands_still_wants_slots_whatever_the_estimates_say() {
     let mut world = backlog("Copy");
     world.wait_alive(Duration::from_secs(20));
