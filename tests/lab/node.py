@@ -1,6 +1,5 @@
 """One node's process. Its ports and its disk stay the same across restarts."""
 
-import asyncio
 import json
 import os
 import subprocess
@@ -80,12 +79,12 @@ class Node:
         await wait_until(f"node {self.name} is healthy", self._is_healthy, START_TIMEOUT_S)
 
     async def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Lets the node drain and exit. If that takes too long, kills it and raises `subprocess.TimeoutExpired`."""
+        """Lets the node drain and exit. If that takes too long, kills it and raises `TimeoutError`."""
         if self._process is None:
             return
         self._process.terminate()
         try:
-            await asyncio.to_thread(self._process.wait, timeout_s)
+            await wait_until(f"node {self.name} has exited", self._has_exited, timeout_s)
         finally:
             self._process.kill()
             self._process.wait()
@@ -97,6 +96,9 @@ class Node:
     async def peer_bytes(self) -> int:
         """The blob bytes that this process has received from other nodes."""
         return int((await self.cluster_page())["peers"]["bytes"])
+
+    async def _has_exited(self) -> bool:
+        return not self.is_running
 
     async def _is_healthy(self) -> bool:
         if not self.is_running:

@@ -37,9 +37,9 @@ async def measure(run: Run) -> None:
         )
 
     async with new_cluster(run.setup, "cluster") as cluster:
-        async with cluster.bucket.without_latency():
-            [front] = await cluster.add_nodes(0)
-            await cluster.client(front).upload(toolchain.blobs.values())
+        [front] = await cluster.add_nodes(0)
+        # The bucket is slow during the upload too, because its latency decides the size of the packs.
+        await cluster.client(front).upload(toolchain.blobs.values())
         [worker] = await cluster.add_nodes(4)
         await execute(cluster, front, worker, "from a peer")
         for case, latency in [("from the bucket", AMAZON), ("1 % of requests take 500 ms", replace(AMAZON, stalled_share=0.01))]:

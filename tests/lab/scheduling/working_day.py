@@ -7,10 +7,10 @@ import asyncio
 import json
 import math
 import random
-import subprocess
 import time
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 from .. import loopback
 from ..actions import Action
@@ -30,13 +30,15 @@ NOTICE_S = 2
 # Like that of Kubernetes, the autoscaler keeps the most workers that it has wanted in this time.
 STABLE_S = 1
 DRAIN_S = 10
+# The default, and one that buys shorter builds.
+SLOT_WAITS = ("30s", "5s")
 
 
 class Fleet:
     """The workers, and the autoscaler that follows the cluster's signal. It starts one worker at each of its turns."""
 
     def __init__(self, cluster: Cluster, front: Node, tasks: asyncio.TaskGroup) -> None:
-        self.paid_slot_s = 0.0
+        self.paid_slot_s = dict.fromkeys(["starting", "serving", "draining"], 0.0)
         self.reclaimed = 0
         self.started = 0
         self._cluster = cluster
@@ -68,15 +70,27 @@ class Fleet:
             await asyncio.sleep(SCALE_EVERY_S)
 
     async def _live(self, node: Node, stop: asyncio.Future[float]) -> None:
-        began = time.time()
         self.started += 1
-        await node.start([self._front])
-        with suppress(subprocess.TimeoutExpired):
-            await node.stop(await stop)
-        self.paid_slot_s += (time.time() - began) * SLOTS
+        with self._paying("starting"):
+            await node.start([self._front])
+        with self._paying("serving"):
+            notice_s = await stop
+        with self._paying("draining"), suppress(TimeoutError):
+            await node.stop(notice_s)
+
+    @contextmanager
+    def _paying(self, phase: str) -> Iterator[None]:
+        began = time.time()
+        yield
+        self.paid_slot_s[phase] += (time.time() - began) * SLOTS
 
 
 async def measure(run: Run) -> None:
+    for slot_wait in SLOT_WAITS:
+        await measure_with(run, slot_wait)
+
+
+async def measure_with(run: Run, slot_wait: str) -> None:
     generator = random.Random(1)
     day_s = DAY_S * run.scale
     seconds = [round(min(2 * generator.lognormvariate(0, 0.6), 6), 2) for _ in range(TARGETS)]
@@ -95,7 +109,7 @@ async def measure(run: Run) -> None:
             passed &= all(await asyncio.gather(*map(client.passes, actions)))
         return passed, time.time() - began
 
-    async with new_cluster(run.setup, "cluster") as cluster:
+    async with new_cluster(run.setup, slot_wait, f"--slot_wait={slot_wait}") as cluster:
         (front,) = await cluster.add_nodes(0)
         is_over = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
@@ -107,8 +121,9 @@ async def measure(run: Run) -> None:
     busy_s = sum(seconds[target] for targets in builds for target in targets)
     failed = sum(not passed for passed, _ in results)
     times = sorted(took for _, took in results)
+    phases = ", ".join(f"{paid_s / busy_s:.2f} {phase}" for phase, paid_s in fleet.paid_slot_s.items())
     run.report(
-        f"{len(builds)} builds of {sum(map(len, builds)):,} actions",
-        f"{failed} failed; paid slot time is {fleet.paid_slot_s / busy_s:.2f} times the busy time",
+        f"{len(builds)} builds of {sum(map(len, builds)):,} actions, `--slot_wait={slot_wait}`",
+        f"{failed} failed; paid slot time is {sum(fleet.paid_slot_s.values()) / busy_s:.2f} times the busy time: {phases}",
         f"{fleet.started} workers started, {fleet.reclaimed} taken away; the median build takes {times[len(times) // 2]:.1f} s",
     )
