@@ -86,8 +86,12 @@ class Node:
         try:
             await wait_until(f"node {self.name} has exited", self._has_exited, timeout_s)
         finally:
-            self._process.kill()
-            self._process.wait()
+            self.kill()
+
+    def kill(self) -> None:
+        assert self._process is not None
+        self._process.kill()
+        self._process.wait()
 
     async def cluster_page(self) -> dict[str, Any]:
         page: dict[str, Any] = json.loads(await loopback.request(self.port, "/cluster"))

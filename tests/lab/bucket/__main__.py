@@ -1,5 +1,5 @@
 from .. import runner
-from . import action_cost, chain, changed_output, cold_worker, many_outputs, small_blobs
+from . import action_cost, chain, changed_output, cold_worker, crashed_member, many_outputs, small_blobs
 
 runner.main(
     "scripts/bench-bucket",
@@ -10,5 +10,6 @@ runner.main(
         "many_outputs": many_outputs.measure,
         "small_blobs": small_blobs.measure,
         "changed_output": changed_output.measure,
+        "crashed_member": crashed_member.measure,
     },
 )

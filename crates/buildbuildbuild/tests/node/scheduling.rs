@@ -75,6 +75,6 @@ async fn a_new_worker_loads_what_its_pool_uses_and_its_zone_counts_the_bytes() {
     // A node records its last period when it stops.
     new.terminate();
     first.await_text("/cost", "Between zones").await;
-    let cost: serde_json::Value = serde_json::from_str(&first.get("/api/v1/cost").await.1).unwrap();
+    let cost: serde_json::Value = serde_json::from_str(&first.get("/cost.json").await.1).unwrap();
     assert!((crossed..1 << 20).contains(&cost["other_zone_bytes"].as_u64().unwrap()), "{cost}");
 }
