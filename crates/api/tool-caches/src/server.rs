@@ -17,7 +17,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_rows::Recorder;
 use bbb_sync::{Budget, Throttle};
 use futures::{StreamExt as _, future::BoxFuture};
-use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use quick_cache::sync::Cache;
 use serde::Deserialize;
 use tokio::time::{interval, timeout};
@@ -142,6 +142,10 @@ impl ToolCaches {
             } else {
                 discard(body, MAX_DISCARD_TIME).await;
             }
+        }
+        // Over HTTP/2, hyper would send an error's text, which clients take for a violation of the protocol.
+        if head.method == Method::HEAD {
+            *response.body_mut() = Body::empty();
         }
         let headers = response.headers_mut();
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
