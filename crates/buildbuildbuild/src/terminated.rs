@@ -35,7 +35,7 @@ impl<E: Executor> Executor for RetryTerminated<E> {
             return outcome;
         }
         tracing::warn!(%action, "An action got SIGTERM with the node and will run again. Under systemd, set KillMode=mixed");
-        Outcome::Failed("the action got SIGTERM while its node was stopping".to_owned())
+        Outcome::terminated()
     }
 
     async fn warm(&self, task: Task) {

@@ -1,6 +1,7 @@
 //! The routes of one action's pages, below `/a/FUNCTION/HASH/SIZE`: overview, inputs, why it was not cached, and its
 //! runs. `viewed` loads what all four share. The tab of inputs is short, and is here too.
 
+mod discarded;
 mod output;
 mod overview;
 mod runs;

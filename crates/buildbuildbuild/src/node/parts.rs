@@ -235,6 +235,8 @@ fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
         },
         is_preemptible: settings.placement.is_preemptible,
         can_warm: true,
+        can_probe: true,
+        gives_network: settings.sandbox_network,
         capacity: Demand {
             millicpus: 1000 * settings.cores as u64,
             memory_bytes: settings.machine_memory_bytes.saturating_sub(settings.memory_bytes),

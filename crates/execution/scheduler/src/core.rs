@@ -2,6 +2,8 @@
 //!
 //! The core has no clock, randomness, channel or await, so it is deterministic. It guarantees:
 //! - Every accepted operation ends, because every phase has a deadline.
+//! - A command's own failure is replaced only if other actions show its worker to be at fault.
+//! - Every run that started gives the operation its result, or is published as discarded.
 //! - A slot is granted to one task at a time.
 //! - Every collection is bounded; see [`Limits`].
 //! - A decision takes time logarithmic in queue length and worker count, and linear in the number
@@ -19,7 +21,8 @@
 //! - *Holding*: a task that a worker still has from an earlier connection.
 //! - *Decided*: a worker produced a final result, successful or not, that a retry would not change.
 //! - *Parked* operation: one that is out of the queue because all its clients have left, or its share is at its limit.
-//! - *Share*: the operations of one identity. *Backup*: a second run of a task that takes too long.
+//! - *Share*: the operations of one identity.
+//! - *Run*: one start of an operation's command. *Probe*: a run of an earlier action that tests a worker.
 //!
 //! # Which lookups cannot fail
 //! These use `or_bug`, which panics on `None` in debug builds, so the property tests and the simulation check them.
@@ -34,10 +37,12 @@
 mod abandoned;
 mod disk_full;
 mod estimates;
+mod examination;
 mod explain;
 mod health;
 mod hints;
 mod intake;
+mod known_good;
 mod lasting;
 mod limits;
 mod locality;
@@ -51,10 +56,10 @@ mod queue;
 mod reservation;
 mod restarts;
 mod retry;
+mod runs;
 mod scale;
 mod shares;
 mod snapshot;
-mod stragglers;
 mod takeover;
 mod timers;
 mod transitions;
@@ -72,7 +77,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use examination::Examination;
 use hints::OfferedHints;
+use known_good::KnownGood;
 use limits::STALLED_AFTER;
 pub use limits::{Limits, MAX_ATTEMPTS};
 use locality::Locality;
@@ -154,8 +161,9 @@ pub struct Core {
     history: History,
     /// The shares with unfinished operations, by name.
     shares: HashMap<Arc<str>, ShareState>,
-    /// The stragglers without a backup, each with the time from which its backup may go before queued work.
-    overdue: BTreeMap<Seq, Duration>,
+    known_good: KnownGood,
+    /// By the worker that is examined.
+    examinations: BTreeMap<WorkerId, Examination>,
     /// How many of the workers are preemptible.
     preemptible: usize,
     timers: Timers,
@@ -200,7 +208,8 @@ impl Core {
             hot_parts: HotParts::default(),
             history: History::default(),
             shares: HashMap::new(),
-            overdue: BTreeMap::new(),
+            known_good: KnownGood::default(),
+            examinations: BTreeMap::new(),
             preemptible: 0,
             timers: Timers::default(),
             effects: Vec::new(),

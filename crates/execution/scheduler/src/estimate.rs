@@ -64,6 +64,13 @@ pub struct Estimate {
     pub memory_mib: u32,
 }
 
+impl Estimate {
+    /// Whether it comes from runs of the action's own target. Any other only ranks the action.
+    pub(crate) fn is_of_own_target(&self) -> bool {
+        self.basis != Basis::Mnemonic
+    }
+}
+
 /// The runs behind an [`Estimate`], the closest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Basis {

@@ -15,6 +15,7 @@ mod inline;
 mod link;
 mod operation;
 mod protocol;
+mod run;
 mod types;
 mod watch;
 
@@ -30,9 +31,10 @@ pub use inline::InlineBlobs;
 pub use link::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
 pub use protocol::{
-    FromWorker, Holding, HoldingState, Lease, MAX_SLOTS, MAX_WARM_TASKS, Outcome, Progress, Staged,
-    Task, ToWorker, WorkerOffer,
+    FromWorker, Holding, HoldingState, Lease, MAX_SLOTS, MAX_WARM_TASKS, Outcome, ProbeResult,
+    Progress, Staged, Task, ToWorker, WorkerOffer,
 };
+pub use run::{DiscardedRun, MAX_DISCARDED_RUNS, Run, RunState};
 pub use types::{
     ActionKey, AttemptId, Demand, Description, IMAGE_PART_BYTES, InputPart, Known, MAX_INPUT_PARTS,
     OperationId, PRIORITIES, Platform, RegistryLogin, Restrictions, Share, Submission,

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 
-use crate::{ActionKey, AttemptId, Description, Estimate, OperationId, Progress};
+use crate::{ActionKey, AttemptId, Description, DiscardedRun, Estimate, OperationId, Progress};
 
 /// An operation at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub struct OperationState {
     pub queued_at: SystemTime,
     /// How often a draining worker stopped the command. A drain is not an attempt.
     pub drains: u32,
+    /// The runs that have started and whose outcome the client does not get, oldest first.
+    pub discarded_runs: Vec<DiscardedRun>,
     /// What the scheduler expected when it admitted the action.
     pub estimate: Option<Estimate>,
     /// Where the operation is queued or runs, or how it ended.
@@ -81,7 +83,8 @@ pub enum End {
 /// Why an operation ended without a result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// No worker satisfies the requirement and demand. Change them or start a suitable worker.
+    /// Sending the request again must be a person's decision: no worker satisfies the requirement and demand, or the
+    /// result of a command that must not run twice was lost.
     #[error("{0}")]
     Unsatisfiable(Arc<str>),
     /// Every attempt failed without a result.

@@ -34,10 +34,14 @@ pub struct WorkerOffer {
     pub max_slots: u32,
     /// Whether its actions have no network unless they ask for it.
     pub is_isolated: bool,
+    /// Whether it gives the network to actions that do not ask for it.
+    pub gives_network: bool,
     /// Whether its machine may be taken away at any time.
     pub is_preemptible: bool,
     /// Whether it understands [`ToWorker::Warm`].
     pub can_warm: bool,
+    /// Whether it understands [`ToWorker::Probe`].
+    pub can_probe: bool,
 }
 
 impl WorkerOffer {
@@ -59,8 +63,10 @@ impl WorkerOffer {
             tools: String::new(),
             max_slots: 0,
             is_isolated: false,
+            gives_network: false,
             is_preemptible: false,
             can_warm: false,
+            can_probe: false,
         }
     }
 }
@@ -93,6 +99,8 @@ pub enum ToWorker {
     Revoke(Lease),
     /// While idle, fetch the inputs and the image of this earlier task, which later ones are likely to share.
     Warm(Box<Task>),
+    /// Run this earlier task at once, without a slot, and answer with [`FromWorker::Probed`].
+    Probe(Lease, Box<Task>),
 }
 
 /// A message from a worker to the scheduler.
@@ -118,6 +126,21 @@ pub enum FromWorker {
     Draining,
     /// The worker now has this many slots, at most [`WorkerOffer::max_slots`].
     Slots(u32),
+    /// The answer to [`ToWorker::Probe`].
+    Probed(Lease, ProbeResult),
+}
+
+/// What became of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeResult {
+    /// The command passed, and its result was stored, this long after its start.
+    Passed(Duration),
+    /// The command failed, or its result could not be stored.
+    Failed,
+    /// The task had not ended when its timeout was over.
+    Late,
+    /// The command did not start, for example because its inputs have expired.
+    NotRun,
 }
 
 /// Statistics about staging a task's inputs.

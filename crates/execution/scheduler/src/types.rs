@@ -11,7 +11,7 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 
-use crate::{InlineBlobs, Kind};
+use crate::{DiscardedRun, InlineBlobs, Kind, Run};
 
 /// Identifies an operation. It is random, so that other clients cannot guess it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -40,7 +40,7 @@ pub struct AttemptId(pub u128);
 const RANDOM_BITS: u32 = 88;
 
 impl AttemptId {
-    /// Builds the id from the grant time, 8 bits of the attempt number and 88 bits of the operation
+    /// Builds the id from the grant time, 8 bits that tell the operation's runs apart, and 88 bits of the operation
     /// id.
     pub fn granted(operation: OperationId, attempt: u32, at: SystemTime) -> Self {
         let seconds = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -205,7 +205,7 @@ pub struct Submission {
     pub is_retry: bool,
     /// The names of workers that get the action only if no other can start it as soon.
     pub avoids: Vec<String>,
-    /// Whether two runs at once can do no harm: the action asks for neither the network nor a device.
+    /// Whether a second run can do no harm: the action asks for neither the network nor a device.
     pub may_repeat: bool,
     /// The kinds of some actions of the same build whose outputs it reads.
     pub after: Vec<Kind>,
@@ -235,7 +235,7 @@ impl Submission {
             accepts_cached: false,
             is_retry: false,
             avoids: Vec::new(),
-            may_repeat: false,
+            may_repeat: true,
             after: Vec::new(),
             retry_memory_bytes: 0,
             known: None,
@@ -287,6 +287,24 @@ pub struct Known {
     pub held_by: Option<Arc<str>>,
     /// Why each earlier attempt failed.
     pub attempts: Vec<String>,
+    /// The run that the submitter last saw in progress.
+    pub run: Option<Run>,
+    /// See [`crate::OperationState::discarded_runs`].
+    pub discarded_runs: Vec<DiscardedRun>,
+}
+
+impl Known {
+    /// The record of an operation that no worker has had.
+    pub const fn new(id: OperationId, queued_at: SystemTime) -> Self {
+        Self {
+            id,
+            queued_at,
+            held_by: None,
+            attempts: Vec::new(),
+            run: None,
+            discarded_runs: Vec::new(),
+        }
+    }
 }
 
 /// Resources other than slots that an action needs or a worker has. In a request, zero means no

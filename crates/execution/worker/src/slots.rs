@@ -6,6 +6,7 @@
 
 mod auto;
 mod connection;
+mod probing;
 mod retained;
 mod task_table;
 mod warming;
@@ -13,7 +14,7 @@ mod warming;
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
 use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_scheduler::{Dispatch, Outcome, Task, ToWorker, WorkerOffer};
+use bbb_scheduler::{Dispatch, FromWorker, Outcome, Task, ToWorker, WorkerOffer};
 use futures::future::OptionFuture;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -27,6 +28,7 @@ use crate::{
     slots::{
         auto::AutoSlots,
         connection::{Connection, ConnectionEvent},
+        probing::Probing,
         task_table::{Effect, RunId, TaskTable},
         warming::Warming,
     },
@@ -92,6 +94,7 @@ impl Slots {
             drain: self.drain,
             controls: HashMap::new(),
             warming: Warming::default(),
+            probing: Probing::default(),
             tasks: tasks.clone(),
             events,
         };
@@ -138,6 +141,7 @@ struct WorkerLoop {
     drain: Duration,
     controls: HashMap<RunId, Control>,
     warming: Warming,
+    probing: Probing,
     tasks: TaskGroup,
     /// Bounded in practice: each execution sends a few events, and executions are limited.
     events: mpsc::UnboundedSender<(RunId, ExecutionEvent)>,
@@ -173,6 +177,7 @@ impl WorkerLoop {
                 Some((id, event)) = events.recv() => self.on_task_event(id, event),
                 Some(()) = OptionFuture::from(self.auto.as_mut().map(|it| it.due(self.table.usage()))) => self.adjust_slots(),
                 () = self.warming.ended() => {}
+                answer = self.probing.answer() => self.report(answer),
                 _ = ticks.tick() => self.table.tick(Instant::now()),
                 () = shutdown.deadline() => match shutdown {
                     ShutdownPhase::Killing(_) => break,
@@ -206,10 +211,13 @@ impl WorkerLoop {
                 }
             }
             ConnectionEvent::Order(ToWorker::Warm(task)) => self.warming.add(*task),
+            ConnectionEvent::Order(ToWorker::Probe(lease, task)) => {
+                self.probing.start(lease, *task, &self.executor, &self.tasks);
+            }
             ConnectionEvent::Order(order) => self.table.order(Instant::now(), order),
             ConnectionEvent::Lost => {
                 tracing::debug!("Lost the connection to the scheduler");
-                self.table.lost(Instant::now());
+                self.on_scheduler_lost();
             }
         }
     }
@@ -250,15 +258,22 @@ impl WorkerLoop {
                         control.stop = None;
                     }
                 }
-                Effect::Report(report) => {
-                    if !self.connection.report(report) {
-                        tracing::debug!("Failed to report to the scheduler; reconnecting");
-                        self.connection.disconnect();
-                        self.table.lost(Instant::now());
-                    }
-                }
+                Effect::Report(report) => self.report(report),
             }
         }
+    }
+
+    fn report(&mut self, report: FromWorker) {
+        if !self.connection.report(report) {
+            tracing::debug!("Failed to report to the scheduler; reconnecting");
+            self.connection.disconnect();
+            self.on_scheduler_lost();
+        }
+    }
+
+    fn on_scheduler_lost(&mut self) {
+        self.table.lost(Instant::now());
+        self.probing = Probing::default();
     }
 
     fn execute(&mut self, id: RunId, task: Task) {

@@ -13,8 +13,8 @@ use std::{
 
 use bbb_row_archive::{LookupKey, blocking};
 use bbb_rows::{
-    ActionRow, AnyRow, ConflictRow, EvictionRow, MissRow, RecheckRow, RowTable, TargetRow, TestRow,
-    Timestamp, TransferRow,
+    ActionRow, AnyRow, ConflictRow, DiscardedRunRow, EvictionRow, MissRow, RecheckRow, RowTable,
+    TargetRow, TestRow, Timestamp, TransferRow,
 };
 use bbb_sync::lock;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -50,6 +50,7 @@ macro_rules! stored {
 stored! {
     Actions: Action(ActionRow),
     Conflicts: Conflict(ConflictRow),
+    DiscardedRuns: DiscardedRun(DiscardedRunRow),
     Evictions: Eviction(EvictionRow),
     Misses: Miss(MissRow),
     Rechecks: Recheck(RecheckRow),
@@ -102,6 +103,16 @@ impl Index {
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
         self.with_final_reasons(hash_key(digest), before, limit).await
+    }
+
+    /// The discarded runs of an action, in all instances.
+    pub async fn discarded_runs(
+        &self,
+        digest: &str,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<DiscardedRunRow>> {
+        self.latest(Some(hash_key(digest)), before, limit).await
     }
 
     /// The actions of a shape: a hash of instance, target, mnemonic and output paths.

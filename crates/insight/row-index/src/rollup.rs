@@ -107,6 +107,7 @@ impl Rollup {
                 let first_output = row.paths.lines().next().unwrap_or_default();
                 self.conflicts.add(target_or(&row.target, first_output), &row.into());
             }
+            AnyRow::DiscardedRun(row) => self.test_runs.add_discarded(row),
             AnyRow::Miss(row) => self.add_miss(row),
             AnyRow::Eviction(row) => self.evictions.add(row.tier.as_str(), &row.into()),
             AnyRow::Pool(row) => self.pools.update(&row.pool, |load| load.add_sample(row)),

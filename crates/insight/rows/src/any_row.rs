@@ -7,6 +7,7 @@ use crate::action::{ActionRow, ConflictRow};
 use crate::audit::AuditRow;
 use crate::build::{InvocationRow, TargetRow, TestRow};
 use crate::column::{Column, Row, Timestamp, Value};
+use crate::discarded_run::DiscardedRunRow;
 use crate::miss::MissRow;
 use crate::node::{EvictionRow, NodeRow, PoolRow, TransferRow};
 use crate::recheck::RecheckRow;
@@ -115,4 +116,5 @@ tables! {
     Audit = "audit": Audit(AuditRow),
     Rechecks = "rechecks": Recheck(RecheckRow),
     ToolCaches = "tool_caches": ToolCache(ToolCacheRow),
+    DiscardedRuns = "discarded_runs": DiscardedRun(DiscardedRunRow),
 }

@@ -1,4 +1,4 @@
-//! Follows each `Execute` request to the end of its operation, and records one row for it.
+//! Follows each `Execute` request to the end of its operation, and records one row for it, and one for each discarded run.
 //!
 //! The response stream reports the states. If the client leaves, the operation is polled instead, because a watch
 //! would keep the scheduler from cancelling it. `WaitExecution` therefore records nothing, on any node.
@@ -15,8 +15,8 @@ use bbb_build_events::Redaction;
 use bbb_reapi::{Action, Command, proto::reapi::ExecuteResponse, status::Code};
 use bbb_rows::{ActionRow, MissReason, Outcome, Timestamp};
 use bbb_scheduler::{
-    ActionKey, Description, Dispatch, End, Failure, Filter, OperationId, OperationState, Page,
-    Progress, Stage,
+    ActionKey, Description, DiscardedRun, Dispatch, End, Failure, Filter, OperationId,
+    OperationState, Page, Progress, Stage,
 };
 use bbb_store::{ActionResult, Totals};
 use bbb_sync::lock;
@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::action_rows::ActionRows;
 use crate::comparison::PartHashes;
+use crate::discarded_run;
 use crate::history::MissCause;
 use crate::queue_cause::{ActionCounts, QueueObserver};
 use crate::request::{ActionRequest, bounded};
@@ -112,6 +113,7 @@ struct Execution {
     runs_as_other: bool,
     /// When the command was first seen running.
     attempt_started: Option<Timestamp>,
+    discarded_runs: Vec<DiscardedRun>,
 }
 
 impl PendingExecution {
@@ -203,6 +205,7 @@ impl Executions {
             created_operation: false,
             runs_as_other: false,
             attempt_started: None,
+            discarded_runs: Vec::new(),
         };
         PendingExecution { executions: Arc::clone(self), execution: Box::new(execution) }
     }
@@ -283,6 +286,16 @@ impl Executions {
         let overlapping = lock(&self.unfinished).remove(id, &execution);
         let Execution { key, mut row, client, parts, mut cause, queue, attempt_started, .. } =
             execution;
+        for discarded in
+            execution.discarded_runs.iter().filter(|_| row.outcome == Outcome::Executed)
+        {
+            self.rows.recorder.record(discarded_run::row(
+                &key.instance,
+                &row,
+                discarded,
+                &self.redaction,
+            ));
+        }
         let arrived = row.started();
         row.ts = at.max(arrived);
         row.total_us = at.micros_since(arrived);
@@ -352,6 +365,7 @@ impl Execution {
     fn observe(&mut self, state: &OperationState) {
         let now = Timestamp::now();
         self.queue.observe(now, &state.stage, state.drains);
+        self.discarded_runs.clone_from(&state.discarded_runs);
         if let Some(estimate) = state.estimate.filter(|_| self.row.estimate_basis.is_empty()) {
             result::fill_estimate(&mut self.row, estimate);
         }

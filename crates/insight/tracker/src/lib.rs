@@ -8,6 +8,7 @@
 mod action_rows;
 mod anonymous;
 mod comparison;
+mod discarded_run;
 mod execution;
 mod history;
 mod live;

@@ -196,8 +196,7 @@ impl LocalLogs {
         let len = fs::symlink_metadata(&live.path).map_or(0, |metadata| metadata.len());
         live.status.send_replace(LogStatus::Interrupted(len));
         self.table().live.remove(log);
-        // Discard the journaled data, like any action output that was never stored.
-        self.journal.forget([log]);
+        self.journal.keep_interrupted(log, &live.path, len);
     }
 
     /// Periodically finishes abandoned logs and flushes pages. Flushes once more on shutdown.
@@ -230,6 +229,7 @@ impl LocalLogs {
             let begun = Instant::now();
             let live = self.table().live.clone();
             let outcome = self.journal.write_entry(live.into_iter().collect()).await;
+            let outcome = self.journal.write_interrupted().await.and(outcome);
             let took = begun.elapsed();
             pause = match outcome {
                 // More data is waiting.
@@ -249,6 +249,9 @@ impl LocalLogs {
             is_failing = outcome.is_err();
         }
         while let Ok(true) = self.journal.write_entry(self.client_logs()).await {}
+        if let Err(error) = self.journal.write_interrupted().await {
+            tracing::debug!(%error, "Failed to save the output of interrupted actions");
+        }
     }
 
     /// The live client-written logs.
@@ -332,7 +335,8 @@ impl Logs for LocalLogs {
     }
 }
 
-/// The logs of a running action. Dropping this without calling `end` marks them as interrupted.
+/// The logs of a running action. Dropping this without calling `end` marks them as interrupted, and reads
+/// their files for the journal.
 pub struct ActionLogs {
     logs: Arc<LocalLogs>,
     open: Option<[(LogResource, Arc<LiveLog>); 2]>,

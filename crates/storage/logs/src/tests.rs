@@ -140,18 +140,28 @@ async fn action_log_streams_live_and_is_later_readable_through_another_node() {
 }
 
 #[tokio::test]
-async fn dropping_action_logs_interrupts_readers() {
+async fn an_interrupted_log_cuts_its_readers_and_stays_readable() {
     let rig = Rig::start();
     let stdout = rig.file("stdout");
     let stderr = rig.file("stderr");
     std::fs::write(&stdout, "so far").unwrap();
-    let actions = rig.logs().begin(&InstanceName::default(), 1, stdout, stderr);
+    let actions = rig.logs().begin(&InstanceName::default(), 1, stdout.clone(), stderr);
     let name = log(rig.logs().host(), 1, bbb_reapi::Channel::Stdout);
     let mut reader = rig.logs().read(&name, 0).await.unwrap();
     assert_eq!(reader.next().await.unwrap().unwrap(), "so far");
     drop(actions);
     assert!(matches!(reader.next().await, Some(Err(LogError::Cut))));
-    assert!(matches!(rig.logs().read(&name, 0).await, Err(LogError::Unknown)));
+    std::fs::write(&stdout, "the next action's").unwrap();
+    let stored = async {
+        loop {
+            match rig.logs().read(&name, 0).await {
+                Ok(bytes) => break read_until_cut(bytes).await,
+                Err(_) => tokio::task::yield_now().await,
+            }
+        }
+    };
+    let stored = tokio::time::timeout(std::time::Duration::from_mins(1), stored).await;
+    assert_eq!(stored.unwrap(), b"so far");
 }
 
 #[tokio::test]

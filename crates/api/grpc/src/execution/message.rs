@@ -81,7 +81,7 @@ pub(crate) fn operation(state: &OperationState) -> Operation {
                 message: failure.to_string(),
                 ..Default::default()
             };
-            finished(name(state), metadata(state), response.encode_to_vec())
+            decided(state, response.encode_to_vec().into())
         }
         Stage::Queued(_) | Stage::Executing { .. } => Operation {
             name: name(state),
@@ -94,7 +94,20 @@ pub(crate) fn operation(state: &OperationState) -> Operation {
 
 /// An operation that has ended with this encoded `ExecuteResponse`.
 pub(crate) fn decided(state: &OperationState, response: Bytes) -> Operation {
-    finished(name(state), metadata(state), response.into())
+    let response = with_discarded_runs(state, &response).unwrap_or_else(|| response.into());
+    finished(name(state), metadata(state), response)
+}
+
+/// Adds a line for each discarded run to the message of an encoded response. `None` if there are none.
+fn with_discarded_runs(state: &OperationState, response: &[u8]) -> Option<Vec<u8>> {
+    if state.discarded_runs.is_empty() {
+        return None;
+    }
+    let mut response = ExecuteResponse::decode(response).ok()?;
+    let runs = state.discarded_runs.iter().map(ToString::to_string);
+    let lines: Vec<_> = response.message.lines().map(str::to_owned).chain(runs).collect();
+    response.message = lines.join("\n");
+    Some(response.encode_to_vec())
 }
 
 /// A finished operation for a cache hit. The scheduler never sees it.
@@ -289,6 +302,7 @@ mod tests {
             priority: 0,
             queued_at: since,
             drains: 0,
+            discarded_runs: Vec::new(),
             estimate: None,
             stage: Stage::Executing {
                 worker,

@@ -39,19 +39,34 @@ pub(super) struct OutputTail {
 impl OutputTail {
     /// What the log with this resource name holds now; nothing if it cannot be read yet.
     pub(super) async fn live(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
+        Self::of_log(logs, resource, secrets, END_OF_LOG_PAUSE, MAX_READ_TIME).await
+    }
+
+    /// The same for a log that no longer grows. That of a lost worker is read in many small pieces.
+    pub(super) async fn ended(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
+        Self::of_log(logs, resource, secrets, MAX_READ_TIME, 5 * MAX_READ_TIME).await
+    }
+
+    async fn of_log(
+        logs: &dyn Logs,
+        resource: &str,
+        secrets: &Secrets,
+        longest_pause: Duration,
+        longest_read: Duration,
+    ) -> Self {
         let Ok(Resource::Log(log)) = Resource::parse(resource) else { return Self::default() };
         let mut tail = Vec::new();
         let mut size_bytes = 0;
         let read = async {
             let Ok(mut chunks) = logs.read(&log, 0).await else { return };
-            while let Ok(Some(Ok(chunk))) = timeout(END_OF_LOG_PAUSE, chunks.next()).await {
+            while let Ok(Some(Ok(chunk))) = timeout(longest_pause, chunks.next()).await {
                 size_bytes += chunk.len() as u64;
                 tail.extend_from_slice(&chunk);
                 tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
             }
         };
         // An action that prints without a pause is shown as far as it was read.
-        let _ = timeout(MAX_READ_TIME, read).await;
+        let _ = timeout(longest_read, read).await;
         Self::of_end(&tail, size_bytes, secrets)
     }
 
@@ -111,13 +126,21 @@ impl OutputTail {
                 @if let Some(url) = &self.url { a href=(url) { "Raw" } }
             }
         };
-        let text = html! {
+        html! { @if !self.is_empty() { (section_with(title, aside, self.text())) } }
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.size_bytes == 0
+    }
+
+    /// The output alone.
+    pub(super) fn text(&self) -> Markup {
+        html! {
             @if self.tail.is_empty() {
                 p.muted { "It is no longer in the cache." }
             } @else {
                 div.scroll data-follow tabindex="0" { (ansi::block(self.tail.as_bytes())) }
             }
-        };
-        html! { @if self.size_bytes > 0 { (section_with(title, aside, text)) } }
+        }
     }
 }

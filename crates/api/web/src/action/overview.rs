@@ -13,6 +13,7 @@ use bbb_tracker::{LiveAction, worker_text};
 use maud::{Markup, html};
 use serde::Serialize;
 
+use super::discarded;
 use super::output::OutputTail;
 use super::viewed::ViewedAction;
 use crate::action_failure::ActionFailure;
@@ -92,7 +93,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
         made_with: MadeWith::of(&viewed),
     };
     let offset = visit.parsed("offset")?.unwrap_or(0).min(overview.outputs.len());
-    visit.answer(&overview, |overview| draw(&viewed, overview, offset))
+    let discarded = discarded::notice(&visit, &viewed).await?;
+    visit.answer(&overview, |overview| draw(&viewed, overview, &discarded, offset))
 }
 
 fn failure_reason(run: &ActionRow) -> Option<String> {
@@ -138,12 +140,13 @@ async fn read_stdout_and_stderr(
     )
 }
 
-fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, offset: usize) -> Page {
+fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, discarded: &Markup, offset: usize) -> Page {
     viewed.page("").live(viewed.is_pending()).body(html! {
         @if let Some(cause) = &view.failure { div.stack {
             (banner(Tone::Bad, cause, ""))
             @if let Some(error) = view.stderr.hidden_error().or(view.stdout.hidden_error()) { (error) }
         } }
+        (discarded)
         @if view.conflict.is_some() {
             (banner(Tone::Warn, "This action is not deterministic", html! {
                 "Two runs gave different outputs. " a href=(viewed.url.join("runs")) { "See the difference" }

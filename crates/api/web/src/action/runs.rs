@@ -1,4 +1,4 @@
-//! The tab `runs` of an action's page: every recorded request for the action, and how the outputs of two executions
+//! The tab `runs` of an action's page: every recorded request for the action, its discarded runs, and how the outputs of two executions
 //! differed.
 
 use bbb_action_diff::TreeDiff;
@@ -7,6 +7,7 @@ use bbb_rows::{ActionRow, Timestamp};
 use maud::html;
 use serde::Serialize;
 
+use super::discarded::DiscardedRuns;
 use super::viewed::{MAX_RUNS, ViewedAction};
 use crate::addressed_blob::digest_text;
 use crate::diff;
@@ -18,6 +19,7 @@ struct RunsView {
     runs: RowPage<ActionRow>,
     /// From the last two runs whose outputs differed.
     differing_outputs: Option<TreeDiff>,
+    discarded_runs: DiscardedRuns,
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
@@ -34,7 +36,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
         }
         None => None,
     };
-    visit.answer(&RunsView { runs, differing_outputs }, |runs| draw(&viewed, runs))
+    let discarded_runs = DiscardedRuns::read(&visit, &viewed, before).await?;
+    visit.answer(&RunsView { runs, differing_outputs, discarded_runs }, |runs| draw(&viewed, runs))
 }
 
 fn draw(viewed: &ViewedAction, view: &RunsView) -> Page {
@@ -45,5 +48,6 @@ fn draw(viewed: &ViewedAction, view: &RunsView) -> Page {
         }
         (actions_table(&view.runs.rows).or(empty("No runs are recorded", "A run appears here when it has ended.")))
         (paging("Newest first", None, next))
+        (view.discarded_runs.draw(viewed))
     })
 }

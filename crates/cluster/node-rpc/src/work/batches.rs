@@ -4,7 +4,9 @@
 //! for more items.
 
 use bbb_lifecycle::Stop;
-use bbb_scheduler::{End, Failure, FromWorker, OperationState, Stage, Submission, ToWorker};
+use bbb_scheduler::{
+    DiscardedRun, End, Failure, FromWorker, OperationState, Stage, Submission, ToWorker,
+};
 use bytes::Bytes;
 use futures::{Stream, stream};
 use tokio::sync::mpsc;
@@ -115,7 +117,15 @@ pub(super) fn state_bytes(state: &OperationState) -> usize {
         },
         Stage::Queued(_) | Stage::Executing { .. } => 0,
     };
-    ITEM_BYTES + state.invocation.len() + state.description.text_bytes() + end
+    ITEM_BYTES
+        + state.invocation.len()
+        + state.description.text_bytes()
+        + end
+        + runs_bytes(&state.discarded_runs)
+}
+
+fn runs_bytes(runs: &[DiscardedRun]) -> usize {
+    runs.iter().map(|discarded| ITEM_BYTES + discarded.reason.len()).sum()
 }
 
 /// The estimated encoded size of a submission. Clients control it, and an oversized message would
@@ -128,6 +138,7 @@ pub(super) fn submission_bytes(submission: &Submission) -> usize {
         + submission.invocation.len()
         + submission.description.text_bytes()
         + requirement.sum::<usize>()
+        + submission.known.as_ref().map_or(0, |known| runs_bytes(&known.discarded_runs))
         + submission.blobs.all().iter().map(Bytes::len).sum::<usize>()
 }
 
@@ -197,7 +208,7 @@ impl StreamItem for ToWorker {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::Run(_, task) => submission_bytes(&task.submission),
+            Self::Run(_, task) | Self::Probe(_, task) => submission_bytes(&task.submission),
             _ => 32,
         }
     }
@@ -249,6 +260,8 @@ mod tests {
                 queued_at: SystemTime::UNIX_EPOCH,
                 held_by: None,
                 attempts: Vec::new(),
+                run: None,
+                discarded_runs: Vec::new(),
             };
             let requirement = [("a".to_owned(), large.clone())].into_iter().collect();
             let known = Some(Box::new(known));
@@ -265,6 +278,7 @@ mod tests {
                 priority: 0,
                 queued_at: SystemTime::UNIX_EPOCH,
                 drains: 0,
+                discarded_runs: Vec::new(),
                 estimate: None,
                 stage: Stage::Completed { at: SystemTime::UNIX_EPOCH, end },
             };

@@ -5,6 +5,7 @@
 
 mod estimates;
 mod read;
+mod runs;
 mod write;
 
 pub(super) use read::{Malformed, Read, read};

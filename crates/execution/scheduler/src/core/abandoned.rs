@@ -72,6 +72,7 @@ impl Core {
             self.revoke(now, leased);
             if let Some(operation) = self.operations.get_mut(&seq).or_bug() {
                 operation.is_retry |= leased.progress > Progress::Fetching;
+                operation.discard_run(now, "its client had left, and other work needed the slot");
             }
         }
         self.enter_parked(now, seq);

@@ -58,8 +58,11 @@ pub(super) fn rank(estimate: Option<Estimate>) -> Reverse<u8> {
 /// What to reserve of the resources for which the client has `declared` nothing.
 ///
 /// Memory is rounded down by up to a fifth, because peaks seldom coincide and the node seldom uses all of its own.
+/// Other targets say nothing about that: two genrules have only their mnemonic in common.
 pub(super) fn reservation(estimate: Option<Estimate>, declared: Demand) -> Demand {
-    let Some(estimate) = estimate else { return Demand::default() };
+    let Some(estimate) = estimate.filter(Estimate::is_of_own_target) else {
+        return Demand::default();
+    };
     let memory_bytes = u64::from(estimate.memory_mib) << 20;
     // Nearly two processors count as two.
     let cpus = estimate.millicpus.saturating_add(250) / 1000;

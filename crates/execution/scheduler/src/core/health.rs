@@ -1,217 +1,298 @@
-//! Takes a worker out when other workers pass the very actions that it fails or is slow at.
+//! Decides when a worker is examined (`examination.rs`), and acts on the verdict.
 //!
-//! Failures alone prove nothing, because a commit may be broken. So after a few in a row the worker *pauses*, and its
-//! further failures run once more elsewhere. If one fails there too, the worker is cleared, and may fail more before the
-//! next pause. If it passes, or a backup overtakes the worker, that is a *strike*. After two strikes the worker is *out*
-//! for some time. Then it is *on trial*, with one task at a time, until it has passed a few.
+//! Failures in a row and overdue commands only raise a doubt, because a commit may be broken or a test flaky. After such
+//! failures, or a failed probe, the worker is *paused*: it gets no tasks, and its further failures are *held*. If it is
+//! *cleared*, their clients get them. If it is *taken out*, they and its running commands run again elsewhere. That is the
+//! only way in which a command's own failure is replaced.
 //!
-//! At most a third of the workers are held back, and never the last of a pool.
+//! A worker that is paused or out is *held back*. At most a third of the workers are, and never the last of a pool.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use bbb_digest::Digest;
 use bbb_sync::{Backoff, OrBug as _};
+use bytes::Bytes;
 
-use super::{Core, Now, PoolId, WorkerId, queue::Seq, worker::GrantState};
-use crate::{Kind, Measurement};
+use super::{
+    Core, Now, PoolId, WorkerId,
+    examination::Examination,
+    known_good::Occasion,
+    operation::{Awaiting, Leased, Phase},
+    queue::Seq,
+};
+use crate::{Kind, Measurement, Progress, RunState};
 
-/// How many failures in a row are reported without a doubt. Each clearance quadruples that, for [`CLEARED_FOR`].
+/// How many failures in a row raise no doubt. Each needless pause quadruples that, for [`CLEARED_FOR`].
 const TOLERATED_FAILURES: u32 = 2;
 const CLEARED_FOR: Duration = Duration::from_mins(10);
-/// The longest that a worker waits for the outcome of a run elsewhere.
-const PAUSE: Duration = Duration::from_secs(10);
-pub(super) const STRIKES: u32 = 2;
-/// How long a worker is out, the first and each further time.
+/// A task is overdue when it has had its slot this much longer than twice the longest of its kind.
+pub(super) const OVERDUE_MARGIN: Duration = Duration::from_secs(2);
+/// For this long after a worker was cleared, overdue tasks raise no doubt.
+const QUIET_FOR: Duration = Duration::from_secs(30);
+/// The longest that a failure is held.
+const MAX_HOLD: Duration = Duration::from_mins(2);
+/// How long a worker is out before it is examined again, the first and each further time.
 const OUT_FOR: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_mins(10));
-const TRIAL_PASSES: u32 = 3;
 
 /// What the scheduler has against one worker.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     /// The commands that have failed since the last pass of `mnemonic`.
     failures: u32,
-    strikes: u32,
-    /// That of the last failure or strike. A missing tool leaves other mnemonics alone, so their passes mean nothing.
+    /// That of the last failure. A missing tool leaves other mnemonics alone, so their passes mean nothing.
     mnemonic: Option<Kind>,
-    /// How often it was cleared, and when last.
-    clearances: (u32, Duration),
-    paused_until: Option<Duration>,
-    out_until: Option<Duration>,
-    /// Why it is out or on trial.
-    pub(super) trouble: Option<&'static str>,
-    outs: u32,
-    trial_passes: u32,
+    needless_pauses: u32,
+    cleared_at: Option<Duration>,
+    is_paused: bool,
+    out: Option<Out>,
+}
+
+#[derive(Debug)]
+struct Out {
+    trouble: &'static str,
+    /// How many examinations in a row the worker has failed.
+    count: u32,
+    /// When and for what it is examined again; `None` during that examination.
+    review: Option<(Duration, Occasion)>,
 }
 
 impl Health {
-    pub(super) fn is_trusted(&self) -> bool {
-        self.trouble.is_none() && self.paused_until.is_none()
+    pub(super) const fn is_held_back(&self) -> bool {
+        self.is_paused || self.out.is_some()
     }
 
-    pub(super) const fn is_out(&self) -> bool {
-        self.out_until.is_some()
+    /// Why the worker is out.
+    pub(super) fn trouble(&self) -> Option<&'static str> {
+        self.out.as_ref().map(|out| out.trouble)
     }
 
-    /// How many tasks the worker may have, if its health limits that.
-    pub(super) fn max_tasks(&self) -> Option<usize> {
-        if self.due_at().is_some() { Some(0) } else { self.trouble.map(|_| 1) }
-    }
-
-    /// When its pause or its time out ends.
+    /// When a worker that is out is examined again.
     pub(super) fn due_at(&self) -> Option<Duration> {
-        self.paused_until.into_iter().chain(self.out_until).min()
+        Some(self.out.as_ref()?.review.as_ref()?.0)
     }
 
-    fn tolerates(&self, now: Duration) -> bool {
-        let (count, last) = self.clearances;
-        let factor = if now < last + CLEARED_FOR { 4u32.saturating_pow(count) } else { 1 };
-        self.is_trusted() && self.failures <= TOLERATED_FAILURES.saturating_mul(factor)
+    fn was_cleared_within(&self, span: Duration, now: Now) -> bool {
+        self.cleared_at.is_some_and(|at| now.since_start < at + span)
     }
 
-    fn passed(&mut self, mnemonic: Kind) {
-        if self.mnemonic == Some(mnemonic) {
-            self.failures = 0;
-            self.strikes = 0;
+    /// Counts a failure, and returns whether it raises a doubt.
+    fn failed(&mut self, now: Now, mnemonic: Kind) -> bool {
+        if !self.was_cleared_within(CLEARED_FOR, now) {
+            self.needless_pauses = 0;
         }
-        if self.trouble.is_some() && !self.is_out() {
-            self.trial_passes += 1;
-            self.trouble = self.trouble.filter(|_| self.trial_passes < TRIAL_PASSES);
-        }
+        self.mnemonic = Some(mnemonic);
+        self.failures = self.failures.saturating_add(1);
+        self.failures > TOLERATED_FAILURES.saturating_mul(4u32.saturating_pow(self.needless_pauses))
     }
 }
 
 impl Core {
-    /// Judges a command that has ended on the worker `id`. Returns true if it is to run again, in place of being reported.
-    pub(super) fn judge(&mut self, now: Now, id: WorkerId, seq: Seq, run: Measurement) -> bool {
-        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
-        let mnemonic = Kind::of_mnemonic(&operation.key.instance, &operation.description);
-        let was_late = self.overdue.contains_key(&seq) || operation.backup.is_some();
-        let pool = operation.pool;
-        let doubted = operation.doubted.take();
-        let other = doubted.filter(|doubted| *doubted != id);
-        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return false };
-        if run.has_passed {
-            if !was_late {
-                worker.health.passed(mnemonic);
-            }
-            if let Some(other) = other {
-                self.contradict(
-                    now,
-                    other,
-                    seq,
-                    "actions that failed on it passed on other workers",
-                );
-            }
-            return false;
-        }
-        if let Some(other) = other {
-            self.clear(now, other);
-            return false;
-        }
-        worker.health.mnemonic = Some(mnemonic);
-        worker.health.failures = worker.health.failures.saturating_add(1);
-        if worker.health.tolerates(now.since_start)
-            || !self.has_other_member(pool, id)
-            || !self.may_hold_back(id)
-        {
-            return false;
-        }
-        self.hold_back(now, id, |health| health.paused_until = Some(now.since_start + PAUSE));
-        let name = self.worker_name(id);
-        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
-        operation.doubted = Some(id);
-        operation.failed_on = Some(name);
-        operation.is_retry = true;
-        true
-    }
-
-    /// Gives a worker a strike for the operation `seq`, which has passed elsewhere.
-    pub(super) fn contradict(&mut self, now: Now, id: WorkerId, seq: Seq, trouble: &'static str) {
-        let may_hold_back = self.may_hold_back(id);
+    /// Takes in a command that has passed on the worker `id`.
+    pub(super) fn note_pass(&mut self, id: WorkerId, seq: Seq, run: Measurement) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
-        let Some(health) = self.workers.get_mut(&id).map(|worker| &mut worker.health) else {
-            return;
-        };
-        health.mnemonic = Some(Kind::of_mnemonic(&operation.key.instance, &operation.description));
-        health.strikes = health.strikes.saturating_add(1);
-        if health.is_out() {
-            return;
-        }
-        if !may_hold_back || health.strikes < STRIKES && health.trouble.is_none() {
-            return self.end_pause(now, id);
-        }
-        self.hold_back(now, id, |health| {
-            health.out_until = Some(now.since_start + OUT_FOR.delay(health.outs));
-            health.outs = health.outs.saturating_add(1);
-            health.trouble = Some(trouble);
-            health.trial_passes = 0;
-        });
-        self.review_tasks_of(now, id);
-    }
-
-    /// Ends the pause and the time out that are over, or that a pool cannot afford. Returns whether any has ended.
-    pub(super) fn review_health(&mut self, now: Now, id: WorkerId) -> bool {
-        let Some(due_at) = self.workers.get(&id).and_then(|worker| worker.health.due_at()) else {
-            return false;
-        };
-        let is_needed = !self.can_spare(id);
-        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return false };
-        for until in [&mut worker.health.paused_until, &mut worker.health.out_until] {
-            until.take_if(|until| is_needed || *until <= now.since_start);
-        }
-        is_needed || due_at <= now.since_start
-    }
-
-    /// The action that a worker has failed has failed elsewhere too.
-    fn clear(&mut self, now: Now, id: WorkerId) {
-        let Some(health) = self.workers.get_mut(&id).map(|worker| &mut worker.health) else {
-            return;
-        };
-        let (count, last) = health.clearances;
-        health.clearances = (
-            if now.since_start < last + CLEARED_FOR { count.saturating_add(1) } else { 1 },
-            now.since_start,
-        );
-        health.failures = 0;
-        self.end_pause(now, id);
-    }
-
-    /// The worker's timer then fills it. A fill here could come in the middle of another transition.
-    fn end_pause(&mut self, now: Now, id: WorkerId) {
-        if let Some(until) =
-            self.workers.get_mut(&id).and_then(|worker| worker.health.paused_until.as_mut())
-        {
-            *until = now.since_start;
-            self.update_worker_timer(id);
-        }
-    }
-
-    /// Applies `change`, which stops the worker from taking tasks, and takes back those that it has not started.
-    fn hold_back(&mut self, now: Now, id: WorkerId, change: impl FnOnce(&mut Health)) {
+        let Some(pool) = self.pools.get(&operation.pool).or_bug() else { return };
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
-        change(&mut worker.health);
+        if worker.health.mnemonic.is_some_and(|failing| failing == operation.mnemonic()) {
+            worker.health.failures = 0;
+        }
+        if worker.takes_probes() && !worker.health.is_held_back() {
+            self.known_good.add(operation, pool, run);
+        }
+    }
+
+    /// Takes in a command that has failed on the worker `id`. Returns whether its `result` is held.
+    pub(super) fn hold_failure(
+        &mut self,
+        now: Now,
+        id: WorkerId,
+        seq: Seq,
+        result: &Bytes,
+    ) -> bool {
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return false };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return false };
+        let Phase::Leased(leased) = operation.phase else { return false };
+        self.known_good.remove(operation);
+        let is_doubted = worker.health.failed(now, operation.mnemonic()) || worker.health.is_paused;
+        let may_repeat = operation.may_repeat;
+        let is_held = is_doubted && self.examine(now, id, seq) && self.pause(now, id) && may_repeat;
+        if is_held {
+            let awaiting = Awaiting {
+                worker: self.worker_name(id),
+                until: now.since_start + MAX_HOLD,
+                was_leased: true,
+                was_draining: false,
+                progress: leased.progress,
+                since: leased.since,
+                attempt_id: Some(leased.attempt_id),
+                held_failure: Some(result.clone()),
+            };
+            self.wait_for_worker(now, seq, awaiting);
+        }
+        is_held
+    }
+
+    /// Has the worker of a leased operation examined if its command is overdue, and says when to look again.
+    pub(super) fn review_task(&mut self, now: Now, seq: Seq, leased: Leased) {
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        let Some(worker) = self.workers.get(&leased.worker).or_bug() else { return };
+        let Some(grant) = worker.grants.get(&leased.lease).or_bug() else { return };
+        let held = now.since_start.saturating_sub(grant.since);
+        let longest = self
+            .history
+            .longest(operation.action())
+            .filter(|_| leased.progress > Progress::Fetching);
+        let left = longest.map(|longest| (2 * longest + OVERDUE_MARGIN).saturating_sub(held));
+        let is_overdue = left.is_some_and(|left| left.is_zero());
+        let pause = left.filter(|_| !is_overdue).unwrap_or((held / 4).max(OVERDUE_MARGIN / 2));
+        operation.review_at = Some(now.since_start + pause);
+        let has_own_history = operation.estimate.is_some_and(|it| it.is_of_own_target());
+        if is_overdue && has_own_history && leased.progress == Progress::Running {
+            operation.set_run_state(RunState::Overdue);
+        }
+        if is_overdue && !worker.health.was_cleared_within(QUIET_FOR, now) {
+            self.examine(now, leased.worker, seq);
+        }
+        self.update_timer(seq);
+    }
+
+    /// Does what is due for a worker, and ends a pause or a time out that a pool cannot afford.
+    pub(super) fn review_health(&mut self, now: Now, id: WorkerId) {
+        let is_held_back = self.workers.get(&id).is_some_and(|worker| worker.health.is_held_back());
+        if is_held_back && !self.can_spare(id) {
+            return self.clear(now, id);
+        }
+        let out = self.workers.get_mut(&id).and_then(|worker| worker.health.out.as_mut());
+        if let Some((_, occasion)) =
+            out.and_then(|out| out.review.take_if(|(at, _)| *at <= now.since_start))
+        {
+            self.examinations.insert(id, Examination::new(now, occasion));
+        }
+        if self.examinations.get(&id).is_some_and(|it| it.due_at <= now.since_start) {
+            self.on_examination_timer(now, id);
+        }
+    }
+
+    /// Stops a worker from taking tasks, and takes back those that it has not started. Returns false if it cannot be spared.
+    pub(super) fn pause(&mut self, now: Now, id: WorkerId) -> bool {
+        if !self.may_hold_back(id) {
+            return false;
+        }
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return false };
+        worker.health.is_paused = true;
         let reserved = worker.reserved;
-        let prefetched = worker.prefetched().filter(|(_, grant)| {
-            grant.recalled_for.is_none() && matches!(grant.state, GrantState::For(_))
-        });
+        let prefetched = worker
+            .prefetched()
+            .filter(|(_, grant)| grant.recalled_for.is_none() && grant.operation().is_some());
         for (lease, _) in prefetched.collect::<Vec<_>>() {
             self.recall(id, lease, id);
         }
         if let Some(reserved) = reserved {
             self.end_reservation(now, reserved.pool);
         }
-        self.update_worker_timer(id);
         self.index(id);
+        true
+    }
+
+    /// Ends all doubt about a worker.
+    pub(super) fn clear(&mut self, now: Now, id: WorkerId) {
+        self.examinations.remove(&id);
+        self.report_held_failures(now, &self.worker_name(id));
+        let Some(health) = self.workers.get_mut(&id).map(|it| &mut it.health).or_bug() else {
+            return;
+        };
+        let was_needless = health.is_paused && health.out.is_none();
+        *health = Health {
+            needless_pauses: health.needless_pauses.saturating_add(was_needless.into()),
+            cleared_at: Some(now.since_start),
+            ..Health::default()
+        };
+        self.update_worker_timer(id);
+        self.fill(now, id);
+    }
+
+    /// Takes out a worker that has failed the probes of `evidence`, and runs its actions elsewhere.
+    pub(super) fn take_out(
+        &mut self,
+        now: Now,
+        id: WorkerId,
+        trouble: &'static str,
+        evidence: &[Digest],
+    ) {
+        let Some(examination) = self.examinations.remove(&id).or_bug() else { return };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
+        let count = worker.health.out.as_ref().map_or(0, |out| out.count);
+        let review = Some((now.since_start + OUT_FOR.delay(count), examination.occasion));
+        let out = Some(Out { trouble, count: count.saturating_add(1), review });
+        worker.health = Health { out, ..Health::default() };
+        let name = Arc::clone(&worker.name);
+        let leased: Vec<_> = worker.grants.values().filter_map(|grant| grant.operation()).collect();
+        let reason = format!("worker {name} was taken out, because {trouble}");
+        for seq in self.held_failures(&name).into_iter().chain(leased) {
+            let Some(operation) = self.operations.get_mut(&seq).or_bug() else { continue };
+            if operation.may_repeat && evidence.iter().any(|action| *action != operation.key.action)
+            {
+                operation.discard_run(now, &reason);
+                operation.is_retry = true;
+                if let Some(leased) = self.detach(now, seq) {
+                    self.revoke(now, leased);
+                }
+                self.enqueue(now, seq);
+            }
+        }
+        self.report_held_failures(now, &name);
+        self.update_worker_timer(id);
+    }
+
+    /// Gives the held failures of a worker to their clients.
+    pub(super) fn report_held_failures(&mut self, now: Now, worker: &Arc<str>) {
+        for seq in self.held_failures(worker) {
+            self.report_held_failure(now, seq);
+        }
+    }
+
+    /// Ends an operation with its held failure. Returns false if it has none.
+    pub(super) fn report_held_failure(&mut self, now: Now, seq: Seq) -> bool {
+        let phase = self.operations.get(&seq).map(|operation| &operation.phase);
+        let Some(Phase::Awaiting(Awaiting { worker, held_failure: Some(result), .. })) = phase
+        else {
+            return false;
+        };
+        let worker = Arc::clone(worker);
+        self.deliver(now, seq, result.clone(), &worker);
+        true
+    }
+
+    fn held_failures(&self, worker: &Arc<str>) -> Vec<Seq> {
+        let mut awaiting = self.awaiting(worker);
+        awaiting.retain(|seq| self.operations.get(seq).is_some_and(|it| it.has_held_failure()));
+        awaiting
+    }
+
+    /// Begins to examine a worker because of the operation `seq`. Returns whether an examination is under way.
+    fn examine(&mut self, now: Now, id: WorkerId, seq: Seq) -> bool {
+        if self.examinations.contains_key(&id) {
+            return true;
+        }
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return false };
+        let Some(pool) = self.pools.get(&operation.pool).or_bug() else { return false };
+        let Some(worker) = self.workers.get(&id).or_bug() else { return false };
+        if !worker.takes_probes() || worker.health.out.is_some() || !self.may_hold_back(id) {
+            return false;
+        }
+        self.examinations.insert(id, Examination::new(now, Occasion::of(operation, pool)));
+        self.update_worker_timer(id);
+        true
     }
 
     fn may_hold_back(&self, id: WorkerId) -> bool {
         let others = self
             .workers
             .iter()
-            .filter(|(other, worker)| **other != id && !worker.health.is_trusted());
+            .filter(|(other, worker)| **other != id && worker.health.is_held_back());
         others.count() < (self.workers.len() / 3).max(1) && self.can_spare(id)
     }
 
-    /// Whether each of the worker's pools that has work has another trusted worker.
+    /// Whether each of the worker's pools that has work has another worker that is not held back.
     fn can_spare(&self, id: WorkerId) -> bool {
         let Some(worker) = self.workers.get(&id) else { return false };
         let has_work =
@@ -221,6 +302,6 @@ impl Core {
 
     fn has_other_member(&self, pool: PoolId, id: WorkerId) -> bool {
         let mut others = self.workers.iter().filter(|(other, _)| **other != id);
-        others.any(|(_, worker)| worker.health.is_trusted() && worker.pools.contains(&pool))
+        others.any(|(_, worker)| !worker.health.is_held_back() && worker.pools.contains(&pool))
     }
 }

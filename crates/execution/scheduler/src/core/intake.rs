@@ -6,10 +6,7 @@
 //! merged operation has several. A submission is *known* if its submitter chose the id.
 //! A *pool* is the operations with the same platform and demand; a *flow* is those of one build.
 
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{sync::Arc, time::Duration};
 
 use bbb_sync::OrBug as _;
 
@@ -90,11 +87,17 @@ impl Core {
                     progress: Progress::Fetching,
                     since: now.wall,
                     attempt_id: None,
+                    held_failure: None,
                 };
                 self.wait_for_worker(now, seq, awaiting);
                 self.publish(seq);
             }
-            _ => self.enqueue(now, seq),
+            _ => {
+                if self.discard_for_retry(now, seq, "it was lost while the scheduling node changed")
+                {
+                    self.enqueue(now, seq);
+                }
+            }
         }
         Ok(id)
     }
@@ -159,8 +162,8 @@ impl Core {
         if submission.mergeable {
             self.mergeable.entry(Arc::clone(&key)).or_insert(seq);
         }
-        let (queued_wall, waited_before, failed_attempts) =
-            past(now, submission.known.map(|known| *known));
+        let known = submission.known.map_or_else(|| Known::new(id, now.wall), |known| *known);
+        let waited_before = now.wall.duration_since(known.queued_at).unwrap_or_default();
         let operation = Operation {
             ids: OperationIds::new(id, watched),
             key,
@@ -175,10 +178,10 @@ impl Core {
             activity: None,
             pool: pool_id,
             queued_at: now.since_start,
-            waited_before,
-            queued_wall,
+            waited_before: waited_before.min(MAX_QUEUED_FOR),
+            queued_wall: known.queued_at.min(now.wall),
             phase: Phase::Queued { since: now.since_start, position_at: Duration::ZERO },
-            failed_attempts,
+            failed_attempts: bounded_attempts(known.attempts),
             accepts_cached: submission.accepts_cached,
             is_retry: submission.is_retry,
             failed_on: None,
@@ -187,8 +190,9 @@ impl Core {
             after: submission.after.into_iter().take(MAX_AFTER).collect(),
             may_repeat: submission.may_repeat,
             review_at: None,
-            backup: None,
-            doubted: None,
+            run: known.run.map(Box::new),
+            has_default_network: false,
+            discarded_runs: known.discarded_runs,
             drains: 0,
             recalls: 0,
             displacements: 0,
@@ -243,6 +247,9 @@ impl Core {
         let priority = clamped_priority(submission.priority);
         operation.accepts_cached &= submission.accepts_cached;
         operation.ids.set_forget(id, false);
+        for discarded in submission.known.iter().flat_map(|known| &known.discarded_runs) {
+            operation.add_discarded(discarded.clone());
+        }
         let before = operation.turn(seq);
         if priority < before.priority
             && !operation.has_ended()
@@ -265,15 +272,6 @@ impl Core {
         }
         self.watched(now, id);
     }
-}
-
-/// When an operation was first queued, how long it has waited, and its failed attempts.
-fn past(now: Now, known: Option<Known>) -> (SystemTime, Duration, Vec<String>) {
-    let Some(Known { queued_at, attempts, .. }) = known else {
-        return (now.wall, Duration::ZERO, Vec::new());
-    };
-    let waited = now.wall.duration_since(queued_at).unwrap_or_default();
-    (queued_at.min(now.wall), waited.min(MAX_QUEUED_FOR), bounded_attempts(attempts))
 }
 
 fn clamped_priority(priority: i32) -> i32 {

@@ -28,7 +28,8 @@ impl Core {
         is_retry: bool,
     ) -> bool {
         self.preemptible > 0
-            && (is_retry || estimate.is_some_and(|estimate| estimate.run_ms >= LONG_MS))
+            && (is_retry
+                || estimate.is_some_and(|it| it.is_of_own_target() && it.run_ms >= LONG_MS))
             && self.workers.values().any(|worker| {
                 !worker.offer.is_preemptible
                     && !worker.draining

@@ -4,10 +4,11 @@
 //! platform and demand. A *recall* asks a worker to return a task that it has not started.
 
 use std::{
-    cmp::Reverse,
     sync::Arc,
     time::{Duration, SystemTime},
 };
+
+use bytes::Bytes;
 
 use super::{
     PoolId, WorkerId,
@@ -19,9 +20,9 @@ use super::{
     timers::Deadline,
 };
 use crate::{
-    ActionKey, AttemptId, Description, Estimate, InlineBlobs, InputPart, Kind, Lease, OperationId,
-    OperationState, Progress, QueuePosition, RegistryLogin, Stage, Submission, Task,
-    history::Action,
+    ActionKey, AttemptId, Description, DiscardedRun, Estimate, InlineBlobs, InputPart, Kind, Lease,
+    OperationId, OperationState, Progress, QueuePosition, RegistryLogin, Run, Stage, Submission,
+    Task, history::Action,
 };
 
 /// One action from its submission until its result is forgotten.
@@ -65,10 +66,12 @@ pub(super) struct Operation {
     pub(super) may_repeat: bool,
     /// When to check whether its task is overdue, or to open it to preemptible workers.
     pub(super) review_at: Option<Duration>,
-    /// The second run of a straggler.
-    pub(super) backup: Option<Box<Leased>>,
-    /// The worker whose failure of the command is to be checked by another run; see `health.rs`.
-    pub(super) doubted: Option<WorkerId>,
+    /// The run whose outcome counts, once a command has started.
+    pub(super) run: Option<Box<Run>>,
+    /// Whether the worker of that run gives the network to all actions.
+    pub(super) has_default_network: bool,
+    /// See [`OperationState::discarded_runs`].
+    pub(super) discarded_runs: Vec<DiscardedRun>,
     /// How often a draining worker stopped the command.
     pub(super) drains: u32,
     /// How often it was recalled for a free slot at another worker.
@@ -90,7 +93,7 @@ pub(super) enum Phase {
     Parked,
     /// Leased to an attached worker.
     Leased(Leased),
-    /// Probably held by a worker that is expected to attach soon.
+    /// Probably held by a worker that is expected to attach soon, or failed on one that is being examined.
     Awaiting(Awaiting),
     /// Finished, and retained for late watchers. `bytes` is the size of the result.
     Ended { at: Duration, bytes: usize },
@@ -107,7 +110,7 @@ pub(super) struct Leased {
     pub(super) deadline: Duration,
 }
 
-/// The last known state of a task whose worker is not attached.
+/// The last known state of a task that has no lease.
 #[derive(Clone, Debug)]
 pub(super) struct Awaiting {
     pub(super) worker: Arc<str>,
@@ -120,6 +123,8 @@ pub(super) struct Awaiting {
     pub(super) since: SystemTime,
     /// `None` if only the worker knows the id.
     pub(super) attempt_id: Option<AttemptId>,
+    /// The result of its failed command, while the worker is examined; see `health.rs`.
+    pub(super) held_failure: Option<Bytes>,
 }
 
 impl Operation {
@@ -127,10 +132,17 @@ impl Operation {
         (&self.key.instance, &self.description)
     }
 
-    /// Its place in its flow. A run that checks a worker goes first, because the worker waits for it.
+    pub(super) fn mnemonic(&self) -> Kind {
+        Kind::of_mnemonic(&self.key.instance, &self.description)
+    }
+
+    /// Its place in its flow.
     pub(super) fn turn(&self, seq: Seq) -> Turn {
-        let rank = if self.doubted.is_some() { Reverse(u8::MAX) } else { rank(self.estimate) };
-        Turn { priority: self.priority, rank, seq }
+        Turn { priority: self.priority, rank: rank(self.estimate), seq }
+    }
+
+    pub(super) fn has_held_failure(&self) -> bool {
+        matches!(self.phase, Phase::Awaiting(Awaiting { held_failure: Some(_), .. }))
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -206,6 +218,7 @@ impl Operation {
             priority: self.priority,
             queued_at: self.queued_wall,
             drains: self.drains,
+            discarded_runs: self.discarded_runs.clone(),
             estimate: self.estimate,
             stage,
         }

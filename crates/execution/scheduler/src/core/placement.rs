@@ -14,13 +14,13 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Effect, Now, PoolId, WorkerId,
+    health::OVERDUE_MARGIN,
     limits::{
         AGED_AFTER, AGED_EVERY, LOCALITY_LOAD_MARGIN, MAX_QUEUED_FOR, MAX_RECALLS, phase_limit,
     },
     operation::Phase,
     pool::Reservation,
     queue::{Head, Seq},
-    stragglers::OVERDUE_MARGIN,
     worker::{Grant, GrantState, Load, Vacancy},
 };
 use crate::{AttemptId, Lease, Progress, Staged, ToWorker};
@@ -80,7 +80,6 @@ impl Core {
     /// Grants tasks to a worker until it is full or no suitable operation is queued.
     pub(super) fn fill(&mut self, now: Now, id: WorkerId) {
         self.end_outranked_reservation(id);
-        self.grant_backups(now, id);
         while let Some(seq) = self.pick(now, id)
             && let Some((lease, task)) = self.grant(now, seq, id)
         {
@@ -88,6 +87,7 @@ impl Core {
             self.note_out_of_order(id, lease, seq);
             self.effects.push(Effect::Send(id, ToWorker::Run(lease, Box::new(task))));
             self.publish(seq);
+            self.unbind_in_pool_of(seq);
         }
         self.index(id);
         self.recall_for(id);
@@ -111,7 +111,7 @@ impl Core {
             expected_cached_bytes: self.locality.bytes(id, staged),
             ..Grant::new(GrantState::For(seq), operation.pool, pool.need(), now)
         };
-        if operation.may_repeat && worker.offer.is_isolated && pool.members > 1 {
+        if worker.takes_probes() && pool.members > 1 {
             operation.review_at = Some(now.since_start + OVERDUE_MARGIN);
         }
         worker.add_grant(lease, grant, progress > Progress::Fetching);
@@ -210,6 +210,7 @@ impl Core {
             leased.deadline = now.since_start.saturating_add(limit);
         }
         self.update_timer(seq);
+        self.unbind(grant.pool);
     }
 
     /// Picks a worker's next operation: the most urgent, or periodically the oldest (see [`AGED_EVERY`]). If that one does
@@ -281,13 +282,23 @@ impl Core {
                 fits.then_some((*oldest_lease, *holder))
             });
             let Some((lease, holder)) = suitable.min() else { return };
-            let Some(state) = self.recall(holder, lease, id) else { return };
-            if let GrantState::For(seq) = state
-                && let Some(operation) = self.operations.get_mut(&seq)
-            {
-                operation.recalls += 1;
+            if self.recall_to_move(holder, lease, id).is_none() {
+                return;
             }
         }
+    }
+
+    /// A [`Core::recall`] that counts towards [`MAX_RECALLS`].
+    pub(super) fn recall_to_move(
+        &mut self,
+        holder: WorkerId,
+        lease: Lease,
+        receiver: WorkerId,
+    ) -> Option<()> {
+        if let GrantState::For(seq) = self.recall(holder, lease, receiver)? {
+            self.operations.get_mut(&seq).or_bug()?.recalls += 1;
+        }
+        Some(())
     }
 
     /// Asks `holder` to return a task that it has not started. `receiver` is filled again once `holder` has answered.

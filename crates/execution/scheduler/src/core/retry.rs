@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bbb_sync::OrBug as _;
+use bytes::Bytes;
 
 use super::{
     Core, Now, WorkerId,
@@ -15,16 +16,28 @@ use super::{
     queue::Seq,
     worker::Load,
 };
-use crate::{AttemptHistory, End, Failure, Outcome, Progress};
+use crate::{AttemptHistory, End, Failure, Outcome, Progress, RunState};
+
+/// The reason of [`Outcome::terminated`]. It is part of the protocol between nodes.
+const TERMINATED: &str = "the action got SIGTERM while its node was stopping";
+
+impl Outcome {
+    /// The command did not end by itself: it got the signal that stops its node.
+    pub fn terminated() -> Self {
+        Self::Failed(TERMINATED.to_owned())
+    }
+}
 
 impl Core {
     /// Ends or retries an operation according to its outcome, which may be a failure. The slot is already released.
     pub(super) fn decided(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
+        if matches!(&outcome, Outcome::Failed(reason) if reason == TERMINATED)
+            && let Some(run) = self.operations.get_mut(&seq).and_then(|it| it.run.as_mut())
+        {
+            run.state = RunState::Running;
+        }
         match outcome {
-            Outcome::Decided(bytes) => {
-                self.end(now, seq, End::Decided(bytes));
-                self.note_decided(seq, worker);
-            }
+            Outcome::Decided(result) => self.deliver(now, seq, result, worker),
             Outcome::Failed(_) if self.is_draining(worker) => self.drained(now, seq),
             Outcome::Failed(mut reason) => {
                 let peak_bytes = peak_bytes_in(&reason);
@@ -37,6 +50,12 @@ impl Core {
                 self.attempt_failed(now, seq, worker, description, peak_bytes);
             }
         }
+    }
+
+    /// Ends an operation with the result of its current run.
+    pub(super) fn deliver(&mut self, now: Now, seq: Seq, result: Bytes, worker: &Arc<str>) {
+        self.end(now, seq, End::Decided(result));
+        self.note_decided(seq, worker);
     }
 
     /// Records an attempt whose worker will report no outcome.
@@ -53,6 +72,9 @@ impl Core {
 
     /// Requeues a task that a draining worker did not finish.
     pub(super) fn drained(&mut self, now: Now, seq: Seq) {
+        if !self.discard_for_retry(now, seq, "its worker was drained") {
+            return;
+        }
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let has_begun = match &operation.phase {
             Phase::Leased(leased) => leased.progress > Progress::Fetching,
@@ -105,6 +127,9 @@ impl Core {
         description: String,
         peak_bytes: Option<u64>,
     ) {
+        if !self.discard_for_retry(now, seq, &description) {
+            return;
+        }
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         operation.failed_attempts.push(description);
         if operation.failed_attempts.len() >= MAX_ATTEMPTS {

@@ -23,7 +23,7 @@ impl Core {
                 offer: worker.offer.clone(),
                 busy: worker.busy().min(worker.offer.slots),
                 draining: worker.draining,
-                trouble: worker.health.trouble.map(str::to_owned),
+                trouble: worker.health.trouble().map(str::to_owned),
             })
             .collect();
         workers.sort_by(|one, other| one.offer.name.cmp(&other.offer.name));

@@ -20,7 +20,8 @@ use super::{
     worker::Worker,
 };
 use crate::{
-    AttemptId, End, Holding, HoldingState, Known, OperationId, Outcome, Progress, Task, ToWorker,
+    AttemptId, End, Holding, HoldingState, Known, OperationId, Outcome, Progress, Run, RunState,
+    Task, ToWorker,
 };
 
 impl Core {
@@ -41,7 +42,7 @@ impl Core {
                     self.adopt(now, worker_id, seq, (operation_id, attempt_id), progress)
                 }
                 (Some(seq), HoldingState::Ended(outcome)) => {
-                    self.apply_holding_outcome(now, seq, outcome, &worker_name);
+                    self.apply_holding_outcome(now, seq, outcome, &worker_name, attempt_id);
                     false
                 }
             };
@@ -50,16 +51,17 @@ impl Core {
                 self.effects.push(Effect::Send(worker_id, ToWorker::Abandon(operation_id)));
             }
         }
-        // Operations that still await this worker were not among its holdings. `awaited` is sorted
-        // by worker name, and `Seq(0)` precedes every operation.
-        let first = (Arc::clone(&worker_name), Seq(0));
-        let missing: Vec<Seq> = (self.awaited.range(first..))
-            .take_while(|(worker, _)| *worker == worker_name)
-            .map(|(_, seq)| *seq)
-            .collect();
-        for seq in missing {
+        // Operations that still await this worker were not among its holdings.
+        for seq in self.awaiting(&worker_name) {
             self.stop_awaiting(now, seq, "it reconnected without the task");
         }
+    }
+
+    /// The operations that await the worker of this name.
+    pub(super) fn awaiting(&self, name: &Arc<str>) -> Vec<Seq> {
+        // `awaited` is sorted by worker name, and `Seq(0)` precedes every operation.
+        let from_first = self.awaited.range((Arc::clone(name), Seq(0))..);
+        from_first.take_while(|(worker, _)| worker == name).map(|(_, seq)| *seq).collect()
     }
 
     /// Makes a leased operation wait for its disconnected worker to reconnect.
@@ -80,6 +82,7 @@ impl Core {
             progress: leased.progress,
             since: leased.since,
             attempt_id: Some(leased.attempt_id),
+            held_failure: None,
         };
         self.wait_for_worker(now, seq, awaiting);
     }
@@ -95,14 +98,18 @@ impl Core {
 
     /// Retries an operation whose awaited worker did not attach, or attached without it.
     pub(super) fn stop_awaiting(&mut self, now: Now, seq: Seq, why: &str) {
+        if self.report_held_failure(now, seq) {
+            return;
+        }
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Phase::Awaiting(awaiting) = &operation.phase else { return };
         let worker = Arc::clone(&awaiting.worker);
+        let reason = format!("worker {worker} was lost: {why}");
         if awaiting.was_draining || self.is_draining(&worker) {
             self.drained(now, seq);
         } else if awaiting.was_leased {
-            self.attempt_lost(now, seq, &worker, format!("worker {worker} was lost: {why}"));
-        } else {
+            self.attempt_lost(now, seq, &worker, reason);
+        } else if self.discard_for_retry(now, seq, &reason) {
             self.requeue(now, seq);
         }
     }
@@ -126,10 +133,8 @@ impl Core {
         // The task carries the number of earlier attempts, but not why they failed.
         let earlier = 1..task.attempt.min(super::limits::MAX_ATTEMPTS as u32);
         submission.known = Some(Box::new(Known {
-            id,
-            queued_at: task.queued_at,
-            held_by: None,
             attempts: earlier.map(|_| "on an earlier scheduler".to_owned()).collect(),
+            ..Known::new(id, task.queued_at)
         }));
         let seq = self.admit(now, id, submission, is_watched).ok()?;
         let awaiting = Awaiting {
@@ -141,13 +146,13 @@ impl Core {
             progress: Progress::Fetching,
             since: now.wall,
             attempt_id: Some(task.attempt_id),
+            held_failure: None,
         };
         self.wait_for_worker(now, seq, awaiting);
         Some(seq)
     }
 
-    /// Grants a new lease for a holding. Returns false if the operation has ended or is already
-    /// leased.
+    /// Grants a new lease for a holding. Returns false if the operation has ended, is already leased, or awaits another run.
     fn adopt(
         &mut self,
         now: Now,
@@ -157,8 +162,14 @@ impl Core {
         progress: Progress,
     ) -> bool {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return false };
+        let name = self.worker_name(worker_id);
         let since = match &operation.phase {
             Phase::Ended { .. } | Phase::Leased(_) => return false,
+            Phase::Awaiting(_) if operation.has_held_failure() => return false,
+            // The command has started again on the worker that is awaited.
+            Phase::Awaiting(_) if operation.run.as_ref().is_some_and(|run| run.worker != name) => {
+                return false;
+            }
             Phase::Queued { .. } | Phase::Parked => now.wall,
             Phase::Awaiting(awaiting) => awaiting.since,
         };
@@ -176,6 +187,7 @@ impl Core {
         });
         self.count_executing(seq);
         self.add_grant(now, worker_id, lease, seq, progress);
+        self.note_progress_of_run(now, seq);
         self.effects.push(Effect::Send(worker_id, ToWorker::Keep(lease, operation_id)));
         self.publish(seq);
         true
@@ -183,15 +195,32 @@ impl Core {
 
     /// Applies the outcome of a task that ended while its worker was disconnected. A failure counts
     /// only if that worker was awaited; otherwise the attempt has already been counted.
-    fn apply_holding_outcome(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
-        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
+    fn apply_holding_outcome(
+        &mut self,
+        now: Now,
+        seq: Seq,
+        outcome: Outcome,
+        worker: &Arc<str>,
+        attempt_id: AttemptId,
+    ) {
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        if operation.has_held_failure() {
+            return;
+        }
         let was_awaited = match &operation.phase {
             Phase::Awaiting(awaiting) => awaiting.worker == *worker,
             _ => false,
         };
         match outcome {
             // A final result ends the operation, whichever worker has the lease now.
-            Outcome::Decided(bytes) => self.end(now, seq, End::Decided(bytes)),
+            Outcome::Decided(result) => {
+                let worker = Arc::clone(worker);
+                operation.follow_run(
+                    now,
+                    Run { worker, attempt_id, started: now.wall, state: RunState::Ended },
+                );
+                self.end(now, seq, End::Decided(result));
+            }
             Outcome::Failed(_) if !was_awaited => return,
             // `Core::decided` handles any outcome. After a failure it retries the operation, or
             // fails it if no attempt is left.

@@ -19,6 +19,7 @@ mod hints;
 mod learning;
 mod out_of_memory;
 mod replay;
+mod runs;
 mod scale;
 mod shares;
 mod takeover;
@@ -40,7 +41,7 @@ use super::{
 };
 use crate::{
     Absence, Demand, Description, End, Failure, FromWorker, InputPart, Measurement, Outcome,
-    Progress, Share, Staged, Submission, WorkerOffer,
+    ProbeResult, Progress, Share, Staged, Submission, WorkerOffer,
 };
 
 const LIMITS: Limits = Limits {
@@ -96,6 +97,8 @@ enum Step {
     Done(u8, bool),
     /// A command passes or fails after this many seconds, and its task ends.
     Ran(u8, bool, u8),
+    /// The oldest probe is answered: with a pass if true.
+    Probed(bool),
     /// A worker changes the number of its slots.
     Slots(u8, u32),
     /// A task is killed at this peak, in MiB.
@@ -132,7 +135,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<u8>().prop_map(Step::Drain),
         2 => (any::<u8>(), progress).prop_map(|(which, progress)| Step::Progress(which, progress)),
         8 => (any::<u8>(), prop::bool::weighted(0.8)).prop_map(|(which, good)| Step::Done(which, good)),
-        8 => any::<(u8, bool, u8)>().prop_map(|(which, good, seconds)| Step::Ran(which, good, seconds)),
+        8 => any::<(u8, bool, u8)>().prop_map(|(which, good, seconds)| Step::Ran(which, good, seconds >> (which % 8))),
+        2 => any::<bool>().prop_map(Step::Probed),
         1 => (any::<u8>(), 1..5u32).prop_map(|(which, slots)| Step::Slots(which, slots)),
         2 => (any::<u8>(), 0..3000u16).prop_map(|(which, peak)| Step::OutOfMemory(which, peak)),
         4 => (0..3000u16).prop_map(Step::Wait),
@@ -209,6 +213,7 @@ fn play(world: &mut World, step: Step) {
                 prefetch,
                 max_slots: if cpus % 2 == 0 { 4 } else { 0 },
                 is_isolated: true,
+                can_probe: true,
                 is_preemptible: cpus == 3,
                 ..world.worker(slots)
             };
@@ -255,6 +260,13 @@ fn play_worker(world: &mut World, step: Step) {
             }
         }
         Step::Ran(which, has_passed, seconds) => run_command(world, which, has_passed, seconds),
+        Step::Probed(_) if world.probes.is_empty() => {}
+        Step::Probed(has_passed) => {
+            let (worker, lease, _) = world.probes.remove(0);
+            let result =
+                if has_passed { ProbeResult::Passed(Duration::ZERO) } else { ProbeResult::Failed };
+            world.on_report(worker, FromWorker::Probed(lease, result));
+        }
         Step::Slots(which, slots) => world.resize(which, slots),
         Step::OutOfMemory(which, peak_mib) => {
             if let Some((worker, lease)) = world.nth_held(which) {
@@ -316,7 +328,7 @@ proptest! {
         prop_assert!(world.core.operations.is_empty());
         prop_assert!(world.core.mergeable.is_empty() && world.core.decided.is_empty());
         prop_assert!(world.core.by_id.is_empty() && world.core.awaited.is_empty());
-        prop_assert!(world.core.shares.is_empty() && world.core.overdue.is_empty());
+        prop_assert!(world.core.shares.is_empty() && world.core.examinations.is_empty());
     }
 
     /// Uses one worker, so that the next grant can be predicted from the queue alone.

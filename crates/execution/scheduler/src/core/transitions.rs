@@ -58,6 +58,7 @@ impl Core {
         }
         self.review_reservations(now, id);
         self.displace_for(id, most_urgent_before);
+        self.unbind_ahead_of(seq);
     }
 
     /// Dequeues an operation and leases it to `worker`.
@@ -72,7 +73,9 @@ impl Core {
         let operation = self.operations.get_mut(&seq)?;
         let progress = Progress::Fetching;
         let deadline = now.since_start.saturating_add(phase_limit(progress, operation.timeout));
-        let attempt_id = AttemptId::granted(operation.ids.first(), operation.attempt(), now.wall);
+        // A drain is no attempt, but the next run needs logs of its own.
+        let number = operation.attempt() + operation.discarded_runs.len() as u32;
+        let attempt_id = AttemptId::granted(operation.ids.first(), number, now.wall);
         let leased = Leased { worker, lease, progress, since: now.wall, attempt_id, deadline };
         operation.phase = Phase::Leased(leased);
         let task = operation.task(self.pools.get(&operation.pool)?, attempt_id);
@@ -89,6 +92,7 @@ impl Core {
         }
         leased.progress = progress;
         leased.deadline = now.since_start.saturating_add(phase_limit(progress, operation.timeout));
+        self.note_progress_of_run(now, seq);
         self.update_timer(seq);
         self.publish(seq);
     }
@@ -102,8 +106,8 @@ impl Core {
     /// Removes an operation from the bookkeeping of its current phase and returns its lease, if
     /// any. The caller must set the next phase immediately.
     pub(super) fn detach(&mut self, now: Now, seq: Seq) -> Option<Leased> {
-        self.drop_backup(now, seq);
         let operation = self.operations.get_mut(&seq)?;
+        operation.review_at = None;
         let pool = self.pools.get_mut(&operation.pool)?;
         let leased = match &operation.phase {
             Phase::Queued { .. } => {
@@ -158,8 +162,12 @@ impl Core {
         }
         let bytes = match &end {
             End::Decided(bytes) => bytes.len(),
-            End::Failed(_) => 0,
+            End::Failed(failure) => {
+                operation.discard_run(now, &failure.to_string());
+                0
+            }
         };
+        operation.run = None;
         operation.phase = Phase::Ended { at: now.since_start, bytes };
         operation.failed_attempts = Vec::new();
         operation.blobs = InlineBlobs::default();

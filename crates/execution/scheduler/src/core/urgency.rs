@@ -2,7 +2,8 @@
 //!
 //! A worker starts a prefetched task as soon as a slot is free, without asking the scheduler. So when an operation has to
 //! wait, less urgent prefetched tasks are recalled ("displaced") from every worker that could run it, and those workers
-//! prefetch nothing less urgent until it has a slot.
+//! prefetch nothing less urgent until it has a slot. The last urgent tasks are recalled too ("unbound"), because they would
+//! wait for their own worker while less urgent ones take the slots of others.
 //!
 //! Two exceptions prevent starvation: a task that overtook more urgent work because it had waited long
 //! stays, and so does one that was displaced [`MAX_DISPLACEMENTS`] times.
@@ -52,6 +53,45 @@ impl Core {
         let holders = self.pools.values().flat_map(|pool| pool.prefetched.holders_below(priority));
         for holder in holders.collect::<BTreeSet<_>>() {
             self.displace_at(holder);
+        }
+    }
+
+    /// Unbinds urgent tasks in all pools if the operation `seq` is the first of its priority that has to wait.
+    pub(super) fn unbind_ahead_of(&mut self, seq: Seq) {
+        let Some(operation) = self.operations.get(&seq) else { return };
+        if self
+            .pools
+            .get(&operation.pool)
+            .is_some_and(|pool| pool.queue.len_at(operation.priority) == 1)
+        {
+            let is_ahead =
+                |pool: &Pool| pool.prefetched.priority_bounds().any(|it| it < operation.priority);
+            let pools = self.pools.iter().filter(|(_, pool)| is_ahead(pool)).map(|(id, _)| *id);
+            pools.collect::<Vec<_>>().into_iter().for_each(|pool| self.unbind(pool));
+        }
+    }
+
+    /// Unbinds urgent tasks after the grant of the operation `seq` has shortened its queue.
+    pub(super) fn unbind_in_pool_of(&mut self, seq: Seq) {
+        if let Some(operation) = self.operations.get(&seq) {
+            self.unbind(operation.pool);
+        }
+    }
+
+    /// Recalls a pool's prefetched tasks if less urgent work is queued and they are too few to be prefetched again.
+    pub(super) fn unbind(&mut self, id: PoolId) {
+        let Some(pool) = self.pools.get(&id).filter(|pool| pool.members > 1) else { return };
+        let Some(priority) = pool.prefetched.priority_bounds().max() else { return };
+        let Some(holder) = pool.recallable.values().next().and_then(|id| self.workers.get(id))
+        else {
+            return;
+        };
+        let queued = self.pools_of(holder).flat_map(|pool| pool.queue.priority_bounds());
+        let are_few = (pool.queue.len_at(priority) + pool.prefetched.len()) as u64 <= pool.slots;
+        if queued.max() > Some(priority) && are_few {
+            for (lease, holder) in pool.recallable.clone() {
+                self.recall_to_move(holder, lease, holder);
+            }
         }
     }
 

@@ -103,11 +103,11 @@ impl Grant {
         }
     }
 
-    /// The operation whose lease this is. `None` for a backup, and once the lease is revoked.
+    /// The operation whose lease this is. `None` once the lease is revoked.
     pub(super) const fn operation(&self) -> Option<Seq> {
         match self.state {
             GrantState::For(seq) => Some(seq),
-            GrantState::Backup(_) | GrantState::Revoked { .. } => None,
+            GrantState::Revoked { .. } => None,
         }
     }
 }
@@ -116,8 +116,6 @@ impl Grant {
 pub(super) enum GrantState {
     /// The lease is valid for this operation.
     For(Seq),
-    /// The lease is that of this operation's backup; see `stragglers.rs`.
-    Backup(Seq),
     /// The lease was revoked, and the worker must stop the task by this time.
     Revoked { by: Duration },
 }
@@ -201,7 +199,12 @@ impl Worker {
     /// Whether the worker can take another task, ignoring demands and reservations.
     pub(super) fn has_vacancy(&self) -> bool {
         let max_grants = self.offer.slots.saturating_add(self.offer.prefetch) as usize;
-        self.takes_tasks() && self.grants.len() < self.health.max_tasks().unwrap_or(max_grants)
+        self.takes_tasks() && self.grants.len() < max_grants
+    }
+
+    /// Whether it can be examined, or be the control of another's examination. Only isolated commands are run again.
+    pub(super) const fn takes_probes(&self) -> bool {
+        self.offer.can_probe && self.offer.is_isolated && !self.draining
     }
 
     /// What a task takes here. An estimate can exceed what the worker has.
@@ -286,14 +289,14 @@ impl Worker {
     /// The earliest deadline for stopping a revoked task.
     pub(super) fn revoked_by(&self) -> Option<Duration> {
         let revoked = self.grants.values().filter_map(|grant| match grant.state {
-            GrantState::For(_) | GrantState::Backup(_) => None,
+            GrantState::For(_) => None,
             GrantState::Revoked { by } => Some(by),
         });
         revoked.min()
     }
 
     fn takes_tasks(&self) -> bool {
-        !self.draining && self.backoff_until.is_none()
+        !self.draining && self.backoff_until.is_none() && !self.health.is_held_back()
     }
 
     /// Whether the unused resources cover `demand`. A zero demand always fits.

@@ -21,7 +21,9 @@ use super::{
     timers::TimerOwner,
     worker::{Grant, GrantState, Worker},
 };
-use crate::{FromWorker, Holding, Lease, MAX_SLOTS, Outcome, Progress, WorkerOffer};
+use crate::{
+    FromWorker, Holding, Lease, MAX_SLOTS, Measurement, Outcome, Progress, RunState, WorkerOffer,
+};
 
 /// How a worker was lost.
 #[derive(Clone, Copy, Debug)]
@@ -104,10 +106,8 @@ impl Core {
             FromWorker::Progress(lease, progress) => {
                 self.handle_progress(now, id, lease, progress);
             }
-            FromWorker::Ran(lease, run) => {
-                worker.grants.entry(lease).and_modify(|grant| grant.measured = Some(run));
-                self.handle_progress(now, id, lease, Progress::Uploading);
-            }
+            FromWorker::Ran(lease, run) => self.handle_ran(now, id, lease, run),
+            FromWorker::Probed(lease, result) => self.probed(now, lease, result),
             FromWorker::Slots(slots) => self.resize(now, id, slots),
             FromWorker::Done(lease, outcome) => self.done(now, id, lease, outcome),
             FromWorker::Returned(lease) => self.returned(now, id, lease),
@@ -129,6 +129,21 @@ impl Core {
         self.publish(seq);
     }
 
+    fn handle_ran(&mut self, now: Now, id: WorkerId, lease: Lease, run: Measurement) {
+        self.handle_progress(now, id, lease, Progress::Uploading);
+        let Some(grant) = self.workers.get_mut(&id).and_then(|it| it.grants.get_mut(&lease)) else {
+            return;
+        };
+        grant.measured = Some(run);
+        if let Some(operation) = grant.operation().and_then(|seq| self.operations.get_mut(&seq)) {
+            operation.set_run_state(if run.has_passed {
+                RunState::Passed
+            } else {
+                RunState::Failed
+            });
+        }
+    }
+
     /// Handles a progress report. A started task can no longer be recalled.
     fn handle_progress(&mut self, now: Now, id: WorkerId, lease: Lease, progress: Progress) {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
@@ -140,6 +155,7 @@ impl Core {
             worker.begin(lease);
             self.clear_prefetched(grant.pool, lease);
             self.index(id);
+            self.unbind(grant.pool);
         }
         if let GrantState::For(seq) = grant.state {
             self.progressed(now, seq, progress);
@@ -178,20 +194,18 @@ impl Core {
             let why = Loss::Gone("it did not stop a revoked task");
             return self.lose_worker(now, id, why);
         }
-        let has_backed_off = worker.backoff_until.take_if(|until| *until <= now_at).is_some();
-        if self.review_health(now, id) || has_backed_off {
+        if worker.backoff_until.take_if(|until| *until <= now_at).is_some() {
             self.fill(now, id);
         }
+        self.review_health(now, id);
         self.update_worker_timer(id);
     }
 
     fn done(&mut self, now: Now, id: WorkerId, lease: Lease, outcome: Outcome) {
         let receiver = self.recall_answered(id, lease);
         let Some(grant) = self.release(now, id, lease) else { return };
-        match grant.state {
-            GrantState::For(seq) => self.task_ended(now, id, seq, grant, outcome),
-            GrantState::Backup(_) => self.backup_ended(now, id, grant, Some(outcome)),
-            GrantState::Revoked { .. } => {}
+        if let Some(seq) = grant.operation() {
+            self.task_ended(now, id, seq, grant, outcome);
         }
         self.update_worker_timer(id);
         self.fill(now, id);
@@ -215,10 +229,12 @@ impl Core {
         }
         let name = Arc::clone(&worker.name);
         self.index(id);
-        if let (Outcome::Decided(_), Some(run)) = (&outcome, grant.measured) {
+        if let (Outcome::Decided(result), Some(run)) = (&outcome, grant.measured) {
             self.learn(seq, run, now.since_start.saturating_sub(grant.since));
-            if self.judge(now, id, seq, run) {
-                return self.requeue(now, seq);
+            if run.has_passed {
+                self.note_pass(id, seq, run);
+            } else if self.hold_failure(now, id, seq, result) {
+                return;
             }
         }
         self.decided(now, seq, outcome, &name);
@@ -238,11 +254,10 @@ impl Core {
             self.index(id);
             if is_draining {
                 self.drained(now, seq);
-            } else {
+            } else if self.discard_for_retry(now, seq, "its worker gave it back") {
                 self.requeue(now, seq);
             }
         }
-        self.backup_ended(now, id, grant, None);
         self.update_worker_timer(id);
         self.fill(now, id);
     }
@@ -264,6 +279,7 @@ impl Core {
         self.preemptible -= usize::from(worker.offer.is_preemptible);
         self.restarts.note_detached(now.since_start, &worker);
         self.locality.forget(id);
+        self.examinations.remove(&id);
         // Silence before the disconnect shortens the grace period.
         let lost_at = worker.last_seen.max(self.resumed_at) + LOST_AFTER;
         let returns_by =
@@ -273,11 +289,11 @@ impl Core {
             if let Some(receiver) = grant.recalled_for.and_then(|id| self.workers.get_mut(&id)) {
                 receiver.recalls -= 1;
             }
-            self.backup_ended(now, id, *grant, None);
         }
+        self.report_held_failures(now, &worker.name);
         for grant in worker.grants.values() {
             match (grant.state, loss) {
-                (GrantState::Revoked { .. } | GrantState::Backup(_), _) => {}
+                (GrantState::Revoked { .. }, _) => {}
                 (GrantState::For(seq), Loss::MayReturn) => {
                     self.wait_for_reconnect(now, seq, &worker, returns_by);
                 }
@@ -320,7 +336,8 @@ impl Core {
         let resumed_at = self.resumed_at;
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let lost_at = worker.last_seen.max(resumed_at) + LOST_AFTER;
-        let at = [worker.backoff_until, worker.revoked_by(), worker.health.due_at()]
+        let examined_at = self.examinations.get(&id).map(|examination| examination.due_at);
+        let at = [examined_at, worker.backoff_until, worker.revoked_by(), worker.health.due_at()]
             .into_iter()
             .flatten()
             .fold(lost_at, Ord::min);

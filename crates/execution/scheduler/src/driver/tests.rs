@@ -209,7 +209,14 @@ async fn merged_operation_is_published_under_each_id() {
     let (group, scheduler) = start();
     let named = |id| {
         let queued_at = std::time::SystemTime::now();
-        let known = Known { id: OperationId(id), queued_at, held_by: None, attempts: Vec::new() };
+        let known = Known {
+            id: OperationId(id),
+            queued_at,
+            held_by: None,
+            attempts: Vec::new(),
+            run: None,
+            discarded_runs: Vec::new(),
+        };
         Submission { known: Some(Box::new(known)), ..submission("a") }
     };
     let mut first = scheduler.submit(named(1)).await.unwrap();

@@ -7,7 +7,7 @@
 //!
 //! Guarantees:
 //! - A command starts only within the worker's slots and capacity.
-//! - Ready tasks get slots in arrival order.
+//! - Ready tasks get slots in arrival order, except the slots of more urgent tasks that came before them and are still staged.
 //! - A task that no scheduler claims for [`ORPHANED_AFTER`] is stopped.
 //! - Each lease ends with one report, sent after the task has fully stopped.
 
@@ -79,6 +79,8 @@ struct Run {
     /// Staging statistics not yet reported.
     staged: Option<Staged>,
     stage: SlotState,
+    /// Whether it waits for an image or a device, which can take long. A task that waits for a slot may have that device.
+    is_delayed: bool,
     fate: Fate,
 }
 
@@ -198,7 +200,7 @@ impl TaskTable {
     /// Handles a message from the scheduler.
     pub(super) fn order(&mut self, now: Instant, order: ToWorker) {
         match order {
-            ToWorker::Alive | ToWorker::Warm(_) => {}
+            ToWorker::Alive | ToWorker::Warm(_) | ToWorker::Probe(..) => {}
             ToWorker::Run(lease, task) => self.accept(lease, *task),
             ToWorker::Keep(lease, operation) => self.keep(now, lease, operation),
             ToWorker::Abandon(operation) => {
@@ -227,9 +229,11 @@ impl TaskTable {
             TaskUpdate::Progress(progress) => self.progressed(id, progress, None),
             TaskUpdate::Ran(run) => self.progressed(id, Progress::Uploading, Some(run)),
             TaskUpdate::Activity(text) => {
+                run.is_delayed = !text.is_empty();
                 if let LeaseState::Leased(lease) = run.claim {
                     self.report(FromWorker::Activity(lease, text));
                 }
+                self.grant_slots();
             }
             TaskUpdate::Staged(staged) => {
                 run.staged = Some(staged);
@@ -332,6 +336,7 @@ impl TaskTable {
             progress: Progress::Fetching,
             staged: None,
             stage: SlotState::Staging,
+            is_delayed: false,
             fate: Fate::Open,
         };
         self.runs.insert(id, run);
@@ -398,11 +403,22 @@ impl TaskTable {
         while self.in_slots < self.slots
             && let Some(&id) = self.waiting.first()
             && let Some(run) = self.runs.get(&id)
+            && self.in_slots + self.urgent_ahead_of(id, run) < self.slots
             && (self.in_slots == 0 || self.fits(run.task.submission.demand))
         {
             self.enter_slot(id);
             self.effects.push(Effect::GrantSlot(id));
         }
+    }
+
+    /// How many more urgent tasks came before a task and are about to need a slot.
+    fn urgent_ahead_of(&self, id: RunId, run: &Run) -> usize {
+        let is_ahead = |other: &&Run| {
+            other.task.submission.priority < run.task.submission.priority
+                && (other.stage, other.fate) == (SlotState::Staging, Fate::Open)
+                && !other.is_delayed
+        };
+        self.runs.range(..id).map(|(_, other)| other).filter(is_ahead).count()
     }
 
     fn fits(&self, demand: Demand) -> bool {

@@ -151,6 +151,8 @@ fn known(action: Digest, held_by: Option<&str>) -> Submission {
         queued_at: SystemTime::now(),
         held_by: held_by.map(Into::into),
         attempts: Vec::new(),
+        run: None,
+        discarded_runs: Vec::new(),
     };
     Submission { known: Some(Box::new(known)), ..submission(action) }
 }

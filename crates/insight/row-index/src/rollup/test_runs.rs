@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bbb_rows::{ActionRow, TestRow, TestStatus};
+use bbb_rows::{ActionRow, DiscardedRunRow, RunState, TestRow, TestStatus};
 use rusqlite::{Connection, OptionalExtension, Result, Row};
 use serde::{Deserialize, Serialize};
 
@@ -201,6 +201,24 @@ impl TestRuns {
             let run = Max(TestRun { ts: row.ts.0, invocation: row.invocation.clone(), log });
             let key = (fingerprint(&row.target, &row.action), NO_VARIANT);
             self.add(key, &row.target, &run, !row.failed(), row.exec_us);
+        }
+    }
+
+    /// A run that was stopped within its usual time says nothing about the test.
+    pub(super) fn add_discarded(&mut self, row: &DiscardedRunRow) {
+        let passed = match row.state {
+            RunState::Passed => true,
+            RunState::Failed | RunState::Overdue => false,
+            RunState::Running | RunState::Ended | RunState::Unknown => return,
+        };
+        if row.mnemonic == "TestRunner" {
+            let run = Max(TestRun {
+                ts: row.ts.0,
+                invocation: row.invocation.clone(),
+                log: String::new(),
+            });
+            let key = (fingerprint(&row.target, &row.action), NO_VARIANT);
+            self.add(key, &row.target, &run, passed, row.total_us);
         }
     }
 

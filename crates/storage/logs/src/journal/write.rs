@@ -8,6 +8,7 @@ use std::{
     fs::File,
     io,
     os::unix::fs::FileExt as _,
+    path::Path,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, SystemTime},
 };
@@ -38,6 +39,9 @@ const MAX_JOURNALED_BYTES: u64 = 1 << 30;
 /// The maximum number of stored entries from this process. Journaling pauses at this limit.
 const MAX_ENTRIES: usize = 64 << 10;
 
+/// The most bytes of interrupted logs that wait for their entry. Further logs are not kept.
+const MAX_INTERRUPTED_BYTES: usize = 16 << 20;
+
 /// The batch size for deleting entries.
 const MAX_REMOVED: usize = 1000;
 
@@ -64,6 +68,8 @@ struct JournalState {
     logs: HashMap<LogResource, JournaledLog>,
     /// Entries that no log needs any more.
     pending_deletion: Vec<EntryName>,
+    /// The interrupted logs that are yet to be written, oldest first.
+    interrupted: Vec<Part>,
 }
 
 /// An entry that is stored or being written.
@@ -150,6 +156,40 @@ impl Journal {
         wrote.map(|()| has_more)
     }
 
+    /// Queues the first [`MAX_PART_BYTES`] of an interrupted log for an entry that stays, as those of a lost node do.
+    /// Reads the file at once, because it is about to be reused.
+    pub(crate) fn keep_interrupted(&self, log: &LogResource, path: &Path, len: u64) {
+        let mut bytes = vec![0; len.min(MAX_PART_BYTES as u64) as usize];
+        let is_read = len > 0
+            && tail::open_blocking(path).and_then(|file| file.read_exact_at(&mut bytes, 0)).is_ok();
+        let mut state = self.state();
+        let queued: usize = state.interrupted.iter().map(|part| part.bytes.len()).sum();
+        if is_read && queued < MAX_INTERRUPTED_BYTES && state.interrupted.len() < MAX_PARTS {
+            state.interrupted.push(Part { log: log.clone(), offset: 0, bytes: bytes.into() });
+        } else {
+            state.forget(log);
+        }
+    }
+
+    /// Writes the logs of [`Self::keep_interrupted`], and releases their earlier entries. Must not be called concurrently.
+    ///
+    /// # Errors
+    /// As [`JournalStore::write`]. The next call tries again.
+    pub(crate) async fn write_interrupted(&self) -> Result<()> {
+        loop {
+            let parts = self.state().next_interrupted();
+            let count = parts.len();
+            if count == 0 {
+                return Ok(());
+            }
+            let name = self.name(&parts);
+            let bytes = blocking("compressing logs", move || entry::encode(&name, &parts)).await?;
+            self.store.write(&name, bytes).await?;
+            let written: Vec<_> = self.state().interrupted.drain(..count).collect();
+            self.forget(written.iter().map(|part| &part.log));
+        }
+    }
+
     /// Releases the entries of logs that are now readable elsewhere or were discarded.
     pub(crate) fn forget<'a>(&self, logs: impl IntoIterator<Item = &'a LogResource>) {
         let mut state = self.state();
@@ -212,6 +252,16 @@ impl Journal {
 }
 
 impl JournalState {
+    /// The oldest interrupted logs that fit into one entry.
+    fn next_interrupted(&self) -> Vec<Part> {
+        let mut bytes = 0;
+        let fits = |part: &&Part| {
+            bytes += part.bytes.len();
+            bytes <= MAX_ENTRY_LOG_BYTES
+        };
+        self.interrupted.iter().take_while(fits).cloned().collect()
+    }
+
     /// Registers an entry before its write, because even a failed write may leave an object to
     /// delete.
     fn begin(&mut self, name: EntryName, ends: &[PartEnd]) -> u32 {

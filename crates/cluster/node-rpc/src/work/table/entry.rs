@@ -6,7 +6,8 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_scheduler::{
-    Absence, ActionKey, End, Known, OperationId, OperationState, Stage, Submission,
+    Absence, ActionKey, End, Known, OperationId, OperationState, Progress, Run, RunState, Stage,
+    Submission,
 };
 
 use crate::work::ToScheduler;
@@ -245,6 +246,18 @@ impl TableEntry {
             queued_at: state.queued_at,
             held_by,
             attempts: self.failed_attempts.clone(),
+            run: current_run(&state.stage),
+            discarded_runs: state.discarded_runs.clone(),
         }
     }
+}
+
+fn current_run(stage: &Stage) -> Option<Run> {
+    let Stage::Executing { worker, progress, since, attempt_id, .. } = stage else { return None };
+    let state = match progress {
+        Progress::Fetching => return None,
+        Progress::Running => RunState::Running,
+        Progress::Uploading => RunState::Ended,
+    };
+    Some(Run { worker: Arc::clone(worker), attempt_id: (*attempt_id)?, started: *since, state })
 }

@@ -75,6 +75,7 @@ fn state(id: OperationId, stage: Stage) -> Arc<OperationState> {
         priority: 0,
         queued_at,
         drains: 0,
+        discarded_runs: Vec::new(),
         estimate: None,
         stage,
     })

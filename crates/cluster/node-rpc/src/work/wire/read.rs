@@ -40,11 +40,14 @@ fn read_all<T: Read<M>, M>(messages: Vec<M>) -> Result<Vec<T>, Malformed> {
 }
 
 /// Decodes a required field.
-fn required<T: Read<M>, M>(name: &'static str, message: Option<M>) -> Result<T, Malformed> {
+pub(super) fn required<T: Read<M>, M>(
+    name: &'static str,
+    message: Option<M>,
+) -> Result<T, Malformed> {
     read(message.ok_or(Malformed(name))?)
 }
 
-fn time(us: u64) -> Result<SystemTime, Malformed> {
+pub(super) fn time(us: u64) -> Result<SystemTime, Malformed> {
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(us)).ok_or(Malformed("time"))
 }
 
@@ -135,6 +138,8 @@ impl Read<proto::Known> for Known {
             queued_at: time(message.queued_at_us)?,
             held_by: Some(message.held_by).filter(|name| !name.is_empty()).map(Arc::from),
             attempts: message.attempts,
+            run: message.run.map(read).transpose()?,
+            discarded_runs: read(message.discarded_runs)?,
         })
     }
 }
@@ -185,6 +190,7 @@ impl Read<proto::OperationState> for Arc<OperationState> {
             priority: message.priority,
             queued_at: time(message.queued_at_us)?,
             drains: message.drains,
+            discarded_runs: read(message.discarded_runs)?,
             estimate: message.estimate.map(Into::into),
             stage,
         }))
@@ -258,6 +264,8 @@ impl Read<proto::Offer> for WorkerOffer {
             is_isolated: message.is_isolated,
             is_preemptible: message.is_preemptible,
             can_warm: message.can_warm,
+            can_probe: message.can_probe,
+            gives_network: message.gives_network,
         })
     }
 }
@@ -303,6 +311,7 @@ impl Read<proto::Report> for FromWorker {
             Report::Done(outcome) => Self::Done(lease, read(outcome)?),
             Report::Returned(proto::Returned {}) => Self::Returned(lease),
             Report::Draining(proto::Draining {}) => Self::Draining,
+            Report::Probed(result) => Self::Probed(lease, result.into()),
         })
     }
 }
@@ -317,6 +326,7 @@ impl Read<proto::Order> for ToWorker {
             Order::Abandon(id) => Self::Abandon(read(id)?),
             Order::Recall(proto::Recall {}) => Self::Recall(lease),
             Order::Revoke(proto::Revoke {}) => Self::Revoke(lease),
+            Order::Probe(task) => Self::Probe(lease, Box::new(read(task)?)),
             Order::Warm(task) => Self::Warm(Box::new(read(task)?)),
         })
     }

@@ -7,10 +7,10 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_scheduler::{
-    ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker, Holding,
-    HoldingState, InputPart, Known, Lease, Listing, OperationId, OperationState, Outcome,
-    PoolState, Progress, QueuePosition, Snapshot, Stage, Staged, Submission, Task, ToWorker,
-    WorkerOffer, WorkerState,
+    ActionKey, AttemptHistory, AttemptId, Demand, Description, DiscardedRun, End, Failure,
+    FromWorker, Holding, HoldingState, InputPart, Known, Lease, Listing, OperationId,
+    OperationState, Outcome, PoolState, ProbeResult, Progress, QueuePosition, Run, RunState,
+    Snapshot, Stage, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
 };
 
 use super::*;
@@ -25,12 +25,22 @@ fn moment(us: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_micros(us)
 }
 
+fn discarded_runs() -> Vec<DiscardedRun> {
+    use RunState::{Ended, Failed, Overdue, Passed, Running};
+    let run =
+        |state| Run { worker: "w".into(), attempt_id: AttemptId(3), started: moment(4), state };
+    let discarded = |state| DiscardedRun { run: run(state), at: moment(5), reason: "why".into() };
+    [Running, Overdue, Ended, Passed, Failed].map(discarded).into()
+}
+
 fn submission() -> Submission {
     let known = Known {
         id: ID,
         queued_at: moment(1),
         held_by: Some("w".into()),
         attempts: vec!["one".into()],
+        run: discarded_runs().pop().map(|it| it.run),
+        discarded_runs: discarded_runs(),
     };
     let key = ActionKey::new("main/ci".parse().unwrap(), Digest::of(Function::Blake3, b"a"));
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
@@ -69,6 +79,7 @@ fn state(stage: Stage) -> Arc<OperationState> {
         priority: 5,
         queued_at: moment(2),
         drains: 2,
+        discarded_runs: discarded_runs(),
         estimate: Some(bbb_scheduler::Estimate {
             basis: bbb_scheduler::Basis::Target,
             run_ms: 1,
@@ -143,6 +154,10 @@ fn worker_messages_round_trip() {
     for message in [
         FromWorker::Progress(lease, Progress::Uploading),
         FromWorker::Slots(5),
+        FromWorker::Probed(lease, ProbeResult::Passed(Duration::from_millis(3))),
+        FromWorker::Probed(lease, ProbeResult::Failed),
+        FromWorker::Probed(lease, ProbeResult::Late),
+        FromWorker::Probed(lease, ProbeResult::NotRun),
         FromWorker::Ran(
             lease,
             bbb_scheduler::Measurement {
@@ -163,6 +178,7 @@ fn worker_messages_round_trip() {
         assert_round_trip::<_, proto::Report>(message);
     }
     for message in [
+        ToWorker::Probe(lease, Box::new(task())),
         ToWorker::Run(lease, Box::new(task())),
         ToWorker::Keep(lease, ID),
         ToWorker::Abandon(ID),

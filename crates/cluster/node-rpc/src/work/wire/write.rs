@@ -22,7 +22,7 @@ pub(in crate::work) fn id(id: OperationId) -> Bytes {
     Bytes::copy_from_slice(&id.0.to_be_bytes())
 }
 
-fn attempt(attempt: AttemptId) -> Bytes {
+pub(super) fn attempt(attempt: AttemptId) -> Bytes {
     Bytes::copy_from_slice(&attempt.0.to_be_bytes())
 }
 
@@ -40,7 +40,7 @@ pub(in crate::work) fn outcome_bytes(outcome: &Outcome) -> usize {
     }
 }
 
-fn time_us(time: SystemTime) -> u64 {
+pub(super) fn time_us(time: SystemTime) -> u64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     us(since)
 }
@@ -49,7 +49,7 @@ fn us(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn ms(duration: Duration) -> u64 {
+pub(super) fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -124,6 +124,8 @@ impl From<&Known> for proto::Known {
             queued_at_us: time_us(known.queued_at),
             held_by: known.held_by.as_deref().unwrap_or_default().to_owned(),
             attempts: known.attempts.clone(),
+            run: known.run.as_ref().map(Into::into),
+            discarded_runs: known.discarded_runs.iter().map(Into::into).collect(),
         }
     }
 }
@@ -159,6 +161,7 @@ impl From<&OperationState> for proto::OperationState {
             priority: state.priority,
             queued_at_us: time_us(state.queued_at),
             drains: state.drains,
+            discarded_runs: state.discarded_runs.iter().map(Into::into).collect(),
             estimate: state.estimate.map(Into::into),
             stage: Some(stage),
         }
@@ -245,6 +248,8 @@ impl From<WorkerOffer> for proto::Offer {
             is_isolated: offer.is_isolated,
             is_preemptible: offer.is_preemptible,
             can_warm: offer.can_warm,
+            can_probe: offer.can_probe,
+            gives_network: offer.gives_network,
         }
     }
 }
@@ -298,6 +303,7 @@ impl Write<proto::Report> for FromWorker {
             }
             Self::Done(lease, outcome) => (lease.0, Report::Done(outcome.into())),
             Self::Returned(lease) => (lease.0, Report::Returned(proto::Returned {})),
+            Self::Probed(lease, result) => (lease.0, Report::Probed(result.into())),
             Self::Draining => (0, Report::Draining(proto::Draining {})),
         };
         Some(proto::Report { lease, report: Some(report), ..message })
@@ -314,6 +320,7 @@ impl Write<proto::Order> for ToWorker {
             Self::Abandon(operation) => (0, Order::Abandon(id(operation))),
             Self::Recall(lease) => (lease.0, Order::Recall(proto::Recall {})),
             Self::Revoke(lease) => (lease.0, Order::Revoke(proto::Revoke {})),
+            Self::Probe(lease, task) => (lease.0, Order::Probe((*task).into())),
             Self::Warm(task) => (0, Order::Warm((*task).into())),
         };
         Some(proto::Order { lease, order: Some(order) })

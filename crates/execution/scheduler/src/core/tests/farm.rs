@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::super::*;
 use super::world::World;
 use crate::{
-    Demand, Description, End, FromWorker, Kind, Measurement, Outcome, Progress, Submission,
-    WorkerOffer,
+    Demand, Description, End, FromWorker, Kind, Measurement, Outcome, ProbeResult, Progress,
+    Submission, WorkerOffer,
 };
 
 const PASSED: Bytes = Bytes::from_static(b"passed");
@@ -23,6 +23,8 @@ pub(super) struct Job {
     /// Without one, its index is its target.
     pub(super) description: Option<Description>,
     pub(super) run: Measurement,
+    /// Changes what its first run does, on any worker.
+    pub(super) first_run: Option<Symptom>,
     /// The earlier jobs whose outputs it reads.
     pub(super) needs: Vec<usize>,
     pub(super) demand: Demand,
@@ -36,6 +38,7 @@ impl Job {
         Self {
             run: Measurement { has_passed: true, run, cpu: run, memory_bytes: 0 },
             description: None,
+            first_run: None,
             needs: Vec::new(),
             demand: Demand::default(),
             may_repeat: true,
@@ -51,6 +54,9 @@ pub(super) struct Report {
     pub(super) failed: Vec<usize>,
     /// Every start of a command.
     pub(super) starts: Vec<(usize, WorkerId)>,
+    /// The job and the worker of each run that a client was told had been discarded.
+    pub(super) discarded: Vec<(usize, String)>,
+    pub(super) probes: usize,
     /// The most commands that one worker has run at once.
     pub(super) most_at_once: usize,
 }
@@ -63,6 +69,10 @@ pub(super) struct Farm {
     pub(super) symptoms: BTreeMap<WorkerId, Symptom>,
     /// When each command ends, and how.
     running: BTreeMap<(WorkerId, Lease), (Duration, Measurement)>,
+    /// What each action does on a healthy worker.
+    actions: BTreeMap<Digest, Measurement>,
+    /// The answers to probes, by when they are due.
+    answers: BTreeMap<(Duration, Lease), (WorkerId, ProbeResult)>,
     builds: u32,
 }
 
@@ -75,11 +85,19 @@ impl Farm {
             world.join_as(WorkerOffer {
                 prefetch: slots / 2,
                 is_isolated: true,
+                can_probe: true,
                 capacity,
                 ..offer
             });
         }
-        Self { world, symptoms: BTreeMap::new(), running: BTreeMap::new(), builds: 0 }
+        Self {
+            world,
+            symptoms: BTreeMap::new(),
+            running: BTreeMap::new(),
+            actions: BTreeMap::new(),
+            answers: BTreeMap::new(),
+            builds: 0,
+        }
     }
 
     /// Submits each job when those that it needs have ended, at most `at_once` at a time. No action is that of an earlier build.
@@ -97,13 +115,19 @@ impl Farm {
             {
                 let index = unsent.remove(place);
                 let submission = self.submission(index, jobs);
+                self.actions.insert(submission.key.action, jobs[index].run);
                 open.insert(self.world.submit(submission).unwrap(), index);
             }
-            while self.obey(|id| (open[&id], jobs[open[&id]].run), &mut report) {}
+            while self.obey(|id| (open[&id], &jobs[open[&id]]), &mut report) {}
+            self.start_probes(&mut report);
             self.pass_time();
             open.retain(|id, index| {
                 let Some(end) = self.world.end(*id) else { return true };
                 report.failed.extend((*end != End::Decided(PASSED)).then_some(*index));
+                let discarded = &self.world.accepted[id].state.as_ref().unwrap().discarded_runs;
+                report
+                    .discarded
+                    .extend(discarded.iter().map(|it| (*index, it.run.worker.to_string())));
                 !ended.insert(*index)
             });
             report.took = self.world.at - began;
@@ -143,9 +167,9 @@ impl Farm {
     }
 
     /// Lets a worker stop, return or start one task. Returns false if none has anything to do.
-    fn obey(
+    fn obey<'a>(
         &mut self,
-        job_of: impl Fn(OperationId) -> (usize, Measurement),
+        job_of: impl Fn(OperationId) -> (usize, &'a Job),
         report: &mut Report,
     ) -> bool {
         for (worker, lease) in self.world.leases() {
@@ -157,7 +181,10 @@ impl Farm {
                 return true;
             }
             if is_fetching && self.world.has_slot(worker, lease) {
-                let (index, run) = job_of(id);
+                let (index, job) = job_of(id);
+                let is_first = |_: &Symptom| report.starts.iter().all(|(other, _)| *other != index);
+                let run =
+                    job.first_run.filter(is_first).map_or(job.run, |symptom| symptom(job.run));
                 let run = self.symptoms.get(&worker).map_or(run, |symptom| symptom(run));
                 self.running.insert((worker, lease), (self.world.at + run.run, run));
                 let at_once = self.running.keys().filter(|(other, _)| *other == worker).count();
@@ -170,13 +197,42 @@ impl Farm {
         false
     }
 
+    fn start_probes(&mut self, report: &mut Report) {
+        for (worker, lease, task) in std::mem::take(&mut self.world.probes) {
+            let Submission { key, timeout, .. } = task.submission;
+            let run = self.actions[&key.action];
+            let run = self.symptoms.get(&worker).map_or(run, |symptom| symptom(run));
+            let result = match run {
+                Measurement { run, .. } if run > timeout => ProbeResult::Late,
+                Measurement { has_passed: true, run, .. } => ProbeResult::Passed(run),
+                Measurement { .. } => ProbeResult::Failed,
+            };
+            self.answers.insert((self.world.at + run.run.min(timeout), lease), (worker, result));
+            report.probes += 1;
+        }
+    }
+
+    /// Lets time pass without a build.
+    pub(super) fn idle(&mut self, span: Duration) {
+        let end = self.world.at + span;
+        while self.world.at < end {
+            self.start_probes(&mut Report::default());
+            self.pass_time();
+        }
+    }
+
     /// Waits until the next command ends, or the scheduler may have something to say.
     fn pass_time(&mut self) {
         let first = self.running.iter().min_by_key(|(_, (at, _))| *at).map(|(key, it)| (*key, *it));
         let left = |at: Duration| at.saturating_sub(self.world.at);
         let deadline = self.world.core.next_deadline().map(left).filter(|it| !it.is_zero());
         let spans = deadline.into_iter().chain(first.map(|(_, (at, _))| left(at)));
+        let spans = spans.chain(self.answers.keys().next().map(|(at, _)| left(*at)));
         self.world.wait_alive(spans.fold(HEARTBEAT, Duration::min));
+        if let Some(answer) = self.answers.first_entry().filter(|it| it.key().0 <= self.world.at) {
+            let ((_, lease), (worker, result)) = answer.remove_entry();
+            return self.world.on_report(worker, FromWorker::Probed(lease, result));
+        }
         if let Some(((worker, lease), (_, run))) = first.filter(|(_, (at, _))| *at <= self.world.at)
         {
             self.running.remove(&(worker, lease));

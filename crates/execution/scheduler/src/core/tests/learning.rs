@@ -2,7 +2,7 @@
 
 use super::super::*;
 use super::farm::{Farm, Job, over_lower_bound};
-use crate::{Demand, History, Measurement};
+use crate::{Demand, Description, History, Measurement};
 
 const GIB: u64 = 1 << 30;
 
@@ -100,4 +100,16 @@ fn an_estimate_above_every_worker_refuses_nothing() {
 fn a_hint_goes_before_an_estimate() {
     let demand = Demand { millicpus: 1000, memory_bytes: GIB };
     assert_eq!(at_once(Job { demand, ..needing(4 * GIB, 4) }), 8);
+}
+
+#[test]
+fn a_large_action_reserves_nothing_for_other_targets() {
+    let mut farm = Farm::new(1, 6, Demand { millicpus: 6000, memory_bytes: 10 * GIB });
+    let large = Description {
+        target: "//:index".into(),
+        mnemonic: "Genrule".into(),
+        ..Description::default()
+    };
+    farm.build(&[Job { description: Some(large), ..needing(6 * GIB, 4) }], 1);
+    assert_eq!(farm.build(&vec![Job::of(2000); 12], 12).most_at_once, 6);
 }

@@ -85,6 +85,8 @@ fn resubmission(id: u128, held_by: Option<&str>, submission: Submission) -> Subm
         queued_at: SystemTime::UNIX_EPOCH,
         held_by: held_by.map(Arc::from),
         attempts: Vec::new(),
+        run: None,
+        discarded_runs: Vec::new(),
     };
     Submission { known: Some(Box::new(known)), ..submission }
 }
@@ -245,6 +247,8 @@ fn age_and_attempts_survive_resubmission() {
         held_by: Some("gone".into()),
         // More than `MAX_ATTEMPTS`, which is 4. The history is cut so that one attempt is left.
         attempts: vec!["lost".into(); 9],
+        run: None,
+        discarded_runs: Vec::new(),
     };
     let submission = Submission { known: Some(Box::new(tried)), ..submission(1, 0, 0) };
     world.core.submit(world.now(), OperationId(77), submission).unwrap();

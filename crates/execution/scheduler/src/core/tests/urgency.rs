@@ -104,3 +104,11 @@ fn urgent_backlog_is_prefetched_and_does_not_starve_old_work() {
     world.at += AGED_AFTER;
     assert!((0..AGED_EVERY + 2).any(|_| advance(&mut world, worker) == old));
 }
+
+#[test]
+fn prefetched_tasks_get_the_slots_of_other_workers_before_less_urgent_work() {
+    let (mut world, [free, _]) = busy([0; 2]);
+    let lazy = world.submit(submission(100, 1, 0)).unwrap();
+    let is_lazy = [(); 5].map(|()| advance(&mut world, free) == lazy);
+    assert_eq!(is_lazy, [false, false, false, false, true]);
+}

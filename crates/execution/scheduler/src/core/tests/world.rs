@@ -56,8 +56,6 @@ pub(super) struct HeldTask {
     pub(super) recalled: bool,
     /// The scheduler adopted another worker's copy of the task.
     superseded: bool,
-    /// It is the second run of a straggler.
-    is_backup: bool,
     /// The outcome, if the task ended while the worker was disconnected.
     pub(super) ended: Option<Outcome>,
 }
@@ -111,6 +109,8 @@ pub(super) struct World {
     pub(super) granted: Vec<(WorkerId, OperationId)>,
     /// All tasks that workers were told to fetch ahead, in order.
     pub(super) warmed: Vec<(WorkerId, Task)>,
+    /// The probes that no worker has taken up yet.
+    pub(super) probes: Vec<(WorkerId, Lease, Task)>,
 }
 
 impl World {
@@ -130,6 +130,7 @@ impl World {
             greatest_lease: Lease(0),
             granted: Vec::new(),
             warmed: Vec::new(),
+            probes: Vec::new(),
         }
     }
 
@@ -147,7 +148,7 @@ impl World {
     pub(super) fn submit_known(&mut self, submission: Submission) -> Option<OperationId> {
         self.last_operation_id += 1;
         let id = OperationId(self.last_operation_id);
-        let known = Known { id, queued_at: self.now().wall, held_by: None, attempts: Vec::new() };
+        let known = Known::new(id, self.now().wall);
         self.submit_as(id, Submission { known: Some(Box::new(known)), ..submission })
     }
 
@@ -186,7 +187,7 @@ impl World {
             Stage::Executing { worker, .. } => Some(Arc::clone(worker)),
             _ => None,
         });
-        let known = Known { id, queued_at: accepted.queued_at, held_by, attempts: Vec::new() };
+        let known = Known { held_by, ..Known::new(id, accepted.queued_at) };
         let submission = Submission { known: Some(Box::new(known)), ..accepted.submission.clone() };
         if let Ok(published_as) = self.core.submit(now, id, submission) {
             accepted.published_as = published_as;
@@ -427,13 +428,8 @@ impl World {
         match order {
             ToWorker::Run(lease, task) => {
                 self.check_lease(lease);
-                let is_backup = self.is_backup(worker, lease);
-                if is_backup {
-                    assert!(task.submission.may_repeat, "{task:?} must not run twice");
-                } else {
-                    self.check_single(task.operation);
-                    self.check_order(task.operation);
-                }
+                self.check_single(task.operation);
+                self.check_order(task.operation);
                 self.check_wanted(task.operation);
                 self.granted.push((worker, task.operation));
                 let fake = self.connected.get_mut(&worker).expect("orders go to connected workers");
@@ -444,7 +440,6 @@ impl World {
                     revoked: false,
                     recalled: false,
                     superseded: false,
-                    is_backup,
                     ended: None,
                 });
                 let most = (fake.offer.slots + fake.offer.prefetch) as usize;
@@ -459,7 +454,6 @@ impl World {
                 assert!(held_task.lease == Lease(0) && held_task.ended.is_none());
                 held_task.lease = lease;
                 held_task.superseded = false;
-                held_task.is_backup = false;
                 fake.tasks.sort_by_key(|held_task| held_task.lease);
                 for other in self.disconnected.iter_mut().flat_map(|fake| &mut fake.tasks) {
                     other.superseded |= other.task.operation == id;
@@ -484,13 +478,18 @@ impl World {
                 held_task.revoked = true;
             }
             ToWorker::Warm(task) => self.warmed.push((worker, *task)),
+            ToWorker::Probe(lease, task) => {
+                self.check_lease(lease);
+                let is_harmless =
+                    task.submission.may_repeat && self.connected[&worker].offer.is_isolated;
+                assert!(
+                    is_harmless && task.submission.key.restrictions.scope.is_some(),
+                    "{task:?}"
+                );
+                self.probes.push((worker, lease, *task));
+            }
             ToWorker::Alive => panic!("only the driver sends heartbeats"),
         }
-    }
-
-    fn is_backup(&self, worker: WorkerId, lease: Lease) -> bool {
-        let grant = self.core.workers.get(&worker).and_then(|worker| worker.grants.get(&lease));
-        grant.is_some_and(|grant| matches!(grant.state, worker::GrantState::Backup(_)))
     }
 
     fn check_lease(&mut self, lease: Lease) {
@@ -502,10 +501,8 @@ impl World {
     fn check_single(&self, id: OperationId) {
         let has = |fake: &FakeWorker| {
             fake.tasks.iter().any(|held_task| {
-                let goes_on = !held_task.revoked
-                    && !held_task.superseded
-                    && !held_task.is_backup
-                    && held_task.ended.is_none();
+                let goes_on =
+                    !held_task.revoked && !held_task.superseded && held_task.ended.is_none();
                 held_task.task.operation == id && goes_on
             })
         };
@@ -592,6 +589,11 @@ impl World {
         assert_eq!(unfinished, queued + executing + core.parked);
         assert_eq!(core.pools.values().map(|pool| pool.parked).sum::<usize>(), core.parked);
         for operation in core.operations.values() {
+            let has_task = matches!(operation.phase, Phase::Leased(_) | Phase::Awaiting(_));
+            assert!(
+                has_task || operation.run.is_none(),
+                "a run was left without a record: {operation:?}"
+            );
             match operation.phase {
                 Phase::Parked if operation.flow.share.max_slots == 0 => {
                     assert!(!operation.ids.are_watched(), "{operation:?}");
@@ -616,7 +618,7 @@ impl World {
         self.check_workers();
         self.check_no_priority_inversion();
         let tasks = self.connected.values().flat_map(|fake| &fake.tasks);
-        let valid = tasks.filter(|held_task| !held_task.revoked && !held_task.is_backup).count();
+        let valid = tasks.filter(|held_task| !held_task.revoked).count();
         assert_eq!(valid + core.awaited.len(), executing);
     }
 

@@ -209,7 +209,10 @@ impl World {
                         | FromWorker::Staged(lease, _) => {
                             assert!(self.leases.contains_key(&lease), "{lease:?} has ended");
                         }
-                        FromWorker::Alive | FromWorker::Draining | FromWorker::Slots(_) => {}
+                        FromWorker::Alive
+                        | FromWorker::Draining
+                        | FromWorker::Slots(_)
+                        | FromWorker::Probed(..) => {}
                     }
                 }
             }

@@ -338,3 +338,21 @@ fn retained_outcomes_are_bounded() {
     }
     assert_eq!(ended.holdings().count(), 1024);
 }
+
+#[test]
+fn a_task_leaves_the_slot_to_a_more_urgent_one_unless_that_waits_for_a_device_or_image() {
+    let [urgent, lazy] = [RunId(1), RunId(2)];
+    let delayed = TaskUpdate::Activity("waiting for a device".into());
+    for (update, first) in [(TaskUpdate::Ready, urgent), (delayed, lazy)] {
+        let mut script = Script::new(1, 1);
+        for (number, priority) in [(1, -1), (2, 1)] {
+            let mut task = task(number.into());
+            task.submission.priority = priority;
+            script.order(ToWorker::Run(Lease(number), task.into()));
+        }
+        script.table.on_update(script.now, lazy, TaskUpdate::Ready);
+        assert_eq!(script.table.take_effects(), []);
+        script.table.on_update(script.now, urgent, update);
+        assert_eq!(script.table.take_effects().last(), Some(&Effect::GrantSlot(first)));
+    }
+}

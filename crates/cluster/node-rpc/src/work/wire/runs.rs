@@ -1,0 +1,85 @@
+//! The messages of runs and probes, in both directions.
+
+use std::time::Duration;
+
+use bbb_scheduler::{DiscardedRun, MAX_DISCARDED_RUNS, ProbeResult, Run, RunState};
+
+use super::{
+    read::{Malformed, Read, read, required, time},
+    write::{attempt, ms, time_us},
+};
+use crate::proto::{self, probed::Ending, run::State};
+
+impl From<&Run> for proto::Run {
+    fn from(run: &Run) -> Self {
+        let state = match run.state {
+            RunState::Running => State::Running,
+            RunState::Overdue => State::Overdue,
+            RunState::Ended => State::Ended,
+            RunState::Passed => State::Passed,
+            RunState::Failed => State::Failed,
+        };
+        Self {
+            worker: run.worker.to_string(),
+            attempt_id: attempt(run.attempt_id),
+            started_us: time_us(run.started),
+            state: state.into(),
+        }
+    }
+}
+
+impl Read<proto::Run> for Run {
+    fn read(message: proto::Run) -> Result<Self, Malformed> {
+        let state = match message.state() {
+            State::Running => RunState::Running,
+            State::Overdue => RunState::Overdue,
+            State::Ended => RunState::Ended,
+            State::Passed => RunState::Passed,
+            State::Failed => RunState::Failed,
+        };
+        Ok(Self {
+            worker: message.worker.into(),
+            attempt_id: read(message.attempt_id)?,
+            started: time(message.started_us)?,
+            state,
+        })
+    }
+}
+
+impl From<&DiscardedRun> for proto::DiscardedRun {
+    fn from(DiscardedRun { run, at, reason }: &DiscardedRun) -> Self {
+        Self { run: Some(run.into()), at_us: time_us(*at), reason: reason.clone() }
+    }
+}
+
+impl Read<Vec<proto::DiscardedRun>> for Vec<DiscardedRun> {
+    fn read(messages: Vec<proto::DiscardedRun>) -> Result<Self, Malformed> {
+        let one = |proto::DiscardedRun { run, at_us, reason }| {
+            Ok(DiscardedRun { run: required("run", run)?, at: time(at_us)?, reason })
+        };
+        messages.into_iter().take(MAX_DISCARDED_RUNS).map(one).collect()
+    }
+}
+
+impl From<ProbeResult> for proto::Probed {
+    fn from(result: ProbeResult) -> Self {
+        let (ending, took_ms) = match result {
+            ProbeResult::Passed(took) => (Ending::Passed, ms(took)),
+            ProbeResult::Failed => (Ending::Failed, 0),
+            ProbeResult::Late => (Ending::Late, 0),
+            ProbeResult::NotRun => (Ending::NotRun, 0),
+        };
+        Self { ending: ending.into(), took_ms }
+    }
+}
+
+impl From<proto::Probed> for ProbeResult {
+    fn from(message: proto::Probed) -> Self {
+        match message.ending() {
+            Ending::Passed => Self::Passed(Duration::from_millis(message.took_ms)),
+            Ending::Failed => Self::Failed,
+            Ending::Late => Self::Late,
+            Ending::NotRun => Self::NotRun,
+        }
+    }
+}

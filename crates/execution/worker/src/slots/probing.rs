@@ -1,0 +1,94 @@
+//! Runs the probes with which the scheduler tests this worker, or compares another with it.
+//!
+//! A probe takes no slot, because all slots of a bad worker may hang.
+
+use std::{future, pin::pin, sync::Arc, time::Duration};
+
+use bbb_lifecycle::TaskGroup;
+use bbb_scheduler::{FromWorker, Lease, Outcome, ProbeResult, Progress, Task};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use tokio::{
+    sync::{oneshot, watch},
+    time::{Instant, timeout},
+};
+
+use crate::{Executor, Report, executor::TaskUpdate};
+
+/// The most probes at once. A further one is not run.
+const MAX_PROBES: usize = 4;
+/// No scheduler waits this long for a probe to start.
+const START_WITHIN: Duration = Duration::from_secs(30);
+
+/// The answers to the probes in progress. Dropping this stops them.
+#[derive(Default)]
+pub(super) struct Probing(FuturesUnordered<BoxFuture<'static, FromWorker>>);
+
+impl Probing {
+    pub(super) fn start(
+        &mut self,
+        lease: Lease,
+        task: Task,
+        executor: &Arc<dyn Executor>,
+        tasks: &TaskGroup,
+    ) {
+        let (mut sender, result) = oneshot::channel();
+        if self.0.len() < MAX_PROBES {
+            let executor = Arc::clone(executor);
+            tasks.spawn("probe", async move {
+                tokio::select! {
+                    result = run(&*executor, task) => drop(sender.send(result)),
+                    () = sender.closed() => {}
+                }
+            });
+        }
+        let answer =
+            result.map(move |it| FromWorker::Probed(lease, it.unwrap_or(ProbeResult::NotRun)));
+        self.0.push(answer.boxed());
+    }
+
+    /// The next answer; never without a probe.
+    pub(super) async fn answer(&mut self) -> FromWorker {
+        match self.0.next().await {
+            Some(answer) => answer,
+            None => future::pending().await,
+        }
+    }
+}
+
+/// How far the command of a probe has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CommandState {
+    NotStarted,
+    Started,
+    Passed,
+}
+
+/// The timeout covers the storing of the result too, so that a worker that cannot reach the bucket is late.
+async fn run(executor: &dyn Executor, task: Task) -> ProbeResult {
+    let limit = task.submission.timeout;
+    let (sender, mut state) = watch::channel(CommandState::NotStarted);
+    let notify = move |update| {
+        sender.send_replace(match update {
+            TaskUpdate::Progress(Progress::Running) => CommandState::Started,
+            TaskUpdate::Ran(run) if run.has_passed => CommandState::Passed,
+            _ => return,
+        });
+    };
+    let (_slot, has_slot) = watch::channel(true);
+    let mut execution = pin!(executor.execute(task, Report::with_slot_signal(notify, has_slot)));
+    tokio::select! {
+        biased;
+        _ = &mut execution => return ProbeResult::NotRun,
+        started = timeout(START_WITHIN, state.changed()) => if started.is_err() {
+            return ProbeResult::NotRun;
+        },
+    }
+    let started = Instant::now();
+    match timeout(limit, execution).await {
+        Ok(Outcome::Decided(_)) if *state.borrow() == CommandState::Passed => {
+            ProbeResult::Passed(started.elapsed())
+        }
+        Ok(_) if started.elapsed() < limit => ProbeResult::Failed,
+        _ => ProbeResult::Late,
+    }
+}

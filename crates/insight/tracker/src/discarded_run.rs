@@ -1,0 +1,42 @@
+//! Makes the rows of the runs whose outcome a client did not get.
+
+use bbb_build_events::Redaction;
+use bbb_digest::InstanceName;
+use bbb_rows::{ActionRow, DiscardedRunRow, Timestamp};
+use bbb_scheduler::{DiscardedRun, RunState};
+
+use crate::{live::log_names, request::bounded};
+
+/// The row of a run that `request` has caused.
+pub(crate) fn row(
+    instance: &InstanceName,
+    request: &ActionRow,
+    discarded: &DiscardedRun,
+    redaction: &Redaction,
+) -> DiscardedRunRow {
+    let DiscardedRun { run, at, reason } = discarded;
+    let ts = Timestamp::from(*at);
+    let [stdout_log, stderr_log] = log_names(instance, &run.worker, run.attempt_id);
+    DiscardedRunRow {
+        ts,
+        instance: request.instance.clone(),
+        invocation: request.invocation.clone(),
+        target: request.target.clone(),
+        mnemonic: request.mnemonic.clone(),
+        digest_function: request.digest_function.clone(),
+        action: request.action.clone(),
+        worker: bounded(&run.worker),
+        state: match run.state {
+            RunState::Running => bbb_rows::RunState::Running,
+            RunState::Overdue => bbb_rows::RunState::Overdue,
+            RunState::Ended => bbb_rows::RunState::Ended,
+            RunState::Passed => bbb_rows::RunState::Passed,
+            RunState::Failed => bbb_rows::RunState::Failed,
+        },
+        reason: bounded(redaction.text(reason).as_ref().unwrap_or(reason)),
+        total_us: ts.micros_since(run.started.into()),
+        stdout_log,
+        stderr_log,
+        ..DiscardedRunRow::default()
+    }
+}
