@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bbb_digest::InstanceName;
 use bbb_store::{
     ActionCache, ActionResult, Cas, Error, Instances, Provenance, Result, Scoped, Stores,
+    WithOffline,
 };
 
 use crate::{
@@ -110,9 +111,24 @@ impl Gate {
     ) -> Result<Stores> {
         let rights = self.authorize(caller, instance, needed)?;
         let scope = caller.scope(instance);
-        if rights.allow(Rights::UPLOAD) && scope.is_none() {
-            return Ok(self.0.writable.get(instance));
+        let may_upload = rights.allow(Rights::UPLOAD);
+        let mut stores = if may_upload && scope.is_none() {
+            self.0.writable.get(instance)
+        } else {
+            self.restricted(instance, rights)
+        };
+        if let Some(scope) = scope {
+            let name = Arc::clone(&scope.name);
+            stores.action_cache = Arc::new(Scoped::new(stores.action_cache, name, scope.lifetime));
         }
+        if rights.allow(Rights::EXECUTE) && !rights.allow(Rights::NETWORK) {
+            stores.action_cache = Arc::new(WithOffline(stores.action_cache));
+        }
+        Ok(stores)
+    }
+
+    /// Read-only stores, except for what `rights` allow to write.
+    fn restricted(&self, instance: &InstanceName, rights: Rights) -> Stores {
         let mut stores = self.0.read_only.get(instance);
         if rights.allow(Rights::STORE_BLOBS) {
             let writable = self.0.writable.get(instance);
@@ -121,11 +137,7 @@ impl Gate {
                 stores.action_cache = writable.action_cache;
             }
         }
-        if let Some(scope) = scope {
-            let name = Arc::clone(&scope.name);
-            stores.action_cache = Arc::new(Scoped::new(stores.action_cache, name, scope.lifetime));
-        }
-        Ok(stores)
+        stores
     }
 
     /// The results that the clients of `scope` have got, read-only, for the pages. Empty stands for no scope.
@@ -140,11 +152,12 @@ impl Gate {
     ) -> Result<Arc<dyn ActionCache>> {
         self.authorize(caller, instance, Rights::PAGES)?;
         let shared = self.0.read_only.get(instance).action_cache;
-        Ok(if scope.is_empty() {
+        let results = if scope.is_empty() {
             shared
         } else {
             Arc::new(Scoped::new(shared, scope.into(), Duration::MAX))
-        })
+        };
+        Ok(Arc::new(WithOffline(results)))
     }
 
     /// Records in `result` that `caller` uploads it for `invocation`, whatever the client has claimed there.

@@ -1,8 +1,6 @@
 //! An action cache layer that turns results written before a cutoff time into misses.
 //!
-//! The write time travels inside the stored result, as an entry of `auxiliary_metadata`. It therefore survives every tier,
-//! write-back and renewal of a bucket object, and needs no change of the storage formats. The layer removes the entry
-//! when it reads a result, so clients get back what they stored.
+//! It sets the [`write_time`] of each result, and removes it when it reads one, so clients get back what they stored.
 
 use std::{
     fmt,
@@ -12,20 +10,9 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
-use bbb_reapi::{
-    proto::{
-        protobuf::{Any, Timestamp},
-        reapi::ExecutedActionMetadata,
-    },
-    timestamp, to_timestamp,
-};
-use prost::Message as _;
+use bbb_reapi::timestamp;
 
-use crate::{ActionCache, ActionResult, Provenance, Result};
-
-/// Marks the write time. The last segment is a well-known type, so clients can decode the entry if a node without
-/// this layer passes it on.
-const WRITE_TIME_URL: &str = "buildbuildbuild/written/google.protobuf.Timestamp";
+use crate::{ActionCache, ActionResult, Provenance, Result, write_time};
 
 /// The source of the time before which results are not trusted.
 #[async_trait]
@@ -60,16 +47,16 @@ impl ActionCache for Trusted {
         let Some(mut result) = self.results.get(action).await? else { return Ok(None) };
         let writer = Provenance::of(&result).unwrap_or_default();
         let cutoff = self.cutoff.current().await.max(self.cutoff.for_writer(&writer));
-        if write_time(&result).unwrap_or(UNIX_EPOCH) < cutoff {
+        if written_at(&result).unwrap_or(UNIX_EPOCH) < cutoff {
             tracing::debug!(%action, "Result predates the distrust cutoff; reporting a miss");
             return Ok(None);
         }
-        remove_write_time(Arc::make_mut(&mut result));
+        write_time::remove(Arc::make_mut(&mut result));
         Ok(Some(result))
     }
 
     async fn put(&self, action: Digest, mut result: ActionResult) -> Result<()> {
-        set_write_time(&mut result, SystemTime::now());
+        write_time::set(&mut result, SystemTime::now());
         self.results.put(action, result).await
     }
 }
@@ -82,34 +69,21 @@ impl fmt::Display for Trusted {
 
 /// The recorded write time. For a result stored without one, the time at which its worker completed it, unless that
 /// is in the future.
-fn write_time(result: &ActionResult) -> Option<SystemTime> {
-    let metadata = result.execution_metadata.as_ref()?;
-    match metadata.auxiliary_metadata.iter().find(|entry| entry.type_url == WRITE_TIME_URL) {
-        Some(entry) => timestamp(&Timestamp::decode(&*entry.value).ok()?).ok(),
-        None => {
-            let completed = timestamp(metadata.worker_completed_timestamp.as_ref()?).ok();
-            completed.filter(|completed| *completed <= SystemTime::now())
-        }
-    }
-}
-
-fn set_write_time(result: &mut ActionResult, time: SystemTime) {
-    remove_write_time(result);
-    let entry = Any { type_url: WRITE_TIME_URL.into(), value: to_timestamp(time).encode_to_vec() };
-    result.execution_metadata.get_or_insert_default().auxiliary_metadata.push(entry);
-}
-
-fn remove_write_time(result: &mut ActionResult) {
-    let Some(metadata) = &mut result.execution_metadata else { return };
-    metadata.auxiliary_metadata.retain(|entry| entry.type_url != WRITE_TIME_URL);
-    if *metadata == ExecutedActionMetadata::default() {
-        result.execution_metadata = None;
-    }
+fn written_at(result: &ActionResult) -> Option<SystemTime> {
+    write_time::of(result).or_else(|| {
+        let completed = result.execution_metadata.as_ref()?.worker_completed_timestamp.as_ref()?;
+        timestamp(completed).ok().filter(|completed| *completed <= SystemTime::now())
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use bbb_reapi::{
+        proto::{protobuf::Any, reapi::ExecutedActionMetadata},
+        to_timestamp,
+    };
 
     use super::*;
 
@@ -130,18 +104,18 @@ mod tests {
     fn last_write_time_overrides_client_times_and_leaves_no_trace() {
         for original in [ActionResult::default(), completed_at(900)] {
             let mut result = original.clone();
-            set_write_time(&mut result, at(800));
-            set_write_time(&mut result, at(5));
-            assert_eq!(write_time(&result), Some(at(5)));
-            remove_write_time(&mut result);
+            write_time::set(&mut result, at(800));
+            write_time::set(&mut result, at(5));
+            assert_eq!(written_at(&result), Some(at(5)));
+            write_time::remove(&mut result);
             assert_eq!(result, original);
         }
     }
 
     #[test]
     fn results_without_a_write_time_use_a_plausible_completion_time() {
-        assert_eq!(write_time(&completed_at(900)), Some(at(900)));
-        assert_eq!(write_time(&completed_at(1 << 36)), None);
-        assert_eq!(write_time(&ActionResult::default()), None);
+        assert_eq!(written_at(&completed_at(900)), Some(at(900)));
+        assert_eq!(written_at(&completed_at(1 << 36)), None);
+        assert_eq!(written_at(&ActionResult::default()), None);
     }
 }

@@ -49,5 +49,5 @@ pub use by_owner::Owners;
 pub use stack::{Tiers, TiersSettings, Upstream};
 pub use write_back::{
     CopyHolders, CopyOrigin, CopyOutlook, Original, PendingEntries, PendingSince,
-    PendingWriteBacks, WriteBackQueue, WriteBackSettings, is_written_later,
+    PendingWriteBacks, WriteBackQueue, WriteBackSettings,
 };

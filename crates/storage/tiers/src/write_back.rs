@@ -25,7 +25,7 @@ mod upload;
 
 pub use backlog::PendingWriteBacks;
 pub(crate) use blobs::QueuedBlobs;
-pub use copies::{CopyHolders, CopyOrigin, CopyOutlook, Original, is_written_later};
+pub use copies::{CopyHolders, CopyOrigin, CopyOutlook, Original};
 pub(crate) use queue::UploadTarget;
 pub use queue::{WriteBackQueue, WriteBackSettings};
 pub(crate) use results::QueuedResults;

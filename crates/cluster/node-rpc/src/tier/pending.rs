@@ -6,19 +6,19 @@
 //! and results go on without the writer: a client then uploads or builds again, whereas an error would fail every build
 //! until the node is declared dead.
 
-use std::{collections::HashSet, fmt, io, sync::Arc};
+use std::{cmp::Reverse, collections::HashSet, fmt, io, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_membership::MemberId;
-use bbb_store::{ActionCache, ActionResult, Blob, EntryKind, Error, Result, Wanted};
-use bbb_tiers::{PendingSince, is_written_later};
+use bbb_store::{ActionCache, ActionResult, Blob, EntryKind, Error, Result, Wanted, write_time};
+use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use super::{InstanceTier, fetch::PeerRead};
 use crate::pending::{Pending, PendingEntry};
 
-/// How many nodes with the same pending blob are tried before the bucket.
+/// How many nodes with the same pending blob or result are read before the bucket.
 const MAX_WRITERS_READ: usize = 3;
 
 /// From this size on, a PUT and a GET cost less than moving the blob between zones, at Amazon's $0.02 for a GB.
@@ -113,29 +113,20 @@ pub(super) struct WithPendingResults {
 impl WithPendingResults {
     async fn get_newest(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let InstanceTier { tier, instance, .. } = &self.shared;
-        let pending = self.shared.pending(EntryKind::Result, &[action]).await;
-        // `since` is an age. If the newest result is this node's (`node` is `None`), `results` serves it.
-        let newest = pending.entries.into_iter().min_by_key(|entry| entry.since);
-        let Some(PendingEntry { node: Some(writer), since, .. }) = newest else {
-            return self.results.get(action).await;
+        let mut entries = self.shared.pending(EntryKind::Result, &[action]).await.entries;
+        entries.sort_by_key(|entry| entry.since);
+        entries.truncate(MAX_WRITERS_READ);
+        let read = |PendingEntry { node, since, .. }| async move {
+            let result = match node {
+                Some(writer) => tier.writers.read_result(&writer, instance, action).await,
+                None => tier.writers.own_result(instance, action).await,
+            };
+            Some((result?, since))
         };
-        let stored = match since {
-            PendingSince::Recently(_) => None,
-            PendingSince::Copied(_) | PendingSince::Long => {
-                self.results.get(action).await.ok().flatten()
-            }
-        };
-        // The entry has waited for minutes or over a restart, so a stored result may be newer.
-        if stored.is_some() && since == PendingSince::Long {
-            return Ok(stored);
-        }
-        match tier.writers.read_result(&writer, instance, action).await {
-            Some(result) => {
-                // A copy outlives the upload of its original, which a newer result may have replaced since.
-                let stored = stored.filter(|stored| !is_written_later(&result, stored));
-                Ok(stored.or_else(|| Some(Arc::new(result))))
-            }
-            // The writer has uploaded the result meanwhile.
+        let pending = join_all(entries.into_iter().map(read)).await.into_iter().flatten();
+        match pending.min_by_key(|(result, _)| Reverse(write_time::of(result))) {
+            Some((result, since)) => Ok(Some(since.newest(result, self.results.get(action)).await)),
+            // Nothing was pending, or the writer has uploaded the result meanwhile.
             None => self.results.get(action).await,
         }
     }

@@ -1,9 +1,12 @@
 //! The records of one namespace and instance.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use bbb_digest::Digest;
-use bbb_store::{ActionResult, Error, Result};
+use bbb_store::{ActionResult, Error, Result, write_time};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use prost::Message as _;
@@ -22,6 +25,9 @@ use crate::{retry::Failure, store::Part};
 
 /// How long the object that decides between concurrent creations counts. A record lives longer.
 pub(super) const CREATION_TTL: Duration = Duration::from_secs(5 * 60);
+
+/// A node's clock that is further from the server's is taken to be wrong. The server's is only known to a second or two.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 
 /// The records of one namespace and instance.
 #[derive(Clone, Debug)]
@@ -67,12 +73,33 @@ impl NamedRecords {
         }
     }
 
+    /// A result's version is its write time, so one that was accepted earlier loses even if it arrives later.
     pub(super) async fn put(&self, name: Digest, message: ActionResult) -> Result<()> {
         let failed = |failure: Failure| failure.into_error("writing the result of", name);
         let known = self.current(name).await.map_err(failed)?;
-        let addition =
+        let accepted = write_time::of(&message).map(|time| self.version_at(time));
+        if let Some(known) = known.filter(|known| accepted.is_some_and(|version| version <= known.version))
+            // A record that cannot be read is replaced.
+            && let Ok(Some(stored)) = self.message(known).await
+            && write_time::is_replaced_by(&message, &stored) == Some(true)
+        {
+            return Ok(());
+        }
+        let mut addition =
             self.encode(name, StoredRecord::new(&self.space, name, message), known).await?;
+        if let Some(version) = accepted {
+            addition.entry.version = version.max(known.map_or(0, |known| known.version + 1));
+        }
         self.items.writer.append(vec![addition]).await.map_err(failed)
+    }
+
+    /// The version that stands for a past `time` on this node's clock.
+    fn version_at(&self, time: SystemTime) -> u64 {
+        let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let own = since_epoch(bbb_sync::wall_clock());
+        let server = self.items.context.now();
+        let now = if own.abs_diff(server) <= MAX_CLOCK_DIFFERENCE { own } else { server };
+        now.saturating_sub(own.saturating_sub(since_epoch(time))).as_micros() as u64
     }
 
     async fn encode(

@@ -333,6 +333,41 @@ async fn refused_blob_delays_only_the_results_that_need_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_result_that_was_accepted_last_is_served_and_stays() {
+    for restarts in [false, true] {
+        let mut rig = rig().await;
+        rig.remote.max_blob_bytes.store(0, Ordering::SeqCst);
+        let [pending, stored] = [rig.put(100).await, rig.remote.add_blob(10).0];
+        // The exit code is also the second in which the result was accepted.
+        let accepted = |blob, second: u8| {
+            let mut result = result_of(blob, second.into());
+            bbb_store::write_time::set(
+                &mut result,
+                std::time::UNIX_EPOCH + Duration::from_secs(second.into()),
+            );
+            result
+        };
+        let cases = [("older", 1, 2), ("newer", 3, 3)];
+        for (name, second, _) in cases {
+            rig.results.put(action(name), accepted(pending, 2)).await.unwrap();
+            rig.remote.set_result(action(name), accepted(stored, second));
+        }
+        if restarts {
+            let (dir, remote) = rig.end().await;
+            rig = Rig::write_back(dir, remote, 1 << 30, settings()).await;
+        }
+        for (name, _, winner) in cases {
+            assert_eq!(rig.results.get(action(name)).await.unwrap().unwrap().exit_code, winner);
+        }
+        rig.remote.max_blob_bytes.store(usize::MAX, Ordering::SeqCst);
+        until_written(&rig.tiers).await;
+        for (name, _, winner) in cases {
+            assert_eq!(rig.remote.result(action(name)).unwrap().exit_code, winner);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn result_from_before_a_restart_does_not_replace_a_usable_one() {
     let rig = rig().await;
     rig.remote.max_blob_bytes.store(0, Ordering::SeqCst);

@@ -10,9 +10,8 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
     backlog::{SET_ASIDE_AFTER, SizeClass},
-    copies::{Original, is_written_later},
+    copies::Original,
     queue::{UploadTarget, WriteBackQueue},
-    shared::PendingSince,
 };
 
 /// The memory for the small entries that are being uploaded.
@@ -195,11 +194,10 @@ impl WriteBackQueue {
         // A message takes about twice its length in memory.
         let _memory = limits.memory.reserve(2 * result.encoded_len() as u64).await;
         drop(reading);
-        // A copy, and a result that has waited long or over a restart, must not replace a newer result.
-        let since = self.since(entry);
-        if matches!(since, Some(PendingSince::Copied(_) | PendingSince::Long))
+        // A bucket with an index orders results itself. This check is for format 1, and spares the upload of a copy.
+        if let Some(since) = self.since(entry)
             && let Some(stored) = target.results.get(entry.digest).await?
-            && (since == Some(PendingSince::Long) || !is_written_later(&result, &stored))
+            && (*stored == result || since.yields(&result, &stored))
         {
             tracing::debug!(action = %entry.digest, "Discarded a stale write-back; the bucket has a result");
             return Ok(Outcome::Superseded);

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | still has the entry | stays | stays |
 //! | is done with it | is uploaded if the bucket lacks it | is discarded |
-//! | does not answer, or has restarted | the same | is uploaded, unless the bucket has a result that may be as new |
+//! | does not answer, or has restarted | the same | is uploaded, unless the bucket has a newer result |
 //!
 //! A holder that stops does not ask, and acts as in the last row. A copy is never copied again.
 
@@ -20,12 +20,8 @@ use std::{
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{ActionResult, Cas, QueueEntry, Result};
-use prost::Message;
 
 use super::queue::WriteBackQueue;
-
-/// The type under which [`Trusted`](bbb_store::Trusted) records in a result when it was written.
-const WRITE_TIME_URL: &str = "buildbuildbuild/written/google.protobuf.Timestamp";
 
 /// The other nodes of a cluster, as the holders of this node's copies and the origins of the copies that it holds.
 #[async_trait]
@@ -83,26 +79,6 @@ pub enum Original {
     Finished,
     /// The origin does not answer, has left, or has restarted.
     Unknown,
-}
-
-/// Whether `result` is known to have been written after `other`, by the clocks of the nodes that accepted them.
-pub fn is_written_later(result: &ActionResult, other: &ActionResult) -> bool {
-    write_time(result).zip(write_time(other)).is_some_and(|(time, other)| time > other)
-}
-
-/// A `google.protobuf.Timestamp` that can be compared.
-#[derive(Clone, Copy, PartialEq, PartialOrd, Message)]
-struct WriteTime {
-    #[prost(int64, tag = "1")]
-    seconds: i64,
-    #[prost(int32, tag = "2")]
-    nanos: i32,
-}
-
-fn write_time(result: &ActionResult) -> Option<WriteTime> {
-    let entries = &result.execution_metadata.as_ref()?.auxiliary_metadata;
-    let entry = entries.iter().find(|entry| entry.type_url == WRITE_TIME_URL)?;
-    WriteTime::decode(&*entry.value).ok()
 }
 
 impl WriteBackQueue {

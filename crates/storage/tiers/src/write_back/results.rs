@@ -8,7 +8,6 @@ use bbb_store::{ActionCache, ActionResult, EntryKind, Error, Result};
 use tokio::time::Instant;
 
 use super::{
-    copies::is_written_later,
     queue::{UploadTarget, WriteBackQueue},
     shared::PendingSince,
 };
@@ -38,22 +37,12 @@ impl ActionCache for QueuedResults {
         while let Some(entry) = self.queue.pending_result(&self.target.instance, action)
             && vanished != Some(entry.number)
         {
-            let since = self.queue.since(&entry);
-            let stored = match since {
-                Some(PendingSince::Copied(_) | PendingSince::Long) => {
-                    self.target.results.get(action).await.ok().flatten()
-                }
-                Some(PendingSince::Recently(_)) | None => None,
-            };
-            // A result that has waited over a restart or for minutes gives way to one in the backing store.
-            if stored.is_some() && since == Some(PendingSince::Long) {
-                return Ok(stored);
-            }
+            let since = self.queue.since(&entry).unwrap_or(PendingSince::Long);
             match self.queue.store.read_result(&entry).await {
                 Ok(Some(result)) => {
-                    // A copy outlives the upload of its original, which a newer result may have replaced since.
-                    let stored = stored.filter(|stored| !is_written_later(&result, stored));
-                    return Ok(stored.or_else(|| Some(Arc::new(result))));
+                    return Ok(Some(
+                        Box::pin(since.newest(result, self.target.results.get(action))).await,
+                    ));
                 }
                 // The entry is damaged.
                 Ok(None) => break,

@@ -7,15 +7,19 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_store::{ActionResult, EntryKind, Error, LocalStore, Result, Source};
+use bbb_store::{ActionResult, EntryKind, Error, LocalStore, Result, Source, write_time};
 use bbb_sync::wall_clock;
 use prost::Message as _;
+use tokio::time::timeout;
 
 use super::{
     backlog::PendingWriteBacks,
-    copies::{CopyHolders, CopyOrigin, is_written_later},
+    copies::{CopyHolders, CopyOrigin},
     queue::{Claim, WriteBackQueue},
 };
+
+/// How long the lookup of a pending result waits for the backing store, which may be down.
+const COMPARE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Looks up the entries that this node has acknowledged and not uploaded. An entry is found from before its
 /// acknowledgement until after its upload, so a reader that asks here first and the bucket second cannot miss it.
@@ -25,16 +29,34 @@ pub struct PendingEntries {
     pub(crate) local: Arc<dyn LocalStore>,
 }
 
-/// How long an entry has been pending. The smallest value belongs to the result that counts.
+/// How long an entry has been pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PendingSince {
     /// The entry was added this long ago.
     Recently(Duration),
-    /// The entry is a copy that arrived this long ago. A result in the bucket counts, unless the copy
-    /// [is written later](is_written_later).
+    /// The entry is a copy that arrived this long ago.
     Copied(Duration),
-    /// The entry has waited over a restart or for minutes. A result in the bucket may be newer.
+    /// The entry has waited over a restart or for minutes.
     Long,
+}
+
+impl PendingSince {
+    /// The result to serve: `pending`, or that of the backing store if it is newer. A fault of that store is no error.
+    pub async fn newest(
+        self,
+        pending: ActionResult,
+        stored: impl Future<Output = Result<Option<Arc<ActionResult>>>>,
+    ) -> Arc<ActionResult> {
+        match timeout(COMPARE_WITHIN, stored).await {
+            Ok(Ok(Some(stored))) if self.yields(&pending, &stored) => stored,
+            _ => Arc::new(pending),
+        }
+    }
+
+    /// Whether `stored` counts in the place of `pending`. Without write times, only a recent original goes first.
+    pub(super) fn yields(self, pending: &ActionResult, stored: &ActionResult) -> bool {
+        write_time::is_replaced_by(pending, stored).unwrap_or(!matches!(self, Self::Recently(_)))
+    }
 }
 
 impl PendingEntries {
@@ -136,7 +158,9 @@ impl PendingEntries {
         }
         self.confirm(async {
             let pending = self.read_result(instance, action).await;
-            if pending.is_some_and(|pending| is_written_later(&pending, result)) {
+            if pending
+                .is_some_and(|pending| write_time::is_replaced_by(result, &pending) == Some(true))
+            {
                 return Ok(());
             }
             self.queue.add_result(instance, action, result, Some(origin)).await

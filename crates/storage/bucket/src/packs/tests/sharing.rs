@@ -5,7 +5,8 @@ use std::{
     time::Duration,
 };
 
-use bbb_store::{BucketIndex as _, Error};
+use bbb_digest::{Digest, Function};
+use bbb_store::{ActionResult, BucketIndex as _, Error, write_time};
 use bbb_sync::lock;
 use object_store::ObjectStoreExt as _;
 use tokio::time::{Instant, sleep};
@@ -157,4 +158,32 @@ async fn an_emptied_bucket_is_unavailable_until_a_node_restarts() {
     assert_eq!(node.missing(&all).await, 2);
     node.put_all(&all).await;
     restarted.read_all(&all).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_result_that_was_accepted_last_wins_in_any_order_of_arrival() {
+    let world = World::new(1);
+    let nodes = [world.start(settings()).await, world.start(settings()).await];
+    let now = bbb_sync::wall_clock();
+    let put = async |node: usize, action: &str, exit_code, accepted| {
+        let mut result = ActionResult { exit_code, ..ActionResult::default() };
+        write_time::set(&mut result, accepted);
+        nodes[node]
+            .results
+            .put(Digest::of(Function::Blake3, action.as_bytes()), result)
+            .await
+            .unwrap();
+    };
+    let [old, new] = [now - 2 * MINUTE, now - MINUTE];
+    put(0, "late", 2, new).await;
+    put(1, "late", 1, old).await;
+    tokio::join!(put(0, "at once", 2, new), put(1, "at once", 1, old));
+    tokio::join!(put(0, "reversed", 1, old), put(1, "reversed", 2, new));
+    put(0, "wrong clock", 1, now + 600 * MINUTE).await;
+    put(1, "wrong clock", 2, now).await;
+    for node in &nodes {
+        for action in ["late", "at once", "reversed", "wrong clock"] {
+            assert_eq!(node.result(action).await.unwrap(), Some(2), "{action}");
+        }
+    }
 }

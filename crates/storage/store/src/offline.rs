@@ -1,0 +1,44 @@
+//! An action cache layer for clients that lack the right to the network.
+//!
+//! On a worker that gives the network to every action, theirs run without it, and may give another result. That result
+//! lies under a key of its own, which only such clients look up.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_digest::Digest;
+
+use crate::{ActionCache, ActionResult, Result, Scoped};
+
+/// Reads the usual results, and then those of runs that were denied the network.
+#[derive(Debug)]
+pub struct WithOffline(pub Arc<dyn ActionCache>);
+
+impl WithOffline {
+    /// What stands for `action` in the key of such a result. Keys are stored, so the derivation must not change.
+    pub fn key(action: Digest) -> Digest {
+        // No policy can give a client this scope, because of the control character.
+        Scoped::key("\toffline", action)
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl ActionCache for WithOffline {
+    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+        match self.0.get(action).await? {
+            Some(result) => Ok(Some(result)),
+            None => self.0.get(Self::key(action)).await,
+        }
+    }
+
+    async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
+        self.0.put(action, result).await
+    }
+}
+
+impl fmt::Display for WithOffline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "with offline({})", self.0)
+    }
+}

@@ -1,0 +1,50 @@
+//! When a node accepted an action result, by its own clock. This orders the results of one action.
+//!
+//! The time travels inside the stored result, as an entry of `auxiliary_metadata`. It therefore survives every tier,
+//! write-back and renewal of a bucket object.
+
+use std::time::SystemTime;
+
+use bbb_reapi::{
+    proto::{
+        protobuf::{Any, Timestamp},
+        reapi::ExecutedActionMetadata,
+    },
+    timestamp, to_timestamp,
+};
+use prost::Message as _;
+
+use crate::ActionResult;
+
+/// Marks the entry. The last segment is a well-known type, so clients can decode the entry if a node passes it on.
+const TYPE_URL: &str = "buildbuildbuild/written/google.protobuf.Timestamp";
+
+/// The write time in a stored result. The first release stored none.
+pub fn of(result: &ActionResult) -> Option<SystemTime> {
+    let entries = &result.execution_metadata.as_ref()?.auxiliary_metadata;
+    let entry = entries.iter().find(|entry| entry.type_url == TYPE_URL)?;
+    timestamp(&Timestamp::decode(&*entry.value).ok()?).ok()
+}
+
+/// Whether `other` was accepted after `result`; `None` if either has no time.
+///
+/// A time in the future comes from a wrong clock. It does not count, or nothing could replace its result.
+pub fn is_replaced_by(result: &ActionResult, other: &ActionResult) -> Option<bool> {
+    let other = of(other)?;
+    Some(of(result)? < other && other <= bbb_sync::wall_clock())
+}
+
+/// Puts `time` into `result`, in the place of any that a client has sent.
+pub fn set(result: &mut ActionResult, time: SystemTime) {
+    remove(result);
+    let entry = Any { type_url: TYPE_URL.into(), value: to_timestamp(time).encode_to_vec() };
+    result.execution_metadata.get_or_insert_default().auxiliary_metadata.push(entry);
+}
+
+pub(crate) fn remove(result: &mut ActionResult) {
+    let Some(metadata) = &mut result.execution_metadata else { return };
+    metadata.auxiliary_metadata.retain(|entry| entry.type_url != TYPE_URL);
+    if *metadata == ExecutedActionMetadata::default() {
+        result.execution_metadata = None;
+    }
+}
