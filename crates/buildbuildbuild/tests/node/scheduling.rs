@@ -7,6 +7,20 @@ use crate::rig::{Files, Node, files, until};
 /// Commands inherit this limit, and so know that they are on the bad worker.
 const MARK: &str = "98765";
 
+async fn bad_worker(bucket: &std::path::Path, member: &Node) -> Node {
+    let line = ["prlimit", &format!("--cpu={MARK}"), env!("CARGO_BIN_EXE_buildbuildbuild")];
+    let flags = [
+        &format!("--bucket=file://{}", bucket.display()),
+        "--bind_host=127.0.0.1",
+        "--advertise_host=127.0.0.1",
+        "--bind_port=0",
+        "--node_name=bad",
+        "--drain_timeout=1s",
+        &member.join_flag(),
+    ];
+    Node::start_by(&line, tempfile::tempdir().unwrap(), &flags).await
+}
+
 #[tokio::test]
 async fn the_next_scheduling_node_knows_what_an_action_took() {
     let bucket = tempfile::tempdir().unwrap();
@@ -33,16 +47,7 @@ async fn the_next_scheduling_node_knows_what_an_action_took() {
 async fn a_worker_that_fails_everything_is_taken_out_and_named() {
     let bucket = tempfile::tempdir().unwrap();
     let good = Node::start_member(bucket.path(), &[]).await;
-    let line = ["prlimit", &format!("--cpu={MARK}"), env!("CARGO_BIN_EXE_buildbuildbuild")];
-    let flags = [
-        &format!("--bucket=file://{}", bucket.path().display()),
-        "--bind_host=127.0.0.1",
-        "--advertise_host=127.0.0.1",
-        "--bind_port=0",
-        "--node_name=bad",
-        &good.join_flag(),
-    ];
-    let _bad = Node::start_by(&line, tempfile::tempdir().unwrap(), &flags).await;
+    let _bad = bad_worker(bucket.path(), &good).await;
     good.await_text("/api/v1/scale", r#""slots":2"#).await;
 
     let (files, script) = (Files::new(), format!("test $(ulimit -t) != {MARK}"));
@@ -51,6 +56,32 @@ async fn a_worker_that_fails_everything_is_taken_out_and_named() {
     let cause = "actions that failed on it passed on other workers";
     good.await_text("/", &format!("The worker bad is taken out: {cause}")).await;
     good.await_text("/healthz", "worker out").await;
+}
+
+#[tokio::test]
+async fn a_run_that_a_drain_stopped_is_named_to_the_client_and_shown_with_its_output() {
+    let bucket = tempfile::tempdir().unwrap();
+    let front = Node::start_member(bucket.path(), &["--worker_slots=0"]).await;
+    let mut bad = bad_worker(bucket.path(), &front).await;
+    let script =
+        format!("test $(ulimit -t) != {MARK} || {{ echo stuck at $((6 * 7)); sleep 600; }}");
+    let request = front.upload(&Files::new(), &script, Default::default()).await;
+    let digest = request.action_digest.as_ref().unwrap();
+    let page = format!("/a/sha256/{}/{}", digest.hash, digest.size_bytes);
+    let (response, _good) = tokio::join!(front.response(request), async {
+        front.await_text(&page, "stuck at 42").await;
+        bad.terminate();
+        Node::start_member(bucket.path(), &[&front.join_flag()]).await
+    });
+    let response = response.unwrap();
+    assert_eq!(response.result.unwrap().exit_code, 0);
+    assert_eq!(
+        response.message,
+        "a run on bad had not ended, and was discarded: its worker was drained"
+    );
+    let runs = front.await_text(&format!("{page}/runs"), "Discarded run on bad").await;
+    assert!(runs.contains("stuck at 42"), "{runs}");
+    front.await_text(&page, "1 discarded run").await;
 }
 
 #[tokio::test]

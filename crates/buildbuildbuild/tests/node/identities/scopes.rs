@@ -101,3 +101,25 @@ async fn assets_stay_in_their_scope_and_leave_with_their_writer() {
     node.administer(&["distrust", "--identity=token:ci", "now"]);
     assert_eq!(found(&node).await, ["urn:pull"]);
 }
+
+#[tokio::test]
+async fn a_run_that_was_denied_the_network_is_a_hit_only_for_those_without_the_right() {
+    let sharing =
+        "[[rule]]\ntoken = 'sharing'\nrights = ['execute']\nscope = 'colleagues'\nshare = true";
+    let policy = PolicyFile::new(&format!("{POLICY}{sharing}"));
+    let mut node = Node::start(&[&policy.flags[0], &policy.flags[1], "--sandbox_network"]).await;
+    if node.summary.iter().all(|line| !line.contains("namespaces")) {
+        return bbb_skip::skip("needs the sandbox");
+    }
+    let online = node.new_token("colleague");
+    for name in ["dev/one", "fork", "sharing"] {
+        let offline = node.new_token(name);
+        let request =
+            node.acting_as(&offline).upload(&Files::new(), "true", Default::default()).await;
+        let first = node.response(request.clone()).await.unwrap();
+        assert!(first.message.contains("lacks the right network"), "{first:?}");
+        assert_eq!(node.read_result("", request.action_digest.clone().unwrap()).await, Code::Ok);
+        let second = node.acting_as(&online).response(request).await.unwrap();
+        assert_eq!((second.cached_result, &*second.message), (false, ""), "{name}");
+    }
+}
