@@ -2,7 +2,8 @@
 //! worker's staged trees. They are counted and evicted together with blobs.
 
 use std::{
-    fmt,
+    fmt, io,
+    path::Path,
     sync::{Arc, atomic::Ordering},
 };
 
@@ -10,7 +11,7 @@ use async_trait::async_trait;
 use bbb_store::Result;
 
 use super::{
-    Disk, Reservation,
+    Disk, Reservation, TreeWatch,
     index::{ExternalId, charge},
 };
 
@@ -41,9 +42,15 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// until that much is free.
     fn report_full(&self, bytes: u64);
 
-    /// How often the file system has reported lost writes. Files written there before the count last changed
-    /// may read back wrong.
+    /// Grows when the file system reports lost writes, or another program deletes from the folder. Files written there
+    /// before the count last changed may read back wrong, or be gone.
     fn damage_count(&self) -> u64;
+
+    /// Makes deletions from the finished tree at `root` count as damage. Blocks.
+    ///
+    /// # Errors
+    /// If the tree cannot be listed.
+    fn watch_tree(&self, root: &Path) -> io::Result<TreeWatch>;
 
     /// Evicts about `bytes` in LRU order even below the limit; less if the remaining entries are pinned.
     ///
@@ -83,7 +90,11 @@ impl ExternalEntries for DiskExternalEntries {
     }
 
     fn damage_count(&self) -> u64 {
-        self.0.write_out.failures()
+        self.0.write_out.failures() + self.0.deletions.count()
+    }
+
+    fn watch_tree(&self, root: &Path) -> io::Result<TreeWatch> {
+        self.0.deletions.watch_tree(root)
     }
 
     async fn evict(&self, bytes: u64) -> Result<()> {
@@ -110,7 +121,9 @@ pub struct ExternalEntry {
 
 /// Grows whenever the store finds that the disk has lost data.
 fn incidents(disk: &Disk) -> u64 {
-    disk.write_out.failures() + disk.counters.damaged.load(Ordering::Relaxed)
+    disk.write_out.failures()
+        + disk.deletions.count()
+        + disk.counters.damaged.load(Ordering::Relaxed)
 }
 
 impl ExternalEntry {

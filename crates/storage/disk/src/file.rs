@@ -46,7 +46,9 @@ impl Temporary {
     /// Makes a temporary file that is open for writing.
     pub(super) fn create(disk: &Disk) -> io::Result<(File, Self)> {
         let path = disk.layout.temporary();
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        let file = disk.in_own_folder(&path, || {
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)
+        })?;
         Ok((file, Self { path, is_ours: true, is_placed: AtomicBool::new(false), unnamed: None }))
     }
 
@@ -61,7 +63,7 @@ impl Temporary {
             return write(&file).map(|()| temporary);
         }
         let path = disk.layout.temporary();
-        let file = create_unnamed(&path)?;
+        let file = disk.in_own_folder(&path, || create_unnamed(&path))?;
         write(&file)?;
         Ok(Self { path, is_ours: true, is_placed: AtomicBool::new(false), unnamed: Some(file) })
     }
@@ -120,8 +122,25 @@ fn link(file: &File, to: &Path) -> io::Result<()> {
     Ok(rustix::fs::linkat(file, "", CWD, to, AtFlags::EMPTY_PATH)?)
 }
 
+impl Disk {
+    /// Runs `create` for a temporary `path`. If its folder was deleted, a write need not wait for `mend.rs` to make it again.
+    pub(super) fn in_own_folder<T>(
+        &self,
+        path: &Path,
+        create: impl Fn() -> io::Result<T>,
+    ) -> io::Result<T> {
+        let is_mounted = || self.dir().metadata().is_ok_and(|root| root.dev() == self.device);
+        match create() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && is_mounted() => {
+                with_folders(path, create)
+            }
+            created => created,
+        }
+    }
+}
+
 /// Runs `create`, and again after making the folders of `target` if they are missing.
-fn with_folders(target: &Path, create: impl Fn() -> io::Result<()>) -> io::Result<()> {
+fn with_folders<T>(target: &Path, create: impl Fn() -> io::Result<T>) -> io::Result<T> {
     use io::ErrorKind::{AlreadyExists, NotFound};
     for _ in 1..MKDIR_ATTEMPTS {
         match create() {

@@ -2,10 +2,21 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
-use super::index::charge;
+use super::{
+    index::charge,
+    layout::{ENTRY_FOLDERS, Layout},
+};
 
 /// The free bytes that a node needs for the folders and small files that it creates at start.
 const START_BYTES: u64 = 1 << 20;
+
+/// The inodes that the store keeps free, also for those folders and files. At most a quarter of all.
+const SPARE_INODES: u64 = 256;
+
+/// Whether fewer than [`SPARE_INODES`] are free. Some file systems have no limit, and report none at all.
+pub(super) fn lacks_inodes(dir: &Path) -> bool {
+    rustix::fs::statvfs(dir).is_ok_and(|stat| stat.f_favail < SPARE_INODES.min(stat.f_files / 4))
+}
 
 /// Zero if the file system has run out of inodes or does not answer.
 pub(super) fn free_bytes(dir: &Path) -> u64 {
@@ -14,14 +25,19 @@ pub(super) fn free_bytes(dir: &Path) -> u64 {
     usable.map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Removes a few files below `blobs` if the file system is full. They are arbitrary, because the
+/// Removes a few entries if the file system is full. They are arbitrary, because the
 /// LRU order is not loaded yet.
-pub(super) fn free_space_for_start(blobs: &Path) {
+pub(super) fn free_space_for_start(layout: &Layout) {
+    let root = layout.root();
     // Some file systems report no sizes at all.
-    if !rustix::fs::statvfs(blobs).is_ok_and(|stat| stat.f_blocks > 0) {
+    if !rustix::fs::statvfs(root).is_ok_and(|stat| stat.f_blocks > 0) {
         return;
     }
-    let freed_bytes = remove_files(blobs, START_BYTES.saturating_sub(free_bytes(blobs)));
+    let wanted_bytes = START_BYTES.saturating_sub(free_bytes(root));
+    let mut freed_bytes = 0;
+    for folder in ENTRY_FOLDERS.iter().rev() {
+        freed_bytes += remove_files(&root.join(folder), wanted_bytes.saturating_sub(freed_bytes));
+    }
     if freed_bytes > 0 {
         tracing::warn!(
             freed_bytes,
@@ -30,17 +46,19 @@ pub(super) fn free_space_for_start(blobs: &Path) {
     }
 }
 
-/// Removes about `wanted_bytes` of files and returns how much that freed.
+/// Removes about `wanted_bytes` of files, and more while inodes are short. Returns how much that freed.
 fn remove_files(folder: &Path, wanted_bytes: u64) -> u64 {
     let mut freed_bytes = 0;
     for entry in fs::read_dir(folder).into_iter().flatten().map_while(Result::ok) {
-        if freed_bytes >= wanted_bytes {
+        if freed_bytes >= wanted_bytes && !lacks_inodes(folder) {
             break;
         }
         let Ok(metadata) = entry.metadata() else { continue };
         // Removing a file that has other links, such as a pending write-back, would free nothing.
         if metadata.is_dir() {
-            freed_bytes += remove_files(&entry.path(), wanted_bytes - freed_bytes);
+            freed_bytes += remove_files(&entry.path(), wanted_bytes.saturating_sub(freed_bytes));
+            // Fails unless the folder is empty now.
+            let _ = fs::remove_dir(entry.path());
         } else if metadata.nlink() == 1 && fs::remove_file(entry.path()).is_ok() {
             freed_bytes += charge(metadata.len());
         }

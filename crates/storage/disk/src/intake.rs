@@ -51,6 +51,21 @@ struct Writer {
     hashing: Hashing,
 }
 
+impl Writer {
+    async fn create(disk: &Arc<Disk>, hashing: Hashing) -> Result<Self, Error> {
+        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let path = disk.scratch().join(format!("intake-{number}"));
+        let disk = Arc::clone(disk);
+        blocking("creating a scratch file", move || {
+            let create = || OpenOptions::new().read(true).write(true).create_new(true).open(&path);
+            let file = disk.in_own_folder(&path, create)?;
+            Ok(Self { path: Temporary(path), file, hashing })
+        })
+        .await
+    }
+}
+
 struct Hashing {
     digest: Hasher,
     /// Set if the checksum uses a different function than the digest.
@@ -83,18 +98,18 @@ impl Intake {
         function: Function,
         checksum_function: Option<Function>,
     ) -> Result<Self, Error> {
-        static NUMBER: AtomicU64 = AtomicU64::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let path = disk.scratch().join(format!("intake-{number}"));
         let reservation = disk.reserve(0).await?;
-        let hashing = Hashing::new(function, checksum_function);
-        let writer = blocking("creating a scratch file", move || {
-            let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
-            Ok(Writer { path: Temporary(path), file, hashing })
-        });
+        let mut evictions = 0;
+        let writer = loop {
+            match Writer::create(disk, Hashing::new(function, checksum_function)).await {
+                Err(Error::Full { .. }) if evictions < MAX_EVICTIONS => evictions += 1,
+                writer => break writer?,
+            }
+            disk.evict_for_full_disk(0).await?;
+        };
         Ok(Self {
             disk: Arc::clone(disk),
-            writer: Some(writer.await?),
+            writer: Some(writer),
             batch: Vec::new(),
             batch_bytes: 0,
             written_bytes: 0,

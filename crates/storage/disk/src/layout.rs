@@ -1,7 +1,7 @@
 //! The layout of the store's folder. The rest of the crate builds its paths through this module.
 //!
 //! ```text
-//! VERSION  STATE  LOCK  SYNCED  snapshot
+//! VERSION  STATE  LOCK  SYNCED  SENTINEL  snapshot
 //! cas/<instance>/<function>/<xx>/<hash>-<size>      blobs, mode 0444
 //! cas/<instance>/<function>/<xx>/<hash>-<size>.x    executable copies, mode 0555
 //! ac/<instance>/<function>/<xx>/<hash>-<size>       results, by the digest of the action
@@ -14,7 +14,7 @@
 //! ```
 //!
 //! `STATE` says how the last run ended, the time of `SYNCED` says up to when files are known to be
-//! on the device, and `snapshot` is the saved index. `<xx>` is the first byte of the hash.
+//! on the device, `SENTINEL` reveals clean-up jobs, and `snapshot` is the saved index. `<xx>` is the first byte of the hash.
 
 use std::{
     fmt::Write as _,
@@ -63,7 +63,7 @@ pub(super) const ESCAPE: char = '%';
 
 /// Temporary files are spread over this many folders, because the kernel serializes changes to one
 /// folder.
-pub(super) const TMP_FOLDERS: u64 = 16;
+const TMP_FOLDERS: u64 = 16;
 
 /// Builds the paths below the store's folder.
 #[derive(Debug)]
@@ -124,6 +124,20 @@ impl Layout {
 
     pub(super) fn trash(&self) -> PathBuf {
         self.root.join("trash")
+    }
+
+    pub(super) fn sentinel(&self) -> PathBuf {
+        self.root.join("SENTINEL")
+    }
+
+    /// A file that is as old as any in the store, and a folder that is empty while the store runs.
+    pub(super) fn sentinels(&self) -> [PathBuf; 2] {
+        [self.sentinel(), self.trash()]
+    }
+
+    /// The folders that every open store has.
+    pub(super) fn own_folders(&self) -> impl Iterator<Item = PathBuf> {
+        (0..TMP_FOLDERS).map(|number| self.tmp_folder(number)).chain([self.scratch(), self.trash()])
     }
 
     /// A temporary path that is unique since the store was opened.

@@ -6,6 +6,7 @@
 //! - After a machine crash, or if its size or modification time is unexpected, a blob is hashed
 //!   again before it is served or reported as present.
 //! - The folder stays within its limit, including temporary files and reservations.
+//! - Whatever another program deletes from the folder becomes a miss, and the store goes on (`mend`, `deletions`).
 //! - Eviction follows LRU order and skips entries that are in use.
 //!
 //! To detect changes, the store *seals* each verified file: it gives them all the same modification
@@ -22,6 +23,7 @@
 mod batcher;
 mod blobs;
 mod checksums;
+mod deletions;
 mod evictions;
 mod external;
 mod file;
@@ -36,6 +38,7 @@ mod intake;
 mod layout;
 mod links;
 mod load;
+mod mend;
 mod queue;
 mod read;
 mod records;
@@ -78,11 +81,13 @@ use load::{LastSession, Loading};
 use snapshot::Snapshot;
 use view::{Segments, View};
 
+pub use deletions::TreeWatch;
 pub use evictions::Eviction;
 pub use external::{ExternalEntries, ExternalEntry, ExternalPin};
 pub use health::DiskHealth;
 pub use input::{input_mode, input_mtime};
 pub use intake::{Intake, Received, scratch_error};
+pub use mend::SetUpFolder;
 pub use space::Reservation;
 pub use state::OpenError;
 pub use state::write_durably;
@@ -154,8 +159,10 @@ pub struct Disk {
     /// Tracks which blobs the kernel has written to the device.
     write_out: write_out::WriteOut,
     problems: Mutex<health::Problems>,
+    deletions: Arc<deletions::Deletions>,
+    mending: mend::Mending,
     /// Holds the `flock` that keeps other processes out of the folder.
-    _lock: std::fs::File,
+    lock: Mutex<std::fs::File>,
 }
 
 const LOCK_STRIPES: usize = 256;
@@ -235,6 +242,7 @@ impl Disk {
         group.spawn("evict", Arc::clone(&disk).evict_in_background(stop.clone()));
         group.spawn("snapshot", Arc::clone(&disk).snapshot_at_intervals(stop.clone()));
         group.spawn("sync", Arc::clone(&disk).sync_after_writes(stop.clone()));
+        group.spawn("mend", Arc::clone(&disk).mend_at_intervals(stop.clone()));
         group.spawn("load, scan and scrub", Arc::clone(&disk).load_scan_and_scrub(last, stop));
         Ok(disk)
     }
@@ -275,8 +283,11 @@ impl Disk {
             counters: Counters::default(),
             write_out: folder.write_out,
             problems: Mutex::default(),
-            _lock: folder.lock,
+            deletions: deletions::Deletions::new(),
+            mending: mend::Mending::default(),
+            lock: Mutex::new(folder.lock),
         });
+        disk.layout.sentinels().iter().for_each(|path| disk.deletions.watch_sentinel(path));
         tracing::info!(dir = %disk.layout.root().display(), taken_bytes = disk.stats().taken_bytes,
             was_clean = last.was_clean, "opened the disk store");
         Ok((disk, last))

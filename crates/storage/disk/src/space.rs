@@ -171,7 +171,7 @@ impl Disk {
     /// Evicts one batch towards `target_bytes`. Batches run one at a time, so that no caller gives
     /// up while space is about to become free. Waits for the snapshot, whose entries are the
     /// oldest.
-    async fn evict_batch(self: &Arc<Self>, target_bytes: u64) -> Result<Evicted> {
+    pub(super) async fn evict_batch(self: &Arc<Self>, target_bytes: u64) -> Result<Evicted> {
         self.loaded().await?;
         let lock = Arc::clone(&self.eviction).lock_owned().await;
         if self.index().taken_bytes() <= target_bytes {

@@ -16,14 +16,13 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
+    time::UNIX_EPOCH,
 };
 
 use rustix::fs::FlockOperation;
 
 use super::{
-    free_space::free_space_for_start,
-    input::INPUT_MTIME_SECONDS,
-    layout::{Layout, TMP_FOLDERS},
+    free_space::free_space_for_start, input::INPUT_MTIME_SECONDS, layout::Layout, mend::is_gone,
     write_out::WriteOut,
 };
 
@@ -98,16 +97,13 @@ impl Folder {
             Err(rustix::io::Errno::WOULDBLOCK) => return Err(OpenError::InUse(dir.clone())),
             Err(error) => return Err(io_error("lock", &path)(error.into())),
         }
-        let is_new = matches!(layout.version().try_exists(), Ok(false));
+        let is_new = is_gone(&layout.version()) && is_gone(&layout.blobs());
         check_version(&layout, /* may_write */ true)?;
-        free_space_for_start(&layout.blobs());
+        free_space_for_start(&layout);
         for folder in [layout.tmp(), layout.scratch()] {
             move_to_trash(&layout, &folder).map_err(io_error("empty", &folder))?;
         }
-        for number in 0..TMP_FOLDERS {
-            let path = layout.tmp_folder(number);
-            fs::create_dir(&path).map_err(io_error("make", &path))?;
-        }
+        make_folders_and_sentinel(&layout).map_err(io_error("make folders in", dir))?;
         // This may create the file `SYNCED`. It comes before the write of `STATE`, which syncs the
         // folder and so makes the new file durable too.
         let write_out = WriteOut::open(&layout).map_err(io_error("open", &layout.synced()))?;
@@ -126,6 +122,34 @@ impl Folder {
         state.write(&path).map_err(io_error("write", &path))?;
         let device = dir.metadata().map_err(io_error("find", dir))?.dev();
         Ok(Self { layout, lock, write_out, mtime, device, was_clean })
+    }
+}
+
+/// Writes those of an open store's folders and control files that are missing.
+pub(super) fn restore(layout: &Layout, mtime: i64) -> io::Result<()> {
+    if is_gone(&layout.version()) {
+        write_durably(&layout.version(), VERSION.as_bytes())?;
+    }
+    // This process goes on marking the deleted file. The next must therefore take no file for synced.
+    create_old_file(&layout.synced())?;
+    if is_gone(&layout.state()) {
+        State { mtime, boot: boot_id(), clean: false, whole: false }.write(&layout.state())?;
+    }
+    make_folders_and_sentinel(layout)
+}
+
+fn make_folders_and_sentinel(layout: &Layout) -> io::Result<()> {
+    layout.own_folders().try_for_each(fs::create_dir_all)?;
+    create_old_file(&layout.sentinel())
+}
+
+/// Creates an empty file with the times of 1970, unless it exists.
+fn create_old_file(path: &Path) -> io::Result<()> {
+    match File::create_new(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        file => {
+            file?.set_times(fs::FileTimes::new().set_accessed(UNIX_EPOCH).set_modified(UNIX_EPOCH))
+        }
     }
 }
 
@@ -157,7 +181,12 @@ fn check_version(layout: &Layout, may_write: bool) -> Result<(), OpenError> {
             // the version.
             let ours = ["lost+found", "LOCK", "VERSION.new"];
             let is_ours = |name: &std::ffi::OsStr| ours.iter().any(|ours| name == *ours);
-            match names.find_map(|entry| entry.ok().filter(|entry| !is_ours(&entry.file_name()))) {
+            // A clean-up job deletes the version file first, because it is the oldest.
+            let was_store = State::read(&layout.state()).is_some()
+                || layout.own_folders().all(|it| it.is_dir());
+            let foreign =
+                names.find_map(|entry| entry.ok().filter(|entry| !is_ours(&entry.file_name())));
+            match foreign.filter(|_| !was_store) {
                 Some(entry) => {
                     wrong_version(format!("{:?} and no version file", entry.file_name()))
                 }

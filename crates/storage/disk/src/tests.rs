@@ -2,6 +2,7 @@
 
 mod crash;
 mod damage;
+mod deletions;
 mod eviction;
 mod external;
 mod full;

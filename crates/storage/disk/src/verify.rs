@@ -39,7 +39,7 @@ impl Disk {
             Ok(metadata) => metadata,
             Err(error) if is_absent(&error) => {
                 if let Some(instance) = self.segments.known(segment) {
-                    self.index().remove(&Key { instance, kind, digest });
+                    self.drop_deleted(&Key { instance, kind, digest });
                 }
                 return Ok(MetadataCheck::Absent);
             }
@@ -107,7 +107,7 @@ impl Disk {
                 let _path_lock = self.path_lock(key.digest);
                 // A concurrent put may have recreated the file.
                 if !path.exists() {
-                    self.index().remove(key);
+                    self.drop_deleted(key);
                 }
                 return Ok(false);
             }

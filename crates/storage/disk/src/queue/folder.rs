@@ -161,12 +161,14 @@ impl QueueFolder {
 
     /// Writes the instance file, which must exist before the instance's first entry.
     fn name(&self, instance: &InstanceName) -> Result<()> {
-        // The lock is held during the write, which happens once per instance.
+        // The lock is held during the write, which happens once per instance unless the file is deleted.
         let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
-        if named.contains(instance) {
+        let path = self.dir.join(format!("{}{INSTANCE_SUFFIX}", id_of(instance)));
+        if named.contains(instance) && path.exists() {
             return Ok(());
         }
-        let path = self.dir.join(format!("{}{INSTANCE_SUFFIX}", id_of(instance)));
+        // The folder is missing only if it was deleted too.
+        let _ = fs::create_dir(&self.dir);
         write_durably(&path, instance.as_str().as_bytes())
             .map_err(|error| Error::unavailable(format!("writing {}", path.display()), error))?;
         named.insert(instance.clone());

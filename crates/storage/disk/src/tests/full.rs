@@ -73,8 +73,29 @@ async fn child_on_a_small_file_system() {
     let store = Store::open(&dir.join("store"), 1 << 30);
     try_put(&store, 100).await.unwrap();
     fs::remove_file(&foreign).unwrap();
+    store.kill().await;
+    works_and_opens_without_inodes(dir).await;
     commit_evicts_when_no_folder_can_be_made(dir).await;
     println!("all went well");
+}
+
+async fn works_and_opens_without_inodes(dir: &Path) {
+    let (root, foreign) = (dir.join("store"), dir.join("foreign"));
+    fs::create_dir(&foreign).unwrap();
+    let use_up =
+        || assert!((0..2048).any(|name| fs::write(foreign.join(name.to_string()), "").is_err()));
+    let store = Store::open(&root, 1 << 30);
+    for _ in 0..800 {
+        store.put(100).await;
+    }
+    use_up();
+    drop(Intake::begin(&store.disk, Function::Sha256, None).await.unwrap());
+    store.kill().await;
+    use_up();
+    let store = Store::open(&root, 1 << 30);
+    store.put(100).await;
+    store.kill().await;
+    fs::remove_dir_all(foreign).unwrap();
 }
 
 async fn commit_evicts_when_no_folder_can_be_made(dir: &Path) {

@@ -1,0 +1,157 @@
+//! Notices when another program deletes from the trees that actions run on, so that no result is made from a partial tree.
+//!
+//! The kernel queues an inotify event before the deleting call returns, so [`Deletions::count`] is never behind for a
+//! watched folder. Beyond the budget of watches, and for the folders of running actions, two *sentinels* stand in: an old
+//! file and an empty folder, which a clean-up job deletes along with the rest.
+
+use std::{
+    fs, io,
+    mem::MaybeUninit,
+    os::fd::OwnedFd,
+    path::Path,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use bbb_sync::lock;
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+
+/// Holds many events, and at least one with the longest name.
+const EVENT_BUFFER_BYTES: usize = 4096;
+/// Each ended watch queues an event. The queue is emptied after this many, long before it overflows.
+const ENDS_AT_ONCE: usize = 512;
+/// The store takes at most this fraction of its user's watches. Persistent workers and editors need some too.
+const WATCH_SHARE: usize = 4;
+
+#[derive(Debug)]
+pub(super) struct Deletions {
+    /// `None` if the kernel gives no further instance.
+    inotify: Option<OwnedFd>,
+    /// Locked while events are read, so that no caller returns before the events that another has taken are counted.
+    count: Mutex<u64>,
+    spare_watches: AtomicUsize,
+}
+
+/// The watches on the folders of one tree. Drop or [end](Self::end) it before the tree is removed.
+#[derive(Debug)]
+pub struct TreeWatch {
+    deletions: Arc<Deletions>,
+    watches: Mutex<Vec<i32>>,
+    count_before: u64,
+    entries: u64,
+}
+
+impl Deletions {
+    pub(super) fn new() -> Arc<Self> {
+        let limit = fs::read_to_string("/proc/sys/fs/inotify/max_user_watches").unwrap_or_default();
+        Arc::new(Self {
+            inotify: inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok(),
+            count: Mutex::default(),
+            spare_watches: AtomicUsize::new(limit.trim().parse().unwrap_or(0) / WATCH_SHARE),
+        })
+    }
+
+    /// Grows whenever something that is watched has been deleted.
+    pub(super) fn count(&self) -> u64 {
+        let mut count = lock(&self.count);
+        if let Some(inotify) = &self.inotify {
+            let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_BYTES];
+            let mut events = inotify::Reader::new(inotify, &mut buffer);
+            while let Ok(event) = events.next() {
+                *count += u64::from(!event.events().contains(ReadFlags::IGNORED));
+            }
+        }
+        *count
+    }
+
+    /// Counts the deletion of a sentinel that had no watch.
+    pub(super) fn add(&self) {
+        *lock(&self.count) += 1;
+    }
+
+    pub(super) fn watch_sentinel(&self, path: &Path) {
+        self.watch(path, WatchFlags::DELETE_SELF);
+    }
+
+    /// Watches the folders of a tree, and counts its entries. Blocks.
+    pub(super) fn watch_tree(self: &Arc<Self>, root: &Path) -> io::Result<TreeWatch> {
+        let mut tree = TreeWatch {
+            deletions: Arc::clone(self),
+            watches: Mutex::default(),
+            count_before: self.count(),
+            entries: 0,
+        };
+        let mut folders = vec![root.to_owned()];
+        while let Some(folder) = folders.pop() {
+            lock(&tree.watches).extend(self.watch_within_budget(&folder));
+            let entries = match fs::read_dir(&folder) {
+                // Only its owner may enter it, or its path is too long.
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidFilename
+                    ) =>
+                {
+                    continue;
+                }
+                entries => entries?,
+            };
+            for entry in entries {
+                let entry = entry?;
+                tree.entries += 1;
+                if entry.file_type()?.is_dir() {
+                    folders.push(entry.path());
+                }
+            }
+        }
+        Ok(tree)
+    }
+
+    fn watch_within_budget(&self, folder: &Path) -> Option<i32> {
+        self.spare_watches
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1))
+            .ok()?;
+        let watch =
+            self.watch(folder, WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::MOVE_SELF);
+        self.spare_watches.fetch_add(watch.is_none().into(), Ordering::Relaxed);
+        watch
+    }
+
+    fn watch(&self, path: &Path, events: WatchFlags) -> Option<i32> {
+        inotify::add_watch(self.inotify.as_ref()?, path, events | WatchFlags::DONT_FOLLOW).ok()
+    }
+}
+
+impl TreeWatch {
+    /// The files, folders and links that the tree had below its root.
+    pub const fn entries(&self) -> u64 {
+        self.entries
+    }
+
+    /// Whether something was deleted since, from this tree or another.
+    pub fn is_suspect(&self) -> bool {
+        self.deletions.count() != self.count_before
+    }
+
+    /// Stops watching.
+    pub fn end(&self) {
+        let Some(inotify) = &self.deletions.inotify else { return };
+        let mut watches = lock(&self.watches);
+        for some in std::mem::take(&mut *watches).chunks(ENDS_AT_ONCE) {
+            for watch in some {
+                // The watch of a deleted folder has ended already.
+                let _ = inotify::remove_watch(inotify, *watch);
+            }
+            self.deletions.spare_watches.fetch_add(some.len(), Ordering::Relaxed);
+            self.deletions.count();
+        }
+    }
+}
+
+impl Drop for TreeWatch {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
