@@ -4,6 +4,7 @@
 //! | name | content |
 //! |---|---|
 //! | `token-HASH.json` | a [`StoredToken`]. Deleting it revokes the token |
+//! | `revoked-HASH.json` | the same, written before a named token is deleted. It tells a revocation from a loss, and outlasts a restored backup |
 //! | `secret-RANDOM.json` | a key that signs sessions and share links |
 //! | `distrust-NUMBER-RANDOM.json` | a [`Distrusted`]. Of those with the same writer, the last name counts |
 //! | `changed` | random digits, rewritten after each change of the others |
@@ -52,6 +53,15 @@ impl TokenHash {
 
     pub(crate) fn object_name(self) -> String {
         format!("token-{self}.json")
+    }
+
+    pub(crate) fn revocation_name(self) -> String {
+        format!("revoked-{self}.json")
+    }
+
+    /// The inverse of [`Self::object_name`].
+    pub(crate) fn of_object(name: &str) -> Option<Self> {
+        Self::parse(name.strip_prefix("token-")?.strip_suffix(".json")?)
     }
 }
 

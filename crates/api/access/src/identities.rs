@@ -112,6 +112,11 @@ impl Identities {
         Ok(identities)
     }
 
+    /// The stored entries that were found deleted since the last call, in lowercase words for the operator.
+    pub fn take_losses(&self) -> Vec<String> {
+        self.registry.take_losses()
+    }
+
     /// Who sends a request with the token `header`, or else with the client's certificate, or else with neither.
     /// A token that is wrong is refused, and does not count as none.
     pub(crate) async fn identify(

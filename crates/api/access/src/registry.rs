@@ -4,6 +4,9 @@
 //! After each change its node rewrites the *stamp*. Every node reads the stamp every few seconds, and lists the objects
 //! if it has changed: a bucket bills a listing like twelve reads. While the store does not answer, the last copy stays
 //! in force.
+//!
+//! Objects that somebody else deletes are reported as *losses*. A distrusted writer is stored again. A token is not,
+//! because deleting its object is a way to revoke it.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -23,7 +26,7 @@ use tokio::{
 };
 
 use crate::{
-    entries::{Distrusted, Entry, StoredToken, TokenHash, random_hex},
+    entries::{Distrusted, Entry, StoredToken, TokenHash, TokenKind, random_hex},
     error::Error,
     token::TokenKey,
 };
@@ -40,6 +43,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a request with an unknown token waits for a listing.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 const CONCURRENT_READS: usize = 32;
+/// The most losses that wait to be taken.
+const MAX_LOSSES: usize = 1024;
 
 /// The entries at one time.
 #[derive(Default)]
@@ -63,6 +68,7 @@ pub(crate) struct Registry {
     /// The start and the outcome of the last attempt to catch up.
     listed: watch::Sender<(Instant, Result<(), Error>)>,
     listing_wanted: Notify,
+    losses: Mutex<Vec<String>>,
 }
 
 impl Registry {
@@ -75,13 +81,24 @@ impl Registry {
             version: AtomicU64::new(0),
             listed: watch::Sender::new((Instant::now(), Ok(()))),
             listing_wanted: Notify::new(),
+            losses: Mutex::default(),
         };
         registry.list().await?;
-        if registry.contents().keys.is_empty() {
-            let name = format!("secret-{}.json", random_hex::<8>());
-            registry.put(name, Entry::Secret(random_hex::<32>())).await?;
-        }
+        registry.ensure_secret().await?;
         Ok(registry)
+    }
+
+    async fn ensure_secret(&self) -> Result<(), Error> {
+        if self.contents().keys.is_empty() {
+            let name = format!("secret-{}.json", random_hex::<8>());
+            self.put(name, Entry::Secret(random_hex::<32>())).await?;
+        }
+        Ok(())
+    }
+
+    /// What was found deleted since the last call, in lowercase words for the operator.
+    pub(crate) fn take_losses(&self) -> Vec<String> {
+        std::mem::take(&mut lock(&self.losses))
     }
 
     pub(crate) fn contents(&self) -> Arc<Contents> {
@@ -120,9 +137,8 @@ impl Registry {
     }
 
     pub(crate) async fn put(&self, name: String, entry: Entry) -> Result<(), Error> {
-        let json = serde_json::to_vec(&entry).map_err(|error| Error::Invalid(error.to_string()))?;
         let mut objects = self.objects.lock().await;
-        answered(self.store.put(&Path::from(&*name), json.into())).await?.ok_or_else(no_answer)?;
+        self.write(&name, &entry).await?;
         objects.insert(name, Some(entry));
         self.publish(&objects);
         self.write_stamp().await
@@ -141,10 +157,21 @@ impl Registry {
     pub(crate) async fn delete_token(&self, hash: TokenHash) -> Result<(), Error> {
         let name = hash.object_name();
         let mut objects = self.objects.lock().await;
+        if let Some(Some(entry @ Entry::Token(StoredToken { kind: TokenKind::Named, .. }))) =
+            objects.get(&name).cloned()
+        {
+            self.write(&hash.revocation_name(), &entry).await?;
+            objects.insert(hash.revocation_name(), Some(entry));
+        }
         answered(self.store.delete(&Path::from(&*name))).await?;
         objects.remove(&name);
         self.publish(&objects);
         self.write_stamp().await
+    }
+
+    async fn write(&self, name: &str, entry: &Entry) -> Result<(), Error> {
+        let json = serde_json::to_vec(entry).map_err(|error| Error::Invalid(error.to_string()))?;
+        answered(self.store.put(&name.into(), json.into())).await?.map(drop).ok_or_else(no_answer)
     }
 
     async fn write_stamp(&self) -> Result<(), Error> {
@@ -159,6 +186,7 @@ impl Registry {
         let stamp = self.get(STAMP).await?;
         if last.as_ref().is_none_or(|(at, known)| *known != stamp || at.elapsed() > LIST_INTERVAL) {
             self.list().await?;
+            self.ensure_secret().await?;
             *last = Some((Instant::now(), stamp));
         }
         Ok(())
@@ -173,18 +201,51 @@ impl Registry {
         let listing = self.store.list(None).map_ok(|meta| meta.location.to_string());
         let mut names: Vec<_> = answered(listing.try_collect()).await?.unwrap_or_default();
         names.sort_unstable();
+        let gone = objects.iter().filter(|(name, _)| names.binary_search(name).is_err());
+        let gone: Vec<_> =
+            gone.filter_map(|(name, entry)| Some((name.clone(), entry.clone()?))).collect();
         let known = objects.len();
         // A missing object brings no distrusted results back: an unmounted share looks the same.
         objects.retain(|name, _| is_distrust(name) || names.binary_search(name).is_ok());
         if objects.len() < known {
             self.publish(&objects);
         }
+        let handled = self.handle_gone(gone).await;
         names.retain(|name| name != STAMP && !objects.contains_key(name));
         let reads = stream::iter(names).map(|name| self.read(name));
         let new: Vec<_> = reads.buffer_unordered(CONCURRENT_READS).try_collect().await?;
         if !new.is_empty() {
             objects.extend(new.into_iter().flatten());
             self.publish(&objects);
+        }
+        handled
+    }
+
+    /// Notes the losses among the entries that a listing lacked, and stores those again that must stay.
+    async fn handle_gone(&self, gone: Vec<(String, Entry)>) -> Result<(), Error> {
+        for (name, entry) in &gone {
+            let loss = match (entry, TokenHash::of_object(name)) {
+                (Entry::Token(token @ StoredToken { kind: TokenKind::Named, .. }), Some(hash)) => {
+                    if let Ok(Some(_)) = self.get(&hash.revocation_name()).await {
+                        continue;
+                    }
+                    format!("the token {} is gone, and is refused", token.name)
+                }
+                (Entry::Token(_), _) => continue,
+                (Entry::Secret(_), _) => "a key for sessions and share links is gone".to_owned(),
+                (Entry::Distrust(writer), _) => format!(
+                    "the distrust of the {} {} was deleted, and stays in force",
+                    writer.kind, writer.name
+                ),
+            };
+            let mut losses = lock(&self.losses);
+            if losses.len() < MAX_LOSSES {
+                losses.push(loss);
+            }
+        }
+        for (name, entry) in gone.iter().filter(|(name, _)| is_distrust(name)) {
+            self.write(name, entry).await?;
+            self.write_stamp().await?;
         }
         Ok(())
     }
@@ -205,10 +266,9 @@ impl Registry {
         for (name, entry) in objects {
             match entry {
                 Some(Entry::Token(token)) => {
-                    let hash = name.strip_prefix("token-").and_then(|it| it.strip_suffix(".json"));
-                    contents
-                        .tokens
-                        .extend(hash.and_then(TokenHash::parse).map(|hash| (hash, token.clone())));
+                    let hash = TokenHash::of_object(name)
+                        .filter(|hash| objects.get(&hash.revocation_name()) != Some(entry));
+                    contents.tokens.extend(hash.map(|hash| (hash, token.clone())));
                 }
                 Some(Entry::Secret(secret)) => {
                     contents.keys.push(TokenKey::derive(secret.as_bytes()));
@@ -247,4 +307,58 @@ async fn answered<T>(
 
 fn no_answer() -> Error {
     Error::Unavailable("the store of tokens did not answer in time".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::memory::InMemory;
+
+    use super::*;
+    use crate::WriterKind;
+
+    fn token(name: &str) -> Entry {
+        let (name, created_by) = (name.to_owned(), String::new());
+        Entry::Token(StoredToken {
+            kind: TokenKind::Named,
+            name,
+            created: 1,
+            created_by,
+            expires: None,
+            person: None,
+        })
+    }
+
+    #[tokio::test]
+    async fn a_revocation_is_no_loss_and_outlasts_a_restored_backup() {
+        let store = Arc::new(InMemory::new());
+        let hash = TokenHash::of("leaked");
+        let first = Registry::open(store.clone()).await.unwrap();
+        first.put(hash.object_name(), token("leaked")).await.unwrap();
+        let second = Registry::open(store.clone()).await.unwrap();
+        first.delete_token(hash).await.unwrap();
+        second.list().await.unwrap();
+        assert_eq!((second.contents().tokens.len(), second.take_losses()), (0, vec![]));
+        first.write(&hash.object_name(), &token("leaked")).await.unwrap();
+        assert_eq!(Registry::open(store).await.unwrap().contents().tokens.len(), 0);
+    }
+
+    #[tokio::test]
+    async fn deleted_entries_are_reported_and_a_distrusted_writer_is_stored_again() {
+        let store = Arc::new(InMemory::new());
+        let registry = Registry::open(store.clone()).await.unwrap();
+        let writer = Distrusted { kind: WriterKind::Node, name: "w".into(), before_ns: 1 };
+        registry.put_distrusted(writer.clone()).await.unwrap();
+        registry.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
+        let all = store.list(None).map_ok(|meta| meta.location).boxed();
+        store.delete_stream(all).try_collect::<Vec<_>>().await.unwrap();
+        registry.list_if_changed(&mut None).await.unwrap();
+        let expected = [
+            "the distrust of the node w was deleted, and stays in force",
+            "a key for sessions and share links is gone",
+            "the token ci is gone, and is refused",
+        ];
+        assert_eq!(registry.take_losses(), expected);
+        assert_eq!((registry.contents().keys.len(), registry.contents().tokens.len()), (1, 0));
+        assert_eq!(Registry::open(store).await.unwrap().contents().distrusted, [writer]);
+    }
 }
