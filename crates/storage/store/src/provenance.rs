@@ -36,6 +36,9 @@ pub struct Provenance {
     /// Whether a worker ran the action on the host's network.
     #[prost(bool, tag = "7")]
     pub had_network: bool,
+    /// The id of the tool, if a persistent worker ran the action; otherwise empty.
+    #[prost(string, tag = "8")]
+    pub warm_tool: String,
 }
 
 impl Provenance {
@@ -92,7 +95,9 @@ mod tests {
             written_ms: 7,
             is_uploaded: true,
             had_network: true,
+            warm_tool: String::new(),
         };
         assert_eq!(Provenance::decode(&stored[..]).unwrap(), expected);
+        assert_eq!(Provenance::decode(&b"\x42\x01t"[..]).unwrap().warm_tool, "t");
     }
 }

@@ -23,6 +23,10 @@ pub struct Scoped {
 }
 
 impl Scoped {
+    /// The scope of the runs by which the cluster checks results. No policy can give it to a client, because of the
+    /// control character.
+    pub const RECHECK: &str = "\trecheck";
+
     /// Wraps `shared`. The scope's own results are misses once their [`Provenance`] is older than `lifetime`.
     pub fn new(shared: Arc<dyn ActionCache>, scope: Arc<str>, lifetime: Duration) -> Self {
         Self { shared, scope, lifetime }

@@ -37,6 +37,11 @@ pub trait TrustCutoff: Send + Sync + fmt::Debug {
     fn for_writer(&self, _writer: &Provenance) -> SystemTime {
         UNIX_EPOCH
     }
+
+    /// Whether no result of `writer` is trusted, whenever it was written.
+    async fn is_withdrawn(&self, _writer: &Provenance) -> bool {
+        false
+    }
 }
 
 /// Records when each result is written, and serves only those written at or after a cutoff. Deletes nothing.
@@ -60,8 +65,10 @@ impl ActionCache for Trusted {
         let Some(mut result) = self.results.get(action).await? else { return Ok(None) };
         let writer = Provenance::of(&result).unwrap_or_default();
         let cutoff = self.cutoff.current().await.max(self.cutoff.for_writer(&writer));
-        if write_time(&result).unwrap_or(UNIX_EPOCH) < cutoff {
-            tracing::debug!(%action, "Result predates the distrust cutoff; reporting a miss");
+        if write_time(&result).unwrap_or(UNIX_EPOCH) < cutoff
+            || self.cutoff.is_withdrawn(&writer).await
+        {
+            tracing::debug!(%action, "Result is distrusted; reporting a miss");
             return Ok(None);
         }
         remove_write_time(Arc::make_mut(&mut result));
