@@ -1,23 +1,19 @@
-//! The node's socket to the init of a spawned command, by which it exchanges the command's exec root.
+//! The node's socket to the init of a spawned command, by which it stops, continues and measures the command.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use crate::error::Error;
-use crate::message::{ControlCall, ControlReply};
-use crate::request::ExecRoot;
+use crate::message::ControlCall;
 use crate::wire;
 
-/// Exchanges the exec root of a command that was spawned in an overlay. For any other, calls return [`Error::Lost`].
-///
-/// The exec root must not be at `/`. The folders from it down to the working directory differ from those of a run:
-/// - What the command creates directly in them is in memory, and is removed by [`Control::detach`].
-/// - Their entries are mount points, at most [`crate::MAX_EXCHANGED_ENTRIES`], so they cannot be renamed or removed.
+/// Controls a command that was spawned with namespaces. For any other, calls return [`Error::Lost`].
 ///
 /// No call is cancel-safe. After an error or a cancelled call, kill the command.
 #[derive(Debug)]
@@ -36,6 +32,15 @@ pub struct Sample {
     pub has_lost_process: bool,
 }
 
+/// The folders that a command would lose if they were removed and created again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenFolders {
+    /// The inode numbers of its working directories, its open folders and all that it watches, on any file system.
+    pub inodes: BTreeSet<u64>,
+    /// Whether it watches anything with inotify.
+    pub has_watches: bool,
+}
+
 impl Control {
     /// Returns the node's end and the init's.
     pub(crate) fn pair() -> io::Result<(Self, OwnedFd)> {
@@ -44,26 +49,28 @@ impl Control {
         Ok((Self(UnixStream::from_std(ours)?), theirs.into()))
     }
 
-    /// Stops the command's processes, and takes its exec root away.
-    ///
-    /// Afterwards the command cannot create, remove, rename or open for writing anything there. It can still change the
-    /// content of a file that it has mapped into memory, and read through descriptors that it keeps.
+    /// Stops the command's processes with SIGSTOP. A command can undo that by a timer that sends SIGCONT.
     ///
     /// # Errors
-    /// [`Error::Setup`] with `EBUSY` if the command has a file there open for writing. [`Error::Lost`] if it has ended.
-    pub async fn detach(&mut self) -> Result<Sample, Error> {
-        self.call(&ControlCall::Detach).await
+    /// If it has ended.
+    pub async fn suspend(&mut self) -> Result<OpenFolders, Error> {
+        self.call(&ControlCall::Suspend).await
     }
 
-    /// Gives a detached command the overlay `root`, and lets its processes continue.
+    /// Lets the command's processes continue.
     ///
     /// # Errors
-    /// If the overlay cannot be mounted, or the command has ended.
-    pub async fn attach(&mut self, root: &ExecRoot) -> Result<Sample, Error> {
-        if matches!(root, ExecRoot::Plain(_)) {
-            return Err(Error::Invalid("only overlays can be exchanged".into()));
-        }
-        self.call(&ControlCall::Attach(root.clone())).await
+    /// If it has ended.
+    pub async fn resume(&mut self) -> Result<(), Error> {
+        self.call(&ControlCall::Resume).await
+    }
+
+    /// Whether a thread of the command runs, or waits for a processor or the disk.
+    ///
+    /// # Errors
+    /// If it has ended.
+    pub async fn is_busy(&mut self) -> Result<bool, Error> {
+        self.call(&ControlCall::IsBusy).await
     }
 
     /// Measures the command.
@@ -74,9 +81,8 @@ impl Control {
         self.call(&ControlCall::Measure).await
     }
 
-    async fn call(&mut self, call: &ControlCall) -> Result<Sample, Error> {
-        let frame =
-            wire::to_frame(call).map_err(|_| Error::Invalid("the paths are too long".into()))?;
+    async fn call<T: DeserializeOwned>(&mut self, call: &ControlCall) -> Result<T, Error> {
+        let frame = wire::to_frame(call).map_err(|_| Error::Lost)?;
         self.0.write_all(&frame).await.map_err(|_| Error::Lost)?;
         let mut received = Vec::new();
         let body = loop {
@@ -86,11 +92,6 @@ impl Control {
                 _ => return Err(Error::Lost),
             }
         };
-        match wire::from_body(&body).map_err(|_| Error::Lost)? {
-            ControlReply::Done(sample) => Ok(sample),
-            ControlReply::Failed { what, code } => {
-                Err(Error::Setup { what, source: io::Error::from_raw_os_error(code) })
-            }
-        }
+        wire::from_body(&body).map_err(|_| Error::Lost)
     }
 }

@@ -6,7 +6,6 @@ use std::io;
 /// A step of setting a sandbox up, as an error message names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    Attach,
     BindFolder,
     BlockSignals,
     ChangeIdentity,
@@ -14,10 +13,8 @@ pub(crate) enum Step {
     CloseDescriptors,
     ConfigurationMissing,
     DeathSignal,
-    Detach,
     Device,
     Fork,
-    Freeze,
     Group,
     Hide,
     HostName,
@@ -59,7 +56,6 @@ pub(crate) enum Step {
 impl Step {
     fn describe(self) -> &'static str {
         match self {
-            Step::Attach => "show the exec root to a running command",
             Step::BindFolder => "bind-mount a node folder for the launcher",
             Step::BlockSignals => "block signals",
             Step::ChangeIdentity => "change user and group",
@@ -67,10 +63,8 @@ impl Step {
             Step::CloseDescriptors => "mark descriptors close-on-exec",
             Step::ConfigurationMissing => "read the launcher's configuration",
             Step::DeathSignal => "set the parent-death signal",
-            Step::Detach => "take the exec root from a running command",
             Step::Device => "create a device",
             Step::Fork => "fork a process",
-            Step::Freeze => "make the exec root read-only",
             Step::Group => "set up a control group",
             Step::Hide => "hide a path from actions",
             Step::HostName => "set the host name",

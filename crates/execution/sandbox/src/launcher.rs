@@ -11,7 +11,7 @@
 //! `template`, `hiding` and `identity` set up the state that all actions share, and `mount_points` creates mount
 //! points for exec roots. `init` is the first process of each action. It uses `mounts`, `image`, `devices`, `network`
 //! and `seccomp` for isolation, `command` to start the program, `streams` for output and `process_tree` for
-//! termination. For a spawned command, `control` answers the node and `exchange` replaces the exec root.
+//! termination. For a spawned command, `control` answers the node.
 //!
 //! An *order* is the call to run one command. A *group* is a control group.
 
@@ -21,7 +21,6 @@ mod cgroupfs;
 mod command;
 mod control;
 mod devices;
-mod exchange;
 mod group_helper;
 mod group_view;
 mod groups;
@@ -34,6 +33,7 @@ mod mount_points;
 pub(crate) mod mounts;
 mod network;
 mod oom;
+mod open_folders;
 mod pid_limit;
 mod process_tree;
 mod seccomp;
@@ -41,7 +41,6 @@ mod streams;
 mod syscalls;
 mod template;
 
-pub use exchange::MAX_EXCHANGED_ENTRIES;
 pub use mounts::is_mount_point;
 pub use oom::killed_together;
 pub(crate) use template::{account_files, root_only_paths};

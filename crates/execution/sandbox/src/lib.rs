@@ -59,10 +59,10 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 
-pub use control::{Control, Sample};
+pub use control::{Control, OpenFolders, Sample};
 pub use error::{Error, StartError};
 pub use launched::{Launched, start};
-pub use launcher::{MAX_EXCHANGED_ENTRIES, is_mount_point, killed_together};
+pub use launcher::{is_mount_point, killed_together};
 pub use own_process::conceal_secrets;
 pub use probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS};
 pub use process::{Process, Spawned};

@@ -5,12 +5,11 @@
 
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::Sample;
 use crate::hidden::HiddenPaths;
 use crate::request::{ExecRoot, ImageRoot, Limits, Uncovered, User};
 use crate::wire;
@@ -73,15 +72,6 @@ pub(crate) struct Order {
     pub(crate) limits: Limits,
 }
 
-impl Order {
-    /// Whether the node may exchange the exec root while the command runs.
-    pub(crate) fn is_exchangeable(&self) -> bool {
-        self.has_pipes
-            && matches!(self.root, ExecRoot::Overlay { .. })
-            && self.mount_point != Path::new("/")
-    }
-}
-
 /// The command's ends of two pipes to the node, and the init's end of a socket for [`ControlCall`]s. They are passed as
 /// `SCM_RIGHTS` with the first byte of an order's frame.
 #[derive(Debug)]
@@ -94,16 +84,14 @@ pub(crate) struct Pipes {
 /// A message from the node to the init of a spawned command. [`crate::Control`] documents them.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ControlCall {
-    Attach(ExecRoot),
-    Detach,
+    /// Answered with [`crate::OpenFolders`].
+    Suspend,
+    /// Answered with `()`.
+    Resume,
+    /// Answered with a [`crate::Sample`].
     Measure,
-}
-
-/// The init's answer to a [`ControlCall`].
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum ControlReply {
-    Done(Sample),
-    Failed { what: String, code: i32 },
+    /// Answered with a `bool`.
+    IsBusy,
 }
 
 /// A message from the node to the launcher.

@@ -24,7 +24,7 @@ pub struct Spawned {
     pub stdin: pipe::Sender,
     /// Reads the command's stdout. End-of-file comes once the command has ended, even if it closed its stdout earlier.
     pub stdout: pipe::Receiver,
-    /// Exchanges the command's exec root.
+    /// Stops, continues and measures the command.
     pub control: Control,
     /// Waits for the command's end, and kills the command on drop.
     pub process: Process,

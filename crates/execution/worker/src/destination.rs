@@ -17,7 +17,7 @@ impl Destination {
     pub(crate) fn of(ran: &Ran, settings: &Settings, mode: Mode) -> Self {
         let submission = &ran.prepared.loaded.task.submission;
         let restrictions = &submission.key.restrictions;
-        let had_network = had_network(ran, settings);
+        let had_network = mode == Mode::None || had_network(ran, settings);
         let is_shared = restrictions.shares && !had_network && is_hermetic(ran, mode);
         let action = submission.key.action;
         let scope = restrictions.scope.as_deref();
@@ -29,6 +29,7 @@ impl Destination {
                 node: settings.worker.clone(),
                 invocation: submission.invocation.to_string(),
                 had_network,
+                warm_tool: ran.warm.as_ref().map(|warm| warm.tool.clone()).unwrap_or_default(),
                 ..Provenance::default()
             },
         }
@@ -52,5 +53,5 @@ fn is_hermetic(ran: &Ran, mode: Mode) -> bool {
     let options = &ran.prepared.loaded.options;
     // The owner of a tag can move it.
     let has_tag = options.image.as_ref().is_some_and(|image| !image.contains("@sha256:"));
-    mode == Mode::Namespaces && !has_tag && options.devices.is_empty() && !ran.has_live_process
+    mode == Mode::Namespaces && !has_tag && options.devices.is_empty() && ran.warm.is_none()
 }

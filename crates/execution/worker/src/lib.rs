@@ -7,7 +7,7 @@
 //!
 //! Guarantees:
 //! - A command sees exactly its inputs and environment, and changes to its inputs affect nothing
-//!   else. A persistent worker also has its own memory and `/tmp` from earlier actions.
+//!   else. A persistent worker also has its own memory and scratch files from earlier actions.
 //! - Only successful results are cached, and only after their blobs are durable.
 //! - Every phase has a deadline, and an action's disk usage is bounded.
 //! - An action leaves nothing behind, unless its exec root is kept on request.
@@ -63,7 +63,7 @@ pub use image::StagedImage;
 pub use inheritance::stop_inheritance;
 pub use load::LoadedAction;
 pub use local::Local;
-pub use persistent::{NoResponse, PersistentRunner, Protocol, WorkResponse};
+pub use persistent::{NoResponse, PersistentRunner, Protocol, ToolChecks, WarmRun, WorkResponse};
 pub use run::{Ran, Runner, SandboxRunner};
 pub use settings::{Keep, Settings};
 pub use slots::{MAX_SLOTS_PER_CORE, Slots, default_prefetch};

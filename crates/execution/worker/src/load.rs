@@ -4,7 +4,7 @@ use bbb_digest::Digest;
 use bbb_platform::{Options, is_provided, names::IMAGE};
 use bbb_reapi::{Action, Command, OutputPath, Properties};
 use bbb_scheduler::{Platform, Task};
-use bbb_store::{CasExt as _, Error as Storage, MAX_MESSAGE_BYTES, Stores, TreeError};
+use bbb_store::{CasExt as _, Error as Storage, MAX_MESSAGE_BYTES, Scoped, Stores, TreeError};
 use bytes::Bytes;
 
 use crate::{error::Error, inputs::InputTree};
@@ -76,6 +76,16 @@ impl LoadedAction {
     /// The action's platform properties.
     pub fn properties(&self) -> &Properties {
         self.action.properties(&self.command)
+    }
+
+    /// The scope of the action's client; empty for none.
+    pub(crate) fn scope(&self) -> &str {
+        self.task.submission.key.restrictions.scope.as_deref().unwrap_or_default()
+    }
+
+    /// Whether the cluster runs the action to check an earlier result.
+    pub(crate) fn is_recheck(&self) -> bool {
+        self.scope() == Scoped::RECHECK
     }
 
     /// Extends `found` to all missing blobs of the action.

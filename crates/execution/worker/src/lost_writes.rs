@@ -9,7 +9,7 @@ use bbb_disk::ExternalEntries;
 use crate::error::Error;
 
 /// The store's count of lost writes before an action was staged.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct LostWrites(Option<(Arc<dyn ExternalEntries>, u64)>);
 
 impl LostWrites {

@@ -65,8 +65,7 @@ impl Ran {
         // Do not keep the exec root of an action that was killed for writing too much.
         let keeps = settings.keep.keeps(has_succeeded) && self.excess.is_none();
         let function = self.prepared.loaded.task.submission.key.action.function();
-        let copies = keeps || self.has_live_process;
-        let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: copies };
+        let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps };
         let first = hashing.clone();
         let (ran, scan, partly_hashed, is_truncated) = blocking("scan outputs", move || {
             let (scan, partly_hashed, is_truncated) = self.collect_and_hash(&first, mode)?;
@@ -83,7 +82,7 @@ impl Ran {
             loaded.stores.index().is_some() && upload.is_one_step() && ran.is_cacheable(&status)
         });
         // If the store gets copies, the exec root retains its files, so no space moves to the store.
-        let store = upload.store(&loaded.stores, (!copies).then(|| &**ran.prepared.folder.claim()));
+        let store = upload.store(&loaded.stores, (!keeps).then(|| &**ran.prepared.folder.claim()));
         if let Some(direct) = direct {
             ran.prepared.lost_writes.check()?;
             result.execution_metadata = describe();
@@ -108,6 +107,9 @@ impl Ran {
         }
         if direct.is_none() && ran.is_cacheable(&status) {
             cache(&ran, &destination, &*loaded.stores.action_cache, &result).await?;
+        }
+        if let Some((checks, warm)) = settings.tool_checks.as_ref().zip(ran.warm.as_ref()) {
+            checks.ran(&loaded.task.submission, warm, &result);
         }
         let kept_path = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
         let message = ran.message(scan, kept_path);

@@ -1,26 +1,28 @@
 //! Runs actions in *persistent workers*: tools that stay alive and answer one request after another, by Bazel's protocol.
 //!
 //! `job` decides whether an action can run so, and which processes may run it. `pool` holds the idle ones, and `process`
-//! talks to one by a `protocol`. Whenever anything is odd, the process is killed, what it wrote is discarded, and the
-//! action runs as a plain command.
+//! talks to one by a `protocol`. Each process has its own `root`. Whenever anything is odd, the process is killed, and the
+//! action runs as a plain command in the exec root that was staged for it. `checks` finds tools that are wrong unnoticed.
 
 mod arguments;
+mod checks;
 mod job;
 mod pool;
 mod process;
 mod protocol;
+mod root;
 
-use std::{
-    sync::Arc,
-    time::{Instant, SystemTime},
-};
+use std::{sync::Arc, time::SystemTime};
 
 use async_trait::async_trait;
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox::{Exit, Status};
 use tokio::time;
 
-pub use self::protocol::{NoResponse, Protocol, WorkResponse};
+pub use self::{
+    checks::{ToolChecks, WarmRun},
+    protocol::{NoResponse, Protocol, WorkResponse},
+};
 use self::{
     job::Job,
     pool::{Idle, Pool},
@@ -28,7 +30,7 @@ use self::{
 };
 use crate::{
     cleanup::Cleaner,
-    error::Error,
+    error::{Error, blocking},
     run::{Ran, Runner, SandboxRunner, killed},
     settings::Settings,
     stage::Prepared,
@@ -40,6 +42,7 @@ pub struct PersistentRunner {
     /// `None` if persistent workers are off.
     pool: Option<Arc<Pool>>,
     cleaner: Arc<Cleaner>,
+    checks: Option<Arc<dyn ToolChecks>>,
 }
 
 /// Why a persistent worker gave no result.
@@ -53,6 +56,12 @@ enum Declined {
     Failed(#[from] Error),
 }
 
+impl From<bbb_sandbox::Error> for Declined {
+    fn from(error: bbb_sandbox::Error) -> Self {
+        Self::Because(bbb_sync::with_causes(&error))
+    }
+}
+
 /// Returns that the action runs as a plain command.
 fn decline<T>(reason: impl Into<String>) -> Result<T, Declined> {
     Err(Declined::Because(reason.into()))
@@ -63,6 +72,7 @@ struct Served {
     exit: Exit,
     /// For its user.
     account: String,
+    warm: WarmRun,
 }
 
 #[async_trait]
@@ -80,16 +90,18 @@ impl Runner for PersistentRunner {
         }
         let confinement = self.plain.confinement(&prepared)?;
         let mount_point = confinement.mount_point.clone();
-        let served = async { self.serve(pool, &Job::of(&prepared, confinement).await?).await };
+        let mode = self.plain.sandbox.probe().mode;
+        let served =
+            async { self.serve(pool, &Job::of(&prepared, confinement, mode).await?).await };
         match served.await {
-            Ok((Served { exit, account }, kept)) => {
+            Ok((Served { exit, account, warm }, kept)) => {
                 // The process now counts as idle, and no longer as the action's.
                 drop(memory);
                 if let Some(kept) = kept {
                     pool.put(kept);
                 }
                 prepared.note_persistent_worker(format!("used: {account}"));
-                Ok(Ran { has_live_process: true, ..Ran::new(prepared, mount_point, exit) })
+                Ok(Ran { warm: Some(warm), ..Ran::new(prepared, mount_point, exit) })
             }
             Err(Declined::Because(reason)) => {
                 prepared.note_persistent_worker(format!("not used: {reason}"));
@@ -109,30 +121,38 @@ impl PersistentRunner {
         tasks: &TaskGroup,
     ) -> Self {
         let start = || Pool::start(settings.persistent_workers, settings.memory_bytes, tasks);
-        Self { plain, pool: (settings.persistent_workers > 0).then(start), cleaner }
+        Self {
+            plain,
+            pool: (settings.persistent_workers > 0).then(start),
+            cleaner,
+            checks: settings.tool_checks.clone(),
+        }
     }
 
     /// Gives the job to an idle process, or else to a new one. A new one is tried with each protocol that it may speak.
     /// Also returns the process if it can take another job.
     async fn serve(&self, pool: &Pool, job: &Job<'_>) -> Result<(Served, Option<Idle>), Declined> {
-        let prepared = job.prepared;
+        let tool = job.key.tool();
+        if let Some(checks) = &self.checks
+            && checks.is_cold(&tool, job.prepared.loaded.scope()).await
+        {
+            return decline(format!("the tool {tool} is cold: its warm results are not trusted"));
+        }
         let protocols = pool.protocols(&job.key, job.named_protocol)?;
         let (seat, idle) = pool.take(&job.key)?;
-        // A process may keep the folder open.
-        prepared.folder.set_reusable(false);
-        let deadline = Instant::now().checked_add(prepared.loaded.task.submission.timeout);
         if let Some(mut process) = idle {
-            if process.resume(prepared).await.is_ok() {
-                let (served, process) = self.ask(process, job, deadline, false).await?;
+            let Err(reason) = process.resume(job).await else {
+                let (served, process) = self.ask(process, job, false).await?;
                 return Ok((served, process.map(|process| Idle::new(seat, &job.key, process))));
-            }
-            process.abandon(prepared).await?;
+            };
+            tracing::debug!(%reason, "Replacing a persistent worker");
+            process.end().await?;
         }
         let is_trial = protocols.len() > 1;
         let mut reasons = Vec::new();
         for protocol in protocols {
             let process = WorkerProcess::start(&self.plain, &self.cleaner, job, protocol).await?;
-            match self.ask(process, job, deadline, is_trial).await {
+            match self.ask(process, job, is_trial).await {
                 Ok((served, process)) => {
                     if !served.exit.timed_out {
                         pool.note_protocol(&job.key, protocol);
@@ -150,49 +170,63 @@ impl PersistentRunner {
         decline(reason)
     }
 
-    /// Sends the request to a process that has the job's exec root. Also returns the process if it can take another one.
+    /// Sends the request to a process that has the job's inputs. Also returns the process if it can take another one.
     async fn ask(
         &self,
         mut process: WorkerProcess,
         job: &Job<'_>,
-        deadline: Option<Instant>,
         is_trial: bool,
     ) -> Result<(Served, Option<WorkerProcess>), Declined> {
-        let folder = &job.prepared.folder;
-        let mut monitored =
-            self.plain.disk_monitor.begin(folder.path(), Arc::clone(folder.claim()));
-        let started = SystemTime::now();
-        let limit =
-            deadline.map_or(time::Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
-        let answer = tokio::select! {
-            biased;
-            answer = time::timeout(limit, process.call(&job.request, is_trial)) => answer,
-            excess = monitored.exceeded() => Ok(Err(excess.to_string())),
-        };
-        let answer = match (answer, monitored.found_full().await?) {
-            (Ok(Ok(answer)), None) => answer,
-            (_, Some(excess)) => return process.give_up(job.prepared, excess.to_string()).await,
-            (Ok(Err(reason)), None) => return process.give_up(job.prepared, reason).await,
-            (Err(_), None) => {
+        match self.run_request(&mut process, job, is_trial).await {
+            Ok(served) if !served.exit.timed_out => Ok((served, Some(process))),
+            served => {
                 process.end().await?;
-                let exit = Exit { timed_out: true, ..killed(started) };
-                return Ok((
-                    Served { exit, account: "it did not answer, and was killed".into() },
-                    None,
-                ));
+                Ok((served?, None))
             }
-        };
-        let Answer { response, usage, number } = answer;
-        let mut account = format!("request {number} of its process");
-        let process = process.suspend().await?;
-        if process.is_none() {
-            account.push_str(", which then exited or kept a file open for writing, and was ended");
         }
-        let written = tokio::fs::write(job.prepared.stderr(), response.output).await;
-        written.map_err(|error| Error::fault("store the output of a persistent worker", error))?;
+    }
+
+    /// Leaves the action's exec root as it was staged if it declines.
+    async fn run_request(
+        &self,
+        process: &mut WorkerProcess,
+        job @ Job { prepared, .. }: &Job<'_>,
+        is_trial: bool,
+    ) -> Result<Served, Declined> {
+        const WHAT: &str = "store the outputs of a persistent worker";
+        let warm = WarmRun {
+            tool: job.key.tool(),
+            is_reused: process.answered > 0,
+            follows_edit: process.changes.edited > 0,
+        };
+        let folder = &prepared.folder;
+        let monitored = self.plain.disk_monitor.begin(folder.path(), Arc::clone(folder.claim()));
+        let started = SystemTime::now();
+        let timeout = prepared.loaded.task.submission.timeout;
+        let answer = time::timeout(timeout, process.call(&job.request, is_trial)).await;
+        if let Some(excess) = monitored.found_full().await? {
+            return decline(excess.to_string());
+        }
+        let Ok(answer) = answer else {
+            let exit = Exit { timed_out: true, ..killed(started) };
+            return Ok(Served { exit, account: "it did not answer, and was killed".into(), warm });
+        };
+        let Answer { response, usage, number } = answer.map_err(Declined::Because)?;
+        let outputs = process.suspend(job).await?;
+        if let Some(path) = outputs.missing.as_ref().filter(|_| response.exit_code == 0) {
+            return decline(format!("the tool reported success without the output {path}"));
+        }
+        let root = prepared.root.clone();
+        let stderr = prepared.stderr();
+        blocking(WHAT, move || {
+            let stored =
+                std::fs::write(stderr, response.output).and_then(|()| outputs.accept(&root));
+            stored.map_err(|error| Error::fault(WHAT, error))
+        })
+        .await?;
         let status = Status::Exited(response.exit_code);
         let exit = Exit { status, timed_out: false, out_of_memory: false, started, usage };
-        Ok((Served { exit, account }, process))
+        Ok(Served { exit, account: format!("request {number} of its process"), warm })
     }
 }
 

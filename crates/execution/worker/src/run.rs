@@ -26,6 +26,7 @@ use crate::{
     devices::DeviceGrant,
     error::Error,
     folder_parts::FolderPart,
+    persistent::WarmRun,
     reclaim::Reclaimer,
     scratch::{DiskExcess, DiskMonitor, MonitoredAction},
     settings::Settings,
@@ -62,21 +63,14 @@ pub struct Ran {
     /// Set if the machine ran out of memory on the last attempt. The client then gets this error together with the
     /// command's output, which shows what was killed.
     pub(crate) memory_fault: Option<String>,
-    /// Whether a process lives on that may have outputs mapped into its memory, so that the store must get copies.
-    pub(crate) has_live_process: bool,
+    /// Set if a persistent worker ran the command.
+    pub(crate) warm: Option<WarmRun>,
 }
 
 impl Ran {
     /// The result of a command that saw its exec root at `mount_point`, and that the worker did not have to kill.
     pub fn new(prepared: Prepared, mount_point: PathBuf, exit: Exit) -> Self {
-        Self {
-            prepared,
-            mount_point,
-            exit,
-            excess: None,
-            memory_fault: None,
-            has_live_process: false,
-        }
+        Self { prepared, mount_point, exit, excess: None, memory_fault: None, warm: None }
     }
 }
 
@@ -119,6 +113,10 @@ impl SandboxRunner {
     pub(crate) fn confinement(&self, prepared: &Prepared) -> Result<Confinement, Error> {
         let probe = self.sandbox.probe();
         let options = &prepared.loaded.options;
+        if prepared.loaded.is_recheck() && probe.mode == Mode::None {
+            let why = "a recheck must not have the network, and the worker has no namespaces";
+            return Err(Error::Refused(why.into()));
+        }
         // An image is the root, so the worker's default for inputs cannot be.
         let default_point = (self.input_root.as_deref())
             .filter(|point| prepared.image.is_none() || *point != Path::new("/"));

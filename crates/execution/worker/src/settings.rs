@@ -6,6 +6,8 @@ use bbb_sandbox::Limits;
 use bbb_scheduler::Platform;
 use bbb_store::Instances;
 
+use crate::persistent::ToolChecks;
+
 /// How a worker runs actions.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -45,6 +47,8 @@ pub struct Settings {
     pub host_tools: Option<String>,
     /// How many persistent workers may run; 0 for none.
     pub persistent_workers: usize,
+    /// Checks the results of persistent workers.
+    pub tool_checks: Option<Arc<dyn ToolChecks>>,
     /// The memory that the worker offers. Idle persistent workers get what running actions have not reserved of it.
     pub memory_bytes: u64,
     /// Which exec roots are kept for debugging.
@@ -106,6 +110,7 @@ impl Settings {
             offered: Platform::default(),
             host_tools: None,
             persistent_workers: 0,
+            tool_checks: None,
             memory_bytes: u64::MAX,
             keep: Keep::None,
             fetch_deadline: DEADLINE,

@@ -3,7 +3,7 @@
 //! A small tree is copied into a plain folder, because mounting an overlay makes the kernel create
 //! about ten files and directories. Actions can also request a plain folder (see `staging_method`).
 
-use std::{fs, io, path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
@@ -11,7 +11,7 @@ use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
 use bbb_platform::names::PERSISTENT_WORKER_KEY;
 use bbb_reapi::{NodeProperties, OutputPath};
-use bbb_sandbox::{ExecRoot, Mode, Probe, User, remove_tree};
+use bbb_sandbox::{ExecRoot, Mode, Probe, User};
 use bbb_scheduler::{Staged, TOOL_PART_BYTES};
 use bbb_store::LocalFiles;
 
@@ -81,22 +81,6 @@ impl Prepared {
     pub fn stderr(&self) -> PathBuf {
         self.folder.part(FolderPart::Stderr)
     }
-
-    /// Makes an overlay as it was staged, so that it can be mounted again. No process may have it any more.
-    pub(crate) async fn discard_writes(&self) -> Result<(), Error> {
-        const WHAT: &str = "reset the exec root";
-        let loaded = Arc::clone(&self.loaded);
-        let folder = Arc::clone(&self.folder);
-        let root = self.root.clone();
-        blocking(WHAT, move || {
-            for path in [FolderPart::Upper, FolderPart::Work].map(|part| folder.part(part)) {
-                let made = remove_tree(&path).and_then(|()| fs::create_dir(&path));
-                made.map_err(|error| Error::fault(WHAT, error))?;
-            }
-            make_command_directories(&loaded, &root)
-        })
-        .await
-    }
 }
 
 /// The innermost stager: gives each action a folder, and stages the input tree there.
@@ -106,8 +90,6 @@ pub struct InputStager {
     pub(crate) cleaner: Arc<Cleaner>,
     /// Small trees with up to this many files are copied instead of mounted as an overlay.
     copied_files: usize,
-    /// Whether trees with marked tools are overlays however small, as persistent workers need them.
-    mounts_tools: bool,
     /// How many blobs are transferred at once.
     concurrency: usize,
     /// The store's files to link to.
@@ -148,7 +130,6 @@ impl InputStager {
             staging_choice: StagingChoice::find(&settings.folder, probe, settings.hard_link_inputs),
             cleaner: Arc::new(cleaner),
             copied_files: settings.copied_files,
-            mounts_tools: settings.persistent_workers > 0,
             concurrency: settings.download_concurrency,
             links: None,
             bases: None,
@@ -231,10 +212,7 @@ impl InputStager {
     }
 
     fn method(&self, loaded: &LoadedAction) -> StagingMethod {
-        let totals = loaded.inputs.totals();
-        let copied_files =
-            if self.mounts_tools && totals.has_tools { 0 } else { self.copied_files };
-        self.staging_choice.choose(&loaded.options, totals, copied_files)
+        self.staging_choice.choose(&loaded.options, loaded.inputs.totals(), self.copied_files)
     }
 
     fn sources<'a>(

@@ -2,7 +2,7 @@
 //! of the result.
 //!
 //! Each file is hashed once, on parallel blocking threads. Blobs that the store already has are
-//! skipped. Files are moved into the store, or copied if the exec root is kept or a persistent worker lives on.
+//! skipped. Files are moved into the store, or copied if the exec root is kept.
 
 use std::{
     collections::HashMap,

@@ -4,56 +4,47 @@ use std::fs;
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::exchange::Frame;
-use super::template::Template;
-use crate::control::Sample;
-use crate::fault::Fault;
-use crate::message::{ControlCall, ControlReply};
+use crate::control::{OpenFolders, Sample};
+use crate::message::ControlCall;
 use crate::{sys, wire};
 
 /// The unit of times in `/proc/PID/stat` (`USER_HZ`).
 const TICK: Duration = Duration::from_millis(10);
 
-/// The socket, and the frame that the calls change.
-pub(super) struct Control<'a> {
+/// The socket.
+pub(super) struct Control {
     pub(super) socket: UnixStream,
-    pub(super) frame: Frame,
-    pub(super) template: &'a Template,
 }
 
-impl Control<'_> {
+impl Control {
     /// Answers one call. Returns false if the node has closed the socket.
     pub(super) fn answer(&mut self, has_lost_process: impl FnOnce() -> bool) -> bool {
         let Ok(Some(body)) = wire::read_body(&mut self.socket) else { return false };
         let Ok(call) = wire::from_body(&body) else { return false };
-        let reply = match self.obey(call) {
-            Ok(()) => {
-                ControlReply::Done(Sample { has_lost_process: has_lost_process(), ..measure() })
-            }
-            Err(fault) => ControlReply::Failed { what: fault.what(), code: fault.code() },
-        };
-        wire::to_frame(&reply).is_ok_and(|frame| self.socket.write_all(&frame).is_ok())
-    }
-
-    fn obey(&mut self, call: ControlCall) -> Result<(), Fault> {
-        match call {
-            ControlCall::Measure => {}
-            ControlCall::Attach(root) => {
-                self.frame.attach(&root, self.template)?;
-                sys::kill_everyone(libc::SIGCONT);
-            }
-            ControlCall::Detach => {
+        let reply = match call {
+            ControlCall::Suspend => {
                 sys::kill_everyone(libc::SIGSTOP);
-                self.frame.detach()?;
+                let mut open = OpenFolders::default();
+                commands_processes().for_each(|process| open.add(&process));
+                wire::to_frame(&open)
             }
-        }
-        Ok(())
+            ControlCall::Resume => {
+                sys::kill_everyone(libc::SIGCONT);
+                wire::to_frame(&())
+            }
+            ControlCall::Measure => {
+                wire::to_frame(&Sample { has_lost_process: has_lost_process(), ..measure() })
+            }
+            ControlCall::IsBusy => wire::to_frame(&is_busy()),
+        };
+        reply.is_ok_and(|frame| self.socket.write_all(&frame).is_ok())
     }
 }
 
-impl AsFd for Control<'_> {
+impl AsFd for Control {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -62,25 +53,39 @@ impl AsFd for Control<'_> {
 /// Sums up the processes of this pid namespace, without the init. One that exits meanwhile is left out.
 fn measure() -> Sample {
     let mut sum = Sample::default();
-    for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = process.file_name().to_str().and_then(|name| name.parse::<u32>().ok())
-        else {
-            continue;
-        };
-        let read = |name| {
-            String::from_utf8_lossy(&fs::read(process.path().join(name)).unwrap_or_default())
-                .into_owned()
-        };
-        let [user, system, childrens_user, childrens_system] = times(&read("stat"));
+    for (pid, process) in numbered(Path::new("/proc")) {
+        let [user, system, childrens_user, childrens_system] = times(&read(&process, "stat"));
         sum.user += childrens_user;
         sum.system += childrens_system;
         if pid != 1 {
             sum.user += user;
             sum.system += system;
-            sum.resident_bytes += resident_bytes(&read("status")).unwrap_or(0);
+            sum.resident_bytes += resident_bytes(&read(&process, "status")).unwrap_or(0);
         }
     }
     sum
+}
+
+fn is_busy() -> bool {
+    let mut threads = commands_processes().flat_map(|process| numbered(&process.join("task")));
+    threads.any(|(_, thread)| {
+        let stat = read(&thread, "stat");
+        stat.rsplit(") ").next().is_some_and(|state| state.starts_with(['R', 'D']))
+    })
+}
+
+fn commands_processes() -> impl Iterator<Item = PathBuf> {
+    numbered(Path::new("/proc")).filter(|(pid, _)| *pid != 1).map(|(_, process)| process)
+}
+
+/// The processes or threads in a folder of `/proc`.
+fn numbered(folder: &Path) -> impl Iterator<Item = (u32, PathBuf)> + use<> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+}
+
+fn read(process: &Path, name: &str) -> String {
+    String::from_utf8_lossy(&fs::read(process.join(name)).unwrap_or_default()).into_owned()
 }
 
 /// The fields 14 to 17 of `/proc/PID/stat`. The second field is a name in parentheses, and may contain anything.

@@ -18,7 +18,6 @@ use rustix::thread::CpuSet;
 
 use super::command::{Command, SandboxPolicy};
 use super::control::Control;
-use super::exchange::{self, Frame};
 use super::groups::Group;
 use super::oom::SharedKillCounter;
 use super::process_tree::{ProcessTree, WaitOutcome};
@@ -85,20 +84,16 @@ pub(crate) fn send(report: &Report, mut reports: &PipeWriter) {
     }
 }
 
-struct Prepared<'a> {
+struct Prepared {
     command: Command,
-    control: Option<Control<'a>>,
+    control: Option<Control>,
     streams: Streams,
     network: Option<OwnedFd>,
     timeout: Option<Duration>,
     grace: Duration,
 }
 
-fn prepare(
-    order: Order,
-    shared: &SharedState,
-    resources: Resources,
-) -> Result<Prepared<'_>, Fault> {
+fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<Prepared, Fault> {
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .during(Step::ChangeIdentity)?;
     // Without a pid namespace, the init must live to kill its descendants.
@@ -109,13 +104,13 @@ fn prepare(
     let split = |Pipes { stdin, stdout, control }| ((stdin, stdout), control);
     let (pipes, socket) = resources.pipes.map(split).unzip();
     let (streams, stdio) = open_streams(&order, shared.template.as_ref(), pipes)?;
-    let Isolated { folder, filter, network, has_sys, frame } = match &shared.template {
+    let Isolated { folder, filter, network, has_sys } = match &shared.template {
         Some(template) => isolate(&order, template, shared, resources.network, resources.pid_max)?,
         None => {
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
                 .during(Step::ChildSubreaper)?;
             let folder = order.root.plain()?.to_owned();
-            Isolated { folder, filter: None, network: None, has_sys: false, frame: None }
+            Isolated { folder, filter: None, network: None, has_sys: false }
         }
     };
     let folder = folder.join(&order.working_directory);
@@ -130,12 +125,9 @@ fn prepare(
         filter,
     };
     let command = Command::new(order.arguments, order.environment, folder, stdio, policy)?;
-    let control = socket.zip(frame).zip(shared.template.as_ref());
-    let control = control.map(|((socket, frame), template)| Control {
-        socket: socket.into(),
-        frame,
-        template,
-    });
+    // Its signals reach all processes, so it needs a pid namespace.
+    let socket = socket.filter(|_| shared.template.is_some());
+    let control = socket.map(|socket| Control { socket: socket.into() });
     Ok(Prepared { command, control, streams, network, timeout: order.timeout, grace: order.grace })
 }
 
@@ -165,8 +157,6 @@ struct Isolated {
     network: Option<OwnedFd>,
     /// Whether `/sys` is the sandbox's.
     has_sys: bool,
-    /// Present if the exec root can be exchanged.
-    frame: Option<Frame>,
 }
 
 fn isolate(
@@ -176,20 +166,17 @@ fn isolate(
     network: Option<OwnedFd>,
     pid_max: Option<u32>,
 ) -> Result<Isolated, Fault> {
-    let launchers_namespace =
-        order.is_exchangeable().then(exchange::mount_namespace).transpose()?;
     sys::unshare(libc::CLONE_NEWNS | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS, Step::Namespaces)?;
     let network = if order.network { None } else { Some(shared.networks.enter(network)?) };
     rustix::system::sethostname(HOST_NAME).during(Step::HostName)?;
     let has_sys = mounts::add(order, template, shared.shared_memory_bytes, pid_max)?;
     let filter = Some(shared.filter.clone());
-    let frame = launchers_namespace.map(|launchers| Frame::start(order, launchers, template));
     let folder = order.mount_point.clone();
-    Ok(Isolated { folder, filter, network, has_sys, frame: frame.transpose()? })
+    Ok(Isolated { folder, filter, network, has_sys })
 }
 
 /// Runs the command and ends its tree; `None` if the run was cancelled.
-fn supervise(prepared: Prepared<'_>, shared: &SharedState) -> Result<Option<Ending>, Fault> {
+fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>, Fault> {
     let is_namespace = shared.template.is_some();
     let mut streams = prepared.streams;
     let signals = sys::signal_descriptor()?;

@@ -14,7 +14,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 
 use super::mount_paths::{inside, set_attributes};
 use super::template::Template;
-use super::{devices, exchange, image, pid_limit};
+use super::{devices, image, pid_limit};
 use crate::fault::{During, Fault, Step};
 use crate::message::Order;
 use crate::request::{ExecRoot, Limits, Uncovered};
@@ -23,7 +23,7 @@ use crate::request::{ExecRoot, Limits, Uncovered};
 const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
 
 /// The temporary mount point of an image or an exec root that will be moved elsewhere.
-pub(super) const NEW_ROOT: &str = "/build";
+const NEW_ROOT: &str = "/build";
 
 /// Creates the mounts for `order` in the current mount namespace. Returns whether `/sys` is the sandbox's
 /// rather than part of the exec root.
@@ -65,12 +65,7 @@ pub(crate) fn add(
         } else if is_temporary(&order.mount_point) {
             fs::create_dir_all(&order.mount_point).during(Step::MountPoint)?;
         }
-        let point = inside(root, &order.mount_point);
-        if order.is_exchangeable() {
-            exchange::mount_frame(&point)?;
-        } else {
-            mount_exec_root(&order.root, template, &point)?;
-        }
+        mount_exec_root(&order.root, template, &inside(root, &order.mount_point))?;
     }
     mount_proc(root, template, pid_max)?;
     mount_shm_and_pts(root, shm_bytes(&order.limits, shared_memory_bytes))?;
@@ -129,11 +124,7 @@ fn shm_bytes(limits: &Limits, default: u64) -> u64 {
         .clamp(1, u64::MAX / 2)
 }
 
-pub(super) fn mount_exec_root(
-    root: &ExecRoot,
-    template: &Template,
-    point: &Path,
-) -> Result<(), Fault> {
+fn mount_exec_root(root: &ExecRoot, template: &Template, point: &Path) -> Result<(), Fault> {
     match root {
         ExecRoot::Plain(folder) => {
             rustix::mount::mount_bind(template.locate(folder)?, point).during(Step::MountPlain)

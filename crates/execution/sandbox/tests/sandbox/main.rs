@@ -7,9 +7,9 @@
     reason = "a rig for tests; clippy sees tests only by their attribute"
 )]
 
+mod control;
 mod devices;
 mod ending;
-mod exchanging;
 mod hidden;
 mod images;
 mod isolation;

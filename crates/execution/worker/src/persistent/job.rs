@@ -3,9 +3,10 @@
 use std::{path::Path, sync::Arc};
 
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_disk::input_mode;
 use bbb_platform::names::{PERSISTENT_WORKER_KEY, PERSISTENT_WORKER_PROTOCOL};
 use bbb_reapi::OutputPath;
-use bbb_sandbox::{ExecRoot, MAX_EXCHANGED_ENTRIES, User};
+use bbb_sandbox::{Mode, User};
 use bbb_store::Subtree;
 
 use super::{
@@ -22,6 +23,8 @@ use crate::{
 
 /// The most bytes of paths and hashes in a request, which lists every input.
 const MAX_INPUT_LIST_BYTES: usize = 64 << 20;
+
+const TOOL_ID_DIGITS: usize = 32;
 
 /// An action for a persistent worker.
 pub(super) struct Job<'a> {
@@ -50,11 +53,23 @@ pub(super) struct Key {
     pub(super) confinement: Confinement,
 }
 
+impl Key {
+    /// See [`super::WarmRun::tool`]. Stored with results and with cold tools, so the hashed bytes must not change.
+    pub(super) fn tool(&self) -> String {
+        let image = self.image.map(|image| image.hex().as_str().to_owned()).unwrap_or_default();
+        let files = self.tools.hex();
+        let parts = [self.instance.as_str(), files.as_str(), &image, &self.arguments.join("\0")];
+        let digest = Digest::of(Function::Sha256, parts.join("\0").as_bytes());
+        digest.hex().as_str()[..TOOL_ID_DIGITS].to_owned()
+    }
+}
+
 impl<'a> Job<'a> {
     /// The job for an action that has marked tools.
     pub(super) async fn of(
         prepared: &'a Prepared,
         confinement: Confinement,
+        mode: Mode,
     ) -> Result<Self, Declined> {
         let loaded = &*prepared.loaded;
         let command = &loaded.command;
@@ -62,8 +77,8 @@ impl<'a> Job<'a> {
         if flag_files.is_empty() {
             return decline("the command names no flag file");
         }
-        check_sandbox(prepared, &confinement)?;
-        check_layout(loaded)?;
+        check_sandbox(prepared, &confinement, mode)?;
+        check_outputs(loaded)?;
         let arguments = arguments::expand(loaded, flag_files).await?;
         let tree = loaded.inputs.clone();
         let working_directory = command.working_directory.clone();
@@ -97,9 +112,18 @@ impl<'a> Job<'a> {
     }
 }
 
-fn check_sandbox(prepared: &Prepared, confinement: &Confinement) -> Result<(), Declined> {
-    if matches!(prepared.root, ExecRoot::Plain(_)) {
-        decline("its inputs are not staged as an overlay")
+fn check_sandbox(
+    prepared: &Prepared,
+    confinement: &Confinement,
+    mode: Mode,
+) -> Result<(), Declined> {
+    if mode != Mode::Namespaces {
+        decline("the worker has no namespaces")
+    } else if prepared.loaded.is_recheck() {
+        decline("it is a recheck")
+    } else if confinement.network {
+        // It may run only once, so neither a plain run after a fault nor a recheck could follow.
+        decline("it has the network")
     } else if confinement.mount_point == Path::new("/") {
         decline("its inputs are the root file system")
     } else if !prepared.loaded.options.devices.is_empty() {
@@ -111,24 +135,14 @@ fn check_sandbox(prepared: &Prepared, confinement: &Confinement) -> Result<(), D
     }
 }
 
-/// The sandbox exchanges the entries of the folders down to the working directory, but not these folders themselves.
-fn check_layout(loaded: &LoadedAction) -> Result<(), Declined> {
-    let working_directory = Some(loaded.command.working_directory.clone());
-    let fixed: Vec<_> = std::iter::successors(working_directory, OutputPath::parent).collect();
-    let is_in_fixed = |path: &OutputPath| path.parent().is_none_or(|it| fixed.contains(&it));
-    if loaded.command.outputs.iter().any(|output| is_in_fixed(&output.path)) {
-        return decline("an output lies directly in the working directory, or above it");
-    }
-    let inputs = fixed.iter().map(|path| match loaded.inputs.at(path) {
-        Some(Node::Directory(tree)) => tree.directory().names().count(),
-        _ => 0,
-    });
-    let made = loaded
-        .directories
-        .iter()
-        .filter(|path| is_in_fixed(path) && loaded.inputs.at(path).is_none());
-    if inputs.sum::<usize>() + made.count() - (fixed.len() - 1) > MAX_EXCHANGED_ENTRIES {
-        return decline(format!("its working directory has over {MAX_EXCHANGED_ENTRIES} entries"));
+/// The paths of outputs are cleared before a request. Bazel sends an output folder as an empty input.
+fn check_outputs(loaded: &LoadedAction) -> Result<(), Declined> {
+    let has_input = |path| match loaded.inputs.at(path) {
+        Some(Node::Directory(tree)) => tree.directory().names().next().is_some(),
+        node => node.is_some(),
+    };
+    if loaded.command.outputs.iter().any(|output| has_input(&output.path)) {
+        return decline("an output is also an input");
     }
     Ok(())
 }
@@ -152,8 +166,9 @@ fn list(tree: &InputTree, working_directory: &OutputPath) -> Option<(Vec<Input>,
             };
             bytes += input.path.len() + input.digest.len();
             if file.is_tool {
-                let facts = (&input.path, file.digest.hash(), file.is_executable, file.properties);
-                tools.extend(format!("{facts:?}").into_bytes());
+                let mode = file.properties.unix_mode.unwrap_or(input_mode(file.is_executable));
+                tools.extend(format!("{}\0{mode:o}\0", input.path).into_bytes());
+                tools.extend(&input.digest);
             }
             inputs.push(input);
         }

@@ -1,13 +1,13 @@
-//! One persistent worker in its sandbox. Between requests it is stopped and has no exec root.
+//! One persistent worker in its sandbox. Between requests it is stopped.
 
 use std::{
     any::Any,
-    future,
+    future, io,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use bbb_sandbox::{Request, Sample, Spawned, Status, Usage};
+use bbb_sandbox::{ExecRoot, OpenFolders, Request, Sample, Spawned, Status, Usage, View};
 use bbb_sync::{lock, with_causes};
 use futures::FutureExt as _;
 use tokio::{
@@ -17,24 +17,37 @@ use tokio::{
 };
 
 use super::{
-    Declined,
+    Declined, decline,
     job::Job,
     protocol::{Protocol, WorkRequest, WorkResponse},
+    root::{Changes, CopiedOutputs, LastingRoot},
 };
 use crate::{
     cleanup::{Cleaner, SharedFolder},
     error::{Error, blocking},
     executor::Report,
     folder_parts::FolderPart,
+    lost_writes::LostWrites,
     run::{SLACK, SandboxRunner},
     scratch::MonitoredAction,
-    stage::Prepared,
 };
 
-/// A tool that gets a request in the wrong protocol may wait for more. It is taken to do so if it uses no more than
-/// [`STALL_CPU`] in this time.
+/// A tool that gets a request in the wrong protocol may wait for more, and text may look like the start of a response.
+/// In both cases no response is expected from a tool that uses no more than [`STALL_CPU`] in this time.
 const STALL: Duration = Duration::from_secs(5);
 const STALL_CPU: Duration = Duration::from_millis(50);
+
+/// A tool with watches is replaced after more changes than this. The kernel drops events beyond 16,384 by default, and
+/// one change makes several.
+const MAX_WATCHED_CHANGES: usize = 1024;
+
+/// How long a tool with watches gets to notice new and removed files. TypeScript waits 1 s before it reads a changed folder.
+const RESCAN_DELAY: Duration = Duration::from_millis(1250);
+
+/// A tool has handled its events once it rests at this many looks in a row. After [`MAX_BUSY`] it is replaced.
+const RESTING_LOOKS: u32 = 3;
+const LOOK_EVERY: Duration = Duration::from_millis(2);
+const MAX_BUSY: Duration = Duration::from_secs(5);
 
 const READ_BYTES: usize = 64 << 10;
 
@@ -42,9 +55,15 @@ const READ_BYTES: usize = 64 << 10;
 pub(super) struct WorkerProcess {
     spawned: Spawned,
     protocol: Protocol,
-    /// The folder of the action whose exec root it has.
-    borrowed: Arc<Mutex<Option<SharedFolder>>>,
-    /// Counts its own folder, with `/tmp` and its stderr, against the store's limit.
+    /// Shared with blocking work, which may outlive a cancelled action.
+    root: Arc<Mutex<LastingRoot>>,
+    /// As of its last suspension.
+    open: Arc<OpenFolders>,
+    /// What has changed since the request before the current one.
+    pub(super) changes: Changes,
+    /// Counts from its start, because its copies of inputs are as old.
+    lost_writes: LostWrites,
+    /// Counts its folder against the store's limit.
     monitored: MonitoredAction,
     all_exited: oneshot::Receiver<()>,
     /// How many requests it has answered.
@@ -64,25 +83,25 @@ pub(super) struct Answer {
 /// Held by the sandbox until all processes of the tool have exited.
 struct Guard {
     _own: SharedFolder,
-    _borrowed: Arc<Mutex<Option<SharedFolder>>>,
     _image: Option<Arc<dyn Any + Send + Sync>>,
     _alive: oneshot::Sender<()>,
 }
 
 impl WorkerProcess {
-    /// Starts the tool of `job` in the job's exec root.
+    /// Starts the tool of `job` in a new exec root with the job's inputs.
     pub(super) async fn start(
         plain: &SandboxRunner,
         cleaner: &Cleaner,
-        Job { prepared, key, .. }: &Job<'_>,
+        job @ Job { prepared, key, .. }: &Job<'_>,
         protocol: Protocol,
     ) -> Result<Self, Declined> {
         let own = make_folder(cleaner, prepared.image.is_some()).await?;
-        let borrowed = Arc::new(Mutex::new(Some(Arc::clone(&prepared.folder))));
+        let monitored = plain.disk_monitor.begin(own.path(), Arc::clone(own.claim()));
+        let root = Arc::new(Mutex::new(LastingRoot::new(Arc::clone(&own))));
+        update(&root, job, Arc::default()).await?;
         let (alive, all_exited) = oneshot::channel();
         let guard = Guard {
             _own: Arc::clone(&own),
-            _borrowed: Arc::clone(&borrowed),
             _image: prepared.image.as_ref().map(|image| Arc::clone(&image.guard)),
             _alive: alive,
         };
@@ -102,7 +121,7 @@ impl WorkerProcess {
             guard: Some(Arc::new(guard)),
             ..Request::new(
                 key.arguments.iter().map(Into::into).collect(),
-                prepared.root.clone(),
+                ExecRoot::Plain(own.part(FolderPart::Root)),
                 own.part(FolderPart::Temporary),
                 log.clone(),
                 log,
@@ -110,20 +129,50 @@ impl WorkerProcess {
         };
         let spawned = plain.sandbox.spawn(request).await;
         Ok(Self {
-            spawned: spawned.map_err(|error| Declined::Because(with_causes(&error)))?,
+            spawned: spawned?,
             protocol,
-            borrowed,
-            monitored: plain.disk_monitor.begin(own.path(), Arc::clone(own.claim())),
+            root,
+            open: Arc::default(),
+            changes: Changes::default(),
+            lost_writes: prepared.lost_writes.clone(),
+            monitored,
             all_exited,
             answered: 0,
             sample: Sample::default(),
         })
     }
 
-    /// Gives a suspended process the exec root of `prepared`, and lets it continue.
-    pub(super) async fn resume(&mut self, prepared: &Prepared) -> Result<(), bbb_sandbox::Error> {
-        *lock(&self.borrowed) = Some(Arc::clone(&prepared.folder));
-        self.spawned.control.attach(&prepared.root).await.map(|_| ())
+    /// Gives a suspended process the inputs of `job`, and lets it continue.
+    pub(super) async fn resume(&mut self, job: &Job<'_>) -> Result<(), Declined> {
+        self.changes = update(&self.root, job, Arc::clone(&self.open)).await?;
+        self.spawned.control.resume().await?;
+        if !self.open.has_watches {
+            return Ok(());
+        }
+        // Under Bazel, time passes between an edit and the request. Here the request could overtake the events.
+        let Changes { edited, added_or_removed } = self.changes;
+        if edited + added_or_removed > MAX_WATCHED_CHANGES {
+            return decline("the tool's watches may have lost events");
+        }
+        self.until_resting().await?;
+        if added_or_removed > 0 {
+            time::sleep(RESCAN_DELAY).await;
+            self.until_resting().await?;
+        }
+        Ok(())
+    }
+
+    async fn until_resting(&mut self) -> Result<(), Declined> {
+        let began = Instant::now();
+        let mut looks = 0;
+        while looks < RESTING_LOOKS {
+            if began.elapsed() > MAX_BUSY {
+                return decline("the tool stays busy without a request");
+            }
+            time::sleep(LOOK_EVERY).await;
+            looks = if self.spawned.control.is_busy().await? { 0 } else { looks + 1 };
+        }
+        Ok(())
     }
 
     /// Sends a request and waits for its response. In a trial of the protocol, does not wait for an idle process.
@@ -162,14 +211,14 @@ impl WorkerProcess {
         // A write fails only if the process has ended, which reading finds out.
         let write = stdin.write_all(request).then(|_| future::pending());
         let read = async {
-            let mut received = Vec::new();
+            let mut received = Vec::<u8>::new();
             let mut cpu_before = Duration::ZERO;
             loop {
                 received.reserve(READ_BYTES);
                 match time::timeout(STALL, stdout.read_buf(&mut received)).await {
                     Ok(Ok(1..)) => {}
                     Ok(_) => return Err(describe_exit(process).await),
-                    Err(_) if !is_trial => continue,
+                    Err(_) if !is_trial && received.trim_ascii().is_empty() => continue,
                     Err(_) => {
                         let sample = control.measure().await.unwrap_or_default();
                         let cpu = sample.user + sample.system;
@@ -194,16 +243,24 @@ impl WorkerProcess {
         }
     }
 
-    /// Stops the process and takes its exec root away. If that fails, kills it and returns `None`.
-    pub(super) async fn suspend(mut self) -> Result<Option<Self>, Error> {
-        if !matches!(time::timeout(SLACK, self.spawned.control.detach()).await, Ok(Ok(_))) {
-            return self.end().await.map(|()| None);
-        }
-        lock(&self.borrowed).take();
-        Ok(Some(self))
+    /// Stops the process, and takes the outputs of `job` from its exec root.
+    pub(super) async fn suspend(&mut self, job: &Job<'_>) -> Result<CopiedOutputs, Declined> {
+        let Ok(Ok(open)) = time::timeout(SLACK, self.spawned.control.suspend()).await else {
+            return decline("the tool exited after its response");
+        };
+        self.open = Arc::new(open);
+        let open = Arc::clone(&self.open);
+        let loaded = Arc::clone(&job.prepared.loaded);
+        let folder = Arc::clone(&job.prepared.folder);
+        let max_bytes = job.key.confinement.limits.file_bytes.unwrap_or(u64::MAX);
+        change(&self.root, "take the tool's outputs", move |root| {
+            root.take_outputs(&loaded, folder, &open, max_bytes)
+        })
+        .await
     }
 
-    /// Whether a suspended process has died, has written too much, or has printed something after its response.
+    /// Whether a suspended process has died, has written too much, has printed something after its response, or may have
+    /// damaged files.
     pub(super) fn is_spoiled(&mut self) -> bool {
         let mut rest = [0; 16];
         let is_silent = match self.spawned.stdout.try_read(&mut rest) {
@@ -213,7 +270,9 @@ impl WorkerProcess {
             Ok(0) => false,
             Err(_) => true,
         };
-        !is_silent || self.monitored.exceeded().now_or_never().is_some()
+        !is_silent
+            || self.lost_writes.check().is_err()
+            || self.monitored.exceeded().now_or_never().is_some()
     }
 
     /// Kills the process and waits until none of its descendants is left.
@@ -224,32 +283,43 @@ impl WorkerProcess {
             Err(_) => Err(Error::Late { phase: "killing a persistent worker", limit: SLACK }),
         }
     }
-
-    /// Ends the process, and discards what it wrote into the exec root of `prepared`.
-    pub(super) async fn abandon(self, prepared: &Prepared) -> Result<(), Error> {
-        self.end().await?;
-        prepared.discard_writes().await
-    }
-
-    /// Abandons the process, and declines the action for `reason`.
-    pub(super) async fn give_up<T>(
-        self,
-        prepared: &Prepared,
-        reason: String,
-    ) -> Result<T, Declined> {
-        self.abandon(prepared).await?;
-        Err(Declined::Because(reason))
-    }
 }
 
-/// Creates the folder for a process's `/tmp`, its stderr and its changes to an image.
+/// Makes the inputs in `root` those of `job`.
+async fn update(
+    root: &Arc<Mutex<LastingRoot>>,
+    Job { prepared, key, .. }: &Job<'_>,
+    open: Arc<OpenFolders>,
+) -> Result<Changes, Declined> {
+    let loaded = Arc::clone(&prepared.loaded);
+    let staged = View::new(&prepared.root, &key.confinement.mount_point);
+    let folder = Arc::clone(&prepared.folder);
+    change(root, "give the tool its inputs", move |root| {
+        let _guard = folder;
+        root.update(&loaded, &staged, &open)
+    })
+    .await
+}
+
+/// Runs `work` on a blocking thread. The tool can cause its errors, so they are no faults of the machine.
+async fn change<T: Send + 'static>(
+    root: &Arc<Mutex<LastingRoot>>,
+    what: &'static str,
+    work: impl FnOnce(&mut LastingRoot) -> io::Result<T> + Send + 'static,
+) -> Result<T, Declined> {
+    let root = Arc::clone(root);
+    let done = blocking(what, move || Ok(work(&mut lock(&root)))).await?;
+    done.or_else(|error| decline(format!("cannot {what}: {error}")))
+}
+
+/// Creates the folder for a process's exec root, its `/tmp`, its stderr and its changes to an image.
 async fn make_folder(cleaner: &Cleaner, has_image: bool) -> Result<SharedFolder, Error> {
     const WHAT: &str = "create the folder of a persistent worker";
     // The folder belongs to no task, and so holds no slot.
     let folder = Arc::new(cleaner.folder("persistent", &Report::to(|_| {})).await?);
     folder.set_reusable(false);
     blocking(WHAT, move || {
-        let made = folder.make(&[FolderPart::Temporary, FolderPart::Stderr]);
+        let made = folder.make(&[FolderPart::Root, FolderPart::Temporary, FolderPart::Stderr]);
         let made = made.and_then(|()| if has_image { folder.make_image_parts() } else { Ok(()) });
         made.map(|()| folder).map_err(|error| Error::fault(WHAT, error))
     })

@@ -2,18 +2,16 @@
 //!
 //! A protobuf message follows its length as a varint. JSON objects follow each other, in protobuf's mapping.
 
+mod json;
+
 use std::fmt;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use prost::Message;
-use serde::Deserialize;
 use serde_json::json;
 
 /// The longest response, which is mostly the tool's messages.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-
-/// The first bytes that a protobuf response can have: the tags of its three fields.
-const TAGS: [u8; 3] = [0x08, 0x12, 0x18];
 
 /// A longer JSON response is parsed only when it could be complete, so that the time stays linear.
 const EAGER_JSON_BYTES: usize = 4 << 10;
@@ -53,20 +51,9 @@ pub struct WorkResponse {
     /// What it would have printed.
     #[prost(bytes = "vec", tag = "2")]
     pub output: Vec<u8>,
-    #[prost(int32, tag = "3")]
-    request_id: i32,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct JsonResponse {
-    #[serde(alias = "exit_code")]
-    exit_code: Option<i32>,
-    output: Option<String>,
-    #[serde(alias = "request_id")]
-    request_id: Option<i32>,
-    #[serde(rename = "wasCancelled", alias = "was_cancelled")]
-    was_cancelled: Option<bool>,
+    // Bazel does not look at the `request_id`, tag 3, without multiplexing.
+    #[prost(bool, tag = "4")]
+    was_cancelled: bool,
 }
 
 /// Bytes that are not exactly one response, whatever follows them.
@@ -104,10 +91,10 @@ impl Protocol {
         let response = match self {
             _ if received.len() > MAX_RESPONSE_BYTES => return Err(NoResponse),
             Self::Protobuf => decode_protobuf(received)?,
-            Self::Json => decode_json(received.trim_ascii())?,
+            Self::Json => decode_json(received)?,
         };
         match response {
-            Some(response) if response.request_id != 0 => Err(NoResponse),
+            Some(response) if response.was_cancelled => Err(NoResponse),
             response => Ok(response),
         }
     }
@@ -119,7 +106,7 @@ fn decode_protobuf(mut received: &[u8]) -> Result<Option<WorkResponse>, NoRespon
         return Ok(None);
     }
     let len = prost::decode_length_delimiter(&mut received).map_err(|_| NoResponse)?;
-    let is_plausible = received.first().is_none_or(|tag| TAGS.contains(tag));
+    let is_plausible = received.first().is_none_or(|tag| can_begin_field(*tag));
     if !is_plausible || len > MAX_RESPONSE_BYTES || received.len() > len {
         return Err(NoResponse);
     }
@@ -129,22 +116,21 @@ fn decode_protobuf(mut received: &[u8]) -> Result<Option<WorkResponse>, NoRespon
         .map_err(|_| NoResponse)
 }
 
-fn decode_json(received: &[u8]) -> Result<Option<WorkResponse>, NoResponse> {
-    if received.first().is_some_and(|first| *first != b'{') {
-        return Err(NoResponse);
+/// Whether a tag can begin with this byte. Its lowest three bits are the wire type.
+fn can_begin_field(byte: u8) -> bool {
+    match byte >> 3 {
+        0 => false,
+        1 | 3 | 4 => byte.is_multiple_of(8),
+        2 => byte % 8 == 2,
+        _ => matches!(byte % 8, 0 | 1 | 2 | 5),
     }
-    if received.len() > EAGER_JSON_BYTES && !received.ends_with(b"}") {
+}
+
+fn decode_json(received: &[u8]) -> Result<Option<WorkResponse>, NoResponse> {
+    if received.len() > EAGER_JSON_BYTES && !received.trim_ascii_end().ends_with(b"}") {
         return Ok(None);
     }
-    match serde_json::from_slice::<JsonResponse>(received) {
-        Ok(json) if json.was_cancelled != Some(true) => Ok(Some(WorkResponse {
-            exit_code: json.exit_code.unwrap_or(0),
-            output: json.output.unwrap_or_default().into_bytes(),
-            request_id: json.request_id.unwrap_or(0),
-        })),
-        Err(error) if error.is_eof() => Ok(None),
-        _ => Err(NoResponse),
-    }
+    json::decode(received)
 }
 
 impl fmt::Display for Protocol {
@@ -174,10 +160,19 @@ mod tests {
 
     #[test]
     fn other_output_is_recognised_at_once() {
-        for text in ["{\"", "{}", "{\n", "Starting", "\n\0", "\0\0", "\x02\x18\x01"] {
+        for text in ["{\"", "{\n", "Starting", "\n\0", "\0\0", "\x02\x20\x01"] {
             assert_eq!(Protobuf.decode(text.as_bytes()), Err(NoResponse), "{text:?}");
         }
-        for text in ["\0", "S", "[]", "{}{}", "{\"requestId\":1}", "{\"level\":\"info\"}"] {
+        for text in [
+            "\0",
+            "S",
+            "[]",
+            "{}{}",
+            "{exitCode:1.5}",
+            "{exitCode:1,exitCode:0}",
+            "{output:[",
+            "{wasCancelled:true}",
+        ] {
             assert_eq!(Json.decode(text.as_bytes()), Err(NoResponse), "{text:?}");
         }
     }
@@ -190,11 +185,44 @@ mod tests {
         }
     }
 
+    #[test]
+    fn what_bazel_accepts_is_a_response() {
+        let cases: [(_, &[u8], &[u8]); 7] = [
+            (Protobuf, b"\x09\x2a\x01x\x20\x00\x18\x07\x08\x02", b""),
+            (Json, br#"{"took":[1,{"a":"}"},,NaN],"requestId":7,"exitCode":"2"}"#, b""),
+            (Json, br#"{"exitCode":2.0,"output":15}"#, b"15"),
+            (Json, b"\xef\xbb\xbf# a\n// b\n{exitCode=2; /* } */ 'output'=>'\\'\"'}", b"'\""),
+            (Json, b"{\"exitCode\":2,\"output\":\"\x1b[1m\n\xff\"}", b"\x1b[1m\n\xff"),
+            (Json, br#"{exitCode:2,output:"\ud83d\ude00\ud83d"}"#, "\u{1f600}\u{fffd}".as_bytes()),
+            (Json, br#"{"exit_code":2,"output":"null"}"#, b"null"),
+        ];
+        for (protocol, bytes, output) in cases {
+            let expected =
+                WorkResponse { exit_code: 2, output: output.into(), was_cancelled: false };
+            assert_eq!(protocol.decode(bytes), Ok(Some(expected)), "{}", bytes.escape_ascii());
+            for start in (0..bytes.len()).map(|len| &bytes[..len]) {
+                assert_eq!(protocol.decode(start), Ok(None), "{}", start.escape_ascii());
+            }
+        }
+    }
+
+    #[test]
+    fn nesting_is_bounded() {
+        let deep = format!("{{a:{}}}", "[".repeat(1 << 20));
+        assert_eq!(Json.decode(deep.as_bytes()), Err(NoResponse));
+    }
+
     proptest! {
         #[test]
-        fn a_response_is_decoded_exactly_when_it_is_complete(exit_code: i32, output in ".{0,200}") {
+        fn no_further_byte_makes_malformed_json_a_response(text in r#"\{(output|exitCode|[\[\]{}:=>,;'"\\/*#u1 \n]){0,30}"#) {
+            let is_malformed = (0..=text.len()).map(|len| Json.decode(&text.as_bytes()[..len]).is_err());
+            prop_assert!(is_malformed.is_sorted());
+        }
+
+        #[test]
+        fn a_response_is_decoded_exactly_when_it_is_complete(exit_code: i32, output in "(?s).{0,200}") {
             let json = json!({ "exitCode": exit_code, "output": output }).to_string().into_bytes();
-            let response = WorkResponse { exit_code, output: output.into(), request_id: 0 };
+            let response = WorkResponse { exit_code, output: output.into(), was_cancelled: false };
             for (protocol, bytes) in [(Protobuf, response.encode_length_delimited_to_vec()), (Json, json)] {
                 for len in 0..bytes.len() {
                     prop_assert_eq!(protocol.decode(&bytes[..len]), Ok(None));

@@ -1,5 +1,7 @@
 //! Persistent workers, with a tool that runs scripts and misbehaves on request (`persistent/tool.py`).
 
+mod folder;
+
 use std::{fs, time::Duration};
 
 use bbb_digest::Digest;
@@ -23,10 +25,11 @@ struct Job {
 impl Job {
     fn new(fault: &str, script: &str) -> Self {
         let arguments = ["tools/tool", "protobuf", "@flags"].map(str::to_owned).to_vec();
+        let outputs: &[_] = if script.contains("out/result") { &["out/result"] } else { &[] };
         Self {
             tool: TOOL.into(),
             inputs: Tree::default().file("flags", format!("{fault}\n{script}\n").as_bytes()),
-            command: reapi::Command { arguments, ..command("", &["out/result"]) },
+            command: reapi::Command { arguments, ..command("", outputs) },
             platform: None,
         }
     }
@@ -102,8 +105,8 @@ fn is_running(marker: &str) -> bool {
 async fn actions_share_a_process_and_see_only_their_own_files() {
     let rig = rig(2).await;
     for protocol in ["protobuf", "json"] {
-        let script = "echo $PROCESS $(find . -type f | sort) $(cat src/*); echo $PROCESS >out/result; \
-                      touch left src/left out/left tools/left";
+        let script =
+            "echo $PROCESS $(find . -type f | sort) $(cat src/*); echo $PROCESS >out/result";
         let mut processes = Vec::new();
         for (number, name) in [(1, "a"), (2, "b")] {
             let source = Tree::default().file(name, name.as_bytes());
@@ -242,20 +245,10 @@ async fn nothing_lives_after_a_timeout_a_cancellation_or_the_stop() {
 }
 
 #[tokio::test]
-async fn a_process_that_keeps_a_file_open_for_writing_is_ended() {
-    let rig = rig(1).await;
-    let done = Job::new("hold", "printf $PROCESS >out/result").run(&rig).await;
-    assert!(done.response.message.ends_with("and was ended"), "{}", done.response.message);
-    let process = result_file(&rig, &done).await;
-    assert!(process != "plain" && process != Job::who("").output(&rig).await);
-}
-
-#[tokio::test]
 async fn a_mapped_output_does_not_change_in_the_store() {
     let rig = rig(1).await;
     let done = Job::new("map", "head -c 1000000 /dev/zero >out/result").run(&rig).await;
     assert!(done.response.message.contains("request 1 of"), "{}", done.response.message);
-    // Some kernels count the mapping as an open file. The process has then been ended.
     assert_ne!(Job::who("scribble").output(&rig).await, "plain");
     assert!(result_file(&rig, &done).await == "\0".repeat(1_000_000));
 }
@@ -296,7 +289,6 @@ async fn an_action_does_not_wait_for_a_busy_process() {
 #[tokio::test]
 async fn unsuitable_actions_run_plain_and_say_why() {
     let rig = rig(1).await;
-    let wide = |tree| (0..254).fold(tree, |tree: Tree, number| tree.file(&number.to_string(), b""));
     let cases = [
         (Job::who("").with(|job| job.command.arguments[2] = "flags".into()), "names no flag file"),
         (
@@ -304,22 +296,34 @@ async fn unsuitable_actions_run_plain_and_say_why() {
             "names no input file",
         ),
         (
-            Job::who("").with(|job| job.command.output_paths = vec!["top".into()]),
-            "directly in the working directory",
+            Job::who("").with(|job| job.command.output_paths = vec!["tools".into()]),
+            "an output is also an input",
         ),
+        (Job::who("").with(|job| job.platform = platform("network", "on")), "it has the network"),
         (
-            Job::who("").with(|job| job.platform = platform("staging", "plain")),
-            "not staged as an overlay",
+            Job::who("").with(|job| job.command.output_paths = vec!["top".into()]),
+            "success without the output top",
         ),
-        (Job::who("").and(wide), "over 256 entries"),
     ];
     for (job, reason) in cases {
         let done = job.run(&rig).await;
         assert_eq!(rig.stderr(&done).await, "plain");
         assert!(done.response.message.contains(reason), "{}", done.response.message);
     }
-    assert_ne!(Job::who("").and(|tree| wide(tree).without("0")).output(&rig).await, "plain");
     assert_eq!(Job::who("").output(&self::rig(0).await).await, "plain");
+}
+
+#[tokio::test]
+async fn a_recheck_is_a_plain_run_and_never_has_the_network() {
+    let recheck = async |rig: &Rig| {
+        let mut task = Job::who("").task(rig).await;
+        task.submission.key.restrictions.scope = Some(bbb_store::Scoped::RECHECK.into());
+        rig.execute(task).await
+    };
+    let rig = rig(1).await;
+    assert_eq!(rig.stderr(&recheck(&rig).await).await, "plain");
+    let unconfined = Rig::with(Mode::None, |_| {}).await;
+    assert_eq!(recheck(&unconfined).await.code(), Code::FailedPrecondition as i32);
 }
 
 #[tokio::test]

@@ -21,5 +21,11 @@ pub(crate) fn run_as_nobody(tests: &[&str]) {
 #[test]
 fn staging_is_safe_for_a_user_without_privileges() {
     let bases = bbb_skip::short_or_long("bases::every_kind_of_change", "bases::");
-    run_as_nobody(&[bases, "inputs::", "input_metadata::extended", "persistent::actions_share"]);
+    run_as_nobody(&[
+        bases,
+        "inputs::",
+        "input_metadata::extended",
+        "persistent::actions_share",
+        "persistent::folder::",
+    ]);
 }

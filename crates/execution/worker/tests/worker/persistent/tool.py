@@ -2,15 +2,17 @@
 """A tool for tests: tool PROTOCOL [--persistent_worker] [@FILE].
 
 A request is a fault and the lines of a shell script. Only a persistent worker has the fault.
-The script gets $PROCESS, which is "plain" or differs for each worker, and $INPUTS.
+The script gets $PROCESS, which is "plain" or differs for each worker, $INPUTS, and after the fault "watch" $WATCHED.
 """
 
 import binascii
+import ctypes
 import json
 import mmap
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 
@@ -53,8 +55,17 @@ def read_json(is_patient: bool) -> Request:
 
 def run(script: list[str], process: str, inputs: list[str]) -> tuple[int, bytes]:
     environment = {**os.environ, "PROCESS": process, "INPUTS": " ".join(sorted(inputs))}
-    done = subprocess.run(["sh", "-c", "\n".join(script)], env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, check=False)
+    command = ["sh", "-c", "\n".join(script)]
+    done = subprocess.run(command, close_fds=False, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, check=False)
     return done.returncode, done.stdout
+
+
+def watch(events: int) -> None:
+    """Reads src/a only when a watch on that file fires, and takes its time."""
+    while os.read(events, 4096):
+        sum(range(1_000_000))
+        with open("src/a", encoding="utf-8") as file:
+            os.environ["WATCHED"] = file.read()
 
 
 def misbehave(fault: str) -> None:
@@ -67,7 +78,15 @@ def misbehave(fault: str) -> None:
     elif fault == "leak":
         kept.append(b"x" * (64 << 20))
     elif fault == "hold":
-        kept.append(os.open("out/log", os.O_WRONLY | os.O_CREAT))
+        os.dup2(os.open("log", os.O_WRONLY | os.O_CREAT), 7)
+        os.dup2(os.open("open", os.O_RDONLY), 8)
+        os.chdir("entered")
+    elif fault == "watch":
+        libc = ctypes.CDLL(None)
+        events = libc.inotify_init()
+        in_modify = 2
+        libc.inotify_add_watch(events, b"src/a", in_modify)
+        threading.Thread(target=watch, args=[events], daemon=True).start()
     elif fault == "map":
         file = os.open("out/result", os.O_RDWR)
         kept.append(mmap.mmap(file, 0))

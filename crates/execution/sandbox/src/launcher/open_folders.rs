@@ -1,0 +1,51 @@
+//! Finds the folders that a spawned command is in, has open or watches. Runs in the command's init.
+
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use crate::control::OpenFolders;
+
+/// The most inodes that are reported.
+const MAX_INODES: usize = 1 << 16;
+
+impl OpenFolders {
+    /// Adds those of the process whose folder in `/proc` is `process`.
+    pub(super) fn add(&mut self, process: &Path) {
+        self.add_target(&process.join("cwd"));
+        for descriptor in fs::read_dir(process.join("fd")).into_iter().flatten().flatten() {
+            let link = descriptor.path();
+            if fs::read_link(&link).is_ok_and(|target| target == Path::new("anon_inode:inotify")) {
+                self.add_watches(&process.join("fdinfo").join(descriptor.file_name()));
+            } else {
+                self.add_target(&link);
+            }
+        }
+    }
+
+    fn add_target(&mut self, link: &Path) {
+        if let Some(folder) = fs::metadata(link).ok().filter(fs::Metadata::is_dir) {
+            self.insert(folder.ino());
+        }
+    }
+
+    /// Each watch is a line with the field `ino:HEX` (proc_pid_fdinfo(5)).
+    fn add_watches(&mut self, fdinfo: &Path) {
+        let Ok(file) = File::open(fdinfo) else { return };
+        for line in BufReader::new(file).lines().map_while(Result::ok) {
+            let Some(fields) = line.strip_prefix("inotify ") else { continue };
+            self.has_watches = true;
+            let inode = fields.split(' ').find_map(|field| field.strip_prefix("ino:"));
+            if let Some(inode) = inode.and_then(|hex| u64::from_str_radix(hex, 16).ok()) {
+                self.insert(inode);
+            }
+        }
+    }
+
+    fn insert(&mut self, inode: u64) {
+        if self.inodes.len() < MAX_INODES {
+            self.inodes.insert(inode);
+        }
+    }
+}

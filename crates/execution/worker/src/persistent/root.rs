@@ -1,0 +1,156 @@
+//! The exec root of a persistent worker: one folder for the life of the process. Before a request, `inputs` changes its
+//! files in place to those of the action. Afterwards `outputs` moves the results to the action's own exec root.
+//! Whatever else the tool has created stays.
+//!
+//! The tool is stopped meanwhile, but a timer can continue it, so safety does not rest on that:
+//! - Files are copied in and out. The tool never shares an inode with the store or with an action's exec root.
+//! - Every call is relative to an open folder and follows no symlink. Modes are set only through descriptors.
+//!
+//! After an error the folder must not be used again. All functions block.
+
+mod inputs;
+mod outputs;
+
+use std::{
+    ffi::{CStr, CString},
+    fs::File,
+    io,
+    time::{Duration, SystemTime},
+};
+
+use bbb_reapi::OutputPath;
+use bbb_sandbox::{OpenFolders, View};
+use rustix::{
+    fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags},
+    io::Errno,
+};
+
+use self::inputs::{PlacedFolder, Update};
+pub(super) use self::{inputs::Changes, outputs::CopiedOutputs};
+use crate::{cleanup::SharedFolder, folder_parts::FolderPart, load::LoadedAction};
+
+/// How deep folders may be nested. Each level takes a descriptor and a stack frame.
+const MAX_DEPTH: usize = 128;
+
+/// The least difference between two versions of a file, for tools that compare whole seconds.
+const TIME_STEP: Duration = Duration::from_secs(1);
+
+/// The exec root of one process.
+pub(super) struct LastingRoot {
+    /// The process's folder, of which the exec root is a part.
+    folder: SharedFolder,
+    placed: PlacedFolder,
+    /// The time that the last update gave to the files that it wrote.
+    modified: Option<SystemTime>,
+}
+
+impl LastingRoot {
+    /// The empty exec root in `folder`.
+    pub(super) fn new(folder: SharedFolder) -> Self {
+        Self { folder, placed: PlacedFolder::default(), modified: None }
+    }
+
+    /// Makes the inputs those of `loaded`, which are staged in `staged`, and clears the paths of its outputs.
+    pub(super) fn update(
+        &mut self,
+        loaded: &LoadedAction,
+        staged: &View,
+        open: &OpenFolders,
+    ) -> io::Result<Changes> {
+        // A new process sees the times of a plain run.
+        let modified = (self.modified)
+            .map_or_else(bbb_disk::input_mtime, |last| SystemTime::now().max(last + TIME_STEP));
+        self.modified = Some(modified);
+        let root = self.open()?;
+        remove_outputs(&root, loaded, open)?;
+        Update::new(loaded, staged, open, modified).run(&root, &mut self.placed)
+    }
+
+    /// Moves the outputs of `loaded`, at most `max_bytes`, into the action's `folder`.
+    pub(super) fn take_outputs(
+        &self,
+        loaded: &LoadedAction,
+        folder: SharedFolder,
+        open: &OpenFolders,
+        max_bytes: u64,
+    ) -> io::Result<CopiedOutputs> {
+        let root = self.open()?;
+        let copied = CopiedOutputs::of(&root, loaded, folder, max_bytes)?;
+        remove_outputs(&root, loaded, open)?;
+        Ok(copied)
+    }
+
+    /// The tool cannot replace the root itself, which is its mount point.
+    fn open(&self) -> io::Result<File> {
+        File::open(self.folder.part(FolderPart::Root))
+    }
+}
+
+fn remove_outputs(root: &File, loaded: &LoadedAction, open: &OpenFolders) -> io::Result<()> {
+    for output in loaded.command.outputs.iter() {
+        if let Some((parent, name)) = open_parent(root, &output.path)? {
+            remove(&parent, &name, open, 0)?;
+        }
+    }
+    Ok(())
+}
+
+/// The folder of `path`, and its name there. `None` unless only folders lead to it.
+fn open_parent(root: &File, path: &OutputPath) -> io::Result<Option<(File, CString)>> {
+    let (parent, name) = path.as_str().rsplit_once('/').unwrap_or((".", path.as_str()));
+    Ok(open_folder(root, &CString::new(parent)?)?.zip(Some(CString::new(name)?)))
+}
+
+/// `None` if there is nothing, or something else than a folder.
+fn open_folder(at: &File, path: &CStr) -> io::Result<Option<File>> {
+    match open_at(at, path, OFlags::RDONLY | OFlags::DIRECTORY) {
+        Ok(folder) => Ok(Some(folder)),
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Follows no symlink, and does not wait for the other end of a FIFO.
+fn open_at(at: &File, path: &CStr, flags: OFlags) -> Result<File, Errno> {
+    let flags = flags | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    rustix::fs::openat2(at, path, flags, Mode::empty(), resolve).map(File::from)
+}
+
+/// Removes an entry with all below it, except the `open` folders and their parents.
+fn remove(at: &File, name: &CStr, open: &OpenFolders, depth: usize) -> io::Result<()> {
+    let Some(folder) = open_folder(at, name)? else {
+        return match rustix::fs::unlinkat(at, name, AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => Ok(()),
+            Err(error) => Err(error.into()),
+        };
+    };
+    inputs::reset_mode(&folder)?;
+    for name in names(&folder)? {
+        remove(&folder, &name?, open, deeper(depth)?)?;
+    }
+    remove_if_unused(at, name, &folder, open)
+}
+
+/// Removes `folder`, which is `name` in `at`, if it is empty and not `open`.
+fn remove_if_unused(at: &File, name: &CStr, folder: &File, open: &OpenFolders) -> io::Result<()> {
+    if open.inodes.contains(&rustix::fs::fstat(folder)?.st_ino) {
+        return Ok(());
+    }
+    match rustix::fs::unlinkat(at, name, AtFlags::REMOVEDIR) {
+        Ok(()) | Err(Errno::NOTEMPTY) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn names(folder: &File) -> io::Result<impl Iterator<Item = io::Result<CString>>> {
+    let names = Dir::read_from(folder)?.map(|entry| io::Result::Ok(entry?.file_name().to_owned()));
+    Ok(names.filter(|name| !name.as_ref().is_ok_and(|it| matches!(it.to_bytes(), b"." | b".."))))
+}
+
+fn deeper(depth: usize) -> io::Result<usize> {
+    if depth == MAX_DEPTH {
+        return Err(io::Error::other(format!("folders are nested deeper than {MAX_DEPTH}")));
+    }
+    Ok(depth + 1)
+}

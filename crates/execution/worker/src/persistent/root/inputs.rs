@@ -1,0 +1,268 @@
+//! Changes the inputs in a lasting exec root to those of the next action, and touches nothing that is right already.
+//!
+//! Every input is looked at, because the tool may have changed it.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    ffi::{CStr, CString},
+    fs::File,
+    io,
+    path::Path,
+    time::SystemTime,
+};
+
+use bbb_digest::Digest;
+use bbb_disk::input_mode;
+use bbb_reapi::{FileNode, NodeProperties, SymlinkNode};
+use bbb_sandbox::{OpenFolders, View};
+use bbb_store::Subtree;
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat};
+
+use super::{deeper, open_at, open_folder, remove, remove_if_unused};
+use crate::{load::LoadedAction, tree_writer::DIRECTORY_MODE};
+
+/// How many files and symlinks an update has changed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::persistent) struct Changes {
+    /// Those that were written in place.
+    pub(in crate::persistent) edited: usize,
+    /// Those that were added, replaced or removed.
+    pub(in crate::persistent) added_or_removed: usize,
+}
+
+/// What the node has put into a folder.
+#[derive(Default)]
+pub(super) struct PlacedFolder {
+    /// `None` for a symlink.
+    files: HashMap<CString, Option<PlacedFile>>,
+    folders: HashMap<CString, PlacedFolder>,
+    /// False if the tool has created the folder, which then stays when no action needs it.
+    is_created_by_node: bool,
+}
+
+struct PlacedFile {
+    digest: Digest,
+    mode: u32,
+    modified: SystemTime,
+    /// As the node left the file.
+    stamp: Stamp,
+}
+
+/// The metadata that shows whether a file was touched. No tool can set the `ctime`.
+#[derive(PartialEq, Eq)]
+struct Stamp {
+    inode: u64,
+    mode: u32,
+    size_bytes: i64,
+    mtime: (i64, u64),
+    ctime: (i64, u64),
+}
+
+/// One pass over the exec root.
+pub(super) struct Update<'a> {
+    inputs: &'a Subtree,
+    /// The names of the folders that the command needs, by their parent.
+    needed: HashMap<&'a Path, Vec<&'a str>>,
+    staged: &'a View,
+    open: &'a OpenFolders,
+    /// The time of the files that are written.
+    modified: SystemTime,
+    changes: Changes,
+}
+
+impl<'a> Update<'a> {
+    pub(super) fn new(
+        loaded: &'a LoadedAction,
+        staged: &'a View,
+        open: &'a OpenFolders,
+        modified: SystemTime,
+    ) -> Self {
+        let mut needed = HashMap::<_, Vec<_>>::new();
+        for path in &loaded.directories {
+            let (parent, name) = path.as_str().rsplit_once('/').unwrap_or(("", path.as_str()));
+            needed.entry(Path::new(parent)).or_default().push(name);
+        }
+        Self { inputs: &loaded.inputs, needed, staged, open, modified, changes: Changes::default() }
+    }
+
+    pub(super) fn run(mut self, root: &File, placed: &mut PlacedFolder) -> io::Result<Changes> {
+        self.folder(root, Path::new(""), Some(self.inputs), placed, 0)?;
+        Ok(self.changes)
+    }
+
+    /// Updates the folder `at`, which has `path`. Without `inputs` it gets none.
+    fn folder(
+        &mut self,
+        at: &File,
+        path: &Path,
+        inputs: Option<&'a Subtree>,
+        placed: &mut PlacedFolder,
+        depth: usize,
+    ) -> io::Result<()> {
+        reset_mode(at)?;
+        self.files(at, path, inputs, placed)?;
+        let needed = self.needed.remove(path).unwrap_or_default();
+        let mut wanted: BTreeMap<_, _> = needed.into_iter().map(|name| (name, None)).collect();
+        let below = inputs.into_iter().flat_map(Subtree::below);
+        wanted.extend(below.map(|(node, tree)| (node.name.as_str(), Some(&**tree))));
+        let mut earlier = std::mem::take(&mut placed.folders);
+        for (name, inputs) in wanted {
+            let path = path.join(name);
+            let name = CString::new(name)?;
+            let mut inner = earlier.remove(&name).unwrap_or_default();
+            let existing = open_folder(at, &name)?;
+            let is_new = existing.is_none();
+            let folder = existing.map_or_else(|| create_folder(at, &name), Ok)?;
+            self.folder(&folder, &path, inputs, &mut inner, deeper(depth)?)?;
+            if is_new {
+                inner.is_created_by_node = true;
+                folder.set_modified(self.modified)?;
+            }
+            placed.folders.insert(name, inner);
+        }
+        for (name, mut inner) in earlier {
+            let Some(folder) = open_folder(at, &name)? else {
+                // Unless an input has taken the name, this is a file or symlink of the tool.
+                if !placed.files.contains_key(&name) {
+                    clear(at, &name)?;
+                }
+                continue;
+            };
+            let path = path.join(&*name.to_string_lossy());
+            self.folder(&folder, &path, None, &mut inner, deeper(depth)?)?;
+            if inner.is_created_by_node {
+                remove_if_unused(at, &name, &folder, self.open)?;
+            }
+            if rustix::fs::fstat(&folder)?.st_nlink > 0 {
+                placed.folders.insert(name, inner);
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the files and symlinks directly in a folder.
+    fn files(
+        &mut self,
+        at: &File,
+        path: &Path,
+        inputs: Option<&Subtree>,
+        placed: &mut PlacedFolder,
+    ) -> io::Result<()> {
+        let mut earlier = std::mem::take(&mut placed.files);
+        if let Some(directory) = inputs.map(Subtree::directory) {
+            if directory.properties != NodeProperties::default()
+                || directory.files.iter().any(|file| file.properties.mtime.is_some())
+                || directory.symlinks.iter().any(|link| link.properties.mtime.is_some())
+            {
+                return Err(io::Error::other("an input declares its time, or a folder its mode"));
+            }
+            for node in &directory.files {
+                let name = CString::new(node.name.as_str())?;
+                let file = self.file(at, path, &name, node, earlier.remove(&name).flatten())?;
+                placed.files.insert(name, Some(file));
+            }
+            for node in &directory.symlinks {
+                let name = CString::new(node.name.as_str())?;
+                earlier.remove(&name);
+                self.symlink(at, &name, node)?;
+                placed.files.insert(name, None);
+            }
+        }
+        self.changes.added_or_removed += earlier.len();
+        earlier.keys().try_for_each(|name| clear(at, name))
+    }
+
+    fn file(
+        &mut self,
+        at: &File,
+        folder_path: &Path,
+        name: &CStr,
+        node: &FileNode,
+        earlier: Option<PlacedFile>,
+    ) -> io::Result<PlacedFile> {
+        let digest = node.digest;
+        let mode = node.properties.unix_mode.unwrap_or(input_mode(node.is_executable));
+        let mut modified = self.modified;
+        let mut in_place = None;
+        if let Some(earlier) = earlier
+            && let Ok(stat) = rustix::fs::statat(at, name, AtFlags::SYMLINK_NOFOLLOW)
+        {
+            let found = Stamp::of(&stat);
+            if earlier.digest == digest && earlier.mode == mode {
+                if found == earlier.stamp {
+                    return Ok(earlier);
+                }
+                // A hard link changes only the `ctime`, but so does a write whose time was set back.
+                if found.mtime == earlier.stamp.mtime {
+                    modified = earlier.modified;
+                }
+            }
+            in_place = open_in_place(at, name, earlier.stamp.inode);
+        }
+        let mut file = if let Some(file) = in_place {
+            self.changes.edited += 1;
+            file
+        } else {
+            self.changes.added_or_removed += 1;
+            clear(at, name)?;
+            open_at(at, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?
+        };
+        let source = self.staged.open(&folder_path.join(node.name.as_str()));
+        let mut source = source.map_err(|error| error.source)?.ok_or(io::ErrorKind::NotFound)?;
+        // This makes a reflink where the file system has them.
+        io::copy(&mut source, &mut file)?;
+        rustix::fs::fchmod(&file, Mode::from_raw_mode(mode))?;
+        file.set_modified(modified)?;
+        Ok(PlacedFile { digest, mode, modified, stamp: Stamp::of(&rustix::fs::fstat(&file)?) })
+    }
+
+    fn symlink(&mut self, at: &File, name: &CStr, node: &SymlinkNode) -> io::Result<()> {
+        let target = rustix::fs::readlinkat(at, name, Vec::new());
+        if !target.is_ok_and(|target| target.as_bytes() == node.target.as_bytes()) {
+            self.changes.added_or_removed += 1;
+            clear(at, name)?;
+            rustix::fs::symlinkat(node.target.as_str(), at, name)?;
+        }
+        Ok(())
+    }
+}
+
+impl Stamp {
+    fn of(stat: &Stat) -> Self {
+        Self {
+            inode: stat.st_ino,
+            mode: stat.st_mode,
+            size_bytes: stat.st_size,
+            mtime: (stat.st_mtime, stat.st_mtime_nsec),
+            ctime: (stat.st_ctime, stat.st_ctime_nsec),
+        }
+    }
+}
+
+/// Gives a folder the mode of an input, unless it has it.
+pub(super) fn reset_mode(folder: &File) -> io::Result<()> {
+    if rustix::fs::fstat(folder)?.st_mode & 0o7777 != DIRECTORY_MODE {
+        rustix::fs::fchmod(folder, Mode::from_raw_mode(DIRECTORY_MODE))?;
+    }
+    Ok(())
+}
+
+/// Opens and empties the file with `inode`, so that watches on it last. `None` if it must be replaced: it is another
+/// file by now, is being executed, or has a second name under which it must not change.
+fn open_in_place(at: &File, name: &CStr, inode: u64) -> Option<File> {
+    let file = open_at(at, name, OFlags::WRONLY).ok()?;
+    let stat = rustix::fs::fstat(&file).ok()?;
+    let is_same = FileType::from_raw_mode(stat.st_mode).is_file() && stat.st_ino == inode;
+    (is_same && stat.st_nlink == 1 && file.set_len(0).is_ok()).then_some(file)
+}
+
+fn create_folder(at: &File, name: &CStr) -> io::Result<File> {
+    clear(at, name)?;
+    rustix::fs::mkdirat(at, name, Mode::from_raw_mode(DIRECTORY_MODE))?;
+    Ok(open_folder(at, name)?.ok_or(io::ErrorKind::NotFound)?)
+}
+
+/// Removes whatever has the name, even a folder that the tool has open.
+fn clear(at: &File, name: &CStr) -> io::Result<()> {
+    remove(at, name, &OpenFolders::default(), 0)
+}
