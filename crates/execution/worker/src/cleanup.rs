@@ -112,7 +112,7 @@ pub(crate) struct ActionFolder {
     /// Pins the exec root's base (the shared tree below its overlay) for the lifetime of the folder.
     pinned_base: OnceLock<PinnedBase>,
     /// Holds the action's slot while any remaining work still references the folder.
-    _slot: Report,
+    report: Report,
 }
 
 impl Cleaner {
@@ -176,7 +176,7 @@ impl Cleaner {
             cleanup_permit: Some(cleanup_permit),
             claim: Arc::default(),
             pinned_base: OnceLock::new(),
-            _slot: report.clone(),
+            report: report.clone(),
         })
     }
 }
@@ -219,6 +219,11 @@ impl ActionFolder {
             }
         }
         Ok(())
+    }
+
+    /// Tells the scheduler that the command has ended by itself, although a fault keeps it from having a result.
+    pub(crate) fn report_command_ended(&self) {
+        self.report.progress(bbb_scheduler::Progress::Uploading);
     }
 
     /// Whether the folder is left from an earlier action, and so exists before [`Self::make`].

@@ -2,7 +2,7 @@
 
 use bbb_digest::Digest;
 use bbb_sandbox::Mode;
-use bbb_store::{ActionResult, Provenance, Scoped};
+use bbb_store::{ActionResult, Provenance, Scoped, WithOffline};
 
 use crate::{run::Ran, settings::Settings};
 
@@ -10,6 +10,8 @@ use crate::{run::Ran, settings::Settings};
 pub(crate) struct Destination {
     /// The key in the action cache.
     pub(crate) key: Digest,
+    /// Whether the action would have had the network, if its client had the right.
+    pub(crate) was_denied_network: bool,
     provenance: Provenance,
 }
 
@@ -19,10 +21,14 @@ impl Destination {
         let restrictions = &submission.key.restrictions;
         let had_network = mode == Mode::None || had_network(ran, settings);
         let is_shared = restrictions.shares && !had_network && is_hermetic(ran, mode);
+        let was_denied_network =
+            settings.network && !had_network && ran.prepared.loaded.options.network.is_none();
         let action = submission.key.action;
+        let action = if was_denied_network { WithOffline::key(action) } else { action };
         let scope = restrictions.scope.as_deref();
         Self {
             key: scope.filter(|_| !is_shared).map_or(action, |scope| Scoped::key(scope, action)),
+            was_denied_network,
             provenance: Provenance {
                 identity: submission.description.identity.clone(),
                 scope: scope.unwrap_or_default().to_owned(),

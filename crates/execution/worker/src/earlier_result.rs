@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_reapi::{proto::reapi, to_system_time};
 use bbb_scheduler::{Outcome, Task};
-use bbb_store::{ActionResult, Instances, Provenance, Scoped};
+use bbb_store::{ActionResult, Instances, Provenance, Scoped, WithOffline};
 use bbb_sync::with_causes;
 use prost::Message as _;
 use tokio::time::timeout;
@@ -28,6 +28,9 @@ pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcom
         // The worker does not know the scope's lifetime. An earlier run of this operation is not older than the operation.
         let lifetime = task.queued_at.elapsed().unwrap_or_default() + LOOKUP_DEADLINE;
         cache = Arc::new(Scoped::new(cache, Arc::clone(scope), lifetime));
+    }
+    if submission.key.restrictions.no_network {
+        cache = Arc::new(WithOffline(cache));
     }
     let result = match timeout(LOOKUP_DEADLINE, cache.get(action)).await.ok()? {
         Ok(result) => result?,

@@ -208,13 +208,16 @@ impl<S: Stager, R: Runner> Local<S, R> {
         prepared.devices = self.take_devices(&prepared.loaded, report).await?;
         report.wait_for_slot().await;
         self.reclaimer.ensure_space().await?;
+        // The logs of a command that is stopped are read when they are dropped, so their files must outlive them.
+        let _folder = Arc::clone(&prepared.folder);
         // Register the logs before reporting Running, because clients may read them immediately.
         let live_logs = self.register_logs(&prepared);
         report.progress(Progress::Running);
         let mut ran = self.runner.run(prepared).await?;
         // The next task need not wait for the upload.
         ran.prepared.devices = DeviceGrant::default();
-        self.check_space_after_failure(&ran)?;
+        self.check_space_after_failure(&ran)
+            .inspect_err(|_| ran.prepared.folder.report_command_ended())?;
         let times = Times { fetched, ran: clock.now() };
         report.ran(usage::measurement(&ran.exit));
         let finishing =

@@ -112,7 +112,7 @@ impl Ran {
             checks.ran(&loaded.task.submission, warm, &result);
         }
         let kept_path = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
-        let message = ran.message(scan, kept_path);
+        let message = ran.message(scan, &destination, kept_path);
         let response = reapi::ExecuteResponse {
             result: Some(result),
             status: Some(status),
@@ -227,7 +227,12 @@ impl Ran {
     }
 
     /// The response's human-readable message, one note per line.
-    fn message(&self, scan: OutputScan, kept_path: Option<PathBuf>) -> String {
+    fn message(
+        &self,
+        scan: OutputScan,
+        destination: &Destination,
+        kept_path: Option<PathBuf>,
+    ) -> String {
         let mut notes = scan.notes;
         if scan.further_notes > 0 {
             notes.push(format!("and {} more", scan.further_notes));
@@ -242,6 +247,10 @@ impl Ran {
         notes.extend(self.excess.map(|excess| format!("killed for writing too much: {excess}")));
         if self.excess.is_none() && is_too_large(self.exit.status) {
             notes.push("a file may not become larger than the worker's --cache_size".into());
+        }
+        if destination.was_denied_network {
+            notes
+                .push("ran without the network, because the client lacks the right network".into());
         }
         notes.extend(self.prepared.notes.iter().cloned());
         notes.extend(kept_path.map(|path| format!("exec root kept at {}", path.display())));

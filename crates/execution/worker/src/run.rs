@@ -161,7 +161,8 @@ impl Runner for SandboxRunner {
             Ok(Ok(exit)) => {
                 // On the host network, the action could have passed open files to other processes.
                 prepared.folder.set_reusable(!network);
-                let excess = check_disk_usage(&exit, &monitored).await?;
+                let excess = check_disk_usage(&exit, &monitored).await;
+                let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
                 Ok(Ran { excess, ..Ran::new(prepared, mount_point, exit) })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
@@ -172,6 +173,11 @@ impl Runner for SandboxRunner {
                 Ok(Ran { memory_fault, ..Ran::new(prepared, mount_point, exit) })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
+                // A command that has survived the kill of some process may have had all its effects.
+                let may_repeat = prepared.loaded.task.submission.may_repeat;
+                if matches!(exit.status, Status::Exited(code) if code == 0 || !may_repeat) {
+                    prepared.folder.report_command_ended();
+                }
                 let peak_bytes =
                     exit.usage.max_rss_bytes.max(exit.usage.peak_memory_bytes.unwrap_or(0));
                 Err(Error::OutOfMemory { reason: fault.to_string(), peak_bytes })

@@ -1,5 +1,7 @@
 //! Makes the rows of the runs whose outcome a client did not get.
 
+use std::sync::Arc;
+
 use bbb_build_events::Redaction;
 use bbb_digest::InstanceName;
 use bbb_rows::{ActionRow, DiscardedRunRow, Timestamp};
@@ -12,7 +14,7 @@ pub(crate) fn row(
     instance: &InstanceName,
     request: &ActionRow,
     discarded: &DiscardedRun,
-    redaction: &Redaction,
+    redaction: &Arc<Redaction>,
 ) -> DiscardedRunRow {
     let DiscardedRun { run, at, reason } = discarded;
     let ts = Timestamp::from(*at);

@@ -98,7 +98,7 @@ impl Disk {
         };
         let slots = self.index().slots();
         for _ in 0..SAMPLE_LEN.min(slots) {
-            self.drop_if_deleted(bbb_sync::random::<u32>() % slots);
+            self.drop_if_deleted(bbb_sync::random() as u32 % slots);
         }
         let has_lost_file = self.mending.has_lost_file.swap(false, Ordering::Relaxed);
         if has_restored || has_lost_file || deletions != handled {
