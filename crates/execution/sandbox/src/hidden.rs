@@ -42,6 +42,8 @@ pub(crate) struct HidingPlan {
     listed: Vec<(PathBuf, Option<FileVersion>)>,
     /// Files below a mount of their own, which ends when they are replaced.
     mounted_over: Vec<(PathBuf, Option<FileVersion>)>,
+    /// Folders that the launcher holds open. It does not see one that is deleted and made again.
+    opened: Vec<(PathBuf, Option<FileVersion>)>,
 }
 
 /// Identifies a file and its last change.
@@ -99,6 +101,11 @@ impl HidingPlan {
         self.mounted_over.extend(paths.map(versioned));
     }
 
+    /// Makes the plan outdated once another folder stands at one of these paths.
+    pub(crate) fn watch_folders(&mut self, folders: &[PathBuf]) {
+        self.opened.extend(folders.iter().map(|folder| versioned(folder)));
+    }
+
     /// Stops watching the files `paths`.
     pub(crate) fn unwatch<'a>(&mut self, paths: impl Iterator<Item = &'a Path>) {
         for path in paths {
@@ -108,7 +115,11 @@ impl HidingPlan {
 
     /// Whether a launcher with this plan would show a hidden file, or an old listing of a folder.
     pub(crate) fn is_outdated(&self) -> bool {
+        let is_replaced = |(path, then): &(PathBuf, Option<FileVersion>)| {
+            FileVersion::of(path).is_some_and(|now| Some(now.inode) != then.map(|it| it.inode))
+        };
         self.mounted_over.iter().any(|(path, then)| FileVersion::of(path) != *then)
+            || self.opened.iter().any(is_replaced)
             || self.listed.iter().any(|(path, then)| needs_listing(*then, FileVersion::of(path)))
             || self.secrets.iter().any(|(path, then)| {
                 // A secret may be absent for a moment while it is replaced.

@@ -289,6 +289,7 @@ async fn start_link(
             plan = HidingPlan::new(&hidden, &settings.system_folders, &previous);
             // Before the launcher starts, so that no replacement is missed.
             plan.watch(launcher::account_files().chain(launcher::root_only_paths()));
+            plan.watch_folders(&config.folders);
         }
         settings.hidden_paths = plan.hidden_paths.clone();
         let link = Link::start(config.launcher.as_deref(), &settings)?;

@@ -287,6 +287,12 @@ impl Bases {
         if let Some(more_bytes) = filled.copied_bytes.checked_sub(copied_bytes + 1) {
             copies = Some(self.reserve_space(more_bytes + 1, Box::new(|| {})).await?);
         }
+        let watched = Arc::clone(&base);
+        let entries = Arc::clone(&self.external_entries);
+        let watch = move || {
+            watched.watch(&*entries).map_err(|error| Error::fault("watch a staged tree", error))
+        };
+        blocking("watch a staged tree", watch).await?;
         base.complete(BasePins { _copies: copies, _pins: filled.pins.into() });
         Ok((base, filled.fetched_bytes))
     }

@@ -79,6 +79,8 @@ pub(crate) struct Cleaner {
 /// The pool of emptied folders.
 #[derive(Debug)]
 struct SparePool {
+    /// The store's count of damage when the pool was last checked.
+    damage_count: AtomicU64,
     /// Each folder with the parts that exist in it.
     folders: Mutex<Vec<(PathBuf, FolderParts)>>,
     limit: usize,
@@ -138,7 +140,8 @@ impl Cleaner {
         }
         let (queue, folders) = mpsc::channel(MAX_FOLDERS);
         let (large, large_folders) = mpsc::channel(MAX_LARGE);
-        let spare = Arc::new(SparePool { folders: Mutex::default(), limit: spare });
+        let spare =
+            Arc::new(SparePool { folders: Mutex::default(), limit: spare, damage_count: 0.into() });
         let emptier = Emptier { spare: Arc::clone(&spare), large };
         let stop = tasks.stop();
         tasks.spawn("cleanup", async move {
@@ -149,6 +152,21 @@ impl Cleaner {
         // A name that was used before the restart may still wait for its removal.
         let next = AtomicU64::new(u64::from(std::process::id()) << 32);
         Ok(Self { parent, next, queue, spare })
+    }
+
+    /// Gives up the spare folders if the store's `damage_count` has changed: they are empty, so clean-up jobs delete them.
+    pub(crate) fn check_spares(&self, damage_count: u64) {
+        let mut spares = self.spare.folders.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.spare.damage_count.swap(damage_count, Ordering::Relaxed) != damage_count {
+            for (path, _) in spares.drain(..) {
+                // What a full queue does not take, the next process removes.
+                let _ = self.queue.try_send(UsedFolder {
+                    path,
+                    is_reusable: false,
+                    _claim: Arc::default(),
+                });
+            }
+        }
     }
 
     /// Allocates a folder, which may not exist on disk yet and holds the slot of `report`. `name`

@@ -1,4 +1,4 @@
-//! Discards the result of an action during which the disk lost writes.
+//! Discards the result of an action during which the disk lost writes, or another program deleted from it.
 //!
 //! After a failed write-out, copied inputs, temporary files and outputs can read back as zeros without any error.
 
@@ -21,7 +21,9 @@ impl LostWrites {
     /// Fails if the store has noticed lost writes since.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if self.0.as_ref().is_some_and(|(store, before)| store.damage_count() != *before) {
-            return Err(Error::Unable("the worker's disk lost writes during the action".into()));
+            return Err(Error::Unable(
+                "the worker's disk lost writes or files during the action".into(),
+            ));
         }
         Ok(())
     }

@@ -111,6 +111,9 @@ impl Stager for InputStager {
         let task = &loaded.task;
         let links = self.links.as_ref().map(|links| links(&task.submission.key.instance));
         let folder_name = format!("{}-{}", task.operation, task.attempt);
+        if let Some(store) = &self.store {
+            self.cleaner.check_spares(store.damage_count());
+        }
         let folder = Arc::new(self.cleaner.folder(&folder_name, report).await?);
         self.stage_in(folder, loaded, links.as_deref()).await
     }

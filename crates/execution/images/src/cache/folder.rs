@@ -17,9 +17,9 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 
-/// The start of a marker, which the tree's size in bytes follows. Raise the number whenever the same layers would give
+/// The start of a marker, which the tree's size in bytes and its number of entries follow. Raise the number whenever the same layers would give
 /// another tree: older trees are then removed.
-const LAYOUT: &str = "image layout 1\n";
+const LAYOUT: &str = "image layout 2\n";
 
 const MARKER: &str = "complete";
 
@@ -31,6 +31,7 @@ pub(super) struct ImageFolder(PathBuf);
 pub(super) struct Marker {
     pub(super) manifest: Digest,
     pub(super) bytes: u64,
+    pub(super) entries: u64,
     pub(super) written: SystemTime,
 }
 
@@ -60,8 +61,11 @@ impl ImageFolder {
         self.0.join("root")
     }
 
-    pub(super) fn write_marker(&self, bytes: u64) -> io::Result<()> {
-        bbb_disk::write_durably(&self.0.join(MARKER), format!("{LAYOUT}{bytes}\n").as_bytes())
+    pub(super) fn write_marker(&self, bytes: u64, entries: u64) -> io::Result<()> {
+        bbb_disk::write_durably(
+            &self.0.join(MARKER),
+            format!("{LAYOUT}{bytes} {entries}\n").as_bytes(),
+        )
     }
 
     /// Returns `None` unless the folder holds a complete image of this layout.
@@ -70,9 +74,11 @@ impl ImageFolder {
         let manifest = Digest::parse(Function::Sha256, name.next()?, name.next()?.parse().ok()?);
         let path = self.0.join(MARKER);
         let text = fs::read_to_string(&path).ok()?;
+        let (bytes, entries) = text.strip_prefix(LAYOUT)?.strip_suffix('\n')?.split_once(' ')?;
         Some(Marker {
             manifest: manifest.ok()?,
-            bytes: text.strip_prefix(LAYOUT)?.strip_suffix('\n')?.parse().ok()?,
+            bytes: bytes.parse().ok()?,
+            entries: entries.parse().ok()?,
             written: fs::metadata(&path).ok()?.modified().ok()?,
         })
     }

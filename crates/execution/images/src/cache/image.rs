@@ -10,7 +10,7 @@ use std::{
 };
 
 use bbb_digest::Digest;
-use bbb_disk::{ExternalEntry, ExternalPin};
+use bbb_disk::{ExternalEntry, ExternalPin, TreeWatch};
 use bbb_sync::lock;
 use tokio::{sync::watch, time::Instant};
 
@@ -44,6 +44,8 @@ pub(super) struct FinishedTree {
     pub(super) folder: ImageFolder,
     pub(super) bytes: u64,
     pub(super) accounts: Accounts,
+    /// Must be ended before the folder is removed.
+    pub(super) watch: Arc<TreeWatch>,
     /// The store's count of lost writes before the tree's first byte was written.
     pub(super) damage_count: u64,
     /// Whether the tree is known to be on the device, where later lost writes do not affect it.
@@ -94,9 +96,11 @@ impl Unpacked {
         Some(PinnedImage(Arc::new(pin)))
     }
 
-    /// Whether the tree may read back wrong, given the store's current count of lost writes.
+    /// Whether the tree may have lost files or read back wrong, given the store's current count of lost writes.
     pub(super) fn is_suspect(&self, damage_count: u64) -> bool {
-        !self.tree.is_confirmed.load(Ordering::Relaxed) && self.tree.damage_count != damage_count
+        self.tree.watch.is_suspect()
+            || !self.tree.is_confirmed.load(Ordering::Relaxed)
+                && self.tree.damage_count != damage_count
     }
 
     pub(super) fn last_used(&self) -> Instant {

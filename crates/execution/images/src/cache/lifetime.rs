@@ -9,6 +9,7 @@ use std::{
 };
 
 use bbb_digest::Digest;
+use bbb_disk::ExternalEntries;
 use bbb_sync::lock;
 
 use super::{
@@ -49,7 +50,9 @@ impl UnpackedImages {
         let images = Arc::downgrade(self);
         let folder = tree.folder.clone();
         let manifest = tree.manifest;
+        let watch = Arc::clone(&tree.watch);
         let on_evict = move || {
+            watch.end();
             if let Some(images) = images.upgrade() {
                 lock(&images.table).forget(manifest, &folder);
             }
@@ -82,6 +85,7 @@ impl UnpackedImages {
         let unpacked = Arc::clone(unpacked);
         self.tasks.spawn_until_stop("image removal", async move {
             unpacked.unpinned().await;
+            unpacked.tree.watch.end();
             remove(unpacked.tree.folder.clone()).await;
             drop((unpacked, space));
         });
@@ -106,7 +110,8 @@ impl UnpackedImages {
             return;
         };
         unpacked.tree.is_confirmed.store(true, Ordering::Relaxed);
-        let write = move || pinned.unpacked().tree.folder.write_marker(pinned.bytes());
+        let entries = unpacked.tree.watch.entries();
+        let write = move || pinned.unpacked().tree.folder.write_marker(pinned.bytes(), entries);
         if let Err(error) = blocking(write).await.flatten() {
             tracing::warn!(manifest = %unpacked.tree.manifest, %error, "Failed to mark an unpacked image as complete; it is unpacked again after a restart");
         }
@@ -118,7 +123,8 @@ impl UnpackedImages {
         let mut leftovers = Vec::new();
         for folder in found {
             let read = folder.clone();
-            match blocking(move || read_complete(read)).await {
+            let entries = Arc::clone(&self.entries);
+            match blocking(move || read_complete(read, &*entries)).await {
                 Ok(Some(image)) if image.1.bytes <= self.max_image_bytes() => complete.push(image),
                 _ => leftovers.push(folder),
             }
@@ -153,10 +159,16 @@ pub(super) async fn remove(folder: ImageFolder) {
     }
 }
 
-/// Reads a complete image of the previous process, with the time of its marker. Blocks.
-fn read_complete(folder: ImageFolder) -> Option<(SystemTime, FinishedTree)> {
+/// Reads a complete image of the previous process, with the time of its marker. `None` also if it has lost files. Blocks.
+fn read_complete(
+    folder: ImageFolder,
+    entries: &dyn ExternalEntries,
+) -> Option<(SystemTime, FinishedTree)> {
     let marker = folder.read_marker()?;
+    let watch =
+        entries.watch_tree(&folder.root()).ok().filter(|it| it.entries() == marker.entries)?;
     let tree = FinishedTree {
+        watch: Arc::new(watch),
         manifest: marker.manifest,
         bytes: marker.bytes,
         accounts: read_accounts(&folder.root()).ok()?,

@@ -128,14 +128,19 @@ impl Unpacking {
         let root = folder.root();
         let accounts = blocking(move || read_accounts(&root)).await?;
         let accounts = accounts.map_err(|error| self.explain(error, None))?;
+        let (entries, root) = (Arc::clone(&self.images.entries), folder.root());
+        let watch = Arc::new(super::blocking(move || entries.watch_tree(&root)).await??);
         if self.images.entries.damage_count() != damage_count {
-            return Err(io::Error::other("the disk of --cache_dir lost writes meanwhile").into());
+            return Err(
+                io::Error::other("the disk of --cache_dir lost writes or files meanwhile").into()
+            );
         }
         let tree = FinishedTree {
             manifest: self.image.manifest,
             folder: folder.clone(),
             bytes,
             accounts,
+            watch,
             damage_count,
             is_confirmed: false.into(),
         };

@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use bbb_disk::{ExternalEntry, ExternalPin};
+use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin, TreeWatch};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox::remove_tree;
 use bbb_store::PinnedBlob;
@@ -45,6 +45,7 @@ pub(crate) struct BaseResources {
     external_entry: ExternalEntry,
     /// Set once staging is complete.
     pins: OnceLock<BasePins>,
+    watch: OnceLock<TreeWatch>,
 }
 
 /// The store resources that a complete base pins.
@@ -71,7 +72,8 @@ impl Base {
         external_entry: ExternalEntry,
         removal_permit: mpsc::OwnedPermit<BaseResources>,
     ) -> Self {
-        let resources = BaseResources { path, external_entry, pins: OnceLock::new() };
+        let resources =
+            BaseResources { path, external_entry, pins: OnceLock::new(), watch: OnceLock::new() };
         Self {
             inodes: Arc::new(inodes),
             resources: Some(resources),
@@ -96,13 +98,23 @@ impl Base {
 
     /// Creates the folder and, if requested, the shared whiteout. Blocks.
     pub(crate) fn make(&self, has_whiteout: bool) -> io::Result<()> {
-        fs::create_dir(self.path())?;
+        // A clean-up job may have deleted the parent while it was empty.
+        fs::create_dir_all(self.path())?;
         fs::create_dir(self.tree())?;
         if has_whiteout {
             TreeWriter::open(self.path().to_owned())?.make_whiteout("", WHITEOUT, None)
         } else {
             Ok(())
         }
+    }
+
+    /// Makes a deletion from the staged tree count as damage, which ends the use of this base. Blocks.
+    pub(crate) fn watch(&self, entries: &dyn ExternalEntries) -> io::Result<()> {
+        if let Some(resources) = &self.resources {
+            // Only the creator of the base calls this, once.
+            let _ = resources.watch.set(entries.watch_tree(&self.tree())?);
+        }
+        Ok(())
     }
 
     /// Marks the base as complete and retains its pins.
@@ -149,6 +161,7 @@ impl PinnedBase {
 
 impl BaseResources {
     fn remove(self) {
+        drop(self.watch);
         if let Err(error) = remove_tree(&self.path) {
             tracing::warn!(path = %self.path.display(), %error, "Failed to remove a staged tree of action inputs; it still takes space in --cache_dir");
         }
