@@ -129,7 +129,7 @@ impl Unpacking {
         let accounts = blocking(move || read_accounts(&root)).await?;
         let accounts = accounts.map_err(|error| self.explain(error, None))?;
         let (entries, root) = (Arc::clone(&self.images.entries), folder.root());
-        let watch = Arc::new(super::blocking(move || entries.watch_tree(&root)).await??);
+        let watch = Arc::new(blocking(move || entries.watch_tree(&root)).await??);
         if self.images.entries.damage_count() != damage_count {
             return Err(
                 io::Error::other("the disk of --cache_dir lost writes or files meanwhile").into()
