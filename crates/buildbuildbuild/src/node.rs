@@ -134,6 +134,7 @@ fn start_health(
         peers,
         telemetry: Arc::clone(&parts.telemetry),
         work: parts.work.clone(),
+        cold_tools: Arc::clone(&data.cutoff.cold_tools),
     };
     NodeHealth::start(settings, sources, &groups.services)
 }

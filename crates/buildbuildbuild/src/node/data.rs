@@ -17,7 +17,7 @@ use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSetting
 use bbb_tracker::Tracker;
 
 use crate::{
-    distrust::{Cutoff, CutoffStore},
+    distrust::{ColdTools, Cutoff, CutoffStore},
     flags::{BucketFlags, Settings, remember_default_cache_size},
     groups::Groups,
     insight::Insight,
@@ -89,10 +89,13 @@ impl NodeData {
         )
         .await?;
         let stored = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
+        let cold_tools = crate::insight::objects(bucket.as_ref(), &disk, ColdTools::FOLDER)
+            .context("cannot use the folder for cold tools (--cache_dir)")?;
         let cutoff = Cutoff::start(
             settings.distrust_results_before,
             stored,
             identities.clone(),
+            ColdTools::start(cold_tools, &groups.bucket),
             &groups.bucket,
         )
         .await?;

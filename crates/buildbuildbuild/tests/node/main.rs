@@ -10,6 +10,7 @@ mod access;
 mod bucket;
 mod build_events;
 mod clients;
+mod cold_tools;
 mod distrust;
 mod doctor;
 mod findings;

@@ -22,7 +22,7 @@ mod transfers;
 pub use action_rows::PendingUpload;
 pub use execution::{Admitted, PendingExecution, TrackedExecution};
 pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
-pub use recheck::Rerun;
+pub use recheck::{Rerun, WarmResult};
 pub use request::ActionRequest;
 pub use result::worker_text;
 pub use tracker::Tracker;

@@ -9,16 +9,16 @@ use bbb_build_events::Redaction;
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_reapi::RequestMetadata;
-use bbb_rows::{Recorder, Timestamp};
+use bbb_rows::{RecheckRow, Recorder, Timestamp};
 use bbb_scheduler::{ActionKey, Dispatch};
-use bbb_store::{ActionResult, Instances};
+use bbb_store::{ActionResult, Instances, Provenance};
 use bbb_telemetry::{Client, Telemetry};
 
 use crate::action_rows::{ActionRows, PendingUpload};
 use crate::anonymous::AnonymousInvocations;
 use crate::execution::{Admitted, Executions, PendingExecution};
 use crate::live::{self, LiveAction};
-use crate::recheck::{Rechecks, Rerun};
+use crate::recheck::{Rechecks, Rerun, WarmResult};
 use crate::request::ActionRequest;
 use crate::transfers::{Meter, Transfer, Transfers};
 
@@ -79,18 +79,36 @@ impl Tracker {
         }
     }
 
-    /// Starts to run one of `every` cache hits again, unless that is 0 or no rows are recorded. `tasks` is as above.
-    pub fn spawn_rechecks(&self, every: usize, reruns: impl Rerun, tasks: &TaskGroup) {
+    /// Starts to run one of `every` cache hits and warm results again, unless that is 0. `withdraw` gets the writer of each
+    /// warm result that is wrong. `tasks` is as above.
+    pub fn spawn_rechecks(
+        &self,
+        every: usize,
+        reruns: impl Rerun,
+        withdraw: impl Fn(&Provenance, &RecheckRow) + Send + Sync + 'static,
+        tasks: &TaskGroup,
+    ) {
         if let (Some(recording), Some(dispatch)) = (self.recording.clone(), self.dispatch.clone())
             && every > 0
-            && recording.rows.recorder.is_on()
         {
             recording.rechecks.every.store(every, Ordering::Relaxed);
             let stop = tasks.stop();
             tasks.spawn("rechecks", async move {
-                let checks = recording.rechecks.run(&reruns, &*dispatch, &recording.rows.recorder);
+                let checks = recording.rechecks.run(
+                    &reruns,
+                    &*dispatch,
+                    &recording.rows.recorder,
+                    &withdraw,
+                );
                 stop.until_requested(checks).await;
             });
+        }
+    }
+
+    /// Offers the result of a persistent worker for such a check.
+    pub fn ran_warm(&self, warm: WarmResult<'_>) {
+        if let Some(recording) = &self.recording {
+            recording.rechecks.offer_warm(warm);
         }
     }
 
@@ -131,7 +149,9 @@ impl Tracker {
         let Some(recording) = &self.recording else { return };
         match result {
             Some(result) => {
-                recording.rechecks.offer(&request, result);
+                if recording.rows.recorder.is_on() {
+                    recording.rechecks.offer(&request, result);
+                }
                 recording.rows.hit(request, result);
             }
             None => recording.rows.miss(request),
