@@ -3,13 +3,17 @@
 //! The cutoff in force is the later of the node's flag and a stored value, which `PUT /distrust` sets. The stored value is
 //! in the bucket, where every node re-reads it, or in `--cache_dir` on a node without a bucket.
 //! [`bbb_store::Trusted`] applies the cutoff. With `--policy`, single writers can have cutoffs too.
+//! The warm results of [`ColdTools`] are distrusted whenever they were written.
 
+mod cold_tools;
 mod cutoff;
+mod refresh;
 mod routes;
 mod store;
 mod time;
 mod writer;
 
+pub(crate) use cold_tools::ColdTools;
 pub(crate) use cutoff::Cutoff;
 pub(crate) use routes::routes;
 pub(crate) use store::CutoffStore;

@@ -4,6 +4,7 @@
 //! Checks of the disk, the bucket, the peers and the workers call [`NodeHealth::report`]. [`kinds`] has what they can find.
 
 mod bucket;
+mod cold_tools;
 mod disk;
 mod findings;
 pub(crate) mod kinds;
@@ -36,7 +37,7 @@ use self::{
     workers::{WorkerCheck, WorkerSample},
 };
 pub(crate) use self::{findings::Finding, peers::PeerSources};
-use crate::{flags::Settings, work::Work};
+use crate::{distrust::ColdTools, flags::Settings, work::Work};
 
 const UPDATE_EVERY: Duration = Duration::from_millis(250);
 
@@ -59,12 +60,13 @@ pub(crate) struct Sources {
     pub(crate) peers: Option<PeerSources>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) work: Work,
+    pub(crate) cold_tools: Arc<ColdTools>,
 }
 
 impl NodeHealth {
     /// Keeps the findings up to date until `tasks` stops.
     pub(crate) fn start(settings: &Settings, sources: Sources, tasks: &TaskGroup) -> Self {
-        let Sources { disk, bucket, peers, telemetry, work } = sources;
+        let Sources { disk, bucket, peers, telemetry, work, cold_tools } = sources;
         let this = Self {
             health: Health::default(),
             name: settings.node_name.as_str().into(),
@@ -82,6 +84,7 @@ impl NodeHealth {
             let watching = tools::watch(work, this.clone());
             tasks.spawn_until_stop("tools health", watching);
         }
+        tasks.spawn_until_stop("cold tools health", cold_tools::watch(cold_tools, this.clone()));
         let mut peer_check = peers.map(PeerCheck::new);
         let mut workers = WorkerCheck::new(!settings.worker_wait.is_zero());
         let own_slots = settings.worker_slots as u64;

@@ -11,21 +11,9 @@ use bbb_access::Identities;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{Provenance, TrustCutoff};
 use bbb_telemetry::Client;
-use tokio::{
-    sync::{Mutex, Notify, watch},
-    time::{Instant, timeout},
-};
+use tokio::sync::{Mutex, watch};
 
-use super::{store::CutoffStore, time};
-
-/// How long a cutoff that was read from the bucket is used.
-pub(super) const MAX_AGE: Duration = Duration::from_secs(5);
-
-/// From this age on a hit starts a refresh in the background, so that a busy node never waits for one.
-const REFRESH_AGE: Duration = Duration::from_secs(4);
-
-/// How long a hit waits for a refresh. Results that await write-back must stay readable while the bucket is down.
-const MAX_WAIT: Duration = Duration::from_secs(2);
+use super::{ColdTools, refresh::Refresh, store::CutoffStore, time};
 
 /// Combines the flag with the stored cutoff. [`UNIX_EPOCH`] stands for "no cutoff".
 #[derive(Debug)]
@@ -35,9 +23,8 @@ pub(crate) struct Cutoff {
     store: Mutex<CutoffStore>,
     in_force: watch::Sender<SystemTime>,
     is_shared: bool,
-    /// When a refresh last ended, or a hit gave up waiting for one.
-    checked_at: watch::Sender<Instant>,
-    refresh_wanted: Notify,
+    refresh: Refresh,
+    pub(crate) cold_tools: Arc<ColdTools>,
     /// Knows the distrusted writers.
     identities: Option<Arc<Identities>>,
 }
@@ -51,6 +38,7 @@ impl Cutoff {
         flag: Option<SystemTime>,
         store: CutoffStore,
         identities: Option<Arc<Identities>>,
+        cold_tools: Arc<ColdTools>,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Arc<Self>> {
         let stored = store.read().await?;
@@ -59,11 +47,12 @@ impl Cutoff {
             is_shared: matches!(store, CutoffStore::Bucket(_)),
             store: Mutex::new(store),
             in_force: watch::Sender::new(UNIX_EPOCH),
-            checked_at: watch::Sender::new(Instant::now()),
-            refresh_wanted: Notify::new(),
+            refresh: Refresh::default(),
+            cold_tools,
             identities,
         });
         cutoff.publish(stored.unwrap_or(UNIX_EPOCH), None);
+        cutoff.refresh.mark_done();
         if cutoff.is_shared {
             let cutoff = Arc::clone(&cutoff);
             tasks.spawn_until_stop("distrust cutoff", async move { cutoff.run_refreshes().await });
@@ -71,16 +60,10 @@ impl Cutoff {
         Ok(cutoff)
     }
 
-    /// Requests a refresh if one is due, and waits for it if the cutoff is older than [`MAX_AGE`].
+    /// Catches up with the other nodes.
     pub(super) async fn refresh_if_old(&self) {
-        if !self.is_refresh_due() {
-            return;
-        }
-        self.refresh_wanted.notify_one();
-        let mut checked_at = self.checked_at.subscribe();
-        let refreshed = checked_at.wait_for(|at| at.elapsed() < MAX_AGE);
-        if timeout(MAX_WAIT, refreshed).await.is_err() {
-            self.checked_at.send_replace(Instant::now());
+        if self.is_shared {
+            self.refresh.request_if_old().await;
         }
     }
 
@@ -106,11 +89,13 @@ impl Cutoff {
         Ok(())
     }
 
-    /// A line for the operator, and one for each distrusted writer.
+    /// A line for the operator, and one for each distrusted writer and cold tool.
     pub(super) fn describe(&self) -> String {
         let cutoff = *self.in_force.borrow();
         let writers = self.identities.iter().flat_map(|identities| identities.distrusted());
         let mut lines: Vec<_> = writers.map(|writer| super::writer::describe(&writer)).collect();
+        let tools = self.cold_tools.describe(Duration::MAX).into_iter();
+        lines.extend(tools.map(|why| format!("A tool's warm results are cache misses: {why}.")));
         if cutoff > UNIX_EPOCH {
             let source = if cutoff == self.flag { " (--distrust_results_before)" } else { "" };
             lines.push(format!(
@@ -121,17 +106,10 @@ impl Cutoff {
         if lines.is_empty() { "All results are trusted.".to_owned() } else { lines.join("\n") }
     }
 
-    fn is_refresh_due(&self) -> bool {
-        self.is_shared && self.checked_at.borrow().elapsed() >= REFRESH_AGE
-    }
-
     async fn run_refreshes(&self) {
         let mut was_failing = false;
         loop {
-            self.refresh_wanted.notified().await;
-            if !self.is_refresh_due() {
-                continue;
-            }
+            self.refresh.until_requested().await;
             let store = self.store.lock().await;
             let read = store.read().await;
             match &read {
@@ -147,7 +125,7 @@ impl Cutoff {
                 Ok(None) | Err(_) => {}
             }
             was_failing = read.is_err();
-            self.checked_at.send_replace(Instant::now());
+            self.refresh.mark_done();
         }
     }
 
@@ -180,5 +158,10 @@ impl TrustCutoff for Cutoff {
 
     fn for_writer(&self, writer: &Provenance) -> SystemTime {
         self.identities.as_ref().map_or(UNIX_EPOCH, |identities| identities.cutoff_for(writer))
+    }
+
+    async fn is_withdrawn(&self, writer: &Provenance) -> bool {
+        !writer.warm_tool.is_empty()
+            && self.cold_tools.contains(&writer.warm_tool, &writer.scope).await
     }
 }

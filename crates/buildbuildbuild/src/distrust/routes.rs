@@ -13,7 +13,8 @@ use bbb_port::client;
 use bbb_rows::AuditEvent;
 
 use super::{
-    cutoff::{Cutoff, MAX_AGE},
+    cutoff::Cutoff,
+    refresh::MAX_AGE,
     time::{self, parse_past},
 };
 use crate::route_rules::caller;
@@ -31,7 +32,7 @@ pub(crate) fn routes(cutoff: Arc<Cutoff>, audit: Audit, client_results: bool) ->
 }
 
 async fn show(State((cutoff, _)): State<(Arc<Cutoff>, Audit)>) -> String {
-    cutoff.refresh_if_old().await;
+    tokio::join!(cutoff.refresh_if_old(), cutoff.cold_tools.refresh_if_old());
     cutoff.describe() + "\n"
 }
 

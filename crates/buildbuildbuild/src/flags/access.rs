@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::{
+    actions::ActionFlags,
     raw::Flags,
     refusal::Refusal,
     values::{RequiredHeader, parse_boolean, parse_count, parse_header},
@@ -23,7 +24,7 @@ pub struct AccessFlags {
     pub certificate_writers: Vec<String>,
     /// The policy file (`--policy`). It is read when the node starts.
     pub policy: Option<PathBuf>,
-    /// One of this many cache hits is run again; 0 for none (`--recheck_every`).
+    /// One of this many cache hits and warm results is run again; 0 for none (`--recheck_every`).
     pub recheck_every: usize,
 }
 
@@ -32,6 +33,7 @@ impl AccessFlags {
         let headers = |flag, texts: &[String]| -> Result<Vec<_>, _> {
             texts.iter().map(|text| parse_header(flag, text)).collect()
         };
+        let rechecks = flags.policy.is_some() || ActionFlags::parse(flags)?.persistent_workers > 0;
         let access = Self {
             writers: headers("required_header", &flags.required_header)?,
             readers: headers("read_only_header", &flags.read_only_header)?,
@@ -49,7 +51,7 @@ impl AccessFlags {
             recheck_every: parse_count(
                 "recheck_every",
                 flags.recheck_every.as_deref(),
-                if flags.policy.is_some() { DEFAULT_RECHECK_EVERY } else { 0 },
+                if rechecks { DEFAULT_RECHECK_EVERY } else { 0 },
                 0..=1_000_000_000,
             )?,
         };

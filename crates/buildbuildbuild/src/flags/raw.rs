@@ -166,7 +166,8 @@ pub struct Flags {
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub policy: Option<String>,
 
-    /// Idle slots run one of this many cache hits again, to find wrong results; 0 for none [default: 100 with --policy, else 0]
+    /// One of this many cache hits and results of persistent workers is run again, to find wrong ones; 0 for none
+    /// [default: 100 with --policy or --persistent_workers, else 0]
     #[arg(long, value_name = "COUNT", help_heading = ACCESS)]
     pub recheck_every: Option<String>,
 

@@ -52,6 +52,7 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &BUCKET_VERSIONING,
     &TOOLS_DIFFER,
     &WORKER_OUT,
+    &COLD_TOOL,
 ];
 
 pub(crate) const DISK_FAILING: FindingKind = FindingKind {
@@ -160,6 +161,15 @@ pub(crate) const WORKER_OUT: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "The scheduler has taken out a worker that fails, or is slow at, what others pass",
     remedy: "The first page names it. Check its tools, disk and network; it comes back by itself once it passes.",
+};
+
+pub(crate) const COLD_TOOL: FindingKind = FindingKind {
+    bit: 1 << 12,
+    id: "cold_tool",
+    state: HealthState::Degraded("cold tool"),
+    severity: Severity::Warning,
+    title: "A persistent worker gave a wrong result, so its tool has gone cold and its results are withdrawn",
+    remedy: "The tool now runs as a plain command. Run bazel clean where it was used, and build again what was released from there.",
 };
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ pub(super) struct Parts {
     pub(super) logs: NodeLogs,
     pub(super) images: NodeImages,
     pub(super) telemetry: Arc<Telemetry>,
-    tracker: Tracker,
+    pub(super) tracker: Tracker,
     build_events: BuildEvents,
     explainer: Explainer,
     assets: Assets,
@@ -72,7 +72,9 @@ impl Parts {
         tracker.spawn(Arc::clone(&instances), &groups.recording);
         let reruns =
             Reruns::new(Arc::clone(&instances), services::execution_settings(settings, &work));
-        tracker.spawn_rechecks(settings.access.recheck_every, reruns, &groups.recording);
+        let cold_tools = Arc::clone(&data.cutoff.cold_tools);
+        let withdraw = move |writer: &_, row: &_| cold_tools.add(writer, row);
+        tracker.spawn_rechecks(settings.access.recheck_every, reruns, withdraw, &groups.recording);
         let offer = offer(settings)?;
         let sampler = Sampler {
             recorder,

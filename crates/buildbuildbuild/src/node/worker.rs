@@ -6,10 +6,11 @@ use anyhow::Context as _;
 use bbb_images::{ImageStager, Images, UnpackedImages};
 use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT};
 use bbb_sandbox::{Launched, Mode, Sandbox as _};
-use bbb_scheduler::WorkerOffer;
-use bbb_store::Instances;
+use bbb_scheduler::{Submission, WorkerOffer};
+use bbb_store::{ActionResult, Instances};
 use bbb_sync::with_causes;
-use bbb_worker::{Keep, Local, Slots};
+use bbb_tracker::{Tracker, WarmResult};
+use bbb_worker::{Keep, Local, Slots, ToolChecks, WarmRun};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{
@@ -17,6 +18,7 @@ use super::{
     parts::Parts,
 };
 use crate::{
+    distrust::ColdTools,
     flags::{KeepExecRoot, Settings},
     groups::Groups,
     summary::{KILL_SINGLE_PROCESSES, WorkerCapabilities, sandbox_remedy},
@@ -31,7 +33,7 @@ const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
 pub(super) async fn start(
     settings: &Settings,
     data @ NodeData { disk, storage, .. }: &NodeData,
-    Parts { instances, logs, work, offer, images, .. }: &Parts,
+    Parts { instances, logs, work, offer, images, tracker, .. }: &Parts,
     groups: &Groups,
 ) -> anyhow::Result<WorkerCapabilities> {
     let folder = disk.dir().join("actions");
@@ -54,7 +56,9 @@ pub(super) async fn start(
             default: default.clone(),
         }),
     };
-    let worker = worker_settings(settings, &folder, offer, data, instances);
+    let mut worker = worker_settings(settings, &folder, offer, data, instances);
+    let cold_tools = Arc::clone(&data.cutoff.cold_tools);
+    worker.tool_checks = Some(Arc::new(Rechecked { tracker: tracker.clone(), cold_tools }));
     let is_isolated = probe.mode == Mode::Namespaces && !settings.sandbox_network;
     let offer = WorkerOffer { is_isolated, ..offer_with(offer, images.as_ref()) };
     let storage = storage.clone();
@@ -72,6 +76,25 @@ pub(super) async fn start(
         .with_drain_timeout(settings.drain_timeout)
         .start(&groups.worker);
     Ok(WorkerCapabilities { probe, staging_choice, folder })
+}
+
+/// Connects persistent workers with the rechecks.
+#[derive(Debug)]
+struct Rechecked {
+    tracker: Tracker,
+    cold_tools: Arc<ColdTools>,
+}
+
+#[tonic::async_trait]
+impl ToolChecks for Rechecked {
+    async fn is_cold(&self, tool: &str, scope: &str) -> bool {
+        self.cold_tools.contains(tool, scope).await
+    }
+
+    fn ran(&self, submission: &Submission, run: &WarmRun, result: &ActionResult) {
+        let WarmRun { ref tool, is_reused, follows_edit } = *run;
+        self.tracker.ran_warm(WarmResult { submission, result, tool, is_reused, follows_edit });
+    }
 }
 
 fn worker_settings(

@@ -3,7 +3,7 @@
 use crate::declare::{table, text_enum};
 
 table! {
-    /// A cached result that a new run of its action did not reproduce; see `--recheck_every`.
+    /// A cached result, or one of a persistent worker, that a new run of its action did not reproduce; see `--recheck_every`.
     RecheckRow = "rechecks" {
         /// When the second new run ended.
         ts,
@@ -41,5 +41,7 @@ text_enum! {
         SuspectWriter = "suspect_writer",
         /// The second run, on another worker, agrees with the cached result.
         SuspectWorker = "suspect_worker",
+        /// Both new runs agree with each other, and a persistent worker gave the result. Its tool goes cold.
+        SuspectTool = "suspect_tool",
     }
 }

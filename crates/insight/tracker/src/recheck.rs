@@ -1,15 +1,18 @@
-//! The cluster's check of its own cache: runs the actions of some cache hits again, and compares the outputs.
+//! The cluster's check of its own results: runs the actions of some cache hits and of some `warm` results again, as plain
+//! commands, and compares the outputs.
 //!
-//! A node checks one hit at a time, and only while slots are idle. A check replaces no cached result and has no network.
+//! A node checks one hit and one warm result at a time, while slots are idle. Only a warm result is also checked on a busy
+//! cluster. A check replaces no cached result, and no action with the network or a device is checked.
 //! If its run differs from the cached result, a second run on yet another worker tells which of them is the odd one.
 
 #[cfg(test)]
 mod tests;
+mod warm;
 
 use std::{
     collections::VecDeque,
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -20,30 +23,32 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{RequestMetadata, proto::reapi::ExecuteResponse};
 use bbb_rows::{ActionRow, RecheckRow, Recorder, Timestamp, Verdict};
 use bbb_scheduler::{
-    Absence, ActionKey, Description, Dispatch, End, PRIORITIES, Restrictions, Stage, Submission,
-    Watch,
+    Absence, ActionKey, Description, Dispatch, End, PRIORITIES, RegistryLogin, Restrictions, Stage,
+    Submission, Watch,
 };
-use bbb_store::{ActionResult, Provenance};
+use bbb_store::{ActionResult, Provenance, Scoped};
 use bbb_sync::lock;
 use prost::Message as _;
 use quick_cache::sync::Cache;
 use tokio::{
     sync::Notify,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
+use self::warm::WarmQueue;
+pub use self::warm::WarmResult;
 use crate::{
     history::conflict,
     request::{ActionRequest, digest_text},
-    result::{self, is_test},
+    result::{self, is_test, worker_text},
 };
 
-/// Receives the results of checks. No policy can give a client this scope, because of the control character.
-const SCOPE: &str = "\trecheck";
-/// The most hits that wait for a check. A further one replaces the oldest.
+/// The most hits, and the most warm results, that wait for a check. A further hit replaces the oldest.
 const MAX_WAITING: usize = 64;
 /// After this time a hit is not checked any more, so that checks keep no idle cluster from shrinking.
 const MAX_WAIT: Duration = Duration::from_mins(10);
+/// After this time the check of a warm result queues like any action. A wrong tool does most harm on a busy cluster.
+const MAX_WARM_WAIT: Duration = Duration::from_secs(30);
 /// How many checked actions are remembered, and not checked again.
 const MAX_CHECKED: usize = 4096;
 /// How often the scheduler's load is read, before and during a run.
@@ -55,24 +60,27 @@ pub trait Rerun: Send + Sync + 'static {
     fn submission(&self, key: ActionKey) -> impl Future<Output = Option<Submission>> + Send;
 }
 
-/// The hits that wait for a check, and the count of each ending.
+/// The results that wait for a check, and the count of each ending.
 pub(crate) struct Rechecks {
     /// 0 while no task checks.
     pub(crate) every: AtomicUsize,
     hits: AtomicUsize,
-    waiting: Mutex<VecDeque<Hit>>,
+    waiting: Mutex<VecDeque<Candidate>>,
     has_waiting: Notify,
+    warm: Mutex<WarmQueue>,
+    has_warm: Notify,
     checked: Cache<(InstanceName, Digest), ()>,
     /// By index in [`ENDINGS`].
     counts: [AtomicU64; ENDINGS.len()],
 }
 
-const ENDINGS: [Ending; 5] = [
+const ENDINGS: [Ending; 6] = [
     Ending::Confirmed,
     Ending::Skipped,
     Ending::Differs(Verdict::Nondeterministic),
     Ending::Differs(Verdict::SuspectWriter),
     Ending::Differs(Verdict::SuspectWorker),
+    Ending::Differs(Verdict::SuspectTool),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,12 +91,14 @@ enum Ending {
     Differs(Verdict),
 }
 
-struct Hit {
+/// A result that waits for its check.
+struct Candidate {
     at: Instant,
     key: ActionKey,
     metadata: RequestMetadata,
     writer: Provenance,
     cached: Run,
+    registry_login: Option<Arc<RegistryLogin>>,
 }
 
 /// What one run of an action gave.
@@ -105,6 +115,8 @@ impl Rechecks {
             hits: AtomicUsize::new(0),
             waiting: Mutex::default(),
             has_waiting: Notify::new(),
+            warm: Mutex::new(WarmQueue::new()),
+            has_warm: Notify::new(),
             checked: Cache::new(MAX_CHECKED),
             counts: Default::default(),
         }
@@ -123,17 +135,31 @@ impl Rechecks {
         if is_own || writer.had_network || self.checked.contains_key(&(instance.clone(), *action)) {
             return;
         }
-        let restrictions =
-            Restrictions { scope: Some(SCOPE.into()), shares: false, no_network: true };
-        let key = ActionKey { instance: instance.clone(), action: *action, restrictions };
+        let key = key_of_check(&request.key);
         let metadata = request.metadata.clone();
         let cached = Run::of(*action, &metadata, result);
         let mut waiting = lock(&self.waiting);
         if waiting.len() == MAX_WAITING {
             waiting.pop_front();
         }
-        waiting.push_back(Hit { at: Instant::now(), key, metadata, writer, cached });
+        waiting.push_back(Candidate {
+            at: Instant::now(),
+            key,
+            metadata,
+            writer,
+            cached,
+            registry_login: None,
+        });
         self.has_waiting.notify_one();
+    }
+
+    /// Notes a warm result, and queues it if a check is due.
+    pub(crate) fn offer_warm(&self, warm: WarmResult<'_>) {
+        let every = self.every.load(Ordering::Relaxed);
+        if every > 0 {
+            lock(&self.warm).offer(warm, every);
+            self.has_warm.notify_one();
+        }
     }
 
     /// Each ending's name and count.
@@ -147,53 +173,97 @@ impl Rechecks {
         ENDINGS.map(name).into_iter().zip(counts).collect()
     }
 
-    /// Checks the hits that wait. Never returns.
+    /// Checks the results that wait. Never returns.
     pub(crate) async fn run(
         &self,
         reruns: &impl Rerun,
         dispatch: &dyn Dispatch,
         recorder: &Recorder,
+        withdraw: &(impl Fn(&Provenance, &RecheckRow) + Sync),
     ) {
-        loop {
-            let Some(hit) = lock(&self.waiting).pop_back() else {
-                self.has_waiting.notified().await;
-                continue;
-            };
-            let id = (hit.key.instance.clone(), hit.key.action);
-            if self.checked.contains_key(&id) {
-                continue;
+        let hits = async {
+            loop {
+                let Some(hit) = lock(&self.waiting).pop_back() else {
+                    self.has_waiting.notified().await;
+                    continue;
+                };
+                if !self.checked.contains_key(&hit.id()) {
+                    self.count(&hit, hit.check(reruns, dispatch, recorder, withdraw).await);
+                }
             }
-            let ending = hit.check(reruns, dispatch, recorder).await.unwrap_or(Ending::Skipped);
-            if ending != Ending::Skipped {
-                self.checked.insert(id, ());
+        };
+        let warm = async {
+            loop {
+                let Some(warm) = lock(&self.warm).waiting.pop_front() else {
+                    self.has_warm.notified().await;
+                    continue;
+                };
+                self.count(&warm, warm.check(reruns, dispatch, recorder, withdraw).await);
             }
-            for (_, count) in ENDINGS.iter().zip(&self.counts).filter(|(it, _)| **it == ending) {
-                count.fetch_add(1, Ordering::Relaxed);
-            }
+        };
+        tokio::join!(hits, warm);
+    }
+
+    fn count(&self, candidate: &Candidate, ending: Option<Ending>) {
+        if ending.is_some() {
+            self.checked.insert(candidate.id(), ());
+        }
+        let ending = ending.unwrap_or(Ending::Skipped);
+        for (_, count) in ENDINGS.iter().zip(&self.counts).filter(|(it, _)| **it == ending) {
+            count.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-impl Hit {
+impl Candidate {
+    fn of_warm(warm @ WarmResult { submission, result, tool, .. }: WarmResult<'_>) -> Self {
+        let Description { target, mnemonic, identity, .. } = (*submission.description).clone();
+        let metadata = RequestMetadata { target, mnemonic, ..RequestMetadata::default() };
+        let cached = Run::of(submission.key.action, &metadata, result);
+        let writer = Provenance {
+            identity,
+            scope: warm.scope().to_owned(),
+            node: cached.worker.clone(),
+            warm_tool: tool.to_owned(),
+            ..Provenance::default()
+        };
+        let key = key_of_check(&submission.key);
+        let registry_login = submission.registry_login.clone();
+        Self { at: Instant::now(), key, metadata, writer, cached, registry_login }
+    }
+
+    fn id(&self) -> (InstanceName, Digest) {
+        (self.key.instance.clone(), self.key.action)
+    }
+
+    fn is_warm(&self) -> bool {
+        !self.writer.warm_tool.is_empty()
+    }
+
     /// Records a difference. `None` if a run did not take place.
     async fn check(
         &self,
         reruns: &impl Rerun,
         dispatch: &dyn Dispatch,
         recorder: &Recorder,
+        withdraw: &(impl Fn(&Provenance, &RecheckRow) + Sync),
     ) -> Option<Ending> {
         let mut avoids = Vec::new();
-        if !self.writer.is_uploaded {
+        // A warm result is best compared on its own worker, where nothing else differs.
+        if !self.writer.is_uploaded && !self.is_warm() {
             avoids.push(self.cached.worker.clone());
         }
-        let first = self.run_again(reruns, dispatch, avoids.clone()).await?;
+        let first = self.run_again(reruns, dispatch, &avoids).await?;
         if first.agrees_with(&self.cached) {
             return Some(Ending::Confirmed);
         }
         avoids.push(first.worker.clone());
-        let second = self.run_again(reruns, dispatch, avoids).await?;
+        let second = self.run_again(reruns, dispatch, &avoids).await?;
         let verdict = self.verdict(&first, &second);
-        self.record(recorder, verdict, &first, second.worker);
+        let row = self.record(recorder, verdict, &first, second.worker);
+        if verdict == Verdict::SuspectTool {
+            withdraw(&self.writer, &row);
+        }
         Some(Ending::Differs(verdict))
     }
 
@@ -201,38 +271,51 @@ impl Hit {
         &self,
         reruns: &impl Rerun,
         dispatch: &dyn Dispatch,
-        avoids: Vec<String>,
+        avoids: &[String],
     ) -> Option<Run> {
-        loop {
-            if self.at.elapsed() > MAX_WAIT {
-                return None;
+        let mut avoids = avoids.to_vec();
+        while self.at.elapsed() <= MAX_WAIT {
+            let is_overdue = self.is_warm() && self.at.elapsed() > MAX_WARM_WAIT;
+            if free_slots(dispatch).await? <= 0 && !is_overdue {
+                sleep(LOAD_INTERVAL).await;
+                continue;
             }
-            if free_slots(dispatch).await? > 0 {
+            let RequestMetadata { target, mnemonic, .. } = self.metadata.clone();
+            let submission = Submission {
+                mergeable: false,
+                priority: if is_overdue { 0 } else { *PRIORITIES.end() },
+                description: Description { target, mnemonic, ..Description::default() }.into(),
+                avoids: avoids.clone(),
+                registry_login: self.registry_login.clone(),
+                ..reruns.submission(self.key.clone()).await?
+            };
+            let limit = submission.timeout.saturating_add(MAX_WAIT);
+            let mut watch = dispatch.submit(submission).await.ok()?;
+            watch.on_drop(Absence::Left);
+            let id = watch.current().id;
+            let result = tokio::select! {
+                result = timeout(limit, result_of(&mut watch)) => result.ok()??,
+                () = until_slots_are_needed(dispatch), if !is_overdue => {
+                    dispatch.cancel(id).await.ok().filter(|_| self.is_warm())?;
+                    continue;
+                }
+            };
+            let run = Run::of(self.key.action, &self.metadata, &result);
+            if !ran_warm(&result) {
+                return Some(run);
+            }
+            if avoids.contains(&run.worker) {
                 break;
             }
-            sleep(LOAD_INTERVAL).await;
+            avoids.push(run.worker);
         }
-        let RequestMetadata { target, mnemonic, .. } = self.metadata.clone();
-        let submission = Submission {
-            mergeable: false,
-            priority: *PRIORITIES.end(),
-            description: Description { target, mnemonic, ..Description::default() }.into(),
-            avoids,
-            ..reruns.submission(self.key.clone()).await?
-        };
-        let mut watch = dispatch.submit(submission).await.ok()?;
-        watch.on_drop(Absence::Left);
-        let id = watch.current().id;
-        tokio::select! {
-            result = result_of(&mut watch) => Some(Run::of(self.key.action, &self.metadata, &result?)),
-            () = until_slots_are_needed(dispatch) => dispatch.cancel(id).await.ok().and(None),
-        }
+        None
     }
 
     /// `first` differs from the cached result.
     fn verdict(&self, first: &Run, second: &Run) -> Verdict {
         if second.agrees_with(first) {
-            return Verdict::SuspectWriter;
+            return if self.is_warm() { Verdict::SuspectTool } else { Verdict::SuspectWriter };
         }
         // A flaky test also fails once and then passes.
         let is_elsewhere = second.worker != first.worker && !is_test(&self.metadata.mnemonic);
@@ -243,7 +326,13 @@ impl Hit {
         }
     }
 
-    fn record(&self, recorder: &Recorder, verdict: Verdict, first: &Run, second_worker: String) {
+    fn record(
+        &self,
+        recorder: &Recorder,
+        verdict: Verdict,
+        first: &Run,
+        second_worker: String,
+    ) -> RecheckRow {
         let run = ActionRow {
             ts: Timestamp::now(),
             instance: self.key.instance.to_string(),
@@ -256,7 +345,7 @@ impl Hit {
         };
         let conflict = conflict(&run, (&self.cached.worker, &self.cached.outputs), &first.outputs);
         let ActionRow { ts, instance, target, mnemonic, digest_function, action, worker, .. } = run;
-        recorder.record(RecheckRow {
+        let row = RecheckRow {
             ts,
             instance,
             verdict,
@@ -271,10 +360,12 @@ impl Hit {
             second_worker,
             paths: if first.has_passed { conflict.paths.clone() } else { String::new() },
             ..RecheckRow::default()
-        });
+        };
+        recorder.record(row.clone());
         if verdict == Verdict::Nondeterministic && first.has_passed && self.cached.has_passed {
             recorder.record(conflict);
         }
+        row
     }
 }
 
@@ -292,6 +383,20 @@ impl Run {
     fn agrees_with(&self, other: &Self) -> bool {
         self.has_passed == other.has_passed && self.outputs == other.outputs
     }
+}
+
+/// The key under which the action of `key` runs again.
+fn key_of_check(key: &ActionKey) -> ActionKey {
+    let restrictions =
+        Restrictions { scope: Some(Scoped::RECHECK.into()), shares: false, no_network: true };
+    ActionKey { restrictions, ..key.clone() }
+}
+
+/// Workers of earlier releases give a check to a persistent worker too, which proves nothing.
+fn ran_warm(result: &ActionResult) -> bool {
+    let metadata = result.execution_metadata.as_ref();
+    let text = metadata.and_then(|it| worker_text(&it.auxiliary_metadata, "persistent_worker"));
+    text.is_some_and(|text| text.starts_with("used"))
 }
 
 /// The slots that no action has or waits for; negative if actions wait. `None` if no scheduler answers or no worker exists.

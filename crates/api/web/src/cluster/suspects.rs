@@ -49,7 +49,8 @@ fn notice(row: &RecheckRow) -> Option<Notice> {
             ),
             Some(format!("--node={first_worker}")),
         ),
-        Verdict::Nondeterministic | Verdict::Unknown => return None,
+        // A tool that has gone cold is a health finding.
+        Verdict::SuspectTool | Verdict::Nondeterministic | Verdict::Unknown => return None,
     };
     let remedy =
         flag.map(|flag| format!(" To withdraw its results: buildbuildbuild distrust {flag}"));

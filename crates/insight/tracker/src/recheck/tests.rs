@@ -22,6 +22,29 @@ fn run(worker: &str, content: Option<&str>) -> Run {
 }
 
 #[test]
+fn each_tool_and_situation_is_checked_early_and_then_seldom() {
+    let key = ActionKey::new(InstanceName::default(), Digest::empty(Function::Sha256));
+    let submission = &Submission::of(key);
+    let result = &ActionResult::default();
+    let failure = &ActionResult { exit_code: 1, ..ActionResult::default() };
+    let first = WarmResult { submission, result, tool: "a", is_reused: false, follows_edit: false };
+    let mut queue = WarmQueue::new();
+    for warm in [
+        first,
+        WarmResult { is_reused: true, ..first },
+        WarmResult { is_reused: true, follows_edit: true, ..first },
+        WarmResult { result: failure, ..first },
+        WarmResult { tool: "b", ..first },
+    ] {
+        let checked = (1..=300).filter(|_| {
+            queue.offer(warm, 100);
+            queue.waiting.pop_front().is_some()
+        });
+        assert_eq!(checked.collect::<Vec<_>>(), [1, 2, 4, 8, 16, 32, 64, 100, 200, 300]);
+    }
+}
+
+#[test]
 fn the_odd_one_of_three_results_is_suspected() {
     use Verdict::{Nondeterministic, SuspectWorker, SuspectWriter};
     for (mnemonic, first, second, expected) in [
@@ -33,12 +56,13 @@ fn the_odd_one_of_three_results_is_suspected() {
         ("Cc", run("a", Some("new")), run("b", Some("newer")), Nondeterministic),
         ("TestRunner", run("a", None), run("b", Some("cached")), Nondeterministic),
     ] {
-        let hit = Hit {
+        let hit = Candidate {
             at: Instant::now(),
             key: ActionKey::new(InstanceName::default(), Digest::empty(Function::Sha256)),
             metadata: RequestMetadata { mnemonic: mnemonic.into(), ..RequestMetadata::default() },
             writer: Provenance::default(),
             cached: run("writer", Some("cached")),
+            registry_login: None,
         };
         assert_eq!(hit.verdict(&first, &second), expected, "{mnemonic} {:?}", second.outputs);
     }

@@ -1,0 +1,210 @@
+//! The tools that gave a wrong result as persistent workers. They run as plain commands, and their warm results are misses.
+//!
+//! Each is an object of its own below [`ColdTools::FOLDER`], so nodes cannot undo each other's changes. The name alone makes the tool
+//! cold: `TOOL.json` for all clients, `TOOL-SCOPE.json` for one scope, with the SHA-256 hash of the scope's name. A scope's
+//! action can make a tool misbehave, and must not withdraw the results of others.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::{Duration, UNIX_EPOCH},
+};
+
+use bbb_digest::{Digest, Function};
+use bbb_lifecycle::TaskGroup;
+use bbb_rows::RecheckRow;
+use bbb_store::Provenance;
+use bbb_sync::lock;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::{ObjectStore, ObjectStoreExt as _};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+
+use super::refresh::{MAX_AGE, Refresh};
+
+/// With this many objects all tools count as cold, so no more are added.
+const MAX_TOOLS: usize = 10_000;
+const CONCURRENT_READS: usize = 32;
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// This node's copy of the list.
+#[derive(Debug)]
+pub(crate) struct ColdTools {
+    store: Arc<dyn ObjectStore>,
+    state: Mutex<ColdState>,
+    refresh: Refresh,
+    has_unsaved: Notify,
+}
+
+#[derive(Debug, Default)]
+struct ColdState {
+    /// By object name. A missing object removes nothing: an unmounted share looks the same.
+    known: BTreeMap<String, Evidence>,
+    /// Those that this node has found and not stored yet.
+    unsaved: BTreeMap<String, Evidence>,
+    is_loaded: bool,
+}
+
+/// The content of an object, for the operator. This is a stored format.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Evidence {
+    /// In Unix seconds.
+    since: u64,
+    mnemonic: String,
+    /// The action whose result differed, as `hash/size`.
+    action: String,
+}
+
+impl ColdTools {
+    /// In the bucket, or without one in `--cache_dir`.
+    pub(crate) const FOLDER: &str = "cold-tools/v1";
+
+    /// Follows `store` in a task of `tasks`.
+    pub(crate) fn start(store: Arc<dyn ObjectStore>, tasks: &TaskGroup) -> Arc<Self> {
+        let tools = Arc::new(Self {
+            store,
+            state: Mutex::default(),
+            refresh: Refresh::default(),
+            has_unsaved: Notify::new(),
+        });
+        let followed = Arc::clone(&tools);
+        tasks.spawn_until_stop("cold tools", async move { followed.run().await });
+        tools
+    }
+
+    /// Whether `tool` is cold for `scope`, which is empty for none. Until the list has been read once, all tools are.
+    pub(crate) async fn contains(&self, tool: &str, scope: &str) -> bool {
+        self.refresh_if_old().await;
+        let names = ["", scope].map(|scope| object_name(tool, scope));
+        let state = lock(&self.state);
+        !state.is_loaded
+            || state.known.len() >= MAX_TOOLS
+            || names.iter().any(|name| state.known.contains_key(name))
+    }
+
+    /// Makes the tool of `writer` cold: here at once, and on other nodes once it is stored.
+    pub(crate) fn add(&self, writer: &Provenance, row: &RecheckRow) {
+        let name = object_name(&writer.warm_tool, &writer.scope);
+        let evidence = Evidence {
+            since: now_seconds(),
+            mnemonic: row.mnemonic.clone(),
+            action: row.action.clone(),
+        };
+        let mut state = lock(&self.state);
+        if !state.known.contains_key(&name) {
+            state.known.insert(name.clone(), evidence.clone());
+            state.unsaved.insert(name, evidence);
+            self.has_unsaved.notify_one();
+        }
+    }
+
+    /// Catches up with the other nodes.
+    pub(crate) async fn refresh_if_old(&self) {
+        self.refresh.request_if_old().await;
+    }
+
+    /// Words for each tool that has gone cold `within` this time.
+    pub(crate) fn describe(&self, within: Duration) -> Vec<String> {
+        let from = now_seconds().saturating_sub(within.as_secs());
+        let state = lock(&self.state);
+        let recent = state.known.iter().filter(|(_, evidence)| evidence.since >= from);
+        let describe = |(name, Evidence { mnemonic, action, .. }): (&String, &Evidence)| {
+            let tool = name.split(['-', '.']).next().unwrap_or_default();
+            let scope = if name.contains('-') { " of one scope" } else { "" };
+            let kind = format!("{} action", mnemonic.escape_debug());
+            format!("the tool {tool} differed in the {} {action}{scope}", kind.trim_start())
+        };
+        recent.map(describe).collect()
+    }
+
+    async fn run(&self) {
+        let mut was_failing = false;
+        loop {
+            let synced = timeout(SYNC_TIMEOUT, async { self.save().await.and(self.load().await) });
+            let synced = synced.await.unwrap_or_else(|late| Err(late.into()));
+            if let (Err(error), false) = (&synced, was_failing) {
+                let error = format!("{error:#}");
+                tracing::warn!(error, "Failed to read or store the cold tools; trying again");
+            }
+            was_failing = synced.is_err();
+            self.refresh.mark_done();
+            tokio::select! {
+                () = self.refresh.until_requested() => {}
+                () = self.has_unsaved.notified() => {}
+                () = sleep(MAX_AGE), if was_failing => {}
+            }
+        }
+    }
+
+    async fn save(&self) -> anyhow::Result<()> {
+        let unsaved = lock(&self.state).unsaved.clone();
+        for (name, evidence) in unsaved {
+            self.store.put(&name.as_str().into(), serde_json::to_vec(&evidence)?.into()).await?;
+            lock(&self.state).unsaved.remove(&name);
+        }
+        Ok(())
+    }
+
+    async fn load(&self) -> anyhow::Result<()> {
+        let listing = self.store.list(None).take(MAX_TOOLS).map_ok(|object| object.location);
+        let mut paths: Vec<_> = listing.try_collect().await?;
+        paths.retain(|path| !lock(&self.state).known.contains_key(path.as_ref()));
+        let reads = stream::iter(paths).map(|path| async move {
+            let bytes = self.store.get(&path).await?.bytes().await?;
+            let evidence = serde_json::from_slice(&bytes).unwrap_or_default();
+            lock(&self.state).known.insert(path.into(), evidence);
+            anyhow::Ok(())
+        });
+        reads.buffer_unordered(CONCURRENT_READS).try_collect::<()>().await?;
+        lock(&self.state).is_loaded = true;
+        Ok(())
+    }
+}
+
+fn object_name(tool: &str, scope: &str) -> String {
+    if scope.is_empty() {
+        return format!("{tool}.json");
+    }
+    format!("{tool}-{}.json", Digest::of(Function::Sha256, scope.as_bytes()).hex().as_str())
+}
+
+fn now_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::local::LocalFileSystem;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_released_sample_makes_one_tool_cold_for_all_and_one_for_its_scope() {
+        let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/cold-tools-1");
+        let tasks = TaskGroup::new("test");
+        let tools =
+            ColdTools::start(Arc::new(LocalFileSystem::new_with_prefix(sample).unwrap()), &tasks);
+        tools.load().await.unwrap();
+        for (digit, expected) in [("a", [true; 3]), ("b", [false, true, false]), ("c", [false; 3])]
+        {
+            for (scope, expected) in ["", "pull/1", "pull/2"].into_iter().zip(expected) {
+                assert_eq!(
+                    tools.contains(&digit.repeat(32), scope).await,
+                    expected,
+                    "{digit} {scope}"
+                );
+            }
+        }
+        let first = format!(
+            "the tool {} differed in the Javac action {}/142",
+            "a".repeat(32),
+            "0".repeat(64)
+        );
+        assert_eq!(tools.describe(Duration::MAX)[0], first);
+        assert_eq!(tools.describe(Duration::from_secs(60)), [""; 0]);
+    }
+}
