@@ -9,6 +9,7 @@ mod disk;
 mod findings;
 pub(crate) mod kinds;
 mod peers;
+mod records;
 mod tools;
 mod workers;
 
@@ -18,6 +19,7 @@ use std::{
     time::Duration,
 };
 
+use bbb_access::Identities;
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
@@ -37,7 +39,7 @@ use self::{
     workers::{WorkerCheck, WorkerSample},
 };
 pub(crate) use self::{findings::Finding, peers::PeerSources};
-use crate::{distrust::ColdTools, flags::Settings, work::Work};
+use crate::{distrust::Cutoff, flags::Settings, work::Work};
 
 const UPDATE_EVERY: Duration = Duration::from_millis(250);
 
@@ -60,13 +62,14 @@ pub(crate) struct Sources {
     pub(crate) peers: Option<PeerSources>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) work: Work,
-    pub(crate) cold_tools: Arc<ColdTools>,
+    pub(crate) cutoff: Arc<Cutoff>,
+    pub(crate) identities: Option<Arc<Identities>>,
 }
 
 impl NodeHealth {
     /// Keeps the findings up to date until `tasks` stops.
     pub(crate) fn start(settings: &Settings, sources: Sources, tasks: &TaskGroup) -> Self {
-        let Sources { disk, bucket, peers, telemetry, work, cold_tools } = sources;
+        let Sources { disk, bucket, peers, telemetry, work, cutoff, identities } = sources;
         let this = Self {
             health: Health::default(),
             name: settings.node_name.as_str().into(),
@@ -84,7 +87,9 @@ impl NodeHealth {
             let watching = tools::watch(work, this.clone());
             tasks.spawn_until_stop("tools health", watching);
         }
+        let cold_tools = Arc::clone(&cutoff.cold_tools);
         tasks.spawn_until_stop("cold tools health", cold_tools::watch(cold_tools, this.clone()));
+        tasks.spawn_until_stop("records health", records::watch(cutoff, identities, this.clone()));
         let mut peer_check = peers.map(PeerCheck::new);
         let mut workers = WorkerCheck::new(!settings.worker_wait.is_zero());
         let own_slots = settings.worker_slots as u64;

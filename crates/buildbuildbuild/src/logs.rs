@@ -39,7 +39,9 @@ impl NodeLogs {
         let stores = LogStores { journals, external_entries: disk.external_entries() };
         let written = folder.join("written");
         let instances = Arc::clone(instances);
-        let local = LocalLogs::start(node_name, written, instances, stores, tasks, leaving)?;
+        let local =
+            LocalLogs::start(node_name, written.clone(), instances, stores, tasks, leaving)?;
+        disk.keep_folder(&written, |_| Ok(()))?;
         let all: Arc<dyn Logs> = match membership {
             Some(membership) => Arc::new(membership.share_logs(&local)),
             None => Arc::clone(&local) as _,

@@ -134,7 +134,8 @@ fn start_health(
         peers,
         telemetry: Arc::clone(&parts.telemetry),
         work: parts.work.clone(),
-        cold_tools: Arc::clone(&data.cutoff.cold_tools),
+        cutoff: Arc::clone(&data.cutoff),
+        identities: data.identities.clone(),
     };
     NodeHealth::start(settings, sources, &groups.services)
 }

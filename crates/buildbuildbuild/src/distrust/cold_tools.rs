@@ -5,7 +5,7 @@
 //! action can make a tool misbehave, and must not withdraw the results of others.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
     time::{Duration, UNIX_EPOCH},
 };
@@ -41,10 +41,12 @@ pub(crate) struct ColdTools {
 
 #[derive(Debug, Default)]
 struct ColdState {
-    /// By object name. A missing object removes nothing: an unmounted share looks the same.
+    /// By object name. A missing object removes nothing, and is stored again.
     known: BTreeMap<String, Evidence>,
     /// Those that this node has found and not stored yet.
     unsaved: BTreeMap<String, Evidence>,
+    /// Those whose objects were found deleted, until that is reported.
+    deleted: BTreeSet<String>,
     is_loaded: bool,
 }
 
@@ -107,6 +109,16 @@ impl ColdTools {
         self.refresh.request_if_old().await;
     }
 
+    /// Words for each object that was found deleted since the last call.
+    pub(crate) async fn take_losses(&self) -> Vec<String> {
+        if lock(&self.state).known.is_empty() {
+            return Vec::new();
+        }
+        self.refresh_if_old().await;
+        let deleted = std::mem::take(&mut lock(&self.state).deleted).into_iter();
+        deleted.map(|name| format!("the cold tool {name} was deleted, and stays cold")).collect()
+    }
+
     /// Words for each tool that has gone cold `within` this time.
     pub(crate) fn describe(&self, within: Duration) -> Vec<String> {
         let from = now_seconds().saturating_sub(within.as_secs());
@@ -152,6 +164,9 @@ impl ColdTools {
     async fn load(&self) -> anyhow::Result<()> {
         let listing = self.store.list(None).take(MAX_TOOLS).map_ok(|object| object.location);
         let mut paths: Vec<_> = listing.try_collect().await?;
+        if paths.len() < MAX_TOOLS {
+            self.note_deleted(&paths.iter().map(AsRef::as_ref).collect());
+        }
         paths.retain(|path| !lock(&self.state).known.contains_key(path.as_ref()));
         let reads = stream::iter(paths).map(|path| async move {
             let bytes = self.store.get(&path).await?.bytes().await?;
@@ -162,6 +177,16 @@ impl ColdTools {
         reads.buffer_unordered(CONCURRENT_READS).try_collect::<()>().await?;
         lock(&self.state).is_loaded = true;
         Ok(())
+    }
+
+    fn note_deleted(&self, listed: &BTreeSet<&str>) {
+        let ColdState { known, unsaved, deleted, .. } = &mut *lock(&self.state);
+        for (name, evidence) in known.iter().filter(|(name, _)| !listed.contains(name.as_str())) {
+            if unsaved.insert(name.clone(), evidence.clone()).is_none() {
+                deleted.insert(name.clone());
+                self.has_unsaved.notify_one();
+            }
+        }
     }
 }
 

@@ -89,6 +89,23 @@ impl Cutoff {
         Ok(())
     }
 
+    /// Stores the cutoff again if another program has deleted it, so that it outlasts a restart. Then it returns words
+    /// for the operator. A store that fails has a finding of its own, and the next call tries again.
+    pub(crate) async fn restore_if_deleted(&self) -> Option<String> {
+        let store = self.store.lock().await;
+        let cutoff = *self.in_force.borrow();
+        if cutoff == self.flag {
+            return None;
+        }
+        if let Some(stored) = store.read().await.ok()? {
+            self.publish(stored, None);
+            return None;
+        }
+        store.write(cutoff).await.ok()?;
+        let cutoff = time::format(cutoff);
+        Some(format!("the distrust of results before {cutoff} was deleted, and stays in force"))
+    }
+
     /// A line for the operator, and one for each distrusted writer and cold tool.
     pub(super) fn describe(&self) -> String {
         let cutoff = *self.in_force.borrow();

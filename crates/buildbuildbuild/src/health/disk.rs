@@ -1,4 +1,4 @@
-//! Findings about the disk: failed writes, a lack of space even while nothing is written, and eviction of new entries.
+//! Findings about the disk: failed writes, a lack of space even while nothing is written, eviction of new entries, and deletions.
 
 use std::{collections::VecDeque, path::Path, sync::Arc, time::Duration};
 
@@ -43,6 +43,11 @@ pub(super) async fn watch(disk: Arc<Disk>, has_bucket: bool, health: NodeHealth)
                 health.report(&kinds::CACHE_TOO_SMALL, retention.problem(Instant::now(), &stats));
             }
         }
+        let deletion = disk.recent_deletion().map(|entries| {
+            let folder = disk.dir().display();
+            format!("files or folders of {folder} were deleted; cache entries lost: {entries}")
+        });
+        health.report(&kinds::FILES_DELETED, deletion);
         sleep(SAMPLE_EVERY).await;
     }
 }

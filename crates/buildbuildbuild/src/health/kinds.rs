@@ -53,6 +53,8 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &TOOLS_DIFFER,
     &WORKER_OUT,
     &COLD_TOOL,
+    &RECORDS_DELETED,
+    &FILES_DELETED,
 ];
 
 pub(crate) const DISK_FAILING: FindingKind = FindingKind {
@@ -159,7 +161,7 @@ pub(crate) const WORKER_OUT: FindingKind = FindingKind {
     id: "worker_out",
     state: HealthState::Degraded("worker out"),
     severity: Severity::Warning,
-    title: "The scheduler has taken out a worker that fails, or is slow at, what others pass",
+    title: "The scheduler has taken out a worker that fails, or is slow at, known good actions",
     remedy: "The first page names it. Check its tools, disk and network; it comes back by itself once it passes.",
 };
 
@@ -170,6 +172,24 @@ pub(crate) const COLD_TOOL: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "A persistent worker gave a wrong result, so its tool has gone cold and its results are withdrawn",
     remedy: "The tool now runs as a plain command. Run bazel clean where it was used, and build again what was released from there.",
+};
+
+pub(crate) const RECORDS_DELETED: FindingKind = FindingKind {
+    bit: 1 << 20,
+    id: "records_deleted",
+    state: HealthState::Degraded("records deleted"),
+    severity: Severity::Warning,
+    title: "Another program has deleted tokens or records of distrust",
+    remedy: "Keep lifecycle rules and clean-up jobs away from them, and create lost tokens again. The log names each record.",
+};
+
+pub(crate) const FILES_DELETED: FindingKind = FindingKind {
+    bit: 1 << 21,
+    id: "files_deleted",
+    state: HealthState::Degraded("files deleted"),
+    severity: Severity::Warning,
+    title: "Another program has deleted from --cache_dir on {nodes}",
+    remedy: "The node goes on without what was deleted. Exclude the folder from clean-up jobs.",
 };
 
 #[cfg(test)]

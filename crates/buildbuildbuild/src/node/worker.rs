@@ -39,6 +39,10 @@ pub(super) async fn start(
     let folder = disk.dir().join("actions");
     let images_folder = disk.dir().join("images");
     let sandbox = start_sandbox(settings, &folder, &images_folder).await?;
+    for folder in [&folder, &images_folder] {
+        disk.keep_folder(folder, bbb_worker::stop_inheritance)
+            .context("the worker's folder was deleted during the start (--cache_dir)")?;
+    }
     let probe = sandbox.probe().clone();
     let images = match (&probe.overlay_refused, &settings.images.default) {
         (Some(why), Some(_)) => {

@@ -110,6 +110,12 @@ async fn a_tool_goes_cold_on_all_nodes() {
     }
     assert_eq!(build(&first, STALE, 1).await, ("cold", true));
     assert_eq!(build(&second, STALE, number).await, ("cold", true));
+
+    drop(second);
+    std::fs::remove_dir_all(bucket.path().join("cold-tools")).unwrap();
+    first.await_text("/", "was deleted, and stays cold").await;
+    let later = Node::start_member(bucket.path(), &["--node_name=c"]).await;
+    later.await_text("/distrust", "A tool's warm results are cache misses").await;
 }
 
 #[tokio::test]

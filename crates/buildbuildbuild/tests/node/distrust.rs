@@ -143,6 +143,17 @@ async fn cutoff_reaches_running_and_later_nodes_of_the_bucket() {
 }
 
 #[tokio::test]
+async fn a_deleted_cutoff_is_reported_and_still_reaches_later_nodes() {
+    let bucket = tempfile::tempdir().unwrap();
+    let node = Node::start_member(bucket.path(), &[]).await;
+    distrust(&node, &[&store_both(&node).await]).unwrap();
+    std::fs::remove_file(bucket.path().join("v1/meta/distrust-results-before")).unwrap();
+    node.await_text("/", "was deleted, and stays in force").await;
+    drop(node);
+    assert_eq!(hits(&Node::start_member(bucket.path(), &[]).await).await, ["new"]);
+}
+
+#[tokio::test]
 async fn command_needs_the_required_header() {
     let node = Node::start(&["--required_header=x-team=a"]).await;
     assert!(distrust(&node, &["now"]).unwrap_err().contains("x-team"));

@@ -134,3 +134,24 @@ async fn the_first_status_of_an_idle_node_knows_that_its_bucket_is_gone() {
     let (code, text) = check(&node, &[]);
     assert!(code == Some(1) && text.contains("The bucket fails"), "{text}");
 }
+
+#[tokio::test]
+async fn actions_see_all_their_inputs_after_a_cleaner_has_deleted_from_the_cache() {
+    let files: Files =
+        (0..500).map(|n| (format!("d{}/f{n}", n % 5), (format!("{n}\n").into(), false))).collect();
+    let cleaners: [&[&str]; 4] =
+        [&["-name", "f7"], &["-type", "d", "-empty"], &["-type", "f"], &[]];
+    for chosen in cleaners {
+        let node = Node::start(&[]).await;
+        let count = async || node.run(&files, "cat d*/* | wc -l").await.stdout;
+        // Inputs that recur become a shared tree.
+        for _ in 0..4 {
+            assert_eq!(count().await, "500\n");
+        }
+        let mut find = Command::new("find");
+        find.arg(node.actions().parent().unwrap()).args(["-mindepth", "1"]);
+        find.args(chosen).arg("-delete").status().unwrap();
+        node.await_text("/healthz", "files deleted").await;
+        assert_eq!(count().await, "500\n", "{chosen:?}");
+    }
+}
