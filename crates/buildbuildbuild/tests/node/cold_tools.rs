@@ -81,7 +81,7 @@ async fn a_stale_tool_goes_cold_on_a_single_node_and_stays_so_after_a_restart() 
     assert_eq!(build(&node, STALE, 1).await, ("warm", true));
     assert_eq!(build(&node, STALE, 2).await, ("warm", false));
     node.await_text("/", "its tool has gone cold").await;
-    node.await_text("/data.json?q=SELECT+verdict+FROM+rechecks", "suspect_tool").await;
+    await_verdicts(&node, "suspect_tool", 1).await;
     assert_eq!(build(&node, STALE, 2).await, ("cold", true));
     assert_eq!(build(&node, STALE, 2).await, ("cached", true));
 
