@@ -103,9 +103,11 @@ impl Node {
     ) -> Self {
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o777)).unwrap();
         let log = fs::File::create(folder.path().join("log")).unwrap();
+        let names_slots = flags.iter().any(|flag| flag.starts_with("--worker_slots="));
         let mut child = Command::new(&line[0])
             .args(&line[1..])
-            .args(["--listen=127.0.0.1", "--port=0", "--autojoin_udp=false", "--worker_slots=1"])
+            .args(["--listen=127.0.0.1", "--port=0", "--autojoin_udp=false"])
+            .args((!names_slots).then_some("--worker_slots=1"))
             .arg(format!("--cache_dir={}", folder.path().join("store").display()))
             .args(flags)
             .stdout(Stdio::piped())

@@ -47,12 +47,15 @@ async fn the_next_scheduling_node_knows_what_an_action_took() {
 async fn a_worker_that_fails_everything_is_taken_out_and_named() {
     let bucket = tempfile::tempdir().unwrap();
     let good = Node::start_member(bucket.path(), &[]).await;
+    let run = async |number| {
+        good.run(&Files::new(), &format!("test $(ulimit -t) != {MARK} # {number}")).await.code
+    };
+    assert_eq!(run(0).await, 0);
     let _bad = bad_worker(bucket.path(), &good).await;
     good.await_text("/api/v1/scale", r#""slots":2"#).await;
 
-    let (files, script) = (Files::new(), format!("test $(ulimit -t) != {MARK}"));
-    let outcomes = join_all((0..40).map(|_| good.run(&files, &script))).await;
-    assert_eq!(outcomes.iter().filter(|outcome| outcome.code != 0).count(), 2);
+    let codes = join_all((1..40).map(run)).await;
+    assert_eq!(codes.iter().filter(|code| **code != 0).count(), 2);
     let cause = "actions that failed on it passed on other workers";
     good.await_text("/", &format!("The worker bad is taken out: {cause}")).await;
     good.await_text("/healthz", "worker out").await;

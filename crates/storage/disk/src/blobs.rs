@@ -196,7 +196,7 @@ impl DiskCas {
                     digest: *digest,
                 });
                 match key.and_then(|key| index.use_entry(&key)) {
-                    Some(known) if known.checked => {}
+                    Some(known) if known.checked && !disk.mending.doubts_index() => {}
                     None if is_complete => {
                         if missing.is_empty() {
                             missing.reserve_exact(count);

@@ -2,7 +2,8 @@
 //! inodes free.
 //!
 //! Each second it makes the missing folders and control files again, and looks for the files of a few entries. After any
-//! sign of a deletion it looks for all of them, and drops the entries that have none.
+//! sign of a deletion it looks for all of them, and drops the entries that have none. The other program may still be at
+//! work, so for some minutes each lookup looks for its file too.
 
 use std::{
     fs::{self, File, Permissions},
@@ -39,9 +40,16 @@ pub(super) struct Mending {
     has_lost_file: AtomicBool,
     /// When the last deletion was noticed, and how many entries it and those shortly before it have cost.
     last: Mutex<Option<(Instant, u64)>>,
+    /// Whether `last` is set, for lookups, which take no further lock.
+    doubts_index: AtomicBool,
 }
 
 impl Mending {
+    /// Whether an entry counts only if its file is seen.
+    pub(super) fn doubts_index(&self) -> bool {
+        self.doubts_index.load(Ordering::Relaxed)
+    }
+
     pub(super) fn note_lost_file(&self) {
         self.has_lost_file.store(true, Ordering::Relaxed);
         self.note_deletion(1);
@@ -49,8 +57,14 @@ impl Mending {
 
     fn note_deletion(&self, entries: u64) {
         let mut last = lock(&self.last);
-        let before = last.filter(|(at, _)| at.elapsed() < REPORT_FOR).map_or(0, |(_, count)| count);
-        *last = Some((Instant::now(), before + entries));
+        *last = Some((Instant::now(), last.map_or(0, |(_, count)| count) + entries));
+        self.doubts_index.store(true, Ordering::Relaxed);
+    }
+
+    fn forget_old_deletion(&self) {
+        let mut last = lock(&self.last);
+        last.take_if(|(at, _)| at.elapsed() >= REPORT_FOR);
+        self.doubts_index.store(last.is_some(), Ordering::Relaxed);
     }
 }
 
@@ -67,7 +81,7 @@ impl Disk {
 
     /// Set if another program has lately deleted from the folder: how many blobs and results were lost.
     pub fn recent_deletion(&self) -> Option<u64> {
-        lock(&self.mending.last).filter(|(at, _)| at.elapsed() < REPORT_FOR).map(|(_, count)| count)
+        lock(&self.mending.last).map(|(_, count)| count)
     }
 
     /// Runs until `stop` is requested.
@@ -84,6 +98,7 @@ impl Disk {
 
     /// One round. Takes the count of deletions that the last round has handled, and returns the new one. Blocks.
     fn mend(&self, handled: u64, stop: &Stop) -> u64 {
+        self.mending.forget_old_deletion();
         let has_lost_sentinel = self.layout.sentinels().iter().any(|path| is_gone(path));
         if has_lost_sentinel && self.deletions.count() == handled {
             self.deletions.add();
@@ -98,14 +113,12 @@ impl Disk {
         };
         let slots = self.index().slots();
         for _ in 0..SAMPLE_LEN.min(slots) {
-            self.drop_if_deleted(bbb_sync::random() as u32 % slots);
+            self.look_for(bbb_sync::random() as u32 % slots);
         }
         let has_lost_file = self.mending.has_lost_file.swap(false, Ordering::Relaxed);
         if has_restored || has_lost_file || deletions != handled {
             self.mending.note_deletion(0);
-            (0..slots)
-                .take_while(|_| !stop.is_requested())
-                .for_each(|slot| self.drop_if_deleted(slot));
+            (0..slots).take_while(|_| !stop.is_requested()).for_each(|slot| self.look_for(slot));
         }
         deletions
     }
@@ -150,11 +163,16 @@ impl Disk {
         Ok(())
     }
 
-    fn drop_if_deleted(&self, slot: u32) {
+    fn look_for(&self, slot: u32) {
         let Some((key, ..)) = self.index().at(slot) else { return };
+        self.drop_if_deleted(&key);
+    }
+
+    /// Removes an entry if its file is gone. Blocks.
+    pub(super) fn drop_if_deleted(&self, key: &Key) {
         let _path_lock = self.path_lock(key.digest);
-        if is_gone(&self.path(&key)) {
-            self.drop_deleted(&key);
+        if is_gone(&self.path(key)) {
+            self.drop_deleted(key);
         }
     }
 

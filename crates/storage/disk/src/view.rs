@@ -124,6 +124,14 @@ impl View {
         // missing.
         let is_complete = self.disk.is_complete();
         if let Some(key) = self.key(kind, digest) {
+            if self.disk.mending.doubts_index() {
+                let disk = Arc::clone(&self.disk);
+                let look = move || {
+                    disk.drop_if_deleted(&key);
+                    Ok(())
+                };
+                blocking("looking for a file", look).await?;
+            }
             let known = if is_read {
                 self.disk.index().read_entry(&key)
             } else {

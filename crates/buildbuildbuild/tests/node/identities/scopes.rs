@@ -114,8 +114,9 @@ async fn a_run_that_was_denied_the_network_is_a_hit_only_for_those_without_the_r
     let online = node.new_token("colleague");
     for name in ["dev/one", "fork", "sharing"] {
         let offline = node.new_token(name);
+        let script = format!("echo {name}");
         let request =
-            node.acting_as(&offline).upload(&Files::new(), "true", Default::default()).await;
+            node.acting_as(&offline).upload(&Files::new(), &script, Default::default()).await;
         let first = node.response(request.clone()).await.unwrap();
         assert!(first.message.contains("lacks the right network"), "{first:?}");
         assert_eq!(node.read_result("", request.action_digest.clone().unwrap()).await, Code::Ok);

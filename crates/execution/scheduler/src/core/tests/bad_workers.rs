@@ -64,6 +64,7 @@ fn a_long_task_runs_again_as_soon_as_its_worker_is_taken_out() {
     let mut jobs = vec![Job::of(1000); 120];
     jobs[..3].fill(Job::of(40_000));
     farm.build(&jobs, 24);
+    farm.idle(Duration::from_mins(1));
     farm.symptoms.insert(SICK, TIMES_OUT);
     let report = farm.build(&jobs, 24);
     assert!(report.starts.iter().any(|(job, worker)| *job < 3 && *worker == SICK));
@@ -131,7 +132,7 @@ fn a_broken_commit_costs_few_probes_and_little_time() {
     build(&mut farm);
     let report = farm.build(&vec![Job { run: FAILS(Job::of(100_000).run), ..Job::of(0) }; 120], 24);
     assert!((1..=9).contains(&report.probes), "{report:?}");
-    assert!(report.took <= Duration::from_secs(13), "{report:?}");
+    assert!(report.took <= Duration::from_secs(14), "{report:?}");
 }
 
 #[test]

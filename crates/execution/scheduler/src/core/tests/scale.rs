@@ -13,7 +13,11 @@ fn of_mnemonic(key: u8, mnemonic: &str) -> Submission {
 
 /// Lets one action of the mnemonic pass after this many seconds.
 fn teach(world: &mut World, key: u8, mnemonic: &str, seconds: f64) {
-    world.submit(of_mnemonic(key, mnemonic));
+    pass(world, of_mnemonic(key, mnemonic), seconds);
+}
+
+fn pass(world: &mut World, submission: Submission, seconds: f64) {
+    world.submit(submission);
     let (worker, lease) = world.nth_held(0).unwrap();
     let run = Duration::from_secs_f64(seconds);
     let run = Measurement { has_passed: true, run, ..Measurement::default() };
@@ -151,14 +155,23 @@ fn actions_stop_waiting_when_the_autoscaler_is_gone() {
 fn a_long_action_waits_a_little_for_a_lasting_worker() {
     let mut world = World::new(Limits::default());
     let lasting = world.join(1, 0);
-    teach(&mut world, 200, "Test", 90.0);
+    let of_target = |key, target: &str| {
+        let description = Description {
+            target: target.into(),
+            mnemonic: "Test".into(),
+            ..Description::default()
+        };
+        Submission {
+            timeout: Duration::from_hours(1),
+            description: description.into(),
+            ..submission(key, 0, 0)
+        }
+    };
+    pass(&mut world, of_target(200, "//:long"), 90.0);
     let spot = world.join_as(WorkerOffer { is_preemptible: true, ..world.worker(4) });
     world.granted.clear();
-    let ids = [(0, "Test"), (1, "Test"), (2, "Copy")].map(|(key, mnemonic)| {
-        world
-            .submit(Submission { timeout: Duration::from_hours(1), ..of_mnemonic(key, mnemonic) })
-            .unwrap()
-    });
+    let ids = [(0, "//:long"), (1, "//:long"), (2, "//:new")]
+        .map(|(key, target)| world.submit(of_target(key, target)).unwrap());
     assert_eq!(world.granted, [(lasting, ids[0]), (spot, ids[2])]);
     world.wait_alive(LASTING_WAIT);
     assert_eq!(world.granted[2..], [(spot, ids[1])]);
