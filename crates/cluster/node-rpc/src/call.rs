@@ -60,7 +60,8 @@ pub(crate) enum WaitsFor {
     /// The node and its bucket. A timeout opens only the bucket breaker, so the node's disk stays
     /// readable.
     Bucket,
-    /// An external server, possibly for minutes. A timeout opens no breaker.
+    /// An external server, possibly for minutes. A timeout opens no breaker. Only a failed connection skips the node:
+    /// one that was late for another call still saves a second download.
     Outside,
 }
 
@@ -68,23 +69,28 @@ impl Peer {
     /// Acquires the permits for a call. Fails if a relevant breaker is open.
     pub(crate) fn enter(&self, waits_for: WaitsFor) -> Result<Permits, CallError> {
         let now = Instant::now();
-        let node = match waits_for {
-            WaitsFor::Node | WaitsFor::Bucket => self.node.enter(now),
-            WaitsFor::Outside => self.node.enter_long_running(now),
+        let (connection, node) = match waits_for {
+            WaitsFor::Node | WaitsFor::Bucket => {
+                (Some(self.connection.enter_anyway()), self.node.enter(now))
+            }
+            WaitsFor::Outside => {
+                (self.connection.enter_long_running(now), Some(self.node.enter_anyway()))
+            }
         };
-        let node = node.ok_or(CallError::Skipped)?;
+        let (connection, node) = connection.zip(node).ok_or(CallError::Skipped)?;
         let bucket = match waits_for {
             WaitsFor::Node | WaitsFor::Outside => None,
             WaitsFor::Bucket => Some(self.bucket.enter(now).ok_or(CallError::Skipped)?),
         };
-        Ok(Permits { node, bucket, waits_for })
+        Ok(Permits { connection, node, bucket, waits_for })
     }
 
     /// Acquires permits even if a breaker is open, for callers that must try this node.
     pub(crate) fn enter_anyway(&self) -> Permits {
         let node = self.node.enter_anyway();
         let bucket = Some(self.bucket.enter_anyway());
-        Permits { node, bucket, waits_for: WaitsFor::Bucket }
+        let connection = self.connection.enter_anyway();
+        Permits { connection, node, bucket, waits_for: WaitsFor::Bucket }
     }
 
     /// Makes a unary call.
@@ -223,6 +229,7 @@ async fn ready(grpc: &mut Grpc<PeerChannel>) -> Result<(), Status> {
 /// The breaker permits of one call.
 #[derive(Debug)]
 pub(crate) struct Permits {
+    connection: Permit,
     node: Permit,
     /// `None` if the response does not depend on the bucket.
     bucket: Option<Permit>,
@@ -248,6 +255,7 @@ impl Permits {
                 Err(CallError::Refused(Box::new(status)))
             }
             Ok(Err(status)) => {
+                self.connection.failed(Instant::now());
                 self.node.failed(Instant::now());
                 Err(CallError::Lost(Box::new(status)))
             }
@@ -261,6 +269,7 @@ impl Permits {
     }
 
     fn answered(&self) {
+        self.connection.answered();
         self.node.answered();
         if let Some(bucket) = &self.bucket {
             bucket.answered();

@@ -34,7 +34,9 @@ pub struct Connections {
 pub struct Peer {
     pub(crate) id: MemberId,
     pub(crate) channel: PeerChannel,
-    /// The breaker for all calls to the node.
+    /// The breaker for calls that wait for an external server. Timeouts do not open it.
+    pub(crate) connection: Arc<Breaker>,
+    /// The breaker for all other calls to the node.
     pub(crate) node: Arc<Breaker>,
     /// An additional breaker for calls that may make the node access the bucket.
     pub(crate) bucket: Arc<Breaker>,
@@ -107,7 +109,8 @@ impl Connections {
     /// Returns a handle with a connection of its own, outside the pool.
     pub(crate) fn connect(&self, id: &MemberId) -> Peer {
         let channel = self.dialer.dial(id, self.bounds);
-        Peer { id: id.clone(), channel, node: Arc::default(), bucket: Arc::default() }
+        let [connection, node, bucket] = Default::default();
+        Peer { id: id.clone(), channel, connection, node, bucket }
     }
 
     fn peers(&self) -> MutexGuard<'_, HashMap<MemberId, Arc<Peer>>> {

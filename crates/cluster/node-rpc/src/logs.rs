@@ -293,7 +293,8 @@ mod tests {
         let id = MemberId { name: "host".into(), generation: 1, gossip: address, port: address };
         let channel = tower::ServiceExt::map_err(channel, io::Error::other);
         let channel = crate::PeerChannel::new(channel);
-        let peer = Peer { id, channel, node: Arc::default(), bucket: Arc::default() };
+        let [connection, node, bucket] = Default::default();
+        let peer = Peer { id, channel, connection, node, bucket };
         let append =
             tokio::time::timeout(2 * ANSWERED_WITHIN, write(&peer, WriteRequest::default()));
         tokio::select! {
