@@ -71,11 +71,11 @@ impl SharedAssets {
             Asset::Blob => FETCH_BLOB,
             Asset::Directory => FETCH_DIRECTORY,
         };
-        // The owner waits for an external server, so a timeout must not open its circuit breaker.
-        let permits = peer.enter(WaitsFor::Outside).ok()?;
         // `fetched` is the extra time allowed for forwarding.
         let within = timeout.saturating_add(self.connections.bounds().fetched);
-        match peer.call(permits, path, request, within).await {
+        // The owner waits for an external server, so a timeout must not open its circuit breaker.
+        let call = async { peer.call(peer.enter(WaitsFor::Outside)?, path, request, within).await };
+        match call.await {
             Ok(answer) => {
                 tracing::debug!(%owner, "an asset was fetched by its owner");
                 Some(answer)

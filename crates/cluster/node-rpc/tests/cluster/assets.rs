@@ -13,7 +13,7 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
-use bbb_node_rpc::assets::Asset;
+use bbb_node_rpc::{Bounds, assets::Asset};
 use bbb_reapi::proto::asset::{
     FetchBlobRequest, FetchBlobResponse, FetchDirectoryRequest, FetchDirectoryResponse,
     fetch_server::Fetch,
@@ -119,6 +119,19 @@ async fn one_node_fetches_for_all() {
     let key = Digest::of(Function::Sha256, b"any");
     let answer = rig.node("a").assets.fetch(Asset::Directory, key, request, LONG).await;
     assert_eq!(answer.map(|answer: FetchDirectoryResponse| answer.uri).as_deref(), Some("x:y"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_that_was_late_for_another_call_still_fetches() {
+    let bounds = Bounds { hint_batch: Duration::from_millis(50), ..Bounds::default().times(20) };
+    let rig = Rig::with(&["a", "b"], bounds).await;
+    rig.cede_ownership("a", "b");
+    rig.node("b").link.set(State::Hung);
+    // The write waits until its hint to the owner has timed out.
+    let (digest, bytes) = rig.blob_of(&["b"], 500_000);
+    rig.node("a").cas().put(digest, bytes.into()).await.unwrap();
+    rig.node("b").link.set(State::Whole);
+    assert_eq!(fetch(&rig, "a", LONG).await.as_deref(), Some("https://files.example/x"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
