@@ -3,10 +3,9 @@
 
 use std::{
     collections::HashMap,
-    fs::{self, File, Permissions},
+    fs::File,
     io::{self, Read as _, Write as _},
-    os::unix::fs::PermissionsExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::Duration,
 };
 
@@ -28,10 +27,14 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
-use tempfile::NamedTempFile;
 use tonic::{Code, Status, transport::Channel};
 
-use crate::{connection::Connection, progress::Progress, remote_cas::RemoteCas};
+use crate::{
+    connection::Connection,
+    destination::{Destination, cannot_write},
+    progress::Progress,
+    remote_cas::RemoteCas,
+};
 
 /// A larger blob is streamed, in pieces of this size.
 const MAX_BATCHED_BYTES: u64 = 1 << 20;
@@ -55,13 +58,6 @@ pub(crate) struct Blobs {
 pub(crate) enum Content {
     Bytes(Vec<u8>),
     File(PathBuf),
-}
-
-/// A file that a download replaces.
-#[derive(Debug)]
-pub(crate) struct Destination {
-    pub(crate) path: PathBuf,
-    pub(crate) is_executable: bool,
 }
 
 /// A refusal or fault that a caller acts on.
@@ -274,7 +270,7 @@ impl Blobs {
         for destination in others {
             destination.replace_with(&mut file.reopen()?)?;
         }
-        file.persist(&first.path).map(drop).with_context(|| cannot_write(&first.path))
+        first.persist(file)
     }
 
     fn client(&self) -> ContentAddressableStorageClient<Channel> {
@@ -297,29 +293,6 @@ impl Content {
             ),
         })
     }
-}
-
-impl Destination {
-    /// Renames a new file over the path, so a symbolic link there is replaced and not followed.
-    pub(crate) fn replace_with(&self, content: &mut impl io::Read) -> anyhow::Result<()> {
-        let mut file = self.temporary()?;
-        io::copy(content, &mut file).with_context(|| cannot_write(&self.path))?;
-        file.persist(&self.path).map(drop).with_context(|| cannot_write(&self.path))
-    }
-
-    fn temporary(&self) -> anyhow::Result<NamedTempFile> {
-        if self.path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
-            fs::remove_dir_all(&self.path).with_context(|| cannot_write(&self.path))?;
-        }
-        let mode = Permissions::from_mode(if self.is_executable { 0o777 } else { 0o666 });
-        let folder = self.path.parent().unwrap_or(Path::new("."));
-        let file = tempfile::Builder::new().permissions(mode).tempfile_in(folder);
-        file.with_context(|| cannot_write(&self.path))
-    }
-}
-
-pub(crate) fn cannot_write(path: &Path) -> String {
-    format!("cannot write {}", path.display())
 }
 
 /// Whether the node refused because the caller lacks a right.

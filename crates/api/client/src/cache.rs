@@ -1,20 +1,23 @@
 //! The subcommands `cache save` and `cache restore`, which keep a CI job's folders as a tree of blobs, and
 //! `cache import`.
 
+mod attributes;
+mod contents;
 mod import;
+mod paths;
 mod restore;
 mod scan;
 
-use std::path::{Component, Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function, InstanceName};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use self::scan::Scan;
+use self::{paths::Paths, scan::Scan};
 use crate::{
-    blobs::{Blobs, is_denied},
+    blobs::{Blobs, Content, is_denied},
     connection::ServerArgs,
     progress::{Progress, size},
     warn,
@@ -22,6 +25,7 @@ use crate::{
 
 /// The name of these commands' cache on the node.
 const TOOL: &str = "files";
+const INVALID_ENTRY: &str = "the entry is not valid";
 
 /// The command line of `cache`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -43,10 +47,13 @@ enum Action {
         #[command(flatten)]
         place: Place,
     },
-    /// Bring them back; downloads only what differs, and prints hit, fallback or miss first
+    /// Bring them back with their times; downloads only what differs, and prints hit, fallback or miss first
     Restore {
         /// The name of the entry
         key: String,
+        /// The paths of one save [default: all that were saved under the key]
+        #[arg(value_name = "PATH")]
+        paths: Vec<PathBuf>,
         /// Without that entry, take the latest whose key begins with this, which ends in - / or :; repeatable
         #[arg(long, value_name = "PREFIX")]
         fallback: Vec<String>,
@@ -64,7 +71,7 @@ enum Action {
 
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 struct Place {
-    /// The folder that the paths are relative to. Nothing outside it is written
+    /// The folder that the paths are relative to
     #[arg(long, value_name = "DIR", default_value = ".")]
     directory: PathBuf,
     #[command(flatten)]
@@ -80,15 +87,37 @@ struct Cluster {
     server: ServerArgs,
 }
 
-/// An entry, as the node takes and returns it.
+/// One save, as the node takes and returns it.
 #[derive(Deserialize, Serialize)]
 struct Saved {
     key: String,
-    hash: String,
-    size: i64,
-    paths: Vec<String>,
+    #[serde(flatten)]
+    root: BlobName,
+    /// Clients and nodes up to f8e1ca7f store none.
+    attributes: Option<BlobName>,
+    paths: Paths,
     content_bytes: u64,
 }
+
+#[derive(Deserialize, Serialize)]
+struct BlobName {
+    hash: String,
+    size: i64,
+}
+
+/// The saves of one key.
+#[derive(Deserialize)]
+struct Found {
+    #[serde(flatten)]
+    latest: Saved,
+    /// Oldest first.
+    #[serde(default)]
+    earlier: Vec<Saved>,
+}
+
+/// Why an entry cannot be restored here without harm. It is found before anything is written, and makes a miss.
+#[derive(Debug)]
+struct Conflict(String);
 
 /// Returns a line that says what was done.
 ///
@@ -103,7 +132,16 @@ pub(crate) async fn run(Args { action }: Args) -> anyhow::Result<String> {
             }
             saved => saved,
         },
-        Action::Restore { key, fallback, place } => restore(&key, &fallback, place).await,
+        Action::Restore { key, paths, fallback, place } => {
+            let restored = match restore(&key, &paths, &fallback, place).await {
+                Err(error) if error.is::<Conflict>() => {
+                    warn(&format!("nothing was restored: {error}"));
+                    None
+                }
+                restored => restored?,
+            };
+            Ok(restored.unwrap_or_else(|| format!("miss {key:?}\n")))
+        }
         Action::Import { source, cluster } => import::run(&source, &cluster.connect().await?).await,
     }
 }
@@ -116,18 +154,29 @@ impl Cluster {
 
 async fn save(key: String, paths: &[PathBuf], place: Place) -> anyhow::Result<String> {
     let Place { directory, cluster } = place;
-    let paths = paths.iter().map(|path| relative(path)).collect::<anyhow::Result<Vec<_>>>()?;
-    if let Some(path) = paths.iter().find(|path| !scan::exists(&directory, path)) {
-        anyhow::bail!("{path:?} is not in {}, or lies behind a symbolic link", directory.display());
+    let paths = Paths::try_from(paths.to_vec())?;
+    if let Some(path) = paths.iter().find(|it| directory.join(it).symlink_metadata().is_err()) {
+        anyhow::bail!("{path:?} is not in {}", directory.display());
     }
     let blobs = cluster.connect().await?;
-    let scan = Scan::of(&directory, &paths)?;
+    let mut scan = Scan::of(&directory, &paths)?;
+    for path in paths.iter() {
+        let metadata = scan.metadata.get(path).with_context(|| {
+            format!("{path:?} is no file, folder or link, or lies behind a link that is saved too")
+        })?;
+        if metadata.is_symlink() && directory.join(path).is_dir() {
+            warn(&format!("{path:?} is saved as a symbolic link, without the files behind it"));
+        }
+    }
+    let encoded = attributes::encode(scan.metadata.values());
+    let attributes = Digest::of(Function::Sha256, &encoded);
+    scan.blobs.insert(attributes, Content::Bytes(encoded));
     let progress = Progress::new("Saving");
     blobs.upload(&scan.blobs, &progress).await?;
     let saved = Saved {
         key,
-        hash: scan.root.hex().to_string(),
-        size: scan.root.size_bytes().cast_signed(),
+        root: BlobName::of(scan.root),
+        attributes: Some(BlobName::of(attributes)),
         paths,
         content_bytes: scan.content_bytes,
     };
@@ -136,28 +185,52 @@ async fn save(key: String, paths: &[PathBuf], place: Place) -> anyhow::Result<St
     Ok(format!("saved {:?}: {} files, {all}; uploaded {moved}\n", saved.key, scan.files.len()))
 }
 
-async fn restore(key: &str, fallbacks: &[String], place: Place) -> anyhow::Result<String> {
+/// `None` for a miss.
+async fn restore(
+    key: &str,
+    paths: &[PathBuf],
+    fallbacks: &[String],
+    place: Place,
+) -> anyhow::Result<Option<String>> {
     let Place { directory, cluster } = place;
+    let named = Paths::try_from(paths.to_vec())?;
     let blobs = cluster.connect().await?;
-    let found = blobs.post(TOOL, "restore", &json!({"key": key, "fallbacks": fallbacks})).await?;
-    let Some(saved) = serde_json::from_str::<Option<Saved>>(&found)? else {
-        return Ok(format!("miss {key:?}\n"));
-    };
-    let paths = saved.paths.iter().map(|path| relative(Path::new(path)));
-    let paths = paths.collect::<anyhow::Result<Vec<_>>>().context("the entry is not valid")?;
-    let root = Digest::parse(Function::Sha256, &saved.hash, saved.size)?;
+    let wanted = json!({"key": key, "paths": named, "fallbacks": fallbacks});
+    let found = blobs.post(TOOL, "restore", &wanted).await?;
+    let found: Option<Found> = serde_json::from_str(&found).context(INVALID_ENTRY)?;
+    let Some(Found { latest, earlier: mut saves }) = found else { return Ok(None) };
+    let found_key = latest.key.clone();
+    saves.push(latest);
+    let all: Paths = saves.iter().map(|saved| &saved.paths).collect();
+    // Nodes up to f8e1ca7f ignore the paths.
+    if !paths.is_empty() && all != named {
+        return Ok(None);
+    }
+    let locations = all.locate(&directory, &named)?;
+    let local = Scan::of(&directory, &all)?;
     let progress = Progress::new("Restoring");
-    let written = restore::tree(&blobs, root, &directory, &paths, &progress).await?;
-    let outcome = if saved.key == key { "hit" } else { "fallback" };
-    let [all, moved] = [saved.content_bytes, progress.done_bytes()].map(size);
-    Ok(format!("{outcome} {:?}: {all}; wrote {written} files, downloaded {moved}\n", saved.key))
+    let contents = contents::read(&blobs, &saves, &local, &progress).await?;
+    let written = restore::write(&blobs, &contents, &locations, &local, &progress).await?;
+    let outcome = if found_key == key { "hit" } else { "fallback" };
+    let content_bytes = contents.values().map(contents::Item::size_bytes).sum();
+    let [all, moved] = [content_bytes, progress.done_bytes()].map(size);
+    Ok(Some(format!("{outcome} {found_key:?}: {all}; wrote {written} files, downloaded {moved}\n")))
 }
 
-/// The path in its normal form, which is empty for `.`.
-fn relative(path: &Path) -> anyhow::Result<String> {
-    let names = path.components().filter(|it| *it != Component::CurDir).map(|it| match it {
-        Component::Normal(name) => name.to_str().with_context(|| format!("{path:?} is not UTF-8")),
-        _ => anyhow::bail!("{path:?} is not below --directory: give a relative path without `..`"),
-    });
-    Ok(names.collect::<anyhow::Result<Vec<_>>>()?.join("/"))
+impl BlobName {
+    fn of(digest: Digest) -> Self {
+        Self { hash: digest.hex().to_string(), size: digest.size_bytes().cast_signed() }
+    }
+
+    fn digest(&self) -> anyhow::Result<Digest> {
+        Digest::parse(Function::Sha256, &self.hash, self.size).context(INVALID_ENTRY)
+    }
 }
+
+impl std::fmt::Display for Conflict {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Conflict {}

@@ -27,8 +27,9 @@ use self::{
     protocol::{Command, Request, Response},
 };
 use crate::{
-    blobs::{Blobs, Content, Destination},
+    blobs::{Blobs, Content},
     connection::ServerArgs,
+    destination::Destination,
     progress::Progress,
     warn,
 };
@@ -164,6 +165,7 @@ impl Session {
         let mut found = found.into_iter();
         for (id, action) in batch {
             let output = found.next().flatten().filter(|output| output.action == action);
+            let output = output.map(Output::without_future_time);
             match output.and_then(|output| Some((self.local.put(&output).ok()?, output))) {
                 Some((path, output)) => {
                     self.counts().remote_hits += 1;
@@ -188,7 +190,7 @@ impl Session {
             let digest = output.digest()?;
             if !self.local.use_blob(digest) {
                 let path = self.local.blob_path(digest);
-                wanted.insert(digest, vec![Destination { path, is_executable: false }]);
+                wanted.insert(digest, vec![Destination { path, stamp: None }]);
             }
         }
         blobs.download(&wanted, &Progress::default()).await?;

@@ -7,6 +7,7 @@ mod blobs;
 mod cache;
 mod connection;
 mod credential_helper;
+mod destination;
 mod digest;
 mod distrust;
 mod forget;

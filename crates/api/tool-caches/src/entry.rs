@@ -8,12 +8,20 @@ use prost::Message as _;
 
 use crate::tools::Tool;
 
+/// The labels of a record's blobs.
+const CONTENT: &str = "content";
+const ATTRIBUTES: &str = "attributes";
+
 /// A blob or a tree, and what the tool wants back with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     /// Of the blob, or of the tree's root `Directory`.
     pub(crate) digest: Digest,
     pub(crate) is_tree: bool,
+    /// A blob that describes the files of a tree. The entry is served only while that blob exists too.
+    pub(crate) attributes: Option<Digest>,
+    /// When the content was made, in nanoseconds since 1970 by the client's clock; zero if that is not known.
+    pub(crate) made_at_ns: u64,
     /// How long the content took to make; zero if that is not known.
     pub(crate) made_in: Duration,
     pub(crate) note: String,
@@ -26,6 +34,8 @@ struct StoredValue {
     made_in_us: u64,
     #[prost(string, tag = "2")]
     note: String,
+    #[prost(uint64, tag = "3")]
+    made_at_ns: u64,
 }
 
 /// The name of the record of `key`. Names are stored, so the derivation must not change.
@@ -35,23 +45,34 @@ pub(crate) fn record_name(tool: &Tool, key: &str) -> RecordName {
 
 impl Entry {
     pub(crate) fn blob(digest: Digest, made_in: Duration) -> Self {
-        Self { digest, is_tree: false, made_in, note: String::new() }
+        Self {
+            digest,
+            is_tree: false,
+            attributes: None,
+            made_at_ns: 0,
+            made_in,
+            note: String::new(),
+        }
     }
 
     /// `None` if the record names no content, as after a deletion.
     pub(crate) fn of(record: &Record) -> Option<Self> {
-        let StoredValue { made_in_us, note } = StoredValue::decode(record.value()).ok()?;
-        let blob = record.find_blob(|_| Some(Function::Sha256));
+        let StoredValue { made_in_us, note, made_at_ns } =
+            StoredValue::decode(record.value()).ok()?;
+        let [blob, attributes] = [CONTENT, ATTRIBUTES]
+            .map(|wanted| record.find_blob(|label| (label == wanted).then_some(Function::Sha256)));
         let digest = blob.or_else(|| record.trees(Function::Sha256)?.pop())?;
         let made_in = Duration::from_micros(made_in_us);
-        Some(Self { digest, is_tree: blob.is_none(), made_in, note })
+        Some(Self { digest, is_tree: blob.is_none(), attributes, made_at_ns, made_in, note })
     }
 
     pub(crate) fn into_result(self, name: &RecordName) -> ActionResult {
         let made_in_us = u64::try_from(self.made_in.as_micros()).unwrap_or(u64::MAX);
-        let value = StoredValue { made_in_us, note: self.note }.encode_to_vec();
-        let blob = (!self.is_tree).then(|| ("content".to_owned(), self.digest));
-        let record = Record::new(value, blob, self.is_tree.then_some(self.digest));
+        let value = StoredValue { made_in_us, note: self.note, made_at_ns: self.made_at_ns }
+            .encode_to_vec();
+        let blob = (!self.is_tree).then(|| (CONTENT.to_owned(), self.digest));
+        let blobs = blob.into_iter().chain(self.attributes.map(|it| (ATTRIBUTES.to_owned(), it)));
+        let record = Record::new(value, blobs, self.is_tree.then_some(self.digest));
         std::sync::Arc::unwrap_or_clone(record.into_message(name))
     }
 }
@@ -72,5 +93,16 @@ mod tests {
             assert_eq!(Entry::of(&Record::from_message(result.into())), Some(entry));
         }
         assert_eq!(Entry::of(&Record::default()), None);
+    }
+
+    #[test]
+    fn a_tree_refers_to_its_attributes() {
+        let [root, attributes] = [b"1", b"2"].map(|it| Digest::of(Function::Sha256, it));
+        let blob = Entry::blob(root, Duration::ZERO);
+        let entry = Entry { is_tree: true, attributes: Some(attributes), made_at_ns: 9, ..blob };
+        let record = Record::from_message(entry.clone().into_result(&"n".into()).into());
+        assert_eq!(record.value(), b"\x18\x09");
+        assert_eq!(record.blobs(Function::Sha256), Some(vec![attributes]));
+        assert_eq!(Entry::of(&record), Some(entry));
     }
 }

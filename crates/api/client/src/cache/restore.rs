@@ -1,131 +1,210 @@
-//! Writes a tree into a folder, and downloads only the directories and files that differ from what is there.
+//! Writes the contents of an entry as tar would extract them, and downloads only the files that differ from what is
+//! there. Other files stay.
 //!
-//! The tree is not trusted. Its names are single path segments, each folder on the way is made a real one, files are
-//! renamed into place, and links come last. So nothing is written outside the folder.
+//! The entry is not trusted. Each of its folders is made a real one, files are renamed into place, and symbolic links
+//! come last. So nothing is written outside the saved paths.
 
 use std::{
-    collections::{HashMap, HashSet},
-    fs, io,
-    os::unix::fs::symlink,
+    collections::HashMap,
+    fs::{self, DirBuilder, File, Permissions},
+    io,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
+    time::{Duration, SystemTime},
 };
 
 use anyhow::Context as _;
-use bbb_digest::{Digest, Function};
-use bbb_reapi::Directory;
-use bbb_store::MAX_MESSAGE_BYTES;
+use bbb_digest::Digest;
+use rustix::{
+    fs::{AtFlags, CWD, Mode, Timespec, Timestamps, utimensat},
+    process::{geteuid, umask},
+};
 
-use super::scan::Scan;
+use super::{
+    Conflict, INVALID_ENTRY,
+    attributes::{PERMISSIONS, since_1970},
+    contents::{Contents, Item, ItemKind},
+    paths::Locations,
+    scan::Scan,
+};
 use crate::{
-    blobs::{Blobs, Destination, cannot_write},
+    blobs::Blobs,
+    destination::{Destination, Stamp, cannot_write},
     progress::Progress,
 };
 
-/// A small tree can name the same directory so often that it would never end.
-const MAX_ENTRIES: usize = 5_000_000;
+/// The time of files that were saved without one: 2 January 1980. Every source is newer, so make and Cargo build again.
+/// Zip archives cannot hold a time before 1980.
+const UNKNOWN_TIME: Duration = Duration::from_hours(3653 * 24);
+const OWNER: u32 = 0o700;
 
-/// What is left to do once the folders exist.
+/// The steps of a restore, in their order. Paths are absolute.
 #[derive(Default)]
-struct Plan {
-    files: HashMap<Digest, Vec<Destination>>,
-    links: Vec<(PathBuf, String)>,
-    entries: usize,
+struct Plan<'a> {
+    /// Empty folders in the place of a file or link.
+    empty_folders: Vec<PathBuf>,
+    /// Parents first.
+    folders: Vec<(PathBuf, Stamp)>,
+    /// Files that have the right content already.
+    kept: Vec<(PathBuf, Stamp)>,
+    downloads: HashMap<Digest, Vec<Destination>>,
+    /// Each with the file that it becomes a link to.
+    hard_links: Vec<(PathBuf, PathBuf)>,
+    links: Vec<(PathBuf, &'a str, SystemTime)>,
 }
 
-/// Restores the tree `root`, which was saved from `paths`. Other files stay. Returns how many files it wrote.
-pub(super) async fn tree(
+/// Returns how many files got a new content.
+///
+/// # Errors
+/// A [`Conflict`] if a folder with files is in the place of a file or link.
+pub(super) async fn write(
     blobs: &Blobs,
-    root: Digest,
-    folder: &Path,
-    paths: &[String],
+    contents: &Contents,
+    locations: &Locations,
+    local: &Scan,
     progress: &Progress,
 ) -> anyhow::Result<usize> {
-    fs::create_dir_all(folder).with_context(|| cannot_write(folder))?;
-    let folder = folder.canonicalize()?;
-    let local = Scan::of(&folder, paths)?;
-    let mut plan = Plan::default();
-    let mut level = vec![(folder, root)];
-    while !level.is_empty() {
-        level.retain(|(path, digest)| local.folders.get(path) != Some(digest));
-        let directories = read(blobs, level.iter().map(|it| it.1).collect(), progress).await?;
-        for (path, digest) in std::mem::take(&mut level) {
-            level.extend(plan.add(&path, &directories[&digest], &local)?);
-        }
+    let plan = Plan::new(contents, locations, local)?;
+    // No folder is removed after this.
+    for path in &plan.empty_folders {
+        fs::remove_dir(path).with_context(|| cannot_write(path))?;
     }
-    blobs.download(&plan.files, progress).await?;
-    for (path, target) in &plan.links {
-        link(path, target).with_context(|| cannot_write(path))?;
+    for path in locations.parents() {
+        fs::create_dir_all(path).with_context(|| cannot_write(path))?;
     }
-    Ok(plan.files.values().map(Vec::len).sum())
+    for (path, stamp) in &plan.folders {
+        make_writable_folder(path, stamp.mode).with_context(|| cannot_write(path))?;
+    }
+    for (path, stamp) in &plan.kept {
+        stamp_file(path, *stamp).with_context(|| cannot_write(path))?;
+    }
+    blobs.download(&plan.downloads, progress).await?;
+    for (path, original) in &plan.hard_links {
+        // Some file systems have no hard links.
+        let _stays_a_copy = hard_link(path, original);
+    }
+    for (path, target, modified) in &plan.links {
+        link(path, target, *modified).with_context(|| cannot_write(path))?;
+    }
+    for (path, stamp) in plan.folders.iter().rev() {
+        stamp_folder(path, *stamp).with_context(|| cannot_write(path))?;
+    }
+    Ok(plan.downloads.values().map(Vec::len).sum())
 }
 
-async fn read(
-    blobs: &Blobs,
-    digests: HashSet<Digest>,
-    progress: &Progress,
-) -> anyhow::Result<HashMap<Digest, Directory>> {
-    let is_small = |digest: &Digest| digest.size_bytes() <= MAX_MESSAGE_BYTES;
-    anyhow::ensure!(digests.iter().all(is_small), "the entry has a folder that is too large");
-    let size_bytes = digests.iter().map(Digest::size_bytes).sum();
-    progress.expect_bytes(size_bytes);
-    let messages = blobs.read(digests).await?;
-    progress.advance(size_bytes);
-    let parse = |(digest, bytes): (Digest, Vec<u8>)| {
-        Ok((digest, Directory::decode(Function::Sha256, &bytes).context("the entry is not valid")?))
-    };
-    messages.into_iter().map(parse).collect()
-}
-
-impl Plan {
-    /// Plans the files and links of one folder, makes its subfolders, and returns those.
-    fn add(
-        &mut self,
-        folder: &Path,
-        directory: &Directory,
-        local: &Scan,
-    ) -> anyhow::Result<Vec<(PathBuf, Digest)>> {
-        self.entries += directory.names().count();
-        anyhow::ensure!(self.entries <= MAX_ENTRIES, "the entry has over {MAX_ENTRIES} files");
-        for file in &directory.files {
-            let path = folder.join(file.name.as_str());
-            if local.files.get(&path) != Some(&(file.digest, file.is_executable)) {
-                let destination = Destination { path, is_executable: file.is_executable };
-                self.files.entry(file.digest).or_default().push(destination);
+impl<'a> Plan<'a> {
+    fn new(contents: &'a Contents, locations: &Locations, local: &Scan) -> anyhow::Result<Self> {
+        let mut plan = Self::default();
+        let allowed = allowed_by_umask();
+        // As with tar, the umask does not apply to the saved modes for root.
+        let allowed_if_saved = if geteuid().is_root() { PERMISSIONS } else { allowed };
+        for (relative, item) in contents {
+            let path = locations.of(relative).context(INVALID_ENTRY)?;
+            let folder = local.metadata.get(relative).filter(|it| it.is_dir());
+            if folder.is_some() && item.kind != ItemKind::Folder {
+                let reason = || {
+                    format!(
+                        "the entry has a file or link in the place of the folder {relative:?}, which is not empty"
+                    )
+                };
+                anyhow::ensure!(path.read_dir()?.next().is_none(), Conflict(reason()));
+                plan.empty_folders.push(path.clone());
+            }
+            let mode = match (item.stamp, &item.kind, folder) {
+                (Some(saved), ..) => saved.mode & allowed_if_saved,
+                (None, ItemKind::Folder, Some(current)) => current.mode() & PERMISSIONS,
+                (None, ItemKind::File { is_executable: false, .. }, _) => 0o666 & allowed,
+                (None, ..) => allowed,
+            };
+            let modified =
+                item.stamp.map_or(SystemTime::UNIX_EPOCH + UNKNOWN_TIME, |it| it.modified);
+            let stamp = Stamp { mode, modified };
+            match &item.kind {
+                ItemKind::Folder => plan.folders.push((path, stamp)),
+                ItemKind::Link(target) => plan.links.push((path, target, modified)),
+                ItemKind::File { digest, .. } => {
+                    let original = original_of(item, contents).and_then(|it| locations.of(it));
+                    plan.hard_links.extend(original.map(|original| (path.clone(), original)));
+                    if local.files.get(relative) == Some(digest) {
+                        plan.kept.push((path, stamp));
+                    } else {
+                        let destination = Destination { path, stamp: Some(stamp) };
+                        plan.downloads.entry(*digest).or_default().push(destination);
+                    }
+                }
             }
         }
-        let links = directory.symlinks.iter();
-        self.links.extend(links.map(|it| (folder.join(it.name.as_str()), it.target.clone())));
-        let make = |child: &bbb_reapi::DirectoryNode| {
-            let path = folder.join(child.name.as_str());
-            if !path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
-                let made = remove(&path).and_then(|()| fs::create_dir(&path));
-                made.with_context(|| cannot_write(&path))?;
-            }
-            Ok((path, child.digest))
-        };
-        directory.directories.iter().map(make).collect()
+        Ok(plan)
     }
 }
 
-fn link(path: &Path, target: &str) -> io::Result<()> {
-    // Where names ignore case, an earlier link `A` has replaced the folder `a`.
-    for folder in path.ancestors().skip(1) {
-        if folder.symlink_metadata()?.is_symlink() {
-            return Err(io::Error::other("a folder above it has become a symbolic link"));
+/// The path that `item` is a hard link to, if the entry has the same file there.
+fn original_of<'a>(item: &Item, contents: &'a Contents) -> Option<&'a PathBuf> {
+    let (path, original) = contents.get_key_value(item.hard_link.as_ref()?)?;
+    (original.kind == item.kind && original.stamp == item.stamp).then_some(path)
+}
+
+/// The umask can be read only by setting it. No other thread creates files meanwhile.
+fn allowed_by_umask() -> u32 {
+    let mask = umask(Mode::RWXG | Mode::RWXO);
+    umask(mask);
+    // A mode has 16 bits on macOS.
+    PERMISSIONS & !(u64::from(mask.bits()) as u32)
+}
+
+fn make_writable_folder(path: &Path, mode: u32) -> io::Result<()> {
+    match path.symlink_metadata() {
+        Ok(current) if current.is_dir() && current.mode() & OWNER == OWNER => Ok(()),
+        Ok(current) if current.is_dir() => {
+            fs::set_permissions(path, Permissions::from_mode(current.mode() | OWNER))
         }
+        _ => remove_file(path).and_then(|()| DirBuilder::new().mode(mode | OWNER).create(path)),
     }
-    if path.read_link().is_ok_and(|current| current.as_os_str() == target) {
+}
+
+fn stamp_file(path: &Path, stamp: Stamp) -> anyhow::Result<()> {
+    let mut file = File::open(path)?;
+    let current = file.metadata()?;
+    if current.mode() & PERMISSIONS == stamp.mode && current.modified()? == stamp.modified {
         return Ok(());
     }
-    remove(path)?;
-    symlink(target, path)
+    // Another name of the file may be a source, whose time must stay.
+    if current.nlink() == 1 && stamp.apply(&file).is_ok() {
+        return Ok(());
+    }
+    Destination { path: path.to_owned(), stamp: Some(stamp) }.replace_with(&mut file)
 }
 
-fn remove(path: &Path) -> io::Result<()> {
-    match path.symlink_metadata() {
-        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
+fn stamp_folder(path: &Path, stamp: Stamp) -> io::Result<()> {
+    let folder = File::open(path)?;
+    // Set-group-ID decides the group of new files in a shared folder.
+    let mode = stamp.mode | (folder.metadata()?.mode() & 0o7000);
+    match (Stamp { mode, ..stamp }).apply(&folder) {
+        // A mounted volume is often writable but belongs to another user.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        applied => applied,
+    }
+}
+
+fn hard_link(path: &Path, original: &Path) -> io::Result<()> {
+    let folder = path.parent().unwrap_or(path);
+    let temporary = tempfile::Builder::new().make_in(folder, |it| fs::hard_link(original, it))?;
+    // If both are one file already, the temporary name stays until it is dropped.
+    fs::rename(&temporary, path)
+}
+
+/// Never replaces a folder, so no later step can be led through the link, even where names ignore case.
+fn link(path: &Path, target: &str, modified: SystemTime) -> io::Result<()> {
+    remove_file(path)?;
+    symlink(target, path)?;
+    let time = Timespec::try_from(since_1970(modified)).map_err(io::Error::other)?;
+    let times = Timestamps { last_access: time, last_modification: time };
+    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+fn remove_file(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
+        removed => removed,
     }
 }

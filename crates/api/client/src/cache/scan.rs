@@ -1,8 +1,9 @@
-//! Hashes files and folders into a tree of REAPI `Directory` messages. It follows no symbolic link.
+//! Hashes files and folders into a tree of REAPI `Directory` messages. Like tar, it follows only the symbolic links
+//! above the given paths.
 
 use std::{
     collections::{BTreeMap, HashMap},
-    fs,
+    fs::{self, Metadata},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     thread,
@@ -14,14 +15,16 @@ use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_store::HashedFile;
 use prost::Message as _;
 
+use super::paths::Paths;
 use crate::blobs::Content;
 
-/// The tree of some paths below a folder.
+/// The tree of some paths below a folder. Its maps have relative paths.
 pub(super) struct Scan {
     pub(super) root: Digest,
-    /// The digest of each file, and whether it is executable.
-    pub(super) files: HashMap<PathBuf, (Digest, bool)>,
-    pub(super) folders: HashMap<PathBuf, Digest>,
+    pub(super) files: HashMap<PathBuf, Digest>,
+    /// Of each file, folder and link at or below the paths. It is read before the content, so a file that changes
+    /// meanwhile does not look newer than it is.
+    pub(super) metadata: BTreeMap<PathBuf, Metadata>,
     /// The files and the `Directory` messages.
     pub(super) blobs: HashMap<Digest, Content>,
     pub(super) content_bytes: u64,
@@ -34,47 +37,47 @@ enum Node {
 }
 
 impl Scan {
-    /// Scans those of `paths` that [exist](exists). They are relative to `folder`, and in normal form.
-    pub(super) fn of(folder: &Path, paths: &[String]) -> anyhow::Result<Self> {
+    /// Scans those of `paths` that exist in `base`.
+    pub(super) fn of(base: &Path, paths: &Paths) -> anyhow::Result<Self> {
         let mut root = Node::Folder(BTreeMap::new());
-        let mut files = Vec::new();
-        for path in paths.iter().filter(|path| exists(folder, path)) {
+        let mut metadata = BTreeMap::new();
+        for path in paths.outermost().filter(|path| base.join(path).symlink_metadata().is_ok()) {
+            let Some(listed) = list(base, path, &mut metadata)? else { continue };
             let mut node = &mut root;
-            for name in path.split('/').filter(|name| !name.is_empty()) {
+            for name in path.iter().map(|name| name.to_string_lossy().into_owned()) {
                 let Node::Folder(children) = node else { anyhow::bail!("{path:?} has changed") };
-                node = children.entry(name.to_owned()).or_insert(Node::Folder(BTreeMap::new()));
+                node = children.entry(name).or_insert(Node::Folder(BTreeMap::new()));
             }
-            *node = list(&folder.join(path), &mut files)?
-                .with_context(|| format!("{path:?} is no file, folder or link"))?;
+            *node = listed;
         }
+        let files = metadata.iter().filter(|(_, it)| it.is_file()).map(|(path, _)| &**path);
         let mut scan = Self {
             root: Digest::empty(Function::Sha256),
-            files: HashMap::new(),
-            folders: HashMap::new(),
+            files: hash_all(base, &files.collect::<Vec<_>>())?,
+            metadata,
             blobs: HashMap::new(),
             content_bytes: 0,
         };
         if let Node::Folder(children) = root {
-            scan.root = scan.add_folder(folder, children, &hash_all(&files)?);
+            scan.root = scan.add_folder(base, Path::new(""), children);
         }
         Ok(scan)
     }
 
     fn add_folder(
         &mut self,
+        base: &Path,
         folder: &Path,
         children: BTreeMap<String, Node>,
-        digests: &HashMap<&Path, Digest>,
     ) -> Digest {
         let mut directory = reapi::Directory::default();
         for (name, node) in children {
             let path = folder.join(&name);
             match node {
                 Node::File { is_executable } => {
-                    let digest = digests[&*path];
+                    let digest = self.files[&path];
                     self.content_bytes += digest.size_bytes();
-                    self.blobs.entry(digest).or_insert_with(|| Content::File(path.clone()));
-                    self.files.insert(path, (digest, is_executable));
+                    self.blobs.entry(digest).or_insert_with(|| Content::File(base.join(path)));
                     let digest = Some(digest.to_proto());
                     let file =
                         reapi::FileNode { name, digest, is_executable, ..Default::default() };
@@ -88,7 +91,7 @@ impl Scan {
                     });
                 }
                 Node::Folder(children) => {
-                    let digest = Some(self.add_folder(&path, children, digests).to_proto());
+                    let digest = Some(self.add_folder(base, &path, children).to_proto());
                     directory.directories.push(reapi::DirectoryNode { name, digest });
                 }
             }
@@ -96,50 +99,47 @@ impl Scan {
         let bytes = directory.encode_to_vec();
         let digest = Digest::of(Function::Sha256, &bytes);
         self.blobs.insert(digest, Content::Bytes(bytes));
-        self.folders.insert(folder.to_owned(), digest);
         digest
     }
 }
 
-/// Whether `path` is there, with no symbolic link between it and `folder`.
-pub(super) fn exists(folder: &Path, path: &str) -> bool {
-    let is_folder = |parent| folder.join(parent).symlink_metadata().is_ok_and(|it| it.is_dir());
-    Path::new(path).ancestors().skip(1).all(is_folder)
-        && folder.join(path).symlink_metadata().is_ok()
-}
-
-/// `None` for a socket, a pipe or a device. Adds the regular files to `files`.
-fn list(path: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<Option<Node>> {
+/// `None` for a socket, a pipe or a device. Adds all else to `found`.
+fn list(
+    base: &Path,
+    relative: &Path,
+    found: &mut BTreeMap<PathBuf, Metadata>,
+) -> anyhow::Result<Option<Node>> {
+    let path = &base.join(relative);
     let cannot_read = || format!("cannot read {}", path.display());
     let not_text = || format!("a name or link in {} is not UTF-8", path.display());
     let metadata = path.symlink_metadata().with_context(cannot_read)?;
+    if !(metadata.is_symlink() || metadata.is_file() || metadata.is_dir()) {
+        return Ok(None);
+    }
+    found.insert(relative.to_owned(), metadata.clone());
     if metadata.is_symlink() {
         let target = path.read_link().with_context(cannot_read)?;
         return Ok(Some(Node::Link(target.to_str().with_context(not_text)?.to_owned())));
     }
     if metadata.is_file() {
-        files.push(path.to_owned());
         return Ok(Some(Node::File { is_executable: metadata.permissions().mode() & 0o100 != 0 }));
-    }
-    if !metadata.is_dir() {
-        return Ok(None);
     }
     let mut children = BTreeMap::new();
     for entry in fs::read_dir(path).with_context(cannot_read)? {
         let entry = entry.with_context(cannot_read)?;
         let name = entry.file_name().into_string().ok().with_context(not_text)?;
-        children.extend(list(&entry.path(), files)?.map(|node| (name, node)));
+        children.extend(list(base, &relative.join(&name), found)?.map(|node| (name, node)));
     }
     Ok(Some(Node::Folder(children)))
 }
 
-fn hash_all(files: &[PathBuf]) -> anyhow::Result<HashMap<&Path, Digest>> {
+fn hash_all(base: &Path, files: &[&Path]) -> anyhow::Result<HashMap<PathBuf, Digest>> {
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let hash = |first: usize| -> anyhow::Result<Vec<_>> {
         let share = files.iter().skip(first).step_by(threads).map(|path| {
-            let hashed = HashedFile::hash(Function::Sha256, path);
+            let hashed = HashedFile::hash(Function::Sha256, &base.join(path));
             Ok((
-                &**path,
+                path.to_path_buf(),
                 hashed.with_context(|| format!("cannot read {}", path.display()))?.digest(),
             ))
         });

@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use bbb_digest::{Digest, Function, Hasher};
 use serde::{Deserialize, Serialize};
 
-use crate::blobs::{Destination, cannot_write};
+use crate::destination::{Destination, cannot_write};
 
 /// As in Go's own cache, a file is removed after five days without use, and that is checked once a day.
 const MAX_UNUSED: Duration = Duration::from_hours(5 * 24);
@@ -31,13 +31,28 @@ pub(super) struct Output {
     /// Go's id of the output.
     pub(super) id: String,
     made_in_us: u64,
+    /// Since 1970. Go ignores the test results from before `go clean -testcache`, so an unknown time is zero.
+    #[serde(default)]
+    pub(super) made_at_ns: u64,
 }
 
 impl Output {
     pub(super) fn new(action: String, id: String, digest: Digest, made_in: Duration) -> Self {
         let hash = digest.hex().to_string();
         let size = digest.size_bytes().cast_signed();
-        Self { action, hash, size, id, made_in_us: made_in.as_micros() as u64 }
+        Self {
+            action,
+            hash,
+            size,
+            id,
+            made_in_us: made_in.as_micros() as u64,
+            made_at_ns: now_ns(),
+        }
+    }
+
+    /// Drops a time in the future. It is from a clock that is ahead, and would outlast `go clean -testcache`.
+    pub(super) fn without_future_time(self) -> Self {
+        if self.made_at_ns > now_ns() { Self { made_at_ns: 0, ..self } } else { self }
     }
 
     pub(super) fn digest(&self) -> anyhow::Result<Digest> {
@@ -72,8 +87,7 @@ impl LocalCopy {
     /// Stores the description of an output whose blob is here, and returns the blob's file.
     pub(super) fn put(&self, output: &Output) -> anyhow::Result<PathBuf> {
         let path = self.0.join("actions").join(&output.action);
-        Destination { path, is_executable: false }
-            .replace_with(&mut &*serde_json::to_vec(output)?)?;
+        Destination { path, stamp: None }.replace_with(&mut &*serde_json::to_vec(output)?)?;
         Ok(self.blob_path(output.digest()?))
     }
 
@@ -117,6 +131,10 @@ impl LocalCopy {
             }
         }
     }
+}
+
+fn now_ns() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64
 }
 
 fn age(path: &Path) -> Option<Duration> {

@@ -8,6 +8,7 @@ use std::{
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD, read::DecoderReader};
 use bbb_digest::Digest;
+use chrono::DateTime;
 use serde::{Deserialize, Serialize};
 
 use super::local::Output;
@@ -57,6 +58,9 @@ pub(super) struct Response {
     #[serde(rename = "OutputID")]
     output_id: String,
     size: i64,
+    /// When the output was stored. Without it, Go takes the output for new.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time: Option<String>,
     disk_path: PathBuf,
 }
 
@@ -109,7 +113,9 @@ impl Response {
     }
 
     pub(super) fn found(id: i64, output: &Output, disk_path: PathBuf) -> Self {
-        Self { output_id: output.id.clone(), size: output.size, disk_path, ..Self::to(id) }
+        let time = DateTime::from_timestamp_nanos(output.made_at_ns.cast_signed());
+        let time = Some(time.to_rfc3339());
+        Self { output_id: output.id.clone(), size: output.size, time, disk_path, ..Self::to(id) }
     }
 
     /// Writes one line to stdout, which no other thread interrupts.

@@ -1,8 +1,15 @@
-//! The node's side of the commands `cache save` and `cache restore`. A key names a tree, and may be saved again. The
-//! commands move the tree's blobs by gRPC.
+//! The node's side of the commands `cache save` and `cache restore`. A key and a set of paths name a tree, and may be
+//! saved again. The commands move the tree's blobs by gRPC.
 //!
-//! No store can list keys. So a save also writes an entry for each prefix of its key that ends in a separator, and a
-//! fallback is one lookup that finds the latest save.
+//! No store can list keys. So a save is stored under each name that a restore may ask for:
+//!
+//! | name | the latest save |
+//! |---|---|
+//! | `key/KEY` | of the key. It lists the other paths that were saved under the key |
+//! | `prefix/PREFIX` | of a key with this prefix, which ends in a separator |
+//! | `paths/HASH/` and one of those | of these paths |
+
+use std::{collections::BTreeSet, iter::once, path::Path, time::Duration};
 
 use axum::{
     Json,
@@ -13,6 +20,7 @@ use bbb_digest::{Digest, Function};
 use futures::future::try_join_all;
 use http::Method;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
 
 use crate::{
     call::Call,
@@ -30,23 +38,56 @@ const SEPARATORS: [char; 3] = ['-', '/', ':'];
 const MAX_PREFIXES: usize = 16;
 const MAX_KEY_BYTES: usize = 512;
 const MAX_NOTE_BYTES: usize = 64 << 10;
+/// The most saves of different paths under one key.
+const MAX_SAVES: usize = 64;
 
-/// What `POST save` takes and `POST restore` returns.
+/// A save reads and rewrites the list of its key's paths, under the lock that the key's hash selects.
+static KEY_LOCKS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
+
+type Paths = BTreeSet<String>;
+
+/// What `POST save` takes. It is stored as the entry's note.
 #[derive(Deserialize, Serialize)]
 struct Saved {
     key: String,
-    /// The digest of the root `Directory`.
-    hash: String,
-    size: i64,
-    paths: Vec<String>,
+    /// The root `Directory`.
+    #[serde(flatten)]
+    root: BlobName,
+    /// The files' times and modes, which only the commands read.
+    attributes: Option<BlobName>,
+    paths: Paths,
     /// The size of all files.
     content_bytes: u64,
+    /// The paths of the key's other saves, oldest first. The node sets this.
+    #[serde(default)]
+    earlier_paths: Vec<Paths>,
 }
 
+#[derive(Deserialize, Serialize)]
+struct BlobName {
+    hash: String,
+    size: i64,
+}
+
+/// What `POST restore` takes.
 #[derive(Deserialize)]
 struct Wanted {
     key: String,
     fallbacks: Vec<String>,
+    /// Empty for all that were saved under the key.
+    #[serde(default)]
+    paths: Paths,
+}
+
+/// What `POST restore` returns.
+#[derive(Serialize)]
+struct Found {
+    #[serde(flatten)]
+    latest: Saved,
+    /// Oldest first.
+    earlier: Vec<Saved>,
+    #[serde(skip)]
+    made_in: Duration,
 }
 
 async fn serve(call: &mut Call<'_>) -> Result<Response> {
@@ -59,64 +100,131 @@ async fn serve(call: &mut Call<'_>) -> Result<Response> {
 
 async fn save(call: &mut Call<'_>) -> Result<Response> {
     call.require(Rights::UPLOAD)?;
-    let saved: Saved = call.json().await?;
+    let mut saved: Saved = call.json().await?;
+    let root = saved.root.digest()?;
+    let attributes = saved.attributes.as_ref().map(BlobName::digest).transpose()?;
+    let name = format!("key/{}", saved.key);
+    let record = record_name(&TOOL, &name).key();
+    let _lock = KEY_LOCKS[usize::from(record.hash()[0])].lock().await;
+    saved.earlier_paths = remaining_paths(call, &name, &saved.paths).await?;
     let key = &saved.key;
-    let prefixes: Vec<_> = key.match_indices(SEPARATORS).map(|(at, _)| &key[..=at]).collect();
+    let prefixes = key.match_indices(SEPARATORS).map(|(at, _)| format!("prefix/{}", &key[..=at]));
+    let prefixes: Vec<_> = prefixes.collect();
     let note = serde_json::to_string(&saved).unwrap_or_default();
     if !(1..=MAX_KEY_BYTES).contains(&key.len())
         || prefixes.len() > MAX_PREFIXES
+        || saved.earlier_paths.len() >= MAX_SAVES
         || note.len() > MAX_NOTE_BYTES
     {
         return Err(Error::Invalid(format!(
             "a key has 1 to {MAX_KEY_BYTES} bytes and at most {MAX_PREFIXES} of {SEPARATORS:?}; \
-             the paths have at most {MAX_NOTE_BYTES} bytes"
+             its paths have at most {MAX_NOTE_BYTES} bytes, in at most {MAX_SAVES} different saves"
         )));
     }
-    let root = Digest::parse(Function::Sha256, &saved.hash, saved.size);
-    let root = root.map_err(|error| Error::Invalid(error.to_string()))?;
-    let name = format!("key/{key}");
-    let made_in = call.time_since_miss(record_name(&TOOL, &name).key());
-    let entry = Entry { digest: root, is_tree: true, made_in, note };
-    let response = call.store(&name, entry.clone()).await?;
+    let made_in = call.time_since_miss(record);
+    let entry = Entry { digest: root, is_tree: true, attributes, made_at_ns: 0, made_in, note };
+    let response = call.store(&name_with(&saved.paths, &name), entry.clone()).await?;
     call.counts.written_bytes += saved.content_bytes;
-    let alias = |prefix| call.write(&format!("prefix/{prefix}"), entry.clone());
-    let aliases: Vec<_> = prefixes.into_iter().map(alias).collect();
-    try_join_all(aliases).await?;
+    let aliases = prefixes.into_iter().flat_map(|it| [name_with(&saved.paths, &it), it]);
+    let writes: Vec<_> = aliases.chain([name]).map(|it| call.write(&it, entry.clone())).collect();
+    try_join_all(writes).await?;
     Ok(response)
+}
+
+/// The paths of the saves under `name` that still exist, and that a save of `new` does not replace whole.
+async fn remaining_paths(call: &mut Call<'_>, name: &str, new: &Paths) -> Result<Vec<Paths>> {
+    let Some(Found { latest, .. }) = find_one(call, name).await? else { return Ok(Vec::new()) };
+    let earlier = find_earlier(call, &latest).await?.into_iter().flatten();
+    let is_replaced = |path: &String| {
+        Path::new(path).ancestors().filter_map(Path::to_str).any(|it| new.contains(it))
+    };
+    let all = earlier.chain([latest]).map(|saved| saved.paths);
+    Ok(all.filter(|paths| !paths.iter().all(is_replaced)).collect())
 }
 
 /// Returns `null` for a miss, so that the command can tell one from a node without this route.
 async fn restore(call: &mut Call<'_>) -> Result<Response> {
-    let Wanted { key, fallbacks } = call.json().await?;
+    let Wanted { key, fallbacks, paths } = call.json().await?;
     if fallbacks.len() > MAX_PREFIXES || !fallbacks.iter().all(|it| it.ends_with(SEPARATORS)) {
         return Err(Error::Invalid(format!(
             "give at most {MAX_PREFIXES} fallbacks, each of which ends in one of {SEPARATORS:?}"
         )));
     }
     let name = format!("key/{key}");
-    let mut found = call.find(&name).await?;
+    let mut found = find(call, &name, &paths).await?;
     match &found {
-        Some(entry) => call.counts.lookup(Some(entry.made_in)),
+        Some(found) => call.counts.lookup(Some(found.made_in)),
         None => call.missed(record_name(&TOOL, &name).key()),
     }
     for prefix in fallbacks {
         if found.is_none() {
-            found = call.find(&format!("prefix/{prefix}")).await?;
+            found = find(call, &format!("prefix/{prefix}"), &paths).await?;
         }
     }
-    let saved = found.and_then(|entry| serde_json::from_str::<Saved>(&entry.note).ok());
-    call.counts.read_bytes += saved.as_ref().map_or(0, |saved| saved.content_bytes);
-    Ok(Json(saved).into_response())
+    let saves = found.iter().flat_map(|found| once(&found.latest).chain(&found.earlier));
+    call.counts.read_bytes += saves.map(|saved| saved.content_bytes).fold(0, u64::saturating_add);
+    Ok(Json(found).into_response())
 }
 
+/// The save of `paths`. Without paths, all saves of the key, or `None` if one of them is gone.
+async fn find(call: &mut Call<'_>, name: &str, paths: &Paths) -> Result<Option<Found>> {
+    // This name comes first, because nodes up to f8e1ca7f write no other.
+    match find_one(call, name).await? {
+        Some(found) if paths.is_empty() => {
+            let earlier: Option<_> = find_earlier(call, &found.latest).await?.into_iter().collect();
+            Ok(earlier.map(|earlier| Found { earlier, ..found }))
+        }
+        Some(found) if found.latest.paths == *paths => Ok(Some(found)),
+        None if paths.is_empty() => Ok(None),
+        _ => find_one(call, &name_with(paths, name)).await,
+    }
+}
+
+async fn find_one(call: &mut Call<'_>, name: &str) -> Result<Option<Found>> {
+    let Some(entry) = call.find(name).await? else { return Ok(None) };
+    let made_in = entry.made_in;
+    Ok(Saved::of(&entry).map(|latest| Found { latest, earlier: Vec::new(), made_in }))
+}
+
+/// Each save is an entry with its own writer, so it can expire or be distrusted alone.
+async fn find_earlier(call: &mut Call<'_>, latest: &Saved) -> Result<Vec<Option<Saved>>> {
+    let name = format!("key/{}", latest.key);
+    let paths = latest.earlier_paths.iter().take(MAX_SAVES);
+    let lookups: Vec<_> = paths.map(|paths| call.find(&name_with(paths, &name))).collect();
+    Ok(try_join_all(lookups).await?.into_iter().map(|entry| Saved::of(&entry?)).collect())
+}
+
+/// Names are stored, so the derivation must not change.
+fn name_with(paths: &Paths, name: &str) -> String {
+    let list: String = paths.iter().flat_map(|path| [path, "\0"]).collect();
+    format!("paths/{}/{name}", Digest::of(Function::Sha256, list.as_bytes()).hex())
+}
+
+impl Saved {
+    fn of(entry: &Entry) -> Option<Self> {
+        serde_json::from_str(&entry.note).ok()
+    }
+}
+
+impl BlobName {
+    fn digest(&self) -> Result<Digest> {
+        let digest = Digest::parse(Function::Sha256, &self.hash, self.size);
+        digest.map_err(|error| Error::Invalid(error.to_string()))
+    }
+}
+
+/// `sed` removes the login from the repository's URL, where GitLab puts a new token for each job.
 fn setup(setup: &Setup) -> String {
     let token = setup.if_token("# These use the token of `buildbuildbuild login`, or --header.\n");
     let flags = setup.flags();
     format!(
-        "{token}key=npm-$(git hash-object package-lock.json)
-buildbuildbuild cache restore {flags} \"$key\" --fallback=npm-
+        r#"{token}# Keys begin with a hash of the repository, the folder in it and the platform.
+project=$({{ git config remote.origin.url || pwd; git rev-parse --show-prefix; uname -sm; }} |
+  sed 's|//.*@|//|' | git hash-object --stdin)
+key=$project-npm-$(git hash-object package-lock.json)
+buildbuildbuild cache restore {flags} "$key" node_modules --fallback="$project-npm-"
 npm install
-buildbuildbuild cache save {flags} \"$key\" node_modules
-"
+buildbuildbuild cache save {flags} "$key" node_modules
+"#
     )
 }

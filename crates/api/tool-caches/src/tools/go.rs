@@ -36,6 +36,8 @@ struct Output {
     /// Go's id of the output.
     id: String,
     made_in_us: u64,
+    #[serde(default)]
+    made_at_ns: u64,
 }
 
 async fn serve(call: &mut Call<'_>) -> Result<Response> {
@@ -54,11 +56,12 @@ async fn look_up(call: &mut Call<'_>) -> Result<Response> {
     let entries: Vec<_> = stream::iter(lookups).buffered(MAX_BATCH).try_collect().await?;
     let output = |(action, entry): (String, Option<Entry>)| {
         call.counts.lookup(entry.as_ref().map(|entry| entry.made_in));
-        let Entry { digest, note, made_in, .. } = entry?;
+        let Entry { digest, note, made_in, made_at_ns, .. } = entry?;
         call.counts.read_bytes += digest.size_bytes();
         let hash = digest.hex().to_string();
         let size = digest.size_bytes().cast_signed();
-        Some(Output { action, hash, size, id: note, made_in_us: made_in.as_micros() as u64 })
+        let made_in_us = made_in.as_micros() as u64;
+        Some(Output { action, hash, size, id: note, made_in_us, made_at_ns })
     };
     Ok(Json(actions.into_iter().zip(entries).map(output).collect::<Vec<_>>()).into_response())
 }
@@ -69,11 +72,12 @@ async fn store(call: &mut Call<'_>) -> Result<Response> {
     check(outputs.len(), outputs.iter().flat_map(|output| [&output.action, &output.id]))?;
     let mut writes = Vec::new();
     let mut size_bytes = 0;
-    for Output { action, hash, size, id, made_in_us } in outputs {
+    for Output { action, hash, size, id, made_in_us, made_at_ns } in outputs {
         let digest = Digest::parse(Function::Sha256, &hash, size);
         let digest = digest.map_err(|error| Error::Invalid(error.to_string()))?;
         size_bytes += digest.size_bytes();
-        let entry = Entry { note: id, ..Entry::blob(digest, Duration::from_micros(made_in_us)) };
+        let made_in = Duration::from_micros(made_in_us);
+        let entry = Entry { note: id, made_at_ns, ..Entry::blob(digest, made_in) };
         writes.push(call.write(&action, entry));
     }
     call.counts.uploads += futures::future::try_join_all(writes).await?.len() as u64;
@@ -98,6 +102,9 @@ fn setup(setup: &Setup) -> String {
         quoted
     });
     format!(
-        "# Go 1.24 or later.\n{token}export GOCACHEPROG=\"buildbuildbuild gocacheprog {flags}\"\n"
+        r#"# Go 1.24 or later. Without its own cache folder, it ignores `go clean -testcache`.
+mkdir -p "$(go env GOCACHE)"
+{token}export GOCACHEPROG="buildbuildbuild gocacheprog {flags}"
+"#
     )
 }

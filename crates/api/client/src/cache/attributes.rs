@@ -1,0 +1,104 @@
+//! The times, modes and hard links of a save. They are a blob beside the tree, so that folders of equal content keep
+//! equal digests.
+//!
+//! The blob is a stored format. It has one item for each file, folder and link at or below the saved paths, in the
+//! order of their paths, which are compared name by name.
+
+use std::{
+    collections::HashMap,
+    fs::Metadata,
+    os::unix::fs::MetadataExt as _,
+    time::{Duration, SystemTime},
+};
+
+use prost::Message as _;
+
+use crate::destination::Stamp;
+
+/// No encoded item is larger.
+pub(super) const MAX_ITEM_BYTES: u64 = 64;
+/// Without set-user-ID, set-group-ID and the sticky bit.
+pub(super) const PERMISSIONS: u32 = 0o777;
+
+/// Of one file, folder or link.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Attributes {
+    pub(super) stamp: Stamp,
+    /// The index of an earlier item that is the same file.
+    pub(super) hard_link: Option<usize>,
+}
+
+#[derive(prost::Message)]
+struct StoredList {
+    #[prost(message, repeated, tag = "1")]
+    items: Vec<StoredItem>,
+}
+
+#[derive(prost::Message)]
+struct StoredItem {
+    /// Since 1970. An earlier time is stored as zero.
+    #[prost(uint64, tag = "1")]
+    modified_ns: u64,
+    #[prost(uint32, tag = "2")]
+    mode: u32,
+    #[prost(uint32, optional, tag = "3")]
+    hard_link: Option<u32>,
+}
+
+pub(super) fn encode<'a>(items: impl Iterator<Item = &'a Metadata>) -> Vec<u8> {
+    let mut inodes = HashMap::new();
+    let item = |(index, metadata): (u32, &Metadata)| {
+        let is_linked = metadata.is_file() && metadata.nlink() > 1;
+        let inode = (metadata.dev(), metadata.ino());
+        let first = is_linked.then(|| *inodes.entry(inode).or_insert(index));
+        let modified = metadata.modified().map(since_1970).unwrap_or_default();
+        StoredItem {
+            modified_ns: u64::try_from(modified.as_nanos()).unwrap_or(u64::MAX),
+            mode: metadata.mode() & PERMISSIONS,
+            hard_link: first.filter(|first| *first != index),
+        }
+    };
+    StoredList { items: (0..).zip(items).map(item).collect() }.encode_to_vec()
+}
+
+/// `None` unless the blob has `count` valid items.
+pub(super) fn decode(blob: &[u8], count: usize) -> Option<Vec<Attributes>> {
+    let items = StoredList::decode(blob).ok().filter(|list| list.items.len() == count)?.items;
+    let parse = |(index, item): (usize, StoredItem)| {
+        let modified = SystemTime::UNIX_EPOCH + Duration::from_nanos(item.modified_ns);
+        let stamp = Stamp { mode: item.mode & PERMISSIONS, modified };
+        let hard_link = item.hard_link.map(|first| first as usize);
+        hard_link.is_none_or(|first| first < index).then_some(Attributes { stamp, hard_link })
+    };
+    items.into_iter().enumerate().map(parse).collect()
+}
+
+pub(super) fn since_1970(time: SystemTime) -> Duration {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_never_changes() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::hard_link(&file, folder.path().join("twin")).unwrap();
+        let stamp =
+            Stamp { mode: 0o640, modified: SystemTime::UNIX_EPOCH + Duration::from_nanos(7) };
+        stamp.apply(file.as_file()).unwrap();
+        let blob = encode([&file.as_file().metadata().unwrap(); 2].into_iter());
+        assert_eq!(blob, b"\x0a\x05\x08\x07\x10\xa0\x03\x0a\x07\x08\x07\x10\xa0\x03\x18\x00");
+        let expected = [None, Some(0)].map(|hard_link| Attributes { stamp, hard_link });
+        assert_eq!(decode(&blob, 2).unwrap(), expected);
+    }
+
+    #[test]
+    fn refuses_a_wrong_count_or_link_and_drops_set_user_id() {
+        assert_eq!(decode(b"\x0a\x00", 2), None);
+        assert_eq!(decode(b"\x0a\x02\x18\x00", 1), None);
+        assert_eq!(decode(b"\x0a\x03\x10\xff\x1f", 1).unwrap()[0].stamp.mode, 0o777);
+    }
+}

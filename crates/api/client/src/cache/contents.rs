@@ -1,0 +1,154 @@
+//! Reads the list of files, folders and links that the saves of a key have. It writes nothing.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    path::PathBuf,
+};
+
+use anyhow::Context as _;
+use bbb_digest::{Digest, Function};
+use bbb_reapi::Directory;
+use bbb_store::MAX_MESSAGE_BYTES;
+
+use super::{Conflict, INVALID_ENTRY, Saved, attributes, scan::Scan};
+use crate::{
+    blobs::{Blobs, Content},
+    destination::Stamp,
+    progress::Progress,
+};
+
+/// A small tree can name the same directory so often that it would never end.
+const MAX_ITEMS: usize = 5_000_000;
+
+/// Everything at or below the saved paths. The parent of an item is a folder among them, or lies above those paths.
+pub(super) type Contents = BTreeMap<PathBuf, Item>;
+
+pub(super) struct Item {
+    pub(super) kind: ItemKind,
+    /// `None` if the save has no attributes.
+    pub(super) stamp: Option<Stamp>,
+    /// An earlier path that was the same file. A later save may have replaced it.
+    pub(super) hard_link: Option<PathBuf>,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum ItemKind {
+    File { digest: Digest, is_executable: bool },
+    Link(String),
+    Folder,
+}
+
+/// Each of `saves` replaces what the earlier ones have at its paths. Directories that `local` has are not downloaded.
+pub(super) async fn read(
+    blobs: &Blobs,
+    saves: &[Saved],
+    local: &Scan,
+    progress: &Progress,
+) -> anyhow::Result<Contents> {
+    let reader = Reader { blobs, local, progress };
+    let mut all = Contents::new();
+    for saved in saves {
+        let mut contents = reader.tree(saved.root.digest()?, all.len()).await?;
+        contents.retain(|path, _| saved.paths.cover(path));
+        anyhow::ensure!(saved.paths.iter().all(|it| contents.contains_key(it)), INVALID_ENTRY);
+        if let Some(blob) = &saved.attributes {
+            reader.add_attributes(blob.digest()?, &mut contents).await?;
+        }
+        all.retain(|path, _| !saved.paths.cover(path));
+        for parent in saved.paths.outermost().flat_map(|path| path.ancestors().skip(1)) {
+            if parent.ancestors().any(|it| all.contains_key(it)) {
+                let item = all.entry(parent.to_owned()).or_insert(Item::new(ItemKind::Folder));
+                let reason = || format!("{parent:?} is a folder in only some saves of the key");
+                anyhow::ensure!(item.kind == ItemKind::Folder, Conflict(reason()));
+            }
+        }
+        all.append(&mut contents);
+    }
+    Ok(all)
+}
+
+impl Item {
+    fn new(kind: ItemKind) -> Self {
+        Self { kind, stamp: None, hard_link: None }
+    }
+
+    pub(super) fn size_bytes(&self) -> u64 {
+        match self.kind {
+            ItemKind::File { digest, .. } => digest.size_bytes(),
+            ItemKind::Link(_) | ItemKind::Folder => 0,
+        }
+    }
+}
+
+struct Reader<'a> {
+    blobs: &'a Blobs,
+    local: &'a Scan,
+    progress: &'a Progress,
+}
+
+impl Reader<'_> {
+    async fn tree(&self, root: Digest, earlier_items: usize) -> anyhow::Result<Contents> {
+        let mut items = Vec::new();
+        let mut level = vec![(PathBuf::new(), root)];
+        while !level.is_empty() {
+            let digests = level.iter().map(|(_, digest)| *digest).collect();
+            let messages = self.messages(digests, MAX_MESSAGE_BYTES).await?;
+            for (folder, digest) in std::mem::take(&mut level) {
+                let directory = Directory::decode(Function::Sha256, &messages[&digest]);
+                let directory = directory.context(INVALID_ENTRY)?;
+                for file in &directory.files {
+                    let kind =
+                        ItemKind::File { digest: file.digest, is_executable: file.is_executable };
+                    items.push((folder.join(file.name.as_str()), kind));
+                }
+                for link in &directory.symlinks {
+                    let kind = ItemKind::Link(link.target.clone());
+                    items.push((folder.join(link.name.as_str()), kind));
+                }
+                let children = directory.directories.iter();
+                level.extend(children.map(|it| (folder.join(it.name.as_str()), it.digest)));
+                items.push((folder, ItemKind::Folder));
+                let count = earlier_items + items.len() + level.len();
+                anyhow::ensure!(count <= MAX_ITEMS, "the entry has over {MAX_ITEMS} files");
+            }
+        }
+        Ok(items.into_iter().map(|(path, kind)| (path, Item::new(kind))).collect())
+    }
+
+    async fn add_attributes(&self, digest: Digest, contents: &mut Contents) -> anyhow::Result<()> {
+        let max_bytes = contents.len() as u64 * attributes::MAX_ITEM_BYTES;
+        let messages = self.messages([digest].into(), max_bytes).await?;
+        let list = attributes::decode(&messages[&digest], contents.len()).context(INVALID_ENTRY)?;
+        let (paths, items): (Vec<_>, Vec<_>) = contents.iter_mut().unzip();
+        for (item, attributes) in items.into_iter().zip(list) {
+            item.stamp = Some(attributes.stamp);
+            item.hard_link = attributes.hard_link.map(|first| paths[first].clone());
+        }
+        Ok(())
+    }
+
+    async fn messages(
+        &self,
+        digests: HashSet<Digest>,
+        max_bytes: u64,
+    ) -> anyhow::Result<HashMap<Digest, Vec<u8>>> {
+        let mut messages = HashMap::new();
+        let mut missing = Vec::new();
+        for digest in digests {
+            anyhow::ensure!(
+                digest.size_bytes() <= max_bytes,
+                "the entry has a list that is too large"
+            );
+            if let Some(Content::Bytes(bytes)) = self.local.blobs.get(&digest) {
+                messages.insert(digest, bytes.clone());
+            } else {
+                missing.push(digest);
+            }
+        }
+        let size_bytes = missing.iter().map(Digest::size_bytes).sum();
+        self.progress.expect_bytes(size_bytes);
+        messages.extend(self.blobs.read(missing).await?);
+        self.progress.advance(size_bytes);
+        Ok(messages)
+    }
+}

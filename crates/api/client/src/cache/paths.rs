@@ -1,0 +1,101 @@
+//! The paths of a save, and where they lie on this machine.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    fs,
+    path::{Component, Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+
+use super::Conflict;
+use crate::destination::cannot_write;
+
+/// Paths in UTF-8 that are relative to `--directory`, without `.` and `..`. The empty path is that folder.
+#[derive(Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(try_from = "Vec<PathBuf>")]
+pub(super) struct Paths(BTreeSet<PathBuf>);
+
+/// The absolute path of each outermost path. No folder above one is a symbolic link, but some may not exist yet.
+pub(super) struct Locations(HashMap<PathBuf, PathBuf>);
+
+impl Paths {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Path> {
+        self.0.iter().map(PathBuf::as_path)
+    }
+
+    /// Whether `path` is one of the paths, or below one.
+    pub(super) fn cover(&self, path: &Path) -> bool {
+        path.ancestors().any(|it| self.0.contains(it))
+    }
+
+    /// The paths that are not below another one.
+    pub(super) fn outermost(&self) -> impl Iterator<Item = &Path> {
+        self.iter().filter(|path| !path.parent().is_some_and(|parent| self.cover(parent)))
+    }
+
+    /// Follows the symbolic links above the paths. Only a path that the user has `named` may then lie outside `base`,
+    /// because one entry could otherwise make the link through which the next one writes.
+    ///
+    /// # Errors
+    /// A [`Conflict`] if a path lies outside, or below something that is no folder.
+    pub(super) fn locate(&self, base: &Path, named: &Self) -> anyhow::Result<Locations> {
+        fs::create_dir_all(base).with_context(|| cannot_write(base))?;
+        let base = base.canonicalize()?;
+        let locate = |path: &Path| {
+            let mut location = base.clone();
+            for name in path {
+                if location.symlink_metadata().is_ok() {
+                    let folder = location.canonicalize().ok().filter(|it| it.is_dir());
+                    location = folder.ok_or_else(|| {
+                        Conflict(format!("{location:?} is no folder, but the entry has {path:?}"))
+                    })?;
+                }
+                location.push(name);
+            }
+            if !location.starts_with(&base) && !named.cover(path) {
+                return Err(Conflict(format!(
+                    "a symbolic link leads {path:?} out of --directory; to allow that, name the saved paths after the key"
+                )));
+            }
+            Ok((path.to_owned(), location))
+        };
+        Ok(Locations(self.outermost().map(locate).collect::<Result<_, _>>()?))
+    }
+}
+
+impl Locations {
+    /// `None` unless the paths cover `path`.
+    pub(super) fn of(&self, path: &Path) -> Option<PathBuf> {
+        let (outermost, location) = path.ancestors().find_map(|it| self.0.get_key_value(it))?;
+        Some(location.iter().chain(path.strip_prefix(outermost).ok()?).collect())
+    }
+
+    pub(super) fn parents(&self) -> impl Iterator<Item = &Path> {
+        self.0.values().filter_map(|location| location.parent())
+    }
+}
+
+impl TryFrom<Vec<PathBuf>> for Paths {
+    type Error = anyhow::Error;
+
+    fn try_from(paths: Vec<PathBuf>) -> anyhow::Result<Self> {
+        paths.iter().map(|path| normal_form(path)).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+/// The union.
+impl<'a> FromIterator<&'a Self> for Paths {
+    fn from_iter<I: IntoIterator<Item = &'a Self>>(sets: I) -> Self {
+        Self(sets.into_iter().flat_map(|paths| paths.0.iter().cloned()).collect())
+    }
+}
+
+fn normal_form(path: &Path) -> anyhow::Result<PathBuf> {
+    let names = path.components().filter(|it| *it != Component::CurDir).map(|it| match it {
+        Component::Normal(name) => name.to_str().with_context(|| format!("{path:?} is not UTF-8")),
+        _ => anyhow::bail!("{path:?} is not below --directory: give a relative path without `..`"),
+    });
+    names.collect()
+}

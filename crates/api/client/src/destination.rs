@@ -1,0 +1,61 @@
+//! Replaces a file in one step, so that it is never seen half written or with a wrong time.
+
+use std::{
+    fs::{File, Permissions},
+    io,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use anyhow::Context as _;
+use tempfile::NamedTempFile;
+
+/// A file to replace. A symbolic link at its path is replaced and not followed; a folder there is an error.
+#[derive(Debug)]
+pub(crate) struct Destination {
+    pub(crate) path: PathBuf,
+    /// `None` for the mode and the time of any new file.
+    pub(crate) stamp: Option<Stamp>,
+}
+
+/// The permission bits and the modification time of a file or folder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stamp {
+    pub(crate) mode: u32,
+    pub(crate) modified: SystemTime,
+}
+
+impl Destination {
+    pub(crate) fn replace_with(&self, content: &mut impl io::Read) -> anyhow::Result<()> {
+        let mut file = self.temporary()?;
+        io::copy(content, &mut file).with_context(|| cannot_write(&self.path))?;
+        self.persist(file)
+    }
+
+    /// An empty file for [`Self::persist`].
+    pub(crate) fn temporary(&self) -> anyhow::Result<NamedTempFile> {
+        let mode = Permissions::from_mode(if self.stamp.is_some() { 0o600 } else { 0o666 });
+        let folder = self.path.parent().unwrap_or(Path::new("."));
+        let file = tempfile::Builder::new().permissions(mode).tempfile_in(folder);
+        file.with_context(|| cannot_write(&self.path))
+    }
+
+    pub(crate) fn persist(&self, file: NamedTempFile) -> anyhow::Result<()> {
+        if let Some(stamp) = self.stamp {
+            stamp.apply(file.as_file()).with_context(|| cannot_write(&self.path))?;
+        }
+        file.persist(&self.path).map(drop).with_context(|| cannot_write(&self.path))
+    }
+}
+
+impl Stamp {
+    pub(crate) fn apply(self, file: &File) -> io::Result<()> {
+        file.set_modified(self.modified)?;
+        file.set_permissions(Permissions::from_mode(self.mode))
+    }
+}
+
+pub(crate) fn cannot_write(path: &Path) -> String {
+    format!("cannot write {}", path.display())
+}
