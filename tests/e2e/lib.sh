@@ -61,8 +61,18 @@ check() {
   else
     failed=$((failed + 1))
     echo "NOT OK: $what"
+    # The arguments are the values that were compared.
+    [ $# = 1 ] || printf '    failed: %.300s\n' "${*@Q}"
     grep -av '^stdout line' "$log" | tail -n 12 | cut -c1-300 | sed 's/^/    | /'
   fi
+}
+
+# check_verdicts FILE: counts its lines, which are 'pass WHAT' or 'fail WHAT'.
+check_verdicts() {
+  local verdict what
+  while read -r verdict what; do
+    if [ "$verdict" = pass ]; then check "$what" true; else check "$what" false; fi
+  done <"$1"
 }
 
 # wait_until SECONDS COMMAND...: retries the command until it succeeds or the time is up.

@@ -31,6 +31,10 @@ searches() {
     *) cannot_tell "cannot search $2" ;;
   esac
 }
+# reports FILE 'WHAT: VALUE': the file has this line. If not, prints the values that it has for WHAT.
+reports() {
+  searches -xF "$@" >/dev/null || equal "$(grep -aF -- "${2%: *}: " "$1")" "$2"
+}
 # silent_on FILE TEXT: the file has something to say, but not this.
 silent_on() {
   [ -s "$1" ] || { cannot_tell "$1 is missing or empty"; return; }
