@@ -177,7 +177,7 @@ nx_builds() {
 go_builds() {
   local -x GOCACHEPROG GOROOT=$clients/go/go GOCACHE=$work/go/unused XDG_CACHE_HOME=$work/go/caches GOTOOLCHAIN=local GOPROXY=off GOFLAGS=-buildvcs=false
   mkdir -p "$work/bin" && ln -sf "$binary" "$work/bin/buildbuildbuild"
-  local -x PATH=$work/bin:$PATH
+  local -x PATH=$work/bin:$clients/go/bin:$PATH
   local part
   new_project go
   "$clients/go/bin/go" telemetry off

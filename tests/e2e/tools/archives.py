@@ -8,16 +8,7 @@ import random
 import subprocess
 from pathlib import Path
 
-from wire import BINARY, ONE, TWO, call, expect
-
-
-def command(port: int, *arguments: str) -> list[str]:
-    return [BINARY, "cache", *arguments, f"--server=grpc://127.0.0.1:{port}", "--header=x-build-key=bbb_main"]
-
-
-def cache(port: int, *arguments: str) -> str:
-    result = subprocess.run(command(port, *arguments), capture_output=True, text=True, check=False)
-    return result.stdout if result.returncode == 0 else f"error {result.stderr}"
+from wire import ONE, TWO, cache, call, command, expect
 
 
 def contents(folder: str) -> dict[Path, object]:
@@ -91,9 +82,15 @@ def hostile_entries() -> None:
     expect("one with a name that leads outside is not", [save_tree("hostile", tree, []) for tree in trees], [400] * 3)
     save_tree("paths", folder, ["../outside"])
     expect("nor does a client use such paths", "not valid" in cache(TWO, "restore", "paths", "--directory=victim"), True)
+    save_tree("more", file(b"Makefile") + folder, ["a"])
+    cache(TWO, "restore", "more", "a", "--directory=named")
+    expect("nothing beside the saved paths is written", sorted(map(str, contents("named"))), ["a", "a/run"])
+    save_tree("less", folder, ["a", "b"])
+    expect("an entry that lacks one of its paths is no hit", "not valid" in cache(TWO, "restore", "less", "--directory=victim"), True)
+    save_tree("below", folder, ["a/run"])
     save_tree("link", link, ["a"])
-    outcomes = [cache(TWO, "restore", key, "--directory=victim").split()[0] for key in ["link", "plain"]]
-    expect("one entry's link does not lead the next one outside", [outcomes, contents("outside")], [["hit", "hit"], before])
+    outcomes = [cache(TWO, "restore", key, "--directory=victim").split()[0] for key in ["link", "below", "plain"]]
+    expect("one entry's link does not lead the next one outside", [outcomes, contents("outside")], [["hit", "miss", "hit"], before])
 
 
 round_trip()

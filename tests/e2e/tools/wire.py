@@ -1,6 +1,7 @@
 """What the checks of the suite share. Their arguments are the ports of two nodes, and the binary."""
 
 import http.client
+import subprocess
 import sys
 from dataclasses import dataclass
 
@@ -23,6 +24,15 @@ def call(method: str, path: str, body: bytes | None = None, port: int = ONE, tok
     answer = Response(response.status, response.headers, response.read())
     connection.close()
     return answer
+
+
+def command(port: int, *arguments: str) -> list[str]:
+    return [BINARY, "cache", *arguments, f"--server=grpc://127.0.0.1:{port}", "--header=x-build-key=bbb_main"]
+
+
+def cache(port: int, *arguments: str) -> str:
+    result = subprocess.run(command(port, *arguments), capture_output=True, text=True, check=False)
+    return result.stdout if result.returncode == 0 else f"error {result.stderr}"
 
 
 def expect(what: str, got: object, wanted: object) -> None:
