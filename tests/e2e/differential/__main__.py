@@ -1,0 +1,95 @@
+"""Starts three nodes with a slow bucket, a policy and every shortcut, and compares all subjects on them at once."""
+
+import argparse
+import asyncio
+import contextlib
+import hashlib
+import re
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from lab import loopback, tasks
+from lab.cluster import Setup, new_cluster
+from lab.node import Node
+
+from .comparison import compare, report_taken
+from .edits import Edit, series
+from .subject import Places, Remote, Subject
+from .subjects import SUBJECTS, Bazel
+
+# The shortcuts that need a flag.
+FLAGS = ["--write_back", "--persistent_workers=6", "--recheck_every=3"]
+# The shortcuts that only the nodes can count, with a pattern of their metrics. They need remote execution.
+METRICS = {
+    "entries written back": "buildbuildbuild_write_back_written_total",
+    "rechecks": "bbb_rechecks_total",
+}
+METRIC_TIMEOUT_S = 120
+POLICY = f"""
+[tokens]
+main = "{hashlib.sha256(b"bbb_main").hexdigest()}"
+pull = "{hashlib.sha256(b"bbb_pull").hexdigest()}"
+[[rule]]
+token = "main"
+rights = ["execute", "upload"]
+[[rule]]
+token = "pull"
+rights = ["execute", "upload"]
+scope = "pull"
+share = true
+[[rule]]
+anyone = true
+rights = ["pages", "metrics"]
+"""
+
+
+async def main(places: Places, tools: Sequence[type[Subject]], edits: Sequence[Edit]) -> bool:
+    policy = places.work / "policy.toml"
+    policy.write_text(POLICY)
+    flags = [f"--policy={policy}", f"--sandbox_folder={places.gates}", *FLAGS]
+    # Under this name the nodes may warn, as they do of slow peers on a busy machine.
+    async with new_cluster(Setup(places.binary, bucket_format=2, folder=places.work), "faulty", *flags) as cluster:
+        nodes = await cluster.add_nodes(2, 2, 2)
+
+        def remote_of(edit: Edit) -> Remote:
+            """Each build uses the next node. The last fifth of the edits is a pull request."""
+            return Remote(nodes[edit.number % len(nodes)].port, "bbb_main" if edit.number < 0.8 * len(edits) else "bbb_pull")
+
+        if not all(await asyncio.gather(*(compare(tool, places, edits, remote_of) for tool in tools))):
+            return False
+        if Bazel in tools:
+            report_taken("cluster: bytes read from other nodes", sum([await node.peer_bytes() for node in nodes]))
+            for shortcut, metric in METRICS.items():
+                report_taken(f"cluster: {shortcut}", await positive_sum(nodes, metric))
+    return True
+
+
+async def positive_sum(nodes: Sequence[Node], metric: str) -> float:
+    """Waits for work in the background. Returns 0 if none comes."""
+    total = 0.0
+
+    async def is_positive() -> bool:
+        nonlocal total
+        pages = b"".join([await loopback.request(node.port, "/metrics") for node in nodes]).decode()
+        total = sum(map(float, re.findall(rf"^{metric}\b.* (\S+)$", pages, re.MULTILINE)))
+        return total > 0
+
+    with contextlib.suppress(TimeoutError):
+        await tasks.wait_until(f"{metric} is positive", is_positive, METRIC_TIMEOUT_S)
+    return total
+
+
+if __name__ == "__main__":
+    by_name = {tool.name(): tool for tool in SUBJECTS}
+    parser = argparse.ArgumentParser(description=__doc__)
+    for flag in ["--binary", "--clients", "--work", "--gates"]:
+        parser.add_argument(flag, type=lambda path: Path(path).resolve(), required=True)
+    for flag in ["--seed", "--edits"]:
+        parser.add_argument(flag, type=int, required=True)
+    parser.add_argument("subjects", nargs="*", default=list(by_name))
+    args = parser.parse_args()
+    if not by_name.keys() >= set(args.subjects):
+        parser.error(f"the subjects are: {', '.join(by_name)}")
+    chosen = [by_name[name] for name in args.subjects]
+    sys.exit(not tasks.run(main(Places(args.binary, args.clients, args.work, args.gates), chosen, series(args.seed, args.edits))))
