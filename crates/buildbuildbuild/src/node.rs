@@ -134,6 +134,8 @@ fn start_health(
         peers,
         telemetry: Arc::clone(&parts.telemetry),
         work: parts.work.clone(),
+        cutoff: Arc::clone(&data.cutoff),
+        identities: data.identities.clone(),
     };
     NodeHealth::start(settings, sources, &groups.services)
 }

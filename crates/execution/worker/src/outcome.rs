@@ -65,8 +65,7 @@ impl Ran {
         // Do not keep the exec root of an action that was killed for writing too much.
         let keeps = settings.keep.keeps(has_succeeded) && self.excess.is_none();
         let function = self.prepared.loaded.task.submission.key.action.function();
-        let copies = keeps || self.has_live_process;
-        let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: copies };
+        let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps };
         let first = hashing.clone();
         let (ran, scan, partly_hashed, is_truncated) = blocking("scan outputs", move || {
             let (scan, partly_hashed, is_truncated) = self.collect_and_hash(&first, mode)?;
@@ -83,7 +82,7 @@ impl Ran {
             loaded.stores.index().is_some() && upload.is_one_step() && ran.is_cacheable(&status)
         });
         // If the store gets copies, the exec root retains its files, so no space moves to the store.
-        let store = upload.store(&loaded.stores, (!copies).then(|| &**ran.prepared.folder.claim()));
+        let store = upload.store(&loaded.stores, (!keeps).then(|| &**ran.prepared.folder.claim()));
         if let Some(direct) = direct {
             ran.prepared.lost_writes.check()?;
             result.execution_metadata = describe();
@@ -109,8 +108,11 @@ impl Ran {
         if direct.is_none() && ran.is_cacheable(&status) {
             cache(&ran, &destination, &*loaded.stores.action_cache, &result).await?;
         }
+        if let Some((checks, warm)) = settings.tool_checks.as_ref().zip(ran.warm.as_ref()) {
+            checks.ran(&loaded.task.submission, warm, &result);
+        }
         let kept_path = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
-        let message = ran.message(scan, kept_path);
+        let message = ran.message(scan, &destination, kept_path);
         let response = reapi::ExecuteResponse {
             result: Some(result),
             status: Some(status),
@@ -225,7 +227,12 @@ impl Ran {
     }
 
     /// The response's human-readable message, one note per line.
-    fn message(&self, scan: OutputScan, kept_path: Option<PathBuf>) -> String {
+    fn message(
+        &self,
+        scan: OutputScan,
+        destination: &Destination,
+        kept_path: Option<PathBuf>,
+    ) -> String {
         let mut notes = scan.notes;
         if scan.further_notes > 0 {
             notes.push(format!("and {} more", scan.further_notes));
@@ -240,6 +247,10 @@ impl Ran {
         notes.extend(self.excess.map(|excess| format!("killed for writing too much: {excess}")));
         if self.excess.is_none() && is_too_large(self.exit.status) {
             notes.push("a file may not become larger than the worker's --cache_size".into());
+        }
+        if destination.was_denied_network {
+            notes
+                .push("ran without the network, because the client lacks the right network".into());
         }
         notes.extend(self.prepared.notes.iter().cloned());
         notes.extend(kept_path.map(|path| format!("exec root kept at {}", path.display())));

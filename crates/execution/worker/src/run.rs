@@ -26,6 +26,7 @@ use crate::{
     devices::DeviceGrant,
     error::Error,
     folder_parts::FolderPart,
+    persistent::WarmRun,
     reclaim::Reclaimer,
     scratch::{DiskExcess, DiskMonitor, MonitoredAction},
     settings::Settings,
@@ -62,21 +63,14 @@ pub struct Ran {
     /// Set if the machine ran out of memory on the last attempt. The client then gets this error together with the
     /// command's output, which shows what was killed.
     pub(crate) memory_fault: Option<String>,
-    /// Whether a process lives on that may have outputs mapped into its memory, so that the store must get copies.
-    pub(crate) has_live_process: bool,
+    /// Set if a persistent worker ran the command.
+    pub(crate) warm: Option<WarmRun>,
 }
 
 impl Ran {
     /// The result of a command that saw its exec root at `mount_point`, and that the worker did not have to kill.
     pub fn new(prepared: Prepared, mount_point: PathBuf, exit: Exit) -> Self {
-        Self {
-            prepared,
-            mount_point,
-            exit,
-            excess: None,
-            memory_fault: None,
-            has_live_process: false,
-        }
+        Self { prepared, mount_point, exit, excess: None, memory_fault: None, warm: None }
     }
 }
 
@@ -119,6 +113,10 @@ impl SandboxRunner {
     pub(crate) fn confinement(&self, prepared: &Prepared) -> Result<Confinement, Error> {
         let probe = self.sandbox.probe();
         let options = &prepared.loaded.options;
+        if prepared.loaded.is_recheck() && probe.mode == Mode::None {
+            let why = "a recheck must not have the network, and the worker has no namespaces";
+            return Err(Error::Refused(why.into()));
+        }
         // An image is the root, so the worker's default for inputs cannot be.
         let default_point = (self.input_root.as_deref())
             .filter(|point| prepared.image.is_none() || *point != Path::new("/"));
@@ -163,7 +161,8 @@ impl Runner for SandboxRunner {
             Ok(Ok(exit)) => {
                 // On the host network, the action could have passed open files to other processes.
                 prepared.folder.set_reusable(!network);
-                let excess = check_disk_usage(&exit, &monitored).await?;
+                let excess = check_disk_usage(&exit, &monitored).await;
+                let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
                 Ok(Ran { excess, ..Ran::new(prepared, mount_point, exit) })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
@@ -174,6 +173,11 @@ impl Runner for SandboxRunner {
                 Ok(Ran { memory_fault, ..Ran::new(prepared, mount_point, exit) })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
+                // A command that has survived the kill of some process may have had all its effects.
+                let may_repeat = prepared.loaded.task.submission.may_repeat;
+                if matches!(exit.status, Status::Exited(code) if code == 0 || !may_repeat) {
+                    prepared.folder.report_command_ended();
+                }
                 let peak_bytes =
                     exit.usage.max_rss_bytes.max(exit.usage.peak_memory_bytes.unwrap_or(0));
                 Err(Error::OutOfMemory { reason: fault.to_string(), peak_bytes })
