@@ -427,7 +427,8 @@ mod tests {
     async fn large_folders_do_not_delay_small_ones() {
         let folder = tempfile::tempdir().unwrap();
         let (large, mut large_queue) = mpsc::channel(1);
-        let spare = Arc::new(SparePool { folders: Mutex::default(), limit: 1 });
+        let spare =
+            Arc::new(SparePool { folders: Mutex::default(), limit: 1, damage_count: 0.into() });
         let emptier = Emptier { spare: Arc::clone(&spare), large };
         let paths = [("large", MAX_SMALL_ENTRIES + 10), ("small", 10), ("more", 10)]
             .map(|(name, files)| used(folder.path(), name, files));
