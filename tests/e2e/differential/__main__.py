@@ -13,7 +13,7 @@ from lab import loopback, tasks
 from lab.cluster import Setup, new_cluster
 from lab.node import Node
 
-from .comparison import compare, report_taken
+from .comparison import compare, report, report_taken
 from .edits import Edit, series
 from .subject import Places, Remote, Subject
 from .subjects import SUBJECTS, Bazel
@@ -62,22 +62,26 @@ async def main(places: Places, tools: Sequence[type[Subject]], edits: Sequence[E
             report_taken("cluster: bytes read from other nodes", sum([await node.peer_bytes() for node in nodes]))
             for shortcut, metric in METRICS.items():
                 report_taken(f"cluster: {shortcut}", await positive_sum(nodes, metric))
+            # A suspect tool goes cold, and the later edits would then not test it.
+            suspects = await metric_sum(nodes, r'bbb_rechecks_total\{verdict="suspect_\w+')
+            report(suspects == 0, f"cluster: rechecks that found a suspect: {suspects:.0f}")
     return True
+
+
+async def metric_sum(nodes: Sequence[Node], metric: str) -> float:
+    pages = b"".join([await loopback.request(node.port, "/metrics") for node in nodes]).decode()
+    return sum(map(float, re.findall(rf"^{metric}\b.* (\S+)$", pages, re.MULTILINE)))
 
 
 async def positive_sum(nodes: Sequence[Node], metric: str) -> float:
     """Waits for work in the background. Returns 0 if none comes."""
-    total = 0.0
 
     async def is_positive() -> bool:
-        nonlocal total
-        pages = b"".join([await loopback.request(node.port, "/metrics") for node in nodes]).decode()
-        total = sum(map(float, re.findall(rf"^{metric}\b.* (\S+)$", pages, re.MULTILINE)))
-        return total > 0
+        return await metric_sum(nodes, metric) > 0
 
     with contextlib.suppress(TimeoutError):
         await tasks.wait_until(f"{metric} is positive", is_positive, METRIC_TIMEOUT_S)
-    return total
+    return await metric_sum(nodes, metric)
 
 
 if __name__ == "__main__":
