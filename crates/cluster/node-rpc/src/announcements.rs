@@ -13,18 +13,28 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_bucket::{Announcement, Announcer, Position};
+use bbb_lifecycle::TaskGroup;
 use bbb_membership::{MemberId, SMALL_CLUSTER_PAUSE};
 use bbb_sync::lock;
 use futures::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use crate::{CallError, Connections, call::WaitsFor, proto};
+use crate::{
+    CallError, Connections,
+    call::WaitsFor,
+    proto,
+    relay::{MAX_RELAYED_BYTES, Relay},
+};
 
 /// A node that has taken no announcement for this long gets none until its next introduction.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(15);
 
 /// The most subscribers; as many as gossip tracks members.
 const MAX_SUBSCRIBERS: usize = 4096;
+
+/// So many subscribers share a relay, which is the first of them. Fewer than the minimum are called one by one.
+const MAX_GROUP: usize = 32;
+const MIN_GROUP: usize = 8;
 
 /// How long a node relies on another's announcements after it began an introduction, given the longest pause between
 /// its introductions.
@@ -44,10 +54,15 @@ pub(crate) type IntroduceAgain = Box<dyn Fn(&MemberId) + Send + Sync>;
 pub(crate) struct Subscribers {
     connections: Arc<Connections>,
     nodes: Mutex<BTreeMap<MemberId, Subscription>>,
+    relay: OnceLock<Relay>,
     pub(crate) introduce_again: OnceLock<IntroduceAgain>,
 }
 
+#[derive(Clone, Copy)]
 struct Subscription {
+    /// The series that the subscriber writes.
+    series: u64,
+    knows_relays: bool,
     until: Instant,
     failing_since: Option<Instant>,
 }
@@ -55,20 +70,26 @@ struct Subscription {
 impl Subscribers {
     pub(crate) fn new(connections: &Arc<Connections>) -> Arc<Self> {
         let connections = Arc::clone(connections);
-        Arc::new(Self { connections, nodes: Mutex::default(), introduce_again: OnceLock::new() })
+        Arc::new(Self {
+            connections,
+            nodes: Mutex::default(),
+            relay: OnceLock::new(),
+            introduce_again: OnceLock::new(),
+        })
     }
 
-    pub(crate) fn add(&self, id: MemberId, longest_pause: Duration) {
+    pub(crate) fn add(&self, id: MemberId, series: u64, longest_pause: Duration) {
         let now = Instant::now();
         let mut nodes = lock(&self.nodes);
         nodes.retain(|known, subscription| {
             let has_restarted = known.name == id.name && known.generation < id.generation;
             !has_restarted && now < subscription.until
         });
-        let promised = nodes.remove(&id).map_or(now, |earlier| earlier.until);
+        let (promised, knows_relays) =
+            nodes.remove(&id).map_or((now, false), |it| (it.until, it.knows_relays));
         if nodes.len() < MAX_SUBSCRIBERS {
             let until = promised.max(now + sent_for(longest_pause));
-            nodes.insert(id, Subscription { until, failing_since: None });
+            nodes.insert(id, Subscription { series, knows_relays, until, failing_since: None });
         }
     }
 
@@ -85,43 +106,114 @@ impl Subscribers {
         }
     }
 
-    async fn send(
-        &self,
-        id: &MemberId,
-        request: proto::AnnounceRequest,
-    ) -> Result<proto::AnnounceResponse, CallError> {
-        let peer = self.connections.to(id);
-        let within = self.connections.bounds().hint_batch;
-        peer.call(peer.enter(WaitsFor::Node)?, "/bbb.peer.v1.Node/Announce", request, within).await
+    pub(crate) fn relay_in(&self, group: &TaskGroup) {
+        self.relay.get_or_init(|| Relay::new(&self.connections, group));
     }
+
+    /// Relays an announcement. Returns the series of the nodes that have taken it.
+    pub(crate) async fn pass_on(&self, request: proto::AnnounceRequest) -> Vec<u64> {
+        let proto::AnnounceRequest { position, head, relay_to, .. } = request;
+        let fits = (1..MAX_GROUP).contains(&relay_to.len()) && head.len() <= MAX_RELAYED_BYTES;
+        let Some(relay) = self.relay.get().filter(|_| fits) else { return Vec::new() };
+        relay
+            .pass_on(
+                &proto::AnnounceRequest { position, head, ..Default::default() },
+                self.writers_of(&relay_to),
+            )
+            .await
+    }
+
+    fn writers_of(&self, series: &[u64]) -> Vec<(MemberId, u64)> {
+        let nodes = lock(&self.nodes);
+        let writers = nodes.iter().filter(|(_, it)| series.contains(&it.series));
+        writers.map(|(id, it)| (id.clone(), it.series)).collect()
+    }
+
+    /// Returns whether all of a group have taken the announcement.
+    async fn announce_to_group(
+        &self,
+        group: &[(MemberId, Subscription)],
+        request: &proto::AnnounceRequest,
+    ) -> bool {
+        let Some(((relay, _), others)) = group.split_first().filter(|_| group.len() >= MIN_GROUP)
+        else {
+            return self.announce_to_each(group, &[], request).await;
+        };
+        let relay_to = others.iter().map(|(_, it)| it.series).collect();
+        let reached =
+            self.announce_to(relay, proto::AnnounceRequest { relay_to, ..request.clone() }).await;
+        self.announce_to_each(others, reached.as_deref().unwrap_or_default(), request).await
+            && reached.is_some()
+    }
+
+    /// Calls the nodes whose series are not `reached` yet. Returns whether all have taken the announcement.
+    async fn announce_to_each(
+        &self,
+        nodes: &[(MemberId, Subscription)],
+        reached: &[u64],
+        request: &proto::AnnounceRequest,
+    ) -> bool {
+        let left = nodes.iter().filter(|(_, it)| !reached.contains(&it.series));
+        let sends = left.map(|(node, it)| async {
+            it.failing_since.is_none_or(|since| since.elapsed() < GIVE_UP_AFTER)
+                && self.announce_to(node, request.clone()).await.is_some()
+        });
+        join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
+    }
+
+    /// Returns whom the node has passed it on to, or `None` if the call has failed.
+    async fn announce_to(
+        &self,
+        node: &MemberId,
+        request: proto::AnnounceRequest,
+    ) -> Option<Vec<u64>> {
+        let began = Instant::now();
+        let answer = send(&self.connections, node, request).await;
+        if let Some(it) = lock(&self.nodes).get_mut(node) {
+            it.failing_since = answer.is_err().then(|| it.failing_since.unwrap_or(began));
+            it.knows_relays = answer.as_ref().is_ok_and(|answer| answer.knows_relays);
+        }
+        if let Err(error) = &answer {
+            tracing::debug!(%node, %error, "Failed to announce a pack; the node reads it from the bucket");
+            self.introduce_again(node);
+        }
+        answer.ok().map(|answer| answer.reached)
+    }
+}
+
+pub(crate) async fn send(
+    connections: &Connections,
+    id: &MemberId,
+    request: proto::AnnounceRequest,
+) -> Result<proto::AnnounceResponse, CallError> {
+    let peer = connections.to(id);
+    let within = connections.bounds().hint_batch;
+    peer.call(peer.enter(WaitsFor::Node)?, "/bbb.peer.v1.Node/Announce", request, within).await
 }
 
 #[async_trait]
 impl Announcer for Subscribers {
     async fn announce(&self, Announcement { position, head }: Announcement) -> bool {
-        let request = proto::AnnounceRequest { position: Some(position.into()), head };
+        let is_small = head.len() <= MAX_RELAYED_BYTES;
+        let request =
+            proto::AnnounceRequest { position: Some(position.into()), head, ..Default::default() };
         let now = Instant::now();
-        let nodes: Vec<_> = lock(&self.nodes)
+        let (grouped, single): (Vec<_>, Vec<_>) = lock(&self.nodes)
             .iter()
             .filter(|(_, it)| now < it.until)
-            .map(|(id, it)| (id.clone(), it.failing_since))
-            .collect();
-        let sends = nodes.iter().map(|(node, failing_since)| async {
-            if failing_since.is_some_and(|since| since + GIVE_UP_AFTER <= now) {
-                return false;
-            }
-            let Err(error) = self.send(node, request.clone()).await else {
-                self.resume(node);
-                return true;
-            };
-            tracing::debug!(node = %*node, %error, "Failed to announce a pack; the node reads it from the bucket");
-            if let Some(subscription) = lock(&self.nodes).get_mut(node) {
-                subscription.failing_since.get_or_insert(now);
-            }
-            self.introduce_again(node);
-            false
-        });
+            .map(|(id, it)| (id.clone(), *it))
+            .partition(|(_, it)| is_small && it.knows_relays);
+        let groups = grouped.chunks(MAX_GROUP).chain(single.chunks(1));
+        let sends = groups.map(|group| self.announce_to_group(group, &request));
         join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
+    }
+
+    async fn begun(&self, series: u64) -> Option<u32> {
+        let (writer, _) = self.writers_of(&[series]).pop()?;
+        let call = send(&self.connections, &writer, proto::AnnounceRequest::default());
+        // The bucket can answer in its place.
+        let answer = timeout(self.connections.bounds().hint_batch / 5, call).await.ok()?.ok()?;
+        answer.begun.filter(|begun| begun.series == series).map(|begun| begun.end)
     }
 }
 

@@ -85,8 +85,9 @@ impl Introductions {
     }
 
     /// Spawns a task in `group` that stops relying on the announcements of members that leave the view. They may be
-    /// cut off from this node and still write to the bucket.
+    /// cut off from this node and still write to the bucket. Relayed announcements are sent in `group` too.
     pub fn follow(self: &Arc<Self>, view: watch::Receiver<Arc<ClusterView>>, group: &TaskGroup) {
+        self.subscribers.relay_in(group);
         let this = Arc::clone(self);
         on_departure("announcers", view, group, move |gone| {
             if let Some(series) = lock(&this.followed).remove(gone) {
@@ -146,10 +147,21 @@ impl Introductions {
         }
     }
 
-    /// Takes in another node's announcement of a pack.
-    pub(crate) fn receive(&self, request: proto::AnnounceRequest) {
-        if let Some(position) = request.position {
-            self.bucket.receive(&Announcement { position: position.into(), head: request.head });
+    /// Takes in the announcements of other nodes' packs, and passes one on if it asks for that.
+    pub(crate) async fn receive(&self, request: proto::AnnounceRequest) -> proto::AnnounceResponse {
+        for proto::AnnounceRequest { position, head, .. } in
+            request.relayed.iter().chain([&request])
+        {
+            if let Some(position) = *position {
+                self.bucket
+                    .receive(&Announcement { position: position.into(), head: head.clone() });
+            }
+        }
+        let reached = self.subscribers.pass_on(request).await;
+        proto::AnnounceResponse {
+            begun: self.bucket.begun().map(Into::into),
+            knows_relays: true,
+            reached,
         }
     }
 
@@ -161,7 +173,7 @@ impl Introductions {
         }
         if let Some(position) = introduction.position {
             self.bucket.note_position(position.into());
-            self.subscribers.add(member, longest_pause);
+            self.subscribers.add(member, position.series, longest_pause);
         }
     }
 

@@ -32,6 +32,7 @@ mod introduce;
 mod logs;
 mod pending;
 mod proto;
+mod relay;
 mod service;
 mod stats;
 mod tier;

@@ -65,8 +65,7 @@ impl Node for NodeService {
         &self,
         request: Request<AnnounceRequest>,
     ) -> Result<Response<AnnounceResponse>, Status> {
-        self.introductions.receive(request.into_inner());
-        Ok(Response::new(AnnounceResponse {}))
+        Ok(Response::new(self.introductions.receive(request.into_inner()).await))
     }
 
     async fn locate(

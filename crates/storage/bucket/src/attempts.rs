@@ -9,6 +9,9 @@ use tokio::time::Instant;
 /// The mean latency follows about this many of the latest attempts.
 const RECENT_ATTEMPTS: u32 = 20;
 
+/// How long a bucket counts as full after it has refused a write, although it takes smaller ones.
+const FULL_FOR: Duration = Duration::from_secs(30);
+
 /// How an attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ending {
@@ -17,6 +20,8 @@ pub(super) enum Ending {
     Declined(&'static str),
     /// The bucket did not work, with this label.
     Failed(&'static str),
+    /// The bucket has no space.
+    Full,
 }
 
 /// What the latest attempts say about the bucket.
@@ -28,6 +33,9 @@ pub struct RecentAttempts {
     pub failed: Option<Instant>,
     /// Their mean duration.
     pub latency: Option<Duration>,
+    /// When a write last succeeded, and when one was last refused for lack of space.
+    written: Option<Instant>,
+    full: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -62,6 +70,7 @@ impl Attempts {
         let took = now - began;
         let code = match ending {
             Ending::Ok => "ok",
+            Ending::Full => "full",
             Ending::Declined(code) | Ending::Failed(code) => code,
         };
         self.by_code.with_label_values(&[op, code]).inc();
@@ -72,8 +81,18 @@ impl Attempts {
         match ending {
             Ending::Ok => recent.succeeded = Some(now),
             Ending::Declined(_) => {}
-            Ending::Failed(_) => recent.failed = Some(now),
+            Ending::Failed(_) | Ending::Full => recent.failed = Some(now),
         }
+        match ending {
+            Ending::Ok if op == "put" => recent.written = Some(now),
+            Ending::Full => recent.full = Some(now),
+            _ => {}
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        let RecentAttempts { written, full, .. } = self.recent();
+        full > written || full.is_some_and(|at| at.elapsed() < FULL_FOR)
     }
 
     pub(super) fn recent(&self) -> RecentAttempts {

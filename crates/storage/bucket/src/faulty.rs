@@ -180,7 +180,7 @@ impl<S> Faulty<S> {
 fn failed(status: u16, code: &str) -> object_store::Error {
     let code = code.to_owned();
     let message = "on purpose".to_owned();
-    let source = Box::new(ServerFault { status, code, message });
+    let source = Box::new(ServerFault { status, code, message, date: None });
     object_store::Error::Generic { store: "faulty", source }
 }
 

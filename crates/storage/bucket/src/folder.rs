@@ -11,7 +11,10 @@ use std::{fmt, io, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_lifecycle::TaskGroup;
-use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
+use futures::{
+    StreamExt as _, TryFutureExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
 use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
@@ -86,7 +89,12 @@ impl ObjectStore for Folder {
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let Self { files, identity } = self.clone();
         let prefix = prefix.cloned();
-        let listing = async move { identity.check().await.map(|()| files.list(prefix.as_ref())) };
+        let listing = async move {
+            identity.check().await?;
+            // A listing that an unmount has cut short must not pass for a whole one.
+            let end = stream::once(async move { identity.check().await.err().map(Err) });
+            Ok(files.list(prefix.as_ref()).chain(end.filter_map(std::future::ready)))
+        };
         listing.try_flatten_stream().boxed()
     }
 

@@ -3,7 +3,7 @@
 //! An unmounted folder looks like an empty bucket, and so does a deleted bucket in the answer to a
 //! HEAD. Clients would rebuild and upload everything. Reads and existence checks therefore report a
 //! miss only if the version object was seen recently: `meta/version`, which a starting node writes
-//! if it is missing.
+//! if it is missing. In format 2 a running node does so too: a bucket that takes the write exists, and has been emptied.
 
 use std::{io, time::Duration};
 
@@ -26,7 +26,10 @@ impl Bucket {
         let head = || self.store.objects.store.head(&key);
         match retry::run(deadline, &self.store.counters, Request::Head, 0, head).await {
             Ok(_) => None,
-            Err(Failure::Missing) => Some(self.lost_version()),
+            Err(Failure::Missing) => match self.packs() {
+                Some(packs) => packs.restore_version().await.err().map(|it| it.to_string()),
+                None => Some(self.lost_version()),
+            },
             Err(failure) => Some(failure.to_string()),
         }
     }
@@ -45,6 +48,14 @@ impl Bucket {
         })?;
         if is_there {
             return Ok(());
+        }
+        if let Some(packs) = self.packs() {
+            return packs.restore_version().await.map_err(|failure| {
+                Error::unavailable(
+                    format!("writing meta/{VERSION_NAME}"),
+                    io::Error::other(failure),
+                )
+            });
         }
         // Otherwise uploads of blobs that went with the bucket would be skipped as duplicates.
         self.existence.forget_all();

@@ -12,7 +12,7 @@ use super::{
     Bucket,
     format::Format,
     keys::ObjectKind,
-    packs::{Announcement, Announcer, Packs, Position},
+    packs::{Announcement, Announcer, BucketFindings, Packs, Position},
     retry::Failure,
 };
 
@@ -38,6 +38,16 @@ impl Bucket {
     /// How far this node has written, if it can write packs.
     pub fn position(&self) -> Option<Position> {
         self.packs.position()
+    }
+
+    /// How far this node has begun to write. The bucket has no later pack of its series.
+    pub fn begun(&self) -> Option<Position> {
+        self.packs.begun()
+    }
+
+    /// What is wrong with the bucket, as far as this node knows. Sends no request.
+    pub fn findings(&self) -> BucketFindings {
+        self.packs.findings()
     }
 
     /// Notes how far another node has written, and that it announces its packs to this one until `until`.

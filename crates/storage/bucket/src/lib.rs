@@ -54,6 +54,7 @@ pub mod inspection;
 mod journal;
 mod keys;
 mod lifetime;
+mod list;
 mod location;
 mod lost_body;
 mod maintenance;
@@ -88,7 +89,7 @@ pub use lifetime::MIN_EXPIRE_AFTER;
 pub use location::{BucketLocation, LocationError};
 pub use maintenance::{Maintenance, MaintenanceError};
 pub use marks::{Mark, MarkError};
-pub use packs::{Announcement, Announcer, PROMISE_WITH_LIMIT, Position};
+pub use packs::{Announcement, Announcer, BucketFindings, PROMISE_WITH_LIMIT, Position};
 pub use report::{Progress, Report};
 pub use retention::{RetentionFinding, RetentionKind};
 pub use settings::BucketSettings;
@@ -124,6 +125,8 @@ pub struct Bucket {
     format: Arc<FormatWatch>,
     /// Format 2. It is started when it is first used.
     packs: Packs,
+    /// Wakes the task of this node's mark when a peer is about to look for that.
+    mark_wanted: tokio::sync::Notify,
     group: TaskGroup,
 }
 
@@ -215,7 +218,8 @@ impl Bucket {
         let may_others_delete = self.registry.register().await?;
         self.start_heartbeat();
         if let Some(packs) = self.packs() {
-            return packs.ready().await;
+            packs.ready().await?;
+            return packs.restore_version().await;
         }
         if may_others_delete || self.settings.expire_after.is_some() {
             self.start_lifetime().ready().await?;
@@ -265,6 +269,7 @@ impl Bucket {
             writes: MergedWrites::default(),
             retention: Mutex::default(),
             lifetime: None,
+            mark_wanted: tokio::sync::Notify::new(),
             honours_conditions,
             group: group.clone(),
             keys,

@@ -64,7 +64,7 @@ pub(crate) use self::{
     clock::ServerClock,
     deletions::IN_FLIGHT,
     leftovers::delete_leftovers,
-    policy::{MAX_DELETE_DELAY, Policy, Stage},
+    policy::{CLOCK_ERROR, MAX_DELETE_DELAY, Policy, Stage},
     registry::Registry,
 };
 use self::{collector::Collector, context::Context, deletions::Schedule, renewal::Renewer};

@@ -78,13 +78,15 @@ impl Maintenance {
     ) -> Result<Self, MaintenanceError> {
         let location = settings.location.to_string();
         let key = Keys::new(&settings.location.prefix()).meta(VERSION_NAME);
-        let version = Version::read(&Store::new(objects.clone(), settings.deadline), &key).await;
+        let store = Arc::new(Store::new(objects.clone(), settings.deadline));
+        let version = Version::read(&store, &key).await;
         let unreadable = |failure| {
             BucketError::of(&location, "read (s3:GetObject)", failure).explained_by(&settings)
         };
         let format = match version.map_err(unreadable)? {
             Version::Known(format) => format,
             Version::Unknown(found) => return Err(BucketError::Version { location, found }.into()),
+            Version::Absent if Packs::has_data(&store, &settings).await? => Format::Two,
             Version::Absent => return Err(MaintenanceError::Empty(location)),
         };
         let settings = BucketSettings { expire_after: None, limit_bytes: None, ..settings };

@@ -19,13 +19,22 @@ use object_store::path::Path;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::{Bucket, keys::Keys, lifetime::ServerClock, retry::Failure, store::Store};
+use super::{
+    Bucket,
+    keys::Keys,
+    lifetime::ServerClock,
+    retry::{Failure, unless_full},
+    store::Store,
+};
 
 /// The folder of marks, below `meta`.
 const FOLDER: &str = "nodes";
 
 /// How often a mark is rewritten.
 const RENEW_EVERY: Duration = Duration::from_secs(3600);
+
+/// The least time between two checks of this node's own mark.
+const RESTORE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The age at which a mark counts as abandoned.
 const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -75,10 +84,13 @@ impl Bucket {
     /// stops.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if it cannot be written.
+    /// [`Error::Unavailable`] if it cannot be written. In a full bucket, the task writes it later.
     pub async fn publish_mark(self: &Arc<Self>, group: &TaskGroup) -> Result<Mark> {
         let mark = Mark(Uuid::new_v4());
-        self.write_mark(mark).await?;
+        let written = unless_full(self.write_mark(mark).await);
+        if written.map_err(|failure| unavailable("writing this node's mark", failure))?.is_none() {
+            self.mark_wanted.notify_one();
+        }
         group.spawn("mark", Arc::clone(self).maintain_mark(mark, group.stop()));
         Ok(mark)
     }
@@ -88,6 +100,9 @@ impl Bucket {
     /// # Errors
     /// [`Error::Unavailable`] on any fault.
     pub async fn has_mark(self: &Arc<Self>, mark: Mark) -> Result<bool> {
+        if self.packs().is_some() {
+            self.mark_wanted.notify_one();
+        }
         match self.store.head(&self.mark_key(mark)).await {
             Ok(_) => Ok(true),
             Err(Failure::Missing) => self.confirm_miss().await.map(|()| false),
@@ -95,11 +110,25 @@ impl Bucket {
         }
     }
 
-    async fn write_mark(&self, mark: Mark) -> Result<()> {
-        let key = self.mark_key(mark);
-        let written =
-            self.store.put(&key, Bytes::from(format!("{mark} reads format 2\n")).into()).await;
-        written.map_err(|failure| unavailable("writing this node's mark", failure))
+    async fn write_mark(&self, mark: Mark) -> Result<(), Failure> {
+        self.store
+            .put(&self.mark_key(mark), Bytes::from(format!("{mark} reads format 2\n")).into())
+            .await
+    }
+
+    /// Writes the mark again if it is missing when this node meets a new peer. Never returns.
+    async fn restore_mark(&self, mark: Mark) {
+        loop {
+            self.mark_wanted.notified().await;
+            let restored = match self.store.head(&self.mark_key(mark)).await {
+                Err(Failure::Missing) => self.write_mark(mark).await,
+                found => found.map(drop),
+            };
+            if restored.is_err() {
+                self.mark_wanted.notify_one();
+            }
+            sleep(RESTORE_PAUSE).await;
+        }
     }
 
     /// Periodically sweeps abandoned marks and rewrites this node's mark. Deletes it on stop.
@@ -115,7 +144,7 @@ impl Bucket {
                 }
             }
         };
-        stop.until_requested(maintain).await;
+        stop.until_requested(futures::future::join(maintain, self.restore_mark(mark))).await;
         let deleted = timeout(DELETE_TIMEOUT, self.store.delete(&self.mark_key(mark))).await;
         if let Err(error) = deleted.unwrap_or_else(|_| Err(Failure::unknown("no answer in time"))) {
             tracing::debug!(%error, "Failed to delete this node's mark");

@@ -13,11 +13,12 @@
 //!
 //! | layer | files |
 //! |---|---|
-//! | formats and rules, without I/O | `entry`, `item`, `pack`, `manifest`, `names`, `ages`, `view` |
-//! | requests | `hedge`, `context`, `ranges`, `runs` |
-//! | the index, and appending to it | `index`, `series`, `dormant`, `writer`, `items`, `uses` |
+//! | formats and rules, without I/O | `entry`, `item`, `pack`, `manifest`, `names`, `times`, `ages`, `eviction`, `pack_set`, `retired`, `view` |
+//! | requests | `hedge`, `context`, `ranges`, `runs`, `inventory` |
+//! | the index, and appending to it | `index`, `state`, `poll`, `lookup`, `losses`, `series`, `members`, `dormant`, `writer`, `items`, `uses` |
 //! | blobs and records | `blobs`, `upload`, `chunked`, `records` |
-//! | in the background | `commit`, `merge`, `repack`, `loose`, `sweep`, `upkeep`, `check` |
+//! | in the background | `upkeep`, `job`, `commit`, `merge`, `survey`, `garbage`, `repack`, `loose`, `sweep` |
+//! | after a loss | `recovery`, `rebuild`, `check`, `findings` |
 
 mod ages;
 mod blobs;
@@ -27,25 +28,41 @@ mod commit;
 mod context;
 mod dormant;
 mod entry;
+mod eviction;
+mod findings;
+mod garbage;
 mod hedge;
 #[cfg(any(test, feature = "conformance"))]
 pub(crate) mod hostile;
 mod index;
+mod inventory;
 mod item;
 mod items;
+mod job;
+mod lookup;
 mod loose;
+mod losses;
 mod manifest;
+mod members;
 mod merge;
 mod names;
 mod pack;
+mod pack_set;
+mod poll;
 mod ranges;
+mod rebuild;
 mod records;
+mod recovery;
 mod repack;
+mod retired;
 mod runs;
 mod series;
+mod state;
+mod survey;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod times;
 mod upkeep;
 mod upload;
 mod uses;
@@ -60,8 +77,7 @@ use std::{
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{ActionResult, Blob, Records, Result, Source, Wanted, checked::Hashing};
-use futures::TryStreamExt as _;
-use tokio::time::Instant;
+use futures::{FutureExt as _, TryStreamExt as _};
 
 pub(crate) use self::context::read_verified;
 use self::{
@@ -69,17 +85,17 @@ use self::{
     blobs::{Blobs, WritesInFlight, read_error},
     check::Check,
     context::Context,
-    entry::{Entry, KeySpace, PackId, Value},
+    entry::{Entry, KeySpace, Value},
     index::Freshness,
     items::Items,
     manifest::Manifest,
     names::{Ballot, Names, StateObject},
-    pack::Head,
     records::NamedRecords,
     uses::Uses,
 };
 pub use self::{
     ages::PROMISE_WITH_LIMIT,
+    findings::BucketFindings,
     series::{Announcement, Announcer, Position},
 };
 use crate::{
@@ -87,7 +103,7 @@ use crate::{
     keys::ObjectKind,
     lifetime::{Policy, Registry},
     report::{Progress, Report},
-    retry::Failure,
+    retry::{Failure, unless_full},
     settings::BucketSettings,
     store::Store,
 };
@@ -144,8 +160,22 @@ impl Packs {
         }
     }
 
-    /// Starts the background tasks, once. The bucket is swept only while `may_sweep` is true.
-    pub(crate) fn start(&self, may_sweep: impl Fn() -> bool + Send + Sync + 'static) {
+    /// Whether the bucket has packs or pages. An empty index would then make a sweep delete them.
+    pub(crate) async fn has_data(
+        store: &Arc<Store>,
+        settings: &BucketSettings,
+    ) -> Result<bool, Failure> {
+        let names = Names::new(&settings.location.prefix());
+        for folder in ["index", "packs"] {
+            if Box::pin(store.list(names.folder(folder))).try_next().await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Starts the background tasks, once. Some of them wait for the end of an upgrade.
+    pub(crate) fn start(&self, has_format_2: impl Fn() -> bool + Send + Sync + 'static) {
         self.started.call_once(|| {
             let items = Arc::clone(&self.items);
             let uses = Arc::clone(&self.uses);
@@ -162,8 +192,10 @@ impl Packs {
                     futures::join!(
                         index.renew_lease(),
                         upkeep::refresh(index),
-                        upkeep::make_checkpoints(index),
-                        upkeep::compact(&items, may_sweep),
+                        upkeep::make_checkpoints(index).boxed(),
+                        upkeep::make_merges(index).boxed(),
+                        upkeep::make_recoveries(index, &has_format_2).boxed(),
+                        upkeep::make_sweeps(&items, &has_format_2).boxed(),
                     )
                 };
                 let others = async {
@@ -179,13 +211,15 @@ impl Packs {
         });
     }
 
-    /// Waits until this node is registered and has read the index and the clock.
+    /// Waits until this node has read the index and the clock, and is registered unless the bucket is full.
     pub(crate) async fn ready(&self) -> Result<(), Failure> {
         let context = &self.items.context;
         if context.registry.policy() != Policy::KEEP_ALL {
             context.registry.refresh().await?;
         }
-        futures::try_join!(self.items.writer.append(Vec::new()), context.check_clock()).map(drop)
+        let registered = self.items.writer.append(Vec::new()).map(unless_full);
+        futures::try_join!(registered, context.check_clock())?;
+        self.items.index.catch_up(Freshness::Presence).await
     }
 
     fn blobs(&self, instance: &InstanceName) -> Blobs {
@@ -357,26 +391,50 @@ impl Packs {
         self.items.writer.append(vec![entry.into()]).await
     }
 
-    /// Removes a loose object that is missing from the index.
+    /// Removes a loose object that is missing from the index. A rebuild then finds all others.
     pub(crate) async fn discard(&self, LooseEntry(entry): LooseEntry) {
         self.items.discard(entry, "is a missing object of format 1").await;
+        let index = &self.items.index;
+        let largest = index.view().manifest.runs.iter().copied().max_by_key(|run| run.entries);
+        if let Some(run) = largest {
+            index.note_damaged_run(run.id, || "an object of format 1 is missing".to_owned());
+        }
     }
 
-    /// Adds all objects of format 1 to the index, as used now.
+    /// Writes the version object again, and looks for what was lost with it.
+    pub(crate) async fn restore_version(&self) -> Result<(), Failure> {
+        if unless_full(self.items.context.restore_version().await)? == Some(true) {
+            self.items.index.note_loss("meta/version is missing".to_owned());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn findings(&self) -> BucketFindings {
+        BucketFindings::of(&self.items.index)
+    }
+
+    /// Adds all objects of format 1 to the index, with their ages.
     pub(crate) async fn import(
         &self,
         progress: &(dyn Fn(Progress) + Sync),
     ) -> Result<u64, Failure> {
         let Items { context, index, writer, .. } = &*self.items;
         context.clock.check().await?;
-        let mut batches = Box::pin(loose::list(context, context.now_s()));
+        // Nodes go on renewing objects that are listed already.
+        let floor = index.ages().await?.floor(context.registry.latest().await?);
+        let mut batches = Box::pin(loose::list(context));
         let mut objects = 0;
         while let Some(batch) = batches.try_next().await? {
             objects += batch.len() as u64;
-            writer.append(batch.into_iter().map(|(entry, _)| entry.into()).collect()).await?;
+            writer
+                .append(batch.into_iter().map(|(entry, _)| floor.raise(entry).into()).collect())
+                .await?;
             progress(Progress::Importing { objects });
         }
-        merge::checkpoint(index).await.map(|_| objects)
+        match merge::checkpoint(index).await {
+            Ok(_) | Err(Failure::Condition) => Ok(objects),
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Verifies all packs and the index. With `repair`, rebuilds the index.
@@ -389,9 +447,9 @@ impl Packs {
         Check::run(&self.items.index, repair, report, progress).await
     }
 
-    /// Sweeps whether or not that is due. Returns whether the sweep was completed.
+    /// Sweeps whether or not that is due.
     #[cfg(test)]
-    pub(crate) async fn sweep_now(&self) -> Result<bool, Failure> {
+    pub(crate) async fn sweep_now(&self) -> Result<(), Failure> {
         sweep::sweep(&self.items).await
     }
 
@@ -402,45 +460,5 @@ impl Packs {
 
     pub(crate) fn cache_pages_in(&self, disk: Arc<dyn Records>) {
         let _already_set = self.items.index.runs.disk.set(disk);
-    }
-
-    pub(crate) fn announce_by(&self, announcer: Arc<dyn Announcer>) {
-        let _already_set = self.items.writer.announcer.set(announcer);
-    }
-
-    pub(crate) fn position(&self) -> Option<Position> {
-        let view = self.items.index.view();
-        let (next, unread) = view.next_pack(view.own?)?;
-        Some(Position { series: next.series, end: next.number + unread })
-    }
-
-    pub(crate) fn follow(&self, Position { series, end }: Position, until: Instant) {
-        self.items.index.view().note_position(PackId { series, number: end }, Some(until));
-    }
-
-    pub(crate) fn unfollow(&self, series: u64) {
-        let index = Arc::clone(&self.items.index);
-        index.view().note_unannounced(series);
-        self.items.context.group.spawn_until_stop("series of a lost member", async move {
-            if let Err(error) = dormant::watch(&index, series).await {
-                tracing::debug!(%error, "Failed to make a series dormant; lookups read it until it lapses");
-            }
-        });
-    }
-
-    pub(crate) fn receive(&self, Announcement { position, head }: &Announcement) {
-        let Items { context, index, .. } = &*self.items;
-        let id = PackId { series: position.series, number: position.end.saturating_sub(1) };
-        match Head::parse(id, head) {
-            Ok(head) => {
-                context.cache_items(&head);
-                index.add(id, head.entries);
-            }
-            Err(_) => self.note_position(*position),
-        }
-    }
-
-    pub(crate) fn note_position(&self, Position { series, end }: Position) {
-        self.items.index.view().note_position(PackId { series, number: end }, None);
     }
 }

@@ -92,7 +92,6 @@ impl Probe<'_> {
         let token: [u8; 16] = rand::random();
         let name: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
         let key = self.keys.meta(&format!("probe/{name}"));
-        let body = || PutPayload::from(token.to_vec());
         // Without the list permission, S3 answers 403 for a missing object, and the cache could
         // never report a miss.
         match self.store.get(&key, Part::All, 64, None).await {
@@ -100,12 +99,27 @@ impl Probe<'_> {
             Ok(_) => return Err(BucketError::Forgetful { location: self.location.to_string() }),
             Err(failure) => return Err(self.error("look for an object (s3:ListBucket)", failure)),
         }
-        self.write(&key, body()).await?;
-        self.check_token(&key, &token).await?;
-        let honours_conditions = self.try_condition(&key, body()).await?;
-        let deleted = self.store.delete(&key).await;
+        match self.try_writes(&key, &token).await {
+            Ok(honours_conditions) => {
+                Ok(Probed { honours_conditions, format: self.format().await? })
+            }
+            // Only a running node can free space.
+            Err(BucketError::Full { .. }) if matches!(self.format().await, Ok(Format::Two)) => {
+                Ok(Probed { honours_conditions: false, format: Format::Two })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns whether the bucket honours conditions.
+    async fn try_writes(&self, key: &Path, token: &[u8]) -> Result<bool, BucketError> {
+        let body = || PutPayload::from(token.to_vec());
+        self.write(key, body()).await?;
+        self.check_token(key, token).await?;
+        let honours_conditions = self.try_condition(key, body()).await?;
+        let deleted = self.store.delete(key).await;
         deleted.map_err(|failure| self.error("delete (s3:DeleteObject)", failure))?;
-        Ok(Probed { honours_conditions, format: self.format().await? })
+        Ok(honours_conditions)
     }
 
     /// Reads the token back. Retries a mismatch once, in case of corruption in transit.
@@ -147,6 +161,10 @@ impl Probe<'_> {
                 return Err(BucketError::Version { location: self.location.to_string(), found });
             }
             Version::Absent => {}
+        }
+        let has_data = Packs::has_data(&self.store, self.settings).await;
+        if has_data.map_err(|failure| self.error("list (s3:ListBucket)", failure))? {
+            return Ok(Format::Two);
         }
         tracing::info!(
             bucket = %self.location,

@@ -36,7 +36,7 @@ pub(super) enum Failure {
     /// There is no such object.
     #[error("there is no such object")]
     Missing,
-    /// The precondition failed: the object exists or has changed.
+    /// The precondition failed: the object exists or has changed, or another node got in the way of upkeep.
     #[error("the object already exists, or has changed")]
     Condition,
     /// The bucket is full.
@@ -103,6 +103,14 @@ impl Failure {
     }
 }
 
+/// `None` if the bucket is full, for work that goes on without its write.
+pub(super) fn unless_full<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match outcome {
+        Err(Failure::Full(_)) => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}
+
 /// The class of an object store error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -157,7 +165,7 @@ impl Verdict {
         match self {
             Self::Missing => Ending::Declined("missing"),
             Self::Condition => Ending::Declined("precondition_failed"),
-            Self::Full => Ending::Failed("full"),
+            Self::Full => Ending::Full,
             Self::NoBucket | Self::Gone => Ending::Failed("no_bucket"),
             Self::Refused => Ending::Failed("refused"),
             Self::Throttled => Ending::Failed("throttled"),
@@ -274,7 +282,7 @@ mod tests {
     }
 
     fn server(status: u16, code: &str) -> object_store::Error {
-        generic(ServerFault { status, code: code.to_owned(), message: String::new() })
+        generic(ServerFault { status, code: code.to_owned(), message: String::new(), date: None })
     }
 
     #[test]

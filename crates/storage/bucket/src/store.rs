@@ -3,17 +3,14 @@
 
 use std::{
     fmt,
-    future::{self, Future},
+    future::Future,
     ops::Range,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
-use futures::{
-    Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _,
-    stream::{self, BoxStream},
-};
+use futures::{TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
 use object_store::{
     CopyMode, CopyOptions, GetOptions, GetRange, GetResultPayload, ObjectMeta, ObjectStore,
     ObjectStoreExt as _, PutMode, PutOptions, PutPayload, UpdateVersion, multipart::MultipartStore,
@@ -305,62 +302,6 @@ impl Store {
         self.run(Request::Copy, size_bytes, copy).await
     }
 
-    /// Lists the objects under a prefix, page by page.
-    pub(super) fn list(
-        self: &Arc<Self>,
-        prefix: Path,
-    ) -> impl Stream<Item = Result<ObjectMeta, Failure>> + use<> {
-        self.list_after(prefix, None)
-    }
-
-    /// Lists the objects under a prefix whose keys sort after `after`.
-    pub(super) fn list_after(
-        self: &Arc<Self>,
-        prefix: Path,
-        after: Option<Path>,
-    ) -> impl Stream<Item = Result<ObjectMeta, Failure>> + use<> {
-        let store = Arc::clone(self);
-        // Folder listings are unordered, so they cannot be paged.
-        let page_len = match self.objects.backend {
-            Backend::Files => usize::MAX,
-            Backend::Server { .. } => LIST_PAGE,
-        };
-        // The state is `None` after the last page, and `Some(None)` for a page that starts at the first key.
-        let pages = stream::try_unfold(Some(after), move |after: Option<Option<Path>>| {
-            let store = Arc::clone(&store);
-            let prefix = prefix.clone();
-            async move {
-                let Some(after) = after else { return Ok(None) };
-                let page = store.list_page(&prefix, after.as_ref(), page_len).await?;
-                let last = page.last().filter(|_| page.len() == page_len);
-                let next = last.map(|meta| Some(meta.location.clone()));
-                Ok(Some((stream::iter(page).map(Ok), next)))
-            }
-        });
-        pages.try_flatten()
-    }
-
-    async fn list_page(
-        &self,
-        prefix: &Path,
-        after: Option<&Path>,
-        len: usize,
-    ) -> Result<Vec<ObjectMeta>, Failure> {
-        let list = || {
-            let store = &self.objects.store;
-            let listing = match after {
-                Some(after) => store.list_with_offset(Some(prefix), after),
-                None => store.list(Some(prefix)),
-            };
-            // A server that ignores `start-after` would otherwise return the first page for ever.
-            let is_new = move |meta: &ObjectMeta| {
-                future::ready(after.is_none_or(|after| meta.location > *after))
-            };
-            listing.try_filter(is_new).take(len).try_collect::<Vec<_>>()
-        };
-        self.run(Request::List, 0, list).await
-    }
-
     /// Runs a request with retries. Each attempt waits for a concurrency permit. `body_bytes` is
     /// the approximate size of the request or response body.
     pub(super) async fn run<T, F>(
@@ -422,6 +363,8 @@ impl fmt::Debug for Store {
 
 #[cfg(test)]
 mod tests {
+    use futures::{StreamExt as _, stream};
+
     use super::*;
 
     #[tokio::test]

@@ -36,6 +36,8 @@ pub(crate) struct ServerFault {
     pub(crate) code: String,
     /// The human-readable message.
     pub(crate) message: String,
+    /// The server's time, from the header `Date`.
+    pub(crate) date: Option<std::time::SystemTime>,
 }
 
 impl ServerFault {
@@ -49,7 +51,12 @@ impl ServerFault {
         // Azure's further lines are IDs and times. Google names the missing permission in `Details`.
         let parts = [element(&text, "Message").or(description), element(&text, "Details")];
         let lines: Vec<_> = parts.into_iter().filter_map(|part| part?.lines().next()).collect();
-        Self { status, code: code.unwrap_or_default().to_owned(), message: lines.join(" ") }
+        Self {
+            status,
+            code: code.unwrap_or_default().to_owned(),
+            message: lines.join(" "),
+            date: None,
+        }
     }
 
     /// Whether a proxy may have given up on the request while the server still works on it.
@@ -144,6 +151,9 @@ impl HttpService for Service {
         if let Some(code) = parts.headers.get(AZURE_CODE).and_then(|code| code.to_str().ok()) {
             code.clone_into(&mut fault.code);
         }
+        let date = parts.headers.get(http::header::DATE).and_then(|date| date.to_str().ok());
+        fault.date =
+            date.and_then(|it| chrono::DateTime::parse_from_rfc2822(it).ok()).map(Into::into);
         if self.is_left_to_library(&fault) {
             return Ok(HttpResponse::from_parts(parts, Vec::from(body).into()));
         }

@@ -4,18 +4,28 @@
 //! not expose it, so the node periodically writes a small object and reads its timestamp.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::{Duration, SystemTime},
 };
 
 use bbb_lifecycle::Stop;
-use object_store::path::Path;
+use object_store::{ObjectStoreExt as _, path::Path};
 use tokio::{
     sync::Semaphore,
     time::{self, Instant},
 };
 
-use crate::{clock_jump::ClockPair, keys::Keys, retry::Failure, store::Store};
+use crate::{
+    clock_jump::ClockPair,
+    keys::Keys,
+    retry::{Failure, Verdict, cause, unless_full},
+    stats::Request,
+    store::Store,
+    wire::ServerFault,
+};
+
+/// The content of the object.
+const QUESTION: &str = "what time is it?";
 
 /// How long a reading is used.
 const READING_TTL: Duration = Duration::from_secs(10 * 60);
@@ -107,14 +117,29 @@ impl ServerClock {
     async fn read(&self, key: &Path) -> Result<bool, Failure> {
         let begun = Instant::now();
         let local = ClockPair::now();
-        self.store.put(key, "what time is it?".into()).await?;
-        let server = self.store.head(key).await?.last_modified.into();
+        let server = self.server_time(key).await?;
         let is_precise = begun.elapsed() <= MAX_ROUND_TRIP;
         if is_precise {
             let reading = Reading { server, taken: Instant::now(), local };
             *self.reading.lock().unwrap_or_else(PoisonError::into_inner) = Some(reading);
         }
         Ok(is_precise)
+    }
+
+    /// A full server states its time in its refusal. A full folder does not, so the machine's clock has to do.
+    async fn server_time(&self, key: &Path) -> Result<SystemTime, Failure> {
+        let refused_at = OnceLock::new();
+        let put = || async {
+            self.store.objects.store.put(key, QUESTION.into()).await.inspect_err(|error| {
+                if Verdict::of(error) == Verdict::Full {
+                    refused_at.get_or_init(|| cause::<ServerFault>(error).and_then(|it| it.date));
+                }
+            })
+        };
+        match unless_full(self.store.upload(Request::Put, QUESTION.len() as u64, put).await)? {
+            Some(_) => Ok(self.store.head(key).await?.last_modified.into()),
+            None => Ok(refused_at.into_inner().flatten().unwrap_or_else(|| self.now())),
+        }
     }
 
     /// Measures regularly, to bound the drift.

@@ -18,7 +18,11 @@ use object_store::path::Path;
 use tokio::{sync::Semaphore, time};
 
 use super::policy::{MAX_DELETE_DELAY, NEVER, Policy};
-use crate::{keys::Keys, retry::Failure, store::Store};
+use crate::{
+    keys::Keys,
+    retry::{Failure, unless_full},
+    store::Store,
+};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2 * 60);
 
@@ -66,7 +70,7 @@ impl Registry {
     /// Registers this node's value. Returns whether nodes with another value may have deletes in flight; all later
     /// deletes respect the registration.
     pub(crate) async fn register(&self) -> Result<bool, Failure> {
-        self.heartbeat().await?;
+        unless_full(self.heartbeat().await)?;
         let others = self.others().await?;
         Ok(others.iter().any(|other| other.silent_for < HEARTBEAT_TTL + MAX_DELETE_DELAY))
     }
@@ -111,6 +115,13 @@ impl Registry {
         Ok(policy)
     }
 
+    /// The value that was registered last, or zero. It stands for the nodes' value in a command, which has none.
+    pub(crate) async fn latest(&self) -> Result<Duration, Failure> {
+        let listed: Vec<_> = self.store.list(self.folder.clone()).try_collect().await?;
+        let latest = listed.iter().max_by_key(|meta| meta.last_modified);
+        Ok(latest.map_or(Duration::ZERO, |meta| value_of(&meta.location)))
+    }
+
     async fn heartbeat(&self) -> Result<(), Failure> {
         self.store.put_shared(&self.own_key, "in use\n".into()).await
     }
@@ -121,16 +132,18 @@ impl Registry {
         let own = listed.iter().find(|meta| meta.location == self.own_key);
         let now = own.map_or(SystemTime::UNIX_EPOCH, |own| own.last_modified.into());
         let others = listed.iter().filter(|meta| meta.location != self.own_key);
-        let others = others.map(|meta| {
-            // Any name but a number keeps everything.
-            let seconds = meta.location.filename().and_then(|name| name.parse().ok());
-            Registered {
-                expire_after: seconds.map_or(NEVER, Duration::from_secs).min(NEVER),
-                silent_for: now.duration_since(meta.last_modified.into()).unwrap_or_default(),
-            }
+        let others = others.map(|meta| Registered {
+            expire_after: value_of(&meta.location),
+            silent_for: now.duration_since(meta.last_modified.into()).unwrap_or_default(),
         });
         Ok(others.collect())
     }
+}
+
+/// Any name but a number keeps everything.
+fn value_of(key: &Path) -> Duration {
+    let seconds = key.filename().and_then(|name| name.parse().ok());
+    seconds.map_or(NEVER, Duration::from_secs).min(NEVER)
 }
 
 fn name_of(expire_after: Duration) -> String {

@@ -157,6 +157,8 @@ impl Blobs {
 
     /// Decides whether a write of a blob can be skipped, which promises the blob.
     pub(super) async fn plan_write(&self, digest: Digest) -> Result<Plan, Failure> {
+        // The client may send the blob because another node has just found its pack missing.
+        self.items.index.catch_up(Freshness::State).await?;
         let (found, ages) = self.look_up(&[digest], Freshness::Usual).await?;
         Ok(match alive(digest, found[0], &ages) {
             Some((entry, age)) if age < Age::Urgent => {

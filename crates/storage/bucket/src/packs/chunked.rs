@@ -137,7 +137,7 @@ impl Blobs {
         for ((digest, part), found) in digests.into_iter().zip(parts).zip(found) {
             let Some((chunk, location)) = found.and_then(|it| Some((it, it.value.location()?)))
             else {
-                self.items.discard(entry, "lacks a chunk").await;
+                self.items.discard_incomplete(entry).await;
                 return Err(Failure::Missing);
             };
             let chunk = WantedChunk { digest, entry: chunk, location, part };
@@ -226,7 +226,7 @@ impl Reader {
         if matches!(failure, Failure::Missing | Failure::Broken(_))
             && matches!(self.blobs.items.is_whole(self.entry).await, Ok(false))
         {
-            self.blobs.items.discard(self.entry, "lacks a chunk").await;
+            self.blobs.items.discard_incomplete(self.entry).await;
         }
         read_error(failure, self.digest)
     }

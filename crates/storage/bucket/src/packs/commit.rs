@@ -8,12 +8,19 @@
 //! Readers use the newest manifest, chosen or not, since each is a correct checkpoint. Only a chosen one allows deleting
 //! what it no longer needs. Names are never reused, so a delete that arrives late does no harm.
 
+use bbb_sync::Backoff;
+
 use super::{
     context::Context,
+    index::Index,
     manifest::Manifest,
     names::{Ballot, Listing, StateObject},
+    times::LEASE,
 };
 use crate::retry::Failure;
+
+/// How often a commit tries to claim while other nodes do.
+const MAX_CLAIMS: u32 = 4;
 
 /// How an attempt to replace the manifest ended.
 #[derive(Debug)]
@@ -65,6 +72,7 @@ impl<'a> Claim<'a> {
             | StateObject::Suspect(id)
             | StateObject::Dormant(id)
             | StateObject::Ended(id) => manifest.is_closed(*id),
+            StateObject::Retired(_) => false,
         });
         let keys: Vec<_> = outdated.map(|object| self.context.names.state(*object)).collect();
         self.context.store.delete_all(&keys).await;
@@ -73,18 +81,20 @@ impl<'a> Claim<'a> {
 
 /// Replaces the newest manifest by what `edit` makes of it, unless that is `None`.
 pub(super) async fn commit(
-    context: &Context,
+    index: &Index,
     edit: impl FnOnce(&Manifest) -> Option<Manifest>,
 ) -> Result<Commit, Failure> {
-    let Some(claim) = Claim::take(context).await? else { return Ok(Commit::Declined) };
-    let Some(parent) = claim.parent else { return Ok(Commit::Declined) };
-    let parent = match context.read_manifest(parent).await {
-        // A higher ballot has been chosen since.
-        Err(Failure::Missing) => return Ok(Commit::Declined),
-        parent => parent?,
-    };
-    match edit(&parent) {
-        Some(manifest) => claim.write(manifest).await,
-        None => Ok(Commit::Declined),
+    // This node's own jobs need not compete. The semaphore is never closed.
+    let _permit = index.one_commit.acquire().await;
+    for attempt in 0..MAX_CLAIMS {
+        let Some(claim) = Claim::take(&index.context).await? else {
+            tokio::time::sleep(Backoff::new(LEASE / 4, LEASE).jittered(attempt)).await;
+            continue;
+        };
+        // The parent is gone if a higher ballot has been chosen since.
+        let parent = index.manifest(claim.parent).await?;
+        let Some(manifest) = parent.and_then(|(_, parent)| edit(&parent)) else { break };
+        return claim.write(manifest).await;
     }
+    Ok(Commit::Declined)
 }

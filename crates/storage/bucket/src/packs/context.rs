@@ -14,6 +14,7 @@ use futures::TryStreamExt as _;
 use object_store::{PutPayload, path::Path};
 use prost::Message as _;
 use quick_cache::{Weighter, sync::Cache};
+use tokio::time::Instant;
 
 use super::{
     entry::{Location, PackId},
@@ -21,33 +22,34 @@ use super::{
     manifest::Manifest,
     names::{Ballot, Listing, Names, StateObject},
     pack::{Head, MAX_PACK_BYTES},
+    series::parse_registration,
 };
 use crate::{
     budget::Budget,
+    format::{Format, VERSION_NAME, Version},
     keys::Keys,
     lifetime::{Policy, Registry, ServerClock},
     object::Damage,
     quarantine::{DamageAction, DamageHistory},
     retry::Failure,
     settings::BucketSettings,
-    stats::add,
     store::{Part, Store},
 };
 
 /// How much of a pack is read to find its head. Most heads are shorter.
 pub(super) const HEAD_GUESS_BYTES: u64 = 64 << 10;
 
-/// The largest manifest or page that is read.
-const MAX_INDEX_OBJECT_BYTES: u64 = 64 << 20;
+/// The largest manifest, page, notice or saved progress that is read.
+const MAX_INDEX_OBJECT_BYTES: u64 = 256 << 20;
 
 /// Larger writes get no second request, which would compete with the first for the link.
 const MAX_HEDGED_WRITE_BYTES: u64 = 1 << 20;
 
-/// Ends every message about a broken index.
-pub(super) const REMEDY: &str = "run `buildbuildbuild bucket check --repair`";
-
 /// One node's access to a bucket of format 2.
 pub(super) struct Context {
+    /// A random name of this process.
+    pub(super) id: u64,
+    pub(super) started: Instant,
     pub(super) store: Arc<Store>,
     pub(super) settings: BucketSettings,
     pub(super) names: Names,
@@ -97,6 +99,8 @@ impl Context {
         let half_bytes = settings.records_bytes / 2;
         let count = (half_bytes >> 10).max(1) as usize;
         Self {
+            id: bbb_sync::random(),
+            started: Instant::now(),
             store: Arc::clone(store),
             settings: settings.clone(),
             names: Names::new(&prefix),
@@ -146,7 +150,7 @@ impl Context {
         }
     }
 
-    /// Reads and parses a whole manifest or page.
+    /// Reads and parses a whole object of the index. One that is damaged counts as missing.
     pub(super) async fn read_index_object<T>(
         &self,
         key: &Path,
@@ -155,9 +159,31 @@ impl Context {
         let get = || self.store.get(key, Part::All, MAX_INDEX_OBJECT_BYTES, None);
         let read = || async { Ok(self.reads.run(0, get).await?.bytes) };
         read_verified(read, parse).await?.map_err(|damage| {
-            add(&self.store.counters.damaged, 1);
-            Failure::Broken(format!("{key} in the bucket's index {damage}; {REMEDY}"))
+            tracing::debug!(%key, %damage, "An object of the index is damaged");
+            Failure::Missing
         })
+    }
+
+    /// The number of packs that a writer states in `object`, or 0.
+    pub(super) async fn read_count(&self, object: StateObject) -> Result<u32, Failure> {
+        match self.read_index_object(&self.names.state(object), |it| parse_registration(it)).await {
+            Err(Failure::Missing) => Ok(0),
+            count => count,
+        }
+    }
+
+    /// Writes the version object if it is lost, and returns whether it was. A bucket that is gone refuses that.
+    pub(super) async fn restore_version(&self) -> Result<bool, Failure> {
+        let key = self.keys.meta(VERSION_NAME);
+        let is_lost = Version::read(&self.store, &key).await? == Version::Absent;
+        if is_lost {
+            self.store.put_shared(&key, Format::Two.text().into()).await?;
+        }
+        Ok(is_lost)
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.store.counters.attempts.is_full()
     }
 
     pub(super) async fn read_manifest(&self, ballot: Ballot) -> Result<Manifest, Failure> {

@@ -9,35 +9,33 @@
 //!    suspect then, the pack was in the bucket before the series became dormant.
 //! 4. Otherwise it publishes a change, and waits until all leases from before that are over. Later packs go to a new series.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tokio::time;
 
 use super::{
     context::Context,
     entry::SeriesId,
-    index::{Freshness, Index, LEASE},
+    index::{Freshness, Index},
     names::{Standing, StateObject},
+    times::LEASE,
 };
 use crate::retry::Failure;
 
-/// How long a series must not grow after its writer has left. A node that stops ends its series within this time.
-const QUIET: Duration = Duration::from_secs(2);
-
-/// So many members look after a series, each this much later than the one before it.
+/// So many members look after a series, one after the other.
 const WATCHERS: u32 = 3;
-const TURN: Duration = Duration::from_secs(4);
 
 /// Makes the series of a member that has left dormant, unless it shows a sign of life.
 pub(super) async fn watch(index: &Arc<Index>, id: SeriesId) -> Result<(), Failure> {
     let before = index.view().known_end(id);
-    time::sleep(QUIET).await;
+    // A node that stops ends its series within this time.
+    time::sleep(LEASE).await;
     let rank = index.view().rank_among_members();
     if rank >= WATCHERS {
         return Ok(());
     }
-    time::sleep(TURN * rank).await;
-    index.catch_up(Freshness::Newest).await?;
+    time::sleep(2 * LEASE * rank).await;
+    index.renew().await?;
     let is_silent = {
         let view = index.view();
         // The writer may have died between the write of a pack and its announcement.
@@ -55,7 +53,7 @@ pub(super) async fn make_dormant(context: &Context, id: SeriesId) -> Result<(), 
 /// Returns when the lookups of all nodes will read the packs that this node has written to its series `id`.
 pub(super) async fn wake_readers(index: &Arc<Index>, id: SeriesId) -> Result<(), Failure> {
     index.catch_up(Freshness::State).await?;
-    if matches!(index.view().standing(id), Some(Standing::Suspect | Standing::Dormant)) {
+    if index.view().standing(id) == Some(Standing::Dormant) {
         index.context.publish_change().await?;
         time::sleep(LEASE).await;
     }

@@ -90,13 +90,15 @@ pub(super) enum Value {
     Packed(Location),
     /// It is a large blob, and the item is the list of its chunks.
     Chunked(Location),
+    /// A later release wrote it, with these codes of a kind and a value. It is kept as it is, and so is its pack.
+    Unknown([u8; 2], Location),
 }
 
 impl Value {
     pub(super) const fn location(self) -> Option<Location> {
         match self {
             Self::Packed(location) | Self::Chunked(location) => Some(location),
-            Self::Use | Self::Deleted | Self::Loose => None,
+            Self::Use | Self::Deleted | Self::Loose | Self::Unknown(..) => None,
         }
     }
 
@@ -105,6 +107,7 @@ impl Value {
         match self {
             Self::Packed(_) => Self::Packed(location),
             Self::Chunked(_) => Self::Chunked(location),
+            Self::Unknown(codes, _) => Self::Unknown(codes, location),
             other => other,
         }
     }
@@ -139,7 +142,7 @@ impl Entry {
 
     /// Whether the key has content.
     pub(super) const fn exists(&self) -> bool {
-        !matches!(self.value, Value::Use | Value::Deleted)
+        !matches!(self.value, Value::Use | Value::Deleted | Value::Unknown(..))
     }
 
     /// Combines two entries of one key: the newer content, and the later use.
@@ -150,16 +153,17 @@ impl Entry {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let Location { pack, offset, len } = self.value.location().unwrap_or_default();
+        let kind = kind_code(self.kind);
+        let (codes, Location { pack, offset, len }) = match self.value {
+            Value::Use => ([kind, b'u'], Location::default()),
+            Value::Deleted => ([kind, b'd'], Location::default()),
+            Value::Loose => ([kind, b'l'], Location::default()),
+            Value::Packed(location) => ([kind, b'p'], location),
+            Value::Chunked(location) => ([kind, b'c'], location),
+            Value::Unknown(codes, location) => (codes, location),
+        };
         out.put_slice(&self.key.0);
-        out.put_u8(kind_code(self.kind));
-        out.put_u8(match self.value {
-            Value::Use => b'u',
-            Value::Deleted => b'd',
-            Value::Loose => b'l',
-            Value::Packed(_) => b'p',
-            Value::Chunked(_) => b'c',
-        });
+        out.put_slice(&codes);
         out.put_u16_le(self.moves);
         out.put_u32_le(self.used);
         out.put_u64_le(self.version);
@@ -170,13 +174,12 @@ impl Entry {
         out.put_u32_le(len);
     }
 
-    /// Returns `None` for an unknown kind or value.
-    pub(super) fn decode(encoded: &[u8; ENTRY_BYTES]) -> Option<Self> {
+    pub(super) fn decode(encoded: &[u8; ENTRY_BYTES]) -> Self {
         let mut rest = &encoded[..];
         let mut key = Key([0; 16]);
         rest.copy_to_slice(&mut key.0);
         let code = rest.get_u8();
-        let kind = ObjectKind::ALL.into_iter().find(|kind| kind_code(*kind) == code)?;
+        let kind = ObjectKind::ALL.into_iter().find(|kind| kind_code(*kind) == code);
         let value_code = rest.get_u8();
         let moves = rest.get_u16_le();
         let used = rest.get_u32_le();
@@ -184,15 +187,25 @@ impl Entry {
         let size_bytes = rest.get_u64_le();
         let pack = PackId { series: rest.get_u64_le(), number: rest.get_u32_le() };
         let location = Location { pack, offset: rest.get_u32_le(), len: rest.get_u32_le() };
+        let unknown = Value::Unknown([code, value_code], location);
         let value = match value_code {
+            _ if kind.is_none() => unknown,
             b'u' => Value::Use,
             b'd' => Value::Deleted,
             b'l' => Value::Loose,
             b'p' => Value::Packed(location),
             b'c' => Value::Chunked(location),
-            _ => return None,
+            _ => unknown,
         };
-        Some(Self { key, kind, version, moves, value, size_bytes, used })
+        Self {
+            key,
+            kind: kind.unwrap_or(ObjectKind::Blob),
+            version,
+            moves,
+            value,
+            size_bytes,
+            used,
+        }
     }
 }
 

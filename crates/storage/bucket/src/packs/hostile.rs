@@ -6,9 +6,12 @@ use bytes::Bytes;
 use super::{
     entry::{ENTRY_BYTES, Entry, Key, PackId},
     item::{self, Chunks, StoredRecord},
-    manifest::{Manifest, Page, PageId},
+    manifest::{Manifest, Page, PageId, parse_message, seal},
+    merge::Plan,
     pack::{Addition, Head, Pack, slice},
+    retired::Notice,
     series::parse_registration,
+    sweep::Sweep,
 };
 
 /// Checks that no parser panics on `bytes`, also behind a valid checksum, and that the entries in them survive a pack.
@@ -22,6 +25,9 @@ pub fn any_pack(bytes: &[u8]) {
         Page::parse(PageId { run: 1, number: 2 }, &object),
         parse_registration(bytes),
     );
+    let sealed = Bytes::from(seal(bytes.to_vec(), b"any"));
+    let _ = (parse_message::<Plan>(&sealed, "any"), parse_message::<Sweep>(&sealed, "any"));
+    let _ = parse_message::<Notice>(&sealed, "any").map(|it| it.union(&it).packs.contains(id));
     for compress in [false, true] {
         let item = Bytes::from(item::encode(key, bytes, compress));
         let _ = item::decode_message::<StoredRecord>(key, &item, bytes.len() as u64)
@@ -34,7 +40,7 @@ pub fn any_pack(bytes: &[u8]) {
         item::decode_blob(Digest::of(Function::Sha256, b"no fuzzer finds this"), &object).is_err()
     );
 
-    let entries = bytes.as_chunks::<ENTRY_BYTES>().0.iter().filter_map(Entry::decode);
+    let entries = bytes.as_chunks::<ENTRY_BYTES>().0.iter().map(Entry::decode);
     let item_of = |entry: &Entry| {
         entry.value.location().map_or(Bytes::new(), |_| entry.key.0.to_vec().into())
     };

@@ -7,11 +7,13 @@ use bbb_sync::spawn_blocking;
 use bytes::Bytes;
 
 use super::{
+    ages::Age,
     context::{Context, HEAD_GUESS_BYTES, Verified, is_damaged},
     entry::{Entry, Key, Location, Value},
     index::{Freshness, Index},
     item::Chunks,
     ranges::Ranges,
+    times::LEASE,
     writer::Writer,
 };
 use crate::{keys::ObjectKind, quarantine::DamageHistory, retry::Failure, stats::add};
@@ -71,7 +73,7 @@ impl Items {
             };
             let item = match item {
                 Err(Failure::Missing) => {
-                    entry = self.follow(entry).await?;
+                    entry = Box::pin(self.follow(entry, location)).await?;
                     continue;
                 }
                 item => item?,
@@ -119,7 +121,11 @@ impl Items {
         let keys = chunks.keys();
         for freshness in [Freshness::Presence, Freshness::Complete] {
             let found = self.index.look_up(&keys, freshness).await?;
-            if found.iter().all(|chunk| chunk.is_some_and(|chunk| chunk.exists())) {
+            let ages = self.index.ages().await?;
+            if found
+                .iter()
+                .all(|chunk| chunk.is_some_and(|it| it.exists() && ages.of(&it) < Age::Dead))
+            {
                 return Ok(true);
             }
         }
@@ -142,13 +148,34 @@ impl Items {
     }
 
     /// The current entry of a key whose pack is gone.
-    async fn follow(&self, entry: Entry) -> Result<Entry, Failure> {
-        let current = self.index.get(entry.key, Freshness::Newest).await?;
+    async fn follow(
+        &self,
+        entry: Entry,
+        Location { pack, .. }: Location,
+    ) -> Result<Entry, Failure> {
+        self.index.renew().await?;
+        let current = self.index.get(entry.key, Freshness::Presence).await?;
         if current.is_some_and(|current| current.value == entry.value) {
-            self.discard(entry, "is in a pack that is missing").await;
+            let what =
+                format!("an item is in a pack that is missing: {}", self.context.names.pack(pack));
+            self.index.note_lost_packs([pack].into_iter().collect(), what);
+            // The client's next attempt then finds all that is lost missing, on any node.
+            self.index.wait_for_recovery().await;
+            tokio::time::sleep(LEASE).await;
             return Err(Failure::Missing);
         }
         current.ok_or(Failure::Missing)
+    }
+
+    /// Removes a large blob that lacks a chunk, unless a recovery may bring that back.
+    pub(super) async fn discard_incomplete(&self, entry: Entry) {
+        let is_verified_anyway = {
+            let view = self.index.view();
+            view.losses.asked > view.losses.met || entry.used < view.retired.all.verify_before
+        };
+        if !is_verified_anyway {
+            self.discard(entry, "lacks a chunk").await;
+        }
     }
 
     /// Removes an entry whose content cannot be read, so that clients upload it again.

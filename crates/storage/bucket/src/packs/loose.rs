@@ -11,9 +11,10 @@ use futures::{Stream, TryStreamExt as _, stream::TryChunksError};
 use object_store::ObjectMeta;
 
 use super::{
+    ages::Ages,
     context::Context,
     entry::{Entry, KeySpace, Value},
-    index::{Freshness, Index},
+    index::Index,
 };
 use crate::retry::Failure;
 
@@ -23,10 +24,9 @@ const BATCH: usize = 8192;
 /// A younger object may belong to a node that is about to add it to the index.
 const MIN_AGE: Duration = Duration::from_secs(3600);
 
-/// Lists the loose objects in batches, each with an entry that counts as used at `now`.
+/// Lists the loose objects in batches, each with an entry that counts as used when it was written or renewed.
 pub(super) fn list(
     context: &Arc<Context>,
-    now: u32,
 ) -> impl Stream<Item = Result<Vec<(Entry, ObjectMeta)>, Failure>> + Send + use<> {
     let keys = context.keys.clone();
     let entry_of = move |meta: ObjectMeta| {
@@ -37,7 +37,15 @@ pub(super) fn list(
         let version = written.unwrap_or_default().as_secs();
         let size_bytes = digest.size_bytes();
         Some((
-            Entry { key, kind, version, moves: 0, value: Value::Loose, size_bytes, used: now },
+            Entry {
+                key,
+                kind,
+                version,
+                moves: 0,
+                value: Value::Loose,
+                size_bytes,
+                used: version as u32,
+            },
             meta,
         ))
     };
@@ -47,14 +55,14 @@ pub(super) fn list(
 }
 
 /// Deletes the loose objects that have expired or were replaced.
-pub(super) async fn delete_unused(index: &Arc<Index>) -> Result<(), Failure> {
+pub(super) async fn delete_unused(index: &Arc<Index>, ages: &Ages) -> Result<(), Failure> {
     let context = &index.context;
-    let mut batches = Box::pin(list(context, 0));
+    let mut batches = Box::pin(list(context));
     while let Some(batch) = batches.try_next().await? {
         let keys: Vec<_> = batch.iter().map(|(entry, _)| entry.key).collect();
-        let found = index.look_up(&keys, Freshness::Complete).await?;
+        let found = index.look_up_stored(&keys).await?;
         let unused = batch.into_iter().zip(found).filter(|((_, meta), entry)| {
-            entry.is_none_or(|entry| entry.value != Value::Loose)
+            entry.is_none_or(|entry| entry.value != Value::Loose || !ages.keeps(&entry))
                 && context.clock.age(meta.last_modified.into()) > MIN_AGE
         });
         let unused: Vec<_> = unused.map(|((_, meta), _)| meta.location).collect();

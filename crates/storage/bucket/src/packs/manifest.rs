@@ -1,7 +1,7 @@
 //! The manifest, which says what the index consists of, and the pages of its runs. Pure.
 //!
 //! ```text
-//! manifest = protobuf message, checksum (32 bytes of BLAKE3)
+//! manifest = protobuf message, checksum (32 bytes of BLAKE3); notices and saved progress have the same form
 //! page     = entries in the order of their keys, checksum (32 bytes of BLAKE3, also over the page's name)
 //! ```
 
@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 
-use super::entry::{ENTRY_BYTES, Entry, Key, SeriesId};
+use super::{
+    entry::{ENTRY_BYTES, Entry, Key, PackId, SeriesId},
+    times::GRACE_S,
+};
 use crate::object::Damage;
 
-/// The most entries in a page on average: 240 kB.
-const PAGE_ENTRIES: u64 = 4096;
-
 /// A run has at most `1 << MAX_BITS` pages, which hold 68 billion entries.
-const MAX_BITS: u32 = 24;
+pub(super) const MAX_BITS: u32 = 24;
 
 /// A checkpoint of the index. Its runs, with the packs from each series' `end` on, hold all entries.
 #[derive(Clone, PartialEq, Message)]
@@ -26,7 +26,7 @@ pub(super) struct Manifest {
     pub(super) runs: Vec<Run>,
     #[prost(btree_map = "fixed64, message", tag = "2")]
     pub(super) series: BTreeMap<SeriesId, Covered>,
-    /// When the last sweep began, or the bucket was created. Times are Unix seconds by the server's clock.
+    /// When the last sweep finished, or the bucket was created. Times are Unix seconds by the server's clock.
     #[prost(uint32, tag = "3")]
     pub(super) swept_at: u32,
     /// To keep the bucket within its size limit, entries last used before this time expire at `evicted_at`.
@@ -34,6 +34,19 @@ pub(super) struct Manifest {
     pub(super) evicted_before: u32,
     #[prost(uint32, tag = "5")]
     pub(super) evicted_at: u32,
+    /// So does this share of the entries in the next step of time (see `ages.rs`). Earlier releases drop this field and
+    /// the following ones when they commit, which only makes nodes evict less or repeat work.
+    #[prost(uint32, tag = "6")]
+    pub(super) evicted_share: u32,
+    /// The size limit of that eviction.
+    #[prost(uint64, tag = "7")]
+    pub(super) evicted_for_bytes: u64,
+    /// When the last sweep began that has compacted the index.
+    #[prost(uint32, tag = "8")]
+    pub(super) compacted_at: u32,
+    /// The run by which tables were last added that a checkpoint may have covered before.
+    #[prost(fixed64, tag = "9")]
+    pub(super) rebuild: u64,
 }
 
 /// How much of a series the runs contain.
@@ -59,9 +72,8 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// How many bits a run of `entries` needs.
-    pub(super) fn bits_for(entries: u64) -> u32 {
-        entries.div_ceil(PAGE_ENTRIES).next_power_of_two().ilog2().min(MAX_BITS)
+    pub(super) fn total(runs: &[Self]) -> u64 {
+        runs.iter().map(|run| run.entries).sum()
     }
 
     pub(super) fn pages(self) -> impl Iterator<Item = PageId> {
@@ -71,11 +83,11 @@ impl Run {
 
 impl Manifest {
     pub(super) fn to_bytes(&self) -> Vec<u8> {
-        seal(self.encode_to_vec(), b"manifest")
+        seal_message(self, "manifest")
     }
 
     pub(super) fn parse(object: &Bytes) -> Result<Self, Damage> {
-        let manifest = Self::decode(unseal(object, b"manifest")?).ok();
+        let manifest = Some(parse_message::<Self>(object, "manifest")?);
         let manifest = manifest.filter(|it| it.runs.iter().all(|run| run.bits <= MAX_BITS));
         manifest.ok_or_else(|| Damage::new("is not a manifest"))
     }
@@ -89,11 +101,40 @@ impl Manifest {
         self.series.get(&series).map_or(0, |covered| covered.end)
     }
 
-    /// This manifest with `new` in place of the runs `old`. `None` if one of those is gone.
-    pub(super) fn replace_runs(&self, old: &[Run], new: Run) -> Option<Self> {
-        let kept = self.runs.iter().copied().filter(|run| !old.contains(run));
-        let runs = kept.chain([new]).collect();
-        old.iter().all(|run| self.runs.contains(run)).then(|| Self { runs, ..self.clone() })
+    /// Whether the runs have taken in the table of a pack from the time `written`.
+    pub(super) fn covers(&self, id: PackId, written: u32) -> bool {
+        self.series.get(&id.series).map_or(self.may_forget(written), |it| id.number < it.end)
+    }
+
+    /// Whether a series that was closed at this time may be left out, because a sweep has looked for its stray packs.
+    pub(super) const fn may_forget(&self, closed_at: u32) -> bool {
+        closed_at.saturating_add(GRACE_S) < self.swept_at
+    }
+
+    /// The `bits` of the largest run.
+    pub(super) fn bits(&self) -> u32 {
+        self.runs.iter().map(|run| run.bits).max().unwrap_or(0)
+    }
+
+    /// Whether its eviction is for a smaller limit.
+    pub(super) fn evicts_below(&self, limit_bytes: u64) -> bool {
+        (1..limit_bytes).contains(&self.evicted_for_bytes)
+    }
+
+    pub(super) fn without_eviction(&self) -> Self {
+        Self {
+            evicted_before: 0,
+            evicted_at: 0,
+            evicted_share: 0,
+            evicted_for_bytes: 0,
+            ..self.clone()
+        }
+    }
+
+    /// This manifest with `new` in place of those runs of `old` that it has.
+    pub(super) fn replace_runs(&self, old: &[Run], new: Run) -> Self {
+        let kept = self.runs.iter().copied().filter(|run| !old.contains(run) && run.id != new.id);
+        Self { runs: kept.chain([new]).collect(), ..self.clone() }
     }
 }
 
@@ -133,15 +174,24 @@ impl Page {
     pub(super) fn get(&self, key: Key) -> Option<Entry> {
         let (entries, _) = self.0.as_chunks::<ENTRY_BYTES>();
         let at = entries.binary_search_by(|entry| entry[..key.0.len()].cmp(&key.0)).ok()?;
-        Entry::decode(&entries[at])
+        Some(Entry::decode(&entries[at]))
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = Entry> {
-        self.0.as_chunks().0.iter().filter_map(Entry::decode)
+        self.0.as_chunks().0.iter().map(Entry::decode)
     }
 }
 
-fn seal(mut content: Vec<u8>, name: &[u8]) -> Vec<u8> {
+/// The object for a message of the given kind.
+pub(super) fn seal_message(message: &impl Message, kind: &str) -> Vec<u8> {
+    seal(message.encode_to_vec(), kind.as_bytes())
+}
+
+pub(super) fn parse_message<M: Message + Default>(object: &Bytes, kind: &str) -> Result<M, Damage> {
+    M::decode(unseal(object, kind.as_bytes())?).map_err(|_| Damage::new(format!("is not a {kind}")))
+}
+
+pub(super) fn seal(mut content: Vec<u8>, name: &[u8]) -> Vec<u8> {
     let checksum = checksum(&content, name);
     content.extend_from_slice(checksum.as_bytes());
     content

@@ -1,25 +1,14 @@
 //! The keys of format 2's objects. `docs/internals/packs.md` lists them. Pure.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, SystemTime},
-};
+use std::collections::BTreeMap;
 
 use object_store::{ObjectMeta, path::Path};
 
 use super::{
     entry::{Key, PackId, SeriesId},
     manifest::PageId,
+    times::{MAX_WRITE_DELAY, RENEW_EVERY, TTL},
 };
-
-/// How long a series may grow after its writer began to register it or to renew the registration.
-pub(super) const REGISTRATION_TTL: Duration = Duration::from_secs(5 * 60);
-
-/// How long after a node has given up a write the bucket may still execute it.
-pub(super) const MAX_WRITE_DELAY: Duration = Duration::from_secs(2 * 60);
-
-/// The age at which others take a registration as lapsed.
-const LAPSED_AFTER: Duration = REGISTRATION_TTL.saturating_add(MAX_WRITE_DELAY);
 
 /// Orders the attempts to replace the manifest (see `commit.rs`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,8 +27,10 @@ pub(super) enum StateObject {
     /// The two steps by which others stop reading a series; see `dormant.rs`.
     Suspect(SeriesId),
     Dormant(SeriesId),
-    /// Says that no further pack of a series will be acknowledged.
+    /// Says that no further pack of a series will be acknowledged. It holds the number of its packs.
     Ended(SeriesId),
+    /// A notice of retired packs.
+    Retired(u64),
 }
 
 /// Builds and parses the keys below one prefix.
@@ -53,7 +44,7 @@ impl Names {
         Self { root: prefix.clone().join("v2") }
     }
 
-    /// `packs`, `index`, `state` or `absent`.
+    /// `packs`, `index`, `state`, `upkeep` or `absent`.
     pub(super) fn folder(&self, name: &str) -> Path {
         self.root.clone().join(name)
     }
@@ -89,6 +80,7 @@ impl Names {
             StateObject::Suspect(series) => format!("suspect-{series:016x}"),
             StateObject::Dormant(series) => format!("dormant-{series:016x}"),
             StateObject::Ended(series) => format!("ended-{series:016x}"),
+            StateObject::Retired(id) => format!("retired-{id:016x}"),
         })
     }
 
@@ -106,14 +98,15 @@ impl Names {
     fn parse_state(&self, key: &Path) -> Option<StateObject> {
         let (kind, rest) = key.filename()?.split_once('-')?;
         let ballot = || two_numbers(rest).map(|(counter, random)| Ballot { counter, random });
-        let series = || u64::from_str_radix(rest, 16).ok();
+        let id = || u64::from_str_radix(rest, 16).ok();
         let object = match kind {
             "claim" => StateObject::Claim(ballot()?),
             "manifest" => StateObject::Manifest(ballot()?),
-            "series" => StateObject::Series(series()?),
-            "suspect" => StateObject::Suspect(series()?),
-            "dormant" => StateObject::Dormant(series()?),
-            "ended" => StateObject::Ended(series()?),
+            "series" => StateObject::Series(id()?),
+            "suspect" => StateObject::Suspect(id()?),
+            "dormant" => StateObject::Dormant(id()?),
+            "ended" => StateObject::Ended(id()?),
+            "retired" => StateObject::Retired(id()?),
             _ => return None,
         };
         (self.state(object) == *key).then_some(object)
@@ -129,50 +122,85 @@ fn two_numbers(text: &str) -> Option<(u64, u64)> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Standing {
     Open,
-    /// It is about to become dormant.
-    Suspect,
     /// Its writer acknowledges a pack only after a change of the state.
     Dormant,
     /// Its writer acknowledges no further pack, but a write that it gave up may still arrive.
     Ended,
-    /// Its registration has run out, so it can be closed.
+    /// Its registration has run out or is lost, so it can be closed.
     Lapsed,
+}
+
+/// The object that has a writer's latest count of its packs, and when it was written.
+pub(super) type CountObject = (StateObject, u32);
+
+/// What the folder `state` says about a registered series.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Registration {
+    renewed: u32,
+    marked: Standing,
+    is_suspect: bool,
+    pub(super) count: CountObject,
+}
+
+impl Registration {
+    /// The writer of a suspect series has to act as if it were dormant already.
+    pub(super) fn standing(&self, now: u32, is_own: bool) -> Standing {
+        if u64::from(self.renewed) + (TTL + MAX_WRITE_DELAY).as_secs() < now.into() {
+            Standing::Lapsed
+        } else if self.is_suspect && is_own {
+            self.marked.max(Standing::Dormant)
+        } else {
+            self.marked
+        }
+    }
 }
 
 /// The contents of the folder `state`.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     pub(super) objects: Vec<StateObject>,
-    pub(super) series: BTreeMap<SeriesId, Standing>,
+    pub(super) series: BTreeMap<SeriesId, Registration>,
+    /// The time of the newest object.
+    pub(super) newest: u32,
 }
 
 impl Listing {
     pub(super) fn new(names: &Names, listed: &[ObjectMeta]) -> Self {
         let parse = |meta: &ObjectMeta| {
-            Some((names.parse_state(&meta.location)?, SystemTime::from(meta.last_modified)))
+            Some((names.parse_state(&meta.location)?, meta.last_modified.timestamp() as u32))
         };
         let dated: Vec<_> = listed.iter().filter_map(parse).collect();
-        // No local clock is involved: the newest object gives a lower bound of the server's time.
-        let now = dated.iter().map(|(_, written)| *written).max().unwrap_or(SystemTime::UNIX_EPOCH);
+        let newest = dated.iter().map(|(_, written)| *written).max().unwrap_or(0);
         let mut series = BTreeMap::new();
-        for (object, written) in &dated {
-            if let StateObject::Series(id) = object {
-                let has_lapsed = *written + LAPSED_AFTER < now;
-                series.insert(*id, if has_lapsed { Standing::Lapsed } else { Standing::Open });
+        for &count in &dated {
+            if let (StateObject::Series(id), renewed) = count {
+                series.insert(
+                    id,
+                    Registration { renewed, marked: Standing::Open, is_suspect: false, count },
+                );
             }
         }
-        for (object, _) in &dated {
-            let (id, standing) = match object {
-                StateObject::Suspect(id) => (id, Standing::Suspect),
-                StateObject::Dormant(id) => (id, Standing::Dormant),
-                StateObject::Ended(id) => (id, Standing::Ended),
-                StateObject::Claim(_) | StateObject::Manifest(_) | StateObject::Series(_) => {
-                    continue;
+        for &(object, written) in &dated {
+            match object {
+                StateObject::Suspect(id) => series.entry(id).and_modify(|it| it.is_suspect = true),
+                StateObject::Dormant(id) => {
+                    series.entry(id).and_modify(|it| it.marked = it.marked.max(Standing::Dormant))
                 }
+                StateObject::Ended(id) => series.entry(id).and_modify(|it| {
+                    it.marked = Standing::Ended;
+                    it.count = (object, written);
+                }),
+                _ => continue,
             };
-            series.entry(*id).and_modify(|it| *it = standing.max(*it));
         }
-        Self { objects: dated.into_iter().map(|(object, _)| object).collect(), series }
+        Self { objects: dated.into_iter().map(|(object, _)| object).collect(), series, newest }
+    }
+
+    /// A lower bound of the server's time. The newest object gives one, unless the server's clock was ahead when it was
+    /// written. So the reader's `own` registration limits it, or else the reader's `estimate`.
+    pub(super) fn now(&self, own: Option<SeriesId>, estimate: u32) -> u32 {
+        let own = own.and_then(|id| self.series.get(&id));
+        self.newest.min(own.map_or(estimate, |own| own.renewed + RENEW_EVERY.as_secs() as u32))
     }
 
     pub(super) fn newest_manifest(&self) -> Option<Ballot> {

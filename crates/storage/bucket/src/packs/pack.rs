@@ -126,8 +126,7 @@ impl Head {
         if checksum(id, fields, table).as_bytes() != stored {
             return Err(Damage::new("has a table with a wrong checksum"));
         }
-        let entries: Option<_> = table.as_chunks().0.iter().map(Entry::decode).collect();
-        let entries = entries.ok_or_else(|| Damage::new("has an unknown kind of entry"))?;
+        let entries = table.as_chunks().0.iter().map(Entry::decode).collect();
         Ok(Self { id, entries, bytes: start.slice(..len) })
     }
 

@@ -8,7 +8,6 @@ use std::{
 use bbb_digest::Digest;
 use bbb_store::{ActionResult, Error, Result, write_time};
 use bytes::Bytes;
-use futures::TryStreamExt as _;
 use prost::Message as _;
 
 use super::{
@@ -18,13 +17,12 @@ use super::{
     index::Freshness,
     item::{self, MAX_MESSAGE_BYTES, StoredRecord},
     items::{Items, compute},
+    lookup::Scan,
     pack::Addition,
+    times::TTL,
     uses::Uses,
 };
 use crate::{retry::Failure, store::Part};
-
-/// How long the object that decides between concurrent creations counts. A record lives longer.
-pub(super) const CREATION_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// A node's clock that is further from the server's is taken to be wrong. The server's is only known to a second or two.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
@@ -172,7 +170,7 @@ impl NamedRecords {
             created => return created.map(|()| own.clone()),
         }
         // The record of an old object has expired and left the index since.
-        if context.clock.age(context.store.head(&path).await?.last_modified.into()) > CREATION_TTL {
+        if context.clock.age(context.store.head(&path).await?.last_modified.into()) > TTL {
             return Ok(own.clone());
         }
         let read = || async {
@@ -195,11 +193,12 @@ impl NamedRecords {
 
     /// The names of the records in packs, and whether there are loose ones. Reads the whole index, and the namespace's records of all instances.
     pub(super) async fn names(&self) -> Result<(Vec<Digest>, bool), Failure> {
-        let mut pages = self.items.index.scan().await?;
+        let mut pages = Scan::all(&self.items.index).await?;
         let mut names = Vec::new();
         let mut has_loose = false;
-        while let Some(page) = pages.try_next().await? {
-            for entry in page.into_iter().filter(|entry| entry.kind == self.space.kind) {
+        while let Some(page) = pages.next().await? {
+            for entry in page.whole()?.into_iter().filter(|entry| entry.kind == self.space.kind) {
+                let entry = self.items.index.view().retired.all.apply(entry);
                 has_loose |= entry.value == Value::Loose;
                 let record = self.read(entry).await?;
                 names.extend(

@@ -1,19 +1,21 @@
-//! Copies the items that are still in use out of sparse or small packs, and deletes those packs.
+//! Copies the items that are still in use out of sparse or small packs.
 //!
 //! The copies are ordinary writes of this node. Each replaces exactly the entry that it was made from, so it loses to
 //! any newer write. A reader that finds the old pack gone catches up and reads the copy.
 
-use std::{mem, sync::Mutex, time::Duration};
+use std::{sync::Mutex, time::Duration};
 
 use bbb_sync::lock;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message;
 use tokio::time::{self, Instant};
 
 use super::{
+    ages::Ages,
     context::Context,
     entry::{Entry, PackId, Value},
-    index::Freshness,
+    garbage::delete_packs,
     item,
     items::Items,
     pack::{Addition, Head, slice},
@@ -29,27 +31,59 @@ const MIN_PACK_BYTES: u64 = 64 << 10;
 /// How many packs of one batch are read at once.
 const CONCURRENT_READS: usize = 16;
 
-/// Repacks `packs`, which have the given sizes and are covered by a chosen manifest.
-pub(super) async fn repack(items: &Items, packs: Vec<(PackId, u64)>) -> Result<(), Failure> {
+/// The most packs in one batch.
+const MAX_BATCH: usize = 1024;
+
+/// A pack to repack. A chosen manifest covers it.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct SparsePack {
+    #[prost(fixed64, tag = "1")]
+    series: u64,
+    #[prost(uint32, tag = "2")]
+    number: u32,
+    #[prost(uint64, tag = "3")]
+    size_bytes: u64,
+}
+
+impl SparsePack {
+    pub(super) const fn new(PackId { series, number }: PackId, size_bytes: u64) -> Self {
+        Self { series, number, size_bytes }
+    }
+}
+
+/// Repacks one batch from the end of `packs`, and removes it there. Deletes its packs if the bucket `lacks_space`.
+pub(super) async fn repack_next(
+    items: &Items,
+    packs: &mut Vec<SparsePack>,
+    ages: &Ages,
+    lacks_space: bool,
+) -> Result<(), Failure> {
+    let began = Instant::now();
     let mut batch = Vec::new();
     let mut batch_bytes = 0;
-    let count = packs.len();
-    for (at, (id, size_bytes)) in packs.into_iter().enumerate() {
-        batch.push((id, size_bytes));
-        batch_bytes += size_bytes;
-        if batch_bytes >= items.writer.pack_bytes || at + 1 == count {
-            let began = Instant::now();
-            let paced_bytes: u64 = batch.iter().map(|(_, size)| MIN_PACK_BYTES.max(*size)).sum();
-            repack_batch(items, mem::take(&mut batch)).await?;
-            batch_bytes = 0;
-            time::sleep_until(began + Duration::from_millis(paced_bytes * 1000 / BYTES_PER_S))
-                .await;
+    for &SparsePack { series, number, size_bytes } in packs.iter().rev().take(MAX_BATCH) {
+        if batch_bytes < items.writer.pack_bytes {
+            batch.push((PackId { series, number }, size_bytes));
+            batch_bytes += size_bytes;
         }
     }
+    let paced_bytes: u64 = batch.iter().map(|(_, size)| MIN_PACK_BYTES.max(*size)).sum();
+    let left = packs.len() - batch.len();
+    let copied = copy(items, batch, ages).await?;
+    if lacks_space {
+        delete_packs(&items.context, &copied).await?;
+    }
+    packs.truncate(left);
+    time::sleep_until(began + Duration::from_millis(paced_bytes * 1000 / BYTES_PER_S)).await;
     Ok(())
 }
 
-async fn repack_batch(items: &Items, packs: Vec<(PackId, u64)>) -> Result<(), Failure> {
+/// Returns the packs that are no longer needed.
+async fn copy(
+    items: &Items,
+    packs: Vec<(PackId, u64)>,
+    ages: &Ages,
+) -> Result<Vec<PackId>, Failure> {
     let context = &items.context;
     let size_bytes: u64 = packs.iter().map(|(_, size_bytes)| size_bytes).sum();
     let memory = context.budget.parts.take(size_bytes).await;
@@ -62,10 +96,11 @@ async fn repack_batch(items: &Items, packs: Vec<(PackId, u64)>) -> Result<(), Fa
     let (ids, stored): (Vec<_>, Vec<_>) = read.into_iter().flatten().unzip();
     let stored: Vec<StoredItem> = stored.into_iter().flatten().collect();
     let keys: Vec<_> = stored.iter().map(|(entry, _)| entry.key).collect();
-    let current = items.index.look_up(&keys, Freshness::Complete).await?;
+    let current = items.index.look_up_stored(&keys).await?;
     let mut copies = Vec::new();
     for ((stored, item), current) in stored.into_iter().zip(current) {
-        match (current.filter(|current| current.value == stored.value), item) {
+        match (current.filter(|current| current.value == stored.value && ages.keeps(current)), item)
+        {
             (Some(current), Some(item)) => {
                 copies.push(Addition::new(current.moved_to(current.value), item));
             }
@@ -75,21 +110,22 @@ async fn repack_batch(items: &Items, packs: Vec<(PackId, u64)>) -> Result<(), Fa
             (None, _) => {}
         }
     }
-    items.writer.append(copies).await?;
-    let keys: Vec<_> = ids.into_iter().map(|id| context.names.pack(id)).collect();
-    context.store.delete_all(&keys).await.failure.map_or(Ok(()), Err)
+    items.writer.append(copies).await.map(|()| ids)
 }
 
 /// An entry of a pack's table that has an item, and the item unless it is damaged.
 pub(super) type StoredItem = (Entry, Option<Bytes>);
 
-/// Reads a pack. Returns `None` if another node has deleted it, or its table is damaged.
+/// Reads a pack. Returns `None` if another node has deleted it, or its table is damaged or has unknown entries.
 async fn read(
     items: &Items,
     id: PackId,
     size_bytes: u64,
 ) -> Result<Option<(PackId, Vec<StoredItem>)>, Failure> {
     match read_pack(&items.context, id, size_bytes).await {
+        Ok(Ok(stored)) if stored.iter().any(|(it, _)| matches!(it.value, Value::Unknown(..))) => {
+            Ok(None)
+        }
         Ok(Ok(mut stored)) => {
             stored.retain(|(entry, _)| matches!(entry.value, Value::Packed(_) | Value::Chunked(_)));
             Ok(Some((id, stored)))

@@ -3,6 +3,8 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
+    future::ready,
+    ops::Range,
     sync::{Arc, OnceLock},
 };
 
@@ -18,10 +20,17 @@ use tokio::sync::Semaphore;
 
 use super::{
     context::Context,
-    entry::{Entry, Key, sort_and_merge},
-    manifest::{Page, PageId, Run},
+    entry::{ENTRY_BYTES, Entry, Key, sort_and_merge},
+    manifest::{MAX_BITS, Page, PageId, Run},
 };
 use crate::retry::Failure;
+
+/// The most entries in a page on average: 240 kB. Pages are smaller if the memory would hold fewer than [`MIN_CACHED_PAGES`].
+const PAGE_ENTRIES: u64 = 4096;
+const MIN_CACHED_PAGES: u64 = 4;
+
+/// How many pages of the usual size make one step of a survey or a merge.
+const STEP_PAGES: u64 = 64;
 
 /// How many pages all lookups read at once.
 const CONCURRENT_READS: usize = 32;
@@ -36,6 +45,20 @@ const SMALL_BITS: u32 = 2;
 /// The positions of the keys to look up, by page and the `bits` of its run.
 type WantedPages = BTreeMap<(PageId, u32), Vec<usize>>;
 
+/// The entries of one range of keys, in order.
+#[derive(Debug, Default)]
+pub(super) struct Merged {
+    pub(super) entries: Vec<Entry>,
+    /// The pages for this range that are deleted or damaged.
+    pub(super) missing: Vec<PageId>,
+}
+
+impl Merged {
+    pub(super) fn whole(self) -> Result<Vec<Entry>, Failure> {
+        if self.missing.is_empty() { Ok(self.entries) } else { Err(Failure::Missing) }
+    }
+}
+
 /// The pages of all runs.
 pub(super) struct Runs {
     context: Arc<Context>,
@@ -44,6 +67,7 @@ pub(super) struct Runs {
     pub(super) disk: OnceLock<Arc<dyn Records>>,
     loading: SingleFlight<PageId, Result<Page, Failure>>,
     permits: Semaphore,
+    page_entries: u64,
 }
 
 #[derive(Clone)]
@@ -64,19 +88,19 @@ impl Runs {
             disk: OnceLock::new(),
             loading: SingleFlight::default(),
             permits: Semaphore::new(CONCURRENT_READS),
+            page_entries: (memory_bytes / MIN_CACHED_PAGES / ENTRY_BYTES as u64)
+                .clamp(1, PAGE_ENTRIES),
         })
     }
 
     /// Merges what `runs` have for each of `keys` into `found`. Reads each page at most once.
-    ///
-    /// # Errors
-    /// [`Failure::Missing`] if a run has been deleted.
+    /// Returns the pages that are deleted or damaged.
     pub(super) async fn look_up(
         self: &Arc<Self>,
         runs: &[Run],
         keys: &[Key],
         found: &mut [Option<Entry>],
-    ) -> Result<(), Failure> {
+    ) -> Result<Vec<PageId>, Failure> {
         let mut uncached = WantedPages::new();
         for run in runs {
             let mut last = None;
@@ -90,7 +114,7 @@ impl Runs {
             }
         }
         if uncached.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         Box::pin(self.look_up_uncached(uncached, keys, found)).await
     }
@@ -100,17 +124,24 @@ impl Runs {
         wanted: WantedPages,
         keys: &[Key],
         found: &mut [Option<Entry>],
-    ) -> Result<(), Failure> {
+    ) -> Result<Vec<PageId>, Failure> {
         let mut pages = stream::iter(wanted)
             .map(|((id, bits), positions)| {
                 let runs = Arc::clone(self);
-                async move { Ok::<_, Failure>((runs.page(id, bits).await?, positions)) }
+                async move { (id, runs.page(id, bits).await, positions) }
             })
             .buffer_unordered(CONCURRENT_READS);
-        while let Some((page, positions)) = pages.try_next().await? {
-            positions.into_iter().for_each(|at| merge_from(&page, keys[at], &mut found[at]));
+        let mut missing = Vec::new();
+        while let Some((id, page, positions)) = pages.next().await {
+            match page {
+                Ok(page) => {
+                    positions.into_iter().for_each(|at| merge_from(&page, keys[at], &mut found[at]));
+                }
+                Err(Failure::Missing) => missing.push(id),
+                Err(failure) => return Err(failure),
+            }
         }
-        Ok(())
+        Ok(missing)
     }
 
     /// Reads the pages of the small ones among `runs`, so that no lookup has to wait for them.
@@ -157,59 +188,82 @@ impl Runs {
         Ok(page)
     }
 
-    /// Merges `runs` and `extra` into the pages of a new run, and returns its `bits` with them. Bypasses the caches.
+    /// An empty run with enough pages for `entries`.
+    pub(super) fn new_run(&self, entries: u64) -> Run {
+        let bits = entries.div_ceil(self.page_entries).next_power_of_two().ilog2().min(MAX_BITS);
+        Run { id: bbb_sync::random(), bits, entries: 0 }
+    }
+
+    /// The ranges of one step that begins at `next`, out of `1 << bits`.
+    pub(super) fn step(&self, bits: u32, next: u32) -> Range<u32> {
+        let count = (STEP_PAGES * self.page_entries).div_ceil(PAGE_ENTRIES);
+        next..(next + count as u32).min(1 << bits)
+    }
+
+    /// Merges `runs` and `extra` for the given ranges of keys, out of `1 << bits`. Bypasses the caches.
     pub(super) fn merge(
         &self,
         runs: &[Run],
         mut extra: Vec<Entry>,
-    ) -> (u32, impl Stream<Item = Result<Vec<Entry>, Failure>> + Send + use<>) {
+        bits: u32,
+        numbers: Range<u32>,
+    ) -> impl Stream<Item = Result<Merged, Failure>> + Send + use<> {
         sort_and_merge(&mut extra);
-        let count = runs.iter().map(|run| run.entries).sum::<u64>() + extra.len() as u64;
-        let bits = Run::bits_for(count);
-        let mut inputs: Vec<_> = runs.iter().map(|run| self.input(*run)).collect();
-        inputs.push(Input { entries: extra.into(), pages: stream::empty().boxed() });
-        let pages = stream::try_unfold((inputs, 0), move |(mut inputs, number)| async move {
-            if number == 1 << bits {
-                return Ok(None);
-            }
-            let mut page = Vec::new();
+        let inputs: Vec<_> = runs.iter().map(|run| self.input(*run, bits, &numbers)).collect();
+        let state = (inputs, VecDeque::from(extra), numbers);
+        stream::try_unfold(state, move |(mut inputs, mut extra, mut numbers)| async move {
+            let Some(number) = numbers.next() else { return Ok(None) };
+            let mut merged = Merged::default();
+            take_range(&mut extra, bits, number, &mut merged);
             for input in &mut inputs {
-                input.take_page(bits, number, &mut page).await?;
+                input.take(bits, number, &mut merged).await?;
             }
-            sort_and_merge(&mut page);
+            sort_and_merge(&mut merged.entries);
             // A merge of cached or local pages would otherwise never let other tasks run.
             tokio::task::yield_now().await;
-            Ok(Some((page, (inputs, number + 1))))
-        });
-        (bits, pages)
+            Ok(Some((merged, (inputs, extra, numbers))))
+        })
     }
 
-    fn input(&self, run: Run) -> Input {
+    fn input(&self, run: Run, bits: u32, numbers: &Range<u32>) -> Input {
         let context = Arc::clone(&self.context);
-        let read = move |id| {
+        let read = move |number| {
             let context = Arc::clone(&context);
             async move {
+                let id = PageId { run: run.id, number };
                 let key = context.names.page(id);
                 context.read_index_object(&key, |object| Page::parse(id, object)).await
             }
         };
-        let pages = stream::iter(run.pages()).map(read).buffered(MERGE_READS).fuse().boxed();
-        Input { entries: VecDeque::new(), pages }
+        let wanted = pages_for(run, bits, numbers);
+        let next = wanted.start;
+        let pages = stream::iter(wanted).map(read).buffered(MERGE_READS).boxed();
+        Input { run, next, missing: None, entries: VecDeque::new(), pages }
     }
 
-    /// Writes a new run: the merge of `runs` and `extra`, with the entries that `keep` accepts.
-    pub(super) async fn write(
+    /// Writes a new run in one go: the merge of `runs` and `extra`.
+    pub(super) async fn write(&self, runs: &[Run], extra: Vec<Entry>) -> Result<Run, Failure> {
+        let run = self.new_run(Run::total(runs) + extra.len() as u64);
+        let pages = self.merge(runs, extra, run.bits, 0..1 << run.bits);
+        let written =
+            self.write_pages(run, 0, pages.and_then(|it| ready(it.whole())).boxed()).await;
+        if let Err(Failure::Full(_)) = written {
+            self.delete(&[run]).await;
+        }
+        Ok(Run { entries: written?, ..run })
+    }
+
+    /// Writes the pages of a run from the number `first` on. Returns how many entries they have.
+    pub(super) async fn write_pages(
         &self,
-        runs: &[Run],
-        extra: Vec<Entry>,
-        mut keep: impl FnMut(&Entry) -> bool + Send,
-    ) -> Result<Run, Failure> {
-        let (bits, pages) = self.merge(runs, extra);
-        let mut run = Run { id: bbb_sync::random(), bits, entries: 0 };
-        let mut next = PageId { run: run.id, number: 0 };
-        let writes = pages.map_ok(|mut entries| {
-            entries.retain(&mut keep);
-            run.entries += entries.len() as u64;
+        run: Run,
+        first: u32,
+        mut pages: BoxStream<'_, Result<Vec<Entry>, Failure>>,
+    ) -> Result<u64, Failure> {
+        let mut count = 0;
+        let mut next = PageId { run: run.id, number: first };
+        let writes = stream::poll_fn(|cx| pages.poll_next_unpin(cx)).map_ok(|entries| {
+            count += entries.len() as u64;
             let key = self.context.names.page(next);
             let object = Page::encode(next, &entries);
             next.number += 1;
@@ -217,7 +271,7 @@ impl Runs {
             async move { store.put(&key, object.into()).await }
         });
         writes.try_buffer_unordered(MERGE_WRITES).try_collect::<()>().await?;
-        Ok(run)
+        Ok(count)
     }
 
     /// Deletes runs that no manifest can name any more. A sweep finds what this leaves.
@@ -230,28 +284,45 @@ impl Runs {
 
 /// One sorted input of a merge.
 struct Input {
+    run: Run,
+    /// The number of the next page in `pages`.
+    next: u32,
+    /// The last page that could not be read.
+    missing: Option<PageId>,
     entries: VecDeque<Entry>,
     pages: BoxStream<'static, Result<Page, Failure>>,
 }
 
 impl Input {
-    /// Moves the entries that belong in one page of the output to `page`.
-    async fn take_page(
-        &mut self,
-        bits: u32,
-        number: u32,
-        page: &mut Vec<Entry>,
-    ) -> Result<(), Failure> {
-        loop {
-            let count = self.entries.partition_point(|entry| entry.key.page(bits) <= number);
-            page.extend(self.entries.drain(..count));
-            if !self.entries.is_empty() {
-                return Ok(());
+    /// Moves the entries of one range to `merged`.
+    async fn take(&mut self, bits: u32, number: u32, merged: &mut Merged) -> Result<(), Failure> {
+        let wanted = pages_for(self.run, bits, &(number..number + 1));
+        while self.next < wanted.end {
+            match self.pages.next().await {
+                Some(Err(Failure::Missing)) | None => {
+                    self.missing = Some(PageId { run: self.run.id, number: self.next });
+                }
+                Some(page) => self.entries.extend(page?.entries()),
             }
-            let Some(next) = self.pages.try_next().await? else { return Ok(()) };
-            self.entries.extend(next.entries());
+            self.next += 1;
         }
+        merged.missing.extend(self.missing.filter(|id| wanted.contains(&id.number)));
+        take_range(&mut self.entries, bits, number, merged);
+        Ok(())
     }
+}
+
+/// The pages of a run that have keys of the given ranges, out of `1 << bits`.
+fn pages_for(run: Run, bits: u32, numbers: &Range<u32>) -> Range<u32> {
+    let [start, end] = [numbers.start, numbers.end].map(|number| u64::from(number) << run.bits);
+    (start >> bits) as u32..end.div_ceil(1 << bits) as u32
+}
+
+fn take_range(sorted: &mut VecDeque<Entry>, bits: u32, number: u32, merged: &mut Merged) {
+    sorted.drain(..sorted.partition_point(|entry| entry.key.page(bits) < number));
+    merged
+        .entries
+        .extend(sorted.drain(..sorted.partition_point(|entry| entry.key.page(bits) == number)));
 }
 
 impl fmt::Debug for Runs {

@@ -3,10 +3,9 @@
 use std::{
     fmt,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -18,9 +17,10 @@ use super::{
     context::Context,
     dormant::wake_readers,
     entry::{PackId, SeriesId},
-    index::{Index, LEASE},
-    names::{MAX_WRITE_DELAY, Standing, StateObject},
+    index::Index,
+    names::{Standing, StateObject},
     pack::{Head, Pack},
+    times::{LEASE, MAX_WRITE_DELAY, RENEW_EVERY},
 };
 use crate::{clock_jump::ClockPair, object::Damage, retry::Failure};
 
@@ -29,10 +29,6 @@ const MAX_ANNOUNCED_BYTES: usize = 512 << 10;
 
 /// Items below this size are copied into one buffer, because each buffer costs the HTTP client a write.
 const MIN_SEPARATE_BYTES: usize = 64 << 10;
-
-/// How often a registration is renewed, and how soon after a failure.
-const RENEW_EVERY: Duration = Duration::from_secs(2 * 60);
-const RENEW_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// How far a node has written: the packs of `series` that have a number below `end` are in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,13 +53,15 @@ pub struct Announcement {
 pub trait Announcer: Send + Sync + fmt::Debug + 'static {
     /// Returns when all have received the announcement, or after a short time. The result says which.
     async fn announce(&self, announcement: Announcement) -> bool;
+
+    /// Asks the writer of a series how many packs of it it has begun to write. `None` if it does not say so at once.
+    async fn begun(&self, series: u64) -> Option<u32>;
 }
 
 /// A registered series.
 #[derive(Debug)]
 pub(super) struct OwnSeries {
     index: Arc<Index>,
-    announcer: Arc<OnceLock<Arc<dyn Announcer>>>,
     pub(super) id: SeriesId,
     /// When the registration was published.
     opened: Instant,
@@ -75,14 +73,10 @@ pub(super) struct OwnSeries {
 
 impl OwnSeries {
     /// Registers a new series, and loads the index.
-    pub(super) async fn open(
-        index: &Arc<Index>,
-        announcer: &Arc<OnceLock<Arc<dyn Announcer>>>,
-    ) -> Result<Self, Failure> {
+    pub(super) async fn open(index: &Arc<Index>) -> Result<Self, Failure> {
         let began = ClockPair::now();
         let mut series = Self {
             index: Arc::clone(index),
-            announcer: Arc::clone(announcer),
             id: bbb_sync::random(),
             opened: Instant::now(),
             end: AtomicU32::new(0),
@@ -91,6 +85,7 @@ impl OwnSeries {
         series.register().await?;
         index.context.publish_change().await?;
         series.opened = Instant::now();
+        index.view().begun = 0;
         index.view().own = Some(series.id);
         if let Err(failure) = index.reload().await {
             series.end().await;
@@ -103,7 +98,7 @@ impl OwnSeries {
     async fn register(&self) -> Result<(), Failure> {
         let context = &self.index.context;
         let key = context.names.state(StateObject::Series(self.id));
-        let content = format!("{0} {0}\n", self.end.load(Relaxed));
+        let content = registration(self.end.load(Relaxed));
         context.writes.run(0, || context.store.put(&key, content.clone().into())).await
     }
 
@@ -118,7 +113,7 @@ impl OwnSeries {
             if !self.is_usable() {
                 return;
             }
-            pause = if renewed.is_ok() { RENEW_EVERY } else { RENEW_AGAIN_AFTER };
+            pause = if renewed.is_ok() { RENEW_EVERY } else { LEASE };
             if renewed.is_ok() {
                 self.index.set_registered(Some(began));
             }
@@ -136,6 +131,10 @@ impl OwnSeries {
         let is_small = |item: &Bytes| item.len() < MIN_SEPARATE_BYTES;
         for items in rest.chunk_by(|one, next| is_small(one) && is_small(next)) {
             buffers.push(if let [item] = items { item.clone() } else { items.concat().into() });
+        }
+        {
+            let mut view = self.index.view();
+            view.begun = view.begun.max(head.id.number + 1);
         }
         let context = &self.index.context;
         let written =
@@ -158,7 +157,7 @@ impl OwnSeries {
         let Head { id: id @ PackId { series, number }, entries, mut bytes } = head;
         self.end.store(number + 1, Relaxed);
         self.index.add(id, entries);
-        if let Some(announcer) = self.announcer.get() {
+        if let Some(announcer) = self.index.announcer.get() {
             if bytes.len() > MAX_ANNOUNCED_BYTES {
                 bytes = Bytes::new();
             }
@@ -176,23 +175,32 @@ impl OwnSeries {
         self.index.set_registered(None);
         self.index.view().own = None;
         let context = Arc::clone(&self.index.context);
+        let count = self.end.load(Relaxed);
         if !self.has_failed.load(Relaxed) {
-            return mark_ended(&context, self.id).await;
+            return mark_ended(&context, self.id, count).await;
         }
         // Nodes read an ended series only once. If a pack arrived after that, some would serve its blobs and others not.
         let id = self.id;
         self.index.context.group.spawn_until_stop("end of a series", async move {
             time::sleep(MAX_WRITE_DELAY).await;
-            mark_ended(&context, id).await;
+            mark_ended(&context, id, count).await;
         });
     }
 }
 
-async fn mark_ended(context: &Context, id: SeriesId) {
-    let end = context.publish(StateObject::Ended(id));
+async fn mark_ended(context: &Context, id: SeriesId, count: u32) {
+    let end = async {
+        let key = context.names.state(StateObject::Ended(id));
+        context.store.put(&key, registration(count).into()).await?;
+        context.publish_change().await
+    };
     if !matches!(time::timeout(LEASE, end).await, Ok(Ok(()))) {
         tracing::debug!(id, "Failed to end a series of packs; nodes read it until it lapses");
     }
+}
+
+fn registration(count: u32) -> String {
+    format!("{count} {count}\n")
 }
 
 /// The number of packs that a registration states. It is written twice, in place of a checksum.

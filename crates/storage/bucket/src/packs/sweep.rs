@@ -1,207 +1,249 @@
-//! A *sweep* merges the whole index into one run without the expired entries, and then frees the space of what the
-//! index no longer names.
+//! A *sweep* frees the space of what has expired or was replaced. It saves its progress, and any node resumes it.
 //!
-//! # Why it deletes no pack that is needed
-//! Only a pack's own table has entries that point into the pack. So once a chosen manifest covers the pack and has no
-//! such entry, no later one has.
+//! 1. It surveys the index, and lists the packs.
+//! 2. It retires and deletes the unused packs. Up to here it needs no write, so it also empties a full bucket.
+//! 3. It compacts the index, if enough of that is outdated.
+//! 4. It copies what is in use out of sparse and small packs. The next sweep finds those unused, so a copy of the bucket
+//!    that takes less time than lies between two sweeps has each item in one place or the other.
+//! 5. It commits that it has finished, and what a size limit evicts next.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    future::ready,
-    time::Duration,
-};
+use std::sync::Arc;
 
-use futures::TryStreamExt as _;
-use object_store::{ObjectMeta, path::Path};
+use prost::Message;
 
 use super::{
-    ages::{Age, Ages, VIEW_TTL},
-    context::Context,
-    entry::{ENTRY_BYTES, Entry, PackId, Value},
-    index::MIN_PACK_AGE,
+    ages::{Ages, PRECISION, PROMISE_WITH_LIMIT},
+    eviction::Eviction,
+    garbage::{self, Garbage},
+    index::Index,
+    inventory::Inventory,
     items::Items,
+    job::{Job, SavedProgress},
     loose,
-    manifest::Manifest,
-    merge::{ORPHAN_AGE, checkpoint, publish},
-    pack::HEADER_BYTES,
-    records::CREATION_TTL,
-    repack::repack,
+    manifest::{Manifest, Run},
+    merge::{checkpoint, compact, publish},
+    rebuild::add_strays,
+    recovery::{find_absent, published},
+    repack::{SparsePack, repack_next},
+    retired::Notice,
+    survey::{Rules, Survey},
+    times::TTL_S,
 };
 use crate::{
-    clock_jump::ClockPair, lifetime::delete_leftovers, retry::Failure, stats::add, store::LIST_PAGE,
+    clock_jump::ClockPair,
+    retry::{Failure, unless_full},
+    stats::add,
 };
 
-/// A pack is repacked if less than this share of it is in use, in percent.
-const MIN_USED_PERCENT: u64 = 85;
+/// The index is compacted when less than this share of its entries is current, in percent.
+const MIN_CURRENT_PERCENT: u64 = 75;
 
-/// Packs below this size are combined, once there are this many.
-const SMALL_PACK_BYTES: u64 = 256 << 10;
-const MIN_SMALL_PACKS: usize = 16;
-
-/// Under a size limit, eviction begins at this share of it, in percent. The rest is for what repacking leaves.
-const EVICT_AT_PERCENT: u64 = 80;
-
-/// How long a deletion stays in the index, in seconds. It must outlast every copy of the deleted item that is under way.
-const DELETION_KEPT_S: u32 = 24 * 3600;
-
-/// Times of use are counted in steps of this many seconds to choose what to evict.
-const USE_STEP_S: u32 = 60;
-
-/// What the entries that a sweep keeps take up.
-#[derive(Debug, Default)]
-struct Usage {
-    by_pack: HashMap<PackId, u64>,
-    /// Bytes by the step of the last use.
-    by_use: BTreeMap<u32, u64>,
-    expired: u64,
+/// A sweep, and how far it has come.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Sweep {
+    #[prost(message, required, tag = "1")]
+    survey: Survey,
+    /// The notices from before the survey, which finds all that they still have to say.
+    #[prost(fixed64, repeated, tag = "2")]
+    notices: Vec<u64>,
+    /// Set once the unused packs are deleted.
+    #[prost(message, optional, tag = "3")]
+    retired: Option<Notice>,
+    /// The packs that are left to repack, from the last on.
+    #[prost(message, repeated, tag = "4")]
+    sparse: Vec<SparsePack>,
+    /// Whether the bucket has no space to keep repacked packs.
+    #[prost(bool, tag = "5")]
+    lacks_space: bool,
+    #[prost(uint64, tag = "6")]
+    deleted: u64,
+    #[prost(uint64, tag = "7")]
+    repacked: u64,
 }
 
-impl Usage {
-    /// Decides whether an entry stays, and counts it.
-    fn keep(&mut self, entry: &Entry, ages: &Ages) -> bool {
-        let bytes = match entry.value {
-            Value::Use => return false,
-            Value::Deleted => return ages.now.saturating_sub(entry.used) < DELETION_KEPT_S,
-            _ if ages.of(entry) == Age::Deletable => {
-                self.expired += 1;
-                return false;
-            }
-            // Its size in the bucket is not known, and at most about this.
-            Value::Loose => entry.size_bytes,
-            Value::Packed(location) | Value::Chunked(location) => {
-                let bytes = u64::from(location.len) + ENTRY_BYTES as u64;
-                *self.by_pack.entry(location.pack).or_insert(HEADER_BYTES as u64) += bytes;
-                bytes
-            }
-        };
-        *self.by_use.entry(entry.used / USE_STEP_S).or_default() += bytes + ENTRY_BYTES as u64;
-        true
-    }
-
-    /// The time of last use before which entries have to go, if they take too much of `limit_bytes`.
-    fn evicted_before(&self, limit_bytes: u64) -> Option<u32> {
-        let mut newer_bytes = 0;
-        let (step, _) = self.by_use.iter().rev().find(|(_, bytes)| {
-            newer_bytes += **bytes;
-            newer_bytes > limit_bytes / 100 * EVICT_AT_PERCENT
-        })?;
-        Some((step + 1) * USE_STEP_S)
-    }
-}
-
-/// Sweeps the bucket. Returns `false` if another node's commit got in the way.
-pub(super) async fn sweep(items: &Items) -> Result<bool, Failure> {
+/// Finishes the sweep that a node has left, or else does a new one.
+pub(super) async fn sweep(items: &Items) -> Result<(), Failure> {
     let Items { context, index, .. } = items;
-    let began = ClockPair::now();
     context.clock.check().await?;
-    let policy = context.registry.refresh().await?;
-    // Taken before the checkpoint, which therefore has every use that was recorded by this time.
-    let now = context.now_s();
-    let Some(base) = checkpoint(index).await? else { return Ok(false) };
-    let ages = Ages::new(now, policy, &base);
-    let mut usage = Usage::default();
-    let run = index.runs.write(&base.runs, Vec::new(), |entry| usage.keep(entry, &ages)).await?;
-
-    // A node with a longer `--expire_after` may have started meanwhile.
-    let is_valid = context.registry.refresh().await?.longest() <= policy.longest();
-    let limit_bytes = context.settings.limit_bytes.filter(|_| !ages.is_evicting());
-    let evicted_before = limit_bytes.and_then(|limit_bytes| usage.evicted_before(limit_bytes));
-    let edit = |parent: &Manifest| {
-        let mut manifest = parent.replace_runs(&base.runs, run).filter(|_| is_valid)?;
-        manifest.swept_at = now;
-        if let Some(before) = evicted_before {
-            // A use that is recorded from now on must lift its entry above this time.
-            manifest.evicted_before = before.min(now - VIEW_TTL.as_secs() as u32);
-            manifest.evicted_at = Ages::new(context.now_s(), policy, parent).next_eviction();
-        }
-        Some(manifest)
+    let (mut saved, left) = SavedProgress::load::<Sweep>(context, Job::Sweep).await?;
+    let mut sweep = match left {
+        Some(left) if left.survey.rules.hold(index).await? => left,
+        _ => Sweep::begin(index).await?,
     };
-    let Some(chosen) = publish(index, began, &[run], &base.runs, edit).await? else {
-        return Ok(false);
-    };
-    add(&context.store.counters.expired, usage.expired);
-
-    let (deleted, sparse) = delete_packs(context, &base, &usage, now).await?;
-    let repacked = sparse.len();
-    repack(items, sparse).await?;
-    loose::delete_unused(index).await?;
-    delete_orphans(context, &chosen, now).await?;
-    delete_leftovers(&context.store, &context.keys, &context.clock, policy).await;
-    add(&context.store.counters.rounds, 1);
-    let used_bytes: u64 = usage.by_use.values().sum();
-    tracing::info!(
-        entries = run.entries,
-        used_bytes,
-        expired = usage.expired,
-        deleted,
-        repacked,
-        "Finished a sweep of the bucket"
-    );
-    Ok(true)
-}
-
-/// Deletes the packs that `base` covers and nothing uses. Returns their number, and the packs to repack with their sizes.
-async fn delete_packs(
-    context: &Context,
-    base: &Manifest,
-    usage: &Usage,
-    began: u32,
-) -> Result<(usize, Vec<(PackId, u64)>), Failure> {
-    let mut listed = Box::pin(context.store.list(context.names.folder("packs")));
-    let mut unused = Vec::new();
-    let mut deleted = 0;
-    let mut sparse = Vec::new();
-    let mut small = Vec::new();
-    while let Some(meta) = listed.try_next().await? {
-        add(&context.store.counters.listed, 1);
-        let Some(id) = context.names.parse_pack(&meta.location) else { continue };
-        // `base` has every series that was registered before the sweep, except those that were closed long ago.
-        let is_covered =
-            base.series.get(&id.series).is_none_or(|it| id.number < it.end || it.closed_at != 0);
-        if !is_covered || !is_older(&meta, began, MIN_PACK_AGE) {
-            continue;
-        }
-        match usage.by_pack.get(&id) {
-            None => unused.push(meta.location),
-            Some(used) if used * 100 < meta.size * MIN_USED_PERCENT => sparse.push((id, meta.size)),
-            Some(_) if meta.size < SMALL_PACK_BYTES => small.push((id, meta.size)),
-            Some(_) => {}
-        }
-        if unused.len() == LIST_PAGE {
-            deleted += delete(context, std::mem::take(&mut unused)).await?;
-        }
+    let outcome = sweep.run(items, &mut saved).await;
+    match outcome {
+        // A full bucket needs a new survey, by which more has expired.
+        Ok(()) | Err(Failure::Full(_)) => saved.delete().await,
+        Err(_) if sweep.survey.is_partial => saved.delete().await,
+        Err(_) => saved.save(&sweep).await,
     }
-    deleted += delete(context, unused).await?;
-    if small.len() >= MIN_SMALL_PACKS {
-        sparse.extend(small);
+    outcome
+}
+
+impl Sweep {
+    async fn begin(index: &Arc<Index>) -> Result<Self, Failure> {
+        let context = &index.context;
+        let policy = context.registry.refresh().await?;
+        // Taken before the checkpoint, which therefore has every use that was recorded by this time.
+        let now = context.now_s();
+        let chosen = unless_full(checkpoint(index).await)?;
+        let mut base = chosen.unwrap_or_else(|| Manifest::clone(&index.view().manifest));
+        let limit_bytes = context.settings.limit_bytes.unwrap_or(u64::MAX);
+        if base.evicts_below(limit_bytes) || base.evicted_before > now {
+            let cancel = |parent: &Manifest| Some(parent.without_eviction());
+            if unless_full(publish(index, ClockPair::now(), &[], cancel).await)?.is_some() {
+                tracing::info!(
+                    limit_bytes = base.evicted_for_bytes,
+                    "Cancelled the eviction for an earlier --bucket_size"
+                );
+            }
+            base = base.without_eviction();
+        }
+        let survey = Survey::new(Rules::new(now, policy, base));
+        Ok(Self { survey, notices: published(index).1, ..Self::default() })
     }
-    // What was written together stays together.
-    sparse.sort_unstable();
-    Ok((deleted, sparse))
+
+    async fn run(&mut self, items: &Items, saved: &mut SavedProgress<'_>) -> Result<(), Failure> {
+        let Items { context, index, .. } = items;
+        while !self.survey.is_done() && !self.survey.is_partial {
+            saved.save_if_due(self).await;
+            self.survey.step(index).await?;
+        }
+        if self.retired.is_none() {
+            self.free(index).await?;
+            saved.save_if_due(self).await;
+        }
+        if let Some(retired) = self.retired.as_ref().filter(|_| self.survey.must_compact) {
+            // The semaphore is never closed.
+            let _permit = index.one_merge.acquire().await;
+            Job::Merge.run(context, Box::pin(compact(index, &self.survey.rules, retired))).await?;
+            add(&context.store.counters.expired, self.survey.expired);
+            self.survey.must_compact = false;
+        }
+        while !self.sparse.is_empty() {
+            repack_next(items, &mut self.sparse, &self.survey.rules.ages(), self.lacks_space)
+                .await?;
+            saved.save_if_due(self).await;
+        }
+        self.finish(index).await
+    }
+
+    /// Retires and deletes the unused packs, and plans the rest.
+    async fn free(&mut self, index: &Arc<Index>) -> Result<(), Failure> {
+        let context = &index.context;
+        let survey = &mut self.survey;
+        if survey.is_partial {
+            return Err(Failure::Missing);
+        }
+        let inventory = Inventory::list(context).await?;
+        // The survey lacks the uses that such packs record.
+        survey.is_partial = unless_full(add_strays(index, &inventory).await)? == Some(true);
+        if survey.is_partial || !survey.rules.hold(index).await? {
+            return Err(Failure::Condition);
+        }
+        let absent = find_absent(index, survey, &inventory).await?;
+        let has_lost = survey.packs().any(|(id, bytes)| bytes > 0 && absent.contains(id));
+        let Garbage { unused, sparse, peak_bytes } = Garbage::find(index, survey, &inventory);
+        let known = published(index).0;
+        let verify_before = if has_lost { context.now_s() + TTL_S } else { survey.expired_before };
+        let retired = Notice {
+            packs: absent.union(&unused.iter().copied().collect()),
+            verify_before: verify_before.max(known.verify_before),
+            recovered_at: known.recovered_at,
+        };
+        if retired != known
+            && unless_full(index.publish_notice(&retired, &self.notices).await)?.is_none()
+        {
+            retire_later(index, &retired);
+        }
+        if !unused.is_empty() && !survey.rules.hold(index).await? {
+            return Err(Failure::Condition);
+        }
+        garbage::delete_packs(context, &unused).await?;
+        loose::delete_unused(index, &survey.rules.ages()).await?;
+        garbage::delete_orphans(index, &survey.rules).await?;
+        if unused.is_empty() && context.is_full() {
+            evict_at_once(index, survey, &inventory).await?;
+        }
+
+        self.lacks_space = context.is_full()
+            || context.settings.limit_bytes.is_some_and(|limit| peak_bytes > limit);
+        // Releases that read no notices learn of lost packs by the compaction.
+        survey.must_compact |= has_lost
+            || self.lacks_space && survey.expired > 0
+            || survey.kept * 100 < Run::total(&survey.rules.base.runs) * MIN_CURRENT_PERCENT;
+        survey.forget_packs();
+        self.deleted = unused.len() as u64;
+        self.repacked = sparse.len() as u64;
+        self.sparse = sparse;
+        self.retired = Some(retired);
+        Ok(())
+    }
+
+    async fn finish(&self, index: &Arc<Index>) -> Result<(), Failure> {
+        let context = &index.context;
+        let Survey { rules, by_use, kept, expired, .. } = &self.survey;
+        let limit_bytes = context.settings.limit_bytes.filter(|_| !rules.ages().is_evicting());
+        // A use that is recorded from now on must lift its entry above the mark.
+        let eviction =
+            limit_bytes.and_then(|limit| Eviction::plan(by_use, limit, rules.now - TTL_S));
+        let edit = |parent: &Manifest| {
+            let now = context.now_s();
+            let mut manifest = Manifest { swept_at: now, ..parent.clone() };
+            if let Some(eviction) = eviction {
+                eviction.mark(
+                    &mut manifest,
+                    Ages::new(now, context.registry.policy(), parent).next_eviction(),
+                );
+            }
+            rules.hold_in(parent).then_some(manifest)
+        };
+        let chosen = publish(index, ClockPair::now(), &[], edit).await?;
+        eviction.inspect(|eviction| eviction.log(chosen.evicted_at - chosen.swept_at));
+        add(&context.store.counters.rounds, 1);
+        tracing::info!(
+            entries = kept,
+            used_bytes = by_use.values().sum::<u64>(),
+            expired,
+            deleted = self.deleted,
+            repacked = self.repacked,
+            "Finished a sweep of the bucket"
+        );
+        Ok(())
+    }
 }
 
-/// Deletes what crashed or overtaken nodes have left.
-async fn delete_orphans(context: &Context, chosen: &Manifest, began: u32) -> Result<(), Failure> {
-    let names = &context.names;
-    let is_orphan = |meta: &ObjectMeta| {
-        let page = names.parse_page(&meta.location);
-        page.is_some_and(|page| chosen.runs.iter().all(|run| run.id != page.run))
-            && is_older(meta, began, ORPHAN_AGE)
-    };
-    let pages = context.store.list(names.folder("index")).try_filter(|meta| ready(is_orphan(meta)));
-    delete(context, pages.map_ok(|meta| meta.location).try_collect().await?).await?;
-    let creations = context.store.list(names.folder("absent"));
-    let creations = creations.try_filter(|meta| ready(is_older(meta, began, CREATION_TTL)));
-    delete(context, creations.map_ok(|meta| meta.location).try_collect().await?).await.map(drop)
+/// Deletes the packs that exceed the size limit without a mark, if the bucket is too full to take one. It spares what is
+/// promised by a recorded use.
+async fn evict_at_once(
+    index: &Arc<Index>,
+    survey: &Survey,
+    inventory: &Inventory,
+) -> Result<(), Failure> {
+    let context = &index.context;
+    let mut rules = survey.rules.clone();
+    let latest = rules.now - (PROMISE_WITH_LIMIT + PRECISION).as_secs() as u32 - TTL_S;
+    let plan = |limit_bytes| Eviction::plan(&survey.by_use, limit_bytes, latest);
+    let Some(eviction) = context.settings.limit_bytes.and_then(plan) else { return Ok(()) };
+    eviction.whole_steps().mark(&mut rules.base, 0);
+    let mut survey = Survey::new(rules);
+    survey.finish(index).await?;
+    let unused = Garbage::find(index, &survey, inventory).unused;
+    if survey.is_partial
+        || unused.is_empty()
+        || unless_full(context.publish_change().await)?.is_some()
+    {
+        return Ok(());
+    }
+    eviction.log(0);
+    let packs = unused.iter().copied().collect();
+    let deleted = garbage::delete_packs(context, &unused).await;
+    retire_later(index, &Notice { packs, verify_before: survey.expired_before, recovered_at: 0 });
+    deleted
 }
 
-/// Whether an object had `age` at the time `at`.
-fn is_older(meta: &ObjectMeta, at: u32, age: Duration) -> bool {
-    meta.last_modified.timestamp() + (age.as_secs() as i64) < i64::from(at)
-}
-
-async fn delete(context: &Context, keys: Vec<Path>) -> Result<usize, Failure> {
-    let deleted = context.store.delete_all(&keys).await;
-    add(&context.store.counters.left, (keys.len() - deleted.count) as u64);
-    deleted.failure.map_or(Ok(deleted.count), Err)
+/// Retires packs on this node, and on the others when the bucket takes a notice.
+fn retire_later(index: &Index, notice: &Notice) {
+    index.ask_for_recovery();
+    index.view().retired.add_own(notice);
 }

@@ -1,4 +1,4 @@
-//! Decides when a node refreshes its view, makes a checkpoint, merges runs and sweeps.
+//! Decides when a node refreshes its view, makes a checkpoint, merges runs, sweeps and recovers.
 //!
 //! Every node watches for work that is due. Each waits in proportion to its rank, so the first that runs does it.
 //! Two nodes that do it at once only waste requests.
@@ -9,15 +9,16 @@ use bbb_sync::Backoff;
 use tokio::time::{self, Instant};
 
 use super::{
+    context::Context,
     index::{Freshness, Index},
     items::Items,
-    merge::{MAX_RUNS, checkpoint, merge_runs},
+    job::{Job, SAVE_EVERY},
+    merge::{MAX_RUNS, checkpoint, merge_runs, mergeable},
+    recovery::meet_requests,
     sweep::sweep,
+    times::{GRACE_S, RENEW_EVERY, TTL},
 };
 use crate::{lifetime::Policy, retry::Failure};
-
-/// How often an idle node refreshes its view, which must stay younger than `VIEW_TTL`.
-const REFRESH_EVERY: Duration = Duration::from_secs(2 * 60);
 
 /// A starting node reads each pack of the tail. A checkpoint is due at this many.
 const MAX_TAIL_PACKS: usize = 512;
@@ -29,20 +30,16 @@ const QUIET: Duration = Duration::from_secs(3);
 /// And it is due at this many series that can be closed.
 const MAX_LAPSED: usize = 8;
 
-/// How long each rank waits longer than the one before it: for a checkpoint, for a merge and for a sweep.
-const CHECKPOINT_TURN: Duration = Duration::from_secs(2);
-const MERGE_TURN: Duration = Duration::from_secs(60);
-const SWEEP_TURN: Duration = Duration::from_secs(15 * 60);
+/// How long each rank waits longer than the one before it.
+const TURN: Duration = Duration::from_secs(2);
 
 /// A node does not sweep this soon after its start, when other nodes may be about to start too.
-const START_PAUSE: Duration = Duration::from_secs(60);
+const START_PAUSE: Duration = Duration::from_secs(20);
 
 /// Later ranks wait no longer than this one.
 const LAST_RANK: u32 = 8;
 
-/// A sweep is due after a sixteenth of `--expire_after`, within these bounds. With a size limit the longest is an hour.
-const MIN_SWEEP_INTERVAL: Duration = Duration::from_secs(5 * 60);
-const MAX_SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The longest time between two sweeps under a size limit.
 const LIMITED_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The pause after a failure.
@@ -52,7 +49,12 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_s
 pub(super) async fn refresh(index: &Arc<Index>) {
     let context = &index.context;
     loop {
-        time::sleep(REFRESH_EVERY).await;
+        // An idle node, too, learns of retired packs within a minute.
+        let halfway = async {
+            time::sleep(RENEW_EVERY / 2).await;
+            index.catch_up(Freshness::State).await
+        };
+        let _repeated_below = tokio::join!(halfway, time::sleep(RENEW_EVERY));
         let refresh = async {
             if context.registry.policy() != Policy::KEEP_ALL {
                 context.registry.refresh().await?;
@@ -85,7 +87,7 @@ pub(super) async fn make_checkpoints(index: &Arc<Index>) {
             let quiet = (view.tail_packs() > QUIET_TAIL_PACKS).then_some(last_change.1 + QUIET);
             // This node's writes wait while its tail is full, and other nodes may have more memory.
             let is_full = view.tail_len() > index.max_tail_len;
-            let turn = CHECKPOINT_TURN * view.rank().min(LAST_RANK);
+            let turn = TURN * view.rank().min(LAST_RANK);
             (due_since.or(quiet), if is_full { turn / LAST_RANK } else { turn })
         };
         let Some(due) = due else {
@@ -99,71 +101,122 @@ pub(super) async fn make_checkpoints(index: &Arc<Index>) {
         due_since = None;
         let before = index.view().ballot;
         let attempt = async {
-            index.catch_up(Freshness::Newest).await?;
-            let is_done = index.view().ballot != before;
-            Ok(is_done || checkpoint(index).await?.is_some())
+            index.renew().await?;
+            if index.view().ballot == before { checkpoint(index).await.map(drop) } else { Ok(()) }
         };
         back_off(attempt.await, "make a checkpoint of the bucket's index", &mut failures).await;
     }
 }
 
-/// Merges runs and sweeps when that is due. Sweeps only while `may_sweep` is true. Never returns.
-pub(super) async fn compact(items: &Items, may_sweep: impl Fn() -> bool) {
-    let Items { context, index, .. } = items;
+/// Merges runs when there are too many. Never returns.
+pub(super) async fn make_merges(index: &Arc<Index>) {
     let mut failures = 0;
-    let mut many_runs_since: Option<Instant> = None;
-    let started = Instant::now();
+    let is_due = || mergeable(index, &[]).len() > MAX_RUNS;
     loop {
-        let changed = index.changed.notified();
-        let (runs, swept_at, rank, is_loaded) = {
-            let view = index.view();
-            let rank = view.rank().min(LAST_RANK);
-            (view.manifest.runs.len(), view.manifest.swept_at, rank, view.ballot.is_some())
+        wait_until(index, is_due).await;
+        time::sleep(turn(index)).await;
+        let attempt = async {
+            // The semaphore is never closed.
+            let _permit = index.one_merge.acquire().await;
+            index.catch_up(Freshness::State).await?;
+            if is_due() {
+                Job::Merge.run(&index.context, Box::pin(merge_runs(index))).await
+            } else {
+                Ok(())
+            }
         };
-        many_runs_since = (runs > MAX_RUNS).then(|| many_runs_since.unwrap_or_else(Instant::now));
-        let until_merge =
-            many_runs_since.map(|since| (MERGE_TURN * rank).saturating_sub(since.elapsed()));
-        let sweep_at = Duration::from_secs(swept_at.into()) + sweep_interval(items);
-        // After a time without nodes, the sweep is overdue for all ranks.
-        let turn_begins =
-            sweep_at.max(context.now().saturating_sub(started.elapsed()) + START_PAUSE);
-        let until_sweep = (turn_begins + SWEEP_TURN * rank).saturating_sub(context.now());
-        let until_sweep = (is_loaded && may_sweep()).then_some(until_sweep);
-        if until_sweep == Some(Duration::ZERO) {
-            let attempt = async {
-                index.catch_up(Freshness::Newest).await?;
-                let is_done = index.view().manifest.swept_at != swept_at;
-                Ok(is_done || sweep(items).await?)
-            };
-            back_off(attempt.await, "sweep the bucket", &mut failures).await;
-        } else if until_merge == Some(Duration::ZERO) {
-            let before = index.view().ballot;
-            let merged = merge_runs(index).await.map(|()| index.view().ballot != before);
-            back_off(merged, "merge runs of the bucket's index", &mut failures).await;
-        } else {
-            let wait =
-                [until_merge, until_sweep].into_iter().flatten().fold(REFRESH_EVERY, Duration::min);
-            let _unchanged = time::timeout(wait, changed).await;
-        }
+        back_off(attempt.await, "merge runs of the bucket's index", &mut failures).await;
     }
 }
 
-fn sweep_interval(items: &Items) -> Duration {
-    let context = &items.context;
-    let longest = if context.settings.limit_bytes.is_some() {
-        LIMITED_SWEEP_INTERVAL
-    } else {
-        MAX_SWEEP_INTERVAL
+/// Recovers from the losses that this node finds. Never returns.
+pub(super) async fn make_recoveries(index: &Arc<Index>, has_format_2: &(dyn Fn() -> bool + Sync)) {
+    let mut failures = 0;
+    let is_due = || {
+        let losses = &index.view().losses;
+        losses.asked > losses.met || !losses.damaged_runs.is_empty()
     };
-    (context.registry.policy().longest() / 16).clamp(MIN_SWEEP_INTERVAL, longest)
+    loop {
+        wait_until(index, is_due).await;
+        let attempt = async {
+            if has_format_2() {
+                index.context.restore_version().await?;
+            }
+            meet_requests(index).await
+        };
+        let outcome = Job::Recovery.run(&index.context, Box::pin(attempt)).await;
+        // Builds may wait for this, so the pauses stay short.
+        failures = failures.min(3);
+        back_off(outcome, "recover from a loss in the bucket", &mut failures).await;
+    }
+}
+
+/// Sweeps when that is due or the bucket is full. Never returns.
+pub(super) async fn make_sweeps(items: &Items, has_format_2: &(dyn Fn() -> bool + Sync)) {
+    let Items { context, index, .. } = items;
+    let mut failures = 0;
+    let is_due = || has_format_2() && is_sweep_due(index);
+    time::sleep(START_PAUSE).await;
+    loop {
+        if !is_due() {
+            time::sleep(SAVE_EVERY).await;
+            continue;
+        }
+        time::sleep(turn(index)).await;
+        let began = Instant::now();
+        let attempt = async {
+            index.catch_up(Freshness::State).await?;
+            if is_due() { Job::Sweep.run(context, Box::pin(sweep(items))).await } else { Ok(()) }
+        };
+        let outcome = attempt.await;
+        if context.is_full() {
+            // A full bucket takes no lock, so all nodes survey it. Together they should not do so all the time.
+            let nodes = index.view().rank() + 1;
+            time::sleep((began.elapsed() * nodes).clamp(RENEW_EVERY / 2, LIMITED_SWEEP_INTERVAL))
+                .await;
+        }
+        back_off(outcome, "sweep the bucket", &mut failures).await;
+    }
+}
+
+/// A sixteenth of `--expire_after`, between five minutes and a day.
+pub(super) fn sweep_interval(context: &Context) -> Duration {
+    let day = Duration::from_secs(GRACE_S.into());
+    let longest = context.settings.limit_bytes.map_or(day, |_| LIMITED_SWEEP_INTERVAL);
+    (context.registry.policy().longest() / 16).clamp(TTL, longest)
+}
+
+fn is_sweep_due(index: &Index) -> bool {
+    let context = &index.context;
+    let view = index.view();
+    // The last sweep lies in the future if the server's clock was ahead.
+    let since_s = context.now_s().abs_diff(view.manifest.swept_at);
+    let is_wanted = u64::from(since_s) >= sweep_interval(context).as_secs()
+        || context.is_full()
+        || context.settings.limit_bytes.is_some_and(|limit| view.manifest.evicts_below(limit));
+    is_wanted && view.ballot.is_some() && view.losses.damaged_runs.is_empty()
+}
+
+fn turn(index: &Index) -> Duration {
+    TURN * index.view().rank().min(LAST_RANK)
+}
+
+async fn wait_until(index: &Index, is_due: impl Fn() -> bool) {
+    loop {
+        let changed = index.changed.notified();
+        if is_due() {
+            return;
+        }
+        changed.await;
+    }
 }
 
 /// Waits after work that failed, or that another node got in the way of.
-async fn back_off(outcome: Result<bool, Failure>, work: &str, failures: &mut u32) {
+pub(super) async fn back_off(outcome: Result<(), Failure>, work: &str, failures: &mut u32) {
     match outcome {
-        Ok(true) => return *failures = 0,
-        // Another node has replaced a run that this work was reading.
-        Ok(false) | Err(Failure::Missing) => {}
+        Ok(()) => return *failures = 0,
+        // A lost page and a full bucket have reports of their own.
+        Err(Failure::Condition | Failure::Missing | Failure::Full(_)) => {}
         Err(error) => tracing::warn!(%error, "Failed to {work}; will retry"),
     }
     time::sleep(RETRY.jittered(*failures)).await;

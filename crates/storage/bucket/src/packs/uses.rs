@@ -19,6 +19,7 @@ use super::{
     entry::{Entry, Key, Value},
     items::Items,
     pack::Addition,
+    writer::STOP_TIMEOUT,
 };
 use crate::{keys::ObjectKind, retry::Failure, stats::add};
 
@@ -30,9 +31,6 @@ const BATCH: usize = 8192;
 
 /// How many lists of chunks are read at once.
 const CONCURRENT_LISTS: usize = 16;
-
-/// How long a stopping node tries to write the last batch.
-const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The uses that are not recorded yet.
 #[derive(Debug)]
@@ -103,7 +101,7 @@ impl Uses {
             }
         };
         stop.until_requested(batches).await;
-        let _late = time::timeout(LAST_BATCH_TIMEOUT, self.write_batch()).await;
+        let _late = time::timeout(STOP_TIMEOUT, self.write_batch()).await;
     }
 
     async fn wait_for(&self, count: usize) {

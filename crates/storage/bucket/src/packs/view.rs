@@ -13,23 +13,27 @@ use tokio::time::Instant;
 
 use super::{
     entry::{Entry, Key, PackId, SeriesId},
+    index::Freshness,
+    losses::Losses,
     manifest::{Covered, Manifest},
-    names::{Ballot, Listing, Standing},
+    names::{Ballot, CountObject, Listing, Standing},
+    retired::Retired,
 };
-
-/// How long a closed series stays in the manifest, in seconds. A late write of its registration cannot reopen it.
-const CLOSED_KEPT_S: u32 = 24 * 3600;
 
 /// A node's copy of the index, without the pages of its runs.
 #[derive(Debug, Default)]
 pub(super) struct View {
     pub(super) manifest: Arc<Manifest>,
-    /// The manifest's name. `None` before the first is read.
+    /// The manifest's name. `None` before the first is read, and for a substitute.
     pub(super) ballot: Option<Ballot>,
     /// The number of the last round that has begun.
     pub(super) round: u64,
     /// The series that this node writes.
     pub(super) own: Option<SeriesId>,
+    /// How many packs of it this node has begun to write.
+    pub(super) begun: u32,
+    pub(super) retired: Retired,
+    pub(super) losses: Losses,
     series: BTreeMap<SeriesId, Series>,
     /// The merged entries of all tables in `series`.
     tail: HashMap<Key, Entry>,
@@ -48,6 +52,9 @@ struct Series {
     /// All packs below this number are known to have been written.
     known_end: u32,
     standing: Standing,
+    /// Where its writer counts its packs, by the last listing, and which version of that has been read.
+    count: Option<CountObject>,
+    count_read: Option<CountObject>,
     /// The round that was the last when the series became known.
     noticed_in: u64,
     /// The last round that read it to its end, if any has since its standing changed.
@@ -66,15 +73,6 @@ impl Series {
     }
 }
 
-/// Which open series have to be read from the bucket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Poll {
-    None,
-    /// Those whose writers do not announce their packs to this node.
-    Unannounced,
-    All,
-}
-
 /// The tail at one moment, to be turned into a run.
 #[derive(Debug)]
 pub(super) struct Checkpoint {
@@ -89,7 +87,27 @@ impl View {
         self.tail.get(&key).copied()
     }
 
-    /// Changes whenever a lookup could have another answer.
+    pub(super) fn tail(&self) -> impl Iterator<Item = Entry> {
+        self.tail.values().copied()
+    }
+
+    /// The table of a pack in the tail.
+    pub(super) fn table(&self, id: PackId) -> Option<&[Entry]> {
+        let series = self.series.get(&id.series)?;
+        Some(series.tables.get(id.number.checked_sub(series.first)? as usize)?)
+    }
+
+    /// Whether a later checkpoint is to cover a pack.
+    pub(super) fn is_in_tail(&self, id: PackId) -> bool {
+        self.series.get(&id.series).is_some_and(|series| series.first <= id.number)
+    }
+
+    /// Whether the manifest stands in for one that is lost.
+    pub(super) fn has_substitute(&self) -> bool {
+        self.ballot.is_none() && !self.manifest.runs.is_empty()
+    }
+
+    /// Changes whenever a lookup could find more.
     pub(super) const fn generation(&self) -> (Option<Ballot>, u64) {
         (self.ballot, self.added)
     }
@@ -122,6 +140,28 @@ impl View {
         }
     }
 
+    /// The object to read for a newer count of a series' packs. Members send theirs.
+    pub(super) fn unread_count(&self, id: SeriesId) -> Option<CountObject> {
+        let series = self.series.get(&id)?;
+        series.count.filter(|_| series.count != series.count_read && !self.is_followed(id))
+    }
+
+    pub(super) fn note_count(&mut self, next: PackId, read: CountObject) {
+        if let Some(series) = self.series.get_mut(&next.series) {
+            series.known_end = series.known_end.max(next.number);
+            series.count_read = Some(read);
+        }
+    }
+
+    /// Passes over the retired packs at the end of a series.
+    pub(super) fn skip_retired(&mut self, id: SeriesId) {
+        while let Some((next, _)) = self.next_pack(id)
+            && self.retired.all.packs.contains(next)
+        {
+            self.add(next, Vec::new());
+        }
+    }
+
     pub(super) fn note_unannounced(&mut self, id: SeriesId) {
         if let Some(series) = self.series.get_mut(&id) {
             series.announced_until = None;
@@ -137,34 +177,61 @@ impl View {
             tables: VecDeque::new(),
             known_end: 0,
             standing: Standing::Open,
+            count: None,
+            count_read: None,
             noticed_in: self.round,
             polled_in: None,
             announced_until: None,
         }))
     }
 
-    /// Takes over a listing from the current round, and the newest manifest in it.
-    pub(super) fn adopt(&mut self, listing: &Listing, ballot: Ballot, manifest: &Arc<Manifest>) {
-        let is_new = self.ballot.replace(ballot) != Some(ballot);
+    /// Takes over a listing from the current round, and the newest manifest in it. Returns a series that has lost its
+    /// registration, or was closed before its end.
+    ///
+    /// Unless this view `is_recent`, a series that only it knows may have been closed and forgotten since.
+    pub(super) fn adopt(
+        &mut self,
+        listing: &Listing,
+        now: u32,
+        ballot: Option<Ballot>,
+        manifest: &Arc<Manifest>,
+        is_recent: bool,
+    ) -> Option<SeriesId> {
+        let is_new = !Arc::ptr_eq(&self.manifest, manifest);
+        self.ballot = ballot;
         self.manifest = Arc::clone(manifest);
+        self.losses.damaged_runs.retain(|id| manifest.runs.iter().any(|run| run.id == *id));
+        for id in listing.series.keys().chain(manifest.series.keys()) {
+            self.notice(*id);
+        }
         let count = self.series.len();
-        // A series that became known during this round may be newer than the listing.
+        let mut lost = None;
         self.series.retain(|id, series| {
-            let is_listed = listing.series.contains_key(id) || series.noticed_in == self.round;
-            is_listed && !manifest.is_closed(*id)
-        });
-        let has_shrunk = self.series.len() < count;
-        for (id, standing) in &listing.series {
-            if let Some(series) = self.notice(*id)
-                && (series.standing < *standing || series.standing == Standing::Dormant)
-            {
-                series.standing = series.standing.max(*standing);
+            if manifest.is_closed(*id) {
+                lost = lost.or((manifest.end(*id) < series.known_end).then_some(*id));
+                return false;
+            }
+            let listed = listing.series.get(id);
+            let standing = match listed {
+                Some(listed) => listed.standing(now, self.own == Some(*id)),
+                None if manifest.series.contains_key(id) => Standing::Lapsed,
+                // It may be newer than the listing.
+                None if series.noticed_in == self.round => return true,
+                None if is_recent => Standing::Lapsed,
+                None => return false,
+            };
+            series.count = listed.map(|listed| listed.count);
+            if series.standing < standing || series.standing == Standing::Dormant {
+                lost = lost.or(listed.is_none().then_some(*id));
+                series.standing = series.standing.max(standing);
                 series.polled_in = None;
             }
-        }
-        if is_new || has_shrunk {
+            true
+        });
+        if is_new || self.series.len() < count {
             self.trim();
         }
+        lost
     }
 
     /// Drops the tables that the manifest covers.
@@ -185,18 +252,22 @@ impl View {
         }
     }
 
-    /// The series that may have acknowledged packs which this view lacks, given that `poll` must have been done after
+    /// The series that may have acknowledged packs which this view lacks, given that it must have `freshness` after
     /// the round `after`.
-    pub(super) fn behind(&self, poll: Poll, after: u64) -> impl Iterator<Item = SeriesId> {
+    pub(super) fn behind(
+        &self,
+        freshness: Freshness,
+        after: u64,
+    ) -> impl Iterator<Item = SeriesId> {
         let is_behind = move |id: SeriesId, series: &Series| match series.standing {
             _ if series.end() < series.known_end => true,
             _ if Some(id) == self.own => false,
             Standing::Ended | Standing::Lapsed => series.polled_in.is_none(),
             _ if series.polled_in > Some(after) => false,
             // As in an announced series, another node may know a pack that was never acknowledged.
-            Standing::Dormant => poll == Poll::All || series.polled_in.is_none(),
-            _ if series.is_announced() => poll == Poll::All,
-            _ => poll != Poll::None || series.polled_in.is_none(),
+            Standing::Dormant => freshness == Freshness::Complete || series.polled_in.is_none(),
+            _ if series.is_announced() => freshness == Freshness::Complete,
+            _ => freshness > Freshness::State || series.polled_in.is_none(),
         };
         self.series.iter().filter(move |(id, series)| is_behind(**id, series)).map(|(id, _)| *id)
     }
@@ -230,6 +301,11 @@ impl View {
         self.own.and_then(|id| self.standing(id)) == Some(Standing::Open)
     }
 
+    /// Whether a series is open, and a member announces its packs.
+    pub(super) fn is_followed(&self, id: SeriesId) -> bool {
+        self.series.get(&id).is_some_and(|it| it.standing == Standing::Open && it.is_announced())
+    }
+
     /// Whether each lookup has to read this series.
     pub(super) fn is_unannounced(&self, id: SeriesId) -> bool {
         self.open_others().any(|(other, series)| *other == id && !series.is_announced())
@@ -261,17 +337,15 @@ impl View {
 
     fn open_others(&self) -> impl Iterator<Item = (&SeriesId, &Series)> {
         let series = self.series.iter();
-        series.filter(|(id, series)| series.standing < Standing::Dormant && Some(**id) != self.own)
+        series.filter(|(id, series)| series.standing == Standing::Open && Some(**id) != self.own)
     }
 
     /// The tail as it is at the time `now`.
     pub(super) fn checkpoint(&self, now: u32) -> Checkpoint {
         let mut covered = self.manifest.series.clone();
-        // A series that is open in the manifest and unknown here has lost its registration.
-        for old in covered.values_mut().filter(|old| old.closed_at == 0) {
-            old.closed_at = now;
-        }
-        covered.retain(|_, old| now.saturating_sub(old.closed_at) < CLOSED_KEPT_S);
+        covered.retain(|_, old| {
+            !self.manifest.may_forget(old.closed_at) || now < self.manifest.swept_at
+        });
         for (id, series) in &self.series {
             let is_complete = series.standing == Standing::Lapsed
                 && series.polled_in.is_some()
@@ -279,7 +353,7 @@ impl View {
             let closed_at = if is_complete { now } else { 0 };
             covered.insert(*id, Covered { end: series.end(), closed_at });
         }
-        let entries = self.tail.values().copied().collect();
+        let entries = self.tail().collect();
         Checkpoint { base: Arc::clone(&self.manifest), entries, series: covered }
     }
 }

@@ -7,7 +7,7 @@
 use std::{
     collections::VecDeque,
     pin::pin,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -23,7 +23,8 @@ use super::{
     entry::PackId,
     index::Index,
     pack::{Addition, Pack},
-    series::{Announcer, OwnSeries},
+    series::OwnSeries,
+    times::{LEASE, RENEW_EVERY},
 };
 use crate::retry::Failure;
 
@@ -40,14 +41,8 @@ const MIN_SECOND_PACK_BYTES: u64 = 1 << 20;
 const LINGER_DIVISOR: u32 = 10;
 const MAX_LINGER: Duration = Duration::from_millis(8);
 
-/// The least time between two attempts to open a series.
-const MIN_OPEN_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long a node without a series waits for a write before it registers anyway.
-const IDLE_OPEN_INTERVAL: Duration = Duration::from_secs(60);
-
 /// How long a failing bucket may delay the exit of a node.
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The additions of one call, which go into one pack.
 #[derive(Debug)]
@@ -69,7 +64,6 @@ struct Queue {
 #[derive(Debug)]
 pub(super) struct Writer {
     index: Arc<Index>,
-    pub(super) announcer: Arc<OnceLock<Arc<dyn Announcer>>>,
     pub(super) pack_bytes: u64,
     queue: Mutex<Queue>,
     queued: Notify,
@@ -79,7 +73,6 @@ impl Writer {
     pub(super) fn new(index: &Arc<Index>) -> Self {
         Self {
             index: Arc::clone(index),
-            announcer: Arc::default(),
             pack_bytes: PACK_BYTES.min(index.context.budget.writes.bytes() / 4),
             queue: Mutex::default(),
             queued: Notify::new(),
@@ -93,7 +86,7 @@ impl Writer {
     /// If the bucket fails. The additions may have been written.
     pub(super) async fn append(&self, additions: Vec<Addition>) -> Result<(), Failure> {
         let append = async {
-            self.wait_for_checkpoint().await;
+            self.wait_for_checkpoint().await?;
             let (done, outcome) = oneshot::channel();
             {
                 let mut queue = lock(&self.queue);
@@ -113,13 +106,15 @@ impl Writer {
         outcome.unwrap_or_else(|_| Err(Failure::unknown("earlier writes have used up the time")))
     }
 
-    async fn wait_for_checkpoint(&self) {
+    async fn wait_for_checkpoint(&self) -> Result<(), Failure> {
         loop {
             let changed = self.index.changed.notified();
             if self.index.view().tail_len() <= self.index.max_tail_len {
-                return;
+                return Ok(());
             }
-            changed.await;
+            if time::timeout(LEASE, changed).await.is_err() && self.index.context.is_full() {
+                return Err(Failure::Full("it takes no checkpoint of the index".to_owned()));
+            }
         }
     }
 
@@ -137,7 +132,7 @@ impl Writer {
     async fn write_series(&self, stop: &Stop) {
         loop {
             let began = Instant::now();
-            let open = OwnSeries::open(&self.index, &self.announcer);
+            let open = OwnSeries::open(&self.index);
             match stop.until_requested(open).await {
                 Some(Ok(series)) => {
                     self.fill(&series, stop).await;
@@ -151,8 +146,9 @@ impl Writer {
                 None => break,
             }
             let pause = async {
-                time::sleep_until(began + MIN_OPEN_INTERVAL).await;
-                let _idle = time::timeout(IDLE_OPEN_INTERVAL, self.wait_for_write()).await;
+                time::sleep_until(began + LEASE / 4).await;
+                // Without a write, the node registers anyway after a while.
+                let _idle = time::timeout(RENEW_EVERY / 2, self.wait_for_write()).await;
             };
             if stop.until_requested(pause).await.is_none() {
                 break;

@@ -158,7 +158,7 @@ impl Rule {
         self.status == "Enabled" && !self.filters().any(|filter| filter.tag.iter().any(has_key))
     }
 
-    /// Nodes report no cache miss without `meta/version`. It is never renewed, so a rule for any age reaches it.
+    /// In format 1, nodes report no miss without `meta/version`. It is never renewed, so a rule for any age reaches it.
     fn deletes_version_object(&self, keys: &Keys) -> Option<RetentionFinding> {
         let when = self.expiration.as_ref()?.when()?;
         let key = keys.meta(VERSION_NAME);
@@ -170,7 +170,7 @@ impl Rule {
         applies.then(|| RetentionFinding {
             kind: RetentionKind::LifecycleRule,
             what: format!("{} deletes the bucket's own marks, such as {key}, {when}", self.title()),
-            consequence: "Every cache miss then fails with UNAVAILABLE, and so do the builds.",
+            consequence: "Blobs in use are lost with them, and builds that run then can fail. In format 1, every miss fails with UNAVAILABLE.",
             remedy: REMOVE_RULE,
         })
     }

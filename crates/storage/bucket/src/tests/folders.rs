@@ -82,3 +82,47 @@ async fn removes_abandoned_partial_uploads_and_nothing_else() {
     bucket.group.shut_down(Duration::from_secs(60)).await;
     assert!(object.exists() && running.exists() && foreign.exists());
 }
+
+#[tokio::test]
+async fn an_emptied_folder_is_a_new_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let cas = open(dir.path()).await.cas(&instance(""));
+    let (digest, bytes) = blob(100);
+    put(&cas, digest, &bytes).await;
+    for folder in ["v1", "v2"] {
+        fs::remove_dir_all(dir.path().join(folder)).unwrap();
+    }
+    let read = cas.get(digest, Wanted::ALL).await;
+    if fs::metadata(dir.path()).unwrap().created().is_err() {
+        return assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
+    }
+    assert!(matches!(read, Err(Error::Missing(_))), "{read:?}");
+    put(&cas, digest, &bytes).await;
+    assert_eq!(cas.get_bytes(digest, 100).await.unwrap(), bytes);
+}
+
+#[tokio::test]
+async fn a_node_starts_after_the_clock_was_ahead() {
+    let dir = tempfile::tempdir().unwrap();
+    open(dir.path()).await.group.shut_down(Duration::from_secs(60)).await;
+    for file in fs::read_dir(dir.path().join("v2/state")).unwrap() {
+        let ahead = SystemTime::now() + Duration::from_secs(3600);
+        fs::File::open(file.unwrap().path()).unwrap().set_modified(ahead).unwrap();
+    }
+    let (digest, bytes) = blob(100);
+    put(&open(dir.path()).await.cas(&instance("")), digest, &bytes).await;
+}
+
+#[tokio::test]
+async fn an_unsorted_listing_of_several_pages_is_whole() {
+    let dir = tempfile::tempdir().unwrap();
+    for number in 0..2500 {
+        fs::write(dir.path().join(number.to_string()), "").unwrap();
+    }
+    // A folder that passes for a server.
+    let files = object_store::local::LocalFileSystem::new_with_prefix(dir.path()).unwrap();
+    let store = Arc::new(Store::new(Objects::plain(Arc::new(files)), Duration::from_secs(60)));
+    let listed: Vec<_> =
+        futures::TryStreamExt::try_collect(store.list(Path::default())).await.unwrap();
+    assert_eq!(listed.len(), 2500);
+}

@@ -137,7 +137,7 @@ async fn serves(server: Server) {
     assert_eq!(later.stats().faults, 0, "{:?}", later.stats());
     match later.format() {
         Format::One => damage_is_quarantined(&later).await,
-        _ => assert!(later.packs.sweep_now().await.unwrap()),
+        _ => later.packs.sweep_now().await.unwrap(),
     }
     assert!(cas.find_missing(&[digest]).await.unwrap().is_empty());
 }

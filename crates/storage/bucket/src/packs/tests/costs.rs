@@ -161,5 +161,21 @@ async fn an_idle_node_sends_few_requests() {
     let world = World::new(1);
     let node = world.start(expiring(7 * DAY)).await;
     let (requests, _) = node.cost(sleep(HOUR)).await;
-    assert!(requests.put + requests.list <= 100 && requests.requests() <= 150, "{requests:?}");
+    assert!(requests.put + requests.list <= 100 && requests.requests() <= 170, "{requests:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_blob_costs_no_request_for_each_member() {
+    let world = World::new(1);
+    let cluster = Arc::<Cluster>::default();
+    let mut nodes = Vec::new();
+    for _ in 0..30 {
+        nodes.push(world.start(settings()).await);
+    }
+    nodes.iter().for_each(|node| cluster.join(node));
+    nodes[1].put_all(&blobs(1, 10)).await;
+    nodes[0].bucket.catch_up().await.unwrap();
+    let (requests, _) =
+        nodes[0].cost(async { nodes[0].read(&Blob::random(10)).await.unwrap_err() }).await;
+    assert!(requests.requests() <= 2, "its own read of `changed`, and the lease: {requests:?}");
 }

@@ -7,7 +7,6 @@ use object_store::ObjectStoreExt as _;
 use tokio::time::sleep;
 
 use super::rig::*;
-use crate::packs::merge::checkpoint;
 
 #[tokio::test(start_paused = true)]
 async fn a_damaged_blob_fails_once_and_is_then_missing_on_all_nodes() {
@@ -48,7 +47,7 @@ async fn check_names_the_damage_and_repair_removes_it() {
     node.put_all(from_ref(&lost)).await;
     let lost_pack = world.list("v2/packs").await.remove(0).location;
     node.put_all(&[whole.clone(), damaged.clone(), large.clone()]).await;
-    checkpoint(&node.bucket.packs.items.index).await.unwrap().unwrap();
+    node.checkpoint().await;
     sleep(3 * MINUTE).await;
     let report = world.check(false).await;
     assert!(
@@ -73,36 +72,4 @@ async fn check_names_the_damage_and_repair_removes_it() {
     assert_eq!(node.missing(&[damaged, lost, large]).await, 3);
     node.read(&whole).await.unwrap();
     assert_eq!(world.check(false).await.problems, [""; 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn repair_rebuilds_a_lost_index_while_a_node_runs() {
-    for folder in ["v2/index", "v2/state"] {
-        let world = World::new(1);
-        let node = world.start(settings()).await;
-        let all = blobs(50, 100);
-        node.put_all(&all).await;
-        node.put_result("action", 1).await.unwrap();
-        node.put_result("action", 2).await.unwrap();
-        checkpoint(&node.bucket.packs.items.index).await.unwrap().unwrap();
-        for meta in world.list(folder).await {
-            world.server.delete(&meta.location).await.unwrap();
-        }
-        let error = match world.try_start(settings()).await {
-            Ok(new) => bbb_sync::with_causes(&new.result("action").await.unwrap_err()),
-            Err(error) => error.to_string(),
-        };
-        assert!(error.contains("bucket check --repair"), "{error}");
-        let report = world.check(true).await;
-        assert!(report.is_repaired && report.problem_count == 1, "{report:?}");
-        sleep(3 * MINUTE).await;
-        node.put_result("later", 3).await.unwrap();
-        for node in [node, world.start(settings()).await] {
-            node.read_all(&all).await;
-            assert_eq!(
-                [node.result("action").await.unwrap(), node.result("later").await.unwrap()],
-                [Some(2), Some(3)]
-            );
-        }
-    }
 }

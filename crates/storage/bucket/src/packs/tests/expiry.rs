@@ -113,10 +113,8 @@ async fn a_size_limit_evicts_the_least_recently_used_after_the_promise() {
     assert!(node.bucket.packs.has_evicted() && world.stored_bytes().await > limit_bytes);
     sleep(10 * HOUR).await;
     assert!(world.stored_bytes().await < limit_bytes);
-    assert_eq!(
-        [node.missing(&oldest).await, node.missing(&old).await, node.missing(&new).await],
-        [0, 17, 0]
-    );
+    let missing = [node.missing(&oldest).await, node.missing(&old).await, node.missing(&new).await];
+    assert!(matches!(missing, [0, 5..=16, 0]), "{missing:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,6 +9,7 @@ use crate::{
         hostile::any_pack,
         manifest::{Page, PageId},
         pack::{Head, Pack},
+        pack_set::PackSet,
     },
 };
 
@@ -37,6 +38,16 @@ fn entries() -> impl Strategy<Value = Entry> {
 }
 
 proptest! {
+    #[test]
+    fn a_set_of_packs_has_exactly_its_members(members in prop::collection::vec((0..3_u64, 0..12_u32), 0..30)) {
+        let set_of = |part: &[(u64, u32)]| -> PackSet { part.iter().map(|&(series, number)| PackId { series, number }).collect() };
+        let (one, other) = members.split_at(members.len() / 2);
+        let set = set_of(one).union(&set_of(other));
+        for (series, number) in (0..4).flat_map(|series| (0..13).map(move |number| (series, number))) {
+            prop_assert_eq!(set.contains(PackId { series, number }), members.contains(&(series, number)));
+        }
+    }
+
     #[test]
     fn entries_merge_alike_in_any_order_and_however_often(a in entries(), b in entries(), c in entries()) {
         prop_assert_eq!(a.merge(b), b.merge(a));

@@ -2,7 +2,10 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -22,7 +25,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::faulty::{Clocked, Faulty};
+use crate::{
+    faulty::{Clocked, Faulty},
+    wire::ServerFault,
+};
 
 /// How a connection behaves.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,20 +50,45 @@ pub(super) struct Conditions {
 pub(super) struct Link {
     pub(super) faulty: Arc<Faulty<Clocked>>,
     pub(super) conditions: Arc<Mutex<Conditions>>,
+    server: Arc<Clocked>,
+    quota_bytes: Arc<AtomicU64>,
     network: TaskGroup,
 }
 
 impl Link {
-    pub(super) fn new(server: &Arc<Clocked>, conditions: Conditions) -> Self {
+    pub(super) fn new(
+        server: &Arc<Clocked>,
+        quota_bytes: &Arc<AtomicU64>,
+        conditions: Conditions,
+    ) -> Self {
         Self {
             faulty: Arc::new(Faulty::new(Arc::clone(server), random())),
             conditions: Arc::new(Mutex::new(conditions)),
+            server: Arc::clone(server),
+            quota_bytes: Arc::clone(quota_bytes),
             network: TaskGroup::new("network"),
         }
     }
 
     pub(super) fn has_crashed(&self) -> bool {
         lock(&self.conditions).crash_in == Some(0)
+    }
+
+    async fn check_quota(&self) -> Result<()> {
+        let quota_bytes = self.quota_bytes.load(Relaxed);
+        let stored = || {
+            self.server.list(None).try_fold(0, |sum, meta| std::future::ready(Ok(sum + meta.size)))
+        };
+        if quota_bytes == u64::MAX || stored().await? < quota_bytes {
+            return Ok(());
+        }
+        let source = Box::new(ServerFault {
+            status: 400,
+            code: "QuotaExceeded".into(),
+            message: String::new(),
+            date: Some(self.server.now()),
+        });
+        Err(object_store::Error::Generic { store: "link", source })
     }
 
     /// The time of one way.
@@ -116,9 +147,13 @@ impl ObjectStore for Link {
         if lock(&self.conditions).ignores_conditions {
             options.mode = PutMode::Overwrite;
         }
-        let server = Arc::clone(&self.faulty);
+        let link = self.clone();
         let key = key.clone();
-        self.clone().send(2, async move { server.put_opts(&key, payload, options).await }).await
+        let put = async move {
+            link.check_quota().await?;
+            link.faulty.put_opts(&key, payload, options).await
+        };
+        self.clone().send(2, put).await
     }
 
     async fn put_multipart_opts(

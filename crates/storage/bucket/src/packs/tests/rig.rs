@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::link::{Conditions, Link};
 use crate::{
     Announcement, Announcer, Bucket, BucketError, BucketSettings, BucketStats, Maintenance,
-    Objects, Report, faulty::Clocked,
+    MaintenanceError, Objects, Report, faulty::Clocked,
 };
 
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
@@ -36,6 +36,8 @@ pub(super) struct World {
     chance: Mutex<StdRng>,
     /// How many seconds the nodes' clock is ahead of a time that is a day behind the server's.
     pub(super) clock_ahead_s: AtomicU64,
+    /// The server refuses all writes while it holds this much.
+    pub(super) quota_bytes: Arc<AtomicU64>,
     pub(super) conditions: Mutex<Conditions>,
 }
 
@@ -57,6 +59,7 @@ impl World {
             )),
             chance: Mutex::new(StdRng::seed_from_u64(seed)),
             clock_ahead_s: AtomicU64::new(0),
+            quota_bytes: Arc::new(AtomicU64::new(u64::MAX)),
             conditions: Mutex::new(Conditions {
                 latency: Duration::from_millis(30),
                 ..Conditions::default()
@@ -67,7 +70,7 @@ impl World {
     }
 
     fn link(&self) -> Link {
-        Link::new(&self.server, *lock(&self.conditions))
+        Link::new(&self.server, &self.quota_bytes, *lock(&self.conditions))
     }
 
     pub(super) async fn try_start(&self, settings: BucketSettings) -> Result<Node, BucketError> {
@@ -93,8 +96,12 @@ impl World {
         self.try_start(settings).await.unwrap()
     }
 
+    pub(super) async fn try_maintenance(&self) -> Result<Maintenance, MaintenanceError> {
+        Maintenance::open_over(Objects::plain(Arc::new(self.link())), settings()).await
+    }
+
     pub(super) async fn maintenance(&self) -> Maintenance {
-        Maintenance::open_over(Objects::plain(Arc::new(self.link())), settings()).await.unwrap()
+        self.try_maintenance().await.unwrap()
     }
 
     pub(super) async fn check(&self, repair: bool) -> Report {
@@ -104,6 +111,16 @@ impl World {
     /// The objects in a folder such as `v2/packs`.
     pub(super) async fn list(&self, folder: &str) -> Vec<ObjectMeta> {
         self.server.list(Some(&Path::from(folder))).try_collect().await.unwrap()
+    }
+
+    /// Deletes the objects that have `part` in their keys, and returns their number.
+    pub(super) async fn delete(&self, part: &str) -> usize {
+        let mut listed = self.list("").await;
+        listed.retain(|meta| meta.location.as_ref().contains(part));
+        for meta in &listed {
+            self.server.delete(&meta.location).await.unwrap();
+        }
+        listed.len()
     }
 
     pub(super) async fn stored_bytes(&self) -> u64 {
@@ -145,6 +162,10 @@ pub(super) struct Node {
 impl Node {
     pub(super) async fn stop(self) {
         assert_eq!(self.group.shut_down(MINUTE).await, 0);
+    }
+
+    pub(super) async fn checkpoint(&self) {
+        crate::packs::merge::checkpoint(&self.bucket.packs.items.index).await.unwrap();
     }
 
     pub(super) async fn put_all(&self, blobs: &[Blob]) {
@@ -256,5 +277,12 @@ impl Announcer for Cluster {
             }
         }
         is_delivered
+    }
+
+    async fn begun(&self, series: u64) -> Option<u32> {
+        let members = lock(&self.members);
+        let mut positions = members.iter().filter_map(|member| member.upgrade()?.begun());
+        let is_lost = random().is_multiple_of(self.lose_one_in.load(Relaxed));
+        positions.find(|position| position.series == series && !is_lost).map(|it| it.end)
     }
 }

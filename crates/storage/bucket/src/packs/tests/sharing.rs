@@ -8,7 +8,6 @@ use std::{
 use bbb_digest::{Digest, Function};
 use bbb_store::{ActionResult, BucketIndex as _, Error, write_time};
 use bbb_sync::lock;
-use object_store::ObjectStoreExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::rig::*;
@@ -17,7 +16,7 @@ use crate::{
     packs::{
         commit::{Claim, Commit},
         manifest::Manifest,
-        names::MAX_WRITE_DELAY,
+        times::MAX_WRITE_DELAY,
     },
 };
 
@@ -137,27 +136,6 @@ async fn of_two_overlapping_commits_only_the_later_claim_is_chosen() {
     let manifest = || Manifest { swept_at: context.now_s(), ..Manifest::default() };
     assert!(matches!(earlier.write(manifest()).await.unwrap(), Commit::Contested));
     assert!(matches!(later.write(manifest()).await.unwrap(), Commit::Chosen(_)));
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_emptied_bucket_is_unavailable_until_a_node_restarts() {
-    let world = World::new(1);
-    let node = world.start(settings()).await;
-    let all = blobs(2, 10);
-    node.put_all(&all[..1]).await;
-    for meta in world.list("").await {
-        world.server.delete(&meta.location).await.unwrap();
-    }
-    sleep(MINUTE).await;
-    for blob in all.iter().rev() {
-        let error =
-            bbb_sync::with_causes(&node.cas.find_missing(&[blob.digest]).await.unwrap_err());
-        assert!(error.contains("has lost its index"), "{error}");
-    }
-    let restarted = world.start(settings()).await;
-    assert_eq!(node.missing(&all).await, 2);
-    node.put_all(&all).await;
-    restarted.read_all(&all).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,21 +2,23 @@
 //!
 //! Nodes crash and pause between any two requests. The bucket is slow, executes requests late, loses answers, returns
 //! wrong bytes and has outages for single nodes. The nodes' clock is wrong and jumps. Sweeps run side by side.
-//! The series of nodes that live are made dormant.
+//! The series of nodes that live are made dormant. The bucket has a size limit or a quota, is repaired, and loses
+//! objects of any kind. Some nodes live for seconds.
 //!
 //! Checked: a promised blob stays readable on every node, the newest acknowledged result wins, and once the faults have
-//! ceased every node serves, and `bucket check` finds nothing.
+//! ceased every node serves, and `bucket check` finds nothing. A deleted pack takes only its own entries with it.
 //!
 //! `BBB_BUCKET_SEEDS=FROM..TO` runs other seeds.
 
+mod administration;
+
 use std::{
     collections::BTreeMap,
-    ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use bbb_store::{BucketIndex as _, Error};
+use bbb_store::{BucketIndex as _, Error, chunking::MAX_CHUNK_BYTES};
 use bbb_sync::{lock, random};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -28,8 +30,11 @@ use crate::{
     packs::{dormant::make_dormant, merge, sweep::sweep},
 };
 
-const EXPIRE_AFTER: Duration = Duration::from_secs(16 * 60);
+const LONGEST_PAUSE: Duration = Duration::from_secs(16 * 60);
 const STEPS: usize = 40;
+
+/// Seeds beyond the usual ones that have found a fault.
+const ONCE_FAILED: &[u64] = &[];
 
 fn below(count: usize) -> usize {
     random() as usize % count
@@ -44,14 +49,22 @@ fn up_to(time: Duration) -> Duration {
 struct Outcomes {
     /// The last acknowledged result, and when its write began.
     acknowledged: Option<(i32, Instant)>,
-    /// Writes that failed, and may have taken effect.
-    failed: Vec<i32>,
+    /// Writes that may win although they are not the last acknowledged one: they failed, or were hidden by a deletion.
+    unordered: Vec<i32>,
 }
 
 struct Simulation {
     world: Arc<World>,
     cluster: Option<Arc<Cluster>>,
     nodes: Vec<Node>,
+    settings: BucketSettings,
+    promise: Duration,
+    has_chunks: bool,
+    has_deletions: bool,
+    /// Whether objects were deleted that the nodes may not have noticed. Anything may be a miss meanwhile.
+    is_disturbed: bool,
+    /// The blobs of deleted packs.
+    deleted: Vec<Blob>,
     /// Each blob that was written, and until when it is promised.
     blobs: Vec<(Blob, Instant)>,
     results: BTreeMap<String, Outcomes>,
@@ -65,7 +78,21 @@ impl Simulation {
         lock(&world.conditions).ignores_conditions = below(2) == 0;
         let cluster = (below(2) == 0).then(|| Arc::new(Cluster::default()));
         cluster.iter().for_each(|cluster| cluster.lose_one_in.store(below(4) as u64, Relaxed));
+        let has_deletions = below(2) == 0;
+        // Promises have to outlast the recovery from a deletion.
+        let expire_after = LONGEST_PAUSE * if has_deletions { 6 } else { 1 };
         let mut simulation = Self {
+            settings: BucketSettings {
+                // So little memory that checkpoints and merges are frequent, and runs have several pages.
+                index_bytes: 640 * 16,
+                limit_bytes: (below(3) == 0).then_some(2000),
+                ..expiring(expire_after)
+            },
+            promise: expire_after / 2,
+            has_chunks: below(16) == 0,
+            has_deletions,
+            is_disturbed: false,
+            deleted: Vec::new(),
             world,
             cluster,
             nodes: Vec::new(),
@@ -86,11 +113,18 @@ impl Simulation {
     }
 
     async fn start(&self) -> Node {
-        // So little memory that checkpoints and merges are frequent.
-        let settings = BucketSettings { index_bytes: 640 * 16, ..expiring(EXPIRE_AFTER) };
-        let node = self.world.start(settings).await;
+        let node = self.world.start(self.settings.clone()).await;
         self.cluster.iter().for_each(|cluster| cluster.join(&node));
         node
+    }
+
+    fn loses_announcements(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.lose_one_in.load(Relaxed) > 0)
+    }
+
+    /// Makes up for lost announcements. Without them, a lookup must be fresh by itself.
+    async fn catch_up(&self, node: &Node) -> Result<(), Error> {
+        if self.loses_announcements() { node.bucket.catch_up().await } else { Ok(()) }
     }
 
     async fn replace_crashed(&mut self) {
@@ -105,15 +139,16 @@ impl Simulation {
     async fn step(&mut self, number: i32) {
         self.replace_crashed().await;
         let node = self.nodes[below(self.nodes.len())].clone();
-        match below(13) {
+        match below(15) {
             0..=2 => self.write_blobs(&node).await,
             3 => self.look_up(&node).await,
             4 | 5 => self.read_blobs(&node, /* may_fail */ true).await,
             6 => self.write_result(&node, number).await,
             7 => self.read_results(&node, /* may_fail */ true).await,
             8 => self.compact_everywhere(),
-            9 => sleep(up_to(EXPIRE_AFTER)).await,
+            9 => sleep(up_to(LONGEST_PAUSE)).await,
             10 => self.take_for_dead(&node),
+            11 | 12 => self.administer(&node).await,
             _ => self.inject(&node),
         }
         sleep(up_to(Duration::from_millis(500))).await;
@@ -122,22 +157,27 @@ impl Simulation {
     async fn write_blobs(&mut self, node: &Node) {
         let mut batch = blobs(1 + below(6), 20);
         batch.extend(self.blobs.get(below(100)).map(|(blob, _)| blob.clone()));
+        if self.has_chunks && !self.is_disturbed && below(4) == 0 {
+            // All of these share their first chunk.
+            batch.push(Blob::of([&vec![0; MAX_CHUNK_BYTES], &batch[0].bytes[..]].concat()));
+        }
         let puts = batch.iter().map(|blob| node.cas.put(blob.digest, blob.bytes.clone().into()));
-        let until = Instant::now() + EXPIRE_AFTER / 2;
+        let until = Instant::now() + self.promise;
         let outcomes = join_all(puts).await;
         let acknowledged = batch.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok());
         self.blobs.extend(acknowledged.map(|(blob, _)| (blob, until)));
     }
 
     async fn look_up(&mut self, node: &Node) {
+        let is_exact = !self.loses_announcements() && !self.is_disturbed;
         let mut chosen: Vec<_> = self.blobs.iter_mut().filter(|_| below(2) == 0).collect();
         let digests: Vec<_> = chosen.iter().map(|(blob, _)| blob.digest).collect();
-        let until = Instant::now() + EXPIRE_AFTER / 2;
+        let until = Instant::now() + self.promise;
         let Ok(missing) = node.cas.find_missing(&digests).await else { return };
         for (blob, promised) in &mut chosen {
             if !missing.contains(&blob.digest) {
                 *promised = until;
-            } else if self.cluster.is_none() {
+            } else if is_exact {
                 assert!(*promised < Instant::now(), "a promised blob is reported missing");
             }
         }
@@ -151,7 +191,10 @@ impl Simulation {
             match outcome {
                 Ok(()) => self.kept_promises += 1,
                 Err(Error::Missing(_)) => {
-                    assert!(*until < Instant::now(), "a promised blob is missing");
+                    assert!(
+                        self.is_disturbed || *until < Instant::now(),
+                        "a promised blob is missing"
+                    );
                 }
                 Err(error) => assert!(may_fail, "{}", bbb_sync::with_causes(&error)),
             }
@@ -161,28 +204,33 @@ impl Simulation {
     async fn write_result(&mut self, node: &Node, exit_code: i32) {
         let action = below(3).to_string();
         // Otherwise a lost announcement leaves the order of two writes to the clocks.
-        if node.bucket.catch_up().await.is_err() {
+        if self.catch_up(node).await.is_err() {
             return;
         }
         let began = Instant::now();
         let written = node.put_result(&action, exit_code).await;
         let outcomes = self.results.entry(action).or_default();
+        if self.is_disturbed {
+            outcomes.unordered.extend(0..exit_code);
+        }
         match written {
             Ok(()) => outcomes.acknowledged = Some((exit_code, began)),
-            Err(_) => outcomes.failed.push(exit_code),
+            Err(_) => outcomes.unordered.push(exit_code),
         }
     }
 
     async fn read_results(&self, node: &Node, may_fail: bool) {
-        for (action, Outcomes { acknowledged, failed }) in &self.results {
-            let read = async { node.bucket.catch_up().await.and(node.result(action).await) };
+        for (action, Outcomes { acknowledged, unordered }) in &self.results {
+            let read = async { self.catch_up(node).await.and(node.result(action).await) };
             match (read.await, acknowledged) {
+                (Ok(_), _) if self.is_disturbed => {}
                 (Ok(Some(found)), _) => assert!(
-                    failed.contains(&found) || acknowledged.is_some_and(|(code, _)| code == found),
+                    unordered.contains(&found)
+                        || acknowledged.is_none_or(|(code, _)| code == found),
                     "found the result {found} instead of {acknowledged:?}"
                 ),
                 (Ok(None), Some((_, written))) => {
-                    assert!(written.elapsed() > EXPIRE_AFTER / 2, "a result is lost");
+                    assert!(written.elapsed() > self.promise, "a result is lost");
                 }
                 (Ok(None), None) => {}
                 (Err(error), _) => assert!(may_fail, "{}", bbb_sync::with_causes(&error)),
@@ -219,7 +267,7 @@ impl Simulation {
         let mut faults = Faults::default();
         match below(10) {
             0 | 1 => conditions.crash_in = Some(below(40) as u64),
-            2 | 3 => conditions.pause = Some((below(40) as u64, up_to(EXPIRE_AFTER))),
+            2 | 3 => conditions.pause = Some((below(40) as u64, up_to(LONGEST_PAUSE))),
             4 => (conditions.slow_one_in, conditions.slow) = (8, up_to(MINUTE)),
             5 => faults.outage = true,
             6 => (faults.errors, faults.lost_answers) = (0.2, 0.2),
@@ -236,7 +284,11 @@ impl Simulation {
             *lock(&node.link.conditions) = *lock(&self.world.conditions);
             node.link.faulty.set(Faults::default());
         }
+        self.world.quota_bytes.store(u64::MAX, Relaxed);
         sleep(2 * MINUTE).await;
+        if self.is_disturbed {
+            self.recover().await;
+        }
         let mut nodes = self.nodes.clone();
         nodes.push(self.start().await);
         for node in &nodes {
@@ -248,10 +300,12 @@ impl Simulation {
     }
 }
 
-fn seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("BBB_BUCKET_SEEDS") else { return 0..200 };
+fn seeds() -> Vec<u64> {
+    let Ok(text) = std::env::var("BBB_BUCKET_SEEDS") else {
+        return (0..200).chain(ONCE_FAILED.iter().copied()).collect();
+    };
     let (from, to) = text.split_once("..").expect("BBB_BUCKET_SEEDS=FROM..TO");
-    from.parse().unwrap()..to.parse().unwrap()
+    (from.parse().unwrap()..to.parse().unwrap()).collect()
 }
 
 #[test]
@@ -275,7 +329,7 @@ fn promises_hold_under_faults() {
         }
     }
     assert_eq!(failed, [0; 0], "these seeds failed");
-    let count = seeds().count() as u64;
+    let count = seeds().len() as u64;
     assert!(
         count < 10 || kept_promises > 20 * count && sweeps > count,
         "{kept_promises} reads, {sweeps} sweeps"

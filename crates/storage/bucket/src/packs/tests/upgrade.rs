@@ -113,3 +113,22 @@ async fn objects_of_format_1_expire_by_their_use_after_the_upgrade() {
         listed.iter().filter(|meta| meta.location.as_ref().contains("/cas/")).collect();
     assert_eq!((blobs.len(), node.missing(&all).await, node.bucket.stats().copy), (1, 1, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_upgrade_keeps_ages_and_one_missing_object_reveals_the_others() {
+    let world = World::new(1);
+    put(&world, VERSION, Format::One.text()).await;
+    let node = world.start(expiring(4 * HOUR)).await;
+    let [old, deleted, new] = [100, 123, 100].map(|len| blobs(3, len));
+    node.put_all(&old).await;
+    sleep(3 * HOUR).await;
+    node.put_all(&[deleted.clone(), new.clone()].concat()).await;
+    world.maintenance().await.upgrade(/* force */ false, &drop).await.unwrap();
+    sleep(4 * HOUR).await;
+    assert_eq!(world.delete("-123").await, 3);
+    node.read(&deleted[0]).await.unwrap_err();
+    assert_eq!(
+        [node.missing(&old).await, node.missing(&deleted).await, node.missing(&new).await],
+        [3, 3, 0]
+    );
+}

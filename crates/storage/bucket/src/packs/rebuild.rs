@@ -1,0 +1,205 @@
+//! Merges the tables of packs into the index, by the usual commit. That only adds to what the index says, so it is safe
+//! beside any other work.
+
+use std::{collections::HashSet, mem, sync::Arc};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time;
+
+use super::{
+    ages::{Ages, UseFloor},
+    entry::{Entry, Location, PackId, Value, sort_and_merge},
+    index::Index,
+    inventory::Inventory,
+    lookup::Scan,
+    loose,
+    manifest::{Covered, Manifest, Run},
+    merge::{MAX_RUNS, checkpoint, publish, smallest},
+    runs::Merged,
+    times::{LEASE, TTL_S},
+};
+use crate::{clock_jump::ClockPair, retry::Failure};
+
+/// How many tables are read at once.
+const CONCURRENT_READS: usize = 64;
+
+/// The items that `bucket check --repair` has found damaged.
+pub(super) type DamagedItems = HashSet<Location>;
+
+/// Replaces all runs by their merge with the tables of all packs and with the loose objects.
+///
+/// The new run says all that the old ones did. It has their pages, or those of the runs that they were merged into, and
+/// what a lost page held comes from packs that were written before the listing.
+pub(super) async fn rebuild(index: &Arc<Index>, damaged: &DamagedItems) -> Result<(), Failure> {
+    let context = &index.context;
+    let began = ClockPair::now();
+    let old = index.view().manifest.runs.clone();
+    let listed_at = context.now_s();
+    let inventory = Inventory::list(context).await?;
+    index.renew().await?;
+    let retired = Arc::clone(&index.view().retired.all);
+    let is_wanted = |id: &PackId| !retired.packs.contains(*id) && !index.view().is_in_tail(*id);
+    let packs: Vec<_> = inventory.0.into_keys().filter(is_wanted).collect();
+    let count = packs.len();
+    let mut tables = Tables::read(index, packs, |_| true).await?;
+    let mut batches = Box::pin(loose::list(context));
+    while let Some(batch) = batches.try_next().await? {
+        tables.add(batch.into_iter().map(|(entry, _)| entry).collect()).await?;
+    }
+
+    let Tables { entries, runs: parts, .. } = tables;
+    let ages = index.ages().await?;
+    let floor = ages.floor(context.registry.latest().await?);
+    let rules = &Combination { ages, floor, listed_at, damaged };
+    let mut new =
+        index.runs.new_run(Run::total(&old).max(Run::total(&parts) + entries.len() as u64));
+    let stored = index.runs.merge(&parts, entries, new.bits, 0..1 << new.bits).boxed();
+    let scan = Scan::new(index, new.bits, 0..1 << new.bits);
+    let pages = stream::try_unfold((scan, stored), move |(mut scan, mut stored)| async move {
+        let Some((indexed, in_packs)) = scan.next().await?.zip(stored.try_next().await?) else {
+            return Ok(None);
+        };
+        Ok(Some((rules.combine(indexed, in_packs.whole()?), (scan, stored))))
+    });
+    let written = index.runs.write_pages(new, 0, pages.boxed()).await;
+    index.runs.delete(&parts).await;
+    new.entries = written?;
+    let edit =
+        |parent: &Manifest| Some(Manifest { rebuild: new.id, ..parent.replace_runs(&old, new) });
+    publish(index, began, &[new], edit).await?;
+    tracing::info!(
+        packs = count,
+        entries = new.entries,
+        "Rebuilt the bucket's index from its packs"
+    );
+    Ok(())
+}
+
+/// Adds the listed packs that no reader would find, because their series has lost an earlier pack or its registration.
+/// Returns whether there were any.
+pub(super) async fn add_strays(index: &Arc<Index>, inventory: &Inventory) -> Result<bool, Failure> {
+    let context = &index.context;
+    let now = context.now_s();
+    index.renew().await?;
+    let mut has_gaps = false;
+    for (id, _) in inventory.0.iter().filter(|(_, pack)| pack.is_settled(now)) {
+        let mut view = index.view();
+        if view.next_pack(id.series).is_some_and(|(next, _)| next <= *id) {
+            view.note_position(PackId { number: id.number + 1, ..*id }, None);
+            has_gaps = true;
+        }
+    }
+    if has_gaps {
+        checkpoint(index).await?;
+    }
+    if strays(index, inventory).is_empty() {
+        return Ok(has_gaps);
+    }
+    // After this, their writers acknowledge nothing more in these series, unless they are registered again.
+    context.publish_change().await?;
+    time::sleep(LEASE).await;
+    let began = ClockPair::now();
+    let inventory = Inventory::list(context).await?;
+    index.reload().await?;
+    let packs = strays(index, &inventory);
+    let ages = index.ages().await?;
+    let tables = Tables::read(index, packs.clone(), |entry| !ages.is_evicted(entry)).await?;
+    let new = index.runs.write(&tables.runs, tables.entries).await?;
+    index.runs.delete(&tables.runs).await;
+    let edit = |parent: &Manifest| {
+        let mut manifest = Manifest { rebuild: new.id, ..parent.replace_runs(&[], new) };
+        for id in &packs {
+            let end = manifest.end(id.series).max(id.number + 1);
+            manifest.series.insert(id.series, Covered { end, closed_at: now });
+        }
+        Some(manifest)
+    };
+    publish(index, began, &[new], edit).await?;
+    tracing::info!(packs = packs.len(), "Added packs to the bucket's index that it did not cover");
+    Ok(true)
+}
+
+fn strays(index: &Index, inventory: &Inventory) -> Vec<PackId> {
+    let strays = inventory.0.iter().filter(|(id, pack)| {
+        let view = index.view();
+        view.standing(id.series).is_none() && !view.manifest.covers(**id, pack.written)
+    });
+    strays.map(|(id, _)| *id).collect()
+}
+
+/// Entries in memory, and in temporary runs once they are too many.
+struct Tables<'a> {
+    index: &'a Index,
+    entries: Vec<Entry>,
+    runs: Vec<Run>,
+}
+
+impl<'a> Tables<'a> {
+    async fn read(
+        index: &'a Index,
+        packs: Vec<PackId>,
+        keep: impl Fn(&Entry) -> bool,
+    ) -> Result<Self, Failure> {
+        let mut tables = Self { index, entries: Vec::new(), runs: Vec::new() };
+        for batch in packs.chunks(CONCURRENT_READS) {
+            let reads: Vec<_> = batch.iter().map(|id| index.context.read_head(*id)).collect();
+            for head in futures::future::join_all(reads).await {
+                match head {
+                    Ok(Ok(head)) => {
+                        tables.add(head.entries.into_iter().filter(&keep).collect()).await?;
+                    }
+                    Ok(Err(_)) | Err(Failure::Missing) => {}
+                    Err(failure) => return Err(failure),
+                }
+            }
+        }
+        Ok(tables)
+    }
+
+    async fn add(&mut self, entries: Vec<Entry>) -> Result<(), Failure> {
+        self.entries.extend(entries);
+        if self.entries.len() > 2 * self.index.max_tail_len {
+            let old =
+                if self.runs.len() > MAX_RUNS { smallest(self.runs.clone()) } else { Vec::new() };
+            let new = self.index.runs.write(&old, mem::take(&mut self.entries)).await?;
+            self.index.runs.delete(&old).await;
+            self.runs.retain(|run| !old.contains(run));
+            self.runs.push(new);
+        }
+        Ok(())
+    }
+}
+
+/// How a rebuild combines the index with the tables.
+struct Combination<'a> {
+    ages: Ages,
+    floor: UseFloor,
+    listed_at: u32,
+    damaged: &'a DamagedItems,
+}
+
+impl Combination<'_> {
+    fn combine(&self, indexed: Merged, mut stored: Vec<Entry>) -> Vec<Entry> {
+        let Merged { mut entries, missing } = indexed;
+        let has = |entries: &[Entry], key| entries.binary_search_by_key(&key, |it| it.key).is_ok();
+        let listed_version = u64::from(self.listed_at.saturating_sub(TTL_S)) * 1_000_000;
+        entries.retain(|it| {
+            it.value != Value::Loose || it.version > listed_version || has(&stored, it.key)
+        });
+        if missing.is_empty() {
+            stored.retain(|it| !self.ages.is_marked(it) || has(&entries, it.key));
+        }
+        entries.extend(stored);
+        sort_and_merge(&mut entries);
+        for entry in &mut entries {
+            // The uses that a lost page held were recorded in packs that are long deleted.
+            if !missing.is_empty() {
+                *entry = self.floor.raise(*entry);
+            }
+            if entry.value.location().is_some_and(|at| self.damaged.contains(&at)) {
+                *entry = entry.moved_to(Value::Deleted);
+            }
+        }
+        entries
+    }
+}
