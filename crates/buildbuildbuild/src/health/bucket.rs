@@ -1,8 +1,8 @@
-//! Findings about the bucket: failing requests, and lifecycle rules or versioning that work against the cache.
+//! Findings about the bucket: failing requests, lack of space, lost objects, overdue sweeps, and lifecycle rules or versioning that work against the cache.
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_bucket::{Bucket, RetentionKind};
+use bbb_bucket::{Bucket, BucketFindings, RetentionKind};
 use tokio::time::{Instant, sleep};
 
 use super::{NodeHealth, UPDATE_EVERY, kinds};
@@ -34,6 +34,10 @@ pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
     loop {
         sleep(UPDATE_EVERY).await;
         report_retention(&bucket, &health);
+        let BucketFindings { full, damaged, overdue } = bucket.findings();
+        health.report(&kinds::BUCKET_FULL, full);
+        health.report(&kinds::BUCKET_DAMAGED, damaged);
+        health.report(&kinds::SWEEP_OVERDUE, overdue);
         let began = Instant::now();
         let is_within = |time: Option<Instant>, age| time.is_some_and(|time| time.elapsed() < age);
         let recent = bucket.recent_attempts();

@@ -46,7 +46,10 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &NO_PEERS,
     &NO_WORKER,
     &CACHE_TOO_SMALL,
+    &BUCKET_FULL,
     &BUCKET_LIFECYCLE_RULE,
+    &BUCKET_DAMAGED,
+    &SWEEP_OVERDUE,
     &DISK_NEARLY_FULL,
     &REFUSED_ACTIONS,
     &BUCKET_VERSIONING,
@@ -134,6 +137,33 @@ pub(crate) const BUCKET_LIFECYCLE_RULE: FindingKind = FindingKind {
     severity: Severity::Critical,
     title: "A lifecycle rule of the bucket deletes or archives objects that the nodes rely on",
     remedy: "Change the rule; docs/reference/bucket.md says which rules are safe.",
+};
+
+pub(crate) const BUCKET_FULL: FindingKind = FindingKind {
+    bit: 1 << 16,
+    id: "bucket_full",
+    state: HealthState::Degraded("bucket full"),
+    severity: Severity::Critical,
+    title: "The bucket is full, so uploads fail",
+    remedy: "Raise its quota, or delete some objects below v2/packs. Then set --bucket_size well below the quota.",
+};
+
+pub(crate) const BUCKET_DAMAGED: FindingKind = FindingKind {
+    bit: 1 << 17,
+    id: "bucket_damaged",
+    state: HealthState::Degraded("bucket damaged"),
+    severity: Severity::Warning,
+    title: "The bucket has lost objects, so what they held is built or uploaded again",
+    remedy: "Nodes recover by themselves. If nobody meant to delete them, look for a lifecycle rule or a cleaner.",
+};
+
+pub(crate) const SWEEP_OVERDUE: FindingKind = FindingKind {
+    bit: 1 << 18,
+    id: "sweep_overdue",
+    state: HealthState::Degraded("sweep overdue"),
+    severity: Severity::Warning,
+    title: "No sweep of the bucket finishes, so expired data stays",
+    remedy: "Keep one node running for a while. If its sweeps fail, its log says why.",
 };
 
 pub(crate) const BUCKET_VERSIONING: FindingKind = FindingKind {
