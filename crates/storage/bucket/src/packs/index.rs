@@ -215,7 +215,10 @@ impl Index {
                     Some(wait) if !wait.is_zero() => time::sleep(wait).await,
                     // The next lookup reports a failure.
                     _ => {
-                        _ = tokio::join!(self.share_round(Freshness::State), time::sleep(LEASE / 4));
+                        _ = tokio::join!(
+                            self.share_round(Freshness::State),
+                            time::sleep(LEASE / 4)
+                        );
                     }
                 }
             }

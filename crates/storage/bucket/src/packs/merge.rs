@@ -138,18 +138,17 @@ impl Plan {
     ) -> Result<(), Failure> {
         let began = ClockPair::now();
         let is_resumed = self.next > 0;
-        self.step(index).await?;
-        if !is_resumed && self.is_written() {
-            return self.commit(index, began, &[self.new]).await;
+        if !is_resumed && index.runs.step(self.new.bits, 0).end == 1 << self.new.bits {
+            return self.run_at_once(index).await;
         }
         while !self.is_written() {
+            self.step(index).await?;
             saved.save_if_due(&self).await;
             // Checkpoints go on meanwhile.
             let others = mergeable(index, &self.old);
             if others.len() > MAX_RUNS {
                 Self::new(index, smallest(others)).run_at_once(index).await?;
             }
-            self.step(index).await?;
         }
         saved.save(&self).await;
         // A sweep takes the pages of a merge that rests for a day for orphans.
@@ -166,7 +165,10 @@ impl Plan {
     async fn run_at_once(mut self, index: &Arc<Index>) -> Result<(), Failure> {
         let began = ClockPair::now();
         while !self.is_written() {
-            self.step(index).await?;
+            if let Err(failure) = self.step(index).await {
+                index.runs.delete(&[self.new]).await;
+                return Err(failure);
+            }
         }
         self.commit(index, began, &[self.new]).await
     }

@@ -23,6 +23,9 @@ use crate::{clock_jump::ClockPair, retry::Failure};
 /// How many tables are read at once.
 const CONCURRENT_READS: usize = 64;
 
+/// How often a rebuild tries to commit.
+const MAX_COMMITS: usize = 4;
+
 /// The items that `bucket check --repair` has found damaged.
 pub(super) type DamagedItems = HashSet<Location>;
 
@@ -63,16 +66,39 @@ pub(super) async fn rebuild(index: &Arc<Index>, damaged: &DamagedItems) -> Resul
     });
     let written = index.runs.write_pages(new, 0, pages.boxed()).await;
     index.runs.delete(&parts).await;
+    if written.is_err() {
+        index.runs.delete(&[new]).await;
+    }
     new.entries = written?;
-    let edit =
-        |parent: &Manifest| Some(Manifest { rebuild: new.id, ..parent.replace_runs(&old, new) });
-    publish(index, began, &[new], edit).await?;
+    commit(index, began, &old, new).await?;
     tracing::info!(
         packs = count,
         entries = new.entries,
         "Rebuilt the bucket's index from its packs"
     );
     Ok(())
+}
+
+/// Commits a rebuilt run. That is worth repeating, unless the node that got in the way has built on it.
+async fn commit(
+    index: &Arc<Index>,
+    began: ClockPair,
+    old: &[Run],
+    new: Run,
+) -> Result<(), Failure> {
+    let before = index.view().manifest.rebuild;
+    let edit = |parent: &Manifest| {
+        (parent.rebuild == before)
+            .then(|| Manifest { rebuild: new.id, ..parent.replace_runs(old, new) })
+    };
+    for _ in 0..MAX_COMMITS {
+        match publish(index, began, &[], edit).await {
+            Err(Failure::Condition) if index.view().manifest.rebuild == new.id => return Ok(()),
+            Err(Failure::Condition) => {}
+            outcome => return outcome.map(drop),
+        }
+    }
+    Err(Failure::Condition)
 }
 
 /// Adds the listed packs that no reader would find, because their series has lost an earlier pack or its registration.

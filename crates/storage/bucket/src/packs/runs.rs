@@ -135,7 +135,9 @@ impl Runs {
         while let Some((id, page, positions)) = pages.next().await {
             match page {
                 Ok(page) => {
-                    positions.into_iter().for_each(|at| merge_from(&page, keys[at], &mut found[at]));
+                    positions
+                        .into_iter()
+                        .for_each(|at| merge_from(&page, keys[at], &mut found[at]));
                 }
                 Err(Failure::Missing) => missing.push(id),
                 Err(failure) => return Err(failure),

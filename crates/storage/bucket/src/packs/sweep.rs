@@ -189,17 +189,17 @@ impl Sweep {
             limit_bytes.and_then(|limit| Eviction::plan(by_use, limit, rules.now - TTL_S));
         let edit = |parent: &Manifest| {
             let now = context.now_s();
-            let mut manifest = Manifest { swept_at: now, ..parent.clone() };
+            let mut manifest =
+                rules.hold_in(parent).then(|| Manifest { swept_at: now, ..parent.clone() })?;
             if let Some(eviction) = eviction {
-                eviction.mark(
-                    &mut manifest,
-                    Ages::new(now, context.registry.policy(), parent).next_eviction(),
-                );
+                let at = Ages::new(now, context.registry.policy(), parent).next_eviction();
+                eviction.mark(&mut manifest, at);
+                // Here, because a commit that seems to fail can still take effect.
+                eviction.log(at - now);
             }
-            rules.hold_in(parent).then_some(manifest)
+            Some(manifest)
         };
-        let chosen = publish(index, ClockPair::now(), &[], edit).await?;
-        eviction.inspect(|eviction| eviction.log(chosen.evicted_at - chosen.swept_at));
+        publish(index, ClockPair::now(), &[], edit).await?;
         add(&context.store.counters.rounds, 1);
         tracing::info!(
             entries = kept,

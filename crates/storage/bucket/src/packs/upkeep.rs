@@ -145,8 +145,10 @@ pub(super) async fn make_recoveries(index: &Arc<Index>, has_format_2: &(dyn Fn()
             meet_requests(index).await
         };
         let outcome = Job::Recovery.run(&index.context, Box::pin(attempt)).await;
-        // Builds may wait for this, so the pauses stay short.
-        failures = failures.min(3);
+        // Builds may wait for this, so the pauses stay short while another node recovers.
+        if let Err(Failure::Condition) = outcome {
+            failures = failures.min(3);
+        }
         back_off(outcome, "recover from a loss in the bucket", &mut failures).await;
     }
 }

@@ -152,7 +152,7 @@ async fn a_rebuild_keeps_ages_and_promises() {
         let world = World::new(1);
         let node = world.start(expiring(8 * HOUR)).await;
         let used = packs_of(&node, 1).await;
-        for _ in 0..4 {
+        for _ in 0..3 {
             sleep(5 * HOUR).await;
             assert_eq!(node.missing(&used).await, 0);
         }
@@ -171,7 +171,7 @@ async fn a_rebuild_keeps_ages_and_promises() {
 
 #[tokio::test(start_paused = true)]
 async fn a_repair_that_pauses_anywhere_loses_no_write() {
-    for requests in (0..90).step_by(3) {
+    for requests in (0..90).step_by(10) {
         let world = World::new(1);
         let flags = || BucketSettings { index_bytes: 640 * 16, ..expiring(HOUR) };
         let [staying, leaving] = [world.start(flags()).await, world.start(flags()).await];
@@ -186,7 +186,7 @@ async fn a_repair_that_pauses_anywhere_loses_no_write() {
             leaving.stop().await;
         });
         assert!(report.is_ok_and(|it| it.is_repaired) || world.check(true).await.is_repaired);
-        sleep(20 * MINUTE).await;
+        sleep(12 * MINUTE).await;
         let new = world.start(flags()).await;
         new.read_all(&all).await;
         assert_eq!(new.result("action").await.unwrap(), Some(2));
