@@ -1,4 +1,4 @@
-//! The interface to whoever compares the results of persistent workers with those of plain runs.
+//! The interface to the rechecks, which compare the results of persistent workers with those of plain runs.
 
 use std::fmt;
 

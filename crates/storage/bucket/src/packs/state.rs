@@ -47,7 +47,7 @@ impl Index {
     }
 
     /// Adopts a *substitute* for a lost manifest. It names the runs that have pages, for the sake of their ages, and one
-    /// that has none. So whoever builds on it knows the index as damaged, and deletes nothing before a rebuild.
+    /// that has none. So a node that builds on it treats the index as damaged, and deletes nothing before a rebuild.
     pub(super) async fn substitute_manifest(&self, listing: &Listing) -> Result<(), Failure> {
         let mut manifest = Manifest::clone(&self.view().manifest);
         for (id, series) in &listing.series {
