@@ -17,10 +17,11 @@ use std::{
 };
 
 use bbb_digest::Digest;
+use bbb_reads::Entry;
 use bbb_reapi::{FileName, NodeProperties, Output, OutputPath, Outputs};
 use bbb_sandbox_api::{ExecRoot, FileKind, Origin, View, ViewEntry};
 
-use crate::{error::Error, inputs::Node, load::LoadedAction};
+use crate::{error::Error, load::LoadedAction};
 
 /// How many nodes the outputs of one action may have.
 const MAX_NODES: usize = 1 << 20;
@@ -304,7 +305,7 @@ fn unchanged(context: &OutputContext<'_>, origin: &Origin) -> Option<Digest> {
     let inside = lowers.iter().find_map(|lower| path.strip_prefix(lower).ok())?;
     let inside = OutputPath::new(inside.to_str()?).ok()?;
     match context.loaded.inputs.at(&inside) {
-        Some(Node::File(file)) => Some(file.digest),
+        Some(Entry::File(file)) => Some(file.digest),
         _ => None,
     }
 }

@@ -4,12 +4,11 @@
 use std::{fmt, fs, io, path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use bbb_reads::{Marks, ReadSet, Recording};
+use bbb_reads::{Entry, Marks, ReadSet, Recording};
 use bbb_sandbox_api::{ExecRoot, TopLayer};
 
 use crate::{
     error::{Error, blocking, within},
-    inputs::Node,
     lazy_inputs::LazyInputs,
     load::LoadedAction,
     prepared::Prepared,
@@ -62,7 +61,7 @@ impl LoadedAction {
                 !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
             }
         };
-        outputs().any(|path| matches!(self.inputs.at(path), Some(Node::Symlink)))
+        outputs().any(|path| matches!(self.inputs.at(path), Some(Entry::Symlink(_))))
             || self.directories.iter().chain(outputs()).any(|path| is_linked(path.as_str()))
     }
 }

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, ops::Deref, sync::Arc};
 
-use bbb_reapi::{FileNode, Invalid, OutputPath, Outputs};
+use bbb_reads::Entry;
+use bbb_reapi::{Invalid, OutputPath, Outputs};
 use bbb_store::Subtree;
 
 /// The limit on files, directories and symlinks in a tree. `Directory` messages form a DAG, so a
@@ -15,14 +16,6 @@ const MAX_PATH_LEN: usize = 4096;
 /// A whole input tree that can be staged.
 #[derive(Clone, Debug)]
 pub(crate) struct InputTree(Arc<Subtree>);
-
-/// A node of an input tree.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Node<'a> {
-    File(&'a FileNode),
-    Directory(&'a Subtree),
-    Symlink,
-}
 
 impl InputTree {
     /// A tree, unless it has too many nodes or its paths are too long.
@@ -39,13 +32,13 @@ impl InputTree {
     }
 
     /// Looks up a path without following symlinks.
-    pub(crate) fn at(&self, path: &OutputPath) -> Option<Node<'_>> {
-        let mut node = Node::Directory(&self.0);
+    pub(crate) fn at(&self, path: &OutputPath) -> Option<Entry<'_>> {
+        let mut entry = Entry::Directory(&self.0);
         for segment in path.segments() {
-            let Node::Directory(directory) = node else { return None };
-            node = child(directory, segment)?;
+            let Entry::Directory(directory) = entry else { return None };
+            entry = Entry::named(directory, segment)?;
         }
-        Some(node)
+        Some(entry)
     }
 
     /// The parents of all outputs, and the working directory if the tree lacks it. Sorted, so parents come first.
@@ -60,7 +53,7 @@ impl InputTree {
         outputs: &Outputs,
     ) -> Result<Vec<OutputPath>, Invalid> {
         let mut directories = BTreeSet::new();
-        if !matches!(self.at(working_directory), Some(Node::Directory(_))) {
+        if !matches!(self.at(working_directory), Some(Entry::Directory(_))) {
             self.add_with_parents(&mut directories, Some(working_directory.clone())).map_err(
                 |obstacle| {
                     let what =
@@ -89,9 +82,11 @@ impl InputTree {
                 break;
             }
             match self.at(&path) {
-                Some(Node::File(_)) => return Err(format!("{path}, a file of the input tree")),
-                Some(Node::Symlink) => return Err(format!("{path}, a symlink of the input tree")),
-                Some(Node::Directory(_)) | None => {}
+                Some(Entry::File(_)) => return Err(format!("{path}, a file of the input tree")),
+                Some(Entry::Symlink(_)) => {
+                    return Err(format!("{path}, a symlink of the input tree"));
+                }
+                Some(Entry::Directory(_)) | None => {}
             }
         }
         Ok(())
@@ -104,18 +99,6 @@ impl Deref for InputTree {
     fn deref(&self) -> &Arc<Subtree> {
         &self.0
     }
-}
-
-fn child<'a>(tree: &'a Subtree, name: &str) -> Option<Node<'a>> {
-    if let Some(below) = tree.child(name) {
-        return Some(Node::Directory(below));
-    }
-    let directory = tree.directory();
-    if let Some(file) = directory.files.iter().find(|file| file.name.as_str() == name) {
-        return Some(Node::File(file));
-    }
-    let mut symlinks = directory.symlinks.iter();
-    symlinks.any(|symlink| symlink.name.as_str() == name).then_some(Node::Symlink)
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
 use bbb_platform::names::PERSISTENT_WORKER_KEY;
+use bbb_reads::Entry;
 use bbb_reads::ReadSet;
 use bbb_reapi::{NodeProperties, OutputPath};
 use bbb_sandbox_api::{ExecRoot, Probe};
@@ -30,7 +31,6 @@ use crate::{
     folder_parts::FolderPart,
     inodes::UsedInodes,
     input_layer::InputLayer,
-    inputs::Node,
     layer::Layer,
     lazy_inputs::LazyInputs,
     lease_holder::LeaseHolder,
@@ -364,7 +364,7 @@ fn make_command_directories(loaded: &LoadedAction, root: &ExecRoot) -> Result<()
     for path in loaded.directories.iter().rev().chain([&OutputPath::default()]) {
         let properties = match loaded.inputs.at(path) {
             // A directory of the upper layer hides the properties of the input below it.
-            Some(Node::Directory(input)) if is_upper => input.directory().properties,
+            Some(Entry::Directory(input)) if is_upper => input.directory().properties,
             // In a plain folder, input directories get their properties after they are filled.
             Some(_) => continue,
             None => NodeProperties::default(),

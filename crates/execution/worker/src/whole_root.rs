@@ -2,11 +2,12 @@
 //! that no mount silently hides an input or an output. Pure.
 
 use bbb_platform::names::INPUT_ROOT;
+use bbb_reads::Entry;
 use bbb_reapi::{Command, Invalid, OutputPath};
 use bbb_sandbox_api::Uncovered;
 use bbb_store::Subtree;
 
-use crate::inputs::{InputTree, Node};
+use crate::inputs::InputTree;
 
 /// Root file system images carry these names in `dev` as symlinks, empty files or empty directories.
 const DEVICE_PLACEHOLDERS: &[&str] = &[
@@ -20,7 +21,7 @@ const DEVICE_PLACEHOLDERS: &[&str] = &[
 /// If the action uses `proc` or `dev`, which are always mounted, or if a mount point is not a directory.
 pub(crate) fn plan(inputs: &InputTree, command: &Command) -> Result<Uncovered, Invalid> {
     for name in ["proc", "dev", "tmp"] {
-        if let Some(Node::File(_) | Node::Symlink) = inputs.at(&OutputPath::new(name)?) {
+        if let Some(Entry::File(_) | Entry::Symlink(_)) = inputs.at(&OutputPath::new(name)?) {
             let what = format!("with {INPUT_ROOT}=/ its {name} must be a directory or absent");
             return Err(Invalid::new("action.input_root_digest", what));
         }

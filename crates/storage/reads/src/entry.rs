@@ -22,6 +22,13 @@ impl<'a> Entry<'a> {
         (0..).map_while(|index| Self::at(tree, index))
     }
 
+    /// The entry of `tree` with this name.
+    pub fn named(tree: &'a Subtree, name: &str) -> Option<Self> {
+        // Most names of a path are those of directories, and files are many.
+        let any = || Self::all_of(tree).find_map(|(it, entry)| (it == name).then_some(entry));
+        tree.child(name).map(Self::Directory).or_else(any)
+    }
+
     /// The entry at `index` of [`Self::all_of`].
     pub fn at(tree: &'a Subtree, index: usize) -> Option<(&'a str, Self)> {
         let directory = tree.directory();

@@ -2,11 +2,12 @@
 
 use std::collections::HashSet;
 
+use bbb_reads::Entry;
 use bbb_reapi::{Invalid, OutputPath};
 use bbb_store::CasExt as _;
 
 use super::{Declined, decline};
-use crate::{error::Error, inputs::Node, load::LoadedAction};
+use crate::{error::Error, load::LoadedAction};
 
 /// The most bytes of flag files for one request. A file counts each time that it is named.
 const MAX_FLAG_FILE_BYTES: u64 = 16 << 20;
@@ -88,7 +89,7 @@ async fn read(
 ) -> Result<(OutputPath, String), Declined> {
     let path = OutputPath::resolve(&loaded.command.working_directory, name).ok();
     let found = path.and_then(|path| match loaded.inputs.at(&path) {
-        Some(Node::File(file)) => Some((path, file.digest)),
+        Some(Entry::File(file)) => Some((path, file.digest)),
         _ => None,
     });
     let Some((path, digest)) = found else {

@@ -5,6 +5,7 @@ use std::{path::Path, sync::Arc};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::input_mode;
 use bbb_platform::names::{PERSISTENT_WORKER_KEY, PERSISTENT_WORKER_PROTOCOL};
+use bbb_reads::Entry;
 use bbb_reapi::OutputPath;
 use bbb_sandbox_api::{Capabilities, User};
 use bbb_store::Subtree;
@@ -14,11 +15,7 @@ use super::{
     protocol::{Input, Protocol, WorkRequest},
 };
 use crate::{
-    error::blocking,
-    inputs::{InputTree, Node},
-    load::LoadedAction,
-    prepared::Prepared,
-    run::Confinement,
+    error::blocking, inputs::InputTree, load::LoadedAction, prepared::Prepared, run::Confinement,
 };
 
 /// The most bytes of paths and hashes in a request, which lists every input.
@@ -138,7 +135,7 @@ fn check_sandbox(
 /// The paths of outputs are cleared before a request. Bazel sends an output folder as an empty input.
 fn check_outputs(loaded: &LoadedAction) -> Result<(), Declined> {
     let has_input = |path| match loaded.inputs.at(path) {
-        Some(Node::Directory(tree)) => tree.directory().names().next().is_some(),
+        Some(Entry::Directory(tree)) => tree.directory().names().next().is_some(),
         node => node.is_some(),
     };
     if loaded.command.outputs.iter().any(|output| has_input(&output.path)) {
