@@ -38,7 +38,7 @@ use tokio::{
 };
 
 pub(crate) use self::reuse::Comparison;
-use self::warm::WarmQueue;
+use self::warm::WarmCounts;
 pub use self::warm::WarmResult;
 use crate::{
     history::conflict,
@@ -46,12 +46,12 @@ use crate::{
     result::{self, is_test, worker_text},
 };
 
-/// The most hits, and the most warm results, that wait for a check. A further hit replaces the oldest.
+/// The most hits, and the most urgent results, that wait for a check. A further hit replaces the oldest.
 const MAX_WAITING: usize = 64;
 /// After this time a hit is not checked any more, so that checks keep no idle cluster from shrinking.
 const MAX_WAIT: Duration = Duration::from_mins(10);
 /// After this time the check of an urgent result queues like any action. A wrong tool does most harm on a busy cluster.
-const MAX_WARM_WAIT: Duration = Duration::from_secs(30);
+const MAX_URGENT_WAIT: Duration = Duration::from_secs(30);
 /// How many checked actions are remembered, and not checked again.
 const MAX_CHECKED: usize = 4096;
 /// How often the scheduler's load is read, before and during a run.
@@ -71,8 +71,10 @@ pub(crate) struct Rechecks {
     reuses: AtomicUsize,
     waiting: Mutex<VecDeque<Candidate>>,
     has_waiting: Notify,
-    warm: Mutex<WarmQueue>,
-    has_warm: Notify,
+    warm: Mutex<WarmCounts>,
+    /// The oldest first.
+    urgent: Mutex<VecDeque<Candidate>>,
+    has_urgent: Notify,
     checked: Cache<(InstanceName, Digest), ()>,
     /// By index in [`ENDINGS`].
     counts: [AtomicU64; ENDINGS.len()],
@@ -123,8 +125,9 @@ impl Rechecks {
             reuses: AtomicUsize::new(0),
             waiting: Mutex::default(),
             has_waiting: Notify::new(),
-            warm: Mutex::new(WarmQueue::new()),
-            has_warm: Notify::new(),
+            warm: Mutex::new(WarmCounts::new()),
+            urgent: Mutex::default(),
+            has_urgent: Notify::new(),
             checked: Cache::new(MAX_CHECKED),
             counts: Default::default(),
         }
@@ -174,9 +177,18 @@ impl Rechecks {
     /// Notes a warm result, and queues it if a check is due.
     pub(crate) fn offer_warm(&self, warm: WarmResult<'_>) {
         let every = self.every.load(Ordering::Relaxed);
-        if every > 0 {
-            lock(&self.warm).offer(warm, every);
-            self.has_warm.notify_one();
+        // Nothing is counted while the queue is full, so a due check falls on a later result.
+        let has_room = every > 0 && lock(&self.urgent).len() < MAX_WAITING;
+        if has_room && lock(&self.warm).count(warm, every) {
+            self.queue_urgent(Candidate::of_warm(warm));
+        }
+    }
+
+    fn queue_urgent(&self, candidate: Candidate) {
+        let mut urgent = lock(&self.urgent);
+        if self.every.load(Ordering::Relaxed) > 0 && urgent.len() < MAX_WAITING {
+            urgent.push_back(candidate);
+            self.has_urgent.notify_one();
         }
     }
 
@@ -210,16 +222,16 @@ impl Rechecks {
                 }
             }
         };
-        let warm = async {
+        let urgent = async {
             loop {
-                let Some(warm) = lock(&self.warm).waiting.pop_front() else {
-                    self.has_warm.notified().await;
+                let Some(result) = lock(&self.urgent).pop_front() else {
+                    self.has_urgent.notified().await;
                     continue;
                 };
-                self.count(&warm, warm.check(reruns, dispatch, recorder, withdraw).await);
+                self.count(&result, result.check(reruns, dispatch, recorder, withdraw).await);
             }
         };
-        tokio::join!(hits, warm);
+        tokio::join!(hits, urgent);
     }
 
     fn count(&self, candidate: &Candidate, ending: Option<Ending>) {
@@ -306,7 +318,7 @@ impl Candidate {
     ) -> Option<Run> {
         let mut avoids = avoids.to_vec();
         while self.at.elapsed() <= MAX_WAIT {
-            let is_overdue = self.is_urgent() && self.at.elapsed() > MAX_WARM_WAIT;
+            let is_overdue = self.is_urgent() && self.at.elapsed() > MAX_URGENT_WAIT;
             if free_slots(dispatch).await? <= 0 && !is_overdue {
                 sleep(LOAD_INTERVAL).await;
                 continue;

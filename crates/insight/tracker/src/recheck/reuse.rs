@@ -5,9 +5,8 @@ use std::sync::atomic::Ordering;
 use bbb_rows::{Reuse, Verdict};
 use bbb_scheduler::{ActionKey, Dispatch, Platform, Submission};
 use bbb_store::{ActionResult, Provenance};
-use bbb_sync::lock;
 
-use super::{Candidate, MAX_WAITING, Rechecks, Rerun, Run};
+use super::{Candidate, Rechecks, Rerun, Run};
 use crate::reuse::Reusable;
 
 /// Compares the result that reuse would have given with that of the action's run.
@@ -36,14 +35,6 @@ impl Rechecks {
         let every = self.every.load(Ordering::Relaxed);
         if every > 0 && self.reuses.fetch_add(1, Ordering::Relaxed).is_multiple_of(every) {
             self.queue_urgent(Candidate::of_reuse(submission, reusable));
-        }
-    }
-
-    fn queue_urgent(&self, candidate: Candidate) {
-        let waiting = &mut lock(&self.warm).waiting;
-        if self.every.load(Ordering::Relaxed) > 0 && waiting.len() < MAX_WAITING {
-            waiting.push_back(candidate);
-            self.has_warm.notify_one();
         }
     }
 }

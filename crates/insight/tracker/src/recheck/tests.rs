@@ -28,7 +28,7 @@ fn each_tool_and_situation_is_checked_early_and_then_seldom() {
     let result = &ActionResult::default();
     let failure = &ActionResult { exit_code: 1, ..ActionResult::default() };
     let first = WarmResult { submission, result, tool: "a", is_reused: false, follows_edit: false };
-    let mut queue = WarmQueue::new();
+    let mut counts = WarmCounts::new();
     for warm in [
         first,
         WarmResult { is_reused: true, ..first },
@@ -36,10 +36,7 @@ fn each_tool_and_situation_is_checked_early_and_then_seldom() {
         WarmResult { result: failure, ..first },
         WarmResult { tool: "b", ..first },
     ] {
-        let checked = (1..=300).filter(|_| {
-            queue.offer(warm, 100);
-            queue.waiting.pop_front().is_some()
-        });
+        let checked = (1..=300).filter(|_| counts.count(warm, 100));
         assert_eq!(checked.collect::<Vec<_>>(), [1, 2, 4, 8, 16, 32, 64, 100, 200, 300]);
     }
 }

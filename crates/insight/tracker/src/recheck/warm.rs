@@ -1,12 +1,8 @@
 //! Chooses the results of persistent workers (*warm* results) that are checked: many while a tool is new, then few.
 
-use std::collections::VecDeque;
-
 use bbb_scheduler::Submission;
 use bbb_store::ActionResult;
 use quick_cache::unsync::Cache;
-
-use super::{Candidate, MAX_WAITING};
 
 /// How many counts of results are remembered. A forgotten tool is new again.
 const MAX_COUNTS: usize = 4096;
@@ -36,29 +32,20 @@ enum Situation {
     Failure,
 }
 
-/// The warm results that wait for a check, the oldest first.
-pub(super) struct WarmQueue {
-    pub(super) waiting: VecDeque<Candidate>,
-    /// By tool and scope.
-    counts: Cache<(String, String, Situation), usize>,
-}
+/// How many warm results each tool has given, by scope and situation.
+pub(super) struct WarmCounts(Cache<(String, String, Situation), usize>);
 
-impl WarmQueue {
+impl WarmCounts {
     pub(super) fn new() -> Self {
-        Self { waiting: VecDeque::new(), counts: Cache::new(MAX_COUNTS) }
+        Self(Cache::new(MAX_COUNTS))
     }
 
-    /// Queues `warm` if a check is due. A full queue counts nothing, so a due check falls on a later result.
-    pub(super) fn offer(&mut self, warm: WarmResult<'_>, every: usize) {
-        if self.waiting.len() >= MAX_WAITING {
-            return;
-        }
+    /// Counts `warm`, and returns whether its check is due.
+    pub(super) fn count(&mut self, warm: WarmResult<'_>, every: usize) -> bool {
         let key = (warm.tool.to_owned(), warm.scope().to_owned(), warm.situation());
-        let count = self.counts.get(&key).map_or(1, |count| count + 1);
-        self.counts.insert(key, count);
-        if count.is_multiple_of(every) || (count < every && count.is_power_of_two()) {
-            self.waiting.push_back(Candidate::of_warm(warm));
-        }
+        let count = self.0.get(&key).map_or(1, |count| count + 1);
+        self.0.insert(key, count);
+        count.is_multiple_of(every) || (count < every && count.is_power_of_two())
     }
 }
 
