@@ -4,7 +4,12 @@ mod lazy;
 mod released;
 mod soundness;
 
+use std::sync::Arc;
+
+use bbb_digest::InstanceName;
+use bbb_disk::Disk;
 use bbb_reapi::proto::reapi::{self, ExecuteRequest, action_cache_client::ActionCacheClient};
+use bbb_store::{Stores, TreeCache, Trees};
 use serde_json::Value;
 
 use crate::rig::{Files, Node, files};
@@ -14,6 +19,18 @@ const COPY: &str = "cat src/read >rig.out; ls listed; cat src/read";
 
 pub(crate) fn tree(read: &str, unread: &str) -> Files {
     files([("src/read", read), ("src/unread", unread), ("listed/a", unread)])
+}
+
+/// The default instance on `disk`, for tests without a node.
+fn stores_on(disk: &Arc<Disk>) -> Stores {
+    let name = InstanceName::default();
+    let trees = Trees::new(name.clone(), disk.cas(&name), Arc::new(TreeCache::new(64 << 20)));
+    Stores {
+        cas: disk.cas(&name),
+        action_cache: disk.action_cache(&name),
+        records: disk.records(&name),
+        trees: Arc::new(trees),
+    }
 }
 
 impl Node {

@@ -64,6 +64,7 @@ impl Admission<'_> {
         let headers = self.platform_headers(headers, &stores, digest).await?;
         let allowance = caller.allowance(&instance);
         let share = share(caller, &client, allowance);
+        let priority = request.execution_policy.map_or(0, |policy| policy.priority);
         let tracked = self.tracker.request(instance.clone(), digest, metadata, client);
         let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
         let inlining = Inlining::new(&stores.cas, digest.function(), take_hints(&mut request));
@@ -87,10 +88,7 @@ impl Admission<'_> {
         let key = ActionKey { instance, action: digest, restrictions };
         let submission = loaded.submission(key, &options, self.settings);
         let mut submission = Submission {
-            priority: request
-                .execution_policy
-                .map_or(0, |policy| policy.priority)
-                .max(allowance.highest_priority),
+            priority: priority.max(allowance.highest_priority),
             share,
             invocation: tracked.metadata().invocation.as_str().into(),
             description: describe(&tracked, &loaded.action, &loaded.command).into(),

@@ -1,16 +1,15 @@
 //! The sample of recorded reads: one action ran, and another was reused. No node is started on it, because a node would
 //! ask for a worker with the programs of the machine that wrote it.
 
-use std::sync::Arc;
-
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
 use bbb_reads::{CommandKey, History};
 use bbb_reapi::proto::reapi;
-use bbb_store::{CasExt as _, Provenance, Stores, TreeCache, Trees};
+use bbb_store::{CasExt as _, Provenance};
 use prost::Message as _;
 
+use super::stores_on;
 use crate::released_stores::unpack;
 
 const FUNCTION: Function = Function::Sha256;
@@ -30,13 +29,7 @@ async fn recorded_reads_of_version_1_open_whole() {
     let tasks = TaskGroup::new("test");
     let disk = Disk::open(DiskSettings::new(store, 1 << 30), &tasks).unwrap();
     let name = InstanceName::default();
-    let trees = Trees::new(name.clone(), disk.cas(&name), Arc::new(TreeCache::new(1 << 20)));
-    let stores = &Stores {
-        cas: disk.cas(&name),
-        action_cache: disk.action_cache(&name),
-        records: disk.records(&name),
-        trees: Arc::new(trees),
-    };
+    let stores = &stores_on(&disk);
     let [original, reused] = [ORIGINAL, REUSED]
         .map(|hash| parse(Some(reapi::Digest { hash: hash.into(), size_bytes: 143 })));
 

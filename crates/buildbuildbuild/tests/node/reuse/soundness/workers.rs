@@ -19,12 +19,13 @@ use bbb_reapi::{
     proto::{protobuf::Timestamp, reapi},
 };
 use bbb_scheduler::{ActionKey, AttemptId, OperationId, Outcome, Submission, Task};
-use bbb_store::{Instances, Stores, Subtree, TreeCache, Trees};
+use bbb_store::{Instances, Stores, Subtree};
 use bbb_worker::{Executor, Local, Member, Report, Settings};
 use prost::Message as _;
 use tempfile::TempDir;
 
 use super::cases::{Case, Content, Input};
+use crate::reuse::stores_on;
 
 const FUNCTION: Function = Function::Sha256;
 
@@ -71,14 +72,7 @@ impl Workers {
             Disk::open(DiskSettings::new(folder.path().join(name), 4 << 30), &tasks).unwrap()
         };
         let disk = open("store");
-        let name = InstanceName::default();
-        let trees = Trees::new(name.clone(), disk.cas(&name), Arc::new(TreeCache::new(64 << 20)));
-        let stores = Stores {
-            cas: disk.cas(&name),
-            action_cache: disk.action_cache(&name),
-            records: disk.records(&name),
-            trees: Arc::new(trees),
-        };
+        let stores = stores_on(&disk);
         let recording = LayerSettings { records: true, ..LayerSettings::default() };
         // This store stays empty, so all inputs seem to be far away.
         let lazy = LayerSettings { lazy: Some(open("empty") as _), ..recording.clone() };
