@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use bbb_rows::MissReason;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -35,14 +34,15 @@ const EVERYTHING: Fault = Fault { apply: slow_everything, strength: 1.7, cause: 
 const TARGET: Fault =
     fault(|it, by| it.first_target *= by, 14.0, CauseKind::Target, "//base/strings:part0_lib");
 const MIX: Fault = fault(|it, _| it.full_builds = 0.9, 1.0, CauseKind::Workload, "test //...");
-const STEPS: [Fault; 10] = [
+/// A loss of cache hits is not among them: builds this small have few hits to lose, so it would be no slowdown. The tests
+/// in `slowdowns` have it, with larger builds.
+const STEPS: [Fault; 9] = [
     EVERYTHING,
     TARGET,
     fault(|it, by| it.first_worker *= by, 8.0, CauseKind::Node, "worker-1"),
     fault(|it, by| it.product_run *= by, 2.4, CauseKind::Commit, ""),
     fault(|it, by| it.fetch *= by, 15.0, CauseKind::Fetching, ""),
     fault(|it, _| it.slots = 1, 1.0, CauseKind::Slots, ""),
-    fault(|it, _| it.more_misses = (MissReason::Env, 0.9), 1.0, CauseKind::CacheMisses, "env"),
     fault(
         |it, by| it.trial_flag = Some(("--config=asan", by)),
         4.0,
