@@ -177,10 +177,11 @@ impl Rechecks {
     /// Notes a warm result, and queues it if a check is due.
     pub(crate) fn offer_warm(&self, warm: WarmResult<'_>) {
         let every = self.every.load(Ordering::Relaxed);
+        let mut urgent = lock(&self.urgent);
         // Nothing is counted while the queue is full, so a due check falls on a later result.
-        let has_room = every > 0 && lock(&self.urgent).len() < MAX_WAITING;
-        if has_room && lock(&self.warm).count(warm, every) {
-            self.queue_urgent(Candidate::of_warm(warm));
+        if every > 0 && urgent.len() < MAX_WAITING && lock(&self.warm).count(warm, every) {
+            urgent.push_back(Candidate::of_warm(warm));
+            self.has_urgent.notify_one();
         }
     }
 
