@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 61] = [
+const LAYERS: [(&str, u8); 62] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -32,6 +32,7 @@ const LAYERS: [(&str, u8); 61] = [
     ("bbb-rows", 1),
     ("bbb-reapi", 1),
     ("bbb-sandbox", 1),
+    ("bbb-save-wire", 1),
     ("bbb-scheduler", 1),
     ("bbb-archive", 2),
     ("bbb-process-sandbox", 2),

@@ -15,8 +15,7 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function, InstanceName};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use bbb_save_wire::{BlobName, Found, TOOL, Wanted};
 
 use self::{paths::Paths, restore::PartlyWritten, scan::Scan};
 use crate::{
@@ -27,8 +26,6 @@ use crate::{
     warn,
 };
 
-/// The name of these commands' cache on the node.
-const TOOL: &str = "files";
 const INVALID_ENTRY: &str = "the entry is not valid";
 /// How often a save begins again without the files that have changed.
 const MAX_RESCANS: u32 = 3;
@@ -97,33 +94,7 @@ struct Cluster {
     server: ServerArgs,
 }
 
-/// One save, as the node takes and returns it. The node stores any paths; this side refuses those that leave the folder.
-#[derive(Deserialize, Serialize)]
-struct Saved {
-    key: String,
-    #[serde(flatten)]
-    root: BlobName,
-    /// Clients and nodes up to f8e1ca7f store none.
-    attributes: Option<BlobName>,
-    paths: Paths,
-    content_bytes: u64,
-}
-
-#[derive(Deserialize, Serialize)]
-struct BlobName {
-    hash: String,
-    size: i64,
-}
-
-/// The saves of one key.
-#[derive(Deserialize)]
-struct Found {
-    #[serde(flatten)]
-    latest: Saved,
-    /// Oldest first.
-    #[serde(default)]
-    earlier: Vec<Saved>,
-}
+type Saved = bbb_save_wire::Saved<Paths>;
 
 /// Why an entry cannot be restored here without harm. It is found before anything is written, and makes a miss.
 #[derive(Debug)]
@@ -295,24 +266,14 @@ async fn look_up(
     paths: &Paths,
     fallbacks: &[String],
 ) -> anyhow::Result<Vec<Saved>> {
-    let wanted = json!({"key": key, "paths": paths, "fallbacks": fallbacks});
+    let wanted = Wanted { key: key.to_owned(), fallbacks: fallbacks.to_vec(), paths };
     let found = blobs.post(TOOL, "restore", &wanted).await?;
-    let found: Option<Found> = serde_json::from_str(&found).context(INVALID_ENTRY)?;
+    let found: Option<Found<Paths>> = serde_json::from_str(&found).context(INVALID_ENTRY)?;
     Ok(found.into_iter().flat_map(|it| it.earlier.into_iter().chain([it.latest])).collect())
 }
 
 fn paths_of(saves: &[Saved]) -> Paths {
     saves.iter().map(|saved| &saved.paths).collect()
-}
-
-impl BlobName {
-    fn of(digest: Digest) -> Self {
-        Self { hash: digest.hex().to_string(), size: digest.size_bytes().cast_signed() }
-    }
-
-    fn digest(&self) -> anyhow::Result<Digest> {
-        Digest::parse(Function::Sha256, &self.hash, self.size).context(INVALID_ENTRY)
-    }
 }
 
 impl std::fmt::Display for Conflict {

@@ -48,11 +48,12 @@ pub(super) async fn read(
     let reader = Reader { blobs, local, progress };
     let mut all = Contents::new();
     for saved in saves {
-        let mut contents = reader.tree(saved.root.digest()?, all.len()).await?;
+        let mut contents =
+            reader.tree(saved.root.digest().context(INVALID_ENTRY)?, all.len()).await?;
         contents.retain(|path, _| saved.paths.cover(path));
         anyhow::ensure!(saved.paths.iter().all(|it| contents.contains_key(it)), INVALID_ENTRY);
         if let Some(blob) = &saved.attributes {
-            reader.add_attributes(blob.digest()?, &mut contents).await?;
+            reader.add_attributes(blob.digest().context(INVALID_ENTRY)?, &mut contents).await?;
         }
         all.retain(|path, _| !saved.paths.cover(path));
         for parent in saved.paths.outermost().flat_map(|path| path.ancestors().skip(1)) {

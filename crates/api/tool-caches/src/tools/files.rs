@@ -19,6 +19,7 @@ use axum::{
 };
 use bbb_access::Rights;
 use bbb_digest::{Digest, Function};
+use bbb_save_wire::{BlobName, Found, Saved, Wanted};
 use futures::future::try_join_all;
 use http::Method;
 use percent_encoding::percent_decode_str;
@@ -35,7 +36,7 @@ use crate::{
 };
 
 pub(super) static TOOL: Tool = Tool {
-    name: "files",
+    name: bbb_save_wire::TOOL,
     title: "Any CI job",
     setup,
     serve: |call| Box::pin(serve(call)),
@@ -55,47 +56,19 @@ static KEY_LOCKS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
 
 type Paths = BTreeSet<String>;
 
-/// What `POST save` takes. It is stored as the entry's note.
+/// What an entry keeps in its note.
 #[derive(Deserialize, Serialize)]
-struct Saved {
-    key: String,
-    /// The root `Directory`.
+struct Note {
     #[serde(flatten)]
-    root: BlobName,
-    /// The files' times and modes, which only the commands read.
-    attributes: Option<BlobName>,
-    paths: Paths,
-    /// The size of all files.
-    content_bytes: u64,
-    /// The paths of the key's other saves, oldest first. The node sets this.
+    saved: Saved<Paths>,
+    /// The paths of the key's other saves, oldest first.
     #[serde(default)]
     earlier_paths: Vec<Paths>,
 }
 
-#[derive(Deserialize, Serialize)]
-struct BlobName {
-    hash: String,
-    size: i64,
-}
-
-/// What `POST restore` takes.
-#[derive(Deserialize)]
-struct Wanted {
-    key: String,
-    fallbacks: Vec<String>,
-    /// Empty for all that were saved under the key.
-    #[serde(default)]
-    paths: Paths,
-}
-
-/// What `POST restore` returns.
-#[derive(Serialize)]
-struct Found {
-    #[serde(flatten)]
-    latest: Saved,
-    /// Oldest first.
-    earlier: Vec<Saved>,
-    #[serde(skip)]
+/// What a restore gets, and how long its latest save took to make.
+struct Hit {
+    found: Found<Paths>,
     made_in: Duration,
 }
 
@@ -114,20 +87,22 @@ async fn serve(call: &mut Call<'_>) -> Result<Response> {
 
 async fn save(call: &mut Call<'_>) -> Result<Response> {
     call.require(Rights::UPLOAD)?;
-    let mut saved: Saved = call.json().await?;
-    let root = saved.root.digest()?;
-    let attributes = saved.attributes.as_ref().map(BlobName::digest).transpose()?;
+    let saved: Saved<Paths> = call.json().await?;
+    let root = digest(&saved.root)?;
+    let attributes = saved.attributes.as_ref().map(digest).transpose()?;
     let name = format!("key/{}", saved.key);
     let record = record_name(TOOL.name, &name).key();
     let _lock = KEY_LOCKS[usize::from(record.hash()[0])].lock().await;
-    saved.earlier_paths = remaining_paths(call, &name, &saved.paths).await?;
+    let earlier_paths = remaining_paths(call, &name, &saved.paths).await?;
+    let note = Note { saved, earlier_paths };
+    let Note { saved, earlier_paths } = &note;
     let key = &saved.key;
     let prefixes = key.match_indices(SEPARATORS).map(|(at, _)| format!("prefix/{}", &key[..=at]));
     let prefixes: Vec<_> = prefixes.collect();
-    let note = serde_json::to_string(&saved).unwrap_or_default();
+    let note = serde_json::to_string(&note).unwrap_or_default();
     if !(1..=MAX_KEY_BYTES).contains(&key.len())
         || prefixes.len() > MAX_PREFIXES
-        || saved.earlier_paths.len() >= MAX_SAVES
+        || earlier_paths.len() >= MAX_SAVES
         || note.len() > MAX_NOTE_BYTES
     {
         return Err(Error::Invalid(format!(
@@ -147,12 +122,12 @@ async fn save(call: &mut Call<'_>) -> Result<Response> {
 
 /// The paths of the saves under `name` that still exist, and that a save of `new` does not replace whole.
 async fn remaining_paths(call: &mut Call<'_>, name: &str, new: &Paths) -> Result<Vec<Paths>> {
-    let Some(Found { latest, .. }) = find_one(call, name).await? else { return Ok(Vec::new()) };
+    let Some((latest, _)) = find_one(call, name).await? else { return Ok(Vec::new()) };
     let earlier = find_earlier(call, &latest).await?.into_iter().flatten();
     let is_replaced = |path: &String| {
         Path::new(path).ancestors().filter_map(Path::to_str).any(|it| new.contains(it))
     };
-    let all = earlier.chain([latest]).map(|saved| saved.paths);
+    let all = earlier.chain([latest.saved]).map(|saved| saved.paths);
     Ok(all.filter(|paths| !paths.iter().all(is_replaced)).collect())
 }
 
@@ -165,55 +140,57 @@ async fn restore(call: &mut Call<'_>) -> Result<Response> {
         )));
     }
     let name = format!("key/{key}");
-    let mut found = find(call, &name, &paths).await?;
-    match &found {
-        Some(found) => call.counts.lookup(Some(found.made_in)),
+    let mut hit = find(call, &name, &paths).await?;
+    match &hit {
+        Some(hit) => call.counts.lookup(Some(hit.made_in)),
         None => call.missed(record_name(TOOL.name, &name).key()),
     }
     for prefix in fallbacks {
-        if found.is_none() {
-            found = find(call, &format!("prefix/{prefix}"), &paths).await?;
+        if hit.is_none() {
+            hit = find(call, &format!("prefix/{prefix}"), &paths).await?;
         }
     }
+    let found = hit.map(|hit| hit.found);
     let saves = found.iter().flat_map(|found| once(&found.latest).chain(&found.earlier));
     call.counts.read_bytes += saves.map(|saved| saved.content_bytes).fold(0, u64::saturating_add);
     Ok(Json(found).into_response())
 }
 
 /// The save of `paths`. Without paths, all saves of the key, or `None` if one of them is gone.
-async fn find(call: &mut Call<'_>, name: &str, paths: &Paths) -> Result<Option<Found>> {
+async fn find(call: &mut Call<'_>, name: &str, paths: &Paths) -> Result<Option<Hit>> {
     // This name comes first, because nodes up to f8e1ca7f write no other.
-    match find_one(call, name).await? {
-        Some(found) if paths.is_empty() => {
-            let earlier: Option<_> = find_earlier(call, &found.latest).await?.into_iter().collect();
-            Ok(earlier.map(|earlier| Found { earlier, ..found }))
-        }
-        Some(found) if found.latest.paths == *paths => Ok(Some(found)),
-        None if paths.is_empty() => Ok(None),
-        _ => find_one(call, &name_with(paths, name)).await,
+    let mut latest = find_one(call, name).await?;
+    if !paths.is_empty() && latest.as_ref().is_none_or(|(note, _)| note.saved.paths != *paths) {
+        latest = find_one(call, &name_with(paths, name)).await?;
     }
+    let Some((note, made_in)) = latest else { return Ok(None) };
+    let earlier = if paths.is_empty() { find_earlier(call, &note).await? } else { Vec::new() };
+    let earlier: Option<Vec<_>> = earlier.into_iter().collect();
+    Ok(earlier.map(|earlier| Hit { found: Found { latest: note.saved, earlier }, made_in }))
 }
 
-async fn find_one(call: &mut Call<'_>, name: &str) -> Result<Option<Found>> {
+/// The note under `name`, and how long its save took to make.
+async fn find_one(call: &mut Call<'_>, name: &str) -> Result<Option<(Note, Duration)>> {
     let Some(result) = call.find_result(record_name(TOOL.name, name).key()).await? else {
         return Ok(None);
     };
     let Some(entry) = Entry::of(&result) else {
         return Ok(None);
     };
-    let Some(latest) = Saved::of(&entry) else { return Ok(None) };
-    let key = record_name(TOOL.name, &format!("key/{}", latest.key)).key();
+    let Some(note) = Note::of(&entry) else { return Ok(None) };
+    let key = record_name(TOOL.name, &format!("key/{}", note.saved.key)).key();
     let removals = call.removals()?;
     let is_removed = call.outage.run(Operation::Lookup, removals.covers(key, &result)).await?;
-    Ok((!is_removed).then(|| Found { latest, earlier: Vec::new(), made_in: entry.made_in }))
+    Ok((!is_removed).then_some((note, entry.made_in)))
 }
 
 /// Each save is an entry with its own writer, so it can expire or be distrusted alone.
-async fn find_earlier(call: &mut Call<'_>, latest: &Saved) -> Result<Vec<Option<Saved>>> {
-    let name = format!("key/{}", latest.key);
+async fn find_earlier(call: &mut Call<'_>, latest: &Note) -> Result<Vec<Option<Saved<Paths>>>> {
+    let name = format!("key/{}", latest.saved.key);
     let paths = latest.earlier_paths.iter().take(MAX_SAVES);
     let lookups: Vec<_> = paths.map(|paths| call.find(&name_with(paths, &name))).collect();
-    Ok(try_join_all(lookups).await?.into_iter().map(|entry| Saved::of(&entry?)).collect())
+    let entries = try_join_all(lookups).await?;
+    Ok(entries.into_iter().map(|entry| Some(Note::of(&entry?)?.saved)).collect())
 }
 
 /// Names are stored, so the derivation must not change.
@@ -222,17 +199,14 @@ fn name_with(paths: &Paths, name: &str) -> String {
     format!("paths/{}/{name}", Digest::of(Function::Sha256, list.as_bytes()).hex())
 }
 
-impl Saved {
+impl Note {
     fn of(entry: &Entry) -> Option<Self> {
         serde_json::from_str(&entry.note).ok()
     }
 }
 
-impl BlobName {
-    fn digest(&self) -> Result<Digest> {
-        let digest = Digest::parse(Function::Sha256, &self.hash, self.size);
-        digest.map_err(|error| Error::Invalid(error.to_string()))
-    }
+fn digest(name: &BlobName) -> Result<Digest> {
+    name.digest().map_err(|error| Error::Invalid(error.to_string()))
 }
 
 /// `sed` removes the login from the repository's URL, where GitLab puts a new token for each job.
@@ -249,4 +223,16 @@ npm install
 buildbuildbuild cache save --best_effort {flags} "$key" node_modules
 "#
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_note_keeps_its_stored_form() {
+        let stored = r#"{"key":"k","hash":"ab","size":1,"attributes":{"hash":"cd","size":2},"paths":["a"],"content_bytes":3,"earlier_paths":[["b"]]}"#;
+        let note: Note = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&note).unwrap(), stored);
+    }
 }
