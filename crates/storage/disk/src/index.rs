@@ -18,7 +18,7 @@ mod external;
 
 use std::{
     cmp::Reverse,
-    collections::{BinaryHeap, binary_heap::PeekMut},
+    collections::{BinaryHeap, HashSet, binary_heap::PeekMut},
     fmt,
     hash::BuildHasher as _,
 };
@@ -74,6 +74,8 @@ pub(super) struct Index {
     /// How many entries each instance has, by its number.
     instance_counts: Vec<u32>,
     pub(super) evictions: EvictionLog,
+    /// The victims whose files are not deleted yet. These are at most one batch.
+    leaving: HashSet<Key>,
     externals: ExternalEntries,
 }
 
@@ -124,6 +126,7 @@ impl Index {
             counts: [0; FileKind::ALL.len()],
             instance_counts: Vec::new(),
             evictions: EvictionLog::default(),
+            leaving: HashSet::new(),
             externals: ExternalEntries::default(),
         }
     }
@@ -346,7 +349,19 @@ impl Index {
         self.unlink(slot, &key);
         self.free.push(slot);
         self.reserved_bytes += bytes;
+        self.leaving.insert(key);
         Some(Victim { what: VictimKind::File(key), bytes })
+    }
+
+    /// Whether `key` is a victim whose file is about to be deleted.
+    pub(super) fn is_leaving(&self, key: &Key) -> bool {
+        self.leaving.contains(key)
+    }
+
+    /// Ends the eviction of a file, and releases its space.
+    pub(super) fn finish_eviction(&mut self, key: &Key, bytes: u64) {
+        self.leaving.remove(key);
+        self.release_evicted(bytes);
     }
 
     /// Moves the least recently used unpinned entry to the top of the heap. Returns its stamp and

@@ -60,7 +60,7 @@ impl Disk {
 
     /// Scans the folder. Returns `false` if a stop interrupted it. Continues after an error in a
     /// leaf folder, because files count against the limit only once they are indexed.
-    async fn scan(self: &Arc<Self>, opened_at: u64, stop: &Stop) -> Result<bool> {
+    pub(super) async fn scan(self: &Arc<Self>, opened_at: u64, stop: &Stop) -> Result<bool> {
         let mut failed = None;
         for folder in ENTRY_FOLDERS {
             let top = self.dir().join(folder);
@@ -183,6 +183,7 @@ impl Disk {
         match index.find(key) {
             Some(known) if known.checked => {}
             Some(known) => index.set_checked(known.slot, is_good),
+            None if index.is_leaving(key) => {}
             None => {
                 index.adopt(key, metadata.len(), is_good, opened_at);
             }

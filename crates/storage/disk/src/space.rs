@@ -257,7 +257,7 @@ impl Disk {
             }
             _ => {}
         }
-        self.index().release_evicted(bytes);
+        self.index().finish_eviction(key, bytes);
         self.forget_in_memory(key);
     }
 

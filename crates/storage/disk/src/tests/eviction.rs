@@ -167,6 +167,28 @@ async fn blob_stored_again_during_its_eviction_survives() {
     assert_eq!(store.disk.stats().taken_bytes, index::charge(70_000));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_scan_does_not_bring_back_a_blob_during_its_eviction() {
+    let dir = TempDir::new().unwrap();
+    let store = Store::open(dir.path(), 1000 * KIB);
+    store.until_index_complete().await;
+    let digest = store.put(70_000).await;
+    let path = store.path(FileKind::Blob, digest);
+    let bytes = fs::read(&path).unwrap();
+
+    let victims = store.disk.take_victims(0).unwrap();
+    assert!(store.disk.scan(0, &store.group.stop()).await.unwrap());
+    store.disk.remove_victims(victims);
+    assert!(!store.is_present(digest).await && !path.exists());
+    assert_eq!(store.disk.stats().taken_bytes, 0);
+
+    // Once the eviction is over, the scan counts a file at that path again.
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, bytes).unwrap();
+    assert!(store.disk.scan(0, &store.group.stop()).await.unwrap());
+    assert_eq!(store.disk.stats().taken_bytes, index::charge(70_000));
+}
+
 /// The caller gives up on `None`, so space that others released meanwhile must yield an empty batch
 /// instead.
 #[tokio::test(flavor = "multi_thread")]
