@@ -32,6 +32,8 @@ METRICS = {
 }
 # Those that show in the table of actions, with a condition for their rows.
 ROWS = {"actions of the external worker": "worker LIKE '%@worker'", "reuses": "reuse = 'served'"}
+# Nodes without access to /dev/fuse run their actions without these.
+NEED_FUSE = {"reuses", "actions with lazy inputs"}
 METRIC_TIMEOUT_S = 120
 POLICY = f"""
 [tokens]
@@ -56,7 +58,7 @@ rights = ["pages", "metrics"]
 """
 
 
-async def main(places: Places, tools: Sequence[type[Subject]], edits: Sequence[Edit]) -> bool:
+async def main(places: Places, tools: Sequence[type[Subject]], edits: Sequence[Edit], *, has_fuse: bool) -> bool:
     policy = places.work / "policy.toml"
     policy.write_text(POLICY)
     flags = [f"--policy={policy}", f"--sandbox_folder={places.gates}", *FLAGS]
@@ -74,10 +76,11 @@ async def main(places: Places, tools: Sequence[type[Subject]], edits: Sequence[E
             return False
         if Bazel in tools:
             report_taken("cluster: bytes read from other nodes", sum([await node.peer_bytes() for node in nodes]))
-            for shortcut, condition in ROWS.items():
-                report_taken(f"cluster: {shortcut}", await when_positive(functools.partial(row_count, nodes[0], condition)))
-            for shortcut, metric in METRICS.items():
-                report_taken(f"cluster: {shortcut}", await when_positive(functools.partial(metric_sum, nodes, metric)))
+            counts = {shortcut: functools.partial(row_count, nodes[0], condition) for shortcut, condition in ROWS.items()}
+            counts |= {shortcut: functools.partial(metric_sum, nodes, metric) for shortcut, metric in METRICS.items()}
+            for shortcut, count in counts.items():
+                if has_fuse or shortcut not in NEED_FUSE:
+                    report_taken(f"cluster: {shortcut}", await when_positive(count))
             # A suspect tool goes cold, and the later edits would then not test it.
             suspects = await metric_sum(nodes, r'bbb_rechecks_total\{verdict="(?:suspect|wrong)_\w+')
             report(suspects == 0, f"cluster: rechecks that found a suspect: {suspects:.0f}")
@@ -112,9 +115,11 @@ if __name__ == "__main__":
         parser.add_argument(flag, type=lambda path: Path(path).resolve(), required=True)
     for flag in ["--seed", "--edits"]:
         parser.add_argument(flag, type=int, required=True)
+    parser.add_argument("--without_fuse", action="store_true")
     parser.add_argument("subjects", nargs="*", default=list(by_name))
     args = parser.parse_args()
     if not by_name.keys() >= set(args.subjects):
         parser.error(f"the subjects are: {', '.join(by_name)}")
     chosen = [by_name[name] for name in args.subjects]
-    sys.exit(not tasks.run(main(Places(args.binary, args.clients, args.work, args.gates), chosen, series(args.seed, args.edits))))
+    given = Places(args.binary, args.clients, args.work, args.gates)
+    sys.exit(not tasks.run(main(given, chosen, series(args.seed, args.edits), has_fuse=not args.without_fuse)))
