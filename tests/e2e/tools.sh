@@ -156,10 +156,10 @@ npm_workspace() {
   echo "{\"name\": \"root\", \"lockfileVersion\": 3, \"packages\": {\"\": {\"name\": \"root\", \"workspaces\": [\"p/*\"]}$locked}}" >package-lock.json
 }
 turborepo_builds() {
-  local -x TURBO_API TURBO_TEAM TURBO_TOKEN TURBO_TELEMETRY_DISABLED=1 TURBO_NO_UPDATE_NOTIFIER=1 npm_config_update_notifier=false
+  local -x TURBO_API TURBO_TEAM TURBO_TOKEN TURBO_TELEMETRY_DISABLED=1 TURBO_NO_UPDATE_NOTIFIER=1
   local -x TURBO_REMOTE_CACHE_SIGNATURE_KEY=${SIGNATURE_KEY:-a-key-of-more-than-thirty-two-bytes}
   npm_workspace turborepo "$2"
-  echo '{"remoteCache": {"signature": true}, "tasks": {"build": {"outputs": ["out/**"]}}}' >turbo.json
+  echo '{"remoteCache": {"signature": true}, "globalPassThroughEnv": ["npm_config_*"], "tasks": {"build": {"outputs": ["out/**"]}}}' >turbo.json
   eval "$(setup_lines turborepo "$1")"
   "$clients/turbo/node_modules/.bin/turbo" run build --no-daemon ${TEAM:+"--team=$TEAM"} >"$log" 2>&1 || return
   hits=$(sed -nE 's/^ *Cached: +([0-9]+) cached.*/\1/p' "$log")
@@ -167,7 +167,6 @@ turborepo_builds() {
 }
 nx_builds() {
   local -x NX_SELF_HOSTED_REMOTE_CACHE_SERVER NX_SELF_HOSTED_REMOTE_CACHE_ACCESS_TOKEN NX_DAEMON=false NX_NO_CLOUD=true NX_TUI=false
-  local -x npm_config_update_notifier=false
   npm_workspace nx "$2"
   ln -s "$clients/nx/node_modules" node_modules
   echo '{"analytics": false, "targetDefaults": {"build": {"cache": true, "outputs": ["{projectRoot}/out"]}}}' >nx.json
