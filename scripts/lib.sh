@@ -8,6 +8,8 @@ clients=${BBB_CLIENTS:-$root/target/clients}
 # Python clients start many times. They keep their bytecode here, whatever the environment says.
 export PYTHONPYCACHEPREFIX=$clients/bytecode
 unset PYTHONDONTWRITEBYTECODE
+# npm would write to the user's home.
+export npm_config_cache=$clients/npm-cache npm_config_update_notifier=false
 
 say() { printf '== %s\n' "$*"; }
 warn() { printf 'warning: %s\n' "$*" >&2; }
