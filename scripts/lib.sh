@@ -83,7 +83,7 @@ debian_packages() {
   local package missing=()
   command -v apt-get >/dev/null || die "needs Debian 12 with the packages $*"
   for package in "$@"; do
-    dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null | grep -qx installed || missing+=("$package")
+    [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
   done
   [ ${#missing[@]} = 0 ] && return
   ! may_skip || die "needs the Debian packages ${missing[*]}"
@@ -188,7 +188,7 @@ start_node() {
 await_node() {
   local name=$1 port=${node_port[$1]} said=${node_log_of[$1]} deadline=$((SECONDS + 60))
   # The port opens shortly before the node serves it, so wait for the log line too.
-  until tail -c +$((node_said[$name] + 1)) "$said" 2>/dev/null | grep -aqF "listens on 127.0.0.1:$port" && accepts "$port"; do
+  until grep -aqF "listens on 127.0.0.1:$port" <(tail -c +$((node_said[$name] + 1)) "$said" 2>/dev/null) && accepts "$port"; do
     if ! kill -0 "${node_pid[$name]}" 2>/dev/null; then
       tail -n 20 "$said" >&2
       die "node $name exited at startup; its log is $said"

@@ -74,7 +74,8 @@ in_part() {
 last_words() {
   local name
   for name in "${!node_pid[@]}"; do
-    echo "    $name $(alive "$name" && echo runs || echo 'has exited'); its log ends:"
+    # scripts/test repeats errors at the end of its output.
+    if alive "$name"; then echo "    node $name runs; its log ends:"; else echo "error: node $name has exited; its log ends:"; fi
     tail -n 3 "$(node_log "$name")" | cut -c1-400 | sed 's/^/    | /'
   done
 }
@@ -118,7 +119,7 @@ net_node() {
   set -- "${part_flags[@]}" "$@"
   for default in --cluster_name="$part" --listen="$address" --bind_host="$address" --advertise_host="$address" \
     --autojoin_udp=false; do
-    printf '%s\n' "$@" | grep -q -- "^${default%%=*}=" || flags+=("$default")
+    [[ " $*" == *" ${default%%=*}="* ]] || flags+=("$default")
   done
   plain_node "$name" "${flags[@]}" "$@"
 }
