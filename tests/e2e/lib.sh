@@ -17,8 +17,8 @@ log=$work/log
 
 # Clients behave differently under CI. Without the list of skips, a suite still skips nothing.
 [ -z "${CI:-}" ] || unset CI BBB_SKIPS
-# Chromium and others would write to the user's settings.
-export XDG_CONFIG_HOME=$work/settings
+# Chromium, skopeo and others would write to the user's home.
+export XDG_CONFIG_HOME=$work/settings XDG_DATA_HOME=$work/user-data
 
 # shellcheck disable=SC2034 # read by scripts/bazel.sh
 bazel_log=$log bazel_short_lived=yes

@@ -3,8 +3,6 @@
 
 declare -A registry_pid=() registry_at=()
 layout=$work/layout
-# skopeo would write to the user's home.
-export XDG_DATA_HOME=$work/skopeo
 
 # registry_starts NAME [LINE...]: a registry with further lines of configuration. All share one storage.
 registry_starts() {
