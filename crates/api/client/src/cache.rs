@@ -15,7 +15,10 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_save_wire::{BlobName, Found, TOOL, Wanted};
+use bbb_tool_wire::{
+    BlobName,
+    files::{Found, TOOL, Wanted},
+};
 
 use self::{paths::Paths, restore::PartlyWritten, scan::Scan};
 use crate::{
@@ -94,7 +97,7 @@ struct Cluster {
     server: ServerArgs,
 }
 
-type Saved = bbb_save_wire::Saved<Paths>;
+type Saved = bbb_tool_wire::files::Saved<Paths>;
 
 /// Why an entry cannot be restored here without harm. It is found before anything is written, and makes a miss.
 #[derive(Debug)]

@@ -12,16 +12,20 @@ use std::{
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::Context as _;
 use bbb_digest::InstanceName;
+use bbb_tool_wire::{
+    BlobName,
+    go::{MAX_BATCH, Output, TOOL},
+};
 use futures::{SinkExt as _, StreamExt as _, channel::mpsc, executor::block_on, future::join};
 use tokio::sync::watch;
 
 use self::{
-    local::{LocalCopy, OutageMark, Output},
+    local::{LocalCopy, OutageMark},
     protocol::{Command, Request, Response},
 };
 use crate::{
@@ -33,9 +37,6 @@ use crate::{
     warn,
 };
 
-const TOOL: &str = "go";
-/// The node's limit.
-const MAX_BATCH: usize = 256;
 const CONCURRENT_BATCHES: usize = 4;
 const MAX_QUEUED: usize = 16_384;
 /// The token of a CI job lasts minutes, so the connection is made anew after this time.
@@ -151,8 +152,13 @@ impl Session {
                         self.local.add_blob(body)
                     })?;
                     let made_in = self.counts().misses.get(&action).map(Instant::elapsed);
-                    let output =
-                        Output::new(action, output_id, digest, made_in.unwrap_or_default());
+                    let output = Output {
+                        action,
+                        blob: BlobName::of(digest),
+                        id: output_id,
+                        made_in_us: made_in.unwrap_or_default().as_micros() as u64,
+                        made_at_ns: now_ns(),
+                    };
                     Response::found(id, &output, self.local.put(&output)?).send();
                     block_on(uploads.send(output))?;
                 }
@@ -166,7 +172,7 @@ impl Session {
         let mut found = found.unwrap_or_default().into_iter();
         for (id, action) in batch {
             let output = found.next().flatten().filter(|output| output.action == action);
-            let output = output.map(Output::without_future_time);
+            let output = output.map(without_future_time);
             match output.and_then(|output| Some((self.local.put(&output).ok()?, output))) {
                 Some((path, output)) => {
                     self.counts().remote_hits += 1;
@@ -188,7 +194,7 @@ impl Session {
             serde_json::from_str(&blobs.post(TOOL, "lookup", &actions).await?)?;
         let mut wanted = HashMap::new();
         for output in outputs.iter().flatten() {
-            let digest = output.digest()?;
+            let digest = output.blob.digest()?;
             if !self.local.use_blob(digest) {
                 let path = self.local.blob_path(digest);
                 wanted.insert(digest, vec![Destination { path, stamp: None }]);
@@ -203,7 +209,7 @@ impl Session {
             let blobs = self.blobs().await?;
             let mut files = HashMap::new();
             for output in &batch {
-                let digest = output.digest()?;
+                let digest = output.blob.digest()?;
                 files.insert(digest, Content::File(self.local.blob_path(digest)));
             }
             blobs.upload(&files, &Progress::default()).await?;
@@ -268,4 +274,13 @@ impl Calls {
         }
         outcome.ok()
     }
+}
+
+/// Drops a time in the future. It is from a clock that is ahead, and would outlast `go clean -testcache`.
+fn without_future_time(output: Output) -> Output {
+    if output.made_at_ns > now_ns() { Output { made_at_ns: 0, ..output } } else { output }
+}
+
+fn now_ns() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64
 }

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function, Hasher};
-use serde::{Deserialize, Serialize};
+use bbb_tool_wire::go::Output;
 
 use crate::{
     age,
@@ -26,44 +26,6 @@ const TOUCH_EVERY: Duration = Duration::from_hours(1);
 /// How long after a failed call the commands only probe the cluster.
 const OUTAGE_LASTS: Duration = Duration::from_mins(2);
 const FOLDERS: [&str; 2] = ["actions", "blobs"];
-
-/// An action's output, as the local copy and the node have it.
-#[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Output {
-    pub(super) action: String,
-    hash: String,
-    pub(super) size: i64,
-    /// Go's id of the output.
-    pub(super) id: String,
-    made_in_us: u64,
-    /// Since 1970. Go ignores the test results from before `go clean -testcache`, so an unknown time is zero.
-    #[serde(default)]
-    pub(super) made_at_ns: u64,
-}
-
-impl Output {
-    pub(super) fn new(action: String, id: String, digest: Digest, made_in: Duration) -> Self {
-        let hash = digest.hex().to_string();
-        let size = digest.size_bytes().cast_signed();
-        Self {
-            action,
-            hash,
-            size,
-            id,
-            made_in_us: made_in.as_micros() as u64,
-            made_at_ns: now_ns(),
-        }
-    }
-
-    /// Drops a time in the future. It is from a clock that is ahead, and would outlast `go clean -testcache`.
-    pub(super) fn without_future_time(self) -> Self {
-        if self.made_at_ns > now_ns() { Self { made_at_ns: 0, ..self } } else { self }
-    }
-
-    pub(super) fn digest(&self) -> anyhow::Result<Digest> {
-        Ok(Digest::parse(Function::Sha256, &self.hash, self.size)?)
-    }
-}
 
 pub(super) struct LocalCopy(PathBuf);
 
@@ -109,7 +71,7 @@ impl LocalCopy {
     pub(super) fn get(&self, action: &str) -> Option<(Output, PathBuf)> {
         let path = self.0.join("actions").join(action);
         let output: Output = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
-        let digest = output.digest().ok()?;
+        let digest = output.blob.digest().ok()?;
         touch(&path);
         self.use_blob(digest).then(|| (output, self.blob_path(digest)))
     }
@@ -118,7 +80,7 @@ impl LocalCopy {
     pub(super) fn put(&self, output: &Output) -> anyhow::Result<PathBuf> {
         let path = self.0.join("actions").join(&output.action);
         Destination { path, stamp: None }.replace_with(&mut &*serde_json::to_vec(output)?)?;
-        Ok(self.blob_path(output.digest()?))
+        Ok(self.blob_path(output.blob.digest()?))
     }
 
     pub(super) fn add_blob(&self, content: &mut dyn Read) -> anyhow::Result<Digest> {
@@ -161,10 +123,6 @@ impl LocalCopy {
             }
         }
     }
-}
-
-fn now_ns() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64
 }
 
 fn touch(path: &Path) {

@@ -8,10 +8,9 @@ use std::{
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD, read::DecoderReader};
 use bbb_digest::Digest;
+use bbb_tool_wire::go::Output;
 use chrono::DateTime;
 use serde::{Deserialize, Serialize};
-
-use super::local::Output;
 
 const MAX_LINE_BYTES: u64 = 4096;
 
@@ -115,7 +114,13 @@ impl Response {
     pub(super) fn found(id: i64, output: &Output, disk_path: PathBuf) -> Self {
         let time = DateTime::from_timestamp_nanos(output.made_at_ns.cast_signed());
         let time = Some(time.to_rfc3339());
-        Self { output_id: output.id.clone(), size: output.size, time, disk_path, ..Self::to(id) }
+        Self {
+            output_id: output.id.clone(),
+            size: output.blob.size,
+            time,
+            disk_path,
+            ..Self::to(id)
+        }
     }
 
     /// Writes one line to stdout, which no other thread interrupts.

@@ -19,7 +19,10 @@ use axum::{
 };
 use bbb_access::Rights;
 use bbb_digest::{Digest, Function};
-use bbb_save_wire::{BlobName, Found, Saved, Wanted};
+use bbb_tool_wire::{
+    BlobName,
+    files::{Found, Saved, Wanted},
+};
 use futures::future::try_join_all;
 use http::Method;
 use percent_encoding::percent_decode_str;
@@ -36,7 +39,7 @@ use crate::{
 };
 
 pub(super) static TOOL: Tool = Tool {
-    name: bbb_save_wire::TOOL,
+    name: bbb_tool_wire::files::TOOL,
     title: "Any CI job",
     setup,
     serve: |call| Box::pin(serve(call)),

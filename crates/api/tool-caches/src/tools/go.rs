@@ -8,10 +8,12 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use bbb_access::Rights;
-use bbb_digest::{Digest, Function};
+use bbb_tool_wire::{
+    BlobName,
+    go::{MAX_BATCH, Output},
+};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{Method, StatusCode};
-use serde::{Deserialize, Serialize};
 
 use crate::{
     call::Call,
@@ -23,28 +25,14 @@ use crate::{
 };
 
 pub(super) static TOOL: Tool = Tool {
-    name: "go",
+    name: bbb_tool_wire::go::TOOL,
     title: "Go",
     setup,
     serve: |call| Box::pin(serve(call)),
     unavailable: as_fault,
 };
 
-const MAX_BATCH: usize = 256;
 const MAX_ID_BYTES: usize = 256;
-
-/// An action's output. `POST store` takes a list of these.
-#[derive(Deserialize, Serialize)]
-struct Output {
-    action: String,
-    hash: String,
-    size: i64,
-    /// Go's id of the output.
-    id: String,
-    made_in_us: u64,
-    #[serde(default)]
-    made_at_ns: u64,
-}
 
 async fn serve(call: &mut Call<'_>) -> Result<Response> {
     match (&call.head.method, call.key) {
@@ -55,7 +43,6 @@ async fn serve(call: &mut Call<'_>) -> Result<Response> {
     }
 }
 
-/// Takes a list of action ids, and returns an [`Output`] or `null` for each.
 async fn look_up(call: &mut Call<'_>) -> Result<Response> {
     let actions: Vec<String> = call.json().await?;
     check(actions.len(), &actions)?;
@@ -65,10 +52,8 @@ async fn look_up(call: &mut Call<'_>) -> Result<Response> {
         call.counts.lookup(entry.as_ref().map(|entry| entry.made_in));
         let Entry { digest, note, made_in, made_at_ns, .. } = entry?;
         call.counts.read_bytes += digest.size_bytes();
-        let hash = digest.hex().to_string();
-        let size = digest.size_bytes().cast_signed();
         let made_in_us = made_in.as_micros() as u64;
-        Some(Output { action, hash, size, id: note, made_in_us, made_at_ns })
+        Some(Output { action, blob: BlobName::of(digest), id: note, made_in_us, made_at_ns })
     };
     Ok(Json(actions.into_iter().zip(entries).map(output).collect::<Vec<_>>()).into_response())
 }
@@ -79,9 +64,8 @@ async fn store(call: &mut Call<'_>) -> Result<Response> {
     check(outputs.len(), outputs.iter().flat_map(|output| [&output.action, &output.id]))?;
     let mut writes = Vec::new();
     let mut size_bytes = 0;
-    for Output { action, hash, size, id, made_in_us, made_at_ns } in outputs {
-        let digest = Digest::parse(Function::Sha256, &hash, size);
-        let digest = digest.map_err(|error| Error::Invalid(error.to_string()))?;
+    for Output { action, blob, id, made_in_us, made_at_ns } in outputs {
+        let digest = blob.digest().map_err(|error| Error::Invalid(error.to_string()))?;
         size_bytes += digest.size_bytes();
         let made_in = Duration::from_micros(made_in_us);
         let entry = Entry { note: id, made_at_ns, ..Entry::blob(digest, made_in) };

@@ -1,10 +1,11 @@
-//! The JSON messages between the commands `cache save` and `cache restore` and a node.
+//! The messages of `cache save` and `cache restore`.
 //!
 //! Each side has its own type `P` for a set of paths. A node keeps any text, while the commands refuse a path that
 //! leaves their folder. A node also stores a [`Saved`] as JSON, so no field may be renamed.
 
-use bbb_digest::{Digest, DigestError, Function};
 use serde::{Deserialize, Serialize};
+
+use crate::BlobName;
 
 /// The name of these commands' cache in a node's routes and entries.
 pub const TOOL: &str = "files";
@@ -46,27 +47,4 @@ pub struct Found<P> {
     /// The others, oldest first.
     #[serde(default = "Vec::new")]
     pub earlier: Vec<Saved<P>>,
-}
-
-/// A SHA-256 digest that has not been validated.
-#[derive(Debug, Deserialize, Serialize)]
-pub struct BlobName {
-    hash: String,
-    size: i64,
-}
-
-impl BlobName {
-    /// The name of a SHA-256 digest.
-    #[must_use]
-    pub fn of(digest: Digest) -> Self {
-        Self { hash: digest.hex().to_string(), size: digest.size_bytes().cast_signed() }
-    }
-
-    /// Validates the name.
-    ///
-    /// # Errors
-    /// If the hash is no SHA-256 hash, or the size is negative.
-    pub fn digest(&self) -> Result<Digest, DigestError> {
-        Digest::parse(Function::Sha256, &self.hash, self.size)
-    }
 }

@@ -1,0 +1,31 @@
+//! The JSON messages between a node and the commands that serve other tools' caches, one module for each cache.
+
+pub mod files;
+pub mod go;
+
+use bbb_digest::{Digest, DigestError, Function};
+use serde::{Deserialize, Serialize};
+
+/// A SHA-256 digest that has not been validated.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct BlobName {
+    hash: String,
+    /// In bytes.
+    pub size: i64,
+}
+
+impl BlobName {
+    /// The name of a SHA-256 digest.
+    #[must_use]
+    pub fn of(digest: Digest) -> Self {
+        Self { hash: digest.hex().to_string(), size: digest.size_bytes().cast_signed() }
+    }
+
+    /// Validates the name.
+    ///
+    /// # Errors
+    /// If the hash is no SHA-256 hash, or the size is negative.
+    pub fn digest(&self) -> Result<Digest, DigestError> {
+        Digest::parse(Function::Sha256, &self.hash, self.size)
+    }
+}
