@@ -96,6 +96,8 @@ pub async fn isolation(
 }
 
 /// Returns incompressible pseudo-random bytes, seeded differently for each call and process.
+///
+/// A blob of a few bytes may still equal an earlier one, so a check must not expect a store to lack it.
 pub fn data(len: usize) -> Vec<u8> {
     static CALLS: AtomicU64 = AtomicU64::new(0);
     let call = CALLS.fetch_add(1, Ordering::Relaxed);
@@ -235,17 +237,14 @@ async fn rejects_decompression_bomb(cas: &dyn Cas) {
 
 async fn stores_hashed_files(cas: &dyn Cas) {
     let folder = std::env::temp_dir();
-    for len in [1, 2 << 20] {
+    for len in [100, 2 << 20] {
         let bytes = data(len);
         let digest = Digest::of(Function::Sha256, &bytes);
         let name = Digest::of(Function::Sha256, &data(32));
         let path = folder.join(format!("conformance-{}", name.hex()));
         std::fs::write(&path, &bytes).unwrap();
         let file = HashedFile::hash(Function::Sha256, &path).unwrap();
-        // Flip a bit, because two random one-byte blobs could be equal.
-        let mut others = bytes.clone();
-        others[0] ^= 1;
-        let wrong = Digest::of(Function::Sha256, &others);
+        let wrong = Digest::of(Function::Sha256, &data(len));
         let put = cas.put(wrong, HashedFile::hash(Function::Sha256, &path).unwrap().into()).await;
         assert!(matches!(put, Err(Error::Mismatch { .. })), "{put:?}");
         cas.put(digest, file.into()).await.unwrap();
