@@ -43,11 +43,14 @@ impl JournalFolder {
         tasks: &TaskGroup,
     ) -> io::Result<Arc<Self>> {
         fs::create_dir_all(&folder)?;
+        // Not in the task: it would remove the directory that a write has just made.
+        let hosts = hosts(&folder);
         let journals = Arc::new(Self { folder, external_entries, cache_entries: Mutex::default() });
         let stop = tasks.stop();
         let for_task = Arc::clone(&journals);
         tasks.spawn("log journal accounting", async move {
-            if let Some(Err(error)) = stop.until_requested(for_task.register_existing()).await {
+            let registered = stop.until_requested(for_task.register_existing(hosts)).await;
+            if let Some(Err(error)) = registered {
                 tracing::warn!(%error, "Failed to count the previous run's log journal against the cache size; disk use may exceed --cache_size");
             }
         });
@@ -55,13 +58,10 @@ impl JournalFolder {
     }
 
     /// Registers the entries already on disk with the disk cache.
-    async fn register_existing(&self) -> Result<()> {
-        let folder = self.folder.clone();
-        let hosts = move || {
-            let hosts = hosts(&folder);
-            hosts.map_err(|error| Error::unavailable("listing log journal entries", error))
-        };
-        for host in blocking("listing log journal entries", hosts).await? {
+    async fn register_existing(&self, hosts: io::Result<Vec<LogHost>>) -> Result<()> {
+        for host in
+            hosts.map_err(|error| Error::unavailable("listing log journal entries", error))?
+        {
             for entry in self.list(host, 0).await? {
                 let path = self.path(&entry);
                 let Ok(metadata) = path.symlink_metadata() else { continue };

@@ -109,6 +109,19 @@ async fn folder_conforms_and_counts_against_the_cache_size() {
     assert!(left.ends_with(&again), "{again:?}");
 }
 
+#[tokio::test]
+async fn empty_directories_are_removed_before_the_first_write_can_begin() {
+    let folder = tempfile::tempdir().unwrap();
+    let tasks = TaskGroup::new("test");
+    let disk = Disk::open(DiskSettings::new(folder.path().join("store"), 1 << 20), &tasks).unwrap();
+    let journals = folder.path().join("journal");
+    let empty = journals.join(EntryName::folder(LogHost(7)));
+    std::fs::create_dir_all(&empty).unwrap();
+    // No task has run yet, because this runtime has one thread.
+    JournalFolder::start(journals, disk.external_entries(), &tasks).unwrap();
+    assert!(!empty.exists());
+}
+
 #[test]
 fn entry_names_parse_only_in_canonical_form() {
     let name = entry(7, 0x0123_4567_89ab, 0x1234);
