@@ -137,8 +137,10 @@ async fn outage_fails_only_calls_that_need_the_bucket() {
     node.cas().put(digest, bytes.into()).await.unwrap();
     node.faulty.set(Faults { outage: true, ..Faults::default() });
     let absent = Digest::of(Function::Sha256, b"absent");
+    // Not the blob of the write, which a read may find in the local cache.
+    let unknown = Digest::of(Function::Sha256, b"unknown");
     let (got, put) = future::join(
-        node.cas().get(absent, Wanted::ALL),
+        node.cas().get(unknown, Wanted::ALL),
         node.cas().put(absent, b"absent".to_vec().into()),
     )
     .await;
