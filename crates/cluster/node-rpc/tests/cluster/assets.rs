@@ -122,6 +122,7 @@ async fn owner_that_was_late_for_another_call_still_fetches() {
     let bounds = Bounds { hint_batch: Duration::from_millis(50), ..Bounds::default().times(20) };
     let rig = Rig::with(&["a", "b"], bounds).await;
     rig.cede_ownership("a", "b");
+    assert!(fetch(&rig, "a", LONG).await.is_some(), "the nodes are connected");
     rig.node("b").link.set(State::Hung);
     // The write waits until its hint to the owner has timed out.
     let (digest, bytes) = rig.blob_of(&["b"], 500_000);

@@ -2,6 +2,7 @@
 
 use std::{
     net::SocketAddr,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -79,20 +80,17 @@ async fn carry(mut from: TcpStream, node: SocketAddr, mut state: watch::Receiver
     from.set_nodelay(true).unwrap();
     let Ok(mut to) = TcpStream::connect(node).await else { return };
     to.set_nodelay(true).unwrap();
+    // The copy keeps its buffered bytes during a hang, so the connection resumes afterwards.
+    let mut copy = pin!(io::copy_bidirectional(&mut from, &mut to));
     loop {
+        let now = *state.borrow_and_update();
+        if now == State::Cut {
+            return;
+        }
         tokio::select! {
             biased;
-            changed = state.changed() => {
-                if changed.is_err() || *state.borrow() == State::Cut {
-                    return;
-                }
-                // Buffered bytes are lost on a hang, so the connection cannot resume.
-                if *state.borrow() == State::Hung {
-                    drop(state.wait_for(|state| *state != State::Hung).await);
-                    return;
-                }
-            }
-            _ = io::copy_bidirectional(&mut from, &mut to) => return,
+            changed = state.changed() => if changed.is_err() { return },
+            _ = &mut copy, if now == State::Whole => return,
         }
     }
 }
