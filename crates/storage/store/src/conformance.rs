@@ -237,14 +237,15 @@ async fn rejects_decompression_bomb(cas: &dyn Cas) {
 
 async fn stores_hashed_files(cas: &dyn Cas) {
     let folder = std::env::temp_dir();
-    for len in [100, 2 << 20] {
+    for len in [1, 2 << 20] {
         let bytes = data(len);
         let digest = Digest::of(Function::Sha256, &bytes);
         let name = Digest::of(Function::Sha256, &data(32));
         let path = folder.join(format!("conformance-{}", name.hex()));
         std::fs::write(&path, &bytes).unwrap();
         let file = HashedFile::hash(Function::Sha256, &path).unwrap();
-        let wrong = Digest::of(Function::Sha256, &data(len));
+        // A random hash, because the store may have any blob of one byte.
+        let wrong = Digest::from_raw(Function::Sha256, &data(32), len as u64).unwrap();
         let put = cas.put(wrong, HashedFile::hash(Function::Sha256, &path).unwrap().into()).await;
         assert!(matches!(put, Err(Error::Mismatch { .. })), "{put:?}");
         cas.put(digest, file.into()).await.unwrap();
