@@ -68,7 +68,7 @@ begin_elsewhere() {
   local other name kept=() number
   for ((number = $1; number < $1 + 12; number++)); do
     name=$(stopwatch start --server="$(url n2)" --seed=$number --length_ms=$(($2 * 1000)) --patience_s=10) || break
-    if ! grep -q ' n2$' <(stopwatch stage --server="$(url n2)" --name="$name"); then
+    if ! stopwatch stage --server="$(url n2)" --name="$name" | grep ' n2$' >/dev/null; then
       sleep 0.5
       printf '%s %d.000%05d00000\n' "$name" "$2" "$number"
       break
