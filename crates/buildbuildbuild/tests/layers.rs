@@ -193,6 +193,15 @@ fn cargo_run_builds_the_node_with_the_features_of_a_release() {
     assert!(differing.is_empty(), "a default member adds features to {differing:#?}");
 }
 
+#[test]
+fn the_tests_reuse_what_cargo_run_has_compiled() {
+    let run = crates_with_features(&["--manifest-path=../../Cargo.toml", FOR_BINARIES]);
+    let tests = crates_with_features(&["--workspace", FOR_TESTS]);
+    assert!(run.len() > 100, "cargo tree was not understood: {run:?}");
+    let differing: Vec<_> = run.difference(&tests).collect();
+    assert!(differing.is_empty(), "only the tests ask for some feature of {differing:#?}");
+}
+
 /// Build dependencies are left out, because `cargo tree` does not tell their variants apart.
 const FOR_BINARIES: &str = "--edges=normal,no-proc-macro";
 const FOR_TESTS: &str = "--edges=normal,dev,no-proc-macro";

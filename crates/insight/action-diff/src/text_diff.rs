@@ -5,7 +5,10 @@ use std::time::{Duration, Instant};
 use bbb_digest::Digest;
 use bbb_store::{Cas, CasExt as _};
 use serde::Serialize;
-use similar::{Algorithm, ChangeTag};
+use similar::{
+    ChangeTag, DiffOp,
+    algorithms::{Capture, Compact, Replace, myers},
+};
 
 use crate::load::{Error, if_readable};
 use crate::whitespace::{LineEnds, invisible_change, without_ending};
@@ -98,8 +101,7 @@ async fn off_reactor<T: Send + 'static>(
 pub fn diff_text(before: &str, after: &str) -> Vec<DiffLine> {
     let before: Vec<_> = before.split_inclusive('\n').collect();
     let after: Vec<_> = after.split_inclusive('\n').collect();
-    let deadline = Some(Instant::now() + MAX_SEARCH);
-    let edits = similar::capture_diff_slices_deadline(Algorithm::Myers, &before, &after, deadline);
+    let edits = edits(&before, &after);
     let ends = LineEnds::of(&before, &after);
     let mut lines = Vec::new();
     for hunk in similar::group_diff_ops(edits, CONTEXT_LINES) {
@@ -121,6 +123,21 @@ pub fn diff_text(before: &str, after: &str) -> Vec<DiffLine> {
         }
     }
     lines
+}
+
+/// Calls one algorithm directly, because `similar::capture_diff_slices` compiles all of them.
+fn edits(before: &[&str], after: &[&str]) -> Vec<DiffOp> {
+    let deadline = Some(Instant::now() + MAX_SEARCH);
+    let mut capture = Compact::new(Replace::new(Capture::new()), before, after);
+    let Ok(()) = myers::diff_deadline(
+        &mut capture,
+        before,
+        0..before.len(),
+        after,
+        0..after.len(),
+        deadline,
+    );
+    capture.into_inner().into_inner().into_ops()
 }
 
 fn line(kind: LineKind, text: &str) -> DiffLine {

@@ -14,7 +14,6 @@ pub mod delete;
 mod error;
 pub mod folder;
 mod hang_up;
-#[cfg(any(test, feature = "conformance"))]
 pub mod hostile;
 mod http_options;
 mod list;

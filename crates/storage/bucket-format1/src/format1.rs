@@ -84,7 +84,6 @@ impl Format1 {
     }
 }
 
-#[cfg(feature = "conformance")]
 impl Format1 {
     /// Empties the existence cache.
     pub fn forget_existence(&self) {

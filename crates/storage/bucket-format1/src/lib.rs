@@ -11,7 +11,6 @@ mod existence;
 mod existence_cache;
 mod fetch;
 mod format1;
-#[cfg(any(test, feature = "conformance"))]
 #[allow(clippy::panic, reason = "a check that fails panics")]
 pub mod hostile;
 mod identity_check;

@@ -100,7 +100,6 @@ impl MergedWrites {
         QueuedWrite { table: self, id, number: state.last_number, writes }
     }
 
-    #[cfg(feature = "conformance")]
     pub(super) fn is_empty(&self) -> bool {
         lock(&self.0).is_empty()
     }

@@ -33,10 +33,8 @@ mod eviction;
 mod findings;
 mod garbage;
 mod hedge;
-#[cfg(any(test, feature = "conformance"))]
 pub mod hostile;
 mod index;
-#[cfg(feature = "conformance")]
 pub mod internals;
 mod inventory;
 mod item;

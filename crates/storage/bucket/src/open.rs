@@ -87,7 +87,6 @@ impl Bucket {
     }
 
     /// Creates a tier from existing clients, for a bucket that [`Self::create_packs`] has set up. Sends no request.
-    #[cfg(any(test, feature = "conformance"))]
     pub fn over_packs(objects: Objects, settings: BucketSettings, group: &TaskGroup) -> Arc<Self> {
         let bucket = Self::assemble(
             objects,
@@ -101,7 +100,6 @@ impl Bucket {
     }
 
     /// Sets up an empty bucket in format 2. Returns whether that has succeeded.
-    #[cfg(any(test, feature = "conformance"))]
     pub async fn create_packs(objects: Objects, settings: &BucketSettings) -> bool {
         let store = Store::new(objects, settings.deadline);
         let version =

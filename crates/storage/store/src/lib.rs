@@ -4,7 +4,7 @@
 //! [`QueueStore`] are what a node asks of its own disk, [`BackingStores`] and [`Existence`] what it asks of the bucket.
 //!
 //! Every implementation promises that it serves no byte whose hash was not checked on the way in, never reports a
-//! fault as a miss, and bounds every buffer. The `conformance` feature has the test suite for these promises.
+//! fault as a miss, and bounds every buffer. [`conformance`] has the test suite for these promises.
 //!
 //! The stores themselves are in `bbb-disk` and `bbb-bucket`; `bbb-tiers` combines them.
 
@@ -35,7 +35,6 @@ pub mod write_time;
 
 pub mod checked;
 pub mod chunking;
-#[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod journal;
 pub mod zstd;

@@ -148,11 +148,14 @@ async fn ignores_bytes_outside_the_response_body() {
 }
 
 /// A server that sends `start` and then repeats `more` forever.
-async fn endless(start: &'static [u8], more: &'static [u8]) -> Server {
-    Server::new(move |mut stream, _| async move {
-        send(&mut stream, start).await;
-        let more = more.repeat((64 << 10) / more.len());
-        while stream.write_all(&more).await.is_ok() {}
+async fn endless(start: &'static [u8], more: &[u8]) -> Server {
+    let more = more.repeat((64 << 10) / more.len());
+    Server::new(move |mut stream, _| {
+        let more = more.clone();
+        async move {
+            send(&mut stream, start).await;
+            while stream.write_all(&more).await.is_ok() {}
+        }
     })
     .await
 }
@@ -168,7 +171,7 @@ async fn rejects_oversized_responses() {
         ("a claim", Server::always(claimed).await),
         ("a byte too much", Server::always(just).await),
         ("no length", endless(b"HTTP/1.1 200 OK\r\n\r\n", b"x").await),
-        ("chunks", endless(chunked, b"5\r\nhello\r\n").await),
+        ("chunks", endless(chunked, format!("ff\r\n{:255}\r\n", "").as_bytes()).await),
     ] {
         let (failed, message) = rig.failure(&[&server.url("/")], &[]).await;
         assert_eq!(
