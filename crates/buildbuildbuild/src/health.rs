@@ -38,11 +38,12 @@ use tokio::{
 
 pub(crate) use self::{bucket::BUCKET_CHECK_DEADLINE, findings::Finding, peers::PeerSources};
 use self::{
+    findings::Diagnosis,
     kinds::FindingKind,
     peers::PeerCheck,
     workers::{WorkerCheck, WorkerSample},
 };
-use crate::{distrust::Cutoff, flags::Settings, work::Work};
+use crate::{distrust::Cutoff, flags::Settings, namespaces::NamespaceRefusal, work::Work};
 
 const UPDATE_EVERY: Duration = Duration::from_millis(250);
 
@@ -52,8 +53,8 @@ pub(crate) struct NodeHealth {
     pub(crate) health: Health,
     name: Arc<str>,
     view: Option<watch::Receiver<Arc<ClusterView>>>,
-    /// The cause of each of this node's own findings, by the id of its kind.
-    causes: Arc<Mutex<BTreeMap<&'static str, String>>>,
+    /// This node's own findings, by the id of their kind.
+    diagnoses: Arc<Mutex<BTreeMap<&'static str, Diagnosis>>>,
     /// When the latest finished round of [`bucket::watch`] began. `None` without a bucket.
     bucket_round_began: Option<watch::Sender<Instant>>,
     identities: Option<Arc<Identities>>,
@@ -78,7 +79,7 @@ impl NodeHealth {
             health: Health::default(),
             name: settings.node_name.as_str().into(),
             view: peers.as_ref().map(|peers| peers.view.clone()),
-            causes: Arc::default(),
+            diagnoses: Arc::default(),
             bucket_round_began: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
             identities,
         };
@@ -122,19 +123,29 @@ impl NodeHealth {
 
     /// Sets the finding of this kind, with what was observed, or clears it. A cause is lowercase and has no full stop.
     pub(crate) fn report(&self, kind: &'static FindingKind, cause: Option<String>) {
-        let mut causes = lock(&self.causes);
-        let before = match &cause {
-            Some(cause) => causes.insert(kind.id, cause.clone()),
-            None => causes.remove(kind.id),
+        self.set(kind, cause.map(|cause| Diagnosis { cause, remedy: kind.remedy.to_owned() }));
+    }
+
+    /// Sets the finding of a worker without namespaces, which lasts until the node restarts.
+    pub(crate) fn report_no_sandbox(&self, NamespaceRefusal { cause, remedy }: NamespaceRefusal) {
+        self.set(&kinds::NO_SANDBOX, Some(Diagnosis { cause, remedy }));
+    }
+
+    fn set(&self, kind: &'static FindingKind, diagnosis: Option<Diagnosis>) {
+        let mut diagnoses = lock(&self.diagnoses);
+        let before = match &diagnosis {
+            Some(diagnosis) => diagnoses.insert(kind.id, diagnosis.clone()),
+            None => diagnoses.remove(kind.id),
         };
-        if before.is_some() == cause.is_some() {
+        if before.is_some() == diagnosis.is_some() {
             return;
         }
-        let first = kinds::ALL.iter().find(|kind| causes.contains_key(kind.id));
+        let first = kinds::ALL.iter().find(|kind| diagnoses.contains_key(kind.id));
         self.health.set(first.map(|kind| kind.state).unwrap_or_default());
-        drop(causes);
+        drop(diagnoses);
+        // The log escapes quotes, which would break a command in the diagnosis's own remedy.
         let FindingKind { id: finding, remedy, .. } = *kind;
-        match cause {
+        match diagnosis.map(|diagnosis| diagnosis.cause) {
             None => tracing::info!(finding, "Health finding cleared"),
             // Any client can cause this one, by a typing error.
             Some(cause) if *kind == kinds::REFUSED_ACTIONS => {
@@ -166,12 +177,12 @@ impl NodeHealth {
     /// The findings of all members, the most important first.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         self.health.ask();
-        findings::merge(&self.name, |kind| self.cause(kind), self.view().as_deref())
+        findings::merge(&self.name, |kind| self.diagnosis(kind), self.view().as_deref())
     }
 
     /// Whether this node itself has a finding.
     pub(crate) fn has(&self, kind: &FindingKind) -> bool {
-        lock(&self.causes).contains_key(kind.id)
+        lock(&self.diagnoses).contains_key(kind.id)
     }
 
     /// This node's own findings, as it advertises them to other members.
@@ -186,7 +197,11 @@ impl NodeHealth {
 
     /// What this node has observed, if it has the finding.
     pub(crate) fn cause(&self, kind: &FindingKind) -> Option<String> {
-        lock(&self.causes).get(kind.id).cloned()
+        self.diagnosis(kind).map(|diagnosis| diagnosis.cause)
+    }
+
+    fn diagnosis(&self, kind: &FindingKind) -> Option<Diagnosis> {
+        lock(&self.diagnoses).get(kind.id).cloned()
     }
 
     fn view(&self) -> Option<Arc<ClusterView>> {

@@ -25,6 +25,7 @@ pub mod log_writer;
 mod logs;
 mod membership;
 mod memory;
+mod namespaces;
 pub mod node;
 mod open_files;
 mod operator;

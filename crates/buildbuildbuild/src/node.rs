@@ -61,6 +61,9 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
     let health = start_health(&settings, &data, &parts, &groups);
+    if let Some(refusal) = capabilities.as_ref().and_then(|it| it.namespace_refusal.clone()) {
+        health.report_no_sandbox(refusal);
+    }
     let dependencies = parts.dependencies(&settings, &data, &health);
     let gate = dependencies.gate()?;
     let NodeData { bucket, membership, disk, insight, storage, .. } = &data;

@@ -162,7 +162,7 @@ impl Cluster for ClusterState {
             label: finding.kind.state.name(),
             title: finding.title(),
             detail: finding.sentence().map(|cause| cause + " ").unwrap_or_default()
-                + finding.kind.remedy,
+                + &finding.remedy,
             nodes: finding.nodes,
         });
         findings.collect()

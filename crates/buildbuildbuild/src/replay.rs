@@ -8,7 +8,7 @@ use bbb_sandbox::{Config, DEFAULT_MOUNT_POINT, ExecRoot, ImageRoot, Mode, Reques
 use futures::{FutureExt as _, future::BoxFuture};
 use tokio::signal::ctrl_c;
 
-use crate::summary::ALLOW_NAMESPACES;
+use crate::namespaces::NamespaceRefusal;
 
 /// How often the command's output is passed on.
 const COPY_EVERY: Duration = Duration::from_millis(50);
@@ -35,9 +35,10 @@ async fn run(action: &InImage) -> anyhow::Result<i32> {
         folders: vec![scratch.into(), action.root.clone()],
         ..Config::new(scratch.into())
     };
-    let sandbox = bbb_sandbox::start(config).await;
-    let sandbox =
-        sandbox.with_context(|| format!("cannot start the sandbox. {ALLOW_NAMESPACES}"))?;
+    let sandbox = bbb_sandbox::start(config).await.map_err(|error| {
+        let NamespaceRefusal { cause, remedy } = NamespaceRefusal::diagnose(&error);
+        anyhow::anyhow!("cannot start the sandbox: {cause}. {remedy}")
+    })?;
     let mut stdout = fs::File::open(&request.stdout)?;
     let mut stderr = fs::File::open(&request.stderr)?;
     let mut running = pin!(sandbox.run(request));

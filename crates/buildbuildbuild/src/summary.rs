@@ -9,10 +9,14 @@ use std::net::SocketAddr;
 use bbb_bucket::PROMISE_WITH_LIMIT;
 
 pub use actions::WorkerCapabilities;
-pub(crate) use actions::{ALLOW_NAMESPACES, KILL_SINGLE_PROCESSES, PROVIDE_FUSE, sandbox_remedy};
+pub(crate) use actions::{KILL_SINGLE_PROCESSES, PROVIDE_FUSE, sandbox_remedy};
 
 use crate::exposure::{open_cluster, open_executor, unreachable_port};
 use crate::flags::{BucketFlags, ClusterFlags, PagesMode, Settings, format_bytes, format_duration};
+
+/// The last line of an unoptimized build's summary.
+const DEBUG_BUILD: &str = "this is a debug build: good for trying out, but not for measuring; \
+    cargo run --release and cargo install give the optimized one";
 
 /// Lines for the terminal or the log, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,7 +56,7 @@ pub fn summary(
         ));
     }
     lines.extend(pages_line(settings, bound.port));
-    lines.extend(settings.notes().iter().cloned());
+    lines.extend(last_lines(settings));
     let mut warnings = Vec::from_iter(open_executor(settings, bound.port));
     warnings.extend(cluster.and_then(|(cluster, gossip)| open_cluster(settings, cluster, gossip)));
     warnings.extend(cluster.and_then(|(cluster, _)| unreachable_port(cluster, bound.port)));
@@ -68,8 +72,11 @@ pub(crate) fn of_external_worker(
     let mut lines = first_lines(settings, "worker");
     lines.extend(capabilities.lines(settings));
     lines.push(format!("takes its actions from {server}, and listens nowhere"));
-    lines.extend(settings.notes().iter().cloned());
-    Summary { lines, warnings: Vec::new() }
+    lines.extend(last_lines(settings));
+    // A node warns through its health finding instead.
+    let warning = (capabilities.namespace_refusal.as_ref())
+        .map(|it| format!("actions run without a sandbox: {}. {}", it.cause, it.remedy));
+    Summary { lines, warnings: Vec::from_iter(warning) }
 }
 
 fn first_lines(settings: &Settings, role: &str) -> Vec<String> {
@@ -91,6 +98,10 @@ fn first_lines(settings: &Settings, role: &str) -> Vec<String> {
             format_bytes(settings.memory_bytes)
         ),
     ]
+}
+
+fn last_lines(settings: &Settings) -> impl Iterator<Item = String> {
+    settings.notes().iter().cloned().chain(cfg!(debug_assertions).then(|| DEBUG_BUILD.to_owned()))
 }
 
 /// Where clients find the node, and what they need.
@@ -194,6 +205,7 @@ mod tests {
         assert_eq!(lines[1], "keeps up to 12.5 GiB in /var/cache/b, and 2 GiB in memory");
         assert!(lines[2].contains("--remote_cache=grpc://10.1.2.3:1234 //..."), "{lines:?}");
         assert!(lines[3].contains("--worker_slots=4"), "{lines:?}");
+        assert_eq!(lines.last().unwrap().contains("not for measuring"), cfg!(debug_assertions));
         assert!(warnings.is_empty());
     }
 

@@ -7,16 +7,17 @@ use std::{
     time::Instant,
 };
 
-use bbb_sandbox::{Enforced, Mode, Probe, Sandbox as _};
+use bbb_sandbox::{Enforced, Launched, Mode, Probe, Sandbox as _};
 use bbb_sync::with_causes;
 use rustix::process::{Resource, getrlimit};
 use tempfile::TempDir;
 
 use super::finding::Check;
 use crate::{
-    flags::{SandboxChoice, Settings, format_bytes, free_bytes},
+    flags::{Settings, format_bytes, free_bytes},
+    namespaces::NamespaceRefusal,
     open_files,
-    summary::{ALLOW_NAMESPACES, KILL_SINGLE_PROCESSES, PROVIDE_FUSE, sandbox_remedy},
+    summary::{KILL_SINGLE_PROCESSES, PROVIDE_FUSE, sandbox_remedy},
 };
 
 /// More slots for each core than this only make actions wait for the processor.
@@ -107,7 +108,7 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings) {
     let Ok(scratch) = scratch_folder(&settings.cache_dir) else { return };
     match bbb_sandbox::start(settings.sandbox_config(scratch.path())).await {
         Ok(sandbox) => {
-            report_sandbox(&mut check, sandbox.probe(), settings.sandbox);
+            report_sandbox(&mut check, &sandbox);
             report_network(&mut check, sandbox.probe(), settings.sandbox_network);
             if let Some(flags) = settings.actions.layer_flags() {
                 match bbb_input_layer::trial(&sandbox, scratch.path()).await {
@@ -153,19 +154,20 @@ fn report_network(check: &mut Check<'_>, probe: &Probe, is_on_by_default: bool) 
     }
 }
 
-fn report_sandbox(check: &mut Check<'_>, probe: &Probe, choice: SandboxChoice) {
+fn report_sandbox(check: &mut Check<'_>, sandbox: &Launched) {
+    let probe = sandbox.probe();
     let consequence = "Actions can read and change all that the node can, including the cache.";
-    match (probe.mode, choice) {
-        (Mode::None, SandboxChoice::None) => {
+    match (probe.mode, sandbox.namespace_error()) {
+        (Mode::None, None) => {
             check.warning(
                 "--sandbox=none turns the sandbox off",
                 consequence,
                 "Leave the flag out.",
             );
         }
-        (Mode::None, _) => {
-            let what = format!("namespaces are unavailable: {}", probe.notes.join("; "));
-            check.warning(what, consequence, ALLOW_NAMESPACES);
+        (Mode::None, Some(error)) => {
+            let NamespaceRefusal { cause, remedy } = NamespaceRefusal::diagnose(error);
+            check.warning(format!("namespaces are unavailable: {cause}"), consequence, remedy);
         }
         _ => check.ok(format!("namespaces work; actions run as {}", probe.actor)),
     }

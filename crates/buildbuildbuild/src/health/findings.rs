@@ -7,6 +7,13 @@ use super::kinds::{self, FindingKind};
 /// How many nodes a title names.
 const MAX_NAMED: usize = 3;
 
+/// What this node knows about a problem of its own.
+#[derive(Clone, Debug)]
+pub(super) struct Diagnosis {
+    pub(super) cause: String,
+    pub(super) remedy: String,
+}
+
 /// A problem of one or more nodes.
 #[derive(Debug)]
 pub(crate) struct Finding {
@@ -15,6 +22,8 @@ pub(crate) struct Finding {
     pub(crate) nodes: Vec<String>,
     /// What this node has observed. Other nodes advertise only the kind.
     pub(crate) cause: Option<String>,
+    /// The remedy for that cause, or else the one of the kind.
+    pub(crate) remedy: String,
 }
 
 impl Finding {
@@ -42,7 +51,7 @@ impl Finding {
             "title": self.title(),
             "nodes": self.nodes,
             "cause": self.sentence(),
-            "remedy": self.kind.remedy,
+            "remedy": self.remedy,
         })
     }
 }
@@ -54,19 +63,22 @@ pub(super) fn advertises(load: &Load, kind: &FindingKind) -> bool {
         || load.disk_failing && *kind == kinds::DISK_FAILING
 }
 
-/// Merges the findings of the node `name`, whose causes `own` gives, with those of the other members.
+/// Merges the findings of the node `name`, whose diagnoses `own` gives, with those of the other members.
 pub(super) fn merge(
     name: &str,
-    own: impl Fn(&FindingKind) -> Option<String>,
+    own: impl Fn(&FindingKind) -> Option<Diagnosis>,
     view: Option<&ClusterView>,
 ) -> Vec<Finding> {
     let findings = kinds::ALL.iter().map(|&kind| {
-        let cause = own(kind);
+        let (cause, remedy) = match own(kind) {
+            Some(Diagnosis { cause, remedy }) => (Some(cause), remedy),
+            None => (None, kind.remedy.to_owned()),
+        };
         let mut nodes = Vec::from_iter(cause.as_ref().map(|_| name.to_owned()));
         let others = view.into_iter().flat_map(ClusterView::others);
         let others = others.filter(|member| advertises(&member.properties.load, kind));
         nodes.extend(others.map(|member| member.id.name.to_string()));
-        Finding { kind, nodes, cause }
+        Finding { kind, nodes, cause, remedy }
     });
     let mut findings: Vec<_> = findings.filter(|finding| !finding.nodes.is_empty()).collect();
     // Without any worker, the properties of the refused actions do not matter.
@@ -83,7 +95,8 @@ mod tests {
     #[test]
     fn many_full_disks_make_one_title() {
         let nodes = (1..6).map(|number| format!("n{number}")).collect();
-        let finding = Finding { kind: &kinds::DISK_FULL, nodes, cause: None };
+        let finding =
+            Finding { kind: &kinds::DISK_FULL, nodes, cause: None, remedy: String::new() };
         assert_eq!(finding.title(), "The disk is full on n1, n2, n3 and 2 more");
     }
 

@@ -61,6 +61,7 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &FILES_DELETED,
     &POLICY_REFUSED,
     &POLICIES_DIFFER,
+    &NO_SANDBOX,
 ];
 
 pub(crate) const DISK_FAILING: FindingKind = FindingKind {
@@ -250,6 +251,15 @@ pub(crate) const POLICIES_DIFFER: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "Not all nodes have the same policy, so a client's rights depend on the node that it reaches",
     remedy: "Give every node the same file with --policy, also the workers.",
+};
+
+pub(crate) const NO_SANDBOX: FindingKind = FindingKind {
+    bit: 1 << 28,
+    id: "no_sandbox",
+    state: HealthState::Degraded("no sandbox"),
+    severity: Severity::Warning,
+    title: "Actions run without a sandbox on {nodes}, so they can read and change all that the node can",
+    remedy: "Allow user namespaces as that node's startup summary or status says, and restart it. --sandbox=none accepts the risk.",
 };
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use crate::{
     flags::{KeepExecRoot, Settings},
     groups::Groups,
     memory::MemorySplit,
+    namespaces::NamespaceRefusal,
     summary::{KILL_SINGLE_PROCESSES, PROVIDE_FUSE, WorkerCapabilities, sandbox_remedy},
     terminated::RetryTerminated,
 };
@@ -85,6 +86,7 @@ pub(super) async fn start_executor(
             .context("the worker's folder was deleted during the start (--cache_dir)")?;
     }
     let probe = sandbox.probe().clone();
+    let namespace_refusal = sandbox.namespace_error().map(NamespaceRefusal::diagnose);
     let images = match (&probe.overlay_refused, &settings.images.default) {
         (Some(why), Some(_)) => {
             anyhow::bail!("--default_image needs namespaces and overlays: {why}")
@@ -118,7 +120,8 @@ pub(super) async fn start_executor(
     let local = local
         .wrap(|stager| ImageStager::new(LayerStager::new(stager, layers), images), |runner| runner);
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
-    let capabilities = WorkerCapabilities { probe, staging_choice, layer_refused, folder };
+    let capabilities =
+        WorkerCapabilities { probe, namespace_refusal, staging_choice, layer_refused, folder };
     Ok(StartedWorker { executor, offer, capabilities, unpacked, persistent, layer_counts })
 }
 

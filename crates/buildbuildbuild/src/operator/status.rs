@@ -150,7 +150,7 @@ fn health(node: &NodeState, state: HealthState, findings: &[Finding]) -> Vec<Str
     for finding in findings {
         lines.push(format!("{}: {}", finding.kind.severity.name().to_uppercase(), finding.title()));
         lines.extend(finding.sentence().map(|cause| format!("  {cause}")));
-        lines.push(format!("  Fix: {}", finding.kind.remedy));
+        lines.push(format!("  Fix: {}", finding.remedy));
     }
     lines.extend(node.view().iter().flat_map(|view| members(view)));
     lines

@@ -8,12 +8,8 @@ use std::path::PathBuf;
 use bbb_sandbox::{Enforced, Enforcement, Mode, Probe, StartError};
 use bbb_worker::StagingChoice;
 
-use crate::flags::{KeepExecRoot, SandboxChoice, Settings};
-
-/// The remedy where namespaces do not work.
-pub(crate) const ALLOW_NAMESPACES: &str = "Allow user namespaces: sysctl user.max_user_namespaces above 0, and on \
-    Ubuntu 24.04 or later load the AppArmor profile /etc/apparmor.d/buildbuildbuild. docs/how-to/enable-the-sandbox.md has the profile, \
-    and the options for containers.";
+use crate::flags::{KeepExecRoot, Settings};
+use crate::namespaces::NamespaceRefusal;
 
 /// The remedy where `memory.oom.group` is set.
 pub(crate) const KILL_SINGLE_PROCESSES: &str = "Set singleProcessOOMKill: true in the kubelet's configuration \
@@ -24,28 +20,25 @@ pub(crate) const PROVIDE_FUSE: &str = "Load the module (modprobe fuse), and let 
     docs/how-to/reuse.md has the settings for systemd, Docker and Kubernetes.";
 
 /// The flag to name, and the remedy, for a sandbox that does not start.
-pub(crate) fn sandbox_remedy(
-    error: &StartError,
-    settings: &Settings,
-) -> (&'static str, &'static str) {
+pub(crate) fn sandbox_remedy(error: &StartError, settings: &Settings) -> (&'static str, String) {
     match error {
         StartError::Show { what, .. } if what.contains(": /dev/") => (
             "--sandbox_device",
-            "Let a group other than root read and write the device, and add the node's user to that group unless it is root.",
+            "Let a group other than root read and write the device, and add the node's user to that group unless it is root.".into(),
         ),
         StartError::Show { .. } => (
             "--sandbox_folder",
             "Name a folder outside the node's own that every user may reach and read; a node that is root runs \
-             actions as another user.",
+             actions as another user.".into(),
         ),
         StartError::Hide { .. } => (
             "--sandbox",
-            "Move that path out of the folders that actions see, or into a folder of its own.",
+            "Move that path out of the folders that actions see, or into a folder of its own.".into(),
         ),
         _ if settings.forbids_network() => {
-            ("--platform=network=off needs namespaces", ALLOW_NAMESPACES)
+            ("--platform=network=off needs namespaces", NamespaceRefusal::diagnose(error).remedy)
         }
-        _ => ("--sandbox", ALLOW_NAMESPACES),
+        _ => ("--sandbox", NamespaceRefusal::diagnose(error).remedy),
     }
 }
 
@@ -54,6 +47,8 @@ pub(crate) fn sandbox_remedy(
 pub struct WorkerCapabilities {
     /// The sandbox's capabilities.
     pub probe: Probe,
+    /// Why actions have no sandbox, unless `--sandbox=none` has asked for that.
+    pub(crate) namespace_refusal: Option<NamespaceRefusal>,
     /// How inputs are staged.
     pub staging_choice: StagingChoice,
     /// Why the FUSE layer does not work, if a flag needs it.
@@ -65,7 +60,7 @@ pub struct WorkerCapabilities {
 impl WorkerCapabilities {
     pub(super) fn lines(&self, settings: &Settings) -> Vec<String> {
         let mut lines =
-            vec![self.sandbox(settings), self.limits(settings), self.staging_choice.to_string()];
+            vec![self.sandbox(), self.limits(settings), self.staging_choice.to_string()];
         lines.extend(self.layer(settings));
         lines.extend([self.folders(settings), self.images(settings)]);
         lines
@@ -82,17 +77,17 @@ impl WorkerCapabilities {
         })
     }
 
-    fn sandbox(&self, settings: &Settings) -> String {
+    fn sandbox(&self) -> String {
         let Probe { mode, actor, notes, .. } = &self.probe;
         let notes = notes.join("; ");
-        match (mode, settings.sandbox) {
-            (Mode::None, SandboxChoice::None) => format!(
+        match (mode, &self.namespace_refusal) {
+            (Mode::None, None) => format!(
                 "actions run without a sandbox (--sandbox=none), as {actor}, with the same \
                  access as the node"
             ),
-            (Mode::None, _) => format!(
+            (Mode::None, Some(NamespaceRefusal { cause, remedy })) => format!(
                 "actions run without a sandbox, as {actor}, with the same access as the node; \
-                 {notes}. {ALLOW_NAMESPACES}"
+                 namespaces do not work here: {cause}. {remedy}"
             ),
             _ => {
                 let separator = if notes.is_empty() { "" } else { "; " };

@@ -6,7 +6,10 @@ use std::{fs, process::Command};
 use bbb_reapi::proto::reapi;
 use serde_json::Value;
 
-use crate::rig::{Files, Node};
+use crate::{
+    isolation::command_after,
+    rig::{Files, Node},
+};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_buildbuildbuild");
 
@@ -52,6 +55,36 @@ async fn expect_everywhere(node: &Node, kind: &str, healthz_code: u16, remedy: &
     let report = doctor(node);
     assert!(report.contains("ERROR   health ") && report.contains(remedy), "{report}");
     assert!(node.log().lines().any(|line| line.contains("WARN") && line.contains(kind)));
+}
+
+#[tokio::test]
+async fn a_missing_sandbox_is_a_finding_unless_it_was_asked_for() {
+    bbb_skip::needs!(Sandbox);
+    // The mount also masks a part of /proc, for which the kernel refuses the sandbox.
+    let like_ubuntu = "mount -t tmpfs none /proc/sys/kernel
+        echo 1 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns";
+    let used_up = "echo 1 >/proc/sys/user/max_user_namespaces";
+    for (setup, remedy, other_remedy) in [
+        (used_up, "user.max_user_namespaces", "AppArmor"),
+        ("mount --bind /dev/null /proc/uptime", "systempaths=unconfined", "max_user_namespaces"),
+        (like_ubuntu, "/buildbuildbuild\" flags=(unconfined)", "max_user_namespaces"),
+    ] {
+        let node = Node::start_by(&command_after(setup), tempfile::tempdir().unwrap(), &[]).await;
+        let (code, status) = check(&node, &[]);
+        assert_eq!(code, Some(1), "{status}");
+        for text in [&status, &doctor(&node), node.line("actions run ")] {
+            assert!(text.contains("without a sandbox") && text.contains(remedy), "{text}");
+            assert!(!text.contains(other_remedy), "{text}");
+        }
+        let (code, health) = node.get("/healthz").await;
+        assert!(code == 200 && health.starts_with("no sandbox"), "{code} {health}");
+        assert!(
+            node.log().lines().any(|line| line.contains("WARN") && line.contains("no_sandbox"))
+        );
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::start_by(&command_after(used_up), folder, &["--sandbox=none"]).await;
+    assert_eq!(check(&node, &[]).0, Some(0), "{}", node.log());
 }
 
 /// Starts a member without slots. The rig's `--worker_slots` is dropped from its command line.

@@ -9,7 +9,7 @@ const KEY: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";
 const MEMBER: [&str; 3] = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
 
 /// Runs the node as an ordinary user, after `setup` has run as root of new user and mount namespaces.
-fn command_after(setup: &str) -> Vec<String> {
+pub(crate) fn command_after(setup: &str) -> Vec<String> {
     let script = format!(
         "exec 3<\"$0\"; {setup}; exec unshare -U --map-user=1000 --map-group=1000 /proc/self/fd/3 \"$@\""
     );
@@ -74,7 +74,7 @@ fn a_worker_that_could_not_forbid_the_network_does_not_start() {
     let no_namespaces = command_after("echo 1 >/proc/sys/user/max_user_namespaces");
     let error = refusal(&no_namespaces, &["--platform=network=off"]);
     assert!(error.contains("network=off needs namespaces"), "{error}");
-    assert!(error.contains("/etc/apparmor.d/buildbuildbuild"), "{error}");
+    assert!(error.contains("user.max_user_namespaces") && !error.contains("AppArmor"), "{error}");
 }
 
 #[tokio::test]

@@ -71,6 +71,11 @@ pub(crate) fn files<const N: usize>(files: [(&str, &str); N]) -> Files {
     files.map(|(path, content)| (path.to_owned(), (content.as_bytes().to_vec(), false))).into()
 }
 
+/// Where the machine refuses namespaces, this keeps the finding `no sandbox` out of other tests.
+fn sandbox_variable() -> Option<(&'static str, &'static str)> {
+    bbb_skip::Need::Namespaces.obstacle().map(|_| ("BBB_SANDBOX", "none"))
+}
+
 impl Node {
     /// Starts a node with one worker slot, on a free port and an empty store.
     pub(crate) async fn start(flags: &[&str]) -> Self {
@@ -108,6 +113,7 @@ impl Node {
         let names_slots = flags.iter().any(|flag| flag.starts_with("--worker_slots="));
         let mut child = Command::new(&line[0])
             .args(&line[1..])
+            .envs(sandbox_variable())
             .args(["--listen=127.0.0.1", "--port=0", "--autojoin_udp=false"])
             .args((!names_slots).then_some("--worker_slots=1"))
             .arg(format!("--cache_dir={}", folder.path().join("store").display()))

@@ -146,7 +146,7 @@ async fn reflects_the_sandbox_flags() {
     bbb_skip::needs!(Sandbox);
     let node = Node::start(&[
         "--sandbox_network",
-        "--sandbox_folder=/var/lib/dpkg",
+        "--sandbox_folder=/var/log",
         "--no_cleanup_execroot=fail",
     ])
     .await;
@@ -157,7 +157,7 @@ async fn reflects_the_sandbox_flags() {
     );
     let at = node.actions().display().to_string();
     let line = format!(
-        "actions work in {at}; exec roots of failed actions are kept in {at}/kept; they see /var/lib/dpkg too"
+        "actions work in {at}; exec roots of failed actions are kept in {at}/kept; they see /var/log too"
     );
     assert_eq!(folders, line);
 }

@@ -32,6 +32,7 @@ pub struct Launched {
     config: Config,
     settings: Settings,
     probe: Probe,
+    namespace_error: Option<StartError>,
     /// The next order id. Ids are never reused, so a late report cannot match another order.
     next: AtomicU64,
     current: tokio::sync::Mutex<CurrentLauncher>,
@@ -56,21 +57,16 @@ pub async fn start(config: Config) -> Result<Launched, StartError> {
         Mode::None if config.forbids_network => {
             Err(StartError::Config("forbidding the network requires namespaces".into()))
         }
-        Mode::Auto if config.forbids_network => Launched::with(config, true, Vec::new()).await,
-        Mode::None => Launched::with(config, false, Vec::new()).await,
-        Mode::Namespaces => Launched::with(config, true, Vec::new()).await,
-        Mode::Auto => match Launched::with(config.clone(), true, Vec::new()).await {
+        Mode::Auto if config.forbids_network => Launched::with(config, true).await,
+        Mode::None => Launched::with(config, false).await,
+        Mode::Namespaces => Launched::with(config, true).await,
+        Mode::Auto => match Launched::with(config.clone(), true).await {
             Ok(launched) => Ok(launched),
             // Namespaces work, and a wrong path is no reason to expose everything.
             Err(error @ (StartError::Show { .. } | StartError::Hide { .. })) => Err(error),
             Err(error) => {
-                let mut note = format!("namespaces do not work here: {error}");
-                let mut source = std::error::Error::source(&error);
-                while let Some(cause) = source {
-                    note = format!("{note}: {cause}");
-                    source = cause.source();
-                }
-                Launched::with(config, false, vec![note]).await
+                let fallback = Launched::with(config, false).await?;
+                Ok(Launched { namespace_error: Some(error), ..fallback })
             }
         },
     }
@@ -96,12 +92,8 @@ fn check(config: &Config) -> Result<(), StartError> {
 }
 
 impl Launched {
-    /// Starts a sandbox with or without `namespaces`. `notes` become the first of `Probe::notes`.
-    async fn with(
-        config: Config,
-        namespaces: bool,
-        notes: Vec<String>,
-    ) -> Result<Self, StartError> {
+    /// Starts a sandbox with or without `namespaces`.
+    async fn with(config: Config, namespaces: bool) -> Result<Self, StartError> {
         let settings = Settings {
             namespaces,
             folders: config.folders.clone(),
@@ -119,10 +111,8 @@ impl Launched {
             shared_memory_bytes: config.shared_memory_bytes,
         };
         let current = start_link(&config, &settings, &HiddenPaths::default()).await?;
-        let mut notes = notes;
         let features = current.link.features().clone();
         let forbids_network = config.forbids_network;
-        notes.extend(features.notes.iter().cloned());
         let mut launched = Launched {
             config,
             settings,
@@ -136,8 +126,9 @@ impl Launched {
                 limits: enforcement(&features, namespaces),
                 groups: features.groups,
                 forbids_network,
-                notes,
+                notes: features.notes.clone(),
             },
+            namespace_error: None,
             next: AtomicU64::new(1),
             current: tokio::sync::Mutex::new(current),
         };
@@ -232,6 +223,11 @@ impl Launched {
             *current = start_link(&self.config, &self.settings, &current.plan.hidden_paths).await?;
         }
         Ok(Arc::clone(&current.link))
+    }
+
+    /// Why [`Mode::Auto`] has fallen back to [`Mode::None`], if it has.
+    pub fn namespace_error(&self) -> Option<&StartError> {
+        self.namespace_error.as_ref()
     }
 
     /// The launcher's process id, for tests and monitoring.

@@ -137,11 +137,17 @@ async fn system_folders_and_kernel_settings_cannot_be_changed() {
 #[tokio::test]
 async fn a_folder_of_the_host_is_seen_read_only_and_nothing_beside_it() {
     bbb_skip::needs!(Sandbox);
-    let rig =
-        Rig::configured(|config| config.extra_system_folders = vec!["/var/lib/dpkg".into()]).await;
-    let script = "ls /var/lib; (echo harm >>/var/lib/dpkg/status) 2>/dev/null || echo kept";
-    let finished = rig.script(script).await;
-    assert_eq!(finished.stdout, "dpkg\nkept\n", "{}", finished.stderr);
+    let parent = tempfile::tempdir_in("/var/tmp").unwrap();
+    let [shown, beside] = ["shown", "beside"].map(|name| parent.path().join(name));
+    for folder in [parent.path(), &shown, &beside] {
+        fs::create_dir_all(folder).unwrap();
+        fs::set_permissions(folder, fs::Permissions::from_mode(0o777)).unwrap();
+    }
+    let rig = Rig::configured(|config| config.extra_system_folders = vec![shown]).await;
+    let parent = parent.path().display();
+    let script = format!("cd {parent}; ls; (echo harm >shown/file) 2>/dev/null || echo kept");
+    let finished = rig.script(&script).await;
+    assert_eq!(finished.stdout, "shown\nkept\n", "{}", finished.stderr);
 }
 
 #[tokio::test]

@@ -86,6 +86,7 @@ async fn masked_proc_in_a_container_is_reported() {
     let rig = Rig::new(Mode::Auto).await;
     let probe = rig.sandbox.probe();
     assert_eq!(probe.mode, Mode::None);
-    assert!(probe.notes.iter().any(|note| note.contains("/proc: parts of")), "{:?}", probe.notes);
+    let error = rig.sandbox.namespace_error().unwrap().to_string();
+    assert!(error.contains("/proc: parts of"), "{error}");
     assert_eq!(rig.script("echo fine").await.stdout, "fine\n");
 }
