@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Runs Bazel and parses its output, for the demo and the end-to-end suites. Sourced after lib.sh.
 
-# The Bazel version: 9, 4 (Debian's 4.2.3) or 2 (2.1.0 from npm). Each has its own output bases.
+# The Bazel version: 9, 4 (Debian's 4.2.3), 2 (2.1.0 from npm), or host-VERSION for the one on the PATH. Each has its own output bases.
 bazel_version=${bazel_version:-9}
 # Further startup options.
 bazel_startup=()
@@ -16,7 +16,8 @@ bazel_program() {
   case $bazel_version in
     9) echo "$clients/bazel/bazel" ;;
     4) echo /usr/bin/bazel ;;
-    2) echo "$clients/npm/node_modules/@bazel/bazel-linux_x64/bazel-2.1.0-linux-x86_64" ;;
+    2) echo "$clients/bazel2/node_modules/@bazel/bazel-linux_x64/bazel-2.1.0-linux-x86_64" ;;
+    host-*) type -P bazel ;;
     *) die "bazel_version is '$bazel_version', want 9, 4 or 2" ;;
   esac
 }
@@ -43,6 +44,44 @@ bz() {
 }
 
 bazel_info() { bazel_raw "$1" info "$2" 2>/dev/null; }
+
+# Selects the Bazel on the PATH if it has modules by default, which began with version 7. Otherwise gets version 9.
+choose_bazel() {
+  local version
+  version=$(bazel --version 2>/dev/null | sed -nE 's/^bazel (([7-9]|[1-9][0-9])\.[0-9.]+).*/\1/p') || true
+  if [ -n "$version" ]; then
+    bazel_version=host-$version
+    [ -s "$clients/bazelrc-$bazel_version" ] || write_offline_bazelrc
+  else
+    bazel_version=9
+    "$root/scripts/setup-clients" bazel
+  fi
+}
+
+# write_offline_bazelrc [LINE...]: overrides each module that this version of Bazel asks for; see tests/bazel/README.md.
+# shellcheck disable=SC2120 # the lines are optional
+write_offline_bazelrc() {
+  local modules=$clients/modules-$bazel_version bazelrc=$clients/bazelrc-$bazel_version installed name module
+  local bazel_startup=(--batch) bazel_used=/dev/null
+  remove_trees "$modules"
+  mkdir -p "$modules"
+  : >"$bazelrc"
+  installed=$(cd "$root/examples/primes" && bazel_raw setup info --lockfile_mode=off install_base 2>"$bazel_log") ||
+    die "Bazel does not start; see $bazel_log"
+  cp -r --no-preserve=mode "$installed/platforms" "$modules"
+  sed -nE '/repo_name = None/d; s/^bazel_dep\(name = "([^"]*)".*/\1/p' "$installed/embedded_tools/MODULE.bazel" | while read -r name; do
+    mkdir -p "$modules/$name"
+    echo "module(name = \"$name\")" >"$modules/$name/MODULE.bazel"
+  done
+  printf '%s\n' 'bazel_dep(name = "rules_license")' 'use_repo(use_extension("//host:extension.bzl", "host_platform"), "host_platform")' \
+    >>"$modules/platforms/MODULE.bazel"
+  {
+    cat "$root"/tests/bazel/{common,offline}.bazelrc
+    # Of two overrides of a module, the later one counts.
+    for module in "$modules"/* "$root"/tests/bazel/modules/rules_*; do echo "common '--override_module=${module##*/}=$module'"; done
+    printf '%s\n' "$@"
+  } >"$bazelrc"
+}
 
 # abseil_libraries BASE: prints the targets of abseil's libraries. Run it in abseil's folder.
 abseil_libraries() { bazel_raw "$1" query 'kind("cc_library", //absl/...) except attr(testonly, 1, //absl/...)' 2>"$bazel_log"; }

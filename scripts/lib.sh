@@ -1,6 +1,5 @@
 # shellcheck shell=bash
-# Shared by scripts/ and tests/e2e: paths, messages, Debian packages, and starting and stopping nodes. Sourced, never
-# run.
+# Shared by scripts/ and tests/e2e: paths, messages, what the machine has, and starting and stopping nodes. Sourced, never run.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # Real clients and the projects they build; kept between runs.
@@ -10,6 +9,8 @@ export PYTHONPYCACHEPREFIX=$clients/bytecode
 unset PYTHONDONTWRITEBYTECODE
 # npm would write to the user's home.
 export npm_config_cache=$clients/npm-cache npm_config_update_notifier=false
+# Programs such as nft and mkfs are not on an ordinary user's PATH.
+[[ :$PATH: == *:/usr/sbin:* ]] || PATH=$PATH:/usr/sbin:/sbin
 
 say() { printf '== %s\n' "$*"; }
 warn() { printf 'warning: %s\n' "$*" >&2; }
@@ -33,32 +34,44 @@ bounded() (
   return "$code"
 )
 
+# wait_until SECONDS COMMAND...: retries the command until it succeeds or the time is up.
+wait_until() {
+  local deadline=$((SECONDS + $1))
+  shift
+  until "$@"; do
+    [ "$SECONDS" -lt "$deadline" ] || return 1
+    sleep 0.1
+  done
+}
+
 # Outside of CI, scripts/test installs nothing on the machine and skips what cannot run. BBB_SKIPS names its list of skips.
 may_skip() { [ -n "${BBB_SKIPS:-}" ] && [ -z "${CI:-}" ]; }
-# The exit code of a part of scripts/test that has run nothing.
-# shellcheck disable=SC2034 # read by those parts
+# The exit code of a script that has run nothing, because the machine lacks something.
 all_skipped=77
+# lacks WHAT: ends the script with that code.
+lacks() {
+  echo "needs $*" >&2
+  exit "$all_skipped"
+}
 # skip WHAT WHY: adds to that list, or exits where nothing may be skipped.
 skip() {
   may_skip || die "$1 $2"
   echo "skipped: $1 $2"
   printf '%s\t%s\n' "$2" "$1" >>"$BBB_SKIPS"
 }
-# try_clients CLIENT...: runs scripts/setup-clients. If that fails, prints why.
-try_clients() {
-  local output
-  output=$("$root/scripts/setup-clients" "$@" 2>&1) && return
-  may_skip || echo "$output" >&2
-  output=${output##*$'\n'}
-  echo "${output#error: }"
-  return 1
+
+has_program() { command -v "$1" >/dev/null; }
+# need_programs PROGRAM[:PACKAGE]...: ends the script if one is missing. Under CI, apt installs it. Its package has its name by default.
+need_programs() {
+  local need programs=() packages=()
+  for need in "$@"; do
+    has_program "${need%:*}" || programs+=("${need%:*}") packages+=("${need##*[:/]}")
+  done
+  [ ${#programs[@]} != 0 ] || return 0
+  if [ -n "${CI:-}" ] && has_program apt-get; then debian_packages "${packages[@]}"; else lacks "${programs[*]}"; fi
 }
-# check_machine: fails, and prints why, if the suites and the demo cannot run here. Where nothing may be skipped, they try.
-check_machine() {
-  may_skip || return 0
-  grep -qsx VERSION_CODENAME=bookworm /etc/os-release || { echo "needs Debian 12" && return 1; }
-  unshare --user --map-root-user --mount --pid --fork --mount-proc true 2>/dev/null || { echo "needs user namespaces" && return 1; }
-}
+# Where nothing may be skipped, a suite tries and shows what fails.
+need_namespaces() { ! may_skip || unshare --user --map-root-user --mount --pid --fork --mount-proc true || lacks "user namespaces"; }
 
 # remove_trees PATH...: also removes the read-only folders that Bazel and actions leave, which only root could.
 remove_trees() {
@@ -70,7 +83,7 @@ as_root() {
   if [ "$(id -u)" = 0 ]; then
     "$@"
   elif may_skip; then
-    die "needs root"
+    lacks root
   elif command -v sudo >/dev/null; then
     sudo "$@"
   else
@@ -81,13 +94,13 @@ as_root() {
 # debian_packages NAME...: installs the missing packages. Uses the network only if one is missing.
 debian_packages() {
   local package missing=()
-  command -v apt-get >/dev/null || die "needs Debian 12 with the packages $*"
+  has_program apt-get || lacks "apt-get, for the packages $*"
   for package in "$@"; do
     [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
   done
   [ ${#missing[@]} = 0 ] && return
-  ! may_skip || die "needs the Debian packages ${missing[*]}"
-  say "installing from Debian: ${missing[*]}"
+  ! may_skip || lacks "the packages ${missing[*]}"
+  say "installing with apt: ${missing[*]}"
   mkdir -p "$clients"
   # apt-get fails if another instance is running.
   local lock
@@ -96,7 +109,7 @@ debian_packages() {
   as_root env DEBIAN_FRONTEND=noninteractive apt-get update -qq >"$clients/apt.log" 2>&1 ||
     warn "'apt-get update' complained; see $clients/apt.log"
   as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" \
-    >>"$clients/apt.log" 2>&1 </dev/null || die "could not install ${missing[*]}; see $clients/apt.log"
+    >>"$clients/apt.log" 2>&1 </dev/null || die "the download or installation of ${missing[*]} failed; see $clients/apt.log"
   exec {lock}>&-
 }
 
@@ -105,11 +118,14 @@ debian_packages() {
 # The binary under test. BBB_BINARY names another one.
 binary=${BBB_BINARY:-$root/target/release/buildbuildbuild}
 
-# Builds the release binary unless BBB_BINARY names one.
+# build_binary [debug]: builds the release binary or the debug one, unless BBB_BINARY names a binary.
+# shellcheck disable=SC2120 # the argument is optional
 build_binary() {
+  local profile=${1:-release}
   if [ -z "${BBB_BINARY:-}" ]; then
-    command -v cargo >/dev/null || die "needs Rust: there is no cargo on the PATH"
-    (cd "$root" && cargo build --release --locked -p buildbuildbuild) || die "the release build failed"
+    has_program cargo || die "needs Rust: there is no cargo on the PATH"
+    (cd "$root" && cargo build --profile="${profile/debug/dev}" --locked --bin=buildbuildbuild) || die "the $profile build failed"
+    binary=${CARGO_TARGET_DIR:-$root/target}/$profile/buildbuildbuild
   fi
   [ -x "$binary" ] || die "$binary is not there or cannot be run"
 }

@@ -74,11 +74,10 @@ s3_stop() {
 # The programs of bbb-e2e-tools. BBB_TRIAL names a folder that has them.
 trial=${BBB_TRIAL:-$root/target/debug}
 
-# Builds them unless BBB_TRIAL is set. Including an example makes cargo enable the features of dev-dependencies, so
-# libraries from the test build are reused.
+# Builds them unless BBB_TRIAL is set.
 build_trial() {
   [ -z "${BBB_TRIAL:-}" ] || return 0
-  (cd "$root" && cargo build --locked --workspace --bin=s3-proxy --bin=ledger --bin=front --bin=stopwatch --bin=bbb --example=latency) ||
+  (cd "$root" && cargo build --locked --workspace --bin=s3-proxy --bin=ledger --bin=front --bin=stopwatch --bin=bbb) ||
     die "the build of bbb-e2e-tools failed"
 }
 

@@ -80,16 +80,6 @@ check_verdicts() {
   done <"$1"
 }
 
-# wait_until SECONDS COMMAND...: retries the command until it succeeds or the time is up.
-wait_until() {
-  local deadline=$((SECONDS + $1))
-  shift
-  until "$@"; do
-    [ "$SECONDS" -lt "$deadline" ] || return 1
-    sleep 0.1
-  done
-}
-
 # gone PATTERN: waits up to 10 s until no process's command line matches.
 gone() {
   local deadline=$((SECONDS + 10))

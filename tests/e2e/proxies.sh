@@ -18,7 +18,7 @@ adapted() {
 # haproxy OMITTED, and nginx OMITTED: the process becomes that proxy.
 haproxy() {
   { printf '%s\n' global 'maxconn 200' defaults 'timeout client 1s' 'timeout server 1s' && adapted haproxy.cfg "$1"; } >"$work/haproxy.cfg"
-  exec "$clients/proxies/usr/sbin/haproxy" -f "$work/haproxy.cfg"
+  exec "$clients/proxies/programs/haproxy" -f "$work/haproxy.cfg"
 }
 nginx() {
   {
@@ -28,5 +28,5 @@ nginx() {
     adapted nginx.conf "$1"
     echo '}'
   } >"$work/nginx.conf"
-  exec "$clients/proxies/usr/sbin/nginx" -p "$work" -e stderr -c "$work/nginx.conf"
+  exec "$clients/proxies/programs/nginx" -p "$work" -e stderr -c "$work/nginx.conf"
 }

@@ -6,9 +6,9 @@
 import { generateKeyPairSync, sign } from "node:crypto";
 import { createServer } from "node:http";
 import { pathToFileURL } from "node:url";
-import { installed } from "../pages/browser.mjs";
+import { packagesOf } from "../pages/browser.mjs";
 
-const { default: Provider } = await import(pathToFileURL(installed.resolve("oidc-provider")).href);
+const { default: Provider } = await import(pathToFileURL(packagesOf("issuer").resolve("oidc-provider")).href);
 const [port, kid, ...callbacks] = process.argv.slice(2);
 const issuer = `http://127.0.0.1:${port}`;
 const { privateKey } = generateKeyPairSync("rsa", { modulusLength: 2048 });

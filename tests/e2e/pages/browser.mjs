@@ -6,7 +6,9 @@ import { resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 
 const clients = process.env.BBB_CLIENTS ?? fileURLToPath(new URL("../../../target/clients", import.meta.url));
-export const installed = createRequire(resolve(clients, "npm/package.json"));
+// Loads the packages of a tool of tests/tools.txt.
+export const packagesOf = (tool) => createRequire(resolve(clients, tool, "package.json"));
+const installed = packagesOf("browser");
 
 const AXE = readFileSync(installed.resolve("axe-core/axe.min.js"), "utf8");
 

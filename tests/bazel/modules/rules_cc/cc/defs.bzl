@@ -1,14 +1,17 @@
-"""C++ rules for the host's compiler, with the attributes that abseil uses. `--define=compiler=clang` selects clang."""
+"""C and C++ rules for the host's compiler, with the attributes that abseil uses. `--define=compiler=clang` selects clang."""
 
 load("//cc/private/toolchain:compiler.bzl", "compiler_name")
 
 _LibraryInfo = provider(
     "What a library gives to its dependents. All fields are depsets that cover its dependencies.",
-    fields = ["headers", "flags", "archives", "whole_archives", "linkopts"],
+    fields = ["headers", "flags", "archives", "whole_archives", "linkopts", "extensions"],
 )
 
-_DRIVERS = {"gcc": "/usr/bin/g++", "clang": "/usr/bin/clang++"}
-_SOURCE_EXTENSIONS = ["c", "cc"]
+_DRIVERS = {
+    "c": {"gcc": "/usr/bin/gcc", "clang": "/usr/bin/clang"},
+    "cc": {"gcc": "/usr/bin/g++", "clang": "/usr/bin/clang++"},
+}
+_SOURCE_EXTENSIONS = _DRIVERS.keys()
 
 def _merged(ctx, field, direct):
     transitive = [getattr(dep[_LibraryInfo], field) for dep in ctx.attr.deps]
@@ -30,11 +33,13 @@ def _compile(ctx, source, headers, flags):
     obj = ctx.actions.declare_file(stem + ".o")
     dependencies = ctx.actions.declare_file(stem + ".d")
     args = ctx.actions.args()
-    args.add_all(["-std=c++14", "-fPIC", "-iquote", ".", "-iquote", ctx.bin_dir.path])
-    args.add_all(flags).add_all(ctx.attr.copts).add_all(ctx.fragments.cpp.cxxopts)
+    args.add_all(["-fPIC", "-iquote", ".", "-iquote", ctx.bin_dir.path])
+    args.add_all(flags).add_all(ctx.attr.copts).add_all(ctx.fragments.cpp.copts)
+    if source.extension == "cc":
+        args.add("-std=c++14").add_all(ctx.fragments.cpp.cxxopts)
     args.add("-MD").add("-MF", dependencies).add("-c", source).add("-o", obj)
     inputs = depset([source], transitive = [headers])
-    _run(ctx, "CppCompile", _DRIVERS[compiler_name(ctx)], args, inputs, [obj, dependencies])
+    _run(ctx, "CppCompile", _DRIVERS[source.extension][compiler_name(ctx)], args, inputs, [obj, dependencies])
     return obj, dependencies
 
 def _archive(ctx, objects):
@@ -59,6 +64,7 @@ def _build(ctx):
         archives = _merged(ctx, "archives", [] if ctx.attr.alwayslink else archives),
         whole_archives = _merged(ctx, "whole_archives", archives if ctx.attr.alwayslink else []),
         linkopts = _merged(ctx, "linkopts", ctx.attr.linkopts),
+        extensions = _merged(ctx, "extensions", [source.extension for source in sources]),
     )
     return info, archives + [file for files in compiled for file in files]
 
@@ -73,7 +79,8 @@ def _program(ctx):
     args.add("-Wl,--whole-archive").add_all(info.whole_archives).add("-Wl,--no-whole-archive")
     args.add_all(info.archives).add_all(info.linkopts)
     inputs = depset(transitive = [info.whole_archives, info.archives])
-    _run(ctx, "CppLink", _DRIVERS[compiler_name(ctx)], args, inputs, [program])
+    extension = "cc" if "cc" in info.extensions.to_list() else "c"
+    _run(ctx, "CppLink", _DRIVERS[extension][compiler_name(ctx)], args, inputs, [program])
     return [DefaultInfo(executable = program, runfiles = ctx.runfiles(ctx.files.data))]
 
 def _attributes(alwayslink):

@@ -1,0 +1,102 @@
+# shellcheck shell=bash disable=SC2154 # scripts/setup-clients sets tool, folder and log
+# The steps of tests/tools.txt: what a tool needs beyond its packages.
+
+# get_bazel VERSION SHA256: leaves the program as bazel/bazel, and its startup options in bazel/startup.
+# Without micromamba, it downloads the release for x86-64 that has this checksum.
+get_bazel() {
+  if has_program micromamba || [ "$(uname -m)" != x86_64 ]; then
+    from_conda "bazel=$1"
+    # The package's 'bazel' is a wrapper that forces --batch. The real one needs the unpacked copy and the JDK beside it.
+    ln -s bin/bazel-real "$folder/bazel"
+    local unpacked=("$folder"/share/bazel/install/*/)
+    printf '%s\n' "--install_base=${unpacked[0]%/}" "--server_javabase=$folder/lib/jvm" >"$folder/startup"
+  else
+    download curl --fail --silent --show-error --location --retry 3 --create-dirs --output "$folder/bazel" \
+      "https://github.com/bazelbuild/bazel/releases/download/$1/bazel-$1-linux-x86_64"
+    sha256sum --check --status <<<"$2  $folder/bazel" || die "the download of bazel has a wrong checksum"
+    chmod +x "$folder/bazel"
+    : >"$folder/startup"
+  fi
+  bazel_version=9 write_offline_bazelrc "common '--inject_repository=bazel_skylib=$root/tests/bazel/modules/bazel_skylib'" \
+    "common '--inject_repository=com_google_googletest=$clients/googletest'"
+}
+
+# The tools of Bazel 4 and 2 load rules from external repositories. Each is replaced by one that exports the native rules.
+write_bazelrc_4() {
+  local repositories=$folder/repositories repository
+  native_rules cc cc_binary cc_import cc_library cc_proto_library cc_test cc_toolchain cc_toolchain_suite objc_library
+  native_rules java java_binary java_import java_library java_proto_library java_runtime java_test java_toolchain
+  native_rules proto proto_library
+  native_rules python py_binary py_library py_test
+  # Coverage is not used, but the test rules name its tools.
+  new_repository remote_coverage_tools
+  printf 'filegroup(name = "%s", visibility = ["//visibility:public"])\n' coverage_report_generator lcov_merger \
+    >"$repositories/remote_coverage_tools/BUILD"
+  cp -r "$folder/usr/share/bazel/tools/platforms" "$repositories/platforms"
+  cp -r "$folder/usr/share/bazel/tools/skylib" "$repositories/bazel_skylib"
+  {
+    cat "$root/tests/bazel/common.bazelrc"
+    for repository in "$repositories"/*; do echo "common --override_repository=${repository##*/}=$repository"; done
+    echo "common --override_repository=com_google_absl=$clients/abseil"
+    echo "common --override_repository=com_google_googletest=$clients/googletest"
+    # Only abseil's benchmarks, which are not built, name this one.
+    echo "common --override_repository=com_github_google_benchmark=$clients/googletest"
+  } >"$clients/bazelrc-4"
+  ln -sf bazelrc-4 "$clients/bazelrc-2"
+}
+new_repository() {
+  install -D -m 644 /dev/null "$repositories/$1/BUILD"
+  echo "workspace(name = \"$1\")" >"$repositories/$1/WORKSPACE"
+}
+# native_rules LANGUAGE RULE...
+native_rules() {
+  local package=$repositories/rules_$1/$1 rule
+  new_repository "rules_$1"
+  install -D -m 644 /dev/null "$package/BUILD"
+  for rule in "${@:2}"; do
+    printf 'def %s(**attributes):\n    native.%s(**attributes)\n\n' "$rule" "$rule"
+  done >"$package/defs.bzl"
+}
+
+# These releases of abseil and googletest expect the C++ rules to be built in, which they are not in Bazel 9.
+adapt_to_bazel() {
+  find "$folder" -name BUILD.bazel -exec sed -i '1i load("@rules_cc//cc:defs.bzl", "cc_binary", "cc_library", "cc_test")' {} +
+  cp -r "$root/tests/bazel/abseil/$tool/." "$folder"
+}
+
+# relink PROGRAM...: copies unpacked programs to $folder/programs, and points them at the unpacked libraries and their loader.
+relink() {
+  local program patchelf=$clients/patchelf/bin/patchelf libraries loader
+  libraries=lib/$(uname -m)-linux-gnu
+  loader=$(find "$folder" -type f -name 'ld-linux-*.so.?' -print -quit)
+  for program in "$@"; do install -D -t "$folder/programs" "$folder/$program"; done
+  "$patchelf" --set-interpreter "$loader" "$folder"/programs/*
+  "$patchelf" --force-rpath --set-rpath "$folder/usr/$libraries:$folder/$libraries" "$folder"/programs/*
+}
+
+link_busybox() {
+  local name
+  # Newer packages have everything below /usr.
+  for name in bin lib lib64; do [ -e "$folder/$name" ] || ln -s "usr/$name" "$folder/$name"; done
+  for name in $("$folder/bin/busybox" --list); do [ -e "$folder/bin/$name" ] || ln -s busybox "$folder/bin/$name"; done
+}
+
+# Unpacks PostgreSQL for this machine, and makes a root file system with all the stacks.
+make_stacks() {
+  local server libraries
+  server=$(apt-cache depends postgresql | sed -nE 's/^ *Depends: (postgresql-[0-9]+)$/\1/p')
+  mapfile -t libraries < <(apt-cache depends "$server" | sed -nE '/llvm/d; s/^ *Depends: (lib.*)/\1/p')
+  debian_packages "${libraries[@]}"
+  from_debs '' "$server"
+  as_root true
+  download as_root mmdebstrap --variant=essential \
+    --include='bubblewrap default-jdk-headless gcc golang-go libc6-dev nodejs postgresql python3 rustc' bookworm "$folder/root.tar"
+}
+
+make_base_layer() {
+  # shellcheck source=packaging/lib.sh
+  . "$root/packaging/lib.sh"
+  mkdir -p "$clients/packages"
+  as_root true
+  download make_image_base "$(dpkg --print-architecture)" "$clients/packages/image-base-1.tar"
+}
