@@ -5,6 +5,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bbb_sim::{EXTERNAL_WORKERS, Sabotage, Verdict, simulate};
+use bbb_skip::seed_count;
 
 fn run(seed: u64) -> Verdict {
     run_with(seed, None)
@@ -26,7 +27,7 @@ fn passes(seed: u64) -> Verdict {
 
 #[test]
 fn same_seed_gives_same_trace() {
-    for seed in 0..3 {
+    for seed in 0..seed_count(3) {
         let first = run(seed);
         let second = run(seed);
         let differs = first.last.iter().zip(&second.last).find(|(one, other)| one != other);
@@ -48,20 +49,22 @@ fn fresh_seeds() -> std::ops::Range<u64> {
     from..from + count
 }
 
+/// Runs the seeds with the bits of `variant` set.
+fn check_invariants(variant: u64) {
+    let count = seed_count(8);
+    let seeds = (0..count).chain(fresh_seeds());
+    let decided: u64 = seeds.map(|seed| passes(seed | variant).tally.decided).sum();
+    assert!(decided > 50 * count / 8, "only {decided} operations were decided");
+}
+
 #[test]
 fn invariants_hold() {
-    let mut decided = 0;
-    for seed in (0..8).chain(fresh_seeds()) {
-        decided += passes(seed).tally.decided;
-    }
-    assert!(decided > 50, "only {decided} operations were decided");
+    check_invariants(0);
 }
 
 #[test]
 fn invariants_hold_with_external_workers() {
-    let seeds = (0..8).chain(fresh_seeds()).map(|seed| seed | EXTERNAL_WORKERS);
-    let decided: u64 = seeds.map(|seed| passes(seed).tally.decided).sum();
-    assert!(decided > 50, "only {decided} operations were decided");
+    check_invariants(EXTERNAL_WORKERS);
 }
 
 /// The fault that ADR 48 removes: other nodes miss a blob that one node has acknowledged and not uploaded.
