@@ -152,7 +152,8 @@ async fn a_32_bit_program_runs_behind_the_same_filter() {
     let staged = rig.stage();
     fs::write(staged.lower().join("i386.c"), include_str!("i386.c")).unwrap();
     // Preprocessed for the host, whose kernel headers are installed without any 32-bit package.
-    let script = "cc -E i386.c >i386.i && cc -m32 -static -nostdlib -fno-pie -fno-stack-protector i386.i && ./a.out";
+    // Newer ones declare 128-bit types, which the target lacks.
+    let script = "cc -E -U__SIZEOF_INT128__ i386.c >i386.i && cc -m32 -static -nostdlib -fno-pie -fno-stack-protector i386.i && ./a.out";
     let finished = rig.run(&staged, staged.script(&rig.sandbox, script)).await;
     if finished.stderr.contains("Exec format error") {
         return bbb_skip::skip(bbb_skip::NO_32_BIT_PROGRAMS);
