@@ -31,6 +31,7 @@ async fn actions_get_the_default_timeout_and_no_more_than_the_maximum() {
 
 #[tokio::test]
 async fn actions_make_namespaces_only_where_that_is_allowed() {
+    bbb_skip::needs!(Sandbox);
     for (flags, is_allowed) in [(&["--sandbox_nested_namespaces"][..], true), (&[], false)] {
         let done = Node::start(flags).await.run(&Files::new(), "unshare --user true").await;
         assert_eq!(done.code == 0, is_allowed, "{done:?}");
@@ -96,6 +97,7 @@ async fn a_shorter_slot_wait_asks_for_more_slots() {
 
 #[tokio::test]
 async fn an_image_comes_from_a_mirror_with_its_login_and_only_by_digest() {
+    bbb_skip::needs!(Sandbox);
     let origin = http_server(|_| ("404 No".into(), Vec::new()));
     let mirror = registry(Some("Basic Y2k6c2VjcmV0"));
     let config = tempfile::NamedTempFile::new().unwrap();
