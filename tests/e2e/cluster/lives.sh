@@ -91,7 +91,8 @@ begin_upload() {
   before=$(net count "$part" | cut -d' ' -f2)
   on n1 "$trial/ledger" write --server="grpc://${host_address[$1]}:1234" --ledger="$work/ledger" --seed=$RANDOM --steps=1 \
     --blob_bytes="$2" --concurrency=1 >"$work/written" 2>"$log" &
-  check "an upload is under way" wait_until 20 more_bytes_than $((before + (5 << 20)))
+  # The client first generates and hashes the whole blob.
+  check "an upload is under way" wait_until 120 more_bytes_than $((before + (5 << 20)))
 }
 more_bytes_than() { [ "$(net count "$part" | cut -d' ' -f2)" -gt "$1" ]; }
 

@@ -8,7 +8,7 @@ use bbb_reapi::{
     proto::reapi::{ActionResult, OutputFile},
 };
 use bytes::Bytes;
-use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 /// The second half of each piece repeats the first, which makes the data compressible.
 const PIECE_BYTES: usize = 4096;
@@ -38,7 +38,7 @@ impl Step {
     /// Generates step `number`. Most steps have several small blobs; the rest have one of up to 24
     /// MiB.
     pub(super) fn of(seed: u64, number: u64) -> Self {
-        let mut rng = rng(seed, number, 0);
+        let mut rng = StdRng::from_seed(key(seed, number, 0));
         // Bytes per zstd frame. `usize::MAX` puts the whole blob in one.
         let frames = if rng.random_ratio(1, 2) { 256 << 10 } else { usize::MAX };
         let (upload_mode, sizes_bytes) = match rng.random_range(0..100) {
@@ -70,11 +70,13 @@ impl Step {
 
     /// Generates a blob. `index` must be below `blobs()`.
     pub(super) fn blob(&self, index: usize) -> Bytes {
-        let mut rng = rng(self.seed, self.number, 1 + index as u64);
+        // In the debug build, BLAKE3 is optimized and the generators of `rand` are not.
+        let key = key(self.seed, self.number, 1 + index as u64);
+        let mut random = blake3::Hasher::new_keyed(&key).finalize_xof();
         let mut data = vec![0; self.sizes_bytes[index]];
         for piece in data.chunks_mut(PIECE_BYTES) {
             let (half, other) = piece.split_at_mut(piece.len().div_ceil(2));
-            rng.fill_bytes(half);
+            random.fill(half);
             other.copy_from_slice(&half[..other.len()]);
         }
         data.into()
@@ -100,13 +102,13 @@ impl Step {
     }
 }
 
-/// A generator for step `number`. `stream` is 0 for the step's sizes and modes, and `1 + index` for a blob's bytes.
-fn rng(seed: u64, number: u64, stream: u64) -> StdRng {
+/// The key of a generator for step `number`. `stream` is 0 for the step's sizes and modes, and `1 + index` for a blob's bytes.
+fn key(seed: u64, number: u64, stream: u64) -> [u8; 32] {
     let mut key = [0; 32];
     for (part, value) in key.chunks_exact_mut(8).zip([seed, number, stream]) {
         part.copy_from_slice(&value.to_le_bytes());
     }
-    StdRng::from_seed(key)
+    key
 }
 
 #[cfg(test)]
