@@ -45,6 +45,11 @@ captured() { [ "$(wc -l <"$work/captured")" -gt "$1" ]; }
 cpu_ms() { awk -v hertz="$(getconf CLK_TCK)" '{ print int(($14 + $15) * 1000 / hertz) }' "/proc/${node_pid[$1]}/stat"; }
 rss_mb() { awk '$1 == "VmRSS:" { print int($2 / 1000) }' "/proc/${node_pid[$1]}/status"; }
 
+n3_lists_all_members() {
+  on n3 curl --silent --fail --max-time 5 --insecure --header 'x-token: hush' --output "$log" https://10.0.0.3:1234/cluster &&
+    equal "$("$python" -c 'import json, sys; print(len(json.load(open(sys.argv[1]))["members"]))' "$log")" 3
+}
+
 # Client authentication does not affect nodes, and clients cannot reach the services for nodes.
 guarded() {
   local url node=/bbb.peer.v1.Node/Introduce
@@ -62,9 +67,8 @@ guarded() {
     equal "$(on n1 curl --silent --max-time 5 --output "$log" --write-out '%{http_code}' http://10.0.0.1:1234/cluster)" 401
   check "guarded: and gives its members with it" on n1 curl --silent --fail --max-time 5 --header 'x-token: hush' --output "$log" \
     http://10.0.0.1:1234/cluster
-  check "guarded: the same page over TLS" on n3 curl --silent --fail --max-time 5 --insecure --header 'x-token: hush' --output "$log" \
-    https://10.0.0.3:1234/cluster
-  check "guarded: with all members" equal "$("$python" -c 'import json, sys; print(len(json.load(open(sys.argv[1]))["members"]))' "$log")" 3
+  # That the others have admitted n3 does not mean that it has admitted them yet.
+  check "guarded: the same page over TLS, with all members" wait_until 60 n3_lists_all_members
   for url in http://10.0.0.1:1234 https://10.0.0.3:1234; do
     check "guarded: $url hides node services from clients" equal "$(grpc_status "$url$node" 'x-token: hush')" 12
     check "guarded: near$node is hidden too" equal "$(grpc_status "$url/near$node" 'x-token: hush')" 12
