@@ -52,7 +52,9 @@ impl Keeper {
             }
         })
         .await;
-        let _is_only_a_cache = timeout(LAST_SAVE_WITHIN, self.save()).await;
+        if timeout(LAST_SAVE_WITHIN, self.save()).await.is_err() {
+            tracing::info!("Storing the scheduler's latest estimates took too long");
+        }
     }
 
     async fn load(&mut self) {

@@ -27,11 +27,13 @@ async fn bad_worker(bucket: &std::path::Path, member: &Node) -> Node {
 
 #[tokio::test]
 async fn the_next_scheduling_node_knows_what_an_action_took() {
-    let bucket = tempfile::tempdir().unwrap();
+    // A stopping node waits only briefly for the bucket, and a busy disk can take longer to sync.
+    let bucket = tempfile::tempdir_in("/dev/shm").unwrap();
     let script = "echo >rig.out";
     let mut first = Node::start_member(bucket.path(), &[]).await;
     first.run(&Files::new(), script).await;
     first.terminate();
+    assert!(bucket.path().join("scheduler/v1/estimates.pb").exists(), "{}", first.log());
 
     let second = Node::start_member(bucket.path(), &[]).await;
     // It reads the estimates while it already serves. A run that fails teaches it nothing.

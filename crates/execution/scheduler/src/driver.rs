@@ -104,7 +104,12 @@ impl Scheduler {
     async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, DispatchError> {
         let (reply, response) = oneshot::channel();
         self.inbox.send(request(reply)).await.map_err(|_| DispatchError::Stopped)?;
-        response.await.map_err(|_| DispatchError::Stopped)
+        tokio::select! {
+            biased;
+            response = response => response.map_err(|_| DispatchError::Stopped),
+            // A request that is sent just as the receiver is dropped stays in the channel.
+            () = self.inbox.closed() => Err(DispatchError::Stopped),
+        }
     }
 }
 

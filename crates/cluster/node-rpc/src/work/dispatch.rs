@@ -116,7 +116,12 @@ impl ClusterDispatch {
     ) -> Result<T, DispatchError> {
         let (reply, replied) = oneshot::channel();
         self.requests.send(request(reply)).await.map_err(|_| DispatchError::Stopped)?;
-        replied.await.map_err(|_| DispatchError::Stopped)
+        tokio::select! {
+            biased;
+            replied = replied => replied.map_err(|_| DispatchError::Stopped),
+            // A request that is sent just as the receiver is dropped stays in the channel.
+            () = self.requests.closed() => Err(DispatchError::Stopped),
+        }
     }
 
     fn scheduler(&self) -> MemberId {
