@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 62] = [
+const LAYERS: [(&str, u8); 63] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -49,6 +49,7 @@ const LAYERS: [(&str, u8); 62] = [
     ("bbb-bucket-layout", 4),
     ("bbb-test-bucket", 4),
     ("bbb-logs", 4),
+    ("bbb-staging", 4),
     ("bbb-misses", 4),
     ("bbb-tracker", 4),
     ("bbb-timeline", 4),

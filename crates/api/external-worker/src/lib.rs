@@ -64,6 +64,7 @@ impl ExternalWorker {
         let streams = std::mem::replace(&mut settings.download_concurrency, CONCURRENT_BLOBS);
         settings.upload_concurrency = CONCURRENT_OUTPUTS;
         settings.unasked_upload_bytes = UNASKED_UPLOAD_BYTES;
+        settings.can_refetch = true;
         Arc::new(DialledNode::new(Arc::clone(&self.link), disk, trees_bytes, streams, &self.tasks))
     }
 

@@ -72,8 +72,8 @@ async fn page(visit: Visit) -> Answer {
     }
     let mut unread_inputs = Vec::new();
     if visit.site.has_reuse {
-        unread_inputs =
-            unread::among(&index.target_actions(label, before, unread::MAX_ROWS).await?);
+        let rows = index.target_actions(label, before, unread::MAX_ROWS).await?;
+        unread_inputs = unread::among(&visit, &rows).await?;
     }
     let tests = RowPage::new(tests, PAGE_ROWS, |row| row.ts);
     let actions = RowPage::of_actions(actions, PAGE_ROWS);

@@ -62,7 +62,7 @@ pub struct SymlinkNode {
 }
 
 /// Optional metadata of a file, directory or symlink.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct NodeProperties {
     /// Permission bits, at most `0o777`.
     pub unix_mode: Option<u32>,

@@ -56,6 +56,7 @@ pub(super) async fn start(
             Some(_) => settings.download_concurrency,
             None => settings.download_concurrency.max(MIN_LOCAL_UPLOAD_CONCURRENCY),
         };
+        worker.can_refetch = storage.tiers().is_some();
         Arc::clone(member) as Arc<dyn LeaseHolder>
     };
     let source = Arc::clone(&images.shared);

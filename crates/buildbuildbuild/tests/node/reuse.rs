@@ -187,6 +187,65 @@ async fn compare_runs_everything_and_excuses_only_what_plain_runs_show_too() {
     .await;
 }
 
+#[tokio::test]
+async fn a_listing_excuses_no_other_look_at_a_file() {
+    bbb_skip::needs!(Sandbox, Fuse);
+    let node = Node::start(&ON).await;
+    let edited = ("22", false);
+    for (script, (content, is_executable), how) in [
+        ("ls listed; ls listed; find listed", edited, "reused"),
+        ("ls listed; cat listed/a", edited, "ran"),
+        ("ls listed; stat --cached=always -c %s listed/a", edited, "ran"),
+        // `rmdir` lists the directory without looking its entries up.
+        ("rmdir listed; stat -c %s listed/a", edited, "ran"),
+        ("rmdir listed; read line <listed/a; echo $line", edited, "ran"),
+        ("rmdir listed; test -x listed/a; echo $?", ("", true), "ran"),
+    ] {
+        let mut inputs = tree("", "");
+        node.how(node.upload(&inputs, script, Default::default()).await).await;
+        inputs.insert("listed/a".into(), (content.into(), is_executable));
+        assert_eq!(
+            node.how(node.upload(&inputs, script, Default::default()).await).await.0,
+            how,
+            "{script}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_looks_at_all_its_sources_stops_getting_the_layer() {
+    bbb_skip::needs!(Sandbox, Fuse);
+    let node = Node::start(&ON).await;
+    let mut recorded = 0;
+    let mut last = String::new();
+    for edit in 0..8 {
+        let inputs = files([("a", &edit.to_string()), ("b", ""), ("external/jdk/unread", "")]);
+        let request = node.upload(&inputs, "cat a b", Default::default()).await;
+        last = digest_of(&request);
+        let is_resampled = &last[1..2] == "0";
+        recorded += usize::from(edit < 3 || is_resampled);
+        node.execute(request).await;
+    }
+    assert!(recorded < 8);
+    node.await_text("/metrics", &format!("{{inputs=\"whole\"}} {recorded}\n")).await;
+    node.await_text(&format!("/a/sha256/{last}"), "The command looks at all its sources").await;
+}
+
+#[tokio::test]
+async fn a_result_that_the_layer_has_changed_is_a_wrong_reuse_in_both_modes() {
+    bbb_skip::needs!(Sandbox, Fuse);
+    for (mode, words) in
+        [("--reuse=compare", "1 answer would have been wrong"), (ON[0], "found 1 wrong result")]
+    {
+        let node = Node::start(&[mode]).await;
+        for unread in ["1", "2"] {
+            let script = "stat -f -c %T . >rig.out";
+            node.execute(node.upload(&tree("1", unread), script, Default::default()).await).await;
+        }
+        node.await_text("/cache", words).await;
+    }
+}
+
 /// A plain run of a small tree has no overlay, and this command tells of that without looking at an input.
 #[tokio::test]
 async fn a_wrong_reuse_is_withdrawn_and_its_command_stopped_on_all_nodes() {

@@ -65,6 +65,7 @@ pub(crate) struct ActionOutcome {
 }
 
 /// The files of an input tree: what each path holds, and whether it may be executed.
+/// The path `NAME/` is an empty directory, and `NAME -> TARGET` a symlink.
 pub(crate) type Files = BTreeMap<String, (Vec<u8>, bool)>;
 
 pub(crate) fn files<const N: usize>(files: [(&str, &str); N]) -> Files {
@@ -383,7 +384,14 @@ pub(crate) fn blob(blobs: &mut BlobList, content: Vec<u8>) -> reapi::Digest {
 pub(crate) fn directory(blobs: &mut BlobList, files: &Files, path: &str) -> reapi::Digest {
     let mut message = Directory::default();
     let inside = || files.iter().filter_map(|(at, file)| Some((at.strip_prefix(path)?, file)));
-    for (name, (content, is_executable)) in inside().filter(|(name, _)| !name.contains('/')) {
+    for (name, (content, is_executable)) in
+        inside().filter(|(name, _)| !name.is_empty() && !name.contains('/'))
+    {
+        if let Some((name, target)) = name.split_once(" -> ") {
+            let (name, target) = (name.into(), target.into());
+            message.symlinks.push(reapi::SymlinkNode { name, target, node_properties: None });
+            continue;
+        }
         message.files.push(FileNode {
             name: name.to_owned(),
             digest: Some(blob(blobs, content.clone())),

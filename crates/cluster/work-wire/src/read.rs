@@ -9,10 +9,10 @@ use bbb_digest::Digest;
 use bbb_reapi::function_from_code;
 use bbb_scheduler::{
     Absence, ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker,
-    Holding, HoldingState, InlineBlobs, InputPart, Kind, Known, Lease, Listing, MAX_INPUT_PARTS,
-    OperationId, OperationState, Outcome, Platform, PoolState, Progress, QueuePosition,
-    RegistryLogin, Restrictions, Snapshot, Stage, StageKind, Staged, Submission, Task, ToWorker,
-    WorkerOffer, WorkerState,
+    Holding, HoldingState, InlineBlobs, InputPart, Kind, Known, LayerUse, Lease, Listing,
+    MAX_INPUT_PARTS, OperationId, OperationState, Outcome, Platform, PoolState, Progress,
+    QueuePosition, RegistryLogin, Restrictions, Snapshot, Stage, StageKind, Staged, Submission,
+    Task, ToWorker, WorkerOffer, WorkerState,
 };
 
 use crate::{FoundOperation, FromScheduler, ToScheduler, proto};
@@ -134,6 +134,12 @@ impl Read<proto::Submission> for Submission {
             avoids: message.avoids,
             may_repeat: message.may_repeat,
             runs_once: message.runs_once,
+            layer_use: match proto::LayerUse::try_from(message.layer_use).unwrap_or_default() {
+                proto::LayerUse::Auto => LayerUse::Auto,
+                proto::LayerUse::OnlyIfLazy => LayerUse::OnlyIfLazy,
+                proto::LayerUse::Never => LayerUse::Never,
+                proto::LayerUse::Always => LayerUse::Always,
+            },
             after: message.after.into_iter().map(Kind).collect(),
             share: message.share.map(Into::into).unwrap_or_default(),
             retry_memory_bytes: message.retry_memory_bytes,

@@ -56,6 +56,7 @@ fn submission() -> Submission {
         avoids: vec!["writer".into()],
         may_repeat: true,
         runs_once: true,
+        layer_use: bbb_scheduler::LayerUse::Never,
         after: vec![bbb_scheduler::Kind(u64::MAX)],
         share: bbb_scheduler::Share { name: "token:ci".into(), weight: 3, max_slots: 4 },
         registry_login: Some(Arc::new(bbb_scheduler::RegistryLogin {

@@ -6,8 +6,8 @@ use bbb_digest::Digest;
 use bbb_reapi::function_code;
 use bbb_scheduler::{
     Absence, AttemptId, Demand, Description, End, Failure, FromWorker, Holding, HoldingState,
-    InputPart, Known, Listing, OperationId, OperationState, Outcome, Platform, PoolState, Progress,
-    QueuePosition, Restrictions, Snapshot, Stage, StageKind, Submission, Task, ToWorker,
+    InputPart, Known, LayerUse, Listing, OperationId, OperationState, Outcome, Platform, PoolState,
+    Progress, QueuePosition, Restrictions, Snapshot, Stage, StageKind, Submission, Task, ToWorker,
     WorkerOffer, WorkerState,
 };
 use bytes::Bytes;
@@ -116,6 +116,12 @@ impl From<&Submission> for proto::Submission {
             avoids: submission.avoids.clone(),
             may_repeat: submission.may_repeat,
             runs_once: submission.runs_once,
+            layer_use: i32::from(match submission.layer_use {
+                LayerUse::Auto => proto::LayerUse::Auto,
+                LayerUse::OnlyIfLazy => proto::LayerUse::OnlyIfLazy,
+                LayerUse::Never => proto::LayerUse::Never,
+                LayerUse::Always => proto::LayerUse::Always,
+            }),
             after: submission.after.iter().map(|kind| kind.0).collect(),
             share: Some((&submission.share).into()),
             retry_memory_bytes: submission.retry_memory_bytes,

@@ -1,58 +1,64 @@
-//! The attributes of inputs. They are those of staged inputs, and reveal nothing that is not a recorded fact.
+//! The attributes that the layer gives to inputs: those that they have without it.
+
+use std::{
+    fs::Metadata,
+    os::unix::fs::MetadataExt as _,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use bbb_disk::{input_mode, input_mtime};
-use bbb_reads::Entry;
-use bbb_reapi::NodeProperties;
+use bbb_reapi::{FileNode, NodeProperties};
 use bbb_sandbox_api::User;
+use bbb_staging::DIRECTORY_MODE;
 use fuser::{FileAttr, FileType, INodeNo};
 
-const BLOCK_BYTES: u32 = 4096;
+/// The unit of `st_blocks`.
+const SECTOR_BYTES: u64 = 512;
 
-pub(crate) fn of(inode: u64, entry: Entry<'_>) -> FileAttr {
-    match entry {
-        Entry::Directory(tree) => of_directory(inode, tree.directory().properties),
-        Entry::File(file) => {
-            let mode = file.properties.unix_mode.unwrap_or(input_mode(file.is_executable));
-            let size = file.digest.size_bytes();
-            // The kernel counts in units of 512 bytes.
-            let blocks = size.next_multiple_of(BLOCK_BYTES.into()) / 512;
-            let like_directory = of_directory(inode, file.properties);
-            FileAttr { kind: kind(entry), perm: mode as u16, size, blocks, ..like_directory }
-        }
-        Entry::Symlink(symlink) => {
-            let size = symlink.target.len() as u64;
-            let like_directory = of_directory(inode, symlink.properties);
-            FileAttr { kind: kind(entry), perm: 0o777, size, blocks: 0, ..like_directory }
-        }
-    }
-}
-
-/// The size and the number of links are constant, or they would tell of entries that were never looked up.
-pub(crate) fn of_directory(inode: u64, properties: NodeProperties) -> FileAttr {
-    let time = properties.mtime.unwrap_or_else(input_mtime);
+/// The staged file may still be empty, so the size, mode and time are the declared ones.
+pub(crate) fn of_file(file: &FileNode, staged: &Metadata) -> FileAttr {
+    let size = file.digest.size_bytes();
     FileAttr {
-        ino: INodeNo(inode),
-        size: BLOCK_BYTES.into(),
-        blocks: u64::from(BLOCK_BYTES) / 512,
-        atime: time,
-        mtime: time,
-        ctime: time,
-        crtime: time,
-        kind: FileType::Directory,
-        perm: properties.unix_mode.unwrap_or(0o755) as u16,
-        nlink: 1,
-        uid: User::DEFAULT.uid,
-        gid: User::DEFAULT.gid,
-        rdev: 0,
-        blksize: BLOCK_BYTES,
-        flags: 0,
+        kind: FileType::RegularFile,
+        perm: file.properties.unix_mode.unwrap_or(input_mode(file.is_executable)) as u16,
+        size,
+        blocks: size.next_multiple_of(staged.blksize().max(SECTOR_BYTES)) / SECTOR_BYTES,
+        ..of_directory(file.properties, staged)
     }
 }
 
-pub(crate) const fn kind(entry: Entry<'_>) -> FileType {
-    match entry {
-        Entry::File(_) => FileType::RegularFile,
-        Entry::Symlink(_) => FileType::Symlink,
-        Entry::Directory(_) => FileType::Directory,
+/// The inode number is the staged one, because listings take theirs from the layers below.
+pub(crate) fn of_directory(properties: NodeProperties, staged: &Metadata) -> FileAttr {
+    let changed = Duration::new(staged.ctime().unsigned_abs(), staged.ctime_nsec() as u32);
+    let modified = properties.mtime.unwrap_or_else(input_mtime);
+    FileAttr {
+        ino: INodeNo(staged.ino()),
+        size: staged.size(),
+        blocks: staged.blocks(),
+        blksize: staged.blksize() as u32,
+        atime: modified,
+        mtime: modified,
+        ctime: UNIX_EPOCH + changed,
+        perm: properties.unix_mode.unwrap_or(DIRECTORY_MODE) as u16,
+        ..ROOT
     }
 }
+
+/// No command sees these, because the root of an overlay is that of its upper layer.
+pub(crate) const ROOT: FileAttr = FileAttr {
+    ino: INodeNo::ROOT,
+    size: 0,
+    blocks: 0,
+    atime: UNIX_EPOCH,
+    mtime: UNIX_EPOCH,
+    ctime: UNIX_EPOCH,
+    crtime: UNIX_EPOCH,
+    kind: FileType::Directory,
+    perm: DIRECTORY_MODE as u16,
+    nlink: 1,
+    uid: User::DEFAULT.uid,
+    gid: User::DEFAULT.gid,
+    rdev: 0,
+    blksize: 4096,
+    flags: 0,
+};

@@ -1,4 +1,4 @@
-//! Carries the reads of lazy files from the thread of a layer to the task of its action, which fetches them.
+//! Carries reads from the thread of a layer to the task of its action, which fetches lazy files first.
 //!
 //! A reply that is dropped fails its read with `EIO`. So once the task has stopped, no process waits for it, and all can
 //! be killed.
@@ -6,15 +6,14 @@
 use std::{
     future,
     ops::Range,
-    sync::Mutex,
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
-use bbb_digest::Digest;
+use bbb_staging::{Error, InputFile, Inputs};
 use bbb_sync::lock;
-use bbb_worker::{Error, LazyInputs};
 use fuser::ReplyData;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{TryStreamExt as _, stream};
 use tokio::sync::{mpsc, watch};
 
 /// How many reads of one action are answered at once.
@@ -28,18 +27,16 @@ const MAX_SLOW_READS: u32 = 8;
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
 /// A request of the kernel.
-#[derive(Debug)]
 pub(crate) struct Read {
-    pub(crate) digest: Digest,
+    pub(crate) file: InputFile,
     pub(crate) range: Range<u64>,
     pub(crate) reply: ReplyData,
 }
 
-#[derive(Debug)]
 pub(crate) struct Fetching {
     /// Unbounded, but the kernel has one request for each thread of the action, and twelve that read ahead.
-    queue: mpsc::UnboundedSender<Read>,
-    reads: Mutex<Option<mpsc::UnboundedReceiver<Read>>>,
+    queue: mpsc::UnboundedSender<Result<Read, Error>>,
+    reads: Mutex<Option<mpsc::UnboundedReceiver<Result<Read, Error>>>>,
     waits: watch::Sender<Waits>,
 }
 
@@ -58,7 +55,8 @@ impl Fetching {
         Self { queue, reads: Mutex::new(Some(reads)), waits: watch::Sender::default() }
     }
 
-    pub(crate) fn queue(&self, read: Read) {
+    /// Queues a read, or a failure that ends the run.
+    pub(crate) fn queue(&self, read: Result<Read, Error>) {
         let _has_stopped = self.queue.send(read);
     }
 
@@ -69,17 +67,17 @@ impl Fetching {
     }
 
     /// Answers reads until one fails.
-    pub(crate) async fn run(&self, inputs: &LazyInputs) -> Error {
+    pub(crate) async fn run(&self, inputs: &Arc<Inputs>) -> Error {
         let stopped = || Error::Unable("the reads of lazy inputs were stopped".into());
         let Some(mut reads) = lock(&self.reads).take() else { return stopped() };
         let answering = stream::poll_fn(|context| reads.poll_recv(context))
-            .map(Ok)
-            .try_for_each_concurrent(CONCURRENT_READS, |read| self.answer(read, inputs));
+            .try_for_each_concurrent(CONCURRENT_READS, |read| self.answer(read));
         let fetching_all = async {
             let is_slow =
                 |waits: &Waits| waits.slow_reads >= MAX_SLOW_READS && waits.total >= MAX_WAIT;
             if self.waits.subscribe().wait_for(is_slow).await.is_ok() {
-                inputs.fetch_all().await;
+                // Only a failure of a file that is read matters, and that read reports it.
+                let _ = inputs.fetch_all().await;
             }
             future::pending().await
         };
@@ -89,13 +87,14 @@ impl Fetching {
         }
     }
 
-    async fn answer(&self, read: Read, inputs: &LazyInputs) -> Result<(), Error> {
-        let began = Instant::now();
-        self.waits.send_modify(|waits| waits.pending.get_or_insert((0, began)).0 += 1);
-        let bytes = inputs.read(read.digest, read.range).await?;
-        let took = began.elapsed();
-        self.waits.send_modify(|waits| waits.end_read(took));
-        read.reply.data(&bytes);
+    async fn answer(&self, Read { file, range, reply }: Read) -> Result<(), Error> {
+        if !file.is_written() {
+            let began = Instant::now();
+            self.waits.send_modify(|waits| waits.pending.get_or_insert((0, began)).0 += 1);
+            file.fetch().await?;
+            self.waits.send_modify(|waits| waits.end_read(began.elapsed()));
+        }
+        reply.data(&file.read(range).await?);
         Ok(())
     }
 }

@@ -3,17 +3,16 @@
 //! A layer is never used for a second run: the kernel caches lookups, and would not repeat them.
 
 use std::{
-    io,
+    fmt, io,
     os::fd::OwnedFd,
     sync::{Arc, Mutex},
 };
 
 use async_trait::async_trait;
-use bbb_reads::ReadSet;
 use bbb_sandbox_api::TopLayer;
-use bbb_store::Subtree;
+use bbb_staging::{Error, Inputs};
 use bbb_sync::lock;
-use bbb_worker::{Error, InputLayer, LazyInputs, Observed};
+use bbb_worker::{InputLayer, Observed, Prepared};
 
 use crate::{
     fetching::Fetching,
@@ -21,19 +20,21 @@ use crate::{
     requests::{Requests, spawn_session},
 };
 
-#[derive(Debug)]
 pub(crate) struct Layer {
-    ahead: Option<Arc<ReadSet>>,
     pub(crate) nodes: Mutex<Nodes>,
     pub(crate) fetching: Fetching,
 }
 
 impl Layer {
-    /// A layer for `tree`, of which `ahead` selects what is staged. Without it, all is.
-    pub(crate) fn new(tree: &Arc<Subtree>, ahead: Option<ReadSet>) -> Self {
-        let ahead = ahead.map(Arc::new);
-        let nodes = Mutex::new(Nodes::new(tree, ahead.clone()));
-        Self { ahead, nodes, fetching: Fetching::new() }
+    pub(crate) fn above(prepared: &Prepared) -> Self {
+        let nodes = Mutex::new(Nodes::new(prepared.loaded.tree(), prepared.inputs.root()));
+        Self { nodes, fetching: Fetching::new() }
+    }
+}
+
+impl fmt::Debug for Layer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Layer")
     }
 }
 
@@ -45,11 +46,7 @@ impl TopLayer for Layer {
 
 #[async_trait]
 impl InputLayer for Layer {
-    fn ahead(&self) -> Option<Arc<ReadSet>> {
-        self.ahead.clone()
-    }
-
-    async fn answer_reads(&self, inputs: &LazyInputs) -> Error {
+    async fn answer_reads(&self, inputs: &Arc<Inputs>) -> Error {
         self.fetching.run(inputs).await
     }
 

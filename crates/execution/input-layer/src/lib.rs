@@ -5,11 +5,12 @@
 //!
 //! | the name is | answer | the command reads from |
 //! |---|---|---|
-//! | a directory | a directory that lists the entries which are not staged | all layers |
-//! | staged, or absent | "no such entry" | the layers below, at their own speed |
-//! | a file or symlink that is not staged | its attributes | this layer, which fetches a file at its first read |
+//! | a directory | an empty directory | all layers |
+//! | a file that is not written yet | its attributes | this layer, which fetches it at its first read |
+//! | a small file in a directory that was listed | its attributes | this layer; `nodes` says why |
+//! | anything else | "no such entry" | the layers below, at their own speed |
 //!
-//! [`LayerStager`] decides which actions get a layer, and what is staged below it. [`trial`] tells whether layers work
+//! [`LayerStager`] decides which actions get a layer, and what is fetched ahead. [`trial`] tells whether layers work
 //! on this machine. The crate knows nothing of who reuses a result.
 
 mod attributes;

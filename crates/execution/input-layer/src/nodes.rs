@@ -1,174 +1,154 @@
-//! [`Nodes`]: the inodes that one layer has given to the kernel, and the reads that it has recorded. Pure.
+//! [`Nodes`]: the inodes that one layer has given to the kernel, and the reads that it has recorded.
 //!
-//! No inode is forgotten, so there is at most one for each entry of the tree. Their numbers are as small as that count,
-//! because programs of 32 bits cannot `stat` a file with a large one.
+//! An overlay with `xino` looks up every entry of a directory that is listed. If that counted as a
+//! read, Python, which lists each package that it imports from, would read all its modules. So the
+//! layer serves such files itself and forbids the kernel to cache them, and each listing excuses one
+//! lookup of each. Any further request for the file counts.
 
 use std::{collections::HashMap, mem, sync::Arc};
 
-use bbb_digest::Digest;
-use bbb_reads::{Entry, Marks, PathId, ReadSet, Selection};
+use bbb_reads::{Entry, Marks, PathId, ReadSet};
+use bbb_staging::{Error, InputDirectory, InputFile};
 use bbb_store::Subtree;
-use fuser::{FileAttr, FileType};
+use fuser::FileAttr;
 
 use crate::attributes;
 
-/// The inode number of the root, by the protocol.
-const ROOT: u64 = 1;
+/// A larger file in a listed directory counts as read, because serving it would cost too much.
+const MAX_SERVED_BYTES: u64 = 1 << 20;
 
-#[derive(Debug)]
+/// No inode is forgotten, so there is at most one for each entry of the tree.
 pub(crate) struct Nodes {
-    /// What is staged; `None` for everything.
-    ahead: Option<Arc<ReadSet>>,
     reads: ReadSet,
     directories: HashMap<u64, Directory>,
-    leaves: HashMap<u64, Leaf>,
-    next_inode: u64,
+    files: HashMap<u64, ServedFile>,
 }
 
-#[derive(Debug)]
 struct Directory {
     tree: Arc<Subtree>,
+    staged: InputDirectory,
+    attributes: FileAttr,
     /// In `reads`; `None` once that has overflowed.
     path: Option<PathId>,
-    staged: Selection,
-    /// Its entries have consecutive inode numbers, in the order of [`Entry::all_of`].
-    first_inode: u64,
+    /// How often it was listed.
+    listings: u64,
     /// The indices of its entries in the order of their names; empty until the first lookup.
     by_name: Vec<usize>,
+    /// The inodes of the files that were looked up, by index; `None` for those of the layers below.
+    /// The kernel repeats a lookup that it has forgotten, and the answer must not change.
+    files: HashMap<usize, Option<u64>>,
 }
 
-/// A file or symlink that is not staged.
-#[derive(Debug)]
-struct Leaf {
-    parent: Arc<Subtree>,
-    index: usize,
-    path: Option<PathId>,
+struct ServedFile {
+    staged: InputFile,
+    attributes: FileAttr,
+    parent: Option<PathId>,
+    /// The last listing of its directory that has excused a lookup; `u64::MAX` once it is recorded.
+    excused_by: u64,
 }
 
-/// An entry of a listing.
-pub(crate) struct Listed<'a> {
-    /// Where the listing continues after it.
-    pub(crate) next: u64,
-    pub(crate) inode: u64,
-    pub(crate) kind: FileType,
-    pub(crate) name: &'a str,
+/// The answer to a lookup.
+pub(crate) enum Found {
+    /// The layers below have the entry, or none has.
+    NotHere,
+    Recorded(FileAttr),
+    /// The kernel must ask again whenever the command uses the entry.
+    Excused(FileAttr),
 }
 
 impl Nodes {
-    pub(crate) fn new(tree: &Arc<Subtree>, ahead: Option<Arc<ReadSet>>) -> Self {
-        let staged = ahead.as_ref().map_or(Selection::Whole, |ahead| ahead.select_root());
-        let mut nodes = Self {
-            ahead,
-            reads: ReadSet::default(),
-            directories: HashMap::new(),
-            leaves: HashMap::new(),
-            next_inode: ROOT + 1,
+    pub(crate) fn new(tree: &Arc<Subtree>, staged: InputDirectory) -> Self {
+        let root = Directory::new(tree, staged, attributes::ROOT, Some(PathId::ROOT));
+        let directories = HashMap::from([(attributes::ROOT.ino.0, root)]);
+        Self { reads: ReadSet::default(), directories, files: HashMap::new() }
+    }
+
+    /// Records a lookup. Blocks briefly.
+    pub(crate) fn look_up(&mut self, parent: u64, name: &str) -> Result<Found, Error> {
+        let Some(parent) = self.directories.get_mut(&parent) else { return Ok(Found::NotHere) };
+        let index = parent.index_of(name);
+        let message = Arc::clone(parent.tree.directory());
+        if let Some(index) = index.filter(|index| *index < message.files.len())
+            && let Some(file) = parent.served_file(index, &mut self.files)?
+        {
+            if file.excused_by >= parent.listings {
+                file.record(&mut self.reads);
+                return Ok(Found::Recorded(file.attributes));
+            }
+            file.excused_by = parent.listings;
+            // If the command has left the listing early, this lookup may be its own. The overlay
+            // can then refuse `access(2)` by the mode alone, without a further request.
+            parent.path.into_iter().for_each(|path| self.reads.mark(path, Marks::MODES));
+            return Ok(Found::Excused(file.attributes));
+        }
+        let path = parent.path.and_then(|parent| self.reads.look_up(parent, name, Marks::NONE));
+        let index =
+            index.and_then(|it| it.checked_sub(message.files.len() + message.symlinks.len()));
+        let Some((index, (_, tree))) = index.and_then(|it| Some((it, parent.tree.below_at(it)?)))
+        else {
+            return Ok(Found::NotHere);
         };
-        nodes.add_directory(ROOT, tree, Some(PathId::ROOT), staged);
-        nodes
+        let staged = parent.staged.directory(index);
+        let attributes = attributes::of_directory(tree.directory().properties, &staged.metadata()?);
+        let directory = Directory::new(tree, staged, attributes, path);
+        Ok(Found::Recorded(
+            self.directories.entry(attributes.ino.0).or_insert(directory).attributes,
+        ))
     }
 
-    /// Records a lookup. `None` if the layers below have the answer.
-    pub(crate) fn look_up(&mut self, parent: u64, name: &str) -> Option<FileAttr> {
-        let directory = self.directories.get_mut(&parent)?;
-        let found = directory.index_of(name);
-        let Directory { path, first_inode, staged, .. } = *directory;
-        let tree = Arc::clone(&directory.tree);
-        let staged = self.select(staged, name);
-        let found = found.and_then(|index| Some((index, Entry::at(&tree, index)?.1)));
-        let is_lazy_file =
-            matches!(found, Some((_, Entry::File(_)))) && staged == Selection::Nothing;
-        let marks = if is_lazy_file { Marks::UNREAD } else { Marks::NONE };
-        let path = path.and_then(|parent| self.reads.look_up(parent, name, marks));
-        let (index, entry) = found?;
-        let inode = first_inode + index as u64;
-        match entry {
-            Entry::Directory(below) => self.add_directory(inode, below, path, staged),
-            _ if staged != Selection::Nothing => return None,
-            _ => _ = self.leaves.insert(inode, Leaf { parent: Arc::clone(&tree), index, path }),
-        }
-        Some(attributes::of(inode, entry))
+    /// Records a `stat`.
+    pub(crate) fn attributes(&mut self, inode: u64) -> Option<FileAttr> {
+        let Some(file) = self.files.get_mut(&inode) else {
+            return Some(self.directories.get(&inode)?.attributes);
+        };
+        file.record(&mut self.reads);
+        Some(file.attributes)
     }
 
-    pub(crate) fn attributes(&self, inode: u64) -> Option<FileAttr> {
-        let directory = self.directories.get(&inode).map(|it| Entry::Directory(&it.tree));
-        Some(attributes::of(inode, directory.or_else(|| self.leaf(inode))?))
+    /// Records the start of a listing.
+    pub(crate) fn list(&mut self, inode: u64) -> Option<()> {
+        let directory = self.directories.get_mut(&inode)?;
+        directory.listings += 1;
+        directory.path.into_iter().for_each(|path| self.reads.mark(path, Marks::LISTED));
+        Some(())
     }
 
-    /// Records a listing, and returns the entries from `offset` on that are not staged.
-    pub(crate) fn list(
-        &mut self,
-        inode: u64,
-        offset: u64,
-    ) -> Option<impl Iterator<Item = Listed<'_>>> {
-        const DOTS: [&str; 2] = [".", ".."];
-        if let Some(path) = self.directories.get(&inode)?.path {
-            self.reads.mark(path, Marks::LISTED);
-        }
-        let this = &*self;
-        let directory = this.directories.get(&inode)?;
-        let listed = (offset..).map_while(move |position| {
-            let next = position + 1;
-            let Some(index) = (position as usize).checked_sub(DOTS.len()) else {
-                let name = DOTS[position as usize];
-                return Some(Some(Listed { next, inode, kind: FileType::Directory, name }));
-            };
-            let (name, entry) = Entry::at(&directory.tree, index)
-                .filter(|_| directory.staged != Selection::Whole)?;
-            let inode = directory.first_inode + index as u64;
-            let is_lazy = this.select(directory.staged, name) == Selection::Nothing;
-            Some(is_lazy.then(|| Listed { next, inode, kind: attributes::kind(entry), name }))
-        });
-        Some(listed.flatten())
-    }
-
-    pub(crate) fn target(&self, inode: u64) -> Option<&str> {
-        let Entry::Symlink(symlink) = self.leaf(inode)? else { return None };
-        Some(&symlink.target)
-    }
-
-    /// Records that a file's content is read, and returns its digest.
-    pub(crate) fn read(&mut self, inode: u64) -> Option<Digest> {
-        if let Some(path) = self.leaves.get(&inode)?.path {
+    /// Records that a file's content is read.
+    pub(crate) fn read(&mut self, inode: u64) -> Option<InputFile> {
+        let file = self.files.get_mut(&inode)?;
+        if let Some(path) = file.record(&mut self.reads) {
             self.reads.unmark(path, Marks::UNREAD);
         }
-        let Entry::File(file) = self.leaf(inode)? else { return None };
-        Some(file.digest)
+        Some(file.staged.clone())
     }
 
-    /// Ends the recording. Later requests find nothing.
+    /// Ends the recording, and lets go of the staged inputs. Later requests find nothing.
     pub(crate) fn take_reads(&mut self) -> ReadSet {
         self.directories.clear();
-        self.leaves.clear();
+        self.files.clear();
         mem::take(&mut self.reads)
-    }
-
-    fn leaf(&self, inode: u64) -> Option<Entry<'_>> {
-        let Leaf { parent, index, .. } = self.leaves.get(&inode)?;
-        Some(Entry::at(parent, *index)?.1)
-    }
-
-    fn select(&self, parent: Selection, name: &str) -> Selection {
-        self.ahead.as_ref().map_or(Selection::Whole, |ahead| ahead.select(parent, name))
-    }
-
-    /// The kernel looks a name up again after it has dropped it from its cache.
-    fn add_directory(
-        &mut self,
-        inode: u64,
-        tree: &Arc<Subtree>,
-        path: Option<PathId>,
-        staged: Selection,
-    ) {
-        self.directories.entry(inode).or_insert_with(|| {
-            let first_inode = self.next_inode;
-            self.next_inode += tree.directory().names().count() as u64;
-            Directory { tree: Arc::clone(tree), path, staged, first_inode, by_name: Vec::new() }
-        });
     }
 }
 
 impl Directory {
+    fn new(
+        tree: &Arc<Subtree>,
+        staged: InputDirectory,
+        attributes: FileAttr,
+        path: Option<PathId>,
+    ) -> Self {
+        let tree = Arc::clone(tree);
+        Self {
+            tree,
+            staged,
+            attributes,
+            path,
+            listings: 0,
+            by_name: Vec::new(),
+            files: HashMap::new(),
+        }
+    }
+
     fn index_of(&mut self, name: &str) -> Option<usize> {
         let name_at = |index: &usize| Entry::at(&self.tree, *index).map(|(name, _)| name);
         if self.by_name.is_empty() {
@@ -176,5 +156,33 @@ impl Directory {
             self.by_name.sort_by_key(name_at);
         }
         Some(self.by_name[self.by_name.binary_search_by_key(&Some(name), name_at).ok()?])
+    }
+
+    /// The file at `index`, unless the command gets it from the layers below.
+    fn served_file<'a>(
+        &mut self,
+        index: usize,
+        served: &'a mut HashMap<u64, ServedFile>,
+    ) -> Result<Option<&'a mut ServedFile>, Error> {
+        if let Some(decided) = self.files.get(&index) {
+            return Ok(decided.and_then(|inode| served.get_mut(&inode)));
+        }
+        let staged = self.staged.file(index);
+        let is_small = staged.declared().digest.size_bytes() <= MAX_SERVED_BYTES;
+        if staged.is_written() && !(self.listings > 0 && is_small) {
+            self.files.insert(index, None);
+            return Ok(None);
+        }
+        let attributes = attributes::of_file(staged.declared(), &staged.metadata()?);
+        self.files.insert(index, Some(attributes.ino.0));
+        let file = ServedFile { staged, attributes, parent: self.path, excused_by: 0 };
+        Ok(Some(served.entry(attributes.ino.0).or_insert(file)))
+    }
+}
+
+impl ServedFile {
+    fn record(&mut self, reads: &mut ReadSet) -> Option<PathId> {
+        self.excused_by = u64::MAX;
+        reads.look_up(self.parent?, self.staged.declared().name.as_str(), Marks::UNREAD)
     }
 }

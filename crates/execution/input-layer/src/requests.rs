@@ -1,4 +1,4 @@
-//! Answers the kernel's requests to one layer, on a thread of its own. No handler waits.
+//! Answers the kernel's requests to one layer, on a thread of its own. No handler waits for a download.
 //!
 //! A request that is refused with `ENOSYS` is not sent again. That saves round trips for opening, closing and extended
 //! attributes.
@@ -7,12 +7,12 @@ use std::{ffi::OsStr, io, os::fd::OwnedFd, sync::Arc, thread, time::Duration};
 
 use bbb_sync::lock;
 use fuser::{
-    Config, Errno, FileHandle, Filesystem, Generation, INodeNo, InitFlags, KernelConfig, LockOwner,
-    OpenFlags, ReplyAttr, ReplyData, ReplyDirectory, ReplyEntry, ReplyOpen, ReplyXattr, Request,
-    Session, SessionACL,
+    Config, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory, ReplyEntry,
+    ReplyOpen, ReplyXattr, Request, Session, SessionACL,
 };
 
-use crate::{fetching::Read, layer::Layer, nodes::Listed};
+use crate::{fetching::Read, layer::Layer, nodes::Found};
 
 /// Inputs never change.
 pub(crate) const FOREVER: Duration = Duration::from_secs(1 << 30);
@@ -39,10 +39,17 @@ impl Filesystem for Requests {
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         // No tree has a name that is not UTF-8, so its absence needs no record.
-        let found = name.to_str().and_then(|name| lock(&self.0.nodes).look_up(parent.0, name));
-        match found {
-            Some(attributes) => reply.entry(&FOREVER, &attributes, Generation(0)),
-            None => reply.error(Errno::ENOENT),
+        let found = name.to_str().map(|name| lock(&self.0.nodes).look_up(parent.0, name));
+        match found.unwrap_or(Ok(Found::NotHere)) {
+            Ok(Found::NotHere) => reply.error(Errno::ENOENT),
+            Ok(Found::Recorded(attributes)) => reply.entry(&FOREVER, &attributes, Generation(0)),
+            Ok(Found::Excused(attributes)) => {
+                reply.entry(&Duration::ZERO, &attributes, Generation(0));
+            }
+            Err(error) => {
+                self.0.fetching.queue(Err(error));
+                reply.error(Errno::EIO);
+            }
         }
     }
 
@@ -53,30 +60,12 @@ impl Filesystem for Requests {
         }
     }
 
-    fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
-        match lock(&self.0.nodes).target(inode.0) {
-            Some(target) => reply.data(target.as_bytes()),
+    /// The layers below list all entries, `.` and `..` too.
+    fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, _: u64, reply: ReplyDirectory) {
+        match lock(&self.0.nodes).list(inode.0) {
+            Some(()) => reply.ok(),
             None => reply.error(Errno::ESTALE),
         }
-    }
-
-    fn readdir(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        _: FileHandle,
-        offset: u64,
-        mut reply: ReplyDirectory,
-    ) {
-        let mut nodes = lock(&self.0.nodes);
-        let Some(entries) = nodes.list(inode.0, offset) else { return reply.error(Errno::ESTALE) };
-        for Listed { next, inode, kind, name } in entries {
-            let is_full = reply.add(INodeNo(inode), next, kind, name);
-            if is_full {
-                break;
-            }
-        }
-        reply.ok();
     }
 
     fn read(
@@ -90,22 +79,24 @@ impl Filesystem for Requests {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let Some(digest) = lock(&self.0.nodes).read(inode.0) else {
+        let Some(file) = lock(&self.0.nodes).read(inode.0) else {
             return reply.error(Errno::ESTALE);
         };
-        let range = offset..offset.saturating_add(size.into()).min(digest.size_bytes());
+        let range =
+            offset..offset.saturating_add(size.into()).min(file.declared().digest.size_bytes());
         if range.is_empty() {
             return reply.data(&[]);
         }
-        self.0.fetching.queue(Read { digest, range, reply });
+        self.0.fetching.queue(Ok(Read { file, range, reply }));
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         reply.error(Errno::ENOSYS);
     }
 
+    /// With `ENOSYS`, the kernel would cache listings, and the layer could not count them.
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        reply.error(Errno::ENOSYS);
+        reply.opened(FileHandle(0), FopenFlags::empty());
     }
 
     /// Staged inputs have no extended attributes either, and programs that copy them expect a list.

@@ -12,8 +12,9 @@ use std::{
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_reads::ReadSet;
+use bbb_scheduler::LayerUse;
 use bbb_store::LocalStore;
-use bbb_worker::{Error, InputLayer as _, InputStager, LoadedAction, Prepared, Report, Stager};
+use bbb_worker::{Error, InputStager, LoadedAction, Prepared, Report, Stager};
 use quick_cache::sync::Cache;
 use tokio::time::timeout;
 
@@ -66,11 +67,10 @@ impl LayerStager {
         Self { inputs, settings, fetched: Cache::new(MAX_FETCHED) }
     }
 
-    /// What to stage; `None` for everything.
+    /// What to fetch ahead; `None` for everything.
     async fn ahead(&self, loaded: &LoadedAction) -> Option<ReadSet> {
         let store = self.settings.lazy.as_ref()?;
-        // The earlier attempt may have failed because it was lazy.
-        if loaded.task.attempt > 1 || self.lacks_little(store, loaded).await {
+        if self.lacks_little(store, loaded).await {
             return None;
         }
         let last = timeout(HISTORY_DEADLINE, last_reads(loaded)).await;
@@ -112,15 +112,22 @@ impl LayerStager {
 impl Stager for LayerStager {
     async fn stage(&self, loaded: LoadedAction, report: &Report) -> Result<Prepared, Error> {
         let LayerSettings { records, lazy, .. } = &self.settings;
+        let layer_use = loaded.task.submission.layer_use;
         let may_be_reused = loaded.task.submission.mergeable && !loaded.options.forbids_reuse;
-        let is_useful = lazy.is_some() || *records && may_be_reused;
+        let is_useful =
+            lazy.is_some() || *records && (may_be_reused || layer_use == LayerUse::Always);
         if !is_useful || !self.inputs.allows_layer(&loaded) {
             return self.inputs.stage(loaded, report).await;
         }
-        let layer = Layer::new(loaded.tree(), self.ahead(&loaded).await);
+        let ahead = self.ahead(&loaded).await;
+        if ahead.is_none() && layer_use == LayerUse::OnlyIfLazy {
+            return self.inputs.stage(loaded, report).await;
+        }
         let LayerCounts { whole, lazy } = &*self.settings.counts;
-        if layer.ahead().is_some() { lazy } else { whole }.fetch_add(1, Ordering::Relaxed);
-        self.inputs.stage_below(Some(Arc::new(layer)), loaded, report).await
+        if ahead.is_some() { lazy } else { whole }.fetch_add(1, Ordering::Relaxed);
+        let mut prepared = self.inputs.stage_for_layer(loaded, ahead, report).await?;
+        prepared.input_layer = Some(Arc::new(Layer::above(&prepared)));
+        Ok(prepared)
     }
 }
 

@@ -12,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use bbb_reapi::NodeProperties;
 use bbb_sandbox_api::{ExecRoot, Request, Sandbox, Status, TopLayer, remove_tree};
 use bbb_sync::with_causes;
 use fuser::{Errno, FileHandle, Filesystem, INodeNo, ReplyAttr, ReplyEntry};
@@ -81,7 +80,7 @@ impl Filesystem for EmptyRequests {
         reply.error(Errno::ENOENT);
     }
 
-    fn getattr(&self, _: &fuser::Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        reply.attr(&FOREVER, &attributes::of_directory(inode.0, NodeProperties::default()));
+    fn getattr(&self, _: &fuser::Request, _: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        reply.attr(&FOREVER, &attributes::ROOT);
     }
 }

@@ -38,7 +38,7 @@ pub use protocol::{
 };
 pub use run::{DiscardedRun, MAX_DISCARDED_RUNS, Run, RunState};
 pub use types::{
-    ActionKey, Demand, IMAGE_PART_BYTES, InputPart, Known, MAX_INPUT_PARTS, PRIORITIES, Platform,
-    RegistryLogin, Restrictions, Share, Submission, TOOL_PART_BYTES,
+    ActionKey, Demand, IMAGE_PART_BYTES, InputPart, Known, LayerUse, MAX_INPUT_PARTS, PRIORITIES,
+    Platform, RegistryLogin, Restrictions, Share, Submission, TOOL_PART_BYTES,
 };
 pub use watch::{Absence, Watch, Watched};

@@ -143,6 +143,8 @@ pub struct Submission {
     /// Whether the command must not run again once it has ended: the action asks for the network or a device.
     /// Nodes of 0.1.0 may set neither flag. Their actions are no probes, but are retried after a loss, as in that version.
     pub runs_once: bool,
+    /// For its worker; the scheduler only passes it on.
+    pub layer_use: LayerUse,
     /// The kinds of some actions of the same build whose outputs it reads.
     pub after: Vec<Kind>,
     /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the scheduler.
@@ -150,6 +152,19 @@ pub struct Submission {
     /// Set if the submitter has already assigned an operation id. This makes it safe to submit
     /// again after a lost response or a scheduler failover.
     pub known: Option<Box<Known>>,
+}
+
+/// Whether a worker with `--reuse` or `--lazy_inputs` runs an action below its input layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LayerUse {
+    /// The worker decides.
+    Auto,
+    /// Recording its reads would gain nothing.
+    OnlyIfLazy,
+    /// It is the plain run that a reused result is compared with.
+    Never,
+    /// It repeats a recorded run, for a recheck.
+    Always,
 }
 
 impl Submission {
@@ -173,6 +188,7 @@ impl Submission {
             avoids: Vec::new(),
             may_repeat: true,
             runs_once: false,
+            layer_use: LayerUse::Auto,
             after: Vec::new(),
             retry_memory_bytes: 0,
             known: None,

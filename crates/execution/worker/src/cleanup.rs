@@ -32,16 +32,15 @@ use bbb_sandbox_api::{
     removal::{Budget, Incomplete, remove_tree_within},
     remove_tree,
 };
+use bbb_staging::{ActionSpace, DIRECTORY_MODE, OverlayFolders};
 use tokio::sync::mpsc;
 
 use crate::{
-    bases::PinnedBase,
     block_groups::spread_subdirectories,
     error::Error,
     executor::Report,
     folder_parts::{FolderPart, FolderParts, reset},
     scratch::SpaceClaim,
-    tree_writer::DIRECTORY_MODE,
 };
 
 /// The limit on folders in use or queued for cleanup, not counting the current batch and large
@@ -63,7 +62,7 @@ const LAST_FOLDERS_WAIT: Duration = Duration::from_secs(5);
 /// The subdirectory for exec roots kept for debugging.
 pub(crate) const KEPT: &str = "kept";
 
-/// The subdirectory for staged trees, managed by `bases`.
+/// The subdirectory for staged trees, managed by `bbb-staging`.
 pub(crate) const TREES: &str = "trees";
 
 /// Makes folders for actions, and removes them.
@@ -111,8 +110,6 @@ pub(crate) struct ActionFolder {
     cleanup_permit: Option<mpsc::OwnedPermit<UsedFolder>>,
     /// The folder's space in the store.
     claim: Arc<SpaceClaim>,
-    /// Pins the exec root's base (the shared tree below its overlay) for the lifetime of the folder.
-    pinned_base: OnceLock<PinnedBase>,
     /// Holds the action's slot while any remaining work still references the folder.
     report: Report,
 }
@@ -193,7 +190,6 @@ impl Cleaner {
             is_reusable: AtomicBool::new(true),
             cleanup_permit: Some(cleanup_permit),
             claim: Arc::default(),
-            pinned_base: OnceLock::new(),
             report: report.clone(),
         })
     }
@@ -244,17 +240,6 @@ impl ActionFolder {
         self.report.progress(bbb_scheduler::Progress::Uploading);
     }
 
-    /// Whether the folder is left from an earlier action, and so exists before [`Self::make`].
-    pub(crate) fn is_reused(&self) -> bool {
-        self.parts.is_some()
-    }
-
-    /// Pins `base` for the lifetime of this folder.
-    pub(crate) fn pin_base(&self, base: PinnedBase) {
-        // An action is staged once.
-        let _ = self.pinned_base.set(base);
-    }
-
     /// The folder's space in the store.
     pub(crate) fn claim(&self) -> &Arc<SpaceClaim> {
         &self.claim
@@ -292,6 +277,24 @@ impl ActionFolder {
     /// Sets whether another action may get the folder.
     pub(crate) fn set_reusable(&self, is_reusable: bool) {
         self.is_reusable.store(is_reusable, Ordering::Relaxed);
+    }
+}
+
+impl ActionSpace for ActionFolder {
+    fn make_plain(&self) -> io::Result<PathBuf> {
+        use FolderPart::{Root, Stderr, Stdout, Temporary};
+        self.make(&[Temporary, Stdout, Stderr, Root]).map(|()| self.part(Root))
+    }
+
+    fn make_overlay(&self) -> io::Result<OverlayFolders> {
+        use FolderPart::{Lower, Stderr, Stdout, Temporary, Upper, Work};
+        self.make(&[Temporary, Stdout, Stderr, Upper, Work, Lower])?;
+        let [upper, work, order] = [Upper, Work, Lower].map(|part| self.part(part));
+        Ok(OverlayFolders { upper, work, order })
+    }
+
+    fn downloads(&self) -> PathBuf {
+        self.blobs()
     }
 }
 

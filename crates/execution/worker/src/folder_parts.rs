@@ -15,15 +15,13 @@ use std::{
 };
 
 use bbb_sandbox_api::removal::{Budget, Incomplete, clear, open_directory, remove_directory};
+use bbb_staging::{DIRECTORY_MODE, mode};
 use rustix::{
     fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, Timespec, Timestamps, UTIME_NOW},
     io::Errno,
 };
 
-use crate::{
-    os,
-    tree_writer::{DIRECTORY_MODE, mode},
-};
+use crate::os;
 
 /// A top-level entry of an action's folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +29,7 @@ use crate::{
 pub(crate) enum FolderPart {
     /// The input root when no overlay is used.
     Root,
-    /// The staged inputs below an overlay.
+    /// The overlay's lowest layer, which has only names.
     Lower,
     /// The overlay's upper directory, which receives the action's writes.
     Upper,

@@ -1,32 +1,30 @@
 //! [`InputLayer`]: a file system above an action's staged inputs, which sees every lookup and may serve files that are
-//! not staged. This module runs an action below one, and turns what it saw into a [`Recording`].
+//! not fetched yet. This module runs an action below one, and turns what it saw into a [`Recording`].
 
 use std::{fmt, fs, io, path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bbb_reads::{Entry, Marks, ReadSet, Recording};
 use bbb_sandbox_api::{ExecRoot, TopLayer};
+use bbb_staging::Inputs;
 
 use crate::{
     error::{Error, blocking, within},
-    lazy_inputs::LazyInputs,
     load::LoadedAction,
     prepared::Prepared,
     run::{Ran, Runner},
     settings::Settings,
 };
 
-/// A timeout is the command's own if it has waited for its inputs for less than this part of the time.
-const NEGLIGIBLE_WAIT: u32 = 100;
+/// A failure is the command's own if it has waited for its inputs no longer than this. Tests set
+/// deadlines for single steps, so the length of the whole run says nothing.
+const NEGLIGIBLE_WAIT: Duration = Duration::from_millis(10);
 
 /// The top layer of one run.
 #[async_trait]
 pub trait InputLayer: TopLayer + fmt::Debug {
-    /// The inputs to stage, if the layer serves the others. They must include [`LoadedAction::add_own_reads`].
-    fn ahead(&self) -> Option<Arc<ReadSet>>;
-
-    /// Answers reads of inputs that are not staged, while the command runs. Returns only if that fails.
-    async fn answer_reads(&self, inputs: &LazyInputs) -> Error;
+    /// Answers reads of the files that it serves, while the command runs. Returns only if that fails.
+    async fn answer_reads(&self, inputs: &Arc<Inputs>) -> bbb_staging::Error;
 
     /// What the layer has seen. Called once, after all processes of the command have ended.
     fn finish(&self) -> Observed;
@@ -66,40 +64,50 @@ impl LoadedAction {
     }
 }
 
-/// Runs the command, and answers its reads meanwhile if it has lazy inputs.
+/// Runs the command, and answers its reads meanwhile if it has a layer.
 pub(crate) async fn run(
     runner: &impl Runner,
     prepared: Prepared,
     settings: &Settings,
 ) -> Result<Ran, Error> {
     let Some(layer) = prepared.input_layer.clone() else { return runner.run(prepared).await };
-    let lazy_inputs = prepared.lazy_inputs.clone();
-    let mut ran = match &lazy_inputs {
-        None => runner.run(prepared).await?,
-        // A command that could not read an input may still exit with 0. Dropping its run kills it.
-        Some(inputs) => tokio::select! {
-            biased;
-            failure = layer.answer_reads(inputs) => return Err(failure),
-            ran = runner.run(prepared) => ran?,
-        },
+    let loaded = Arc::clone(&prepared.loaded);
+    let inputs = Arc::clone(&prepared.inputs);
+    // A command that could not read an input may still exit with 0. Dropping its run kills it.
+    let mut ran = tokio::select! {
+        biased;
+        failure = layer.answer_reads(&inputs) => return Err(loaded.staging_error(failure).await),
+        ran = runner.run(prepared) => ran?,
     };
     let Observed { reads, waited } = layer.finish();
-    if ran.exit.timed_out && waited > ran.exit.usage.wall / NEGLIGIBLE_WAIT {
-        let why = format!("the command timed out after it had waited {waited:.1?} for lazy inputs");
-        return Err(Error::Unable(why));
+    if (ran.exit.timed_out || ran.exit.status.code() != 0) && waited > NEGLIGIBLE_WAIT {
+        let how = if ran.exit.timed_out { "timed out" } else { "failed" };
+        let why = format!("the command {how} after it had waited {waited:.1?} for lazy inputs");
+        ran.blame_layer(why, settings)?;
     }
     let (has_linked_output, recording) = ran.record(reads, settings).await?;
     ran.recording = recording.map(Arc::new);
-    if let Some(inputs) = lazy_inputs
-        && (has_linked_output || ran.is_kept(settings))
-        && let ExecRoot::Overlay { lowers, .. } = &mut ran.prepared.root
-    {
-        lowers.push(within("fetching inputs", settings.fetch_deadline, inputs.stage_all()).await?);
+    if has_linked_output || ran.is_kept(settings) {
+        let fetching = async { Ok(inputs.fetch_all().await) };
+        if let Err(error) = within("fetching inputs", settings.fetch_deadline, fetching).await? {
+            return Err(loaded.staging_error(error).await);
+        }
     }
     Ok(ran)
 }
 
 impl Ran {
+    /// Gives up a failed run, so that the next attempt has no layer. A command that had the network
+    /// must not run twice, and only gets `why` in its message.
+    pub(crate) fn blame_layer(&mut self, why: String, settings: &Settings) -> Result<(), Error> {
+        let loaded = &self.prepared.loaded;
+        if !loaded.options.network.unwrap_or(loaded.gets_default_network(settings.network)) {
+            return Err(Error::Unable(why));
+        }
+        self.prepared.notes.push(format!("{why}; the platform property staging=plain avoids that"));
+        Ok(())
+    }
+
     /// Returns [`LoadedAction::has_linked_output`], and the recording of a command that has passed.
     async fn record(
         &self,
@@ -126,6 +134,7 @@ impl Ran {
                 input_root: loaded.action.input_root,
                 reads: reads.encode().into(),
                 tools: tools.unwrap_or_default(),
+                saw_all_sources: reads.has_all_sources(&loaded.inputs),
                 fingerprint: fingerprint.unwrap_or_default(),
             };
             Ok((has_linked_output, Some(recording)))

@@ -1,7 +1,6 @@
 //! Exec roots kept for debugging.
 //!
-//! Overlay layers are merged into the folder `root`, where a plain exec root is too. Its inputs are
-//! hard links, so editing them modifies the store's files.
+//! Overlay layers are merged into the folder `root`, where a plain exec root is too.
 //!
 //! Each kept root is an [`ExternalEntry`]: it counts against the store's limit and is evicted in LRU order together
 //! with blobs.
@@ -16,7 +15,7 @@ use std::{
 
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
-use bbb_sandbox_api::{ExecRoot, FileKind, View, remove_tree};
+use bbb_sandbox_api::{ExecRoot, FileKind, Origin, View, remove_tree};
 use bbb_store::Error as Storage;
 use bbb_sync::with_causes;
 
@@ -144,7 +143,7 @@ impl Ran {
                     tracing::warn!(path = %to.display(), %error, "Failed to merge overlay layers; the kept exec root is incomplete");
                 }
                 // The files of the upper layer are now linked into the merged folder.
-                let layers = [FolderPart::Upper, FolderPart::Work];
+                let layers = [FolderPart::Upper, FolderPart::Work, FolderPart::Lower];
                 let removed =
                     layers.into_iter().try_for_each(|part| remove_tree(&folder.part(part)));
                 removed.map_err(|error| Error::fault("remove the layers of an exec root", error))
@@ -164,7 +163,7 @@ impl Ran {
     }
 }
 
-/// Recreates the merged view in `to`, with hard links. Blocks.
+/// Recreates the merged view in `to`. Blocks.
 fn merge_layers(view: &View, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     let mut modes = Vec::new();
@@ -175,6 +174,11 @@ fn merge_layers(view: &View, to: &Path) -> io::Result<()> {
             let path = at.join(name);
             let new = to.join(&path);
             match entry.kind {
+                // Other actions would see a second link to an input.
+                FileKind::File if matches!(entry.origin, Origin::Lower(_)) => {
+                    fs::copy(entry.origin.path(), &new)?;
+                    fs::File::open(new)?.set_modified(entry.modified)?;
+                }
                 FileKind::File => fs::hard_link(entry.origin.path(), new)?,
                 FileKind::Link(target) => symlink(target, new)?,
                 FileKind::Folder => {

@@ -15,7 +15,6 @@
 //!
 //! This crate knows nothing about clients, queues or other workers.
 
-mod bases;
 mod block_groups;
 mod cleanup;
 mod collect;
@@ -23,20 +22,13 @@ mod devices;
 mod error;
 mod executor;
 mod facts;
-mod fetch;
-mod fill;
-mod folded_names;
 mod folder_parts;
 mod free_space;
 mod host_tools;
 mod image;
 mod inheritance;
-mod inodes;
 mod input_layer;
-mod inputs;
 mod kept_roots;
-mod layer;
-mod lazy_inputs;
 mod lease_holder;
 mod load;
 mod local;
@@ -47,29 +39,24 @@ mod outcome;
 mod persistent;
 mod prepared;
 mod reclaim;
-mod replicas;
 mod run;
 mod scratch;
 mod settings;
 mod slots;
 mod stage;
-mod staging_method;
-#[cfg(test)]
-mod test_trees;
+mod staging_limits;
 mod times;
-mod transfers;
-mod tree_writer;
 mod upload;
 mod usage;
 mod whole_root;
 
+pub use bbb_staging::{StagingChoice, StagingMethod};
 pub use error::Error;
 pub use executor::{Executor, Report, TaskUpdate};
 pub use host_tools::host_tools;
 pub use image::StagedImage;
 pub use inheritance::stop_inheritance;
 pub use input_layer::{InputLayer, Observed};
-pub use lazy_inputs::LazyInputs;
 pub use lease_holder::{FinishedRun, LeaseHolder, LiveLogs, Outputs, RunFacts, WarmRun};
 pub use load::LoadedAction;
 pub use local::Local;
@@ -82,4 +69,3 @@ pub use run::{Ran, Runner, SandboxRunner};
 pub use settings::{Keep, Settings};
 pub use slots::{Attach, MAX_SLOTS_PER_CORE, Slots, default_prefetch};
 pub use stage::{InputStager, Stager};
-pub use staging_method::{StagingChoice, StagingMethod};

@@ -7,12 +7,13 @@ use bbb_platform::{Options, ignored, is_provided, names::IMAGE};
 use bbb_reads::{CommandKey, History};
 use bbb_reapi::{Action, Command, OutputPath, Properties};
 use bbb_scheduler::{Platform, Task};
+use bbb_staging::InputTree;
 use bbb_store::{
     CasExt as _, Error as Storage, MAX_MESSAGE_BYTES, Scoped, Stores, Subtree, TreeError,
 };
 use bytes::Bytes;
 
-use crate::{error::Error, inputs::InputTree};
+use crate::error::Error;
 
 /// A task with its loaded and validated action, before staging.
 #[derive(Debug)]
@@ -126,13 +127,18 @@ impl LoadedAction {
         self.scope() == Scoped::RECHECK
     }
 
-    /// Extends `found` to all missing blobs of the action.
-    pub(crate) async fn missing(&self, found: &[Digest]) -> Result<Error, Error> {
-        let mut missing = found.to_vec();
-        if let Error::Missing(all) = all_missing(&self.stores, &self.action).await? {
-            missing.extend(all);
+    /// Converts a failure to stage its inputs. A client is told of all missing blobs at once.
+    pub(crate) async fn staging_error(&self, error: bbb_staging::Error) -> Error {
+        match error {
+            bbb_staging::Error::Unable(why) => Error::Unable(why),
+            bbb_staging::Error::Fault { what, source } => Error::Fault { what, source },
+            bbb_staging::Error::Missing(found) => {
+                match all_missing(&self.stores, &self.action).await {
+                    Ok(Error::Missing(all)) => Error::Missing([vec![found], all].concat()),
+                    Ok(error) | Err(error) => error,
+                }
+            }
         }
-        Ok(Error::Missing(missing))
     }
 }
 

@@ -9,10 +9,11 @@ use bbb_lifecycle::TaskGroup;
 use bbb_reapi::proto::reapi;
 use bbb_sandbox_api::{Capabilities, Sandbox};
 use bbb_scheduler::{Outcome, Progress, Task};
+use bbb_staging::{Budget, StagingChoice};
 use prost::Message as _;
 
 use crate::{
-    bases::Bases,
+    block_groups::spread_subdirectories,
     cleanup::{KEPT, TREES},
     devices::{DeviceGrant, Devices},
     error::{Error, within},
@@ -26,14 +27,18 @@ use crate::{
     persistent::{PersistentRunner, PersistentWorkers},
     prepared::Prepared,
     reclaim::Reclaimer,
-    replicas::Replicas,
     run::{Ran, Runner, SandboxRunner, check_input_root},
     settings::Settings,
     stage::{InputStager, Stager},
-    staging_method::StagingChoice,
     times::{Clock, Times},
     usage,
 };
+
+/// The part of the store that staged trees may take. The rest is for outputs and new inputs.
+const STAGED_PERCENT: u64 = 70;
+
+/// Under half, so that staged trees do not evict the blobs that they are being copied from.
+const STAGED_PERCENT_OF_ONLY_STORE: u64 = 45;
 
 /// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the outputs.
 pub struct Local<S = InputStager, R = PersistentRunner> {
@@ -100,7 +105,7 @@ impl Local {
 
     /// The available staging methods.
     pub fn staging_choice(&self) -> &StagingChoice {
-        &self.stager.staging_choice
+        self.stager.staging.choice()
     }
 
     /// A handle for statistics of the persistent workers.
@@ -108,8 +113,7 @@ impl Local {
         self.runner.workers()
     }
 
-    /// Caches staged trees in the store's folder as shared overlay bases. Requires
-    /// [`LeaseHolder::local_files`]. Removal runs in `tasks`.
+    /// Lets actions share staged trees through overlays. Removal runs in `tasks`.
     ///
     /// # Errors
     /// If their folder cannot be created or read.
@@ -119,12 +123,14 @@ impl Local {
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
         let folder = self.settings.folder.join(TREES);
-        let min_nodes = self.settings.shared_nodes;
-        let memory_bytes = self.settings.staged_bytes;
-        self.stager.replicas =
-            Some(Replicas::new(&self.settings.folder, Arc::clone(&external_entries)));
-        self.stager.bases =
-            Some(Bases::start(folder, external_entries, min_nodes, memory_bytes, tasks)?);
+        let percent =
+            if self.settings.can_refetch { STAGED_PERCENT } else { STAGED_PERCENT_OF_ONLY_STORE };
+        let budget = Budget {
+            disk_bytes: external_entries.limit_bytes() / 100 * percent,
+            memory_bytes: self.settings.staged_bytes,
+        };
+        self.stager.staging.share_layers(folder.clone(), external_entries, budget, tasks)?;
+        spread_subdirectories(&folder);
         Ok(self)
     }
 
@@ -190,6 +196,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
             self.holder.begin_logs(&prepared.loaded.task, [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
         let mut ran = input_layer::run(&self.runner, prepared, settings).await?;
+        ran.check_staging_limits(settings).await?;
         // The next task need not wait for the upload.
         ran.prepared.devices = DeviceGrant::default();
         self.check_space_after_failure(&ran)

@@ -310,6 +310,7 @@ fn metadata(
         ("source", ran.prepared.loaded.command.source_file()),
         ("image", image),
         ("persistent_worker", ran.prepared.persistent_worker.as_deref()),
+        ("input_layer", ran.prepared.input_layer.as_ref().map(|_| "used")),
         ("host_tools", settings.host_tools.as_deref().filter(|_| image.is_none())),
     ];
     let ran_from = ran.exit.started.clamp(times.fetched, times.ran);

@@ -4,6 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use bbb_sandbox_api::{ExecRoot, ImageRoot, User};
 use bbb_scheduler::Staged;
+use bbb_staging::Inputs;
 
 use crate::{
     cleanup::{ActionFolder, SharedFolder},
@@ -12,7 +13,6 @@ use crate::{
     folder_parts::FolderPart,
     image::StagedImage,
     input_layer::InputLayer,
-    lazy_inputs::LazyInputs,
     load::LoadedAction,
     lost_writes::LostWrites,
 };
@@ -31,9 +31,10 @@ pub struct Prepared {
     /// Lines for the message of the response.
     pub notes: Vec<String>,
     pub(crate) image: Option<StagedImage>,
-    pub(crate) input_layer: Option<Arc<dyn InputLayer>>,
-    /// Set if `root` lacks inputs, which `input_layer` serves.
-    pub(crate) lazy_inputs: Option<Arc<LazyInputs>>,
+    /// The layer that the command is to run below.
+    pub input_layer: Option<Arc<dyn InputLayer>>,
+    /// The staged files behind `root`.
+    pub inputs: Arc<Inputs>,
     /// For an action with a marked tool: whether a persistent worker ran it, and why not.
     pub(crate) persistent_worker: Option<String>,
     /// Empty until the task has waited for its devices.
@@ -46,7 +47,7 @@ impl Prepared {
     /// An action with nothing but its inputs.
     pub(crate) fn new(
         loaded: Arc<LoadedAction>,
-        root: ExecRoot,
+        inputs: Arc<Inputs>,
         staged: Staged,
         folder: SharedFolder,
         lost_writes: LostWrites,
@@ -54,12 +55,12 @@ impl Prepared {
         Self {
             notes: ignored_note(&loaded).into_iter().collect(),
             loaded,
-            root,
+            root: inputs.exec_root().clone(),
             staged,
             user: User::DEFAULT,
             image: None,
             input_layer: None,
-            lazy_inputs: None,
+            inputs,
             persistent_worker: None,
             devices: DeviceGrant::default(),
             folder,

@@ -19,11 +19,11 @@ use bbb_sandbox_api::{
     Exit, Limits, Probe, Request, Sandbox, Status, Usage,
 };
 use bbb_scheduler::core::MAX_ATTEMPTS;
+use bbb_staging::Inputs;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 
 use crate::{
-    cleanup::SharedFolder,
     devices::DeviceGrant,
     error::Error,
     folder_parts::FolderPart,
@@ -232,7 +232,7 @@ impl Prepared {
             timeout: Some(self.loaded.task.submission.timeout),
             limits,
             guard: Some(Arc::new(RunGuard {
-                _folder: Arc::clone(&self.folder),
+                _inputs: Arc::clone(&self.inputs),
                 _image: self.image.as_ref().map(|image| Arc::clone(&image.guard)),
                 _devices: Arc::clone(&self.devices),
                 _alive: alive,
@@ -292,7 +292,8 @@ pub(crate) struct Confinement {
 
 /// Held by the sandbox until all processes of the action have exited.
 struct RunGuard {
-    _folder: SharedFolder,
+    /// They hold the action's folder too.
+    _inputs: Arc<Inputs>,
     _image: Option<Arc<dyn Any + Send + Sync>>,
     _devices: DeviceGrant,
     _alive: oneshot::Sender<()>,

@@ -20,12 +20,13 @@ pub struct Settings {
     pub upload_concurrency: usize,
     /// Outputs up to this total size are stored without first asking whether the store has them.
     pub unasked_upload_bytes: u64,
-    /// Small trees with up to this many files are copied instead of mounted as an overlay.
-    pub copied_files: usize,
-    /// The minimum node count for a staged tree to be shared with other actions.
-    pub shared_nodes: u64,
+    /// A tree is copied instead of mounted as an overlay if that takes no longer than for this many
+    /// small files.
+    pub copied_files: u64,
     /// The memory limit for the metadata of staged trees.
     pub staged_bytes: u64,
+    /// Whether the worker can fetch an evicted blob again.
+    pub can_refetch: bool,
     /// Whether inputs may be read-only hard links, instead of copies, where there are neither overlays nor reflinks.
     pub hard_link_inputs: bool,
     /// How many emptied folders are pooled for reuse. Requires namespaces.
@@ -71,13 +72,10 @@ pub enum Keep {
 /// network.
 const DEADLINE: Duration = Duration::from_secs(30 * 60);
 
-/// The kernel usually creates more files than this to mount an overlay.
-const COPIED_FILES: usize = 8;
+/// An overlay costs about as much: the kernel creates ten files to mount it, and its layers more.
+const COPIED_FILES: u64 = 32;
 
-/// Staging a smaller tree costs about as much as looking for a base.
-const SHARED_NODES: u64 = 64;
-
-/// Enough for 50 trees of 10,000 files.
+/// Enough for 25 trees of 10,000 files.
 const STAGED_BYTES: u64 = 64 << 20;
 
 /// Roughly the number of concurrent actions on most machines.
@@ -97,8 +95,8 @@ impl Settings {
             upload_concurrency: 10,
             unasked_upload_bytes: 0,
             copied_files: COPIED_FILES,
-            shared_nodes: SHARED_NODES,
             staged_bytes: STAGED_BYTES,
+            can_refetch: false,
             hard_link_inputs: false,
             spare_folders: SPARE_FOLDERS,
             limits: Limits { processes: Some(PROCESSES), ..Limits::default() },

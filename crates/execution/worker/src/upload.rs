@@ -17,7 +17,7 @@ use bbb_reapi::{
     Directory, DirectoryNode, FileNode, OutputDirectoryFormat, SymlinkNode, ToProto as _,
     TreeBuilder, proto::reapi,
 };
-use bbb_store::{HashedFile, Source, SourceContent, Stores};
+use bbb_store::{HashedFile, Source, SourceContent, Stores, Transfers};
 use bbb_sync::lock;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -28,7 +28,6 @@ use crate::{
     error::{Error, blocking},
     scratch::SpaceClaim,
     settings::Settings,
-    transfers::Transfers,
 };
 
 /// Files hashed per blocking task, to avoid a thread wake-up for each small file.

@@ -32,6 +32,7 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 /// - `image` is the reference by digest of the image that it ran in; without one, `host_tools` is the fingerprint of
 ///   the worker's tools.
 /// - `persistent_worker` says whether one ran an action with a marked tool, and why not.
+/// - `input_layer` is `used` if it ran below the layer of `--reuse` or `--lazy_inputs`.
 pub(crate) fn to_any(usage: &Usage, texts: &[(&str, Option<&str>)]) -> Any {
     let number = |name: &str, number: f64| {
         (name.to_owned(), Value { kind: Some(Kind::NumberValue(number)) })

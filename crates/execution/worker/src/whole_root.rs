@@ -5,9 +5,8 @@ use bbb_platform::names::INPUT_ROOT;
 use bbb_reads::Entry;
 use bbb_reapi::{Command, Invalid, OutputPath};
 use bbb_sandbox_api::Uncovered;
+use bbb_staging::InputTree;
 use bbb_store::Subtree;
-
-use crate::inputs::InputTree;
 
 /// Root file system images carry these names in `dev` as symlinks, empty files or empty directories.
 const DEVICE_PLACEHOLDERS: &[&str] = &[

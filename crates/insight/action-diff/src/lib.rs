@@ -36,5 +36,7 @@ pub use outputs::{conflict_files, outputs};
 pub use terminal::Printable;
 pub use text_diff::{DiffLine, LineKind, TextDiff, diff_text};
 pub use tree::{TreeEntry, TreeNode, entries, list_directory};
-pub use tree_diff::{FileChange, TreeDiff, changed_paths, diff_trees};
+pub use tree_diff::{
+    ChangeFilter, FileChange, TreeDiff, changed_paths, changed_paths_among, diff_trees,
+};
 pub use whitespace::trailing_whitespace;

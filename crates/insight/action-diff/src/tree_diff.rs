@@ -126,8 +126,24 @@ pub async fn changed_paths(
     before: Digest,
     after: Digest,
 ) -> Result<TreeDiff, Error> {
+    changed_paths_among(cas, before, after, &|_| true).await
+}
+
+/// Says whether a change is of interest. If a directory is not, nothing below it is.
+pub type ChangeFilter<'a> = &'a (dyn Fn(&FileChange) -> bool + Sync);
+
+/// Like [`changed_paths`], but has only the changes that are `wanted`.
+///
+/// # Errors
+/// As [`diff_trees`].
+pub async fn changed_paths_among(
+    cas: &dyn Cas,
+    before: Digest,
+    after: Digest,
+    wanted: ChangeFilter<'_>,
+) -> Result<TreeDiff, Error> {
     let root = |digest| vec![TreeEntry { name: ".".into(), node: TreeNode::Directory { digest } }];
-    walk(cas, root(before), root(after)).await
+    walk(cas, root(before), root(after), wanted).await
 }
 
 pub(crate) async fn diff_entries(
@@ -135,7 +151,7 @@ pub(crate) async fn diff_entries(
     before: Vec<TreeEntry>,
     after: Vec<TreeEntry>,
 ) -> Result<TreeDiff, Error> {
-    let mut diff = walk(cas, before, after).await?;
+    let mut diff = walk(cas, before, after, &|_| true).await?;
     diff.add_lines(cas).await?;
     Ok(diff)
 }
@@ -144,45 +160,59 @@ async fn walk(
     cas: &dyn Cas,
     before: Vec<TreeEntry>,
     after: Vec<TreeEntry>,
+    wanted: ChangeFilter<'_>,
 ) -> Result<TreeDiff, Error> {
     let mut reader = DirectoryReader { cas, embedded: HashMap::new(), directories: 0, bytes: 0 };
     let mut changes = Vec::new();
-    let mut pending = differing(".", before, after);
+    let mut is_cut = false;
+    let mut pending = first_reversed(differing(".", before, after));
     while changes.len() < MAX_CHANGES
         && let Some(change) = pending.pop()
     {
         let mut below = Vec::new();
+        let mut has_changed_entries = false;
         if let Some(before) = reader.list(change.before.as_ref()).await?
             && let Some(after) = reader.list(change.after.as_ref()).await?
         {
-            below = differing(&change.path, before, after);
+            let mut all = differing(&change.path, before, after).peekable();
+            let is_in_both = change.before.is_some() && change.after.is_some();
+            has_changed_entries = is_in_both && all.peek().is_some();
+            below = first_reversed(all.filter(wanted));
         }
-        if below.is_empty() {
+        if below.is_empty() && !has_changed_entries {
             changes.push(change);
         }
         pending.append(&mut below);
-        // Each pending path gives at least one change, so the others can never be shown.
+        // Without a filter, each pending path gives at least one change, so the others can never be shown.
+        is_cut |= pending.len() > MAX_CHANGES;
         pending.drain(..pending.len().saturating_sub(MAX_CHANGES + 1));
     }
-    Ok(TreeDiff { changes, truncated: !pending.is_empty() || reader.is_exhausted() })
+    Ok(TreeDiff { changes, truncated: is_cut || !pending.is_empty() || reader.is_exhausted() })
 }
 
-/// The first entries that differ, in reverse order, so that `walk` pops them in the order of their names.
-fn differing(parent: &str, before: Vec<TreeEntry>, after: Vec<TreeEntry>) -> Vec<FileChange> {
+/// The entries that differ, in the order of their names.
+fn differing(
+    parent: &str,
+    before: Vec<TreeEntry>,
+    after: Vec<TreeEntry>,
+) -> impl Iterator<Item = FileChange> {
     let mut pairs: BTreeMap<_, _> =
         before.into_iter().map(|entry| (entry.name, (Some(entry.node), None))).collect();
     for entry in after {
         pairs.entry(entry.name).or_default().1 = Some(entry.node);
     }
-    let pairs =
-        pairs.into_iter().filter(|(_, (before, after))| before != after).take(MAX_CHANGES + 1);
-    let mut changes = Vec::new();
-    for (name, (before, after)) in pairs {
+    let pairs = pairs.into_iter().filter(|(_, (before, after))| before != after);
+    pairs.map(move |(name, (before, after))| {
         let path = if matches!(parent, "" | ".") { name } else { format!("{parent}/{name}") };
-        changes.push(FileChange::new(path, before, after));
-    }
-    changes.reverse();
-    changes
+        FileChange::new(path, before, after)
+    })
+}
+
+/// As many `changes` as can be shown, reversed so that `walk` pops them in their order.
+fn first_reversed(changes: impl Iterator<Item = FileChange>) -> Vec<FileChange> {
+    let mut first: Vec<_> = changes.take(MAX_CHANGES + 1).collect();
+    first.reverse();
+    first
 }
 
 /// Reads directories until a limit is reached.

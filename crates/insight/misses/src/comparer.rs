@@ -7,10 +7,13 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use bbb_action_diff::{Changes, ExecutionLog, TreeDiff, TreeEntry, compare_actions, if_readable};
+use bbb_action_diff::{
+    Changes, ExecutionLog, FileChange, TreeDiff, TreeEntry, changed_paths_among, compare_actions,
+    if_readable, read_action,
+};
 use bbb_build_events::{Build, File};
 use bbb_digest::Function;
-use bbb_rows::CauseKind;
+use bbb_rows::{CauseKind, NotReused};
 use bbb_store::{CasExt as _, Stores};
 use tokio::sync::Mutex;
 
@@ -79,7 +82,36 @@ impl<'a> Comparer<'a> {
         {
             changes.inputs = inputs;
         }
+        if changes.settings.is_empty()
+            && let Some(inputs) = self.read_inputs(before, after).await?
+        {
+            changes.inputs = inputs;
+        }
         Ok(Some(changes))
+    }
+
+    /// The changed inputs that the command looks at, if they are what kept `after` from being reused.
+    pub(crate) async fn read_inputs(
+        &self,
+        before: &Request,
+        after: &Request,
+    ) -> Result<Option<TreeDiff>> {
+        let (NotReused::ReadsChanged, Ok(instance)) = (after.not_reused, after.instance.parse())
+        else {
+            return Ok(None);
+        };
+        let stores = self.sources.instances.get(&instance);
+        let cas = &*stores.cas;
+        let actions =
+            tokio::try_join!(read_action(cas, before.digest), read_action(cas, after.digest));
+        let reads = bbb_reads::reads_of(&stores, &instance, &after.scope, after.digest).await?;
+        let Some(((old, new), reads)) = if_readable(actions)?.zip(reads) else { return Ok(None) };
+        let was_read = |change: &FileChange| match (&change.before, &change.after) {
+            (Some(_), Some(_)) => reads.has_looked_at(&change.path),
+            _ => reads.has_seen_name(&change.path),
+        };
+        let diff = changed_paths_among(cas, old.input_root, new.input_root, &was_read).await?;
+        Ok(Some(diff).filter(|diff| !diff.changes.is_empty() && !diff.is_opaque()))
     }
 
     /// How the inputs differ, if both builds uploaded an execution log.

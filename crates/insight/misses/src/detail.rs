@@ -80,9 +80,12 @@ async fn difference(
     let Some(stores) = comparer.stores(&after) else { return Ok(None) };
     let diff = diff_actions(&*stores.cas, &sources.redaction, before.digest, after.digest).await;
     let Some(mut diff) = if_readable(diff)? else { return Ok(None) };
-    if diff.inputs.is_opaque()
-        && let Some(mut inputs) = comparer.logged_inputs(&before, &after).await?
-    {
+    let better = if diff.inputs.is_opaque() {
+        comparer.logged_inputs(&before, &after).await?
+    } else {
+        comparer.read_inputs(&before, &after).await?
+    };
+    if let Some(mut inputs) = better {
         inputs.add_lines(&*stores.cas).await?;
         diff.inputs = inputs.redacted(&sources.redaction);
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bbb_action_diff::action_digest;
 use bbb_digest::Digest;
 use bbb_row_index::{Index, LookupKey};
-use bbb_rows::{ActionRow, MissReason, MissRow, Outcome, Timestamp};
+use bbb_rows::{ActionRow, MissReason, MissRow, NotReused, Outcome, Timestamp};
 
 use crate::Result;
 
@@ -27,12 +27,14 @@ pub(crate) struct Request {
     pub(crate) miss_reason: MissReason,
     pub(crate) has_result: bool,
     pub(crate) failed: bool,
+    pub(crate) not_reused: NotReused,
     pub(crate) exec_us: u64,
     pub(crate) output_bytes: u64,
     pub(crate) shape: u64,
     /// `None` if nothing identifies the action across its versions.
     pub(crate) identity: Option<ActionIdentity>,
     pub(crate) instance: Arc<str>,
+    pub(crate) scope: Arc<str>,
     pub(crate) node: Arc<str>,
     pub(crate) invocation: Arc<str>,
     pub(crate) tool: Arc<str>,
@@ -77,11 +79,13 @@ impl Request {
             miss_reason: row.miss_reason,
             has_result: row.exit_code.is_some(),
             failed: row.failed(),
+            not_reused: row.not_reused,
             exec_us: row.exec_us,
             output_bytes: row.output_bytes,
             shape: row.shape,
             identity: ActionIdentity::of(row),
             instance: names.intern(&row.instance),
+            scope: names.intern(&row.scope),
             node: names.intern(&row.node),
             invocation: names.intern(&row.invocation),
             tool: names.intern(&row.tool),

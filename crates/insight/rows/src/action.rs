@@ -119,6 +119,10 @@ table! {
         reused_from: String,
         /// The first 20 inputs that differ from those of that run, one on each line.
         unread_changes: String,
+        /// For each line of `unread_changes`, a short hash of what the input has become.
+        unread_versions: String,
+        /// With `--reuse`, why no earlier run suited the action.
+        not_reused: NotReused,
     }
 }
 
@@ -128,11 +132,14 @@ impl ActionRow {
         Timestamp(self.ts.0.saturating_sub_unsigned(self.total_us))
     }
 
-    /// For an action that an earlier result suits: a sentence that names that run and the changes.
+    /// With `--reuse`: sentences that name the run that suits the action and the changes, or say why none does.
     pub fn reuse_sentence(&self) -> Option<String> {
         let original = &self.reused_from;
         let start = match self.reuse {
-            Reuse::Unknown => return None,
+            Reuse::Unknown if self.not_reused == NotReused::Unknown => return None,
+            Reuse::Unknown => {
+                return Some(format!("No result could be reused. {}", self.not_reused.doc()));
+            }
             Reuse::Served => format!("The result of the action {original} was reused."),
             Reuse::Same => {
                 format!("Reuse would have given the same result, from the action {original}.")
@@ -184,6 +191,30 @@ impl Outcome {
     /// Whether the client waited for the action to run, here or on its own machine. These rows have a miss reason.
     pub fn ran(self) -> bool {
         matches!(self, Self::Executed | Self::Merged | Self::Uploaded)
+    }
+}
+
+text_enum! {
+    /// Why no earlier run of its command suited an action.
+    NotReused {
+        /// The action has `reuse=off` or `do_not_cache`, or its client skipped the cache.
+        NotWanted = "not_wanted",
+        /// No run with the same command, environment and platform properties is recorded.
+        NoRecord = "no_record",
+        /// The latest recorded run had the network, a device, an image that is named by a tag, or an output behind a symlink.
+        NotHermetic = "not_hermetic",
+        /// Each recorded run of the command has looked at an input that differs.
+        ReadsChanged = "reads_changed",
+        /// The command looks at all its sources, so most of its runs are not recorded any more.
+        ReadsAll = "reads_all",
+        /// An earlier run suits the action, but its result is not in the client's cache any more.
+        ResultGone = "result_gone",
+        /// An earlier run suits the action, but no attached worker has the programs that it ran with.
+        OtherTools = "other_tools",
+        /// Reuse has given a wrong result for this command, or the list of such commands cannot be read.
+        Stopped = "stopped",
+        /// The recorded reads have expired, or could not be fetched in time.
+        Unavailable = "unavailable",
     }
 }
 

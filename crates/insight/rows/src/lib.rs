@@ -27,7 +27,9 @@ pub mod spelling;
 mod tests;
 mod tool_cache;
 
-pub use action::{ActionRow, ConflictRow, MissReason, Outcome, QueueCause, Reuse, misses};
+pub use action::{
+    ActionRow, ConflictRow, MissReason, NotReused, Outcome, QueueCause, Reuse, misses,
+};
 pub use any_row::{AnyRow, RowTable};
 pub use audit::{AuditEvent, AuditRow};
 pub use build::{BuildStatus, InvocationRow, TargetRow, TargetStatus, TestRow, TestStatus};

@@ -45,7 +45,9 @@ text_enum! {
         SuspectWorker = "suspect_worker",
         /// Both new runs agree with each other, and a persistent worker gave the result. Its tool goes cold.
         SuspectTool = "suspect_tool",
-        /// The result is that of another action, which reproduces it, and both new runs agree. Its command is not reused any more.
+        /// The result is that of another action, and further runs of the two differ every time. Its command is not reused any more.
         WrongReuse = "wrong_reuse",
+        /// The result is that of another action and both new runs agree, but too few further runs were possible to rule out chance.
+        Inconclusive = "inconclusive",
     }
 }

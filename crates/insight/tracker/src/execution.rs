@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bbb_build_events::Redaction;
 use bbb_reapi::{Action, Command, proto::reapi::ExecuteResponse, status::Code};
-use bbb_rows::{ActionRow, MissReason, Outcome, Timestamp};
+use bbb_rows::{ActionRow, MissReason, NotReused, Outcome, Timestamp};
 use bbb_scheduler::{
     ActionKey, Description, DiscardedRun, Dispatch, End, Failure, Filter, OperationId,
     OperationState, Page, Progress, Stage, Submission,
@@ -54,8 +54,8 @@ pub struct Admitted<'a> {
     pub inputs: Totals,
     /// Whether the request skipped the cache.
     pub skip_cache_lookup: bool,
-    /// The result that reuse would have given for this submission, to be compared with that of the run.
-    pub reusable: Option<(&'a Submission, &'a Reusable)>,
+    /// The result that reuse would have given for this submission, to be compared with that of the run; or why there is none.
+    pub reusable: Result<(&'a Submission, &'a Reusable), NotReused>,
 }
 
 /// An execution that is not submitted yet. Nothing is recorded if this is dropped.
@@ -194,6 +194,7 @@ impl Executions {
         row.pool.clone_from(&description.pool);
         row.source.clone_from(&description.source);
         row.timeout_us = action.timeout.map_or(0, |timeout| timeout.as_micros() as u64);
+        row.not_reused = reusable.err().unwrap_or_default();
         row.input_files = inputs.files;
         row.input_bytes = inputs.bytes;
         let parts = (!action.do_not_cache).then(|| PartHashes::of(action, command));
@@ -218,6 +219,7 @@ impl Executions {
             attempt_started: None,
             discarded_runs: Vec::new(),
             reusable: reusable
+                .ok()
                 .map(|(submission, it)| Box::new((Comparison::new(submission, it), it.clone()))),
         };
         PendingExecution { executions: Arc::clone(self), execution: Box::new(execution) }

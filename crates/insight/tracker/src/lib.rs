@@ -22,6 +22,7 @@ mod tracker;
 mod transfers;
 
 pub use action_rows::PendingUpload;
+pub use bbb_rows::NotReused;
 pub use execution::{Admitted, PendingExecution, TrackedExecution};
 pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
 pub use recheck::{Rerun, WarmResult};

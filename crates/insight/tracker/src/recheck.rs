@@ -25,7 +25,7 @@ use bbb_platform::{ADMITTED_BY, EXTERNAL};
 use bbb_reapi::{RequestMetadata, proto::reapi::ExecuteResponse};
 use bbb_rows::{ActionRow, RecheckRow, Recorder, Timestamp, Verdict};
 use bbb_scheduler::{
-    Absence, ActionKey, Description, Dispatch, End, PRIORITIES, Platform, RegistryLogin,
+    Absence, ActionKey, Description, Dispatch, End, LayerUse, PRIORITIES, Platform, RegistryLogin,
     Restrictions, Stage, Submission, Watch,
 };
 use bbb_store::{ActionResult, Provenance, Scoped};
@@ -80,7 +80,7 @@ pub(crate) struct Rechecks {
     counts: [AtomicU64; ENDINGS.len()],
 }
 
-const ENDINGS: [Ending; 7] = [
+const ENDINGS: [Ending; 8] = [
     Ending::Confirmed,
     Ending::Skipped,
     Ending::Differs(Verdict::Nondeterministic),
@@ -88,6 +88,7 @@ const ENDINGS: [Ending; 7] = [
     Ending::Differs(Verdict::SuspectWorker),
     Ending::Differs(Verdict::SuspectTool),
     Ending::Differs(Verdict::WrongReuse),
+    Ending::Differs(Verdict::Inconclusive),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,12 +106,15 @@ struct Candidate {
     metadata: RequestMetadata,
     writer: Provenance,
     cached: Run,
+    /// A client's own plain run, which then is the first of the check.
+    first: Option<Run>,
     registry_login: Option<Arc<RegistryLogin>>,
     /// The properties by which the policy has routed the action to external workers.
     routing: Platform,
 }
 
 /// What one run of an action gave.
+#[derive(Clone)]
 struct Run {
     worker: String,
     has_passed: bool,
@@ -168,6 +172,7 @@ impl Rechecks {
             metadata,
             writer,
             cached,
+            first: None,
             registry_login: None,
             routing: Platform::default(),
         });
@@ -268,7 +273,16 @@ impl Candidate {
         let routing = (submission.requirement.iter())
             .filter(|pair| *pair == EXTERNAL || pair.0 == ADMITTED_BY);
         let routing = Platform::default().with(routing);
-        Self { at: Instant::now(), key, metadata, writer, cached, registry_login, routing }
+        Self {
+            at: Instant::now(),
+            key,
+            metadata,
+            writer,
+            cached,
+            first: None,
+            registry_login,
+            routing,
+        }
     }
 
     fn id(&self) -> (InstanceName, Digest) {
@@ -292,14 +306,20 @@ impl Candidate {
         if !self.writer.is_uploaded && !self.is_urgent() {
             avoids.push(self.cached.worker.clone());
         }
-        let first = self.run_again(&self.key, &self.routing, reruns, dispatch, &avoids).await?;
+        let first = match self.first.clone() {
+            Some(first) => first,
+            None => self.run_again(LayerUse::Never, self.at, reruns, dispatch, &avoids).await?,
+        };
         if first.agrees_with(&self.cached) {
             return Some(Ending::Confirmed);
         }
         avoids.push(first.worker.clone());
-        let second = self.run_again(&self.key, &self.routing, reruns, dispatch, &avoids).await?;
+        let again =
+            |layer_use, avoids| self.run_again(layer_use, Instant::now(), reruns, dispatch, avoids);
+        let second = again(LayerUse::Never, &avoids).await?;
         let verdict = match self.original() {
-            Some(key) => self.verdict_on_reuse(&key, [&first, &second], reruns, dispatch).await,
+            Some(_) if !second.agrees_with(&first) => Verdict::Nondeterministic,
+            Some(_) => reuse::verdict(&first, |layer_use| again(layer_use, &[])).await,
             None => self.verdict(&first, &second),
         };
         let row = self.record(recorder, verdict, &first, second.worker);
@@ -309,16 +329,22 @@ impl Candidate {
         Some(Ending::Differs(verdict))
     }
 
+    /// Runs the action plainly, or with [`LayerUse::Always`] the original of a reused result. `None`
+    /// if it cannot start within [`MAX_WAIT`] of `since`.
     async fn run_again(
         &self,
-        key: &ActionKey,
-        routing: &Platform,
+        layer_use: LayerUse,
+        since: Instant,
         reruns: &impl Rerun,
         dispatch: &dyn Dispatch,
         avoids: &[String],
     ) -> Option<Run> {
         let mut avoids = avoids.to_vec();
-        while self.at.elapsed() <= MAX_WAIT {
+        let (key, routing) = match layer_use {
+            LayerUse::Always => (self.original()?, Platform::default()),
+            _ => (self.key.clone(), self.routing.clone()),
+        };
+        while since.elapsed() <= MAX_WAIT {
             let is_overdue = self.is_urgent() && self.at.elapsed() > MAX_URGENT_WAIT;
             if free_slots(dispatch).await? <= 0 && !is_overdue {
                 sleep(LOAD_INTERVAL).await;
@@ -328,6 +354,7 @@ impl Candidate {
             let submission = reruns.submission(key.clone()).await?;
             let submission = Submission {
                 mergeable: false,
+                layer_use,
                 requirement: submission.requirement.with(routing.iter()),
                 priority: if is_overdue { 0 } else { *PRIORITIES.end() },
                 description: Description { target, mnemonic, ..Description::default() }.into(),
@@ -347,7 +374,7 @@ impl Candidate {
                 }
             };
             let run = Run::of(self.key.action, &self.metadata, &result);
-            if !ran_warm(&result) {
+            if ran_as_asked(&result, layer_use) {
                 return Some(run);
             }
             if avoids.contains(&run.worker) {
@@ -441,11 +468,15 @@ fn key_of_check(key: &ActionKey) -> ActionKey {
     ActionKey { restrictions, ..key.clone() }
 }
 
-/// Workers of earlier releases give a check to a persistent worker too, which proves nothing.
-fn ran_warm(result: &ActionResult) -> bool {
-    let metadata = result.execution_metadata.as_ref();
-    let text = metadata.and_then(|it| worker_text(&it.auxiliary_metadata, "persistent_worker"));
-    text.is_some_and(|text| text.starts_with("used"))
+/// Workers of earlier releases give a check to a persistent worker too, and not all workers have an
+/// input layer. Such a run proves nothing.
+fn ran_as_asked(result: &ActionResult, layer_use: LayerUse) -> bool {
+    let has_used = |name| {
+        let metadata = result.execution_metadata.as_ref();
+        let text = metadata.and_then(|it| worker_text(&it.auxiliary_metadata, name));
+        text.is_some_and(|text| text.starts_with("used"))
+    };
+    !has_used("persistent_worker") && has_used("input_layer") == (layer_use == LayerUse::Always)
 }
 
 /// The slots that no action has or waits for; negative if actions wait. `None` if no scheduler answers or no worker exists.

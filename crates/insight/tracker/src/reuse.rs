@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use bbb_digest::Digest;
+use bbb_action_diff::{FileChange, TreeNode};
+use bbb_digest::{Digest, Function};
 use bbb_rows::{ActionRow, Reuse};
 use bbb_store::ActionResult;
 
@@ -18,8 +19,8 @@ pub struct Reusable {
     pub original: Digest,
     /// Its result, whose provenance says that it is reused.
     pub result: Arc<ActionResult>,
-    /// The paths at which the inputs of both actions differ, as far as they are known.
-    pub changes: Vec<String>,
+    /// Where the inputs of both actions differ, as far as they are known.
+    pub changes: Vec<FileChange>,
 }
 
 impl Reusable {
@@ -31,10 +32,21 @@ impl Reusable {
     }
 
     pub(crate) fn fill(&self, row: &mut ActionRow, reuse: Reuse) {
-        let line = |path: &String| bounded(&path.replace('\n', "\\n"));
-        let lines: Vec<_> = self.changes.iter().take(MAX_CHANGES).map(line).collect();
+        let lines = |line: fn(&FileChange) -> String| {
+            self.changes.iter().take(MAX_CHANGES).map(line).collect::<Vec<_>>().join("\n")
+        };
         row.reuse = reuse;
         row.reused_from = digest_text(self.original);
-        row.unread_changes = lines.join("\n");
+        row.unread_changes = lines(|change| bounded(&change.path.replace('\n', "\\n")));
+        row.unread_versions = lines(version);
     }
+}
+
+/// Tells a new change of an input from one that an earlier action had already.
+fn version(change: &FileChange) -> String {
+    let digest = match &change.after {
+        Some(TreeNode::Symlink { target }) => Some(Digest::of(Function::Sha256, target.as_bytes())),
+        node => node.as_ref().and_then(TreeNode::digest),
+    };
+    digest.map_or_else(|| "removed".into(), |digest| digest.hex().as_str()[..8].into())
 }

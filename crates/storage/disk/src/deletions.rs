@@ -64,17 +64,24 @@ impl Deletions {
         self.watcher.watch_sentinel(path);
     }
 
+    /// Watches one folder, which its owner may move.
+    pub(super) fn watch_movable(self: &Arc<Self>, folder: &Path) -> TreeWatch {
+        let watch = self.empty_watch();
+        lock(&watch.watches).extend(self.watch_within_budget(folder, /* may_move */ true));
+        watch
+    }
+
+    fn empty_watch(self: &Arc<Self>) -> TreeWatch {
+        let deletions = Arc::clone(self);
+        TreeWatch { deletions, watches: Mutex::default(), count_before: self.count(), entries: 0 }
+    }
+
     /// Watches the folders of a tree, and counts its entries. Blocks.
     pub(super) fn watch_tree(self: &Arc<Self>, root: &Path) -> io::Result<TreeWatch> {
-        let mut tree = TreeWatch {
-            deletions: Arc::clone(self),
-            watches: Mutex::default(),
-            count_before: self.count(),
-            entries: 0,
-        };
+        let mut tree = self.empty_watch();
         let mut folders = vec![root.to_owned()];
         while let Some(folder) = folders.pop() {
-            lock(&tree.watches).extend(self.watch_within_budget(&folder));
+            lock(&tree.watches).extend(self.watch_within_budget(&folder, /* may_move */ false));
             let entries = match fs::read_dir(&folder) {
                 // Only its owner may enter it, or its path is too long.
                 Err(error)
@@ -98,11 +105,11 @@ impl Deletions {
         Ok(tree)
     }
 
-    fn watch_within_budget(&self, folder: &Path) -> Option<i32> {
+    fn watch_within_budget(&self, folder: &Path, may_move: bool) -> Option<i32> {
         self.spare_watches
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1))
             .ok()?;
-        let watch = self.watcher.watch_folder(folder);
+        let watch = self.watcher.watch_folder(folder, may_move);
         self.spare_watches.fetch_add(watch.is_none().into(), Ordering::Relaxed);
         watch
     }

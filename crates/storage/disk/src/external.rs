@@ -46,6 +46,13 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// before the count last changed may read back wrong, or be gone.
     fn damage_count(&self) -> u64;
 
+    /// Grows with [`Self::damage_count`], and also when a blob is found damaged. Copies that were
+    /// made of it before may be wrong too.
+    fn incident_count(&self) -> u64;
+
+    /// Makes deletions from one folder count as damage, wherever it is moved. Blocks.
+    fn watch_folder(&self, folder: &Path) -> TreeWatch;
+
     /// Makes deletions from the finished tree at `root` count as damage. Blocks.
     ///
     /// # Errors
@@ -78,7 +85,7 @@ impl ExternalEntries for DiskExternalEntries {
         reservation.settle(&mut index);
         let number = index.add_external(bytes, on_evict);
         drop(index);
-        Ok(ExternalEntry { disk: Arc::clone(&self.0), number, incidents: incidents(&self.0) })
+        Ok(ExternalEntry { disk: Arc::clone(&self.0), number })
     }
 
     async fn reserve(&self, bytes: u64) -> Result<Reservation> {
@@ -91,6 +98,14 @@ impl ExternalEntries for DiskExternalEntries {
 
     fn damage_count(&self) -> u64 {
         self.0.write_out.failures() + self.0.deletions.count()
+    }
+
+    fn incident_count(&self) -> u64 {
+        self.damage_count() + self.0.counters.damaged.load(Ordering::Relaxed)
+    }
+
+    fn watch_folder(&self, folder: &Path) -> TreeWatch {
+        self.0.deletions.watch_movable(folder)
     }
 
     fn watch_tree(&self, root: &Path) -> io::Result<TreeWatch> {
@@ -115,30 +130,15 @@ impl ExternalEntries for DiskExternalEntries {
 pub struct ExternalEntry {
     disk: Arc<Disk>,
     number: ExternalId,
-    /// The count of [`incidents`] when the entry was created.
-    incidents: u64,
-}
-
-/// Grows whenever the store finds that the disk has lost data.
-fn incidents(disk: &Disk) -> u64 {
-    disk.write_out.failures()
-        + disk.deletions.count()
-        + disk.counters.damaged.load(Ordering::Relaxed)
 }
 
 impl ExternalEntry {
-    /// Whether the disk has lost data since the entry was created. Its files, and the blobs that it
-    /// links to, may then be damaged.
-    pub fn is_suspect(&self) -> bool {
-        incidents(&self.disk) != self.incidents
+    /// Frees the entry's space beyond `bytes`, because files have left it.
+    pub fn shrink_to(&self, bytes: u64) {
+        self.disk.index().shrink_external(self.number, charge(bytes));
     }
 
-    /// Marks the entry as used.
-    pub fn used(&self) {
-        self.disk.index().touch_external(self.number);
-    }
-
-    /// Pins the entry until the returned guard is dropped. Returns `None` if it was evicted.
+    /// Pins the entry until the returned guard is dropped, which counts as a use. `None` if it was evicted.
     pub fn pin(&self) -> Option<ExternalPin> {
         let is_pinned = self.disk.index().pin_external(self.number);
         is_pinned.then(|| ExternalPin { disk: Arc::clone(&self.disk), number: self.number })

@@ -64,7 +64,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_order_of_lookups_leaves_no_trace(paths in vec((vec("[ab√]{1,2}", 0..4), 0..8_u8), 0..20)) {
+        fn the_order_of_lookups_leaves_no_trace(paths in vec((vec("[ab√]{1,2}", 0..4), 0..16_u8), 0..20)) {
             let encode = |paths: &mut dyn Iterator<Item = &(Vec<String>, u8)>| {
                 let mut set = ReadSet::default();
                 paths.for_each(|(path, bits)| set.add(path.iter().map(String::as_str), Marks(*bits)));

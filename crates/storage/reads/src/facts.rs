@@ -21,6 +21,8 @@ pub enum Fact<'a> {
     Directory(NodeProperties),
     /// The directory has exactly these names, in sorted order.
     Listing(Vec<(&'a str, EntryKind)>),
+    /// The files of the directory have these executable bits and declared modes, by sorted name.
+    Modes(Vec<(&'a str, bool, Option<u32>)>),
     /// The directory has this digest. It is an output, so the worker takes all of it.
     Subtree(Digest),
 }
@@ -64,6 +66,24 @@ impl ReadSet {
         Digest::of(Function::Sha256, &hashed.0).hash().to_vec()
     }
 
+    /// Whether all files of `tree` are among these paths, apart from Bazel's external repositories.
+    /// Those hold toolchains, of which no command looks at everything, and they seldom change.
+    pub fn has_all_sources(&self, tree: &Subtree) -> bool {
+        let mut pending = vec![(PathId::ROOT, tree)];
+        while let Some((path, tree)) = pending.pop() {
+            for (name, entry) in Entry::all_of(tree) {
+                match (entry, self.child(path, name)) {
+                    (Entry::Directory(below), _)
+                        if name == "external" || below.totals().files == 0 => {}
+                    (Entry::Directory(below), Some(path)) => pending.push((path, below)),
+                    (Entry::Directory(_) | Entry::File(_), None) => return false,
+                    (Entry::File(_) | Entry::Symlink(_), _) => {}
+                }
+            }
+        }
+        true
+    }
+
     /// Visits each path before its children, and siblings in the order of their names.
     fn visit<'t>(&self, tree: &'t Arc<Subtree>, mut note: impl FnMut(&Pending<'_, 't>, Fact<'t>)) {
         let entry = Some(Entry::Directory(tree));
@@ -73,6 +93,9 @@ impl ReadSet {
             let Some(Entry::Directory(tree)) = at.entry else { continue };
             if self.marks(at.path).has(Marks::LISTED) {
                 note(&at, Fact::listing(tree));
+            }
+            if self.marks(at.path).has(Marks::MODES) {
+                note(&at, Fact::modes(tree));
             }
             if self.marks(at.path).has(Marks::OUTPUT) {
                 note(&at, Fact::Subtree(tree.digest()));
@@ -99,6 +122,14 @@ impl<'a> Fact<'a> {
             Some(Entry::Symlink(symlink)) => Self::Symlink(&symlink.target, symlink.properties),
             Some(Entry::Directory(tree)) => Self::Directory(tree.directory().properties),
         }
+    }
+
+    fn modes(tree: &'a Subtree) -> Self {
+        let files = tree.directory().files.iter();
+        let mut modes: Vec<_> =
+            files.map(|it| (it.name.as_str(), it.is_executable, it.properties.unix_mode)).collect();
+        modes.sort_unstable();
+        Self::Modes(modes)
     }
 
     fn listing(tree: &'a Subtree) -> Self {
@@ -140,6 +171,15 @@ impl Hashed {
                 for (name, kind) in names {
                     self.bytes(name.as_bytes());
                     self.0.push(*kind as u8);
+                }
+            }
+            Fact::Modes(files) => {
+                self.0.push(b'm');
+                self.number(files.len() as u64);
+                for &(name, is_executable, unix_mode) in files {
+                    self.bytes(name.as_bytes());
+                    self.0.push(is_executable.into());
+                    self.properties(NodeProperties { unix_mode, mtime: None });
                 }
             }
             Fact::Subtree(digest) => {

@@ -4,9 +4,11 @@
 //! trusted or to last: a run only points to an action, whose cached result says which facts it was made from. So nodes that
 //! write a record at the same time may lose each other's runs.
 
-use bbb_digest::{Digest, Function};
+use bbb_digest::{Digest, Function, InstanceName};
 use bbb_reapi::{ToProto as _, proto::reapi};
-use bbb_store::{CasExt as _, Error, Namespace, Record, RecordName, Result, Stores};
+use bbb_store::{
+    CasExt as _, Error, MAX_MESSAGE_BYTES, Namespace, Record, RecordName, Result, Stores,
+};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -42,6 +44,8 @@ pub struct Recording {
     pub tools: String,
     /// See [`ReadSet::fingerprint`]. Empty if the result may depend on more, so that the reads only help to fetch.
     pub fingerprint: Vec<u8>,
+    /// See [`ReadSet::has_all_sources`].
+    pub saw_all_sources: bool,
 }
 
 /// A stored run. The fields are those of [`Recording`].
@@ -55,6 +59,7 @@ pub struct RecordedRun {
     pub reads: Digest,
     pub tools: String,
     pub fingerprint: Vec<u8>,
+    pub saw_all_sources: bool,
 }
 
 /// The value of a record. This message is a stored format.
@@ -77,6 +82,35 @@ struct StoredRun {
     tools: String,
     #[prost(bytes = "vec", tag = "5")]
     fingerprint: Vec<u8>,
+    #[prost(bool, tag = "6")]
+    saw_all_sources: bool,
+}
+
+/// What the run of `action` has read, or else the latest run of its command, in `scope` or else in
+/// none. An empty `scope` stands for none. `None` if nothing is recorded or the action has expired.
+///
+/// # Errors
+/// If the store fails.
+pub async fn reads_of(
+    stores: &Stores,
+    instance: &InstanceName,
+    scope: &str,
+    action: Digest,
+) -> Result<Option<ReadSet>> {
+    let encoded = match stores.cas.get_bytes(action, MAX_MESSAGE_BYTES).await {
+        Err(Error::Missing(_)) => return Ok(None),
+        encoded => encoded?,
+    };
+    let function = action.function();
+    let command = CommandKey::of(instance, function, &encoded);
+    for scope in (!scope.is_empty()).then_some(Some(scope)).into_iter().chain([None]) {
+        let history = History { stores, command, function, scope };
+        let runs = history.runs().await?;
+        if let Some(run) = runs.iter().find(|run| run.action == action).or(runs.first()) {
+            return history.reads(run).await;
+        }
+    }
+    Ok(None)
 }
 
 impl History<'_> {
@@ -86,11 +120,12 @@ impl History<'_> {
     /// If the store fails.
     pub async fn runs(&self) -> Result<Vec<RecordedRun>> {
         let digest = |stored: Option<_>| bbb_reapi::digest(self.function, &stored?).ok();
-        let parse = |StoredRun { action, input_root, reads, tools, fingerprint }| {
-            let [action, input_root, reads] =
-                [digest(action)?, digest(input_root)?, digest(reads)?];
-            Some(RecordedRun { action, input_root, reads, tools, fingerprint })
-        };
+        let parse =
+            |StoredRun { action, input_root, reads, tools, fingerprint, saw_all_sources }| {
+                let [action, input_root, reads] =
+                    [digest(action)?, digest(input_root)?, digest(reads)?];
+                Some(RecordedRun { action, input_root, reads, tools, fingerprint, saw_all_sources })
+            };
         Ok(bounded(self.stored_runs().await?).into_iter().filter_map(parse).collect())
     }
 
@@ -113,12 +148,16 @@ impl History<'_> {
     /// # Errors
     /// If the store fails.
     pub async fn add(&self, action: Digest, recording: &Recording) -> Result<()> {
-        let Recording { input_root, reads, tools, fingerprint, .. } = recording.clone();
+        let Recording { input_root, reads, tools, fingerprint, saw_all_sources, .. } =
+            recording.clone();
         let digest = Digest::of(self.function, &reads);
         let mut runs = self.stored_runs().await?;
         runs.retain(|run| run.fingerprint != fingerprint);
         let [action, input_root, set] = [action, input_root, digest].map(|it| Some(it.to_proto()));
-        runs.insert(0, StoredRun { action, input_root, reads: set, tools, fingerprint });
+        runs.insert(
+            0,
+            StoredRun { action, input_root, reads: set, tools, fingerprint, saw_all_sources },
+        );
         let record = Record::of_value(StoredRuns { runs: bounded(runs) }.encode_to_vec());
         let name = self.name();
         futures::try_join!(

@@ -16,5 +16,5 @@ mod set;
 pub use command::CommandKey;
 pub use entry::Entry;
 pub use facts::{EntryKind, Fact};
-pub use history::{History, RecordedRun, Recording};
+pub use history::{History, RecordedRun, Recording, reads_of};
 pub use set::{Marks, PathId, ReadSet, Selection};

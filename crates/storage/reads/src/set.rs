@@ -57,8 +57,10 @@ impl Marks {
     pub const OUTPUT: Self = Self(2);
     /// The file's content is known not to have been read. This is a hint for fetching, and no fact.
     pub const UNREAD: Self = Self(4);
+    /// The modes of all files in the directory may have been seen.
+    pub const MODES: Self = Self(8);
 
-    pub(crate) const ALL: Self = Self(7);
+    pub(crate) const ALL: Self = Self(15);
 
     /// Whether all of `other` are set.
     pub const fn has(self, other: Self) -> bool {
@@ -121,6 +123,24 @@ impl ReadSet {
     /// Whether paths have been left out. Such a set proves nothing.
     pub const fn has_overflowed(&self) -> bool {
         self.has_overflowed
+    }
+
+    /// Whether a change of the file at `path` counts.
+    pub fn has_looked_at(&self, path: &str) -> bool {
+        self.find(path).is_some()
+    }
+
+    /// Whether it counts if `path` is added or removed.
+    pub fn has_seen_name(&self, path: &str) -> bool {
+        let parent = self.find(path.rsplit_once('/').map_or("", |(parent, _)| parent));
+        self.has_looked_at(path) || parent.is_some_and(|it| self.marks(it).has(Marks::LISTED))
+    }
+
+    /// `path` itself, or the output that it lies in.
+    fn find(&self, path: &str) -> Option<PathId> {
+        path.split_terminator('/').try_fold(PathId::ROOT, |at, name| {
+            if self.marks(at).has(Marks::OUTPUT) { Some(at) } else { self.child(at, name) }
+        })
     }
 
     /// What to fetch ahead of the input root.

@@ -29,6 +29,7 @@ mod records;
 mod scoped;
 mod segment;
 mod source;
+mod transfers;
 mod trees;
 mod trusted;
 pub mod write_time;
@@ -59,6 +60,7 @@ pub use records::{Namespace, Record, RecordName};
 pub use scoped::Scoped;
 pub use segment::segment;
 pub use source::{HashedFile, Source, SourceContent, SourceStream};
+pub use transfers::Transfers;
 pub use trees::{
     CachedPages, Found, MAX_MESSAGE_BYTES, SEEN_FOR, Subtree, Totals, TreeCache, TreeError, Trees,
     Walk,

@@ -14,7 +14,7 @@ use bbb_reapi::{
 use bbb_scheduler::{ActionKey, Restrictions, Share, Submission};
 use bbb_store::{ActionResult, Error, Provenance, Stores};
 use bbb_telemetry::Client;
-use bbb_tracker::{Admitted, PendingExecution, Reusable, Tracker, describe};
+use bbb_tracker::{Admitted, NotReused, PendingExecution, Reusable, Tracker, describe};
 use http::HeaderMap;
 use tonic::Status;
 
@@ -24,7 +24,7 @@ use super::{
     loaded::{ActionLookup, LoadedAction, read},
     message,
     platform_headers::{LoggedHeaders, PlatformHeaders},
-    reuse::{Missed, Reuse, ReuseMode},
+    reuse::{Missed, Reuse, ReuseMode, layer_use},
 };
 use crate::{
     inline::{InlineHints, Inlining},
@@ -98,7 +98,7 @@ impl Admission<'_> {
         };
         self.route(caller, &mut submission);
         let reusable = self.reusable(caller, &submission, &loaded, &options, &stores).await;
-        if let Some((reuse, reusable)) = self.reuse.zip(reusable.as_ref())
+        if let Some((reuse, reusable)) = self.reuse.zip(reusable.as_ref().ok())
             && reuse.mode == ReuseMode::On
         {
             reuse.store(&submission, reusable).await;
@@ -106,6 +106,7 @@ impl Admission<'_> {
             let (result, message) = (Arc::clone(&reusable.result), reusable.message());
             return Ok(answer(submission.key.instance, digest, result, message, inlining).await);
         }
+        submission.layer_use = layer_use(digest, &reusable);
         let outputs = self.recent_outputs.link(&mut submission, &loaded.command, &loaded.tree);
         let admitted = Admitted {
             action: &loaded.action,
@@ -113,7 +114,7 @@ impl Admission<'_> {
             description: &submission.description,
             inputs: loaded.tree.totals(),
             skip_cache_lookup: request.skip_cache_lookup,
-            reusable: reusable.as_ref().map(|reusable| (&submission, reusable)),
+            reusable: reusable.as_ref().map(|reusable| (&submission, reusable)).map_err(|why| *why),
         };
         let pending = self.tracker.execute(tracked, admitted);
         Ok(Verdict::Admitted(Box::new(submission), inlining, pending, outputs))
@@ -127,10 +128,13 @@ impl Admission<'_> {
         loaded: &LoadedAction,
         options: &Options,
         stores: &Stores,
-    ) -> Option<Reusable> {
-        let is_wanted = submission.accepts_cached && submission.mergeable && !options.forbids_reuse;
-        let reuse = self.reuse.filter(|_| is_wanted)?;
-        let removals = &self.gate.removals(caller, &submission.key.instance).ok()?;
+    ) -> Result<Reusable, NotReused> {
+        let reuse = self.reuse.ok_or(NotReused::Unknown)?;
+        if !submission.accepts_cached || !submission.mergeable || options.forbids_reuse {
+            return Err(NotReused::NotWanted);
+        }
+        let removals = self.gate.removals(caller, &submission.key.instance);
+        let removals = &removals.map_err(|_| NotReused::Unknown)?;
         Box::pin(reuse.find(Missed { submission, loaded, stores, removals })).await
     }
 

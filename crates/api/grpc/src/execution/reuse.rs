@@ -11,10 +11,10 @@ use bbb_action_diff::changed_paths;
 use bbb_digest::Digest;
 use bbb_reads::{CommandKey, History, RecordedRun};
 use bbb_reapi::ToProto as _;
-use bbb_scheduler::{Dispatch, Submission, WorkerOffer};
+use bbb_scheduler::{Dispatch, LayerUse, Submission, WorkerOffer};
 use bbb_store::{Instances, Provenance, Result, Reused, Scoped, Stores, WithOffline, blocking};
 use bbb_sync::with_causes;
-use bbb_tracker::Reusable;
+use bbb_tracker::{NotReused, Reusable};
 use tokio::{
     sync::{Mutex, Semaphore},
     time::{Instant, timeout},
@@ -30,6 +30,14 @@ const CONCURRENT_SETS: usize = 16;
 
 /// How long the list of workers is used.
 const OFFERS_TTL: Duration = Duration::from_secs(1);
+
+/// After this many runs in a row that looked at all their sources, a command is recorded only once
+/// in `RESAMPLE_EVERY` runs, to notice when that changes.
+const FUTILE_RUNS: usize = 3;
+const RESAMPLE_EVERY: u8 = 16;
+
+/// The outcome of a search that the stores have answered.
+type Search<T> = std::result::Result<T, NotReused>;
 
 /// What a node does with a result that suits an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,15 +88,16 @@ impl Reuse {
         Self { mode, instances, dispatch, stopped, sets, offers: Mutex::default() }
     }
 
-    /// The result that suits the action, if there is one.
-    pub(super) async fn find(&self, missed: Missed<'_>) -> Option<Reusable> {
+    /// The result that suits the action, or why there is none.
+    pub(super) async fn find(&self, missed: Missed<'_>) -> Search<Reusable> {
         let action = missed.submission.key.action;
-        let (input_root, reusable) = within(action, self.search(missed)).await??;
+        let (input_root, reusable) =
+            within(action, self.search(missed)).await.ok_or(NotReused::Unavailable)??;
         let changes =
             changed_paths(&*missed.stores.cas, input_root, missed.loaded.action.input_root);
         let changes = timeout(STEP_DEADLINE, changes).await.ok().and_then(|diff| diff.ok());
         let changes = changes.filter(|diff| !diff.is_opaque()).unwrap_or_default().changes;
-        Some(Reusable { changes: changes.into_iter().map(|it| it.path).collect(), ..reusable })
+        Ok(Reusable { changes, ..reusable })
     }
 
     /// Caches the result for the action of `submission`, where no client finds it that could not find the original.
@@ -103,31 +112,38 @@ impl Reuse {
     }
 
     /// Returns the input root of the original run too.
-    async fn search(&self, missed: Missed<'_>) -> Result<Option<(Digest, Reusable)>> {
+    async fn search(&self, missed: Missed<'_>) -> Result<Search<(Digest, Reusable)>> {
         let key = &missed.submission.key;
         let function = key.action.function();
         let command = CommandKey::of(&key.instance, function, &missed.loaded.encoded_action);
         let stores = &self.instances.get(&key.instance);
         let own = key.restrictions.scope.as_deref();
+        if self.stopped.contains(&command.id(), own.unwrap_or_default()).await {
+            return Ok(Err(NotReused::Stopped));
+        }
+        let mut of_history = None;
+        let mut of_suitable_run = None;
         for scope in own.map(Some).into_iter().chain([None]) {
             let history = History { stores, command, function, scope };
             let mut runs = history.runs().await?;
+            of_history = of_history.or(reason_in(&runs));
             runs.retain(|run| !run.fingerprint.is_empty());
             while let Some(first) = runs.first().cloned() {
                 let is_alike =
                     |run: &mut RecordedRun| run.reads == first.reads && run.tools == first.tools;
                 let alike: Vec<_> = runs.extract_if(.., is_alike).collect();
                 let Some(facts) = self.fingerprint(history, &first, missed).await? else {
+                    of_history = Some(NotReused::Unavailable);
                     continue;
                 };
-                if let Some(run) = alike.iter().find(|run| run.fingerprint == facts)
-                    && let Some(reusable) = self.result_of(run, command, missed).await?
-                {
-                    return Ok(Some((run.input_root, reusable)));
+                let Some(run) = alike.iter().find(|run| run.fingerprint == facts) else { continue };
+                match self.result_of(run, command, missed).await? {
+                    Ok(reusable) => return Ok(Ok((run.input_root, reusable))),
+                    Err(reason) => of_suitable_run = Some(reason),
                 }
             }
         }
-        Ok(None)
+        Ok(Err(of_suitable_run.or(of_history).unwrap_or(NotReused::NoRecord)))
     }
 
     /// The fingerprint that the paths of `run` have in the new tree.
@@ -151,23 +167,24 @@ impl Reuse {
         run: &RecordedRun,
         command: CommandKey,
         Missed { submission, stores, removals, .. }: Missed<'_>,
-    ) -> Result<Option<Reusable>> {
-        let Some(mut result) = stores.action_cache.get(run.action).await? else { return Ok(None) };
+    ) -> Result<Search<Reusable>> {
+        let Some(mut result) = stores.action_cache.get(run.action).await? else {
+            return Ok(Err(NotReused::ResultGone));
+        };
         let mut writer = Provenance::of(&result).unwrap_or_default();
         let scope = submission.key.restrictions.scope.as_deref().unwrap_or_default();
         let command = command.id();
-        let is_usable = writer.read_facts == run.fingerprint
-            && writer.reused.is_none()
-            && self.has_worker(&run.tools, submission).await
-            && !self.stopped.contains(&command, scope).await
-            && !removals.covers(submission.key.action, &result).await?;
-        if !is_usable {
-            return Ok(None);
+        if !self.has_worker(&run.tools, submission).await {
+            return Ok(Err(NotReused::OtherTools));
+        }
+        let is_of_run = writer.read_facts == run.fingerprint && writer.reused.is_none();
+        if !is_of_run || removals.covers(submission.key.action, &result).await? {
+            return Ok(Err(NotReused::ResultGone));
         }
         let original = Some(run.action.to_proto());
         writer.reused = Some(Reused { original, command, scope: scope.to_owned() });
         writer.attach(Arc::make_mut(&mut result));
-        Ok(Some(Reusable { original: run.action, result, changes: Vec::new() }))
+        Ok(Ok(Reusable { original: run.action, result, changes: Vec::new() }))
     }
 
     /// Whether a worker with these [tools](RecordedRun::tools) could run `submission` now.
@@ -187,6 +204,27 @@ impl Reuse {
         }
         offers.iter().flat_map(|(_, offers)| offers).any(suits)
     }
+}
+
+/// Whether an action that runs after this search gets the input layer.
+pub(super) fn layer_use(action: Digest, search: &Search<Reusable>) -> LayerUse {
+    let is_resampled = action.hash()[0].is_multiple_of(RESAMPLE_EVERY);
+    match search {
+        // The layer itself may be what makes a reused result wrong.
+        Ok(_) | Err(NotReused::Stopped) => LayerUse::Never,
+        Err(NotReused::ReadsAll) if !is_resampled => LayerUse::OnlyIfLazy,
+        Err(_) => LayerUse::Auto,
+    }
+}
+
+/// Why none of `runs`, the latest first, has the facts of a new tree. `None` if there are no runs.
+fn reason_in(runs: &[RecordedRun]) -> Option<NotReused> {
+    let futile_runs = runs.iter().take_while(|run| run.saw_all_sources).count();
+    Some(match runs.first()? {
+        _ if futile_runs >= FUTILE_RUNS => NotReused::ReadsAll,
+        latest if latest.fingerprint.is_empty() => NotReused::NotHermetic,
+        _ => NotReused::ReadsChanged,
+    })
 }
 
 /// The value of a step, unless it fails or is late.

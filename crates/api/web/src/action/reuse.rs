@@ -1,15 +1,23 @@
-//! The notice on an action's page that its result is that of another action, or could have been.
+//! The notice on an action's page that its result is that of another action, could have been, or why not.
 
 use bbb_html::{Tone, banner};
-use bbb_rows::{ActionRow, Reuse};
+use bbb_rows::{ActionRow, NotReused, Reuse};
 use maud::{Markup, html};
 
 use crate::urls;
 
-/// Empty unless an earlier result suited `run`.
+/// Empty without `--reuse`.
 pub(super) fn notice(run: &ActionRow) -> Markup {
     let (tone, title) = match run.reuse {
-        Reuse::Unknown => return html! {},
+        Reuse::Unknown if run.not_reused == NotReused::Unknown => return html! {},
+        Reuse::Unknown => {
+            let reason = html! {
+                @for (index, text) in run.not_reused.doc().split('`').enumerate() {
+                    @if index % 2 == 0 { (text) } @else { code { (text) } }
+                }
+            };
+            return banner(Tone::Info, "No result could be reused", reason);
+        }
         Reuse::Served => (Tone::Good, "The result of an earlier run was reused"),
         Reuse::Same => (Tone::Info, "Reuse would have given the same result"),
         Reuse::Differed => (Tone::Warn, "Reuse would have given another result"),

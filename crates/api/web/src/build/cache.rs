@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bbb_html::{Column, Figures, Table, format, meter, section, section_with};
 use bbb_misses::{Group, Wording};
-use bbb_rows::{MissReason, Outcome, TransferRow};
+use bbb_rows::{ActionRow, MissReason, Outcome, Reuse, TransferRow};
 use bbb_timeline::{Action, ActionSet};
 use maud::{Markup, html};
 use serde::Serialize;
@@ -21,7 +21,7 @@ use super::list::{Paged, Window};
 use super::why_ran::{self, ExplainedActions};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
-use crate::listings::miss_label;
+use crate::listings::{miss_label, run_url};
 use crate::memo::blocking;
 use crate::visit::{Answer, Visit};
 
@@ -43,6 +43,8 @@ struct View<'a> {
     mnemonics: Paged<MnemonicHitRate<'a>>,
     /// In order of their start.
     misses: Paged<&'a Action>,
+    /// The hits that `--reuse` has given, those that saved the most time first.
+    reused: Paged<&'a ActionRow>,
 }
 
 #[derive(Clone, Copy, Default, Serialize)]
@@ -88,7 +90,14 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let explained =
         ExplainedActions::load(&visit.site, &build, why_ran::max_wait(&visit, &build)).await?;
     let transfers = visit.site.index.transfers_of(build.id()).await.map_err(Error::unavailable)?;
-    blocking(move || show(&visit, &build, &explained, &transfers)).await?
+    let mut reused = Vec::new();
+    // Changed inputs reveal other builds, which a guest must not see.
+    if build.summary.actions.reused > 0 && !visit.is_guest() {
+        reused = visit.site.index.actions_of(build.id()).await?;
+        reused.retain(|row| row.reuse == Reuse::Served);
+        reused.sort_by_key(|row| Reverse(row.saved_us));
+    }
+    blocking(move || show(&visit, &build, &explained, &transfers, &reused)).await?
 }
 
 fn show(
@@ -96,6 +105,7 @@ fn show(
     build: &Invocation,
     ExplainedActions { actions, misses: analysis }: &ExplainedActions,
     transfers: &[TransferRow],
+    reused: &[ActionRow],
 ) -> Answer {
     // Causes reveal other builds, which a guest must not see.
     let groups = analysis.iter().filter(|_| !visit.is_guest()).flat_map(|misses| misses.groups());
@@ -121,6 +131,7 @@ fn show(
         reasons: by_reason(&misses),
         mnemonics: Window::named(visit, "mnemonics", PAGE_ROWS)?.cut(by_mnemonic(actions)),
         misses: Window::named(visit, "misses", PAGE_ROWS)?.cut(misses),
+        reused: Window::named(visit, "reused", PAGE_ROWS)?.cut(Vec::from_iter(reused)),
     };
     frame::answer(visit, build, Tab::Cache, &view, |page| {
         page.live(build.live || why_ran::is_pending(&view.conclusions))
@@ -195,12 +206,36 @@ fn draw(visit: &Visit, build: &Invocation, actions: &ActionSet, view: &View<'_>)
                 }))
             }
         }
+        @if view.reused.total > 0 {
+            (section_with("Reused results", "An earlier run had read none of the inputs that changed", html! {
+                (reuse_table(&view.reused.items)) (view.reused.links(&visit.url))
+            }))
+        }
         @if view.misses.total > 0 {
             (section_with("First misses", "An early miss often causes the later ones", html! {
                 (miss_table(visit, build.id(), &view.misses.items)) (view.misses.links(&visit.url))
             }))
         }
     }
+}
+
+fn reuse_table(rows: &[&ActionRow]) -> Table {
+    let columns = [
+        Column::main("Action"),
+        Column::prose("Unread changes").wide_only(),
+        Column::number("Saved"),
+    ];
+    let mut table = Table::new("Reused results", columns);
+    for row in rows {
+        let name = if row.target.is_empty() { format::short(&row.action) } else { &row.target };
+        let mut changes = row.unread_changes.lines();
+        table.row(&[
+            &html! { a href=[run_url(row)] { (name) } " " span.muted { (row.mnemonic) " " (row.source) } },
+            &html! { code { (changes.next().unwrap_or_default()) } @if changes.next().is_some() { " and more" } },
+            &format::micros(row.saved_us),
+        ]);
+    }
+    table
 }
 
 fn reason_table(build: &Invocation, reasons: &[MissesByReason]) -> Table {

@@ -49,6 +49,14 @@ fn notice(row: &RecheckRow) -> Option<Notice> {
             ),
             Some(format!("--node={first_worker}")),
         ),
+        Verdict::Inconclusive => (
+            "inconclusive_reuse",
+            "A reused result may be wrong".to_owned(),
+            format!(
+                "Two plain runs of {action} differ from it, which is too few to rule out a flaky action. Further runs were not possible."
+            ),
+            None,
+        ),
         // A tool that has gone cold and a wrong reuse are health findings.
         Verdict::SuspectTool
         | Verdict::WrongReuse

@@ -1,17 +1,27 @@
 //! The inputs of a target that change although its actions do not read them, from the rows that `--reuse` marks.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
+use bbb_action_diff::action_digest;
 use bbb_html::{Column, Table, format};
-use bbb_rows::{ActionRow, Reuse};
+use bbb_reads::{ReadSet, reads_of};
+use bbb_rows::{ActionRow, Outcome, Reuse};
+use futures::future::try_join_all;
 use serde::Serialize;
+
+use crate::error::Result;
+use crate::visit::Visit;
 
 /// How many of the target's latest rows are counted.
 pub(super) const MAX_ROWS: usize = 2000;
 const MAX_LISTED: usize = 100;
+/// The reads of one version of each action are fetched. So are those of this many latest rows,
+/// because only outputs tell actions apart, and some have none.
+const LATEST_ROWS: usize = 16;
+const CONCURRENT_READS: usize = 8;
 
-/// An input whose changes made actions miss the cache, none of which read it.
+/// An input whose changes made actions miss the cache, and that no action of the target reads.
 #[derive(Default, Serialize)]
 pub(super) struct UnreadInput {
     path: String,
@@ -22,11 +32,45 @@ pub(super) struct UnreadInput {
     reuses: u64,
 }
 
-/// The inputs that caused the most misses come first.
-pub(super) fn among(rows: &[ActionRow]) -> Vec<UnreadInput> {
+/// `rows` has the latest first. The inputs that caused the most misses come first.
+pub(super) async fn among(visit: &Visit, rows: &[ActionRow]) -> Result<Vec<UnreadInput>> {
+    let mut inputs = count_changes(rows);
+    let mut shapes = HashSet::new();
+    let answered = rows.iter().filter(|row| row.outcome != Outcome::Miss).enumerate();
+    let actions: Vec<_> = answered
+        .filter(|(index, row)| shapes.insert((row.shape, &row.output)) || *index < LATEST_ROWS)
+        .collect();
+    for some in actions.chunks(CONCURRENT_READS) {
+        if inputs.is_empty() {
+            break;
+        }
+        let fetches: Vec<_> = some.iter().map(|(_, row)| reads(visit, row)).collect();
+        for reads in try_join_all(fetches).await?.into_iter().flatten() {
+            inputs.retain(|input| !reads.has_looked_at(&input.path));
+        }
+    }
+    inputs.sort_by_key(|input| Reverse((input.reruns + input.reuses, input.rerun_us)));
+    inputs.truncate(MAX_LISTED);
+    Ok(inputs)
+}
+
+async fn reads(visit: &Visit, row: &ActionRow) -> Result<Option<ReadSet>> {
+    let (Ok(instance), Some(action)) = (row.instance.parse(), action_digest(row)) else {
+        return Ok(None);
+    };
+    Ok(reads_of(&visit.stores(&row.instance)?, &instance, &row.scope, action).await?)
+}
+
+fn count_changes(rows: &[ActionRow]) -> Vec<UnreadInput> {
     let mut inputs = BTreeMap::<&str, UnreadInput>::new();
-    for row in rows {
+    // A row has all changes since its original run, also those that earlier rows have had.
+    let mut counted = HashSet::new();
+    for row in rows.iter().rev() {
+        let mut versions = row.unread_versions.lines();
         for path in row.unread_changes.lines() {
+            if !counted.insert((&row.reused_from, path, versions.next())) {
+                continue;
+            }
             let input = inputs.entry(path).or_default();
             input.reuses += u64::from(row.reuse == Reuse::Served);
             input.reruns += u64::from(row.reuse != Reuse::Served);
@@ -34,10 +78,7 @@ pub(super) fn among(rows: &[ActionRow]) -> Vec<UnreadInput> {
         }
     }
     let named = |(path, input): (&str, _)| UnreadInput { path: path.to_owned(), ..input };
-    let mut inputs: Vec<_> = inputs.into_iter().map(named).collect();
-    inputs.sort_by_key(|input| Reverse((input.reruns + input.reuses, input.rerun_us)));
-    inputs.truncate(MAX_LISTED);
-    inputs
+    inputs.into_iter().map(named).collect()
 }
 
 pub(super) fn table(inputs: &[UnreadInput]) -> Table {

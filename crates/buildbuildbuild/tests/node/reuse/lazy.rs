@@ -84,27 +84,28 @@ impl Cluster {
     }
 }
 
-/// How many of the large inputs a node has.
-async fn files_on(node: &Node) -> usize {
-    let (_, page) = node.get("/metrics").await;
-    let bytes = page.lines().find_map(|line| line.strip_prefix("bbb_cache_bytes{tier=\"disk\"} "));
-    bytes.unwrap().parse::<f64>().unwrap() as usize / FILE_BYTES
+/// How many of the large inputs a node's store has.
+fn files_on(node: &Node) -> usize {
+    let mut find = std::process::Command::new("find");
+    find.arg(node.actions().with_file_name("cas")).args(["-size", "+4M", "-printf", "."]);
+    find.output().unwrap().stdout.len()
 }
 
 #[tokio::test]
 async fn a_worker_fetches_only_what_is_read_and_next_time_ahead() {
     bbb_skip::needs!(Sandbox, Fuse);
-    // Only staged files have a second link, in the store.
-    const SCRIPT: &str = "stat -c '%n %s' data/*; head -c 1 data/a; stat -c ' %h' data/a";
+    // The layer sets a high bit in the inode numbers of the files that it serves.
+    const SCRIPT: &str =
+        "stat -c '%n %s' data/*; head -c 1 data/a; echo \" $(($(stat -c %i data/a) >> 48 != 0))\"";
     let cluster = Cluster::new();
     let mut files = inputs();
-    for links in [1, 2] {
+    for is_served in [1, 0] {
         files.insert("data/b".into(), (content("b"), false));
         let request = cluster.upload(&files, SCRIPT).await;
         let mut worker = cluster.worker().await;
         let sizes = ["a", "b", "c"].map(|name| format!("data/{name} {FILE_BYTES}\n")).concat();
-        assert_eq!(worker.execute(request).await.stdout, format!("{sizes}a {links}\n"));
-        assert_eq!(files_on(&worker).await, 1);
+        assert_eq!(worker.execute(request).await.stdout, format!("{sizes}a {is_served}\n"));
+        assert_eq!(files_on(&worker), 1);
         worker.await_text("/metrics", "bbb_recorded_actions_total{inputs=\"lazy\"} 1").await;
         worker.terminate();
     }
@@ -139,6 +140,18 @@ async fn a_read_during_an_outage_of_the_bucket_discards_the_run() {
     let (outcome, ()) = tokio::join!(worker.execute(request), outage);
     assert_eq!(outcome.stdout, format!("{FILE_BYTES}\n"));
     assert!(until(|| !cluster.is_running()).await);
+}
+
+#[tokio::test]
+async fn a_command_that_fails_while_it_waits_for_an_input_runs_again_with_all() {
+    bbb_skip::needs!(Sandbox, Fuse);
+    let cluster = Cluster::new();
+    // Like a test with a deadline for one step, it fails whenever its input has to be fetched.
+    let script = "cat data/* >/dev/null; test $(($(stat -c %i data/a) >> 48)) = 0";
+    let request = cluster.upload(&inputs(), script).await;
+    let worker = cluster.worker().await;
+    assert_eq!(worker.execute(request).await.code, 0);
+    assert!(worker.log().contains("the command failed after it had waited"), "{}", worker.log());
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ fn kind(fact: &Fact<'_>) -> &'static str {
         Fact::File(..) => KINDS[1],
         Fact::Symlink(..) => KINDS[2],
         Fact::Directory(_) => KINDS[3],
-        Fact::Listing(_) => KINDS[4],
+        Fact::Listing(_) | Fact::Modes(_) => KINDS[4],
         Fact::Subtree(_) => KINDS[5],
     }
 }

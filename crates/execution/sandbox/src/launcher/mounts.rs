@@ -152,9 +152,12 @@ fn mount_overlay(
     point: &Path,
     step: Step,
 ) -> Result<(), Fault> {
-    // With `xino=on`, listing a directory would look up all its entries in the top layer.
+    // The top layer is another file system. Without `xino`, files would then have another device
+    // than directories, and a directory a new inode number whenever the kernel has forgotten it.
+    let has_top_layer = lowers.first().is_some_and(|top| top == Path::new(top_layer::MOUNT_POINT));
+    let xino = if has_top_layer { "on" } else { "off" };
     let mut options =
-        OsString::from("userxattr,volatile,index=off,xino=off,metacopy=off,lowerdir=");
+        OsString::from(format!("userxattr,volatile,index=off,xino={xino},metacopy=off,lowerdir="));
     for (index, lower) in lowers.iter().enumerate() {
         if index > 0 {
             options.push(":");

@@ -44,8 +44,9 @@ impl FuseDevice {
         };
         let device =
             self.0.as_ref().map_err(|errno| *errno).and_then(open).during(Step::OpenFuse)?;
+        // The overlay checks permissions. With `default_permissions`, a lookup would look like a `stat`.
         let options = format!(
-            "fd={},rootmode=40000,user_id={ACTION_ID},group_id={ACTION_ID},allow_other,default_permissions",
+            "fd={},rootmode=40000,user_id={ACTION_ID},group_id={ACTION_ID},allow_other",
             device.as_raw_fd()
         );
         let options =

@@ -286,6 +286,7 @@ fn new_operation(
         after: submission.after.into_iter().take(MAX_AFTER).collect(),
         may_repeat: submission.may_repeat,
         runs_once: submission.runs_once,
+        layer_use: submission.layer_use,
         review_at: None,
         run: known.run.map(Box::new),
         has_default_network: false,

@@ -69,6 +69,7 @@ pub(super) struct Operation {
     pub(super) may_repeat: bool,
     /// See [`Submission::runs_once`].
     pub(super) runs_once: bool,
+    pub(super) layer_use: crate::LayerUse,
     /// When to check whether its task is overdue, or to open it to preemptible workers.
     pub(super) review_at: Option<Duration>,
     /// The run whose outcome counts, once a command has started.
@@ -203,6 +204,7 @@ impl Operation {
                 avoids: self.avoids.to_vec(),
                 may_repeat: self.may_repeat,
                 runs_once: self.runs_once,
+                layer_use: self.layer_use,
                 after: self.after.to_vec(),
                 share: self.flow.share.clone(),
                 retry_memory_bytes: pool.name.retry_memory_bytes,

@@ -1,58 +1,8 @@
-//! With the calls of POSIX, and `clonefile` on macOS.
+//! With the calls of POSIX.
 
-use std::{
-    ffi::CStr,
-    fs::File,
-    io,
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
-    path::Path,
-};
+use std::{ffi::CStr, fs::File, io, os::fd::OwnedFd, path::Path};
 
-use rustix::{
-    fs::{Dir, Mode, OFlags},
-    io::Errno,
-    path::Arg,
-};
-
-pub(crate) const CLONES_BY_NAME: bool = true;
-
-pub(crate) const NOATIME: OFlags = OFlags::empty();
-
-/// Opens one name after the other. Refuses every `..`, also one that would stay below `at`.
-pub(crate) fn open_beneath(at: impl AsFd, path: impl Arg, flags: OFlags) -> Result<OwnedFd, Errno> {
-    let path = path.as_cow_c_str()?;
-    let mut names = path.to_bytes().split(|byte| *byte == b'/').peekable();
-    let mut opened: Option<OwnedFd> = None;
-    while let Some(name) = names.next() {
-        if matches!(name, b"" | b"..") {
-            return Err(Errno::XDEV);
-        }
-        let folder = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let flags = OFlags::NOFOLLOW | if names.peek().is_some() { folder } else { flags };
-        let parent = opened.as_ref().map_or(at.as_fd(), AsFd::as_fd);
-        opened = Some(rustix::fs::openat(parent, name, flags, Mode::empty())?);
-    }
-    opened.ok_or(Errno::NOENT)
-}
-
-pub(crate) fn reflink(_: &File, _: &File) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
-}
-
-#[cfg(target_vendor = "apple")]
-pub(crate) fn clone_at(from: &File, at: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
-    Ok(rustix::fs::fclonefileat(from, at, name, rustix::fs::CloneFlags::NOOWNERCOPY)?)
-}
-
-#[cfg(not(target_vendor = "apple"))]
-pub(crate) fn clone_at(_: &File, _: BorrowedFd<'_>, _: &Path) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
-}
-
-/// There are no overlays.
-pub(crate) fn make_whiteout(_: BorrowedFd<'_>, _: &str) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
-}
+use rustix::{fs::Dir, io::Errno};
 
 pub(crate) fn for_each_name(
     directory: &OwnedFd,
@@ -88,17 +38,6 @@ mod tests {
         symlink("b", top.path().join("a/link")).unwrap();
         let a = File::open(top.path().join("a")).unwrap().into();
         (top, a)
-    }
-
-    #[test]
-    fn opens_only_below_the_folder_and_through_no_symlink() {
-        let (top, a) = tree();
-        let file = open_beneath(&a, "b/file", OFlags::RDONLY).unwrap();
-        assert_eq!(io::read_to_string(File::from(file)).unwrap(), "x");
-        let absolute = top.path().to_str().unwrap();
-        for path in ["link", "link/file", "..", "b/../..", absolute, ""] {
-            assert!(open_beneath(&a, path, OFlags::RDONLY).is_err(), "{path}");
-        }
     }
 
     #[test]

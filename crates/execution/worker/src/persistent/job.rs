@@ -8,15 +8,14 @@ use bbb_platform::names::{PERSISTENT_WORKER_KEY, PERSISTENT_WORKER_PROTOCOL};
 use bbb_reads::Entry;
 use bbb_reapi::OutputPath;
 use bbb_sandbox_api::{Capabilities, User};
+use bbb_staging::InputTree;
 use bbb_store::Subtree;
 
 use super::{
     Declined, arguments, decline,
     protocol::{Input, Protocol, WorkRequest},
 };
-use crate::{
-    error::blocking, inputs::InputTree, load::LoadedAction, prepared::Prepared, run::Confinement,
-};
+use crate::{error::blocking, load::LoadedAction, prepared::Prepared, run::Confinement};
 
 /// The most bytes of paths and hashes in a request, which lists every input.
 const MAX_INPUT_LIST_BYTES: usize = 64 << 20;

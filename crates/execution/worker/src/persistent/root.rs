@@ -27,7 +27,7 @@ use rustix::{
 
 use self::inputs::{PlacedFolder, Update};
 pub(super) use self::{inputs::Changes, outputs::CopiedOutputs};
-use crate::{cleanup::SharedFolder, folder_parts::FolderPart, load::LoadedAction, os};
+use crate::{cleanup::SharedFolder, folder_parts::FolderPart, load::LoadedAction};
 
 /// How deep folders may be nested. Each level takes a descriptor and a stack frame.
 const MAX_DEPTH: usize = 128;
@@ -113,7 +113,7 @@ fn open_folder(at: &File, path: &CStr) -> io::Result<Option<File>> {
 /// Follows no symlink, and does not wait for the other end of a FIFO.
 fn open_at(at: &File, path: &CStr, flags: OFlags) -> Result<File, Errno> {
     let flags = flags | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    os::open_beneath(at, path, flags).map(File::from)
+    bbb_staging::open_beneath(at, path, flags).map(File::from)
 }
 
 /// Removes an entry with all below it, except the `open` folders and their parents.

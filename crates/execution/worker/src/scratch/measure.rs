@@ -115,7 +115,7 @@ fn add_entry(
 fn open(at: BorrowedFd<'_>, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     // NOATIME keeps the measurement invisible to the action.
-    rustix::fs::openat(at, name, flags | os::NOATIME, Mode::empty())
+    rustix::fs::openat(at, name, flags | bbb_staging::NOATIME, Mode::empty())
 }
 
 #[cfg(test)]

@@ -1,38 +1,56 @@
 //! Shared bases: each action sees exactly its own tree, and only the differences are staged.
-//!
-//! A *base* is a staged input tree that actions share as the lowest layer of an overlay. An action's *private layer*
-//! holds its differences from the base, with a whiteout for each removed name. `Rig::trees` counts the bases.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 use bbb_reapi::{
     proto::{protobuf, reapi},
     status::PreconditionFailure,
 };
 use bbb_sandbox::Mode;
-use bbb_worker::Keep;
+use bbb_scheduler::{Outcome, Progress};
+use bbb_worker::{Executor as _, Report};
 use prost::Message as _;
 
-use crate::rig::{Rig, Tree, at, command, until};
+use crate::rig::{Done, Rig, Tree, at, command, until};
 
 /// Prints everything visible about the inputs, except undeclared times.
-const DESCRIBE: &str = "find . -printf '%P %y %m %l\\n' | sort
+const DESCRIBE: &str = "find . -printf '%P %y %m %l\\n'
     find . ! -newermt 1970-01-02 -printf '%P %T@\\n' | sort
     find . -type f | sort | xargs -r md5sum
     find . -type d | sort | while read d; do echo $d $(ls -A $d | wc -l); done";
 
 /// One rig with shared bases and one without.
 async fn rigs() -> [Rig; 2] {
-    let shared = Rig::with(Mode::Namespaces, |settings| settings.keep = Keep::All).await;
-    let unshared = Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await;
+    let shared = Rig::new(Mode::Namespaces).await;
+    let unshared = Rig::plain(|_| {}).await;
     [shared, unshared]
 }
 
-/// Counts the entries in the private layer of a kept exec root.
-async fn layer_entries(message: &str) -> usize {
-    let path = message.strip_prefix("exec root kept at ").unwrap();
-    until(|| Path::new(path).exists()).await;
-    count(&Path::new(path).join("lower"))
+/// Runs a script, and counts the entries of the layer that was made for it.
+async fn run_counted(rig: &Rig, tree: &Tree, script: &str) -> (Done, usize) {
+    let folder = rig.disk.scratch().join("actions/trees");
+    let layers = move || fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path());
+    let before: Vec<_> = layers().collect();
+    let entries = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&entries);
+    let report = Report::to(move |progress| {
+        if progress == Progress::Running {
+            let new = layers().filter(|layer| !before.contains(layer));
+            counted.store(new.map(|layer| count(&layer)).sum(), Ordering::Relaxed);
+        }
+    });
+    let action = rig.action(tree.clone(), &command(script, &[]), |_| {}).await;
+    let outcome = rig.local.execute(rig.task(action), report).await;
+    let Outcome::Decided(bytes) = outcome else { panic!("{outcome:?}") };
+    let response = reapi::ExecuteResponse::decode(bytes).unwrap();
+    (Done { response, action }, entries.load(Ordering::Relaxed))
 }
 
 fn count(folder: &Path) -> usize {
@@ -46,15 +64,11 @@ fn count(folder: &Path) -> usize {
         .sum()
 }
 
-/// An action's listing of a tree, and the size of its private layer.
+/// An action's listing of a tree, and the size of its delta.
 async fn describe(rig: &Rig, tree: &Tree) -> (String, usize) {
-    let done = rig.run(tree.clone(), &command(DESCRIBE, &[])).await;
+    let (done, layer_entries) = run_counted(rig, tree, DESCRIBE).await;
     let stderr = rig.stderr(&done).await;
     assert_eq!((done.code(), stderr.as_str()), (0, ""), "{}", done.error());
-    let layer_entries = match done.response.message.as_str() {
-        "" => 0,
-        message => layer_entries(message).await,
-    };
     (rig.stdout(&done).await, layer_entries)
 }
 
@@ -89,7 +103,7 @@ fn tree() -> Tree {
 async fn every_kind_of_change_is_seen_and_nothing_else() {
     bbb_skip::needs!(Sandbox);
     let [shared, unshared] = rigs().await;
-    assert_eq!(describe(&shared, &tree()).await, (describe(&unshared, &tree()).await.0, 0));
+    assert_eq!(describe(&shared, &tree()).await, (describe(&unshared, &tree()).await.0, 212));
     let with = |change: fn(Tree) -> Tree| change(tree());
     let mut directory_changed = tree();
     directory_changed.directory.node_properties = properties(0o750, 1000);
@@ -108,7 +122,7 @@ async fn every_kind_of_change_is_seen_and_nothing_else() {
     };
     let mut link_becomes = tree();
     link_becomes.directory.symlinks.clear();
-    // Each case: its name, the tree, and the entries of its private layer. New and changed nodes, whiteouts and their
+    // Each case: its name, the tree, and the entries of its delta. New and changed nodes, whiteouts and their
     // parent directories count as entries; the root does not.
     let cases = [
         ("the same", tree(), 0),
@@ -138,7 +152,7 @@ async fn every_kind_of_change_is_seen_and_nothing_else() {
         let (expected, _) = describe(&unshared, &directory_becomes).await;
         assert_eq!(describe(&shared, &directory_becomes).await.0, expected, "{file}");
     }
-    assert_eq!(shared.trees(), 1);
+    until(|| shared.trees() == 1).await;
 }
 
 #[tokio::test]
@@ -180,7 +194,7 @@ async fn trees_that_change_from_action_to_action_are_seen_as_they_are() {
         layer_entries += entries;
     }
     // Each action stages a few of about 220 nodes, and occasionally a new base.
-    assert!(shared.trees() <= 4 && layer_entries < 40 * 30, "{} {layer_entries}", shared.trees());
+    assert!(layer_entries < 40 * 30, "{layer_entries}");
 }
 
 #[tokio::test]
@@ -194,14 +208,15 @@ async fn large_tree_stages_only_the_changed_directory() {
         });
         tree = tree.below(&format!("d{directory}"), files);
     }
-    let script = command("cat d*/f* | wc -c; cat d7/f7", &[]);
-    shared.run(tree.clone(), &script).await;
+    let script = "cat d*/f* | wc -c; cat d7/f7";
+    run_counted(&shared, &tree, script).await;
     let changed = bulk(100).file("new", b"new");
-    let done = shared.run(tree.below("d7", changed.without("f7")), &script).await;
+    let (done, entries) =
+        run_counted(&shared, &tree.below("d7", changed.without("f7")), script).await;
     assert_eq!(done.result().exit_code, 1);
     // `d7` itself, 99 changed files, `new`, and a whiteout for `f7`.
-    assert!(layer_entries(&done.response.message).await <= 102);
-    assert_eq!(shared.trees(), 1);
+    assert_eq!(entries, 102);
+    until(|| shared.trees() == 1).await;
 }
 
 #[tokio::test]
@@ -218,7 +233,7 @@ async fn outputs_are_the_same_with_and_without_a_base() {
     }
     assert_eq!(outputs[0].0.len(), 2);
     assert_eq!(outputs[0], outputs[1]);
-    assert_eq!(shared.trees(), 1);
+    until(|| shared.trees() == 1).await;
 }
 
 #[tokio::test]
@@ -241,7 +256,7 @@ async fn reports_all_missing_blobs_of_a_layer() {
         shared.put(content).await;
     }
     assert!(describe(&shared, &changed).await.0.contains("two f 644"));
-    assert_eq!(shared.trees(), 1);
+    until(|| shared.trees() == 1).await;
 }
 
 #[tokio::test]
@@ -257,7 +272,7 @@ async fn concurrent_actions_share_bases() {
     for (number, stdout) in futures::future::join_all(runs).await.iter().enumerate() {
         assert_eq!(*stdout, format!("199\n{}changed\n", number % 4));
     }
-    assert!(rig.trees() <= 4, "{}", rig.trees());
+    until(|| rig.trees() == 1).await;
     rig.wait_until_clean().await;
 }
 
@@ -292,8 +307,21 @@ h = open(f\"/proc/self/fd/{g}\", \"r+b\"); h.write(b\"x\"); h.truncate(1)'",
         rig.run(other(), &command(script, &[])).await;
         assert_eq!(rig.stdout_of(other(), DESCRIBE).await, seen, "{script}");
     }
-    assert_eq!((rig.trees(), rig.disk.stats().damaged), (1, 0));
+    assert_eq!(rig.disk.stats().damaged, 0);
+    until(|| rig.trees() == 1).await;
     // A fresh worker without bases sees the same tree.
-    let unshared = Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await;
+    let unshared = Rig::plain(|_| {}).await;
     assert_eq!(unshared.stdout_of(tree(), DESCRIBE).await, before);
+}
+
+#[tokio::test]
+async fn a_base_goes_after_a_command_could_not_read_from_the_disk() {
+    bbb_skip::needs!(Sandbox);
+    let rig = Rig::new(Mode::Namespaces).await;
+    for (script, restaged) in
+        [("false", 0), ("echo Input/output error; false", 212), ("kill -BUS $$", 212)]
+    {
+        run_counted(&rig, &tree(), script).await;
+        assert_eq!(describe(&rig, &tree()).await.1, restaged, "{script}");
+    }
 }

@@ -58,7 +58,6 @@ async fn overhead_of_one_action() {
         let rig = Rig::with(mode, |settings| {
             let usual = bbb_worker::Settings::new("", "");
             settings.copied_files = usual.copied_files;
-            settings.shared_nodes = usual.shared_nodes;
             settings.spare_folders = usual.spare_folders;
         })
         .await;

@@ -16,7 +16,7 @@ const DIRTY: &str = "echo x > made; mkdir -p a/b; echo x > a/b/c; echo x > /tmp/
 /// Lists the exec root and `/tmp`.
 const LIST_ALL: &str = "stat -c '%n %a %s' . /tmp; ls -A /tmp; ls -A";
 
-async fn rig(copied_files: usize) -> Rig {
+async fn rig(copied_files: u64) -> Rig {
     Rig::with(Mode::Namespaces, |settings| {
         settings.copied_files = copied_files;
         settings.spare_folders = 2;

@@ -1,7 +1,4 @@
 //! Inodes, times, modes and extended attributes of inputs are the same on every staging method.
-//!
-//! A *base* is a staged tree that actions share, and a *layer* holds one action's differences from it. A *replica* is a
-//! cached copy of a large blob that a tree has at several paths. The store counts both bases and replicas as `externals`.
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
@@ -13,14 +10,13 @@ use rustix::fs::XattrFlags;
 
 use crate::rig::{FUNCTION, Rig, Tier, Tree, command};
 
-/// Large enough for duplicates to be cached as replicas.
+/// Large enough not to be served from memory.
 const LARGE: &[u8] = &[7; 200_000];
 
-/// Overlays with and without a base, copies, and a store that cannot be linked to.
+/// Overlays, copies, and a store that cannot be linked to.
 async fn writable_methods() -> Vec<Rig> {
     vec![
         Rig::new(Mode::Namespaces).await,
-        Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await,
         Rig::plain(|_| {}).await,
         Rig::over(Mode::Namespaces, Tier::Remote, |_| {}).await,
     ]
@@ -57,7 +53,6 @@ async fn every_input_path_has_its_own_inode() {
             let script = "find . -type f -exec stat -c %d:%i {} + | sort -u | wc -l";
             assert_eq!(rig.stdout_of(tree, script).await, files, "{}", rig.local.staging_choice());
         }
-        assert!(rig.trees() <= 1, "the second tree is a layer");
     }
 }
 
@@ -84,20 +79,6 @@ async fn inputs_are_writable_and_the_next_action_sees_the_originals() {
         for tree in base_and_layer() {
             assert_eq!(rig.stdout_of(tree, script).await, "644 1\n644 200000\n755 1\nxy");
         }
-    }
-}
-
-#[tokio::test]
-async fn large_duplicates_are_copied_once_and_can_be_evicted() {
-    bbb_skip::needs!(Sandbox);
-    let rig = Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await;
-    let tree = Tree::default().file("cc", LARGE).file("c++", LARGE);
-    for _ in 0..2 {
-        let inodes = rig.stdout_of(tree.clone(), "cmp cc c++ && ls -i").await;
-        assert_eq!(rig.stdout_of(tree.clone(), "ls -i").await, inodes);
-        assert_eq!(rig.disk.stats().externals, 1);
-        rig.disk.external_entries().evict(u64::MAX).await.unwrap();
-        assert_eq!(rig.disk.stats().externals, 0);
     }
 }
 

@@ -8,7 +8,7 @@ use bbb_reapi::{
     proto::{protobuf, reapi},
 };
 use bbb_sandbox::Mode;
-use bbb_scheduler::{InlineBlobs, Outcome, Staged};
+use bbb_scheduler::{InlineBlobs, Staged};
 use bbb_worker::{Executor as _, Report, TaskUpdate};
 use prost::Message as _;
 use tokio::sync::watch;
@@ -46,22 +46,30 @@ async fn inputs_are_where_and_as_they_were_declared() {
 }
 
 #[tokio::test]
-async fn names_that_differ_only_by_case_are_refused_where_case_is_ignored() {
-    let below = |name| Tree::default().file(name, b"");
-    let tree = Tree::default().below("Lib", below("x")).below("lib", below("y"));
-    assert_eq!(
-        Rig::portable().await.stdout_of(tree.clone(), "echo Lib/* lib/*").await,
-        "Lib/x lib/y\n"
-    );
-    // With this symlink, the worker finds its folder by another case, as it would on a Mac.
-    let rig = Rig::of_processes(4 << 30, Tier::Disk, |settings| {
-        std::os::unix::fs::symlink("actions", settings.folder.with_file_name("ACTIONS")).unwrap();
-    })
-    .await;
-    let action = rig.action(tree, &command("true", &[]), |_| {}).await;
-    let outcome = rig.local.execute(rig.task(action), Report::to(drop)).await;
-    let Outcome::Failed(reason) = outcome else { panic!("{outcome:?}") };
-    assert!(reason.starts_with("the inputs Lib and lib differ only by case"), "{reason}");
+async fn the_deepest_tree_and_unreadable_entries_are_staged() {
+    bbb_skip::needs!(Sandbox);
+    let rig = Rig::new(Mode::Namespaces).await;
+    for content in [b"1", b"2"] {
+        let mut digest = rig.put_tree(Tree::default().file("f", content)).await;
+        for _ in 0..2040 {
+            let node = reapi::DirectoryNode { name: "d".into(), digest: Some(digest.to_proto()) };
+            let directory = reapi::Directory { directories: vec![node], ..Default::default() };
+            digest = rig.put(directory.encode_to_vec()).await;
+        }
+        let read = command(&format!("cat {}f", "d/".repeat(2040)), &[]);
+        let action =
+            rig.action(Tree::default(), &read, |it| it.input_root_digest = Some(digest.to_proto()));
+        let done = rig.execute(rig.task(action.await)).await;
+        assert_eq!(rig.stdout(&done).await.as_bytes(), content);
+    }
+    rig.disk.external_entries().evict(u64::MAX).await.unwrap();
+
+    let mut closed = Tree::default().file("f", b"x");
+    let unix_mode = Some(protobuf::UInt32Value { value: 0 });
+    closed.directory.node_properties =
+        Some(reapi::NodeProperties { unix_mode, ..Default::default() });
+    let script = "stat -c %a d; chmod 700 d; cat d/f";
+    assert_eq!(rig.stdout_of(Tree::default().below("d", closed), script).await, "0\nx");
 }
 
 #[tokio::test]

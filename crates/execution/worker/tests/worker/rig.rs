@@ -303,7 +303,6 @@ impl Rig {
         let mut settings = Settings::new("worker-1", disk.scratch().join("actions"));
         // Use overlays even for small test trees, as most real actions do.
         settings.copied_files = 0;
-        settings.shared_nodes = 0;
         // Without reuse, a test can see that cleanup has finished.
         settings.spare_folders = 0;
         change(&mut settings);
@@ -347,11 +346,10 @@ impl Rig {
         folders
             .map(|entry| entry.unwrap().path())
             .filter(|path| !path.ends_with("kept") && !path.ends_with("trees"))
-            .filter(|path| path.extension() != Some("replicas".as_ref()))
             .collect()
     }
 
-    /// How many trees are staged for all actions.
+    /// How many bases and deltas there are.
     pub(crate) fn trees(&self) -> usize {
         std::fs::read_dir(self.disk.scratch().join("actions/trees")).unwrap().count()
     }

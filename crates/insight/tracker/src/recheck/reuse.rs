@@ -3,13 +3,18 @@
 use std::sync::atomic::Ordering;
 
 use bbb_rows::{Reuse, Verdict};
-use bbb_scheduler::{ActionKey, Dispatch, Platform, Submission};
+use bbb_scheduler::{ActionKey, LayerUse, Submission};
 use bbb_store::{ActionResult, Provenance};
+use tokio::time::Instant;
 
-use super::{Candidate, Rechecks, Rerun, Run};
+use super::{Candidate, Rechecks, Run};
 use crate::reuse::Reusable;
 
-/// Compares the result that reuse would have given with that of the action's run.
+/// How often a difference must repeat before reuse is called wrong. An action that has two outcomes
+/// by chance, as a flaky test has, gets that far at most once in 4 to the power of this.
+const ROUNDS: usize = 8;
+
+/// Compares the result that reuse would have given with that of the action's plain run.
 pub(crate) struct Comparison(Candidate);
 
 impl Comparison {
@@ -24,7 +29,7 @@ impl Comparison {
         if run.agrees_with(&candidate.cached) {
             return Reuse::Same;
         }
-        rechecks.queue_urgent(candidate);
+        rechecks.queue_urgent(Candidate { at: Instant::now(), first: Some(run), ..candidate });
         Reuse::Differed
     }
 }
@@ -50,24 +55,22 @@ impl Candidate {
         let action = bbb_reapi::digest(self.key.action.function(), original).ok()?;
         Some(ActionKey { action, ..self.key.clone() })
     }
+}
 
-    /// The verdict on a reused result, from which two plain runs differ.
-    ///
-    /// Two runs of today agree on an output that contains the date. So the original runs again too, and reuse is wrong
-    /// unless that shows the action to be nondeterministic.
-    pub(super) async fn verdict_on_reuse(
-        &self,
-        original: &ActionKey,
-        [first, second]: [&Run; 2],
-        reruns: &impl Rerun,
-        dispatch: &dyn Dispatch,
-    ) -> Verdict {
-        if !second.agrees_with(first) {
+/// The verdict on a reused result from which two equal runs like `plain` differ.
+///
+/// Two runs of today also agree on an output that contains the date, and a flaky test can fail twice.
+/// So `run` repeats in turn what reuse does, which is the original action below the layer, and the
+/// plain run. Reuse is wrong only if they stay apart, whether its rule or the layer is the cause.
+pub(super) async fn verdict<F>(plain: &Run, mut run: impl FnMut(LayerUse) -> F) -> Verdict
+where
+    F: Future<Output = Option<Run>>,
+{
+    for layer_use in [LayerUse::Always, LayerUse::Never].repeat(ROUNDS) {
+        let Some(again) = run(layer_use).await else { return Verdict::Inconclusive };
+        if again.agrees_with(plain) != (layer_use == LayerUse::Never) {
             return Verdict::Nondeterministic;
         }
-        match self.run_again(original, &Platform::default(), reruns, dispatch, &[]).await {
-            Some(again) if !again.agrees_with(&self.cached) => Verdict::Nondeterministic,
-            _ => Verdict::WrongReuse,
-        }
     }
+    Verdict::WrongReuse
 }

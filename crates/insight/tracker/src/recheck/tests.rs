@@ -60,8 +60,29 @@ fn the_odd_one_of_three_results_is_suspected() {
             metadata: RequestMetadata { mnemonic: mnemonic.into(), ..RequestMetadata::default() },
             writer: Provenance::default(),
             cached: run("writer", Some("cached")),
+            first: None,
             registry_login: None,
         };
         assert_eq!(hit.verdict(&first, &second), expected, "{mnemonic} {:?}", second.outputs);
+    }
+}
+
+#[tokio::test]
+async fn reuse_is_wrong_only_if_the_difference_repeats_every_time() {
+    use Verdict::{Inconclusive, Nondeterministic, WrongReuse};
+    // The outputs of the original below the layer and of the plain run, in turn. Plain runs gave `p`.
+    for (outputs, expected) in [
+        ("cp".repeat(8), WrongReuse),
+        ("1p2p3p4p5p6p7p8p".into(), WrongReuse),
+        ("p".into(), Nondeterministic),
+        ("cp".repeat(7) + "p", Nondeterministic),
+        ("cp".repeat(7) + "cc", Nondeterministic),
+        ("cp".repeat(7), Inconclusive),
+        (String::new(), Inconclusive),
+    ] {
+        let mut runs = outputs.chars().map(|output| run("a", Some(&output.to_string())));
+        let plain = run("a", Some("p"));
+        let verdict = reuse::verdict(&plain, |_| std::future::ready(runs.next())).await;
+        assert_eq!(verdict, expected, "{outputs}");
     }
 }

@@ -79,6 +79,15 @@ impl Index {
         externals.last
     }
 
+    /// Lowers the size of an external entry to at most `bytes`.
+    pub(crate) fn shrink_external(&mut self, number: ExternalId, bytes: u64) {
+        let Some(external) = self.externals.all.get_mut(&number) else { return };
+        let freed_bytes = external.bytes.saturating_sub(bytes);
+        external.bytes -= freed_bytes;
+        self.externals.bytes -= freed_bytes;
+        self.used_bytes -= freed_bytes;
+    }
+
     /// Marks an external entry as used. Returns `false` if it was evicted.
     pub(crate) fn touch_external(&mut self, number: ExternalId) -> bool {
         let ExternalEntries { all, idle, .. } = &mut self.externals;

@@ -131,8 +131,9 @@ impl Watcher {
         self.watch(path, WatchFlags::DELETE_SELF);
     }
 
-    pub(crate) fn watch_folder(&self, folder: &Path) -> Option<i32> {
-        self.watch(folder, WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::MOVE_SELF)
+    pub(crate) fn watch_folder(&self, folder: &Path, may_move: bool) -> Option<i32> {
+        let own_move = if may_move { WatchFlags::empty() } else { WatchFlags::MOVE_SELF };
+        self.watch(folder, WatchFlags::DELETE | WatchFlags::MOVED_FROM | own_move)
     }
 
     pub(crate) fn unwatch(&self, watch: i32) {

@@ -95,7 +95,7 @@ impl Watcher {
         }
     }
 
-    pub(crate) fn watch_folder(&self, _: &Path) -> Option<i32> {
+    pub(crate) fn watch_folder(&self, _: &Path, _: bool) -> Option<i32> {
         None
     }
 

@@ -47,12 +47,12 @@ async fn a_lost_write_is_neither_served_nor_linked_before_the_next_sync() {
 async fn failed_sync_makes_recent_blobs_and_external_entries_suspect() {
     let dir = TempDir::new().unwrap();
     let store = open_without_tasks(&dir);
-    let external_entry = store.disk.external_entries().take(1, Box::new(|| {})).await.unwrap();
+    let entries = store.disk.external_entries();
     let good = store.put(70_000).await;
     let lost = put_and_lose(&store, 70_000).await;
-    assert!(!external_entry.is_suspect());
+    assert_eq!(entries.incident_count(), 0);
     store.disk.write_out_failed(&Errno::IO.into());
-    assert!(external_entry.is_suspect());
+    assert!(entries.incident_count() > 0);
     assert_eq!(store.disk.health().name(), "failing");
     assert_eq!(store.cas().find_missing(&[good, lost]).await.unwrap(), [lost]);
     tokio::time::pause();

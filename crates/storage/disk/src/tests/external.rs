@@ -38,7 +38,7 @@ async fn external_entries_and_blobs_share_one_lru_order() {
     let blob = store.put(100 * KIB as usize).await;
     let (used, used_evicted) = store.add_external(100 * KIB).await;
     let newest = store.put(100 * KIB as usize).await;
-    used.used();
+    drop(used.pin());
     // 500 KiB are stored, so this evicts the two least recently used entries of 100 KiB.
     let _reservation = store.disk.reserve(700 * KIB).await.unwrap();
     assert!(!store.is_present(oldest).await && count(&old_evicted) == 1);
@@ -200,7 +200,7 @@ async fn accounting_is_exact_with_concurrent_external_entries_and_writers() {
                 let entry_pin = external_entry.pin();
                 store.put(((number + round) % 10 * 10 * KIB) as usize + 1).await;
                 drop(entry_pin);
-                external_entry.used();
+                drop(external_entry.pin());
                 // Some entries are dropped by their owner, and others stay until they are evicted.
                 if round % 2 == 0 {
                     before = Some(external_entry);

@@ -54,8 +54,8 @@ pub struct Totals {
     pub depth: u32,
     /// The length in bytes of the longest path relative to the root.
     pub path_len: usize,
-    /// Whether any directory has properties of its own.
-    pub has_directory_properties: bool,
+    /// Whether a declared mode keeps even the owner from reading a file or entering a directory.
+    pub has_unreadable_entries: bool,
     /// Whether any file is marked as part of a tool.
     pub has_tools: bool,
     /// The size in memory, in bytes.
@@ -166,6 +166,9 @@ fn vec_bytes<T>(nodes: &Vec<T>) -> usize {
 impl Totals {
     fn of(directory: &Directory, below: &[Arc<Subtree>]) -> Self {
         let longest = directory.names().map(|name| name.as_str().len()).max().unwrap_or_default();
+        let lacks = |properties: NodeProperties, bits| {
+            properties.unix_mode.is_some_and(|mode| mode & bits != bits)
+        };
         let own = Self {
             files: directory.files.len() as u64,
             nodes: directory.names().count() as u64,
@@ -176,7 +179,8 @@ impl Totals {
                 .fold(0, u64::saturating_add),
             depth: 1,
             path_len: longest,
-            has_directory_properties: directory.properties != NodeProperties::default(),
+            has_unreadable_entries: lacks(directory.properties, 0o500)
+                || directory.files.iter().any(|file| lacks(file.properties, 0o400)),
             has_tools: directory.files.iter().any(|file| file.is_tool),
             memory_bytes: memory_bytes(directory),
         };
@@ -186,8 +190,8 @@ impl Totals {
             bytes: sum.bytes.saturating_add(below.totals.bytes),
             depth: sum.depth.max(below.totals.depth + 1),
             path_len: sum.path_len.max(node.name.as_str().len() + 1 + below.totals.path_len),
-            has_directory_properties: sum.has_directory_properties
-                || below.totals.has_directory_properties,
+            has_unreadable_entries: sum.has_unreadable_entries
+                || below.totals.has_unreadable_entries,
             has_tools: sum.has_tools || below.totals.has_tools,
             memory_bytes: sum.memory_bytes.saturating_add(below.totals.memory_bytes),
         })

@@ -208,11 +208,7 @@ async fn executor(
         files: Some(Box::new(move |instance| files.local_files(instance))),
         ..Member::new("worker", Arc::new(Instances::new(move |_| stores.clone())))
     };
-    let settings = Settings {
-        host_tools: Some("tools".into()),
-        shared_nodes: 0,
-        ..Settings::new("worker", folder)
-    };
+    let settings = Settings { host_tools: Some("tools".into()), ..Settings::new("worker", folder) };
     let local =
         Local::new(settings, Arc::new(member), Arc::new(sandbox.await.unwrap()), tasks).unwrap();
     let local = local.with_tree_cache(disk.external_entries(), tasks).unwrap();

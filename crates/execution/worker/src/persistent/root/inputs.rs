@@ -15,14 +15,12 @@ use bbb_digest::Digest;
 use bbb_disk::input_mode;
 use bbb_reapi::{FileNode, NodeProperties, SymlinkNode};
 use bbb_sandbox_api::{OpenFolders, View};
+use bbb_staging::DIRECTORY_MODE;
 use bbb_store::Subtree;
 use rustix::fs::{AtFlags, FileType, OFlags, RawMode, Stat};
 
 use super::{deeper, open_at, open_folder, remove, remove_if_unused};
-use crate::{
-    load::LoadedAction,
-    tree_writer::{self, DIRECTORY_MODE},
-};
+use crate::load::LoadedAction;
 
 /// How many files and symlinks an update has changed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -214,7 +212,7 @@ impl<'a> Update<'a> {
         let mut source = source.map_err(|error| error.source)?.ok_or(io::ErrorKind::NotFound)?;
         // This makes a reflink where the file system has them.
         io::copy(&mut source, &mut file)?;
-        rustix::fs::fchmod(&file, tree_writer::mode(mode))?;
+        rustix::fs::fchmod(&file, bbb_staging::mode(mode))?;
         file.set_modified(modified)?;
         Ok(PlacedFile { digest, mode, modified, stamp: Stamp::of(&rustix::fs::fstat(&file)?) })
     }
@@ -245,9 +243,9 @@ impl Stamp {
 /// Gives a folder the mode of an input, unless it has it.
 pub(super) fn reset_mode(folder: &File) -> io::Result<()> {
     if rustix::fs::fstat(folder)?.st_mode & 0o7777
-        != tree_writer::mode(DIRECTORY_MODE).as_raw_mode()
+        != bbb_staging::mode(DIRECTORY_MODE).as_raw_mode()
     {
-        rustix::fs::fchmod(folder, tree_writer::mode(DIRECTORY_MODE))?;
+        rustix::fs::fchmod(folder, bbb_staging::mode(DIRECTORY_MODE))?;
     }
     Ok(())
 }
@@ -263,7 +261,7 @@ fn open_in_place(at: &File, name: &CStr, inode: u64) -> Option<File> {
 
 fn create_folder(at: &File, name: &CStr) -> io::Result<File> {
     clear(at, name)?;
-    rustix::fs::mkdirat(at, name, tree_writer::mode(DIRECTORY_MODE))?;
+    rustix::fs::mkdirat(at, name, bbb_staging::mode(DIRECTORY_MODE))?;
     Ok(open_folder(at, name)?.ok_or(io::ErrorKind::NotFound)?)
 }
 

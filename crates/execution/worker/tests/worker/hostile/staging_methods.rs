@@ -12,7 +12,7 @@ use super::{
     cases::{CHANGES, REFUSED_CHANGES},
     trial::try_inputs,
 };
-use crate::rig::{Rig, Tree, command};
+use crate::rig::{Rig, Tree, command, platform};
 
 /// Set in the child process.
 const CHILD: &str = "BBB_WORKER_REFLINKS_TEST";
@@ -28,6 +28,12 @@ async fn over_inputs_without_overlays() {
     let is_root = rustix::process::geteuid().is_root();
     match staging_choice.best() {
         StagingMethod::HardLinks if is_root => {
+            let tree = || Tree::default().file("in", b"x");
+            let write = command("echo >>in", &[]);
+            let message = rig.run(tree(), &write).await.response.message;
+            assert!(message.ends_with("staging=plain"), "{message}");
+            let plain = rig.action(tree(), &write, |it| it.platform = platform("staging", "plain"));
+            assert_eq!(rig.execute(rig.task(plain.await)).await.result().exit_code, 0);
             try_inputs(rig, REFUSED_CHANGES).await;
         }
         StagingMethod::Copies if !is_root => {

@@ -1,6 +1,10 @@
 //! Path lookup and validation for an action's input tree. Pure.
 
-use std::{collections::BTreeSet, ops::Deref, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashSet},
+    ops::Deref,
+    sync::Arc,
+};
 
 use bbb_reads::Entry;
 use bbb_reapi::{Invalid, OutputPath, Outputs};
@@ -15,11 +19,14 @@ const MAX_PATH_LEN: usize = 4096;
 
 /// A whole input tree that can be staged.
 #[derive(Clone, Debug)]
-pub(crate) struct InputTree(Arc<Subtree>);
+pub struct InputTree(Arc<Subtree>);
 
 impl InputTree {
-    /// A tree, unless it has too many nodes or its paths are too long.
-    pub(crate) fn new(tree: Arc<Subtree>) -> Result<Self, Invalid> {
+    /// Checks a tree.
+    ///
+    /// # Errors
+    /// If it has too many nodes or its paths are too long.
+    pub fn new(tree: Arc<Subtree>) -> Result<Self, Invalid> {
         let too_large = |what: String| Err(Invalid::new("action.input_root_digest", what));
         let totals = tree.totals();
         if totals.nodes > MAX_NODES {
@@ -32,7 +39,7 @@ impl InputTree {
     }
 
     /// Looks up a path without following symlinks.
-    pub(crate) fn at(&self, path: &OutputPath) -> Option<Entry<'_>> {
+    pub fn at(&self, path: &OutputPath) -> Option<Entry<'_>> {
         let mut entry = Entry::Directory(&self.0);
         for segment in path.segments() {
             let Entry::Directory(directory) = entry else { return None };
@@ -47,7 +54,7 @@ impl InputTree {
     ///
     /// # Errors
     /// If an input file or symlink is where a directory must be.
-    pub(crate) fn directories_to_make(
+    pub fn directories_to_make(
         &self,
         working_directory: &OutputPath,
         outputs: &Outputs,
@@ -69,6 +76,17 @@ impl InputTree {
             })?;
         }
         Ok(directories.into_iter().collect())
+    }
+
+    /// The size of the files that repeat the content of another one.
+    pub(crate) fn repeated_bytes(&self) -> u64 {
+        let mut blobs = HashSet::new();
+        let mut pending = vec![&self.0];
+        while let Some(tree) = pending.pop() {
+            blobs.extend(tree.directory().files.iter().map(|file| file.digest));
+            pending.extend(tree.below().map(|(_, below)| below));
+        }
+        blobs.iter().fold(self.totals().bytes, |left, blob| left.saturating_sub(blob.size_bytes()))
     }
 
     /// Adds a directory and its parents, or describes the input that is in the way.

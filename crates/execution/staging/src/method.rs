@@ -1,15 +1,11 @@
-//! The methods for staging inputs, which `Local` probes once at startup. Best first:
+//! The methods for staging inputs, which a worker probes once at its start. Best first:
 //!
-//! - *Overlays* expose shared trees of hard links and cost the same for any tree. Actions cannot
-//!   modify the linked files.
+//! - *Overlays* let actions share staged trees, which they cannot modify.
 //! - *Reflinks* are copy-on-write clones of the store's files in a plain folder.
 //! - *Hard links* in a plain folder expose the store's own files. They are used only if the action
 //!   does not own the files and a probe action could neither write nor chmod one. Inputs are then
 //!   read-only, unlike in a local build, so the operator must opt in.
 //! - *Copies* work everywhere, at a cost proportional to the tree's size.
-//!
-//! The method depends only on the probe, the tree and the action's options. The exception is the
-//! fallback to copies when the store is on another file system than the worker's folder.
 
 use std::{
     fmt,
@@ -18,14 +14,9 @@ use std::{
     path::Path,
 };
 
-use bbb_platform::Options;
-use bbb_sandbox_api::{Actor, Probe};
-use bbb_store::Totals;
+use bbb_sandbox_api::Probe;
 
-use crate::os;
-
-/// The largest total size of a tree that is copied although overlays are available.
-const COPIED_BYTES: u64 = 64 << 10;
+use crate::{os, tree_writer::TreeWriter};
 
 /// A method for staging inputs into an exec root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +27,7 @@ pub enum StagingMethod {
     HardLinks,
     /// A plain folder of copies that share their blocks with the store's files.
     Reflinks,
-    /// An overlay above trees of hard links.
+    /// An overlay above shared copies.
     Overlays,
 }
 
@@ -46,32 +37,31 @@ pub struct StagingChoice {
     best: StagingMethod,
     /// Each better method, with the reason why it is unavailable.
     refused: Vec<(StagingMethod, String)>,
-    file_options: FileOptions,
-}
-
-/// How files are linked and copied.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FileOptions {
-    /// The UID that must own linked files. `None` if there is only one user.
-    pub(crate) owner: Option<u32>,
-    /// Whether copies share blocks.
-    pub(crate) shares_blocks: bool,
+    link_owner: Option<u32>,
 }
 
 impl StagingChoice {
+    #[cfg(test)]
+    pub(crate) const OVERLAYS: Self =
+        Self { best: StagingMethod::Overlays, refused: Vec::new(), link_owner: None };
+
     /// Probes `folder` and combines the result with the sandbox's `probe`. Blocks briefly.
-    pub(crate) fn find(folder: &Path, probe: &Probe, allows_hard_links: bool) -> Self {
+    pub fn find(folder: &Path, probe: &Probe, allows_hard_links: bool) -> Self {
         let mut probe = probe.clone();
         if probe.input_owner.is_ok() && !allows_hard_links {
             probe.input_owner =
                 Err("they make inputs read-only; --hard_link_inputs allows that".to_owned());
+        }
+        if probe.overlay_refused.is_none()
+            && let Err(error) = try_whiteout(folder)
+        {
+            probe.overlay_refused = Some(format!("cannot create a whiteout: {error}"));
         }
         let reflinks = try_reflink(folder).map_err(|error| error.to_string());
         Self::of(&probe, reflinks)
     }
 
     fn of(probe: &Probe, reflinks: Result<(), String>) -> Self {
-        let shares_blocks = reflinks.is_ok();
         let overlays = match &probe.overlay_refused {
             None => Ok(()),
             Some(reason) => Err(reason.clone()),
@@ -93,13 +83,8 @@ impl StagingChoice {
                 Err(reason) => refused.push((method, reason)),
             }
         }
-        let owner = match (best, input_owner, probe.actor) {
-            (StagingMethod::HardLinks, Ok(input_owner), _) => Some(input_owner),
-            // An earlier run with hard links may have left files with the input owner's UID.
-            (_, _, Actor::Unprivileged(_)) => Some(rustix::process::geteuid().as_raw()),
-            _ => None,
-        };
-        Self { best, refused, file_options: FileOptions { owner, shares_blocks } }
+        let link_owner = input_owner.ok().filter(|_| best == StagingMethod::HardLinks);
+        Self { best, refused, link_owner }
     }
 
     /// The best available method.
@@ -107,36 +92,16 @@ impl StagingChoice {
         self.best
     }
 
-    pub(crate) fn file_options(&self) -> FileOptions {
-        self.file_options
-    }
-
-    /// Chooses the cheapest method that `options` allow. A small tree of up to `copied_files` files
-    /// is copied, because an overlay would gain little.
-    pub(crate) fn choose(
-        &self,
-        options: &Options,
-        tree: Totals,
-        copied_files: usize,
-    ) -> StagingMethod {
-        let is_small = tree.files <= copied_files as u64 && tree.bytes <= COPIED_BYTES;
-        match self.best {
-            StagingMethod::Overlays if is_small || options.plain_staging => {
-                if self.file_options.shares_blocks {
-                    StagingMethod::Reflinks
-                } else {
-                    StagingMethod::Copies
-                }
-            }
-            best => best,
-        }
+    /// Set if inputs are hard links: the user that must own them.
+    pub(crate) fn link_owner(&self) -> Option<u32> {
+        self.link_owner
     }
 }
 
 impl fmt::Display for StagingChoice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.best {
-            StagingMethod::Overlays => "inputs are overlays on shared trees of hard links",
+            StagingMethod::Overlays => "inputs are overlays on shared copies",
             StagingMethod::Reflinks => "inputs are copies that share their blocks with the store",
             StagingMethod::HardLinks => "inputs are hard links to files that actions cannot change",
             StagingMethod::Copies => "inputs are copies",
@@ -152,6 +117,15 @@ impl fmt::Display for StagingChoice {
         }
         Ok(())
     }
+}
+
+fn try_whiteout(folder: &Path) -> io::Result<()> {
+    const NAME: &str = "whiteout-trial";
+    // A crash may have left one.
+    let _ = fs::remove_file(folder.join(NAME));
+    TreeWriter::open(folder)?.make_whiteout("", NAME.as_bytes())?;
+    let _ = fs::remove_file(folder.join(NAME));
+    Ok(())
 }
 
 /// Checks for reflink support with two temporary files.
@@ -180,9 +154,7 @@ fn try_reflink(folder: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use bbb_platform::names::{PLAIN, STAGING};
-
-    use bbb_sandbox_api::{Capabilities, Enforced, Enforcement, Mode, Staging};
+    use bbb_sandbox_api::{Actor, Capabilities, Enforced, Enforcement, Mode, Staging};
 
     use super::*;
 
@@ -213,21 +185,20 @@ mod tests {
         StagingChoice::of(&probe(overlay, input_owner, Actor::Unprivileged(7)), reflinks)
     }
 
-    fn options_with(value: Option<&str>) -> Options {
-        let property = value.map(|value| (STAGING.to_owned(), value.to_owned()));
-        Options::parse(property.as_slice()).unwrap()
-    }
-
     #[test]
     fn picks_best_method_and_explains_unavailable_ones() {
-        let own = Some(rustix::process::geteuid().as_raw());
         let no = Err("too old");
         let yes = Ok(8);
         let own_files = Err("it owns them");
         // Each case: the choice, its best method, the owner of linked files, and the reasons in its text.
         let cases = [
-            (staging_choice(Ok(()), true, own_files), StagingMethod::Overlays, own, ""),
-            (staging_choice(no, true, yes), StagingMethod::Reflinks, own, "; no overlays: too old"),
+            (staging_choice(Ok(()), true, own_files), StagingMethod::Overlays, None, ""),
+            (
+                staging_choice(no, true, yes),
+                StagingMethod::Reflinks,
+                None,
+                "; no overlays: too old",
+            ),
             (
                 staging_choice(no, false, yes),
                 StagingMethod::HardLinks,
@@ -237,58 +208,17 @@ mod tests {
             (
                 staging_choice(no, false, own_files),
                 StagingMethod::Copies,
-                own,
+                None,
                 "; no overlays: too old; no reflinks: not this file system; no hard links: it owns them",
             ),
         ];
         for (staging_choice, best, owner, reasons) in cases {
-            assert_eq!((staging_choice.best(), staging_choice.file_options().owner), (best, owner));
+            assert_eq!((staging_choice.best(), staging_choice.link_owner()), (best, owner));
             let line = staging_choice.to_string();
             assert_eq!(
                 line.split_once(';').map_or("", |(_, reasons)| reasons),
                 reasons.trim_start_matches(';')
             );
-        }
-        let alone = StagingChoice::of(&probe(Ok(()), own_files, Actor::Node(7)), Ok(()));
-        assert_eq!(alone.file_options(), FileOptions { owner: None, shares_blocks: true });
-    }
-
-    #[test]
-    fn uses_overlays_for_large_trees_unless_plain_is_requested() {
-        let small = Totals { files: 8, bytes: COPIED_BYTES, ..Totals::default() };
-        let many = Totals { files: 9, ..small };
-        let heavy = Totals { bytes: COPIED_BYTES + 1, ..small };
-        for (reflinks, copies) in [(false, StagingMethod::Copies), (true, StagingMethod::Reflinks)]
-        {
-            let staging_choice = staging_choice(Ok(()), reflinks, Err("no"));
-            for tree in [many, heavy] {
-                for value in [None, Some("auto")] {
-                    assert_eq!(
-                        staging_choice.choose(&options_with(value), tree, 8),
-                        StagingMethod::Overlays
-                    );
-                }
-                assert_eq!(staging_choice.choose(&options_with(Some(PLAIN)), tree, 8), copies);
-            }
-            assert_eq!(staging_choice.choose(&options_with(None), small, 8), copies);
-        }
-    }
-
-    #[test]
-    fn without_overlays_all_trees_use_the_same_method() {
-        let small = Totals { files: 1, bytes: 1, ..Totals::default() };
-        let large = Totals { files: 1000, bytes: 1 << 30, ..Totals::default() };
-        for (reflinks, input_owner, method) in [
-            (true, Ok(8), StagingMethod::Reflinks),
-            (false, Ok(8), StagingMethod::HardLinks),
-            (false, Err("no"), StagingMethod::Copies),
-        ] {
-            let staging_choice = staging_choice(Err("no"), reflinks, input_owner);
-            for tree in [small, large] {
-                for value in [None, Some(PLAIN)] {
-                    assert_eq!(staging_choice.choose(&options_with(value), tree, 8), method);
-                }
-            }
         }
     }
 

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_store::Stores;
 use futures::{Stream, StreamExt as _, future::join_all, stream};
+
+use crate::Stores;
 
 /// The largest blob that counts as small.
 const MAX_SMALL_BYTES: u64 = 256 << 10;
@@ -23,14 +24,15 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The positions of blobs, in the order in which to move them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Transfers {
+pub struct Transfers {
     groups: Vec<Vec<usize>>,
     single: Vec<usize>,
     concurrency: usize,
 }
 
 impl Transfers {
-    pub(crate) async fn of_inputs(
+    /// Plans downloads, of which `concurrency` large ones run at once.
+    pub async fn of_inputs(
         stores: &Stores,
         instance: &InstanceName,
         digests: Vec<Digest>,
@@ -45,7 +47,8 @@ impl Transfers {
         Self::of_outputs(stores, &digests, concurrency)
     }
 
-    pub(crate) fn of_outputs(stores: &Stores, digests: &[Digest], concurrency: usize) -> Self {
+    /// Plans uploads, of which `concurrency` large ones run at once.
+    pub fn of_outputs(stores: &Stores, digests: &[Digest], concurrency: usize) -> Self {
         let order = (0..digests.len()).collect();
         match stores.index() {
             Some(_) => Self::grouped(digests, order, concurrency),
@@ -76,12 +79,12 @@ impl Transfers {
     }
 
     /// Whether all blobs move at once.
-    pub(crate) fn is_one_step(&self) -> bool {
+    pub fn is_one_step(&self) -> bool {
         self.groups.len() <= 1 && self.single.is_empty()
     }
 
     /// Runs `transfer` for each position, and yields the outcomes in any order.
-    pub(crate) fn run<F: Future>(
+    pub fn run<F: Future>(
         self,
         transfer: impl Fn(usize) -> F + Clone,
     ) -> impl Stream<Item = F::Output> {

@@ -1,0 +1,48 @@
+//! Why inputs could not be staged.
+
+use std::error;
+
+use bbb_digest::Digest;
+
+/// A failure of staging, by what can help.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The client must upload this blob, and perhaps others.
+    #[error("the input {0} is missing")]
+    Missing(Digest),
+    /// Another worker may be able to stage the tree.
+    #[error("{0}")]
+    Unable(String),
+    /// A retry may succeed.
+    #[error("cannot {what}")]
+    Fault {
+        /// The step that failed, worded to follow "cannot".
+        what: String,
+        /// The error of the store or the OS.
+        source: Box<dyn error::Error + Send + Sync>,
+    },
+}
+
+impl Error {
+    pub(crate) fn fault(
+        what: impl Into<String>,
+        source: impl Into<Box<dyn error::Error + Send + Sync>>,
+    ) -> Self {
+        Self::Fault { what: what.into(), source: source.into() }
+    }
+
+    pub(crate) fn of_fetch(digest: Digest, error: bbb_store::Error) -> Self {
+        match error {
+            bbb_store::Error::Missing(digest) => Self::Missing(digest),
+            error => Self::fault(format!("fetch the input {digest}"), error),
+        }
+    }
+}
+
+/// Runs `work` on a blocking thread. Dropping the future does not stop it, so it must keep the
+/// folders that it uses alive.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    bbb_sync::spawn_blocking(work).await.map_err(|error| Error::fault("stage the inputs", error))?
+}

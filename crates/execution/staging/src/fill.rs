@@ -1,0 +1,213 @@
+//! Writes the content of staged files, as their blobs arrive.
+//!
+//! Each action writes the files that it needs and that nobody has written, also in a shared base.
+//! So it does not matter to others if one action fails or is cancelled halfway.
+
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    io,
+    sync::{Arc, atomic::Ordering},
+};
+
+use bbb_digest::Digest;
+use bbb_reads::{ReadSet, Selection};
+use bbb_reapi::NodeProperties;
+use bbb_store::{PinnedBlob, Transfers};
+use futures::{StreamExt as _, TryStreamExt as _};
+
+use crate::{
+    error::{Error, blocking},
+    fetch::Sources,
+    inputs::{InputDirectory, InputFile, Inputs},
+    layout::{FileCreation, creation_error},
+    tree_writer::{FileContent, TreeWriter},
+};
+
+/// How many blobs one blocking task writes, and how many such tasks an action has.
+const BATCH: usize = 64;
+const CONCURRENT_BATCHES: usize = 2;
+
+/// The files that an action has to write.
+#[derive(Default)]
+pub(crate) struct Unwritten {
+    /// Each blob once, with all its files.
+    blobs: Vec<(Digest, Vec<InputFile>)>,
+    /// The directories that are complete afterwards. Empty if only some files were selected.
+    directories: Vec<InputDirectory>,
+}
+
+/// A blob that is ready to be written.
+struct Fetched {
+    files: Vec<InputFile>,
+    /// `None` if `pin` is expected to be enough.
+    content: Option<FileContent>,
+    /// The store's file. With hard links, it becomes the first of `files`.
+    pin: Option<Arc<dyn PinnedBlob>>,
+    was_downloaded: bool,
+}
+
+impl Inputs {
+    /// Writes all files that lazy staging has left out.
+    ///
+    /// # Errors
+    /// As [`Staging::stage`](crate::Staging::stage).
+    pub async fn fetch_all(self: &Arc<Self>) -> Result<(), Error> {
+        let inputs = Arc::clone(self);
+        self.fill(blocking(move || Ok(inputs.unwritten(None))).await?).await.map(drop)
+    }
+
+    /// The unwritten files among those that `ahead` selects, or else among all.
+    pub(crate) fn unwritten(self: &Arc<Self>, ahead: Option<&ReadSet>) -> Unwritten {
+        let select = |parent, name: &str| ahead.map_or(parent, |ahead| ahead.select(parent, name));
+        let mut unwritten = Unwritten::default();
+        let mut blob_indices = HashMap::new();
+        let mut pending = vec![(self.root(), ahead.map_or(Selection::Whole, ReadSet::select_root))];
+        while let Some((directory, selection)) = pending.pop() {
+            let node = &directory.node;
+            for (index, file) in node.directory.files.iter().enumerate() {
+                if !node.files[index].is_written()
+                    && select(selection, file.name.as_str()) != Selection::Nothing
+                {
+                    let blob = *blob_indices.entry(file.digest).or_insert_with(|| {
+                        unwritten.blobs.push((file.digest, Vec::with_capacity(1)));
+                        unwritten.blobs.len() - 1
+                    });
+                    unwritten.blobs[blob].1.push(directory.file(index));
+                }
+            }
+            for (index, below) in node.directory.directories.iter().enumerate() {
+                let selection = select(selection, below.name.as_str());
+                let is_complete = node.below[index].is_complete.load(Ordering::Acquire);
+                if !is_complete && selection != Selection::Nothing {
+                    pending.push((directory.directory(index), selection));
+                }
+            }
+            unwritten.directories.extend(ahead.is_none().then_some(directory));
+        }
+        unwritten
+    }
+
+    /// Writes the files, and returns how many of their bytes were not on this machine.
+    pub(crate) async fn fill(&self, unwritten: Unwritten) -> Result<u64, Error> {
+        let Unwritten { mut blobs, directories } = unwritten;
+        // Actions that arrive together would all fetch the whole base. A lazy one must not wait.
+        let is_bulk = !directories.is_empty()
+            && blobs.iter().any(|(_, files)| files.iter().any(InputFile::is_in_base));
+        let mut turn = match self.base.as_ref().filter(|_| is_bulk) {
+            Some(base) => Some(base.layer.filling.lock().await),
+            None => None,
+        };
+        let drop_written = |(_, files): &mut (Digest, Vec<InputFile>)| {
+            files.retain(|file| !file.is_written());
+            !files.is_empty()
+        };
+        blobs.retain_mut(drop_written);
+        turn.take_if(|_| !blobs.iter().any(|(_, files)| files.iter().any(InputFile::is_in_base)));
+
+        let fetched_bytes = self.write_blobs(&blobs, self.link_owner).await?;
+        // What could not be linked, as on another file system, is copied.
+        blobs.retain_mut(drop_written);
+        self.write_blobs(&blobs, None).await?;
+        for directory in directories {
+            directory.node.is_complete.store(true, Ordering::Release);
+        }
+        Ok(fetched_bytes)
+    }
+
+    async fn write_blobs(
+        &self,
+        blobs: &[(Digest, Vec<InputFile>)],
+        link_owner: Option<u32>,
+    ) -> Result<u64, Error> {
+        if blobs.is_empty() {
+            return Ok(0);
+        }
+        let Sources { stores, instance, concurrency, .. } = &self.sources;
+        let digests = blobs.iter().map(|(digest, _)| *digest).collect();
+        let transfers = Transfers::of_inputs(stores, instance, digests, *concurrency).await;
+        let fetched = transfers.run(|index| self.fetch(&blobs[index].1, link_owner.is_some()));
+        let write = move |batch: Vec<Result<Fetched, Error>>| {
+            blocking(move || {
+                let mut layers = HashMap::new();
+                batch.into_iter().map(|blob| blob?.write(&mut layers, link_owner)).sum()
+            })
+        };
+        let batches = fetched.boxed().ready_chunks(BATCH).map(write).boxed();
+        let add = |sum: u64, bytes: u64| std::future::ready(Ok(sum + bytes));
+        batches.buffer_unordered(CONCURRENT_BATCHES).try_fold(0, add).await
+    }
+
+    /// Fetches the blob that all of `files` have.
+    async fn fetch(&self, files: &[InputFile], may_link: bool) -> Result<Fetched, Error> {
+        let first = files[0].declared();
+        // A link cannot have its own mode or time.
+        let is_linked = may_link && first.properties == NodeProperties::default();
+        let pin = self.sources.pin(first.digest, is_linked && first.is_executable).await?;
+        let mut was_downloaded = pin.as_ref().is_some_and(|pin| pin.was_fetched());
+        let mut content = None;
+        if !is_linked || pin.is_none() {
+            let fetched = self.sources.content(first.digest, || self.space.downloads()).await?;
+            was_downloaded |= matches!(fetched, FileContent::Downloaded(_));
+            content = Some(fetched);
+        }
+        Ok(Fetched { files: files.to_vec(), content, pin, was_downloaded })
+    }
+}
+
+impl InputFile {
+    /// Writes a file that lazy staging has left out.
+    ///
+    /// # Errors
+    /// As [`Staging::stage`](crate::Staging::stage).
+    pub async fn fetch(&self) -> Result<(), Error> {
+        let blobs = vec![(self.declared().digest, vec![self.clone()])];
+        self.parent.inputs.fill(Unwritten { blobs, directories: Vec::new() }).await.map(drop)
+    }
+
+    /// Calls `write` with the file's layer, unless the file is written. `layers` are the open ones.
+    fn write_with(
+        &self,
+        layers: &mut HashMap<bool, TreeWriter>,
+        write: impl FnOnce(&mut TreeWriter, &str) -> io::Result<()>,
+    ) -> Result<(), Error> {
+        let InputDirectory { node, path, inputs, .. } = &self.parent;
+        let written = self.state().write_once(|| match layers.entry(self.is_in_base()) {
+            Entry::Occupied(open) => write(open.into_mut(), path),
+            Entry::Vacant(new) => write(new.insert(inputs.open_layer(self.is_in_base())?), path),
+        });
+        if written.is_err() {
+            // The empty file may be gone, and would then fail every action that needs it.
+            inputs.retire();
+        }
+        let name = self.declared().name.as_str();
+        written.map_err(|error| creation_error(path, &node.directory, name, error))
+    }
+}
+
+impl Fetched {
+    /// Returns how many bytes of its files were downloaded. Blocks.
+    fn write(
+        self,
+        layers: &mut HashMap<bool, TreeWriter>,
+        link_owner: Option<u32>,
+    ) -> Result<u64, Error> {
+        let first = &self.files[0];
+        if let Some(content) = &self.content {
+            for file in &self.files {
+                let write = match file.parent.inputs.file_creation {
+                    FileCreation::WithDirectories => TreeWriter::fill_file,
+                    FileCreation::WithContent => TreeWriter::make_file,
+                };
+                file.write_with(layers, |layer, path| {
+                    write(layer, path, file.declared(), content)
+                })?;
+            }
+        } else if let Some((pin, owner)) = self.pin.zip(link_owner) {
+            // Only one path may have the store's inode. Files that stay unwritten are copied later.
+            let name = first.declared().name.as_str();
+            let _ = first.write_with(layers, |layer, path| layer.link(path, name, &*pin, owner));
+        }
+        let bytes = first.declared().digest.size_bytes() * self.files.len() as u64;
+        Ok(if self.was_downloaded { bytes } else { 0 })
+    }
+}

@@ -1,0 +1,197 @@
+//! [`Inputs`]: the staged inputs of one action, and where each of them lies on the disk.
+
+use std::{
+    fmt,
+    fs::Metadata,
+    io,
+    ops::Range,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bbb_reapi::FileNode;
+use bbb_sandbox_api::ExecRoot;
+
+use crate::{
+    error::{Error, blocking},
+    fetch::Sources,
+    layout::FileCreation,
+    node::{FileState, Node, join},
+    overlay::OverlayFolders,
+    pool::Lease,
+    tree_writer::TreeWriter,
+};
+
+/// The folder of one action, which must not be removed while this value lives.
+pub trait ActionSpace: Send + Sync + 'static {
+    /// Creates an empty folder for a plain exec root. Blocks.
+    ///
+    /// # Errors
+    /// If the file system fails.
+    fn make_plain(&self) -> io::Result<PathBuf>;
+
+    /// Creates the folders of an overlay instead. Blocks.
+    ///
+    /// # Errors
+    /// If the file system fails.
+    fn make_overlay(&self) -> io::Result<OverlayFolders>;
+
+    /// A folder for downloads, which need not exist yet.
+    fn downloads(&self) -> PathBuf;
+}
+
+/// The staged inputs of one action. They stay in place while this value lives, so it must outlive
+/// all processes of the action.
+pub struct Inputs {
+    pub(crate) exec_root: ExecRoot,
+    /// Declared before the leases, to be dropped before them; see [`Node::watch`].
+    pub(crate) root: Arc<Node>,
+    /// The plain folder or the layer that has `root`.
+    pub(crate) top: Arc<Path>,
+    pub(crate) delta: Option<Lease>,
+    pub(crate) base: Option<Lease>,
+    pub(crate) file_creation: FileCreation,
+    /// Set if files are hard links into the store: the user that must own them.
+    pub(crate) link_owner: Option<u32>,
+    pub(crate) sources: Sources,
+    pub(crate) space: Arc<dyn ActionSpace>,
+}
+
+/// A directory among [`Inputs`].
+#[derive(Clone)]
+pub struct InputDirectory {
+    pub(crate) node: Arc<Node>,
+    pub(crate) path: Arc<str>,
+    is_in_base: bool,
+    pub(crate) inputs: Arc<Inputs>,
+}
+
+/// A file among [`Inputs`].
+#[derive(Clone)]
+pub struct InputFile {
+    pub(crate) parent: InputDirectory,
+    index: usize,
+}
+
+impl Inputs {
+    /// What the sandbox mounts.
+    pub fn exec_root(&self) -> &ExecRoot {
+        &self.exec_root
+    }
+
+    /// Whether files are hard links into the store, which the command cannot change.
+    pub fn are_hard_links(&self) -> bool {
+        self.link_owner.is_some()
+    }
+
+    /// Keeps further actions away from these files, because they may be damaged.
+    pub fn retire(&self) {
+        self.leases().for_each(Lease::retire);
+    }
+
+    pub(crate) fn leases(&self) -> impl Iterator<Item = &Lease> {
+        self.base.iter().chain(&self.delta)
+    }
+
+    /// The input root.
+    pub fn root(self: &Arc<Self>) -> InputDirectory {
+        let is_in_base = self.base.is_some() && self.root.from_base.is_none();
+        let node = Arc::clone(&self.root);
+        InputDirectory { node, path: "".into(), is_in_base, inputs: Arc::clone(self) }
+    }
+
+    pub(crate) fn open_layer(&self, is_base: bool) -> io::Result<TreeWriter> {
+        let base = self.base.as_ref().filter(|_| is_base);
+        TreeWriter::open(base.map_or(&self.top, |base| &base.layer.path))
+    }
+}
+
+impl InputDirectory {
+    /// The subdirectory at `index` among those of its message.
+    #[must_use]
+    pub fn directory(&self, index: usize) -> Self {
+        let name = &self.node.directory.directories[index].name;
+        Self {
+            node: Arc::clone(&self.node.below[index]),
+            path: join(&self.path, name.as_str()).into(),
+            is_in_base: self.is_in_base || self.node.is_directory_in_base(index),
+            inputs: Arc::clone(&self.inputs),
+        }
+    }
+
+    /// The file at `index` among those of its message.
+    pub fn file(&self, index: usize) -> InputFile {
+        InputFile { parent: self.clone(), index }
+    }
+
+    /// Its metadata in the topmost layer that has it. Blocks.
+    ///
+    /// # Errors
+    /// If the file system fails.
+    pub fn metadata(&self) -> Result<Metadata, Error> {
+        let layer = self.inputs.open_layer(self.is_in_base);
+        let metadata = layer.and_then(|layer| layer.metadata(&self.path));
+        metadata.map_err(|error| read_error(&self.path, error))
+    }
+}
+
+impl InputFile {
+    /// What the input tree says about it.
+    pub fn declared(&self) -> &FileNode {
+        &self.parent.node.directory.files[self.index]
+    }
+
+    /// Whether it has its content, mode and time. Until then it must be hidden from the command.
+    pub fn is_written(&self) -> bool {
+        self.state().is_written()
+    }
+
+    /// Its metadata on the disk. Blocks.
+    ///
+    /// # Errors
+    /// If the file system fails.
+    pub fn metadata(&self) -> Result<Metadata, Error> {
+        self.in_layer(TreeWriter::metadata)
+    }
+
+    /// Reads a `range` within a file that [is written](Self::is_written).
+    ///
+    /// # Errors
+    /// If the file system fails.
+    pub async fn read(self, range: Range<u64>) -> Result<Vec<u8>, Error> {
+        let read = move |layer: &TreeWriter, path: &str| {
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            layer.open_file(path)?.read_exact_at(&mut bytes, range.start)?;
+            Ok(bytes)
+        };
+        blocking(move || self.in_layer(read)).await
+    }
+
+    pub(crate) fn state(&self) -> &FileState {
+        &self.parent.node.files[self.index]
+    }
+
+    pub(crate) fn is_in_base(&self) -> bool {
+        self.parent.is_in_base || self.parent.node.is_file_in_base(self.index)
+    }
+
+    fn in_layer<T>(
+        &self,
+        call: impl FnOnce(&TreeWriter, &str) -> io::Result<T>,
+    ) -> Result<T, Error> {
+        let path = join(&self.parent.path, self.declared().name.as_str());
+        let layer = self.parent.inputs.open_layer(self.is_in_base());
+        layer.and_then(|layer| call(&layer, &path)).map_err(|error| read_error(&path, error))
+    }
+}
+
+fn read_error(path: &str, error: io::Error) -> Error {
+    Error::fault(format!("read the staged input {path:?}"), error)
+}
+
+impl fmt::Debug for Inputs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Inputs").field(&self.exec_root).finish()
+    }
+}

@@ -1,0 +1,51 @@
+//! Turns an input tree into an exec root that behaves like a private copy of it.
+//!
+//! A small tree is copied into a plain folder. A large one is mounted as an overlay of these
+//! layers, from the top down:
+//!
+//! | layer | holds | belongs to |
+//! |---|---|---|
+//! | upper | the parents of outputs, and all that the command writes | the action |
+//! | delta | the entries in which the tree differs from the base | the action, then the `pool` |
+//! | base | a whole tree | all actions with similar trees |
+//! | order | the names of directories that both delta and base have a part in | the action |
+//!
+//! Layers own their files, and nothing that an action can see changes while it runs. Once a layer
+//! is idle, new layers take its directories and large files by renaming them.
+//!
+//! Both ways have the same steps: `plan` decides where each entry comes from, `layout` creates the
+//! entries, and `fill` writes the content of the files. Lazy inputs leave out a part of the last.
+//!
+//! This crate knows nothing of tasks, commands or results.
+
+mod diff;
+mod error;
+mod fetch;
+mod fill;
+mod input_tree;
+mod inputs;
+mod layout;
+mod method;
+mod node;
+mod os;
+mod overlay;
+mod plan;
+mod pool;
+mod size;
+mod staging;
+#[cfg(test)]
+mod test_trees;
+#[cfg(test)]
+mod tests;
+mod tree_writer;
+
+pub use error::Error;
+pub use fetch::Sources;
+pub use input_tree::InputTree;
+pub use inputs::{ActionSpace, InputDirectory, InputFile, Inputs};
+pub use method::{StagingChoice, StagingMethod};
+pub use os::{NOATIME, open_beneath};
+pub use overlay::OverlayFolders;
+pub use pool::Budget;
+pub use staging::{Request, Staging};
+pub use tree_writer::{DIRECTORY_MODE, mode};

@@ -1,0 +1,139 @@
+//! The record in memory of what is staged. It has no paths, so it stays true when a directory or a
+//! file moves to another layer.
+
+use std::sync::{
+    Arc, Mutex, OnceLock,
+    atomic::{AtomicBool, Ordering},
+};
+
+use bbb_digest::Digest;
+use bbb_disk::TreeWatch;
+use bbb_reads::Entry;
+use bbb_reapi::{Directory, FileNode, NodeProperties};
+use bbb_sync::lock;
+
+use crate::size::Size;
+
+/// A staged directory.
+pub(crate) struct Node {
+    pub(crate) digest: Digest,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) size: Size,
+    /// In the order of `directory.files`.
+    pub(crate) files: Vec<Arc<FileState>>,
+    /// In the order of `directory.directories`.
+    pub(crate) below: Vec<Arc<Node>>,
+    /// For a directory that a delta merges with the base: whether the base provides each entry, in
+    /// the order of [`Entry::all_of`].
+    pub(crate) from_base: Option<Vec<bool>>,
+    /// Set once all files at and below it are known to be written.
+    pub(crate) is_complete: AtomicBool,
+    /// Reports deletions by other programs. It would report ours too, so a node must be dropped
+    /// before an entry leaves its directory.
+    pub(crate) watch: OnceLock<TreeWatch>,
+}
+
+/// Whether a staged file has its content yet. No action sees the file before that.
+#[derive(Default)]
+pub(crate) struct FileState {
+    is_written: AtomicBool,
+    writing: Mutex<()>,
+}
+
+/// A staged file or directory, which can move to another layer.
+#[derive(Clone)]
+pub(crate) enum Part {
+    File(FileNode, Arc<FileState>),
+    Directory(Arc<Node>),
+}
+
+/// Parts with equal keys can replace each other.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum PartKey {
+    File { digest: Digest, is_executable: bool, properties: NodeProperties },
+    Directory(Digest),
+}
+
+impl Node {
+    /// Whether the base provides `files[index]`.
+    pub(crate) fn is_file_in_base(&self, index: usize) -> bool {
+        self.from_base.as_ref().is_some_and(|entries| entries[index])
+    }
+
+    /// Whether the base provides all of `below[index]`.
+    pub(crate) fn is_directory_in_base(&self, index: usize) -> bool {
+        let first = self.files.len() + self.directory.symlinks.len();
+        self.from_base.as_ref().is_some_and(|entries| entries[first + index])
+    }
+
+    /// Ends the watches at and below it, except in the base.
+    pub(crate) fn end_watches(&self) {
+        let mut pending = vec![self];
+        while let Some(node) = pending.pop() {
+            node.watch.get().into_iter().for_each(TreeWatch::end);
+            let own = (0..node.below.len()).filter(|index| !node.is_directory_in_base(*index));
+            pending.extend(own.map(|index| &*node.below[index]));
+        }
+    }
+}
+
+impl FileState {
+    pub(crate) fn is_written(&self) -> bool {
+        self.is_written.load(Ordering::Acquire)
+    }
+
+    /// Calls `write` unless an earlier call has succeeded. Blocks while another thread writes.
+    pub(crate) fn write_once<E>(&self, write: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+        let _writing = lock(&self.writing);
+        if !self.is_written() {
+            write()?;
+            self.is_written.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+}
+
+impl Part {
+    pub(crate) fn key(&self) -> PartKey {
+        match self {
+            Self::File(file, _) => PartKey::of_file(file),
+            Self::Directory(node) => PartKey::Directory(node.digest),
+        }
+    }
+
+    pub(crate) fn size(&self) -> Size {
+        match self {
+            Self::File(file, _) => Size::of_file(file),
+            Self::Directory(node) => node.size,
+        }
+    }
+}
+
+impl PartKey {
+    pub(crate) fn of_file(&FileNode { digest, is_executable, properties, .. }: &FileNode) -> Self {
+        Self::File { digest, is_executable, properties }
+    }
+
+    pub(crate) fn of_entry(entry: Entry<'_>) -> Option<Self> {
+        match entry {
+            Entry::File(file) => Some(Self::of_file(file)),
+            Entry::Symlink(_) => None,
+            Entry::Directory(tree) => Some(Self::Directory(tree.digest())),
+        }
+    }
+}
+
+/// The path of `name` in `directory`. Paths are relative to the input root, whose own is empty.
+pub(crate) fn join(directory: &str, name: &str) -> String {
+    if directory.is_empty() { name.to_owned() } else { [directory, name].join("/") }
+}
+
+/// The inverse of [`join`].
+pub(crate) fn split(path: &str) -> (&str, &str) {
+    path.rsplit_once('/').unwrap_or(("", path))
+}
+
+/// `path`, its parent, and so on up to the root.
+pub(crate) fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(path), |path| (!path.is_empty()).then(|| split(path).0))
+}

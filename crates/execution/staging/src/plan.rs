@@ -1,0 +1,150 @@
+//! Decides where each entry of a new layer or plain folder comes from. Pure.
+
+use std::{
+    collections::VecDeque,
+    iter,
+    path::Path,
+    sync::{Arc, OnceLock, atomic::AtomicBool},
+};
+
+use bbb_reads::Entry;
+use bbb_reapi::FileName;
+use bbb_store::Subtree;
+
+use crate::{
+    diff::{DirectoryDiff, InBase},
+    node::{FileState, Node, Part, join},
+    size::Size,
+};
+
+/// The directories to create: the root first, and parents before their children.
+pub(crate) struct Plan(pub(crate) Vec<PlannedDirectory>);
+
+pub(crate) struct PlannedDirectory {
+    pub(crate) path: String,
+    pub(crate) tree: Arc<Subtree>,
+    pub(crate) node: Arc<Node>,
+    /// In the order of [`Entry::all_of`].
+    pub(crate) origins: Vec<Origin>,
+    pub(crate) whiteouts: Vec<FileName>,
+    /// Whether it has other names than the base's directory that it merges with.
+    pub(crate) has_other_names: bool,
+}
+
+/// Where an entry comes from.
+pub(crate) enum Origin {
+    Created,
+    Base,
+    Moved(Box<Location>),
+}
+
+/// A path in an idle layer.
+pub(crate) struct Location {
+    pub(crate) layer: Arc<Path>,
+    pub(crate) path: String,
+}
+
+/// Takes a staged copy of an entry from an idle layer, if one has it.
+pub(crate) type TakeSpare<'a> = &'a mut dyn FnMut(Entry<'_>) -> Option<(Part, Location)>;
+
+/// A planned directory whose subdirectories have no nodes yet.
+struct Draft<'a> {
+    path: String,
+    tree: &'a Arc<Subtree>,
+    diff: Option<DirectoryDiff<'a>>,
+    origins: Vec<Origin>,
+    files: Vec<Arc<FileState>>,
+    /// `None` for one that has a draft of its own.
+    below: Vec<Option<Arc<Node>>>,
+}
+
+impl Plan {
+    /// Plans all of `tree`, or with a `base` what differs from that.
+    pub(crate) fn new(tree: &Arc<Subtree>, base: Option<&Node>, take_spare: TakeSpare<'_>) -> Self {
+        // Trees can be too deep for recursion.
+        let mut pending = VecDeque::from([Draft::new(String::new(), tree, base)]);
+        let mut drafts = Vec::new();
+        while let Some(mut draft) = pending.pop_front() {
+            pending.extend(draft.choose_origins(take_spare));
+            drafts.push(draft);
+        }
+        // Drafts were queued breadth first, so backwards their nodes are needed in the order made.
+        let mut finished = VecDeque::new();
+        let mut directories = Vec::new();
+        for draft in drafts.into_iter().rev() {
+            let planned = draft.finish(&mut finished);
+            finished.push_back(Arc::clone(&planned.node));
+            directories.push(planned);
+        }
+        directories.reverse();
+        Self(directories)
+    }
+
+    pub(crate) fn root(&self) -> &Arc<Node> {
+        &self.0[0].node
+    }
+}
+
+impl<'a> Draft<'a> {
+    fn new(path: String, tree: &'a Arc<Subtree>, base: Option<&'a Node>) -> Self {
+        let diff = base.map(|base| DirectoryDiff::between(base, tree));
+        Self { path, tree, diff, origins: Vec::new(), files: Vec::new(), below: Vec::new() }
+    }
+
+    /// Returns the drafts of the subdirectories that have to be created.
+    fn choose_origins(&mut self, take_spare: TakeSpare<'_>) -> Vec<Self> {
+        let mut drafts = Vec::new();
+        let compared = self.diff.iter().flat_map(|diff| diff.entries.iter().copied());
+        let compared = compared.chain(iter::repeat(InBase::NothingOfUse));
+        for ((name, entry), in_base) in Entry::all_of(self.tree).zip(compared) {
+            let mut origin = match in_base {
+                InBase::NothingOfUse | InBase::OtherDirectory(_) => Origin::Created,
+                _ => Origin::Base,
+            };
+            let mut spare = None;
+            if let InBase::NothingOfUse = in_base
+                && let Some((part, location)) = take_spare(entry)
+            {
+                origin = Origin::Moved(Box::new(location));
+                spare = Some(part);
+            }
+            self.origins.push(origin);
+            match (entry, in_base, spare) {
+                (_, _, Some(Part::File(_, state))) => self.files.push(state),
+                (_, _, Some(Part::Directory(node))) => self.below.push(Some(node)),
+                (_, InBase::SameFile(state), _) => self.files.push(Arc::clone(state)),
+                (_, InBase::SameDirectory(node), _) => self.below.push(Some(Arc::clone(node))),
+                (Entry::File(_), ..) => self.files.push(Arc::default()),
+                (Entry::Symlink(_), ..) => {}
+                (Entry::Directory(tree), ..) => {
+                    let base =
+                        if let InBase::OtherDirectory(base) = in_base { Some(base) } else { None };
+                    drafts.push(Self::new(join(&self.path, name), tree, base));
+                    self.below.push(None);
+                }
+            }
+        }
+        drafts
+    }
+
+    /// `finished` begins with the nodes of its drafted subdirectories, the last one first.
+    fn finish(mut self, finished: &mut VecDeque<Arc<Node>>) -> PlannedDirectory {
+        for drafted in self.below.iter_mut().rev().filter(|node| node.is_none()) {
+            *drafted = finished.pop_front();
+        }
+        let Self { path, tree, diff, origins, files, below } = self;
+        let from_base = || origins.iter().map(|origin| matches!(origin, Origin::Base)).collect();
+        let node = Arc::new(Node {
+            digest: tree.digest(),
+            directory: Arc::clone(tree.directory()),
+            size: Size::of_tree(tree.totals()),
+            files,
+            below: below.into_iter().flatten().collect(),
+            from_base: diff.is_some().then(from_base),
+            is_complete: AtomicBool::new(false),
+            watch: OnceLock::new(),
+        });
+        let DirectoryDiff { whiteouts, has_other_names, .. } = diff.unwrap_or_default();
+        PlannedDirectory { path, tree: Arc::clone(tree), node, origins, whiteouts, has_other_names }
+    }
+}

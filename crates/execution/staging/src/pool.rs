@@ -1,0 +1,306 @@
+//! [`Pool`]: the bases and deltas of one worker. It lends them to actions, and counts them in the
+//! disk store, which evicts idle ones along with its blobs.
+
+mod spares;
+mod table;
+
+use std::{
+    fs, io, mem,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, Once,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
+
+use bbb_digest::InstanceName;
+use bbb_disk::{ExternalEntries, ExternalEntry};
+use bbb_lifecycle::TaskGroup;
+use bbb_sandbox_api::remove_tree;
+use bbb_sync::{lock, spawn_blocking};
+use tokio::{sync::Notify, time::Instant};
+
+use self::table::{Choice, Layer, Record, Table};
+use crate::{
+    error::Error, input_tree::InputTree, layout::FileCreation, node::Node, plan::Plan,
+    tree_writer::TreeWriter,
+};
+
+/// The store's scrubber does not check staged copies, so none is used for longer than this.
+const MAX_AGE: Duration = Duration::from_hours(24);
+
+/// If more layers wait for their removal, new actions remove them first.
+const MAX_GARBAGE: usize = 256;
+
+/// The limits of one worker's layers.
+#[derive(Clone, Copy, Debug)]
+pub struct Budget {
+    /// For all layers together.
+    pub disk_bytes: u64,
+    /// For the records of idle layers. The largest is not counted, so that any one tree can stay.
+    pub memory_bytes: u64,
+}
+
+pub(crate) struct Pool {
+    folder: PathBuf,
+    next_name: AtomicU64,
+    store: Arc<dyn ExternalEntries>,
+    started: Instant,
+    /// Grows with each incident of the store and each [`MAX_AGE`], and then retires all layers.
+    generation: AtomicU64,
+    table: Mutex<Table>,
+    garbage: Mutex<Vec<Record>>,
+    has_garbage: Notify,
+    /// Notified whenever a lease ends.
+    pub(crate) released: Notify,
+    budget_warning: Once,
+}
+
+/// What an action does if the layers of other actions leave no space for its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WhenFull {
+    Wait,
+    Exceed,
+}
+
+/// The layers of one action. Nodes are declared before leases; see [`Node::watch`].
+pub(crate) struct Claim {
+    /// That of the delta, or of a new base.
+    pub(crate) plan: Option<Plan>,
+    pub(crate) root: Arc<Node>,
+    pub(crate) delta: Option<Lease>,
+    pub(crate) base: Lease,
+    /// The layers from which the plan moves parts.
+    donors: Vec<Lease>,
+}
+
+/// Keeps a layer from being removed. Dropping it locks the table.
+pub(crate) struct Lease {
+    pub(crate) layer: Arc<Layer>,
+    purpose: Purpose,
+    pool: Arc<Pool>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// Nothing may leave the layer.
+    Mount,
+    TakeParts,
+}
+
+impl Pool {
+    /// Takes over `folder`, and removes what an earlier process has left there.
+    pub(crate) fn start(
+        folder: PathBuf,
+        store: Arc<dyn ExternalEntries>,
+        Budget { disk_bytes, memory_bytes }: Budget,
+        tasks: &TaskGroup,
+    ) -> io::Result<Arc<Self>> {
+        fs::create_dir_all(&folder)?;
+        let leftovers = fs::read_dir(&folder)?.map(|entry| Ok(entry?.path()));
+        let leftovers = leftovers.collect::<io::Result<Vec<_>>>()?;
+        // A name from before a restart may still wait for its removal.
+        let first_name = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
+        let pool = Arc::new(Self {
+            folder,
+            next_name: first_name.into(),
+            started: Instant::now(),
+            generation: store.incident_count().into(),
+            store,
+            table: Mutex::new(Table { records: Vec::new(), disk_bytes, memory_bytes }),
+            garbage: Mutex::default(),
+            has_garbage: Notify::new(),
+            released: Notify::new(),
+            budget_warning: Once::new(),
+        });
+        let remover = Arc::clone(&pool);
+        tasks.spawn_until_stop("removal of staged trees", async move {
+            drop(spawn_blocking(move || leftovers.iter().for_each(|it| remove_folder(it))).await);
+            loop {
+                remover.has_garbage.notified().await;
+                let garbage = mem::take(&mut *lock(&remover.garbage));
+                drop(spawn_blocking(move || garbage.into_iter().for_each(remove)).await);
+            }
+        });
+        Ok(pool)
+    }
+
+    /// Finds or lays out the layers for `tree`. `None` if it should wait for space. Blocks.
+    pub(crate) fn claim(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        tree: &InputTree,
+        when_full: WhenFull,
+    ) -> Result<Option<Claim>, Error> {
+        let limit_bytes = self.store.limit_bytes();
+        if tree.totals().bytes > limit_bytes && tree.repeated_bytes() > limit_bytes {
+            let why = "the inputs repeat files so often that their copies exceed the worker's --cache_size";
+            return Err(Error::Unable(why.into()));
+        }
+        loop {
+            let Some(mut claim) = self.reserve(instance, tree, when_full) else { return Ok(None) };
+            if let Some(plan) = &claim.plan {
+                self.make_space();
+                let new = claim.delta.as_ref().unwrap_or(&claim.base);
+                let laid_out = self.lay_out(plan, &new.layer.path);
+                if laid_out.is_err() {
+                    claim.donors.iter().chain([new]).for_each(Lease::retire);
+                    // Parts that were not moved are removed with their donors.
+                    plan.root().end_watches();
+                }
+                new.layer.is_laid_out.get_or_init(|| laid_out.is_ok());
+                laid_out?;
+                claim.donors.clear();
+            }
+            // If another action has failed to lay out the base, that base is retired by now.
+            if *claim.base.layer.is_laid_out.wait() {
+                return Ok(Some(claim));
+            }
+        }
+    }
+
+    /// The part of a claim that needs the table, and no file.
+    fn reserve(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        tree: &InputTree,
+        when_full: WhenFull,
+    ) -> Option<Claim> {
+        let table = &mut *lock(&self.table);
+        let generation =
+            self.store.incident_count() + self.started.elapsed().as_secs() / MAX_AGE.as_secs();
+        if self.generation.swap(generation, Ordering::Relaxed) != generation {
+            table.records.iter_mut().for_each(|record| record.is_retired = true);
+        }
+        let (size, base) = match table.choose(instance, tree) {
+            Choice::NewLayer { size, base } => (size, base),
+            Choice::SameBase(index, root) => {
+                let base = self.lease(&mut table.records[index], Purpose::Mount);
+                return Some(Claim { plan: None, root, delta: None, base, donors: Vec::new() });
+            }
+        };
+        let base_index = base.as_ref().map(|(index, _)| *index);
+        if when_full == WhenFull::Wait && !table.fits(size) && table.is_worth_waiting(base_index) {
+            return None;
+        }
+        let shared = base_index.map(|index| self.lease(&mut table.records[index], Purpose::Mount));
+        if !table.fits(size) {
+            self.budget_warning.call_once(|| {
+                tracing::warn!(budget_bytes = table.disk_bytes, "The inputs of running actions exceed their part of --cache_size; they take space beyond it and are copied more often, so raise it");
+            });
+        }
+        let (plan, donors) = table.plan(instance, tree, size, base.as_ref());
+        let root = Arc::clone(plan.root());
+        let name = format!("{:x}", self.next_name.fetch_add(1, Ordering::Relaxed));
+        let new = table.add(self.folder.join(name).into(), instance, &root, size);
+        let mut lease = |index: usize, purpose| self.lease(&mut table.records[index], purpose);
+        let new = lease(new, Purpose::Mount);
+        let donors = donors.into_iter().map(|index| lease(index, Purpose::TakeParts)).collect();
+        let (delta, base) = match shared {
+            Some(base) => (Some(new), base),
+            None => (None, new),
+        };
+        Some(Claim { plan: Some(plan), root, delta, base, donors })
+    }
+
+    fn lease(self: &Arc<Self>, record: &mut Record, purpose: Purpose) -> Lease {
+        record.leases += 1;
+        record.mounts += usize::from(purpose == Purpose::Mount);
+        record.pin = record.space.as_ref().and_then(ExternalEntry::pin);
+        Lease { layer: Arc::clone(&record.layer), purpose, pool: Arc::clone(self) }
+    }
+
+    /// Removes the layers that a new one displaces, before the store would evict blobs for it.
+    fn make_space(&self) {
+        let mut evicted = lock(&self.table).evict();
+        let mut garbage = lock(&self.garbage);
+        if garbage.len() > MAX_GARBAGE {
+            evicted.append(&mut garbage);
+        }
+        drop(garbage);
+        evicted.into_iter().for_each(remove);
+    }
+
+    fn lay_out(&self, plan: &Plan, folder: &Path) -> Result<(), Error> {
+        // A clean-up job may have deleted the parent while it was empty.
+        let writer = fs::create_dir_all(folder).and_then(|()| TreeWriter::open(folder));
+        let writer =
+            &mut writer.map_err(|error| Error::fault("create a layer of inputs", error))?;
+        plan.lay_out(writer, FileCreation::WithDirectories)?;
+        // A merged directory serves only one action.
+        for planned in plan.0.iter().filter(|planned| planned.node.from_base.is_none()) {
+            planned.node.watch.get_or_init(|| self.store.watch_folder(&folder.join(&planned.path)));
+        }
+        plan.finish_directories(writer)
+    }
+
+    /// Called by the store. Blocks.
+    fn on_eviction(&self, layer: &Arc<Layer>) {
+        let mut table = lock(&self.table);
+        let Some(index) = table.index_of(layer) else { return };
+        // An action may have got the layer after the store chose it.
+        table.records[index].is_retired = true;
+        let evicted = table.evict();
+        drop(table);
+        evicted.into_iter().for_each(remove);
+    }
+}
+
+impl Lease {
+    /// Counts a new layer in the store. If the store is full, the layer goes when it is idle.
+    pub(crate) async fn charge(&self) {
+        let due = |record: &mut Record| mem::take(&mut record.awaits_charge).then_some(record.size);
+        let Some(size) = self.with_record(due).flatten() else { return };
+        let (pool, layer) = (Arc::downgrade(&self.pool), Arc::clone(&self.layer));
+        let on_eviction = move || pool.upgrade().iter().for_each(|pool| pool.on_eviction(&layer));
+        if let Ok(space) = self.pool.store.take(size.disk_bytes, Box::new(on_eviction)).await {
+            self.with_record(|record| (record.pin, record.space) = (space.pin(), Some(space)));
+        }
+    }
+
+    /// Keeps further actions away from the layer.
+    pub(crate) fn retire(&self) {
+        self.with_record(|record| record.is_retired = true);
+    }
+
+    fn with_record<T>(&self, change: impl FnOnce(&mut Record) -> T) -> Option<T> {
+        let mut table = lock(&self.pool.table);
+        table.index_of(&self.layer).map(|index| change(&mut table.records[index]))
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let mut table = lock(&self.pool.table);
+        let Some(index) = table.index_of(&self.layer) else { return };
+        let mut record = table.records.remove(index);
+        record.leases -= 1;
+        record.mounts -= usize::from(self.purpose == Purpose::Mount);
+        if record.leases == 0 {
+            record.pin = None;
+            record.is_retired |= !record.is_worth_keeping();
+        }
+        table.records.push(record);
+        let evicted = table.evict();
+        drop(table);
+        if !evicted.is_empty() {
+            lock(&self.pool.garbage).extend(evicted);
+            self.pool.has_garbage.notify_one();
+        }
+        self.pool.released.notify_waiters();
+    }
+}
+
+/// Removes a layer, and then frees its space in the store. Blocks.
+fn remove(record: Record) {
+    // This ends the watches on its directories.
+    drop(record.spares);
+    remove_folder(&record.layer.path);
+}
+
+fn remove_folder(path: &Path) {
+    if let Err(error) = remove_tree(path) {
+        tracing::warn!(path = %path.display(), %error, "Failed to remove a staged tree of action inputs; it still takes space in --cache_dir");
+    }
+}

@@ -1,0 +1,233 @@
+//! The list of a worker's layers, and the rules by which they are shared, taken apart and evicted.
+
+use std::{
+    path::Path,
+    sync::{Arc, OnceLock},
+};
+
+use bbb_digest::InstanceName;
+use bbb_disk::{ExternalEntry, ExternalPin};
+use bbb_reads::Entry;
+use bbb_store::Subtree;
+
+use super::spares::{MIN_PART_WEIGHT, Spares};
+use crate::{
+    diff::delta_size,
+    node::{Node, PartKey},
+    plan::{Location, Plan},
+    size::Size,
+};
+
+/// A layer of at most this weight is neither worth keeping nor worth avoiding.
+const NEGLIGIBLE_WEIGHT: u64 = 16;
+
+/// Less than this part of the disk budget neither waits for space nor is waited for.
+const NEGLIGIBLE_SHARE: u64 = 256;
+
+/// Each idle layer is searched for each part that a new one needs.
+const MAX_IDLE_LAYERS: usize = 256;
+
+/// What the users of a layer share.
+pub(crate) struct Layer {
+    pub(crate) path: Arc<Path>,
+    /// Whether all its entries could be created.
+    pub(super) is_laid_out: OnceLock<bool>,
+    /// Held by the action that writes the bulk of its files.
+    pub(crate) filling: tokio::sync::Mutex<()>,
+}
+
+pub(super) struct Record {
+    pub(super) layer: Arc<Layer>,
+    instance: InstanceName,
+    pub(super) spares: Spares,
+    pub(super) size: Size,
+    /// The actions that have it in their overlay.
+    pub(super) mounts: usize,
+    /// Those, and the actions that are moving parts out of it.
+    pub(super) leases: usize,
+    /// The weight that deltas above this base have cost, and that a closer base might have saved.
+    delta_cost: u64,
+    /// Whether it may be damaged, so that no further action gets anything of it.
+    pub(super) is_retired: bool,
+    /// Whether it is still to be counted in the store.
+    pub(super) awaits_charge: bool,
+    /// Its space in the store. A layer without that goes as soon as it is idle.
+    pub(super) space: Option<ExternalEntry>,
+    pub(super) pin: Option<ExternalPin>,
+}
+
+pub(super) struct Table {
+    /// The least recently used first.
+    pub(super) records: Vec<Record>,
+    /// See [`Budget`](crate::Budget).
+    pub(super) disk_bytes: u64,
+    pub(super) memory_bytes: u64,
+}
+
+/// The layers that an action is to get. Bases are named by their index in the table.
+pub(super) enum Choice {
+    SameBase(usize, Arc<Node>),
+    /// A delta of this size, or else a new base.
+    NewLayer {
+        size: Size,
+        base: Option<(usize, Arc<Node>)>,
+    },
+}
+
+impl Table {
+    pub(super) fn choose(&mut self, instance: &InstanceName, tree: &Subtree) -> Choice {
+        let size = Size::of_tree(tree.totals());
+        let bases = self.records.iter().enumerate().rev().filter_map(|(index, record)| {
+            Some((index, record.spares.root().filter(|_| record.serves(instance))?))
+        });
+        if let Some((index, root)) = bases.clone().find(|(_, root)| root.digest == tree.digest()) {
+            return Choice::SameBase(index, Arc::clone(root));
+        }
+        // A tree that differs in more than half becomes a base, which may suit later trees.
+        let mut max_weight = size.weight / 2;
+        let mut closest = None;
+        for (index, root) in bases {
+            if let Some(delta) = delta_size(root, tree, max_weight) {
+                closest = Some((index, Arc::clone(root), delta));
+                max_weight = delta.weight - 1;
+                if delta.weight <= NEGLIGIBLE_WEIGHT {
+                    break;
+                }
+            }
+        }
+        let Some((index, root, delta)) = closest else {
+            return Choice::NewLayer { size, base: None };
+        };
+        // Making a new base once deltas have cost as much at most doubles the least possible cost.
+        let has_drifted =
+            delta.weight > NEGLIGIBLE_WEIGHT && self.records[index].delta_cost > size.weight;
+        if has_drifted && self.fits(size) {
+            self.records[index].delta_cost = 0;
+            return Choice::NewLayer { size, base: None };
+        }
+        Choice::NewLayer { size: delta, base: Some((index, root)) }
+    }
+
+    /// Whether a new layer stays within the budget, if idle ones make way.
+    pub(super) fn fits(&self, size: Size) -> bool {
+        size.disk_bytes <= self.disk_bytes / NEGLIGIBLE_SHARE
+            || self.mounted_bytes().saturating_add(size.disk_bytes) <= self.disk_bytes
+    }
+
+    /// Whether the end of other actions will free a notable part of the budget.
+    pub(super) fn is_worth_waiting(&self, base: Option<usize>) -> bool {
+        let base = base.map(|index| &self.records[index]).filter(|base| base.mounts > 0);
+        let own_bytes = base.map_or(0, |base| base.size.disk_bytes);
+        self.mounted_bytes() - own_bytes > self.disk_bytes / NEGLIGIBLE_SHARE
+    }
+
+    /// Plans a layer of `size`. Also returns the indices of the layers that it takes parts from.
+    pub(super) fn plan(
+        &mut self,
+        instance: &InstanceName,
+        tree: &Arc<Subtree>,
+        size: Size,
+        base: Option<&(usize, Arc<Node>)>,
+    ) -> (Plan, Vec<usize>) {
+        let mut donors = Vec::new();
+        let mut created = size;
+        let mut take_spare = |entry: Entry<'_>| {
+            let is_heavy = Size::of_entry(entry).weight >= MIN_PART_WEIGHT;
+            let key = PartKey::of_entry(entry).filter(|_| is_heavy)?;
+            let records = self.records.iter_mut().enumerate().rev();
+            let mut idle = records.filter(|(_, it)| it.mounts == 0 && it.serves(instance));
+            idle.find_map(|(index, donor)| {
+                let (part, path) = donor.spares.take(key, size.weight)?;
+                created -= part.size();
+                donor.size -= part.size();
+                donor.space.iter().for_each(|space| space.shrink_to(donor.size.disk_bytes));
+                donors.push(index);
+                Some((part, Location { layer: Arc::clone(&donor.layer.path), path }))
+            })
+        };
+        let plan = Plan::new(tree, base.map(|(_, root)| &**root), &mut take_spare);
+        if let Some((index, _)) = base {
+            let cost = &mut self.records[*index].delta_cost;
+            *cost = cost.saturating_add(created.weight.saturating_sub(NEGLIGIBLE_WEIGHT));
+        }
+        donors.sort_unstable();
+        donors.dedup();
+        (plan, donors)
+    }
+
+    /// Adds a layer that is yet to be laid out, and returns its index.
+    pub(super) fn add(
+        &mut self,
+        path: Arc<Path>,
+        instance: &InstanceName,
+        root: &Arc<Node>,
+        size: Size,
+    ) -> usize {
+        let layer = Layer { path, is_laid_out: OnceLock::new(), filling: Default::default() };
+        self.records.push(Record {
+            layer: Arc::new(layer),
+            instance: instance.clone(),
+            spares: Spares::of(root),
+            size,
+            mounts: 0,
+            leases: 0,
+            delta_cost: 0,
+            is_retired: false,
+            awaits_charge: self.fits(size),
+            space: None,
+            pin: None,
+        });
+        self.records.len() - 1
+    }
+
+    pub(super) fn index_of(&self, layer: &Arc<Layer>) -> Option<usize> {
+        self.records.iter().rposition(|record| Arc::ptr_eq(&record.layer, layer))
+    }
+
+    /// Takes out the idle layers that are retired or exceed a budget.
+    pub(super) fn evict(&mut self) -> Vec<Record> {
+        let is_garbage = |record: &mut Record| record.leases == 0 && record.is_retired;
+        let mut evicted: Vec<_> = self.records.extract_if(.., is_garbage).collect();
+        while let Some(index) = self.next_to_evict() {
+            evicted.push(self.records.remove(index));
+        }
+        evicted
+    }
+
+    fn next_to_evict(&self) -> Option<usize> {
+        let mut idle = self.records.iter().enumerate().filter(|(_, record)| record.leases == 0);
+        let memory = idle.clone().map(|(_, record)| record.size.memory_bytes);
+        let memory_bytes = memory.clone().sum::<u64>() - memory.max()?;
+        let victim = if disk_bytes_of(self.records.iter()) > self.disk_bytes
+            || memory_bytes > self.memory_bytes
+        {
+            idle.next()
+        } else if idle.clone().count() > MAX_IDLE_LAYERS {
+            // A stream of small layers must not push out a toolchain.
+            idle.take(MAX_IDLE_LAYERS / 2).min_by_key(|(_, record)| record.size.weight)
+        } else {
+            None
+        };
+        victim.map(|(index, _)| index)
+    }
+
+    fn mounted_bytes(&self) -> u64 {
+        disk_bytes_of(self.records.iter().filter(|record| record.mounts > 0))
+    }
+}
+
+impl Record {
+    /// Whether it should stay after its last lease.
+    pub(super) fn is_worth_keeping(&self) -> bool {
+        self.space.is_some()
+            && (self.spares.root().is_some() || self.spares.weight() > NEGLIGIBLE_WEIGHT)
+    }
+
+    fn serves(&self, instance: &InstanceName) -> bool {
+        !self.is_retired && self.instance == *instance
+    }
+}
+
+fn disk_bytes_of<'a>(records: impl Iterator<Item = &'a Record>) -> u64 {
+    records.map(|record| record.size.disk_bytes).fold(0, u64::saturating_add)
+}
