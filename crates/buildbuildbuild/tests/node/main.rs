@@ -25,6 +25,7 @@ mod lifecycle;
 mod limits;
 mod metrics;
 mod operator;
+mod private_copy;
 mod properties;
 mod recording;
 mod released_stores;

@@ -1,0 +1,226 @@
+//! The conformance test of an action's view of its inputs: `view.sh` must print the same on a node
+//! as in a plain folder, however the node stages them and whatever else it does or has done.
+//!
+//! `BBB_BINARY` names another node to test, as `scripts/kernel-trial` does.
+
+use std::{
+    env, fs,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::Path,
+    process::Command,
+};
+
+use bbb_reapi::proto::reapi::{self, ExecuteRequest};
+use tempfile::TempDir;
+
+use crate::rig::{Files, Node, User, files};
+
+const VIEW: &str = include_str!("private_copy/view.sh");
+
+/// Lets the node open `/dev/fuse`, as most systems do, and runs it without privileges.
+const AS_NOBODY: &str = r#"test ! -e /dev/fuse || {
+        mount -t tmpfs x /dev/shm && cp -a /dev/fuse /dev/shm && chmod 666 /dev/shm/fuse &&
+        mount --bind /dev/shm/fuse /dev/fuse; } &&
+    exec setpriv --reuid=65534 --regid=65534 --clear-groups --inh-caps=-all "$0" "$@""#;
+
+fn small() -> Files {
+    let mut tree = files([
+        ("rig.out/", ""),
+        ("src/deep/er/file", "deep"),
+        ("src/empty", ""),
+        ("src/hollow/", ""),
+        ("src/link -> text", ""),
+        ("src/text", "equal"),
+        ("src/twin", "equal"),
+    ]);
+    tree.insert("src/run".into(), (b"#!/bin/sh\n".into(), true));
+    tree
+}
+
+/// Too large to be copied or fetched whole, and with a directory of several blocks.
+fn large(toolchain: &str, numbers: std::ops::Range<u32>) -> Files {
+    let mut tree = small();
+    tree.insert(format!("{toolchain}/compiler"), (vec![1; 5 << 20], true));
+    let name = |number| format!("src/wide/{number:0120}");
+    tree.extend(numbers.map(|number| (name(number), (number.to_string().into(), false))));
+    tree
+}
+
+/// Each tree meets what those before it have left on the worker.
+fn trees() -> Vec<(&'static str, Files)> {
+    let mut edited = large("tools", 0..60);
+    edited.extend(files([(&format!("src/wide/{:0120}", 7), "edited")]));
+    let mut renamed = large("tools", 50..70);
+    renamed.extend(files([("added", ""), ("src/added/file", "")]));
+    vec![
+        ("small", small()),
+        ("large, cold", large("tools", 0..60)),
+        ("large, warm", large("tools", 0..60)),
+        ("with an edit", edited),
+        ("with other names", renamed),
+        ("at another path", large("test.runfiles/tools", 0..60)),
+    ]
+}
+
+/// Creates the entries in the order of their messages, which some file systems list them in.
+fn write_plainly(tree: &Files, folder: &Path, prefix: &str) {
+    let inside = || tree.iter().filter_map(|(path, file)| Some((path.strip_prefix(prefix)?, file)));
+    let leaves = || inside().filter(|(name, _)| !name.is_empty() && !name.contains('/'));
+    let set_mode = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
+    set_mode(folder, 0o755).unwrap();
+    for (name, (content, is_executable)) in leaves().filter(|(name, _)| !name.contains(" -> ")) {
+        fs::write(folder.join(name), content).unwrap();
+        set_mode(&folder.join(name), if *is_executable { 0o755 } else { 0o644 }).unwrap();
+    }
+    for (name, target) in leaves().filter_map(|(name, _)| name.split_once(" -> ")) {
+        symlink(target, folder.join(name)).unwrap();
+    }
+    for (name, _) in inside().filter_map(|(path, _)| path.split_once('/')) {
+        if fs::create_dir(folder.join(name)).is_ok() {
+            write_plainly(tree, &folder.join(name), &format!("{prefix}{name}/"));
+        }
+    }
+}
+
+fn view_in_plain_folder(tree: &Files) -> String {
+    let folder = tempfile::tempdir().unwrap();
+    write_plainly(tree, folder.path(), "");
+    let script = format!("find . -exec touch -h -d @946684800 {{}} +\n{VIEW}");
+    let mut shell = Command::new("/bin/sh");
+    shell.env_clear().env("PATH", "/usr/bin:/bin").env("TMPDIR", env::temp_dir());
+    let output = shell.args(["-c", &script]).current_dir(&folder).output().unwrap();
+    assert!(output.status.success(), "{}", output.stderr.escape_ascii());
+    String::from_utf8(output.stdout).unwrap()
+}
+
+async fn start(user: User, flags: &[&str]) -> Node {
+    let binary = env::var("BBB_BINARY").unwrap_or(env!("CARGO_BIN_EXE_buildbuildbuild").into());
+    let line = match user {
+        User::Same => vec![&*binary],
+        User::Nobody => vec!["unshare", "--mount", "sh", "-c", AS_NOBODY, &binary],
+    };
+    let hosts = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
+    Node::start_by(&line, tempfile::tempdir().unwrap(), &[flags, &hosts].concat()).await
+}
+
+fn open_folder(parent: &Path) -> TempDir {
+    let folder = tempfile::tempdir_in(parent).unwrap();
+    fs::set_permissions(&folder, fs::Permissions::from_mode(0o777)).unwrap();
+    folder
+}
+
+/// Runs `requests` for ever, and counts the rounds in the file `rounds`.
+async fn keep_busy(node: &Node, requests: &[ExecuteRequest], rounds: &Path) {
+    for round in 0.. {
+        let next = rounds.with_extension("next");
+        fs::write(&next, round.to_string()).unwrap();
+        fs::set_permissions(&next, fs::Permissions::from_mode(0o644)).unwrap();
+        fs::rename(next, rounds).unwrap();
+        for request in requests {
+            assert_eq!(node.execute(request.clone()).await.code, 0);
+        }
+    }
+}
+
+/// `proof` is in the node's summary or metrics only if it has staged in the intended way.
+async fn check(user: User, flags: &[&str], staging: &str, proof: &str) {
+    bbb_skip::needs!(Sandbox, Program("git"), Program("perl"), Program("rsync"), Program("zip"));
+    let shared = open_folder("/var/tmp".as_ref());
+    let rounds = shared.path().join("rounds");
+    let bucket = open_folder(&env::temp_dir());
+    let bucket_flag = format!("--bucket=file://{}", bucket.path().display());
+
+    // Another node takes the uploads, so that the worker begins with an empty disk.
+    let mut front = start(user, &[&bucket_flag, "--worker_slots=0"]).await;
+    let upload = async |tree: &Files, script: &str| {
+        let property = reapi::platform::Property { name: "staging".into(), value: staging.into() };
+        let platform = Some(reapi::Platform { properties: vec![property] });
+        let request = front.upload(tree, script, reapi::Action { platform, ..Default::default() });
+        ExecuteRequest { skip_cache_lookup: true, ..request.await }
+    };
+    let mut cases = Vec::new();
+    for (name, tree) in trees() {
+        let request = upload(&tree, &format!("set -- {}\n{VIEW}", rounds.display())).await;
+        cases.push((name, request, view_in_plain_folder(&tree)));
+    }
+    let vandal = "echo >>src/text; chmod 700 src; ln src/twin linked; rm -r src/deep";
+    let neighbours = [
+        upload(&large("tools", 0..60), vandal).await,
+        upload(&large("other.runfiles/tools", 0..60), vandal).await,
+    ];
+    front.terminate();
+
+    let folder_flag = format!("--sandbox_folder={}", shared.path().display());
+    let node =
+        start(user, &[flags, &[&bucket_flag, &folder_flag, "--worker_slots=2"]].concat()).await;
+    let views = async {
+        for (name, request, expected) in cases {
+            let seen = node.execute(request).await;
+            let difference = seen.stdout.lines().zip(expected.lines()).find(|(a, b)| a != b);
+            assert_eq!(difference, None, "{name}");
+            assert_eq!((seen.code, &*seen.stderr, seen.stdout), (0, "", expected), "{name}");
+        }
+    };
+    tokio::select! {
+        () = views => {}
+        () = keep_busy(&node, &neighbours, &rounds) => {}
+    }
+    let (_, metrics) = node.get("/metrics").await;
+    let mut lines = metrics.lines().chain(node.summary.iter().map(String::as_str));
+    assert!(lines.any(|line| line.contains(proof) && !line.ends_with(" 0")), "{:?}", node.summary);
+    assert!(!node.log().contains("Task failed"), "a second attempt has no layer: {}", node.log());
+}
+
+macro_rules! ways {
+    ($module:ident, $user:expr, $need:ident) => {
+        mod $module {
+            use super::*;
+
+            #[tokio::test]
+            async fn by_default() {
+                bbb_skip::needs!($need);
+                check($user, &[], "auto", "inputs are overlays").await;
+            }
+
+            #[tokio::test]
+            async fn with_plain_staging() {
+                bbb_skip::needs!($need);
+                check($user, &[], "plain", "inputs are overlays").await;
+            }
+
+            #[tokio::test]
+            async fn with_reuse() {
+                bbb_skip::needs!($need, Fuse);
+                check($user, &["--reuse=compare"], "auto", r#"{inputs="whole"}"#).await;
+            }
+
+            #[tokio::test]
+            async fn with_lazy_inputs() {
+                bbb_skip::needs!($need, Fuse);
+                check($user, &["--lazy_inputs"], "auto", r#"{inputs="lazy"}"#).await;
+            }
+        }
+    };
+}
+
+ways!(as_this_user, User::Same, Sandbox);
+ways!(without_privileges, User::Nobody, Nobody);
+
+const RENAME: &str = r#"perl -e 'rename "src", "moved" or die $!'"#;
+
+#[tokio::test]
+async fn a_refused_rename_of_an_input_directory_names_the_remedy() {
+    bbb_skip::needs!(Sandbox, Program("perl"));
+    let node = start(User::Same, &[]).await;
+    let refused = node.run(&large("tools", 0..1), RENAME).await;
+    assert!(refused.code != 0 && refused.message.contains("staging=plain"), "{refused:?}");
+    assert_eq!(node.run(&large("tools", 0..1), "false").await.message, "");
+}
+
+#[tokio::test]
+async fn recording_fails_no_rename_that_works_without_it() {
+    bbb_skip::needs!(Sandbox, Fuse, Program("perl"));
+    let node = start(User::Same, &["--reuse=compare"]).await;
+    let renamed = node.execute(node.upload(&small(), RENAME, Default::default()).await).await;
+    assert_eq!(renamed.code, 0, "{renamed:?}");
+}
