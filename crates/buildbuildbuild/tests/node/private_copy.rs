@@ -157,7 +157,7 @@ async fn check(user: User, flags: &[&str], staging: &str, proof: &str) {
         for (name, request, expected) in cases {
             let seen = node.execute(request).await;
             let difference = seen.stdout.lines().zip(expected.lines()).find(|(a, b)| a != b);
-            assert_eq!(difference, None, "{name}");
+            assert_eq!(difference, None, "{name}: {}", seen.stdout);
             assert_eq!((seen.code, &*seen.stderr, seen.stdout), (0, "", expected), "{name}");
         }
     };

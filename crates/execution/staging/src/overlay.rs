@@ -96,6 +96,10 @@ impl Overlay<'_> {
         for (parent, name) in paths.iter().map(|path| split(path)) {
             writer.make_directory(parent, name)?;
         }
+        let merged = paths.iter().filter(|path| self.input_at(path).is_some());
+        for parent in merged.map(|path| split(path).0).collect::<BTreeSet<_>>() {
+            writer.make_impure(parent)?;
+        }
         for path in empty_outputs {
             writer.make_opaque(path)?;
         }

@@ -121,6 +121,13 @@ impl TreeWriter {
         Ok(rustix::fs::fsetxattr(directory, "user.overlay.opaque", b"y", XattrFlags::empty())?)
     }
 
+    /// Marks a directory of an upper layer as the parent of a merged one. Otherwise overlayfs does
+    /// that at the first lookup of the child, and `tar` sees the parent change while it reads it.
+    pub(crate) fn make_impure(&mut self, directory: &str) -> io::Result<()> {
+        let directory = self.directory(directory)?;
+        Ok(rustix::fs::fsetxattr(directory, "user.overlay.impure", b"y", XattrFlags::empty())?)
+    }
+
     /// Moves the entry at the path `from` in another `layer` into `directory`.
     pub(crate) fn move_in(
         &mut self,

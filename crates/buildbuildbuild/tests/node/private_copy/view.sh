@@ -11,6 +11,7 @@ identities() { find . -printf '%p %D %i %n %C@\n'; }
 pack() { tar --create --numeric-owner --owner=0 --group=0 "$@" >"$scratch/tar" && cksum <"$scratch/tar"; }
 
 echo '== before any listing'
+changed=$(stat -c %z .)
 stat -c '%n %h %s %b %a %Y' src/text
 identities >"$scratch/before"
 echo '== listings, in their order'
@@ -37,12 +38,14 @@ if [ $# = 1 ]; then
   until [ "$(cat "$1")" -ge $goal ]; do sleep 0.05; done
 fi
 identities | diff "$scratch/before" -
+[ "$(stat -c %z .)" = "$changed" ]
 git diff-files --exit-code
 
 echo '== tools that write'
 gzip -n src/text && cksum src/text.gz
 echo more >>src/twin && chmod 600 src/twin && ln src/twin linked && mv src/twin renamed
-stat -c '%h %a %s' linked renamed && stat -c %i linked renamed | uniq | wc -l
+# Not their inode numbers, which differ in an overlay (docs/reference/inputs.md).
+echo both >>linked && stat -c '%h %a %s' linked renamed && cat renamed
 rename() { perl -e 'rename $ARGV[0], $ARGV[1] or die "$ARGV[0]: $!\n"' "$@"; }
 rename rig.out old && mkdir new && rename new rig.out
 mv src/deep moved && pack --sort=name moved/er

@@ -255,7 +255,7 @@ async fn a_request_that_stays_in_the_closed_inbox_gets_the_last_history() {
     let (inbox, mut requests) = mpsc::channel(1);
     let (_ended, last_history) = watch::channel(Some(History::default()));
     let scheduler = Scheduler { inbox, last_history };
-    let asked = tokio::time::timeout(std::time::Duration::from_secs(1), scheduler.history_after(7));
+    let asked = time::timeout(Duration::from_secs(1), scheduler.history_after(7));
     let (history, ()) = tokio::join!(biased; asked, async { requests.close() });
     assert_eq!((history.unwrap().unwrap().version(), requests.len()), (0, 1));
 }
