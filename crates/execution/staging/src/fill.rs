@@ -90,9 +90,10 @@ impl Inputs {
     /// Writes the files, and returns how many of their bytes were not on this machine.
     pub(crate) async fn fill(&self, unwritten: Unwritten) -> Result<u64, Error> {
         let Unwritten { mut blobs, directories } = unwritten;
+        let is_for_base =
+            |(_, files): &(Digest, Vec<InputFile>)| files.iter().any(InputFile::is_in_base);
         // Actions that arrive together would all fetch the whole base. A lazy one must not wait.
-        let is_bulk = !directories.is_empty()
-            && blobs.iter().any(|(_, files)| files.iter().any(InputFile::is_in_base));
+        let is_bulk = !directories.is_empty() && blobs.iter().any(is_for_base);
         let mut turn = match self.base.as_ref().filter(|_| is_bulk) {
             Some(base) => Some(base.layer.filling.lock().await),
             None => None,
@@ -102,7 +103,7 @@ impl Inputs {
             !files.is_empty()
         };
         blobs.retain_mut(drop_written);
-        turn.take_if(|_| !blobs.iter().any(|(_, files)| files.iter().any(InputFile::is_in_base)));
+        turn.take_if(|_| !blobs.iter().any(is_for_base));
 
         let fetched_bytes = self.write_blobs(&blobs, self.link_owner).await?;
         // What could not be linked, as on another file system, is copied.

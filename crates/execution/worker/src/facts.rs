@@ -16,8 +16,7 @@ impl Ran {
         let loaded = &self.prepared.loaded;
         let options = &loaded.options;
         let has_succeeded = status.code == Code::Ok as i32 && self.exit.status.code() == 0;
-        let had_network = !sandbox.isolates_network
-            || options.network.unwrap_or(loaded.gets_default_network(settings.network));
+        let had_network = !sandbox.isolates_network || loaded.gets_network(settings.network);
         // The owner of a tag can move it.
         let has_tag = options.image.as_ref().is_some_and(|image| !image.contains("@sha256:"));
         RunFacts {

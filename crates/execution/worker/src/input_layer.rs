@@ -100,8 +100,7 @@ impl Ran {
     /// Gives up a failed run, so that the next attempt has no layer. A command that had the network
     /// must not run twice, and only gets `why` in its message.
     pub(crate) fn blame_layer(&mut self, why: String, settings: &Settings) -> Result<(), Error> {
-        let loaded = &self.prepared.loaded;
-        if !loaded.options.network.unwrap_or(loaded.gets_default_network(settings.network)) {
+        if !self.prepared.loaded.gets_network(settings.network) {
             return Err(Error::Unable(why));
         }
         self.prepared.notes.push(format!("{why}; the platform property staging=plain avoids that"));

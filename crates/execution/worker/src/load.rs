@@ -43,6 +43,11 @@ impl LoadedAction {
         default && !self.task.submission.key.restrictions.no_network
     }
 
+    /// Whether it gets the host's network, by asking or by that `default`.
+    pub(crate) fn gets_network(&self, default: bool) -> bool {
+        self.options.network.unwrap_or(self.gets_default_network(default))
+    }
+
     /// Loads the task's action and rejects it if it is invalid. The worker has the properties `offered`.
     pub(crate) async fn read(
         task: Task,

@@ -4,6 +4,7 @@ use bbb_html::{Tone, banner};
 use bbb_rows::{ActionRow, NotReused, Reuse};
 use maud::{Markup, html};
 
+use crate::listings::with_code;
 use crate::urls;
 
 /// Empty without `--reuse`.
@@ -11,11 +12,7 @@ pub(super) fn notice(run: &ActionRow) -> Markup {
     let (tone, title) = match run.reuse {
         Reuse::Unknown if run.not_reused == NotReused::Unknown => return html! {},
         Reuse::Unknown => {
-            let reason = html! {
-                @for (index, text) in run.not_reused.doc().split('`').enumerate() {
-                    @if index % 2 == 0 { (text) } @else { code { (text) } }
-                }
-            };
+            let reason = with_code(run.not_reused.doc());
             return banner(Tone::Info, "No result could be reused", reason);
         }
         Reuse::Served => (Tone::Good, "The result of an earlier run was reused"),

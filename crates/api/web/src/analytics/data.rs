@@ -12,6 +12,7 @@ use super::layout::{self, remark};
 use super::query_result;
 use super::sql_snippets::{self, EXAMPLES, SqlSnippet};
 use crate::error::Error;
+use crate::listings::with_code;
 use crate::visit::{Answer, Visit};
 
 #[derive(Serialize)]
@@ -183,9 +184,4 @@ fn columns(view: &TableView) -> Markup {
         @if let Some(size) = view.bytes.filter(|size| *size > 0) { ", " (bytes(size)) }
     };
     section_with(view.name, size, body)
-}
-
-/// Sets what stands between backticks as code.
-fn with_code(doc: &str) -> Markup {
-    html! { @for (index, part) in doc.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
 }

@@ -93,9 +93,9 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let mut reused = Vec::new();
     // Changed inputs reveal other builds, which a guest must not see.
     if build.summary.actions.reused > 0 && !visit.is_guest() {
-        reused = visit.site.index.actions_of(build.id()).await?;
-        reused.retain(|row| row.reuse == Reuse::Served);
-        reused.sort_by_key(|row| Reverse(row.saved_us));
+        let if_served = |row: ActionRow| (row.reuse == Reuse::Served).then_some(row);
+        reused = visit.site.index.map_actions_of(build.id(), if_served).await?;
+        reused.sort_by_key(|row| (Reverse(row.saved_us), row.ts));
     }
     blocking(move || show(&visit, &build, &explained, &transfers, &reused)).await?
 }
