@@ -205,9 +205,9 @@ text_enum! {
         NotHermetic = "not_hermetic",
         /// Each recorded run of the command has looked at an input that differs.
         ReadsChanged = "reads_changed",
-        /// The command looks at all its sources, so most of its runs are not recorded any more.
+        /// The command looks at all its sources, so most of its runs are not recorded.
         ReadsAll = "reads_all",
-        /// An earlier run suits the action, but its result is not in the client's cache any more.
+        /// An earlier run suits the action, but its result is missing from the client's cache.
         ResultGone = "result_gone",
         /// An earlier run suits the action, but no attached worker has the programs that it ran with.
         OtherTools = "other_tools",
