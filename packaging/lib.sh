@@ -151,7 +151,7 @@ debian_root() {
 # make_image_base ARCH OUTPUT.tar: the first layer of the image.
 make_image_base() {
   # shellcheck disable=SC2016 # mmdebstrap passes the root as $1
-  debian_root "$1" "$2" --include=ca-certificates \
+  debian_root "$1" "$2" --include=ca-certificates,slirp4netns \
     --customize-hook="echo 'buildbuildbuild:x:$image_user:$image_user::/var/lib/buildbuildbuild:/usr/sbin/nologin'"' >>"$1/etc/passwd"' \
     --customize-hook="echo 'buildbuildbuild:x:$image_user:'"' >>"$1/etc/group"' \
     --customize-hook="install -d -m 700 -o $image_user -g $image_user"' "$1/var/lib/buildbuildbuild"' \

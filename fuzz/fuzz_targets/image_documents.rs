@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use bbb_registry::{Logins, Manifest, parse_environment};
+use bbb_registry::{Logins, Manifest, parse_entrypoint, parse_environment};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -18,6 +18,7 @@ fuzz_target!(|bytes: &[u8]| {
         Err(error) => assert!(!error.to_string().contains(char::is_control)),
     }
     let mut names = HashSet::new();
+    assert_ne!(parse_entrypoint(bytes), Some(vec![String::new()]));
     for (name, value) in parse_environment(bytes, "amd64").unwrap_or_default() {
         assert!(!name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0'));
         assert!(names.insert(name));

@@ -5,6 +5,7 @@
 mod bazelrc;
 mod bucket;
 mod config;
+mod exec_root;
 mod finding;
 mod machine;
 mod network;
@@ -84,8 +85,12 @@ async fn check_all(findings: &mut Findings, args: &DoctorArgs, settings: &Settin
     if let Some(page) = &running {
         network::check_health(findings.of("health"), page);
     }
-    if let Some(flags) = &settings.bucket {
-        bucket::check(findings, flags).await;
+    let cache = match &settings.bucket {
+        Some(flags) => bucket::check(findings, flags).await,
+        None => Some(exec_root::FoundCache::on_disk(settings)),
+    };
+    if let Some(cache) = cache {
+        exec_root::check(findings.of("sandbox"), cache, settings);
     }
     if let Some(cluster) = &settings.cluster {
         network::check_peers(findings, settings, cluster, &args.peer, running.as_ref()).await;

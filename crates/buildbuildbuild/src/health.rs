@@ -43,7 +43,10 @@ use self::{
     peers::PeerCheck,
     workers::{WorkerCheck, WorkerSample},
 };
-use crate::{distrust::Cutoff, flags::Settings, namespaces::NamespaceRefusal, work::Work};
+use crate::{
+    distrust::Cutoff, flags::Settings, namespaces::NamespaceRefusal, summary::WorkerCapabilities,
+    work::Work,
+};
 
 const UPDATE_EVERY: Duration = Duration::from_millis(250);
 
@@ -126,9 +129,18 @@ impl NodeHealth {
         self.set(kind, cause.map(|cause| Diagnosis { cause, remedy: kind.remedy.to_owned() }));
     }
 
-    /// Sets the finding of a worker without namespaces, which lasts until the node restarts.
-    pub(crate) fn report_no_sandbox(&self, NamespaceRefusal { cause, remedy }: NamespaceRefusal) {
-        self.set(&kinds::NO_SANDBOX, Some(Diagnosis { cause, remedy }));
+    /// Reports what the sandbox of this node's worker lacks: namespaces, or a bridge network that an action has asked for.
+    pub(crate) fn watch_sandbox(&self, worker: &WorkerCapabilities, tasks: &TaskGroup) {
+        if let Some(NamespaceRefusal { cause, remedy }) = worker.namespace_refusal.clone() {
+            self.set(&kinds::NO_SANDBOX, Some(Diagnosis { cause, remedy }));
+        }
+        let mut trials = worker.bridge_trials.clone();
+        let health = self.clone();
+        tasks.spawn_until_stop("bridge health", async move {
+            while trials.changed().await.is_ok() {
+                health.report(&kinds::SHARED_PORTS, trials.borrow().clone().and_then(Result::err));
+            }
+        });
     }
 
     fn set(&self, kind: &'static FindingKind, diagnosis: Option<Diagnosis>) {

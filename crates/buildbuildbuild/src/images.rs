@@ -18,7 +18,9 @@ use bbb_sync::with_causes;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::{membership::Membership, operator::WorkerMetrics, route_rules::caller};
+use crate::{
+    distrust::Cutoff, membership::Membership, operator::WorkerMetrics, route_rules::caller,
+};
 
 type Refusal = (StatusCode, String);
 
@@ -42,8 +44,8 @@ impl NodeImages {
         Self { metrics: WorkerMetrics::new(local.clone()), local, shared }
     }
 
-    pub(crate) fn routes(&self, gate: Gate) -> Router {
-        Router::new().route("/images/{verb}", put(handle)).with_state((self.clone(), gate))
+    pub(crate) fn routes(&self, gate: Gate, cutoff: Arc<Cutoff>) -> Router {
+        Router::new().route("/images/{verb}", put(handle)).with_state((self.clone(), gate, cutoff))
     }
 
     async fn pull(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
@@ -54,7 +56,7 @@ impl NodeImages {
 }
 
 async fn handle(
-    State((images, gate)): State<(NodeImages, Gate)>,
+    State((images, gate, cutoff)): State<(NodeImages, Gate, Arc<Cutoff>)>,
     Path(verb): Path<String>,
     Query(query): Query<Vec<(String, String)>>,
     headers: HeaderMap,
@@ -75,7 +77,13 @@ async fn handle(
     };
     let image = image.map_err(|error| (status(&error), with_causes(&error)))?;
     let layers: Vec<_> = image.layers.iter().map(ToString::to_string).collect();
-    Ok(Json(json!({ "pinned": image.pinned, "layers": layers, "environment": image.environment })))
+    Ok(Json(json!({
+        "pinned": image.pinned,
+        "layers": layers,
+        "environment": image.environment,
+        "entrypoint": image.entrypoint,
+        "exec_root": cutoff.exec_root.path(),
+    })))
 }
 
 fn parse(query: &[(String, String)], headers: &HeaderMap) -> anyhow::Result<Pull> {

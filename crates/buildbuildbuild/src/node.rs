@@ -61,8 +61,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
     let health = start_health(&settings, &data, &parts, &groups);
-    if let Some(refusal) = capabilities.as_ref().and_then(|it| it.namespace_refusal.clone()) {
-        health.report_no_sandbox(refusal);
+    if let Some(capabilities) = &capabilities {
+        health.watch_sandbox(capabilities, &groups.services);
     }
     let dependencies = parts.dependencies(&settings, &data, &health);
     let gate = dependencies.gate()?;

@@ -4,7 +4,9 @@ use std::{fs, io, path::Path, pin::pin, time::Duration};
 
 use anyhow::Context as _;
 use bbb_client::InImage;
-use bbb_sandbox::{Config, DEFAULT_MOUNT_POINT, ExecRoot, ImageRoot, Mode, Request, Sandbox as _};
+use bbb_sandbox::{
+    Config, DEFAULT_MOUNT_POINT, ExecRoot, ImageRoot, Mode, Network, Request, Sandbox as _,
+};
 use futures::{FutureExt as _, future::BoxFuture};
 use tokio::signal::ctrl_c;
 
@@ -78,7 +80,7 @@ async fn prepare(action: &InImage) -> anyhow::Result<Request> {
         user,
         mount_point: Path::new(options.input_root.as_deref().unwrap_or(DEFAULT_MOUNT_POINT)).into(),
         working_directory: command.working_directory.as_str().into(),
-        network: options.network == Some(true),
+        network: if options.network == Some(true) { Network::Host } else { Network::Loopback },
         ..Request::new(arguments, ExecRoot::Plain(root.clone()), temporary, stdout, stderr)
     })
 }

@@ -157,6 +157,7 @@ impl Dependencies<'_> {
                 Execution::new(gate.clone(), Arc::clone(&dispatch), execution)
                     .with_tracker(self.tracker.clone())
                     .with_reuse(reuse)
+                    .with_cache_state(Arc::clone(self.cutoff) as _)
                     .into_server(),
             )
             .with_service(Operations::new(gate.clone(), dispatch).into_server())
@@ -255,7 +256,7 @@ impl Dependencies<'_> {
         };
         state
             .routes()
-            .merge(self.images.routes(gate.clone()))
+            .merge(self.images.routes(gate.clone(), Arc::clone(self.cutoff)))
             .merge(identities::routes(gate.clone(), settings))
             .merge(distrust::routes(
                 Arc::clone(self.cutoff),

@@ -80,8 +80,9 @@ impl Work {
 pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
     let mut loads = BTreeMap::<&str, PoolRow>::new();
     for worker in snapshot.workers.iter().filter(|worker| !worker.draining) {
-        // An action that names no pool can run on any worker.
-        for pool in pools(worker.offer.platform.iter()).chain([""]).collect::<BTreeSet<_>>() {
+        let platform = &worker.offer.platform;
+        let default = platform.served_pools().find(|pool| pool.is_empty());
+        for pool in pools(platform.iter()).chain(default).collect::<BTreeSet<_>>() {
             let load = loads.entry(pool).or_default();
             load.workers += 1;
             load.slots += u64::from(worker.offer.slots);

@@ -108,8 +108,12 @@ workers:
   enabled: true
   # A number, or 'auto'. That needs 'resources.limits.cpu' in whole processors, because the pod would otherwise count those of its node.
   slots: 4
-  # The value of the platform property Pool that these workers serve. Empty for actions that name none.
+  # These workers take only the actions whose platform property Pool has this value. Empty for actions that name none.
+  dedicatedPool: ""
+  # Instead of that: they take the actions of this pool, and also those that name none.
   pool: ""
+  # The resource of a device plugin that offers /dev/net/tun. Without it, actions that set dockerNetwork=standard share the pod's ports.
+  tunResource: ""
   # With a server, these are external workers: they get a token, but neither the bucket's nor the cluster's key.
   external:
     # grpcs://HOST:PORT of any cluster.
@@ -150,5 +154,5 @@ workers:
   volumes: []
 
 # Further groups of workers by name, each with its differences from 'workers':
-#   large: { pool: large, slots: 16, resources: { requests: { cpu: "16" } } }
+#   large: { dedicatedPool: large, slots: 16, resources: { requests: { cpu: "16" } } }
 extraWorkers: {}

@@ -10,6 +10,7 @@
 //! specification of `Execute` requires.
 
 mod admission;
+mod cache_state;
 mod dependencies;
 mod loaded;
 pub(crate) mod message;
@@ -17,6 +18,7 @@ mod parts;
 mod platform_headers;
 mod reuse;
 
+pub use cache_state::{CacheState, CacheStateSource};
 pub use loaded::Reruns;
 pub use platform_headers::registry_login;
 pub use reuse::{Reuse, ReuseMode, StoppedCommands};
@@ -80,6 +82,7 @@ pub struct Execution {
     recent_outputs: Arc<RecentOutputs>,
     logged_headers: Arc<LoggedHeaders>,
     reuse: Option<Arc<Reuse>>,
+    cache: Arc<dyn CacheStateSource>,
 }
 
 type Operations = BoxStream<'static, Result<Operation, Status>>;
@@ -95,6 +98,7 @@ impl Execution {
             recent_outputs: Arc::new(RecentOutputs::new()),
             logged_headers: Arc::default(),
             reuse: None,
+            cache: Arc::new(CacheState::default()),
         }
     }
 
@@ -108,6 +112,12 @@ impl Execution {
     #[must_use]
     pub fn with_reuse(self, reuse: Option<Reuse>) -> Self {
         Self { reuse: reuse.map(Arc::new), ..self }
+    }
+
+    /// Has actions run as the state of `cache` demands.
+    #[must_use]
+    pub fn with_cache_state(self, cache: Arc<dyn CacheStateSource>) -> Self {
+        Self { cache, ..self }
     }
 
     /// Converts into a tonic server.
@@ -137,6 +147,7 @@ impl execution_server::Execution for Execution {
             recent_outputs: &self.recent_outputs,
             logged_headers: &self.logged_headers,
             reuse: self.reuse.as_deref(),
+            cache: &*self.cache,
         };
         let operations = match admission.admit(&caller, request, metadata, client, &headers).await?
         {

@@ -77,7 +77,7 @@ impl Worker {
         let identity = self.identity.name();
         let pools = self.rule.pools(asked.platform.pools().collect()).map_err(|pool| {
             Status::permission_denied(format!(
-                "the rule for {identity} does not list the pool {pool:?} of --platform"
+                "the rule for {identity} does not list the pool {pool:?} of --pool or --platform"
             ))
         })?;
         let is_own = |name: &str| {
@@ -104,8 +104,8 @@ impl Worker {
     pub(crate) fn may_run(&self, offered: &Platform, task: &Task) -> bool {
         let submission = &task.submission;
         let scope = submission.key.restrictions.scope.as_deref().unwrap_or_default();
-        // Probes and rechecks have scopes of the cluster's own, and the routing of the action that they repeat.
-        let is_repeated = scope.starts_with(char::is_control);
+        // Probes and rechecks have the routing of the action that they repeat.
+        let is_repeated = submission.key.restrictions.is_check();
         offered.objection(&submission.requirement).is_none()
             && (is_repeated || self.rule.admits(submission.key.instance.as_str(), scope))
     }

@@ -2,7 +2,8 @@
 
 use crate::{
     matching::{Routing, routing},
-    names::WORKER,
+    names::{OS_FAMILY, POOL, WORKER},
+    offer::DEDICATED,
 };
 
 /// Every external worker offers this pair, and an action that must not run on a member requires it.
@@ -12,14 +13,21 @@ pub const EXTERNAL: (&str, &str) = ("bbb-workers", "external");
 /// that admits it. No client and no worker can set it.
 pub const ADMITTED_BY: &str = "bbb-admitted-by";
 
-const SYSTEM: &str = "OSFamily";
-
 /// Why a worker with the properties `offered` declines an action although it may satisfy all that is `required`: a clause
 /// whose subject is "it".
 pub fn objection<'a>(
     offered: impl Iterator<Item = (&'a str, &'a str)> + Clone,
-    mut required: impl Iterator<Item = (&'a str, &'a str)> + Clone,
+    required: impl Iterator<Item = (&'a str, &'a str)> + Clone,
 ) -> Option<&'static str> {
+    let names_any_of = |names: &[&str]| {
+        required.clone().any(|(name, value)| {
+            names.iter().any(|it| name.eq_ignore_ascii_case(it))
+                && routing(name, value) == Routing::Required
+        })
+    };
+    if offered.clone().any(|pair| pair == DEDICATED) && !names_any_of(&[POOL, WORKER]) {
+        return Some("it has --pool, and the action names no Pool");
+    }
     if !offered.clone().any(|pair| pair == EXTERNAL) {
         return None;
     }
@@ -27,13 +35,10 @@ pub fn objection<'a>(
     if rules.any(|rule| !required.clone().any(|pair| pair == rule)) {
         return Some("its rule in the policy does not admit the action's instance, scope or pool");
     }
-    let mut systems = offered.filter(|(name, _)| name.eq_ignore_ascii_case(SYSTEM));
-    let is_named = |(name, value): (&str, &str)| {
-        [SYSTEM, "Pool", WORKER].iter().any(|it| name.eq_ignore_ascii_case(it))
-            && routing(name, value) == Routing::Required
-    };
-    (systems.any(|(_, system)| !system.eq_ignore_ascii_case("linux")) && !required.any(is_named))
-        .then_some("it does not run Linux, and the action names no OSFamily, Pool or worker-name")
+    let mut systems = offered.filter(|(name, _)| name.eq_ignore_ascii_case(OS_FAMILY));
+    (systems.any(|(_, system)| !system.eq_ignore_ascii_case("linux"))
+        && !names_any_of(&[OS_FAMILY, POOL, WORKER]))
+    .then_some("it does not run Linux, and the action names no OSFamily, Pool or worker-name")
 }
 
 #[cfg(test)]
@@ -55,15 +60,15 @@ mod tests {
 
     #[test]
     fn a_mac_takes_only_actions_that_ask_for_it() {
-        let mac = [EXTERNAL, (SYSTEM, "macos")];
+        let mac = [EXTERNAL, (OS_FAMILY, "macos")];
         for named in [("osfamily", "macos"), ("Pool", "macs"), (WORKER, "one@worker/macs")] {
             assert!(!declines(&mac, &[named]), "{named:?}");
         }
         for unnamed in [("Arch", "arm64"), ("Pool", "default"), (WORKER, "any"), EXTERNAL] {
             assert!(declines(&mac, &[unnamed]), "{unnamed:?}");
         }
-        assert!(!declines(&[EXTERNAL, (SYSTEM, "Linux")], &[]));
+        assert!(!declines(&[EXTERNAL, (OS_FAMILY, "Linux")], &[]));
         // A member's operator may label it in any way.
-        assert!(!declines(&[(SYSTEM, "windows")], &[]));
+        assert!(!declines(&[(OS_FAMILY, "windows")], &[]));
     }
 }

@@ -10,11 +10,13 @@
 //!
 //! The crate knows nothing of protocol messages, workers or sandboxes.
 
+pub mod counted;
 pub mod decimal;
 mod external;
 mod matching;
 pub mod names;
 mod network;
+mod offer;
 mod options;
 mod overrides;
 mod redact;
@@ -28,6 +30,7 @@ pub use matching::{
     routing, satisfies,
 };
 pub use network::forbids_network;
+pub use offer::{DEDICATED, UNIQUE_EXEC_ROOT, implied_offers, is_internal, parse_pool};
 pub use options::{InvalidProperty, Options, Resources, Sharing};
 pub use overrides::{Override, overridden};
 pub use redact::redacted;

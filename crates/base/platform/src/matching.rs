@@ -2,11 +2,13 @@
 //! properties by `--platform`; the scheduler compares them with those that an action requires.
 
 use crate::{
+    counted,
     external::ADMITTED_BY,
-    names::{ANY_IMAGE, DEVICE, IMAGE, IMAGE_SCHEME, NETWORK, is_own_property},
+    names::{ANY_IMAGE, DEVICE, EXCLUSIVE_DEVICE, IMAGE, IMAGE_SCHEME, NETWORK, is_own_property},
     network::{self, forbids_network},
-    options::Options,
-    table::{EDITS_COMMAND, FALSE, Rule, Setting, is_one_of, is_spelling_of, rule, rules},
+    offer::{UNIQUE_EXEC_ROOT, is_internal, settles_exec_root},
+    options::{Options, Sharing},
+    table::{EDITS_COMMAND, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rule, rules},
 };
 
 /// Each list names one architecture or operating system.
@@ -14,6 +16,10 @@ const SYNONYMS: [&[&str]; 3] =
     [&["x86_64", "x86-64", "amd64"], &["aarch64", "arm64", "arm-a64"], &["macos", "darwin", "osx"]];
 
 const NO_NETWORK: &str = "is forbidden on workers that have --platform=network=off";
+
+const NO_ENTRYPOINT: &str = "needs a worker that can run images, of a release after 0.2.0";
+const OLD_WORKER: &str = "is where this cache's actions run, which workers of 0.2.0 do not know: upgrade \
+                          the worker, or start it with --platform=InputRootAbsolutePath=/bbb-exec-root";
 
 const NO_DEVICE: &str = "needs a worker with --sandbox_device";
 const NO_SCHEME: &str =
@@ -40,12 +46,16 @@ pub enum Routing {
 
 /// How the property `name=value` restricts the choice of worker.
 pub fn routing(name: &str, value: &str) -> Routing {
-    let Some(rule) = rule(name) else { return Routing::Required };
+    let Some(rule) = rule(name) else {
+        let asks_nothing = counted::requested_amount((name, value)) == Some(0);
+        return if asks_nothing { Routing::Never } else { Routing::Required };
+    };
     let is_required = match rule {
         _ if (name, value) == network::REQUIRED => true,
         Rule::Credential => return Routing::Never,
         _ if is_own_property(name) || value.trim().is_empty() => return Routing::Never,
         Rule::Obey(Setting::Devices | Setting::ExclusiveDevices) => true,
+        Rule::Obey(Setting::Entrypoint) => is_one_of(value, TRUE),
         Rule::Obey(_) | Rule::Reserve(_) | Rule::Ignore | Rule::Accept => false,
         Rule::Contain { unset, .. } if is_one_of(value, unset) => false,
         Rule::Contain { setting: Setting::Image, .. }
@@ -83,12 +93,18 @@ pub fn requirement<'a>(
     let routed = properties.filter(|(name, value)| {
         let is_device =
             matches!(rule(name), Some(Rule::Obey(Setting::Devices | Setting::ExclusiveDevices)));
-        ![NETWORK, ADMITTED_BY].contains(name)
+        *name != NETWORK
+            && !is_internal(name)
             && !is_device
             && routing(name, value) != Routing::Never
     });
     let devices = options.devices.keys().map(|path| (DEVICE, path.as_str()));
-    routed.chain(devices).chain((options.network == Some(true)).then_some(network::REQUIRED))
+    let exclusive = (options.devices.iter().filter(|(_, sharing)| **sharing == Sharing::Exclusive))
+        .map(|(path, _)| (EXCLUSIVE_DEVICE, path.as_str()));
+    routed
+        .chain(devices)
+        .chain(exclusive)
+        .chain((options.network == Some(true)).then_some(network::REQUIRED))
 }
 
 /// A requirement that a worker satisfies if it offers `name=value`, or can run images.
@@ -119,8 +135,12 @@ pub fn is_satisfied<'a>(
     mut offered: impl Iterator<Item = (&'a str, &'a str)>,
     required: (&str, &str),
 ) -> bool {
-    if required.0 == ADMITTED_BY {
+    // An exclusive device is required as a device too.
+    if [ADMITTED_BY, EXCLUSIVE_DEVICE].contains(&required.0) {
         return true;
+    }
+    if required == UNIQUE_EXEC_ROOT {
+        return offered.any(settles_exec_root);
     }
     if required == network::REQUIRED {
         return !offered.any(|(name, value)| forbids_network(name, value) == Ok(true));
@@ -134,12 +154,18 @@ pub fn is_satisfied<'a>(
 
 /// Whether a name and value that a worker offers satisfy those that an action requires.
 pub fn satisfies(offered: (&str, &str), required: (&str, &str)) -> bool {
+    if counted::covers(offered, required) {
+        return true;
+    }
     if !offered.0.eq_ignore_ascii_case(required.0) {
         return false;
     }
     match rule(required.0) {
         None => offered == required,
         Some(Rule::MatchHost) => is_same_host(offered.1, required.1),
+        Some(Rule::Obey(Setting::Entrypoint)) => {
+            is_one_of(offered.1, TRUE) == is_one_of(required.1, TRUE)
+        }
         Some(_) => offered.1 == required.1,
     }
 }
@@ -151,9 +177,13 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
         Routing::IfOfferedElseObeyed => return Some(NO_IMAGES),
         Routing::IfOffered | Routing::Never => return None,
     }
+    if (name, value) == UNIQUE_EXEC_ROOT {
+        return Some(OLD_WORKER);
+    }
     match rule(name)? {
         _ if name == NETWORK => Some(NO_NETWORK),
         Rule::Obey(Setting::Devices) => Some(NO_DEVICE),
+        Rule::Obey(Setting::Entrypoint) => Some(NO_ENTRYPOINT),
         Rule::Contain { .. } => Some(NO_SCHEME),
         Rule::Refuse { reason, .. } | Rule::RefuseValue { reason, .. } => Some(reason),
         Rule::RefuseCommandEdit => Some(EDITS_COMMAND),

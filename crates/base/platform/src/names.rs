@@ -52,6 +52,21 @@ pub const DEVICE: &str = "sandbox-device";
 /// Like [`DEVICE`], but no other action has these devices meanwhile.
 pub const EXCLUSIVE_DEVICE: &str = "sandbox-device-exclusive";
 
+/// Whether the command becomes the arguments of its image's entry point. A worker that obeys it offers `true`.
+pub const USE_ENTRYPOINT: &str = "dockerUseEntrypoint";
+
+/// A named group of workers.
+pub const POOL: &str = "Pool";
+
+/// The operating system of a worker.
+pub const OS_FAMILY: &str = "OSFamily";
+
+/// The architecture of a worker.
+pub const ARCH: &str = "Arch";
+
+/// The same under the name that REAPI's lexicon has.
+pub const ISA: &str = "ISA";
+
 /// Whether `name` is one of the properties that this server defines.
 pub fn is_own_property(name: &str) -> bool {
     matches!(name, NETWORK | INPUT_ROOT | STAGING | REUSE | CPUS | MEMORY | PRIORITY)

@@ -3,11 +3,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
+    counted,
     decimal::{self, Scaled},
     names::{AUTO, PLAIN, is_own_property},
     network,
     redact::redacted,
-    table::{Estimate, FALSE, Rule, Setting, is_one_of, is_spelling_of, rules},
+    table::{Estimate, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rules},
 };
 
 /// The limit for all names and values together. Nodes hold them in memory until the action ends.
@@ -31,6 +32,8 @@ const COMPUTE_UNIT_BYTES_PER_MILLICPU: u64 = 2_500_000;
 pub struct Options {
     /// Whether the action sees the host's network. `None` leaves it to the worker.
     pub network: Option<bool>,
+    /// Whether it reaches that network from a namespace with ports of its own.
+    pub is_bridged: bool,
     /// Where the command sees its input root. `None` leaves it to the worker.
     pub input_root: Option<String>,
     /// Whether inputs must be staged without an overlay.
@@ -53,6 +56,10 @@ pub struct Options {
     pub user: Option<String>,
     /// The paths of the devices that the action sees, and how it shares each.
     pub devices: BTreeMap<String, Sharing>,
+    /// Whether it takes an amount of a [counted resource](crate::counted), which may come with devices.
+    pub has_counted_resources: bool,
+    /// Whether the command becomes the arguments of its image's entry point.
+    pub uses_entrypoint: bool,
 }
 
 /// Whether other actions may have a device at the same time.
@@ -115,7 +122,14 @@ impl Options {
                 applied.map_err(|expected| invalid(name, value, expected))?;
             }
         }
+        options.has_counted_resources =
+            properties.iter().any(|(name, value)| counted::is_request((name, value)));
         Ok(options)
+    }
+
+    /// Whether the action uses a device or a counted resource, so that more than its inputs can decide its result.
+    pub fn uses_equipment(&self) -> bool {
+        !self.devices.is_empty() || self.has_counted_resources
     }
 
     /// What the scheduler reserves on the worker: the estimate, and at most the limit. Files in
@@ -132,7 +146,10 @@ impl Options {
     fn apply_setting(&mut self, setting: Setting, value: &str) -> Result<(), Expected> {
         match setting {
             Setting::Network if value.is_empty() => {}
-            Setting::Network => self.network = Some(network::parse(value)?),
+            Setting::Network => {
+                self.network = Some(network::parse(value)?);
+                self.is_bridged = is_one_of(value, network::BRIDGED);
+            }
             Setting::BlockNetwork => self.network = (!is_one_of(value, FALSE)).then_some(false),
             Setting::InputRoot => self.input_root = Some(value.to_owned()),
             Setting::Staging if !is_one_of(value, &[AUTO, PLAIN]) => return Err("auto or plain"),
@@ -167,6 +184,9 @@ impl Options {
             Setting::Image => self.image = Some(value.trim().to_owned()),
             Setting::User => self.user = Some(value.trim().to_owned()),
             Setting::RootUser => self.user = Some("0:0".to_owned()),
+            Setting::Entrypoint if is_one_of(value, TRUE) => self.uses_entrypoint = true,
+            Setting::Entrypoint if is_one_of(value, FALSE) => self.uses_entrypoint = false,
+            Setting::Entrypoint => return Err("true or false"),
             Setting::Devices => self.add_devices(value, Sharing::Shared)?,
             Setting::ExclusiveDevices => self.add_devices(value, Sharing::Exclusive)?,
         }
@@ -199,6 +219,11 @@ impl Options {
             Estimate::MemoryKib => {
                 let bytes = rounded_up(decimal::scaled(value.trim(), 1 << 10), MAX_MEMORY_BYTES);
                 self.estimate.memory_bytes = bytes.ok_or("a number of KiB")?;
+            }
+            // Bazel's "MB" has 2^20 bytes.
+            Estimate::MemoryMib => {
+                let bytes = rounded_up(decimal::scaled(value.trim(), 1 << 20), MAX_MEMORY_BYTES);
+                self.estimate.memory_bytes = bytes.ok_or("a number of MB, without a unit")?;
             }
             Estimate::ComputeUnits => {
                 let millicpus = millicpus(value)?;

@@ -3,7 +3,7 @@
 
 use crate::names::{
     CPUS, DEVICE, EXCLUSIVE_DEVICE, IMAGE, INPUT_ROOT, MEMORY, NETWORK, PRIORITY,
-    REGISTRY_PASSWORD, REGISTRY_USERNAME, REUSE, STAGING, WORKER, is_own_property,
+    REGISTRY_PASSWORD, REGISTRY_USERNAME, REUSE, STAGING, USE_ENTRYPOINT, WORKER, is_own_property,
 };
 
 /// How a property is handled. Lists of values are compared without case.
@@ -55,6 +55,7 @@ pub(crate) enum Setting {
     Image,
     User,
     RootUser,
+    Entrypoint,
     Devices,
     ExclusiveDevices,
 }
@@ -65,11 +66,15 @@ pub(crate) enum Estimate {
     Cpus,
     Memory,
     MemoryKib,
+    MemoryMib,
     ComputeUnits,
 }
 
 /// The values that turn a boolean property off.
 pub(crate) const FALSE: &[&str] = &["false", "0", "no", "off"];
+
+/// The values that turn one on.
+pub(crate) const TRUE: &[&str] = &["true", "1", "yes", "on"];
 
 /// The ways to name the sandbox's own user.
 const DEFAULT_USER: &[&str] = &["1000", "1000:1000", "build", "build:build"];
@@ -79,7 +84,8 @@ pub(crate) const EDITS_COMMAND: &str = "changes the command; use --action_env";
 
 const NO_PRIVILEGES: &str = "asks for privileges that actions cannot have";
 const OTHER_USER: &str = "asks for another user; use dockerUser";
-const NO_VOLUMES: &str = "is not supported: an action keeps no files for later ones";
+const NO_VOLUMES: &str =
+    "is not supported; a worker keeps a folder between actions with --sandbox_cache";
 const NO_VM: &str = "is not supported: actions run in namespaces here, not in virtual machines";
 
 /// Where two properties set the same option, the later one in this table wins.
@@ -90,6 +96,8 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&[STAGING], Rule::Obey(Setting::Staging)),
     (&[REUSE], Rule::Obey(Setting::Reuse)),
     (&["EstimatedComputeUnits"], Rule::Reserve(Estimate::ComputeUnits)),
+    (&["resource:cpu", "resources:cpu"], Rule::Reserve(Estimate::Cpus)),
+    (&["resource:memory", "resources:memory"], Rule::Reserve(Estimate::MemoryMib)),
     (&["cpu_count", "min-cores", "EstimatedCPU"], Rule::Reserve(Estimate::Cpus)),
     (&["memory_kb"], Rule::Reserve(Estimate::MemoryKib)),
     (&["min-mem", "EstimatedMemory"], Rule::Reserve(Estimate::Memory)),
@@ -109,6 +117,7 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&[IMAGE], Rule::Contain { setting: Setting::Image, unset: &["none"] }),
     (&["dockerRunAsRoot"], Rule::Contain { setting: Setting::RootUser, unset: FALSE }),
     (&["dockerUser"], Rule::Contain { setting: Setting::User, unset: DEFAULT_USER }),
+    (&[USE_ENTRYPOINT], Rule::Obey(Setting::Entrypoint)),
     (&[REGISTRY_USERNAME, REGISTRY_PASSWORD], Rule::Credential),
     (&["persistentWorkerKey", "persistentWorkerProtocol", "cache-silo-key"], Rule::Accept),
     (&["supports-workers", "persistent-workers"], Rule::Ignore),

@@ -71,6 +71,7 @@ fn limits_cap_and_estimates_only_reserve() {
         ("min-cores=1;max-cores=64;max-mem=500", (64_000, 500), (1000, 0)),
         ("min-cores=4;max-cores=2;min-mem=9;max-mem=0", (2000, 0), (2000, 9)),
         ("max-cores=4;cpus=1;max-mem=1;memory=5", (1000, 5), (1000, 5)),
+        ("resources:cpu=1.5;resources:memory=100", (0, 0), (1500, 100 << 20)),
         ("cpu_count=3;memory_kb=2", (0, 0), (3000, 2048)),
         ("dockerShmSize=128mb", (0, 0), (0, 128 << 20)),
         ("shm-size=1G;memory=1G", (0, 1 << 30), (0, 1 << 30)),
@@ -123,7 +124,14 @@ fn reads_the_image_the_user_and_the_devices() {
     let options = parse(text).unwrap();
     assert_eq!(Vec::from_iter(options.devices.values()), [&Sharing::Shared, &Sharing::Exclusive]);
     let required = Vec::from_iter(requirement(text.split(';').map(pair), &options));
-    assert_eq!(required, [("sandbox-device", "/dev/a"), ("sandbox-device", "/dev/b")]);
+    assert_eq!(
+        required,
+        [
+            ("sandbox-device", "/dev/a"),
+            ("sandbox-device", "/dev/b"),
+            ("sandbox-device-exclusive", "/dev/b")
+        ]
+    );
     assert_eq!(parse("sandbox-device=kvm").unwrap_err().name, "sandbox-device");
 }
 
@@ -166,7 +174,7 @@ fn bounds_the_total_size() {
 
 #[test]
 fn tells_hints_from_requirements() {
-    let never = "cpus=1 priority=3 container-image= Container-Registry-Password=x";
+    let never = "cpus=1 resources:gpu=0 priority=3 container-image= Container-Registry-Password=x";
     let hints = "persistentWorkerKey=ab dockerNetwork=off unixUID=1000 Pool=Default \
                  container-image=none dockerPrivileged=False workload-isolation-type=oci \
                  use-self-hosted-executors=true max-cores=2 cache-silo-key=1 dockerAddCapabilities=SYS_PTRACE";
@@ -198,6 +206,14 @@ fn matches_hosts_in_any_spelling_and_labels_exactly() {
         ("Arch=aarch64", "Arch=arm64", true),
         ("Arch=x86_64", "Arch=arm64", false),
         ("Arch=x86_64", "ISA=x86_64", false),
+        ("resources:gpu=2", "resource:GPU=1.5", true),
+        ("resources:gpu=2", "resources:gpu=3", false),
+        ("resources:gpu=2", "resources:fpga=1", false),
+        ("resources:gpu=/dev/a+/dev/c, /dev/b+/dev/c,", "resources:gpu=2", true),
+        ("resources:gpu=/dev/a+/dev/c, /dev/b+/dev/c,", "resources:gpu=3", false),
+        ("resources:gpu=a100", "resources:gpu=a100", true),
+        ("resources:gpu=a100", "resources:gpu=1", false),
+        ("dockerUseEntrypoint=true", "dockerUseEntrypoint=True", true),
         ("gpu=a100", "gpu=a100", true),
         ("gpu=a100", "gpu=A100", false),
     ] {
@@ -259,6 +275,7 @@ fn a_header_may_change_only_what_the_command_does_not_see() {
         ("container-image=", "container-image=docker://a", Refused),
         ("dockernetwork=off", "", Refused),
         ("dockernetwork=wifi", "", Refused),
+        ("dockernetwork=host", "dockerNetwork=bridge", Refused),
         ("inputrootabsolutepath=/a", "", Refused),
         ("max-cores=1", "", Refused),
         ("dockeruser=root", "", Refused),
@@ -295,8 +312,8 @@ proptest! {
     fn accepted_properties_reserve_no_more_than_they_may_use(
         properties in prop::collection::vec(
             (
-                // The first 22 names are those with the rules `Obey` and `Reserve`.
-                prop::sample::select(rules().take(22).collect::<Vec<_>>())
+                // The first 26 names are those with the rules `Obey` and `Reserve`.
+                prop::sample::select(rules().take(26).collect::<Vec<_>>())
                     .prop_map(|(name, _)| name.to_owned()),
                 "[0-9]{1,6}m?|[0-9.]{1,22}(GB|Ti|s)?|\\PC{0,4}",
             ),
@@ -316,10 +333,25 @@ proptest! {
     }
 
     #[test]
+    fn an_action_that_a_worker_satisfies_fits_there_alone(
+        offers in prop::collection::vec("[0-9.]{1,20}|(/dev/[ab][+, ]{0,2}){1,4}|\\PC{0,4}", 1..3),
+        asked in "[0-3](\\.[0-9]{1,4})?|[0-9]{1,20}",
+    ) {
+        let offered = || offers.iter().map(|value| ("resources:x", value.as_str()));
+        let required = ("resource:X", asked.as_str());
+        let inventory = counted::Inventory::of(offered());
+        let claim = inventory.claim([required].into_iter());
+        if is_satisfied(offered(), required) {
+            prop_assert!(inventory.fits(&claim, [].iter()));
+            prop_assert!(claim.values().next().copied() >= counted::requested_amount(required));
+        }
+    }
+
+    #[test]
     fn an_accepted_header_changes_no_option_that_the_command_sees(
         mut properties in prop::collection::vec(
             (
-                prop::sample::select(rules().map(|(name, _)| name.to_owned()).take(34).collect::<Vec<_>>()),
+                prop::sample::select(rules().map(|(name, _)| name.to_owned()).take(39).collect::<Vec<_>>()),
                 "|[0-2]|on|off|true|none|docker://[ab]|/dev/a",
             ),
             1..4,
@@ -347,4 +379,15 @@ proptest! {
 fn a_mac_has_the_names_that_clients_use() {
     let is_satisfied = |name| satisfies(("OSFamily", "macos"), ("OSFamily", name));
     assert_eq!(["Darwin", "macOS", "osx", "linux"].map(is_satisfied), [true, true, true, false]);
+}
+
+#[test]
+fn a_worker_of_0_2_0_serves_a_new_cache_only_if_its_exec_root_is_settled() {
+    let serves = |offered| is_satisfied([pair(offered)].into_iter(), UNIQUE_EXEC_ROOT);
+    let offers = ["OSFamily=linux", "OSFamily=macos", "InputRootAbsolutePath=/bbb-exec-root"];
+    assert_eq!(offers.map(serves), [false, true, true]);
+    let (name, path) = UNIQUE_EXEC_ROOT;
+    assert!(advice(name, path).unwrap().ends_with(&format!("InputRootAbsolutePath={path}")));
+    let of_client = [UNIQUE_EXEC_ROOT, DEDICATED].into_iter();
+    assert_eq!(requirement(of_client, &Options::default()).count(), 0);
 }

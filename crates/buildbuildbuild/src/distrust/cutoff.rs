@@ -1,6 +1,6 @@
 //! The distrust cutoff in force on this node: action results written before that time are cache misses.
 //!
-//! With a bucket, cache hits trigger the refreshes, so an idle node makes no requests.
+//! With a bucket, cache hits and executions trigger the refreshes, so an idle node makes no requests.
 
 use std::{
     sync::Arc,
@@ -9,13 +9,14 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_access::DistrustedWriters;
+use bbb_grpc::execution::{CacheState, CacheStateSource};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{Provenance, Reused, TrustCutoff};
 use bbb_telemetry::Client;
 use tokio::sync::{Mutex, watch};
 
 use super::{ColdTools, Listed, refresh::Refresh, store::CutoffStore};
-use crate::cutoff_time;
+use crate::{cutoff_time, exec_root::CacheExecRoot};
 
 /// Combines the flag with the stored cutoff. [`UNIX_EPOCH`] stands for "no cutoff".
 #[derive(Debug)]
@@ -30,6 +31,8 @@ pub(crate) struct Cutoff {
     refresh: Refresh,
     pub(crate) cold_tools: Arc<ColdTools>,
     pub(crate) writers: DistrustedWriters,
+    /// Results that were made at another one are not served.
+    pub(crate) exec_root: CacheExecRoot,
 }
 
 impl Cutoff {
@@ -43,18 +46,20 @@ impl Cutoff {
         store: CutoffStore,
         writers: DistrustedWriters,
         cold_tools: Arc<ColdTools>,
+        exec_root: CacheExecRoot,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Arc<Self>> {
         let stored = store.read().await?.or(store.read_copy().await);
         let cutoff = Arc::new(Self {
             flag: flag.unwrap_or(UNIX_EPOCH),
-            is_shared: matches!(store, CutoffStore::Bucket { .. }),
+            is_shared: store.is_shared(),
             serves_reused,
             store: Mutex::new(store),
             in_force: watch::Sender::new(UNIX_EPOCH),
             refresh: Refresh::default(),
             cold_tools,
             writers,
+            exec_root,
         });
         cutoff.publish(stored.unwrap_or(UNIX_EPOCH), None);
         cutoff.refresh.mark_done();
@@ -97,6 +102,9 @@ impl Cutoff {
     /// Stores the cutoff again if another program has deleted it, so that it outlasts a restart. Then it returns words
     /// for the operator. A store that fails has a finding of its own, and the next call tries again.
     pub(crate) async fn restore_if_deleted(&self) -> Option<String> {
+        if !self.is_shared {
+            let _repeated_later = self.exec_root.refresh().await;
+        }
         let store = self.store.lock().await;
         let cutoff = *self.in_force.borrow();
         if cutoff == self.flag {
@@ -135,8 +143,10 @@ impl Cutoff {
         let mut was_failing = false;
         loop {
             self.refresh.until_requested().await;
-            let (cutoff, writers) = tokio::join!(self.read_again(), self.writers.refresh());
-            let read = cutoff.and(writers.context("cannot read the distrusted writers"));
+            let (cutoff, writers, exec_root) =
+                tokio::join!(self.read_again(), self.writers.refresh(), self.exec_root.refresh());
+            let read =
+                cutoff.and(exec_root).and(writers.context("cannot read the distrusted writers"));
             if let (Err(error), false) = (&read, was_failing) {
                 let error = format!("{error:#}");
                 tracing::warn!(
@@ -179,6 +189,18 @@ impl Cutoff {
 }
 
 #[tonic::async_trait]
+impl CacheStateSource for Cutoff {
+    async fn cache_state(&self) -> CacheState {
+        let general = self.current().await.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let of_writers = self.writers.all().into_iter().map(|writer| writer.before_ns);
+        CacheState {
+            has_unique_exec_root: self.exec_root.is_unique(),
+            trust_epoch: of_writers.fold(general.as_nanos() as u64, u64::max),
+        }
+    }
+}
+
+#[tonic::async_trait]
 impl TrustCutoff for Cutoff {
     async fn current(&self) -> SystemTime {
         self.refresh_if_old().await;
@@ -190,6 +212,9 @@ impl TrustCutoff for Cutoff {
     }
 
     async fn is_withdrawn(&self, writer: &Provenance) -> bool {
+        if writer.is_executed() && writer.has_unique_exec_root != self.exec_root.is_unique() {
+            return true;
+        }
         if let Some(Reused { command, scope, .. }) = &writer.reused {
             return !self.serves_reused || self.cold_tools.contains(command, scope).await;
         }

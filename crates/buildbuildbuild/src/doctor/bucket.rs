@@ -3,24 +3,32 @@
 use std::time::Duration;
 
 use bbb_bucket::{
-    RetentionFinding, RetentionKind,
+    BucketSettings, RetentionFinding, RetentionKind,
     inspection::{Inspection, inspect},
 };
 use bbb_html::format::duration;
 use bbb_sync::with_causes;
 
-use super::finding::{Check, Findings};
-use crate::flags::{BucketFlags, format_bytes};
+use super::{
+    exec_root::FoundCache,
+    finding::{Check, Findings},
+};
+use crate::{
+    exec_root,
+    flags::{BucketFlags, format_bytes},
+};
 
 const MAX_LATENCY: Duration = Duration::from_millis(100);
 const MIN_BYTES_PER_S: f64 = 10e6;
 /// Gossip refuses packets some minutes beyond this, and S3 refuses requests at 15 minutes.
 const MAX_CLOCK_OFFSET_S: f64 = 30.0;
 
-pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) {
+/// Returns `None` if the bucket cannot be read.
+pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) -> Option<FoundCache> {
     let mut check = findings.of("bucket");
     let cloud = flags.location.cloud();
-    let found = match inspect(&flags.settings()).await {
+    let settings = BucketSettings { initial_setting: Some(exec_root::SETTING), ..flags.settings() };
+    let found = match inspect(&settings).await {
         Ok(found) => found,
         Err(error) => {
             let fix = match cloud {
@@ -31,7 +39,8 @@ pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) {
                     "Correct what is named; docs/reference/bucket.md has settings for each kind of server."
                 }
             };
-            return check.error(with_causes(&error), "The node does not start.", fix);
+            check.error(with_causes(&error), "The node does not start.", fix);
+            return None;
         }
     };
     let fix = match cloud {
@@ -61,6 +70,8 @@ pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) {
     if let Some(ahead_s) = found.clock_ahead_s {
         report_clock(findings.of("clock"), ahead_s, "the bucket");
     }
+    let cache = FoundCache { is_new: found.is_new, lacks_setting: found.lacks_initial_setting };
+    found.refusals.is_empty().then_some(cache)
 }
 
 fn report_retention(check: &mut Check<'_>, found: &[RetentionFinding]) {

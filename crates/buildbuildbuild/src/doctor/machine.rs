@@ -110,6 +110,7 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings) {
         Ok(sandbox) => {
             report_sandbox(&mut check, &sandbox);
             report_network(&mut check, sandbox.probe(), settings.sandbox_network);
+            report_bridge(&mut check, &sandbox).await;
             if let Some(flags) = settings.actions.layer_flags() {
                 match bbb_input_layer::trial(&sandbox, scratch.path()).await {
                     Ok(()) => check.ok(format!("the FUSE layer of {flags} works")),
@@ -151,6 +152,20 @@ fn report_network(check: &mut Check<'_>, probe: &Probe, is_on_by_default: bool) 
         check.ok(format!(
             "an action that sets network=on reaches {reach}; --platform=network=off forbids that"
         ));
+    }
+}
+
+async fn report_bridge(check: &mut Check<'_>, sandbox: &Launched) {
+    if sandbox.probe().forbids_network || sandbox.probe().mode == Mode::None {
+        return;
+    }
+    match sandbox.bridge_refusal().await {
+        None => check.ok("an action that sets dockerNetwork=standard has ports of its own"),
+        Some(why) => check.warning(
+            why,
+            "Actions that set dockerNetwork=standard or bridge share the host's ports, so a test can talk to another test's server.",
+            "Install slirp4netns, and let the node's user open /dev/net/tun.",
+        ),
     }
 }
 

@@ -1,22 +1,31 @@
 //! What actions get beyond the usual sandbox: devices, namespaces, persistent workers, reuse and lazy inputs.
 
 use std::{
+    collections::BTreeSet,
     os::unix::fs::FileTypeExt as _,
     path::{Component, Path, PathBuf},
 };
 
 use bbb_grpc::execution::ReuseMode;
+use bbb_platform::counted::{self, Inventory};
+use bbb_sandbox::{DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT};
 
 use super::{
     raw::Flags,
     refusal::Refusal,
     values::{parse_boolean, parse_choice, parse_count},
 };
+use crate::exec_root::ExecRootChoice;
 
 const MAX_PERSISTENT_WORKERS: usize = 4_096;
 
 const REUSE_MODES: [(&str, Option<ReuseMode>); 3] =
     [("off", None), ("compare", Some(ReuseMode::Compare)), ("on", Some(ReuseMode::On))];
+
+const EXEC_ROOTS: [(&str, Option<ExecRootChoice>); 2] = [
+    (UNIQUE_MOUNT_POINT, Some(ExecRootChoice::Unique)),
+    (DEFAULT_MOUNT_POINT, Some(ExecRootChoice::Build)),
+];
 
 /// Names in `/dev` that the sandbox provides itself.
 const STANDARD_DEVICES: [&str; 13] = [
@@ -29,6 +38,10 @@ const STANDARD_DEVICES: [&str; 13] = [
 pub struct ActionFlags {
     /// Character devices below `/dev` that actions may ask for; sorted.
     pub devices: Vec<PathBuf>,
+    /// The devices that come with counted resources; none of them is in `devices`.
+    pub resource_devices: Vec<PathBuf>,
+    /// `None` leaves the exec root to the cache.
+    pub exec_root: Option<ExecRootChoice>,
     /// Whether actions may create namespaces.
     pub nested_namespaces: bool,
     /// How many persistent workers may run.
@@ -61,7 +74,9 @@ impl ActionFlags {
         let nested = flags.sandbox_nested_namespaces.as_deref();
         let workers = flags.persistent_workers.as_deref();
         Ok(Self {
+            resource_devices: resource_devices(&flags.platform, &devices)?,
             devices,
+            exec_root: parse_choice("exec_root", flags.exec_root.as_deref(), &EXEC_ROOTS, None)?,
             nested_namespaces: parse_boolean("sandbox_nested_namespaces", nested, false)?,
             persistent_workers: parse_count(
                 "persistent_workers",
@@ -73,6 +88,36 @@ impl ActionFlags {
             lazy_inputs: parse_boolean("lazy_inputs", flags.lazy_inputs.as_deref(), false)?,
         })
     }
+}
+
+/// The devices that the resources among `properties` list. Each may be counted in one way only.
+fn resource_devices(properties: &[String], named: &[PathBuf]) -> Result<Vec<PathBuf>, Refusal> {
+    let mut listed = Vec::new();
+    let mut resources = Vec::new();
+    for text in properties {
+        let Some(property @ (name, _)) = text.split_once('=') else { continue };
+        let refusal = |advice: String| Refusal::value("platform", text, advice);
+        let mut own = BTreeSet::new();
+        for path in Inventory::of([property].into_iter()).listed_devices() {
+            let found = device(path).map_err(|advice| refusal(format!("{path}: {advice}")))?;
+            if named.contains(&found) || listed.contains(&found) {
+                return Err(refusal(format!(
+                    "{path} is also a --sandbox_device, or in another resource"
+                )));
+            }
+            own.insert(found);
+        }
+        if let Some(resource) = counted::named(name).filter(|_| !own.is_empty()) {
+            if resources.contains(&resource) {
+                return Err(refusal(
+                    "list all devices of a resource in one flag, separated by commas".into(),
+                ));
+            }
+            resources.push(resource);
+        }
+        listed.extend(own);
+    }
+    Ok(listed)
 }
 
 fn device(text: &str) -> Result<PathBuf, String> {

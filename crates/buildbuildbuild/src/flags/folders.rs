@@ -1,38 +1,97 @@
-//! `--sandbox_folder`: folders of the host that actions see besides the system's.
+//! `--sandbox_folder`, `--image_folder` and `--sandbox_cache`: folders that actions see besides the system's.
 
 use std::path::{Component, Path, PathBuf};
 
-use super::refusal::Refusal;
+use bbb_sandbox::{DEFAULT_MOUNT_POINT, SYSTEM_FOLDERS, UNIQUE_MOUNT_POINT, is_mount_point};
 
-const FLAG: &str = "sandbox_folder";
+use super::{raw::Flags, refusal::Refusal};
 
 /// Paths that the sandbox mounts over.
-const PRIVATE: [&str; 5] = ["/proc", "/dev", "/sys", "/tmp", "/build"];
+const PRIVATE: [&str; 6] =
+    ["/proc", "/dev", "/sys", "/tmp", DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT];
 
-/// Validates and deduplicates the folders, preserving their order.
-///
-/// # Errors
-/// If a folder is missing, would be hidden by a sandbox mount, or would expose the store.
-pub(super) fn parse(texts: &[String], cache_dir: &Path) -> Result<Vec<PathBuf>, Refusal> {
-    let mut folders = Vec::new();
-    for text in texts {
-        let folder =
-            folder(text, cache_dir).map_err(|advice| Refusal::value(FLAG, text, advice))?;
-        if !folders.contains(&folder) {
-            folders.push(folder);
-        }
-    }
-    Ok(folders)
+/// Absolute paths without duplicates.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FolderFlags {
+    /// Folders of the host that actions without an image see, read-only.
+    pub shown: Vec<PathBuf>,
+    /// Those of them that actions in images see too.
+    pub in_images: Vec<PathBuf>,
+    /// Paths in the sandbox whose files stay for later actions.
+    pub caches: Vec<PathBuf>,
 }
 
-fn folder(text: &str, cache_dir: &Path) -> Result<PathBuf, String> {
+impl FolderFlags {
+    /// Refuses a folder that is missing, would be hidden by a sandbox mount, or would expose the store.
+    pub(super) fn parse(flags: &Flags, cache_dir: &Path) -> Result<Self, Refusal> {
+        let of_host = |text: &str, _: &[PathBuf]| folder(text, cache_dir);
+        let in_images = parse_each("image_folder", &flags.image_folder, of_host)?;
+        let mut shown = parse_each("sandbox_folder", &flags.sandbox_folder, of_host)?;
+        shown.retain(|folder| !in_images.contains(folder));
+        shown.extend(in_images.iter().cloned());
+        let caches = parse_each("sandbox_cache", &flags.sandbox_cache, |text, earlier| {
+            cache(text, earlier, &shown)
+        })?;
+        Ok(Self { shown, in_images, caches })
+    }
+}
+
+/// Keeps the order. `parse` also gets the paths before its own.
+fn parse_each(
+    flag: &'static str,
+    texts: &[String],
+    parse: impl Fn(&str, &[PathBuf]) -> Result<PathBuf, String>,
+) -> Result<Vec<PathBuf>, Refusal> {
+    let mut paths = Vec::new();
+    for text in texts {
+        let path = parse(text, &paths).map_err(|advice| Refusal::value(flag, text, advice))?;
+        if !paths.contains(&path) {
+            paths.push(path);
+        }
+    }
+    Ok(paths)
+}
+
+fn cache(text: &str, other_caches: &[PathBuf], shown: &[PathBuf]) -> Result<PathBuf, String> {
+    let path = absolute(text.trim())?;
+    let is_in_exec_root =
+        [DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT].iter().any(|it| path.starts_with(it));
+    if is_in_exec_root || !is_mount_point(&path) {
+        return Err(
+            "each action has its own folder there: use a path like /tmp/NAME or /var/cache/NAME"
+                .into(),
+        );
+    }
+    let of_host = || SYSTEM_FOLDERS.iter().map(Path::new).chain(shown.iter().map(PathBuf::as_path));
+    if let Some(hidden) =
+        of_host().chain(["/tmp", "/var/tmp"].map(Path::new)).find(|it| it.starts_with(&path))
+    {
+        return Err(format!("would hide {}", hidden.display()));
+    }
+    if let Some(parent) = of_host().find(|it| path.starts_with(it) && !path.is_dir()) {
+        return Err(format!(
+            "actions see the host's {}, so create an empty folder there",
+            parent.display()
+        ));
+    }
+    match other_caches.iter().find(|other| other.starts_with(&path) != path.starts_with(other)) {
+        Some(other) => Err(format!("overlaps with {}", other.display())),
+        None => Ok(path),
+    }
+}
+
+fn absolute(text: &str) -> Result<PathBuf, String> {
     let path = Path::new(text);
     let is_plain = |part| matches!(part, Component::RootDir | Component::Normal(_));
     if !path.is_absolute() || !path.components().all(is_plain) {
         return Err("use an absolute path without '..'".to_owned());
     }
     // Normalize repeated and trailing slashes.
-    let path: PathBuf = path.components().collect();
+    Ok(path.components().collect())
+}
+
+fn folder(text: &str, cache_dir: &Path) -> Result<PathBuf, String> {
+    let path = absolute(text)?;
     if path == Path::new("/") {
         return Err(
             "would expose the whole machine: name only the folders that actions need".to_owned()
@@ -60,6 +119,31 @@ fn folder(text: &str, cache_dir: &Path) -> Result<PathBuf, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(texts: &[String], cache_dir: &Path) -> Result<Vec<PathBuf>, Refusal> {
+        let flags = Flags { sandbox_folder: texts.to_vec(), ..Flags::default() };
+        Ok(FolderFlags::parse(&flags, cache_dir)?.shown)
+    }
+
+    #[test]
+    fn a_cache_hides_nothing_and_can_be_mounted() {
+        let check = |text| cache(text, &["/tmp/a/b".into()], &["/nix/store".into()]);
+        for text in ["/tmp/zig-cache/", " /var/cache/pants", "/tmp/a/b", "/usr/share"] {
+            assert_eq!(check(text), Ok(text.trim().into()));
+        }
+        for (text, advice) in [
+            ("~/.cache", "use an absolute path"),
+            ("/build/.cache", "its own folder"),
+            ("/dev/shm/x", "its own folder"),
+            ("/tmp", "would hide /tmp"),
+            ("/nix", "would hide /nix/store"),
+            ("/usr/absent", "create an empty folder"),
+            ("/tmp/a", "overlaps with /tmp/a/b"),
+            ("/tmp/a/b/c", "overlaps with /tmp/a/b"),
+        ] {
+            assert!(check(text).unwrap_err().contains(advice), "{text}");
+        }
+    }
 
     fn refusal_text(text: &str, cache_dir: &Path) -> String {
         parse(&[text.to_owned()], cache_dir).unwrap_err().to_string()

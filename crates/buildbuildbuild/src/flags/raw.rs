@@ -227,6 +227,13 @@ pub struct Flags {
     /// [default: OSFamily and Arch of the host]
     #[arg(long, value_name = "NAME=VALUE", help_heading = ACTIONS)]
     pub platform: Vec<String>,
+    /// Take only actions whose platform property Pool has this value, repeatable [default: none]
+    #[arg(long, value_name = "NAME", help_heading = ACTIONS)]
+    pub pool: Vec<String>,
+    /// Where actions see their inputs: /bbb-exec-root moves the whole cache there for good, and /build keeps a new cache from that
+    /// [default: what the cache has]
+    #[arg(long, value_name = "PATH", help_heading = ACTIONS)]
+    pub exec_root: Option<String>,
     /// namespaces (refuse to run without), none, or auto (the best there is) [default: auto]
     #[arg(long, value_name = "KIND", help_heading = ACTIONS)]
     pub sandbox: Option<String>,
@@ -238,6 +245,12 @@ pub struct Flags {
     /// none]
     #[arg(long, value_name = "DIR", help_heading = ACTIONS)]
     pub sandbox_folder: Vec<String>,
+    /// Like --sandbox_folder, but actions in container images see it too, repeatable [default: none]
+    #[arg(long, value_name = "DIR", help_heading = ACTIONS)]
+    pub image_folder: Vec<String>,
+    /// Path in the sandbox whose files stay for later actions, like /tmp/zig-cache, repeatable [default: none]
+    #[arg(long, value_name = "PATH", help_heading = ACTIONS)]
+    pub sandbox_cache: Vec<String>,
     /// Container image of actions that name none, like docker://debian:12 [default: this machine's tools]
     #[arg(long, value_name = "IMAGE", help_heading = ACTIONS)]
     pub default_image: Option<String>,

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use bbb_platform::names::INPUT_ROOT;
+use bbb_platform::names::{INPUT_ROOT, POOL};
 use bbb_sandbox::Mode;
 
 use super::access::AccessFlags;
@@ -19,7 +19,7 @@ use super::cache_size;
 use super::cluster::{self, ClusterFlags};
 use super::events::EventFlags;
 use super::fetch::FetchFlags;
-use super::folders;
+use super::folders::FolderFlags;
 use super::hosts::{PRIVATE_IP, host_of};
 use super::images::ImageFlags;
 use super::machine::Machine;
@@ -69,8 +69,8 @@ pub struct Settings {
     pub sandbox: SandboxChoice,
     /// Whether actions have network access by default.
     pub sandbox_network: bool,
-    /// Folders of the host that actions see, read-only, besides the system's; absolute.
-    pub sandbox_folders: Vec<PathBuf>,
+    /// The folders that actions see besides the system's.
+    pub folders: FolderFlags,
     /// Features of actions that are off by default.
     pub actions: ActionFlags,
     /// Which images actions run in.
@@ -181,7 +181,7 @@ impl Settings {
         let sandbox = sandbox(flags)?;
         let sandbox_network = sandbox_network(flags)?;
         let cache_dir = cache_dir(flags, machine)?;
-        let sandbox_folders = folders::parse(&flags.sandbox_folder, &cache_dir)?;
+        let folders = FolderFlags::parse(flags, &cache_dir)?;
         let (node_name, default_name) = node_name(flags, &cache_dir, machine)?;
         Ok(Self {
             listen: SocketAddr::new(host, port),
@@ -199,7 +199,7 @@ impl Settings {
             platform: platform(&flags.platform)?,
             sandbox,
             sandbox_network,
-            sandbox_folders,
+            folders,
             actions: ActionFlags::parse(flags)?,
             images: ImageFlags::parse(flags)?,
             hard_link_inputs: hard_link_inputs(flags)?,
@@ -234,6 +234,14 @@ impl Settings {
     fn checked(mut self, flags: &Flags) -> Result<Self, Refusal> {
         check_contradictions(flags, &self)?;
         network::check(&self)?;
+        let named =
+            self.placement.pools.iter().filter(|pool| !pool.eq_ignore_ascii_case("default"));
+        self.platform.extend(named.map(|pool| (POOL.to_owned(), pool.clone())));
+        self.platform.sort();
+        self.platform.dedup();
+        if self.actions.reuse.is_some() && !self.folders.caches.is_empty() {
+            self.notes.push("--reuse does not apply to the actions that this worker runs, because it has --sandbox_cache".into());
+        }
         self.notes.extend(oversize::cache_size(self.cache_size_bytes, &self.cache_dir));
         self.notes.extend(oversize::memory(self.memory_bytes, self.machine_memory_bytes));
         Ok(self)
@@ -279,10 +287,12 @@ impl Settings {
                 SandboxChoice::Namespaces => Mode::Namespaces,
                 SandboxChoice::None => Mode::None,
             },
-            extra_system_folders: self.sandbox_folders.clone(),
+            extra_system_folders: self.folders.shown.clone(),
+            image_folders: self.folders.in_images.clone(),
+            cache_points: self.folders.caches.clone(),
             hidden: self.hidden_paths(),
             forbids_network: self.forbids_network(),
-            devices: self.actions.devices.clone(),
+            devices: [&*self.actions.devices, &self.actions.resource_devices].concat(),
             nested_namespaces: self.actions.nested_namespaces,
             top_layers: self.actions.layer_flags().is_some(),
             ..bbb_sandbox::Config::new(folder.to_owned())
@@ -338,6 +348,11 @@ fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), Refusa
         return refuse(
             "--sandbox=none cannot block network access: use --sandbox=namespaces or leave out \
              --sandbox_network=false",
+        );
+    }
+    if settings.sandbox == SandboxChoice::None && !settings.folders.caches.is_empty() {
+        return refuse(
+            "--sandbox_cache needs a sandbox: with --sandbox=none, actions share the host's folders",
         );
     }
     let are_inputs_the_root = |(name, value): &(String, String)| name == INPUT_ROOT && value == "/";

@@ -193,11 +193,7 @@ fn each_value_is_parsed() {
         ("--sandbox=none", |s| format!("{:?}", s.sandbox), "None"),
         ("--hard_link_inputs", |s| s.hard_link_inputs.to_string(), "true"),
         ("--sandbox_network", |s| s.sandbox_network.to_string(), "true"),
-        (
-            "--sandbox_folder=/usr/share",
-            |s| s.sandbox_folders[0].display().to_string(),
-            "/usr/share",
-        ),
+        ("--sandbox_folder=/usr/share", |s| s.folders.shown[0].display().to_string(), "/usr/share"),
         ("--action_timeout=1h30m", |s| s.action_timeout.as_secs().to_string(), "5400"),
         ("--action_timeout=1.5s", |s| s.action_timeout.as_millis().to_string(), "1500"),
         ("--drain_timeout=0", |s| s.drain_timeout.as_secs().to_string(), "0"),

@@ -2,7 +2,7 @@
 
 use super::{machine::Machine, raw::Flags, refusal::Refusal, settings::Settings, sources::Origin};
 
-const WORKER_FLAGS: [&str; 22] = [
+const WORKER_FLAGS: [&str; 25] = [
     "cache_dir",
     "cache_size",
     "config",
@@ -10,6 +10,7 @@ const WORKER_FLAGS: [&str; 22] = [
     "download_concurrency",
     "drain_timeout",
     "hard_link_inputs",
+    "image_folder",
     "log_format",
     "loglevel",
     "memory",
@@ -17,9 +18,11 @@ const WORKER_FLAGS: [&str; 22] = [
     "node_name",
     "persistent_workers",
     "platform",
+    "pool",
     "preemptible",
     "print_config",
     "sandbox",
+    "sandbox_cache",
     "sandbox_device",
     "sandbox_folder",
     "sandbox_nested_namespaces",

@@ -62,6 +62,8 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &POLICY_REFUSED,
     &POLICIES_DIFFER,
     &NO_SANDBOX,
+    &SHARED_PORTS,
+    &MIXED_ARCHITECTURES,
 ];
 
 pub(crate) const DISK_FAILING: FindingKind = FindingKind {
@@ -187,7 +189,7 @@ pub(crate) const TOOLS_DIFFER: FindingKind = FindingKind {
     state: HealthState::Degraded("tools differ"),
     severity: Severity::Warning,
     title: "Workers of one pool have different tools, so the result of an action without an image depends on its worker",
-    remedy: "Give them the same --default_image, or install the same packages and restart them, or part them by --platform=Pool=NAME.",
+    remedy: "Give them the same --default_image, or install the same packages and restart them, or part them by --pool=NAME.",
 };
 
 pub(crate) const WORKER_OUT: FindingKind = FindingKind {
@@ -260,6 +262,24 @@ pub(crate) const NO_SANDBOX: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "Actions run without a sandbox on {nodes}, so they can read and change all that the node can",
     remedy: "Allow user namespaces as that node's startup summary or status says, and restart it. --sandbox=none accepts the risk.",
+};
+
+pub(crate) const SHARED_PORTS: FindingKind = FindingKind {
+    bit: 1 << 29,
+    id: "shared_ports",
+    state: HealthState::Degraded("shared ports"),
+    severity: Severity::Warning,
+    title: "Actions that ask for ports of their own get the host's on {nodes}, so a test can talk to another test's server",
+    remedy: "The worker needs namespaces, slirp4netns on its PATH, and access to /dev/net/tun. The next such action tries again.",
+};
+
+pub(crate) const MIXED_ARCHITECTURES: FindingKind = FindingKind {
+    bit: 1 << 30,
+    id: "mixed_architectures",
+    state: HealthState::Degraded("mixed architectures"),
+    severity: Severity::Warning,
+    title: "Workers of one pool have different architectures, so an action that names no Arch can run on either",
+    remedy: "Give the workers of each further architecture a --pool=NAME, and name that Pool in their actions.",
 };
 
 #[cfg(test)]

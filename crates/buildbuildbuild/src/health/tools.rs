@@ -1,11 +1,11 @@
-//! Finds workers that get the same actions but have different tools, and those that the scheduler has taken out.
+//! Finds workers that get the same actions but have different tools or architectures, and those that the scheduler has taken out.
 //! Only the scheduling node knows them all.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use bbb_platform::{
-    ADMITTED_BY, EXTERNAL,
-    names::{ANY_IMAGE, DEVICE, IMAGE},
+    ADMITTED_BY, EXTERNAL, UNIQUE_EXEC_ROOT, counted,
+    names::{ANY_IMAGE, ARCH, DEVICE, IMAGE, ISA, OS_FAMILY, USE_ENTRYPOINT},
 };
 use bbb_scheduler::WorkerOffer;
 use tokio::time::sleep;
@@ -23,8 +23,9 @@ pub(super) async fn watch(work: Work, health: NodeHealth) {
     loop {
         sleep(CHECK_EVERY).await;
         let workers = work.scheduled_here().await.unwrap_or_default().workers;
-        let active = workers.iter().filter(|worker| !worker.draining);
-        health.report(&kinds::TOOLS_DIFFER, difference(active.map(|worker| &worker.offer)));
+        let active = workers.iter().filter(|worker| !worker.draining).map(|worker| &worker.offer);
+        health.report(&kinds::TOOLS_DIFFER, difference(active.clone()));
+        health.report(&kinds::MIXED_ARCHITECTURES, mixed_architectures(active));
         let out = workers
             .iter()
             .filter_map(|it| Some(format!("{}: {}", it.offer.name, it.trouble.as_ref()?)));
@@ -41,8 +42,9 @@ fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> Option<Strin
     for offer in offers.filter(|offer| !offer.tools.is_empty()) {
         // Workers that differ only in these still get the same actions.
         let labels = offer.platform.iter().filter(|pair| {
-            ![DEVICE, ADMITTED_BY].contains(&pair.0)
-                && ![(IMAGE, ANY_IMAGE), EXTERNAL].contains(pair)
+            ![DEVICE, ADMITTED_BY, ISA, USE_ENTRYPOINT].contains(&pair.0)
+                && counted::named(pair.0).is_none()
+                && ![(IMAGE, ANY_IMAGE), EXTERNAL, UNIQUE_EXEC_ROOT].contains(pair)
         });
         pools
             .entry(labels.collect())
@@ -57,6 +59,34 @@ fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> Option<Strin
         others => format!("{} and {others} more have {tools}", names[0]),
     });
     Some(groups.collect::<Vec<_>>().join("; "))
+}
+
+/// Describes the first two workers that can get the same action and have different architectures.
+fn mixed_architectures<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> Option<String> {
+    let mut first_of_pool = BTreeMap::new();
+    for offer @ WorkerOffer { platform, name, .. } in offers {
+        let value = |wanted| {
+            platform
+                .iter()
+                .find(|(name, _)| name.eq_ignore_ascii_case(wanted))
+                .map(|(_, value)| value)
+        };
+        let Some(architecture) = value(ARCH) else { continue };
+        // A Mac gets no action that names neither its system nor its pool.
+        let is_mac = platform.satisfies((OS_FAMILY, "macos"));
+        for pool in platform.served_pools() {
+            let key = (pool, is_mac && pool.is_empty(), value(ADMITTED_BY));
+            let (first, its_architecture) =
+                *first_of_pool.entry(key).or_insert((name, architecture));
+            if !offer.satisfies((ARCH, its_architecture)) {
+                let pool = if pool.is_empty() { "default" } else { pool };
+                return Some(format!(
+                    "in the pool {pool}, {first} is {its_architecture} and {name} is {architecture}"
+                ));
+            }
+        }
+    }
+    None
 }
 
 #[cfg(test)]

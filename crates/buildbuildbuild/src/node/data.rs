@@ -19,11 +19,13 @@ use bbb_tracker::Tracker;
 
 use crate::{
     distrust::{ColdTools, Cutoff, CutoffStore},
+    exec_root::{self, CacheExecRoot, ExecRootChoice},
     flags::{BucketFlags, Settings, remember_default_cache_size},
     groups::Groups,
     insight::Insight,
     membership::Membership,
     memory::MemorySplit,
+    stored_setting::StoredSetting,
 };
 
 /// The open stores of a node.
@@ -59,7 +61,13 @@ impl NodeData {
         groups: &Groups,
     ) -> anyhow::Result<Self> {
         let membership = join_cluster(settings, bound, bucket.as_ref(), memory, groups).await?;
+        let is_new_folder = bucket.is_none() && !Disk::exists(&settings.cache_dir);
         let disk = open_disk(settings, memory, &groups.disk).await?;
+        let exec_root = CacheExecRoot::open(
+            StoredSetting::new(exec_root::SETTING.0, bucket.as_ref(), &settings.cache_dir),
+            settings.actions.exec_root.or(is_new_folder.then_some(ExecRootChoice::Unique)),
+        )
+        .await?;
         let insight = Insight::start(
             settings,
             bucket.as_ref(),
@@ -98,6 +106,7 @@ impl NodeData {
             stored,
             writers,
             ColdTools::start(cold_tools, &groups.bucket),
+            exec_root,
             &groups.bucket,
         )
         .await?;
@@ -133,6 +142,8 @@ pub(super) async fn open_bucket(
         buffer_bytes: memory.bucket_bytes,
         index_bytes: memory.index_bytes,
         records_bytes: memory.results_bytes - memory.chunk_origins_bytes(),
+        initial_setting: (settings.actions.exec_root != Some(ExecRootChoice::Build))
+            .then_some(exec_root::SETTING),
         ..usual
     };
     let bucket = Bucket::open(bucket, tasks).await?;

@@ -8,9 +8,9 @@ use bbb_assets::Assets;
 use bbb_grpc::execution::Reruns;
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
-use bbb_platform::names::DEVICE;
+use bbb_platform::{implied_offers, names::DEVICE};
 use bbb_registry::Registries;
-use bbb_scheduler::{Demand, MAX_SLOTS, WorkerOffer, core::Limits};
+use bbb_scheduler::{Demand, MAX_SLOTS, Platform, WorkerOffer, core::Limits};
 use bbb_store::Instances;
 use bbb_telemetry::{Telemetry, TraceExporter};
 use bbb_tracker::Tracker;
@@ -147,6 +147,7 @@ fn start_tracking(
     let reruns = Reruns::new(
         Arc::clone(&instances),
         services::execution_settings(settings, work, data.identities.as_ref()),
+        Arc::clone(&data.cutoff) as _,
     );
     let cold_tools = Arc::clone(&data.cutoff.cold_tools);
     let withdraw = move |writer: &_, row: &_| cold_tools.add(writer, row);
@@ -262,8 +263,9 @@ pub(super) fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
     let slots = u32::try_from(settings.worker_slots)?;
     let devices =
         settings.actions.devices.iter().map(|path| (DEVICE.to_owned(), path.display().to_string()));
+    let given: Platform = settings.platform.iter().cloned().chain(devices).collect();
     Ok(WorkerOffer {
-        platform: settings.platform.iter().cloned().chain(devices).collect(),
+        platform: given.with(implied_offers(given.iter(), &settings.placement.pools)),
         tools: if slots > 0 { host_tools(Path::new("/usr")) } else { String::new() },
         prefetch: default_prefetch(slots),
         max_slots: if settings.has_auto_slots {

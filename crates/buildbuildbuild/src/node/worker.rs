@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use bbb_disk::Disk;
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
 use bbb_input_layer::{LayerCounts, LayerSettings, LayerStager};
-use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT};
+use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
 use bbb_sandbox::{Launched, Mode, Sandbox as _};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
@@ -88,6 +88,7 @@ pub(super) async fn start_executor(
     }
     let probe = sandbox.probe().clone();
     let namespace_refusal = sandbox.namespace_error().map(NamespaceRefusal::diagnose);
+    let bridge_trials = sandbox.bridge_trials();
     let images = match (&probe.overlay_refused, &settings.images.default) {
         (Some(why), Some(_)) => {
             anyhow::bail!("--default_image needs namespaces and overlays: {why}")
@@ -121,8 +122,14 @@ pub(super) async fn start_executor(
     let local = local
         .wrap(|stager| ImageStager::new(LayerStager::new(stager, layers), images), |runner| runner);
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
-    let capabilities =
-        WorkerCapabilities { probe, namespace_refusal, staging_choice, layer_refused, folder };
+    let capabilities = WorkerCapabilities {
+        probe,
+        namespace_refusal,
+        bridge_trials,
+        staging_choice,
+        layer_refused,
+        folder,
+    };
     Ok(StartedWorker { executor, offer, capabilities, unpacked, persistent, layer_counts })
 }
 
@@ -146,10 +153,9 @@ async fn layer_settings(
     // Without a bucket, all inputs are on this machine.
     let is_lazy = settings.actions.lazy_inputs && settings.bucket.is_some();
     let lazy = is_lazy.then(|| Arc::clone(disk) as _);
-    (
-        LayerSettings { records: settings.actions.reuse.is_some(), lazy, counts: Arc::default() },
-        None,
-    )
+    // What a command reads from a cache is not recorded, so its result could not be reused.
+    let records = settings.actions.reuse.is_some() && settings.folders.caches.is_empty();
+    (LayerSettings { records, lazy, counts: Arc::default() }, None)
 }
 
 fn worker_settings(
@@ -171,6 +177,7 @@ fn worker_settings(
     worker.input_root = (settings.platform.iter())
         .find(|(name, _)| name == INPUT_ROOT)
         .map(|(_, path)| path.into());
+    worker.cache_points.clone_from(&settings.folders.caches);
     worker.keep = match settings.keep_exec_root {
         KeepExecRoot::Never => Keep::None,
         KeepExecRoot::Failed => Keep::Failed,
@@ -182,7 +189,7 @@ fn worker_settings(
 /// Adds what only the sandbox's trials have shown.
 fn offer_with(offer: &WorkerOffer, images: Option<&Images>) -> WorkerOffer {
     let Some(images) = images else { return offer.clone() };
-    let platform = offer.platform.iter().chain([(IMAGE, ANY_IMAGE)]);
+    let platform = offer.platform.iter().chain([(IMAGE, ANY_IMAGE), (USE_ENTRYPOINT, "true")]);
     WorkerOffer {
         platform: platform.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         tools: images.default.as_ref().unwrap_or(&offer.tools).clone(),

@@ -66,7 +66,7 @@ fn demand(snapshot: &Snapshot, pool: &str) -> SlotDemand {
     let is_idle = |worker: &&WorkerState| {
         worker.busy == 0
             && !worker.draining
-            && (pool.is_empty() || pools(worker.offer.platform.iter()).any(|it| it == pool))
+            && worker.offer.platform.served_pools().any(|it| it == pool)
     };
     let idle_workers =
         snapshot.workers.iter().filter(is_idle).map(|worker| worker.offer.name.clone()).collect();

@@ -27,7 +27,7 @@ pub(crate) fn sandbox_remedy(error: &StartError, settings: &Settings) -> (&'stat
             "Let a group other than root read and write the device, and add the node's user to that group unless it is root.".into(),
         ),
         StartError::Show { .. } => (
-            "--sandbox_folder",
+            if settings.folders.in_images.is_empty() { "--sandbox_folder" } else { "--sandbox_folder or --image_folder" },
             "Name a folder outside the node's own that every user may reach and read; a node that is root runs \
              actions as another user.".into(),
         ),
@@ -37,6 +37,9 @@ pub(crate) fn sandbox_remedy(error: &StartError, settings: &Settings) -> (&'stat
         ),
         _ if settings.forbids_network() => {
             ("--platform=network=off needs namespaces", NamespaceRefusal::diagnose(error).remedy)
+        }
+        _ if !settings.folders.caches.is_empty() => {
+            ("--sandbox_cache needs namespaces", NamespaceRefusal::diagnose(error).remedy)
         }
         _ => ("--sandbox", NamespaceRefusal::diagnose(error).remedy),
     }
@@ -49,6 +52,8 @@ pub struct WorkerCapabilities {
     pub probe: Probe,
     /// Why actions have no sandbox, unless `--sandbox=none` has asked for that.
     pub(crate) namespace_refusal: Option<NamespaceRefusal>,
+    /// See [`bbb_sandbox::Launched::bridge_trials`].
+    pub(crate) bridge_trials: tokio::sync::watch::Receiver<Option<Result<(), String>>>,
     /// How inputs are staged.
     pub staging_choice: StagingChoice,
     /// Why the FUSE layer does not work, if a flag needs it.
@@ -148,7 +153,7 @@ impl WorkerCapabilities {
             }
             KeepExecRoot::All => format!("; all exec roots are kept in {folder}/kept"),
         };
-        let shown = match settings.sandbox_folders.as_slice() {
+        let shown = match settings.folders.shown.as_slice() {
             [] => String::new(),
             folders => {
                 let folders: Vec<_> =

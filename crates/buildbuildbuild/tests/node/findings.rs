@@ -14,7 +14,7 @@ use crate::{
 const BINARY: &str = env!("CARGO_BIN_EXE_buildbuildbuild");
 
 /// The exit code and the output of `status --check`.
-fn check(node: &Node, flags: &[&str]) -> (Option<i32>, String) {
+pub(crate) fn check(node: &Node, flags: &[&str]) -> (Option<i32>, String) {
     let line = ["status", "--check", "--server", node.address()];
     let output = Command::new(BINARY).args(line).args(flags).output().unwrap();
     (output.status.code(), String::from_utf8(output.stdout).unwrap())

@@ -3,7 +3,10 @@
 use bbb_reapi::proto::reapi::{self, ExecuteRequest, execution_client::ExecutionClient};
 use tonic::Code;
 
-use crate::rig::{Files, Node};
+use crate::{
+    findings::check,
+    rig::{Files, Node},
+};
 
 /// Uploads a script with properties written as `name=value name=value`.
 pub(crate) async fn action(node: &Node, properties: &str, script: &str) -> ExecuteRequest {
@@ -16,7 +19,7 @@ pub(crate) async fn action(node: &Node, properties: &str, script: &str) -> Execu
     node.upload(&Files::new(), script, action).await
 }
 
-async fn stdout(node: &Node, properties: &str, script: &str) -> String {
+pub(crate) async fn stdout(node: &Node, properties: &str, script: &str) -> String {
     let done = node.execute(action(node, properties, script).await).await;
     assert_eq!(done.code, 0, "{done:?}");
     done.stdout
@@ -27,7 +30,7 @@ async fn runs_actions_with_the_properties_of_other_servers() {
     bbb_skip::needs!(Sandbox);
     let node = Node::start(&[]).await;
     let hints = "OSFamily=Linux Pool=default dockerPrivileged=False persistentWorkerKey=ab \
-                 unixUID=1000 dockerUser=build container-registry-password=x";
+                 resources:cpu=1 resources:memory=100 unixUID=1000 dockerUser=build container-registry-password=x";
     assert_eq!(stdout(&node, hints, "id -u; id -un").await, "1000\nbuild\n");
     let uses_32_mib = "dd if=/dev/zero bs=32M count=1 | wc -c";
     assert_eq!(stdout(&node, "EstimatedMemory=4M", uses_32_mib).await, "33554432\n");
@@ -96,7 +99,7 @@ async fn network_property_overrides_the_default_of_the_worker() {
     for default in [false, true] {
         let node = Node::start(&[&format!("--sandbox_network={default}")]).await;
         for (property, expected) in
-            [("", default), ("dockerNetwork=standard", true), ("network=Off", false)]
+            [("", default), ("dockerNetwork=host", true), ("network=Off", false)]
         {
             let seen = stdout(&node, property, "readlink /proc/self/ns/net").await;
             assert_eq!(host.as_os_str() == seen.trim(), expected, "{default} {property}");
@@ -153,4 +156,87 @@ async fn secrets_appear_in_no_refusal_page_or_log() {
     for text in pages.into_iter().chain([refusal.message, node.log()]) {
         assert!(!text.is_empty() && !text.contains("hunter"), "{text}");
     }
+}
+
+#[tokio::test]
+async fn a_bridged_action_has_its_own_ports_or_is_told_that_it_has_not() {
+    bbb_skip::needs!(Root, Sandbox, Program("slirp4netns"));
+    let programs = tempfile::tempdir().unwrap();
+    let path = format!("PATH={}", programs.path().display());
+    let line = ["env", &path, env!("CARGO_BIN_EXE_buildbuildbuild")];
+    let node = Node::start_by(&line, tempfile::tempdir().unwrap(), &["--reuse=on"]).await;
+    assert_eq!(check(&node, &[]).0, Some(0), "no action has asked yet");
+    let port = node.address().rsplit(':').next().unwrap();
+    let script =
+        format!("python3 -c 'import socket; socket.create_server((\"127.0.0.1\", {port}))'");
+    let request = action(&node, "dockerNetwork=standard", &script).await;
+
+    let done = node.execute(request.clone()).await;
+    assert!(done.stderr.contains("Address already in use"), "{done:?}");
+    assert!(
+        done.message.starts_with("shared the host's ports") && done.message.contains("PATH"),
+        "{done:?}"
+    );
+    node.await_text("/healthz", "shared ports").await;
+
+    let installed = std::env::split_paths(&std::env::var_os("PATH").unwrap())
+        .map(|it| it.join("slirp4netns"))
+        .find(|it| it.exists());
+    std::os::unix::fs::symlink(installed.unwrap(), programs.path().join("slirp4netns")).unwrap();
+    let done = node.execute(request).await;
+    assert_eq!((done.code, &*done.message), (0, ""), "{done:?}");
+    assert_eq!(check(&node, &[]).0, Some(0));
+}
+
+#[tokio::test]
+async fn a_worker_with_a_pool_takes_no_other_action_and_one_without_is_a_finding() {
+    let bucket = tempfile::tempdir().unwrap();
+    let flags = ["--pool=big", "--platform=Arch=s390x", "--node_name=big"];
+    let node = Node::start_member(bucket.path(), &flags).await;
+    assert_eq!(stdout(&node, "Pool=big ISA=s390x", "echo ran").await, "ran\n");
+    let refusal =
+        node.response(action(&node, "Pool=default", "true").await).await.unwrap().status.unwrap();
+    assert!(
+        refusal.message.ends_with("it has --pool, and the action names no Pool"),
+        "{refusal:?}"
+    );
+
+    let _plain = Node::start_member(bucket.path(), &[&node.join_flag(), "--node_name=plain"]).await;
+    let scale = node.await_text("/api/v1/scale", "plain").await;
+    assert!(scale.contains("\"slots\":1,") && !scale.contains("big"), "{scale}");
+
+    let flags =
+        [&node.join_flag(), "--platform=Pool=big", "--platform=Arch=s390x", "--node_name=shared"];
+    let _shared = Node::start_member(bucket.path(), &flags).await;
+    node.await_text("/status", "different architectures").await;
+}
+
+#[tokio::test]
+async fn actions_that_run_together_get_different_devices_of_a_resource() {
+    bbb_skip::needs!(Root, Sandbox);
+    let folder = tempfile::tempdir_in("/dev").unwrap();
+    let make = "chmod 755 . && for name in a b ctl; do mknod -m 666 $name c 1 5; done";
+    assert!(
+        std::process::Command::new("sh")
+            .args(["-c", make])
+            .current_dir(&folder)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let dev = folder.path().display();
+    let offer = format!("--platform=resources:gpu={dev}/a+{dev}/ctl,{dev}/b+{dev}/ctl");
+    let node = Node::start(&[&offer, "--worker_slots=4", "--sandbox_cache=/tmp/met"]).await;
+    let meeting = async |own: u8, other: u8| {
+        let script = format!(
+            "touch /tmp/met/{own}; until [ -e /tmp/met/{other} ]; do sleep 0.05; done; ls {dev}"
+        );
+        stdout(&node, "resources:gpu=1", &script).await
+    };
+    let mut seen = <[_; 2]>::from(tokio::join!(meeting(1, 2), meeting(2, 1)));
+    seen.sort();
+    assert_eq!(seen, ["a\nctl\n", "b\nctl\n"]);
+    let list = format!("ls {dev} || echo none");
+    assert_eq!(stdout(&node, "resource:GPU=2", &list).await, "a\nb\nctl\n");
+    assert_eq!(stdout(&node, "resources:gpu=0", &list).await, "none\n");
 }

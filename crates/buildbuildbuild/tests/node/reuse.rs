@@ -250,7 +250,7 @@ async fn a_result_that_the_layer_has_changed_is_a_wrong_reuse_in_both_modes() {
 #[tokio::test]
 async fn a_wrong_reuse_is_withdrawn_and_its_command_stopped_on_all_nodes() {
     bbb_skip::needs!(Sandbox, Fuse);
-    const SCRIPT: &str = "grep -c ' /build overlay ' /proc/mounts >rig.out; true";
+    const SCRIPT: &str = "grep -c ' /bbb-exec-root overlay ' /proc/mounts >rig.out; true";
     let bucket = tempfile::tempdir().unwrap();
     let first = Node::start_member(bucket.path(), &["--reuse=on", "--node_name=a"]).await;
     let flags = ["--reuse=on", "--node_name=b", "--worker_slots=0", &first.join_flag()];

@@ -65,7 +65,7 @@ fn count(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-fn platform(properties: Vec<proto::Property>) -> Platform {
+fn platform(properties: impl IntoIterator<Item = proto::Property>) -> Platform {
     properties.into_iter().map(|property| (property.name, property.value)).collect()
 }
 
@@ -116,7 +116,8 @@ impl Read<proto::Submission> for Submission {
         Ok(Self {
             key: key(&message.instance_name, message.action.as_ref(), message.restrictions)?,
             mergeable: message.mergeable,
-            requirement: platform(message.requirement),
+            requirement: platform(message.requirement.into_iter().chain(message.exclusive_devices)),
+            trust_epoch: message.trust_epoch,
             timeout: Duration::from_millis(message.timeout_ms),
             priority: message.priority,
             invocation: message.invocation.into(),

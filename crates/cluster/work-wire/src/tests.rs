@@ -57,6 +57,7 @@ fn submission() -> Submission {
         may_repeat: true,
         runs_once: true,
         layer_use: bbb_scheduler::LayerUse::Never,
+        trust_epoch: 7,
         after: vec![bbb_scheduler::Kind(u64::MAX)],
         share: bbb_scheduler::Share { name: "token:ci".into(), weight: 3, max_slots: 4 },
         registry_login: Some(Arc::new(bbb_scheduler::RegistryLogin {

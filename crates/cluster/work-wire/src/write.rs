@@ -94,12 +94,16 @@ impl From<Demand> for proto::Demand {
 impl From<&Submission> for proto::Submission {
     fn from(submission: &Submission) -> Self {
         let part = |part: &InputPart| proto::InputPart { key: part.key, bytes: part.bytes };
+        let (exclusive_devices, requirement) = (properties(&submission.requirement).into_iter())
+            .partition(|property| property.name == bbb_scheduler::EXCLUSIVE_DEVICE);
         Self {
             instance_name: submission.key.instance.to_string(),
             action: Some(digest(submission.key.action)),
             restrictions: restrictions(&submission.key.restrictions),
             mergeable: submission.mergeable,
-            requirement: properties(&submission.requirement),
+            requirement,
+            exclusive_devices,
+            trust_epoch: submission.trust_epoch,
             timeout_ms: ms(submission.timeout),
             priority: submission.priority,
             invocation: submission.invocation.to_string(),

@@ -12,7 +12,7 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_platform::{
-    names::{IMAGE, INPUT_ROOT, REGISTRY_PASSWORD, REGISTRY_USERNAME},
+    names::{IMAGE, INPUT_ROOT, REGISTRY_PASSWORD, REGISTRY_USERNAME, USE_ENTRYPOINT},
     redacted,
 };
 use bbb_reapi::{Invalid, Properties};
@@ -205,6 +205,7 @@ impl Ready {
     async fn add_to(self, prepared: &mut Prepared, pull: &Pull) -> Result<(), Error> {
         let Self { image, files, was_awaited } = self;
         let options = &prepared.loaded.options;
+        let entrypoint = if options.uses_entrypoint { entrypoint(&image)? } else { Vec::new() };
         if let Some(point) = &options.input_root {
             check_mount_point(files.path(), Path::new(point))?;
         }
@@ -222,10 +223,21 @@ impl Ready {
             pinned: image.pinned.clone(),
             files: files.path().to_owned(),
             environment: files.environment(prepared.user.uid, &image.environment),
+            entrypoint,
             guard: Arc::new(files),
         };
         prepared.set_image(staged).await
     }
+}
+
+fn entrypoint(image: &Image) -> Result<Vec<String>, Error> {
+    image.entrypoint.clone().ok_or_else(|| {
+        Error::Refused(format!(
+            "{USE_ENTRYPOINT}: the entry point of {} is malformed, or only a node of 0.2.0 has read \
+             the image; that needs an upgraded cluster and one answer from the registry",
+            image.pinned
+        ))
+    })
 }
 
 /// The client's login: from its headers, or else from the action's properties.

@@ -38,6 +38,9 @@ pub enum Error {
     /// The [`crate::TopLayer`] stopped answering, so the command may have missed inputs.
     #[error("the FUSE layer of the inputs ended while the command ran")]
     TopLayer(#[source] io::Error),
+    /// The command lost its [`crate::Network::Bridge`].
+    #[error("slirp4netns ended while the command ran")]
+    BridgeLost,
 }
 
 /// The sandbox cannot start on this machine with this configuration.

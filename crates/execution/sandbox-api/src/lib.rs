@@ -26,8 +26,9 @@ pub use error::{Error, StartError};
 pub use probe::{Actor, Capabilities, Enforced, Enforcement, Probe};
 pub use removal::remove_tree;
 pub use request::{
-    DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot, Limits,
-    Request, Staging, Status, TopLayer, Uncovered, Usage, User, is_mount_point, is_plain,
+    CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot,
+    Limits, Network, Request, Staging, Status, TopLayer, UNIQUE_MOUNT_POINT, Uncovered, Usage,
+    User, below_exec_root, is_mount_point, is_plain,
 };
 pub use spawned::{Control, OpenFolders, Process, Sample, Spawned};
 pub use view::{FileKind, Origin, View, ViewEntry, ViewError};
@@ -54,6 +55,11 @@ pub trait Sandbox: Send + Sync {
     /// If the request is invalid, the pipes cannot be created, no launcher can be started, or the sandbox lacks
     /// [`Capabilities::suspends_commands`]. [`Process::wait`] reports all later failures.
     async fn spawn(&self, request: Request) -> Result<Spawned, Error>;
+
+    /// Why commands cannot have [`Network::Bridge`], in lowercase words for people. `None` if they can.
+    async fn bridge_refusal(&self) -> Option<String> {
+        Some("the worker runs actions without namespaces".into())
+    }
 
     /// The features detected at startup.
     fn probe(&self) -> &Probe;

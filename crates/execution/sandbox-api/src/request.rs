@@ -17,6 +17,17 @@ use crate::{Error, serde_paths};
 /// The default mount point of an exec root.
 pub const DEFAULT_MOUNT_POINT: &str = "/build";
 
+/// A mount point that no ordinary text contains, so that tools can replace it wherever it occurs.
+/// [`DEFAULT_MOUNT_POINT`] is a symlink to an exec root there.
+pub const UNIQUE_MOUNT_POINT: &str = "/bbb-exec-root";
+
+/// The rest of an absolute `path` that leads into the exec root at `mount_point`.
+pub fn below_exec_root<'a>(path: &'a Path, mount_point: &Path) -> Option<&'a Path> {
+    let has_link = mount_point == Path::new(UNIQUE_MOUNT_POINT);
+    let through_link = path.strip_prefix(DEFAULT_MOUNT_POINT).ok().filter(|_| has_link);
+    path.strip_prefix(mount_point).ok().or(through_link)
+}
+
 /// The `PATH` of a command whose environment has none. Without one, `gcc` does not find `ld`.
 pub const DEFAULT_SEARCH_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
@@ -55,8 +66,10 @@ pub struct Request {
     pub stdout: PathBuf,
     /// An existing file to which stderr is appended; may be the same.
     pub stderr: PathBuf,
-    /// Whether the action sees the host's network; loopback is there always.
-    pub network: bool,
+    /// What the command can reach.
+    pub network: Network,
+    /// Writable folders that outlive the command. Require namespaces.
+    pub caches: Vec<CacheMount>,
     /// After this the whole tree gets SIGTERM, and SIGKILL after `grace`; none if `None`.
     pub timeout: Option<Duration>,
     /// Time between SIGTERM and SIGKILL.
@@ -92,7 +105,8 @@ impl Request {
             temporary,
             stdout,
             stderr,
-            network: false,
+            network: Network::Loopback,
+            caches: Vec::new(),
             timeout: None,
             grace: DEFAULT_GRACE,
             limits: Limits::default(),
@@ -167,6 +181,29 @@ pub fn is_plain(path: &Path, is_absolute: bool) -> bool {
     (!is_absolute || parts.next() == Some(Component::RootDir))
         && parts
             .all(|part| matches!(part, Component::Normal(name) if !name.as_bytes().contains(&0)))
+}
+
+/// The network of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Network {
+    /// Only a loopback interface of its own.
+    Loopback,
+    /// Ports of its own, and connections to whatever the host reaches. Only for
+    /// [`crate::Sandbox::run`], and unless there is a [`crate::Sandbox::bridge_refusal`].
+    Bridge,
+    /// The host's, with its ports.
+    Host,
+}
+
+/// A folder of the caller that a command can write to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CacheMount {
+    /// Where it is on the host.
+    #[serde(with = "serde_paths::path")]
+    pub folder: PathBuf,
+    /// Where the command sees it: one of the points that the sandbox was started with.
+    #[serde(with = "serde_paths::path")]
+    pub point: PathBuf,
 }
 
 /// An unpacked container image, and the folders of an overlay that takes an action's changes to it.

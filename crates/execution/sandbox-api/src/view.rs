@@ -306,9 +306,9 @@ fn entry(entry_stat: EntryStat, origin: Origin) -> ViewEntry {
 fn push_front(remaining: &mut VecDeque<OsString>, path: &Path, mount_point: Option<&Path>) -> bool {
     let relative = match (path.is_absolute(), mount_point) {
         (false, _) => path,
-        (true, Some(mount_point)) => match path.strip_prefix(mount_point) {
-            Ok(relative) => relative,
-            Err(_) => return false,
+        (true, Some(mount_point)) => match crate::below_exec_root(path, mount_point) {
+            Some(relative) => relative,
+            None => return false,
         },
         (true, None) => return false,
     };

@@ -10,6 +10,7 @@ use crate::streams::NoStream;
 pub(crate) enum Step {
     BindFolder,
     BlockSignals,
+    Bridge,
     ChangeIdentity,
     ChildSubreaper,
     CloseDescriptors,
@@ -25,6 +26,7 @@ pub(crate) enum Step {
     Loopback,
     MountAttributes,
     MountDevpts,
+    MountExtra,
     MountImage,
     MountOverlay,
     MountPlain,
@@ -62,6 +64,7 @@ impl Step {
         match self {
             Step::BindFolder => "bind-mount a node folder for the launcher",
             Step::BlockSignals => "block signals",
+            Step::Bridge => "connect the network namespace",
             Step::ChangeIdentity => "change user and group",
             Step::ChildSubreaper => "become a child subreaper",
             Step::CloseDescriptors => "mark descriptors close-on-exec",
@@ -77,6 +80,7 @@ impl Step {
             Step::Loopback => "bring the loopback interface up",
             Step::MountAttributes => "change attributes of a mount",
             Step::MountDevpts => "mount /dev/pts",
+            Step::MountExtra => "mount a folder for the action",
             Step::MountImage => "mount the overlay of the image",
             Step::MountOverlay => "mount the overlay of the exec root",
             Step::MountPlain => "mount the plain exec root",

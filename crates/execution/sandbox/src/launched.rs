@@ -3,27 +3,28 @@
 //!
 //! An *order* is a request as it is sent to the launcher, and a `Link` is the connection to one launcher.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
+use tokio::sync::watch;
 
+use crate::bridge::Bridge;
 use crate::hidden::{HiddenPaths, HidingPlan};
+use crate::init_socket::InitSocket;
 use crate::launcher;
 use crate::link::Link;
 use crate::message::{Call, Features, Order, Settings};
 use crate::process::{self, Submitted};
-use crate::top_layer::DeviceSocket;
 use crate::trial::Trial;
+use crate::validation::{is_covered, validate, validate_features};
 use crate::wire;
 use crate::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
-use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_mount_point, is_plain};
-use crate::{DEFAULT_SEARCH_PATH, ExecRoot, Exit, Request, Staging, Status, User};
+use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_plain};
+use crate::{DEFAULT_SEARCH_PATH, Exit, Network, Request, Staging, Status};
 use crate::{Error, StartError};
 
 /// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
@@ -33,6 +34,9 @@ pub struct Launched {
     settings: Settings,
     probe: Probe,
     namespace_error: Option<StartError>,
+    /// The outcome of the last trial of a bridge. After a success there is no other, so that a
+    /// passing fault cannot put an action on the host's ports.
+    bridge_trial: watch::Sender<Option<Result<(), String>>>,
     /// The next order id. Ids are never reused, so a late report cannot match another order.
     next: AtomicU64,
     current: tokio::sync::Mutex<CurrentLauncher>,
@@ -57,7 +61,12 @@ pub async fn start(config: Config) -> Result<Launched, StartError> {
         Mode::None if config.forbids_network => {
             Err(StartError::Config("forbidding the network requires namespaces".into()))
         }
-        Mode::Auto if config.forbids_network => Launched::with(config, true).await,
+        Mode::None if !config.cache_points.is_empty() => {
+            Err(StartError::Config("caches require namespaces".into()))
+        }
+        Mode::Auto if config.forbids_network || !config.cache_points.is_empty() => {
+            Launched::with(config, true).await
+        }
         Mode::None => Launched::with(config, false).await,
         Mode::Namespaces => Launched::with(config, true).await,
         Mode::Auto => match Launched::with(config.clone(), true).await {
@@ -80,6 +89,7 @@ fn check(config: &Config) -> Result<(), StartError> {
         .folders
         .iter()
         .chain(&config.extra_system_folders)
+        .chain(&config.cache_points)
         .chain(&config.devices)
         .find(|folder| !is_plain(folder, true))
     {
@@ -104,6 +114,8 @@ impl Launched {
                 .chain(config.extra_system_folders.iter().cloned())
                 .collect(),
             required_folders: config.extra_system_folders.clone(),
+            image_folders: config.image_folders.clone(),
+            cache_points: config.cache_points.clone(),
             hidden_paths: HiddenPaths::default(),
             devices: config.devices.clone(),
             nested_namespaces: config.nested_namespaces,
@@ -129,6 +141,7 @@ impl Launched {
                 notes: features.notes.clone(),
             },
             namespace_error: None,
+            bridge_trial: watch::Sender::new(None),
             next: AtomicU64::new(1),
             current: tokio::sync::Mutex::new(current),
         };
@@ -164,9 +177,7 @@ impl Launched {
             self.config.folders[0].join(format!(".sandbox-trial-{}-{number}", std::process::id()));
         let outcome = match trial.stage(&folder) {
             // Unchecked: an unrelated out-of-memory kill must not turn off overlays or namespaces.
-            Ok(request) => {
-                async { self.submit(request, Vec::new()).await?.wait_unchecked().await }.await
-            }
+            Ok(request) => async { self.run_to_end(request).await?.wait_unchecked().await }.await,
             Err(error) => {
                 let _ = crate::remove_tree(&folder);
                 return Err(error.to_string());
@@ -188,9 +199,48 @@ impl Launched {
         }
     }
 
-    /// Sends `request` to the launcher. `passed` is the socket for its top layer if it has one, or else any pipes.
-    async fn submit(&self, mut request: Request, passed: Vec<OwnedFd>) -> Result<Submitted, Error> {
-        let has_pipes = request.top_layer.is_none() && !passed.is_empty();
+    /// Submits `request`, and serves its bridge and its top layer until its command has ended.
+    async fn run_to_end(&self, request: Request) -> Result<Submitted, Error> {
+        let layer_failed = |source| Error::Setup { what: "serve the FUSE layer".into(), source };
+        let bridge_failed = |source| Error::Setup { what: "start a bridge network".into(), source };
+        let mut passed = Vec::new();
+        let mut open =
+            |is_needed: bool| is_needed.then(|| InitSocket::open(&mut passed)).transpose();
+        let layer =
+            open(request.top_layer.is_some()).map_err(layer_failed)?.zip(request.top_layer.clone());
+        let bridge_socket = open(request.network == Network::Bridge).map_err(bridge_failed)?;
+        let mut process = self.submit(request, passed, /* has_pipes */ false).await?;
+        let mut bridge = None;
+        if let Some(socket) = bridge_socket {
+            bridge = Bridge::start(socket).await.map_err(bridge_failed)?;
+        }
+        if let Some((socket, layer)) = layer
+            && let Some([device]) = socket.receive().await.map_err(layer_failed)?
+        {
+            layer.serve(device).map_err(layer_failed)?;
+        }
+        if let Some(bridge) = &mut bridge {
+            tokio::select! {
+                _ = process.wait_unchecked() => {}
+                () = bridge.read_stderr() => {}
+            }
+        }
+        match (process.wait_unchecked().await, bridge) {
+            (Ok(_), _) => Ok(process),
+            (Err(error), Some(bridge)) => {
+                Err(bridge.complaint().await.map_or(error, bridge_failed))
+            }
+            (Err(error), None) => Err(error),
+        }
+    }
+
+    /// Sends `request` to the launcher. `passed` are its pipes, or else the sockets for its top layer and its bridge.
+    async fn submit(
+        &self,
+        mut request: Request,
+        passed: Vec<OwnedFd>,
+        has_pipes: bool,
+    ) -> Result<Submitted, Error> {
         if has_pipes {
             // The caller's path is unused and need not be valid.
             request.stdout.clone_from(&request.stderr);
@@ -230,6 +280,11 @@ impl Launched {
         self.namespace_error.as_ref()
     }
 
+    /// Follows what [`Sandbox::bridge_refusal`] has last found. `None` until it is called.
+    pub fn bridge_trials(&self) -> watch::Receiver<Option<Result<(), String>>> {
+        self.bridge_trial.subscribe()
+    }
+
     /// The launcher's process id, for tests and monitoring.
     pub async fn launcher_process(&self) -> u32 {
         self.current.lock().await.link.process()
@@ -239,25 +294,32 @@ impl Launched {
 #[async_trait]
 impl Sandbox for Launched {
     async fn run(&self, request: Request) -> Result<Exit, Error> {
-        let Some(layer) = request.top_layer.clone() else {
-            return self.submit(request, Vec::new()).await?.wait().await;
-        };
-        let failed = |source| Error::Setup { what: "serve the FUSE layer".into(), source };
-        let (socket, for_init) = DeviceSocket::pair().map_err(failed)?;
-        let mut process = self.submit(request, vec![for_init]).await?;
-        socket.hand_to(layer).await.map_err(failed)?;
-        process.wait().await
+        self.run_to_end(request).await?.wait().await
     }
 
     async fn spawn(&self, request: Request) -> Result<Spawned, Error> {
-        if request.top_layer.is_some() {
-            return Err(Error::Invalid("a spawned command cannot have a top layer".into()));
+        if request.top_layer.is_some() || request.network == Network::Bridge {
+            return Err(Error::Invalid(
+                "a spawned command cannot have a top layer or a bridge".into(),
+            ));
         }
         let (stdin, stdout, control, pipes) = process::open_pipes().map_err(|source| {
             Error::Setup { what: "create pipes to the command".into(), source }
         })?;
-        let process = self.submit(request, pipes.into()).await?;
+        let process = self.submit(request, pipes.into(), /* has_pipes */ true).await?;
         Ok(Spawned { stdin, stdout, control: Box::new(control), process: Box::new(process) })
+    }
+
+    async fn bridge_refusal(&self) -> Option<String> {
+        if *self.bridge_trial.borrow() != Some(Ok(())) {
+            let outcome = match self.probe.mode {
+                Mode::None => Err("the worker runs actions without namespaces".into()),
+                _ => self.trial(Trial::Bridge).await,
+            };
+            self.bridge_trial
+                .send_modify(|last| *last = last.take().filter(Result::is_ok).or(Some(outcome)));
+        }
+        self.bridge_trial.borrow().clone()?.err()
     }
 
     fn probe(&self) -> &Probe {
@@ -302,6 +364,8 @@ async fn start_link(
             plan = HidingPlan::new(&hidden, &settings.system_folders, &previous);
             // Before the launcher starts, so that no replacement is missed.
             plan.watch(launcher::account_files().chain(launcher::root_only_paths()));
+            // systemd replaces this file, and nothing can be mounted on the mount of a replaced file.
+            plan.watch(fs::canonicalize(launcher::RESOLVER).as_deref().into_iter());
             plan.watch_folders(&config.folders);
         }
         settings.hidden_paths = plan.hidden_paths.clone();
@@ -330,71 +394,6 @@ fn check_disjoint(shown: &[PathBuf], hidden: &[PathBuf]) -> Result<(), StartErro
     Ok(())
 }
 
-/// Rejects malformed requests and paths outside the configured folders.
-fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Result<(), Error> {
-    let invalid = |reason: String| Err(Error::Invalid(reason));
-    let has_nul = |text: &OsStr| text.as_bytes().contains(&0);
-    request.check_command()?;
-    if !is_mount_point(&request.mount_point) {
-        return invalid(format!("exec root cannot be at {}", request.mount_point.display()));
-    }
-    let mut paths = vec![&request.temporary, &request.stdout, &request.stderr];
-    paths.extend(request.image.iter().flat_map(|image| [&image.files, &image.upper, &image.work]));
-    match &request.root {
-        ExecRoot::Plain(folder) => paths.push(folder),
-        ExecRoot::Overlay { .. } if mode == Mode::None => {
-            return invalid("overlays require namespaces".into());
-        }
-        ExecRoot::Overlay { lowers, .. } if lowers.is_empty() => {
-            return invalid("the exec root has no lower layer".into());
-        }
-        ExecRoot::Overlay { lowers, upper, work } => {
-            paths.extend([upper, work]);
-            paths.extend(lowers);
-        }
-    }
-    for path in paths {
-        if !is_plain(path, true)
-            || has_nul(path.as_os_str())
-            || !folders.iter().any(|folder| path.starts_with(folder))
-        {
-            return invalid(format!("{} is not in a folder of the sandbox", path.display()));
-        }
-    }
-    Ok(())
-}
-
-/// Rejects a request for something that this sandbox does not offer.
-fn validate_features(request: &Request, probe: &Probe, config: &Config) -> Result<(), Error> {
-    let invalid = |reason: &str| Err(Error::Invalid(reason.into()));
-    if request.network && config.forbids_network {
-        return invalid("the host's network is forbidden");
-    }
-    if request.top_layer.is_some() && matches!(request.root, ExecRoot::Plain(_)) {
-        return invalid("a top layer requires an overlay");
-    }
-    if request.image.is_some() && probe.staging != Staging::Overlay {
-        return invalid("images require overlays");
-    }
-    if request.image.is_some() && request.mount_point == Path::new("/") {
-        return invalid("the image and the exec root cannot both be at /");
-    }
-    if request.user != User::DEFAULT && probe.mode == Mode::None {
-        return invalid("another user requires namespaces");
-    }
-    match request.devices.iter().find(|device| !config.devices.contains(device)) {
-        Some(device) => invalid(&format!("{} is no device of the sandbox", device.display())),
-        None => Ok(()),
-    }
-}
-
-/// Whether `point` would have to be created inside a read-only system folder.
-fn is_covered(point: &Path, system_folders: &[PathBuf]) -> bool {
-    let mut folders = system_folders.iter().filter(|folder| point.starts_with(folder));
-    folders.any(|folder| fs::symlink_metadata(folder).is_ok())
-        && !fs::metadata(point).is_ok_and(|found| found.is_dir())
-}
-
 fn order(id: u64, mut request: Request, has_pipes: bool) -> Order {
     if !request.environment.iter().any(|(name, _)| name == "PATH") {
         request.environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
@@ -416,6 +415,7 @@ fn order(id: u64, mut request: Request, has_pipes: bool) -> Order {
         has_pipes,
         has_top_layer: request.top_layer.is_some(),
         network: request.network,
+        caches: request.caches,
         timeout: request.timeout,
         grace: request.grace,
         limits: request.limits,

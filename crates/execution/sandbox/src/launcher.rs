@@ -16,11 +16,13 @@
 //! An *order* is the call to run one command. A *group* is a control group.
 
 mod affinity;
+mod bridge;
 mod calls;
 mod cgroupfs;
 mod command;
 mod control;
 mod devices;
+mod extra_mounts;
 mod group_helper;
 mod group_view;
 mod groups;
@@ -28,9 +30,11 @@ mod hiding;
 mod identity;
 mod image;
 mod init;
+mod linked_root;
 mod mount_paths;
 mod mount_points;
 mod mounts;
+mod netlink;
 mod network;
 mod oom;
 mod open_folders;
@@ -42,7 +46,7 @@ mod template;
 mod top_layer;
 
 pub use oom::killed_together;
-pub(crate) use template::{account_files, root_only_paths};
+pub(crate) use template::{RESOLVER, account_files, root_only_paths};
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -128,11 +132,12 @@ impl SharedState {
         let may_move = group_view == GroupView::V2 && controllers != Controllers::default();
         let shares_limit = !controllers.memory && !may_move && oom::has_memory_limit();
         let template = if settings.namespaces {
-            let template = Template::enter(settings)?;
+            let mut template = Template::enter(settings)?;
             if shares_limit {
                 // All actions stay in the node's memory group. Without the view they run as on a machine without limits.
                 let _ = group_view.mount();
             }
+            template.linked_root = Some(linked_root::LinkedRoot::derive()?);
             Some(template)
         } else {
             // Adopt the orphans of an init that is killed.
@@ -340,7 +345,7 @@ impl Launcher<'_> {
 
     fn launch(&mut self, mut order: Order) {
         let id = order.id;
-        let (pipes, layer_socket) = match self.calls.take_descriptors(&order) {
+        let passed = match self.calls.take_descriptors(&order) {
             Ok(descriptors) => descriptors,
             Err(fault) => return self.refuse(id, &fault),
         };
@@ -352,8 +357,10 @@ impl Launcher<'_> {
         }
         let namespaces = match &self.shared.template {
             None => 0,
-            // The init creates the mount point in the image's overlay.
-            Some(_) if order.image.is_some() => libc::CLONE_NEWPID,
+            // The mount point is in another root.
+            Some(_) if order.image.is_some() || linked_root::is_wanted(&order) => {
+                libc::CLONE_NEWPID
+            }
             Some(template) => {
                 let in_use = self.running.values().map(|running| running.point.as_path());
                 if let Err(fault) = self.mount_points.make(template, &order.mount_point, in_use) {
@@ -370,7 +377,8 @@ impl Launcher<'_> {
         let affinity =
             order.limits.cpu_thousandths.and_then(|share| Affinity::choose(share, pinned));
         self.shared.networks.collect();
-        let has_own_network = self.shared.template.is_some() && !order.network;
+        let has_own_network =
+            self.shared.template.is_some() && order.network == crate::Network::Loopback;
         let network = if has_own_network { self.shared.networks.take() } else { None };
         match sys::fork(namespaces) {
             Ok(Forked::Child) => {
@@ -380,7 +388,7 @@ impl Launcher<'_> {
                 init::run(
                     order,
                     &self.shared,
-                    init::Resources { group, cpus, network, pid_max, pipes, layer_socket },
+                    init::Resources { group, cpus, network, pid_max, passed },
                     self.reports,
                 )
             }

@@ -17,7 +17,7 @@
 //!
 //! The rest of the host, including the node's cache, is not mounted. The action has `no_new_privs`,
 //! no capabilities, a system call filter (`launcher::seccomp`) and no core dumps. Loopback is up;
-//! the host's network is available on request.
+//! the host's network is available on request, directly or through `bridge`.
 //!
 //! # Without namespaces ([`Mode::None`])
 //! An action gets its own session, the request's environment and `no_new_privs`, but can see the
@@ -30,10 +30,12 @@
 //!
 //! All `unsafe` code is in `sys`.
 
+mod bridge;
 mod control;
 mod descriptors;
 mod fault;
 mod hidden;
+mod init_socket;
 mod launched;
 pub mod launcher;
 mod link;
@@ -41,8 +43,8 @@ mod message;
 mod own_process;
 mod process;
 mod sys;
-mod top_layer;
 mod trial;
+mod validation;
 mod wire;
 
 use std::path::PathBuf;
@@ -74,6 +76,10 @@ pub struct Config {
     /// Host folders (or files) that actions see read-only, besides [`SYSTEM_FOLDERS`]. One that actions could not
     /// read is an error.
     pub extra_system_folders: Vec<PathBuf>,
+    /// Those of `extra_system_folders` that actions in images see too.
+    pub image_folders: Vec<PathBuf>,
+    /// The points at which requests may have a [`CacheMount`].
+    pub cache_points: Vec<PathBuf>,
     /// Files and folders that actions must not see even inside the folders that they do see. A file stays hidden when
     /// it is replaced. `folders` are always hidden. Has no effect without namespaces.
     pub hidden: Vec<PathBuf>,
@@ -102,6 +108,8 @@ impl Config {
             mode: Mode::Auto,
             folders: vec![folder],
             extra_system_folders: Vec::new(),
+            image_folders: Vec::new(),
+            cache_points: Vec::new(),
             hidden: Vec::new(),
             forbids_network: false,
             devices: Vec::new(),

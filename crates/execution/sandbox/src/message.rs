@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::hidden::HiddenPaths;
 use crate::wire;
-use crate::{ExecRoot, ImageRoot, Limits, Uncovered, User};
+use crate::{CacheMount, ExecRoot, ImageRoot, Limits, Network, Uncovered, User};
 
 /// The first message to a launcher: settings for all actions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,6 +28,12 @@ pub(crate) struct Settings {
     /// Those of `system_folders` that must exist and be readable.
     #[serde(with = "wire::paths")]
     pub(crate) required_folders: Vec<PathBuf>,
+    /// Those of `required_folders` that actions in images see too.
+    #[serde(with = "wire::paths")]
+    pub(crate) image_folders: Vec<PathBuf>,
+    /// Where orders may mount caches.
+    #[serde(with = "wire::paths")]
+    pub(crate) cache_points: Vec<PathBuf>,
     /// What is hidden inside `system_folders`.
     pub(crate) hidden_paths: HiddenPaths,
     /// The devices that orders may name.
@@ -70,7 +76,9 @@ pub(crate) struct Order {
     pub(crate) has_pipes: bool,
     /// Whether a socket comes with the frame instead, on which the init sends the device of the top layer.
     pub(crate) has_top_layer: bool,
-    pub(crate) network: bool,
+    /// For a bridge, a further socket comes with the frame.
+    pub(crate) network: Network,
+    pub(crate) caches: Vec<CacheMount>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) grace: Duration,
     pub(crate) limits: Limits,
@@ -135,6 +143,7 @@ pub(crate) struct Ending {
     pub(crate) stream_error: Option<i32>,
     /// The error number with which the top layer answered after the command, if it had ended.
     pub(crate) top_layer_error: Option<i32>,
+    pub(crate) has_lost_bridge: bool,
     /// Since 1970-01-01T00:00:00Z.
     pub(crate) started: Duration,
     pub(crate) wall: Duration,

@@ -100,6 +100,9 @@ fn check_machine(ending: &Ending) -> Result<(), Error> {
     if let Some(errno) = ending.top_layer_error {
         return Err(Error::TopLayer(io::Error::from_raw_os_error(errno)));
     }
+    if ending.has_lost_bridge {
+        return Err(Error::BridgeLost);
+    }
     match ending.oom_kill {
         Some(OomKill::Machine) => Err(Error::OutOfMemory(Box::new(exit(ending)))),
         Some(OomKill::Unattributed) => Err(Error::PossiblyOutOfMemory(Box::new(exit(ending)))),

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
-use crate::{ExecRoot, Request};
+use crate::{ExecRoot, Network, Request};
 
 /// The content of the staged files, which must be the same after the trial.
 const CONTENT: &str = "kept\n";
@@ -25,7 +25,7 @@ const MODIFY_LOWER: &str = r#"echo more >>written; mv renamed moved; rm -r remov
 set -- * replaced/* $(cat written moved)
 test "$*" = 'moved replaced written replaced/* kept more kept' || { echo "wrong content: $*" >&2; exit 1; }"#;
 
-/// The staging method to test.
+/// What to test.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Trial {
     /// A plain folder.
@@ -34,6 +34,8 @@ pub(crate) enum Trial {
     Overlay,
     /// A plain folder with a hard link to a file that this host uid owns.
     HardLink(u32),
+    /// A plain folder, and a bridge network.
+    Bridge,
 }
 
 impl Trial {
@@ -46,7 +48,9 @@ impl Trial {
             fs::write(folder.join(name), b"")?;
         }
         let root = match self {
-            Trial::Plain | Trial::HardLink(_) => ExecRoot::Plain(folder.join("upper")),
+            Trial::Plain | Trial::Bridge | Trial::HardLink(_) => {
+                ExecRoot::Plain(folder.join("upper"))
+            }
             Trial::Overlay => ExecRoot::Overlay {
                 lowers: vec![folder.join("lower")],
                 upper: folder.join("upper"),
@@ -70,14 +74,15 @@ impl Trial {
             arguments = ["sh", "-c", CHANGE].map(Into::into).to_vec();
         }
         let [tmp, stdout, stderr] = ["tmp", "stdout", "stderr"].map(|name| folder.join(name));
-        Ok(Request::new(arguments, root, tmp, stdout, stderr))
+        let network = if let Trial::Bridge = self { Network::Bridge } else { Network::Loopback };
+        Ok(Request { network, ..Request::new(arguments, root, tmp, stdout, stderr) })
     }
 
     /// Whether the shared input files are unchanged.
     pub(crate) fn inputs_intact(self, folder: &Path) -> bool {
         let file = folder.join("file");
         match self {
-            Trial::Plain => true,
+            Trial::Plain | Trial::Bridge => true,
             Trial::Overlay => {
                 LOWER_FILES.iter().all(|name| has_content(&folder.join("lower").join(name)))
             }

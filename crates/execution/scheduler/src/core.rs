@@ -35,6 +35,7 @@
 //! Ids and leases in events, the pool of a revoked grant and the receiver of a recall may be gone.
 
 mod abandoned;
+mod claims;
 mod disk_full;
 mod estimates;
 mod examination;

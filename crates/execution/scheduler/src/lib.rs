@@ -20,6 +20,7 @@ mod run;
 mod types;
 mod watch;
 
+pub use bbb_platform::names::EXCLUSIVE_DEVICE;
 pub use description::{Description, Kind};
 pub use dispatch::{
     Dispatch, DispatchError, Filter, Listing, Page, PoolState, Retries, Snapshot, StageKind,

@@ -42,6 +42,13 @@ pub struct Restrictions {
     pub no_network: bool,
 }
 
+impl Restrictions {
+    /// Whether the run is a recheck or a probe. These have scopes that no client can have.
+    pub fn is_check(&self) -> bool {
+        self.scope.as_deref().is_some_and(|scope| scope.starts_with(char::is_control))
+    }
+}
+
 /// Platform properties that an action requires or a worker offers. Sorted, without duplicates, and
 /// cheap to clone.
 #[derive(Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -65,7 +72,7 @@ impl Platform {
     /// Names and values as they may be printed, with secret values replaced.
     pub fn redacted(&self) -> impl Iterator<Item = (&str, &str)> {
         self.iter()
-            .filter(|(name, _)| *name != bbb_platform::ADMITTED_BY)
+            .filter(|(name, _)| !bbb_platform::is_internal(name))
             .map(bbb_platform::as_asked)
             .map(|(name, value)| (name, bbb_platform::redacted(name, value)))
     }
@@ -76,6 +83,16 @@ impl Platform {
             name.eq_ignore_ascii_case("pool") && !value.eq_ignore_ascii_case("default")
         });
         named.map(|(_, pool)| pool)
+    }
+
+    /// The pools whose actions a worker with these properties takes. The default pool has the empty name.
+    pub fn served_pools(&self) -> impl Iterator<Item = &str> {
+        self.pools().chain((!self.contains(bbb_platform::DEDICATED)).then_some(""))
+    }
+
+    /// Whether it has exactly this name and value.
+    pub fn contains(&self, pair: (&str, &str)) -> bool {
+        self.iter().any(|own| own == pair)
     }
 
     /// These properties and `more`.
@@ -145,6 +162,8 @@ pub struct Submission {
     pub runs_once: bool,
     /// For its worker; the scheduler only passes it on.
     pub layer_use: LayerUse,
+    /// Changes whenever results are distrusted. A worker keeps no files from actions with another value.
+    pub trust_epoch: u64,
     /// The kinds of some actions of the same build whose outputs it reads.
     pub after: Vec<Kind>,
     /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the scheduler.
@@ -189,6 +208,7 @@ impl Submission {
             may_repeat: true,
             runs_once: false,
             layer_use: LayerUse::Auto,
+            trust_epoch: 0,
             after: Vec::new(),
             retry_memory_bytes: 0,
             known: None,

@@ -9,7 +9,7 @@
 //! 1. No code of the node still uses it. Only `ActionFolder::drop` queues it, and blocking work holds a
 //!    reference.
 //! 2. No process still has it open. `run` forbids reuse before the command starts, and allows it only
-//!    after the sandbox reports the exit of a command that had no host network.
+//!    after the sandbox reports the exit of a command that had neither the host network nor a shared cache.
 //! 3. The action could change only the parts mounted for it. Without namespaces the pool has size 0.
 //! 4. `reset` empties or removes each part, and the folder enters the pool only if that succeeds.
 //! 5. One action gets it, because `SparePool::take` removes it from the pool. The pool starts empty.

@@ -261,10 +261,10 @@ fn end_of_link(context: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option
     let mut target = target.to_owned();
     for _ in 0..MAX_LINKS {
         let path = Path::new(&target);
-        from = match path.strip_prefix(context.mount_point) {
-            Ok(inside) => inside.to_owned(),
-            Err(_) if path.is_absolute() => return None,
-            Err(_) => from.parent().unwrap_or(Path::new("")).join(path),
+        from = match bbb_sandbox_api::below_exec_root(path, context.mount_point) {
+            Some(inside) => inside.to_owned(),
+            None if path.is_absolute() => return None,
+            None => from.parent().unwrap_or(Path::new("")).join(path),
         };
         // A target that cannot be resolved (a loop, an overlong name) still makes a valid symlink.
         match context.view.look_up(&from).ok().flatten().map(|entry| entry.kind) {

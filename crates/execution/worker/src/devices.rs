@@ -1,69 +1,130 @@
-//! Lends a worker's devices to tasks: to many at once, or to one that asked to be alone.
+//! Chooses the devices of each task.
+//!
+//! The scheduler counts them, so a task normally finds its devices free. It waits here only for a
+//! task that the scheduler does not count: one that is being killed after a failover, or any under
+//! a scheduler of 0.2.0.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
-use bbb_platform::{Sharing, names::DEVICE};
-use bbb_scheduler::{MAX_SLOTS, Platform};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use bbb_platform::counted::{Amounts, Inventory, Resource, UNIT};
+use bbb_scheduler::Platform;
+use tokio::sync::watch;
 
-use crate::error::Error;
-
-/// The permits of one device. An exclusive task takes all of them.
-const PERMITS: u32 = MAX_SLOTS;
-
-/// The devices that a worker offers, by path.
+/// The counted resources of a worker, and who has them.
 #[derive(Debug)]
-pub(crate) struct Devices(BTreeMap<String, Arc<Semaphore>>);
+pub(crate) struct Devices {
+    inventory: Inventory,
+    assigned: watch::Sender<Vec<Arc<Assignment>>>,
+}
 
-/// A task's right to use its devices.
-pub(crate) type DeviceGrant = Arc<Vec<OwnedSemaphorePermit>>;
+/// What one task has.
+#[derive(Debug)]
+struct Assignment {
+    claim: Amounts,
+    /// Indices into [`Inventory::units`].
+    units: Vec<(Resource, usize)>,
+}
+
+/// A task's right to use its devices, until this is dropped.
+#[derive(Debug)]
+pub(crate) struct DeviceGrant {
+    /// The devices that have come with its resources.
+    pub(crate) paths: BTreeSet<PathBuf>,
+    assignment: Arc<Assignment>,
+    assigned: watch::Sender<Vec<Arc<Assignment>>>,
+}
 
 impl Devices {
     pub(crate) fn new(offered: &Platform) -> Self {
-        let paths = offered.iter().filter(|(name, _)| *name == DEVICE);
-        Self(
-            paths
-                .map(|(_, path)| (path.into(), Arc::new(Semaphore::new(PERMITS as usize))))
-                .collect(),
-        )
+        Self { inventory: Inventory::of(offered.iter()), assigned: watch::Sender::default() }
     }
 
-    /// Waits for the `wanted` devices. Tasks get each in the order of their calls, and all take them in the order of
-    /// their paths, so none waits for ever.
-    pub(crate) async fn take(
+    /// What an action with `requirement` takes here.
+    pub(crate) fn claim<'a>(
         &self,
-        wanted: &BTreeMap<String, Sharing>,
-    ) -> Result<DeviceGrant, Error> {
-        let mut permits = Vec::new();
-        for (path, sharing) in wanted {
-            let unable = || Error::Unable(format!("worker has no --sandbox_device={path}"));
-            let device = Arc::clone(self.0.get(path).ok_or_else(unable)?);
-            let count = if *sharing == Sharing::Exclusive { PERMITS } else { 1 };
-            permits.push(device.acquire_many_owned(count).await.map_err(|_| unable())?);
+        requirement: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Amounts {
+        self.inventory.claim(requirement)
+    }
+
+    pub(crate) async fn take(&self, claim: Amounts) -> DeviceGrant {
+        let mut changes = self.assigned.subscribe();
+        loop {
+            let mut grant = None;
+            self.assigned.send_if_modified(|assigned| {
+                grant = self.assign(&claim, assigned);
+                // Only a release can help another task.
+                false
+            });
+            if let Some(grant) = grant {
+                return grant;
+            }
+            let _never_closed = changes.changed().await;
         }
-        Ok(Arc::new(permits))
+    }
+
+    fn assign(&self, claim: &Amounts, assigned: &mut Vec<Arc<Assignment>>) -> Option<DeviceGrant> {
+        if !self.inventory.fits(claim, assigned.iter().map(|other| &other.claim)) {
+            return None;
+        }
+        let mut units = Vec::new();
+        for (resource, amount) in claim {
+            let all =
+                (0..self.inventory.units(resource).len()).map(|index| (resource.clone(), index));
+            let free = all.filter(|unit| assigned.iter().all(|other| !other.units.contains(unit)));
+            units.extend(free.take((amount / UNIT) as usize));
+        }
+        let devices =
+            units.iter().flat_map(|(resource, index)| &self.inventory.units(resource)[*index]);
+        let paths = devices.map(PathBuf::from).collect();
+        let assignment = Arc::new(Assignment { claim: claim.clone(), units });
+        assigned.push(Arc::clone(&assignment));
+        Some(DeviceGrant { paths, assignment, assigned: self.assigned.clone() })
+    }
+}
+
+impl Drop for DeviceGrant {
+    fn drop(&mut self) {
+        self.assigned.send_modify(|all| all.retain(|it| !Arc::ptr_eq(it, &self.assignment)));
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bbb_platform::names::{DEVICE, EXCLUSIVE_DEVICE};
     use futures::FutureExt as _;
 
     use super::*;
 
     #[test]
-    fn an_exclusive_task_shares_its_device_with_no_other() {
-        let offered = ["/dev/a", "/dev/b"].map(|path| (DEVICE.to_owned(), path.to_owned()));
-        let devices = Devices::new(&offered.into_iter().collect());
-        let take =
-            |path: &str, sharing| devices.take(&[(path.to_owned(), sharing)].into()).now_or_never();
-        let shared = [take("/dev/a", Sharing::Shared), take("/dev/a", Sharing::Shared)];
-        assert!(shared.iter().all(|grant| matches!(grant, Some(Ok(_)))));
-        assert!(take("/dev/a", Sharing::Exclusive).is_none());
+    fn an_exclusive_task_is_alone_with_its_device() {
+        let devices =
+            Devices::new(&Platform::default().with([(DEVICE, "/dev/a"), (DEVICE, "/dev/b")]));
+        let take = |name, path| Box::pin(devices.take(devices.claim([(name, path)].into_iter())));
+        let shared = [(); 2].map(|()| take(DEVICE, "/dev/a").now_or_never().unwrap());
+        let mut waiting = take(EXCLUSIVE_DEVICE, "/dev/a");
+        assert!((&mut waiting).now_or_never().is_none());
         drop(shared);
-        let _alone = take("/dev/a", Sharing::Exclusive).unwrap().unwrap();
-        assert!(take("/dev/a", Sharing::Shared).is_none());
-        assert!(matches!(take("/dev/b", Sharing::Exclusive), Some(Ok(_))));
-        assert!(matches!(take("/dev/c", Sharing::Shared), Some(Err(Error::Unable(_)))));
+        let _alone = waiting.now_or_never().unwrap();
+        assert!(take(DEVICE, "/dev/a").now_or_never().is_none());
+        assert!(take(EXCLUSIVE_DEVICE, "/dev/b").now_or_never().is_some());
+    }
+
+    #[test]
+    fn each_task_gets_other_units() {
+        let offered = [("resources:gpu", "/dev/a+/dev/ctl,/dev/b+/dev/ctl")];
+        let devices = Devices::new(&Platform::default().with(offered));
+        let take = |count| {
+            devices.take(devices.claim([("resources:gpu", count)].into_iter())).now_or_never()
+        };
+        let with_control = |path| BTreeSet::from([path, "/dev/ctl"].map(PathBuf::from));
+        let [first, second] = ["1", "0.5"].map(|count| take(count).unwrap());
+        assert_eq!(
+            [&first.paths, &second.paths],
+            [&with_control("/dev/a"), &with_control("/dev/b")]
+        );
+        assert!(take("0.5").is_none());
+        drop(first);
+        assert_eq!(take("1").unwrap().paths, with_control("/dev/a"));
     }
 }

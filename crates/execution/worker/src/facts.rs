@@ -27,7 +27,8 @@ impl Ran {
             is_hermetic: sandbox.isolates_files
                 && !had_network
                 && !has_tag
-                && options.devices.is_empty()
+                && !options.uses_equipment()
+                && self.prepared.cache.is_none()
                 && self.warm.is_none(),
             warm: self.warm.clone(),
             recording: self.recording.clone(),

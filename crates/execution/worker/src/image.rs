@@ -17,6 +17,8 @@ pub struct StagedImage {
     pub files: PathBuf,
     /// Defaults for the command's environment.
     pub environment: Vec<(String, String)>,
+    /// What goes before the command's arguments: the image's entry point, if the action asks for it.
+    pub entrypoint: Vec<String>,
     /// Keeps `files` in place until it is dropped.
     pub guard: Arc<dyn Any + Send + Sync>,
 }

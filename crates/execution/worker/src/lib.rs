@@ -11,13 +11,14 @@
 //!   else. A persistent worker also has its own memory and scratch files from earlier actions.
 //! - Only successful results are cached, and only after their blobs are durable.
 //! - Every phase has a deadline, and an action's disk usage is bounded.
-//! - An action leaves nothing behind, unless its exec root is kept on request.
+//! - An action leaves nothing behind outside a `sandbox_cache`, unless its exec root is kept on request.
 //!
 //! This crate knows nothing about clients, queues or other workers.
 
 mod block_groups;
 mod cleanup;
 mod collect;
+mod confinement;
 mod devices;
 mod error;
 mod executor;
@@ -40,6 +41,7 @@ mod persistent;
 mod prepared;
 mod reclaim;
 mod run;
+mod sandbox_cache;
 mod scratch;
 mod settings;
 mod slots;

@@ -1,11 +1,12 @@
 //! The executor that runs tasks on this machine. It takes each task through the stages in order, and sets their
 //! deadlines; a [`Stager`] builds the exec root and a [`Runner`] runs the command.
 
-use std::{fmt, io, pin::pin, sync::Arc, task::Poll};
+use std::{fmt, io, path::Path, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
+use bbb_platform::requirement;
 use bbb_reapi::proto::reapi;
 use bbb_sandbox_api::{Capabilities, Sandbox};
 use bbb_scheduler::{Outcome, Progress, Task};
@@ -15,6 +16,7 @@ use prost::Message as _;
 use crate::{
     block_groups::spread_subdirectories,
     cleanup::{KEPT, TREES},
+    confinement::{self, check_input_root},
     devices::{DeviceGrant, Devices},
     error::{Error, within},
     executor::{Executor, Report},
@@ -27,7 +29,8 @@ use crate::{
     persistent::{PersistentRunner, PersistentWorkers},
     prepared::Prepared,
     reclaim::Reclaimer,
-    run::{Ran, Runner, SandboxRunner, check_input_root},
+    run::{Ran, Runner, SandboxRunner},
+    sandbox_cache::SandboxCaches,
     settings::Settings,
     stage::{InputStager, Stager},
     times::{Clock, Times},
@@ -48,6 +51,7 @@ pub struct Local<S = InputStager, R = PersistentRunner> {
     capabilities: Capabilities,
     reclaimer: Arc<Reclaimer>,
     devices: Devices,
+    caches: Option<Arc<SandboxCaches>>,
     stager: S,
     runner: R,
     kept_roots: Option<Arc<KeptRoots>>,
@@ -82,6 +86,7 @@ impl Local {
             reclaimer,
             stager,
             runner,
+            caches: None,
             kept_roots: None,
         })
     }
@@ -99,6 +104,15 @@ impl Local {
         self.stager.store = Some(Arc::clone(&external_entries));
         let kept_roots = self.settings.folder.join(KEPT);
         self.kept_roots = Some(KeptRoots::start(kept_roots, Arc::clone(&external_entries), tasks));
+        let Settings { cache_points, folder, .. } = &self.settings;
+        self.caches = (!cache_points.is_empty()).then(|| {
+            SandboxCaches::start(
+                cache_points.clone(),
+                folder.clone(),
+                Arc::clone(&external_entries),
+                tasks,
+            )
+        });
         self.reclaimer.set_store(external_entries);
         self
     }
@@ -146,6 +160,7 @@ impl Local {
             capabilities: self.capabilities,
             reclaimer: self.reclaimer,
             devices: self.devices,
+            caches: self.caches,
             stager: stager(self.stager),
             runner: runner(self.runner),
             kept_roots: self.kept_roots,
@@ -186,7 +201,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
         let mut prepared = self.stage(task, report).await?;
         let fetched = clock.now();
         report.staged(prepared.staged);
-        prepared.devices = self.take_devices(&prepared.loaded, report).await?;
+        prepared.devices = self.take_devices(&prepared.loaded).await;
         report.wait_for_slot().await;
         self.reclaimer.ensure_space().await?;
         // The logs of a command that is stopped are read when they are dropped, so their files must outlive them.
@@ -195,10 +210,10 @@ impl<S: Stager, R: Runner> Local<S, R> {
         let live_logs =
             self.holder.begin_logs(&prepared.loaded.task, [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
-        let mut ran = input_layer::run(&self.runner, prepared, settings).await?;
+        let mut ran = self.run_command(prepared).await?;
         ran.check_staging_limits(settings).await?;
         // The next task need not wait for the upload.
-        ran.prepared.devices = DeviceGrant::default();
+        ran.prepared.devices = None;
         self.check_space_after_failure(&ran)
             .inspect_err(|_| ran.prepared.folder.report_command_ended())?;
         let times = Times { fetched, ran: clock.now() };
@@ -209,20 +224,35 @@ impl<S: Stager, R: Runner> Local<S, R> {
         within("storing outputs", settings.upload_deadline, finishing).await
     }
 
-    /// Waits for the devices of an action, and says so if another action has one.
-    async fn take_devices(
-        &self,
-        loaded: &LoadedAction,
-        report: &Report,
-    ) -> Result<DeviceGrant, Error> {
-        let mut taking = pin!(self.devices.take(&loaded.options.devices));
-        if let Poll::Ready(taken) = futures::poll!(&mut taking) {
-            return taken;
+    async fn take_devices(&self, loaded: &LoadedAction) -> Option<Arc<DeviceGrant>> {
+        // From the action, because a scheduler of 0.2.0 does not say which devices are exclusive.
+        let claim = self.devices.claim(requirement(loaded.properties().iter(), &loaded.options));
+        if claim.is_empty() { None } else { Some(Arc::new(self.devices.take(claim).await)) }
+    }
+
+    /// Runs the command, with the worker's caches unless its inputs are its whole file system.
+    async fn run_command(&self, mut prepared: Prepared) -> Result<Ran, Error> {
+        let mount_point = confinement::mount_point(
+            &prepared,
+            self.settings.input_root.as_deref(),
+            self.capabilities,
+        )?;
+        let caches = self.caches.as_ref().filter(|_| mount_point != Path::new("/"));
+        if let Some(caches) = caches {
+            prepared.cache = Some(caches.open(&prepared.loaded.task).await?);
         }
-        report.activity("waiting for a device that another action has");
-        let taken = taking.await;
-        report.activity("");
-        taken
+        let cache = prepared.cache.clone();
+        let ran = tokio::select! {
+            biased;
+            ran = input_layer::run(&self.runner, prepared, &self.settings) => ran,
+            Some(overflow) = async { Some(cache.as_ref()?.overflow().await) } => Err(overflow),
+        };
+        let lacked_space =
+            ran.as_ref().map_or_else(Error::is_out_of_space, |ran| ran.excess.is_some());
+        if let Some((caches, cache)) = caches.zip(cache).filter(|_| lacked_space) {
+            caches.discard(&cache);
+        }
+        ran
     }
 
     /// Fails if the command failed while the disk was almost full, because a retry may then succeed.

@@ -311,6 +311,10 @@ fn metadata(
         ("image", image),
         ("persistent_worker", ran.prepared.persistent_worker.as_deref()),
         ("input_layer", ran.prepared.input_layer.as_ref().map(|_| "used")),
+        (
+            "sandbox_cache",
+            (ran.prepared.cache.as_ref()).map(|it| if it.is_shared { "shared" } else { "empty" }),
+        ),
         ("host_tools", settings.host_tools.as_deref().filter(|_| image.is_none())),
     ];
     let ran_from = ran.exit.started.clamp(times.fetched, times.ran);

@@ -15,6 +15,7 @@ use crate::{
     input_layer::InputLayer,
     load::LoadedAction,
     lost_writes::LostWrites,
+    sandbox_cache::CacheUse,
 };
 
 /// A task whose exec root is complete. Dropping it releases the action's folder.
@@ -37,8 +38,9 @@ pub struct Prepared {
     pub inputs: Arc<Inputs>,
     /// For an action with a marked tool: whether a persistent worker ran it, and why not.
     pub(crate) persistent_worker: Option<String>,
-    /// Empty until the task has waited for its devices.
-    pub(crate) devices: DeviceGrant,
+    /// Set while the command runs, if it takes counted resources.
+    pub(crate) devices: Option<Arc<DeviceGrant>>,
+    pub(crate) cache: Option<Arc<CacheUse>>,
     pub(crate) folder: SharedFolder,
     pub(crate) lost_writes: LostWrites,
 }
@@ -62,7 +64,8 @@ impl Prepared {
             input_layer: None,
             inputs,
             persistent_worker: None,
-            devices: DeviceGrant::default(),
+            devices: None,
+            cache: None,
             folder,
             lost_writes,
         }
@@ -100,6 +103,17 @@ impl Prepared {
             upper: folder.part(FolderPart::ImageUpper),
             work: folder.part(FolderPart::ImageWork),
         })
+    }
+
+    /// The arguments of the first process: any entry point of the image, and then the command's.
+    pub(crate) fn arguments(&self) -> impl Iterator<Item = &String> {
+        self.image.iter().flat_map(|image| &image.entrypoint).chain(&self.loaded.command.arguments)
+    }
+
+    /// The devices that the action names, and those that have come with its resources.
+    pub(crate) fn device_paths(&self) -> Vec<PathBuf> {
+        let named = self.loaded.options.devices.keys().map(PathBuf::from);
+        named.chain(self.devices.iter().flat_map(|grant| grant.paths.clone())).collect()
     }
 
     /// The command's variables, after those of the image that it does not set.

@@ -2,7 +2,6 @@
 
 use std::{
     any::Any,
-    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
@@ -10,13 +9,11 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_lifecycle::TaskGroup;
-use bbb_platform::{Options, names::INPUT_ROOT};
 use bbb_reads::Recording;
 use bbb_reapi::Invalid;
 use bbb_sandbox_api::{
-    Capabilities, DEFAULT_MOUNT_POINT, Enforced, Enforcement,
     Error::{OutOfMemory, PossiblyOutOfMemory},
-    Exit, Limits, Probe, Request, Sandbox, Status, Usage,
+    Exit, Limits, Network, Request, Sandbox, Status, Usage,
 };
 use bbb_scheduler::core::MAX_ATTEMPTS;
 use bbb_staging::Inputs;
@@ -24,12 +21,14 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 
 use crate::{
+    confinement::Confinement,
     devices::DeviceGrant,
     error::Error,
     folder_parts::FolderPart,
     lease_holder::WarmRun,
     prepared::Prepared,
     reclaim::Reclaimer,
+    sandbox_cache::CacheUse,
     scratch::{DiskExcess, DiskMonitor, MonitoredAction},
     settings::Settings,
     whole_root,
@@ -96,11 +95,11 @@ pub struct SandboxRunner {
     pub(crate) sandbox: Arc<dyn Sandbox>,
     pub(crate) disk_monitor: DiskMonitor,
     /// Resource limits per command.
-    limits: Limits,
+    pub(crate) limits: Limits,
     /// Whether commands get the host's network by default.
-    network: bool,
+    pub(crate) network: bool,
     /// The default mount point of the input root.
-    input_root: Option<PathBuf>,
+    pub(crate) input_root: Option<PathBuf>,
 }
 
 impl SandboxRunner {
@@ -125,32 +124,23 @@ impl SandboxRunner {
         let limit = &mut self.limits.file_bytes;
         *limit = Some(limit.map_or(file_bytes, |bytes| bytes.min(file_bytes)));
     }
-
-    /// Fails if this worker cannot give the action the sandbox that it asks for.
-    pub(crate) fn confinement(&self, prepared: &Prepared) -> Result<Confinement, Error> {
-        let probe = self.sandbox.probe();
-        let options = &prepared.loaded.options;
-        if prepared.loaded.is_recheck() && !probe.capabilities.isolates_network {
-            let why = "a recheck must not have the network, and the worker has no namespaces";
-            return Err(Error::Refused(why.into()));
-        }
-        // An image is the root, so the worker's default for inputs cannot be.
-        let default_point = (self.input_root.as_deref())
-            .filter(|point| prepared.image.is_none() || *point != Path::new("/"));
-        Ok(Confinement {
-            mount_point: mount_point(options, default_point, probe.capabilities)?,
-            limits: action_limits(self.limits, options, probe.limits),
-            network: network(options, prepared.loaded.gets_default_network(self.network), probe)?,
-        })
-    }
 }
 
 #[async_trait]
 impl Runner for SandboxRunner {
-    async fn run(&self, prepared: Prepared) -> Result<Ran, Error> {
-        let Confinement { mount_point, limits, network } = self.confinement(&prepared)?;
+    async fn run(&self, mut prepared: Prepared) -> Result<Ran, Error> {
+        let mut confinement = self.confinement(&prepared)?;
+        if confinement.network == Network::Bridge
+            && let Some(why) = self.sandbox.bridge_refusal().await
+        {
+            confinement.network = Network::Host;
+            prepared.notes.push(format!("shared the host's ports with other actions: {why}"));
+        }
+        let mount_point = confinement.mount_point.clone();
+        // Through a Unix socket there, the action could pass open files to other processes.
+        let is_enclosed = confinement.network != Network::Host && confinement.caches.is_empty();
         let (alive, all_exited) = oneshot::channel();
-        let mut request = prepared.request(network, limits, mount_point.clone(), alive);
+        let mut request = prepared.request(confinement, alive);
         request.grace = prepared.loaded.options.termination_grace.unwrap_or(request.grace);
         if mount_point == Path::new("/") {
             request.uncovered =
@@ -177,8 +167,7 @@ impl Runner for SandboxRunner {
         match ran {
             Err(_) => Err(Error::Late { phase: "running the command", limit }),
             Ok(Ok(exit)) => {
-                // On the host network, the action could have passed open files to other processes.
-                prepared.folder.set_reusable(!network);
+                prepared.folder.set_reusable(is_enclosed);
                 let excess = check_disk_usage(&exit, &monitored).await;
                 let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
                 Ok(Ran { excess, ..Ran::new(prepared, mount_point, exit) })
@@ -211,9 +200,7 @@ impl Runner for SandboxRunner {
 impl Prepared {
     fn request(
         &self,
-        network: bool,
-        limits: Limits,
-        mount_point: PathBuf,
+        Confinement { mount_point, limits, network, caches }: Confinement,
         alive: oneshot::Sender<()>,
     ) -> Request {
         let command = &self.loaded.command;
@@ -225,7 +212,8 @@ impl Prepared {
             top_layer: self.input_layer.clone().map(|layer| layer as _),
             image: self.image_root(&self.folder),
             user: self.user,
-            devices: self.loaded.options.devices.keys().map(Into::into).collect(),
+            devices: self.device_paths(),
+            caches,
             mount_point,
             working_directory: command.working_directory.as_str().into(),
             network,
@@ -234,11 +222,12 @@ impl Prepared {
             guard: Some(Arc::new(RunGuard {
                 _inputs: Arc::clone(&self.inputs),
                 _image: self.image.as_ref().map(|image| Arc::clone(&image.guard)),
-                _devices: Arc::clone(&self.devices),
+                _devices: self.devices.clone(),
+                _cache: self.cache.clone(),
                 _alive: alive,
             })),
             ..Request::new(
-                command.arguments.iter().map(Into::into).collect(),
+                self.arguments().map(Into::into).collect(),
                 self.root.clone(),
                 self.folder.part(FolderPart::Temporary),
                 self.stdout(),
@@ -282,39 +271,14 @@ pub(crate) fn killed(started: SystemTime) -> Exit {
     }
 }
 
-/// What the worker's settings and an action's properties together say about its sandbox.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Confinement {
-    pub(crate) mount_point: PathBuf,
-    pub(crate) limits: Limits,
-    pub(crate) network: bool,
-}
-
 /// Held by the sandbox until all processes of the action have exited.
 struct RunGuard {
     /// They hold the action's folder too.
     _inputs: Arc<Inputs>,
     _image: Option<Arc<dyn Any + Send + Sync>>,
-    _devices: DeviceGrant,
+    _devices: Option<Arc<DeviceGrant>>,
+    _cache: Option<Arc<CacheUse>>,
     _alive: oneshot::Sender<()>,
-}
-
-/// Lowers the worker's `limits` to what the action asks for.
-fn action_limits(limits: Limits, options: &Options, enforcement: Enforcement) -> Limits {
-    let lower = |limit: Option<u64>, requested: u64| match requested {
-        0 => limit,
-        _ => Some(limit.map_or(requested, |limit| limit.min(requested))),
-    };
-    // A per-process memory limit would hit programs that reserve more than they use.
-    let memory_bytes =
-        if enforcement.memory == Enforced::Action { options.limit.memory_bytes } else { 0 };
-    let thousandths = lower(limits.cpu_thousandths.map(u64::from), options.limit.millicpus);
-    Limits {
-        memory_bytes: lower(limits.memory_bytes, memory_bytes),
-        cpu_thousandths: thousandths.map(|share| u32::try_from(share).unwrap_or(u32::MAX)),
-        shared_memory_bytes: options.shared_memory_bytes,
-        ..limits
-    }
 }
 
 /// Returns what a command wrote if its own writing made it fail.
@@ -342,49 +306,4 @@ pub(crate) fn is_too_large(status: Status) -> bool {
     const XFSZ: i32 = Signal::XFSZ.as_raw();
     // A shell reports a child's fatal signal as 128 plus its number.
     matches!(status, Status::Signaled(XFSZ)) || status == Status::Exited(128 + XFSZ)
-}
-
-/// Whether the command gets the host's network: the action's choice, or else the worker's default.
-fn network(options: &Options, default: bool, probe: &Probe) -> Result<bool, Error> {
-    let unable = |why: &str| Err(Error::Unable(why.to_owned()));
-    match options.network {
-        Some(true) if probe.forbids_network => unable(
-            "worker forbids the network (--platform=network=off), and the action asks for it",
-        ),
-        Some(false) if !probe.capabilities.isolates_network => unable(
-            "worker runs actions without namespaces, so it cannot turn the network off; \
-             use --sandbox=namespaces, or remove the action's network property",
-        ),
-        requested => Ok(requested.unwrap_or(default)),
-    }
-}
-
-/// The exec root's mount point: the action's choice, or else the worker's default.
-fn mount_point(
-    options: &Options,
-    default: Option<&Path>,
-    sandbox: Capabilities,
-) -> Result<PathBuf, Error> {
-    match options.input_root.as_deref().map(Path::new).or(default) {
-        None => Ok(DEFAULT_MOUNT_POINT.into()),
-        Some(_) if !sandbox.mounts_exec_root => Err(Error::Unable(format!(
-            "worker runs actions without namespaces, so it cannot honour {INPUT_ROOT}"
-        ))),
-        Some(path) => Ok(path.into()),
-    }
-}
-
-/// Rejects a default input root that would fail every action using it.
-pub(crate) fn check_input_root(point: &Path, sandbox: Capabilities) -> io::Result<()> {
-    let refused = |reason: &str| {
-        let message = format!("{INPUT_ROOT}={}: {reason}", point.display());
-        Err(io::Error::new(io::ErrorKind::InvalidInput, message))
-    };
-    if !sandbox.mounts_exec_root {
-        refused("needs namespaces, which this sandbox does not use")
-    } else if !bbb_sandbox_api::is_mount_point(point) {
-        refused("an input root cannot be mounted there")
-    } else {
-        Ok(())
-    }
 }

@@ -39,6 +39,9 @@ pub struct Settings {
     /// The mount point of the input root for actions without the platform property
     /// `InputRootAbsolutePath`. Requires namespaces.
     pub input_root: Option<PathBuf>,
+    /// Where commands see folders that outlive them. Requires namespaces and
+    /// [`Local::with_disk_accounting`](crate::Local::with_disk_accounting).
+    pub cache_points: Vec<PathBuf>,
     /// The platform properties that the worker offers.
     pub offered: Platform,
     /// The fingerprint of the machine's tools, for the results of actions without an image.
@@ -102,6 +105,7 @@ impl Settings {
             limits: Limits { processes: Some(PROCESSES), ..Limits::default() },
             network: false,
             input_root: None,
+            cache_points: Vec::new(),
             offered: Platform::default(),
             host_tools: None,
             default_image: None,

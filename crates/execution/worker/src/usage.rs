@@ -33,6 +33,7 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 ///   the worker's tools.
 /// - `persistent_worker` says whether one ran an action with a marked tool, and why not.
 /// - `input_layer` is `used` if it ran below the layer of `--reuse` or `--lazy_inputs`.
+/// - `sandbox_cache` is `shared` on a worker with that flag, or `empty` for a recheck or a probe there.
 pub(crate) fn to_any(usage: &Usage, texts: &[(&str, Option<&str>)]) -> Any {
     let number = |name: &str, number: f64| {
         (name.to_owned(), Value { kind: Some(Kind::NumberValue(number)) })

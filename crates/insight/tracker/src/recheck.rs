@@ -374,6 +374,12 @@ impl Candidate {
                 }
             };
             let run = Run::of(self.key.action, &self.metadata, &result);
+            // An action may need what an earlier one has left in a `--sandbox_cache`, as in Pants.
+            let may_have_had_cache = !self.writer.is_uploaded && !self.is_urgent();
+            if !run.has_passed && may_have_had_cache && text_of(&result, "sandbox_cache").is_some()
+            {
+                break;
+            }
             if ran_as_asked(&result, layer_use) {
                 return Some(run);
             }
@@ -468,14 +474,14 @@ fn key_of_check(key: &ActionKey) -> ActionKey {
     ActionKey { restrictions, ..key.clone() }
 }
 
+fn text_of(result: &ActionResult, name: &str) -> Option<String> {
+    worker_text(&result.execution_metadata.as_ref()?.auxiliary_metadata, name)
+}
+
 /// Workers of earlier releases give a check to a persistent worker too, and not all workers have an
 /// input layer. Such a run proves nothing.
 fn ran_as_asked(result: &ActionResult, layer_use: LayerUse) -> bool {
-    let has_used = |name| {
-        let metadata = result.execution_metadata.as_ref();
-        let text = metadata.and_then(|it| worker_text(&it.auxiliary_metadata, name));
-        text.is_some_and(|text| text.starts_with("used"))
-    };
+    let has_used = |name| text_of(result, name).is_some_and(|text| text.starts_with("used"));
     !has_used("persistent_worker") && has_used("input_layer") == (layer_use == LayerUse::Always)
 }
 

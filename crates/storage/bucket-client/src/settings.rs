@@ -31,6 +31,8 @@ pub struct BucketSettings {
     pub index_bytes: u64,
     /// The memory for recently seen records of format 2, in bytes.
     pub records_bytes: u64,
+    /// The name and value of a shared setting that a new bucket gets before any node can use it.
+    pub initial_setting: Option<(&'static str, &'static str)>,
 }
 
 impl BucketSettings {
@@ -49,6 +51,7 @@ impl BucketSettings {
             limit_bytes: None,
             index_bytes: 64 << 20,
             records_bytes: 16 << 20,
+            initial_setting: None,
         }
     }
 }

@@ -46,6 +46,8 @@ pub struct Inspection {
     pub clock_ahead_s: Option<f64>,
     /// Whether no node has used the bucket yet.
     pub is_new: bool,
+    /// Whether it is known to lack [`BucketSettings::initial_setting`].
+    pub lacks_initial_setting: bool,
     /// The bucket's format, if it has one that could be read.
     pub format: Option<Format>,
     /// The findings about lifecycle rules and versioning; `None` for a folder.
@@ -68,6 +70,10 @@ pub async fn inspect(settings: &BucketSettings) -> Result<Inspection, BucketErro
     let [key, copy] = ["", "-copy"].map(|suffix| keys.meta(&format!("{name}{suffix}")));
     let inspected = async {
         inspector.read_version(&keys.meta(VERSION_NAME)).await?;
+        if let Some((name, _)) = settings.initial_setting {
+            let read = inspector.store.get(&keys.meta(name), Part::All, 64, None).await;
+            inspector.found.lacks_initial_setting = matches!(read, Err(Failure::Missing));
+        }
         if inspector.try_requests(&key, &copy, &keys.meta("probe")).await? {
             inspector.measure(&Store::new(objects, LARGE_DEADLINE), &key).await;
         }

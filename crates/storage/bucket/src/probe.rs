@@ -145,6 +145,9 @@ impl Probe<'_> {
         let is_old = is_old.map_err(|failure| self.error("list (s3:ListBucket)", failure))?;
         let format = if is_old { Format::One } else { Format::Two };
         if format == Format::Two {
+            if let Some((name, value)) = self.settings.initial_setting {
+                self.write(&self.keys.meta(name), value.into()).await?;
+            }
             let created = Packs::create(&self.store, self.settings).await;
             created.map_err(|failure| self.error("write (s3:PutObject)", failure))?;
         }

@@ -138,6 +138,22 @@ impl ExternalEntry {
         self.disk.index().shrink_external(self.number, charge(bytes));
     }
 
+    /// Sets the size of a pinned entry whose files have changed. Evicts other entries as needed.
+    ///
+    /// # Errors
+    /// [`Error::Full`](bbb_store::Error::Full) if it cannot grow that far. Its size then stays.
+    pub async fn resize(&self, bytes: u64) -> Result<()> {
+        self.shrink_to(bytes);
+        let more_bytes = charge(bytes).saturating_sub(self.disk.index().external_size(self.number));
+        if more_bytes > 0 {
+            let reservation = self.disk.reserve(more_bytes).await?;
+            let mut index = self.disk.index();
+            reservation.settle(&mut index);
+            index.grow_external(self.number, more_bytes);
+        }
+        Ok(())
+    }
+
     /// Pins the entry until the returned guard is dropped, which counts as a use. `None` if it was evicted.
     pub fn pin(&self) -> Option<ExternalPin> {
         let is_pinned = self.disk.index().pin_external(self.number);

@@ -356,6 +356,11 @@ impl Disk {
         self.layout.root()
     }
 
+    /// Whether `dir` holds a store already.
+    pub fn exists(dir: &Path) -> bool {
+        !state::is_new(&Layout::new(dir.to_owned()))
+    }
+
     /// What was evicted since the last call.
     pub fn take_evictions(&self) -> Vec<Eviction> {
         self.index().evictions.take()

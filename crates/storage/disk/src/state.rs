@@ -97,7 +97,7 @@ impl Folder {
             Err(rustix::io::Errno::WOULDBLOCK) => return Err(OpenError::InUse(dir.clone())),
             Err(error) => return Err(io_error("lock", &path)(error.into())),
         }
-        let is_new = is_gone(&layout.version()) && is_gone(&layout.blobs());
+        let is_new = is_new(&layout);
         check_version(&layout, /* may_write */ true)?;
         free_space_for_start(&layout);
         for folder in [layout.tmp(), layout.scratch()] {
@@ -157,6 +157,11 @@ fn create_old_file(path: &Path) -> io::Result<()> {
 /// file.
 pub(super) fn mark_clean(layout: &Layout, mtime: i64, whole: bool) -> io::Result<()> {
     State { mtime, boot: boot_id(), clean: true, whole }.write(&layout.state())
+}
+
+/// Whether no store has been in the folder.
+pub(super) fn is_new(layout: &Layout) -> bool {
+    is_gone(&layout.version()) && is_gone(&layout.blobs())
 }
 
 /// Checks that the folder is a store of this version, or empty apart from hidden entries. With

@@ -29,7 +29,7 @@ mod source;
 
 pub use challenge::Challenge;
 pub use docker_config::{DockerConfig, DockerConfigError, Logins};
-pub use manifest::{Index, Manifest, ManifestError, parse_environment};
+pub use manifest::{Index, Manifest, ManifestError, parse_entrypoint, parse_environment};
 pub use recent::{RecentImages, Resolved};
 pub use reference::{Reference, ReferenceError, Version};
 pub use registries::Registries;

@@ -130,6 +130,8 @@ struct ConfigJson {
 struct ProcessJson {
     #[serde(rename = "Env")]
     env: Option<Vec<String>>,
+    #[serde(rename = "Entrypoint", default)]
+    entrypoint: serde_json::Value,
 }
 
 impl Manifest {
@@ -219,6 +221,20 @@ pub fn parse_environment(
     let mut pairs: Vec<_> = pairs.map(|(name, value)| (name.into(), value.into())).collect();
     pairs.reverse();
     Ok(pairs)
+}
+
+/// Returns the `Entrypoint` of an image's configuration. `None` if it is malformed or too long, which
+/// matters only to actions that ask for it.
+pub fn parse_entrypoint(body: &[u8]) -> Option<Vec<String>> {
+    let json: ConfigJson = from_json("configuration", body).ok()?;
+    let arguments = match json.config.map(|process| process.entrypoint).unwrap_or_default() {
+        serde_json::Value::Null => Vec::new(),
+        serde_json::Value::String(program) => vec![program],
+        list => serde_json::from_value(list).ok()?,
+    };
+    let bytes: usize = arguments.iter().map(|argument| argument.len() + 1).sum();
+    // Docker takes one empty string for no entry point.
+    (bytes <= MAX_ENVIRONMENT_BYTES).then(|| if arguments == [""] { Vec::new() } else { arguments })
 }
 
 impl Descriptor {

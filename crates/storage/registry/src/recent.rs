@@ -113,6 +113,12 @@ impl Weighter<Pull, Answer> for AnswerBytes {
             let variable = |it: &(String, String)| size_of_val(it) + it.0.len() + it.1.len();
             image.layers.len() * size_of::<Digest>()
                 + image.environment.iter().map(variable).sum::<usize>()
+                + image
+                    .entrypoint
+                    .iter()
+                    .flatten()
+                    .map(|it| size_of_val(it) + it.len())
+                    .sum::<usize>()
         });
         (ANSWER_BYTES + login + image) as u64
     }

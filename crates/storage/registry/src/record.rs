@@ -35,6 +35,7 @@ pub(crate) struct ImageRecord {
     pub(crate) manifest: Digest,
     pub(crate) layers: Vec<Digest>,
     pub(crate) environment: Vec<(String, String)>,
+    pub(crate) entrypoint: Option<Vec<String>>,
     /// When the registry was last asked.
     pub(crate) confirmed: SystemTime,
 }
@@ -52,6 +53,11 @@ struct StoredImage {
     environment: Vec<String>,
     #[prost(uint64, tag = "5")]
     confirmed_ms: u64,
+    #[prost(string, repeated, tag = "6")]
+    entrypoint: Vec<String>,
+    /// False in the records of 0.2.0.
+    #[prost(bool, tag = "7")]
+    knows_entrypoint: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -69,6 +75,7 @@ impl ImageRecord {
             pinned: reference.pinned(self.target).to_string(),
             layers: self.layers.clone(),
             environment: self.environment.clone(),
+            entrypoint: self.entrypoint.clone(),
             unconfirmed,
         }
     }
@@ -83,6 +90,8 @@ impl ImageRecord {
             layers: self.layers.iter().map(digest).collect(),
             environment: self.environment.iter().map(|(k, v)| format!("{k}={v}")).collect(),
             confirmed_ms: confirmed.as_millis() as u64,
+            entrypoint: self.entrypoint.clone().unwrap_or_default(),
+            knows_entrypoint: self.entrypoint.is_some(),
         };
         Record::of_value(stored.encode_to_vec())
     }
@@ -98,6 +107,7 @@ impl ImageRecord {
             manifest: digest(&stored.manifest?)?,
             layers: stored.layers.iter().map(digest).collect::<Option<_>>()?,
             environment: stored.environment.iter().map(variable).collect::<Option<_>>()?,
+            entrypoint: stored.knows_entrypoint.then_some(stored.entrypoint),
             confirmed: UNIX_EPOCH.checked_add(Duration::from_millis(stored.confirmed_ms))?,
         })
     }
@@ -172,6 +182,7 @@ mod tests {
             manifest: digest("manifest"),
             layers: vec![digest("a"), digest("bb")],
             environment: vec![("A".into(), "b=c".into()), ("D".into(), String::new())],
+            entrypoint: Some(vec!["/start".into()]),
             confirmed: UNIX_EPOCH + Duration::from_millis(1234),
         };
         assert_eq!(ImageRecord::decode(&record.encode()), Some(record));

@@ -21,7 +21,7 @@ use tokio::{
 use crate::{
     Image, Manifest, Pull, Reference, Resolved, Settings, Version,
     failure::Failure,
-    parse_environment,
+    parse_entrypoint, parse_environment,
     patience::repeated,
     record::{Audience, Audiences, ImageRecord},
     reference::parse_sha256,
@@ -152,7 +152,27 @@ impl Resolver {
             records,
             key: (pull.instance.clone(), name),
         };
-        Ok((lookup, known.as_ref().and_then(ImageRecord::decode)))
+        let mut known = known.as_ref().and_then(ImageRecord::decode);
+        if let Some(known) = known.as_mut().filter(|known| known.entrypoint.is_none()) {
+            self.complete(&lookup, known).await;
+        }
+        Ok((lookup, known))
+    }
+
+    /// Tries briefly to replace a record that lacks the entry point. Most actions need none, so a
+    /// registry that is down, or has deleted the image, changes nothing.
+    async fn complete(&self, lookup: &Lookup, known: &mut ImageRecord) {
+        let read = |repository: Arc<Repository>| async move {
+            lookup.read_image(&repository, wall_clock()).await
+        };
+        let reading = async {
+            let _permit = self.asking.acquire().await;
+            self.remote.ask(&lookup.servers, &read).await
+        };
+        if let Ok(Ok(record)) = time::timeout(self.settings.confirm_within, reading).await {
+            let _repeated_by_the_next_lookup = lookup.store(&record, Some(known)).await;
+            *known = record;
+        }
     }
 
     /// Refreshes a stale tag in the background. Waits for that briefly, and not at all during an outage.
@@ -302,7 +322,14 @@ impl Lookup {
         let body = repository.configuration(config).await?.body;
         verify(repository, "configuration", Digest::of(Function::Sha256, &body), sha256(config))?;
         let environment = parse_environment(&body, &self.architecture)?;
-        Ok(ImageRecord { target, manifest: digest, layers, environment, confirmed })
+        Ok(ImageRecord {
+            target,
+            manifest: digest,
+            layers,
+            environment,
+            entrypoint: parse_entrypoint(&body),
+            confirmed,
+        })
     }
 
     /// Writes the record. That of a tag is also written for its digest, so that pinning the tag needs no registry.

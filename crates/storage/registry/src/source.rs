@@ -66,6 +66,8 @@ pub struct Image {
     pub layers: Vec<Digest>,
     /// The configuration's `Env`.
     pub environment: Vec<(String, String)>,
+    /// Its `Entrypoint`. `None` if that is unusable, or if only a node of 0.2.0 has read the configuration.
+    pub entrypoint: Option<Vec<String>>,
     /// Why the registry could not confirm that the tag still names this image.
     pub unconfirmed: Option<String>,
 }

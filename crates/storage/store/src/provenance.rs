@@ -51,6 +51,9 @@ pub struct Provenance {
     /// Set if the result is that of another action. All other fields are then those of the original.
     #[prost(message, optional, tag = "11")]
     pub reused: Option<Reused>,
+    /// Whether a worker ran the action for a cache whose exec root is not `/build`.
+    #[prost(bool, tag = "12")]
+    pub has_unique_exec_root: bool,
 }
 
 /// Where a reused result comes from. This message is a stored format.
@@ -72,6 +75,11 @@ impl Provenance {
     pub fn of(result: &ActionResult) -> Option<Self> {
         let entries = &result.execution_metadata.as_ref()?.auxiliary_metadata;
         Self::decode(&*entries.iter().find(|entry| entry.type_url == TYPE_URL)?.value).ok()
+    }
+
+    /// Whether a worker ran the action. The markers of removals name no node.
+    pub fn is_executed(&self) -> bool {
+        !self.is_uploaded && !self.node.is_empty()
     }
 
     /// Puts this provenance into `result`, in the place of any that a client has sent.

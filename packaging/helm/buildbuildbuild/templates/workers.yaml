@@ -3,7 +3,9 @@
 {{- include "bbb.completeStorage" (dict "group" . "name" $name) }}
 
 {{- $settings := dict "BBB_WORKER_SLOTS" .slots "BBB_SANDBOX" "namespaces" }}
-{{- if .pool }}{{ $_ := set $settings "BBB_PLATFORM" (print "Pool=" .pool) }}{{ end }}
+{{- if .tunResource }}{{ $_ := set .resources "limits" (merge (dict .tunResource 1) (.resources.limits | default dict)) }}{{ end }}
+{{- if .dedicatedPool }}{{ $_ := set $settings "BBB_POOL" .dedicatedPool }}
+{{- else if .pool }}{{ $_ := set $settings "BBB_PLATFORM" (print "Pool=" .pool) }}{{ end }}
 {{- if .preemptible }}{{ $_ := set $settings "BBB_PREEMPTIBLE" true }}{{ end }}
 {{- if include "bbb.isExternal" . }}
 {{- $settings = merge $settings (dict "BBB_SERVER" .external.server "BBB_CACHE_DIR" "/var/lib/buildbuildbuild" "BBB_LOG_FORMAT" "json") }}
@@ -78,7 +80,7 @@ spec:
       metricType: AverageValue
       metadata:
         # KEDA calls from its own namespace, so the address names that of the nodes.
-        url: http{{ if $.Values.tls.existingSecret }}s{{ end }}://{{ include "bbb.host" $ }}:1234/api/v1/scale{{ with .pool }}?pool={{ urlquery . }}{{ end }}
+        url: http{{ if $.Values.tls.existingSecret }}s{{ end }}://{{ include "bbb.host" $ }}:1234/api/v1/scale{{ with or .dedicatedPool .pool }}?pool={{ urlquery . }}{{ end }}
         valueLocation: desired_slots
         # The slots of one worker.
         targetValue: {{ quote $slots }}

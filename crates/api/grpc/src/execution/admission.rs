@@ -19,7 +19,7 @@ use http::HeaderMap;
 use tonic::Status;
 
 use super::{
-    ExecutionSettings,
+    CacheStateSource, ExecutionSettings,
     dependencies::{ExpectedOutputs, RecentOutputs},
     loaded::{ActionLookup, LoadedAction, read},
     message,
@@ -39,6 +39,7 @@ pub(super) struct Admission<'a> {
     pub(super) recent_outputs: &'a RecentOutputs,
     pub(super) logged_headers: &'a LoggedHeaders,
     pub(super) reuse: Option<&'a Reuse>,
+    pub(super) cache: &'a dyn CacheStateSource,
 }
 
 pub(super) enum Verdict {
@@ -79,7 +80,8 @@ impl Admission<'_> {
             let what = "no node runs actions here: start some with --worker_slots";
             return Err(status::failed_precondition(what));
         }
-        let loaded = match read(&stores, digest).await? {
+        let (lookup, cache) = futures::join!(read(&stores, digest), self.cache.cache_state());
+        let loaded = match lookup? {
             ActionLookup::Loaded(loaded) => loaded,
             ActionLookup::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
         };
@@ -96,6 +98,7 @@ impl Admission<'_> {
             accepts_cached: !request.skip_cache_lookup,
             ..submission.map_err(|invalid| invalid.into_status())?
         };
+        cache.apply_to(&mut submission);
         self.route(caller, &mut submission);
         let reusable = self.reusable(caller, &submission, &loaded, &options, &stores).await;
         if let Some((reuse, reusable)) = self.reuse.zip(reusable.as_ref().ok())

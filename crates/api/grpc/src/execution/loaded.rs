@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::{
-    ExecutionSettings,
+    CacheStateSource, ExecutionSettings,
     parts::{parts, with_named},
 };
 use crate::status::IntoStatus as _;
@@ -28,12 +28,17 @@ const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 pub struct Reruns {
     instances: Arc<Instances>,
     settings: ExecutionSettings,
+    cache: Arc<dyn CacheStateSource>,
 }
 
 impl Reruns {
     /// Reads the actions from `instances`.
-    pub fn new(instances: Arc<Instances>, settings: ExecutionSettings) -> Self {
-        Self { instances, settings }
+    pub fn new(
+        instances: Arc<Instances>,
+        settings: ExecutionSettings,
+        cache: Arc<dyn CacheStateSource>,
+    ) -> Self {
+        Self { instances, settings, cache }
     }
 }
 
@@ -44,7 +49,9 @@ impl Rerun for Reruns {
             return None;
         };
         let options = loaded.options().ok()?;
-        loaded.submission(key, &options, self.settings).ok().filter(|it| it.may_repeat)
+        let mut submission = loaded.submission(key, &options, self.settings).ok()?;
+        self.cache.cache_state().await.apply_to(&mut submission);
+        submission.may_repeat.then_some(submission)
     }
 }
 
@@ -79,7 +86,7 @@ impl LoadedAction {
         let required = bbb_platform::requirement(properties.iter(), options);
         let tool = properties.get(bbb_platform::names::PERSISTENT_WORKER_KEY);
         let inputs = with_named(parts(&key.instance, &self.tree), tool, TOOL_PART_BYTES);
-        let may_repeat = options.network != Some(true) && options.devices.is_empty();
+        let may_repeat = options.network != Some(true) && !options.uses_equipment();
         Ok(Submission {
             mergeable: !self.action.do_not_cache,
             requirement: required

@@ -9,6 +9,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use bbb_access::Removals;
 use bbb_action_diff::changed_paths;
 use bbb_digest::Digest;
+use bbb_platform::{Routing, routing};
 use bbb_reads::{CommandKey, History, RecordedRun};
 use bbb_reapi::ToProto as _;
 use bbb_scheduler::{Dispatch, LayerUse, Submission, WorkerOffer};
@@ -192,17 +193,22 @@ impl Reuse {
         if tools.is_empty() {
             return true;
         }
-        let suits = |offer: &WorkerOffer| {
-            offer.tools == tools
-                && submission.requirement.iter().all(|pair| offer.satisfies(pair))
-                && offer.platform.objection(&submission.requirement).is_none()
-        };
         let mut offers = self.offers.lock().await;
         if offers.as_ref().is_none_or(|(at, _)| at.elapsed() > OFFERS_TTL) {
             let workers = self.dispatch.snapshot().await.map(|it| it.workers).unwrap_or_default();
             *offers = Some((Instant::now(), workers.into_iter().map(|it| it.offer).collect()));
         }
-        offers.iter().flat_map(|(_, offers)| offers).any(suits)
+        let offers = || offers.iter().flat_map(|(_, offers)| offers);
+        // A hint, such as `resources:cpu`, restricts the choice only if some worker offers it.
+        let restricts = |pair: &(&str, &str)| {
+            routing(pair.0, pair.1) != Routing::IfOffered || offers().any(|it| it.satisfies(*pair))
+        };
+        let required: Vec<_> = submission.requirement.iter().filter(restricts).collect();
+        offers().any(|offer| {
+            offer.tools == tools
+                && required.iter().all(|pair| offer.satisfies(*pair))
+                && offer.platform.objection(&submission.requirement).is_none()
+        })
     }
 }
 

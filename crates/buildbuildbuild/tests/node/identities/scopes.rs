@@ -9,7 +9,10 @@ use bbb_reapi::proto::{
 use tonic::Code;
 
 use super::{POLICY, PolicyFile, action};
-use crate::rig::{Files, Node};
+use crate::{
+    rig::{Files, Node},
+    sandbox_cache::{self, append},
+};
 
 #[tokio::test]
 async fn a_scope_reads_main_and_main_never_reads_the_scope() {
@@ -34,6 +37,20 @@ async fn a_scope_reads_main_and_main_never_reads_the_scope() {
     node.await_read("pull 0", Code::NotFound).await;
     node.administer(&["distrust", "--identity=token:ci", "none"]);
     node.await_read("trunk 0", Code::Ok).await;
+}
+
+#[tokio::test]
+async fn each_scope_has_its_own_sandbox_cache_and_shares_no_result() {
+    bbb_skip::needs!(Sandbox);
+    let policy = PolicyFile::new(POLICY);
+    let mut node = Node::start(&[&policy.flags[0], &policy.flags[1], sandbox_cache::FLAG]).await;
+    let [ci, fork, colleague] = ["ci", "fork", "colleague"].map(|name| node.new_token(name));
+    assert_eq!(append(node.acting_as(&fork), "f").await, "f");
+    assert_eq!(append(node.acting_as(&colleague), "c").await, "c");
+    assert_eq!(append(&node, "x").await, "cx");
+    assert_eq!(append(node.acting_as(&ci), "x").await, "x");
+    node.administer(&["distrust", "--scope=fork", "now"]);
+    assert_eq!(append(node.acting_as(&fork), "g").await, "g");
 }
 
 #[tokio::test]

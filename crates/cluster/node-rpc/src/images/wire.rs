@@ -32,6 +32,8 @@ pub fn image(image: &Image) -> ResolvedImage {
         layers: image.layers.iter().copied().map(digest).collect(),
         environment: image.environment.iter().map(|(k, v)| format!("{k}={v}")).collect(),
         unconfirmed: image.unconfirmed.clone(),
+        entrypoint: image.entrypoint.clone().unwrap_or_default(),
+        knows_entrypoint: image.entrypoint.is_some(),
     }
 }
 
@@ -40,13 +42,22 @@ pub fn image(image: &Image) -> ResolvedImage {
 /// # Errors
 /// If it is absent or malformed.
 pub fn read_image(message: Option<ResolvedImage>) -> Result<Image, Status> {
-    let read = |ResolvedImage { manifest, pinned, layers, environment, unconfirmed }| {
+    let read = |ResolvedImage {
+                    manifest,
+                    pinned,
+                    layers,
+                    environment,
+                    unconfirmed,
+                    entrypoint,
+                    knows_entrypoint,
+                }| {
         let variable = |text: &String| text.split_once('=').map(|(k, v)| (k.into(), v.into()));
         Some(Image {
             manifest: read_digest(&manifest?)?,
             pinned,
             layers: layers.iter().map(read_digest).collect::<Option<_>>()?,
             environment: environment.iter().map(variable).collect::<Option<_>>()?,
+            entrypoint: knows_entrypoint.then_some(entrypoint),
             unconfirmed,
         })
     };

@@ -43,6 +43,7 @@ impl ImageSource for OneLayer {
         let digest = Digest::of(Function::Sha256, &self.tar);
         let pinned = format!("docker://test@sha256:{}", digest.hex());
         Ok(Arc::new(Image {
+            entrypoint: None,
             manifest: digest,
             pinned,
             layers: vec![digest],

@@ -10,7 +10,18 @@ use rustix::io::Errno;
 
 use crate::fault::{Fault, Step};
 use crate::message::{Call, Order, Pipes};
-use crate::{descriptors, wire};
+use crate::{Network, descriptors, wire};
+
+/// The descriptors that have come with one order.
+#[derive(Default)]
+pub(crate) struct Passed {
+    /// The stdin and stdout of a spawned command.
+    pub(super) pipes: Option<Pipes>,
+    /// Where to send the device of the top layer.
+    pub(super) layer_socket: Option<OwnedFd>,
+    /// Where to send the namespaces for a bridge.
+    pub(super) bridge_socket: Option<OwnedFd>,
+}
 
 /// The socket, and what has been read from it but not yet handled.
 pub(super) struct Calls {
@@ -45,17 +56,20 @@ impl Calls {
         })
     }
 
-    /// Takes the pipes, or else the socket for the top layer, of the order that [`Calls::next_call`] has just returned.
-    pub(super) fn take_descriptors(
-        &mut self,
-        order: &Order,
-    ) -> Result<(Option<Pipes>, Option<OwnedFd>), Fault> {
-        if order.has_pipes {
-            let [stdin, stdout, control] = self.take()?;
-            return Ok((Some(Pipes { stdin, stdout, control }), None));
+    /// Takes the descriptors of the order that [`Calls::next_call`] has just returned.
+    pub(super) fn take_descriptors(&mut self, order: &Order) -> Result<Passed, Fault> {
+        let mut passed = Passed::default();
+        match (order.has_top_layer, order.network == Network::Bridge) {
+            _ if order.has_pipes => {
+                let [stdin, stdout, control] = self.take()?;
+                passed.pipes = Some(Pipes { stdin, stdout, control });
+            }
+            (true, true) => [passed.layer_socket, passed.bridge_socket] = self.take()?.map(Some),
+            (true, false) => [passed.layer_socket] = self.take()?.map(Some),
+            (false, true) => [passed.bridge_socket] = self.take()?.map(Some),
+            (false, false) => {}
         }
-        let socket = order.has_top_layer.then(|| self.take()).transpose()?;
-        Ok((None, socket.map(|[socket]| socket)))
+        Ok(passed)
     }
 
     fn take<const COUNT: usize>(&mut self) -> Result<[OwnedFd; COUNT], Fault> {

@@ -14,9 +14,9 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
+use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 
-use super::mount_paths::{inside, set_attributes};
+use super::mount_paths::{inside, mount_tmpfs, set_attributes};
 use crate::fault::{During, Fault, Step};
 use crate::hidden::HiddenPaths;
 
@@ -52,7 +52,7 @@ pub(super) fn mount(base: &Path, hidden_paths: &HiddenPaths) -> Result<(), Fault
 fn empty(folder: &Path) -> io::Result<()> {
     for path in folder.ancestors() {
         match rustix::fs::stat(path) {
-            Ok(_) => return mount_empty(path).and_then(|()| make_read_only(path)),
+            Ok(_) => return mount_tmpfs(path).and_then(|()| make_read_only(path)),
             Err(Errno::ACCESS) => {}
             // It lies in a folder that is already hidden.
             Err(Errno::NOENT) => break,
@@ -74,7 +74,7 @@ fn leave_out(folder: &Path, hidden: &[&OsStr]) -> io::Result<()> {
     if entries.len() > MAX_ENTRIES {
         return Err(Errno::TOOBIG.into());
     }
-    mount_empty(folder)?;
+    mount_tmpfs(folder)?;
     for entry in entries {
         let entry = entry?;
         let name = OsStr::from_bytes(entry.file_name().to_bytes());
@@ -117,11 +117,6 @@ fn is_copy_of(name: &OsStr, file: &OsStr) -> bool {
         let suffix = name.strip_prefix(file.as_bytes());
         COPY_SUFFIXES.iter().any(|known| suffix == Some(known.as_bytes()))
     })
-}
-
-fn mount_empty(folder: &Path) -> io::Result<()> {
-    let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    Ok(rustix::mount::mount("tmpfs", folder, "tmpfs", flags, c"mode=0755")?)
 }
 
 fn make_read_only(folder: &Path) -> io::Result<()> {

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use rustix::process::{DumpableBehavior, Signal};
 use rustix::thread::CpuSet;
 
+use super::calls::Passed;
 use super::command::{Command, SandboxPolicy};
 use super::control::Control;
 use super::groups::Group;
@@ -23,13 +24,13 @@ use super::oom::SharedKillCounter;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::Template;
 use super::top_layer::MountedLayer;
-use super::{SharedState, mounts};
-use crate::ExecRoot;
+use super::{SharedState, bridge, linked_root, mounts};
 use crate::fault::{During, Fault, Step};
 use crate::message::{Ending, OomKill, Order, Pipes, Report};
 use crate::streams::{Stdio, Streams, Truncation};
 use crate::sys;
 use crate::wire;
+use crate::{ExecRoot, Network};
 
 /// Host name inside of a sandbox.
 const HOST_NAME: &[u8] = b"localhost";
@@ -46,10 +47,7 @@ pub(crate) struct Resources {
     pub(crate) network: Option<OwnedFd>,
     /// The `pid_max` of the action's pid namespace.
     pub(crate) pid_max: Option<u32>,
-    /// The stdin and stdout of a spawned command.
-    pub(crate) pipes: Option<Pipes>,
-    /// Where to send the device of the top layer.
-    pub(crate) layer_socket: Option<OwnedFd>,
+    pub(crate) passed: Passed,
 }
 
 /// Runs `order`, reports the result and exits.
@@ -93,6 +91,7 @@ struct Prepared {
     control: Option<Control>,
     streams: Streams,
     network: Option<OwnedFd>,
+    bridge: Option<bridge::Connection>,
     top_layer: Option<MountedLayer>,
     timeout: Option<Duration>,
     grace: Duration,
@@ -107,11 +106,11 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
     shared.check_launcher()?;
     rustix::process::setsid().during(Step::Spawn)?;
     let split = |Pipes { stdin, stdout, control }| ((stdin, stdout), control);
-    let (pipes, socket) = resources.pipes.map(split).unzip();
+    let Resources { network, pid_max, mut passed, .. } = resources;
+    let (pipes, socket) = passed.pipes.take().map(split).unzip();
     let (streams, stdio) = open_streams(&order, shared.template.as_ref(), pipes)?;
-    let Resources { network, pid_max, layer_socket, .. } = resources;
-    let Isolated { folder, filter, network, top_layer, has_sys } = match &shared.template {
-        Some(template) => isolate(&order, template, shared, network, pid_max, layer_socket)?,
+    let Isolated { folder, filter, network, bridge, top_layer, has_sys } = match &shared.template {
+        Some(template) => isolate(&order, template, shared, network, pid_max, passed)?,
         None => {
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
                 .during(Step::ChildSubreaper)?;
@@ -137,7 +136,7 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
     let socket = socket.filter(|_| shared.template.is_some());
     let control = socket.map(|socket| Control { socket: socket.into() });
     let Order { timeout, grace, .. } = order;
-    Ok(Prepared { command, control, streams, network, top_layer, timeout, grace })
+    Ok(Prepared { command, control, streams, network, bridge, top_layer, timeout, grace })
 }
 
 /// Must be called while the node's folders are still mounted.
@@ -165,6 +164,7 @@ struct Isolated {
     folder: PathBuf,
     filter: Option<Vec<libc::sock_filter>>,
     network: Option<OwnedFd>,
+    bridge: Option<bridge::Connection>,
     top_layer: Option<MountedLayer>,
     /// Whether `/sys` is the sandbox's.
     has_sys: bool,
@@ -176,16 +176,25 @@ fn isolate(
     shared: &SharedState,
     network: Option<OwnedFd>,
     pid_max: Option<u32>,
-    layer_socket: Option<OwnedFd>,
+    Passed { layer_socket, bridge_socket, .. }: Passed,
 ) -> Result<Isolated, Fault> {
+    if let Some(root) = &template.linked_root
+        && linked_root::is_wanted(order)
+        && order.image.is_none()
+    {
+        root.enter()?;
+    }
     sys::unshare(libc::CLONE_NEWNS | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS, Step::Namespaces)?;
-    let network = if order.network { None } else { Some(shared.networks.enter(network)?) };
+    let is_offline = order.network == Network::Loopback;
+    let network = is_offline.then(|| shared.networks.enter(network)).transpose()?;
+    let connect = |socket| bridge::Connection::enter(&shared.networks, socket);
+    let bridge = bridge_socket.map(connect).transpose()?;
     rustix::system::sethostname(HOST_NAME).during(Step::HostName)?;
     let top_layer = layer_socket.map(|socket| template.mount_top_layer(&socket)).transpose()?;
     let has_sys = mounts::add(order, template, shared.shared_memory_bytes, pid_max)?;
     let filter = Some(shared.filter.clone());
     let folder = order.mount_point.clone();
-    Ok(Isolated { folder, filter, network, top_layer, has_sys })
+    Ok(Isolated { folder, filter, network, bridge, top_layer, has_sys })
 }
 
 /// Runs the command and ends its tree; `None` if the run was cancelled.
@@ -240,6 +249,7 @@ fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>,
         timed_out,
         oom_kill: oom_kill(),
         top_layer_error: prepared.top_layer.as_ref().and_then(MountedLayer::error),
+        has_lost_bridge: prepared.bridge.as_ref().is_some_and(bridge::Connection::is_lost),
         started,
         wall,
         ..measure(group)
@@ -290,6 +300,7 @@ mod tests {
             timed_out: true,
             oom_kill: Some(OomKill::Unattributed),
             stream_error: Some(i32::MIN),
+            has_lost_bridge: true,
             top_layer_error: Some(i32::MIN),
             started: Duration::MAX,
             wall: Duration::MAX,

@@ -1,9 +1,11 @@
 //! Operations on the paths of mounts, shared by the modules that build a sandbox's file system.
 
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
+use rustix::mount::MountFlags;
 
 use crate::fault::{During, Fault, Step};
 use crate::sys;
@@ -30,4 +32,10 @@ pub(super) fn open_path(path: &Path, step: Step) -> Result<OwnedFd, Fault> {
 /// A path that leads to what `fd` refers to.
 pub(super) fn descriptor_path(fd: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", fd.as_raw_fd())
+}
+
+/// Mounts an empty file system in memory at `folder`.
+pub(super) fn mount_tmpfs(folder: &Path) -> io::Result<()> {
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    Ok(rustix::mount::mount("tmpfs", folder, "tmpfs", flags, c"mode=0755")?)
 }

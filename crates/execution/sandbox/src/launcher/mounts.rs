@@ -12,18 +12,19 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
+use super::extra_mounts::ExtraMounts;
 use super::mount_paths::{inside, set_attributes};
 use super::template::Template;
-use super::{devices, image, pid_limit, top_layer};
+use super::{bridge, devices, image, linked_root, pid_limit, top_layer};
 use crate::fault::{During, Fault, Step};
 use crate::message::Order;
-use crate::{ExecRoot, Limits, Uncovered};
+use crate::{ExecRoot, Limits, Network, Uncovered};
 
 /// Parts of `/proc` that host uid 0 can write even without capabilities.
 const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
 
 /// The temporary mount point of an image or an exec root that will be moved elsewhere.
-const NEW_ROOT: &str = "/build";
+pub(super) const NEW_ROOT: &str = "/build";
 
 /// Creates the mounts for `order` in the current mount namespace. Returns whether `/sys` is the sandbox's
 /// rather than part of the exec root.
@@ -38,10 +39,17 @@ pub(crate) fn add(
     let root = Path::new(if has_new_root { NEW_ROOT } else { "/" });
     // Names the directories that hold inputs or outputs, and so must not be mounted over.
     let uncovered = if is_at_root { order.uncovered } else { Uncovered::default() };
+    let extra_mounts = ExtraMounts::copy(order, template)?;
+    if order.network == Network::Bridge {
+        bridge::mount_name_files()?;
+    }
     if let Some(image) = &order.image {
+        if linked_root::is_wanted(order) {
+            linked_root::add_link(&template.locate(&image.upper)?)?;
+        }
         let lowers = [template.locate(&image.files)?];
         mount_overlay(&lowers, [&image.upper, &image.work], template, root, Step::MountImage)?;
-        if order.network {
+        if order.network != Network::Loopback {
             image::mount_name_files(root)?;
         }
     } else if is_at_root {
@@ -70,11 +78,13 @@ pub(crate) fn add(
     mount_proc(root, template, pid_max)?;
     mount_shm_and_pts(root, shm_bytes(&order.limits, shared_memory_bytes))?;
     if has_new_root {
-        return change_root(root).map(|()| has_sys);
+        change_root(root)?;
+    } else {
+        for folder in template.private_mounts() {
+            rustix::mount::unmount(&folder, UnmountFlags::DETACH).during(Step::UnmountFolders)?;
+        }
     }
-    for folder in template.private_mounts() {
-        rustix::mount::unmount(&folder, UnmountFlags::DETACH).during(Step::UnmountFolders)?;
-    }
+    extra_mounts.attach()?;
     Ok(has_sys)
 }
 
@@ -204,7 +214,7 @@ fn prepare_as_root(root: &Path, uncovered: Uncovered) -> Result<bool, Fault> {
     Ok(has_sys)
 }
 
-fn change_root(root: &Path) -> Result<(), Fault> {
+pub(super) fn change_root(root: &Path) -> Result<(), Fault> {
     rustix::process::chdir(root).during(Step::PivotRoot)?;
     rustix::process::pivot_root(".", ".").during(Step::PivotRoot)?;
     rustix::mount::unmount(".", UnmountFlags::DETACH).during(Step::PivotRoot)?;

@@ -16,13 +16,15 @@ use rustix::net::{
     SocketType,
 };
 
-use super::groups;
 use super::identity::ACTION_ID;
+use super::{groups, netlink};
 use crate::fault::{During, Fault, Step};
 use crate::sys;
 
 /// The maximum number of idle network namespaces.
 const MAX_SPARE: usize = 256;
+
+const LOOPBACK_INDEX: u32 = 1;
 
 /// Further addresses of the loopback interface. With `AI_ADDRCONFIG`, glibc resolves no name, not even `localhost`, for
 /// a family whose only address is 127.0.0.1 or ::1.
@@ -105,41 +107,8 @@ impl Networks {
 fn configure() {
     let _ = fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
     let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("{ACTION_ID} {ACTION_ID}"));
-    let flags = SocketFlags::CLOEXEC;
-    if let Ok(socket) =
-        rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)
-    {
-        for message in [
-            new_address(libc::AF_INET, &SECOND_IPV4.octets(), 8),
-            new_address(libc::AF_INET6, &SECOND_IPV6.octets(), 64),
-        ] {
-            // The kernel handles the message within the call.
-            let _ = rustix::net::send(&socket, &message, SendFlags::empty());
-        }
-    }
-}
-
-/// The rtnetlink(7) message that adds `address` to the loopback interface.
-fn new_address(family: i32, address: &[u8], prefix_bits: u8) -> Vec<u8> {
-    const LOOPBACK_INDEX: u32 = 1;
-    // The sizes of nlmsghdr, ifaddrmsg and rtattr.
-    const HEADERS_BYTES: usize = 16 + 8 + 4;
-    let flags = (libc::NLM_F_REQUEST | libc::NLM_F_CREATE) as u16;
-    let parts: [&[u8]; 9] = [
-        // nlmsghdr: length, type, flags, sequence number and port.
-        &((HEADERS_BYTES + address.len()) as u32).to_ne_bytes(),
-        &libc::RTM_NEWADDR.to_ne_bytes(),
-        &flags.to_ne_bytes(),
-        &[0; 8],
-        // ifaddrmsg
-        &[family as u8, prefix_bits, libc::IFA_F_NODAD as u8, libc::RT_SCOPE_HOST],
-        &LOOPBACK_INDEX.to_ne_bytes(),
-        // rtattr: length, type and value.
-        &(4 + address.len() as u16).to_ne_bytes(),
-        &libc::IFA_LOCAL.to_ne_bytes(),
-        address,
-    ];
-    parts.concat()
+    let _ = netlink::add_address(LOOPBACK_INDEX, SECOND_IPV4.into(), 8);
+    let _ = netlink::add_address(LOOPBACK_INDEX, SECOND_IPV6.into(), 64);
 }
 
 /// Whether this process's network namespace has no sockets, including those in `TIME_WAIT`.

@@ -18,7 +18,9 @@ use rustix::mount::{
 
 use super::cgroupfs::CGROUP_ROOT;
 use super::identity::{self, Folder};
+use super::linked_root::LinkedRoot;
 use super::mount_paths::{descriptor_path, inside, open_path, set_attributes};
+use super::mounts::is_temporary;
 use super::top_layer::{self, FuseDevice, MountedLayer};
 use super::{devices, hiding};
 use crate::fault::{During, Fault, Step};
@@ -42,7 +44,7 @@ const SECRETS: [&str; 6] = [
 ];
 
 /// The DNS resolver configuration.
-pub(super) const RESOLVER: &str = "/etc/resolv.conf";
+pub(crate) const RESOLVER: &str = "/etc/resolv.conf";
 
 /// Replace the host's files, so that an action has the same user name on every node.
 const ACCOUNTS: [(&str, &str); 2] = [
@@ -70,6 +72,10 @@ pub(crate) struct Template {
     has_devices: bool,
     /// Set if orders may have a top layer.
     fuse: Option<FuseDevice>,
+    /// The host folders that actions in images see too.
+    pub(super) image_folders: Vec<PathBuf>,
+    /// Set by the launcher, after its last mount.
+    pub(super) linked_root: Option<LinkedRoot>,
     /// A writable mount of the root, which is otherwise read-only.
     pub(super) root: OwnedFd,
     /// Whether actions have uid 0 on the host, without capabilities.
@@ -119,6 +125,11 @@ impl Template {
         rustix::process::chdir("/").during(Step::PivotRoot)?;
         // A later mount may have hidden one.
         settings.required_folders.iter().try_for_each(|path| hiding::check_shown(path))?;
+        for point in settings.cache_points.iter().filter(|point| !is_temporary(point)) {
+            fs::create_dir_all(point)
+                .during(Step::MountExtra)
+                .map_err(|fault| fault.about(point.display()))?;
+        }
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
         let root = rustix::mount::open_tree(rustix::fs::CWD, "/", flags).during(Step::MountRoot)?;
         set_attributes(Path::new("/"), false, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
@@ -126,6 +137,8 @@ impl Template {
             folders: settings.folders.clone(),
             has_devices: !settings.devices.is_empty(),
             fuse,
+            image_folders: settings.image_folders.clone(),
+            linked_root: None,
             root,
             is_host_root: identity.is_host_root,
             notes: identity.notes,

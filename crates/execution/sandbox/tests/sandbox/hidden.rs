@@ -161,7 +161,7 @@ async fn a_forbidden_network_is_refused_and_needs_namespaces() {
     bbb_skip::needs!(Sandbox);
     let rig = Rig::configured(|config| config.forbids_network = true).await;
     let mut request = rig.stage().script(&rig.sandbox, "true");
-    request.network = true;
+    request.network = bbb_sandbox::Network::Host;
     assert!(matches!(rig.sandbox.run(request).await, Err(Error::Invalid(_))));
     let started = start_auto(|config| {
         config.mode = Mode::None;

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bbb_sandbox::{Error, ImageRoot, Mode, Request, Sandbox as _, User};
+use bbb_sandbox::{CacheMount, Error, ImageRoot, Mode, Request, Sandbox as _, User};
 
 use crate::rig::{Rig, Staged};
 
@@ -39,7 +39,7 @@ async fn a_command_sees_its_image_and_the_next_one_sees_no_changes() {
     let files = image(&rig);
     let script = "cat /etc/os-release input; echo changed >/etc/os-release; ls /bin /sys; \
                   echo made >output; echo >/tmp/a >/dev/null >/dev/shm/a; cat /proc/self/comm; pwd";
-    for point in ["/build", "/home/me/work", "/tmp/work", "/usr/src"] {
+    for point in ["/build", "/bbb-exec-root", "/home/me/work", "/tmp/work", "/usr/src"] {
         let (staged, mut request) = in_image(&rig, &files, script);
         fs::write(staged.lower().join("input"), "input\n").unwrap();
         request.mount_point = point.into();
@@ -78,7 +78,8 @@ async fn only_the_hosts_network_brings_the_hosts_names() {
     let host = fs::read_to_string("/etc/hosts").unwrap();
     for (network, expected) in [(false, ""), (true, &host)] {
         let (staged, mut request) = in_image(&rig, &files, "cat /etc/hosts");
-        request.network = network;
+        request.network =
+            if network { bbb_sandbox::Network::Host } else { bbb_sandbox::Network::Loopback };
         assert_eq!(rig.run(&staged, request).await.stdout, expected);
     }
 }
@@ -105,4 +106,43 @@ async fn images_and_users_are_refused_without_namespaces() {
     for request in [with_image, as_root] {
         assert!(matches!(rig.sandbox.run(request).await, Err(Error::Invalid(_))));
     }
+}
+
+#[tokio::test]
+async fn caches_and_host_folders_are_mounted_through_the_links_of_an_image() {
+    bbb_skip::needs!(Sandbox);
+    let rig = Rig::configured(|config| {
+        config.extra_system_folders = vec!["/usr/bin".into()];
+        config.image_folders = vec!["/usr/bin".into()];
+        config.cache_points = vec!["/kept/files".into()];
+    })
+    .await;
+    let files = image(&rig);
+    let cache = CacheMount { folder: rig.path().join("cache"), point: "/kept/files".into() };
+    fs::create_dir(&cache.folder).unwrap();
+    let with_link_to = |target: &str| {
+        let _ = fs::remove_file(files.join("kept"));
+        symlink(target, files.join("kept")).unwrap();
+        let script =
+            "echo kept >/etc/files/a; echo /usr/bin/en[v]; cd /build; pwd -P; : >/usr/bin/new";
+        let (staged, request) = in_image(&rig, &files, script);
+        (
+            staged,
+            Request {
+                caches: vec![cache.clone()],
+                mount_point: "/bbb-exec-root".into(),
+                ..request
+            },
+        )
+    };
+    let (staged, request) = with_link_to("/etc");
+    let finished = rig.run(&staged, request).await;
+    assert_eq!(finished.stdout, "/usr/bin/env\n/bbb-exec-root\n");
+    assert!(finished.stderr.contains("Read-only"), "{}", finished.stderr);
+    assert_eq!(fs::read_to_string(cache.folder.join("a")).unwrap(), "kept\n");
+    for target in ["/.folders/0", "/proc/1/cwd"] {
+        let outcome = rig.sandbox.run(with_link_to(target).1).await;
+        assert!(matches!(outcome, Err(Error::Setup { .. })), "{target}: {outcome:?}");
+    }
+    assert!(!rig.path().join("files").exists());
 }

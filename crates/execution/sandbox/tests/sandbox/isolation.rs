@@ -98,7 +98,7 @@ async fn there_is_no_network_but_loopback() {
     assert_eq!(finished.stdout, "1\nnot\n");
     let staged = rig.stage();
     let mut request = staged.program(&rig.sandbox, &["bash", "-c", &script]);
-    request.network = true;
+    request.network = bbb_sandbox::Network::Host;
     assert!(rig.run(&staged, request).await.stdout.ends_with("reached\n"));
 }
 
@@ -180,7 +180,15 @@ async fn inputs_cannot_be_changed() {
 async fn exec_root_mounts_at_the_requested_path() {
     bbb_skip::needs!(Sandbox);
     let rig = with_namespaces().await;
-    for point in ["/build", "/home/x/y", "/opt", "/tmp/in/here", "/usr/local", "/var/tmp/in/here"] {
+    for point in [
+        "/build",
+        "/bbb-exec-root",
+        "/home/x/y",
+        "/opt",
+        "/tmp/in/here",
+        "/usr/local",
+        "/var/tmp/in/here",
+    ] {
         let staged = rig.stage();
         fs::create_dir(staged.lower().join("sub")).unwrap();
         fs::write(staged.lower().join("sub/in"), "input\n").unwrap();
@@ -292,4 +300,18 @@ async fn actions_do_not_see_each_other() {
         "{}",
         finished.stderr
     );
+}
+
+#[tokio::test]
+async fn the_unique_exec_root_changes_nothing_else_that_a_command_sees() {
+    bbb_skip::needs!(Sandbox);
+    let rig = Rig::new(Mode::Namespaces).await;
+    let script = "ls -A / /dev /run /sys /var/ /.folders/*| grep -vx bbb-exec-root; cat /etc/passwd; \
+                  touch /new /dev/new /run/new /var/new /.folders/new /usr/new /var/tmp/new /build/new 2>&1; ls";
+    let staged = rig.stage();
+    let mut request = staged.script(&rig.sandbox, script);
+    request.mount_point = bbb_sandbox::UNIQUE_MOUNT_POINT.into();
+    let seen = rig.run(&staged, request).await.stdout;
+    assert_eq!(seen, rig.script(script).await.stdout);
+    assert!(seen.ends_with("\nnew\n"), "{seen}");
 }

@@ -7,6 +7,7 @@
     reason = "a rig for tests; clippy sees tests only by their attribute"
 )]
 
+mod bridge;
 mod control;
 mod devices;
 mod ending;

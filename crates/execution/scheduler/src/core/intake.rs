@@ -287,6 +287,7 @@ fn new_operation(
         may_repeat: submission.may_repeat,
         runs_once: submission.runs_once,
         layer_use: submission.layer_use,
+        trust_epoch: submission.trust_epoch,
         review_at: None,
         run: known.run.map(Box::new),
         has_default_network: false,

@@ -70,6 +70,8 @@ pub(super) struct Operation {
     /// See [`Submission::runs_once`].
     pub(super) runs_once: bool,
     pub(super) layer_use: crate::LayerUse,
+    /// See [`Submission::trust_epoch`].
+    pub(super) trust_epoch: u64,
     /// When to check whether its task is overdue, or to open it to preemptible workers.
     pub(super) review_at: Option<Duration>,
     /// The run whose outcome counts, once a command has started.
@@ -205,6 +207,7 @@ impl Operation {
                 may_repeat: self.may_repeat,
                 runs_once: self.runs_once,
                 layer_use: self.layer_use,
+                trust_epoch: self.trust_epoch,
                 after: self.after.to_vec(),
                 share: self.flow.share.clone(),
                 retry_memory_bytes: pool.name.retry_memory_bytes,

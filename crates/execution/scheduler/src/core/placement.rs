@@ -114,6 +114,7 @@ impl Core {
         if worker.takes_probes() && pool.members > 1 {
             operation.review_at = Some(now.since_start + OVERDUE_MARGIN);
         }
+        worker.claims.add(lease, &pool.name.requirement);
         worker.add_grant(lease, grant, progress > Progress::Fetching);
         if worker.waits(lease) {
             pool.prefetched.insert(lease, operation.priority, id);
@@ -197,7 +198,7 @@ impl Core {
                 pool.spare.remove(&before);
             }
             if let Some(load) = load {
-                pool.insert(load, worker.vacancy(*pool_id, pool.need()));
+                pool.insert(load, worker.vacancy(*pool_id, pool));
             }
         }
     }
@@ -236,7 +237,7 @@ impl Core {
         for pool_id in worker.pools.iter().filter(|pool| !worker.lacks_image_of(**pool)) {
             let Some(pool) = self.pools.get(pool_id).or_bug() else { continue };
             let Some(first) = pool.queue.head() else { continue };
-            let fits = worker.vacancy(*pool_id, pool.need()).is_some();
+            let fits = worker.vacancy(*pool_id, pool).is_some();
             let may_reserve = worker.reserved.is_none() && pool.reserved.is_none();
             if fits {
                 head = Some(head.map_or(first, |head| head.min(first)));
@@ -284,7 +285,7 @@ impl Core {
             let suitable = worker.pools.iter().filter_map(|pool_id| {
                 let pool = self.pools.get(pool_id)?;
                 let (oldest_lease, holder) = pool.recallable.first_key_value()?;
-                let fits = worker.vacancy(*pool_id, pool.need()) == Some(Vacancy::Slot);
+                let fits = worker.vacancy(*pool_id, pool) == Some(Vacancy::Slot);
                 fits.then_some((*oldest_lease, *holder))
             });
             let Some((lease, holder)) = suitable.min() else { return };

@@ -170,7 +170,7 @@ impl Core {
                 pool.members += 1;
                 pool.slots += u64::from(worker.offer.slots);
                 if let Some(load) = worker.indexed {
-                    pool.insert(load, worker.vacancy(id, pool.need()));
+                    pool.insert(load, worker.vacancy(id, &pool));
                 }
             }
         }

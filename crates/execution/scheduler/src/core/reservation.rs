@@ -23,6 +23,7 @@ impl Core {
         let Some(pool) = self.pools.get_mut(&pool_id).or_bug() else { return };
         let since = Lease(self.last_lease + 1);
         worker.reserved = Some(ReservedFor { pool: pool_id, need: worker.own(pool.need()), since });
+        worker.claims.reserve(&pool.name.requirement);
         pool.reserved = Some(reservation);
     }
 
@@ -30,7 +31,7 @@ impl Core {
     pub(super) fn pick_reserved(&self, worker: &Worker) -> Option<Seq> {
         let pool_id = worker.reserved?.pool;
         let pool = self.pools.get(&pool_id).or_bug()?;
-        let fits = worker.vacancy(pool_id, pool.need()) == Some(Vacancy::Slot);
+        let fits = worker.vacancy(pool_id, pool) == Some(Vacancy::Slot);
         let reservation = pool.reserved.filter(|_| fits)?;
         if reservation.is_for_age { Some(reservation.seq) } else { Some(pool.queue.head()?.seq) }
     }

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use bbb_platform::UNIQUE_EXEC_ROOT;
+
 use super::{Core, Now, PoolId, pool::Pool, queue::Seq, worker::Worker};
 use crate::{Demand, Platform, WorkerOffer};
 
@@ -22,8 +24,10 @@ const MAX_NAME_BYTES: usize = 256;
 type Shape = (Platform, Demand);
 
 fn suits((platform, capacity): &Shape, pool: &Pool) -> bool {
+    // The pool's next worker may be of a later release than its last.
+    let is_satisfied = |pair| pair == UNIQUE_EXEC_ROOT || platform.satisfies(pair);
     capacity.covers(pool.name.demand)
-        && pool.name.requirement.iter().all(|pair| platform.satisfies(pair))
+        && pool.name.requirement.iter().all(is_satisfied)
         && platform.objection(&pool.name.requirement).is_none()
 }
 
@@ -59,8 +63,7 @@ impl Core {
     fn scaled_shapes(&self, now: Now, pool: &Pool) -> Option<Vec<&Shape>> {
         let name = pool.name.requirement.pools().next().unwrap_or_default();
         let asked = now.wall.duration_since(self.history.scaled_at(name)?).unwrap_or_default();
-        let is_of_pool =
-            |(platform, _): &&Shape| name.is_empty() || platform.pools().any(|it| it == name);
+        let is_of_pool = |(platform, _): &&Shape| platform.served_pools().any(|it| it == name);
         (asked < AUTOSCALER_PRESENT)
             .then(|| self.history.worker_shapes.iter().filter(is_of_pool).collect())
     }
@@ -119,7 +122,7 @@ impl Core {
         sample
     }
 
-    /// Above 1 if a worker's processors or memory run out before its slots do.
+    /// Above 1 if a worker's processors, memory or counted resources run out before its slots do.
     fn slots_per_operation(&self, id: PoolId, pool: &Pool) -> f64 {
         let Some(worker) = self.workers.values().find(|worker| worker.pools.contains(&id)) else {
             return 1.0;
@@ -129,6 +132,7 @@ impl Core {
         let fitting = [
             capacity.millicpus.checked_div(need.millicpus),
             capacity.memory_bytes.checked_div(need.memory_bytes),
+            worker.claims.capacity_for(&pool.name.requirement),
         ];
         let fitting = fitting.into_iter().flatten().min().unwrap_or(u64::MAX);
         (f64::from(worker.offer.slots) / fitting as f64).max(1.0)

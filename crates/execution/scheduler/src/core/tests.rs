@@ -12,6 +12,7 @@
 mod abandoned;
 mod bad_workers;
 mod capacity;
+mod claims;
 mod drains;
 mod fairness;
 mod farm;

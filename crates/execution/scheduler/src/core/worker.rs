@@ -18,7 +18,10 @@ use std::{
     time::Duration,
 };
 
-use super::{Now, PoolId, WorkerId, health_record::Health, queue::Seq, timers::Deadline};
+use super::{
+    Now, PoolId, WorkerId, claims::Claims, health_record::Health, pool::Pool, queue::Seq,
+    timers::Deadline,
+};
 use crate::{Demand, Lease, Measurement, WorkerOffer};
 
 #[derive(Debug)]
@@ -34,6 +37,7 @@ pub(super) struct Worker {
     pub(super) awaiting_image: BTreeMap<Lease, PoolId>,
     /// The total demand of the tasks that have a slot.
     used: Demand,
+    pub(super) claims: Claims,
     /// How many grants are retries of actions that ran out of memory.
     memory_retries: u32,
     /// When it started, in milliseconds since the start of the scheduler. A worker that does not say counts as oldest.
@@ -151,6 +155,7 @@ impl Worker {
             draining: offer.slots == 0 || offer.is_draining,
             started_ms: (offer.uptime)
                 .map(|uptime| last_seen.as_millis() as i128 - uptime.as_millis() as i128),
+            claims: Claims::new(&offer.platform),
             offer,
             pools,
             grants: BTreeMap::new(),
@@ -172,11 +177,12 @@ impl Worker {
     }
 
     /// Whether and how the worker can take a task of this pool.
-    pub(super) fn vacancy(&self, pool: PoolId, need: Need) -> Option<Vacancy> {
-        let reserved_by_other = self.reserved.filter(|reserved| reserved.pool != pool);
-        let need = self.own(need);
+    pub(super) fn vacancy(&self, id: PoolId, pool: &Pool) -> Option<Vacancy> {
+        let reserved_by_other = self.reserved.filter(|reserved| reserved.pool != id);
+        let need = self.own(pool.need());
         if !self.has_vacancy()
-            || self.lacks_image_of(pool)
+            || self.lacks_image_of(id)
+            || !self.claims.admits(&pool.name.requirement, reserved_by_other.map(|it| it.since))
             || reserved_by_other.is_some_and(|reserved| !self.fits_beside(reserved, need))
         {
             return None;
@@ -281,6 +287,7 @@ impl Worker {
     /// Removes a grant. Returns it with the prefetched lease that gets its slot, if any.
     pub(super) fn release(&mut self, lease: Lease) -> Option<(Grant, Option<Lease>)> {
         let grant = self.grants.remove(&lease)?;
+        self.claims.remove(lease);
         self.memory_retries -= u32::from(grant.need.ran_out_of_memory);
         if self.awaiting_image.remove(&lease).is_some() {
             return Some((grant, None));

@@ -49,6 +49,7 @@ impl ResultWriter<'_> {
             warm_tool: facts.warm.as_ref().map(|warm| warm.tool.clone()).unwrap_or_default(),
             worker_identity: self.identity.to_owned(),
             read_facts: facts.read_facts().to_vec(),
+            has_unique_exec_root: submission.requirement.contains(bbb_platform::UNIQUE_EXEC_ROOT),
             ..Provenance::default()
         };
         let mut stored = result.clone();

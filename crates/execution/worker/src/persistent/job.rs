@@ -7,7 +7,7 @@ use bbb_disk::input_mode;
 use bbb_platform::names::{PERSISTENT_WORKER_KEY, PERSISTENT_WORKER_PROTOCOL};
 use bbb_reads::Entry;
 use bbb_reapi::OutputPath;
-use bbb_sandbox_api::{Capabilities, User};
+use bbb_sandbox_api::{Capabilities, Network, User};
 use bbb_staging::InputTree;
 use bbb_store::Subtree;
 
@@ -15,7 +15,7 @@ use super::{
     Declined, arguments, decline,
     protocol::{Input, Protocol, WorkRequest},
 };
-use crate::{error::blocking, load::LoadedAction, prepared::Prepared, run::Confinement};
+use crate::{confinement::Confinement, error::blocking, load::LoadedAction, prepared::Prepared};
 
 /// The most bytes of paths and hashes in a request, which lists every input.
 const MAX_INPUT_LIST_BYTES: usize = 64 << 20;
@@ -117,13 +117,15 @@ fn check_sandbox(
         decline("the worker has no namespaces")
     } else if prepared.loaded.is_recheck() {
         decline("it is a recheck")
-    } else if confinement.network {
+    } else if confinement.network != Network::Loopback {
         // It may run only once, so neither a plain run after a fault nor a recheck could follow.
         decline("it has the network")
     } else if confinement.mount_point == Path::new("/") {
         decline("its inputs are the root file system")
-    } else if !prepared.loaded.options.devices.is_empty() {
-        decline("it asks for a device")
+    } else if prepared.loaded.options.uses_equipment() {
+        decline("it asks for a device or a counted resource")
+    } else if prepared.image.as_ref().is_some_and(|image| !image.entrypoint.is_empty()) {
+        decline("it runs below its image's entry point")
     } else if prepared.loaded.task.attempt > 1 {
         decline("an earlier attempt failed")
     } else {

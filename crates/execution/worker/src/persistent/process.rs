@@ -84,6 +84,7 @@ pub(super) struct Answer {
 struct Guard {
     _own: SharedFolder,
     _image: Option<Arc<dyn Any + Send + Sync>>,
+    _cache: Option<Arc<crate::sandbox_cache::CacheUse>>,
     _alive: oneshot::Sender<()>,
 }
 
@@ -103,6 +104,7 @@ impl WorkerProcess {
         let guard = Guard {
             _own: Arc::clone(&own),
             _image: prepared.image.as_ref().map(|image| Arc::clone(&image.guard)),
+            _cache: prepared.cache.clone(),
             _alive: alive,
         };
         let log = own.part(FolderPart::Stderr);
@@ -117,6 +119,7 @@ impl WorkerProcess {
             mount_point: key.confinement.mount_point.clone(),
             working_directory: key.working_directory.as_str().into(),
             network: key.confinement.network,
+            caches: key.confinement.caches.clone(),
             limits: key.confinement.limits,
             guard: Some(Arc::new(guard)),
             ..Request::new(

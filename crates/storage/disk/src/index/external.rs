@@ -79,6 +79,19 @@ impl Index {
         externals.last
     }
 
+    /// The size of an external entry; 0 if it was evicted.
+    pub(crate) fn external_size(&self, number: ExternalId) -> u64 {
+        self.externals.all.get(&number).map_or(0, |external| external.bytes)
+    }
+
+    /// Adds `bytes` to an external entry, unless it was evicted.
+    pub(crate) fn grow_external(&mut self, number: ExternalId, bytes: u64) {
+        let Some(external) = self.externals.all.get_mut(&number) else { return };
+        external.bytes += bytes;
+        self.externals.bytes += bytes;
+        self.used_bytes += bytes;
+    }
+
     /// Lowers the size of an external entry to at most `bytes`.
     pub(crate) fn shrink_external(&mut self, number: ExternalId, bytes: u64) {
         let Some(external) = self.externals.all.get_mut(&number) else { return };

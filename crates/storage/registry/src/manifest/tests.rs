@@ -88,6 +88,18 @@ fn refusals_name_the_cause() {
 }
 
 #[test]
+fn reads_the_entry_point_as_docker_does() {
+    let read =
+        |it: Value| parse_entrypoint(json!({"config": {"Entrypoint": it}}).to_string().as_bytes());
+    assert_eq!(read(json!(["/start", "--"])).unwrap(), ["/start", "--"]);
+    assert_eq!(read(json!("/start")).unwrap(), ["/start"]);
+    for none in [json!(null), json!([]), json!([""])] {
+        assert_eq!(read(none), Some(Vec::new()));
+    }
+    assert_eq!(read(json!([1])), None);
+}
+
+#[test]
 fn reads_the_environment() {
     let env = json!({"config": {"Env": ["A=1", "B=x=y", "bare", "=z", "C=", "A=2"]}});
     let expected = [("B", "x=y"), ("C", ""), ("A", "2")].map(|(k, v)| (k.into(), v.into()));

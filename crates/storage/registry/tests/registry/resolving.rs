@@ -34,6 +34,7 @@ async fn concurrent_pulls_get_each_part_once() {
         pinned: server.reference(&format!("@{}", name(manifest))),
         layers: vec![digest(b"lower"), digest(b"upper"), digest(b"lower")],
         environment: vec![("PATH".into(), "/opt".into())],
+        entrypoint: Some(Vec::new()),
         unconfirmed: None,
     };
     assert!(images.iter().all(|image| **image == expected), "{images:?}");

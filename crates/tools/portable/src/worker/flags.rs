@@ -4,7 +4,7 @@ use std::{env::consts, path::PathBuf, time::Duration};
 
 use anyhow::ensure;
 use bbb_client::ServerArgs;
-use bbb_platform::{decimal, forbids_network};
+use bbb_platform::{decimal, forbids_network, implied_offers, parse_pool};
 use bbb_process_sandbox::Xcodes;
 use bbb_scheduler::{MAX_SLOTS, Platform};
 
@@ -39,6 +39,9 @@ pub(crate) struct Args {
     /// Arch of the host]
     #[arg(long, value_name = "NAME=VALUE", value_parser = property)]
     platform: Vec<(String, String)>,
+    /// Take only actions whose platform property Pool has this value, repeatable [default: none]
+    #[arg(long, value_name = "NAME", value_parser = parse_pool)]
+    pool: Vec<String>,
     /// Name of the worker in results, logs and pages [default: the host name and a random suffix, which --cache_dir
     /// remembers]
     #[arg(long, value_name = "NAME", value_parser = name)]
@@ -64,7 +67,8 @@ pub(super) struct NoSandbox;
 impl Args {
     /// The given properties, and those of the host that they do not replace.
     pub(super) fn offered(&self) -> anyhow::Result<Platform> {
-        offered(&self.platform, consts::OS, consts::ARCH)
+        let given = offered(&self.platform, consts::OS, consts::ARCH)?;
+        Ok(given.with(implied_offers(given.iter(), &self.pool)))
     }
 
     pub(super) fn xcodes(&self) -> Xcodes {

@@ -71,7 +71,8 @@ impl Checks {
 
 async fn describe(args: &Args) -> anyhow::Result<String> {
     let platform = args.offered()?;
-    let offered: Vec<_> = platform.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let offered: Vec<_> =
+        platform.redacted().map(|(name, value)| format!("{name}={value}")).collect();
     let mebibytes = machine::memory_bytes()? >> 20;
     Ok(format!("{}, {} cores, {mebibytes} MiB", offered.join(", "), machine::cores()))
 }

@@ -677,7 +677,7 @@ impl World {
             assert!(worker.reserved.is_none_or(|reserved| !worker.lacks_image_of(reserved.pool)));
             for pool_id in &worker.pools {
                 let pool = &core.pools[pool_id];
-                let vacancy = worker.vacancy(*pool_id, pool.need());
+                let vacancy = worker.vacancy(*pool_id, pool);
                 let load = worker.load(*id);
                 assert_eq!(pool.free.contains(&load), vacancy == Some(Vacancy::Slot), "{worker:?}");
                 assert_eq!(pool.spare.contains(&load), vacancy == Some(Vacancy::Prefetch));

@@ -1,0 +1,38 @@
+//! What the state of the cache demands of every run that this node submits.
+
+use std::fmt;
+
+use bbb_platform::UNIQUE_EXEC_ROOT;
+use bbb_scheduler::Submission;
+
+/// The state that all nodes of a cache share.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CacheState {
+    /// Whether its actions run at the path of [`UNIQUE_EXEC_ROOT`] instead of `/build`.
+    pub has_unique_exec_root: bool,
+    /// See [`Submission::trust_epoch`].
+    pub trust_epoch: u64,
+}
+
+/// Follows the [`CacheState`].
+#[tonic::async_trait]
+pub trait CacheStateSource: Send + Sync + fmt::Debug {
+    /// The state of a few seconds ago at most, unless the bucket fails.
+    async fn cache_state(&self) -> CacheState;
+}
+
+#[tonic::async_trait]
+impl CacheStateSource for CacheState {
+    async fn cache_state(&self) -> CacheState {
+        *self
+    }
+}
+
+impl CacheState {
+    pub(super) fn apply_to(self, submission: &mut Submission) {
+        submission.trust_epoch = self.trust_epoch;
+        if self.has_unique_exec_root {
+            submission.requirement = submission.requirement.with([UNIQUE_EXEC_ROOT]);
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! The check of `doctor` for the exec root of the cache.
+
+use bbb_disk::Disk;
+use bbb_sandbox::{DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT};
+
+use super::finding::Check;
+use crate::{
+    exec_root::{ExecRootChoice, SETTING},
+    flags::Settings,
+};
+
+/// What a cache says about its exec root.
+#[derive(Clone, Copy)]
+pub(super) struct FoundCache {
+    pub(super) is_new: bool,
+    pub(super) lacks_setting: bool,
+}
+
+impl FoundCache {
+    /// The cache of a node without a bucket.
+    pub(super) fn on_disk(Settings { cache_dir, .. }: &Settings) -> Self {
+        Self {
+            is_new: !Disk::exists(cache_dir),
+            lacks_setting: !cache_dir.join(SETTING.0).exists(),
+        }
+    }
+}
+
+pub(super) fn check(mut check: Check<'_>, cache: FoundCache, settings: &Settings) {
+    let choice = settings.actions.exec_root.or(cache.is_new.then_some(ExecRootChoice::Unique));
+    if !cache.lacks_setting && choice == Some(ExecRootChoice::Build) {
+        check.error(
+            format!("the cache has the exec root {UNIQUE_MOUNT_POINT} for good"),
+            "The node does not start.",
+            "Leave out --exec_root.",
+        );
+    } else if cache.lacks_setting && choice != Some(ExecRootChoice::Unique) {
+        check.warning(
+            format!("the cache has the exec root {DEFAULT_MOUNT_POINT}"),
+            "Rule sets replace that text wherever it occurs, so a build with local and remote steps can give a wrong program.",
+            format!("Once no node or worker runs 0.2.0, restart one node with --exec_root={UNIQUE_MOUNT_POINT}. Every action then runs once more."),
+        );
+    }
+}

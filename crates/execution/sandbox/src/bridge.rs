@@ -1,0 +1,106 @@
+//! The node's side of [`Network::Bridge`](crate::Network::Bridge): one `slirp4netns` for each run,
+//! which turns the packets of the action's network namespace into connections of the host.
+//!
+//! The action's init sends its namespaces over a socket, and the node gives its own end of that
+//! socket to `slirp4netns`. That program writes a byte there when it is ready, and exits when the
+//! init has gone, also if the node was killed.
+
+use std::net::Ipv4Addr;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+use std::{env, fs, io};
+
+use rustix::thread::CapabilitySet;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+use crate::DEFAULT_SEARCH_PATH;
+use crate::init_socket::InitSocket;
+
+/// From the range for benchmarks (RFC 2544). The default, 10.0.2.0/24, would hide a part of many
+/// private networks.
+const SUBNET: &str = "198.19.255.0/24";
+
+/// Stands for the host's loopback address.
+pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 2);
+
+/// Stands for the host's first name server.
+pub(crate) const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
+
+pub(crate) const INTERFACE: &str = "eth0";
+
+const PROGRAM: &str = "slirp4netns";
+
+/// The node never forks, so only a shell can give the program descriptors above 2.
+const WITH_SOCKET: &str = r#"exec "$@" 3<&0 4<&0 </dev/null"#;
+
+/// How much of the program's stderr is kept, and how long a failed program may take to close it.
+const MAX_MESSAGE_BYTES: u64 = 4096;
+const EXIT_WITHIN: Duration = Duration::from_secs(1);
+
+/// A running `slirp4netns`. Dropping it kills the program.
+pub(crate) struct Bridge {
+    child: Child,
+    printed: Vec<u8>,
+    /// The program opens them through `/proc`.
+    _namespaces: [OwnedFd; 2],
+}
+
+impl Bridge {
+    /// Waits for the init's namespaces and starts the program. `None` if the init ends before.
+    pub(crate) async fn start(socket: InitSocket) -> io::Result<Option<Self>> {
+        let Some(namespaces) = socket.receive::<2>().await? else { return Ok(None) };
+        let own = fs::canonicalize("/proc/self/fd")?;
+        let [network, user] =
+            namespaces.each_ref().map(|fd| format!("{}/{}", own.display(), fd.as_raw_fd()));
+        // The program's own sandbox needs a root, which the user namespace of actions lacks.
+        let is_privileged = rustix::process::geteuid().is_root()
+            && rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN);
+        let child = Command::new("/bin/sh")
+            .args(["-c", WITH_SOCKET, "sh"])
+            .arg(find_program()?)
+            .args(["--ready-fd=3", "--exit-fd=4", "--configure", "--mtu=65520", "--enable-ipv6"])
+            .args(["--cidr", SUBNET, "--enable-seccomp", "--netns-type=path"])
+            .arg(if is_privileged {
+                "--enable-sandbox".into()
+            } else {
+                format!("--userns-path={user}")
+            })
+            .args([&network, INTERFACE])
+            .env_clear()
+            // Ctrl-C lets running actions finish.
+            .process_group(0)
+            .stdin(socket.into_fd()?)
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        Ok(Some(Self { child, printed: Vec::new(), _namespaces: namespaces }))
+    }
+
+    /// Reads the program's stderr to its end. The program would block on a full pipe.
+    pub(crate) async fn read_stderr(&mut self) {
+        let Some(stderr) = &mut self.child.stderr else { return };
+        let room = MAX_MESSAGE_BYTES.saturating_sub(self.printed.len() as u64);
+        let _ = stderr.take(room).read_to_end(&mut self.printed).await;
+        let _ = tokio::io::copy(stderr, &mut tokio::io::sink()).await;
+    }
+
+    /// The first error that the program has printed, after a failed start.
+    pub(crate) async fn complaint(mut self) -> Option<io::Error> {
+        let _ = timeout(EXIT_WITHIN, self.read_stderr()).await;
+        let printed = String::from_utf8_lossy(&self.printed);
+        let is_routine = |line: &str| line.starts_with("WARNING") || line.contains(" tapfd=");
+        let line = printed.lines().find(|line| !is_routine(line))?;
+        Some(io::Error::other(format!("{PROGRAM}: {line}")))
+    }
+}
+
+fn find_program() -> io::Result<PathBuf> {
+    let folders = env::var_os("PATH").unwrap_or_else(|| DEFAULT_SEARCH_PATH.into());
+    let found = env::split_paths(&folders).map(|it| it.join(PROGRAM)).find(|it| it.is_file());
+    found.ok_or_else(|| io::Error::other(format!("{PROGRAM} is not on the worker's PATH")))
+}

@@ -1,0 +1,121 @@
+//! The init's side of a bridge network, which `crate::bridge` describes.
+
+use std::fs;
+use std::io::{self, Read as _};
+use std::net::{IpAddr, Ipv6Addr};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::mount::UnmountFlags;
+use rustix::net::{AddressFamily, RecvFlags, SocketType};
+
+use super::mount_paths::{mount_tmpfs, set_attributes};
+use super::netlink;
+use super::network::Networks;
+use super::template::RESOLVER;
+use crate::bridge::{HOST, INTERFACE, NAME_SERVER};
+use crate::descriptors;
+use crate::fault::{During, Fault, Step};
+
+const READY_WITHIN: Duration = Duration::from_secs(30);
+
+/// `slirp4netns` has no option for its IPv6 network.
+const IPV6_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0x100);
+const IPV6_GATEWAY: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 2);
+const IPV6_NAME_SERVER: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 3);
+
+/// The socket whose other end `slirp4netns` has.
+pub(super) struct Connection(UnixStream);
+
+impl Connection {
+    /// Moves this init into a new network namespace, and waits until the node has connected it.
+    pub(super) fn enter(networks: &Networks, socket: OwnedFd) -> Result<Self, Fault> {
+        // Without an address for IPv6, programs do not try it first.
+        let has_ipv6 =
+            has_global_ipv6(&fs::read_to_string("/proc/net/if_inet6").unwrap_or_default());
+        let network = networks.enter(None)?;
+        // An address from a router's advertisement would appear while the command runs.
+        let _ = fs::write("/proc/sys/net/ipv6/conf/default/accept_ra", "0");
+        let mut socket = UnixStream::from(socket);
+        connect(&mut socket, network, has_ipv6).during(Step::Bridge)?;
+        Ok(Self(socket))
+    }
+
+    /// Whether `slirp4netns` has ended. The interface can go a moment before the socket.
+    pub(super) fn is_lost(&self) -> bool {
+        interface_index().is_err()
+            || rustix::net::recv(&self.0, &mut [0], RecvFlags::DONTWAIT) != Err(Errno::AGAIN)
+    }
+}
+
+fn connect(socket: &mut UnixStream, network: OwnedFd, has_ipv6: bool) -> io::Result<()> {
+    let user = fs::File::open("/proc/self/ns/user")?;
+    descriptors::send(&*socket, b"!", &[network, user.into()])?;
+    socket.set_read_timeout(Some(READY_WITHIN))?;
+    socket.read_exact(&mut [0])?;
+    if has_ipv6 {
+        netlink::add_address(interface_index()?, IPV6_ADDRESS.into(), 64)?;
+        netlink::add_default_route(IPV6_GATEWAY)?;
+    }
+    Ok(())
+}
+
+fn interface_index() -> rustix::io::Result<u32> {
+    let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
+    rustix::net::netdevice::name_to_index(socket, INTERFACE)
+}
+
+/// The fourth column of `if_inet6` is the scope of an address.
+fn has_global_ipv6(if_inet6: &str) -> bool {
+    if_inet6.lines().any(|line| line.split_whitespace().nth(3) == Some("00"))
+}
+
+/// Mounts versions of the host's `resolv.conf` and `hosts` that hold behind the bridge.
+pub(super) fn mount_name_files() -> Result<(), Fault> {
+    mount_edited(RESOLVER, with_reachable_servers)?;
+    mount_edited("/etc/hosts", |hosts| format!("{hosts}\n{HOST}\thost.docker.internal\n"))
+}
+
+fn mount_edited(file: &str, edit: impl Fn(&str) -> String) -> Result<(), Fault> {
+    let Ok(original) = fs::read(file) else { return Ok(()) };
+    // The action's own folder is mounted there later.
+    let scratch = Path::new("/tmp");
+    let edited = scratch.join("edited");
+    mount_tmpfs(scratch).during(Step::Bridge)?;
+    fs::write(&edited, edit(&String::from_utf8_lossy(&original))).during(Step::Bridge)?;
+    rustix::mount::mount_bind(edited, file).during(Step::Bridge)?;
+    rustix::mount::unmount(scratch, UnmountFlags::DETACH).during(Step::Bridge)?;
+    set_attributes(Path::new(file), false, libc::MOUNT_ATTR_RDONLY)
+}
+
+/// Replaces the name servers on the host's loopback, as those of systemd and Docker are.
+fn with_reachable_servers(resolv_conf: &str) -> String {
+    let edit = |line: &str| {
+        let server = line.strip_prefix("nameserver").and_then(|it| it.split_whitespace().next());
+        match server.and_then(|it| it.parse().ok()).filter(IpAddr::is_loopback) {
+            Some(IpAddr::V4(_)) => format!("nameserver {NAME_SERVER}\n"),
+            Some(IpAddr::V6(_)) => format!("nameserver {IPV6_NAME_SERVER}\n"),
+            None => format!("{line}\n"),
+        }
+    };
+    resolv_conf.lines().map(edit).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaces_only_name_servers_on_loopback() {
+        let others = "# nameserver 127.0.0.1\nnameserver 10.0.0.2\nsearch example\n";
+        assert_eq!(
+            with_reachable_servers(&format!(
+                "nameserver\t127.0.0.53 # stub\r\n{others}nameserver ::1"
+            )),
+            format!("nameserver 198.19.255.3\n{others}nameserver fd00::3\n")
+        );
+    }
+}

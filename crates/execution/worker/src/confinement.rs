@@ -1,0 +1,111 @@
+//! Decides on the sandbox of an action, from its properties and the worker's settings.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use bbb_platform::{Options, UNIQUE_EXEC_ROOT, names::INPUT_ROOT};
+use bbb_sandbox_api::{
+    CacheMount, Capabilities, DEFAULT_MOUNT_POINT, Enforced, Enforcement, Limits, Network, Probe,
+    UNIQUE_MOUNT_POINT,
+};
+
+use crate::{error::Error, prepared::Prepared, run::SandboxRunner};
+
+/// What the worker's settings and an action's properties together say about its sandbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Confinement {
+    pub(crate) mount_point: PathBuf,
+    pub(crate) limits: Limits,
+    pub(crate) network: Network,
+    pub(crate) caches: Vec<CacheMount>,
+}
+
+impl SandboxRunner {
+    /// Fails if this worker cannot give the action the sandbox that it asks for.
+    pub(crate) fn confinement(&self, prepared: &Prepared) -> Result<Confinement, Error> {
+        let probe = self.sandbox.probe();
+        let options = &prepared.loaded.options;
+        if prepared.loaded.is_recheck() && !probe.capabilities.isolates_network {
+            let why = "a recheck must not have the network, and the worker has no namespaces";
+            return Err(Error::Refused(why.into()));
+        }
+        Ok(Confinement {
+            mount_point: mount_point(prepared, self.input_root.as_deref(), probe.capabilities)?,
+            caches: prepared.cache.iter().flat_map(|cache| cache.mounts.clone()).collect(),
+            limits: action_limits(self.limits, options, probe.limits),
+            network: network(options, prepared.loaded.gets_default_network(self.network), probe)?,
+        })
+    }
+}
+
+/// Lowers the worker's `limits` to what the action asks for.
+fn action_limits(limits: Limits, options: &Options, enforcement: Enforcement) -> Limits {
+    let lower = |limit: Option<u64>, requested: u64| match requested {
+        0 => limit,
+        _ => Some(limit.map_or(requested, |limit| limit.min(requested))),
+    };
+    // A per-process memory limit would hit programs that reserve more than they use.
+    let memory_bytes =
+        if enforcement.memory == Enforced::Action { options.limit.memory_bytes } else { 0 };
+    let thousandths = lower(limits.cpu_thousandths.map(u64::from), options.limit.millicpus);
+    Limits {
+        memory_bytes: lower(limits.memory_bytes, memory_bytes),
+        cpu_thousandths: thousandths.map(|share| u32::try_from(share).unwrap_or(u32::MAX)),
+        shared_memory_bytes: options.shared_memory_bytes,
+        ..limits
+    }
+}
+
+/// The command's network: the action's choice, or else the worker's default.
+fn network(options: &Options, default: bool, probe: &Probe) -> Result<Network, Error> {
+    let unable = |why: &str| Err(Error::Unable(why.to_owned()));
+    match options.network {
+        Some(true) if probe.forbids_network => unable(
+            "worker forbids the network (--platform=network=off), and the action asks for it",
+        ),
+        Some(false) if !probe.capabilities.isolates_network => unable(
+            "worker runs actions without namespaces, so it cannot turn the network off; \
+             use --sandbox=namespaces, or remove the action's network property",
+        ),
+        Some(true) if options.is_bridged => Ok(Network::Bridge),
+        requested if requested.unwrap_or(default) => Ok(Network::Host),
+        _ => Ok(Network::Loopback),
+    }
+}
+
+/// The exec root's mount point: the action's choice, or else the worker's, or else that of the cache.
+pub(crate) fn mount_point(
+    Prepared { loaded, image, .. }: &Prepared,
+    default: Option<&Path>,
+    sandbox: Capabilities,
+) -> Result<PathBuf, Error> {
+    // An image is the root, so the worker's default for inputs cannot be.
+    let default = default.filter(|point| image.is_none() || *point != Path::new("/"));
+    match loaded.options.input_root.as_deref().map(Path::new).or(default) {
+        None if loaded.task.submission.requirement.contains(UNIQUE_EXEC_ROOT) => {
+            Ok(UNIQUE_MOUNT_POINT.into())
+        }
+        None => Ok(DEFAULT_MOUNT_POINT.into()),
+        Some(_) if !sandbox.mounts_exec_root => Err(Error::Unable(format!(
+            "worker runs actions without namespaces, so it cannot honour {INPUT_ROOT}"
+        ))),
+        Some(path) => Ok(path.into()),
+    }
+}
+
+/// Rejects a default input root that would fail every action using it.
+pub(crate) fn check_input_root(point: &Path, sandbox: Capabilities) -> io::Result<()> {
+    let refused = |reason: &str| {
+        let message = format!("{INPUT_ROOT}={}: {reason}", point.display());
+        Err(io::Error::new(io::ErrorKind::InvalidInput, message))
+    };
+    if !sandbox.mounts_exec_root {
+        refused("needs namespaces, which this sandbox does not use")
+    } else if !bbb_sandbox_api::is_mount_point(point) {
+        refused("an input root cannot be mounted there")
+    } else {
+        Ok(())
+    }
+}
