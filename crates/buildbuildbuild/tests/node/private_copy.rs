@@ -143,7 +143,7 @@ async fn check(user: User, flags: &[&str], staging: &str, proof: &str) {
         let request = upload(&tree, &format!("set -- {}\n{VIEW}", rounds.display())).await;
         cases.push((name, request, view_in_plain_folder(&tree)));
     }
-    let vandal = "echo >>src/text; chmod 700 src; ln src/twin linked; rm -r src/deep";
+    let vandal = "echo >>src/text; chmod 700 src; ln src/twin linked; rm -r src/twin src/deep";
     let neighbours = [
         upload(&large("tools", 0..60), vandal).await,
         upload(&large("other.runfiles/tools", 0..60), vandal).await,
@@ -169,6 +169,23 @@ async fn check(user: User, flags: &[&str], staging: &str, proof: &str) {
     let mut lines = metrics.lines().chain(node.summary.iter().map(String::as_str));
     assert!(lines.any(|line| line.contains(proof) && !line.ends_with(" 0")), "{:?}", node.summary);
     assert!(!node.log().contains("Task failed"), "a second attempt has no layer: {}", node.log());
+}
+
+#[tokio::test]
+async fn an_archive_has_a_hard_link_to_an_input_as_a_link() {
+    bbb_skip::needs!(Sandbox);
+    let node = start(User::Same, &[]).await;
+    let script =
+        "ln src/deep/er/file linked; tar -c src/deep/er/file linked | tar -tv | grep -c ^h";
+    for (tree, is_repeated) in [(small(), false), (large("tools", 0..60), true)] {
+        let seen = node.run(&tree, script).await;
+        assert_eq!(
+            (&*seen.stdout, seen.message.contains("staging=plain")),
+            ("1\n", is_repeated),
+            "{seen:?}"
+        );
+        assert_eq!(node.run(&tree, "touch src/new; ln src/new src/linked").await.message, "");
+    }
 }
 
 macro_rules! ways {

@@ -73,6 +73,14 @@ impl Report {
         Self { notify: Arc::new(notify), has_slot: Some(has_slot) }
     }
 
+    /// A clone that keeps the task from ending, but reports nothing. For work within a running task.
+    pub(crate) fn muted(&self) -> Self {
+        let held = self.clone();
+        Self::to(move |_| {
+            let _held = &held;
+        })
+    }
+
     /// Reports that the task reached a phase.
     pub fn progress(&self, progress: Progress) {
         (self.notify)(TaskUpdate::Progress(progress));

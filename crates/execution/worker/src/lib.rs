@@ -31,6 +31,7 @@ mod inheritance;
 mod input_layer;
 mod kept_roots;
 mod lease_holder;
+mod linked_inputs;
 mod load;
 mod local;
 mod lost_writes;

@@ -24,6 +24,7 @@ use crate::{
     input_layer,
     kept_roots::KeptRoots,
     lease_holder::LeaseHolder,
+    linked_inputs,
     load::LoadedAction,
     outcome::Finisher,
     persistent::{PersistentRunner, PersistentWorkers},
@@ -184,13 +185,25 @@ impl<S: Stager, R: Runner> Local<S, R> {
         outcome
     }
 
-    /// Loads a task and builds its exec root.
-    async fn stage(&self, task: Task, report: &Report) -> Result<Prepared, Error> {
+    async fn load(&self, task: Task) -> Result<LoadedAction, Error> {
         let Settings { fetch_deadline, offered, .. } = &self.settings;
         let stores = self.holder.stores(&task);
         let reading = LoadedAction::read(task, stores, offered);
-        let loaded = within("reading the action", *fetch_deadline, reading).await?;
-        self.stager.stage(loaded, report).await
+        within("reading the action", *fetch_deadline, reading).await
+    }
+
+    /// Loads a task and builds its exec root.
+    async fn stage(&self, task: Task, report: &Report) -> Result<Prepared, Error> {
+        self.stager.stage(self.load(task).await?, report).await
+    }
+
+    /// Runs the command of `first` again in the same slot, without an overlay.
+    async fn repeat_plainly(&self, first: Ran, report: &Report) -> Result<Ran, Error> {
+        let mut loaded = self.load(first.prepared.loaded.task.clone()).await?;
+        loaded.options.plain_staging = true;
+        let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
+        prepared.notes.push(linked_inputs::REPEATED.to_owned());
+        self.run_command(prepared).await
     }
 
     /// Takes a task through all stages.
@@ -207,10 +220,15 @@ impl<S: Stager, R: Runner> Local<S, R> {
         // The logs of a command that is stopped are read when they are dropped, so their files must outlive them.
         let _folder = Arc::clone(&prepared.folder);
         // Register the logs before reporting Running, because clients may read them immediately.
-        let live_logs =
+        let mut live_logs =
             self.holder.begin_logs(&prepared.loaded.task, [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
         let mut ran = self.run_command(prepared).await?;
+        if ran.needs_plain_run(settings).await? {
+            // Their readers learn that this run was given up.
+            live_logs = None;
+            ran = Box::pin(self.repeat_plainly(ran, report)).await?;
+        }
         ran.check_staging_limits(settings).await?;
         // The next task need not wait for the upload.
         ran.prepared.devices = None;

@@ -44,7 +44,7 @@ git diff-files --exit-code
 echo '== tools that write'
 gzip -n src/text && cksum src/text.gz
 echo more >>src/twin && chmod 600 src/twin && ln src/twin linked && mv src/twin renamed
-# Not their inode numbers, which differ in an overlay (docs/reference/inputs.md).
+# Not their inode numbers, which differ in an overlay once the input is renamed (docs/reference/inputs.md).
 echo both >>linked && stat -c '%h %a %s' linked renamed && cat renamed
 rename() { perl -e 'rename $ARGV[0], $ARGV[1] or die "$ARGV[0]: $!\n"' "$@"; }
 rename rig.out old && mkdir new && rename new rig.out
