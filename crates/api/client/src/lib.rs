@@ -23,6 +23,7 @@ mod login;
 mod progress;
 mod proxy;
 mod remote_cas;
+mod remote_command;
 mod replay;
 mod report;
 mod retry;
@@ -73,9 +74,9 @@ pub enum ClientCommand {
     /// Pin the tag of a container image to its digest, or warm an image on all workers
     #[command(display_order = 240)]
     Image(image::Args),
-    /// Print the lines that connect a build tool to a cluster's cache
+    /// Print the lines that connect a build tool to a cluster's cache, or set up a Bazel workspace for an image
     #[command(display_order = 260)]
-    Setup(setup::Args),
+    Setup(Box<setup::Args>),
     /// Save or restore the folders of a CI job, or import the cache of bazel-remote
     #[command(display_order = 270)]
     Cache(cache::Args),
@@ -122,7 +123,7 @@ impl ClientCommand {
             Self::Report(args) => print(&report::run(args).await?),
             Self::Replay(args) => replay::run(*args, image_runner).await?,
             Self::Image(args) => image::run(args).await?,
-            Self::Setup(args) => print(&setup::run(args).await?),
+            Self::Setup(args) => print(&setup::run(*args).await?),
             Self::Cache(args) => print(&cache::run(args).await?),
             Self::Gocacheprog(args) => gocacheprog::run(args).await?,
             Self::Distrust(args) => print(&distrust::run(args).await?),

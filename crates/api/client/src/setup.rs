@@ -1,4 +1,12 @@
-//! The subcommand `setup`, a client of the route `/setup/TOOL`.
+//! The subcommand `setup`, a client of the route `/setup/TOOL`. With `--image`, it sets up a Bazel workspace.
+
+mod bazel;
+mod files;
+mod modules;
+mod probe;
+#[cfg(test)]
+mod tests;
+mod texts;
 
 use bbb_digest::InstanceName;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -14,14 +22,23 @@ pub struct Args {
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     instance: InstanceName,
     #[command(flatten)]
+    bazel: bazel::ImageArgs,
+    #[command(flatten)]
     server: ServerArgs,
 }
 
 /// Returns the lines, with the address by which this client has reached the node.
 ///
 /// # Errors
-/// If the node cannot be reached, or does not know the tool.
-pub(crate) async fn run(Args { tool, instance, server }: Args) -> anyhow::Result<String> {
+/// If the node cannot be reached, or does not know the tool, or the workspace cannot be set up.
+pub(crate) async fn run(Args { tool, instance, bazel, server }: Args) -> anyhow::Result<String> {
+    if let Some(image) = &bazel.image {
+        anyhow::ensure!(
+            tool.trim().eq_ignore_ascii_case("bazel"),
+            "--image is only for `setup bazel`"
+        );
+        return bazel::run(image, &bazel, &instance, &server).await;
+    }
     let (_, origin) = server.host_and_origin()?;
     let query =
         serde_urlencoded::to_string([("origin", &*origin), ("instance", instance.as_str())])?;

@@ -52,8 +52,7 @@ impl Workspace {
 
     /// `folder` has no symbolic link in its path.
     pub(crate) fn around(folder: &Path, home_file: Option<PathBuf>) -> Self {
-        let is_root = |folder: &&Path| WORKSPACE_FILES.iter().any(|it| folder.join(it).is_file());
-        let marked = folder.ancestors().find(is_root);
+        let marked = root_around(folder);
         let root = marked.unwrap_or(folder);
         let mut files = vec![PathBuf::from("/etc/bazel.bazelrc"), root.join(".bazelrc")];
         files.extend(home_file);
@@ -117,6 +116,11 @@ impl Workspace {
         let path = meant.find_map(|it| it.last("tls_certificate")).filter(|_| server.is_tls)?;
         Some(self.root.join(path.trim_start_matches("%workspace%/")))
     }
+}
+
+/// The root of the workspace that `folder` is in.
+pub(crate) fn root_around(folder: &Path) -> Option<&Path> {
+    folder.ancestors().find(|folder| WORKSPACE_FILES.iter().any(|it| folder.join(it).is_file()))
 }
 
 fn servers(options: &BazelOptions) -> impl Iterator<Item = Address> {

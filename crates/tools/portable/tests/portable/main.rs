@@ -106,6 +106,35 @@ async fn a_refused_request_exits_with_1_and_prints_the_error() {
     }
 }
 
+#[tokio::test]
+async fn setup_without_an_image_only_asks_the_node_for_its_lines() {
+    let (_, _, stderr) = bbb_with_server("setup bazel").await;
+    assert!(stderr.starts_with("bbb: GET /setup/bazel?origin="), "{stderr}");
+}
+
+#[test]
+fn setup_checks_its_flags_and_the_workspace_before_it_calls_the_node() {
+    let top = tempfile::tempdir().unwrap();
+    fs::create_dir_all(top.path().join("checkout/remote/mine")).unwrap();
+    fs::write(top.path().join("checkout/MODULE.bazel"), "").unwrap();
+    let (server, requests) = node(&[]);
+    for (folder, line, expected) in [
+        ("", "bazel --image=a", "in a Bazel workspace"),
+        ("checkout/remote/mine", "bazel --image=a", "remote has files"),
+        ("checkout", "bazel --image=a --package=//remote/", "remote has files"),
+        ("checkout", "bazel --image=a --package=../b", "below the workspace's root"),
+        ("checkout", "bazel --image=a --package=/b", "below the workspace's root"),
+        ("checkout", "bazel --image=a --platform=container-registry-password=b", "--header"),
+        ("checkout", "bazel", "--image <IMAGE>"),
+        ("checkout", "ccache --image=a", "only for `setup bazel`"),
+    ] {
+        let line = format!("setup {line} --write {server}");
+        let (code, _, stderr) = bbb_in(&top.path().join(folder), "", &line, "");
+        assert!(code != 0 && stderr.contains(expected), "{line}: {stderr}");
+    }
+    assert_eq!(requests.load(Ordering::SeqCst), 0);
+}
+
 #[test]
 fn help_names_this_binary() {
     for (line, usage) in [

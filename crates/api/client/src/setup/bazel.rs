@@ -1,0 +1,166 @@
+//! `setup bazel --image`: gives a workspace a platform, a C++ toolchain and `--config=remote` for a container image
+//! (docs/adr/0130-setup-asks-the-image-for-its-compiler.md). No file changes until all checks have passed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    path::Path,
+};
+
+use anyhow::Context as _;
+use bbb_digest::InstanceName;
+use bbb_platform::names::{IMAGE, REGISTRY_PASSWORD, REGISTRY_USERNAME};
+use bbb_textfile::{BazelrcLine, bazelrc_lines};
+
+use super::{
+    files::{Change, UserFile},
+    modules::Modules,
+    probe,
+    texts::{CONFIG, RemoteBuild},
+};
+use crate::{bazelrc::read_bazelrc, image, server::ServerArgs, warn, workspace::root_around};
+
+/// The flags of `setup` for a build in an image.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub(super) struct ImageArgs {
+    /// For bazel: pin this container image, and print a platform, a C++ toolchain and --config=remote for it
+    #[arg(long, value_name = "IMAGE")]
+    pub(super) image: Option<String>,
+    /// Write them into the workspace, and keep its other lines
+    #[arg(long, requires = "image")]
+    write: bool,
+    /// The image's C compiler, like clang or /opt/gcc/bin/gcc [default: its CC, or else gcc, or else clang]
+    #[arg(long, value_name = "PROGRAM", requires = "image")]
+    compiler: Option<String>,
+    /// A further property of the platform, like Pool=large or Arch=arm64; repeatable
+    #[arg(long, value_name = "NAME=VALUE", requires = "image", value_parser = parse_property)]
+    platform: Vec<(String, String)>,
+    /// The package for the platform and the toolchain, from the workspace's root
+    #[arg(long, value_name = "FOLDER", requires = "image", default_value = "remote", value_parser = parse_package)]
+    package: String,
+}
+
+/// The files of a workspace that the command edits.
+pub(super) struct WorkspaceFiles {
+    build: UserFile,
+    modules: Modules,
+    bazelrc: UserFile,
+}
+
+/// Returns the lines, or with `--write` a report of the changes.
+pub(super) async fn run(
+    image: &str,
+    args: &ImageArgs,
+    instance: &InstanceName,
+    server: &ServerArgs,
+) -> anyhow::Result<String> {
+    let here = env::current_dir().context("cannot find the current folder")?;
+    let root = root_around(&here).context(
+        "no MODULE.bazel or WORKSPACE is in this folder or above it; run this in a Bazel workspace",
+    )?;
+    // A pull can take minutes, so problems are reported before it. The files are read again after it.
+    WorkspaceFiles::read(root, &args.package)?;
+    let connection = server.connect().await?;
+    let image = image::with_scheme(image);
+    let pinned = image::resolve(&connection, instance, &image, "pin").await?.pinned;
+    let mut properties =
+        BTreeMap::from_iter(args.platform.iter().map(|(name, value)| (&**name, &**value)));
+    properties.insert(IMAGE, &pinned);
+    let tools =
+        probe::run(&connection, instance, properties.clone(), args.compiler.as_deref()).await;
+    let tools = tools.with_context(|| format!("cannot examine {image}"))?;
+    tools.warnings().for_each(warn);
+    let build = RemoteBuild {
+        server: server.address()?.to_string(),
+        origin: server.host_and_origin()?.1,
+        instance,
+        package: &args.package,
+        image: &image,
+        properties,
+        tools,
+    };
+    let files = WorkspaceFiles::read(root, &args.package)?;
+    let changes = files.changes(&build);
+    if !connection.headers.is_empty() || server.tls.is_given() {
+        warn("the lines contain no credentials or certificates; give Bazel yours in ~/.bazelrc");
+    }
+    if !args.write {
+        return Ok(Vec::from_iter(changes.iter().map(Change::preview)).join("\n"));
+    }
+    let mut report = vec![format!("Image: {pinned}")];
+    report.extend(
+        build.tools.compiler.as_ref().map(|it| format!("Compiler: {} ({})", it.path, it.version)),
+    );
+    for change in &changes {
+        report.push(change.write()?);
+    }
+    let lines = read_bazelrc(&root.join(".bazelrc")).inspect_err(|why| warn(why));
+    for flag in conflicts(&lines.unwrap_or_default(), &build.bazelrc()) {
+        warn(&format!(
+            "your own lines for --config={CONFIG} also set {flag}; the later line takes precedence"
+        ));
+    }
+    Ok(format!("{}\nNow run: bazel test --config={CONFIG} //...\n", report.join("\n")))
+}
+
+impl WorkspaceFiles {
+    pub(super) fn read(root: &Path, package: &str) -> anyhow::Result<Self> {
+        let folder = root.join(package);
+        let advice = "choose a new folder with --package";
+        anyhow::ensure!(folder.is_dir() || !folder.exists(), "{package} is a file; {advice}");
+        let name = ["BUILD.bazel", "BUILD"].into_iter().find(|it| folder.join(it).is_file());
+        let build = UserFile::read(root, &format!("{package}/{}", name.unwrap_or("BUILD.bazel")))?;
+        // A new BUILD file would also take the folder's files out of the globs of the package above.
+        let is_used = fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_some());
+        anyhow::ensure!(
+            build.has_block() || !is_used,
+            "{package} has files that this command did not write; {advice}"
+        );
+        Ok(Self {
+            build,
+            modules: Modules::read(root)?,
+            bazelrc: UserFile::read(root, ".bazelrc")?,
+        })
+    }
+
+    /// `.bazelrc` is last, so that it never names a target that a failed write has left out.
+    pub(super) fn changes(&self, build: &RemoteBuild<'_>) -> Vec<Change<'_>> {
+        let mut all = vec![self.build.with_block(&build.build_file(&self.modules))];
+        all.extend(self.modules.add_missing(build.tools.compiler.is_some()));
+        all.push(self.bazelrc.with_block(&build.bazelrc()));
+        all
+    }
+}
+
+/// The flags of `written` to which other lines of the config give another value.
+pub(super) fn conflicts(lines: &[BazelrcLine], written: &str) -> BTreeSet<String> {
+    let name = |word: &String| word.split('=').next().unwrap_or_default().to_owned();
+    let written = Vec::from_iter(bazelrc_lines(written).into_iter().flat_map(|it| it.words));
+    let words =
+        lines.iter().filter(|it| it.config.as_deref() == Some(CONFIG)).flat_map(|it| &it.words);
+    let others = words.filter(|word| !written.contains(word)).map(name);
+    others.filter(|other| written.iter().any(|it| name(it) == *other)).collect()
+}
+
+fn parse_property(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) =
+        text.split_once('=').filter(|it| !it.0.trim().is_empty()).ok_or("use NAME=VALUE")?;
+    match &*name.trim().to_ascii_lowercase() {
+        IMAGE => Err("use --image"),
+        REGISTRY_USERNAME | REGISTRY_PASSWORD => Err(
+            "credentials do not belong in a BUILD file; use --header=x-buildbuddy-platform.NAME=VALUE",
+        ),
+        _ => Ok((name.trim().to_owned(), value.trim().to_owned())),
+    }
+}
+
+fn parse_package(text: &str) -> Result<String, &'static str> {
+    let path =
+        text.strip_prefix("//").or(text.strip_prefix("./")).unwrap_or(text).trim_end_matches('/');
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let is_name = |name: &str| name.bytes().all(is_plain) && name.bytes().any(|it| it != b'.');
+    path.split('/')
+        .all(is_name)
+        .then(|| path.to_owned())
+        .ok_or("use a folder below the workspace's root, like tools/remote")
+}

@@ -1,0 +1,143 @@
+//! Edits a file that belongs to the user. Every byte outside of one marked block stays as it is.
+
+use std::{
+    fs::{self, Permissions},
+    io::{self, Write as _},
+    ops::Range,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+
+// Workspaces contain these lines, so they cannot change.
+const BEGIN: &str = "# BEGIN buildbuildbuild setup";
+const END: &str = "# END buildbuildbuild setup";
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// A file of the workspace, which need not exist.
+pub(super) struct UserFile {
+    /// The path from the workspace's root.
+    name: String,
+    /// The target, if the file is a symbolic link.
+    path: PathBuf,
+    bytes: Vec<u8>,
+    /// With both markers.
+    block: Option<Range<usize>>,
+}
+
+/// New lines for a file.
+pub(super) struct Change<'a> {
+    file: &'a UserFile,
+    lines: String,
+    /// The lines go to the end if they replace nothing.
+    replaced: Option<Range<usize>>,
+}
+
+impl UserFile {
+    pub(super) fn read(root: &Path, name: &str) -> anyhow::Result<Self> {
+        let read = || {
+            let mut path = root.join(name);
+            let mut bytes = Vec::new();
+            if path.is_symlink() || path.try_exists()? {
+                path = path.canonicalize()?;
+                let metadata = path.metadata()?;
+                anyhow::ensure!(metadata.is_file(), "it is not a regular file");
+                anyhow::ensure!(metadata.len() <= MAX_FILE_BYTES, "it is larger than 16 MiB");
+                bytes = fs::read(&path)?;
+            }
+            anyhow::ensure!(!bytes.contains(&0), "it is in UTF-16 or not text; save it as UTF-8");
+            Ok(Self { name: name.to_owned(), path, block: find_block(&bytes)?, bytes })
+        };
+        read().with_context(|| format!("cannot use {name}"))
+    }
+
+    pub(super) fn text(&self) -> String {
+        bbb_textfile::decode(&self.bytes)
+    }
+
+    pub(super) const fn has_block(&self) -> bool {
+        self.block.is_some()
+    }
+
+    /// Replaces the block, or adds one.
+    pub(super) fn with_block(&self, lines: &str) -> Change<'_> {
+        let lines = format!(
+            "{BEGIN}\n# Running the command again replaces this block. Put your own lines after it.\n{lines}{END}\n"
+        );
+        Change { file: self, lines, replaced: self.block.clone() }
+    }
+
+    /// Adds lines that are the user's from then on.
+    pub(super) const fn with_appended(&self, lines: String) -> Change<'_> {
+        Change { file: self, lines, replaced: None }
+    }
+}
+
+impl Change<'_> {
+    pub(super) fn preview(&self) -> String {
+        format!("# In {}:\n{}", self.file.name, self.lines)
+    }
+
+    /// Returns a line for the report.
+    pub(super) fn write(&self) -> anyhow::Result<String> {
+        let UserFile { name, path, bytes: old, .. } = self.file;
+        let new = self.content();
+        if new == *old {
+            return Ok(format!("{name} is up to date."));
+        }
+        replace(path, &new).with_context(|| format!("cannot write {name}"))?;
+        Ok(format!("Wrote {name}."))
+    }
+
+    fn content(&self) -> Vec<u8> {
+        let old = &self.file.bytes[..];
+        let first_line = old.split_inclusive(|&it| it == b'\n').next().unwrap_or_default();
+        let newline = if first_line.ends_with(b"\r\n") { "\r\n" } else { "\n" };
+        let lines = self.lines.replace('\n', newline);
+        if let Some(block) = &self.replaced {
+            return [&old[..block.start], lines.as_bytes(), &old[block.end..]].concat();
+        }
+        // The blank line also ends a last line that a backslash continues.
+        let gap = newline.repeat(match old.last() {
+            None => 0,
+            Some(b'\n') => 1,
+            Some(_) => 2,
+        });
+        [old, gap.as_bytes(), lines.as_bytes()].concat()
+    }
+}
+
+fn find_block(bytes: &[u8]) -> anyhow::Result<Option<Range<usize>>> {
+    let text = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+    let mut offset = bytes.len() - text.len();
+    let mut markers = Vec::new();
+    for line in text.split_inclusive(|&it| it == b'\n') {
+        let marker = [BEGIN, END].into_iter().find(|it| line.trim_ascii() == it.as_bytes());
+        markers.extend(marker.map(|it| (it, offset..offset + line.len())));
+        offset += line.len();
+    }
+    match &markers[..] {
+        [] => Ok(None),
+        [(BEGIN, first), (END, last)] => Ok(Some(first.start..last.end)),
+        _ => anyhow::bail!("it must have one line {BEGIN:?} and then one line {END:?}, or neither"),
+    }
+}
+
+/// A full disk leaves the old content. The mode stays, because a `.bazelrc` may hold a token.
+fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    fs::create_dir_all(folder)?;
+    let old = path.metadata().ok();
+    let mode = if old.is_some() { 0o600 } else { 0o666 };
+    let mut file =
+        tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(folder)?;
+    file.write_all(bytes)?;
+    if let Some(old) = old {
+        file.as_file().set_permissions(old.permissions())?;
+    }
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
+}

@@ -1,0 +1,258 @@
+//! The edits of `setup bazel --write` in real folders, and its script with this machine's shell and compiler.
+//! The end-to-end suite `setup` gives the result to Bazel.
+
+use std::{
+    env, fs,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use bbb_textfile::bazelrc_lines;
+use tempfile::TempDir;
+
+use super::{
+    bazel::{WorkspaceFiles, conflicts},
+    files::UserFile,
+    probe::{ImageTools, SCRIPT},
+    texts::RemoteBuild,
+};
+use crate::bazelrc::{BazelOptions, read_bazelrc};
+
+const GCC: &str = "machine=x86_64\nbash=yes\ncompiler=/usr/bin/gcc\nkind=gcc\nlibrary=stdc++\n";
+const BUILD: &str = "remote/BUILD.bazel";
+const MODULE: &str = "MODULE.bazel";
+
+fn workspace(files: &[(&str, &str)]) -> TempDir {
+    let root = tempfile::tempdir().unwrap();
+    for (name, text) in files {
+        let path = root.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+    root
+}
+
+/// Writes the files for an image whose probe prints `facts`, and returns the report.
+fn set_up(root: &TempDir, facts: &str) -> anyhow::Result<String> {
+    let build = RemoteBuild {
+        server: "grpc://node:1".into(),
+        origin: "http://node:1".into(),
+        instance: &"team/a".parse()?,
+        package: "remote",
+        image: "docker://tools:1",
+        properties: [("Pool", r#"a"b\"#), ("osfamily", "Linux")].into(),
+        tools: ImageTools::parse(0, facts)?,
+    };
+    WorkspaceFiles::read(root.path(), "remote")?
+        .changes(&build)
+        .iter()
+        .map(|it| it.write())
+        .collect()
+}
+
+fn read(root: &TempDir, name: &str) -> String {
+    fs::read_to_string(root.path().join(name)).unwrap()
+}
+
+#[test]
+fn keeps_the_users_lines_however_they_are_saved() {
+    for own in
+        ["build -c opt\n", "build -c opt", "build -c opt \\", "\u{feff}# a\r\nbuild -c opt", ""]
+    {
+        let root = workspace(&[(MODULE, ""), (".bazelrc", own)]);
+        assert_eq!(set_up(&root, GCC).unwrap().matches("Wrote").count(), 3);
+        let text = read(&root, ".bazelrc");
+        assert!(text.starts_with(own), "{text}");
+        let endings = if own.contains('\r') { text.lines().count() } else { 0 };
+        assert_eq!(text.matches("\r\n").count(), endings, "{text:?}");
+        let options = BazelOptions::of(&read_bazelrc(&root.path().join(".bazelrc")).unwrap());
+        assert_eq!(options.config(), Some("remote"));
+        assert_eq!(options.last("remote_instance_name"), Some("team/a"));
+        assert!(!set_up(&root, GCC).unwrap().contains("Wrote"), "{own:?}");
+    }
+}
+
+#[test]
+fn a_later_run_replaces_only_its_block() {
+    let root = workspace(&[(MODULE, "")]);
+    let fresh = workspace(&[(MODULE, "")]);
+    set_up(&root, GCC).unwrap();
+    let edited = |text: String| format!("\u{feff}{text}# mine").replace('\n', "\r\n");
+    for name in [BUILD, ".bazelrc"] {
+        fs::write(root.path().join(name), edited(read(&root, name))).unwrap();
+    }
+    for root in [&root, &fresh] {
+        set_up(root, &GCC.replace("gcc", "clang")).unwrap();
+    }
+    for name in [BUILD, ".bazelrc"] {
+        assert_eq!(read(&root, name), edited(read(&fresh, name)));
+    }
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(32))]
+    #[test]
+    fn keeps_any_bytes(own in proptest::collection::vec(1u8.., 0..200)) {
+        let root = workspace(&[]);
+        let path = root.path().join("file");
+        fs::write(&path, &own).unwrap();
+        let [first, second, third] = ["a\n", "longer\n", "a\n"].map(|lines| {
+            UserFile::read(root.path(), "file").unwrap().with_block(lines).write().unwrap();
+            fs::read(&path).unwrap()
+        });
+        assert!(second.starts_with(&own) && first != second && first == third);
+    }
+
+    #[test]
+    fn reads_any_module_file(text in r#"(bazel_dep\(|name=|[ä"'\\#\n()]){0,30}"#) {
+        WorkspaceFiles::read(workspace(&[(MODULE, &text)]).path(), "remote").unwrap();
+    }
+}
+
+#[test]
+fn refuses_files_that_it_would_damage() {
+    let block = "# BEGIN buildbuildbuild setup\n# END buildbuildbuild setup\n";
+    for (name, text, expected) in [
+        (BUILD, "# mine", "--package"),
+        ("remote/BUILD", "", "--package"),
+        ("remote/client.cc", "", "--package"),
+        ("remote", "", "--package"),
+        (".bazelrc", "# BEGIN buildbuildbuild setup\nbuild -c opt\n", "one line"),
+        (".bazelrc", &block.repeat(2), "one line"),
+        (".bazelrc", "b\0u\0", "UTF-16"),
+        (".bazelrc/file", "", "not a regular file"),
+        (MODULE, "include('//:MODULE.bazel')", "or itself"),
+    ] {
+        let root = workspace(&[(name, text)]);
+        let error = format!("{:#}", set_up(&root, GCC).unwrap_err());
+        assert!(error.contains(expected), "{name}: {error}");
+    }
+}
+
+#[test]
+fn keeps_a_link_and_the_mode_of_its_target() {
+    let root = workspace(&[("WORKSPACE", ""), ("tools/rc", "")]);
+    let target = root.path().join("tools/rc");
+    fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).unwrap();
+    symlink("tools/rc", root.path().join(".bazelrc")).unwrap();
+    set_up(&root, GCC).unwrap();
+    assert!(read(&root, "tools/rc").contains("--remote_executor"));
+    assert_eq!(target.metadata().unwrap().permissions().mode() & 0o777, 0o640);
+    assert!(!root.path().join(MODULE).exists());
+}
+
+#[test]
+fn adds_only_missing_modules_and_uses_the_workspaces_names() {
+    for (own, is_added, repository) in [
+        ("", true, "rules_cc"),
+        ("# bazel_dep(name = 'rules_cc')", true, "rules_cc"),
+        (r#""""a " \""" bazel_dep(name = "rules_cc")""""#, true, "rules_cc"),
+        ("git_override(module_name = 'rules_cc')\nbazel_dep(name = 'rules_cc2')", true, "rules_cc"),
+        ("bazel_dep(name = 'rules_cc', repo_name = None)", true, "rules_cc"),
+        (
+            "\u{feff}bazel_dep (\r\n version = V, # it's (new)\r\n name=\"rules_cc\",\r\n)",
+            false,
+            "rules_cc",
+        ),
+        ("include('//deps:cc.MODULE.bazel')", false, "cc"),
+    ] {
+        let included = "bazel_dep(name = 'rules_cc', repo_name = 'cc')";
+        let root = workspace(&[(MODULE, own), ("deps/cc.MODULE.bazel", included)]);
+        set_up(&root, GCC).unwrap();
+        let text = read(&root, MODULE);
+        let added = text.strip_prefix(own).unwrap();
+        assert_eq!(
+            (added.contains("rules_cc"), added.contains("platforms")),
+            (is_added, true),
+            "{own}"
+        );
+        assert!(read(&root, BUILD).contains(&format!("\"@{repository}//cc:")), "{own}");
+    }
+}
+
+#[test]
+fn describes_the_images_compiler_and_architecture() {
+    let root = workspace(&[(MODULE, "")]);
+    set_up(&root, "machine=aarch64\ncompiler=/llvm/bin/clang\nkind=clang\nlibrary=c++\ninclude=/llvm/bin/../include").unwrap();
+    let text = read(&root, BUILD) + &read(&root, ".bazelrc");
+    for part in [
+        "cpu:aarch64",
+        "--host_cpu=aarch64",
+        r#""Arch": "arm64""#,
+        r#""Pool": "a\"b\\""#,
+        r#""gcc": "/llvm/bin/clang""#,
+        r#""/llvm/include""#,
+        "-stdlib=libc++",
+        "-lc++",
+    ] {
+        assert!(text.contains(part), "{part} in {text}");
+    }
+    assert!(!text.contains("OSFamily"), "the user has set it: {text}");
+}
+
+#[test]
+fn an_image_without_a_compiler_gets_only_a_platform() {
+    let root = workspace(&[(MODULE, "")]);
+    set_up(&root, "machine=x86_64").unwrap();
+    let text = [BUILD, MODULE, ".bazelrc"].map(|it| read(&root, it)).concat();
+    assert!(
+        text.contains("platform(") && !text.contains("toolchain") && !text.contains("rules_cc")
+    );
+    let warnings = |facts| ImageTools::parse(0, facts).unwrap().warnings().count();
+    assert_eq!(["machine=x86_64", GCC].map(warnings), [2, 0]);
+}
+
+#[test]
+fn reports_flags_that_the_user_sets_differently() {
+    let written = "build:remote --jobs=200 --cpu=k8 --remote_cache=a\n";
+    let lines = bazelrc_lines(&format!(
+        "build --cpu=x\ncommon:remote --jobs 8 --remote_cache=a -k\n{written}"
+    ));
+    assert_eq!(Vec::from_iter(conflicts(&lines, written)), ["--jobs"]);
+}
+
+/// Runs the script with a PATH that has only `uname`, and this machine's C compiler under each of `names`.
+fn probe(names: &[&str], variable: &str, flag: &str) -> anyhow::Result<Option<PathBuf>> {
+    let folder = workspace(&[]);
+    let path = env::var_os("PATH").unwrap();
+    let find =
+        |name| env::split_paths(&path).map(|it| it.join(name)).find(|it| it.exists()).unwrap();
+    symlink(find("uname"), folder.path().join("uname"))?;
+    for name in names {
+        symlink(find("cc"), folder.path().join(name))?;
+    }
+    let output = Command::new("/bin/sh")
+        .args(["-c", SCRIPT, "probe", flag])
+        .current_dir(&folder)
+        .env("PATH", folder.path())
+        .env("CC", variable)
+        .output()?;
+    let tools =
+        ImageTools::parse(output.status.code().unwrap(), &String::from_utf8(output.stdout)?)?;
+    Ok(tools.compiler.map(|it| {
+        assert!(
+            it.include_folders.iter().any(|it| Path::new(it).join("stdio.h").exists()),
+            "{it:?}"
+        );
+        Path::new(&it.path).strip_prefix(&folder).unwrap().to_owned()
+    }))
+}
+
+#[test]
+fn the_script_takes_the_flag_or_else_the_variable_or_else_a_usual_name() {
+    for (names, variable, flag, expected) in [
+        (&["gcc", "clang"][..], "", "", Some("gcc")),
+        (&["gcc", "clang"], "clang", "", Some("clang")),
+        (&["gcc", "clang-9", "clang-19"], "gcc", "clang", Some("clang-19")),
+        (&[], "", "", None),
+    ] {
+        assert_eq!(probe(names, variable, flag).unwrap(), expected.map(PathBuf::from));
+    }
+    for (flag, expected) in
+        [("clang", "no program clang"), ("g++", "C as C++"), ("uname", "neither GCC")]
+    {
+        let error = probe(&["gcc", "g++"], "", flag).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
