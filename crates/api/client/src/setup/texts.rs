@@ -92,8 +92,8 @@ fn with_toolchain(platform: &str, compiler: &Compiler, cpu: Cpu, modules: &Modul
     let is_elsewhere =
         |path: &&str| !SYSTEM_FOLDERS.iter().any(|it| Path::new(path).starts_with(it));
     let includes = compiler.include_folders.iter().map(String::as_str).filter(is_elsewhere);
+    // With `--as-needed`, LLD would drop it from a test that needs it only through a shared library.
     let library = compiler.library.as_ref().map(|it| format!("-l{it}"));
-    let libraries = ["-Wl,--as-needed"].into_iter().chain(library.as_deref());
     let libcxx = (compiler.library.as_deref() == Some("c++")).then_some("-stdlib=libc++");
     format!(
         include_str!("toolchain.txt"),
@@ -110,7 +110,7 @@ fn with_toolchain(platform: &str, compiler: &Compiler, cpu: Cpu, modules: &Modul
                 .into_iter()
                 .chain(["-Wl,--no-as-needed", "-Wl,-z,relro,-z,now"])
         ),
-        link_libs = list(libraries.chain(["-lm", "-Wl,--no-as-needed"])),
+        link_libs = list(library.as_deref().into_iter().chain(["-lm"])),
         has_start_lib = if compiler.linker_flag.is_some() { "True" } else { "False" },
         tools = dict(compiler.tools.iter().map(|(name, path)| (&**name, &**path))),
         unfiltered_flags =
