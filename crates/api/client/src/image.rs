@@ -42,6 +42,10 @@ pub(crate) struct ResolvedImage {
     pub(crate) layers: Vec<Digest>,
     /// Defaults for the environment of commands.
     pub(crate) environment: Vec<(String, String)>,
+    /// Its entry point, if the node knows it.
+    pub(crate) entrypoint: Option<Vec<String>>,
+    /// The exec root of the node's cache. A node of 0.2.0 names none.
+    pub(crate) exec_root: Option<String>,
 }
 
 /// Runs the subcommand and prints its output.
@@ -89,6 +93,8 @@ pub(crate) async fn resolve(
                 .map(|layer| crate::digest::parse(layer.as_str()?).ok())
                 .collect::<Option<_>>()?,
             environment: serde_json::from_value(answer["environment"].clone()).ok()?,
+            entrypoint: serde_json::from_value(answer["entrypoint"].clone()).ok()?,
+            exec_root: answer["exec_root"].as_str().map(str::to_owned),
         })
     };
     parse().context("the node's answer does not describe an image")

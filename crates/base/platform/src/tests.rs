@@ -27,7 +27,8 @@ fn parse(text: &str) -> Result<Options, InvalidProperty> {
 #[test]
 fn manual_documents_exactly_the_table() {
     let mut documented = BTreeMap::new();
-    for row in MANUAL.lines().filter(|line| line.starts_with("| `")) {
+    let (first_section, _) = MANUAL.split_once("\n## ").unwrap();
+    for row in first_section.lines().filter(|line| line.starts_with("| `")) {
         // A row is `| property | handling | details |`, so cell 0 is empty.
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
         for name in cells[1].split(", ") {

@@ -41,7 +41,7 @@ pub(super) fn normalized(name: &str) -> String {
 pub(super) fn most_similar<'a>(name: &str, specs: &'a [FlagSpec]) -> Option<&'a str> {
     const DISTANCE_LIMIT: usize = 3;
     let name = normalized(name);
-    let names = specs.iter().map(|flag| (strsim::levenshtein(&name, &flag.name), &*flag.name));
+    let names = specs.iter().map(|flag| (strsim::osa_distance(&name, &flag.name), &*flag.name));
     names
         .min()
         .filter(|(distance, _)| *distance < DISTANCE_LIMIT.min(name.len()))

@@ -68,9 +68,15 @@ pub(super) async fn download(
     cas: &RemoteCas,
     image: ResolvedImage,
     root: &Path,
-    command: Command,
-    options: Options,
+    mut command: Command,
+    mut options: Options,
 ) -> anyhow::Result<InImage> {
+    options.input_root = options.input_root.or(image.exec_root);
+    if options.uses_entrypoint {
+        let entrypoint =
+            image.entrypoint.context("the node does not know the image's entry point")?;
+        command.arguments = [entrypoint, command.arguments].concat();
+    }
     let parent = root.parent().unwrap_or(root);
     let scratch = tempfile::Builder::new().prefix(".replay-image-").tempdir_in(parent);
     let scratch = scratch

@@ -93,9 +93,18 @@ async fn child_beside_those_who_fill_it() {
         let filler = rig.action(Tree::default(), &command(script, &[]), |_| {}).await;
         let good = "for i in 1 2 3 4; do sleep 0.2; echo $i >>out; done";
         let good = rig.action(Tree::default(), &command(good, &["out"]), |_| {}).await;
-        let (filled, good) = tokio::join!(outcome(&rig, filler), with_retries(&rig, good));
+        let has_filled = std::cell::Cell::new(false);
+        let filling = async {
+            let filled = outcome(&rig, filler).await;
+            has_filled.set(true);
+            filled
+        };
+        let beside = async { (with_retries(&rig, good).await, has_filled.get()) };
+        let (filled, (good, has_ended_last)) = tokio::join!(filling, beside);
         assert_eq!((good.code(), good.result().exit_code), (0, 0), "{}", good.error());
-        assert!(rig.is_cached(&good).await);
+        assert_eq!(good.result().output_files[0].digest.as_ref().unwrap().size_bytes, 8);
+        // A filler that still runs makes the store evict the result.
+        assert!(!has_ended_last || rig.is_cached(&good).await);
         rig.wait_until_clean().await;
         filled
     };

@@ -44,9 +44,10 @@ struct Leased {
 }
 
 fn hello(name: &str, holdings: Vec<proto::SealedHolding>) -> proto::Hello {
+    let platform = bbb_scheduler::Platform::default().with([bbb_platform::UNIQUE_EXEC_ROOT]);
     proto::Hello {
         protocol: EXTERNAL_PROTOCOL,
-        offer: Some(WorkerOffer::of(name, 1).into()),
+        offer: Some(WorkerOffer { platform, ..WorkerOffer::of(name, 1) }.into()),
         holdings,
     }
 }
