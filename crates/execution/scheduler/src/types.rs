@@ -155,7 +155,7 @@ pub struct Submission {
     pub is_retry: bool,
     /// The names of workers that get the action only if no other can start it as soon.
     pub avoids: Vec<String>,
-    /// Whether a second run can do no harm: the action asks for neither the network nor a device.
+    /// Whether a second run can do no harm: the action asks for no network, device or counted resource.
     pub may_repeat: bool,
     /// Whether the command must not run again once it has ended: the action asks for the network or a device.
     /// Nodes of 0.1.0 may set neither flag. Their actions are no probes, but are retried after a loss, as in that version.

@@ -86,7 +86,7 @@ impl LoadedAction {
         let required = bbb_platform::requirement(properties.iter(), options);
         let tool = properties.get(bbb_platform::names::PERSISTENT_WORKER_KEY);
         let inputs = with_named(parts(&key.instance, &self.tree), tool, TOOL_PART_BYTES);
-        let may_repeat = options.network != Some(true) && !options.uses_equipment();
+        let runs_once = options.network == Some(true) || !options.devices.is_empty();
         Ok(Submission {
             mergeable: !self.action.do_not_cache,
             requirement: required
@@ -96,8 +96,9 @@ impl LoadedAction {
             demand: Demand { millicpus, memory_bytes },
             inputs: with_named(inputs, options.image.as_deref(), IMAGE_PART_BYTES),
             blobs: self.blobs.clone(),
-            may_repeat,
-            runs_once: !may_repeat,
+            // A probe would take a resource without being counted.
+            may_repeat: !runs_once && !options.has_counted_resources,
+            runs_once,
             ..Submission::of(key)
         })
     }

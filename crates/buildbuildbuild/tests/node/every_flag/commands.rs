@@ -104,6 +104,7 @@ async fn every_subcommand_runs_with_each_of_its_flags() {
     let mut terminal = Terminal { folder, node, history: Vec::new(), failures: Vec::new() };
     machine(&mut terminal);
     builds(&mut terminal, &actions[0], &actions[1], &registry);
+    setup_for_an_image(&mut terminal, &registry).await;
     other_tools(&mut terminal);
     bench(&mut terminal);
     administration(&mut terminal);
@@ -156,6 +157,22 @@ fn builds(terminal: &mut Terminal, old: &str, new: &str, registry: &str) {
     terminal.run(&format!("!replay {old} --instance=other"), "is not in the cache");
     terminal.run(&format!("image pin {registry}/tools"), "/tools@sha256:");
     terminal.run(&format!("image warm {registry}/tools --instance=other"), ": ready\n");
+}
+
+/// The image is empty, so the worker provides its own tools under that name.
+async fn setup_for_an_image(terminal: &mut Terminal, registry: &str) {
+    let pinned = terminal.run(&format!("image pin {registry}/tools"), "@sha256:");
+    let provided = format!("--platform=container-image={}", pinned.trim());
+    let node =
+        Node::start(&[&provided, "--pool=large", &format!("--allowed_images={registry}")]).await;
+    terminal.write("MODULE.bazel", "");
+    let line = format!(
+        "setup bazel --server=grpc://{} --image={registry}/tools --write --compiler=cc \
+         --platform=Pool=large --package=far && cat far/BUILD.bazel && rm MODULE.bazel .bazelrc",
+        node.address()
+    );
+    let text = terminal.run(&line, r#""Pool": "large""#);
+    assert!(text.contains(pinned.trim()) && text.contains("bin/cc\""), "{text}");
 }
 
 fn other_tools(terminal: &mut Terminal) {
