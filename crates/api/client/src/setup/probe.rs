@@ -34,7 +34,7 @@ pub(super) struct Compiler {
     pub(super) path: String,
     pub(super) version: String,
     pub(super) is_clang: bool,
-    /// Keeps the paths of headers relative.
+    /// Keeps GCC from making the paths of headers absolute.
     pub(super) path_flag: Option<String>,
     /// Selects a linker that has `--start-lib`.
     pub(super) linker_flag: Option<String>,

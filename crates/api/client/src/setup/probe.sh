@@ -47,13 +47,10 @@ case ${cc##*/} in *++*) fail "$cc would compile C as C++; name the C compiler wi
 echo 'int main(void) { return 0; }' >probe.c
 printf '#include <string>\nint main(int, char **words) { return std::string(*words).empty(); }\n' >probe.cc
 case $(compile -E -dM probe.c) in
-  *__clang__*) kind=clang paths=-no-canonical-prefixes ;;
+  *__clang__*) kind=clang paths='' ;;
   *__GNUC__*) kind=gcc paths=-fno-canonical-system-headers ;;
   *) fail "$cc is neither GCC nor Clang; name one with --compiler" ;;
 esac
-# With its flag, a Clang behind a symbolic link may miss its own headers.
-echo '#include <stddef.h>' >>probe.c
-builds -c $paths probe.c || paths=
 version=$(compile -dumpversion)
 printf '%s\n' "compiler=$cc" "kind=$kind" "version=$version" "path_flag=$paths"
 
@@ -65,7 +62,7 @@ done
 echo "linker_flag=$linker"
 
 print_include_folders $paths probe.c
-[ $kind = gcc ] || echo "include=$(compile $paths -print-resource-dir)/share"
+[ $kind = gcc ] || echo "include=$(compile -print-resource-dir)/share"
 if builds $linker $paths probe.cc -lstdc++; then
   echo library=stdc++
   print_include_folders $paths probe.cc
