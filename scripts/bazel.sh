@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Runs Bazel and parses its output, for the demo and the end-to-end suites. Sourced after lib.sh.
 
-# The Bazel version: 9, 4 (Debian's 4.2.3), 2 (2.1.0 from npm), or host-VERSION for the one on the PATH. Each has its own output bases.
+# The Bazel version: 9, 7 (with real rule sets), 4 (Debian's 4.2.3), 2 (2.1.0 from npm), or host-VERSION for the one on the PATH. Each has its own output bases.
 bazel_version=${bazel_version:-9}
 # Further startup options.
 bazel_startup=()
@@ -15,10 +15,11 @@ bazel_used=$bazel_bases/used.$$
 bazel_program() {
   case $bazel_version in
     9) echo "$clients/bazel/bazel" ;;
+    7) echo "$clients/bazel7/bazel" ;;
     4) echo /usr/bin/bazel ;;
     2) echo "$clients/bazel2/node_modules/@bazel/bazel-linux_x64/bazel-2.1.0-linux-x86_64" ;;
     host-*) type -P bazel ;;
-    *) die "bazel_version is '$bazel_version', want 9, 4 or 2" ;;
+    *) die "bazel_version is '$bazel_version', want 9, 7, 4 or 2" ;;
   esac
 }
 
@@ -29,7 +30,7 @@ bazel_raw() {
   echo "$bazel_version-$1" >>"$bazel_used"
   shift
   [ "$bazel_version" = 4 ] || rc+=(--nosystem_rc)
-  [ "$bazel_version" != 9 ] || mapfile -t -O ${#rc[@]} rc <"$clients/bazel/startup"
+  [[ $bazel_version != [79] ]] || mapfile -t -O ${#rc[@]} rc <"$(dirname "$(bazel_program)")/startup"
   # Bazel servers of tests live too briefly to gain from the JVM's optimizing compiler.
   [ -z "${bazel_short_lived:-}" ] || rc+=(--host_jvm_args=-XX:TieredStopAtLevel=1)
   "$(bazel_program)" --output_user_root="$clients/bazel-root" --output_base="$base" "${rc[@]}" "${bazel_startup[@]}" \

@@ -6,10 +6,7 @@
 get_bazel() {
   if has_program micromamba || [ "$(uname -m)" != x86_64 ]; then
     from_conda "bazel=$1"
-    # The package's 'bazel' is a wrapper that forces --batch. The real one needs the unpacked copy and the JDK beside it.
-    ln -s bin/bazel-real "$folder/bazel"
-    local unpacked=("$folder"/share/bazel/install/*/)
-    printf '%s\n' "--install_base=${unpacked[0]%/}" "--server_javabase=$folder/lib/jvm" >"$folder/startup"
+    unwrap_bazel
   else
     download curl --fail --silent --show-error --location --retry 3 --create-dirs --output "$folder/bazel" \
       "https://github.com/bazelbuild/bazel/releases/download/$1/bazel-$1-linux-x86_64"
@@ -19,6 +16,45 @@ get_bazel() {
   fi
   bazel_version=9 write_offline_bazelrc "common '--inject_repository=bazel_skylib=$root/tests/bazel/modules/bazel_skylib'" \
     "common '--inject_repository=com_google_googletest=$clients/googletest'"
+}
+
+# conda-forge's 'bazel' is a wrapper that forces --batch. The real one needs the unpacked copy and the JDK beside it.
+unwrap_bazel() {
+  ln -s bin/bazel-real "$folder/bazel"
+  local unpacked=("$folder"/share/bazel/install/*/)
+  printf '%s\n' "--install_base=${unpacked[0]%/}" "--server_javabase=$folder/lib/jvm" >"$folder/startup"
+}
+
+# Bazel 7 gets Debian's rule sets. Their rules stay as they are, but those that would download a toolchain get another MODULE.bazel.
+write_bazelrc_7() {
+  local share=$folder/usr/share/bazel modules=$folder/modules name java_tools=("$folder"/usr/lib/*/bazel/java_tools)
+  mkdir "$modules"
+  for name in cc java license proto python rust; do mv "$share/rules/$name" "$modules/rules_$name"; done
+  for name in features skylib; do mv "$share/tools/$name" "$modules/bazel_$name"; done
+  mv "$share/tools/platforms" "$modules"
+  mv "$folder"/usr/share/cargo/registry/tinyjson-* "$modules/rules_rust_tinyjson"
+  cp "$modules/rules_rust/util/process_wrapper/BUILD.tinyjson.bazel" "$modules/rules_rust_tinyjson/BUILD"
+  for name in apple_support protobuf zlib; do write_module "$name"; done
+  # Bazel refuses the override of a module that nothing depends on.
+  write_module buildozer rules_rust
+  write_module rules_python bazel_skylib platforms
+  write_module rules_rust bazel_features bazel_skylib platforms rules_cc rules_license rules_rust_tinyjson
+  write_module rules_rust_tinyjson rules_rust
+  # Debian's builds of these two need a newer C library than the machine may have. The suite rule_sets mounts those of bazel7.
+  for name in ijar singlejar; do printf '#!/bin/sh\nexec "%s" "$@"\n' "/opt/bin/$name" >"${java_tools[0]}/bin/$name"; done
+  {
+    cat "$root"/tests/bazel/{common,offline}.bazelrc
+    for name in "$modules"/*; do echo "common '--override_module=${name##*/}=$name'"; done
+    for name in remote_java_tools{,_linux}; do echo "common '--override_repository=rules_java~~toolchains~$name=${java_tools[0]}'"; done
+  } >"$clients/bazelrc-7"
+}
+# write_module NAME [DEPENDENCY...]
+write_module() {
+  mkdir -p "$modules/$1"
+  {
+    echo "module(name = \"$1\")"
+    [ $# = 1 ] || printf 'bazel_dep(name = "%s")\n' "${@:2}"
+  } >"$modules/$1/MODULE.bazel"
 }
 
 # The tools of Bazel 4 and 2 load rules from external repositories. Each is replaced by one that exports the native rules.

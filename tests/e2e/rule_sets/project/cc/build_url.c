@@ -1,0 +1,1 @@
+const char *url(void) { return "https://ci.example/api/builds"; }

@@ -1,0 +1,5 @@
+class BuildUrl {
+  static String get() {
+    return "https://ci.example/api/builds";
+  }
+}

@@ -1,0 +1,6 @@
+class Main {
+  public static void main(String[] arguments) {
+    System.out.println(BuildUrl.get());
+    System.exit(arguments.length);
+  }
+}

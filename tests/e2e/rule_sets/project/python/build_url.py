@@ -1,0 +1,3 @@
+from pathlib import Path
+
+URL = Path(__file__).with_name("url.txt").read_text().strip()
