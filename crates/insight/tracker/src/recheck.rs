@@ -2,10 +2,11 @@
 //! commands, and compares the outputs.
 //!
 //! A node checks one hit and one *urgent* result, which is warm or reused, at a time. Only the latter is also checked on a busy
-//! cluster. A check replaces no cached result, and no action with the network or a device is checked.
+//! cluster. A check replaces no cached result, and no action with the network, a device or a counted resource is checked.
 //! If its run differs from the cached result, a second run on yet another worker tells which of them is the odd one.
 
 mod reuse;
+mod run;
 #[cfg(test)]
 mod tests;
 mod warm;
@@ -19,7 +20,6 @@ use std::{
     time::Duration,
 };
 
-use bbb_action_diff::TreeEntry;
 use bbb_digest::{Digest, InstanceName};
 use bbb_platform::{ADMITTED_BY, EXTERNAL};
 use bbb_reapi::{RequestMetadata, proto::reapi::ExecuteResponse};
@@ -38,12 +38,15 @@ use tokio::{
 };
 
 pub(crate) use self::reuse::Comparison;
-use self::warm::WarmCounts;
 pub use self::warm::WarmResult;
+use self::{
+    run::{Run, ran_as_asked, text_of},
+    warm::WarmCounts,
+};
 use crate::{
     history::conflict,
     request::{ActionRequest, digest_text},
-    result::{self, is_test, worker_text},
+    result::is_test,
 };
 
 /// The most hits, and the most urgent results, that wait for a check. A further hit replaces the oldest.
@@ -111,14 +114,6 @@ struct Candidate {
     registry_login: Option<Arc<RegistryLogin>>,
     /// The properties by which the policy has routed the action to external workers.
     routing: Platform,
-}
-
-/// What one run of an action gave.
-#[derive(Clone)]
-struct Run {
-    worker: String,
-    has_passed: bool,
-    outputs: Vec<TreeEntry>,
 }
 
 impl Rechecks {
@@ -451,38 +446,11 @@ impl Candidate {
     }
 }
 
-impl Run {
-    fn of(action: Digest, metadata: &RequestMetadata, result: &ActionResult) -> Self {
-        let mut row = ActionRow::default();
-        let mut outputs = result::fill(&mut row, action.function(), result);
-        let has_passed = result.exit_code == 0;
-        if !has_passed || is_test(&metadata.mnemonic) {
-            outputs.clear();
-        }
-        Self { worker: row.worker, has_passed, outputs }
-    }
-
-    fn agrees_with(&self, other: &Self) -> bool {
-        self.has_passed == other.has_passed && self.outputs == other.outputs
-    }
-}
-
 /// The key under which the action of `key` runs again.
 fn key_of_check(key: &ActionKey) -> ActionKey {
     let restrictions =
         Restrictions { scope: Some(Scoped::RECHECK.into()), shares: false, no_network: true };
     ActionKey { restrictions, ..key.clone() }
-}
-
-fn text_of(result: &ActionResult, name: &str) -> Option<String> {
-    worker_text(&result.execution_metadata.as_ref()?.auxiliary_metadata, name)
-}
-
-/// Workers of earlier releases give a check to a persistent worker too, and not all workers have an
-/// input layer. Such a run proves nothing.
-fn ran_as_asked(result: &ActionResult, layer_use: LayerUse) -> bool {
-    let has_used = |name| text_of(result, name).is_some_and(|text| text.starts_with("used"));
-    !has_used("persistent_worker") && has_used("input_layer") == (layer_use == LayerUse::Always)
 }
 
 /// The slots that no action has or waits for; negative if actions wait. `None` if no scheduler answers or no worker exists.

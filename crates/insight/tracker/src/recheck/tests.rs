@@ -1,5 +1,6 @@
 //! The verdicts. Tests with real workers are in the binary's crate.
 
+use bbb_action_diff::TreeEntry;
 use bbb_action_diff::TreeNode;
 use bbb_digest::Function;
 
