@@ -29,6 +29,9 @@ const MAX_STALL: Duration = Duration::from_secs(20);
 /// How often conditions without a notification are checked.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
+/// Longer than [`POLL_EVERY`], because each answer lists all workers.
+const ASK_SCHEDULER_EVERY: Duration = Duration::from_secs(1);
+
 /// The parts of a running node that take part in its stop.
 pub(crate) struct Shutdown<'a> {
     pub(crate) groups: &'a Groups,
@@ -100,7 +103,15 @@ impl Shutdown<'_> {
             _ = timeout_at(deadline, self.port.finish_operations()) => {}
             () = poll_until(|| !self.has_other_workers()) => {}
             // Some may suit only this node's worker, and fail unless it is back soon.
-            () = worker_stopped.then(|_| sleep(MAX_STALL)) => {}
+            () = worker_stopped.then(|_| self.actions_stranded()) => {}
+        }
+    }
+
+    /// Resolves after `MAX_STALL` at the earliest, when no worker can run some queued action.
+    async fn actions_stranded(&self) {
+        sleep(MAX_STALL).await;
+        while !self.work.has_stranded_actions().await {
+            sleep(ASK_SCHEDULER_EVERY).await;
         }
     }
 

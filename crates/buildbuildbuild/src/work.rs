@@ -63,6 +63,13 @@ impl Work {
         snapshot.workers.iter().any(|worker| is_external(&worker.offer.name) && !worker.draining)
     }
 
+    /// Whether actions are queued that no worker can run, and for which no autoscaler starts one.
+    /// False if the scheduler does not answer.
+    pub(crate) async fn has_stranded_actions(&self) -> bool {
+        let snapshot = self.dispatch().snapshot().await.unwrap_or_default();
+        snapshot.pools.iter().any(|pool| pool.queued > 0 && pool.slots == 0 && !pool.is_asleep)
+    }
+
     /// The scheduler's state, if this node runs it.
     pub(crate) async fn scheduled_here(&self) -> Option<Snapshot> {
         let scheduler = match self {

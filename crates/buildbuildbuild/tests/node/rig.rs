@@ -140,9 +140,13 @@ impl Node {
 
     /// Stops the node gracefully and waits for its exit.
     pub(crate) fn terminate(&mut self) {
+        self.begin_drain();
+        assert!(self.child.wait().unwrap().success(), "{}", self.log());
+    }
+
+    pub(crate) fn begin_drain(&self) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        assert!(self.child.wait().unwrap().success(), "{}", self.log());
     }
 
     /// Kills the node and starts another on the same store.
