@@ -1,5 +1,5 @@
 //! `setup bazel --image`: gives a workspace a platform, a C++ toolchain and `--config=remote` for a container image
-//! (docs/adr/0130-setup-asks-the-image-for-its-compiler.md). No file changes until all checks have passed.
+//! (docs/adr/0103-setup-asks-the-image-for-its-compiler.md). No file changes until all checks have passed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
