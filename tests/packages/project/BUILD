@@ -19,7 +19,7 @@ genrule(
 
 genrule(
     name = "many",
-    outs = ["many/%d" % number for number in range(20)],
+    outs = ["many/%d" % number for number in range(100)],
     cmd = "for file in $(OUTS); do echo $$file >$$file; done",
 )
 
