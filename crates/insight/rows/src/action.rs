@@ -201,7 +201,7 @@ text_enum! {
         NotWanted = "not_wanted",
         /// No run with the same command, environment and platform properties is recorded.
         NoRecord = "no_record",
-        /// The latest recorded run had the network, a device, an image that is named by a tag, or an output behind a symlink.
+        /// The latest recorded run had the network, a device, a counted resource, an image that is named by a tag, or an output behind a symlink.
         NotHermetic = "not_hermetic",
         /// Each recorded run of the command has looked at an input that differs.
         ReadsChanged = "reads_changed",
