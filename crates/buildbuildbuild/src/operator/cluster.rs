@@ -165,7 +165,7 @@ fn worker(worker: &WorkerState) -> Value {
         "slots": worker.offer.slots,
         "busy": worker.busy,
         "draining": worker.draining,
-        "runs_images": worker.offer.platform.iter().any(|pair| pair == (IMAGE, ANY_IMAGE)),
+        "runs_images": worker.offer.platform.contains((IMAGE, ANY_IMAGE)),
         "tools": worker.offer.tools,
     })
 }

@@ -76,10 +76,7 @@ impl Admission<'_> {
             self.tracker.looked_up(tracked, Some(&result));
             return Ok(answer(instance, digest, result, String::new(), inlining).await);
         }
-        if !self.settings.enabled {
-            let what = "no node runs actions here: start some with --worker_slots";
-            return Err(status::failed_precondition(what));
-        }
+        self.check_enabled()?;
         let (lookup, cache) = futures::join!(read(&stores, digest), self.cache.cache_state());
         let loaded = match lookup? {
             ActionLookup::Loaded(loaded) => loaded,
@@ -121,6 +118,14 @@ impl Admission<'_> {
         };
         let pending = self.tracker.execute(tracked, admitted);
         Ok(Verdict::Admitted(Box::new(submission), inlining, pending, outputs))
+    }
+
+    fn check_enabled(&self) -> Result<(), Status> {
+        if !self.settings.enabled {
+            let what = "no node runs actions here: start some with --worker_slots";
+            return Err(status::failed_precondition(what));
+        }
+        Ok(())
     }
 
     /// The result of another action that suits this one, if the node looks for such and the client would take it.
