@@ -1,8 +1,8 @@
 //! The properties that route actions to external workers, or keep them away. Nodes set them from the policy file.
 
 use crate::{
-    matching::{Routing, routing},
-    names::{OS_FAMILY, POOL, WORKER},
+    matching::{Routing, as_asked, routing},
+    names::{IMAGE, OS_FAMILY, POOL, WORKER},
     offer::DEDICATED,
 };
 
@@ -12,6 +12,9 @@ pub const EXTERNAL: (&str, &str) = ("bbb-workers", "external");
 /// A worker whose rule admits only some actions has the rule's id under this name. An action has the id of each such rule
 /// that admits it. No client and no worker can set it.
 pub const ADMITTED_BY: &str = "bbb-admitted-by";
+
+/// A node adds this pair to the offer of an external worker whose `--default_image` it will not pull.
+pub const WRONG_DEFAULT_IMAGE: (&str, &str) = ("bbb-default-image", "wrong");
 
 /// Why a worker with the properties `offered` declines an action although it may satisfy all that is `required`: a clause
 /// whose subject is "it".
@@ -34,6 +37,11 @@ pub fn objection<'a>(
     let mut rules = offered.clone().filter(|(name, _)| *name == ADMITTED_BY);
     if rules.any(|rule| !required.clone().any(|pair| pair == rule)) {
         return Some("its rule in the policy does not admit the action's instance, scope or pool");
+    }
+    if offered.clone().any(|pair| pair == WRONG_DEFAULT_IMAGE)
+        && !required.clone().any(|pair| as_asked(pair).0.eq_ignore_ascii_case(IMAGE))
+    {
+        return Some("its --default_image is not that of its node, and the action names no image");
     }
     let mut systems = offered.filter(|(name, _)| name.eq_ignore_ascii_case(OS_FAMILY));
     (systems.any(|(_, system)| !system.eq_ignore_ascii_case("linux"))

@@ -24,7 +24,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use external::{ADMITTED_BY, EXTERNAL, objection};
+pub use external::{ADMITTED_BY, EXTERNAL, WRONG_DEFAULT_IMAGE, objection};
 pub use matching::{
     Routing, advice, as_asked, ignored, is_provided, is_satisfied, offered_or_obeyed, requirement,
     routing, satisfies,

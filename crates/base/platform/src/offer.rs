@@ -2,7 +2,7 @@
 //! its actions to some workers.
 
 use crate::{
-    external::ADMITTED_BY,
+    external::{ADMITTED_BY, WRONG_DEFAULT_IMAGE},
     matching::{Routing, routing, satisfies},
     names::{ARCH, INPUT_ROOT, ISA, OS_FAMILY, POOL},
 };
@@ -16,7 +16,7 @@ pub const UNIQUE_EXEC_ROOT: (&str, &str) = ("bbb-exec-root", "/bbb-exec-root");
 
 /// Whether only the cluster sets this property. Clients cannot, and people are not shown it.
 pub fn is_internal(name: &str) -> bool {
-    [ADMITTED_BY, DEDICATED.0, UNIQUE_EXEC_ROOT.0].contains(&name)
+    [ADMITTED_BY, DEDICATED.0, UNIQUE_EXEC_ROOT.0, WRONG_DEFAULT_IMAGE.0].contains(&name)
 }
 
 /// Whether a worker that offers this pair never runs an action of a cache with

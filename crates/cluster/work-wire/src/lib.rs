@@ -4,6 +4,7 @@
 //! Members and external workers share the messages about tasks.
 
 mod estimates;
+mod findings;
 mod operations;
 pub mod proto;
 mod read;

@@ -284,6 +284,7 @@ impl Read<proto::Offer> for WorkerOffer {
             can_warm: message.can_warm,
             can_probe: message.can_probe,
             gives_network: message.gives_network,
+            process_id: message.process_id,
         })
     }
 }
@@ -317,6 +318,9 @@ impl Read<proto::Report> for FromWorker {
         }
         if let Some(is_waiting) = message.awaits_image {
             return Ok(Self::AwaitsImage(lease, is_waiting));
+        }
+        if let Some(findings) = message.findings {
+            return Ok(Self::Findings(findings.into()));
         }
         if let Some(slots) = message.slots {
             return Ok(Self::Slots(slots));
@@ -410,8 +414,15 @@ impl Read<proto::SnapshotResponse> for Snapshot {
 
 impl Read<proto::WorkerState> for WorkerState {
     fn read(message: proto::WorkerState) -> Result<Self, Malformed> {
-        let proto::WorkerState { offer, busy, is_draining, trouble } = message;
-        Ok(Self { offer: required("offer", offer)?, busy, draining: is_draining, trouble })
+        let proto::WorkerState { offer, busy, is_draining, trouble, findings } = message;
+        let findings = findings.unwrap_or_default().into();
+        Ok(Self {
+            offer: required("offer", offer)?,
+            busy,
+            draining: is_draining,
+            trouble,
+            findings,
+        })
     }
 }
 

@@ -153,6 +153,8 @@ fn worker_messages_round_trip() {
     for message in [
         FromWorker::Progress(lease, Progress::Uploading),
         FromWorker::Slots(5),
+        FromWorker::Findings(Default::default()),
+        FromWorker::Findings([("disk_full".into(), "/cache".into())].into()),
         FromWorker::Probed(lease, ProbeResult::Passed(Duration::from_millis(3))),
         FromWorker::Probed(lease, ProbeResult::Failed),
         FromWorker::Probed(lease, ProbeResult::Late),
@@ -222,7 +224,13 @@ fn answers_round_trip() {
         queued: 1,
         executing: 2,
         completed: 3,
-        workers: vec![WorkerState { offer, busy: 3, draining: true, trouble: Some("slow".into()) }],
+        workers: vec![WorkerState {
+            offer,
+            busy: 3,
+            draining: true,
+            trouble: Some("slow".into()),
+            findings: [("disk_full".into(), "/cache".into())].into(),
+        }],
         pools: vec![PoolState {
             requirement: submission().requirement,
             demand: submission().demand,

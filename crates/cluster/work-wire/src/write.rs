@@ -267,6 +267,7 @@ impl From<WorkerOffer> for proto::Offer {
             can_warm: offer.can_warm,
             can_probe: offer.can_probe,
             gives_network: offer.gives_network,
+            process_id: offer.process_id,
         }
     }
 }
@@ -305,6 +306,10 @@ impl Write<proto::Report> for FromWorker {
             Self::AwaitsImage(lease, is_waiting) => {
                 message.awaits_image = Some(is_waiting);
                 (lease.0, Report::Progress(proto::Progress::Fetching.into()))
+            }
+            Self::Findings(findings) => {
+                message.findings = Some(findings.into());
+                (0, Report::Progress(proto::Progress::Fetching.into()))
             }
             Self::Slots(slots) => {
                 message.slots = Some(slots);
@@ -391,8 +396,9 @@ impl From<Snapshot> for proto::SnapshotResponse {
 
 impl From<WorkerState> for proto::WorkerState {
     fn from(worker: WorkerState) -> Self {
-        let WorkerState { offer, busy, draining, trouble } = worker;
-        Self { offer: Some(offer.into()), busy, is_draining: draining, trouble }
+        let WorkerState { offer, busy, draining, trouble, findings } = worker;
+        let findings = Some(findings.into());
+        Self { offer: Some(offer.into()), busy, is_draining: draining, trouble, findings }
     }
 }
 

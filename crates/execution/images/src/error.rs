@@ -14,7 +14,7 @@ pub enum ImageError {
     /// A layer is damaged or unsupported. Fail the action.
     #[error("{0}")]
     Broken(String),
-    /// The image exceeds a limit. Fail the action.
+    /// The image exceeds a limit. A worker with a larger cache may take it.
     #[error("{0}")]
     TooLarge(String),
     /// The node's file system failed, or the node is stopping. Retry elsewhere.

@@ -165,9 +165,8 @@ impl Images {
         let got = wait_aside(getting, &advanced_at, report).await?;
         let (image, files) = got.map_err(|error| match error {
             ImageError::Pull(error) => pull_error(error),
-            ImageError::Broken(why) | ImageError::TooLarge(why) => {
-                Error::Refused(format!("cannot use {name}: {why}"))
-            }
+            ImageError::Broken(why) => Error::Refused(format!("cannot use {name}: {why}")),
+            ImageError::TooLarge(why) => Error::Unsuitable(format!("cannot use {name}: {why}")),
             error => Error::fault(format!("prepare {name}"), error),
         })?;
         let was_awaited = lock(&reported_at).is_some();

@@ -39,6 +39,7 @@ mod claims;
 mod disk_full;
 mod estimates;
 mod examination;
+mod exclusion;
 mod explain;
 mod health;
 mod health_record;
@@ -70,6 +71,7 @@ mod urgency;
 mod warming;
 mod worker;
 mod worker_events;
+mod worker_findings;
 
 #[cfg(test)]
 mod tests;

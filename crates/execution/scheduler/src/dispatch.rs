@@ -188,4 +188,6 @@ pub struct WorkerState {
     pub draining: bool,
     /// Why the scheduler has taken it out, until it has passed its trial.
     pub trouble: Option<String>,
+    /// What else is wrong with it.
+    pub findings: crate::findings::WorkerFindings,
 }

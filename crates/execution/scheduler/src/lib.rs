@@ -10,6 +10,7 @@ mod description;
 mod dispatch;
 mod driver;
 mod estimate;
+pub mod findings;
 mod history;
 mod ids;
 mod inline;

@@ -8,7 +8,9 @@ use std::{
 use bbb_platform::names::WORKER;
 use bytes::Bytes;
 
-use crate::{AttemptId, Demand, Measurement, OperationId, Platform, Submission};
+use crate::{
+    AttemptId, Demand, Measurement, OperationId, Platform, Submission, findings::WorkerFindings,
+};
 
 /// The description that a worker sends when it attaches.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +44,8 @@ pub struct WorkerOffer {
     pub can_warm: bool,
     /// Whether it understands [`ToWorker::Probe`].
     pub can_probe: bool,
+    /// A random number that tells two external workers of one name apart.
+    pub process_id: Option<u64>,
 }
 
 /// Whether a worker of this name is external, and so no member of the cluster. Its name is `NAME@IDENTITY`, and that of a
@@ -79,6 +83,7 @@ impl WorkerOffer {
             is_preemptible: false,
             can_warm: false,
             can_probe: false,
+            process_id: None,
         }
     }
 }
@@ -145,6 +150,8 @@ pub enum FromWorker {
     Slots(u32),
     /// The answer to [`ToWorker::Probe`].
     Probed(Lease, ProbeResult),
+    /// All current findings of an external worker.
+    Findings(WorkerFindings),
 }
 
 /// What became of a probe.

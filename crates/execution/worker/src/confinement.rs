@@ -40,6 +40,21 @@ impl SandboxRunner {
     }
 }
 
+/// Refuses an action that needs namespaces which the sandbox lacks. Before the start, that costs
+/// the action no attempt.
+pub(crate) fn check_capabilities(
+    prepared: &Prepared,
+    input_root: Option<&Path>,
+    sandbox: Capabilities,
+) -> Result<(), Error> {
+    if prepared.loaded.options.network == Some(false) && !sandbox.isolates_network {
+        let why = "worker runs actions without namespaces, so it cannot turn the network off; \
+                   use --sandbox=namespaces, or remove the action's network property";
+        return Err(Error::Unable(why.to_owned()));
+    }
+    mount_point(prepared, input_root, sandbox).map(drop)
+}
+
 /// Lowers the worker's `limits` to what the action asks for.
 fn action_limits(limits: Limits, options: &Options, enforcement: Enforcement) -> Limits {
     let lower = |limit: Option<u64>, requested: u64| match requested {
@@ -64,10 +79,6 @@ fn network(options: &Options, default: bool, probe: &Probe) -> Result<Network, E
     match options.network {
         Some(true) if probe.forbids_network => unable(
             "worker forbids the network (--platform=network=off), and the action asks for it",
-        ),
-        Some(false) if !probe.capabilities.isolates_network => unable(
-            "worker runs actions without namespaces, so it cannot turn the network off; \
-             use --sandbox=namespaces, or remove the action's network property",
         ),
         Some(true) if options.is_bridged => Ok(Network::Bridge),
         requested if requested.unwrap_or(default) => Ok(Network::Host),

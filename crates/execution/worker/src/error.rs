@@ -20,6 +20,9 @@ pub enum Error {
     /// No worker can run the action until something outside it changes, such as the registry of its image.
     #[error("{0}")]
     Refused(String),
+    /// This worker's settings rule the action out. If all workers say so, it is refused.
+    #[error("{0}")]
+    Unsuitable(String),
     /// An infrastructure failure on this worker. A retry may succeed.
     #[error("cannot {what}")]
     Fault {
@@ -98,6 +101,7 @@ impl Error {
             Self::Invalid(invalid) => decide(status::invalid(invalid)),
             Self::Missing(digests) => decide(status::missing(digests)),
             Self::Refused(why) => decide(status::plain(status::Code::FailedPrecondition, why)),
+            Self::Unsuitable(why) => Outcome::unsuitable(why),
             Self::DiskFull(details) => Outcome::disk_full(details),
             Self::OutOfMemory { peak_bytes, .. } => {
                 Outcome::out_of_memory(&self.to_string(), *peak_bytes)

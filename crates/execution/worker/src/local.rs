@@ -212,6 +212,11 @@ impl<S: Stager, R: Runner> Local<S, R> {
         let clock = Clock::start();
         report.progress(Progress::Fetching);
         let mut prepared = self.stage(task, report).await?;
+        confinement::check_capabilities(
+            &prepared,
+            settings.input_root.as_deref(),
+            self.capabilities,
+        )?;
         let fetched = clock.now();
         report.staged(prepared.staged);
         prepared.devices = self.take_devices(&prepared.loaded).await;

@@ -9,7 +9,9 @@ use bbb_store::{ActionResult, Error};
 use bbb_worker::{Executor, Report};
 use tokio::time;
 
-use crate::{job::Job, net::Host, node::Cluster, storage::NodeStorage, world::note};
+use crate::{
+    job::Job, judge::STABLE_AFTER, net::Host, node::Cluster, storage::NodeStorage, world::note,
+};
 
 /// The executor of one node.
 #[derive(Debug)]
@@ -24,6 +26,12 @@ impl SimulatedExecutor {
         let Cluster { world, judge, machines, executor_faults, .. } = &*self.cluster;
         let stores = &self.storage.stores;
         report.progress(Progress::Fetching);
+        judge.assigned(task);
+        // At first, the bad worker may be the only one that its scheduler knows.
+        if executor_faults.refusing == Some(self.host) && world.now() > STABLE_AFTER {
+            judge.refused(task);
+            return Ok(Outcome::Failed("simulated refusal".into()));
+        }
         let action = task.submission.key.action;
         let text = self.cluster.read(&self.storage, action).await?;
         let Some(job) = Job::parse(&text) else {
@@ -69,7 +77,10 @@ impl Executor for SimulatedExecutor {
     async fn execute(&self, task: Task, report: Report) -> Outcome {
         match self.run(&task, &report).await {
             Ok(outcome) => outcome,
-            Err(error) => Outcome::Failed(error.to_string()),
+            Err(error) => {
+                note!(self.cluster.world, "a task fails on {}: {error}", self.host);
+                Outcome::Failed(error.to_string())
+            }
         }
     }
 }

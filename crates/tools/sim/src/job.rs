@@ -23,6 +23,8 @@ pub(crate) struct ExecutorFaults {
     pub(crate) gives_up: u32,
     /// One in this many tasks hangs.
     pub(crate) hangs: u32,
+    /// This worker fails every task before its start.
+    pub(crate) refusing: Option<crate::net::Host>,
 }
 
 impl Job {

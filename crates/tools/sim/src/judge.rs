@@ -1,17 +1,17 @@
-//! Checks that no action runs twice at once, and counts events.
+//! Checks that no action runs twice at once and that a refusal costs no attempt, and counts events.
 //!
 //! Duplicates are unavoidable during partitions, so the check applies only to a stable cluster: for
 //! [`STABLE_AFTER`], all nodes have agreed on the scheduler, and no fault has affected it or the
 //! workers involved. Then one of two duplicate commands must end within [`SLACK`].
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bbb_digest::Digest;
-use bbb_scheduler::Task;
+use bbb_scheduler::{OperationId, Task};
 use bbb_sync::lock;
 use tokio::time;
 
@@ -45,6 +45,8 @@ struct State {
     /// The agreed scheduler (host, generation) and the time of agreement. `None` while nodes
     /// disagree.
     scheduler: Option<((Host, u64), Duration)>,
+    /// Operations whose first attempt a worker has just refused.
+    refused: HashSet<OperationId>,
     tally: Tally,
 }
 
@@ -61,6 +63,8 @@ pub struct Tally {
     pub refused: u64,
     /// Operations that failed because no suitable worker was up.
     pub unsatisfied: u64,
+    /// Tasks that a bad worker failed before their start.
+    pub refusals: u64,
     /// Client reconnections.
     pub reconnects: u64,
     /// Operations that were not found when their client reconnected.
@@ -99,6 +103,23 @@ impl Judge {
             }
         });
         judge
+    }
+
+    /// Records that a worker has failed a task before its start.
+    pub(crate) fn refused(&self, task: &Task) {
+        let mut state = lock(&self.state);
+        state.tally.refusals += 1;
+        // After a failure elsewhere, no untried worker may be left, and then a refusal counts.
+        if task.attempt == 1 {
+            state.refused.insert(task.operation);
+        }
+    }
+
+    /// Checks a task that has reached a worker.
+    pub(crate) fn assigned(&self, task: &Task) {
+        if lock(&self.state).refused.remove(&task.operation) && task.attempt > 1 {
+            self.world.report_violation("a refusal has cost an attempt".to_owned());
+        }
     }
 
     /// Records the start of a command.

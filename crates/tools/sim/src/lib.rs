@@ -42,6 +42,7 @@ use tokio::{sync::oneshot, time};
 use crate::{client::Clients, node::Cluster, world::World};
 pub use external::EXTERNAL_WORKERS;
 pub use judge::Tally;
+pub use workload::BAD_WORKER;
 
 /// Deadline for all clients to finish after the last fault.
 const ENDS_WITHIN: Duration = Duration::from_secs(600);

@@ -17,6 +17,9 @@ use crate::{
     world::{World, note},
 };
 
+/// In a seed with this bit, one worker refuses every task, which must cost no operation an attempt.
+pub const BAD_WORKER: u64 = 1 << 62;
+
 /// The resources of each machine.
 const CAPACITY: Demand = Demand { millicpus: 4000, memory_bytes: 8 << 30 };
 
@@ -50,12 +53,24 @@ impl Plan {
             executor_faults: ExecutorFaults {
                 gives_up: [0, 10, 30][world.below(3)],
                 hangs: [0, 0, 60][world.below(3)],
+                refusing: None,
             },
             faults_for: world.millis(20_000, 90_000),
             fault_every_ms: [700, 2500, 8000][world.below(3)],
         };
+        let plan = if world.seed() & BAD_WORKER == 0 { plan } else { plan.with_bad_worker() };
         note!(world, "{plan:?}");
         plan
+    }
+
+    /// No worker is lost then, which would cost an attempt. The first worker can run all that the bad one can.
+    fn with_bad_worker(self) -> Self {
+        Self {
+            nodes: self.nodes.clamp(2, 3),
+            executor_faults: ExecutorFaults { refusing: Some(1), ..ExecutorFaults::default() },
+            fault_kinds: &[Fault::ClockJump],
+            ..self
+        }
     }
 
     /// Machines without nodes yet.

@@ -4,7 +4,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use bbb_sim::{EXTERNAL_WORKERS, Sabotage, Verdict, simulate};
+use bbb_sim::{BAD_WORKER, EXTERNAL_WORKERS, Sabotage, Verdict, simulate};
 use bbb_skip::seed_count;
 
 fn run(seed: u64) -> Verdict {
@@ -65,6 +65,16 @@ fn invariants_hold() {
 #[test]
 fn invariants_hold_with_external_workers() {
     check_invariants(EXTERNAL_WORKERS);
+}
+
+#[test]
+fn a_worker_that_refuses_every_task_costs_no_attempt() {
+    for variant in [BAD_WORKER, BAD_WORKER | EXTERNAL_WORKERS] {
+        let seeds = (0..seed_count(8)).chain(fresh_seeds());
+        let tallies: Vec<_> = seeds.map(|seed| passes(seed | variant).tally).collect();
+        assert!(tallies.iter().all(|tally| tally.refused == 0), "{tallies:?}");
+        assert!(tallies.iter().any(|tally| tally.refusals > 0), "{tallies:?}");
+    }
 }
 
 /// The fault that ADR 48 removes: other nodes miss a blob that one node has acknowledged and not uploaded.

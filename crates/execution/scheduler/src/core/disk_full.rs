@@ -2,8 +2,6 @@
 //!
 //! A failed attempt is normally retried after a backoff. With no healthy worker left, that would only delay the message
 //! that tells the operator what to do, by minutes for a whole build.
-//!
-//! An operation's *pool* is the operations with the same platform and demand. Each worker lists the pools it serves.
 
 use bbb_sync::OrBug as _;
 
@@ -22,7 +20,7 @@ impl Outcome {
 }
 
 impl Core {
-    /// Records whether the worker's disk is full. If that holds for all workers of the operation's pool and no other is
+    /// Records whether the worker's disk is full. If that holds for all workers that suit the operation and no other is
     /// restarting, ends the operation and returns true. Any other outcome clears the worker's record.
     pub(super) fn fail_if_all_disks_are_full(
         &mut self,
@@ -43,15 +41,15 @@ impl Core {
         };
         // The report expires, so that a worker that has recovered is tried again.
         worker.disk_full_until = Some(now.since_start + BACKOFF.max);
-        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
+        let Some(pool) = self.pool_name_of(seq).or_bug() else { return false };
+        let pool = pool.for_any_worker();
         let all_are_full = (self.workers.values())
-            .filter(|worker| worker.pools.contains(&operation.pool))
+            .filter(|worker| !worker.draining && pool.suits(&worker.offer))
             .all(|worker| worker.disk_full_until.is_some_and(|until| until > now.since_start));
         let restarting =
-            |pool| self.restarts.expected_until(now.since_start, pool, self.workers.values());
-        let is_hopeless =
-            all_are_full && self.pools.get(&operation.pool).and_then(restarting).is_none();
-        if is_hopeless {
+            self.restarts.expected_until(now.since_start, &pool, self.workers.values());
+        let is_hopeless = all_are_full && restarting.is_none();
+        if is_hopeless && let Some(operation) = self.operations.get_mut(&seq) {
             operation.failed_attempts.push(attempt);
             let failed_attempts = AttemptHistory(std::mem::take(&mut operation.failed_attempts));
             self.end(now, seq, End::Failed(Failure::Attempts(failed_attempts)));

@@ -1,8 +1,8 @@
 //! Finds out whether a worker is at fault, without asking the action that raised the doubt.
 //!
 //! A *probe* is a run of an action that has passed before (`known_good.rs`). If it passes on the suspect, the worker is
-//! cleared. Otherwise the same probe goes to another worker, the *control*. Only if it passes there quickly does the
-//! round count against the suspect. Anything else, such as a missing answer, clears the worker too.
+//! cleared. Otherwise the same probe goes to another worker, the *control*. The round counts against the suspect
+//! only if it passes there, and quickly if the suspect was late. Anything else, such as a missing answer, clears the worker too.
 //!
 //! A probe may itself be flaky. At worst, one round in four then counts against a healthy worker, so it takes several in a row.
 
@@ -99,7 +99,7 @@ impl Core {
                 self.probe_control(now, id, task, result) && self.pause(now, id)
             }
             (Step::OnControl { task, on_suspect, .. }, ProbeResult::Passed(took))
-                if took <= task.submission.timeout / 2 =>
+                if *on_suspect == ProbeResult::Failed || took <= task.submission.timeout / 2 =>
             {
                 examination.evidence.push(task.submission.key.action);
                 let (rounds, trouble) = match on_suspect {

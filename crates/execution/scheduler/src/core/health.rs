@@ -14,10 +14,11 @@ use bbb_sync::{Backoff, OrBug as _};
 use bytes::Bytes;
 
 use super::{
-    Core, Now, PoolId, WorkerId,
+    Core, Now, WorkerId,
     examination::Examination,
     health_record::{Health, Occasion, Out},
     operation::{Awaiting, Leased, Phase},
+    pool::PoolName,
     queue::Seq,
 };
 use crate::{Measurement, Progress, RunState};
@@ -240,13 +241,13 @@ impl Core {
     /// Whether each of the worker's pools that has work has another worker that is not held back.
     fn can_spare(&self, id: WorkerId) -> bool {
         let Some(worker) = self.workers.get(&id) else { return false };
-        let has_work =
-            |pool: &&PoolId| self.pools.get(pool).is_some_and(|pool| pool.operations > 0);
-        worker.pools.iter().filter(has_work).all(|pool| self.has_other_member(*pool, id))
+        let pools = worker.pools.iter().filter_map(|pool| self.pools.get(pool));
+        pools.filter(|pool| pool.operations > 0).all(|pool| self.has_other_worker(&pool.name, id))
     }
 
-    fn has_other_member(&self, pool: PoolId, id: WorkerId) -> bool {
-        let mut others = self.workers.iter().filter(|(other, _)| **other != id);
-        others.any(|(_, worker)| !worker.health.is_held_back() && worker.pools.contains(&pool))
+    fn has_other_worker(&self, pool: &PoolName, id: WorkerId) -> bool {
+        let pool = pool.for_any_worker();
+        let mut others = self.workers.iter().filter(|(other, it)| **other != id && !it.draining);
+        others.any(|(_, worker)| !worker.health.is_held_back() && pool.suits(&worker.offer))
     }
 }

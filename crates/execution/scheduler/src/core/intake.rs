@@ -281,6 +281,8 @@ fn new_operation(
         accepts_cached: submission.accepts_cached,
         is_retry: submission.is_retry,
         failed_on: None,
+        refusals: 0,
+        excludes_until: None,
         avoids: submission.avoids.into(),
         estimate,
         after: submission.after.into_iter().take(MAX_AFTER).collect(),

@@ -33,6 +33,7 @@ impl Core {
             && self.workers.values().any(|worker| {
                 !worker.offer.is_preemptible
                     && !worker.draining
+                    && !name.excluded.contains(&worker.name)
                     && can_run(&worker.offer, &name.requirement, name.demand)
             })
     }

@@ -42,6 +42,10 @@ impl Default for Limits {
 /// How many attempts an operation gets before it fails.
 pub const MAX_ATTEMPTS: usize = 4;
 
+/// How many refusals cost an operation no attempt. Without a limit, it would try every worker of a
+/// large cluster before its client learns that the bucket is down.
+pub(crate) const MAX_REFUSALS: u32 = 16;
+
 /// A worker's failure reason is truncated to this many bytes.
 pub(crate) const MAX_REASON_LEN: usize = 1024;
 

@@ -60,6 +60,10 @@ pub(super) struct Operation {
     pub(super) is_retry: bool,
     /// The worker of the last failed attempt.
     pub(super) failed_on: Option<Arc<str>>,
+    /// How often a worker failed before it started the command, without the cost of an attempt.
+    pub(super) refusals: u32,
+    /// When the workers that its pool excludes may have it again; `None` while there are others.
+    pub(super) excludes_until: Option<Duration>,
     /// See [`Submission::avoids`].
     pub(super) avoids: Box<[String]>,
     pub(super) estimate: Option<Estimate>,
@@ -72,7 +76,7 @@ pub(super) struct Operation {
     pub(super) layer_use: crate::LayerUse,
     /// See [`Submission::trust_epoch`].
     pub(super) trust_epoch: u64,
-    /// When to check whether its task is overdue, or to open it to preemptible workers.
+    /// When to check whether its task is overdue, or to open it to more workers.
     pub(super) review_at: Option<Duration>,
     /// The run whose outcome counts, once a command has started.
     pub(super) run: Option<Box<Run>>,

@@ -15,7 +15,9 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Full, Now, PoolId, WorkerId,
+    exclusion::EXCLUSION_CHECK_EVERY,
     explain::explain,
+    lasting::LASTING_WAIT,
     limits::{
         LOST_POOL_GRACE, MAX_IDLE_POOLS, MAX_POOLS, QUEUED_ELSEWHERE, STARTUP_GRACE,
         UNSATISFIABLE_GRACE,
@@ -39,6 +41,34 @@ pub(crate) struct PoolName {
     pub(crate) retry_memory_bytes: u64,
     /// See `lasting.rs`.
     pub(crate) wants_lasting: bool,
+    /// The names of the workers on which its operations have failed; see `exclusion.rs`.
+    pub(crate) excluded: BTreeSet<Arc<str>>,
+}
+
+impl PoolName {
+    /// Whether this worker, when idle, can run the pool's operations.
+    pub(super) fn suits(&self, offer: &WorkerOffer) -> bool {
+        can_run(offer, &self.requirement, self.with_retry_memory(self.demand))
+            && !(self.wants_lasting && offer.is_preemptible)
+            && !self.excluded.contains(offer.name.as_str())
+    }
+
+    /// The same without the scheduler's preferences among the workers.
+    pub(super) fn for_any_worker(&self) -> Self {
+        Self { wants_lasting: false, excluded: BTreeSet::new(), ..self.clone() }
+    }
+
+    /// When a queued operation checks whether it should give up such a preference.
+    pub(super) fn review_after(&self) -> Option<Duration> {
+        if self.wants_lasting {
+            return Some(LASTING_WAIT);
+        }
+        (!self.excluded.is_empty()).then_some(EXCLUSION_CHECK_EVERY)
+    }
+
+    fn with_retry_memory(&self, demand: Demand) -> Demand {
+        Demand { memory_bytes: demand.memory_bytes.max(self.retry_memory_bytes), ..demand }
+    }
 }
 
 #[derive(Debug)]
@@ -104,13 +134,9 @@ impl Pool {
     pub(super) fn need(&self) -> Need {
         let demand = self.name.demand.plus(self.name.estimated);
         Need {
-            demand: self.with_retry_memory(demand),
+            demand: self.name.with_retry_memory(demand),
             ran_out_of_memory: self.name.retry_memory_bytes > 0,
         }
-    }
-
-    fn with_retry_memory(&self, demand: Demand) -> Demand {
-        Demand { memory_bytes: demand.memory_bytes.max(self.name.retry_memory_bytes), ..demand }
     }
 
     /// Priorities of its operations without a slot, queued or prefetched. Includes the most and the least urgent.
@@ -131,12 +157,6 @@ impl Pool {
             None => false,
         };
     }
-
-    /// Whether this worker, when idle, can run the pool's operations.
-    pub(super) fn suits(&self, offer: &WorkerOffer) -> bool {
-        can_run(offer, &self.name.requirement, self.with_retry_memory(self.name.demand))
-            && !(self.name.wants_lasting && offer.is_preemptible)
-    }
 }
 
 impl Core {
@@ -145,6 +165,10 @@ impl Core {
         self.hints.requirement(submitted, |id, requirement| {
             self.workers.get(&id).is_some_and(|worker| can_run(&worker.offer, requirement, demand))
         })
+    }
+
+    pub(super) fn pool_name_of(&self, seq: Seq) -> Option<&PoolName> {
+        Some(&self.pools.get(&self.operations.get(&seq)?.pool)?.name)
     }
 
     /// Finds or creates a pool.
@@ -165,7 +189,7 @@ impl Core {
         let id = PoolId(self.last_pool);
         let mut pool = Pool::new(name.clone());
         for worker in self.workers.values_mut() {
-            if !worker.draining && pool.suits(&worker.offer) {
+            if !worker.draining && pool.name.suits(&worker.offer) {
                 worker.pools.push(id);
                 pool.members += 1;
                 pool.slots += u64::from(worker.offer.slots);
@@ -255,8 +279,12 @@ impl Core {
             return waiting.into_iter().for_each(|seq| self.stop_wanting_lasting(now, seq));
         }
         let pool = &self.pools[&id];
-        let restarting = self.restarts.expected_until(now.since_start, pool, self.workers.values());
-        if let Some(until) = restarting.or_else(|| self.asleep_until(now, pool))
+        let restarting =
+            self.restarts.expected_until(now.since_start, &pool.name, self.workers.values());
+        // Such operations return to the excluded workers by themselves.
+        let has_exclusions = !pool.name.excluded.is_empty() && pool.queue.len() > 0;
+        let returning = has_exclusions.then(|| now.since_start + EXCLUSION_CHECK_EVERY);
+        if let Some(until) = restarting.or(returning).or_else(|| self.asleep_until(now, pool))
             && let Some(pool) = self.pools.get_mut(&id)
         {
             pool.refuses_at = Some(until);

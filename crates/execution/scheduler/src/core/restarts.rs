@@ -1,34 +1,39 @@
-//! Keeps operations queued while the only workers that suit them restart.
+//! Keeps operations queued while the only workers that suit them restart or reconnect.
 //!
-//! A worker that drains is usually about to be restarted. Refusing its operations as unsatisfiable would fail builds.
+//! A worker that drains is usually about to be restarted, and one whose connection broke soon
+//! attaches again. Refusing their operations as unsatisfiable would fail builds.
 //!
 //! A *pool* is the operations with the same platform and demand.
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{limits::LOST_POOL_GRACE, pool::Pool, worker::Worker};
+use super::{limits::LOST_POOL_GRACE, pool::PoolName, worker::Worker};
 use crate::WorkerOffer;
 
-/// How many drained workers are remembered.
+/// How many detached workers are remembered.
 const MAX_REMEMBERED: usize = 64;
 
-/// The workers that drained and detached most recently, each with the time until which it is expected back.
+/// The workers that detached most recently, each with the time until which it is expected back.
 #[derive(Debug, Default)]
 pub(super) struct Restarts(VecDeque<(Duration, WorkerOffer)>);
 
 impl Restarts {
     pub(super) fn note_detached(&mut self, now: Duration, worker: &Worker) {
-        if is_leaving(worker) {
+        if worker.offer.slots > 0 {
             self.0.push_front((now + LOST_POOL_GRACE, worker.offer.clone()));
             self.0.truncate(MAX_REMEMBERED);
         }
+    }
+
+    pub(super) fn note_attached(&mut self, name: &str) {
+        self.0.retain(|(_, offer)| offer.name != name);
     }
 
     /// Until when a worker that suits the pool is expected back, if one is.
     pub(super) fn expected_until<'a>(
         &self,
         now: Duration,
-        pool: &Pool,
+        pool: &PoolName,
         mut attached: impl Iterator<Item = &'a Worker>,
     ) -> Option<Duration> {
         if attached.any(|worker| is_leaving(worker) && pool.suits(&worker.offer)) {

@@ -1,7 +1,8 @@
 //! What follows a task's outcome or loss: the operation ends, or runs again.
 //!
 //! A fault or the loss of a worker uses up one of [`MAX_ATTEMPTS`]. Whatever happens at a draining worker uses up none,
-//! because a rolling restart can interrupt one action once for each worker.
+//! because a rolling restart can interrupt one action once for each worker. Nor does a *refusal*, which is a fault before
+//! the start of the command, while there is another worker to try.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use bytes::Bytes;
 
 use super::{
     Core, Now, WorkerId,
-    limits::{MAX_ATTEMPTS, MAX_REASON_LEN},
+    limits::{MAX_ATTEMPTS, MAX_REASON_LEN, MAX_REFUSALS},
     operation::{Operation, Phase},
     out_of_memory::peak_bytes_in,
     queue::Seq,
@@ -21,7 +22,22 @@ use crate::{AttemptHistory, End, Failure, Outcome, Progress, RunState};
 /// The reason of [`Outcome::terminated`]. It is part of the protocol between nodes.
 const TERMINATED: &str = "the action got SIGTERM while its node was stopping";
 
+/// Marks the reason of [`Outcome::unsuitable`]. It is part of the protocol too.
+const UNSUITABLE: &str = "unsuitable: ";
+
 impl Outcome {
+    /// This worker's settings rule the action out, so only another worker is worth a retry.
+    pub fn unsuitable(why: &str) -> Self {
+        Self::Failed(format!("{UNSUITABLE}{why}"))
+    }
+
+    /// The reason of a failure that the worker is to blame for.
+    pub(super) fn fault(&self) -> Option<&str> {
+        let Self::Failed(reason) = self else { return None };
+        (!reason.starts_with(UNSUITABLE))
+            .then(|| &reason[..reason.floor_char_boundary(MAX_REASON_LEN)])
+    }
+
     /// The command did not end by itself: it got the signal that stops its node.
     pub fn terminated() -> Self {
         Self::Failed(TERMINATED.to_owned())
@@ -46,10 +62,33 @@ impl Core {
                 }
                 reason.truncate(reason.floor_char_boundary(MAX_REASON_LEN));
                 self.retries.worker_failed += 1;
+                if peak_bytes.is_none() && self.pass_on_refused(now, seq, worker) {
+                    return;
+                }
+                if let Some(why) = reason.strip_prefix(UNSUITABLE) {
+                    return self.end(now, seq, End::Failed(Failure::Unsatisfiable(why.into())));
+                }
                 let description = format!("worker {worker}: {reason}");
                 self.attempt_failed(now, seq, worker, description, peak_bytes);
             }
         }
+    }
+
+    /// Queues an operation for the other workers if `worker` has not started its command. Returns
+    /// false if the failure has to count as an attempt.
+    fn pass_on_refused(&mut self, now: Now, seq: Seq, worker: &Arc<str>) -> bool {
+        let has_other = self.has_untried_worker(now, seq, worker);
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
+        // Without a lease, the report of the start may be lost.
+        let is_refusal = matches!(operation.phase, Phase::Leased(_)) && operation.run.is_none();
+        if !is_refusal || !has_other || operation.refusals == MAX_REFUSALS {
+            return false;
+        }
+        operation.refusals += 1;
+        self.detach(now, seq);
+        self.exclude(now, seq, worker);
+        self.enqueue(now, seq);
+        true
     }
 
     /// Ends an operation with the result of its current run.
@@ -140,6 +179,9 @@ impl Core {
         operation.failed_on = Some(Arc::clone(worker));
         self.detach(now, seq);
         self.reserve_memory_for_retry(seq, peak_bytes);
+        if peak_bytes.is_none() {
+            self.exclude(now, seq, worker);
+        }
         self.retry_on_lasting(seq);
         self.enqueue(now, seq);
     }

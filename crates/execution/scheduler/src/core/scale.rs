@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use bbb_platform::UNIQUE_EXEC_ROOT;
+use bbb_platform::{EXTERNAL, UNIQUE_EXEC_ROOT};
 
 use super::{Core, Now, PoolId, pool::Pool, queue::Seq, worker::Worker};
 use crate::{Demand, Platform, WorkerOffer};
@@ -26,9 +26,7 @@ type Shape = (Platform, Demand);
 fn suits((platform, capacity): &Shape, pool: &Pool) -> bool {
     // The pool's next worker may be of a later release than its last.
     let is_satisfied = |pair| pair == UNIQUE_EXEC_ROOT || platform.satisfies(pair);
-    capacity.covers(pool.name.demand)
-        && pool.name.requirement.iter().all(is_satisfied)
-        && platform.objection(&pool.name.requirement).is_none()
+    capacity.covers(pool.name.demand) && pool.name.requirement.iter().all(is_satisfied)
 }
 
 impl Core {
@@ -63,7 +61,13 @@ impl Core {
     fn scaled_shapes(&self, now: Now, pool: &Pool) -> Option<Vec<&Shape>> {
         let name = pool.name.requirement.pools().next().unwrap_or_default();
         let asked = now.wall.duration_since(self.history.scaled_at(name)?).unwrap_or_default();
-        let is_of_pool = |(platform, _): &&Shape| platform.served_pools().any(|it| it == name);
+        // A worker that is meant for other actions says nothing about the one that is being started.
+        let requirement = &pool.name.requirement;
+        let is_of_pool = |(platform, _): &&Shape| {
+            platform.served_pools().any(|it| it == name)
+                && platform.objection(requirement).is_none()
+                && (platform.contains(EXTERNAL) || !requirement.contains(EXTERNAL))
+        };
         (asked < AUTOSCALER_PRESENT)
             .then(|| self.history.worker_shapes.iter().filter(is_of_pool).collect())
     }

@@ -24,6 +24,7 @@ impl Core {
                 busy: worker.busy().min(worker.offer.slots),
                 draining: worker.draining,
                 trouble: worker.health.trouble().map(str::to_owned),
+                findings: worker.findings(now),
             })
             .collect();
         workers.sort_by(|one, other| one.offer.name.cmp(&other.offer.name));

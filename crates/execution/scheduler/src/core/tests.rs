@@ -14,6 +14,7 @@ mod bad_workers;
 mod capacity;
 mod claims;
 mod drains;
+mod exclusion;
 mod fairness;
 mod farm;
 mod hints;
@@ -27,6 +28,7 @@ mod shares;
 mod takeover;
 mod urgency;
 mod warming;
+mod worker_findings;
 mod world;
 
 use std::collections::BTreeMap;

@@ -13,7 +13,6 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Effect, Now, WorkerId,
-    lasting::LASTING_WAIT,
     limits::{
         MAX_QUEUED_FOR, MIN_RECONNECT_GRACE, POSITION_EVERY, POSITIONS_PER_SECOND, UNWATCHED_GRACE,
         phase_limit,
@@ -41,7 +40,7 @@ impl Core {
         let Some(pool) = self.pools.get_mut(&id).or_bug() else { return };
         let most_urgent_before = pool.most_urgent();
         pool.queue.push(operation.turn(seq), &operation.flow, standing);
-        operation.review_at = pool.name.wants_lasting.then(|| now.since_start + LASTING_WAIT);
+        operation.review_at = pool.name.review_after().map(|delay| now.since_start + delay);
         let position_at = now.since_start + position_interval(pool);
         operation.phase = Phase::Queued { since: now.since_start, position_at };
         self.arm_unsatisfiable_timer(now, seq);
@@ -258,7 +257,10 @@ impl Core {
             Phase::Queued { .. } if passed(queue_deadline) => {
                 self.end(now, seq, End::Failed(Failure::Starved(MAX_QUEUED_FOR)));
             }
-            Phase::Queued { .. } if is_review_due => self.stop_wanting_lasting(now, seq),
+            Phase::Queued { .. } if is_review_due => match self.pool_name_of(seq) {
+                Some(name) if name.wants_lasting => self.stop_wanting_lasting(now, seq),
+                _ => self.review_exclusion(now, seq),
+            },
             Phase::Queued { position_at, .. } => {
                 if passed(*position_at) {
                     let interval = self.pools.get(&operation.pool).map(position_interval);

@@ -20,7 +20,7 @@ use std::{
 
 use super::{
     Now, PoolId, WorkerId, claims::Claims, health_record::Health, pool::Pool, queue::Seq,
-    timers::Deadline,
+    timers::Deadline, worker_findings::Observations,
 };
 use crate::{Demand, Lease, Measurement, WorkerOffer};
 
@@ -51,6 +51,7 @@ pub(super) struct Worker {
     pub(super) disk_full_until: Option<Duration>,
     pub(super) draining: bool,
     pub(super) health: Health,
+    pub(super) observations: Observations,
     /// How many tasks it was granted.
     pub(super) granted_count: u64,
     /// If set, the worker takes no task that would keep this pool's next operation from fitting.
@@ -166,6 +167,7 @@ impl Worker {
             last_seen,
             failures: 0,
             health: Health::default(),
+            observations: Observations::default(),
             disk_full_until: None,
             backoff_until: None,
             granted_count: 0,

@@ -37,10 +37,10 @@ enum Loss {
 
 impl Core {
     /// Attaches a worker with the tasks that it still holds. `id` must never be reused. An attached
-    /// worker of the same name is treated as a stale connection and replaced.
+    /// worker of the same name is treated as a stale connection and replaced, unless it is another process.
     ///
     /// # Errors
-    /// [`Full`] if there are too many workers.
+    /// [`Full`] if there are too many workers, or the name is in use.
     pub fn join_worker(
         &mut self,
         now: Now,
@@ -54,6 +54,14 @@ impl Core {
         if before.is_none() && self.workers.len() >= self.limits.workers {
             return Err(Full(format!("the limit is {} workers", self.limits.workers)));
         }
+        if let Some(other) = before.and_then(|before| self.workers.get_mut(&before))
+            && other.offer.process_id.zip(offer.process_id).is_some_and(|(old, new)| old != new)
+        {
+            other.observations.note_duplicate(now);
+            return Err(Full(format!(
+                "another worker is attached as {name}; give each its own --node_name"
+            )));
+        }
         if let Some(before) = before {
             self.effects.push(Effect::Dismiss(before));
             self.lose_worker(now, before, Loss::MayReturn);
@@ -65,7 +73,7 @@ impl Core {
         let takes_tasks = slots > 0 && !offer.is_draining;
         let mut pools = Vec::new();
         for (pool_id, pool) in &mut self.pools {
-            if takes_tasks && pool.suits(&offer) {
+            if takes_tasks && pool.name.suits(&offer) {
                 pool.members += 1;
                 pool.slots += slots;
                 pool.refuses_at = None;
@@ -74,6 +82,7 @@ impl Core {
             }
         }
         if takes_tasks {
+            self.restarts.note_attached(&name);
             self.hints.add(id, &offer.platform);
             self.history.note_worker(&offer);
         }
@@ -102,6 +111,7 @@ impl Core {
         worker.last_seen = now.since_start;
         match report {
             FromWorker::Alive => {}
+            FromWorker::Findings(findings) => worker.observations.reported = findings,
             FromWorker::Activity(lease, text) => self.handle_activity(id, lease, text),
             FromWorker::AwaitsImage(lease, true) => self.await_image(now, id, lease),
             FromWorker::AwaitsImage(lease, false) => self.stop_awaiting_image(now, id, lease),
@@ -229,12 +239,12 @@ impl Core {
             return;
         }
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
-        match &outcome {
-            Outcome::Decided(_) => worker.failures = 0,
-            Outcome::Failed(_) => {
-                worker.backoff_until = Some(now.since_start + BACKOFF.delay(worker.failures));
-                worker.failures = worker.failures.saturating_add(1);
-            }
+        if let Outcome::Decided(_) = outcome {
+            worker.failures = 0;
+        } else if let Some(reason) = outcome.fault() {
+            worker.backoff_until = Some(now.since_start + BACKOFF.delay(worker.failures));
+            worker.failures = worker.failures.saturating_add(1);
+            worker.observations.last_fault = Some((now.since_start, reason.to_owned()));
         }
         let name = Arc::clone(&worker.name);
         self.index(id);

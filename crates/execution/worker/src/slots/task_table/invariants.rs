@@ -213,6 +213,7 @@ impl World {
                         FromWorker::Alive
                         | FromWorker::Draining
                         | FromWorker::Slots(_)
+                        | FromWorker::Findings(_)
                         | FromWorker::Probed(..) => {}
                     }
                 }

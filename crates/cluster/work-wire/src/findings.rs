@@ -1,0 +1,17 @@
+//! Converts the findings of a worker.
+
+use bbb_scheduler::findings::WorkerFindings;
+
+use crate::proto;
+
+impl From<WorkerFindings> for proto::Findings {
+    fn from(findings: WorkerFindings) -> Self {
+        Self { causes: findings.into_iter().collect() }
+    }
+}
+
+impl From<proto::Findings> for WorkerFindings {
+    fn from(message: proto::Findings) -> Self {
+        message.causes.into_iter().collect()
+    }
+}

@@ -1,0 +1,55 @@
+//! The findings of one worker: those that it has reported, and those that only the scheduler sees.
+
+use std::{ops::Range, time::Duration};
+
+use super::{Now, worker::Worker};
+use crate::findings::{DUPLICATE_WORKER, WORKER_FAILING, WorkerFindings};
+
+/// This many faults in a row are a finding.
+const MIN_FAULTS: u32 = 3;
+/// A worker that has failed is chosen last, so it may get no task with which to clear the finding.
+const FAULT_COUNTS_FOR: Duration = Duration::from_mins(5);
+/// A restarted worker is refused for a shorter time, until its old connection has timed out.
+const DUPLICATE_AFTER: Duration = Duration::from_secs(10);
+
+/// What the findings of a worker are made from.
+#[derive(Debug, Default)]
+pub(super) struct Observations {
+    pub(super) reported: WorkerFindings,
+    /// The time and the reason of its last fault.
+    pub(super) last_fault: Option<(Duration, String)>,
+    /// From the first to the latest refusal of another process with its name.
+    duplicate_refused: Option<Range<Duration>>,
+}
+
+impl Observations {
+    pub(super) fn note_duplicate(&mut self, now: Now) {
+        let first = self.duplicate(now).map_or(now.since_start, |refused| refused.start);
+        self.duplicate_refused = Some(first..now.since_start);
+    }
+
+    fn duplicate(&self, now: Now) -> Option<&Range<Duration>> {
+        self.duplicate_refused.as_ref().filter(|it| now.since_start < it.end + DUPLICATE_AFTER)
+    }
+}
+
+impl Worker {
+    pub(super) fn findings(&self, now: Now) -> WorkerFindings {
+        let mut findings = self.observations.reported.clone();
+        if let Some((at, reason)) = &self.observations.last_fault
+            && self.failures >= MIN_FAULTS
+            && now.since_start < *at + FAULT_COUNTS_FOR
+        {
+            let cause = format!("{} faults in a row, the last: {reason}", self.failures);
+            findings.insert(WORKER_FAILING.to_owned(), cause);
+        }
+        // The successor of a draining worker waits for its name.
+        if let Some(refused) = self.observations.duplicate(now).filter(|_| !self.draining)
+            && refused.start + DUPLICATE_AFTER <= refused.end
+        {
+            let cause = "a second process asks for this name, and gets no actions".to_owned();
+            findings.insert(DUPLICATE_WORKER.to_owned(), cause);
+        }
+        findings
+    }
+}

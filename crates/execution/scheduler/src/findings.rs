@@ -1,0 +1,18 @@
+//! The health findings of workers. The scheduler keeps them, because an external worker is in no
+//! node's view of the cluster.
+//!
+//! The ids are part of the protocol, and are those that nodes show. A node ignores an unknown one.
+
+use std::collections::BTreeMap;
+
+/// The cause of each finding, by the id of its kind. A cause is lowercase and has no full stop.
+pub type WorkerFindings = BTreeMap<String, String>;
+
+/// The worker's last tasks have all ended with a fault.
+pub const WORKER_FAILING: &str = "worker_failing";
+/// Another process keeps trying to attach under the worker's name.
+pub const DUPLICATE_WORKER: &str = "duplicate_worker";
+/// The worker's token will soon expire.
+pub const TOKEN_EXPIRING: &str = "token_expiring";
+/// The worker's `--default_image` is not that of its node.
+pub const DEFAULT_IMAGE_DIFFERS: &str = "default_image_differs";
