@@ -22,8 +22,9 @@ use bbb_tool_wire::{
 
 use self::{paths::Paths, restore::PartlyWritten, scan::Scan};
 use crate::{
-    blobs::{Blobs, Content},
+    blobs::Blobs,
     progress::{Progress, size},
+    remote_cas::LocalBlob,
     retry::{Patience, is_denied, is_unavailable},
     server::ServerArgs,
     warn,
@@ -177,7 +178,7 @@ async fn save(key: String, mut paths: Paths, place: &Place) -> anyhow::Result<St
         check_paths(&scan, directory, &paths)?;
         let encoded = attributes::encode(scan.metadata.values());
         let attributes = Digest::of(Function::Sha256, &encoded);
-        scan.blobs.insert(attributes, Content::Bytes(encoded));
+        scan.blobs.insert(attributes, LocalBlob::Bytes(encoded.into()));
         let Err(error) = blobs.upload(&scan.blobs, &progress).await else {
             break (scan, attributes);
         };

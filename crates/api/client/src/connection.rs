@@ -1,10 +1,13 @@
 //! The HTTP/2 connection to a node. Every client command uses it, for gRPC calls and for the node's HTTP routes alike.
 
+use std::{fmt, sync::Arc};
+
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use rustls::pki_types::ServerName;
 use tonic::{
+    Code, Status,
     metadata::MetadataMap,
     transport::{Channel, Endpoint},
 };
@@ -13,8 +16,9 @@ use tower::ServiceExt as _;
 use crate::{
     address::Address,
     dialer::{CONNECT_TIMEOUT, Dialer},
+    hedge::hedged,
     proxy::Proxy,
-    retry::{Failure, Patience, Traffic, failure_in, is_busy, no_answer},
+    retry::{Failure, Patience, Traffic, failure_in, is_busy, no_answer, of_status},
     server::ServerArgs,
 };
 
@@ -22,12 +26,20 @@ const MAX_TEXT_BYTES: usize = 128 << 20;
 
 /// An HTTP/2 connection, which opens when a call needs it, and the headers and limits of each call.
 #[derive(Clone, Debug)]
-pub(crate) struct Connection {
+pub struct Connection {
     /// Use it only within [`Connection::retrying`].
     pub(crate) channel: Channel,
     pub(crate) headers: HeaderMap,
     pub(crate) traffic: Traffic,
     patience: Patience,
+    /// Replaces `headers` in gRPC calls.
+    pub(crate) credential: Option<Arc<dyn RenewedCredential>>,
+}
+
+/// A credential that is renewed while its calls go on, as an external worker's ticket is.
+pub trait RenewedCredential: fmt::Debug + Send + Sync {
+    /// The headers for the next attempt.
+    fn headers(&self) -> HeaderMap;
 }
 
 impl ServerArgs {
@@ -71,7 +83,7 @@ impl ServerArgs {
         let endpoint = tune(Endpoint::from(dialer.uri.clone()).origin(origin));
         let connector = tower::service_fn(move |_| dialer.clone().dial());
         let channel = endpoint.connect_with_connector_lazy(connector);
-        Ok(Connection { channel, headers: HeaderMap::new(), traffic, patience })
+        Ok(Connection { channel, headers: HeaderMap::new(), traffic, patience, credential: None })
     }
 
     /// The node's host, and its address as a browser writes it: `https://HOST:PORT`.
@@ -103,8 +115,39 @@ impl Connection {
     /// A gRPC request with the connection's headers.
     pub(crate) fn request<M>(&self, message: M) -> tonic::Request<M> {
         let mut request = tonic::Request::new(message);
-        *request.metadata_mut() = MetadataMap::from_headers(self.headers.clone());
+        let headers =
+            self.credential.as_ref().map_or_else(|| self.headers.clone(), |it| it.headers());
+        *request.metadata_mut() = MetadataMap::from_headers(headers);
         request
+    }
+
+    /// Like [`Connection::retrying`], for a call that may run twice at once; see [`hedged`].
+    pub(crate) async fn transferring<T, F: Future<Output = anyhow::Result<T>>>(
+        &self,
+        attempt: impl Fn(Traffic) -> F,
+    ) -> anyhow::Result<T> {
+        if !self.patience.hedges {
+            return self.retrying(|| attempt(Traffic::default())).await;
+        }
+        self.retrying(|| hedged(&self.traffic, &attempt)).await
+    }
+
+    /// The error of a gRPC call. An external worker repeats more: its expired ticket is renewed, and
+    /// its server is known to be a node, so that HTTP's 400 and 404 come from a proxy.
+    pub(crate) fn error(&self, status: Status) -> anyhow::Error {
+        match status.code() {
+            Code::Unauthenticated | Code::Internal | Code::Unimplemented
+                if self.credential.is_some() =>
+            {
+                Failure::Unavailable(status.message().to_owned()).into()
+            }
+            _ => of_status(status),
+        }
+    }
+
+    /// The channel, for a stream that has heartbeats instead of limits.
+    pub fn into_channel(self) -> Channel {
+        self.channel
     }
 
     /// Fetches a text page. If the node refuses, its answer is the error.

@@ -29,9 +29,10 @@ use self::{
     protocol::{Command, Request, Response},
 };
 use crate::{
-    blobs::{Blobs, Content},
+    blobs::Blobs,
     destination::Destination,
     progress::Progress,
+    remote_cas::LocalBlob,
     retry::{Patience, is_unavailable},
     server::ServerArgs,
     warn,
@@ -210,7 +211,7 @@ impl Session {
             let mut files = HashMap::new();
             for output in &batch {
                 let digest = output.blob.digest()?;
-                files.insert(digest, Content::File(self.local.blob_path(digest)));
+                files.insert(digest, LocalBlob::File(self.local.blob_path(digest)));
             }
             blobs.upload(&files, &Progress::default()).await?;
             blobs.post(TOOL, "store", &batch).await?;

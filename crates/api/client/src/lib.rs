@@ -16,6 +16,7 @@ mod digest;
 mod distrust;
 mod forget;
 mod gocacheprog;
+mod hedge;
 mod image;
 mod job;
 mod log;
@@ -43,6 +44,8 @@ use std::io::{self, Write as _};
 
 pub use bazelrc::{BazelOptions, read_bazelrc};
 pub use completions::CompletionsArgs;
+pub use connection::{Connection, RenewedCredential};
+pub use remote_cas::{LocalBlob, RemoteCas};
 pub use replay::{ImageRunner, InImage};
 pub use server::ServerArgs;
 pub use tls::TlsArgs;

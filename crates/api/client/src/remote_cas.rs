@@ -1,21 +1,72 @@
-//! Read access to the blobs of a node, with which `why --against` and `replay` load actions.
+//! [`RemoteCas`]: the calls that move blobs to and from a node, each with its deadline and retries.
+//! The client commands and external workers share them.
 
-use std::{fmt, io};
+mod batches;
+mod upload;
 
-use bbb_digest::{Digest, Hasher, InstanceName};
-use bbb_store::{Blob, Cas, Content, Encoding, Error, Result, Source, Wanted};
+use std::{fmt, io, ops::Range, sync::Arc};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_reapi::{BlobResource, Compressor};
+use bbb_store::{
+    Blob, Cas, Content, Encoding, Error, Result, Source, Wanted, checked::verify_read,
+};
 use futures::{StreamExt as _, stream};
 
+pub use self::upload::LocalBlob;
 use crate::{
-    connection::Connection,
+    connection::{Connection, RenewedCredential},
     stream_reader::{NotFound, StreamReader},
 };
 
-/// Reads whole blobs by `ByteStream`. A stream ends with an error if its bytes do not match the digest.
+/// The blobs of one instance. As a [`Cas`], it reads whole blobs and verifies them.
 #[derive(Debug)]
-pub(crate) struct RemoteCas {
+pub struct RemoteCas {
     pub(crate) connection: Connection,
     pub(crate) instance: InstanceName,
+}
+
+impl RemoteCas {
+    /// Makes its calls with `credential`.
+    pub fn new(
+        mut connection: Connection,
+        credential: Arc<dyn RenewedCredential>,
+        instance: InstanceName,
+    ) -> Self {
+        connection.credential = Some(credential);
+        Self { connection, instance }
+    }
+
+    /// Streams a part of a blob, not verified. After a break, it goes on at its offset.
+    ///
+    /// # Errors
+    /// If the blob is missing, or its first piece does not arrive.
+    pub async fn read_range(&self, digest: Digest, range: Range<u64>) -> Result<Blob> {
+        let resource = BlobResource {
+            instance: self.instance.clone(),
+            digest,
+            compressor: Compressor::Identity,
+        };
+        let failed = move |error: anyhow::Error| {
+            if error.is::<NotFound>() {
+                return Error::Missing(digest);
+            }
+            Error::unavailable("reading from the node", io::Error::other(format!("{error:#}")))
+        };
+        let size_bytes = range.end - range.start;
+        let mut reader =
+            StreamReader::of_blob(self.connection.clone(), resource.to_string(), range);
+        let first = reader.next().await.map_err(failed)?;
+        let others = stream::try_unfold(reader, move |mut reader| async move {
+            Ok(reader.next().await.map_err(failed)?.map(|piece| (piece.into(), reader)))
+        });
+        let pieces = stream::iter(first.map(|piece| Ok(piece.into()))).chain(others);
+        Ok(Blob {
+            size_bytes,
+            encoding: Encoding::Identity,
+            content: Content::Stream(pieces.boxed()),
+        })
+    }
 }
 
 #[tonic::async_trait]
@@ -24,38 +75,7 @@ impl Cas for RemoteCas {
         if !wanted.is_all() {
             return Err(unsupported());
         }
-        let resource_name =
-            format!("{}/blobs/{digest}", self.instance).trim_start_matches('/').to_owned();
-        let failed = move |error: anyhow::Error| {
-            if error.is::<NotFound>() {
-                return Error::Missing(digest);
-            }
-            Error::unavailable("reading from the node", io::Error::other(format!("{error:#}")))
-        };
-        let mut reader = StreamReader::new(self.connection.clone(), resource_name);
-        // The first piece shows whether the blob exists.
-        let first = reader.next().await.map_err(failed)?;
-        let size_bytes = digest.size_bytes();
-        let start = (reader, first, Hasher::new(digest.function(), size_bytes));
-        let verified =
-            stream::try_unfold(start, move |(mut reader, piece, mut hasher)| async move {
-                let mismatch =
-                    || Error::Mismatch { expected: digest, found: "other content".into() };
-                let Some(piece) = piece else {
-                    return if hasher.finish() == digest { Ok(None) } else { Err(mismatch()) };
-                };
-                hasher.update(&piece);
-                if hasher.size_bytes() > size_bytes {
-                    return Err(mismatch());
-                }
-                let next = reader.next().await.map_err(failed)?;
-                Ok(Some((piece.into(), (reader, next, hasher))))
-            });
-        Ok(Blob {
-            size_bytes,
-            encoding: Encoding::Identity,
-            content: Content::Stream(verified.boxed()),
-        })
+        verify_read(self.read_range(digest, 0..digest.size_bytes()).await?, digest, wanted).await
     }
 
     async fn put(&self, _: Digest, _: Source) -> Result<()> {

@@ -1,4 +1,5 @@
-//! How long a call may go without progress, and when it is repeated. Every call of a client command runs in
+//! How long a call may go without progress, and when it is repeated. Every call of a client command, and
+//! every transfer of an external worker, runs in
 //! [`Patience::retrying`].
 //!
 //! A call has no limit on its whole duration, so a large transfer over a slow link ends well.
@@ -19,8 +20,6 @@ use tonic::{Code, Status};
 
 /// Five retries take 5 s, which outlasts the restart of a node.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
-/// No retry begins after a call has waited this long.
-const MAX_WAIT_BEFORE_RETRY: Duration = Duration::from_secs(30);
 /// A retry needs this much time to have a chance.
 const MIN_ATTEMPT: Duration = Duration::from_millis(750);
 /// Less than this is no progress, so that the pings of HTTP/2 do not keep a call waiting.
@@ -34,6 +33,10 @@ pub(crate) struct Patience {
     /// How long the call may wait without progress. Failed attempts and the pauses after them count against it.
     pub(crate) max_wait: Duration,
     max_retries: u32,
+    /// No retry begins after a call has waited this long.
+    retry_for: Duration,
+    /// Whether a stalled transfer gets further attempts, whose bytes can extend `max_wait`.
+    pub(crate) hedges: bool,
 }
 
 /// Counts the bytes that a connection moves. Its calls share the count, because they share the link.
@@ -53,16 +56,29 @@ pub(crate) enum Failure {
 
 impl Patience {
     /// Longer than a node retries a failing bucket, so that the node's reason arrives.
-    pub(crate) const USUAL: Self = Self { max_wait: Duration::from_secs(60), max_retries: 5 };
+    pub(crate) const USUAL: Self = Self {
+        max_wait: Duration::from_secs(60),
+        max_retries: 5,
+        retry_for: Duration::from_secs(30),
+        hedges: true,
+    };
     /// For a request that the node works on for minutes before it answers.
     pub(crate) const LONG: Self = Self { max_wait: Duration::from_secs(180), ..Self::USUAL };
     /// For a log, whose reader outlasts a slow restart.
     pub(crate) const FOLLOWING: Self = Self { max_retries: u32::MAX, ..Self::USUAL };
+    /// For an external worker, whose action is lost with its transfer.
+    pub(crate) const WORKER: Self = Self {
+        max_wait: Duration::from_secs(90),
+        retry_for: Duration::from_secs(60),
+        ..Self::FOLLOWING
+    };
     /// For a job that can do without the cache: a restore and a save together lose less than 15 s. It is also below the
     /// 10 s that Bazel gives a credential helper.
-    pub(crate) const BRIEF: Self = Self { max_wait: Duration::from_secs(6), ..Self::USUAL };
+    pub(crate) const BRIEF: Self =
+        Self { max_wait: Duration::from_secs(6), hedges: false, ..Self::USUAL };
     /// For finding out whether a known outage is over.
-    pub(crate) const PROBE: Self = Self { max_wait: Duration::from_secs(1), max_retries: 0 };
+    pub(crate) const PROBE: Self =
+        Self { max_wait: Duration::from_secs(1), max_retries: 0, ..Self::BRIEF };
 
     /// Runs `attempt` until it succeeds, fails for good, or has used up the limits.
     ///
@@ -73,7 +89,7 @@ impl Patience {
         traffic: &Traffic,
         attempt: impl Fn() -> F,
     ) -> anyhow::Result<T> {
-        let retry_until = MAX_WAIT_BEFORE_RETRY.min(self.max_wait.saturating_sub(MIN_ATTEMPT));
+        let retry_until = self.retry_for.min(self.max_wait.saturating_sub(MIN_ATTEMPT));
         let mut waited = Duration::ZERO;
         let mut retries = 0;
         let mut earlier = String::new();
@@ -112,16 +128,27 @@ impl Traffic {
         self.0.fetch_add(PROGRESS_BYTES, Ordering::Relaxed);
     }
 
+    /// A function that says whether there has been progress since it last said so.
+    pub(crate) fn progress_check(&self) -> impl FnMut() -> bool {
+        let mut bytes_at_progress = self.0.load(Ordering::Relaxed);
+        move || {
+            let bytes = self.0.load(Ordering::Relaxed);
+            let has_moved = bytes - bytes_at_progress >= PROGRESS_BYTES;
+            if has_moved {
+                bytes_at_progress = bytes;
+            }
+            has_moved
+        }
+    }
+
     /// Ends after `limit` without progress. Keeps the longest time without progress in `longest`.
     async fn stalls_for(&self, limit: Duration, longest: &mut Duration) {
-        let mut bytes_at_progress = self.0.load(Ordering::Relaxed);
+        let mut has_moved = self.progress_check();
         let mut stall = Duration::ZERO;
         while stall < limit {
             let tick = TICK.min(limit - stall);
             sleep(tick).await;
-            let bytes = self.0.load(Ordering::Relaxed);
-            if bytes - bytes_at_progress >= PROGRESS_BYTES {
-                bytes_at_progress = bytes;
+            if has_moved() {
                 stall = Duration::ZERO;
             } else {
                 stall += tick;

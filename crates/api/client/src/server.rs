@@ -3,7 +3,7 @@
 //! The user names a server by `--server` or `BBB_SERVER`. A command that looks at builds may also find one, in a link or
 //! in `.bazelrc`. Others write those, so a found server gets only credentials that are known to be for it.
 
-use std::{env, net::TcpStream, time::Duration};
+use std::{env, net::TcpStream, sync::Once, time::Duration};
 
 use anyhow::Context as _;
 use http::{HeaderMap, HeaderName, Uri};
@@ -159,10 +159,13 @@ impl ServerArgs {
         if let Some(login) = self.login()? {
             let token = login.source.token().await?;
             if self.variable_token().is_some_and(|variable| variable != token) {
+                // An external worker comes here at each renewal.
+                static WARNING: Once = Once::new();
                 let host = server.host;
-                warn(&format!(
+                let text = format!(
                     "using the login for {host} instead of {TOKEN_VARIABLE}; logout ends it"
-                ));
+                );
+                WARNING.call_once(|| warn(&text));
             }
             return bearer(&token);
         }

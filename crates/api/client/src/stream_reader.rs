@@ -1,18 +1,20 @@
 //! Reads a blob or a log by `ByteStream`, and goes on from the current offset after a failure.
 
-use std::{fmt, sync::Mutex};
+use std::{fmt, ops::Range, sync::Mutex};
 
 use bbb_reapi::proto::bytestream::{
     ReadRequest, ReadResponse, byte_stream_client::ByteStreamClient,
 };
 use tonic::{Code, Status, Streaming};
 
-use crate::{connection::Connection, retry::of_status};
+use crate::{connection::Connection, retry::Failure};
 
 pub(crate) struct StreamReader {
     connection: Connection,
     resource_name: String,
     offset: i64,
+    /// Known for a blob, but not for a log.
+    end: Option<i64>,
     /// An attempt takes the stream, and puts it back unless it has failed.
     stream: Mutex<Option<Streaming<ReadResponse>>>,
 }
@@ -23,12 +25,26 @@ pub(crate) struct NotFound(String);
 
 impl StreamReader {
     pub(crate) fn new(connection: Connection, resource_name: String) -> Self {
-        Self { connection, resource_name, offset: 0, stream: Mutex::new(None) }
+        Self { connection, resource_name, offset: 0, end: None, stream: Mutex::new(None) }
+    }
+
+    pub(crate) fn of_blob(
+        connection: Connection,
+        resource_name: String,
+        range: Range<u64>,
+    ) -> Self {
+        let end = Some(range.end.cast_signed());
+        Self { offset: range.start.cast_signed(), end, ..Self::new(connection, resource_name) }
     }
 
     /// The next piece, which is empty for a log's heartbeat, or `None` at the end. Each has the limits of a call.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
-        let piece = self.connection.retrying(|| self.attempt()).await?;
+        let piece = match self.end {
+            Some(end) if self.offset >= end => None,
+            Some(_) => self.connection.transferring(|_| self.attempt()).await?,
+            // A log is silent while its command is.
+            None => self.connection.retrying(|| self.attempt()).await?,
+        };
         self.offset += piece.as_ref().map_or(0, Vec::len) as i64;
         Ok(piece)
     }
@@ -36,7 +52,7 @@ impl StreamReader {
     async fn attempt(&self) -> anyhow::Result<Option<Vec<u8>>> {
         let failed = |status: Status| match status.code() {
             Code::NotFound => NotFound(status.message().to_owned()).into(),
-            _ => of_status(status),
+            _ => self.connection.error(status),
         };
         let open = bbb_sync::lock(&self.stream).take();
         let mut stream = match open {
@@ -45,13 +61,16 @@ impl StreamReader {
                 let request = self.connection.request(ReadRequest {
                     resource_name: self.resource_name.clone(),
                     read_offset: self.offset,
-                    read_limit: 0,
+                    read_limit: self.end.map_or(0, |end| end - self.offset),
                 });
                 let mut client = ByteStreamClient::new(self.connection.channel.clone());
                 client.read(request).await.map_err(failed)?.into_inner()
             }
         };
         let piece = stream.message().await.map_err(failed)?;
+        if piece.is_none() && self.end.is_some() {
+            return Err(Failure::Unavailable("the stream ended early".into()).into());
+        }
         *bbb_sync::lock(&self.stream) = Some(stream);
         Ok(piece.map(|piece| piece.data))
     }

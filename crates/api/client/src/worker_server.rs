@@ -3,9 +3,10 @@
 use std::{net::IpAddr, time::Duration};
 
 use http::HeaderMap;
-use tonic::{Status, transport::Channel};
+use tonic::Status;
 
 use crate::{
+    connection::Connection,
     retry::{CannotConnect, Patience, no_answer},
     server::ServerArgs,
 };
@@ -55,15 +56,14 @@ impl WorkerServer {
     ///
     /// # Errors
     /// If a certificate or a proxy's variable cannot be used.
-    pub fn channel(&self) -> anyhow::Result<Channel> {
-        let connection = self.0.connect_tuned(Patience::USUAL, |endpoint| {
+    pub fn connect(&self) -> anyhow::Result<Connection> {
+        self.0.connect_tuned(Patience::WORKER, |endpoint| {
             endpoint
                 .http2_keep_alive_interval(PING_EVERY)
                 .keep_alive_timeout(PING_TIMEOUT)
                 .initial_stream_window_size(WINDOW_BYTES / 4)
                 .initial_connection_window_size(WINDOW_BYTES)
-        });
-        Ok(connection?.channel)
+        })
     }
 
     /// The worker's credential.

@@ -5,6 +5,7 @@
 use std::{fmt, io, path::Path, sync::Arc};
 
 use async_trait::async_trait;
+use bbb_client::LocalBlob;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
     Blob, Cas, Content, Encoding, Error, LocalFiles, PinnedBlob, Result, Source, SourceContent,
@@ -18,7 +19,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::{
     link::{KnownTask, Link},
-    transfers::{LeaseName, Output, Transfers},
+    transfers::{LeaseName, Transfers, read_small},
 };
 
 /// The downloads into the local cache.
@@ -72,7 +73,7 @@ impl LeasedBlobs {
         {
             return Ok(());
         }
-        self.transfers.upload(&self.lease, digest, Output::Bytes(bytes)).await
+        self.transfers.upload(&self.lease, digest, LocalBlob::Bytes(bytes)).await
     }
 }
 
@@ -104,8 +105,8 @@ impl Cas for LeasedBlobs {
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
         let output = match (&source.content, source.encoding) {
-            (SourceContent::Bytes(bytes), Encoding::Identity) => Output::Bytes(bytes.clone()),
-            (SourceContent::File(file), _) => Output::File(file.path().to_owned()),
+            (SourceContent::Bytes(bytes), Encoding::Identity) => LocalBlob::Bytes(bytes.clone()),
+            (SourceContent::File(file), _) => LocalBlob::File(file.path().to_owned()),
             _ => {
                 return Err(Error::unavailable(
                     "a stream cannot be sent twice",
@@ -113,10 +114,8 @@ impl Cas for LeasedBlobs {
                 ));
             }
         };
-        if digest.size_bytes() <= MAX_ENCLOSED_BYTES
-            && let SourceContent::Bytes(bytes) = output.open(digest).await?
-        {
-            return self.put_small(digest, bytes).await;
+        if digest.size_bytes() <= MAX_ENCLOSED_BYTES {
+            return self.put_small(digest, read_small(&output, digest).await?).await;
         }
         self.transfers.upload(&self.lease, digest, output).await?;
         // The next action is likely to read it.

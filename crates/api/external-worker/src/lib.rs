@@ -6,6 +6,7 @@
 
 mod blobs;
 mod enclosed;
+mod findings;
 mod holder;
 mod link;
 mod logs;
@@ -18,7 +19,7 @@ use async_trait::async_trait;
 use bbb_client::WorkerServer;
 use bbb_disk::Disk;
 use bbb_lifecycle::{Signals, TaskGroup};
-use bbb_scheduler::{Outcome, Task, WorkerOffer};
+use bbb_scheduler::{Outcome, Task, WorkerOffer, findings::DEFAULT_IMAGE_DIFFERS};
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer, question::Question};
 use bbb_worker::{Executor, LeaseHolder, Report, Settings, Slots};
 
@@ -65,7 +66,14 @@ impl ExternalWorker {
         settings.upload_concurrency = CONCURRENT_OUTPUTS;
         settings.unasked_upload_bytes = UNASKED_UPLOAD_BYTES;
         settings.can_refetch = true;
+        let watching = self.link.findings.clone().watch_disk(Arc::clone(&disk));
+        self.tasks.spawn_until_stop("disk health", watching);
         Arc::new(DialledNode::new(Arc::clone(&self.link), disk, trees_bytes, streams, &self.tasks))
+    }
+
+    /// Sets the health finding with the id `kind`, or clears it. Those of the disk need no call.
+    pub fn report(&self, kind: &str, cause: Option<&String>) {
+        self.link.findings.report(kind, cause);
     }
 
     /// Asks the node that holds the lease for an image.
@@ -76,19 +84,23 @@ impl ExternalWorker {
     /// Attaches once without slots, and leaves. Returns the name that the node gives the worker.
     ///
     /// # Errors
-    /// One line that says why the worker could not attach.
+    /// One line that says why the worker could not attach, or would get no actions.
     pub async fn check(&self, offer: WorkerOffer) -> anyhow::Result<String> {
         const SUFFIX: &str = ".doctor";
         // Under the worker's own name, this would displace it.
         let name = format!("{}{SUFFIX}", offer.name);
         let offer = WorkerOffer { name, slots: 0, max_slots: 0, is_draining: true, ..offer };
-        let (link, name) = self
+        let (link, welcome) = self
             .dialler()
             .open(offer, Vec::new())
             .await
             .map_err(|it| anyhow::anyhow!(it.message))?;
         link.close().await;
-        Ok(name.replacen(&format!("{SUFFIX}@"), "@", 1))
+        if let Some(cause) = welcome.findings.unwrap_or_default().causes.get(DEFAULT_IMAGE_DIFFERS)
+        {
+            anyhow::bail!("{cause}");
+        }
+        Ok(welcome.name.replacen(&format!("{SUFFIX}@"), "@", 1))
     }
 
     /// Takes actions in `tasks` until a signal comes, and then lets them finish for up to `drain`.
@@ -103,6 +115,8 @@ impl ExternalWorker {
         tasks: &TaskGroup,
     ) -> anyhow::Result<()> {
         let mut signals = Signals::listen()?;
+        let offer = WorkerOffer { process_id: Some(rand::random()), ..offer };
+        self.tasks.spawn_until_stop("login", Arc::clone(&self.link).keep_login());
         let killed = TaskGroup::new("killed");
         let executor = Killable { executor, stop: killed.stop() };
         Slots::through(offer, Arc::new(self.dialler()), Arc::new(executor))

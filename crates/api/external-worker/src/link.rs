@@ -1,11 +1,17 @@
 //! [`Link`]: what outlives a stream. It has the credential, the tickets of the worker's tasks, and the connection for blobs.
 
-use std::{collections::HashMap, fmt, io, path::PathBuf, sync::Mutex, time::Duration};
+use std::{
+    collections::HashMap,
+    fmt,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use bbb_client::{NoAnswer, WorkerServer};
+use bbb_client::{Connection, RemoteCas, RenewedCredential, WorkerServer};
+use bbb_digest::InstanceName;
 use bbb_reapi::TICKET_HEADER;
 use bbb_scheduler::OperationId;
-use bbb_store::Error;
 use bbb_sync::{Backoff, lock};
 use bbb_work_wire::{
     proto::{self, answer::Answer, question::Question},
@@ -17,16 +23,18 @@ use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, sleep, timeout},
 };
-use tonic::{Code, Request, Status, metadata::MetadataMap, transport::Channel};
 
-use crate::enclosed::Enclosed;
+use crate::{enclosed::Enclosed, findings::Findings};
 
-/// How long a call or a question is repeated. By then the scheduler has given the task to another worker.
+/// How long a question is repeated. By then the scheduler has given the task to another worker.
 const PATIENCE: Duration = Duration::from_secs(60);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// A task whose ticket has not been renewed for this long cannot be adopted any more.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(150);
+
+/// Nodes accept an issuer's token for 30 s after its end, so this is in time for the shortest.
+const RENEW_LOGIN_EVERY: Duration = Duration::from_secs(15);
 
 /// How many questions may wait for a stream.
 const MAX_QUEUED_QUESTIONS: usize = 64;
@@ -37,9 +45,10 @@ pub(crate) type Asked = (Question, oneshot::Sender<Answer>);
 pub(crate) struct Link {
     pub(crate) server: WorkerServer,
     /// For blobs. A stream has its own connection, so that its heartbeats do not wait behind them.
-    channel: Channel,
-    /// As of the last attempt to attach.
-    headers: Mutex<HeaderMap>,
+    connection: Connection,
+    /// The credential, as of its last renewal.
+    pub(crate) headers: watch::Sender<HeaderMap>,
+    pub(crate) findings: Findings,
     tasks: Mutex<HashMap<OperationId, KnownTask>>,
     /// Leads to the current stream.
     questions: Mutex<Option<mpsc::Sender<Asked>>>,
@@ -62,9 +71,10 @@ pub(crate) struct KnownTask {
 impl Link {
     pub(crate) fn new(server: WorkerServer) -> anyhow::Result<Self> {
         Ok(Self {
-            channel: server.channel()?,
+            connection: server.connect()?,
             server,
-            headers: Mutex::default(),
+            headers: watch::Sender::default(),
+            findings: Findings::default(),
             tasks: Mutex::default(),
             questions: Mutex::default(),
             refusal: watch::Sender::default(),
@@ -74,8 +84,19 @@ impl Link {
     /// Reads the credential again, because a login is renewed.
     pub(crate) async fn renew_headers(&self) -> anyhow::Result<HeaderMap> {
         let headers = self.server.headers().await?;
-        lock(&self.headers).clone_from(&headers);
+        self.headers.send_replace(headers.clone());
         Ok(headers)
+    }
+
+    /// Renews the credential until the future is dropped.
+    pub(crate) async fn keep_login(self: Arc<Self>) {
+        loop {
+            sleep(RENEW_LOGIN_EVERY).await;
+            if let Err(error) = self.renew_headers().await {
+                let error = format!("{error:#}");
+                tracing::warn!(error, "Failed to renew the worker's login; keeping its last token");
+            }
+        }
     }
 
     pub(crate) fn refuse(&self, why: String) {
@@ -125,7 +146,8 @@ impl Link {
 
     /// Asks again on the next stream if this one ends first.
     pub(crate) async fn ask(&self, question: Question) -> Answer {
-        let mut failing = Retries::default();
+        let mut failing_since = None;
+        let mut failures = 0;
         loop {
             let stream = lock(&self.questions).clone();
             let (reply, answer) = oneshot::channel();
@@ -138,93 +160,42 @@ impl Link {
             let answer = answer
                 .await
                 .unwrap_or_else(|_| Answer::Failed("the link to the cluster is lost".into()));
-            if !matches!(answer, Answer::Failed(_)) || !failing.wait().await {
+            if !matches!(answer, Answer::Failed(_))
+                || failing_since.get_or_insert_with(Instant::now).elapsed() > PATIENCE
+            {
                 return answer;
             }
+            sleep(BACKOFF.jittered(failures)).await;
+            failures += 1;
         }
     }
 
-    /// Makes a call with the current ticket of `operation`, and repeats it while another attempt may succeed.
-    pub(crate) async fn call<T, F: Future<Output = Result<T, Status>>>(
-        &self,
+    /// The cluster's blobs, as the lease of `operation` opens them.
+    pub(crate) fn cas(
+        self: &Arc<Self>,
         operation: OperationId,
-        attempt: impl Fn(Channel, Credentials) -> F,
-    ) -> Result<T, Status> {
-        let mut failing = Retries::default();
-        loop {
-            match attempt(self.channel.clone(), self.credentials(operation)?).await {
-                Err(status) if is_transient(status.code()) && failing.wait().await => {
-                    tracing::debug!(%operation, %status, "A call to the cluster failed; retrying");
-                }
-                done => return done,
-            }
-        }
+        instance: InstanceName,
+    ) -> RemoteCas {
+        let credential = LeaseCredential { link: Arc::clone(self), operation };
+        RemoteCas::new(self.connection.clone(), Arc::new(credential), instance)
     }
+}
 
-    fn credentials(&self, operation: OperationId) -> Result<Credentials, Status> {
-        let ticket = self.with_task(operation, |task| task.ticket.parse().ok()).flatten();
-        let mut headers = lock(&self.headers).clone();
+/// The worker's current token, with the current ticket of one lease.
+#[derive(Debug)]
+struct LeaseCredential {
+    link: Arc<Link>,
+    operation: OperationId,
+}
+
+impl RenewedCredential for LeaseCredential {
+    fn headers(&self) -> HeaderMap {
+        let mut headers = self.link.headers.borrow().clone();
+        if let Some(Ok(ticket)) = self.link.with_task(self.operation, |task| task.ticket.parse()) {
+            headers.insert(TICKET_HEADER, ticket);
+        }
         headers
-            .insert(TICKET_HEADER, ticket.ok_or_else(|| Status::aborted("the lease has ended"))?);
-        Ok(Credentials(headers))
     }
-}
-
-/// The headers of one call.
-pub(crate) struct Credentials(pub(crate) HeaderMap);
-
-impl Credentials {
-    pub(crate) fn on<M>(self, message: M) -> Request<M> {
-        let mut request = Request::new(message);
-        *request.metadata_mut() = MetadataMap::from_headers(self.0);
-        request
-    }
-}
-
-/// A series of failures.
-#[derive(Default)]
-pub(crate) struct Retries {
-    since: Option<Instant>,
-    count: u32,
-}
-
-impl Retries {
-    /// Waits for the next attempt. Returns false if there is none.
-    pub(crate) async fn wait(&mut self) -> bool {
-        if self.since.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
-            return false;
-        }
-        sleep(BACKOFF.jittered(self.count)).await;
-        self.count += 1;
-        true
-    }
-}
-
-/// An expired ticket is UNAUTHENTICATED, and the next stream renews it. Broken connections give any of the others.
-pub(crate) fn is_transient(code: Code) -> bool {
-    use Code::{
-        Cancelled, DeadlineExceeded, Internal, ResourceExhausted, Unauthenticated, Unavailable,
-        Unknown,
-    };
-    matches!(
-        code,
-        Unavailable
-            | Unauthenticated
-            | ResourceExhausted
-            | DeadlineExceeded
-            | Cancelled
-            | Internal
-            | Unknown
-    )
-}
-
-/// Why a call failed, for people.
-pub(crate) fn reason(status: &Status) -> String {
-    NoAnswer::of(status).map_or_else(|| status.message().to_owned(), |it| it.message)
-}
-
-pub(crate) fn unavailable(what: &str, status: &Status) -> Error {
-    Error::unavailable(what, io::Error::other(reason(status)))
 }
 
 /// Leaves out the credential.

@@ -22,16 +22,16 @@ use bbb_work_wire::{
 };
 use bbb_worker::Attach;
 use futures::{StreamExt as _, stream};
-use http::uri::PathAndQuery;
+use http::{header::AUTHORIZATION, uri::PathAndQuery};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{self, MissedTickBehavior},
 };
-use tonic::{Code, Status, Streaming, client::Grpc};
+use tonic::{Code, Extensions, Request, Status, Streaming, client::Grpc, metadata::MetadataMap};
 use tonic_prost::ProstCodec;
 
 use crate::{
-    link::{Credentials, KnownTask, Link, reason},
+    link::{KnownTask, Link},
     logs::{POLL_EVERY, SentLogs},
 };
 
@@ -82,8 +82,11 @@ impl Attach for Dialler {
         let opened = self.open(offer, holdings).await;
         let history = &mut *lock(&self.history);
         let Failure { message, kind } = match opened {
-            Ok((link, name)) => {
+            Ok((link, proto::Welcome { name, findings, .. })) => {
                 tracing::info!(name, server = self.link.server.url(), "Attached to the cluster");
+                for (finding, cause) in findings.unwrap_or_default().causes {
+                    tracing::warn!(finding, cause, "New health finding");
+                }
                 *history = History { was_attached: true, logged: None };
                 return Ok(link);
             }
@@ -105,12 +108,11 @@ impl Dialler {
         Self { link, tasks, history: Mutex::default() }
     }
 
-    /// Also returns the worker's name in the cluster.
     pub(crate) async fn open(
         &self,
         offer: WorkerOffer,
         holdings: Vec<Holding>,
-    ) -> Result<(WorkerLink, String), Failure> {
+    ) -> Result<(WorkerLink, proto::Welcome), Failure> {
         let max_leases = offer.max_leases().saturating_add(holdings.len() as u32);
         let hello = proto::Hello {
             protocol: EXTERNAL_PROTOCOL,
@@ -127,7 +129,7 @@ impl Dialler {
         let (welcome, incoming) = opened.map_err(|status| self.failure(&status))?;
         let (link, end) = WorkerLink::pair(max_leases);
         let known: HashSet<OperationId> =
-            welcome.known.into_iter().filter_map(|id| read(id).ok()).collect();
+            welcome.known.iter().cloned().filter_map(|id| read(id).ok()).collect();
         for holding in holdings.iter().filter(|it| !known.contains(&it.task.operation)) {
             // The channel has room for an order about each holding.
             let _ = end.orders.try_send(ToWorker::Abandon(holding.task.operation));
@@ -138,7 +140,7 @@ impl Dialler {
             asked: Mutex::default(),
         };
         self.tasks.spawn_until_stop("stream", relay.run(end, outgoing, incoming));
-        Ok((link, welcome.name))
+        Ok((link, welcome))
     }
 
     async fn call(
@@ -147,15 +149,15 @@ impl Dialler {
         mut queued: mpsc::Receiver<FromExternal>,
     ) -> Result<(proto::Welcome, Streaming<ToExternal>), Status> {
         let unusable = |error: anyhow::Error| Status::failed_precondition(format!("{error:#}"));
-        let credentials = Credentials(self.link.renew_headers().await.map_err(unusable)?);
-        let mut client = Grpc::new(self.link.server.channel().map_err(unusable)?)
+        let headers = MetadataMap::from_headers(self.link.renew_headers().await.map_err(unusable)?);
+        let mut client = Grpc::new(self.link.server.connect().map_err(unusable)?.into_channel())
             .max_decoding_message_size(MAX_EXTERNAL_MESSAGE_BYTES);
         client.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let messages = stream::iter([envelope(from_external::Message::Hello(hello))])
             .chain(stream::poll_fn(move |context| queued.poll_recv(context)));
         let path = PathAndQuery::from_static(ATTACH);
-        let response =
-            client.streaming(credentials.on(messages), path, ProstCodec::default()).await?;
+        let request = Request::from_parts(headers, Extensions::new(), messages);
+        let response = client.streaming(request, path, ProstCodec::default()).await?;
         let mut incoming: Streaming<ToExternal> = response.into_inner();
         match incoming.message().await?.and_then(|first| first.message) {
             Some(to_external::Message::Welcome(welcome)) => Ok((welcome, incoming)),
@@ -230,7 +232,9 @@ impl Relay {
         tokio::select! {
             ended = self.receive(incoming, &orders) => {
                 if let Err(status) = ended {
-                    tracing::info!(reason = reason(&status), "The link to the cluster has ended");
+                    let reason = NoAnswer::of(&status).map(|it| it.message);
+                    let reason = reason.as_deref().unwrap_or(status.message());
+                    tracing::info!(reason, "The link to the cluster has ended");
                 }
             }
             () = orders.closed() => tracing::info!("The link to the cluster is silent; connecting again"),
@@ -279,6 +283,8 @@ impl Relay {
         outgoing: mpsc::Sender<FromExternal>,
     ) -> Option<()> {
         let mut questions = self.link.take_questions();
+        let mut login = self.link.headers.subscribe();
+        let mut findings = self.link.findings.changes();
         let mut last_id = 0;
         let mut logs = SentLogs::default();
         let mut polls = time::interval(POLL_EVERY);
@@ -292,6 +298,16 @@ impl Relay {
                     lock(&self.asked).insert(last_id, reply);
                     let question = proto::Question { id: last_id, question: Some(question) };
                     outgoing.send(envelope(from_external::Message::Question(question))).await.ok()?;
+                }
+                Ok(()) = login.changed() => {
+                    let header = login.borrow().get(AUTHORIZATION).cloned();
+                    let text = header.as_ref().and_then(|it| it.to_str().ok());
+                    let authorization = text.unwrap_or_default().to_owned();
+                    outgoing.send(FromExternal { authorization, ..Default::default() }).await.ok()?;
+                }
+                Ok(()) = findings.changed() => {
+                    let report = FromWorker::Findings(findings.borrow().clone());
+                    outgoing.send(self.message(report, &mut logs).await).await.ok()?;
                 }
                 // Logs wait while the link is slow, so that reports do not.
                 _ = polls.tick(), if !logs.is_empty() => {

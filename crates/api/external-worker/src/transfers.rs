@@ -1,33 +1,26 @@
 //! Moves blobs between the worker and the cluster: small ones in shared batches, large ones as streams.
 
 mod batches;
-mod streams;
 
-use std::{collections::HashSet, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
+use std::{io, ops::Range, sync::Arc, time::Duration};
 
 use bbb_batcher::Batcher;
+use bbb_client::{LocalBlob, RemoteCas};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_reapi::{
-    ToProto as _, function_code,
-    proto::reapi::{
-        FindMissingBlobsRequest,
-        content_addressable_storage_client::ContentAddressableStorageClient,
-    },
-};
 use bbb_scheduler::OperationId;
-use bbb_store::{Content, Error, Result, SourceContent, open_as_source};
+use bbb_store::{Content, Error, Result};
 use bbb_work_wire::proto::{ChunksQuestion, answer::Answer, question::Question};
 use bytes::Bytes;
-use futures::FutureExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::{sync::Semaphore, time::timeout};
 
 use self::batches::{Reads, Writes};
-use crate::link::{Link, unavailable};
+use crate::link::Link;
 
 /// A larger blob is streamed.
 const MAX_BATCHED_BYTES: u64 = 256 << 10;
-const DIGESTS_PER_LOOKUP: usize = 10_000;
+const STORING: &str = "storing a blob in the cluster";
 
 /// A node ends the stream of a worker that has too many open questions.
 const CONCURRENT_QUESTIONS: usize = 16;
@@ -40,10 +33,10 @@ pub(crate) struct LeaseName {
     pub(crate) instance: InstanceName,
 }
 
-/// Content that can be read again for a retry.
-pub(crate) enum Output {
-    Bytes(Bytes),
-    File(PathBuf),
+impl LeaseName {
+    fn cas(&self, link: &Arc<Link>) -> RemoteCas {
+        link.cas(self.operation, self.instance.clone())
+    }
 }
 
 pub(crate) struct Transfers {
@@ -61,11 +54,11 @@ impl Transfers {
         let (for_reads, for_writes) = (Arc::clone(link), Arc::clone(link));
         Self {
             link: Arc::clone(link),
-            reads: Batcher::new(tasks, move |lane: Reads, digests| {
-                lane.call(Arc::clone(&for_reads), digests).boxed()
+            reads: Batcher::new(tasks, move |Reads(lease, _), digests| {
+                batches::read(lease.cas(&for_reads), digests).boxed()
             }),
-            writes: Batcher::new(tasks, move |lane: Writes, blobs| {
-                lane.call(Arc::clone(&for_writes), blobs).boxed()
+            writes: Batcher::new(tasks, move |Writes(lease, _), blobs| {
+                batches::write(lease.cas(&for_writes), blobs).boxed()
             }),
             downloads: Arc::new(Semaphore::new(streams)),
             uploads: Semaphore::new(streams),
@@ -89,9 +82,11 @@ impl Transfers {
         range: Range<u64>,
     ) -> Result<Content> {
         let permit = Arc::clone(&self.downloads).acquire_owned().await.map_err(|_| unanswered())?;
-        streams::download(Arc::clone(&self.link), lease.clone(), digest, range, permit)
-            .await
-            .map(Content::Stream)
+        let pieces = lease.cas(&self.link).read_range(digest, range).await?.into_stream();
+        let holding_permit = pieces.inspect(move |_| {
+            let _held = &permit;
+        });
+        Ok(Content::Stream(holding_permit.boxed()))
     }
 
     /// How the bucket has cut a blob. `None` if the node does not know, or does not say soon.
@@ -114,16 +109,15 @@ impl Transfers {
         &self,
         lease: &LeaseName,
         digest: Digest,
-        output: Output,
+        output: LocalBlob,
     ) -> Result<()> {
-        if digest.size_bytes() <= MAX_BATCHED_BYTES
-            && let SourceContent::Bytes(bytes) = output.open(digest).await?
-        {
+        if digest.size_bytes() <= MAX_BATCHED_BYTES {
+            let bytes = read_small(&output, digest).await?;
             let lane = Writes(lease.clone(), digest.function());
             return self.writes.ask(&lane, (digest, bytes)).await.ok_or_else(unanswered)?;
         }
         let _permit = self.uploads.acquire().await;
-        streams::upload(&self.link, lease, digest, &output).await
+        lease.cas(&self.link).write(digest, &output).await.map_err(|it| unavailable(STORING, &it))
     }
 
     /// All `digests` have one function.
@@ -132,46 +126,17 @@ impl Transfers {
         lease: &LeaseName,
         digests: &[Digest],
     ) -> Result<Vec<Digest>> {
-        let mut missing = HashSet::new();
-        for digests in digests.chunks(DIGESTS_PER_LOOKUP) {
-            let function = digests[0].function();
-            let request = FindMissingBlobsRequest {
-                instance_name: lease.instance.to_string(),
-                blob_digests: digests.iter().map(Digest::to_proto).collect(),
-                digest_function: function_code(function) as i32,
-            };
-            let response = self.link.call(lease.operation, |channel, credentials| {
-                let request = credentials.on(request.clone());
-                async {
-                    ContentAddressableStorageClient::new(channel).find_missing_blobs(request).await
-                }
-            });
-            let response = response
-                .await
-                .map_err(|status| unavailable("looking for blobs in the cluster", &status))?;
-            for wire in &response.get_ref().missing_blob_digests {
-                let digest = bbb_reapi::digest(function, wire).map_err(io::Error::other);
-                missing.insert(
-                    digest.map_err(|error| {
-                        Error::unavailable("reading the cluster's answer", error)
-                    })?,
-                );
-            }
-        }
-        Ok(missing.into_iter().collect())
+        let missing = lease.cas(&self.link).missing(digests).await;
+        missing.map_err(|error| unavailable("looking for blobs in the cluster", &error))
     }
 }
 
-impl Output {
-    pub(crate) async fn open(&self, digest: Digest) -> Result<SourceContent> {
-        match self {
-            Self::Bytes(bytes) => Ok(SourceContent::Bytes(bytes.clone())),
-            Self::File(path) => match open_as_source(digest, path.clone()).await {
-                Ok(source) => Ok(source.content),
-                Err(error) => Err(Error::unavailable("reading an output", error)),
-            },
-        }
-    }
+pub(crate) async fn read_small(output: &LocalBlob, digest: Digest) -> Result<Bytes> {
+    output.read_small(digest).await.map_err(|error| unavailable("reading an output", &error))
+}
+
+fn unavailable(what: &str, error: &anyhow::Error) -> Error {
+    Error::unavailable(what, io::Error::other(format!("{error:#}")))
 }
 
 fn unanswered() -> Error {

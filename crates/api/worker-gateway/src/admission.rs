@@ -1,12 +1,12 @@
 //! Who a worker is, and what it may offer.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bbb_access::{Caller, Credential, Error, Gate, Identities, Identity, Rights, WorkRule};
-use bbb_platform::{ADMITTED_BY, EXTERNAL, names::WORKER};
+use bbb_platform::{ADMITTED_BY, DEDICATED, EXTERNAL, names::WORKER};
 use bbb_scheduler::{MAX_SLOTS, Platform, Task, WorkerOffer};
 use bbb_telemetry::Client;
-use http::{Extensions, HeaderMap};
+use http::{Extensions, HeaderMap, header::AUTHORIZATION};
 use tonic::Status;
 
 const MAX_NAME_BYTES: usize = 128;
@@ -48,15 +48,32 @@ impl Worker {
     /// Checks the credential again. A check that cannot be made changes nothing.
     ///
     /// # Errors
-    /// UNAVAILABLE if only the rule has changed, so that the worker attaches anew.
+    /// UNAVAILABLE if only the rule or the identity has changed, so that the worker attaches anew.
     pub(crate) async fn confirm(&self, gate: &Gate) -> Result<(), Status> {
         match gate.authenticator().authenticate(&self.headers, &self.client).await {
             Ok(caller) if *work_rule(&caller)?.1 != self.rule => {
                 Err(Status::unavailable("the worker's rule has changed"))
             }
+            Ok(caller) if caller.name() != &**self.identity.name() => {
+                Err(Status::unavailable("the worker's identity has changed"))
+            }
             Ok(_) | Err(Error::Unavailable(_)) => Ok(()),
             Err(invalid) => Err(status_of(invalid)),
         }
+    }
+
+    /// The same worker with a renewed login. `None` unless that has been verified, so that a token
+    /// which cannot be checked never replaces a revoked one.
+    pub(crate) async fn renewed(&self, gate: &Gate, authorization: &str) -> Option<Self> {
+        let mut headers = self.headers.clone();
+        headers.insert(AUTHORIZATION, authorization.parse().ok()?);
+        gate.authenticator().authenticate(&headers, &self.client).await.ok()?;
+        Some(Self { headers, ..self.clone() })
+    }
+
+    /// The time that is left to its token, if that will soon expire.
+    pub(crate) fn expiring_in(&self) -> Option<Duration> {
+        self.identities.expiring_in(&self.headers)
     }
 
     /// The offer as the scheduler gets it. The name ends in the identity, so no worker can displace that of another.
@@ -86,6 +103,7 @@ impl Worker {
         let platform = (asked.platform.iter().filter(|(name, _)| is_own(name)))
             .chain(pools.into_iter().map(|pool| ("Pool", pool)))
             .chain(self.rule.restriction().map(|id| (ADMITTED_BY, id)))
+            .chain((!self.rule.admits_default_pool()).then_some(DEDICATED))
             .chain([EXTERNAL]);
         Ok(WorkerOffer {
             name: format!("{}@{}", asked.name, identity.strip_prefix("token:").unwrap_or(identity)),

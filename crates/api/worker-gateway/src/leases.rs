@@ -10,10 +10,10 @@ use prost::Message as _;
 
 use crate::admission::Worker;
 
-/// How long a ticket is valid, and so how long an ended lease still opens its inputs.
+/// How long a ticket is valid, and so how long an ended lease still opens its inputs. Other nodes add the allowed clock skew.
 const TICKET_LIFETIME: Duration = Duration::from_secs(15);
 
-/// How often tickets are renewed. The rest of their lifetime allows for a break, and for nodes whose clocks differ.
+/// How often tickets are renewed. The rest of their lifetime allows for a break.
 pub(crate) const RENEW_EVERY: Duration = Duration::from_secs(3);
 
 /// How long after its ticket has expired a task can be adopted. A worker retains an outcome for two minutes.

@@ -9,6 +9,7 @@
 
 mod admission;
 mod chunks;
+mod findings;
 mod images;
 mod leases;
 mod results;

@@ -5,9 +5,10 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bbb_access::BlobKey;
+use bbb_platform::WRONG_DEFAULT_IMAGE;
 use bbb_scheduler::{
-    FromWorker, HEARTBEAT_EVERY, Lease, MAX_SLOTS, OperationId, Outcome, ProbeResult, Progress,
-    Task, ToWorker, WorkerLink, WorkerOffer,
+    DispatchError, FromWorker, HEARTBEAT_EVERY, HoldingState, Lease, MAX_SLOTS, OperationId,
+    Outcome, ProbeResult, Progress, Task, ToWorker, WorkerLink, WorkerOffer,
 };
 use bbb_work_wire::{
     EXTERNAL_PROTOCOL, MAX_LIVE_LOG_BYTES, Malformed, Write as _,
@@ -23,6 +24,7 @@ use tonic::{Code, Status, Streaming};
 use crate::{
     Gateway,
     admission::Worker,
+    findings::RelayedFindings,
     leases::{LeasedTask, RENEW_EVERY},
     results::{Reported, bounded},
 };
@@ -60,6 +62,9 @@ pub(crate) struct Session {
     /// Heartbeats since the worker's last message.
     silence: u32,
     renewed_at: time::Instant,
+    findings: RelayedFindings,
+    /// A renewed login that the next heartbeat verifies.
+    authorization: Option<String>,
 }
 
 enum Finished {
@@ -84,10 +89,20 @@ impl Session {
         if hello.holdings.len() > MAX_HOLDINGS {
             return Err(Status::invalid_argument("the worker reports more tasks than the limit"));
         }
-        let offer = worker.offer(required("offer", hello.offer).map_err(malformed)?)?;
+        let mut offer = worker.offer(required("offer", hello.offer).map_err(malformed)?)?;
+        // A command that has started has its image, whatever this node's default is.
+        let for_started = offer.platform.clone();
+        if gateway.refuses_default_image(&offer) {
+            offer.platform = offer.platform.with([WRONG_DEFAULT_IMAGE]);
+        }
         let (unclaimed, holdings): (HashMap<_, _>, Vec<_>) = (hello.holdings.iter())
             .filter_map(|holding| LeasedTask::of_holding(&worker, holding))
-            .filter(|(leased, _)| worker.may_run(&offer.platform, &leased.task))
+            .filter(|(leased, holding)| match holding.state {
+                HoldingState::Held(Progress::Fetching) => {
+                    worker.may_run(&offer.platform, &leased.task)
+                }
+                _ => worker.may_run(&for_started, &leased.task),
+            })
             .map(|(leased, holding)| ((leased.task.operation, leased), holding))
             .unzip();
         let max_leases = offer.max_leases() as usize + holdings.len();
@@ -96,9 +111,13 @@ impl Session {
         let welcome = proto::Welcome {
             name: offer.name.clone(),
             known: unclaimed.keys().copied().map(bbb_work_wire::id).collect(),
+            findings: Some(gateway.findings(&worker, &offer).into()),
         };
         let session = Self {
-            link: link.map_err(|error| Status::unavailable(error.to_string()))?,
+            link: link.map_err(|error| match error {
+                DispatchError::Full(why) => Status::unavailable(why),
+                DispatchError::Stopped => Status::unavailable(error.to_string()),
+            })?,
             gateway,
             worker: Arc::new(worker),
             offer,
@@ -109,6 +128,8 @@ impl Session {
             questions: 0,
             silence: 0,
             renewed_at: time::Instant::now(),
+            findings: RelayedFindings::default(),
+            authorization: None,
         };
         session.send(Some(to_external::Message::Welcome(welcome)), Vec::new())?;
         Ok((session, receiver))
@@ -166,9 +187,17 @@ impl Session {
             return Err(Status::unavailable("the worker's heartbeats have stopped"));
         }
         // A slow bucket or issuer must not stop the heartbeats.
-        time::timeout(HEARTBEAT_EVERY, self.worker.confirm(&self.gateway.gate))
-            .await
-            .unwrap_or(Ok(()))?;
+        let gate = &self.gateway.gate;
+        if let Some(login) = self.authorization.take()
+            && let Ok(Some(renewed)) =
+                time::timeout(HEARTBEAT_EVERY, self.worker.renewed(gate, &login)).await
+        {
+            self.worker = Arc::new(renewed);
+        }
+        time::timeout(HEARTBEAT_EVERY, self.worker.confirm(gate)).await.unwrap_or(Ok(()))?;
+        if let Some(all) = self.findings.changed(self.gateway.findings(&self.worker, &self.offer)) {
+            self.report(FromWorker::Findings(all))?;
+        }
         let mut tickets = Vec::new();
         if self.renewed_at.elapsed() >= RENEW_EVERY {
             self.renewed_at = time::Instant::now();
@@ -229,7 +258,7 @@ impl Session {
     ) -> Result<(Box<Task>, proto::LeaseTicket), &'static str> {
         if !self.worker.may_run(&self.offer.platform, &task) {
             return Err(
-                "the worker's rule does not admit the action; all nodes need the same release and policy",
+                "the worker's rule or --default_image does not admit the action; all nodes need the same release and policy",
             );
         }
         let leased = LeasedTask::new(task);
@@ -240,6 +269,9 @@ impl Session {
     }
 
     async fn receive(&mut self, message: FromExternal) -> Result<(), Status> {
+        if !message.authorization.is_empty() {
+            self.authorization = Some(message.authorization);
+        }
         match message.message {
             None => Ok(()),
             Some(from_external::Message::Hello(_)) => Err(malformed(Malformed("second hello"))),
@@ -272,6 +304,10 @@ impl Session {
     ) -> Result<(), Status> {
         let lease = match report {
             FromWorker::Alive => return Ok(()),
+            FromWorker::Findings(reported) => {
+                self.findings.receive(&reported);
+                return Ok(());
+            }
             FromWorker::Draining | FromWorker::Slots(_) => return self.report(report),
             FromWorker::Progress(lease, _)
             | FromWorker::Activity(lease, _)

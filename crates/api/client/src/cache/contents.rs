@@ -11,11 +11,7 @@ use bbb_reapi::Directory;
 use bbb_store::MAX_MESSAGE_BYTES;
 
 use super::{Conflict, INVALID_ENTRY, Saved, attributes, scan::Scan};
-use crate::{
-    blobs::{Blobs, Content},
-    destination::Stamp,
-    progress::Progress,
-};
+use crate::{blobs::Blobs, destination::Stamp, progress::Progress, remote_cas::LocalBlob};
 
 /// A small tree can name the same directory so often that it would never end.
 const MAX_ITEMS: usize = 5_000_000;
@@ -140,8 +136,8 @@ impl Reader<'_> {
                 digest.size_bytes() <= max_bytes,
                 "the entry has a list that is too large"
             );
-            if let Some(Content::Bytes(bytes)) = self.local.blobs.get(&digest) {
-                messages.insert(digest, bytes.clone());
+            if let Some(LocalBlob::Bytes(bytes)) = self.local.blobs.get(&digest) {
+                messages.insert(digest, bytes.to_vec());
             } else {
                 missing.push(digest);
             }

@@ -17,7 +17,7 @@ use bbb_store::HashedFile;
 use prost::Message as _;
 
 use super::paths::Paths;
-use crate::blobs::Content;
+use crate::remote_cas::LocalBlob;
 
 /// The tree of some paths below a folder. Its maps have relative paths.
 pub(super) struct Scan {
@@ -27,7 +27,7 @@ pub(super) struct Scan {
     /// meanwhile does not look newer than it is.
     pub(super) metadata: BTreeMap<PathBuf, Metadata>,
     /// The files and the `Directory` messages.
-    pub(super) blobs: HashMap<Digest, Content>,
+    pub(super) blobs: HashMap<Digest, LocalBlob>,
     pub(super) content_bytes: u64,
     /// What was removed while the scan ran. The tree does not have it.
     pub(super) vanished: BTreeSet<PathBuf>,
@@ -114,7 +114,7 @@ impl Scan {
                 Node::File { is_executable } => {
                     let Some(&digest) = self.files.get(&path) else { continue };
                     self.content_bytes += digest.size_bytes();
-                    self.blobs.entry(digest).or_insert_with(|| Content::File(base.join(path)));
+                    self.blobs.entry(digest).or_insert_with(|| LocalBlob::File(base.join(path)));
                     let digest = Some(digest.to_proto());
                     let file =
                         reapi::FileNode { name, digest, is_executable, ..Default::default() };
@@ -135,7 +135,7 @@ impl Scan {
         }
         let bytes = directory.encode_to_vec();
         let digest = Digest::of(Function::Sha256, &bytes);
-        self.blobs.insert(digest, Content::Bytes(bytes));
+        self.blobs.insert(digest, LocalBlob::Bytes(bytes.into()));
         digest
     }
 }

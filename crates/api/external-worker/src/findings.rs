@@ -1,0 +1,51 @@
+//! The worker's health findings about its own machine, which its stream reports to the cluster.
+
+use std::{sync::Arc, time::Duration};
+
+use bbb_disk::{Disk, DiskProblem};
+use bbb_scheduler::findings::WorkerFindings;
+use tokio::{sync::watch, time::sleep};
+
+const CHECK_DISK_EVERY: Duration = Duration::from_secs(1);
+
+/// Clones share their state.
+#[derive(Clone, Default)]
+pub(crate) struct Findings(watch::Sender<WorkerFindings>);
+
+impl Findings {
+    /// Sets the finding of this kind, or clears it.
+    pub(crate) fn report(&self, finding: &str, cause: Option<&String>) {
+        self.0.send_if_modified(|all| {
+            let before = match cause {
+                Some(cause) => all.insert(finding.to_owned(), cause.clone()),
+                None => all.remove(finding),
+            };
+            match (&before, cause) {
+                (None, Some(cause)) => tracing::warn!(finding, cause, "New health finding"),
+                (Some(_), None) => tracing::info!(finding, "Health finding cleared"),
+                _ => {}
+            }
+            before.as_ref() != cause
+        });
+    }
+
+    /// The current findings count as a change, because each stream begins without any.
+    pub(crate) fn changes(&self) -> watch::Receiver<WorkerFindings> {
+        let mut changes = self.0.subscribe();
+        changes.mark_changed();
+        changes
+    }
+
+    /// Reports on `disk` until the future is dropped.
+    pub(crate) async fn watch_disk(self, disk: Arc<Disk>) {
+        loop {
+            let disk = Arc::clone(&disk);
+            if let Ok(found) = bbb_sync::spawn_blocking(move || disk.findings()).await {
+                for problem in DiskProblem::ALL {
+                    self.report(problem.id(), found.get(&problem));
+                }
+            }
+            sleep(CHECK_DISK_EVERY).await;
+        }
+    }
+}
