@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_digest::InstanceName;
-use bbb_platform::{ADMITTED_BY, EXTERNAL};
 use bbb_store::{
     ActionCache, ActionResult, Cas, Error, Instances, Provenance, Result, Scoped, Stores,
     WithOffline,
@@ -138,27 +137,6 @@ impl Gate {
             stores.action_cache = Arc::new(WithOffline(stores.action_cache));
         }
         Ok(stores)
-    }
-
-    /// The properties that keep an action of `caller` on the workers that the policy allows for it.
-    pub fn routing(
-        &self,
-        caller: &Caller,
-        instance: &InstanceName,
-        names_pool: bool,
-    ) -> Vec<(&'static str, String)> {
-        let Some(identities) = self.0.authenticator.identities() else { return Vec::new() };
-        let policy = identities.policy();
-        let admitting = policy.work_rules().filter(|rule| {
-            rule.admits(instance.as_str(), caller.scope_name(instance))
-                && (names_pool || rule.admits_default_pool())
-        });
-        let is_external_only = caller.scope(instance).is_some_and(|scope| scope.is_external_only);
-        let rules = admitting.filter_map(|rule| Some((ADMITTED_BY, rule.restriction()?)));
-        rules
-            .chain(is_external_only.then_some(EXTERNAL))
-            .map(|(name, value)| (name, value.to_owned()))
-            .collect()
     }
 
     /// The removals of single results in `instance`. They are read-only unless `caller` is an administrator there.

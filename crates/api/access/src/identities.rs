@@ -5,8 +5,10 @@
 //! a request begins: one that expires or is revoked during a call does not end the call. Times are in Unix seconds.
 
 mod distrust;
+mod expiry;
 mod names;
 mod people;
+mod routing;
 mod seals;
 #[cfg(test)]
 mod tests;
@@ -133,6 +135,16 @@ impl Identities {
     /// Whether a rule grants `work`.
     pub fn admits_workers(&self) -> bool {
         self.policy().work_rules().next().is_some()
+    }
+
+    /// Grows after each change of the policy.
+    pub fn policy_version(&self) -> u64 {
+        self.policy_version.load(Ordering::Acquire)
+    }
+
+    /// Describes a rule that would restrict its credentials, if no earlier rule took them.
+    pub fn shadowed_restriction(&self) -> Option<String> {
+        self.policy().shadowed_restriction()
     }
 
     /// What is wrong with the policy file, while an earlier version stays in force.

@@ -73,6 +73,8 @@ pub struct Scope {
     pub shares: bool,
     /// Whether its actions run only on external workers.
     pub is_external_only: bool,
+    /// The pool that its actions require, whether they name it or not.
+    pub pool: Option<Arc<str>>,
     /// How long its results and assets are used.
     pub lifetime: Duration,
     /// Why a job has it although its branch is among the trusted ones.
@@ -173,7 +175,7 @@ impl fmt::Display for Identity {
             if let Some(rule) = self.work_rule().filter(|_| index == 0) {
                 writeln!(f, "  {rule}")?;
             }
-            if let Some(Scope { name, shares, reason, is_external_only, .. }) = &grant.scope {
+            if let Some(Scope { name, shares, reason, is_external_only, pool, .. }) = &grant.scope {
                 let shared = if *shares {
                     ", except those that a sandbox has made hermetically"
                 } else {
@@ -182,6 +184,9 @@ impl fmt::Display for Identity {
                 writeln!(f, "  Your results stay in the scope {name}{shared}.")?;
                 if *is_external_only {
                     writeln!(f, "  Your actions run only on external workers.")?;
+                }
+                if let Some(pool) = pool {
+                    writeln!(f, "  Your actions run only in the pool {pool}.")?;
                 }
                 if let Some(reason) = reason {
                     writeln!(f, "  You have a scope because {reason}.")?;

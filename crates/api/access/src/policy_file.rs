@@ -80,6 +80,7 @@ struct Rule {
     allowance: Allowance,
     shares: bool,
     is_external_only: bool,
+    pool: Option<Arc<str>>,
     work: Option<Arc<WorkRule>>,
 }
 
@@ -218,6 +219,7 @@ impl PolicyFile {
             name: name.into(),
             shares,
             is_external_only,
+            pool: rule.pool.clone(),
             lifetime: self.scope_lifetime,
             reason,
         }))

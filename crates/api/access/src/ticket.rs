@@ -1,7 +1,7 @@
 //! [`Ticket`]: an external worker's proof of a lease. A load balancer sends each call to any node, so the proof travels
 //! with the call. The node that holds the lease renews it until the lease ends.
 
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bbb_digest::{Digest, InstanceName};
@@ -14,6 +14,12 @@ use crate::{
     identity::Identity,
 };
 
+/// How far the clocks of two nodes may differ. Gossip has the same limit.
+const MAX_CLOCK_SKEW: Duration = Duration::from_mins(2);
+
+/// Marks the tickets of this process, which need no allowance for another clock.
+static THIS_ISSUER: LazyLock<u64> = LazyLock::new(rand::random);
+
 /// Opens the inputs of one action, and lets its worker store blobs in the action's instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ticket {
@@ -25,7 +31,7 @@ pub struct Ticket {
     pub action: Digest,
     /// The layers of its image.
     pub layers: Vec<BlobKey>,
-    /// In Unix seconds.
+    /// In Unix seconds, by this node's clock.
     pub expires: u64,
 }
 
@@ -56,6 +62,16 @@ struct EncodedTicket {
     layers: Vec<u8>,
     #[prost(uint64, tag = "7")]
     expires: u64,
+    #[prost(fixed64, tag = "8")]
+    issuer: u64,
+}
+
+impl EncodedTicket {
+    /// The latest time on this node's clock at which the issuer's clock can reach `expires`.
+    fn expires_here(&self) -> u64 {
+        let skew = if self.issuer == *THIS_ISSUER { Duration::ZERO } else { MAX_CLOCK_SKEW };
+        self.expires + skew.as_secs()
+    }
 }
 
 impl Ticket {
@@ -79,6 +95,7 @@ impl Ticket {
             size_bytes: self.action.size_bytes(),
             layers: self.layers.iter().flat_map(|layer| layer.0).collect(),
             expires: self.expires,
+            issuer: *THIS_ISSUER,
         };
         Some(URL_SAFE_NO_PAD.encode(identities.seal(
             Sealed::Ticket,
@@ -94,11 +111,23 @@ impl Ticket {
         let encoded = EncodedTicket::decode(&*plain).ok()?;
         let function = function_from_code(encoded.function)?;
         Some(Self {
+            expires: encoded.expires_here(),
             operation: u128::from_be_bytes(encoded.operation.try_into().ok()?),
             instance: encoded.instance.parse().ok()?,
             action: Digest::from_raw(function, &encoded.hash, encoded.size_bytes).ok()?,
             layers: encoded.layers.as_chunks().0.iter().copied().map(BlobKey).collect(),
-            expires: encoded.expires,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_ticket_of_another_node_gets_two_more_minutes() {
+        let ticket = |issuer| EncodedTicket { expires: 1000, issuer, ..EncodedTicket::default() };
+        assert_eq!(ticket(*THIS_ISSUER).expires_here(), 1000);
+        assert_eq!(ticket(!*THIS_ISSUER).expires_here(), 1120);
     }
 }

@@ -31,7 +31,7 @@ impl WorkRule {
     }
 
     /// Whether its workers may get an action that names no pool.
-    pub(crate) fn admits_default_pool(&self) -> bool {
+    pub fn admits_default_pool(&self) -> bool {
         self.pools.as_ref().is_none_or(|pools| pools.iter().any(|pool| is_default(pool)))
     }
 
@@ -59,7 +59,7 @@ impl WorkRule {
     }
 }
 
-fn is_default(pool: &str) -> bool {
+pub(crate) fn is_default(pool: &str) -> bool {
     pool.eq_ignore_ascii_case(DEFAULT_POOL)
 }
 

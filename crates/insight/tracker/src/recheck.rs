@@ -21,7 +21,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_platform::{ADMITTED_BY, EXTERNAL};
+use bbb_platform::{ADMITTED_BY, EXTERNAL, names::POOL};
 use bbb_reapi::{RequestMetadata, proto::reapi::ExecuteResponse};
 use bbb_rows::{ActionRow, RecheckRow, Recorder, Timestamp, Verdict};
 use bbb_scheduler::{
@@ -64,6 +64,9 @@ const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 pub trait Rerun: Send + Sync + 'static {
     /// `None` if the action is invalid, asks for the network or a device, or if a part of it is not stored.
     fn submission(&self, key: ActionKey) -> impl Future<Output = Option<Submission>> + Send;
+
+    /// Opens the action to the workers that the policy gives to clients without a scope.
+    fn route_without_scope(&self, submission: &mut Submission);
 }
 
 /// The results that wait for a check, and the count of each ending.
@@ -112,8 +115,8 @@ struct Candidate {
     /// A client's own plain run, which then is the first of the check.
     first: Option<Run>,
     registry_login: Option<Arc<RegistryLogin>>,
-    /// The properties by which the policy has routed the action to external workers.
-    routing: Platform,
+    /// The properties by which the policy has routed the action of a scope. `None` without a scope.
+    routing: Option<Platform>,
 }
 
 impl Rechecks {
@@ -144,11 +147,9 @@ impl Rechecks {
         let is_own = restrictions.scope.as_deref() == Some(&writer.scope)
             || writer.reused.as_ref().is_some_and(|reused| !reused.scope.is_empty());
         // The policy may keep the actions of a scope away from members, until a client without a scope has the same.
-        let may_be_confined = restrictions.scope.is_some()
-            && !writer.scope.is_empty()
-            && !writer.worker_identity.is_empty();
+        let is_of_scope = restrictions.scope.is_some() && !writer.scope.is_empty();
         if is_own
-            || may_be_confined
+            || is_of_scope && !writer.worker_identity.is_empty()
             || writer.had_network
             || self.checked.contains_key(&(instance.clone(), *action))
         {
@@ -169,7 +170,7 @@ impl Rechecks {
             cached,
             first: None,
             registry_login: None,
-            routing: Platform::default(),
+            routing: is_of_scope.then(Platform::default),
         });
         self.has_waiting.notify_one();
     }
@@ -266,8 +267,9 @@ impl Candidate {
         let key = key_of_check(&submission.key);
         let registry_login = submission.registry_login.clone();
         let routing = (submission.requirement.iter())
-            .filter(|pair| *pair == EXTERNAL || pair.0 == ADMITTED_BY);
+            .filter(|pair| *pair == EXTERNAL || [ADMITTED_BY, POOL].contains(&pair.0));
         let routing = Platform::default().with(routing);
+        let routing = (submission.key.restrictions.scope.is_some()).then_some(routing);
         Self {
             at: Instant::now(),
             key,
@@ -336,7 +338,7 @@ impl Candidate {
     ) -> Option<Run> {
         let mut avoids = avoids.to_vec();
         let (key, routing) = match layer_use {
-            LayerUse::Always => (self.original()?, Platform::default()),
+            LayerUse::Always => (self.original()?, Some(Platform::default())),
             _ => (self.key.clone(), self.routing.clone()),
         };
         while since.elapsed() <= MAX_WAIT {
@@ -346,11 +348,16 @@ impl Candidate {
                 continue;
             }
             let RequestMetadata { target, mnemonic, .. } = self.metadata.clone();
-            let submission = reruns.submission(key.clone()).await?;
+            let mut submission = reruns.submission(key.clone()).await?;
+            match &routing {
+                Some(routing) => {
+                    submission.requirement = submission.requirement.with(routing.iter());
+                }
+                None => reruns.route_without_scope(&mut submission),
+            }
             let submission = Submission {
                 mergeable: false,
                 layer_use,
-                requirement: submission.requirement.with(routing.iter()),
                 priority: if is_overdue { 0 } else { *PRIORITIES.end() },
                 description: Description { target, mnemonic, ..Description::default() }.into(),
                 avoids: avoids.clone(),

@@ -47,7 +47,10 @@ impl PolicyFile {
                 let is_as_confined = match (&scope, &grant.scope) {
                     (Ok(None), _) => true,
                     (Ok(Some(own)), Some(other)) => {
-                        own.name == other.name && (own.shares || !other.shares)
+                        own.name == other.name
+                            && (own.shares || !other.shares)
+                            && (other.is_external_only || !own.is_external_only)
+                            && (own.pool.is_none() || own.pool == other.pool)
                     }
                     _ => false,
                 };

@@ -103,6 +103,7 @@ struct RawRule {
     max_slots: Option<NonZeroU32>,
     highest_priority: Option<i32>,
     workers: Option<Spanned<String>>,
+    pool: Option<Spanned<String>>,
     scopes: Option<Spanned<Value>>,
     pools: Option<Spanned<Value>>,
 }
@@ -249,10 +250,12 @@ fn rule(
     }
     let instances = raw.instances.as_ref().map(instances).transpose()?;
     let instances = instances.unwrap_or_else(|| vec!["*".to_owned()]).into();
+    let is_external_only = work::is_external_only(raw, has_scope)?;
     Ok(Rule {
         line,
         work: work::rule(raw, &selector, rights, &instances)?.map(Arc::new),
-        is_external_only: work::is_external_only(raw, has_scope)?,
+        is_external_only,
+        pool: work::assigned_pool(raw, rights, is_external_only)?,
         selector,
         instances,
         rights,

@@ -3,12 +3,11 @@
 //! These are warnings and not errors, because some are meant, and because files of earlier releases must keep loading.
 
 mod exposure;
+mod shadowing;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
-
-use bbb_rows::InstanceSet;
 
 use super::{PolicyFile, Rule, Selector, Subject, pattern::Pattern, preset::Preset};
 use crate::{entries::check_token_name, rights::Rights};
@@ -35,7 +34,7 @@ impl PolicyFile {
     pub fn warnings(&self) -> Vec<PolicyWarning> {
         let mut found = Vec::new();
         for (index, rule) in self.rules.iter().enumerate() {
-            let mistakes = shadowing(rule, &self.rules[..index]).into_iter();
+            let mistakes = shadowing::of(rule, &self.rules[..index]).into_iter();
             let mistakes = mistakes.chain(never_matching(rule)).chain(exposure::of(self, rule));
             found.extend(mistakes.map(|mistake| (rule.line, mistake)));
         }
@@ -71,64 +70,6 @@ impl PolicyFile {
             }
         }
         found
-    }
-}
-
-/// Whether the `earlier` rules leave nothing to `rule`, or to one of its patterns.
-fn shadowing(rule: &Rule, earlier: &[Rule]) -> Option<Mistake> {
-    let fix = "The first rule that matches decides, so put the narrower rule first.";
-    // The last of the rules that together take all of `selector` in the rule's instances.
-    let taken_by = |selector: &Selector| {
-        let lines = rule.instances.iter().map(|instance| {
-            // As a name, a pattern of instances matches exactly the patterns that include it.
-            let covers = |it: &&Rule| {
-                it.selector.covers(selector)
-                    && it.instances.iter().any(|wide| InstanceSet::matches(wide, instance))
-            };
-            Some(earlier.iter().find(covers)?.line)
-        });
-        lines.collect::<Option<Vec<_>>>()?.into_iter().max()
-    };
-    if let Some(line) = taken_by(&rule.selector) {
-        let what =
-            format!("this rule never applies, because the rule at line {line} matches first");
-        return Some((what, fix));
-    }
-    let (Selector::Token(patterns) | Selector::Certificate(patterns)) = &rule.selector else {
-        return None;
-    };
-    let is_token = matches!(rule.selector, Selector::Token(_));
-    let selector_of = if is_token { Selector::Token } else { Selector::Certificate };
-    patterns.iter().find_map(|pattern| {
-        let line = taken_by(&selector_of(vec![pattern.clone()]))?;
-        let what = format!(
-            "this rule never applies to {:?}, because the rule at line {line} matches first",
-            pattern.text()
-        );
-        Some((what, fix))
-    })
-}
-
-impl Selector {
-    /// Whether it matches every credential that `other` matches.
-    fn covers(&self, other: &Self) -> bool {
-        let all = |wide: &[Pattern], narrow: &[Pattern]| {
-            !narrow.is_empty() && narrow.iter().all(|it| wide.iter().any(|wide| wide.covers(it)))
-        };
-        match (self, other) {
-            (Self::Anyone, _) => true,
-            (Self::Token(wide), Self::Token(narrow))
-            | (Self::Certificate(wide), Self::Certificate(narrow)) => all(wide, narrow),
-            (Self::Issuer { name, claims, .. }, Self::Issuer { name: same, claims: given, .. }) => {
-                let is_implied = |(claim, wide): &(String, Vec<Pattern>)| {
-                    // Every token has a subject.
-                    claim == "sub" && wide.iter().any(Pattern::is_any)
-                        || given.iter().any(|(it, narrow)| it == claim && all(wide, narrow))
-                };
-                name == same && claims.iter().all(is_implied)
-            }
-            _ => false,
-        }
     }
 }
 

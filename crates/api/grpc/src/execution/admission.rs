@@ -21,7 +21,7 @@ use tonic::Status;
 use super::{
     CacheStateSource, ExecutionSettings,
     dependencies::{ExpectedOutputs, RecentOutputs},
-    loaded::{ActionLookup, LoadedAction, read},
+    loaded::{ActionLookup, LoadedAction, read, route},
     message,
     platform_headers::{LoggedHeaders, PlatformHeaders},
     reuse::{Missed, Reuse, ReuseMode, layer_use},
@@ -96,7 +96,8 @@ impl Admission<'_> {
             ..submission.map_err(|invalid| invalid.into_status())?
         };
         cache.apply_to(&mut submission);
-        self.route(caller, &mut submission);
+        let scope = caller.scope(&submission.key.instance);
+        route(self.gate.authenticator().identities(), scope, &mut submission);
         let reusable = self.reusable(caller, &submission, &loaded, &options, &stores).await;
         if let Some((reuse, reusable)) = self.reuse.zip(reusable.as_ref().ok())
             && reuse.mode == ReuseMode::On
@@ -144,16 +145,6 @@ impl Admission<'_> {
         let removals = self.gate.removals(caller, &submission.key.instance);
         let removals = &removals.map_err(|_| NotReused::Unknown)?;
         Box::pin(reuse.find(Missed { submission, loaded, stores, removals })).await
-    }
-
-    /// Keeps the action on the workers that the policy allows for `caller`.
-    fn route(&self, caller: &Caller, submission: &mut Submission) {
-        let names_pool = submission.requirement.pools().next().is_some();
-        let routing = self.gate.routing(caller, &submission.key.instance, names_pool);
-        if !routing.is_empty() {
-            submission.requirement =
-                submission.requirement.with(routing.iter().map(|(name, value)| (*name, &**value)));
-        }
     }
 
     /// Parses the headers, and refuses them before the lookup of a cached result, which may lack what they ask for.

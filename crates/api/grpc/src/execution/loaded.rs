@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_access::{Identities, Scope};
 use bbb_digest::Digest;
 use bbb_platform::{Options, Resources};
 use bbb_reapi::{Action, Command, Invalid};
@@ -29,6 +30,7 @@ pub struct Reruns {
     instances: Arc<Instances>,
     settings: ExecutionSettings,
     cache: Arc<dyn CacheStateSource>,
+    identities: Option<Arc<Identities>>,
 }
 
 impl Reruns {
@@ -37,8 +39,9 @@ impl Reruns {
         instances: Arc<Instances>,
         settings: ExecutionSettings,
         cache: Arc<dyn CacheStateSource>,
+        identities: Option<Arc<Identities>>,
     ) -> Self {
-        Self { instances, settings, cache }
+        Self { instances, settings, cache, identities }
     }
 }
 
@@ -52,6 +55,28 @@ impl Rerun for Reruns {
         let mut submission = loaded.submission(key, &options, self.settings).ok()?;
         self.cache.cache_state().await.apply_to(&mut submission);
         submission.may_repeat.then_some(submission)
+    }
+
+    fn route_without_scope(&self, submission: &mut Submission) {
+        route(self.identities.as_ref(), None, submission);
+    }
+}
+
+/// Keeps the action on the workers that the policy allows for `scope`.
+pub(super) fn route(
+    identities: Option<&Arc<Identities>>,
+    scope: Option<&Scope>,
+    submission: &mut Submission,
+) {
+    let Some(identities) = identities else { return };
+    let names_pool = submission.requirement.pools().next().is_some();
+    let routing = identities.routing(scope, &submission.key.instance, names_pool);
+    if !routing.is_empty() {
+        submission.requirement =
+            submission.requirement.with(routing.iter().map(|(name, value)| (*name, &**value)));
+    }
+    if let Some(pool) = scope.and_then(|scope| scope.pool.as_deref()) {
+        pool.clone_into(&mut Arc::make_mut(&mut submission.description).pool);
     }
 }
 

@@ -5,7 +5,11 @@ use std::sync::Arc;
 use toml::{Spanned, Value};
 
 use super::{Located, RawRule, at, texts};
-use crate::{policy_file::Selector, rights::Rights, work_rule::WorkRule};
+use crate::{
+    policy_file::Selector,
+    rights::Rights,
+    work_rule::{WorkRule, is_default},
+};
 
 /// `None` for a rule without the right `work`.
 pub(super) fn rule(
@@ -51,6 +55,25 @@ pub(super) fn is_external_only(raw: &RawRule, has_scope: bool) -> Result<bool, L
         "external" => Err(at(workers, "workers = \"external\" needs a scope")),
         _ => Err(at(workers, "workers is \"external\" or \"any\"")),
     }
+}
+
+pub(super) fn assigned_pool(
+    raw: &RawRule,
+    rights: Rights,
+    is_external_only: bool,
+) -> Result<Option<Arc<str>>, Located> {
+    let Some(key) = &raw.pool else { return Ok(None) };
+    if rights.allow(Rights::WORK) {
+        return Err(at(key, "this key is for clients; that for workers is pools"));
+    }
+    // The pool is not in the action's digest, so its results need a scope. And rechecks repeat on
+    // any member what one member has run.
+    if !is_external_only {
+        return Err(at(key, "pool needs a scope and workers = \"external\""));
+    }
+    let name = bbb_platform::parse_pool(key.get_ref()).ok().filter(|name| !name.contains('*'));
+    let name = name.ok_or_else(|| at(key, "pool is the whole name of one pool"))?;
+    Ok((!is_default(&name)).then(|| name.into()))
 }
 
 fn list(key: &Spanned<Value>, has_patterns: bool) -> Result<Vec<String>, Located> {

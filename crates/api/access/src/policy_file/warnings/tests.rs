@@ -126,3 +126,28 @@ proptest! {
         prop_assert_eq!(wide.covers(&narrow), texts.iter().all(|text| wide.matches(text)));
     }
 }
+
+#[test]
+fn only_a_shadowed_rule_that_allows_less_is_a_shadowed_restriction() {
+    let found = |first: &str, second: &str| {
+        let text = format!("rule = [{{ token = 'a/*', {first} }},\n{{ token = 'a/b', {second} }}]");
+        PolicyFile::parse(text.as_bytes()).unwrap().shadowed_restriction()
+    };
+    let scoped = "rights = 'execute', scope = 's'";
+    let external = &format!("{scoped}, workers = 'external'");
+    for (wide, narrow) in [
+        ("rights = 'execute'", "rights = 'read'"),
+        ("rights = 'execute'", scoped),
+        ("rights = 'execute'", "rights = 'execute', max_slots = 2"),
+        (&format!("{scoped}, share = true"), scoped),
+        (scoped, external),
+        (external, &format!("{external}, pool = 'p'")),
+        ("rights = 'work'", "rights = 'work', scopes = 's*'"),
+        ("rights = 'work'", "rights = 'work', instances = 'x'"),
+        ("rights = 'work'", "rights = 'work', pools = 'p'"),
+    ] {
+        let cause = "line 2 of the policy: this rule never applies, because the rule at line 1 matches first";
+        assert_eq!(found(wide, narrow).as_deref(), Some(cause), "{narrow}");
+        assert_eq!([found(narrow, wide), found(narrow, narrow)], [None, None], "{narrow}");
+    }
+}
