@@ -296,6 +296,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="BbbFinding"}', value: 1}
 
+  - name: two nodes report one external worker with a full disk
+    interval: 1m
+    input_series:
+      - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
+      - {series: 'bbb_worker_findings{job="buildbuildbuild", instance="a", kind="disk_full"}', values: 1x40}
+      - {series: 'bbb_worker_findings{job="buildbuildbuild", instance="b", kind="disk_full"}', values: 1x40}
+      - {series: 'bbb_worker_findings{job="buildbuildbuild", instance="a", kind="worker_failing"}', values: 1x10 0x30}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="BbbWorkerFinding"}', value: 1}
+
   - name: actions wait for long
     interval: 1m
     input_series:

@@ -70,6 +70,13 @@ groups:
         annotations:
           summary: "Nodes with the finding {{ $labels.kind }}: {{ $value }}. `buildbuildbuild status` has its cause and remedy."
           runbook: docs/runbook.md#bbbfinding
+      - alert: BbbWorkerFinding
+        expr: max by (job, kind) (bbb_worker_findings) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Workers with the finding {{ $labels.kind }}: {{ $value }}. `buildbuildbuild status` names them."
+          runbook: docs/runbook.md#bbbworkerfinding
       - alert: BbbLongDrain
         expr: bbb_health{state="stopping"} == 1
         for: 30m

@@ -7,6 +7,7 @@ mod bucket;
 mod cold_tools;
 mod disk;
 mod findings;
+mod fleet;
 pub(crate) mod kinds;
 mod peers;
 mod policy;
@@ -16,10 +17,7 @@ mod workers;
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -36,9 +34,12 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub(crate) use self::{bucket::BUCKET_CHECK_DEADLINE, findings::Finding, peers::PeerSources};
+pub(crate) use self::{
+    bucket::BUCKET_CHECK_DEADLINE, findings::Finding, fleet::WORKER_KINDS, peers::PeerSources,
+};
 use self::{
     findings::Diagnosis,
+    fleet::Fleet,
     kinds::FindingKind,
     peers::PeerCheck,
     workers::{WorkerCheck, WorkerSample},
@@ -58,6 +59,7 @@ pub(crate) struct NodeHealth {
     view: Option<watch::Receiver<Arc<ClusterView>>>,
     /// This node's own findings, by the id of their kind.
     diagnoses: Arc<Mutex<BTreeMap<&'static str, Diagnosis>>>,
+    fleet: Arc<Mutex<Fleet>>,
     /// When the latest finished round of [`bucket::watch`] began. `None` without a bucket.
     bucket_round_began: Option<watch::Sender<Instant>>,
     identities: Option<Arc<Identities>>,
@@ -83,6 +85,7 @@ impl NodeHealth {
             name: settings.node_name.as_str().into(),
             view: peers.as_ref().map(|peers| peers.view.clone()),
             diagnoses: Arc::default(),
+            fleet: Arc::default(),
             bucket_round_began: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
             identities,
         };
@@ -92,18 +95,9 @@ impl NodeHealth {
             let watching = bucket::watch(bucket, this.clone());
             tasks.spawn_until_stop("bucket health", watching);
         }
-        let external_slots = Arc::new(AtomicU64::new(0));
-        if let Some(identities) = this.identities.clone() {
-            let counting = workers::count_external_slots(
-                work.clone(),
-                identities,
-                Arc::clone(&external_slots),
-            );
-            tasks.spawn_until_stop("external slots", counting);
-        }
         if peers.is_some() || this.identities.is_some() {
-            let watching = tools::watch(work, this.clone());
-            tasks.spawn_until_stop("tools health", watching);
+            let watching = fleet::watch(work, this.clone());
+            tasks.spawn_until_stop("fleet health", watching);
         }
         let cold_tools = Arc::clone(&cutoff.cold_tools);
         tasks.spawn_until_stop("cold tools health", cold_tools::watch(cold_tools, this.clone()));
@@ -117,7 +111,7 @@ impl NodeHealth {
         tasks.spawn("health", async move {
             while stop.until_requested(sleep(UPDATE_EVERY)).await.is_some() {
                 health.report(&kinds::NO_PEERS, peer_check.as_mut().and_then(PeerCheck::problem));
-                let slots = own_slots + external_slots.load(Ordering::Relaxed);
+                let slots = own_slots + lock(&health.fleet).external_slots;
                 health.check_workers(&mut workers, slots, telemetry.metrics.refusals());
             }
         });
@@ -134,13 +128,8 @@ impl NodeHealth {
         if let Some(NamespaceRefusal { cause, remedy }) = worker.namespace_refusal.clone() {
             self.set(&kinds::NO_SANDBOX, Some(Diagnosis { cause, remedy }));
         }
-        let mut trials = worker.bridge_trials.clone();
         let health = self.clone();
-        tasks.spawn_until_stop("bridge health", async move {
-            while trials.changed().await.is_ok() {
-                health.report(&kinds::SHARED_PORTS, trials.borrow().clone().and_then(Result::err));
-            }
-        });
+        watch_sandbox(worker, tasks, move |kind, cause| health.report(kind, cause));
     }
 
     fn set(&self, kind: &'static FindingKind, diagnosis: Option<Diagnosis>) {
@@ -186,10 +175,20 @@ impl NodeHealth {
         }
     }
 
-    /// The findings of all members, the most important first.
+    /// The findings of all members and workers, the most important first.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         self.health.ask();
-        findings::merge(&self.name, |kind| self.diagnosis(kind), self.view().as_deref())
+        findings::merge(
+            &self.name,
+            |kind| self.diagnosis(kind),
+            self.view().as_deref(),
+            &lock(&self.fleet),
+        )
+    }
+
+    /// How many workers have a finding, as the scheduler knows it.
+    pub(crate) fn workers_with(&self, kind: &FindingKind) -> usize {
+        lock(&self.fleet).workers_with(kind)
     }
 
     /// Whether this node itself has a finding.
@@ -238,4 +237,18 @@ impl NodeHealth {
             self.report(&kinds::NO_WORKER, None);
         }
     }
+}
+
+/// Calls `report` with the findings that a member's sandbox and an external worker's have in common.
+pub(crate) fn watch_sandbox(
+    worker: &WorkerCapabilities,
+    tasks: &TaskGroup,
+    report: impl Fn(&'static FindingKind, Option<String>) + Send + 'static,
+) {
+    let mut trials = worker.bridge_trials.clone();
+    tasks.spawn_until_stop("bridge health", async move {
+        while trials.changed().await.is_ok() {
+            report(&kinds::SHARED_PORTS, trials.borrow().clone().and_then(Result::err));
+        }
+    });
 }

@@ -1,23 +1,14 @@
 //! Findings about the disk: failed writes, a lack of space even while nothing is written, eviction of new entries, and deletions.
 
-use std::{collections::VecDeque, path::Path, sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use bbb_disk::{Disk, DiskHealth, DiskStats};
-use rustix::fs::StatVfsMountFlags;
+use bbb_disk::{Disk, DiskProblem, DiskStats};
 use tokio::time::{Instant, sleep};
 
 use super::{NodeHealth, kinds};
 use crate::flags::{format_bytes, format_duration};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
-
-/// With fewer free bytes, writes succeed only if the store evicts.
-const EXHAUSTED_BYTES: u64 = 1 << 20;
-/// A file system is full if even an empty store would leave fewer bytes free.
-const USABLE_BYTES: u64 = 16 << 20;
-/// A file system is nearly full below this share of `--cache_size`, or below [`MAX_MARGIN_BYTES`] if that is less.
-const MARGIN_SHARE: u64 = 50;
-const MAX_MARGIN_BYTES: u64 = 1 << 30;
 
 /// Builds read their outputs minutes after they write them. A cache that evicts sooner than this fails builds.
 const MIN_RETENTION: Duration = Duration::from_mins(15);
@@ -27,80 +18,20 @@ pub(super) async fn watch(disk: Arc<Disk>, has_bucket: bool, health: NodeHealth)
     let mut retention = RetentionCheck::default();
     loop {
         let sampled = Arc::clone(&disk);
-        let sample = move || (sampled.health(), FreeSpace::of(sampled.dir()), sampled.stats());
-        if let Ok((state, space, stats)) = bbb_sync::spawn_blocking(sample).await {
-            let found = problem(state, space, &stats, disk.dir());
-            // The new finding comes first, so that the node is not `ok` between two of them.
-            if let Some((kind, cause)) = &found {
-                health.report(kind, Some(cause.clone()));
-            }
-            for kind in [&kinds::DISK_FAILING, &kinds::DISK_FULL, &kinds::DISK_NEARLY_FULL] {
-                if found.as_ref().is_none_or(|(found, _)| *found != kind) {
-                    health.report(kind, None);
+        let sample = move || (sampled.findings(), sampled.stats());
+        if let Ok((found, stats)) = bbb_sync::spawn_blocking(sample).await {
+            // A new finding comes first, so that the node is not `ok` between two of them.
+            for problem in found.keys().chain(&DiskProblem::ALL) {
+                if let Some(kind) = kinds::by_id(problem.id()) {
+                    health.report(kind, found.get(problem).cloned());
                 }
             }
             if !has_bucket {
                 health.report(&kinds::CACHE_TOO_SMALL, retention.problem(Instant::now(), &stats));
             }
         }
-        let deletion = disk.recent_deletion().map(|entries| {
-            let folder = disk.dir().display();
-            format!("files or folders of {folder} were deleted; cache entries lost: {entries}")
-        });
-        health.report(&kinds::FILES_DELETED, deletion);
         sleep(SAMPLE_EVERY).await;
     }
-}
-
-/// What `statvfs` says.
-#[derive(Clone, Copy)]
-struct FreeSpace {
-    /// Zero if the file system has run out of inodes.
-    free_bytes: u64,
-    is_read_only: bool,
-}
-
-impl FreeSpace {
-    /// `None` if the file system does not answer, or reports no sizes.
-    fn of(folder: &Path) -> Option<Self> {
-        let stat = rustix::fs::statvfs(folder).ok().filter(|stat| stat.f_blocks > 0)?;
-        let has_inodes = stat.f_files == 0 || stat.f_favail > 0;
-        Some(Self {
-            free_bytes: if has_inodes { stat.f_bavail.saturating_mul(stat.f_frsize) } else { 0 },
-            is_read_only: stat.f_flag.contains(StatVfsMountFlags::RDONLY),
-        })
-    }
-}
-
-/// A store that can evict still takes writes on a file system without free space. It must stay in service, because
-/// a `--cache_size` that is too large fills the disks of all nodes alike.
-fn problem(
-    state: DiskHealth,
-    space: Option<FreeSpace>,
-    stats: &DiskStats,
-    folder: &Path,
-) -> Option<(&'static kinds::FindingKind, String)> {
-    let FreeSpace { free_bytes, is_read_only } = match state {
-        DiskHealth::Failing(cause) => return Some((&kinds::DISK_FAILING, cause)),
-        DiskHealth::Full(cause) => return Some((&kinds::DISK_FULL, cause)),
-        DiskHealth::Healthy => space?,
-    };
-    let file_system = format!("the file system of {}", folder.display());
-    if is_read_only {
-        return Some((&kinds::DISK_FAILING, format!("{file_system} has become read-only")));
-    }
-    let free = format_bytes(free_bytes);
-    if free_bytes < EXHAUSTED_BYTES && stats.is_complete && stats.taken_bytes < USABLE_BYTES {
-        let cause = format!("{file_system} has {free} free, and the cache has too little to evict");
-        return Some((&kinds::DISK_FULL, cause));
-    }
-    let margin_bytes = (stats.limit_bytes / MARGIN_SHARE).clamp(EXHAUSTED_BYTES, MAX_MARGIN_BYTES);
-    (free_bytes < margin_bytes).then(|| {
-        (
-            &kinds::DISK_NEARLY_FULL,
-            format!("{file_system} has {free} free, so large outputs can fail"),
-        )
-    })
 }
 
 /// Finds out whether the store evicts entries within [`MIN_RETENTION`] of their write. It has done so if, since some
@@ -149,17 +80,8 @@ mod tests {
 
     #[test]
     fn only_a_disk_that_cannot_take_writes_leaves_the_service() {
-        let found = |free_bytes, is_read_only, taken_bytes| {
-            let space = Some(FreeSpace { free_bytes, is_read_only });
-            let found =
-                problem(DiskHealth::Healthy, space, &stats(taken_bytes, 0), Path::new("/c"));
-            found.map(|(kind, _)| (kind.id, kind.state.is_ready()))
-        };
-        assert_eq!(found(GIB, false, 0), None);
-        assert_eq!(found(100 << 20, false, 0), Some(("disk_nearly_full", true)));
-        assert_eq!(found(0, false, GIB), Some(("disk_nearly_full", true)));
-        assert_eq!(found(0, false, 4096), Some(("disk_full", false)));
-        assert_eq!(found(GIB, true, GIB), Some(("disk_failing", false)));
+        let is_ready = DiskProblem::ALL.map(|it| kinds::by_id(it.id()).unwrap().state.is_ready());
+        assert_eq!(is_ready, [false, false, true, true]);
     }
 
     /// For each minute, whether the cache counts as too small.

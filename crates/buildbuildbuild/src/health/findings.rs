@@ -1,11 +1,14 @@
-//! The list of findings that operators see: this node's own, and those that other members advertise.
+//! The list of findings that operators see: this node's own, those that other members advertise, and those of workers.
 
 use bbb_membership::{ClusterView, Load};
 
-use super::kinds::{self, FindingKind};
+use super::{
+    fleet::Fleet,
+    kinds::{self, FindingKind},
+};
 
 /// How many nodes a title names.
-const MAX_NAMED: usize = 3;
+pub(super) const MAX_NAMED: usize = 3;
 
 /// What this node knows about a problem of its own.
 #[derive(Clone, Debug)]
@@ -18,9 +21,9 @@ pub(super) struct Diagnosis {
 #[derive(Debug)]
 pub(crate) struct Finding {
     pub(crate) kind: &'static FindingKind,
-    /// The names of the nodes that report it.
+    /// The names of the nodes and external workers that have it.
     pub(crate) nodes: Vec<String>,
-    /// What this node has observed. Other nodes advertise only the kind.
+    /// What this node or the scheduler has observed. Other nodes advertise only the kind.
     pub(crate) cause: Option<String>,
     /// The remedy for that cause, or else the one of the kind.
     pub(crate) remedy: String,
@@ -68,6 +71,7 @@ pub(super) fn merge(
     name: &str,
     own: impl Fn(&FindingKind) -> Option<Diagnosis>,
     view: Option<&ClusterView>,
+    fleet: &Fleet,
 ) -> Vec<Finding> {
     let findings = kinds::ALL.iter().map(|&kind| {
         let (cause, remedy) = match own(kind) {
@@ -78,7 +82,9 @@ pub(super) fn merge(
         let others = view.into_iter().flat_map(ClusterView::others);
         let others = others.filter(|member| advertises(&member.properties.load, kind));
         nodes.extend(others.map(|member| member.id.name.to_string()));
-        Finding { kind, nodes, cause, remedy }
+        let mut finding = Finding { kind, nodes, cause, remedy };
+        fleet.add_to(&mut finding);
+        finding
     });
     let mut findings: Vec<_> = findings.filter(|finding| !finding.nodes.is_empty()).collect();
     // Without any worker, the properties of the refused actions do not matter.

@@ -4,6 +4,7 @@
 //! a row to `docs/runbook.md`. The log, `status`, `/healthz`, the pages, the metrics, the alerts and `doctor` then show it.
 
 use bbb_port::HealthState;
+use bbb_scheduler::findings;
 
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +34,7 @@ pub(crate) struct FindingKind {
     /// What `/healthz` says. Only the states of a node's own disk take the node out of service.
     pub(crate) state: HealthState,
     pub(crate) severity: Severity,
-    /// `{nodes}` stands for the names of the nodes that report it.
+    /// `{nodes}` stands for the names of the nodes and external workers that have it.
     pub(super) title: &'static str,
     pub(crate) remedy: &'static str,
 }
@@ -55,16 +56,26 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &BUCKET_VERSIONING,
     &TOOLS_DIFFER,
     &WORKER_OUT,
+    &WORKER_FAILING,
+    &DEFAULT_IMAGE_DIFFERS,
+    &DUPLICATE_WORKER,
+    &TOKEN_EXPIRING,
     &COLD_TOOL,
     &WRONG_REUSE,
     &RECORDS_DELETED,
     &FILES_DELETED,
     &POLICY_REFUSED,
     &POLICIES_DIFFER,
+    &RULE_SHADOWED,
     &NO_SANDBOX,
     &SHARED_PORTS,
     &MIXED_ARCHITECTURES,
 ];
+
+/// The kind with this id, unless only a later release knows it.
+pub(super) fn by_id(id: &str) -> Option<&'static FindingKind> {
+    ALL.iter().copied().find(|kind| kind.id == id)
+}
 
 pub(crate) const DISK_FAILING: FindingKind = FindingKind {
     bit: 1 << 0,
@@ -198,7 +209,43 @@ pub(crate) const WORKER_OUT: FindingKind = FindingKind {
     state: HealthState::Degraded("worker out"),
     severity: Severity::Warning,
     title: "The scheduler has taken out a worker that fails, or is slow at, known good actions",
-    remedy: "The first page names it. Check its tools, disk and network; it comes back by itself once it passes.",
+    remedy: "Check its tools, disk and network; it comes back by itself once it passes.",
+};
+
+pub(crate) const WORKER_FAILING: FindingKind = FindingKind {
+    bit: 1 << 32,
+    id: findings::WORKER_FAILING,
+    state: HealthState::Degraded("worker failing"),
+    severity: Severity::Warning,
+    title: "Actions keep ending with faults on {nodes}",
+    remedy: "Other workers take them over, if there are any. The worker's log has each fault.",
+};
+
+pub(crate) const DEFAULT_IMAGE_DIFFERS: FindingKind = FindingKind {
+    bit: 1 << 33,
+    id: findings::DEFAULT_IMAGE_DIFFERS,
+    state: HealthState::Degraded("default image differs"),
+    severity: Severity::Warning,
+    title: "Actions that name no image cannot run on {nodes}",
+    remedy: "Give external workers the same --default_image as the nodes.",
+};
+
+pub(crate) const DUPLICATE_WORKER: FindingKind = FindingKind {
+    bit: 1 << 34,
+    id: findings::DUPLICATE_WORKER,
+    state: HealthState::Degraded("duplicate worker"),
+    severity: Severity::Warning,
+    title: "More than one worker is called {nodes}",
+    remedy: "Give each worker its own --node_name.",
+};
+
+pub(crate) const TOKEN_EXPIRING: FindingKind = FindingKind {
+    bit: 1 << 35,
+    id: findings::TOKEN_EXPIRING,
+    state: HealthState::Degraded("token expiring"),
+    severity: Severity::Warning,
+    title: "A token in use will soon expire, which stops {nodes}",
+    remedy: "Create another token with the same name, and restart the workers with it.",
 };
 
 pub(crate) const COLD_TOOL: FindingKind = FindingKind {
@@ -253,6 +300,15 @@ pub(crate) const POLICIES_DIFFER: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "Not all nodes have the same policy, so a client's rights depend on the node that it reaches",
     remedy: "Give every node the same file with --policy, also the workers.",
+};
+
+pub(crate) const RULE_SHADOWED: FindingKind = FindingKind {
+    bit: 1 << 36,
+    id: "rule_shadowed",
+    state: HealthState::Degraded("rule shadowed"),
+    severity: Severity::Critical,
+    title: "A restriction in the policy has no effect, because an earlier rule allows more",
+    remedy: "The first rule that matches decides. Move the narrower rule up, or delete one of the two.",
 };
 
 pub(crate) const NO_SANDBOX: FindingKind = FindingKind {

@@ -1,4 +1,4 @@
-//! Reports a policy file that this node has refused, and members whose policies differ.
+//! Reports a policy file that this node has refused, a restriction without effect, and members whose policies differ.
 
 use std::time::Duration;
 
@@ -18,11 +18,17 @@ pub(super) const NO_POLICY: u64 = 0;
 /// Reports until the future is dropped.
 pub(super) async fn watch(health: NodeHealth) {
     let mut agreed_at = Instant::now();
+    let mut checked_version = None;
     loop {
         sleep(CHECK_EVERY).await;
         let refusal = health.identities.as_ref().and_then(|it| it.policy_refusal());
         health
             .report(&kinds::POLICY_REFUSED, refusal.map(|why| format!("this node reports: {why}")));
+        let version = health.identities.as_ref().map(|it| it.policy_version());
+        if std::mem::replace(&mut checked_version, version) != version {
+            let shadowed = health.identities.as_ref().and_then(|it| it.shadowed_restriction());
+            health.report(&kinds::RULE_SHADOWED, shadowed);
+        }
         let Some(view) = health.view() else { continue };
         let staying = view.members().iter().filter(|member| !member.properties.is_leaving);
         let cause = difference(staying.map(|it| (&*it.id.name, it.properties.load.policy)));

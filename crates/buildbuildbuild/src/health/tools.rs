@@ -1,43 +1,18 @@
-//! Finds workers that get the same actions but have different tools or architectures, and those that the scheduler has taken out.
-//! Only the scheduling node knows them all.
+//! Finds workers that get the same actions but have different tools or architectures.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use bbb_platform::{
     ADMITTED_BY, EXTERNAL, UNIQUE_EXEC_ROOT, counted,
     names::{ANY_IMAGE, ARCH, DEVICE, IMAGE, ISA, OS_FAMILY, USE_ENTRYPOINT},
 };
 use bbb_scheduler::WorkerOffer;
-use tokio::time::sleep;
-
-use super::{NodeHealth, kinds};
-use crate::work::Work;
-
-const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// How many different tools the cause names.
 const MAX_NAMED: usize = 4;
 
-/// Reports on the workers until the future is dropped.
-pub(super) async fn watch(work: Work, health: NodeHealth) {
-    loop {
-        sleep(CHECK_EVERY).await;
-        let workers = work.scheduled_here().await.unwrap_or_default().workers;
-        let active = workers.iter().filter(|worker| !worker.draining).map(|worker| &worker.offer);
-        health.report(&kinds::TOOLS_DIFFER, difference(active.clone()));
-        health.report(&kinds::MIXED_ARCHITECTURES, mixed_architectures(active));
-        let out = workers
-            .iter()
-            .filter_map(|it| Some(format!("{}: {}", it.offer.name, it.trouble.as_ref()?)));
-        health.report(
-            &kinds::WORKER_OUT,
-            out.take(MAX_NAMED).reduce(|all, one| format!("{all}; {one}")),
-        );
-    }
-}
-
 /// Describes the first group of workers with the same `--platform` whose tools differ.
-fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> Option<String> {
+pub(super) fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> Option<String> {
     let mut pools = BTreeMap::<Vec<_>, BTreeMap<&str, Vec<&str>>>::new();
     for offer in offers.filter(|offer| !offer.tools.is_empty()) {
         // Workers that differ only in these still get the same actions.
@@ -62,7 +37,9 @@ fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> Option<Strin
 }
 
 /// Describes the first two workers that can get the same action and have different architectures.
-fn mixed_architectures<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> Option<String> {
+pub(super) fn mixed_architectures<'a>(
+    offers: impl Iterator<Item = &'a WorkerOffer>,
+) -> Option<String> {
     let mut first_of_pool = BTreeMap::new();
     for offer @ WorkerOffer { platform, name, .. } in offers {
         let value = |wanted| {

@@ -1,18 +1,10 @@
 //! Finds out whether actions fail for lack of a worker. A cluster that is used only as a cache has no such finding.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
-use bbb_access::Identities;
-use bbb_scheduler::is_external;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::{flags::format_duration, work::Work};
+use crate::flags::format_duration;
 
 /// How long a refused action counts, unless a worker joins.
 const REFUSAL_COUNTS_FOR: Duration = Duration::from_mins(10);
@@ -20,27 +12,6 @@ const REFUSAL_COUNTS_FOR: Duration = Duration::from_mins(10);
 const RESTART_WITHIN: Duration = Duration::from_secs(30);
 /// After this long without workers and without refused actions, the cluster counts as a cache.
 const LOSS_COUNTS_FOR: Duration = Duration::from_hours(1);
-
-/// How often the scheduler is asked for its external workers, which are not in the cluster's view.
-const COUNT_EVERY: Duration = Duration::from_secs(5);
-
-/// Keeps `slots` at those of the external workers until the future is dropped.
-pub(super) async fn count_external_slots(
-    work: Work,
-    identities: Arc<Identities>,
-    slots: Arc<AtomicU64>,
-) {
-    loop {
-        sleep(COUNT_EVERY).await;
-        if !identities.admits_workers() {
-            slots.store(0, Ordering::Relaxed);
-        } else if let Ok(snapshot) = work.dispatch().snapshot().await {
-            let external =
-                snapshot.workers.iter().filter(|it| is_external(&it.offer.name) && !it.draining);
-            slots.store(external.map(|it| u64::from(it.offer.slots)).sum(), Ordering::Relaxed);
-        }
-    }
-}
 
 /// The cluster at one moment.
 #[derive(Clone, Copy, Debug, Default)]

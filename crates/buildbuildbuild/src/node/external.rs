@@ -17,8 +17,11 @@ use super::{
     worker::{Connection, start_executor},
 };
 use crate::{
-    flags::Settings, groups::Groups, memory::MemorySplit, open_files, process, service_manager,
-    summary,
+    flags::Settings,
+    groups::Groups,
+    health::{self, kinds::FindingKind},
+    memory::MemorySplit,
+    open_files, process, service_manager, summary,
 };
 
 /// Runs an external worker until a signal ends it.
@@ -44,6 +47,11 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
     print_summary(&summary::of_external_worker(&settings, &url, &worker.capabilities));
+    let for_findings = link.clone();
+    let report = move |kind: &FindingKind, cause: Option<String>| {
+        for_findings.report(kind.id, cause.as_ref())
+    };
+    health::watch_sandbox(&worker.capabilities, &groups.services, report);
     process::spawn_memory_release(&groups.services);
     service_manager::ready(None, &groups.services);
     let outcome = tokio::select! {
@@ -62,7 +70,9 @@ pub(crate) async fn check_external(
     settings: &Settings,
     server: WorkerServer,
 ) -> anyhow::Result<String> {
-    ExternalWorker::new(server)?.check(offer(settings)?).await
+    let mut offer = offer(settings)?;
+    offer.tools = settings.images.default.clone().unwrap_or(offer.tools);
+    ExternalWorker::new(server)?.check(offer).await
 }
 
 /// The image of one task, from the node that holds its lease.

@@ -148,6 +148,7 @@ fn start_tracking(
         Arc::clone(&instances),
         services::execution_settings(settings, work, data.identities.as_ref()),
         Arc::clone(&data.cutoff) as _,
+        data.identities.clone(),
     );
     let cold_tools = Arc::clone(&data.cutoff.cold_tools);
     let withdraw = move |writer: &_, row: &_| cold_tools.add(writer, row);

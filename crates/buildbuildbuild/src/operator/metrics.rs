@@ -17,7 +17,10 @@ pub(super) use work::requirements;
 pub(crate) use worker::WorkerMetrics;
 
 use super::NodeState;
-use crate::{health::kinds, open_files, process};
+use crate::{
+    health::{WORKER_KINDS, kinds},
+    open_files, process,
+};
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
     let own = node.work.own().await;
@@ -56,6 +59,12 @@ fn health(scrape: &mut Scrape, node: &NodeState) {
         kinds::ALL
             .iter()
             .map(|kind| ([kind.id, kind.severity.name()], f64::from(node.health.has(kind)))),
+    );
+    scrape.gauges(
+        "bbb_worker_findings",
+        "Workers with each finding, as the scheduler knows them. The same on all nodes.",
+        ["kind"],
+        WORKER_KINDS.iter().map(|kind| ([kind.id], node.health.workers_with(kind) as f64)),
     );
     let members = node.view().map_or(1, |view| view.members().len());
     scrape.gauge(

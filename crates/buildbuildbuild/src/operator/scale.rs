@@ -87,6 +87,7 @@ mod tests {
             busy,
             draining,
             trouble: None,
+            findings: Default::default(),
         };
         let queue = |queued, executing, wanted_slots| PoolState {
             requirement: gpu.clone(),

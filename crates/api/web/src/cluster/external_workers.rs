@@ -10,7 +10,12 @@ use bbb_tracker::LiveAction;
 use maud::html;
 use serde::Serialize;
 
-use crate::{live, urls};
+use super::notices::first_finding;
+use crate::{
+    live,
+    site::{Finding, Notice},
+    urls,
+};
 
 /// An attached external worker.
 #[derive(Serialize)]
@@ -30,11 +35,13 @@ pub(super) struct ExternalWorker {
 #[derive(Serialize)]
 pub(super) struct WorkerView {
     pub(super) worker: ExternalWorker,
+    #[serde(skip)]
+    pub(super) findings: Vec<Finding>,
     pub(super) actions: Vec<LiveAction>,
 }
 
 impl From<&WorkerState> for ExternalWorker {
-    fn from(WorkerState { offer, busy, draining, trouble }: &WorkerState) -> Self {
+    fn from(WorkerState { offer, busy, draining, trouble, .. }: &WorkerState) -> Self {
         Self {
             name: offer.name.clone(),
             slots: offer.slots,
@@ -52,16 +59,18 @@ impl From<&WorkerState> for ExternalWorker {
 }
 
 impl ExternalWorker {
-    fn state(&self) -> (Tone, &'static str) {
-        match (&self.trouble, self.draining) {
+    fn state(&self, findings: &[Finding]) -> (Tone, String) {
+        let (tone, label) = match (&self.trouble, self.draining) {
             (_, true) => (Tone::Neutral, "Leaving"),
             (Some(_), _) => (Tone::Warn, "Taken out"),
             (None, _) => (Tone::Good, "Attached"),
-        }
+        };
+        let finding = first_finding(&self.name, findings).filter(|_| tone == Tone::Good);
+        finding.unwrap_or_else(|| (tone, label.to_owned()))
     }
 }
 
-pub(super) fn table(workers: &[ExternalWorker]) -> Table {
+pub(super) fn table(workers: &[ExternalWorker], findings: &[Finding]) -> Table {
     let columns = [
         Column::main("Worker"),
         Column::text("System").wide_only(),
@@ -70,9 +79,9 @@ pub(super) fn table(workers: &[ExternalWorker]) -> Table {
     ];
     let mut table = Table::new("External workers", columns);
     for worker in workers {
-        let (tone, label) = worker.state();
+        let (tone, label) = worker.state(findings);
         let name = html! {
-            (status_icon(tone, label)) a href=(urls::node(&worker.name)) { (worker.name) }
+            (status_icon(tone, &label)) a href=(urls::node(&worker.name)) { (worker.name) }
             @if tone != Tone::Good { span.sub { (label) } }
         };
         let system = ["OSFamily", "Arch"]
@@ -84,8 +93,8 @@ pub(super) fn table(workers: &[ExternalWorker]) -> Table {
     table
 }
 
-pub(super) fn draw(WorkerView { worker, actions }: &WorkerView) -> Page {
-    let (tone, label) = worker.state();
+pub(super) fn draw(WorkerView { worker, findings, actions }: &WorkerView) -> Page {
+    let (tone, label) = worker.state(findings);
     let platform =
         html! { @for (name, value) in &worker.platform { div.mono { (name) "=" (value) } } };
     let details = KeyValues::new()
@@ -93,8 +102,9 @@ pub(super) fn draw(WorkerView { worker, actions }: &WorkerView) -> Page {
         .row("Trouble", worker.trouble.as_deref().unwrap_or_default());
     Page::new(Nav::Cluster, &worker.name)
         .crumb("Nodes", &Url::new("/nodes"))
-        .meta(status(tone, label))
+        .meta(status(tone, &label))
         .meta("External worker")
+        .body(html! { div.stack { @for finding in findings { (Notice::from(finding)) } } })
         .body(Figures::new().figure(
             "Busy slots",
             worker.busy_slots,

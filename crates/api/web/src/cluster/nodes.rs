@@ -48,7 +48,7 @@ pub(super) async fn list(visit: Visit) -> Answer {
             .body(table(&state.nodes, &state.findings))
             .body(html! {
                 @if !state.external_workers.is_empty() {
-                    (section("External workers", external_workers::table(&state.external_workers)))
+                    (section("External workers", external_workers::table(&state.external_workers, &state.findings)))
                 }
             })
     })
@@ -56,13 +56,16 @@ pub(super) async fn list(visit: Visit) -> Answer {
 
 pub(super) async fn page(visit: Visit) -> Answer {
     let name = visit.param("name");
-    let ClusterState { nodes, external_workers, findings, .. } =
+    let ClusterState { nodes, external_workers, mut findings, .. } =
         ClusterState::read(&visit.site).await;
+    findings.retain(|finding| finding.nodes.iter().any(|it| it == name));
     let is_here = |state: &OperationState| matches!(&state.stage, Stage::Executing { worker, .. } if **worker == *name);
     let actions = async { live::search(&visit.site, is_here, live::MAX_SEARCHED).await.actions };
     if let Some(worker) = external_workers.into_iter().find(|worker| worker.name == name) {
-        return visit
-            .answer(&WorkerView { worker, actions: actions.await }, external_workers::draw);
+        return visit.answer(
+            &WorkerView { worker, findings, actions: actions.await },
+            external_workers::draw,
+        );
     }
     let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(|| {
         let detail =

@@ -37,16 +37,16 @@ const fn tone(finding: &Finding) -> Tone {
     if finding.is_critical { Tone::Bad } else { Tone::Warn }
 }
 
-/// The findings that any of `nodes` reports, and their faults of the bucket.
+impl From<&Finding> for Notice {
+    fn from(finding: &Finding) -> Self {
+        let Finding { kind, title, detail, .. } = finding;
+        Self { kind, tone: tone(finding), title: title.clone(), detail: detail.clone() }
+    }
+}
+
+/// The `findings`, and the faults of the bucket on `nodes`.
 pub(super) fn of_nodes(nodes: &[Node], findings: &[Finding]) -> Vec<Notice> {
-    let is_reported =
-        |finding: &&Finding| nodes.iter().any(|node| finding.nodes.contains(&node.name));
-    let findings = findings.iter().filter(is_reported).map(|finding| Notice {
-        kind: finding.kind,
-        tone: tone(finding),
-        title: finding.title.clone(),
-        detail: finding.detail.clone(),
-    });
+    let findings = findings.iter().map(Notice::from);
     let faults = format::count(nodes.iter().map(|node| node.bucket_faults).sum());
     let bucket = affected_names(nodes, |node| node.bucket_faults >= MIN_BUCKET_FAULTS).map(|names| Notice {
         kind: "bucket_faults",
@@ -125,11 +125,17 @@ fn affected_names(nodes: &[Node], is_affected: fn(&Node) -> bool) -> Option<Stri
     }
 }
 
+/// The first finding of a node or an external worker, in a few words.
+pub(super) fn first_finding(name: &String, findings: &[Finding]) -> Option<(Tone, String)> {
+    let finding = findings.iter().find(|finding| finding.nodes.contains(name))?;
+    let (initial, rest) = finding.label.split_at_checked(1)?;
+    Some((tone(finding), initial.to_uppercase() + rest))
+}
+
 /// The status of a node in a few words: its first finding, or else whether it is healthy.
 pub(super) fn health(node: &Node, findings: &[Finding]) -> (Tone, String) {
-    if let Some(finding) = findings.iter().find(|finding| finding.nodes.contains(&node.name)) {
-        let (initial, rest) = finding.label.split_at_checked(1).unwrap_or_default();
-        return (tone(finding), initial.to_uppercase() + rest);
+    if let Some(finding) = first_finding(&node.name, findings) {
+        return finding;
     }
     let (tone, label) = match node {
         Node { bucket_faults: MIN_BUCKET_FAULTS.., .. } => (Tone::Warn, "Bucket requests fail"),

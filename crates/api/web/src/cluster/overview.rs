@@ -122,7 +122,7 @@ fn draw(view: &OverviewView) -> Page {
         }
         (section_with("Nodes", html! { a href="/nodes" { "All nodes" } }, nodes))
         @if !workers.is_empty() {
-            (section_with("External workers", html! { a href="/nodes" { "All workers" } }, external_workers::table(workers)))
+            (section_with("External workers", html! { a href="/nodes" { "All workers" } }, external_workers::table(workers, &state.findings)))
         }
         div.stack #setup {
             @if !is_new { details { summary { "Connect a build" } div.stack { (first_build(view)) } } }

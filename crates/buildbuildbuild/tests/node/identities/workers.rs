@@ -2,6 +2,8 @@
 //! has Bazel, TLS and load balancers.
 
 mod breaks;
+mod findings;
+mod pull_requests;
 mod rights;
 
 use std::{
@@ -61,10 +63,15 @@ struct Worker {
 
 impl Worker {
     fn spawn(address: &str, token: &str, flags: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        Self::spawn_in(tempfile::tempdir().unwrap(), address, token, flags)
+    }
+
+    fn spawn_in(folder: TempDir, address: &str, token: &str, flags: &[&str]) -> Self {
         let child = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
             .env_clear()
             .env("BBB_TOKEN", token)
+            .env("PATH", folder.path())
+            .env("XDG_CONFIG_HOME", folder.path())
             .args([
                 "worker",
                 "--node_name=w",
