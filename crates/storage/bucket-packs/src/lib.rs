@@ -22,6 +22,7 @@
 
 mod ages;
 mod announcement;
+mod baseline;
 mod blobs;
 mod check;
 mod chunked;

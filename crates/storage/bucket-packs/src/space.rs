@@ -3,7 +3,7 @@
 //! A node deletes packs in steps until the bucket takes an object as large as the one that it refused. First go the
 //! unused packs, then the least recently used ones. To the rest of the protocol that is a loss like any other.
 //!
-//! The choice follows from the index, which nobody can change meanwhile. So all nodes choose the same packs, and a step
+//! The choice follows from the index and the [`Baseline`]. So all nodes choose the same packs, and a step
 //! that several nodes take counts once.
 
 use std::{sync::Arc, time::Duration};
@@ -12,6 +12,7 @@ use bbb_bucket_client::retry::Failure;
 use tokio::time::{self, Instant};
 
 use super::{
+    baseline::Baseline,
     context::Context,
     entry::PackId,
     garbage,
@@ -28,7 +29,7 @@ use super::{
     upkeep::turn,
 };
 
-/// The pause before each step, and the share of the bytes in use that it leaves, in percent. The last step repeats.
+/// The pause before each step, and the share of the [`Baseline`] that it leaves, in percent. The last step repeats.
 ///
 /// The first pauses spare a bucket that is full for a moment. The later ones wait for servers that count their bytes
 /// with a delay. What is left in the end is not worth deleting, because other data fills such a bucket.
@@ -60,6 +61,7 @@ pub(super) async fn make_space(items: &Items, has_format_2: &(dyn Fn() -> bool +
 async fn delete_until_writable(items: &Items) -> PackSet {
     let Items { context, index, writer, .. } = items;
     let mut gone = PackSet::default();
+    let mut baseline = Baseline::default();
     let mut step = 0;
     let mut due = Instant::now() + turn(index);
     let held_until = Instant::now() + TTL;
@@ -68,13 +70,18 @@ async fn delete_until_writable(items: &Items) -> PackSet {
         let expects_space = (step < 2 || !gone.is_empty()) && Instant::now() < held_until;
         writer.hold(expects_space);
         time::sleep(if expects_space { LEASE } else { RENEW_EVERY / 2 }).await;
-        if !is_full(context).await {
-            return gone;
+        match try_refused_write(context).await {
+            Err(Failure::Full(_)) => {}
+            Err(_) => return gone,
+            Ok(()) => {
+                baseline.delete(context).await;
+                return gone;
+            }
         }
         if Instant::now() < due {
             continue;
         }
-        match take_step(index, STEPS[step].1, &mut gone).await {
+        match take_step(index, STEPS[step].1, &mut baseline, &mut gone).await {
             Ok(()) => {
                 step = (step + 1).min(STEPS.len() - 1);
                 due = Instant::now() + STEPS[step].0;
@@ -87,8 +94,8 @@ async fn delete_until_writable(items: &Items) -> PackSet {
     }
 }
 
-/// Whether the bucket says again that it has no space for the largest write that it has refused. No other fault counts.
-async fn is_full(context: &Context) -> bool {
+/// Writes and deletes an object as large as the largest that the bucket has refused.
+async fn try_refused_write(context: &Context) -> Result<(), Failure> {
     let key = context.names.folder("upkeep").join("space");
     let size_bytes = context.store.counters.attempts.refused_bytes().clamp(1, MAX_PACK_BYTES);
     // Zeros would take no space on a server that compresses.
@@ -97,17 +104,15 @@ async fn is_full(context: &Context) -> bool {
         blake3::Hasher::new().finalize_xof().fill(&mut content);
         content
     });
-    let trial = async {
-        context.store.put(&key, noise.await?.into()).await?;
-        context.store.delete(&key).await
-    };
-    matches!(trial.await, Err(Failure::Full(_)))
+    context.store.put(&key, noise.await?.into()).await?;
+    context.store.delete(&key).await
 }
 
 /// Deletes the unused packs, and the least recently used ones beyond `keep_percent`. Adds all absent packs to `gone`.
 async fn take_step(
     index: &Arc<Index>,
     keep_percent: u64,
+    baseline: &mut Baseline,
     gone: &mut PackSet,
 ) -> Result<(), Failure> {
     let context = &index.context;
@@ -123,9 +128,13 @@ async fn take_step(
     let known = published(index).0.packs;
     let absent = inventory.absent(survey.packs().map(|(id, _)| id));
     confirm_absent(context, &absent, &known).await?;
-    let Choice { unused, evicted } = Choice::new(&survey, &inventory, &known, keep_percent);
+    let ranking = Ranking::new(&survey, &inventory, &known);
+    let baseline_bytes = baseline.update(context, ranking.used_bytes()).await?;
+    let excess = ranking.beyond(baseline_bytes.saturating_mul(keep_percent) / 100);
+    let evicted: Vec<_> = excess.filter(|id| inventory.0.contains_key(id)).collect();
+    let unused = ranking.unused;
     // Another node may have made space during the survey.
-    if !is_full(context).await {
+    if !matches!(try_refused_write(context).await, Err(Failure::Full(_))) {
         return Ok(());
     }
 
@@ -153,16 +162,18 @@ async fn take_step(
     Ok(())
 }
 
-/// The packs that a step deletes. All of them exist.
-struct Choice {
+/// The packs in the order in which they are deleted.
+struct Ranking {
+    /// All of these exist.
     unused: Vec<PackId>,
-    evicted: Vec<PackId>,
+    /// The others, each with its last use and its bytes in use.
+    by_use: Vec<(u32, PackId, u64)>,
 }
 
-impl Choice {
+impl Ranking {
     /// Absent packs still count until a notice has `retired` them, so that a step which another node has just taken
     /// deletes nothing more.
-    fn new(survey: &Survey, inventory: &Inventory, retired: &PackSet, keep_percent: u64) -> Self {
+    fn new(survey: &Survey, inventory: &Inventory, retired: &PackSet) -> Self {
         let Rules { now, base, .. } = &survey.rules;
         let in_use = survey.packs().filter(|(id, bytes)| *bytes > 0 && !retired.contains(*id));
         let mut by_use: Vec<_> =
@@ -180,14 +191,21 @@ impl Choice {
         }
         by_use.retain(|(used, ..)| *used != NEVER_UNUSED);
         by_use.sort_unstable();
-        let mut left_bytes: u64 = by_use.iter().map(|(.., bytes)| bytes).sum();
-        let keep_bytes = left_bytes * keep_percent / 100;
-        let excess = by_use.into_iter().map_while(|(_, id, bytes)| {
+        Self { unused, by_use }
+    }
+
+    fn used_bytes(&self) -> u64 {
+        self.by_use.iter().map(|(.., bytes)| bytes).sum()
+    }
+
+    /// The least recently used packs, without which the others fit into `keep_bytes`.
+    fn beyond(&self, keep_bytes: u64) -> impl Iterator<Item = PackId> {
+        let mut left_bytes = self.used_bytes();
+        self.by_use.iter().map_while(move |&(_, id, bytes)| {
             let is_excess = left_bytes > keep_bytes;
             left_bytes -= bytes;
             is_excess.then_some(id)
-        });
-        Self { unused, evicted: excess.filter(|id| inventory.0.contains_key(id)).collect() }
+        })
     }
 }
 

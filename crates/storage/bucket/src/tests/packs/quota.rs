@@ -1,4 +1,4 @@
-//! The quota of the simulated self.server.
+//! The quota of the simulated server.
 
 use std::{
     sync::{Arc, Mutex},
@@ -20,6 +20,8 @@ pub(super) enum Counting {
     Exact,
     /// It counts its bytes this often, and refuses all writes while the count is too high.
     Every(Duration),
+    /// It refuses each write above the limit whatever is deleted, like a bucket that old versions nearly fill.
+    EachWrite,
 }
 
 #[derive(Debug)]
@@ -73,6 +75,7 @@ impl Quota {
         let stored_bytes = sum.await?;
         let fits = match counting {
             Counting::Exact => stored_bytes + size_bytes <= limit_bytes,
+            Counting::EachWrite => size_bytes <= limit_bytes,
             Counting::Every(period) => {
                 let counted = &mut lock(&self.state).counted;
                 counted.take_if(|(at, _)| at.elapsed() >= period);

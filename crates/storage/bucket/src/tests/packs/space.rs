@@ -156,3 +156,30 @@ async fn a_node_starts_on_a_full_bucket_and_frees_it_whatever_is_lost() {
         assert_eq!(missing, (4, 0), "{lost}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_fifth_stays_while_recoveries_retire_the_deleted_packs_and_nodes_restart() {
+    let world = World::new(1);
+    let writer = world.start(settings()).await;
+    let all = fill(&world, &writer, Counting::EachWrite).await;
+    let reader = world.start(settings()).await;
+    let packs_left = async || {
+        let packs = world.list("v2/packs").await;
+        packs.iter().filter(|pack| pack.size > BLOB_BYTES as u64).count()
+    };
+    world.quota.set(BLOB_BYTES as u64 / 2, Counting::EachWrite);
+    expect_refusal(&writer).await;
+    for (after, left) in [(MINUTE, 16), (3 * MINUTE, 12), (20 * MINUTE, 8), (3 * HOUR, 4)] {
+        sleep(after).await;
+        assert_eq!(packs_left().await, left);
+        reader.read(&all[19 - left]).await.unwrap_err();
+    }
+    writer.stop().await;
+    expect_refusal(&world.start(settings()).await).await;
+    sleep(3 * HOUR).await;
+    // Only whole packs go, so any small write since the last step costs one more.
+    assert!(packs_left().await >= 3);
+    world.quota.lift();
+    sleep(5 * MINUTE).await;
+    assert_eq!(world.delete("upkeep/baseline").await, 0);
+}
