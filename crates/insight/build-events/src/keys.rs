@@ -19,6 +19,8 @@ use object_store::{ObjectMeta, path::Path};
 pub(crate) const OPEN_MARKERS: &str = "inv-open";
 /// The folder that lists the builds whose rows are recorded, until they expire.
 pub(crate) const RETAINED_MARKERS: &str = "inv-kept";
+/// The folder of the objects by which nodes read the store's clock.
+pub(crate) const CLOCK_PROBES: &str = "inv-clock";
 
 /// An invocation id in a form that is safe in keys and file names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

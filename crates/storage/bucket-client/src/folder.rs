@@ -4,8 +4,8 @@
 //! point. So every operation checks the bucket's [`Identity`]; writes check it before and after.
 
 mod identity;
+mod leftovers;
 pub(crate) mod mount;
-mod partial_uploads;
 
 use std::{fmt, io, sync::Arc};
 
@@ -24,11 +24,16 @@ use object_store::{
 pub(crate) use self::identity::FolderGone;
 use self::identity::Identity;
 
-/// Warns about unsafe mount options and starts to remove partial uploads below `folders` in the background.
+/// Warns about unsafe mount options and calls [`remove_leftovers`].
 pub fn maintain(root: &std::path::Path, folders: &[&str], group: &TaskGroup) {
     mount::warn_about_options(root);
+    remove_leftovers(root, folders, group);
+}
+
+/// Starts to remove partial uploads and empty folders below `folders` in the background.
+pub fn remove_leftovers(root: &std::path::Path, folders: &[&str], group: &TaskGroup) {
     let folders = folders.iter().map(|folder| root.join(folder)).collect();
-    group.spawn("partial uploads", partial_uploads::run(folders, group.stop()));
+    group.spawn("folder leftovers", leftovers::run(folders, group.stop()));
 }
 
 /// The objects in a folder, for as long as the folder is the one that was opened.

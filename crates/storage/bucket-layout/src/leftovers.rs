@@ -8,7 +8,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use super::{
     clock::ServerClock,
     keys::{ANNOUNCED, IN_FLIGHT, TEMPORARY_COPIES},
-    policy::Policy,
+    policy::{NEVER, Policy},
 };
 use crate::keys::{JOURNAL, Keys, ObjectKind};
 
@@ -18,6 +18,9 @@ const MAX_DROPPED: usize = 32 * LIST_PAGE;
 /// The age at which a temporary object counts as abandoned.
 const TEMPORARY_TTL: Duration = Duration::from_secs(3600);
 
+/// The age at which the journals of dead nodes and stopped commands go without `--expire_after`. No size limit counts them.
+const JOURNAL_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
+
 /// The next call finds what a failure leaves.
 pub async fn delete_leftovers(
     store: &Arc<Store>,
@@ -25,13 +28,14 @@ pub async fn delete_leftovers(
     clock: &ServerClock,
     policy: Policy,
 ) {
+    let expires = policy.longest() < NEVER;
     let folders = [
         (TEMPORARY_COPIES, TEMPORARY_TTL),
         (ANNOUNCED, TEMPORARY_TTL),
         (IN_FLIGHT, TEMPORARY_TTL),
         ("probe", TEMPORARY_TTL),
         ("quarantine", policy.deletable(ObjectKind::Blob)),
-        (JOURNAL, policy.deletable(ObjectKind::Log)),
+        (JOURNAL, if expires { policy.deletable(ObjectKind::Log) } else { JOURNAL_TTL }),
     ];
     for (name, ttl) in folders {
         let old = store.list(keys.meta(name)).try_filter_map(|meta| {

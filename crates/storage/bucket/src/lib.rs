@@ -32,7 +32,7 @@ mod tests;
 
 pub use bbb_bucket_client::{
     BucketError, BucketLocation, BucketSettings, BucketStats, Cloud, CloudVariable, LocationError,
-    Objects, RecentAttempts, aws_endpoint, aws_region,
+    Objects, RecentAttempts, aws_endpoint, aws_region, folder::remove_leftovers,
 };
 pub use bbb_bucket_layout::{
     format::Format,

@@ -22,7 +22,7 @@ use super::{
 };
 
 /// The folders in which nodes write objects.
-const FOLDERS: [&str; 4] = ["v1", "v2", "insight", "cold-tools"];
+const FOLDERS: [&str; 6] = ["v1", "v2", "insight", "cold-tools", "access", "scheduler"];
 
 /// The object, below `meta`, whose write shows whether the server is full.
 const SPACE_PROBE: &str = "probe/space";

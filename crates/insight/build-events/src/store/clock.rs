@@ -14,6 +14,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+use crate::keys::CLOCK_PROBES;
+
 /// How long a measurement is used.
 const VALID_FOR: Duration = Duration::from_secs(3600);
 /// How soon a failed one is repeated.
@@ -56,11 +58,11 @@ impl StoreClock {
 
 async fn measure_ahead_ms(store: &dyn ObjectStore) -> object_store::Result<i64> {
     // A new name each time, because some stores take one write a second to a key.
-    let path = Path::from(format!("inv-clock/{:016x}", RandomState::new().hash_one(())));
+    let path = Path::from(format!("{CLOCK_PROBES}/{:016x}", RandomState::new().hash_one(())));
     store.put(&path, PutPayload::new()).await?;
     let written = SystemTime::now();
     let stamped = store.head(&path).await;
-    // An empty object that stays behind does no harm.
+    // A sweep deletes an object that stays behind.
     let _ = store.delete(&path).await;
     Ok(stamped?.last_modified.timestamp_millis() - unix_ms(written))
 }

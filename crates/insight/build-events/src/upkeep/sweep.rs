@@ -18,7 +18,7 @@ use super::{
 use crate::{
     builds::ABANDONED_AFTER,
     error::Error,
-    keys::{BuildKey, OPEN_MARKERS, RETAINED_MARKERS, written},
+    keys::{BuildKey, CLOCK_PROBES, OPEN_MARKERS, RETAINED_MARKERS, written},
     store::CONCURRENT_REQUESTS,
 };
 
@@ -26,6 +26,8 @@ use crate::{
 const SHORT_INTERVAL: Duration = Duration::from_secs(120);
 /// How often expired builds are deleted.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often abandoned probes of the clock are deleted, and their least age.
+const PROBE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// How many blobs are renewed in one call.
 const RENEWAL_BATCH: usize = 1000;
 
@@ -41,8 +43,12 @@ pub struct Retention {
 #[derive(Clone, Copy, Debug)]
 enum Sweep {
     Settle,
-    Expire { keep: Duration },
+    Expire {
+        keep: Duration,
+    },
     Renew,
+    /// Deletes the probes that nodes have failed to delete.
+    ClockProbes,
 }
 
 pub(super) async fn run(settler: &Settler, Retention { keep, renew_every }: Retention) {
@@ -51,6 +57,7 @@ pub(super) async fn run(settler: &Settler, Retention { keep, renew_every }: Rete
         Sweep::Settle.repeat(settler, Some(SHORT_INTERVAL)),
         Sweep::Expire { keep }.repeat(settler, Some(expiry_interval)),
         Sweep::Renew.repeat(settler, renew_every),
+        Sweep::ClockProbes.repeat(settler, Some(PROBE_INTERVAL)),
     );
 }
 
@@ -69,7 +76,11 @@ impl Sweep {
 
     /// Returns whether every build was visited. One that fails does not hold up the others.
     async fn visit_all(self, settler: &Settler) -> bool {
-        let folder = if matches!(self, Self::Settle) { OPEN_MARKERS } else { RETAINED_MARKERS };
+        let folder = match self {
+            Self::Settle => OPEN_MARKERS,
+            Self::Expire { .. } | Self::Renew => RETAINED_MARKERS,
+            Self::ClockProbes => CLOCK_PROBES,
+        };
         let markers = settler.builds.store.scan(folder);
         let visits = markers.map(|marker| async move { self.visit(settler, marker?).await });
         let mut visits = visits.buffer_unordered(CONCURRENT_REQUESTS);
@@ -100,7 +111,10 @@ impl Sweep {
             Self::Expire { keep } if age(written(&marker)).await >= keep => {
                 builds.delete(&key).await
             }
-            Self::Expire { .. } => Ok(()),
+            Self::ClockProbes if age(written(&marker)).await >= PROBE_INTERVAL => {
+                builds.store.delete(vec![marker.location]).await
+            }
+            Self::Expire { .. } | Self::ClockProbes => Ok(()),
             Self::Renew => {
                 let summary = UpkeepSummary::read(&builds.store, &key).await?.unwrap_or_default();
                 for (instance, digests) in summary.into_blobs() {

@@ -126,3 +126,19 @@ async fn nothing_expires_while_a_node_keeps_everything() {
     sleep(HOUR).await;
     short.read_all(&all).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_journal_of_a_dead_node_goes_also_without_expire_after() {
+    use object_store::ObjectStoreExt as _;
+
+    let world = World::new(1);
+    world.start(settings()).await.stop().await;
+    world.server.put(&"v1/meta/journal/dead/1".into(), "log".into()).await.unwrap();
+    for (after, left) in [(29 * DAY, 1), (365 * DAY, 0)] {
+        sleep(after).await;
+        let node = world.start(settings()).await;
+        sleep(HOUR).await;
+        node.stop().await;
+        assert_eq!(world.list("v1/meta/journal").await.len(), left);
+    }
+}

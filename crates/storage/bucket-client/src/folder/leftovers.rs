@@ -1,7 +1,7 @@
-//! Removes the files that killed nodes left in the middle of an upload.
+//! Removes the files that killed nodes left in the middle of an upload, and the folders of deleted objects.
 //!
-//! `object_store` writes to `KEY#NUMBER` and renames that file at the end. Its listings hide such files, so the
-//! collector never sees them.
+//! `object_store` writes to `KEY#NUMBER` and renames that file at the end. Its listings hide such files, and
+//! empty folders too, of which each build and each node leaves one.
 
 use std::{
     fs::{self, DirEntry},
@@ -13,7 +13,7 @@ use std::{
 use bbb_lifecycle::Stop;
 use tokio::time;
 
-/// A partial upload that has not grown for this long is abandoned. Younger ones may belong to a running node.
+/// A partial upload or an empty folder that has not changed for this long is abandoned. Younger ones may belong to a running node.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 /// The time between sweeps, each of which reads every directory of the bucket.
@@ -29,7 +29,7 @@ pub(super) async fn run(folders: Vec<PathBuf>, stop: Stop) {
             move || folders.iter().map(|folder| sweep(folder, &stop)).sum::<u64>()
         });
         if let Ok(files @ 1..) = sweeping.await {
-            tracing::info!(files, "Removed abandoned partial uploads from the bucket folder");
+            tracing::info!(files, "Removed abandoned partial uploads from a folder of objects");
         }
         stop.until_requested(time::sleep(pause)).await;
         pause = INTERVAL;
@@ -50,14 +50,45 @@ fn sweep(folder: &Path, stop: &Stop) -> u64 {
 
 fn sweep_entry(entry: &DirEntry, stop: &Stop) -> io::Result<u64> {
     if entry.file_type()?.is_dir() {
-        return Ok(sweep(&entry.path(), stop));
+        // The age is read first, because removing a child changes it.
+        let is_old = is_old(entry)?;
+        let removed = sweep(&entry.path(), stop);
+        if is_old {
+            // A writer that finds its folder gone creates it again.
+            let _fails_unless_empty = fs::remove_dir(entry.path());
+        }
+        return Ok(removed);
     }
     let name = entry.file_name();
     let suffix = name.to_str().and_then(|name| name.split_once('#'));
     let is_partial = suffix.is_some_and(|(_, number)| number.parse::<u64>().is_ok());
-    if !is_partial || entry.metadata()?.modified()?.elapsed().unwrap_or_default() < ABANDONED_AFTER
-    {
+    if !is_partial || !is_old(entry)? {
         return Ok(0);
     }
     fs::remove_file(entry.path()).map(|()| 1)
+}
+
+fn is_old(entry: &DirEntry) -> io::Result<bool> {
+    Ok(entry.metadata()?.modified()?.elapsed().unwrap_or_default() >= ABANDONED_AFTER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn removes_only_the_folders_that_are_old_and_empty() {
+        let root = tempfile::tempdir().unwrap();
+        let [outer, inner, used, new] = ["a", "a/b", "used", "new"].map(|it| root.path().join(it));
+        for folder in [&inner, &used, &new] {
+            fs::create_dir_all(folder).unwrap();
+        }
+        fs::write(used.join("object"), "").unwrap();
+        for folder in [&outer, &inner, &used] {
+            fs::File::open(folder).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
+        let tasks = bbb_lifecycle::TaskGroup::new("test");
+        sweep(root.path(), &tasks.stop());
+        assert_eq!([outer, used, new].map(|it| it.exists()), [false, true, true]);
+    }
 }
