@@ -1,13 +1,15 @@
-//! Text that people or their tools write: `--config`, `.bazelrc` and the header `traceparent`.
+//! Text that people or their tools write: `--config`, `.bazelrc`, proxy variables and the header `traceparent`.
 
 #![no_main]
 
+use bbb_outbound::hostile::any_proxy_variable;
 use bbb_telemetry::TraceParent;
 use bbb_textfile::{assignments, bazelrc_lines, decode};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     let text = decode(bytes);
+    any_proxy_variable(&text);
     let lines: Vec<_> = text.lines().collect();
     for found in assignments(&text) {
         let line = lines[found.line - 1];

@@ -97,6 +97,7 @@ class Server:
 
     def _head(self, response: HttpResponse) -> bytes:
         headers = response.headers | {"Date": formatdate(self._objects.now(), usegmt=True), "Content-Length": str(len(response.body))}
+        headers["x-amz-request-id"] = str(len(self._log))
         lines = [f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
         return ("\r\n".join(lines) + "\r\n\r\n").encode("latin1")

@@ -15,11 +15,12 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 63] = [
+const LAYERS: [(&str, u8); 64] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
     ("bbb-metrics", 0),
+    ("bbb-outbound", 0),
     ("bbb-platform", 0),
     ("bbb-sandbox-api", 0),
     ("bbb-skip", 0),

@@ -1,5 +1,6 @@
 //! The HTTP/2 connection to a node. Every client command uses it, for gRPC calls and for the node's HTTP routes alike.
 
+use bbb_outbound::Proxy;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
@@ -13,7 +14,6 @@ use tower::ServiceExt as _;
 use crate::{
     address::Address,
     dialer::{CONNECT_TIMEOUT, Dialer},
-    proxy::Proxy,
     retry::{Failure, Patience, Traffic, failure_in, is_busy, no_answer},
     server::ServerArgs,
 };

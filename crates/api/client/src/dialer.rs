@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use bbb_outbound::Proxy;
 use http::Uri;
 use hyper_util::{
     client::legacy::connect::{HttpConnector, proxy::Tunnel},
@@ -20,10 +21,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tower::{BoxError, ServiceExt as _};
 
-use crate::{
-    proxy::Proxy,
-    retry::{CannotConnect, Traffic, root_cause},
-};
+use crate::retry::{CannotConnect, Traffic, root_cause};
 
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 

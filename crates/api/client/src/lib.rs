@@ -21,7 +21,6 @@ mod job;
 mod log;
 mod login;
 mod progress;
-mod proxy;
 mod remote_cas;
 mod remote_command;
 mod replay;

@@ -15,12 +15,12 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function};
+use bbb_outbound::Proxy;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     age, job,
-    proxy::Proxy,
     retry::{Failure, Patience, Traffic, is_busy, root_cause},
 };
 

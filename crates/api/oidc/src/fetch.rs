@@ -84,16 +84,10 @@ fn failed(url: &str, cause: &str) -> Error {
 
 /// Requests are rare, so each has its own client.
 fn client(url: &Url) -> reqwest::Result<Client> {
-    let _already_installed = rustls::crypto::ring::default_provider().install_default();
-    let mut builder = Client::builder().timeout(TIMEOUT).redirect(redirect::Policy::none());
-    if is_loopback(url) {
-        builder = builder.no_proxy();
-    }
-    if url.scheme() == "http" {
-        // The machine may have no root certificates.
-        builder = builder.tls_certs_only([]);
-    }
-    builder.build()
+    bbb_outbound::http_client(url, |builder| {
+        let builder = builder.timeout(TIMEOUT).redirect(redirect::Policy::none());
+        if is_loopback(url) { builder.no_proxy() } else { builder }
+    })
 }
 
 #[cfg(test)]

@@ -182,8 +182,16 @@ fn serve_strict_bucket(listener: &TcpListener) {
             line if line.contains('?') || line.starts_with("DELETE") => "403 Forbidden",
             _ => "200 OK",
         };
-        let headers = "ETag: \"a\"\r\nLast-Modified: Wed, 01 Jan 2020 00:00:00 GMT\r\nContent-Length: 0\r\nConnection: close";
-        write!(stream.get_mut(), "HTTP/1.1 {status}\r\n{headers}\r\n\r\n").unwrap();
+        let headers =
+            "ETag: \"a\"\r\nLast-Modified: Wed, 01 Jan 2020 00:00:00 GMT\r\nConnection: close";
+        let has_body = status.starts_with("404") && head[0].starts_with("GET");
+        let body = if has_body { "<Error><Code>NoSuchKey</Code></Error>" } else { "" };
+        let length = body.len();
+        write!(
+            stream.get_mut(),
+            "HTTP/1.1 {status}\r\n{headers}\r\nContent-Length: {length}\r\n\r\n{body}"
+        )
+        .unwrap();
     }
 }
 

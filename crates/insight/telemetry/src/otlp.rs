@@ -66,13 +66,13 @@ impl TraceExporter {
     /// # Errors
     /// If the HTTP client cannot be set up.
     pub fn start(settings: TraceSettings, node: &str, tasks: &TaskGroup) -> reqwest::Result<Self> {
-        // Fails harmlessly if a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let http = reqwest::Client::builder().default_headers(settings.headers);
+        let http = bbb_outbound::http_client(&settings.url, |builder| {
+            builder.default_headers(settings.headers.clone()).timeout(REQUEST_TIMEOUT)
+        })?;
         let (queue, actions) = mpsc::channel(MAX_QUEUED_ACTIONS);
         let dropped = Arc::default();
         let sender = BatchSender {
-            http: http.timeout(REQUEST_TIMEOUT).build()?,
+            http,
             url: settings.url,
             node: node.to_owned(),
             dropped: Arc::clone(&dropped),
@@ -211,11 +211,11 @@ mod tests {
 
     /// Sends three actions. Returns the number of requests and of dropped actions.
     async fn export(responses: &[&str]) -> (usize, u64) {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
         let sender = BatchSender {
-            http: reqwest::Client::builder().no_proxy().build().unwrap(),
-            url: format!("http://{}", listener.local_addr().unwrap()).parse().unwrap(),
+            http: bbb_outbound::http_client(&url, reqwest::ClientBuilder::no_proxy).unwrap(),
+            url,
             node: "node".to_owned(),
             dropped: Arc::default(),
             backoff: Backoff::new(Duration::ZERO, Duration::ZERO),

@@ -6,13 +6,13 @@
 
 mod client;
 mod error;
-mod proxy;
 mod response;
 mod timeouts;
 mod tunnel;
 
 use std::{fmt, io, net::SocketAddr, sync::Arc};
 
+use bbb_outbound::{Proxies, Proxy};
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, header};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
@@ -26,7 +26,6 @@ pub use timeouts::Timeouts;
 
 use crate::{FetchPolicy, HostPattern, host_pattern::strip_brackets};
 use client::Endpoint;
-use proxy::{Proxies, Proxy};
 
 /// How many addresses of one name are tried.
 const MAX_ADDRESSES: usize = 6;
@@ -101,9 +100,9 @@ impl Origins {
     /// Sets the proxies from the environment that `variable` looks up.
     #[must_use]
     pub fn with_proxies(self, variable: impl Fn(&str) -> Option<String>) -> Self {
-        let proxies = Proxies::from_variables(variable);
+        let proxies = Proxies::for_downloads(variable);
         for why in proxies.errors() {
-            tracing::warn!(why, "Invalid proxy variable; fetches that need this proxy will fail");
+            tracing::warn!(%why, "Invalid proxy variable; fetches that need this proxy will fail");
         }
         Self { proxies: Arc::new(proxies), ..self }
     }
@@ -138,8 +137,8 @@ impl Origins {
             }
             Route::Proxy(proxy) => {
                 // The operator chose the proxy, so the fetch policy does not apply to its address.
-                let addresses = self.resolve(&proxy.host, proxy.port).await?;
-                (format!("the proxy {}:{}", proxy.host, proxy.port), addresses, Some(proxy))
+                let addresses = self.resolve(proxy.host(), proxy.port()).await?;
+                (format!("the proxy {}:{}", proxy.host(), proxy.port()), addresses, Some(proxy))
             }
         };
         let mut last_cause = "the host has no address".to_owned();
@@ -195,7 +194,10 @@ impl Origins {
         let invalid = |what: &str| HopError::Permanent(what.to_owned());
         let host = url.host_str().ok_or_else(|| invalid("the URL has no host"))?;
         let port = url.port_or_known_default().ok_or_else(|| invalid("the URL has no port"))?;
-        if let Some(proxy) = self.proxies.for_url(url).transpose()? {
+        let proxy = self.proxies.choose(url.scheme(), host).map_err(|error| {
+            invalid(&format!("cannot use the proxy that the environment names: {error}"))
+        })?;
+        if let Some(proxy) = proxy {
             self.policy.check_host(host, port)?;
             return Ok(Route::Proxy(proxy));
         }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use base64::Engine as _;
+use bbb_outbound::basic_login;
 use bbb_reapi::Invalid;
 use http::HeaderValue;
 use url::Url;
@@ -46,7 +46,7 @@ impl AssetUri {
             }
             Err(_) => None,
         };
-        let login = url.as_ref().and_then(login);
+        let login = url.as_ref().and_then(basic_login);
         if let Some(url) = &mut url {
             // These calls fail only for URLs that cannot have credentials.
             let _ = url.set_password(None);
@@ -82,19 +82,6 @@ fn has_scheme(text: &str) -> bool {
         letters.next().is_some_and(|first| first.is_ascii_alphabetic())
             && letters.all(|c| c.is_ascii_alphanumeric() || b"+.-".contains(&c))
     })
-}
-
-/// Encodes a URL's user and password for Basic authentication (RFC 7617).
-pub(crate) fn login(url: &Url) -> Option<HeaderValue> {
-    if url.username().is_empty() && url.password().is_none() {
-        return None;
-    }
-    let pair = [url.username(), ":", url.password().unwrap_or_default()].concat();
-    let pair: Vec<u8> = percent_encoding::percent_decode_str(&pair).collect();
-    let text = format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair));
-    let mut value = HeaderValue::from_str(&text).ok()?;
-    value.set_sensitive(true);
-    Some(value)
 }
 
 /// Formats a URL for logs and errors, without query or credentials.

@@ -176,12 +176,10 @@ impl AwsEnvironment {
     fn services(&self, region: &str) -> Result<AwsServices, BucketError> {
         let authorities =
             self.authorities(|pem| reqwest::Certificate::from_pem_bundle(pem).ok())?;
-        let client = services::client(authorities)
-            .map_err(|error| BucketError::Settings { what: with_causes(&error) })?;
         let used = |endpoint: Option<String>| endpoint.filter(|_| self.uses_configured_endpoints());
         let sts = self.setting(&[AwsService::Sts.variable(), "AWS_ENDPOINT_URL"], "endpoint_url");
         Ok(AwsServices {
-            client,
+            authorities,
             region: region.to_owned(),
             sts: used(sts),
             // The general endpoint is an S3 server, which must not get the token of a user's login.

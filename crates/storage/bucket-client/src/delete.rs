@@ -7,10 +7,10 @@ use object_store::{ObjectStoreExt as _, path::Path};
 use tokio::time;
 
 use crate::{
+    answers::ServerFault,
     retry::{Failure, Verdict, cause},
     stats::Request,
     store::{Backend, LIST_PAGE, Store},
-    wire::ServerFault,
 };
 
 /// How many single deletes run at once.
@@ -53,7 +53,7 @@ impl Store {
         match answers.try_collect::<Vec<_>>().await {
             Ok(gone) => deleted.count += gone.len(),
             // The server either lacks DeleteObjects or denies some keys. Single deletes show which.
-            Err(error) if matches!(Verdict::of(&error), Verdict::Refused | Verdict::Missing) => {
+            Err(error) if is_refusal(&error) => {
                 self.delete_each(keys, deleted).await;
                 if deleted.failure.is_none() && !self.lacks_bulk_delete.swap(true, Relaxed) {
                     let answer = cause::<ServerFault>(&error).map(ToString::to_string);
@@ -83,10 +83,16 @@ impl Store {
 
     fn note_failure(&self, error: object_store::Error, deleted: &mut Deleted) {
         // Only a timeout, a broken connection or a proxy's error leaves open whether a server still deletes.
-        let is_answered = matches!(self.objects.backend, Backend::Files)
-            || Verdict::of(&error) != Verdict::Fault
-            || cause::<ServerFault>(&error).is_some_and(|fault| !fault.is_from_gateway());
-        deleted.is_unconfirmed |= !is_answered;
+        deleted.is_unconfirmed |= match cause::<ServerFault>(&error) {
+            Some(fault) => fault.may_still_run(),
+            None if matches!(self.objects.backend, Backend::Files) => false,
+            None => Verdict::of(&error) == Verdict::Fault,
+        };
         deleted.failure.get_or_insert_with(|| Failure::of(error));
     }
+}
+
+fn is_refusal(error: &object_store::Error) -> bool {
+    matches!(Verdict::of(error), Verdict::Refused | Verdict::Missing)
+        || cause(error).is_some_and(ServerFault::is_bare_not_found)
 }

@@ -1,6 +1,7 @@
 //! Checks of the parsers against arbitrary input, for the fuzz target `object` and for property tests.
 
 use crate::{
+    answers::{ServerFault, Verdict},
     aws::ini::{self, ProfileFile},
     folder::mount::nfs_options,
 };
@@ -18,8 +19,23 @@ pub fn any_mount_table(above: &[u8]) {
     assert_eq!(nfs_options(&table, "/a b".as_ref()), Some("hard"));
 }
 
+/// Checks that only a response with an error code counts as a missing object or a full bucket.
+pub fn any_error_response(status: u16, body: &[u8]) {
+    let fault = ServerFault::parse(status, body);
+    if matches!(fault.verdict(), Verdict::Missing | Verdict::Full) {
+        assert!(!fault.code.is_empty(), "{fault}");
+    }
+}
+
 #[cfg(test)]
 proptest::proptest! {
+    #[test]
+    fn only_an_error_code_means_missing_or_full(body in "(</?Code>|</?Message>|NoSuchKey|.){0,8}") {
+        for status in [403, 404, 507] {
+            any_error_response(status, body.as_bytes());
+        }
+    }
+
     #[test]
     fn mount_is_found_after_arbitrary_bytes(bytes: Vec<u8>) {
         any_mount_table(&bytes);

@@ -4,10 +4,12 @@
 //! its deadline, and a fault is never reported as a missing object. The crate does not know what objects contain.
 
 mod advice;
+pub mod answers;
 mod attempts;
 mod aws;
 pub mod budget;
 mod cloud;
+mod confirmed_heads;
 pub mod connect;
 mod credentials;
 pub mod delete;
@@ -28,7 +30,8 @@ pub mod stats;
 pub mod store;
 #[cfg(test)]
 mod tests;
-pub mod wire;
+mod transport;
+mod wire;
 
 pub use attempts::RecentAttempts;
 pub use aws::{AwsEnvironment, aws_endpoint, aws_region};

@@ -11,11 +11,13 @@ use bbb_store::Error;
 use bbb_sync::{Backoff, with_causes};
 use tokio::time::{self, Instant};
 
+pub use super::answers::Verdict;
 use super::{
+    answers::ServerFault,
     attempts::Ending,
     folder::FolderGone,
     stats::{Counters, Request, add},
-    wire::{ServerFault, WrongRegion},
+    wire::WrongRegion,
 };
 
 /// The timeout of one attempt, excluding the time for its body.
@@ -115,30 +117,13 @@ pub fn unless_full<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Failure>
     }
 }
 
-/// The class of an object store error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the variants of `Failure` have the same meaning")]
-pub enum Verdict {
-    Missing,
-    Condition,
-    Full,
-    NoBucket,
-    WrongRegion,
-    Gone,
-    Refused,
-    /// Retry after a longer backoff.
-    Throttled,
-    /// Retry.
-    Fault,
-}
-
 impl Verdict {
-    /// Classifies an error by the types in its chain, never by its text.
+    /// Classifies an error by the types in its chain.
     pub fn of(error: &object_store::Error) -> Self {
         let mut source: Option<&(dyn StdError + 'static)> = Some(error);
         while let Some(cause) = source {
             if let Some(fault) = cause.downcast_ref::<ServerFault>() {
-                return Self::of_response(fault);
+                return fault.verdict();
             }
             if cause.is::<WrongRegion>() {
                 return Self::WrongRegion;
@@ -179,53 +164,6 @@ impl Verdict {
             Self::Refused | Self::WrongRegion => Ending::Failed("refused"),
             Self::Throttled => Ending::Failed("throttled"),
             Self::Fault => Ending::Failed("fault"),
-        }
-    }
-
-    /// Classifies an error response of S3, Google or Azure.
-    fn of_response(fault: &ServerFault) -> Self {
-        match (fault.status, fault.code.as_str()) {
-            // The codes of MinIO, Ceph, Garage and others.
-            (507, _)
-            | (
-                _,
-                "QuotaExceeded"
-                | "XMinioStorageFull"
-                | "XMinioAdminBucketQuotaExceeded"
-                | "InsufficientStorage"
-                | "StorageFull"
-                | "ServiceQuotaExceeded",
-            ) => Self::Full,
-            (
-                _,
-                "SlowDown"
-                | "Throttling"
-                | "ThrottlingException"
-                | "TooManyRequests"
-                | "ServerBusy",
-            )
-            | (429, _) => Self::Throttled,
-            // The answer to a HEAD has no body that could say "SlowDown".
-            (503, "") => Self::Throttled,
-            (501, _) | (_, "NotImplemented") => Self::Refused,
-            (_, "NoSuchBucket" | "ContainerNotFound" | "ContainerBeingDeleted") => Self::NoBucket,
-            // The conflicts of Azure that last.
-            (
-                409,
-                "ContainerDisabled"
-                | "BlobArchived"
-                | "BlobImmutableDueToLegalHold"
-                | "BlobImmutableDueToPolicy"
-                | "InvalidBlobType",
-            ) => Self::Refused,
-            (404, "NoSuchUpload") => Self::Missing,
-            (_, "RequestTimeout" | "BadDigest" | "IncompleteBody") => Self::Fault,
-            // Request Timeout, Conflict and Too Early.
-            (408 | 409 | 425, _) => Self::Fault,
-            // Copies, bulk deletes and completions of uploads can fail under status 200 (see `wire.rs`).
-            (200, "InternalError" | "ServiceUnavailable" | "OperationAborted") => Self::Fault,
-            (200..=499, _) => Self::Refused,
-            _ => Self::Fault,
         }
     }
 }
@@ -305,15 +243,6 @@ mod tests {
             object_store::Error::NotFound { path: String::new(), source: "absent".into() };
         assert_eq!(Verdict::of(&missing), Verdict::Missing);
         assert_eq!(Verdict::of(&server(404, "NoSuchBucket")), Verdict::NoBucket);
-        assert_eq!(Verdict::of(&server(404, "NoSuchUpload")), Verdict::Missing);
-        assert_eq!(Verdict::of(&server(403, "AccessDenied")), Verdict::Refused);
-        assert_eq!(Verdict::of(&server(403, "QuotaExceeded")), Verdict::Full);
-        assert_eq!(Verdict::of(&server(507, "")), Verdict::Full);
-        assert_eq!(Verdict::of(&server(503, "SlowDown")), Verdict::Throttled);
-        assert_eq!(Verdict::of(&server(503, "")), Verdict::Throttled);
-        assert_eq!(Verdict::of(&server(429, "")), Verdict::Throttled);
-        assert_eq!(Verdict::of(&server(500, "InternalError")), Verdict::Fault);
-        assert_eq!(Verdict::of(&server(400, "RequestTimeout")), Verdict::Fault);
         let full = io::Error::from(io::ErrorKind::StorageFull);
         assert_eq!(Verdict::of(&generic(full)), Verdict::Full);
         let reset = io::Error::from(io::ErrorKind::ConnectionReset);

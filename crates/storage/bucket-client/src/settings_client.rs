@@ -10,9 +10,9 @@ use object_store::{
 };
 
 use crate::{
+    answers::ServerFault,
     retry::{self, Failure, cause},
     stats::{Counters, Request},
-    wire::ServerFault,
 };
 
 /// The time for a request with its retries.
@@ -66,7 +66,10 @@ impl SettingsClient {
                     Some(fault) if fault.code == "NoSuchLifecycleConfiguration" => {
                         Ok(Ok(String::new()))
                     }
-                    Some(fault) if retry::Verdict::of(&error) == retry::Verdict::Refused => {
+                    Some(fault)
+                        if fault.verdict() == retry::Verdict::Refused
+                            || fault.is_bare_not_found() =>
+                    {
                         Ok(Err(Unread::Refused(with_causes(fault))))
                     }
                     _ => Err(error),

@@ -5,10 +5,10 @@ use std::sync::OnceLock;
 use object_store::{ObjectStoreExt as _, PutPayload, path::Path};
 
 use crate::{
+    answers::ServerFault,
     retry::{Failure, cause},
     stats::Request,
     store::Store,
-    wire::ServerFault,
 };
 
 impl Store {

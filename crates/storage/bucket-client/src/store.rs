@@ -19,6 +19,7 @@ use object_store::{
 use tokio::sync::Semaphore;
 
 use super::{
+    confirmed_heads::ConfirmedHeads,
     folder::Folder,
     hang_up,
     retry::{self, Failure},
@@ -69,13 +70,15 @@ impl Objects {
 
     /// Uses a store through the basic `ObjectStore` interface only.
     pub fn plain(store: Arc<dyn ObjectStore>) -> Self {
+        let store: Arc<dyn ObjectStore> = Arc::new(ConfirmedHeads(store));
         let backend = Backend::Server { copier: Arc::clone(&store) };
         Self { store, parts: None, bulk: None, backend, settings_client: None }
     }
 
     /// A folder.
     pub fn folder(store: Folder) -> Self {
-        Self { backend: Backend::Files, ..Self::plain(Arc::new(store)) }
+        let store = Arc::new(store);
+        Self { store, parts: None, bulk: None, backend: Backend::Files, settings_client: None }
     }
 
     /// Adds the client that reads the bucket's settings.

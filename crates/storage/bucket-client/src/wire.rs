@@ -1,9 +1,7 @@
-//! An HTTP layer below `object_store` that parses error codes. `connect.rs` installs it.
+//! An HTTP layer below `object_store` that applies `answers.rs` to every response.
 //!
 //! `object_store` classifies errors by HTTP status alone and does not always expose even that. But
-//! a missing bucket must not look like a missing object, nor a full bucket like a server fault.
-
-use std::fmt;
+//! a proxy's 404 must not look like a missing object, nor a full bucket like a server fault.
 
 use async_trait::async_trait;
 use http::{
@@ -13,18 +11,26 @@ use http::{
 use object_store::{
     Certificate, ClientOptions,
     client::{
-        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
-        HttpService, ReqwestConnector,
+        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
     },
 };
 
-use crate::Cloud;
+use crate::{
+    answers::{ServerFault, Verdict, element},
+    transport::Transport,
+};
 
 /// How much of an error's body is parsed.
 const MAX_ERROR_BYTES: usize = 16 << 10;
 
 /// The start of an error in an XML body.
-const ERROR_TAG: &[u8] = b"<Error";
+const ERROR_TAG: &str = "<Error";
+
+/// How the root element of a listing begins, with S3 servers and Google, and with Azure.
+const LISTING_TAGS: [&str; 3] = ["ListBucket", "ListObjects", "EnumerationResults"];
+
+/// The headers in which S3 servers and Google number their responses.
+const REQUEST_IDS: [&str; 2] = ["x-amz-request-id", "x-guploader-uploadid"];
 
 /// The header with Azure's error code. The answer to a HEAD has it too.
 const AZURE_CODE: &str = "x-ms-error-code";
@@ -34,45 +40,6 @@ const BUCKET_REGION: &str = "x-amz-bucket-region";
 
 /// The longest text that counts as the name of a region.
 const MAX_REGION_BYTES: usize = 64;
-
-/// An error response.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the server answers {status} {code} {message}")]
-pub struct ServerFault {
-    /// The HTTP status.
-    pub status: u16,
-    /// The error code; empty if there is none.
-    pub code: String,
-    /// The human-readable message.
-    pub message: String,
-    /// The server's time, from the header `Date`.
-    pub date: Option<std::time::SystemTime>,
-}
-
-impl ServerFault {
-    /// Parses the XML of a storage server, or the JSON of a token service (RFC 6749, section 5.2).
-    fn parse(status: u16, body: &[u8]) -> Self {
-        let text = String::from_utf8_lossy(body);
-        let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        // Only a description marks the error of a token service. A proxy's JSON has no code to classify by.
-        let description = json["error_description"].as_str();
-        let code = element(&text, "Code").or(description.and(json["error"].as_str()));
-        // Azure's further lines are IDs and times. Google names the missing permission in `Details`.
-        let parts = [element(&text, "Message").or(description), element(&text, "Details")];
-        let lines: Vec<_> = parts.into_iter().filter_map(|part| part?.lines().next()).collect();
-        Self {
-            status,
-            code: code.unwrap_or_default().to_owned(),
-            message: lines.join(" "),
-            date: None,
-        }
-    }
-
-    /// Whether a proxy may have given up on the request while the server still works on it.
-    pub(super) fn is_from_gateway(&self) -> bool {
-        matches!(self.status, 502 | 504) || self.code.is_empty()
-    }
-}
 
 /// An S3 server's answer to a request that is signed for, or sent to, another region than the bucket's.
 #[derive(Debug, thiserror::Error)]
@@ -129,8 +96,8 @@ impl WrongRegion {
     }
 }
 
-/// The default HTTP connector, with parsing of error responses.
-#[derive(Clone, Debug)]
+/// The HTTP connector for all stores and their token services.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Wire {
     /// Certificate authorities to trust besides the system's.
     pub(super) authorities: Vec<Certificate>,
@@ -140,48 +107,12 @@ impl HttpConnector for Wire {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let authorities = self.authorities.iter().cloned();
         let options = authorities.fold(options.clone(), ClientOptions::with_root_certificate);
-        Service::client(&options, None)
-    }
-}
-
-/// Like [`Wire`], for Google or Azure and their token services.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct CloudWire(pub(super) Cloud);
-
-impl HttpConnector for CloudWire {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Service::client(options, Some(self.0))
+        Ok(HttpClient::new(Service(Transport::new(options)?)))
     }
 }
 
 #[derive(Debug)]
-struct Service {
-    http: HttpClient,
-    /// `None` for S3.
-    cloud: Option<Cloud>,
-}
-
-impl Service {
-    fn client(options: &ClientOptions, cloud: Option<Cloud>) -> object_store::Result<HttpClient> {
-        // Fails harmlessly if a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        Ok(HttpClient::new(Self { http: ReqwestConnector::default().connect(options)?, cloud }))
-    }
-
-    /// Whether the library's reading of the status is right: 404 as a missing object, 409 and 412 as a failed condition.
-    fn is_left_to_library(&self, fault: &ServerFault) -> bool {
-        let code = fault.code.as_str();
-        match (fault.status, self.cloud) {
-            (404, _) => matches!(code, "" | "NoSuchKey" | "NoSuchVersion" | "BlobNotFound"),
-            // `OperationAborted` is a conflict to retry.
-            (409, None) => code != "OperationAborted",
-            (409, Some(Cloud::Azure)) => code == "BlobAlreadyExists",
-            // Azure also answers 412 if another program has a lease on the blob.
-            (412, _) => !code.starts_with("Lease"),
-            _ => false,
-        }
-    }
-}
+struct Service(Transport);
 
 #[async_trait]
 impl HttpService for Service {
@@ -193,35 +124,30 @@ impl HttpService for Service {
         {
             request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(0));
         }
-        // Copies, bulk deletes and completions of multipart uploads can report errors under status 200.
-        let may_fail_late = request.method().as_str() == "POST"
-            || request.headers().contains_key("x-amz-copy-source");
+        let is_head = request.method() == Method::HEAD;
+        let body_check = body_check(&request);
         let authorization = request.headers().get(AUTHORIZATION).cloned();
-        let response = self.http.execute(request).await?;
+        let response = self.0.send(request).await?;
         let status = response.status().as_u16();
         let is_success = status < 300;
-        if is_success && !may_fail_late || status == 304 {
+        if is_success && body_check.is_none() || status == 304 {
             return Ok(response);
         }
         let (parts, body) = response.into_parts();
         let body = body.bytes().await;
         // An error status stands even if its body is interrupted.
         let body = if is_success { body? } else { body.unwrap_or_default() };
-        let start = body.windows(ERROR_TAG.len()).position(|window| window == ERROR_TAG);
-        if is_success && start.is_none() {
-            return Ok(HttpResponse::from_parts(parts, Vec::from(body).into()));
+        if is_success && body_check.is_some_and(|is_good| is_good(&body)) {
+            return Ok(HttpResponse::from_parts(parts, body.into()));
         }
-        let error = &body[start.unwrap_or(0)..];
+        let error = &body[find(&body, ERROR_TAG).unwrap_or(0)..];
         let error = &error[..error.len().min(MAX_ERROR_BYTES)];
-        let mut fault = ServerFault::parse(status, error);
-        if let Some(code) = parts.headers.get(AZURE_CODE).and_then(|code| code.to_str().ok()) {
-            code.clone_into(&mut fault.code);
-        }
-        let date = parts.headers.get(http::header::DATE).and_then(|date| date.to_str().ok());
-        fault.date =
-            date.and_then(|it| chrono::DateTime::parse_from_rfc2822(it).ok()).map(Into::into);
-        if self.is_left_to_library(&fault) {
-            return Ok(HttpResponse::from_parts(parts, Vec::from(body).into()));
+        let fault = with_headers(ServerFault::parse(status, error), &parts.headers, is_head);
+        // For these two, the library makes the errors that its callers match on, except in a multipart upload.
+        if matches!(fault.verdict(), Verdict::Missing | Verdict::Condition)
+            && fault.code != "NoSuchUpload"
+        {
+            return Ok(HttpResponse::from_parts(parts, body.into()));
         }
         Err(match WrongRegion::of(&fault, authorization.as_ref(), &parts.headers, error) {
             Some(wrong) => HttpError::new(HttpErrorKind::Unknown, wrong),
@@ -230,17 +156,41 @@ impl HttpService for Service {
     }
 }
 
-/// The text of the first XML element with this name.
-pub(crate) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    let (text, _) = rest.split_once(&format!("</{name}>"))?;
-    Some(text.trim())
+/// The test that the body of a successful response must pass, where the status is not enough.
+fn body_check(request: &HttpRequest) -> Option<fn(&[u8]) -> bool> {
+    let mut query = request.uri().query().unwrap_or_default().split('&');
+    if query.any(|pair| matches!(pair, "list-type=2" | "comp=list")) {
+        // The library would read a proxy's maintenance page as an empty listing.
+        Some(|body| LISTING_TAGS.iter().any(|tag| find(body, tag).is_some()))
+    } else if request.method() == Method::POST
+        || request.headers().contains_key("x-amz-copy-source")
+    {
+        // Copies, bulk deletes and completions of multipart uploads can report errors under status 200.
+        Some(|body| find(body, ERROR_TAG).is_none())
+    } else {
+        None
+    }
 }
 
-impl fmt::Display for Wire {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("wire")
+/// Adds what the headers of the response say.
+fn with_headers(mut fault: ServerFault, headers: &HeaderMap, is_head: bool) -> ServerFault {
+    let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    // Garage sends no request ID, but gives the type of the error that a HEAD omits.
+    let is_from_store = REQUEST_IDS.iter().any(|name| headers.contains_key(*name))
+        || header("content-type").is_some_and(|it| it.starts_with("application/xml"));
+    if let Some(code) = header(AZURE_CODE) {
+        code.clone_into(&mut fault.code);
+    } else if is_head && is_from_store && fault.status == 404 {
+        "NoSuchKey".clone_into(&mut fault.code);
+    } else if !is_head && !is_from_store && fault.code.is_empty() && fault.message.is_empty() {
+        "(no error code; this may be a proxy)".clone_into(&mut fault.message);
     }
+    let date = header("date").and_then(|it| chrono::DateTime::parse_from_rfc2822(it).ok());
+    ServerFault { date: date.map(Into::into), ..fault }
+}
+
+fn find(body: &[u8], text: &str) -> Option<usize> {
+    body.windows(text.len()).position(|window| window == text.as_bytes())
 }
 
 #[cfg(test)]
@@ -277,14 +227,5 @@ mod tests {
         assert_eq!(advice(400, "ExpiredToken", Some("eu-1"), ""), None);
         assert_eq!(advice(400, "AuthorizationHeaderMalformed", None, "us-east-1"), None);
         assert_eq!(advice(301, "", None, ""), None);
-    }
-
-    #[test]
-    fn elements_are_found_in_errors() {
-        let xml = "<?xml version=\"1.0\"?><Error><Code>SlowDown</Code><Message>Please\n</Message></Error>";
-        assert_eq!(element(xml, "Code"), Some("SlowDown"));
-        assert_eq!(element(xml, "Message"), Some("Please"));
-        assert_eq!(element(xml, "Resource"), None);
-        assert_eq!(element("<Code>cut", "Code"), None);
     }
 }

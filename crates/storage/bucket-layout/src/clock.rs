@@ -9,10 +9,10 @@ use std::{
 };
 
 use bbb_bucket_client::{
+    answers::ServerFault,
     retry::{Failure, Verdict, cause, unless_full},
     stats::Request,
     store::Store,
-    wire::ServerFault,
 };
 use bbb_lifecycle::Stop;
 use object_store::{ObjectStoreExt as _, path::Path};

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_bucket_client::wire::ServerFault;
+use bbb_bucket_client::answers::ServerFault;
 use bbb_sync::lock;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use object_store::{

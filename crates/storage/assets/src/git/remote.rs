@@ -139,7 +139,7 @@ impl Remote {
             }
             Route::Proxy(proxy) => {
                 let login = proxy.login.as_ref().and_then(login_of).unwrap_or_default();
-                format!("http://{login}{}:{}", proxy.host, proxy.port)
+                format!("http://{login}{}:{}", proxy.host(), proxy.port())
             }
         };
         // An empty value disables proxies, regardless of the environment.

@@ -46,27 +46,15 @@ impl AwsService {
     }
 }
 
-/// The client, and the endpoints that the environment sets in place of Amazon's.
+/// The trusted authorities, and the endpoints that the environment sets in place of Amazon's.
 pub(super) struct AwsServices {
-    pub(super) client: Client,
+    /// Those besides the system's.
+    pub(super) authorities: Vec<Certificate>,
     /// The bucket's region, in which roles are assumed.
     pub(super) region: String,
     pub(super) sts: Option<String>,
     pub(super) sso_portal: Option<String>,
     pub(super) sso_oidc: Option<String>,
-}
-
-/// A client that trusts `authorities` besides the system's. It follows no redirect, because the
-/// requests carry secrets.
-pub(super) fn client(authorities: Vec<Certificate>) -> reqwest::Result<Client> {
-    // Fails harmlessly if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    Client::builder()
-        .tls_certs_merge(authorities)
-        .redirect(redirect::Policy::none())
-        .timeout(CALL_TIMEOUT)
-        .user_agent(concat!("buildbuildbuild/", env!("CARGO_PKG_VERSION")))
-        .build()
 }
 
 impl AwsServices {
@@ -100,7 +88,7 @@ impl AwsServices {
     ) -> Result<(StatusCode, Bytes), KeysError> {
         let server = request.url().origin().ascii_serialization();
         let called = async {
-            let response = self.client.execute(request).await?;
+            let response = self.client(request.url())?.execute(request).await?;
             let (head, body) = http::Response::from(response).into_parts();
             let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
             Ok((head.status, body.to_bytes()))
@@ -109,6 +97,17 @@ impl AwsServices {
             let cause = with_causes(&*error);
             let variable = service.variable();
             format!("the call to {server} failed: {cause}; check the network and {variable}").into()
+        })
+    }
+
+    /// Calls are rare, so each has its own client. It follows no redirect, because the requests carry secrets.
+    fn client(&self, url: &Url) -> reqwest::Result<Client> {
+        bbb_outbound::http_client(url, |builder| {
+            builder
+                .tls_certs_merge(self.authorities.clone())
+                .redirect(redirect::Policy::none())
+                .timeout(CALL_TIMEOUT)
+                .user_agent(concat!("buildbuildbuild/", env!("CARGO_PKG_VERSION")))
         })
     }
 }

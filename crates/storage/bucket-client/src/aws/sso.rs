@@ -106,7 +106,8 @@ impl SsoRole {
             services.url(AwsService::SsoPortal, &self.region, "/federation/credentials")?;
         url.query_pairs_mut().extend_pairs([("role_name", role_name), ("account_id", account_id)]);
         let token = self.access_token(services).await?;
-        let request = services.client.get(url).header("x-amz-sso_bearer_token", token).build()?;
+        let request = http::Request::get(url.as_str()).header("x-amz-sso_bearer_token", token);
+        let request = request.body("")?.try_into()?;
         let (status, body) = services.call(AwsService::SsoPortal, request).await?;
         let failed = format!("cannot get the role {role_name} of the account {account_id}");
         if !status.is_success() {
@@ -165,8 +166,8 @@ impl SsoRole {
         token: &mut CachedToken,
     ) -> Result<(), KeysError> {
         let url = services.url(AwsService::SsoOidc, &self.region, "/token")?;
-        let post = services.client.post(url).header(CONTENT_TYPE, "application/json");
-        let post = post.body(request.to_string()).build()?;
+        let post = http::Request::post(url.as_str()).header(CONTENT_TYPE, "application/json");
+        let post = post.body(request.to_string())?.try_into()?;
         let (status, body) = services.call(AwsService::SsoOidc, post).await?;
         let Ok(renewed) = serde_json::from_slice::<CreateTokenResponse>(&body) else {
             let message = format!("cannot renew the SSO token: SSO answers {status} and no token");

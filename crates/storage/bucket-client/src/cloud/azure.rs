@@ -11,12 +11,12 @@ use object_store::{
     client::HttpConnector as _,
 };
 
-use super::{Cloud, CloudEnvironment, CloudVariable, server_url};
+use super::{CloudEnvironment, CloudVariable, server_url};
 use crate::{
     Objects,
     credentials::library::{ExpiryObserver, renewing_blocking},
     http_options::{base_options, no_retries},
-    wire::CloudWire,
+    wire::Wire,
 };
 use container::Container;
 
@@ -99,14 +99,14 @@ pub(super) fn connect(
 ) -> Result<Objects, String> {
     let (account, account_url) = account(environment, endpoint)?;
     let options = base_options().with_allow_http(account_url.starts_with("http://"));
-    let wire = CloudWire(Cloud::Azure);
+    let wire = Wire::default();
     let mut builder = MicrosoftAzureBuilder::new()
         .with_account(&account)
         .with_container_name(container)
         .with_endpoint(account_url.clone())
         .with_retry(no_retries())
         .with_client_options(options.clone())
-        .with_http_connector(wire);
+        .with_http_connector(wire.clone());
     for (key, variable) in [
         (AzureConfigKey::ClientId, CLIENT),
         (AzureConfigKey::AuthorityId, TENANT),
@@ -133,7 +133,7 @@ pub(super) fn connect(
     };
     let kind = credentials.map(|(key, _)| key);
     if !matches!(kind, Some(AzureConfigKey::AccessKey | AzureConfigKey::SasKey)) {
-        let observer = ExpiryObserver::new(wire);
+        let observer = ExpiryObserver::new(wire.clone());
         let client = builder.clone().with_http_connector(observer.clone()).build();
         let client = client.map_err(unusable)?;
         builder = builder.with_credentials(if kind == Some(AzureConfigKey::UseAzureCli) {

@@ -6,12 +6,12 @@ use bbb_sync::with_causes;
 use http::Uri;
 use object_store::gcp::GoogleCloudStorageBuilder;
 
-use super::{Cloud, CloudEnvironment, CloudVariable};
+use super::{CloudEnvironment, CloudVariable};
 use crate::{
     Objects,
     credentials::library::ExpiryObserver,
     http_options::{base_options, no_retries},
-    wire::CloudWire,
+    wire::Wire,
 };
 
 const TOKEN: &str = "GOOGLE_BEARER_TOKEN";
@@ -80,7 +80,7 @@ pub(super) fn connect(
         .with_retry(no_retries())
         // The scheme of the endpoint decides.
         .with_client_options(base_options().with_allow_http(true))
-        .with_http_connector(CloudWire(Cloud::Google));
+        .with_http_connector(Wire::default());
     if let Some(endpoint) = endpoint {
         builder = builder.with_base_url(endpoint.to_string().trim_end_matches('/'));
     }
@@ -111,7 +111,7 @@ pub(super) fn connect(
         None => with_causes(&error),
     };
     if !matches!(source, Some(KeySource::Token(_))) {
-        let observer = ExpiryObserver::new(CloudWire(Cloud::Google));
+        let observer = ExpiryObserver::new(Wire::default());
         let client = builder.clone().with_http_connector(observer.clone()).build();
         let keys = observer.renewing("Google credentials", client.map_err(unusable)?.credentials());
         builder = builder.with_credentials(keys);

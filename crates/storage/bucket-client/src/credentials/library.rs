@@ -18,7 +18,7 @@ use serde_json::Value;
 use tokio::{runtime::Handle, time};
 
 use super::{ExpiringKeys, FetchKeys, KeysError, RenewedKeys, parse_time};
-use crate::wire::element;
+use crate::answers::element;
 
 /// The time for one fetch, which may be several calls. It is below the timeout of an attempt, so that a request gets
 /// this error.

@@ -149,3 +149,60 @@ async fn copies_carry_a_content_length() {
     let store = opened.await;
     store.copy(&Path::from("a"), &Path::from("b")).await.unwrap();
 }
+
+#[tokio::test]
+async fn throttled_delete_deletes_nothing_and_is_not_repeated() {
+    const ONE_KEY: &str =
+        "<DeleteResult><Error><Key>a</Key><Code>SlowDown</Code></Error></DeleteResult>";
+    let dialects: [(Dialect, bool); 4] = [
+        (|request| (request.method == "POST").then(|| error(503, "SlowDown")), false),
+        (|request| (request.method == "POST").then(|| (200, ONE_KEY.into())), false),
+        (|request| (request.method == "POST").then(|| (429, Bytes::new())), false),
+        // A proxy also answers this when it loses its connection to the store.
+        (|request| (request.method == "POST").then(|| (503, Bytes::new())), true),
+    ];
+    for (dialect, is_unconfirmed) in dialects {
+        let store = open(dialect).await;
+        let deleted = store.delete_all(&three_objects(&store).await).await;
+        assert_eq!((deleted.count, deleted.is_unconfirmed), (0, is_unconfirmed));
+        assert!(matches!(deleted.failure, Some(Failure::Unavailable { .. })), "{deleted:?}");
+        assert_eq!(store.counters.stats().delete, 1);
+        assert!(!store.lacks_bulk_delete.load(Ordering::Relaxed));
+    }
+}
+
+#[tokio::test]
+async fn answers_of_a_proxy_are_faults() {
+    let dialects: [Dialect; 2] =
+        [|_| Some((404, "404 page not found".into())), |_| Some((507, Bytes::new()))];
+    for dialect in dialects {
+        let store = open(dialect).await;
+        let objects = store.objects();
+        let key = Path::from("a");
+        for error in [
+            objects.get(&key).await.unwrap_err(),
+            objects.head(&key).await.unwrap_err(),
+            objects.put(&key, "x".into()).await.unwrap_err(),
+            objects.delete(&key).await.unwrap_err(),
+            objects.list(None).try_next().await.unwrap_err(),
+        ] {
+            assert_eq!(retry::Verdict::of(&error), retry::Verdict::Fault, "{error}");
+        }
+        assert_eq!(store.delete_all(&[key]).await.count, 0);
+    }
+}
+
+#[tokio::test]
+async fn maintenance_page_is_no_empty_listing() {
+    let store = open(|_| Some((200, "<html><body>Back soon</body></html>".into()))).await;
+    let error = store.objects().list(None).try_next().await.unwrap_err();
+    assert_eq!(retry::Verdict::of(&error), retry::Verdict::Fault, "{error}");
+}
+
+#[tokio::test]
+async fn get_decides_after_a_head_with_a_bare_404() {
+    let store = open(|request| (request.method == "HEAD").then(|| (404, Bytes::new()))).await;
+    let [present, ..] = three_objects(&store).await;
+    assert_eq!(store.head(&present).await.unwrap().size, 1);
+    assert!(matches!(store.head(&Path::from("absent")).await, Err(Failure::Missing)));
+}

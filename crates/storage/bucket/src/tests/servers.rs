@@ -428,3 +428,14 @@ async fn a_server_that_is_killed_and_comes_back_has_what_was_acknowledged() {
     assert!(read_all(read).await.unwrap() == bytes);
     assert!(bucket.stats().retries > 0);
 }
+
+#[tokio::test]
+#[ignore = "needs Garage and MinIO: run by `scripts/test servers`"]
+async fn a_head_is_enough_for_a_miss_on_garage_and_minio() {
+    for server in [garage(), minio()] {
+        let bucket = server.open(server.settings(server.address)).await.unwrap();
+        // The error of a HEAD names that method unless a GET had to confirm it.
+        let missing = bucket.objects().head(&bucket.key("absent")).await.unwrap_err();
+        assert!(missing.to_string().contains("HEAD"), "{missing}");
+    }
+}

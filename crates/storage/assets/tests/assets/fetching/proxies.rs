@@ -137,11 +137,8 @@ async fn proxy_errors_name_the_proxy() {
 async fn unusable_proxy_is_not_bypassed() {
     let origin = Server::always(ok(b"direct")).await;
     for (value, expected_text) in [
-        (
-            "socks5://me:secret@127.0.0.1:1080",
-            "ALL_PROXY has the scheme socks5, but only http:// proxies",
-        ),
-        ("https://127.0.0.1:1", "ALL_PROXY has the scheme https, but only http:// proxies"),
+        ("socks5://me:secret@127.0.0.1:1080", "ALL_PROXY has the scheme socks5; use http://"),
+        ("https://127.0.0.1:1", "ALL_PROXY has the scheme https; use http://"),
         ("http://me:sec#ret@proxy", "ALL_PROXY is not a URL"),
     ] {
         let rig = rig_with_variables(LOOPBACK, &Authority::new("known"), &[("ALL_PROXY", value)]);

@@ -98,7 +98,10 @@ impl Fixture {
             ("AWS_METADATA_ENDPOINT", &self.url),
         ];
         let builder = environment(&self.home, &variables).builder("eu-west-1");
-        let builder = builder.map_err(|error| error.to_string())?.with_bucket_name("builds");
+        let builder = builder
+            .map_err(|error| error.to_string())?
+            .with_http_connector(Wire::default())
+            .with_bucket_name("builds");
         Ok(builder.with_endpoint(&self.url).with_allow_http(true).build().unwrap())
     }
 

@@ -1,0 +1,179 @@
+//! The one table from a server's error responses to their meanings. Does no I/O.
+//!
+//! A node deletes or forgets data after [`Verdict::Missing`] and [`Verdict::Full`]. Both therefore need the store's own
+//! error code, because a proxy in front of the store can send any status.
+
+/// The class of an object store error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants of `Failure` have the same meaning")]
+pub enum Verdict {
+    Missing,
+    Condition,
+    Full,
+    NoBucket,
+    WrongRegion,
+    Gone,
+    Refused,
+    /// Retry after a longer backoff.
+    Throttled,
+    /// Retry.
+    Fault,
+}
+
+/// An error response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the server answers {status} {code} {message}")]
+pub struct ServerFault {
+    /// The HTTP status.
+    pub status: u16,
+    /// The error code; empty if there is none.
+    pub code: String,
+    /// The human-readable message.
+    pub message: String,
+    /// The server's time, from the header `Date`.
+    pub date: Option<std::time::SystemTime>,
+}
+
+impl ServerFault {
+    /// Parses the XML of a storage server, or the JSON of a token service (RFC 6749, section 5.2).
+    pub(crate) fn parse(status: u16, body: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(body);
+        let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        // Only a description marks the error of a token service. A proxy's JSON has no code to classify by.
+        let description = json["error_description"].as_str();
+        let code = element(&text, "Code").or(description.and(json["error"].as_str()));
+        // Azure's further lines are IDs and times. Google names the missing permission in `Details`.
+        let parts = [element(&text, "Message").or(description), element(&text, "Details")];
+        let lines: Vec<_> = parts.into_iter().filter_map(|part| part?.lines().next()).collect();
+        Self {
+            status,
+            code: code.unwrap_or_default().to_owned(),
+            message: lines.join(" "),
+            date: None,
+        }
+    }
+
+    /// What the response means. The first matching row counts.
+    pub(crate) fn verdict(&self) -> Verdict {
+        let says = |text| self.message.contains(text);
+        match (self.status, self.code.as_str()) {
+            // A limit on the rate, even if its code speaks of a quota. The answer to a HEAD has no body for a code.
+            (429, _) | (503, "") => Verdict::Throttled,
+            // Traefik answers 404 while the store's container restarts.
+            (200..=299 | 404 | 507, "") => Verdict::Fault,
+
+            // S3 and Google, then Azure.
+            (404, "NoSuchKey" | "NoSuchVersion" | "NoSuchUpload" | "BlobNotFound") => {
+                Verdict::Missing
+            }
+            (_, "NoSuchBucket" | "ContainerNotFound" | "ContainerBeingDeleted") => {
+                Verdict::NoBucket
+            }
+
+            // Ceph (`rgw_common.cc`), and any store that explains a 507.
+            (_, "QuotaExceeded") | (507, _) => Verdict::Full,
+            // MinIO (`api-errors.go`): its drives, with 500 in old releases, and its quota, with 400.
+            (_, "XMinioStorageFull" | "XMinioAdminBucketQuotaExceeded") => Verdict::Full,
+            // Garage has no code for its quotas of bytes and objects, nor has Backblaze B2 for its cap.
+            (403, "AccessDenied") if says("quota is reached") || says("storage cap exceeded") => {
+                Verdict::Full
+            }
+
+            // Azure: another program has a lease on the blob.
+            (412, code) if code.starts_with("Lease") => Verdict::Refused,
+            // Amazon answers 409 to the loser of two concurrent conditional writes.
+            (412, _) | (409, "ConditionalRequestConflict") => Verdict::Condition,
+            // Azure's `BlobAlreadyExists`, and Ceph's `BucketAlreadyExists` for any `EEXIST`.
+            (409, code) if code.ends_with("AlreadyExists") => Verdict::Condition,
+            // The conflicts of Azure that last.
+            (409, "ContainerDisabled" | "BlobArchived" | "InvalidBlobType") => Verdict::Refused,
+            (409, code) if code.starts_with("BlobImmutable") => Verdict::Refused,
+
+            // S3, MinIO and Azure; then the other services of Amazon, and R2.
+            (_, "SlowDown" | "SlowDownRead" | "SlowDownWrite" | "ServerBusy") => Verdict::Throttled,
+            (_, "Throttling" | "ThrottlingException" | "TooManyRequests") => Verdict::Throttled,
+            (501, _) | (_, "NotImplemented") => Verdict::Refused,
+            // The request was damaged or cut short on its way. The last code is R2's.
+            (_, "RequestTimeout" | "BadDigest" | "IncompleteBody" | "ClientDisconnect") => {
+                Verdict::Fault
+            }
+            // Request Timeout, Conflict and Too Early.
+            (408 | 409 | 425, _) => Verdict::Fault,
+            // Copies, bulk deletes and completions of uploads can fail under status 200.
+            (200, "InternalError" | "ServiceUnavailable" | "OperationAborted") => Verdict::Fault,
+            (200..=499, _) => Verdict::Refused,
+            _ => Verdict::Fault,
+        }
+    }
+
+    /// Whether this is a 404 without a code, which says nothing about the object.
+    pub(crate) fn is_bare_not_found(&self) -> bool {
+        self.status == 404 && self.code.is_empty()
+    }
+
+    /// Whether a proxy may have given up on the request while the store still works on it.
+    pub(crate) fn may_still_run(&self) -> bool {
+        matches!((self.status, self.code.as_str()), (502 | 504, _) | (408 | 500 | 503 | 505.., ""))
+    }
+}
+
+/// The text of the first XML element with this name.
+pub(crate) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    let (text, _) = rest.split_once(&format!("</{name}>"))?;
+    Some(text.trim())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_of_stores_have_their_meanings() {
+        for (status, code, message, expected) in [
+            (404, "NoSuchKey", "", Verdict::Missing),
+            (404, "NoSuchUpload", "", Verdict::Missing),
+            (403, "QuotaExceeded", "", Verdict::Full),
+            (429, "QuotaExceeded", "", Verdict::Throttled),
+            (507, "XMinioStorageFull", "", Verdict::Full),
+            (400, "XMinioAdminBucketQuotaExceeded", "", Verdict::Full),
+            (403, "AccessDenied", "Forbidden: Bucket size quota is reached", Verdict::Full),
+            (403, "AccessDenied", "Forbidden: Object quota is reached", Verdict::Full),
+            (403, "AccessDenied", "storage cap exceeded", Verdict::Full),
+            (403, "AccessDenied", "transaction cap exceeded", Verdict::Refused),
+            (409, "ConditionalRequestConflict", "", Verdict::Condition),
+            (409, "BlobAlreadyExists", "", Verdict::Condition),
+            (409, "OperationAborted", "", Verdict::Fault),
+            (503, "SlowDown", "", Verdict::Throttled),
+            (503, "", "", Verdict::Throttled),
+            (429, "", "", Verdict::Throttled),
+            (500, "InternalError", "", Verdict::Fault),
+            (400, "RequestTimeout", "", Verdict::Fault),
+        ] {
+            let body = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
+            assert_eq!(
+                ServerFault::parse(status, body.as_bytes()).verdict(),
+                expected,
+                "{status} {body}"
+            );
+        }
+    }
+
+    #[test]
+    fn no_status_alone_means_missing_or_full() {
+        for status in 100..600 {
+            for body in ["", "<h1>quota is reached</h1>", r#"{"error":"QuotaExceeded"}"#] {
+                crate::hostile::any_error_response(status, body.as_bytes());
+            }
+        }
+    }
+
+    #[test]
+    fn elements_are_found_in_errors() {
+        let xml = "<?xml version=\"1.0\"?><Error><Code>SlowDown</Code><Message>Please\n</Message></Error>";
+        assert_eq!(element(xml, "Code"), Some("SlowDown"));
+        assert_eq!(element(xml, "Message"), Some("Please"));
+        assert_eq!(element(xml, "Resource"), None);
+        assert_eq!(element("<Code>cut", "Code"), None);
+    }
+}
