@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The folder in the bucket or in `--cache_dir`. It lies outside all that expiry and eviction look at.
-const FOLDER: &str = "access/v1";
+pub(crate) const FOLDER: &str = "access/v1";
 
 pub(crate) type Refusal = (StatusCode, String);
 
@@ -41,14 +41,14 @@ pub(crate) async fn start(
             .context("cannot use the folder for tokens (--cache_dir)")
     };
     let store = folder(bucket)?;
+    let on_disk = bucket.map(|_| folder(None)).transpose()?;
     let Some(path) = settings.access.policy.clone() else {
-        let writers = DistrustedWriters::open(store).await;
+        let writers = DistrustedWriters::open(store, on_disk).await;
         return Ok((
             None,
             writers.with_context(|| format!("cannot read the distrusted writers in {FOLDER}"))?,
         ));
     };
-    let on_disk = bucket.map(|_| folder(None)).transpose()?;
     let identities = Identities::start(path, store, on_disk, audit, tasks).await;
     let identities = identities.context("cannot use --policy")?;
     let writers = identities.writers();

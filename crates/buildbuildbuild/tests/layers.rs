@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 64] = [
+const LAYERS: [(&str, u8); 65] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -26,6 +26,7 @@ const LAYERS: [(&str, u8); 64] = [
     ("bbb-skip", 0),
     ("bbb-sockaddr", 0),
     ("bbb-sync", 0),
+    ("bbb-synced-list", 0),
     ("bbb-textfile", 0),
     ("bbb-batcher", 1),
     ("bbb-membership", 1),

@@ -126,6 +126,10 @@ pub(crate) struct StoredToken {
 }
 
 impl StoredToken {
+    pub(crate) fn has_expired(&self, now: u64) -> bool {
+        self.expires.is_some_and(|expires| expires <= now)
+    }
+
     /// The identity that it stands for.
     pub(crate) fn identity(&self) -> String {
         let kind = if self.kind == TokenKind::Named { "token:" } else { "" };

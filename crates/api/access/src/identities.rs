@@ -112,7 +112,7 @@ impl Identities {
                     this.follow_policy(&path, bytes),
                     this.follow_keys(),
                     this.registry.run(),
-                    this.sweep_sign_ins()
+                    this.registry.run_sweeps()
                 )
             };
             stop.until_requested(all).await;

@@ -1,6 +1,5 @@
-//! This node's copy of the [entries](crate::entries) that all nodes share.
+//! This node's copy of the [entries](crate::entries) that all nodes share, as a [`SyncedList`].
 //!
-//! Each entry is an object of its own, so concurrent changes need no conditional writes and cannot undo each other.
 //! After each change its node rewrites the *stamp*. Every node reads the stamp every few seconds, and lists the objects
 //! if it has changed: a bucket bills a listing like twelve reads. While the store does not answer, the last copy stays
 //! in force.
@@ -8,8 +7,9 @@
 //! Objects that somebody else deletes are reported as *losses*. A distrusted writer and a revocation are stored
 //! again. A token is not, because deleting its object is a way to revoke it.
 
-mod copies;
+mod expiry;
 mod revocations;
+mod rules;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -21,17 +21,17 @@ use std::{
 };
 
 use bbb_sync::{lock, with_causes};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::{ObjectStore, ObjectStoreExt as _};
+use bbb_synced_list::{ObjectFolder, SyncedList};
+use object_store::ObjectStore;
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout},
 };
 
-use self::revocations::is_needed_record;
+use self::{revocations::is_revoked, rules::EntryRules};
 use crate::{
     Error,
-    entries::{Distrusted, Entry, StoredToken, TokenHash, TokenKind, WriterKind, random_hex},
+    entries::{Distrusted, Entry, StoredToken, TokenHash, TokenKind, WriterKind, now, random_hex},
     identity::completed_name,
     token::TokenKey,
 };
@@ -44,10 +44,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The objects are listed this often in any case: a node may have died before it wrote the stamp.
 const LIST_INTERVAL: Duration = Duration::from_mins(5);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a request with an unknown token waits for a listing.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-const CONCURRENT_READS: usize = 32;
 /// The most losses that wait to be taken.
 const MAX_LOSSES: usize = 1024;
 
@@ -61,19 +59,16 @@ pub(crate) struct Contents {
     pub(crate) distrusted: Vec<Distrusted>,
 }
 
-/// By object name; `None` for an object that this release cannot read.
-type Objects = BTreeMap<String, Option<Entry>>;
+type EntryList = SyncedList<EntryRules>;
 
 pub(crate) struct Registry {
-    store: Arc<dyn ObjectStore>,
-    /// Has [`copies`] of the entries, if `store` is a bucket.
-    disk: Option<Arc<dyn ObjectStore>>,
+    store: ObjectFolder,
     /// A node without a policy file reads only the distrusted writers.
     has_tokens: bool,
     /// The time of the last listing, and the stamp that was read before it.
     last_listing: Mutex<Option<(Instant, Option<Vec<u8>>)>>,
     /// Locked from a request to the publication of its outcome, so that a slow listing cannot undo a newer change.
-    objects: tokio::sync::Mutex<Objects>,
+    objects: tokio::sync::Mutex<EntryList>,
     contents: Mutex<Arc<Contents>>,
     /// Grows after each change of `contents`.
     version: AtomicU64,
@@ -89,23 +84,23 @@ impl Registry {
         store: Arc<dyn ObjectStore>,
         disk: Option<Arc<dyn ObjectStore>>,
     ) -> Result<Self, Error> {
-        let mut registry = Self { disk, has_tokens: true, ..Self::of_distrust(store) };
-        if let Some(disk) = &registry.disk {
-            *registry.objects.get_mut() = copies::load(&**disk).await?;
-        }
+        let registry = Self::new(store, disk, /* has_tokens */ true);
         registry.list().await?;
         registry.ensure_secret().await?;
         Ok(registry)
     }
 
-    /// An empty copy that will hold only the distrusted writers.
-    pub(crate) fn of_distrust(store: Arc<dyn ObjectStore>) -> Self {
+    /// An empty copy. `disk` keeps copies of entries, if `store` is a bucket.
+    pub(crate) fn new(
+        store: Arc<dyn ObjectStore>,
+        disk: Option<Arc<dyn ObjectStore>>,
+        has_tokens: bool,
+    ) -> Self {
         Self {
-            store,
-            disk: None,
-            has_tokens: false,
+            store: ObjectFolder(Arc::clone(&store)),
+            has_tokens,
             last_listing: Mutex::default(),
-            objects: tokio::sync::Mutex::default(),
+            objects: SyncedList::new(EntryRules { has_tokens }, store, disk).into(),
             contents: Mutex::default(),
             version: AtomicU64::new(0),
             listed: watch::Sender::new((Instant::now(), Ok(()))),
@@ -163,9 +158,8 @@ impl Registry {
 
     pub(crate) async fn put(&self, name: String, entry: Entry) -> Result<(), Error> {
         let mut objects = self.objects.lock().await;
-        write(&*self.store, &name, &entry).await?;
-        objects.insert(name, Some(entry));
-        self.publish(&objects);
+        objects.put(name, entry).await.map_err(unavailable)?;
+        self.publish(&mut objects);
         self.write_stamp().await
     }
 
@@ -173,7 +167,10 @@ impl Registry {
         // A number instead of a time orders the entries, because the nodes' clocks may differ.
         let number_of =
             |name: &String| name.strip_prefix("distrust-")?.split('-').next()?.parse::<u64>().ok();
-        let last = self.objects.lock().await.keys().filter_map(number_of).max();
+        let last = {
+            let objects = self.objects.lock().await;
+            objects.entries().keys().chain(objects.unreadable()).filter_map(number_of).max()
+        };
         let number = last.map_or(0, |last| last + 1);
         self.put(
             format!("distrust-{number:010}-{}.json", random_hex::<4>()),
@@ -183,12 +180,12 @@ impl Registry {
     }
 
     async fn write_stamp(&self) -> Result<(), Error> {
-        answered(self.store.put(&STAMP.into(), random_hex::<16>().into())).await.map(drop)
+        self.store.put(STAMP, random_hex::<16>().into()).await.map_err(unavailable)
     }
 
     /// Reads the stamp, and lists the objects if that is due.
     pub(crate) async fn list_if_changed(&self) -> Result<(), Error> {
-        let stamp = get(&*self.store, STAMP).await?;
+        let stamp = self.store.get(STAMP).await.map_err(unavailable)?;
         let is_due = lock(&self.last_listing)
             .as_ref()
             .is_none_or(|(at, known)| *known != stamp || at.elapsed() > LIST_INTERVAL);
@@ -202,49 +199,41 @@ impl Registry {
 
     async fn list(&self) -> Result<(), Error> {
         let mut objects = self.objects.lock().await;
-        let listing = self.store.list(None).map_ok(|meta| meta.location.to_string());
-        let mut names: Vec<_> = answered(listing.try_collect()).await?.unwrap_or_default();
-        names.retain(|name| self.has_tokens || is_distrust(name));
-        names.sort_unstable();
-        let gone = objects.iter().filter(|(name, _)| names.binary_search(name).is_err());
-        let gone: Vec<_> =
-            gone.filter_map(|(name, entry)| Some((name.clone(), entry.clone()?))).collect();
-        let known = objects.len();
-        // A missing object brings no distrusted results and no tokens back: an unmounted share looks the same.
-        objects.retain(|name, entry| {
-            must_stay(name, entry.as_ref()) || names.binary_search(name).is_ok()
-        });
-        if objects.len() < known {
-            self.publish(&objects);
+        let pulled = objects.pull().await;
+        self.publish(&mut objects);
+        self.note_losses(&objects).await;
+        pulled.map_err(unavailable)?;
+        if objects.restore().await.map_err(unavailable)? {
+            self.write_stamp().await?;
         }
-        let handled = self.handle_gone(gone).await;
-        names.retain(|name| name != STAMP && !objects.contains_key(name));
-        let reads = stream::iter(names).map(|name| read(&*self.store, name));
-        let new: Vec<_> = reads.buffer_unordered(CONCURRENT_READS).try_collect().await?;
-        if !new.is_empty() {
-            objects.extend(new.into_iter().flatten());
-            self.publish(&objects);
-        }
-        handled?;
-        self.tidy_revocations(&mut objects).await?;
-        if let Some(disk) = &self.disk {
-            // A full disk has a finding of its own, and must not make new tokens fail.
-            let _logged = copies::update(&**disk, &objects).await;
-        }
+        self.delete_revived(&mut objects).await?;
+        objects.update_copies().await;
         Ok(())
     }
 
-    /// Notes the losses among the entries that a listing lacked, and stores those again that must stay.
-    async fn handle_gone(&self, gone: Vec<(String, Entry)>) -> Result<(), Error> {
-        for (name, entry) in &gone {
+    async fn delete(&self, objects: &mut EntryList, names: Vec<String>) -> Result<(), Error> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        let deleted = objects.delete(names).await;
+        self.publish(objects);
+        deleted.map_err(unavailable)?;
+        self.write_stamp().await
+    }
+
+    /// Notes the losses among the entries that the last listing lacked.
+    async fn note_losses(&self, objects: &EntryList) {
+        for (name, entry) in objects.gone() {
             let loss = match (entry, TokenHash::of_object(name)) {
+                (Entry::Token(token), _) if token.has_expired(now()) => continue,
                 (Entry::Token(token @ StoredToken { kind: TokenKind::Named, .. }), Some(hash)) => {
-                    if let Ok(Some(_)) = get(&*self.store, &hash.revocation_name()).await {
+                    // A listing can miss a revocation that is written while it runs.
+                    if let Ok(Some(_)) = self.store.get(&hash.revocation_name()).await {
                         continue;
                     }
                     format!("the token {} is gone, and is refused", token.name)
                 }
-                (Entry::Token(token), _) if is_needed_record(name, entry) => {
+                (Entry::Token(token), _) if objects.entries().contains_key(name) => {
                     format!(
                         "the revocation of {} was deleted, and stays in force",
                         token.identity()
@@ -262,29 +251,27 @@ impl Registry {
                 losses.push(loss);
             }
         }
-        for (name, entry) in gone.iter().filter(|(name, entry)| must_stay(name, Some(entry))) {
-            write(&*self.store, name, entry).await?;
-            self.write_stamp().await?;
-        }
-        Ok(())
     }
 
-    fn publish(&self, objects: &Objects) {
+    fn publish(&self, objects: &mut EntryList) {
+        if !objects.take_change() {
+            return;
+        }
         let mut contents = Contents::default();
         let mut distrusted = BTreeMap::new();
-        for (name, entry) in objects {
+        for (name, entry) in objects.entries() {
             match entry {
-                Some(Entry::Token(token)) => {
-                    let hash = TokenHash::of_object(name)
-                        .filter(|hash| !objects.contains_key(&hash.revocation_name()));
+                Entry::Token(token) => {
+                    let hash =
+                        TokenHash::of_object(name).filter(|hash| !is_revoked(objects, *hash));
                     contents.tokens.extend(hash.map(|hash| (hash, token.clone())));
                     let revoked = TokenHash::of_revocation(name);
                     contents.revoked.extend(revoked.map(|hash| (hash, token.clone())));
                 }
-                Some(Entry::Secret(secret)) => {
+                Entry::Secret(secret) => {
                     contents.keys.push(TokenKey::derive(secret.as_bytes()));
                 }
-                Some(Entry::Distrust(writer)) => {
+                Entry::Distrust(writer) => {
                     let mut writer = writer.clone();
                     if writer.kind == WriterKind::Identity {
                         // Earlier releases stored the name of a token as it was typed.
@@ -292,7 +279,6 @@ impl Registry {
                     }
                     distrusted.insert((writer.kind, writer.name.clone()), writer);
                 }
-                None => {}
             }
         }
         contents.distrusted = distrusted.into_values().filter(|it| it.before_ns > 0).collect();
@@ -301,50 +287,13 @@ impl Registry {
     }
 }
 
-fn is_distrust(name: &str) -> bool {
-    name.starts_with("distrust-")
-}
-
-/// Whether an object stays in force, and is stored again, if it is deleted.
-fn must_stay(name: &str, entry: Option<&Entry>) -> bool {
-    is_distrust(name) || entry.is_some_and(|entry| is_needed_record(name, entry))
-}
-
-async fn write(store: &dyn ObjectStore, name: &str, entry: &Entry) -> Result<(), Error> {
-    let json = serde_json::to_vec(entry).map_err(|error| Error::Invalid(error.to_string()))?;
-    answered(store.put(&name.into(), json.into())).await?.map(drop).ok_or_else(no_answer)
-}
-
-async fn get(store: &dyn ObjectStore, name: &str) -> Result<Option<Vec<u8>>, Error> {
-    answered(async { Ok(store.get(&name.into()).await?.bytes().await?.into()) }).await
-}
-
-/// `None` if the object was deleted after the listing.
-async fn read(
-    store: &dyn ObjectStore,
-    name: String,
-) -> Result<Option<(String, Option<Entry>)>, Error> {
-    let Some(bytes) = get(store, &name).await? else { return Ok(None) };
-    let entry = serde_json::from_slice(&bytes).ok();
-    if entry.is_none() {
-        tracing::warn!(name, "An object among the stored tokens is unreadable; ignoring it");
+fn unavailable(error: bbb_synced_list::Error) -> Error {
+    if matches!(error, bbb_synced_list::Error::Timeout(_)) {
+        return no_answer();
     }
-    Ok(Some((name, entry)))
-}
-
-/// The outcome of a request to the store; `None` if its object does not exist.
-async fn answered<T>(
-    request: impl Future<Output = object_store::Result<T>>,
-) -> Result<Option<T>, Error> {
-    match timeout(REQUEST_TIMEOUT, request).await.map_err(|_| no_answer())? {
-        Ok(value) => Ok(Some(value)),
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
-        Err(error) => {
-            tracing::info!(error = with_causes(&error), "A request to the store of tokens failed");
-            // The cause can name the bucket, and clients without a credential get this message.
-            Err(Error::Unavailable("the store of tokens is unavailable".to_owned()))
-        }
-    }
+    tracing::info!(error = with_causes(&error), "A request to the store of tokens failed");
+    // The cause can name the bucket, and clients without a credential get this message.
+    Error::Unavailable("the store of tokens is unavailable".to_owned())
 }
 
 fn no_answer() -> Error {
@@ -353,6 +302,7 @@ fn no_answer() -> Error {
 
 #[cfg(test)]
 mod tests {
+    use futures::{StreamExt as _, TryStreamExt as _};
     use object_store::memory::InMemory;
 
     use super::*;
@@ -404,6 +354,10 @@ mod tests {
         assert_eq!((restarted.contents().tokens.len(), restarted.take_losses()), (1, vec![]));
         let without_bucket = Registry::open(Arc::new(disk.fork()), None).await.unwrap();
         assert_eq!(without_bucket.contents().tokens.len(), 0);
+
+        let without_policy = Registry::new(Arc::new(InMemory::new()), Some(disk.clone()), false);
+        without_policy.list().await.unwrap();
+        assert_eq!(without_policy.contents().distrusted.len(), 1);
 
         let restarted = Registry::open(emptied.clone(), Some(disk)).await.unwrap();
         let expected = [

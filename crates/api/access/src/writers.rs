@@ -28,11 +28,15 @@ pub struct DistrustedWriters {
 
 impl DistrustedWriters {
     /// Reads the list in `store`, for a node without a policy file. [`Self::refresh`] keeps it current.
+    /// If `store` is a bucket, `disk` keeps a copy.
     ///
     /// # Errors
     /// If the store keeps failing.
-    pub async fn open(store: Arc<dyn ObjectStore>) -> Result<Self, Error> {
-        let registry = Arc::new(Registry::of_distrust(store));
+    pub async fn open(
+        store: Arc<dyn ObjectStore>,
+        disk: Option<Arc<dyn ObjectStore>>,
+    ) -> Result<Self, Error> {
+        let registry = Arc::new(Registry::new(store, disk, /* has_tokens */ false));
         let mut retries = 0;
         while let Err(error) = registry.list_if_changed().await {
             if retries == START_RETRIES {

@@ -1,6 +1,6 @@
 //! The tools that gave a wrong result as persistent workers. They run as plain commands, and their warm results are misses.
 //!
-//! Each is an object of its own below [`ColdTools::FOLDER`], so nodes cannot undo each other's changes. The name alone makes the tool
+//! Each is an entry of a [`SyncedList`] below [`ColdTools::FOLDER`]. The name alone makes the tool
 //! cold: `TOOL.json` for all clients, `TOOL-SCOPE.json` for one scope, with the SHA-256 hash of the scope's name. A scope's
 //! action can make a tool misbehave, and must not withdraw the results of others.
 //!
@@ -12,32 +12,27 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use bbb_bucket::Bucket;
 use bbb_digest::{Digest, Function};
+use bbb_disk::Disk;
 use bbb_grpc::execution::StoppedCommands;
 use bbb_lifecycle::TaskGroup;
 use bbb_reads::CommandKey;
 use bbb_rows::RecheckRow;
 use bbb_store::Provenance;
 use bbb_sync::lock;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::{ObjectStore, ObjectStoreExt as _};
+use bbb_synced_list::{ListRules, SyncedList};
 use serde::{Deserialize, Serialize};
-use tokio::{
-    sync::Notify,
-    time::{sleep, timeout},
-};
+use tokio::{sync::Notify, time::sleep};
 
 use super::refresh::{MAX_AGE, Refresh};
 
 /// With this many objects all tools count as cold, so no more are added.
 const MAX_TOOLS: usize = 10_000;
-const CONCURRENT_READS: usize = 32;
-const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// This node's copy of the list.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ColdTools {
-    store: Arc<dyn ObjectStore>,
     state: Mutex<ColdState>,
     refresh: Refresh,
     has_unsaved: Notify,
@@ -72,21 +67,33 @@ struct Evidence {
     action: String,
 }
 
+struct ColdRules;
+
+impl ListRules for ColdRules {
+    type Entry = Evidence;
+
+    fn parse(_name: &str, bytes: &[u8]) -> Option<Evidence> {
+        Some(serde_json::from_slice(bytes).unwrap_or_default())
+    }
+}
+
 impl ColdTools {
-    /// In the bucket, or without one in `--cache_dir`.
+    /// In the bucket and in `--cache_dir`.
     pub(crate) const FOLDER: &str = "cold-tools/v1";
 
-    /// Follows `store` in a task of `tasks`.
-    pub(crate) fn start(store: Arc<dyn ObjectStore>, tasks: &TaskGroup) -> Arc<Self> {
-        let tools = Arc::new(Self {
-            store,
-            state: Mutex::default(),
-            refresh: Refresh::default(),
-            has_unsaved: Notify::new(),
-        });
+    /// Follows the stored list in a task of `tasks`.
+    pub(crate) fn start(
+        bucket: Option<&Arc<Bucket>>,
+        disk: &Disk,
+        tasks: &TaskGroup,
+    ) -> anyhow::Result<Arc<Self>> {
+        let folder = |bucket| crate::insight::objects(bucket, disk, Self::FOLDER);
+        let list =
+            SyncedList::new(ColdRules, folder(bucket)?, bucket.map(|_| folder(None)).transpose()?);
+        let tools = Arc::new(Self::default());
         let followed = Arc::clone(&tools);
-        tasks.spawn_until_stop("cold tools", async move { followed.run().await });
-        tools
+        tasks.spawn_until_stop("cold tools", async move { followed.run(list).await });
+        Ok(tools)
     }
 
     /// Whether `tool` is cold for `scope`, which is empty for none. Until the list has been read once, all tools are.
@@ -151,11 +158,10 @@ impl ColdTools {
         recent.map(describe).collect()
     }
 
-    async fn run(&self) {
+    async fn run(&self, mut list: SyncedList<ColdRules>) {
         let mut was_failing = false;
         loop {
-            let synced = timeout(SYNC_TIMEOUT, async { self.save().await.and(self.load().await) });
-            let synced = synced.await.unwrap_or_else(|late| Err(late.into()));
+            let synced = self.save(&mut list).await.and(self.load(&mut list).await);
             if let (Err(error), false) = (&synced, was_failing) {
                 let error = format!("{error:#}");
                 tracing::warn!(error, "Failed to read or store the cold tools; trying again");
@@ -170,41 +176,31 @@ impl ColdTools {
         }
     }
 
-    async fn save(&self) -> anyhow::Result<()> {
+    async fn save(&self, list: &mut SyncedList<ColdRules>) -> anyhow::Result<()> {
         let unsaved = lock(&self.state).unsaved.clone();
         for (name, evidence) in unsaved {
-            self.store.put(&name.as_str().into(), serde_json::to_vec(&evidence)?.into()).await?;
+            list.put(name.clone(), evidence).await?;
             lock(&self.state).unsaved.remove(&name);
         }
         Ok(())
     }
 
-    async fn load(&self) -> anyhow::Result<()> {
-        let listing = self.store.list(None).take(MAX_TOOLS).map_ok(|object| object.location);
-        let mut paths: Vec<_> = listing.try_collect().await?;
-        if paths.len() < MAX_TOOLS {
-            self.note_deleted(&paths.iter().map(AsRef::as_ref).collect());
-        }
-        paths.retain(|path| !lock(&self.state).known.contains_key(path.as_ref()));
-        let reads = stream::iter(paths).map(|path| async move {
-            let bytes = self.store.get(&path).await?.bytes().await?;
-            let evidence = serde_json::from_slice(&bytes).unwrap_or_default();
-            lock(&self.state).known.insert(path.into(), evidence);
-            anyhow::Ok(())
-        });
-        reads.buffer_unordered(CONCURRENT_READS).try_collect::<()>().await?;
-        lock(&self.state).is_loaded = true;
-        Ok(())
-    }
-
-    fn note_deleted(&self, listed: &BTreeSet<&str>) {
-        let ColdState { known, unsaved, deleted, .. } = &mut *lock(&self.state);
-        for (name, evidence) in known.iter().filter(|(name, _)| !listed.contains(name.as_str())) {
-            if unsaved.insert(name.clone(), evidence.clone()).is_none() {
-                deleted.insert(name.clone());
-                self.has_unsaved.notify_one();
+    async fn load(&self, list: &mut SyncedList<ColdRules>) -> anyhow::Result<()> {
+        let pulled = list.pull().await;
+        {
+            let mut state = lock(&self.state);
+            state.is_loaded |= pulled.is_ok();
+            if list.take_change() {
+                state.known.extend(list.entries().clone());
             }
         }
+        pulled?;
+        if !list.entries().is_empty() {
+            list.update_copies().await;
+        }
+        let restored = list.restore().await;
+        lock(&self.state).deleted.extend(list.gone().keys().cloned());
+        Ok(restored.map(drop)?)
     }
 }
 
@@ -228,17 +224,34 @@ fn now_seconds() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use object_store::local::LocalFileSystem;
+    use object_store::{
+        ObjectStore, ObjectStoreExt as _, local::LocalFileSystem, memory::InMemory,
+    };
 
     use super::*;
+
+    async fn loaded(store: impl ObjectStore, disk: Option<&InMemory>) -> ColdTools {
+        let disk = disk.map(|disk| Arc::new(disk.clone()) as _);
+        let tools = ColdTools::default();
+        tools.load(&mut SyncedList::new(ColdRules, Arc::new(store), disk)).await.unwrap();
+        tools.refresh.mark_done();
+        tools
+    }
+
+    #[tokio::test]
+    async fn a_disk_restores_a_cold_tool_that_was_deleted_while_no_node_ran() {
+        let [bucket, emptied, disk] = [(); 3].map(|()| InMemory::new());
+        bucket.put(&"tool.json".into(), "{}".into()).await.unwrap();
+        loaded(bucket, Some(&disk)).await;
+        let losses = loaded(emptied.clone(), Some(&disk)).await.take_losses().await;
+        assert_eq!(losses, ["the cold tool tool.json was deleted, and stays cold"]);
+        assert!(loaded(emptied, None).await.contains("tool", "").await);
+    }
 
     #[tokio::test]
     async fn the_released_sample_makes_one_tool_cold_for_all_and_one_for_its_scope() {
         let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/cold-tools-1");
-        let tasks = TaskGroup::new("test");
-        let tools =
-            ColdTools::start(Arc::new(LocalFileSystem::new_with_prefix(sample).unwrap()), &tasks);
-        tools.load().await.unwrap();
+        let tools = loaded(LocalFileSystem::new_with_prefix(sample).unwrap(), None).await;
         for (digit, expected) in [("a", [true; 3]), ("b", [false, true, false]), ("c", [false; 3])]
         {
             for (scope, expected) in ["", "pull/1", "pull/2"].into_iter().zip(expected) {

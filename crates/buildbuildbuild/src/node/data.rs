@@ -98,14 +98,16 @@ impl NodeData {
         )
         .await?;
         let stored = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
-        let cold_tools = crate::insight::objects(bucket.as_ref(), &disk, ColdTools::FOLDER)
+        let cold_tools = ColdTools::start(bucket.as_ref(), &disk, &groups.bucket)
             .context("cannot use the folder for cold tools (--cache_dir)")?;
+        let folders = [crate::identities::FOLDER, crate::estimates::FOLDER, ColdTools::FOLDER];
+        bbb_bucket::remove_leftovers(disk.dir(), &folders, &groups.bucket);
         let cutoff = Cutoff::start(
             settings.distrust_results_before,
             settings.actions.reuse == Some(ReuseMode::On),
             stored,
             writers,
-            ColdTools::start(cold_tools, &groups.bucket),
+            cold_tools,
             exec_root,
             &groups.bucket,
         )

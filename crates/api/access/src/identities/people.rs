@@ -6,7 +6,6 @@ use std::time::Duration;
 use bbb_oidc::{Attempt, Refusal, Registration};
 use bbb_rows::AuditEvent;
 use http::HeaderMap;
-use tokio::time::sleep;
 
 use super::{Identities, now, tokens::after};
 use crate::{
@@ -20,8 +19,6 @@ use crate::{
 /// A further sign-in of one person ends the oldest.
 const MAX_SIGN_INS: usize = 20;
 const MAX_CLAIMS_BYTES: usize = 32 << 10;
-/// How often expired sign-ins are deleted, and how long they stay, so that their holders are told why they fail.
-const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
 
 impl Identities {
     /// Whether the policy has `[sign_in]`.
@@ -144,20 +141,6 @@ impl Identities {
             self.audit.record(caller, AuditEvent::SignedOut, &format!("id {}", hash.id())).await;
         }
         Ok(())
-    }
-
-    /// Deletes expired sessions and logins. Never returns.
-    pub(super) async fn sweep_sign_ins(&self) {
-        loop {
-            sleep(SWEEP_INTERVAL).await;
-            let limit = now().saturating_sub(SWEEP_INTERVAL.as_secs());
-            for (hash, token) in &self.registry.contents().tokens {
-                let is_due = token.person.is_some() && token.expires.is_some_and(|at| at < limit);
-                if is_due && self.registry.delete_token(*hash).await.is_err() {
-                    break;
-                }
-            }
-        }
     }
 
     /// A login cannot make another, so nobody stays signed in for long without the issuer.

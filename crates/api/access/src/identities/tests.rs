@@ -189,7 +189,7 @@ async fn a_token_is_named_by_its_name_its_identity_or_its_id_also_once_it_is_rev
 #[tokio::test]
 async fn a_node_without_a_policy_obeys_a_distrust_that_has_the_bare_name_of_a_token() {
     let store = Arc::new(InMemory::new());
-    let writers = DistrustedWriters::open(store.clone()).await.unwrap();
+    let writers = DistrustedWriters::open(store.clone(), None).await.unwrap();
     assert!(store.list_with_delimiter(None).await.unwrap().objects.is_empty());
     let rig = Rig::start(store).await;
     let bare = Distrusted { kind: WriterKind::Identity, name: "ci".into(), before_ns: 7 };
@@ -217,4 +217,21 @@ async fn reads_the_sample_of_format_1() {
         distrusted.iter().map(|it| (it.kind, &*it.name, it.before_ns)).collect();
     assert_eq!(distrusted, [(WriterKind::Scope, "pr/*", 7)]);
     assert_eq!(rig.identities.registry.contents().keys.len(), 1);
+}
+
+#[tokio::test]
+async fn only_valid_tokens_count_against_the_limit() {
+    for (expires, is_made) in [(now() - 1, true), (u64::MAX, false)] {
+        let store = Arc::new(InMemory::new());
+        let json = format!(
+            r#"{{"token":{{"kind":"named","name":"ci","created":1,"created_by":"","expires":{expires}}}}}"#
+        );
+        for number in 0..tokens::MAX_TOKENS {
+            let name = TokenHash::of(&number.to_string()).object_name();
+            store.put(&name.into(), json.clone().into()).await.unwrap();
+        }
+        let rig = Rig::start(store).await;
+        let made = rig.identities.create_token(&Caller::ANONYMOUS, "ci", None).await;
+        assert_eq!(made.is_ok(), is_made, "{made:?}");
+    }
 }

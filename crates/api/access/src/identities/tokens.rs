@@ -18,8 +18,8 @@ use crate::{
     token::Grant,
 };
 
-/// Every node holds all tokens in memory, and lists them after each change.
-const MAX_TOKENS: usize = 10_000;
+/// Every node holds all tokens in memory, and lists them after each change. Expired ones do not count.
+pub(super) const MAX_TOKENS: usize = 10_000;
 
 /// A stored token, without its secret. Times are in Unix milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -226,9 +226,12 @@ impl Identities {
         hash: TokenHash,
         token: StoredToken,
     ) -> Result<(), Error> {
-        if self.registry.contents().tokens.len() >= MAX_TOKENS {
+        let now = now();
+        let valid =
+            self.registry.contents().tokens.values().filter(|it| !it.has_expired(now)).count();
+        if valid >= MAX_TOKENS {
             return Err(Error::Invalid(format!(
-                "the cluster has {MAX_TOKENS} tokens; revoke some"
+                "the cluster has {MAX_TOKENS} valid tokens; revoke some"
             )));
         }
         self.registry.put(hash.object_name(), Entry::Token(token)).await

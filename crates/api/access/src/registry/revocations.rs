@@ -3,84 +3,51 @@
 //! A backup that is copied over the store brings a token's object back, and one that replaces the store also removes
 //! the record of its revocation. So every node with a bucket keeps a copy of those records on its disk.
 
-use std::time::Duration;
-
-use object_store::ObjectStoreExt as _;
-
-use super::{Objects, Registry, answered, write};
+use super::{EntryList, Registry, unavailable};
 use crate::{
     Error,
-    entries::{Entry, StoredToken, TokenHash, TokenKind, now},
+    entries::{Entry, StoredToken, TokenHash},
 };
 
-/// How long the record of a sign-in outlasts its expiry. The nodes' clocks differ by less.
-const KEEP_EXPIRED: Duration = Duration::from_hours(1);
-
 impl Registry {
-    /// Revokes a token, or deletes an expired sign-in.
+    /// Revokes a token or a sign-in.
     pub(crate) async fn delete_token(&self, hash: TokenHash) -> Result<(), Error> {
         let name = hash.object_name();
         let mut objects = self.objects.lock().await;
-        if let Some(Some(Entry::Token(token))) = objects.get(&name)
-            && needs_record(token, now())
-        {
+        if let Some(Entry::Token(token)) = objects.entries().get(&name) {
             let record = Entry::Token(StoredToken { person: None, ..token.clone() });
-            write(&*self.store, &hash.revocation_name(), &record).await?;
-            if let Some(disk) = &self.disk {
-                // The next listing tries again.
-                let _logged = write(&**disk, &hash.revocation_name(), &record).await;
-            }
-            objects.insert(hash.revocation_name(), Some(record));
+            objects.put(hash.revocation_name(), record).await.map_err(unavailable)?;
+            objects.update_copies().await;
         }
-        answered(self.store.delete(&name.as_str().into())).await?;
-        objects.remove(&name);
-        self.publish(&objects);
-        self.write_stamp().await
+        self.delete(&mut objects, vec![name]).await
     }
 
-    /// Deletes the tokens that a backup has brought back, which earlier releases would accept, and the records that
-    /// are no longer needed.
-    pub(super) async fn tidy_revocations(&self, objects: &mut Objects) -> Result<(), Error> {
-        let long_ago = now().saturating_sub(KEEP_EXPIRED.as_secs());
-        let is_obsolete = |(name, entry): &(&String, &Option<Entry>)| match entry {
-            Some(Entry::Token(token)) if is_record(name) => !needs_record(token, long_ago),
-            _ => TokenHash::of_object(name)
-                .is_some_and(|hash| objects.contains_key(&hash.revocation_name())),
-        };
-        let obsolete: Vec<_> = objects.iter().filter(is_obsolete).map(|it| it.0.clone()).collect();
-        for name in &obsolete {
-            answered(self.store.delete(&name.as_str().into())).await?;
-            objects.remove(name);
-        }
-        if !obsolete.is_empty() {
-            self.publish(objects);
-            self.write_stamp().await?;
-        }
-        Ok(())
+    /// Deletes the tokens that a backup has brought back, which earlier releases would accept.
+    pub(super) async fn delete_revived(&self, objects: &mut EntryList) -> Result<(), Error> {
+        let tokens = objects.entries().keys().filter_map(|name| TokenHash::of_object(name));
+        let revived =
+            tokens.filter(|hash| is_revoked(objects, *hash)).map(TokenHash::object_name).collect();
+        self.delete(objects, revived).await
     }
 }
 
-/// Whether the object `name` records a revocation that still matters.
-pub(super) fn is_needed_record(name: &str, entry: &Entry) -> bool {
-    is_record(name) && matches!(entry, Entry::Token(token) if needs_record(token, now()))
-}
-
-/// The record of a named token stays for ever, because it also tells a revocation from a loss.
-fn needs_record(token: &StoredToken, now: u64) -> bool {
-    token.kind == TokenKind::Named || token.expires.is_none_or(|expires| now < expires)
-}
-
-fn is_record(name: &str) -> bool {
-    TokenHash::of_revocation(name).is_some()
+/// The name of the record is enough, so a damaged one counts too. So does one that a restore has just removed, and that
+/// does not stay only because this node's clock, which may be wrong, says that the token has expired.
+pub(super) fn is_revoked(objects: &EntryList, hash: TokenHash) -> bool {
+    let name = hash.revocation_name();
+    objects.entries().contains_key(&name)
+        || objects.unreadable().contains(&name)
+        || objects.gone().contains_key(&name)
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use object_store::memory::InMemory;
+    use object_store::{ObjectStoreExt as _, memory::InMemory};
 
-    use super::{super::copies, *};
+    use super::*;
+    use crate::TokenKind;
 
     fn token(kind: TokenKind, expires: Option<u64>) -> Entry {
         let (name, created_by) = ("leaked".to_owned(), String::new());
@@ -99,7 +66,11 @@ mod tests {
             second.list().await.unwrap();
             assert_eq!((second.contents().tokens.len(), second.take_losses()), (0, vec![]));
 
-            write(&*store, &hash.object_name(), &entry).await.unwrap();
+            first
+                .store
+                .put(&hash.object_name(), serde_json::to_vec(&entry).unwrap())
+                .await
+                .unwrap();
             let restarted = Registry::open(store.clone(), None).await.unwrap();
             assert_eq!(restarted.contents().tokens.len(), 0, "{kind}");
             assert!(store.head(&hash.object_name().into()).await.is_err(), "{kind}");
@@ -130,17 +101,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_record_of_an_expired_sign_in_leaves_the_store_and_the_disk() {
+    async fn a_revived_token_is_deleted_even_if_it_seems_to_have_expired() {
+        let hash = TokenHash::of("leaked");
         let [store, disk] = [(); 2].map(|()| Arc::new(InMemory::new()));
-        let names = ["login", "named"].map(|text| TokenHash::of(text).revocation_name());
-        for place in [&store, &disk] {
-            write(&**place, &names[0], &token(TokenKind::Login, Some(2))).await.unwrap();
-            write(&**place, &names[1], &token(TokenKind::Named, Some(2))).await.unwrap();
-        }
-        let registry = Registry::open(store.clone(), Some(disk.clone())).await.unwrap();
-        assert!(registry.take_losses().is_empty());
-        for place in [store, disk] {
-            assert_eq!(copies::names(&*place).await.unwrap(), [names[1].clone()].into());
-        }
+        let revoker = Registry::open(store.clone(), Some(disk.clone())).await.unwrap();
+        revoker.put(hash.object_name(), token(TokenKind::Named, Some(2))).await.unwrap();
+        let backup = Arc::new(store.fork());
+        revoker.delete_token(hash).await.unwrap();
+        Registry::open(backup.clone(), Some(disk)).await.unwrap();
+        assert!(backup.head(&hash.object_name().into()).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_damaged_record_still_revokes() {
+        let hash = TokenHash::of("leaked");
+        let registry = Registry::open(Arc::new(InMemory::new()), None).await.unwrap();
+        registry.put(hash.object_name(), token(TokenKind::Named, None)).await.unwrap();
+        registry.store.put(&hash.revocation_name(), b"{".into()).await.unwrap();
+        registry.list().await.unwrap();
+        assert_eq!(registry.contents().tokens.len(), 0);
     }
 }
