@@ -15,13 +15,13 @@ def free_port() -> int:
     return int(subprocess.check_output(["bash", "-c", '. "$1" && free_port', "bash", CHECKOUT / "scripts/lib.sh"]))
 
 
-async def request(port: int, path: str, method: str = "GET", body: bytes | None = None) -> bytes:
+async def request(port: int, path: str, method: str = "GET", body: bytes | None = None, token: str | None = None) -> bytes:
     """Returns the body of the response. Raises `OSError` unless its status is 200."""
 
     def send() -> bytes:
         connection = HTTPConnection(HOST, port, timeout=HTTP_TIMEOUT_S)
         try:
-            connection.request(method, path, body)
+            connection.request(method, path, body, {"x-build-key": token} if token else {})
             response = connection.getresponse()
             if response.status != 200:
                 raise OSError(f"{method} {path} on port {port}: status {response.status}")
