@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
+use bbb_outbound::Proxy;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
@@ -17,7 +18,6 @@ use crate::{
     address::Address,
     dialer::{CONNECT_TIMEOUT, Dialer},
     hedge::hedged,
-    proxy::Proxy,
     retry::{Failure, Patience, Traffic, failure_in, is_busy, no_answer, of_status},
     server::ServerArgs,
 };
