@@ -1,8 +1,7 @@
 //! The group helper: a process that creates and removes control groups on behalf of `groups`.
 //!
-//! A v2 group has either processes or child groups. If the node's group is delegated to it (see
-//! [`GroupParents::find`]), the node moves into a leaf group, and the groups of actions are created beside
-//! that leaf.
+//! All groups are below the one in which the node was started, so that its limits include the actions. A v2 group has
+//! either processes or child groups, so the node moves into a leaf group, and the groups of actions are beside that leaf.
 //!
 //! A *base* is the folder that holds one launcher's groups in one hierarchy.
 
@@ -17,7 +16,7 @@ use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlag
 
 use super::cgroupfs::{self, CGROUP_ROOT, ControlFile, MAX_FILES, V1_FILES, V2_FILES};
 
-/// The child group that receives the node and all other processes of the delegated group.
+/// The child group that receives the node and all other processes of its group.
 const LEAF: &str = "buildbuildbuild-nodes";
 
 /// The v2 controllers to enable.
@@ -43,29 +42,35 @@ impl GroupParents {
         GroupParents::find_v2(&membership).or_else(|| GroupParents::find_v1(&membership))
     }
 
-    /// Creates the v2 base below this process's group, or beside it.
+    /// Creates the v2 base below the group in which the node was started.
     fn find_v2(membership: &str) -> Option<Self> {
-        let top = Path::new(CGROUP_ROOT);
-        let own = cgroupfs::v2_group(membership)?;
-        // `move_to_leaf` moves the group's processes into `LEAF`.
-        if is_root(&own) || (is_delegated(&own, top) && move_to_leaf(&own).is_ok()) {
-            return GroupParents::below(&own);
+        let mut own = cgroupfs::v2_group(membership)?;
+        if own.ends_with(LEAF) {
+            // An earlier launcher has moved the node.
+            own.pop();
         }
-        // Works if the parent group is delegated or the node is privileged.
-        GroupParents::below(own.parent().filter(|parent| parent.starts_with(top))?)
+        if !is_root(&own) {
+            // systemd starts further processes in a service's group, which fails once that has a leaf, unless it is
+            // delegated. It starts none in a scope, such as that of a login.
+            if own.extension().is_some_and(|unit| unit == "service") && !is_delegated(&own) {
+                return None;
+            }
+            // With `DelegateSubgroup=`, the controllers are only available in the parent.
+            if let Some(parent) = own.parent().filter(|parent| is_delegated(parent)) {
+                enable_controllers(parent);
+            }
+            if available_controllers(&own).is_empty() {
+                return None;
+            }
+            move_to_leaf(&own).ok()?;
+        }
+        GroupParents::below(&own)
     }
 
-    /// Enables the available controllers for the children of `folder`, and creates the base there.
+    /// Creates the base in `folder`, with the controllers that are available there.
     fn below(folder: &Path) -> Option<Self> {
-        let has = fs::read_to_string(folder.join("cgroup.controllers")).ok()?;
-        let enable = |name: &&str, at: &Path| {
-            fs::write(at.join("cgroup.subtree_control"), format!("+{name}")).is_ok()
-        };
-        let wanted =
-            CONTROLLERS.into_iter().filter(|name| has.split(' ').any(|has| has.trim() == *name));
-        let enabled: Vec<_> = wanted.filter(|name| enable(name, folder)).collect();
         let base = folder.join(name());
-        if enabled.is_empty() || fs::create_dir(&base).is_err() {
+        if enable_controllers(folder) == 0 || fs::create_dir(&base).is_err() {
             return None;
         }
         // If the parent has processes, some controllers can be enabled, but no process can enter
@@ -75,10 +80,8 @@ impl GroupParents {
             remove(&base);
             return None;
         }
-        for name in enabled {
-            // A controller that fails here is absent from the groups; the startup probe reports it.
-            enable(&name, &base);
-        }
+        // A controller that fails here is absent from the groups; the startup probe reports it.
+        enable_controllers(&base);
         Some(GroupParents { folders: vec![(base, V2_FILES.to_vec())], is_v2: true })
     }
 
@@ -185,17 +188,29 @@ fn is_root(folder: &Path) -> bool {
     !folder.join("cgroup.type").exists()
 }
 
-/// Whether the node may rearrange this group and its processes. True for a container's top group, a
-/// group that systemd marks (`Delegate=yes`), and the topmost group owned by a non-root node's
-/// user.
-fn is_delegated(folder: &Path, top: &Path) -> bool {
+/// Those of [`CONTROLLERS`] that a v2 group can give to its children.
+fn available_controllers(folder: &Path) -> Vec<&'static str> {
+    let listed = fs::read_to_string(folder.join("cgroup.controllers")).unwrap_or_default();
+    CONTROLLERS.into_iter().filter(|name| listed.split_whitespace().any(|it| it == *name)).collect()
+}
+
+/// Enables the available controllers for the children of a v2 group, and returns for how many that worked.
+fn enable_controllers(folder: &Path) -> usize {
+    let file = folder.join("cgroup.subtree_control");
+    let enable = |name: &&str| fs::write(&file, format!("+{name}")).is_ok();
+    available_controllers(folder).into_iter().filter(enable).count()
+}
+
+/// True for a container's top group, a group that systemd marks (`Delegate=yes`), and the topmost group owned by a
+/// non-root node's user.
+fn is_delegated(folder: &Path) -> bool {
     let has_flag = |name| {
         let mut value = [0; 8];
         rustix::fs::getxattr(folder, name, &mut value).is_ok_and(|length| value[..length] == *b"1")
     };
     let user = rustix::process::geteuid().as_raw();
     let owned = |folder: &Path| fs::metadata(folder).is_ok_and(|found| found.uid() == user);
-    folder == top
+    folder == Path::new(CGROUP_ROOT)
         || has_flag("trusted.delegate")
         || has_flag("user.delegate")
         || (user != 0 && owned(folder) && !folder.parent().is_some_and(owned))
