@@ -9,6 +9,7 @@ use std::{fs, io::ErrorKind, path::PathBuf};
 
 use bbb_sandbox::StartError;
 use bbb_sync::with_causes;
+use rustix::io::Errno;
 
 const MANUAL: &str = "docs/how-to/enable-the-sandbox.md";
 /// The bit of this capability in `CapEff`.
@@ -37,6 +38,7 @@ impl NamespaceRefusal {
 /// A setting of the machine that can refuse a step of the sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Obstacle {
+    MissingSystemCall,
     NamespaceLimit,
     UnprivilegedCloneOff,
     SeccompFilter,
@@ -48,6 +50,10 @@ enum Obstacle {
 impl Obstacle {
     fn remedy(self) -> String {
         match self {
+            Self::MissingSystemCall => {
+                "A system call is missing: a worker needs Linux 5.10 or later, and a container \
+                 runtime that passes its calls on."
+            }
             Self::NamespaceLimit => {
                 "A limit on namespaces is zero or used up: raise the sysctl \
                  user.max_user_namespaces, or the other user.max_*_namespaces."
@@ -95,6 +101,9 @@ fn remedy(obstacles: &[Obstacle]) -> String {
 /// The settings that fit `error`. `read_proc` returns an empty text for a missing file.
 fn obstacles(error: &StartError, read_proc: &dyn Fn(&str) -> String) -> Vec<Obstacle> {
     match error {
+        StartError::Setup { source, .. } if Errno::from_io_error(source) == Some(Errno::NOSYS) => {
+            vec![Obstacle::MissingSystemCall]
+        }
         // unshare(2) answers ENOSPC at a limit, which may be that of an outer namespace.
         StartError::Setup { source, .. } if source.kind() == ErrorKind::StorageFull => {
             vec![Obstacle::NamespaceLimit]
@@ -142,8 +151,6 @@ fn masks_proc(mountinfo: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use rustix::io::Errno;
-
     use super::{Obstacle::*, *};
 
     const UBUNTU: [(&str, &str); 6] = [
@@ -196,7 +203,8 @@ mod tests {
     }
 
     #[test]
-    fn blames_no_setting_for_a_missing_system_call() {
-        assert!(remedy(&on_ubuntu(Errno::NOSYS, &[])).starts_with("No setting "));
+    fn blames_no_setting_for_a_missing_system_call_or_another_error() {
+        assert_eq!(on_ubuntu(Errno::NOSYS, &[]), [MissingSystemCall]);
+        assert!(remedy(&on_ubuntu(Errno::INVAL, &[])).starts_with("No setting "));
     }
 }

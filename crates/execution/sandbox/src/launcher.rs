@@ -40,6 +40,7 @@ mod oom;
 mod open_folders;
 mod pid_limit;
 mod process_tree;
+mod remount;
 mod seccomp;
 mod syscalls;
 mod template;

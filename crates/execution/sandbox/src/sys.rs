@@ -227,7 +227,28 @@ pub(crate) fn close_from_on_exec(first: u32) -> Result<(), Fault> {
     // SAFETY: only flags of descriptors change, none is closed.
     let rc =
         unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
-    Fault::of(if rc == 0 { 0 } else { -1 }, Step::CloseDescriptors)
+    match Fault::of(if rc == 0 { 0 } else { -1 }, Step::CloseDescriptors) {
+        // Linux 5.10 has the call, but not the flag.
+        Err(fault) if fault.errno() == Some(libc::EINVAL) => {
+            close_each_on_exec(first).map_err(|error| Fault::new(Step::CloseDescriptors, error))
+        }
+        outcome => outcome,
+    }
+}
+
+fn close_each_on_exec(first: u32) -> io::Result<()> {
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        let number =
+            entry?.file_name().to_string_lossy().parse::<u32>().map_err(io::Error::other)?;
+        if number < first {
+            continue;
+        }
+        // SAFETY: only a flag of the descriptor changes.
+        if unsafe { libc::fcntl(number.cast_signed(), libc::F_SETFD, libc::FD_CLOEXEC) } < 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
 }
 
 /// Opens a signalfd for [`WATCHED`]. Those signals must be blocked.

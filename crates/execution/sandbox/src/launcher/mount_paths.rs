@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
 
+use super::remount;
 use crate::fault::{During, Fault, Step};
 use crate::sys;
 
@@ -18,8 +19,13 @@ pub(super) fn inside(base: &Path, path: &Path) -> PathBuf {
 /// Adds attributes to the mount at `path`, and to all below it where `recursive`.
 pub(super) fn set_attributes(path: &Path, recursive: bool, attributes: u64) -> Result<(), Fault> {
     let fd = open_path(path, Step::MountAttributes)?;
-    sys::set_mount_attributes(fd.as_fd(), recursive, attributes, None)
-        .map_err(|fault| fault.about(path.display()))
+    let outcome = match sys::set_mount_attributes(fd.as_fd(), recursive, attributes, None) {
+        Err(fault) if fault.errno() == Some(libc::ENOSYS) => {
+            remount::add_attributes(path, recursive, attributes).during(Step::MountAttributes)
+        }
+        outcome => outcome,
+    };
+    outcome.map_err(|fault| fault.about(path.display()))
 }
 
 /// Opens `path` with `O_PATH`, as part of `step`.
