@@ -2,10 +2,11 @@
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     os::fd::{AsFd as _, OwnedFd},
 };
 
+use rustix::io::Errno;
 use tokio::net::{TcpListener, TcpSocket};
 
 /// How many connections the kernel queues for `accept`. It caps this at `net.core.somaxconn`.
@@ -20,9 +21,7 @@ pub(crate) struct BoundPort {
 impl BoundPort {
     pub(crate) fn bind(address: SocketAddr) -> anyhow::Result<Self> {
         let bind = || -> io::Result<Self> {
-            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            socket.set_reuseaddr(true)?;
-            socket.bind(address)?;
+            let socket = bind_socket(address)?;
             Ok(Self { address: socket.local_addr()?, socket })
         };
         bind().map_err(|error| failure(address, error))
@@ -36,6 +35,20 @@ impl BoundPort {
         let backlog = listener.as_fd().try_clone_to_owned().map_err(failed)?;
         Ok((listener, backlog))
     }
+}
+
+/// `::` stands for all addresses, so it becomes `0.0.0.0` on a kernel without IPv6.
+pub(crate) fn bind_socket(address: SocketAddr) -> io::Result<TcpSocket> {
+    let lacks_ipv6 = |error| Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT);
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    if address.is_ipv6() && address.ip().is_unspecified() && socket.as_ref().is_err_and(lacks_ipv6)
+    {
+        return bind_socket((Ipv4Addr::UNSPECIFIED, address.port()).into());
+    }
+    let socket = socket?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
 }
 
 fn failure(address: SocketAddr, error: io::Error) -> anyhow::Error {

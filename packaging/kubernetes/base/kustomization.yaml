@@ -11,5 +11,5 @@ configMapGenerator:
       - BBB_AUTOJOIN_UDP=false
       - BBB_CACHE_DIR=/var/lib/buildbuildbuild
       - BBB_JOIN=buildbuildbuild-members:7946
-      - BBB_LISTEN=0.0.0.0
+      - BBB_LISTEN=[::]
       - BBB_LOG_FORMAT=json

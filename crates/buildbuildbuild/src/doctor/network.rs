@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{SocketAddr, TcpListener, UdpSocket},
+    net::{SocketAddr, UdpSocket},
     time::{Duration, SystemTime},
 };
 
@@ -20,6 +20,7 @@ use super::{
 use crate::{
     exposure,
     flags::{ClusterFlags, Settings},
+    listener::bind_socket,
     membership,
 };
 
@@ -70,7 +71,7 @@ impl ClusterPage {
 /// Returns the page of the node if it is running.
 pub(super) async fn check_ports(mut check: Check<'_>, settings: &Settings) -> Option<ClusterPage> {
     let address = settings.listen;
-    let bound = TcpListener::bind(address).map(drop);
+    let bound = bind_socket(address).map(drop);
     if bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
         if let Some(page) = cluster_page(settings, &address.to_string()).await {
             report_health(check, address, &page);
@@ -85,7 +86,7 @@ pub(super) async fn check_ports(mut check: Check<'_>, settings: &Settings) -> Op
     }
     report_bind(&mut check, bound, address, "--listen and --port");
     if let Some(address) = settings.pages.listen {
-        report_bind(&mut check, TcpListener::bind(address).map(drop), address, "--pages_listen");
+        report_bind(&mut check, bind_socket(address).map(drop), address, "--pages_listen");
     }
     if let Some(cluster) = &settings.cluster {
         let bound = UdpSocket::bind(cluster.bind).map(drop);

@@ -62,7 +62,7 @@ app.kubernetes.io/name: {{ include "bbb.name" . }}
 {{- define "bbb.settings" -}}
 {{- $settings := dict
   "BBB_BUCKET" (required "set bucket.url, such as s3://builds/main" .Values.bucket.url)
-  "BBB_LISTEN" "0.0.0.0"
+  "BBB_LISTEN" "[::]"
   "BBB_JOIN" (printf "%s-members:7946" (include "bbb.name" .))
   "BBB_AUTOJOIN_UDP" "false"
   "BBB_CACHE_DIR" "/var/lib/buildbuildbuild"
