@@ -36,6 +36,12 @@ pub(crate) struct Unwritten {
     directories: Vec<InputDirectory>,
 }
 
+impl Unwritten {
+    pub(crate) fn files(&self) -> impl Iterator<Item = &InputFile> {
+        self.blobs.iter().flat_map(|(_, files)| files)
+    }
+}
+
 /// A blob that is ready to be written.
 struct Fetched {
     files: Vec<InputFile>,

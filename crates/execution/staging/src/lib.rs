@@ -37,6 +37,7 @@ mod staging;
 mod test_trees;
 #[cfg(test)]
 mod tests;
+mod tools;
 mod tree_writer;
 
 pub use error::Error;

@@ -45,6 +45,10 @@ impl StagingChoice {
     pub(crate) const OVERLAYS: Self =
         Self { best: StagingMethod::Overlays, refused: Vec::new(), link_owner: None };
 
+    #[cfg(test)]
+    pub(crate) const COPIES: Self =
+        Self { best: StagingMethod::Copies, refused: Vec::new(), link_owner: None };
+
     /// Probes `folder` and combines the result with the sandbox's `probe`. Blocks briefly.
     pub fn find(folder: &Path, probe: &Probe, allows_hard_links: bool) -> Self {
         let mut probe = probe.clone();

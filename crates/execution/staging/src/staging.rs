@@ -23,6 +23,7 @@ use crate::{
     plan::Plan,
     pool::{Budget, Claim, Pool, WhenFull},
     size::Size,
+    tools::Tools,
     tree_writer::TreeWriter,
 };
 
@@ -33,6 +34,7 @@ const MAX_WAIT_FOR_SPACE: Duration = Duration::from_secs(30);
 pub struct Staging {
     choice: StagingChoice,
     pool: Option<Arc<Pool>>,
+    tools: Option<Arc<Tools>>,
 }
 
 /// What one action needs.
@@ -56,7 +58,7 @@ pub struct Request {
 impl Staging {
     /// Stages plain folders, until [`Self::share_layers`] is called.
     pub fn new(choice: StagingChoice) -> Self {
-        Self { choice, pool: None }
+        Self { choice, pool: None, tools: None }
     }
 
     /// Keeps the layers of overlays in `folder`, counted in `store`, which has its file system.
@@ -72,6 +74,19 @@ impl Staging {
         tasks: &TaskGroup,
     ) -> io::Result<()> {
         self.pool = Some(Pool::start(folder, store, budget, tasks)?);
+        Ok(())
+    }
+
+    /// Lets plain folders reuse the inodes of tools, through hard links in `folder` that count in `store`.
+    ///
+    /// # Errors
+    /// If the folder exists, or cannot be created.
+    pub fn link_tools(
+        &mut self,
+        folder: PathBuf,
+        store: Arc<dyn ExternalEntries>,
+    ) -> io::Result<()> {
+        self.tools = Some(Tools::start(folder, store)?);
         Ok(())
     }
 
@@ -104,7 +119,9 @@ impl Staging {
             }
             _ => {
                 let link_owner = self.choice.link_owner().filter(|_| request.may_share);
-                stage_plain(request, link_owner).await
+                let tools =
+                    self.tools.as_ref().filter(|_| request.may_share && link_owner.is_none());
+                stage_plain(request, link_owner, tools).await
             }
         }
     }
@@ -113,11 +130,14 @@ impl Staging {
 async fn stage_plain(
     request: Request,
     link_owner: Option<u32>,
+    tools: Option<&Arc<Tools>>,
 ) -> Result<(Arc<Inputs>, u64), Error> {
     let Request { tree, directories, mut sources, space, .. } = request;
     sources.files.take_if(|_| link_owner.is_none());
-    let is_finished_late =
-        link_owner.is_some() || os::CLONES_BY_NAME || tree.totals().has_unreadable_entries;
+    let is_finished_late = link_owner.is_some()
+        || tools.is_some()
+        || os::CLONES_BY_NAME
+        || tree.totals().has_unreadable_entries;
     let file_creation =
         if is_finished_late { FileCreation::WithContent } else { FileCreation::WithDirectories };
     let (inputs, unwritten, plan, mut writer) = blocking(move || {
@@ -143,7 +163,10 @@ async fn stage_plain(
         Ok((Arc::clone(&inputs), inputs.unwritten(None), plan, writer))
     })
     .await?;
-    let fetched_bytes = inputs.fill(unwritten).await?;
+    let fetched_bytes = match tools {
+        Some(tools) => tools.fill(&inputs, unwritten).await?,
+        None => inputs.fill(unwritten).await?,
+    };
     if !is_finished_late {
         return Ok((inputs, fetched_bytes));
     }

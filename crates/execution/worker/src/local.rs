@@ -149,6 +149,16 @@ impl Local {
         Ok(self)
     }
 
+    /// Lets actions reuse the inodes of the tools among their inputs, which macOS has scanned already.
+    ///
+    /// # Errors
+    /// If their folder cannot be created.
+    pub fn link_tools(&mut self, external_entries: Arc<dyn ExternalEntries>) -> io::Result<()> {
+        // The cleaner may still be removing the folder of an earlier process.
+        let folder = self.settings.folder.join(format!("tools-{:x}", bbb_sync::random()));
+        self.stager.staging.link_tools(folder, external_entries)
+    }
+
     /// Replaces the stager and the runner by wrappers around them.
     pub fn wrap<S: Stager, R: Runner>(
         self,

@@ -95,7 +95,7 @@ impl Fixture {
 
 impl ActionSpace for TempDir {
     fn make_plain(&self) -> io::Result<PathBuf> {
-        Err(io::ErrorKind::Unsupported.into())
+        Ok(self.path().to_owned())
     }
 
     fn make_overlay(&self) -> io::Result<OverlayFolders> {
