@@ -34,6 +34,7 @@ mod stored_login;
 mod stream_reader;
 mod tls;
 mod token;
+mod variables;
 mod whoami;
 mod why;
 mod worker_server;
@@ -46,6 +47,7 @@ pub use completions::CompletionsArgs;
 pub use replay::{ImageRunner, InImage};
 pub use server::ServerArgs;
 pub use tls::TlsArgs;
+pub use variables::{flag_of_variable, flags_from_variables};
 pub use worker_server::{NoAnswer, WorkerServer};
 
 /// The release, with its commit if the sources name one: `1.2.3+0123abcd`.

@@ -102,6 +102,11 @@ impl ServerArgs {
         self.server.is_some()
     }
 
+    /// The file of `--tls_client_key`.
+    pub fn client_key(&self) -> Option<&std::path::Path> {
+        self.tls.tls_client_key.as_deref()
+    }
+
     /// Whether only a link or `.bazelrc` names the server.
     pub(crate) const fn is_found(&self) -> bool {
         matches!(self.source, ServerSource::Link | ServerSource::Bazelrc)

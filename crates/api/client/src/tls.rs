@@ -24,7 +24,7 @@ pub struct TlsArgs {
     tls_client_certificate: Option<PathBuf>,
     /// PEM key of this client
     #[arg(long = "tls_client_key", value_name = "FILE", requires = "tls_client_certificate")]
-    tls_client_key: Option<PathBuf>,
+    pub(crate) tls_client_key: Option<PathBuf>,
 }
 
 impl TlsArgs {
