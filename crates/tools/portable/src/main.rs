@@ -10,8 +10,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_client::{ClientCommand, CompletionsArgs, VERSION, print};
-use clap::{CommandFactory as _, Parser};
+use bbb_client::{ClientCommand, CompletionsArgs, VERSION, flags_from_variables, print};
+use clap::{Args as _, CommandFactory as _, Parser};
 use tokio::runtime::Runtime;
 
 /// The command line of `bbb`.
@@ -44,7 +44,9 @@ fn run() -> anyhow::Result<()> {
         print(include_str!("short_help.txt"));
         return Ok(());
     }
-    let command = CommandLine::parse();
+    let command = CommandLine::parse_from(
+        env::args_os().chain(worker_variables().into_iter().map(Into::into)),
+    );
     let runtime = Runtime::new().context("cannot start the runtime")?;
     let result = match command {
         CommandLine::Client(command) => runtime.block_on(command.run(None)),
@@ -57,4 +59,17 @@ fn run() -> anyhow::Result<()> {
     // Do not wait for a name lookup that outlasted the timeout of its connection.
     runtime.shutdown_background();
     result
+}
+
+/// For `bbb worker`, the flags that only variables set.
+fn worker_variables() -> Vec<String> {
+    let words: Vec<_> =
+        env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    if words.first().is_none_or(|word| word != "worker") {
+        return Vec::new();
+    }
+    let variables = env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let command = worker::Args::augment_args(clap::Command::new("worker"));
+    flags_from_variables(&command, &words, &variables.collect())
 }

@@ -33,7 +33,7 @@ const TREES_BYTES: u64 = 64 << 20;
 
 /// Runs the worker until it has drained, or else its self-test.
 pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
-    machine::raise_open_files();
+    machine::set_open_files();
     if args.self_test {
         return self_test::run(&args).await;
     }
@@ -80,27 +80,32 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
         tracing::info!(version = xcode.version, path = %xcode.developer_dir.display(), "Found Xcode");
     }
     let sandbox = Arc::new(ProcessSandbox::new(xcodes));
-    let served = serve(link, offer, Arc::clone(&disk), settings, sandbox, args.drain_timeout).await;
+    let served = serve(link, offer, Arc::clone(&disk), settings, sandbox, &args).await;
     tasks.shut_down(TASK_GRACE).await;
     served.and(disk.close().await.context("cannot close --cache_dir"))
 }
 
-/// Connects to the cluster and runs its actions. On SIGTERM, they have the time `drain` to finish.
+/// Connects to the cluster and runs its actions.
 async fn serve(
     link: ExternalWorker,
     offer: WorkerOffer,
     disk: Arc<Disk>,
     mut settings: Settings,
     sandbox: Arc<dyn Sandbox>,
-    drain: Duration,
+    args: &Args,
 ) -> anyhow::Result<()> {
     let [slots, cleaning] = ["worker", "cleaning"].map(TaskGroup::new);
     let holder = link.holder(&mut settings, Arc::clone(&disk), TREES_BYTES);
-    let local = Local::new(settings, holder, sandbox, &cleaning)
+    let mut local = Local::new(settings, holder, sandbox, &cleaning)
         .context("cannot set up the worker")?
         .with_disk_accounting(disk.external_entries(), &cleaning);
+    if args.hard_link_tools {
+        local
+            .link_tools(disk.external_entries())
+            .context("cannot create a folder for tools (--cache_dir)")?;
+    }
     let served = tokio::select! {
-        served = link.serve(offer, local, drain, &slots) => served,
+        served = link.serve(offer, local, args.drain_timeout, &slots) => served,
         failure = cleaning.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
     };
     cleaning.shut_down(TASK_GRACE).await;
@@ -118,5 +123,8 @@ fn settings(name: &str, disk: &Arc<Disk>) -> anyhow::Result<Settings> {
     }
     disk.keep_folder(&folder, stop_inheritance)
         .context("the worker's folder was deleted during the start (--cache_dir)")?;
+    machine::check_execution(&folder).context(
+        "actions could not execute their inputs; use a --cache_dir that is not mounted with noexec",
+    )?;
     Ok(Settings::new(name, folder))
 }

@@ -43,12 +43,15 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", value_parser = parse_pool)]
     pool: Vec<String>,
     /// Name of the worker in results, logs and pages [default: the host name and a random suffix, which --cache_dir
-    /// remembers]
+    /// remembers until the next boot]
     #[arg(long, value_name = "NAME", value_parser = name)]
     pub(super) node_name: Option<String>,
     /// On SIGTERM: how long running actions and uploads may finish
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = duration)]
     pub(super) drain_timeout: Duration,
+    /// Stage programs and libraries as hard links to copies that earlier actions have used, which macOS need not scan again
+    #[arg(long)]
+    pub(super) hard_link_tools: bool,
     /// Folder with the copies of Xcode, or with links to them
     #[arg(long, value_name = "DIR", default_value = "/Applications")]
     xcode_dir: PathBuf,

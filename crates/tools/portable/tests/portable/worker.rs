@@ -70,3 +70,19 @@ fn a_wrong_value_is_refused_with_advice() {
         assert!(code == 2 && stderr.contains(advice), "{flag}: {stderr}");
     }
 }
+
+#[test]
+fn a_variable_sets_each_flag_that_the_command_line_lacks() {
+    let folder = tempfile::tempdir().unwrap();
+    for (variables, line, advice) in [
+        ("BBB_WORKER_SLOTS=0", "worker", "use a number from 1"),
+        ("BBB_WORKER_SLOTS=0;BBB_CACHE_SIZE=", "worker --worker_slots 1", "add --sandbox=none"),
+        ("BBB_PLATFORM=a=b;BBB_PLATFORM_2=mac", "worker", "use name=value"),
+        ("BBB_TLS_CLIENT_KEY=key", "worker", "--tls_client_certificate"),
+        ("BBB_HARD_LINK_TOOLS=True;BBB_SELF_TEST=false", "worker", "add --sandbox=none"),
+        ("BBB_HARD_LINK_TOOLS=perhaps", "worker", "--hard_link_tools"),
+    ] {
+        let (_, _, stderr) = bbb_in(folder.path(), variables, line, "");
+        assert!(stderr.contains(advice), "{variables}: {stderr}");
+    }
+}
