@@ -10,10 +10,12 @@ mod finding;
 mod machine;
 mod network;
 mod security;
+mod unit;
 
 use bbb_client::WorkerServer;
 use finding::{Findings, Level};
 use serde_json::json;
+use unit::Unit;
 
 use crate::{
     flags::{DoctorArgs, Flags, Machine, Settings},
@@ -33,13 +35,25 @@ pub struct DoctorReport {
 pub async fn run(args: &DoctorArgs, flags: &Flags, machine: &Machine) -> DoctorReport {
     let mut findings = Findings::default();
     config::check_file(findings.of("settings"), flags);
+    let unit = Unit::of(flags);
+    let defaults = unit.as_ref().map(Unit::environment).unwrap_or_default();
+    let command =
+        std::env::var("BBB_COMMAND").ok().or_else(|| defaults.get("BBB_COMMAND").cloned());
     // The second is how the settings of the systemd unit choose a worker.
-    let is_worker = args.server.is_given()
-        || std::env::var("BBB_COMMAND").is_ok_and(|it| it.trim() == "worker");
+    let is_worker = args.server.is_given() || command.is_some_and(|it| it.trim() == "worker");
     let resolve = if is_worker { Settings::resolve_for_worker } else { Settings::resolve };
-    match resolve(flags, machine) {
-        Ok(settings) if is_worker => check_worker(&mut findings, args, &settings).await,
-        Ok(settings) => check_all(&mut findings, args, &settings).await,
+    match flags.or_variables(&defaults).and_then(|flags| Ok((resolve(&flags, machine)?, flags))) {
+        Ok((settings, flags)) => {
+            if let Some(unit) = &unit {
+                unit.check(findings.of("unit"), &flags, &settings);
+            }
+            check_machine(&mut findings, &settings, unit.as_ref()).await;
+            if is_worker {
+                check_worker(&mut findings, args, &settings).await;
+            } else {
+                check_node(&mut findings, args, &settings).await;
+            }
+        }
         Err(refusal) => findings.of("settings").error(
             refusal,
             "The node does not start, and nothing else can be checked.",
@@ -56,7 +70,6 @@ pub async fn run(args: &DoctorArgs, flags: &Flags, machine: &Machine) -> DoctorR
 }
 
 async fn check_worker(findings: &mut Findings, args: &DoctorArgs, settings: &Settings) {
-    check_machine(findings, settings).await;
     let attached =
         async { check_external(settings, WorkerServer::new((*args.server).clone())?).await };
     match attached.await {
@@ -69,18 +82,17 @@ async fn check_worker(findings: &mut Findings, args: &DoctorArgs, settings: &Set
     }
 }
 
-async fn check_machine(findings: &mut Findings, settings: &Settings) {
+async fn check_machine(findings: &mut Findings, settings: &Settings, unit: Option<&Unit>) {
     machine::check_settings(findings.of("settings"), settings);
-    machine::check_kernel(findings.of("kernel"));
+    machine::check_kernel(findings.of("kernel"), unit);
     machine::check_disk(findings.of("disk"), settings);
     config::check_cache_size(findings.of("disk"), settings);
     if settings.worker_slots > 0 {
-        machine::check_sandbox(findings.of("sandbox"), settings).await;
+        machine::check_sandbox(findings.of("sandbox"), settings, unit).await;
     }
 }
 
-async fn check_all(findings: &mut Findings, args: &DoctorArgs, settings: &Settings) {
-    check_machine(findings, settings).await;
+async fn check_node(findings: &mut Findings, args: &DoctorArgs, settings: &Settings) {
     let running = network::check_ports(findings.of("ports"), settings).await;
     if let Some(page) = &running {
         network::check_health(findings.of("health"), page);

@@ -13,13 +13,15 @@ use std::{
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
+pub(crate) use self::service::device_options;
 use self::{inherited::InheritedVariables, service::SystemdService};
 use crate::flags::{
     self, Flags, InitArgs, Machine, Origin, RawSetting, Settings, Sources, variable_of,
 };
 
 /// The flags that name a file for the node to read.
-const FILE_FLAGS: [&str; 5] = ["policy", "secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
+pub(crate) const FILE_FLAGS: [&str; 5] =
+    ["policy", "secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
 
 /// The flags that name this machine, and so are wrong on any other.
 const MACHINE_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];

@@ -12,7 +12,7 @@ use bbb_sync::with_causes;
 use rustix::process::{Resource, getrlimit};
 use tempfile::TempDir;
 
-use super::finding::Check;
+use super::{finding::Check, unit::Unit};
 use crate::{
     flags::{Settings, format_bytes, free_bytes},
     namespaces::NamespaceRefusal,
@@ -52,9 +52,9 @@ pub(super) fn check_settings(mut check: Check<'_>, settings: &Settings) {
     }
 }
 
-pub(super) fn check_kernel(mut check: Check<'_>) {
+pub(super) fn check_kernel(mut check: Check<'_>, unit: Option<&Unit>) {
     check.ok(format!("Linux {}", rustix::system::uname().release().to_string_lossy()));
-    let limit = getrlimit(Resource::Nofile).maximum;
+    let limit = unit.map_or_else(|| getrlimit(Resource::Nofile).maximum, Unit::open_files);
     if let Some(limit) = limit.filter(|limit| *limit < open_files::RECOMMENDED_LIMIT) {
         check.warning(
             format!("at most {limit} files may be open"),
@@ -103,16 +103,17 @@ pub(super) fn check_disk(mut check: Check<'_>, settings: &Settings) {
     }
 }
 
-pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings) {
+pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, unit: Option<&Unit>) {
     // The check of the disk reports a failure of this.
     let Ok(scratch) = scratch_folder(&settings.cache_dir) else { return };
     match bbb_sandbox::start(settings.sandbox_config(scratch.path())).await {
         Ok(sandbox) => {
             report_sandbox(&mut check, &sandbox);
+            report_limits(&mut check, sandbox.probe(), unit);
             report_network(&mut check, sandbox.probe(), settings.sandbox_network);
             report_bridge(&mut check, &sandbox).await;
             if let Some(flags) = settings.actions.layer_flags() {
-                match bbb_input_layer::trial(&sandbox, scratch.path()).await {
+                match bbb_input_layer::trial(&sandbox).await {
                     Ok(()) => check.ok(format!("the FUSE layer of {flags} works")),
                     Err(why) => check.warning(
                         format!("the FUSE layer of {flags} is unavailable: {why}"),
@@ -128,10 +129,15 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings) {
             check.error(what, "The node does not start.", fix);
         }
     }
-    if let Some(file) = bbb_sandbox::killed_together() {
+    let kills_together = match unit {
+        Some(unit) => (!unit.has("OOMPolicy", "continue"))
+            .then(|| "the unit lacks OOMPolicy=continue".to_owned()),
+        None => bbb_sandbox::killed_together().map(|file| format!("{} is set", file.display())),
+    };
+    if let Some(cause) = kills_together {
         check.warning(
-            format!("{} is set", file.display()),
-            "If actions exhaust the memory, the kernel kills the node and all its actions.",
+            cause,
+            "If actions exhaust the memory, the node and all its actions are killed.",
             KILL_SINGLE_PROCESSES,
         );
     }
@@ -195,12 +201,28 @@ fn report_sandbox(check: &mut Check<'_>, sandbox: &Launched) {
             "Use Linux 5.11 or later, with --cache_dir on ext4, XFS or Btrfs.",
         ),
     }
-    match probe.groups.filter(|_| probe.limits.memory == Enforced::Action) {
+}
+
+fn report_limits(check: &mut Check<'_>, probe: &Probe, unit: Option<&Unit>) {
+    let version = probe.groups.filter(|_| probe.limits.memory == Enforced::Action);
+    // systemd delegates only cgroup v2 to a user.
+    let has_v2_memory = std::fs::read_to_string("/sys/fs/cgroup/cgroup.controllers")
+        .is_ok_and(|it| it.contains("memory"));
+    let version = match unit {
+        Some(unit) if has_v2_memory => unit.has("DelegateControllers", "memory").then_some(2),
+        _ => version,
+    };
+    let fix = if has_v2_memory {
+        "Run the node as a systemd service with Delegate=yes."
+    } else {
+        "Boot with cgroup v2 and its memory controller. With cgroup v1, run the node as root."
+    };
+    match version {
         Some(version) => check.ok(format!("control groups of version {version} limit each action")),
         None => check.warning(
             "control groups cannot limit the memory of actions",
             "One action can use all memory, and the properties cpus and memory are not enforced.",
-            "Run the node as a systemd service with Delegate=yes, or as root.",
+            fix,
         ),
     }
 }

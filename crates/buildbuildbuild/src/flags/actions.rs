@@ -53,6 +53,11 @@ pub struct ActionFlags {
 }
 
 impl ActionFlags {
+    /// The devices that actions can get, by name or with a resource.
+    pub(crate) fn all_devices(&self) -> Vec<PathBuf> {
+        [&*self.devices, &self.resource_devices].concat()
+    }
+
     /// The flags in use that need the FUSE layer; `None` if there are none.
     pub const fn layer_flags(&self) -> Option<&'static str> {
         match (self.reuse, self.lazy_inputs) {
@@ -129,7 +134,11 @@ fn device(text: &str) -> Result<PathBuf, String> {
     if STANDARD_DEVICES.iter().any(|standard| name.starts_with(standard)) {
         return Err("every action has its own already".into());
     }
-    let found = path.metadata().map_err(|error| format!("cannot be accessed: {error}"))?;
+    let found = path.metadata().map_err(|error| {
+        format!(
+            "cannot be accessed: {error}; a systemd unit needs BindPaths= and DeviceAllow= for it"
+        )
+    })?;
     if found.is_dir() {
         return Err("is a folder: name each device in it".into());
     }

@@ -11,7 +11,7 @@ use clap::{Command, CommandFactory, FromArgMatches as _};
 
 use super::raw::Flags;
 use super::refusal::Refusal;
-use super::sources::{Environment, Origin, RawSetting, Sources};
+use super::sources::{Environment, Origin, RawSetting, Sources, server_flags};
 use super::spec::{self, FlagSpec};
 use super::subcommand::Subcommand;
 
@@ -47,7 +47,7 @@ pub fn parse_in(
         })
         .collect::<Result<Vec<_>, _>>()?;
     let specs = spec::flags_of(&Flags::command());
-    let SplitWords { node_flags, rest, is_for_node } = SplitWords::split(words, &specs)?;
+    let SplitWords { node_flags, mut rest, is_for_node } = SplitWords::split(words, &specs)?;
     if rest == ["-h"] {
         return Ok(CommandLine::Print(include_str!("short_help.txt").to_owned()));
     }
@@ -56,6 +56,10 @@ pub fn parse_in(
     } else {
         Sources::default()
     };
+    if is_for_node && rest.first().is_some_and(|name| name == "worker" || name == "doctor") {
+        let variables = environment.clone().into_iter().chain(sources.variables.clone()).collect();
+        rest.extend(bbb_client::flags_from_variables(&server_flags(), &rest, &variables));
+    }
     match to_flags(sources, rest) {
         Ok(Flags { subcommand: Some(subcommand), .. }) if !is_for_node => {
             Ok(CommandLine::Subcommand(Box::new(subcommand)))
@@ -67,6 +71,17 @@ pub fn parse_in(
             }
             _ => Err(Refusal::Other(first_line(&error.render().to_string()))),
         },
+    }
+}
+
+impl Flags {
+    /// Adds the flags that only `variables` set.
+    pub(crate) fn or_variables(&self, variables: &Environment) -> Result<Self, Refusal> {
+        let mut sources = self.sources.clone();
+        sources.add_environment(variables, &spec::flags_of(&Self::command()))?;
+        let flags = to_flags(sources, Vec::new())
+            .map_err(|error| Refusal::Other(first_line(&error.render().to_string())))?;
+        Ok(Self { subcommand: self.subcommand.clone(), ..flags })
     }
 }
 

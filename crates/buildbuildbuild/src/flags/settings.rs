@@ -292,7 +292,7 @@ impl Settings {
             cache_points: self.folders.caches.clone(),
             hidden: self.hidden_paths(),
             forbids_network: self.forbids_network(),
-            devices: [&*self.actions.devices, &self.actions.resource_devices].concat(),
+            devices: self.actions.all_devices(),
             nested_namespaces: self.actions.nested_namespaces,
             top_layers: self.actions.layer_flags().is_some(),
             ..bbb_sandbox::Config::new(folder.to_owned())

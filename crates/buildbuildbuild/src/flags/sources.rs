@@ -7,7 +7,9 @@ mod literal;
 
 use std::{collections::BTreeMap, fmt, fs::File, io::Read as _};
 
+use bbb_client::{ServerArgs, flag_of_variable};
 use bbb_textfile::Assignment;
+use clap::{Args as _, Command};
 
 use super::{
     refusal::Refusal,
@@ -15,8 +17,8 @@ use super::{
 };
 
 const PREFIX: &str = "BBB_";
-/// Variables that set no flag of a node, but belong in the settings of an external worker. The systemd unit reads the last.
-const WORKER_VARIABLES: [&str; 3] = ["BBB_SERVER", "BBB_TOKEN", "BBB_COMMAND"];
+/// Variables that set no flag, but belong in the settings of an external worker. The systemd unit reads the last.
+const WORKER_VARIABLES: [&str; 2] = ["BBB_TOKEN", "BBB_COMMAND"];
 /// Shorter names resemble some flag by chance.
 const MIN_COMPARED_BYTES: usize = 6;
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -72,8 +74,7 @@ impl Sources {
     ) -> Result<Self, Refusal> {
         let mut sources = Self::default();
         sources.add(command_line, specs)?;
-        let variables = sources.read_environment(environment, specs);
-        sources.add(variables, specs)?;
+        sources.add_environment(environment, specs)?;
         let inherited = environment.iter().filter(|(name, _)| is_known_to_libraries(name));
         sources.for_libraries.extend(inherited.map(|(name, value)| RawSetting {
             name: name.clone(),
@@ -128,11 +129,11 @@ impl Sources {
     }
 
     /// An unknown variable is no error, because other programs may use the prefix too.
-    fn read_environment(
+    pub(super) fn add_environment(
         &mut self,
         environment: &Environment,
         specs: &[FlagSpec],
-    ) -> Vec<RawSetting> {
+    ) -> Result<(), Refusal> {
         let mut found = Vec::new();
         for (variable, value) in environment.iter().filter(|(_, value)| !value.trim().is_empty()) {
             let Some(name) = variable.strip_prefix(PREFIX) else {
@@ -149,13 +150,13 @@ impl Sources {
                     value: value.trim().into(),
                     origin,
                 });
-            } else if let Some(similar) = spec::most_similar(name, specs).filter(|_| {
-                name.len() >= MIN_COMPARED_BYTES && !WORKER_VARIABLES.contains(&variable.as_str())
-            }) {
+            } else if let Some(similar) = spec::most_similar(name, specs)
+                .filter(|_| name.len() >= MIN_COMPARED_BYTES && !is_for_worker(variable))
+            {
                 self.note_ignored(variable, similar);
             }
         }
-        found
+        self.add(found, specs)
     }
 
     fn note_ignored(&mut self, variable: &str, meant_flag: &str) {
@@ -188,7 +189,7 @@ impl Sources {
                 });
                 continue;
             }
-            if let Some(value) = value.filter(|_| WORKER_VARIABLES.contains(&name)) {
+            if let Some(value) = value.filter(|_| is_for_worker(name)) {
                 self.variables.insert(name.to_owned(), value.to_owned());
                 continue;
             }
@@ -214,6 +215,15 @@ impl Sources {
         }
         Ok(found)
     }
+}
+
+/// The flags with which an external worker reaches its cluster.
+pub(super) fn server_flags() -> Command {
+    ServerArgs::augment_args(Command::new("worker"))
+}
+
+fn is_for_worker(variable: &str) -> bool {
+    WORKER_VARIABLES.contains(&variable) || flag_of_variable(&server_flags(), variable).is_some()
 }
 
 /// The variable that sets a flag.

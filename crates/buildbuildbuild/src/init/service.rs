@@ -38,6 +38,7 @@ pub(super) struct SystemdService {
     writable: Vec<PathBuf>,
     /// The files that it cannot read in their place, each with its variable.
     unreadable: Vec<(String, PathBuf)>,
+    devices: Vec<PathBuf>,
     stop_timeout: Duration,
     lowest_port: Option<u16>,
 }
@@ -70,18 +71,22 @@ impl SystemdService {
                     inaccessible_ancestor(path).is_some() || !allows_others(path, 0o004)
                 })
                 .collect(),
+            devices: settings.actions.all_devices(),
             stop_timeout: STOP_TIMEOUT.max(settings.drain_timeout.saturating_add(STOP_MARGIN)),
             lowest_port: addresses.map(|address| address.port()).filter(|port| *port > 0).min(),
         }
     }
 
-    /// The unit of the package, with this program, these folders and this timeout.
+    /// The unit of the package, with this program, these folders and devices, and this timeout.
     pub(super) fn unit(&self) -> String {
         let for_each_folder = |option: &str| -> String {
             self.writable.iter().map(|folder| format!("\n{option}={}", in_unit(folder))).collect()
         };
         let stop_timeout = |timeout: Duration| format!("TimeoutStopSec={}s", timeout.as_secs());
-        UNIT.replace("/usr/bin/buildbuildbuild", &in_unit(&self.program))
+        let options = self.devices.iter().flat_map(|device| device_options(device));
+        let devices = options.fold("PrivateDevices=yes".to_owned(), |all, line| all + "\n" + &line);
+        UNIT.replace("PrivateDevices=yes", &devices)
+            .replace("/usr/bin/buildbuildbuild", &in_unit(&self.program))
             .replace(
                 "remote-fs.target",
                 &format!("remote-fs.target{}", for_each_folder("RequiresMountsFor")),
@@ -160,6 +165,12 @@ impl SystemdService {
         }));
         notes
     }
+}
+
+/// The options with which a service can open `device` despite `PrivateDevices=yes`.
+pub(crate) fn device_options(device: &Path) -> [String; 2] {
+    let path = in_unit(device);
+    [format!("BindPaths={path}"), format!("DeviceAllow={path} rw")]
 }
 
 /// The folder above `path` that the unit hides, or that the service's user may not enter.

@@ -105,7 +105,7 @@ pub(super) async fn start_executor(
             default: default.clone(),
         }),
     };
-    let (layers, layer_refused) = layer_settings(settings, disk, &sandbox, &folder).await;
+    let (layers, layer_refused) = layer_settings(settings, disk, &sandbox).await;
     let mut worker = worker_settings(settings, &folder, offer, memory);
     let holder = (connection.holder)(&mut worker);
     let is_isolated = probe.mode == Mode::Namespaces && !settings.sandbox_network;
@@ -138,10 +138,9 @@ async fn layer_settings(
     settings: &Settings,
     disk: &Arc<Disk>,
     sandbox: &Launched,
-    folder: &Path,
 ) -> (LayerSettings, Option<String>) {
     let Some(flags) = settings.actions.layer_flags() else { return Default::default() };
-    if let Err(reason) = bbb_input_layer::trial(sandbox, folder).await {
+    if let Err(reason) = bbb_input_layer::trial(sandbox).await {
         tracing::warn!(
             flags,
             reason,

@@ -31,6 +31,10 @@ pub(crate) fn sandbox_remedy(error: &StartError, settings: &Settings) -> (&'stat
             "Name a folder outside the node's own that every user may reach and read; a node that is root runs \
              actions as another user.".into(),
         ),
+        StartError::Folder(_) => (
+            "--cache_dir",
+            "Use a folder on a local file system that has free space and is not mounted with noexec.".into(),
+        ),
         StartError::Hide { .. } => (
             "--sandbox",
             "Move that path out of the folders that actions see, or into a folder of its own.".into(),

@@ -19,6 +19,7 @@ mod findings;
 mod flags;
 mod forget;
 mod histories;
+mod hosts;
 mod identities;
 mod init;
 mod isolation;

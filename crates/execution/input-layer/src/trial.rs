@@ -2,9 +2,8 @@
 
 use std::{
     ffi::OsStr,
-    fs, io,
+    io,
     os::fd::OwnedFd,
-    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -12,75 +11,94 @@ use std::{
     time::Duration,
 };
 
-use bbb_sandbox_api::{ExecRoot, Request, Sandbox, Status, TopLayer, remove_tree};
-use bbb_sync::with_causes;
-use fuser::{Errno, FileHandle, Filesystem, INodeNo, ReplyAttr, ReplyEntry};
+use bbb_sandbox_api::{Sandbox, TRIAL_CONTENT, TRIAL_INPUT, TopLayer};
+use fuser::{
+    Errno, FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo, LockOwner, OpenFlags,
+    ReplyAttr, ReplyData, ReplyDirectory, ReplyEntry, ReplyOpen, ReplyXattr, Request,
+};
 
 use crate::{
-    attributes,
+    attributes::ROOT,
     requests::{FOREVER, spawn_session},
 };
 
-const INPUT: &str = "input";
 const DEADLINE: Duration = Duration::from_secs(30);
+const INPUT: FileAttr = FileAttr {
+    ino: INodeNo(2),
+    kind: FileType::RegularFile,
+    size: TRIAL_CONTENT.len() as u64,
+    blocks: 1,
+    ..ROOT
+};
 
-/// Runs a command that looks at an input below a layer. `folder` is one of the sandbox's.
+/// Has the sandbox execute and change an input that a layer serves, and change others below that layer.
 ///
 /// # Errors
 /// Why layers do not work here, in lowercase words.
-pub async fn trial(sandbox: &dyn Sandbox, folder: &Path) -> Result<(), String> {
+pub async fn trial(sandbox: &dyn Sandbox) -> Result<(), String> {
     if let Some(why) = &sandbox.probe().overlay_refused {
         return Err(format!("overlays are unavailable: {why}"));
     }
-    let folder = folder.join(format!(".layer-trial-{}", std::process::id()));
-    let layer = Arc::new(EmptyLayer::default());
-    let run = async {
-        let request = request(&folder, Arc::clone(&layer)).map_err(|error| error.to_string())?;
-        let ran = tokio::time::timeout(DEADLINE, sandbox.run(request)).await;
-        ran.map_err(|_| "a trial command hangs")?.map_err(|error| with_causes(&error))
-    };
-    let ran = run.await;
-    let _left_for_the_next_start = remove_tree(&folder);
-    match ran?.status {
-        Status::Exited(0) if layer.was_asked.load(Ordering::Relaxed) => Ok(()),
-        Status::Exited(0) => Err("the overlay does not ask the FUSE layer for its names".into()),
-        status => Err(format!("a trial command ended with the code {}", status.code())),
+    let layer = Arc::new(TrialLayer::default());
+    let run = tokio::time::timeout(DEADLINE, sandbox.try_top_layer(Arc::clone(&layer) as _));
+    run.await.map_err(|_| "a trial hangs")??;
+    if !layer.was_read.load(Ordering::Relaxed) {
+        return Err("the overlay does not ask the FUSE layer for its files".into());
     }
-}
-
-fn request(folder: &Path, layer: Arc<EmptyLayer>) -> io::Result<Request> {
-    let [lower, upper, work, tmp, output] =
-        ["lower", "upper", "work", "tmp", "output"].map(|name| folder.join(name));
-    [&lower, &upper, &work, &tmp].into_iter().try_for_each(fs::create_dir_all)?;
-    [&lower.join(INPUT), &output].into_iter().try_for_each(|file| fs::write(file, b""))?;
-    let root = ExecRoot::Overlay { lowers: vec![lower], upper, work };
-    let arguments = ["sh", "-c", &format!("test -f {INPUT}")].map(Into::into).to_vec();
-    Ok(Request {
-        top_layer: Some(layer),
-        ..Request::new(arguments, root, tmp, output.clone(), output)
-    })
+    Ok(())
 }
 
 #[derive(Default)]
-struct EmptyLayer {
-    was_asked: AtomicBool,
+struct TrialLayer {
+    was_read: AtomicBool,
 }
 
-impl TopLayer for EmptyLayer {
+impl TopLayer for TrialLayer {
     fn serve(self: Arc<Self>, device: OwnedFd) -> io::Result<()> {
-        spawn_session(EmptyRequests(self), device)
+        spawn_session(TrialRequests(self), device)
     }
 }
 
-struct EmptyRequests(Arc<EmptyLayer>);
+/// Answers as `Requests` does for a tree with one lazy input.
+struct TrialRequests(Arc<TrialLayer>);
 
-impl Filesystem for EmptyRequests {
-    fn lookup(&self, _: &fuser::Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.0.was_asked.fetch_or(name == INPUT, Ordering::Relaxed);
-        reply.error(Errno::ENOENT);
+impl Filesystem for TrialRequests {
+    fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        if name == TRIAL_INPUT {
+            reply.entry(&FOREVER, &INPUT, Generation(0));
+        } else {
+            reply.error(Errno::ENOENT);
+        }
     }
 
-    fn getattr(&self, _: &fuser::Request, _: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        reply.attr(&FOREVER, &attributes::ROOT);
+    fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        reply.attr(&FOREVER, if inode == INPUT.ino { &INPUT } else { &ROOT });
+    }
+
+    fn readdir(&self, _: &Request, _: INodeNo, _: FileHandle, _: u64, reply: ReplyDirectory) {
+        reply.ok();
+    }
+
+    fn read(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        _: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        self.0.was_read.store(true, Ordering::Relaxed);
+        reply.data(TRIAL_CONTENT.get(offset as usize..).unwrap_or_default());
+    }
+
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
+        reply.error(Errno::ENOSYS);
+    }
+
+    fn listxattr(&self, _: &Request, _: INodeNo, size: u32, reply: ReplyXattr) {
+        if size == 0 { reply.size(0) } else { reply.data(&[]) }
     }
 }

@@ -79,7 +79,10 @@ pub enum StartError {
     /// The launcher exited without reporting an error.
     #[error("the launcher exited at startup")]
     Ended,
-    /// A startup trial command failed.
+    /// The file system of the first folder refuses something that actions do.
+    #[error("{0}")]
+    Folder(String),
+    /// A startup trial could not be run.
     #[error("trial command did not run: {0}")]
     Trial(String),
 }

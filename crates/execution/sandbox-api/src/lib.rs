@@ -20,6 +20,8 @@ mod spawned;
 pub mod streams;
 mod view;
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 
 pub use error::{Error, StartError};
@@ -32,6 +34,11 @@ pub use request::{
 };
 pub use spawned::{Control, OpenFolders, Process, Sample, Spawned};
 pub use view::{FileKind, Origin, View, ViewEntry, ViewError};
+
+/// The executable input of [`Sandbox::try_top_layer`], in the exec root.
+pub const TRIAL_INPUT: &str = "input";
+/// The content of [`TRIAL_INPUT`].
+pub const TRIAL_CONTENT: &[u8] = b"kept\n";
 
 /// Runs commands.
 #[async_trait]
@@ -59,6 +66,14 @@ pub trait Sandbox: Send + Sync {
     /// Why commands cannot have [`Network::Bridge`], in lowercase words for people. `None` if they can.
     async fn bridge_refusal(&self) -> Option<String> {
         Some("the worker runs actions without namespaces".into())
+    }
+
+    /// Executes, changes, renames and removes inputs below `layer`, which may serve [`TRIAL_INPUT`] itself.
+    ///
+    /// # Errors
+    /// Why that fails, in lowercase words for people.
+    async fn try_top_layer(&self, _layer: Arc<dyn TopLayer>) -> Result<(), String> {
+        Err("the worker runs actions without namespaces".into())
     }
 
     /// The features detected at startup.

@@ -24,7 +24,7 @@ use crate::validation::{is_covered, validate, validate_features};
 use crate::wire;
 use crate::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
 use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_plain};
-use crate::{DEFAULT_SEARCH_PATH, Exit, Network, Request, Staging, Status};
+use crate::{DEFAULT_SEARCH_PATH, Exit, Network, Request, Staging, Status, TopLayer};
 use crate::{Error, StartError};
 
 /// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
@@ -50,11 +50,11 @@ struct CurrentLauncher {
 
 /// Starts the launcher and probes which features this machine supports.
 ///
-/// Runs trial commands, which takes a few milliseconds.
+/// Runs trials, which takes a few milliseconds.
 ///
 /// # Errors
-/// If the configuration is invalid, the launcher cannot be executed, a path cannot be shown or hidden, or namespaces
-/// are required but do not work.
+/// If the configuration is invalid, the launcher cannot be executed, a path cannot be shown or hidden, actions cannot
+/// work in the first folder, or namespaces are required but do not work.
 pub async fn start(config: Config) -> Result<Launched, StartError> {
     check(&config)?;
     match config.mode {
@@ -110,6 +110,7 @@ impl Launched {
             system_folders: SYSTEM_FOLDERS
                 .iter()
                 .chain(&TOPOLOGY_FOLDERS)
+                .chain(&package_store())
                 .map(PathBuf::from)
                 .chain(config.extra_system_folders.iter().cloned())
                 .collect(),
@@ -149,58 +150,67 @@ impl Launched {
         Ok(launched)
     }
 
-    /// Tests the staging methods with trial commands, cheapest first, and records the results.
+    /// Tests the staging methods, and records the results.
     async fn probe_staging(&mut self, input_owner: Option<u32>) -> Result<(), StartError> {
-        if self.probe.mode == Mode::Namespaces {
-            let refused = if self.config.overlays {
-                self.trial(Trial::Overlay).await.err()
-            } else {
-                Some("they are disabled".into())
-            };
-            if refused.is_none() {
-                self.probe.staging = Staging::Overlay;
-                self.probe.overlay_refused = None;
-                self.probe.input_owner = Err("not needed with overlays".into());
-                return Ok(());
-            }
-            self.probe.overlay_refused = refused;
-            if let Some(user) = input_owner {
-                self.probe.input_owner = self.trial(Trial::HardLink(user)).await.map(|()| user);
-            }
+        // Small trees are plain folders on every worker.
+        self.trial(Trial::Plain, None).await?;
+        if self.probe.mode != Mode::Namespaces {
+            return Ok(());
         }
-        self.trial(Trial::Plain).await.map_err(StartError::Trial)
+        self.probe.overlay_refused = if self.config.overlays {
+            self.trial(Trial::Overlay, None).await.err().map(reason)
+        } else {
+            Some("they are disabled".into())
+        };
+        if self.probe.overlay_refused.is_none() {
+            self.probe.staging = Staging::Overlay;
+            self.probe.input_owner = Err("not needed with overlays".into());
+        } else if let Some(user) = input_owner {
+            let outcome = self.trial(Trial::HardLink(user), None).await;
+            self.probe.input_owner = outcome.map(|()| user).map_err(reason);
+        }
+        Ok(())
     }
 
-    async fn trial(&self, trial: Trial) -> Result<(), String> {
+    async fn trial(
+        &self,
+        trial: Trial,
+        top_layer: Option<Arc<dyn TopLayer>>,
+    ) -> Result<(), StartError> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let folder =
             self.config.folders[0].join(format!(".sandbox-trial-{}-{number}", std::process::id()));
-        let outcome = match trial.stage(&folder) {
+        let outcome = async {
+            let request = trial.stage(&folder).map_err(|error| {
+                StartError::Folder(format!("cannot stage the inputs of an action: {error}"))
+            })?;
+            let stderr = request.stderr.clone();
+            let run = self.run_to_end(Request { top_layer, ..request }, Some(trial));
             // Unchecked: an unrelated out-of-memory kill must not turn off overlays or namespaces.
-            Ok(request) => async { self.run_to_end(request).await?.wait_unchecked().await }.await,
-            Err(error) => {
-                let _ = crate::remove_tree(&folder);
-                return Err(error.to_string());
+            match async { run.await?.wait_unchecked().await }.await.map(|exit| exit.status) {
+                Ok(_) if !trial.inputs_intact(&folder) => {
+                    Err(StartError::Folder("an action could change them".into()))
+                }
+                Ok(Status::Exited(0)) => Ok(()),
+                Ok(Status::Exited(_)) => Err(StartError::Folder(
+                    fs::read_to_string(stderr).unwrap_or_default().trim().into(),
+                )),
+                Ok(status) => {
+                    Err(StartError::Trial(format!("it ended with the code {}", status.code())))
+                }
+                Err(Error::Setup { what, source }) => {
+                    Err(StartError::Trial(format!("cannot {what}: {source}")))
+                }
+                Err(error) => Err(StartError::Trial(error.to_string())),
             }
-        };
-        let stderr = fs::read(folder.join("stderr")).unwrap_or_default();
-        let inputs_intact = trial.inputs_intact(&folder);
-        let _ = crate::remove_tree(&folder);
-        match outcome {
-            Ok(exit) if exit.status == Status::Exited(0) && inputs_intact => Ok(()),
-            Ok(_) if !inputs_intact => Err("an action could change them".into()),
-            Ok(exit) => Err(format!(
-                "code {}, {}",
-                exit.status.code(),
-                String::from_utf8_lossy(&stderr).trim()
-            )),
-            Err(Error::Setup { what, source }) => Err(format!("cannot {what}: {source}")),
-            Err(error) => Err(error.to_string()),
         }
+        .await;
+        let _ = crate::remove_tree(&folder);
+        outcome
     }
 
     /// Submits `request`, and serves its bridge and its top layer until its command has ended.
-    async fn run_to_end(&self, request: Request) -> Result<Submitted, Error> {
+    async fn run_to_end(&self, request: Request, trial: Option<Trial>) -> Result<Submitted, Error> {
         let layer_failed = |source| Error::Setup { what: "serve the FUSE layer".into(), source };
         let bridge_failed = |source| Error::Setup { what: "start a bridge network".into(), source };
         let mut passed = Vec::new();
@@ -209,7 +219,7 @@ impl Launched {
         let layer =
             open(request.top_layer.is_some()).map_err(layer_failed)?.zip(request.top_layer.clone());
         let bridge_socket = open(request.network == Network::Bridge).map_err(bridge_failed)?;
-        let mut process = self.submit(request, passed, /* has_pipes */ false).await?;
+        let mut process = self.submit(request, trial, passed, /* has_pipes */ false).await?;
         let mut bridge = None;
         if let Some(socket) = bridge_socket {
             bridge = Bridge::start(socket).await.map_err(bridge_failed)?;
@@ -238,6 +248,7 @@ impl Launched {
     async fn submit(
         &self,
         mut request: Request,
+        trial: Option<Trial>,
         passed: Vec<OwnedFd>,
         has_pipes: bool,
     ) -> Result<Submitted, Error> {
@@ -258,7 +269,7 @@ impl Launched {
         }
         let guard = request.guard.take();
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let frame = wire::to_frame(&Call::Run(Box::new(order(id, request, has_pipes))))
+        let frame = wire::to_frame(&Call::Run(Box::new(order(id, request, trial, has_pipes))))
             .map_err(|_| Error::Invalid("arguments, environment and paths are too long".into()))?;
         let link = self.link().await?;
         // The launcher died after `link` checked it. Nothing ran, and the next run restarts it.
@@ -294,7 +305,7 @@ impl Launched {
 #[async_trait]
 impl Sandbox for Launched {
     async fn run(&self, request: Request) -> Result<Exit, Error> {
-        self.run_to_end(request).await?.wait().await
+        self.run_to_end(request, None).await?.wait().await
     }
 
     async fn spawn(&self, request: Request) -> Result<Spawned, Error> {
@@ -306,7 +317,7 @@ impl Sandbox for Launched {
         let (stdin, stdout, control, pipes) = process::open_pipes().map_err(|source| {
             Error::Setup { what: "create pipes to the command".into(), source }
         })?;
-        let process = self.submit(request, pipes.into(), /* has_pipes */ true).await?;
+        let process = self.submit(request, None, pipes.into(), /* has_pipes */ true).await?;
         Ok(Spawned { stdin, stdout, control: Box::new(control), process: Box::new(process) })
     }
 
@@ -314,7 +325,7 @@ impl Sandbox for Launched {
         if *self.bridge_trial.borrow() != Some(Ok(())) {
             let outcome = match self.probe.mode {
                 Mode::None => Err("the worker runs actions without namespaces".into()),
-                _ => self.trial(Trial::Bridge).await,
+                _ => self.trial(Trial::Bridge, None).await.map_err(reason),
             };
             self.bridge_trial
                 .send_modify(|last| *last = last.take().filter(Result::is_ok).or(Some(outcome)));
@@ -322,9 +333,27 @@ impl Sandbox for Launched {
         self.bridge_trial.borrow().clone()?.err()
     }
 
+    async fn try_top_layer(&self, layer: Arc<dyn TopLayer>) -> Result<(), String> {
+        self.trial(Trial::Overlay, Some(layer)).await.map_err(reason)
+    }
+
     fn probe(&self) -> &Probe {
         &self.probe
     }
+}
+
+/// Why the feature that a trial has tested is unavailable.
+fn reason(error: StartError) -> String {
+    match error {
+        StartError::Trial(why) => why,
+        error => error.to_string(),
+    }
+}
+
+/// On NixOS and Guix System, the system folders hold only links into this folder.
+fn package_store() -> Option<&'static str> {
+    let shell = fs::canonicalize("/bin/sh").ok()?;
+    ["/nix/store", "/gnu/store"].into_iter().find(|store| shell.starts_with(store))
 }
 
 fn actor(features: &Features, namespaces: bool) -> Actor {
@@ -394,12 +423,13 @@ fn check_disjoint(shown: &[PathBuf], hidden: &[PathBuf]) -> Result<(), StartErro
     Ok(())
 }
 
-fn order(id: u64, mut request: Request, has_pipes: bool) -> Order {
+fn order(id: u64, mut request: Request, trial: Option<Trial>, has_pipes: bool) -> Order {
     if !request.environment.iter().any(|(name, _)| name == "PATH") {
         request.environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
     }
     Order {
         id,
+        trial,
         arguments: request.arguments,
         environment: request.environment,
         root: request.root,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::hidden::HiddenPaths;
+use crate::trial::Trial;
 use crate::wire;
 use crate::{CacheMount, ExecRoot, ImageRoot, Limits, Network, Uncovered, User};
 
@@ -51,6 +52,8 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(crate) id: u64,
+    /// Set if the command's process performs a trial instead of executing `arguments`.
+    pub(crate) trial: Option<Trial>,
     pub(crate) arguments: Vec<OsString>,
     pub(crate) environment: Vec<(OsString, OsString)>,
     /// Where the action's files are on the machine.

@@ -8,6 +8,7 @@ use super::Settings;
 use crate::flags::{
     raw::Flags,
     sources::{Origin, read_text},
+    subcommand::Subcommand,
 };
 
 /// Where the Debian package and `init` keep the settings. systemd reads the file, so no flag names it.
@@ -49,7 +50,11 @@ pub(super) fn named_by(flags: &Flags) -> Vec<PathBuf> {
         &flags.policy,
         &flags.config,
     ];
-    files.into_iter().flatten().map(PathBuf::from).collect()
+    let client_key = match &flags.subcommand {
+        Some(Subcommand::Worker(server)) => server.client_key().map(PathBuf::from),
+        _ => None,
+    };
+    files.into_iter().flatten().map(PathBuf::from).chain(client_key).collect()
 }
 
 /// The flags and variables whose values are credentials.

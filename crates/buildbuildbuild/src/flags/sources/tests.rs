@@ -133,3 +133,24 @@ fn values_that_a_shell_would_expand_get_a_note_without_the_value() {
         ignored.ends_with("mean BBB_REQUIRED_HEADER?") && home.starts_with("--cache_dir, set by")
     );
 }
+
+#[test]
+fn a_worker_takes_its_headers_and_certificates_from_variables_and_hides_its_key() {
+    let line = [
+        "worker",
+        "--tls_certificate=/ca",
+        "--header=a=1",
+        "--header=b=2",
+        "--tls_client_certificate=/cert",
+        "--tls_client_key=/etc/key",
+    ];
+    let variables =
+        [("BBB_TLS_CERTIFICATE", "/overridden"), ("BBB_TLS_CLIENT_CERTIFICATE", "/cert")];
+    let file = b"BBB_TLS_CLIENT_KEY=/etc/key\nBBB_HEADER=a=1\nBBB_HEADER_2=b=2";
+    let flags = parse(&line[..2], &variables, file).unwrap();
+    assert_eq!(flags.subcommand, parse(&line, &[], b"").unwrap().subcommand);
+    assert!(flags.sources.notes.is_empty(), "{:?}", flags.sources.notes);
+    assert!(
+        resolve(&flags).unwrap().sandbox_config("/f".as_ref()).hidden.contains(&"/etc/key".into())
+    );
+}

@@ -25,6 +25,7 @@ use crate::fault::{During, Fault, Step};
 use crate::program::{NOT_FOUND, NOT_RUN, candidates, is_text};
 use crate::streams::Stdio;
 use crate::sys;
+use crate::trial::Trial;
 use crate::{Limits, User};
 
 const STACK_BYTES: usize = 256 << 10;
@@ -38,6 +39,8 @@ const MAX_NAME_BYTES: usize = 2048;
 
 /// A command that is ready to spawn.
 pub(crate) struct Command {
+    /// Replaces the program.
+    trial: Option<Trial>,
     /// The paths to try, in order. A `PATH` search gives several.
     candidates: Vec<CString>,
     /// The program as the first argument names it, for error messages.
@@ -87,6 +90,7 @@ impl Strings {
 impl Command {
     /// Prepares `arguments` to be run in `folder`. NUL bytes have been refused before.
     pub(crate) fn new(
+        trial: Option<Trial>,
         arguments: Vec<OsString>,
         environment: Vec<(OsString, OsString)>,
         folder: PathBuf,
@@ -105,6 +109,7 @@ impl Command {
             None => File::open("/dev/null").during(Step::Device)?.into(),
         };
         Ok(Command {
+            trial,
             candidates,
             name,
             arguments: Strings::new(arguments.into_iter()).during(Step::Spawn)?,
@@ -152,6 +157,11 @@ impl Command {
             && let Err(fault) = sys::install_filter(filter)
         {
             self.fail_setup(&fault);
+        }
+        if let Some(trial) = self.trial {
+            let Err(failure) = trial.perform() else { sys::exit(0) };
+            let _ = rustix::io::write(&self.stderr, failure.as_bytes());
+            sys::exit(1);
         }
         let mut denied = None;
         for candidate in &self.candidates {

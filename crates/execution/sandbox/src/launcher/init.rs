@@ -131,7 +131,8 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
         cpus: resources.cpus,
         filter,
     };
-    let command = Command::new(order.arguments, order.environment, folder, stdio, policy)?;
+    let command =
+        Command::new(order.trial, order.arguments, order.environment, folder, stdio, policy)?;
     // Its signals reach all processes, so it needs a pid namespace.
     let socket = socket.filter(|_| shared.template.is_some());
     let control = socket.map(|socket| Control { socket: socket.into() });
