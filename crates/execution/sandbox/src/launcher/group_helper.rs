@@ -1,6 +1,6 @@
 //! The group helper: a process that creates and removes control groups on behalf of `groups`.
 //!
-//! All groups are below the one in which the node was started, so that its limits include the actions. A v2 group has
+//! The groups are below the one in which the node was started, so that its limits include the actions. A v2 group has
 //! either processes or child groups, so the node moves into a leaf group, and the groups of actions are beside that leaf.
 //!
 //! A *base* is the folder that holds one launcher's groups in one hierarchy.
@@ -42,28 +42,31 @@ impl GroupParents {
         GroupParents::find_v2(&membership).or_else(|| GroupParents::find_v1(&membership))
     }
 
-    /// Creates the v2 base below the group in which the node was started.
+    /// Creates the v2 base below the group in which the node was started, or beside a shell's scope that has no limits
+    /// (ADR 108).
     fn find_v2(membership: &str) -> Option<Self> {
         let mut own = cgroupfs::v2_group(membership)?;
         if own.ends_with(LEAF) {
             // An earlier launcher has moved the node.
             own.pop();
         }
-        if !is_root(&own) {
-            // systemd starts further processes in a service's group, which fails once that has a leaf, unless it is
-            // delegated. It starts none in a scope, such as that of a login.
-            if own.extension().is_some_and(|unit| unit == "service") && !is_delegated(&own) {
-                return None;
-            }
-            // With `DelegateSubgroup=`, the controllers are only available in the parent.
-            if let Some(parent) = own.parent().filter(|parent| is_delegated(parent)) {
-                enable_controllers(parent);
-            }
-            if available_controllers(&own).is_empty() {
-                return None;
-            }
-            move_to_leaf(&own).ok()?;
+        if is_root(&own) {
+            return GroupParents::below(&own);
         }
+        // Below a unit that is not delegated, an action that exceeds its memory limit makes systemd stop the whole unit.
+        match own.extension().and_then(|unit| unit.to_str()).filter(|_| !is_delegated(&own)) {
+            Some("scope") if !has_limits(&own) => return GroupParents::below(own.parent()?),
+            Some("scope" | "service") => return None,
+            _ => {}
+        }
+        // With `DelegateSubgroup=`, the controllers are only available in the parent.
+        if let Some(parent) = own.parent().filter(|parent| is_delegated(parent)) {
+            enable_controllers(parent);
+        }
+        if available_controllers(&own).is_empty() {
+            return None;
+        }
+        move_to_leaf(&own).ok()?;
         GroupParents::below(&own)
     }
 
@@ -186,6 +189,14 @@ impl GroupParents {
 /// controllers.
 fn is_root(folder: &Path) -> bool {
     !folder.join("cgroup.type").exists()
+}
+
+/// Whether a v2 group limits memory, processors or I/O. `pids.max` does not count, because systemd sets it by default.
+fn has_limits(folder: &Path) -> bool {
+    let files =
+        ["memory.max", "memory.high", "memory.swap.max", "cpu.max", "cpuset.cpus", "io.max"];
+    let mut values = files.iter().filter_map(|name| fs::read_to_string(folder.join(name)).ok());
+    values.any(|value| value.split_whitespace().next().is_some_and(|limit| limit != "max"))
 }
 
 /// Those of [`CONTROLLERS`] that a v2 group can give to its children.
