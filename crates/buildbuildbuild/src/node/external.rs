@@ -49,7 +49,7 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     print_summary(&summary::of_external_worker(&settings, &url, &worker.capabilities));
     let for_findings = link.clone();
     let report = move |kind: &FindingKind, cause: Option<String>| {
-        for_findings.report(kind.id, cause.as_ref())
+        for_findings.report(kind.id, cause.as_ref());
     };
     health::watch_sandbox(&worker.capabilities, &groups.services, report);
     process::spawn_memory_release(&groups.services);
