@@ -99,6 +99,7 @@ make_deb() (
   docs=$stage/usr/share/doc/buildbuildbuild
   install -D -m 755 "$2" "$stage/usr/bin/buildbuildbuild"
   install -D -m 644 "$packaging/systemd/buildbuildbuild.service" "$stage/lib/systemd/system/buildbuildbuild.service"
+  install -D -m 644 -t "$stage/usr/share/buildbuildbuild" "$packaging/systemd/containers.conf"
   install -D -m 644 "$packaging/systemd/buildbuildbuild.sysusers" "$stage/usr/lib/sysusers.d/buildbuildbuild.conf"
   install -D -m 644 "$packaging/systemd/buildbuildbuild.default" "$stage/etc/default/buildbuildbuild"
   install -D -m 644 -t "$stage/usr/share/buildbuildbuild/apparmor" "$packaging/apparmor/buildbuildbuild"

@@ -5,6 +5,7 @@ mod assets;
 pub mod bench;
 pub mod bucket_command;
 mod build_events;
+mod containers;
 mod cutoff_time;
 mod distrust;
 pub mod doctor;

@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 65] = [
+const LAYERS: [(&str, u8); 66] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -71,6 +71,7 @@ const LAYERS: [(&str, u8); 65] = [
     ("bbb-node-rpc", 8),
     ("bbb-bench", 9),
     ("bbb-client", 9),
+    ("bbb-docker", 9),
     ("bbb-grpc", 9),
     ("bbb-e2e-tools", 9),
     ("bbb-web", 9),

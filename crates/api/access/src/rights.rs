@@ -25,10 +25,12 @@ impl Rights {
     pub const METRICS: Self = Self(1 << 6);
     /// Manage tokens, distrust and forget, and act on the operations and builds of others.
     pub const ADMIN: Self = Self(1 << 7);
+    /// Run actions that have a Docker daemon.
+    pub const CONTAINERS: Self = Self(1 << 8);
     /// Every right of a client.
-    pub const ALL: Self = Self(0xff);
+    pub const ALL: Self = Self(0x1ff);
     /// Attach as an external worker. Only a rule of the policy file grants it.
-    pub const WORK: Self = Self(1 << 8);
+    pub const WORK: Self = Self(1 << 9);
 
     /// The need of a request that stores blobs. A blob cannot be wrong, because its digest names it.
     pub const STORE_BLOBS: Self = Self::EXECUTE.with(Self::UPLOAD);
@@ -36,11 +38,12 @@ impl Rights {
     pub const READER: Self = Self::READ.with(Self::EVENTS).with(Self::PAGES).with(Self::METRICS);
 
     /// Each right with its name in the policy file.
-    pub const NAMED: [(&str, Self); 9] = [
+    pub const NAMED: [(&str, Self); 10] = [
         ("read", Self::READ),
         ("execute", Self::EXECUTE),
         ("upload", Self::UPLOAD),
         ("network", Self::NETWORK),
+        ("containers", Self::CONTAINERS),
         ("events", Self::EVENTS),
         ("pages", Self::PAGES),
         ("metrics", Self::METRICS),

@@ -20,6 +20,8 @@ pub struct WorkRule {
     pub(crate) pools: Option<Vec<String>>,
     /// Whether the worker's word counts that a run was hermetic, so that its result may leave its scope.
     pub shares: bool,
+    /// Whether its workers get actions with secrets.
+    pub gets_secrets: bool,
 }
 
 impl WorkRule {

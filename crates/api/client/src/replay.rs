@@ -88,6 +88,12 @@ pub(crate) async fn run(args: Args, image_runner: Option<ImageRunner>) -> anyhow
         return Ok(());
     }
     let options = action.properties(&command).options()?;
+    if options.uses_docker_or_secrets() {
+        let _ = writeln!(
+            io::stderr(),
+            "Warning:     a replay lacks the action's Docker daemon and secrets"
+        );
+    }
     let Some(image) = in_image::find(&cas, args.image.as_deref(), &options).await? else {
         return execute(command, &folder);
     };

@@ -17,6 +17,7 @@ pub(crate) mod message;
 mod parts;
 mod platform_headers;
 mod reuse;
+mod secret_headers;
 
 pub use cache_state::{CacheState, CacheStateSource};
 pub use loaded::Reruns;

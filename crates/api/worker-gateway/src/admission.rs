@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_access::{Caller, Credential, Error, Gate, Identities, Identity, Rights, WorkRule};
-use bbb_platform::{ADMITTED_BY, DEDICATED, EXTERNAL, names::WORKER};
+use bbb_platform::{ADMITTED_BY, DEDICATED, EXTERNAL, TAKES_SECRETS, names::WORKER};
 use bbb_scheduler::{MAX_SLOTS, Platform, Task, WorkerOffer};
 use bbb_telemetry::Client;
 use http::{Extensions, HeaderMap, header::AUTHORIZATION};
@@ -101,6 +101,7 @@ impl Worker {
             !["Pool", WORKER, ADMITTED_BY].iter().any(|it| name.eq_ignore_ascii_case(it))
         };
         let platform = (asked.platform.iter().filter(|(name, _)| is_own(name)))
+            .filter(|pair| self.rule.gets_secrets || *pair != TAKES_SECRETS)
             .chain(pools.into_iter().map(|pool| ("Pool", pool)))
             .chain(self.rule.restriction().map(|id| (ADMITTED_BY, id)))
             .chain((!self.rule.admits_default_pool()).then_some(DEDICATED))
@@ -125,6 +126,7 @@ impl Worker {
         // Probes and rechecks have the routing of the action that they repeat.
         let is_repeated = submission.key.restrictions.is_check();
         offered.objection(&submission.requirement).is_none()
+            && (submission.secrets.is_empty() || self.rule.gets_secrets)
             && (is_repeated || self.rule.admits(submission.key.instance.as_str(), scope))
     }
 }

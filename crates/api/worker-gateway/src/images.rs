@@ -18,7 +18,12 @@ impl Gateway {
             if question.needs_layers {
                 self.images.fetch_layers(&pull, &image, &watch::Sender::default()).await?;
             }
-            Ok(bbb_node_rpc::write_image(&image))
+            let mut image = bbb_node_rpc::write_image(&image);
+            if !task.submission.key.restrictions.may_run_containers {
+                // Only Docker reads them, and every action asks.
+                image.documents.clear();
+            }
+            Ok(image)
         };
         match answer.await {
             Ok(image) => Answer::Image(image),
@@ -29,12 +34,16 @@ impl Gateway {
     }
 
     /// Refuses any image but the action's and the default, because the operator's logins may open others.
+    /// An action with Docker may pull whatever its client could name as an action's image.
     async fn pull(&self, task: &Task, question: &ImageQuestion) -> Result<Pull, PullError> {
         let ImageQuestion { reference, architecture, .. } = question.clone();
         let properties = self.properties(task).await?;
         let login = match properties.options().ok().and_then(|options| options.image) {
             Some(own) if own == reference => bbb_images::login(&task.submission, &properties),
             None if self.default_image.as_ref() == Some(&reference) => None,
+            _ if task.submission.key.restrictions.may_run_containers => {
+                bbb_images::login_for(&reference, &task.submission, &properties)
+            }
             _ => {
                 return Err(PullError::Refused(
                     "an external worker gets only the action's image, or the --default_image of the nodes".into(),

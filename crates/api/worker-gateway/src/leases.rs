@@ -19,11 +19,14 @@ pub(crate) const RENEW_EVERY: Duration = Duration::from_secs(3);
 /// How long after its ticket has expired a task can be adopted. A worker retains an outcome for two minutes.
 const ADOPTABLE_FOR: Duration = Duration::from_secs(120);
 
+/// A ticket with this many layers still fits the 8 KiB that nginx allows a header.
+const MAX_OPEN_LAYERS: usize = 256;
+
 /// A task that a worker has.
 pub(crate) struct LeasedTask {
     pub(crate) task: Arc<Task>,
-    /// Those of the image that it has asked for.
-    pub(crate) layers: Vec<BlobKey>,
+    /// The layers of the images that it has asked for, the latest image first.
+    layers: Vec<BlobKey>,
     /// Set once its command runs.
     pub(crate) logs: Option<RelayedLogs>,
     /// Whether its command has ended.
@@ -57,6 +60,15 @@ impl LeasedTask {
         (is_current && ticket.operation == task.operation.0).then(|| {
             (Self { layers: ticket.layers, ..Self::new(task.clone()) }, Holding { task, state })
         })
+    }
+
+    /// Adds the layers of an image to later tickets. Earlier ones stay as far as they fit, because
+    /// Docker pulls several images at once.
+    pub(crate) fn open_layers(&mut self, layers: impl Iterator<Item = BlobKey>) {
+        let mut earlier = std::mem::replace(&mut self.layers, layers.collect());
+        earlier.retain(|layer| !self.layers.contains(layer));
+        earlier.truncate(MAX_OPEN_LAYERS.saturating_sub(self.layers.len()));
+        self.layers.extend(earlier);
     }
 
     /// A fresh ticket. `None` while the cluster's secret is missing.

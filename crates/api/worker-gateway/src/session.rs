@@ -409,8 +409,7 @@ impl Session {
         if let (answer::Answer::Image(image), Some(leased)) =
             (&answer, lease.and_then(|it| self.leases.get_mut(&it)))
         {
-            leased.layers =
-                image.layers.iter().filter_map(read_digest).map(BlobKey::from).collect();
+            leased.open_layers(image.layers.iter().filter_map(read_digest).map(BlobKey::from));
             tickets.extend(leased.ticket(&self.worker));
         }
         self.send(

@@ -12,6 +12,7 @@
 
 pub mod counted;
 pub mod decimal;
+mod docker;
 mod external;
 mod matching;
 pub mod names;
@@ -20,10 +21,12 @@ mod offer;
 mod options;
 mod overrides;
 mod redact;
+mod secrets;
 mod table;
 #[cfg(test)]
 mod tests;
 
+pub use docker::CONTAINERS;
 pub use external::{ADMITTED_BY, EXTERNAL, WRONG_DEFAULT_IMAGE, objection};
 pub use matching::{
     Routing, advice, as_asked, ignored, is_provided, is_satisfied, offered_or_obeyed, requirement,
@@ -34,3 +37,4 @@ pub use offer::{DEDICATED, UNIQUE_EXEC_ROOT, implied_offers, is_internal, parse_
 pub use options::{InvalidProperty, Options, Resources, Sharing};
 pub use overrides::{Override, overridden};
 pub use redact::redacted;
+pub use secrets::{TAKES_SECRETS, is_secret_name};

@@ -3,11 +3,13 @@
 
 use crate::{
     counted,
+    docker::{self, CONTAINERS},
     external::ADMITTED_BY,
     names::{ANY_IMAGE, DEVICE, EXCLUSIVE_DEVICE, IMAGE, IMAGE_SCHEME, NETWORK, is_own_property},
     network::{self, forbids_network},
     offer::{UNIQUE_EXEC_ROOT, is_internal, settles_exec_root},
     options::{Options, Sharing},
+    secrets::TAKES_SECRETS,
     table::{EDITS_COMMAND, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rule, rules},
 };
 
@@ -21,6 +23,9 @@ const NO_ENTRYPOINT: &str = "needs a worker that can run images, of a release af
 const OLD_WORKER: &str = "is where this cache's actions run, which workers of 0.2.0 do not know: upgrade \
                           the worker, or start it with --platform=InputRootAbsolutePath=/bbb-exec-root";
 
+const NO_CONTAINERS: &str = "needs a worker with --sandbox_containers";
+const NO_SECRETS: &str = "stands for env-secrets, which needs a worker of a release after 0.2.0; an \
+                          external one also needs secrets = true in its rule of the policy";
 const NO_DEVICE: &str = "needs a worker with --sandbox_device";
 const NO_SCHEME: &str =
     "must begin with docker://, unless a worker offers the same value with --platform";
@@ -56,6 +61,7 @@ pub fn routing(name: &str, value: &str) -> Routing {
         _ if is_own_property(name) || value.trim().is_empty() => return Routing::Never,
         Rule::Obey(Setting::Devices | Setting::ExclusiveDevices) => true,
         Rule::Obey(Setting::Entrypoint) => is_one_of(value, TRUE),
+        Rule::Obey(Setting::Docker | Setting::DockerTcp) => !is_one_of(value, FALSE),
         Rule::Obey(_) | Rule::Reserve(_) | Rule::Ignore | Rule::Accept => false,
         Rule::Contain { unset, .. } if is_one_of(value, unset) => false,
         Rule::Contain { setting: Setting::Image, .. }
@@ -93,7 +99,10 @@ pub fn requirement<'a>(
     let routed = properties.filter(|(name, value)| {
         let is_device =
             matches!(rule(name), Some(Rule::Obey(Setting::Devices | Setting::ExclusiveDevices)));
+        // Other servers need privileges to run a daemon.
+        let is_for_docker = options.uses_docker && name.eq_ignore_ascii_case(docker::PRIVILEGED);
         *name != NETWORK
+            && !is_for_docker
             && !is_internal(name)
             && !is_device
             && routing(name, value) != Routing::Never
@@ -104,6 +113,7 @@ pub fn requirement<'a>(
     routed
         .chain(devices)
         .chain(exclusive)
+        .chain((!options.secret_names.is_empty()).then_some(TAKES_SECRETS))
         .chain((options.network == Some(true)).then_some(network::REQUIRED))
 }
 
@@ -154,7 +164,9 @@ pub fn is_satisfied<'a>(
 
 /// Whether a name and value that a worker offers satisfy those that an action requires.
 pub fn satisfies(offered: (&str, &str), required: (&str, &str)) -> bool {
-    if counted::covers(offered, required) {
+    if counted::covers(offered, required)
+        || offered == CONTAINERS && docker::is_satisfied_by_containers(required)
+    {
         return true;
     }
     if !offered.0.eq_ignore_ascii_case(required.0) {
@@ -180,7 +192,11 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
     if (name, value) == UNIQUE_EXEC_ROOT {
         return Some(OLD_WORKER);
     }
+    if (name, value) == TAKES_SECRETS {
+        return Some(NO_SECRETS);
+    }
     match rule(name)? {
+        _ if docker::asks_for_daemon((name, value)) => Some(NO_CONTAINERS),
         _ if name == NETWORK => Some(NO_NETWORK),
         Rule::Obey(Setting::Devices) => Some(NO_DEVICE),
         Rule::Obey(Setting::Entrypoint) => Some(NO_ENTRYPOINT),

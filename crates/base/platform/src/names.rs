@@ -77,3 +77,12 @@ pub const PERSISTENT_WORKER_KEY: &str = "persistentWorkerKey";
 
 /// `json` or `proto`: what such a tool speaks. Most versions of Bazel do not send it.
 pub const PERSISTENT_WORKER_PROTOCOL: &str = "persistentWorkerProtocol";
+
+/// The environment variables that the action gets from its client's secrets, separated by commas.
+pub const SECRET_NAMES: &str = "env-secrets";
+
+/// In a header: the client's secrets as `NAME=VALUE`, separated by commas.
+pub const SECRET_VALUES: &str = "secret-env-overrides";
+
+/// Like [`SECRET_VALUES`], with each `NAME=VALUE` in Base64.
+pub const SECRET_VALUES_BASE64: &str = "secret-env-overrides-base64";

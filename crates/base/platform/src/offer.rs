@@ -5,6 +5,7 @@ use crate::{
     external::{ADMITTED_BY, WRONG_DEFAULT_IMAGE},
     matching::{Routing, routing, satisfies},
     names::{ARCH, INPUT_ROOT, ISA, OS_FAMILY, POOL},
+    secrets::TAKES_SECRETS,
 };
 
 /// A worker with `--pool` offers this pair, and gets only the actions that name its pool.
@@ -16,7 +17,8 @@ pub const UNIQUE_EXEC_ROOT: (&str, &str) = ("bbb-exec-root", "/bbb-exec-root");
 
 /// Whether only the cluster sets this property. Clients cannot, and people are not shown it.
 pub fn is_internal(name: &str) -> bool {
-    [ADMITTED_BY, DEDICATED.0, UNIQUE_EXEC_ROOT.0, WRONG_DEFAULT_IMAGE.0].contains(&name)
+    [ADMITTED_BY, DEDICATED.0, TAKES_SECRETS.0, UNIQUE_EXEC_ROOT.0, WRONG_DEFAULT_IMAGE.0]
+        .contains(&name)
 }
 
 /// Whether a worker that offers this pair never runs an action of a cache with
@@ -39,7 +41,7 @@ pub fn implied_offers<'a>(
     (architectures.map(|(_, architecture)| (ISA, architecture)))
         .chain(pools.iter().filter(move |pool| is_named(pool)).map(|pool| (POOL, pool.as_str())))
         .chain(is_dedicated.then_some(DEDICATED))
-        .chain([UNIQUE_EXEC_ROOT])
+        .chain([TAKES_SECRETS, UNIQUE_EXEC_ROOT])
 }
 
 /// Reads a value of `--pool`.

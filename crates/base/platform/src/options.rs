@@ -1,13 +1,18 @@
 //! Parses the platform properties that control how an action runs, for admission and the worker.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use crate::{
     counted,
     decimal::{self, Scaled},
+    docker,
     names::{AUTO, PLAIN, is_own_property},
     network,
     redact::redacted,
+    secrets,
     table::{Estimate, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rules},
 };
 
@@ -60,6 +65,12 @@ pub struct Options {
     pub has_counted_resources: bool,
     /// Whether the command becomes the arguments of its image's entry point.
     pub uses_entrypoint: bool,
+    /// Whether the action gets a Docker daemon of its own.
+    pub uses_docker: bool,
+    /// Whether that daemon listens on a TCP port too.
+    pub uses_docker_tcp: bool,
+    /// The environment variables that the action gets from its client's secrets.
+    pub secret_names: BTreeSet<String>,
 }
 
 /// Whether other actions may have a device at the same time.
@@ -124,7 +135,15 @@ impl Options {
         }
         options.has_counted_resources =
             properties.iter().any(|(name, value)| counted::is_request((name, value)));
+        options.uses_docker =
+            properties.iter().any(|(name, value)| docker::asks_for_daemon((name, value)));
         Ok(options)
+    }
+
+    /// Whether the action uses Docker or secrets. No digest covers its pulls or their values, so
+    /// its result says nothing about any other run.
+    pub fn uses_docker_or_secrets(&self) -> bool {
+        self.uses_docker || !self.secret_names.is_empty()
     }
 
     /// Whether the action uses a device or a counted resource, so that more than its inputs can decide its result.
@@ -187,6 +206,10 @@ impl Options {
             Setting::Entrypoint if is_one_of(value, TRUE) => self.uses_entrypoint = true,
             Setting::Entrypoint if is_one_of(value, FALSE) => self.uses_entrypoint = false,
             Setting::Entrypoint => return Err("true or false"),
+            // `parse` decides, because one value of `dockerRuntime` counts too.
+            Setting::Docker => {}
+            Setting::DockerTcp => self.uses_docker_tcp = !is_one_of(value, FALSE),
+            Setting::Secrets => self.secret_names = secrets::parse_names(value)?,
             Setting::Devices => self.add_devices(value, Sharing::Shared)?,
             Setting::ExclusiveDevices => self.add_devices(value, Sharing::Exclusive)?,
         }

@@ -1,6 +1,6 @@
 //! Keeps secrets in property values out of errors, logs, pages and metrics.
 
-use crate::table::{Rule, rule};
+use crate::table::{Rule, Setting, rule};
 
 const REDACTED: &str = "<redacted>";
 
@@ -26,7 +26,11 @@ pub fn redacted<'a>(name: &str, value: &'a str) -> &'a str {
 
 fn is_secret(name: &str) -> bool {
     if let Some(rule) = rule(name) {
-        return matches!(rule, Rule::Credential | Rule::RefuseCommandEdit);
+        // People put values among the names of secrets by mistake.
+        return matches!(
+            rule,
+            Rule::Credential | Rule::RefuseCommandEdit | Rule::Obey(Setting::Secrets)
+        );
     }
     let name = name.to_ascii_lowercase();
     SECRET_WORDS.iter().any(|word| name.contains(word))

@@ -1,9 +1,11 @@
 //! The table of known platform properties, with the rule by which each is handled.
 //! A test keeps `docs/reference/properties.md` in step with it.
 
+use crate::docker;
 use crate::names::{
     CPUS, DEVICE, EXCLUSIVE_DEVICE, IMAGE, INPUT_ROOT, MEMORY, NETWORK, PRIORITY,
-    REGISTRY_PASSWORD, REGISTRY_USERNAME, REUSE, STAGING, USE_ENTRYPOINT, WORKER, is_own_property,
+    REGISTRY_PASSWORD, REGISTRY_USERNAME, REUSE, SECRET_NAMES, SECRET_VALUES, SECRET_VALUES_BASE64,
+    STAGING, USE_ENTRYPOINT, WORKER, is_own_property,
 };
 
 /// How a property is handled. Lists of values are compared without case.
@@ -58,6 +60,9 @@ pub(crate) enum Setting {
     Entrypoint,
     Devices,
     ExclusiveDevices,
+    Docker,
+    DockerTcp,
+    Secrets,
 }
 
 /// The resource that a property estimates.
@@ -80,13 +85,15 @@ pub(crate) const TRUE: &[&str] = &["true", "1", "yes", "on"];
 const DEFAULT_USER: &[&str] = &["1000", "1000:1000", "build", "build:build"];
 
 // Advice for the user. Each continues a sentence that starts with the property's name.
-pub(crate) const EDITS_COMMAND: &str = "changes the command; use --action_env";
+pub(crate) const EDITS_COMMAND: &str =
+    "changes the command; use --action_env, or env-secrets for a secret";
 
 const NO_PRIVILEGES: &str = "asks for privileges that actions cannot have";
 const OTHER_USER: &str = "asks for another user; use dockerUser";
 const NO_VOLUMES: &str =
     "is not supported; a worker keeps a folder between actions with --sandbox_cache";
-const NO_VM: &str = "is not supported: actions run in namespaces here, not in virtual machines";
+const NO_VM: &str = "is not supported: actions run in namespaces here, not in virtual machines; \
+                     a worker with --sandbox_containers accepts it, for tests that use Docker";
 
 /// Where two properties set the same option, the later one in this table wins.
 pub(crate) const TABLE: &[(&[&str], Rule)] = &[
@@ -118,6 +125,9 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&["dockerRunAsRoot"], Rule::Contain { setting: Setting::RootUser, unset: FALSE }),
     (&["dockerUser"], Rule::Contain { setting: Setting::User, unset: DEFAULT_USER }),
     (&[USE_ENTRYPOINT], Rule::Obey(Setting::Entrypoint)),
+    (&["init-dockerd", "dockerSiblingContainers"], Rule::Obey(Setting::Docker)),
+    (&["enable-dockerd-tcp"], Rule::Obey(Setting::DockerTcp)),
+    (&[SECRET_NAMES], Rule::Obey(Setting::Secrets)),
     (&[REGISTRY_USERNAME, REGISTRY_PASSWORD], Rule::Credential),
     (&["persistentWorkerKey", "persistentWorkerProtocol", "cache-silo-key"], Rule::Accept),
     (&["supports-workers", "persistent-workers"], Rule::Ignore),
@@ -132,23 +142,17 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&["debug-disable-measured-task-size", "debug-disable-predicted-task-size"], Rule::Ignore),
     (&["gceMachineType", "EstimatedFreeDiskBytes"], Rule::Ignore),
     (&[PRIORITY], Rule::Ignore),
-    (&["workload-isolation-type"], Rule::RefuseValue { value: "firecracker", reason: NO_VM }),
+    (&[docker::ISOLATION_TYPE], Rule::RefuseValue { value: "firecracker", reason: NO_VM }),
     (&["unixUID", "unixGID"], Rule::Refuse { except: &["1000"], reason: OTHER_USER }),
-    (
-        &["dockerPrivileged", "dockerSiblingContainers", "init-dockerd", "enable-dockerd-tcp"],
-        Rule::Refuse { except: FALSE, reason: NO_PRIVILEGES },
-    ),
+    (&[docker::PRIVILEGED], Rule::Refuse { except: FALSE, reason: NO_PRIVILEGES }),
     // Sanitizers and debuggers ask for SYS_PTRACE. An action can trace its own processes without it.
     (
         &["dockerAddCapabilities"],
         Rule::Refuse { except: &["SYS_PTRACE", "CAP_SYS_PTRACE"], reason: NO_PRIVILEGES },
     ),
-    (&["dockerRuntime"], Rule::Refuse { except: &["runc"], reason: NO_PRIVILEGES }),
+    (&[docker::RUNTIME], Rule::Refuse { except: &["runc"], reason: NO_PRIVILEGES }),
     (&["persistent-volumes"], Rule::Refuse { except: &[], reason: NO_VOLUMES }),
-    (
-        &["secret-env-overrides", "secret-env-overrides-base64", "env-secrets", "run-under"],
-        Rule::RefuseCommandEdit,
-    ),
+    (&[SECRET_VALUES, SECRET_VALUES_BASE64, "run-under"], Rule::RefuseCommandEdit),
     (
         &["env-overrides", "env-overrides-base64", "env-vars", "extra-args", "include-secrets"],
         Rule::RefuseCommandEdit,

@@ -392,3 +392,34 @@ fn a_worker_of_0_2_0_serves_a_new_cache_only_if_its_exec_root_is_settled() {
     let of_client = [UNIQUE_EXEC_ROOT, DEDICATED].into_iter();
     assert_eq!(requirement(of_client, &Options::default()).count(), 0);
 }
+
+#[test]
+fn a_worker_with_containers_takes_the_properties_of_other_servers() {
+    let is_taken = |text: &str, offered| {
+        let options = parse(text).unwrap();
+        let mut required = requirement(text.split(';').map(pair), &options)
+            .filter(|(name, value)| routing(name, value) == Routing::Required);
+        required.all(|it| is_satisfied([offered].into_iter(), it))
+    };
+    for text in [
+        "init-dockerd=true;workload-isolation-type=firecracker;recycle-runner=true",
+        "Init-Dockerd= True ;enable-dockerd-tcp=1",
+        "dockerSiblingContainers=True",
+        "dockerRuntime=sysbox-runc;dockerPrivileged=True",
+    ] {
+        assert!(parse(text).unwrap().uses_docker, "{text}");
+        assert!(is_taken(text, CONTAINERS) && !is_taken(text, pair("a=b")), "{text}");
+    }
+    for text in ["dockerRuntime=runsc", "dockerPrivileged=True;init-dockerd=false"] {
+        assert!(!parse(text).unwrap().uses_docker && !is_taken(text, CONTAINERS), "{text}");
+    }
+    assert!(is_taken("init-dockerd=true", pair("init-dockerd=true")));
+}
+
+#[test]
+fn secrets_are_named_without_their_values() {
+    assert!(parse("env-secrets= B, a_1 ,B,").unwrap().secret_names.iter().eq(["B", "a_1"]));
+    assert_eq!(parse("env-secrets=False"), Ok(Options::default()));
+    let error = parse("env-secrets=TOKEN=hunter2").unwrap_err().to_string();
+    assert!(error.contains("without values") && !error.contains("hunter2"), "{error}");
+}

@@ -23,6 +23,8 @@ pub enum Code {
     InvalidArgument = 3,
     /// The action timed out.
     DeadlineExceeded = 4,
+    /// The client lacks a right.
+    PermissionDenied = 7,
     /// The machine lacked memory for the action.
     ResourceExhausted = 8,
     /// A precondition is not met, such as a missing input.

@@ -14,6 +14,7 @@ use tempfile::TempDir;
 
 use super::{finding::Check, unit::Unit};
 use crate::{
+    containers,
     flags::{Settings, format_bytes, free_bytes},
     namespaces::NamespaceRefusal,
     open_files,
@@ -127,6 +128,16 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
             let (flag, fix) = sandbox_remedy(&error, settings);
             let what = format!("{} ({flag})", with_causes(&error));
             check.error(what, "The node does not start.", fix);
+        }
+    }
+    if settings.actions.containers {
+        match containers::start_sandbox(settings.sandbox_config(scratch.path())).await {
+            Ok(_) => check.ok("the namespaces, mounts and cgroups of --sandbox_containers work"),
+            Err(why) => check.error(
+                format!("{why} (--sandbox_containers)"),
+                "The node does not start.",
+                containers::REMEDY,
+            ),
         }
     }
     let kills_together = match unit {

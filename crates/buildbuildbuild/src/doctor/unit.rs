@@ -67,6 +67,15 @@ impl Unit {
                 format!("Run it with sudo -u {user}."),
             );
         }
+        let is_root =
+            matches!(user, "root" | "0") && self.has("CapabilityBoundingSet", "cap_sys_admin");
+        if settings.actions.containers && !is_root {
+            check.error(
+                "the unit lacks the privileges that --sandbox_containers needs",
+                "The service does not start.",
+                format!("Copy /usr/share/buildbuildbuild/containers.conf to /etc/systemd/system/{NAME}.d/."),
+            );
+        }
         let bucket = settings.bucket.as_ref().and_then(|bucket| match &bucket.location {
             BucketLocation::Folder(folder) => Some(folder),
             BucketLocation::S3 { .. } | BucketLocation::Cloud { .. } => None,

@@ -44,6 +44,8 @@ pub struct ActionFlags {
     pub exec_root: Option<ExecRootChoice>,
     /// Whether actions may create namespaces.
     pub nested_namespaces: bool,
+    /// Whether actions may ask for a Docker daemon.
+    pub containers: bool,
     /// How many persistent workers may run.
     pub persistent_workers: usize,
     /// What becomes of a result that suits another action; `None` if reads are not recorded for that.
@@ -83,6 +85,11 @@ impl ActionFlags {
             devices,
             exec_root: parse_choice("exec_root", flags.exec_root.as_deref(), &EXEC_ROOTS, None)?,
             nested_namespaces: parse_boolean("sandbox_nested_namespaces", nested, false)?,
+            containers: parse_boolean(
+                "sandbox_containers",
+                flags.sandbox_containers.as_deref(),
+                false,
+            )?,
             persistent_workers: parse_count(
                 "persistent_workers",
                 workers,

@@ -267,6 +267,11 @@ pub struct Flags {
     #[arg(long, value_name = "BOOL", help_heading = ACTIONS,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub sandbox_nested_namespaces: Option<String>,
+    /// Give an action with init-dockerd=true a Docker daemon of its own; needs root, and exposes much more of the kernel
+    /// to that action [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = ACTIONS,
+          num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub sandbox_containers: Option<String>,
     /// How many compilers that speak Bazel's worker protocol keep running between actions; only for clients that
     /// trust each other [default: 0]
     #[arg(long, value_name = "N", help_heading = ACTIONS)]

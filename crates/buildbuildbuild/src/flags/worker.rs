@@ -2,7 +2,7 @@
 
 use super::{machine::Machine, raw::Flags, refusal::Refusal, settings::Settings, sources::Origin};
 
-const WORKER_FLAGS: [&str; 25] = [
+const WORKER_FLAGS: [&str; 26] = [
     "cache_dir",
     "cache_size",
     "config",
@@ -26,6 +26,7 @@ const WORKER_FLAGS: [&str; 25] = [
     "sandbox_device",
     "sandbox_folder",
     "sandbox_nested_namespaces",
+    "sandbox_containers",
     "sandbox_network",
     "worker_slots",
 ];

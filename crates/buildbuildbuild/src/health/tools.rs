@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bbb_platform::{
-    ADMITTED_BY, EXTERNAL, UNIQUE_EXEC_ROOT, counted,
+    ADMITTED_BY, CONTAINERS, EXTERNAL, TAKES_SECRETS, UNIQUE_EXEC_ROOT, counted,
     names::{ANY_IMAGE, ARCH, DEVICE, IMAGE, ISA, OS_FAMILY, USE_ENTRYPOINT},
 };
 use bbb_scheduler::WorkerOffer;
@@ -19,7 +19,8 @@ pub(super) fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> O
         let labels = offer.platform.iter().filter(|pair| {
             ![DEVICE, ADMITTED_BY, ISA, USE_ENTRYPOINT].contains(&pair.0)
                 && counted::named(pair.0).is_none()
-                && ![(IMAGE, ANY_IMAGE), EXTERNAL, UNIQUE_EXEC_ROOT].contains(pair)
+                && ![(IMAGE, ANY_IMAGE), CONTAINERS, EXTERNAL, TAKES_SECRETS, UNIQUE_EXEC_ROOT]
+                    .contains(pair)
         });
         pools
             .entry(labels.collect())

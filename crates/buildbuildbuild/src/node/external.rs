@@ -38,7 +38,7 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     let for_images = link.clone();
     let connection = Connection {
         holder: &|worker| link.holder(worker, Arc::clone(&disk), memory.trees_bytes),
-        image_source: Box::new(move |task: &Task| {
+        image_source: Arc::new(move |task: &Task| {
             Arc::new(LeasedImages(for_images.clone(), task.operation))
         }),
     };

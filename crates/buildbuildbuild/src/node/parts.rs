@@ -8,7 +8,7 @@ use bbb_assets::Assets;
 use bbb_grpc::execution::Reruns;
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
-use bbb_platform::{implied_offers, names::DEVICE};
+use bbb_platform::{CONTAINERS, implied_offers, names::DEVICE};
 use bbb_registry::Registries;
 use bbb_scheduler::{Demand, MAX_SLOTS, Platform, WorkerOffer, core::Limits};
 use bbb_store::Instances;
@@ -266,7 +266,10 @@ pub(super) fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
         settings.actions.devices.iter().map(|path| (DEVICE.to_owned(), path.display().to_string()));
     let given: Platform = settings.platform.iter().cloned().chain(devices).collect();
     Ok(WorkerOffer {
-        platform: given.with(implied_offers(given.iter(), &settings.placement.pools)),
+        platform: given.with(
+            implied_offers(given.iter(), &settings.placement.pools)
+                .chain(settings.actions.containers.then_some(CONTAINERS)),
+        ),
         tools: if slots > 0 { host_tools(Path::new("/usr")) } else { String::new() },
         prefetch: default_prefetch(slots),
         max_slots: if settings.has_auto_slots {

@@ -4,6 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use anyhow::Context as _;
 use bbb_disk::Disk;
+use bbb_docker::{Docker, WithDocker};
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
 use bbb_input_layer::{LayerCounts, LayerSettings, LayerStager};
 use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
@@ -15,6 +16,7 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{data::NodeData, parts::Parts};
 use crate::{
+    containers,
     flags::{KeepExecRoot, Settings},
     groups::Groups,
     memory::MemorySplit,
@@ -30,7 +32,7 @@ const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
 pub(super) struct Connection<'a> {
     /// Makes the holder of the leases, and adapts the worker's settings to it.
     pub(super) holder: &'a (dyn Fn(&mut bbb_worker::Settings) -> Arc<dyn LeaseHolder> + Sync),
-    pub(super) image_source: Box<SourceOf>,
+    pub(super) image_source: Arc<SourceOf>,
 }
 
 /// A worker that can run tasks, but has not attached to a scheduler.
@@ -61,7 +63,7 @@ pub(super) async fn start(
     };
     let source = Arc::clone(&images.shared);
     let connection =
-        Connection { holder: &holder, image_source: Box::new(move |_| Arc::clone(&source)) };
+        Connection { holder: &holder, image_source: Arc::new(move |_| Arc::clone(&source)) };
     let worker = start_executor(settings, disk, *memory, offer, connection, groups).await?;
     images.metrics.set_worker(worker.unpacked, worker.persistent, worker.layer_counts);
     Slots::new(worker.offer, work.dispatch(), Arc::new(worker.executor))
@@ -86,6 +88,7 @@ pub(super) async fn start_executor(
         disk.keep_folder(folder, bbb_worker::stop_inheritance)
             .context("the worker's folder was deleted during the start (--cache_dir)")?;
     }
+    let docker = start_docker(settings, &folder, &images_folder, &connection.image_source).await?;
     let probe = sandbox.probe().clone();
     let namespace_refusal = sandbox.namespace_error().map(NamespaceRefusal::diagnose);
     let bridge_trials = sandbox.bridge_trials();
@@ -119,8 +122,11 @@ pub(super) async fn start_executor(
     let unpacked = images.as_ref().map(|images| Arc::clone(&images.unpacked));
     let layer_counts = Arc::clone(&layers.counts);
     let persistent = local.persistent_workers();
-    let local = local
-        .wrap(|stager| ImageStager::new(LayerStager::new(stager, layers), images), |runner| runner);
+    let with_images = |stager| ImageStager::new(LayerStager::new(stager, layers), images);
+    let local = local.wrap(
+        |stager| WithDocker::new(with_images(stager), docker.clone()),
+        |runner| WithDocker::new(runner, docker.clone()),
+    );
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
     let capabilities = WorkerCapabilities {
         probe,
@@ -131,6 +137,28 @@ pub(super) async fn start_executor(
         folder,
     };
     Ok(StartedWorker { executor, offer, capabilities, unpacked, persistent, layer_counts })
+}
+
+/// Starts what `--sandbox_containers` needs, if it is set.
+async fn start_docker(
+    settings: &Settings,
+    folder: &Path,
+    images: &Path,
+    image_source: &Arc<SourceOf>,
+) -> anyhow::Result<Option<Arc<Docker>>> {
+    if !settings.actions.containers {
+        return Ok(None);
+    }
+    let mut config = settings.sandbox_config(folder);
+    config.folders.push(images.to_owned());
+    let sandbox = containers::start_sandbox(config).await.map_err(|why| {
+        anyhow::anyhow!(
+            "cannot start the sandbox (--sandbox_containers): {why}. {}",
+            containers::REMEDY
+        )
+    })?;
+    let docker = Docker::new(Arc::new(sandbox), Arc::clone(image_source), settings.sandbox_network);
+    Ok(Some(Arc::new(docker.context("cannot generate the key for Docker's proxy")?)))
 }
 
 /// What the FUSE layer is used for; or nothing, and the reason why it does not work.

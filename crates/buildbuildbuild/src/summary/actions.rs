@@ -72,6 +72,9 @@ impl WorkerCapabilities {
             vec![self.sandbox(), self.limits(settings), self.staging_choice.to_string()];
         lines.extend(self.layer(settings));
         lines.extend([self.folders(settings), self.images(settings)]);
+        if settings.actions.containers {
+            lines.push("an action with init-dockerd=true gets a Docker daemon of its own".into());
+        }
         lines
     }
 

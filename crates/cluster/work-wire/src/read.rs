@@ -76,9 +76,10 @@ fn key(
 ) -> Result<ActionKey, Malformed> {
     let instance = instance_name.parse().map_err(|_| Malformed("instance"))?;
     let action: Option<Digest> = action.and_then(read_digest);
-    let proto::Restrictions { scope, shares, no_network } = restrictions.unwrap_or_default();
+    let proto::Restrictions { scope, shares, no_network, may_run_containers } =
+        restrictions.unwrap_or_default();
     let scope = (!scope.is_empty()).then(|| scope.into());
-    let restrictions = Restrictions { scope, shares, no_network };
+    let restrictions = Restrictions { scope, shares, no_network, may_run_containers };
     Ok(ActionKey { instance, action: action.ok_or(Malformed("digest"))?, restrictions })
 }
 
@@ -130,6 +131,7 @@ impl Read<proto::Submission> for Submission {
                     Arc::new(RegistryLogin { username, password })
                 },
             ),
+            secrets: message.secrets.into_iter().map(|it| (it.name, it.value)).collect(),
             accepts_cached: message.accepts_cached,
             is_retry: message.is_retry,
             avoids: message.avoids,

@@ -60,6 +60,7 @@ fn submission() -> Submission {
         trust_epoch: 7,
         after: vec![bbb_scheduler::Kind(u64::MAX)],
         share: bbb_scheduler::Share { name: "token:ci".into(), weight: 3, max_slots: 4 },
+        secrets: [("TOKEN".into(), "value".into())].into_iter().collect(),
         registry_login: Some(Arc::new(bbb_scheduler::RegistryLogin {
             username: "u".into(),
             password: "p".into(),

@@ -68,12 +68,13 @@ fn properties(platform: &Platform) -> Vec<proto::Property> {
 }
 
 fn restrictions(restrictions: &Restrictions) -> Option<proto::Restrictions> {
-    let &Restrictions { ref scope, shares, no_network } = restrictions;
+    let &Restrictions { ref scope, shares, no_network, may_run_containers } = restrictions;
     let scope = scope.as_deref().unwrap_or_default().to_owned();
     (*restrictions != Restrictions::default()).then_some(proto::Restrictions {
         scope,
         shares,
         no_network,
+        may_run_containers,
     })
 }
 
@@ -88,6 +89,12 @@ impl From<Demand> for proto::Demand {
     fn from(demand: Demand) -> Self {
         let Demand { millicpus, memory_bytes } = demand;
         Self { millicpus, memory_bytes }
+    }
+}
+
+impl std::fmt::Debug for proto::Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.name)
     }
 }
 
@@ -115,6 +122,9 @@ impl From<&Submission> for proto::Submission {
                 username: login.username.clone(),
                 password: login.password.clone(),
             }),
+            secrets: (submission.secrets.expose().iter().cloned())
+                .map(|(name, value)| proto::Secret { name, value })
+                .collect(),
             accepts_cached: submission.accepts_cached,
             is_retry: submission.is_retry,
             avoids: submission.avoids.clone(),

@@ -16,7 +16,7 @@ use bbb_platform::{
     redacted,
 };
 use bbb_reapi::{Invalid, Properties};
-use bbb_registry::{Image, ImageSource, Login, Pull, PullError};
+use bbb_registry::{Image, ImageSource, Login, Pull, PullError, Reference};
 use bbb_sandbox::User;
 use bbb_scheduler::{IMAGE_PART_BYTES, Submission, Task};
 use bbb_sync::lock;
@@ -44,7 +44,7 @@ pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else
 /// What a worker needs to run actions in images.
 pub struct Images {
     /// Where the image of a task comes from.
-    pub source_of: Box<SourceOf>,
+    pub source_of: Arc<SourceOf>,
     /// Those that are on this machine.
     pub unpacked: Arc<UnpackedImages>,
     /// The image of actions that name none.
@@ -251,6 +251,18 @@ pub fn login(submission: &Submission, properties: &Properties) -> Option<Login> 
     let login =
         Login { username: property(REGISTRY_USERNAME), password: property(REGISTRY_PASSWORD) };
     (!login.username.is_empty() || !login.password.is_empty()).then_some(login)
+}
+
+/// The client's login for an image that the action's Docker pulls. No registry gets the login but
+/// that of the action's own image.
+pub fn login_for(
+    reference: &str,
+    submission: &Submission,
+    properties: &Properties,
+) -> Option<Login> {
+    let own: Reference = properties.options().ok()?.image?.parse().ok()?;
+    let pulled: Reference = reference.parse().ok()?;
+    login(submission, properties).filter(|_| pulled.has_registry_of(&own))
 }
 
 /// The user that `dockerUser` names, if it is set.

@@ -57,6 +57,7 @@ pub(crate) fn run(request: &Request, cancelled: &PipeReader) -> Result<Exit, Err
     drop(lock);
     let (mut streams, stdio) = opened
         .map_err(|NoStream { path, source }| setup(format!("open {}", path.display()))(source))?;
+    streams.mask(&request.secrets);
     let started = SystemTime::now();
     let began = Instant::now();
     let command = start::command(request, &root.join(&request.working_directory), &stdio);
@@ -70,7 +71,7 @@ pub(crate) fn run(request: &Request, cancelled: &PipeReader) -> Result<Exit, Err
         }
     };
     let usage = Usage { wall: began.elapsed(), ..Usage::default() };
-    streams.copy();
+    streams.finish();
     match streams.truncation() {
         Some(Truncation::Failed(errno)) => {
             return Err(Error::Stream(io::Error::from_raw_os_error(errno)));

@@ -10,6 +10,7 @@
 //! The crate knows nothing of digests, storage or REAPI. The caller stages files and owns all folders.
 
 mod error;
+mod masking;
 mod os;
 mod probe;
 pub mod program;
@@ -29,8 +30,8 @@ pub use probe::{Actor, Capabilities, Enforced, Enforcement, Probe};
 pub use removal::remove_tree;
 pub use request::{
     CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot,
-    Limits, Network, Request, Staging, Status, TopLayer, UNIQUE_MOUNT_POINT, Uncovered, Usage,
-    User, below_exec_root, is_mount_point, is_plain,
+    Limits, LoopbackPort, Network, Request, Staging, Status, TopLayer, UNIQUE_MOUNT_POINT,
+    Uncovered, Usage, User, below_exec_root, is_mount_point, is_plain,
 };
 pub use spawned::{Control, OpenFolders, Process, Sample, Spawned};
 pub use view::{FileKind, Origin, View, ViewEntry, ViewError};

@@ -66,8 +66,12 @@ pub struct Request {
     pub stdout: PathBuf,
     /// An existing file to which stderr is appended; may be the same.
     pub stderr: PathBuf,
+    /// Texts that are masked before they reach those two files.
+    pub secrets: Vec<String>,
     /// What the command can reach.
     pub network: Network,
+    /// A port in the command's network that the caller serves. Only for [`crate::Sandbox::run`] with namespaces.
+    pub loopback_port: Option<LoopbackPort>,
     /// Writable folders that outlive the command. Require namespaces.
     pub caches: Vec<CacheMount>,
     /// After this the whole tree gets SIGTERM, and SIGKILL after `grace`; none if `None`.
@@ -105,7 +109,9 @@ impl Request {
             temporary,
             stdout,
             stderr,
+            secrets: Vec::new(),
             network: Network::Loopback,
+            loopback_port: None,
             caches: Vec::new(),
             timeout: None,
             grace: DEFAULT_GRACE,
@@ -195,13 +201,22 @@ pub enum Network {
     Host,
 }
 
+/// A TCP port at 127.0.0.1 in the network namespace of a command.
+#[derive(Clone, Debug)]
+pub struct LoopbackPort {
+    /// The port's number.
+    pub number: u16,
+    /// Receives the socket, which listens before the command starts.
+    pub listener: tokio::sync::mpsc::Sender<std::net::TcpListener>,
+}
+
 /// A folder of the caller that a command can write to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheMount {
     /// Where it is on the host.
     #[serde(with = "serde_paths::path")]
     pub folder: PathBuf,
-    /// Where the command sees it: one of the points that the sandbox was started with.
+    /// Where the command sees it. Without an image, one of the points that the sandbox was started with.
     #[serde(with = "serde_paths::path")]
     pub point: PathBuf,
 }

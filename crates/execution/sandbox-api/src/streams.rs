@@ -16,6 +16,8 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
+use crate::masking::Masker;
+
 /// Bytes copied at a time: the default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -94,6 +96,25 @@ impl Streams {
         Ok((streams, Stdio { stdin: Some(stdin), stdout, stderr }))
     }
 
+    /// Keeps `secrets` out of the files. Call it before the first copy.
+    pub fn mask(&mut self, secrets: &[String]) {
+        for stream in &mut self.streams {
+            stream.masker = Masker::new(secrets);
+        }
+    }
+
+    /// Copies the last bytes, after all writers have exited.
+    pub fn finish(&mut self) {
+        self.copy();
+        for stream in &mut self.streams {
+            if let Some(masker) = stream.masker.take()
+                && let Err(truncation) = stream.append(&masker.finish())
+            {
+                self.truncation.get_or_insert(truncation);
+            }
+        }
+    }
+
     /// The events after which [`Streams::copy`] has work to do.
     pub fn events(&self) -> impl Iterator<Item = PollFd<'_>> {
         self.streams.iter().map(|stream| PollFd::new(&stream.pipe, PollFlags::IN))
@@ -119,6 +140,7 @@ struct Stream {
     file: File,
     /// How many more bytes the file may take.
     allowed_bytes: usize,
+    masker: Option<Masker>,
 }
 
 impl Stream {
@@ -139,7 +161,7 @@ impl Stream {
         rustix::fs::fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
         let allowed_bytes =
             usize::try_from(limit_bytes.saturating_sub(metadata.len())).unwrap_or(usize::MAX);
-        Ok((Stream { pipe: pipe.into(), file, allowed_bytes }, writer.into()))
+        Ok((Stream { pipe: pipe.into(), file, allowed_bytes, masker: None }, writer.into()))
     }
 
     fn copy(&mut self, buffer: &mut Vec<u8>) -> Result<(), Truncation> {
@@ -153,16 +175,19 @@ impl Stream {
                 Ok(0) | Err(Errno::AGAIN) => break,
                 read => read.map_err(failed)?,
             };
-            let allowed = read.min(self.allowed_bytes);
-            self.file.write_all(&buffer[..allowed]).map_err(|error| {
-                Truncation::Failed(error.raw_os_error().unwrap_or(Errno::IO.raw_os_error()))
-            })?;
-            self.allowed_bytes -= allowed;
-            if allowed < read {
-                return Err(Truncation::TooLarge);
-            }
+            let masked = self.masker.as_mut().map(|masker| masker.push(buffer));
+            self.append(masked.as_ref().unwrap_or(buffer))?;
             pending = pending.saturating_sub(read as u64);
         }
         Ok(())
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> Result<(), Truncation> {
+        let allowed = bytes.len().min(self.allowed_bytes);
+        self.file.write_all(&bytes[..allowed]).map_err(|error| {
+            Truncation::Failed(error.raw_os_error().unwrap_or(Errno::IO.raw_os_error()))
+        })?;
+        self.allowed_bytes -= allowed;
+        if allowed < bytes.len() { Err(Truncation::TooLarge) } else { Ok(()) }
     }
 }

@@ -1,5 +1,5 @@
 //! A socket on which an action's init sends descriptors to the node: the device of its top layer,
-//! or the namespaces for its bridge.
+//! the namespaces for its bridge, or the listener on its loopback port.
 
 use std::io;
 use std::os::fd::OwnedFd;

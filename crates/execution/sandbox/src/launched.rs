@@ -24,8 +24,8 @@ use crate::validation::{is_covered, validate, validate_features};
 use crate::wire;
 use crate::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
 use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_plain};
-use crate::{DEFAULT_SEARCH_PATH, Exit, Network, Request, Staging, Status, TopLayer};
 use crate::{Error, StartError};
+use crate::{Exit, Network, Request, Staging, Status, TopLayer};
 
 /// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
 /// are outdated.
@@ -58,13 +58,21 @@ struct CurrentLauncher {
 pub async fn start(config: Config) -> Result<Launched, StartError> {
     check(&config)?;
     match config.mode {
+        Mode::None if config.containers => {
+            Err(StartError::Config("containers require namespaces".into()))
+        }
+        _ if config.containers && !rustix::process::geteuid().is_root() => {
+            Err(StartError::Config("containers require a worker that runs as root".into()))
+        }
         Mode::None if config.forbids_network => {
             Err(StartError::Config("forbidding the network requires namespaces".into()))
         }
         Mode::None if !config.cache_points.is_empty() => {
             Err(StartError::Config("caches require namespaces".into()))
         }
-        Mode::Auto if config.forbids_network || !config.cache_points.is_empty() => {
+        Mode::Auto
+            if config.containers || config.forbids_network || !config.cache_points.is_empty() =>
+        {
             Launched::with(config, true).await
         }
         Mode::None => Launched::with(config, false).await,
@@ -120,6 +128,7 @@ impl Launched {
             hidden_paths: HiddenPaths::default(),
             devices: config.devices.clone(),
             nested_namespaces: config.nested_namespaces,
+            containers: config.containers,
             top_layers: config.top_layers,
             shared_memory_bytes: config.shared_memory_bytes,
         };
@@ -213,16 +222,25 @@ impl Launched {
     async fn run_to_end(&self, request: Request, trial: Option<Trial>) -> Result<Submitted, Error> {
         let layer_failed = |source| Error::Setup { what: "serve the FUSE layer".into(), source };
         let bridge_failed = |source| Error::Setup { what: "start a bridge network".into(), source };
+        let port_failed = |source| Error::Setup { what: "open a loopback port".into(), source };
         let mut passed = Vec::new();
         let mut open =
             |is_needed: bool| is_needed.then(|| InitSocket::open(&mut passed)).transpose();
         let layer =
             open(request.top_layer.is_some()).map_err(layer_failed)?.zip(request.top_layer.clone());
         let bridge_socket = open(request.network == Network::Bridge).map_err(bridge_failed)?;
+        let port = request.loopback_port.clone();
+        let port = open(port.is_some()).map_err(port_failed)?.zip(port);
         let mut process = self.submit(request, trial, passed, /* has_pipes */ false).await?;
         let mut bridge = None;
         if let Some(socket) = bridge_socket {
             bridge = Bridge::start(socket).await.map_err(bridge_failed)?;
+        }
+        if let Some((socket, port)) = port
+            && let Some([listener]) = socket.receive().await.map_err(port_failed)?
+        {
+            // Without a receiver, the port is closed.
+            let _ = port.listener.try_send(listener.into());
         }
         if let Some((socket, layer)) = layer
             && let Some([device]) = socket.receive().await.map_err(layer_failed)?
@@ -244,7 +262,8 @@ impl Launched {
         }
     }
 
-    /// Sends `request` to the launcher. `passed` are its pipes, or else the sockets for its top layer and its bridge.
+    /// Sends `request` to the launcher. `passed` are its pipes, or else the sockets for its top layer, its
+    /// bridge and its loopback port.
     async fn submit(
         &self,
         mut request: Request,
@@ -269,7 +288,7 @@ impl Launched {
         }
         let guard = request.guard.take();
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let frame = wire::to_frame(&Call::Run(Box::new(order(id, request, trial, has_pipes))))
+        let frame = wire::to_frame(&Call::Run(Box::new(Order::new(id, request, trial, has_pipes))))
             .map_err(|_| Error::Invalid("arguments, environment and paths are too long".into()))?;
         let link = self.link().await?;
         // The launcher died after `link` checked it. Nothing ran, and the next run restarts it.
@@ -421,33 +440,4 @@ fn check_disjoint(shown: &[PathBuf], hidden: &[PathBuf]) -> Result<(), StartErro
         }
     }
     Ok(())
-}
-
-fn order(id: u64, mut request: Request, trial: Option<Trial>, has_pipes: bool) -> Order {
-    if !request.environment.iter().any(|(name, _)| name == "PATH") {
-        request.environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
-    }
-    Order {
-        id,
-        trial,
-        arguments: request.arguments,
-        environment: request.environment,
-        root: request.root,
-        mount_point: request.mount_point,
-        image: request.image,
-        user: request.user,
-        devices: request.devices,
-        uncovered: request.uncovered,
-        working_directory: request.working_directory,
-        temporary: request.temporary,
-        stdout: request.stdout,
-        stderr: request.stderr,
-        has_pipes,
-        has_top_layer: request.top_layer.is_some(),
-        network: request.network,
-        caches: request.caches,
-        timeout: request.timeout,
-        grace: request.grace,
-        limits: request.limits,
-    }
 }

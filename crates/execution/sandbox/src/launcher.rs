@@ -20,7 +20,9 @@ mod bridge;
 mod calls;
 mod cgroupfs;
 mod command;
+mod containers;
 mod control;
+mod delegation;
 mod devices;
 mod extra_mounts;
 mod group_helper;
@@ -29,6 +31,7 @@ mod groups;
 mod hiding;
 mod identity;
 mod image;
+mod inherited;
 mod init;
 mod linked_root;
 mod mount_paths;
@@ -58,7 +61,7 @@ use std::path::PathBuf;
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
-use rustix::process::{Pid, Resource, Signal, WaitOptions};
+use rustix::process::{Pid, Signal, WaitOptions};
 
 use crate::fault::{During, Fault, Step};
 use crate::message::{Call, Features, Order, Report, Settings};
@@ -66,6 +69,7 @@ use crate::sys::{self, Forked};
 use crate::wire;
 use affinity::Affinity;
 use calls::Calls;
+use containers::InnerNamespaces;
 use group_view::GroupView;
 use groups::{Controllers, Group, Groups};
 use mount_points::MountPoints;
@@ -124,8 +128,13 @@ pub(crate) struct SharedState {
 
 impl SharedState {
     fn new(settings: &Settings, controllers: Controllers) -> Result<Self, Fault> {
+        if settings.containers && !(controllers.memory && controllers.processes) {
+            return Err(containers::unsupported(
+                "writable cgroups that limit memory and processes, and a cgroup v2 hierarchy",
+            ));
+        }
         // Must run while the host's /proc is visible.
-        let pid_limit = PidLimit::find().filter(|_| settings.namespaces);
+        let pid_limit = PidLimit::find().filter(|_| settings.namespaces && !settings.containers);
         let shared_kills = if controllers.memory { None } else { SharedKillCounter::open() };
         let membership = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let group_view = GroupView::of(&membership);
@@ -155,7 +164,7 @@ impl SharedState {
             controllers,
             shared_kills,
             group_view,
-            filter: seccomp::filter(settings.nested_namespaces),
+            filter: seccomp::filter(syscalls::Profile::of(settings)),
             pid_limit,
             alive,
             alive_writer: Some(alive_writer),
@@ -188,9 +197,8 @@ impl SharedState {
 
 fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
     let reports = PipeWriter::from(reports);
-    let outcome = detach().and_then(|()| {
-        raise_oom_score();
-        raise_open_files();
+    let outcome = inherited::detach().and_then(|()| {
+        inherited::raise_open_files();
         // Commands inherit it, and it sets the modes of the shared root and of control groups.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
         let mut calls = UnixStream::from(calls);
@@ -204,7 +212,12 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
                 ));
             }
         };
-        let groups = Groups::start();
+        if settings.containers {
+            inherited::raise_oom_score_revocably().during(Step::Containers)?;
+        } else {
+            inherited::raise_oom_score();
+        }
+        let groups = Groups::start(settings.containers);
         let controllers = groups.as_ref().map(|groups| groups.controllers).unwrap_or_default();
         let shared = SharedState::new(&settings, controllers)?;
         let calls = Calls::new(calls);
@@ -230,48 +243,6 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
             1
         }
     }
-}
-
-/// The `oom_score_adj` of actions (proc(5)). They count as using an extra half of all memory.
-const OOM_SCORE_ADJ: i32 = 500;
-
-/// Makes the OOM killer prefer actions to the node. All descendants inherit the adjustment, and the
-/// kernel kills the largest first.
-fn raise_oom_score() {
-    const FILE: &str = "/proc/self/oom_score_adj";
-    let now = std::fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok());
-    if now.is_none_or(|now: i32| now < OOM_SCORE_ADJ) {
-        // Best effort: on failure the kernel's default applies. An action can also restore that
-        // default, unless the node has CAP_SYS_RESOURCE.
-        let _ = std::fs::write(FILE, OOM_SCORE_ADJ.to_string());
-    }
-}
-
-/// The highest soft limit on open files. Some containers allow 2^30, and some programs close every possible descriptor.
-const MAX_OPEN_FILES: u64 = 1 << 20;
-
-/// Raises the soft limit on open files: the launcher holds about ten for each control group. Actions inherit the
-/// limit, as Bazel's local actions inherit the one that its JVM has raised.
-fn raise_open_files() {
-    let mut limit = rustix::process::getrlimit(Resource::Nofile);
-    limit.current = Some(limit.maximum.unwrap_or(u64::MAX).min(MAX_OPEN_FILES));
-    // On failure the inherited limit stays, which is enough for about a hundred slots.
-    let _ = rustix::process::setrlimit(Resource::Nofile, limit);
-}
-
-/// Detaches this process from the node's terminal, signal settings and standard streams.
-fn detach() -> Result<(), Fault> {
-    // Fails only if this process already leads a session.
-    let _ = rustix::process::setsid();
-    sys::default_signals();
-    sys::block_signals(&sys::WATCHED)?;
-    // Replace stdin and stdout so that no action inherits the channels to the node. The duplicates
-    // made in `main` are marked close-on-exec below.
-    let null = rustix::fs::open("/dev/null", rustix::fs::OFlags::RDWR, rustix::fs::Mode::empty())
-        .during(Step::Device)?;
-    rustix::stdio::dup2_stdin(&null).during(Step::Device)?;
-    rustix::stdio::dup2_stdout(&null).during(Step::Device)?;
-    sys::close_from_on_exec(3)
 }
 
 /// The id of a running action and the resources that it occupies.
@@ -332,7 +303,12 @@ impl Launcher<'_> {
     fn handle_call(&mut self, call: Call) {
         match call {
             Call::Configure(_) => {}
-            Call::Run(order) => self.launch(*order),
+            Call::Run(order) => {
+                let id = order.id;
+                if let Err(fault) = self.launch(*order) {
+                    self.refuse(id, &fault);
+                }
+            }
             Call::Cancel(id) => {
                 // A pid namespace ends with its init. Without one, the init must live to kill its descendants.
                 let signal =
@@ -344,12 +320,9 @@ impl Launcher<'_> {
         }
     }
 
-    fn launch(&mut self, mut order: Order) {
+    fn launch(&mut self, mut order: Order) -> Result<(), Fault> {
         let id = order.id;
-        let passed = match self.calls.take_descriptors(&order) {
-            Ok(descriptors) => descriptors,
-            Err(fault) => return self.refuse(id, &fault),
-        };
+        let passed = self.calls.take_descriptors(&order)?;
         let pid_max = (order.limits.processes.zip(self.shared.pid_limit))
             .and_then(|(processes, pid_limit)| pid_limit.highest(processes));
         if pid_max.is_some() {
@@ -364,16 +337,13 @@ impl Launcher<'_> {
             }
             Some(template) => {
                 let in_use = self.running.values().map(|running| running.point.as_path());
-                if let Err(fault) = self.mount_points.make(template, &order.mount_point, in_use) {
-                    return self.refuse(id, &fault);
-                }
+                self.mount_points.make(template, &order.mount_point, in_use)?;
                 libc::CLONE_NEWPID
             }
         };
-        let group = match self.take_group(&order) {
-            Ok(group) => group,
-            Err(fault) => return self.refuse(id, &fault),
-        };
+        let has_containers = self.shared.template.as_ref().is_some_and(|it| it.has_containers);
+        let inner = has_containers.then(InnerNamespaces::create).transpose()?;
+        let group = self.take_group(&order)?;
         let pinned = self.running.values().filter_map(|running| running.affinity.as_ref());
         let affinity =
             order.limits.cpu_thousandths.and_then(|share| Affinity::choose(share, pinned));
@@ -389,19 +359,20 @@ impl Launcher<'_> {
                 init::run(
                     order,
                     &self.shared,
-                    init::Resources { group, cpus, network, pid_max, passed },
+                    init::Resources { group, cpus, network, inner, pid_max, passed },
                     self.reports,
                 )
             }
             Ok(Forked::Parent(pid)) => {
                 let point = order.mount_point;
                 self.running.insert(pid, RunningAction { id, group, affinity, point });
+                Ok(())
             }
             Err(fault) => {
                 if let (Some(groups), Some(group)) = (&mut self.groups, group) {
                     groups.put(group);
                 }
-                self.refuse(id, &fault);
+                Err(fault)
             }
         }
     }

@@ -89,6 +89,9 @@ pub struct Config {
     pub devices: Vec<PathBuf>,
     /// Whether actions may create namespaces and mount file systems in them, which exposes much more of the kernel.
     pub nested_namespaces: bool,
+    /// Whether every command is root of a user namespace in which it can run containers, whatever
+    /// [`Request::user`] says. Requires root and cgroups; see `launcher::containers`.
+    pub containers: bool,
     /// Whether overlays may be used. If not, exec roots are plain folders.
     pub overlays: bool,
     /// Whether requests may have a [`TopLayer`]. Whether that works shows when one runs.
@@ -114,6 +117,7 @@ impl Config {
             forbids_network: false,
             devices: Vec::new(),
             nested_namespaces: false,
+            containers: false,
             overlays: true,
             top_layers: false,
             shared_memory_bytes: 64 << 20,

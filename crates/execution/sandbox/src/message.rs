@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 use crate::hidden::HiddenPaths;
 use crate::trial::Trial;
 use crate::wire;
-use crate::{CacheMount, ExecRoot, ImageRoot, Limits, Network, Uncovered, User};
+use crate::{
+    CacheMount, DEFAULT_SEARCH_PATH, ExecRoot, ImageRoot, Limits, Network, Request, Uncovered, User,
+};
 
 /// The first message to a launcher: settings for all actions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -42,13 +44,15 @@ pub(crate) struct Settings {
     pub(crate) devices: Vec<PathBuf>,
     /// Whether actions may create namespaces.
     pub(crate) nested_namespaces: bool,
+    /// Whether actions can run containers.
+    pub(crate) containers: bool,
     /// Whether orders may have a top layer.
     pub(crate) top_layers: bool,
     /// Default size of an action's `/dev/shm`.
     pub(crate) shared_memory_bytes: u64,
 }
 
-/// One command to run. The fields are those of [`crate::Request`], which documents them.
+/// One command to run. The fields are those of [`Request`], which documents them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(crate) id: u64,
@@ -81,10 +85,51 @@ pub(crate) struct Order {
     pub(crate) has_top_layer: bool,
     /// For a bridge, a further socket comes with the frame.
     pub(crate) network: Network,
+    /// For this too, a further socket comes with the frame.
+    pub(crate) loopback_port: Option<u16>,
+    pub(crate) secrets: Vec<String>,
     pub(crate) caches: Vec<CacheMount>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) grace: Duration,
     pub(crate) limits: Limits,
+}
+
+impl Order {
+    pub(crate) fn new(
+        id: u64,
+        mut request: Request,
+        trial: Option<Trial>,
+        has_pipes: bool,
+    ) -> Self {
+        if !request.environment.iter().any(|(name, _)| name == "PATH") {
+            request.environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
+        }
+        Self {
+            id,
+            trial,
+            arguments: request.arguments,
+            environment: request.environment,
+            root: request.root,
+            mount_point: request.mount_point,
+            image: request.image,
+            user: request.user,
+            devices: request.devices,
+            uncovered: request.uncovered,
+            working_directory: request.working_directory,
+            temporary: request.temporary,
+            stdout: request.stdout,
+            stderr: request.stderr,
+            has_pipes,
+            has_top_layer: request.top_layer.is_some(),
+            network: request.network,
+            loopback_port: request.loopback_port.map(|port| port.number),
+            secrets: request.secrets,
+            caches: request.caches,
+            timeout: request.timeout,
+            grace: request.grace,
+            limits: request.limits,
+        }
+    }
 }
 
 /// The command's ends of two pipes to the node, and the init's end of a socket for [`ControlCall`]s. They are passed as

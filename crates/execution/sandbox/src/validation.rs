@@ -53,6 +53,9 @@ pub(crate) fn validate_features(
     if request.network != Network::Loopback && config.forbids_network {
         return invalid("the host's network is forbidden");
     }
+    if request.network == Network::Host && config.containers {
+        return invalid("containers require a network namespace");
+    }
     if request.top_layer.is_some() && matches!(request.root, ExecRoot::Plain(_)) {
         return invalid("a top layer requires an overlay");
     }

@@ -18,6 +18,7 @@ mod link;
 mod operation;
 mod protocol;
 mod run;
+mod secrets;
 mod types;
 mod watch;
 
@@ -39,6 +40,7 @@ pub use protocol::{
     Outcome, ProbeResult, Progress, Staged, Task, ToWorker, WorkerOffer, is_external,
 };
 pub use run::{DiscardedRun, MAX_DISCARDED_RUNS, Run, RunState};
+pub use secrets::Secrets;
 pub use types::{
     ActionKey, Demand, IMAGE_PART_BYTES, InputPart, Known, LayerUse, MAX_INPUT_PARTS, PRIORITIES,
     Platform, RegistryLogin, Restrictions, Share, Submission, TOOL_PART_BYTES,

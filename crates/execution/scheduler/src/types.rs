@@ -11,7 +11,7 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 
-use crate::{Description, DiscardedRun, InlineBlobs, Kind, OperationId, Run};
+use crate::{Description, DiscardedRun, InlineBlobs, Kind, OperationId, Run, Secrets};
 
 /// Identifies an action. Submissions with the same key can be merged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -40,9 +40,16 @@ pub struct Restrictions {
     pub shares: bool,
     /// Whether the action does not get the host's network even where that is the worker's default.
     pub no_network: bool,
+    /// Whether the action asks for Docker, and its client has the right `containers`.
+    pub may_run_containers: bool,
 }
 
 impl Restrictions {
+    /// Those of a recheck or a probe, whose result goes to `scope`.
+    pub fn of_check(scope: &str) -> Self {
+        Self { scope: Some(scope.into()), no_network: true, ..Self::default() }
+    }
+
     /// Whether the run is a recheck or a probe. These have scopes that no client can have.
     pub fn is_check(&self) -> bool {
         self.scope.as_deref().is_some_and(|scope| scope.starts_with(char::is_control))
@@ -124,8 +131,7 @@ impl fmt::Debug for Platform {
 pub struct Submission {
     /// The action to execute.
     pub key: ActionKey,
-    /// Whether to merge with an identical action in flight. False for an action that must not be
-    /// cached.
+    /// False for an action that must not be cached. See [`Self::may_merge`].
     pub mergeable: bool,
     /// The properties that choose the worker, each according to its [`bbb_platform::routing`].
     pub requirement: Platform,
@@ -149,13 +155,16 @@ pub struct Submission {
     pub blobs: InlineBlobs,
     /// The login for the registry of the action's image, if the client sent one in headers.
     pub registry_login: Option<Arc<RegistryLogin>>,
+    /// The values of the secrets that the action names.
+    pub secrets: Secrets,
     /// Whether any result in the action cache will do. False if a client asked to skip the cache.
     pub accepts_cached: bool,
     /// Whether a worker may have run the command already. The next worker then looks in the action cache first.
     pub is_retry: bool,
     /// The names of workers that get the action only if no other can start it as soon.
     pub avoids: Vec<String>,
-    /// Whether a second run can do no harm: the action asks for no network, device or counted resource.
+    /// Whether a second run can do no harm: the action asks for no network, device, counted resource,
+    /// Docker or secret.
     pub may_repeat: bool,
     /// Whether the command must not run again once it has ended: the action asks for the network or a device.
     /// Nodes of 0.1.0 may set neither flag. Their actions are no probes, but are retried after a loss, as in that version.
@@ -187,6 +196,12 @@ pub enum LayerUse {
 }
 
 impl Submission {
+    /// Whether it shares a run with an identical action in flight. With secrets it does not, because
+    /// one client's expired token would fail the others.
+    pub fn may_merge(&self) -> bool {
+        self.mergeable && self.secrets.is_empty()
+    }
+
     /// A submission without requirements and with a timeout of one hour.
     pub fn of(key: ActionKey) -> Self {
         Self {
@@ -202,6 +217,7 @@ impl Submission {
             inputs: Arc::default(),
             blobs: InlineBlobs::default(),
             registry_login: None,
+            secrets: Secrets::default(),
             accepts_cached: false,
             is_retry: false,
             avoids: Vec::new(),

@@ -8,7 +8,7 @@ use std::{
 use bbb_platform::{Options, UNIQUE_EXEC_ROOT, names::INPUT_ROOT};
 use bbb_sandbox_api::{
     CacheMount, Capabilities, DEFAULT_MOUNT_POINT, Enforced, Enforcement, Limits, Network, Probe,
-    UNIQUE_MOUNT_POINT,
+    Sandbox, UNIQUE_MOUNT_POINT,
 };
 
 use crate::{error::Error, prepared::Prepared, run::SandboxRunner};
@@ -20,6 +20,18 @@ pub(crate) struct Confinement {
     pub(crate) limits: Limits,
     pub(crate) network: Network,
     pub(crate) caches: Vec<CacheMount>,
+}
+
+impl Confinement {
+    /// Replaces a bridge that `sandbox` cannot give by the host's network, and returns a note on that.
+    pub(crate) async fn fall_back_from_bridge(&mut self, sandbox: &dyn Sandbox) -> Option<String> {
+        if self.network != Network::Bridge {
+            return None;
+        }
+        let why = sandbox.bridge_refusal().await?;
+        self.network = Network::Host;
+        Some(format!("shared the host's ports with other actions: {why}"))
+    }
 }
 
 impl SandboxRunner {

@@ -20,6 +20,9 @@ pub enum Error {
     /// No worker can run the action until something outside it changes, such as the registry of its image.
     #[error("{0}")]
     Refused(String),
+    /// The client lacks a right that the action needs on this worker.
+    #[error("{0}")]
+    Denied(String),
     /// This worker's settings rule the action out. If all workers say so, it is refused.
     #[error("{0}")]
     Unsuitable(String),
@@ -101,6 +104,7 @@ impl Error {
             Self::Invalid(invalid) => decide(status::invalid(invalid)),
             Self::Missing(digests) => decide(status::missing(digests)),
             Self::Refused(why) => decide(status::plain(status::Code::FailedPrecondition, why)),
+            Self::Denied(why) => decide(status::plain(status::Code::PermissionDenied, why)),
             Self::Unsuitable(why) => Outcome::unsuitable(why),
             Self::DiskFull(details) => Outcome::disk_full(details),
             Self::OutOfMemory { peak_bytes, .. } => {

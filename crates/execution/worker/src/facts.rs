@@ -28,6 +28,7 @@ impl Ran {
                 && !had_network
                 && !has_tag
                 && !options.uses_equipment()
+                && !options.uses_docker_or_secrets()
                 && self.prepared.cache.is_none()
                 && self.warm.is_none(),
             warm: self.warm.clone(),

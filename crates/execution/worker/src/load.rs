@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bbb_digest::Digest;
-use bbb_platform::{Options, ignored, is_provided, names::IMAGE};
+use bbb_platform::{CONTAINERS, Options, ignored, is_provided, names::IMAGE};
 use bbb_reads::{CommandKey, History};
 use bbb_reapi::{Action, Command, OutputPath, Properties};
 use bbb_scheduler::{Platform, Task};
@@ -44,7 +44,7 @@ impl LoadedAction {
     }
 
     /// Whether it gets the host's network, by asking or by that `default`.
-    pub(crate) fn gets_network(&self, default: bool) -> bool {
+    pub fn gets_network(&self, default: bool) -> bool {
         self.options.network.unwrap_or(self.gets_default_network(default))
     }
 
@@ -84,6 +84,8 @@ impl LoadedAction {
                 options.user = None;
             }
         }
+        // Another worker got the action because its operator declares that the host has Docker.
+        options.uses_docker &= offered.contains(CONTAINERS);
         let ignored_properties = (properties.iter().filter(|pair| !offered.satisfies(*pair)))
             .filter_map(|(name, value)| ignored(name, value))
             .collect();
@@ -99,6 +101,17 @@ impl LoadedAction {
             inputs,
             directories,
         })
+    }
+
+    /// Refuses a task whose secrets were lost on the way from the node that has admitted it.
+    pub(crate) fn check_secrets(&self) -> Result<(), Error> {
+        let secrets = &self.task.submission.secrets;
+        match self.options.secret_names.iter().find(|name| !secrets.contains(name)) {
+            Some(name) => Err(Error::Refused(format!(
+                "the secret {name} has not reached the worker; all nodes need a release after 0.2.0"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// The action's platform properties.

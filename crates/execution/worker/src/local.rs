@@ -222,6 +222,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
         let clock = Clock::start();
         report.progress(Progress::Fetching);
         let mut prepared = self.stage(task, report).await?;
+        prepared.loaded.check_secrets()?;
         confinement::check_capabilities(
             &prepared,
             settings.input_root.as_deref(),
@@ -270,7 +271,9 @@ impl<S: Stager, R: Runner> Local<S, R> {
             self.settings.input_root.as_deref(),
             self.capabilities,
         )?;
-        let caches = self.caches.as_ref().filter(|_| mount_point != Path::new("/"));
+        // Containers would leave files of user ids that other actions do not have.
+        let gets_caches = mount_point != Path::new("/") && !prepared.loaded.options.uses_docker;
+        let caches = self.caches.as_ref().filter(|_| gets_caches);
         if let Some(caches) = caches {
             prepared.cache = Some(caches.open(&prepared.loaded.task).await?);
         }

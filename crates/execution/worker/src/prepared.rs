@@ -1,8 +1,12 @@
 //! [`Prepared`]: what a [`Stager`](crate::Stager) hands to a [`Runner`](crate::Runner).
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use bbb_sandbox_api::{ExecRoot, ImageRoot, User};
+use bbb_sandbox_api::{ExecRoot, ImageRoot, Sandbox, User};
 use bbb_scheduler::Staged;
 use bbb_staging::Inputs;
 
@@ -19,7 +23,6 @@ use crate::{
 };
 
 /// A task whose exec root is complete. Dropping it releases the action's folder.
-#[derive(Debug)]
 pub struct Prepared {
     /// The action that was staged.
     pub loaded: Arc<LoadedAction>,
@@ -34,6 +37,8 @@ pub struct Prepared {
     pub(crate) image: Option<StagedImage>,
     /// The layer that the command is to run below.
     pub input_layer: Option<Arc<dyn InputLayer>>,
+    /// Runs the command in the place of the worker's usual sandbox.
+    pub sandbox: Option<Arc<dyn Sandbox>>,
     /// The staged files behind `root`.
     pub inputs: Arc<Inputs>,
     /// For an action with a marked tool: whether a persistent worker ran it, and why not.
@@ -62,6 +67,7 @@ impl Prepared {
             user: User::DEFAULT,
             image: None,
             input_layer: None,
+            sandbox: None,
             inputs,
             persistent_worker: None,
             devices: None,
@@ -79,6 +85,17 @@ impl Prepared {
     /// The empty file to which the runner appends the command's stderr.
     pub fn stderr(&self) -> PathBuf {
         self.folder.part(FolderPart::Stderr)
+    }
+
+    /// The action's folder. Whatever is added there counts as the action's disk usage, and is
+    /// removed with it.
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
+    /// Whether the command runs in an image.
+    pub const fn has_image(&self) -> bool {
+        self.image.is_some()
     }
 
     /// Makes `image` the root of the command.
@@ -116,11 +133,20 @@ impl Prepared {
         named.chain(self.devices.iter().flat_map(|grant| grant.paths.clone())).collect()
     }
 
-    /// The command's variables, after those of the image that it does not set.
+    /// The variables of the image, the command and the secrets. Of equal names the latter wins.
     pub(crate) fn environment(&self) -> impl Iterator<Item = &(String, String)> {
         let own = &self.loaded.command.environment;
         let defaults = self.image.iter().flat_map(|image| &image.environment);
-        defaults.filter(|(name, _)| !own.iter().any(|(set, _)| set == name)).chain(own)
+        let public =
+            defaults.filter(|(name, _)| !own.iter().any(|(set, _)| set == name)).chain(own);
+        let secrets = &self.loaded.task.submission.secrets;
+        public.filter(|(name, _)| !secrets.contains(name)).chain(secrets.expose())
+    }
+}
+
+impl fmt::Debug for Prepared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Prepared").field("root", &self.root).finish_non_exhaustive()
     }
 }
 

@@ -83,6 +83,11 @@ impl Ran {
         }
     }
 
+    /// Adds lines to the message of the response.
+    pub fn add_notes(&mut self, notes: impl IntoIterator<Item = String>) {
+        self.prepared.notes.extend(notes);
+    }
+
     /// Whether its exec root is to be kept. That of an action that was killed for writing too much is not.
     pub(crate) fn is_kept(&self, settings: &Settings) -> bool {
         let has_succeeded = self.exit.status.code() == 0 && !self.exit.timed_out;
@@ -129,16 +134,15 @@ impl SandboxRunner {
 #[async_trait]
 impl Runner for SandboxRunner {
     async fn run(&self, mut prepared: Prepared) -> Result<Ran, Error> {
+        let own_sandbox = prepared.sandbox.take();
+        let sandbox = own_sandbox.as_ref().unwrap_or(&self.sandbox);
         let mut confinement = self.confinement(&prepared)?;
-        if confinement.network == Network::Bridge
-            && let Some(why) = self.sandbox.bridge_refusal().await
-        {
-            confinement.network = Network::Host;
-            prepared.notes.push(format!("shared the host's ports with other actions: {why}"));
-        }
+        prepared.notes.extend(confinement.fall_back_from_bridge(&**sandbox).await);
         let mount_point = confinement.mount_point.clone();
         // Through a Unix socket there, the action could pass open files to other processes.
-        let is_enclosed = confinement.network != Network::Host && confinement.caches.is_empty();
+        let is_enclosed = confinement.network != Network::Host
+            && confinement.caches.is_empty()
+            && own_sandbox.is_none();
         let (alive, all_exited) = oneshot::channel();
         let mut request = prepared.request(confinement, alive);
         request.grace = prepared.loaded.options.termination_grace.unwrap_or(request.grace);
@@ -160,7 +164,7 @@ impl Runner for SandboxRunner {
         prepared.folder.set_reusable(false);
         let ran = tokio::select! {
             biased;
-            ran = tokio::time::timeout(limit, self.sandbox.run(request)) => ran,
+            ran = tokio::time::timeout(limit, sandbox.run(request)) => ran,
             // Dropping the sandbox's future kills the command.
             excess = monitored.exceeded() => return prepared.await_kill(excess, all_exited, started, mount_point).await,
         };
@@ -204,11 +208,13 @@ impl Prepared {
         alive: oneshot::Sender<()>,
     ) -> Request {
         let command = &self.loaded.command;
+        let secrets = self.loaded.task.submission.secrets.expose();
         Request {
             environment: self
                 .environment()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
+            secrets: secrets.iter().map(|(_, value)| value.clone()).collect(),
             top_layer: self.input_layer.clone().map(|layer| layer as _),
             image: self.image_root(&self.folder),
             user: self.user,

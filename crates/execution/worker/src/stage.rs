@@ -114,6 +114,7 @@ impl InputStager {
             && Staging::is_as_small_as(&loaded.inputs, self.copied_files);
         self.staging.can_overlay(&loaded.inputs)
             && has_fallback
+            && !loaded.options.uses_docker_or_secrets()
             && !(loaded.options.plain_staging || needs_whole_tree || is_plain_wanted || is_trivial)
     }
 

@@ -197,7 +197,7 @@ impl Outcome {
 text_enum! {
     /// Why no earlier run of its command suited an action.
     NotReused {
-        /// The action has `reuse=off` or `do_not_cache`, or its client skipped the cache.
+        /// The action has `reuse=off`, `do_not_cache`, Docker or secrets, or its client skipped the cache.
         NotWanted = "not_wanted",
         /// No run with the same command, environment and platform properties is recorded.
         NoRecord = "no_record",

@@ -455,8 +455,7 @@ impl Candidate {
 
 /// The key under which the action of `key` runs again.
 fn key_of_check(key: &ActionKey) -> ActionKey {
-    let restrictions =
-        Restrictions { scope: Some(Scoped::RECHECK.into()), shares: false, no_network: true };
+    let restrictions = Restrictions::of_check(Scoped::RECHECK);
     ActionKey { restrictions, ..key.clone() }
 }
 

@@ -112,6 +112,7 @@ impl Weighter<Pull, Answer> for AnswerBytes {
         let image = answer.outcome.as_ref().map_or(0, |Resolved { image, .. }| {
             let variable = |it: &(String, String)| size_of_val(it) + it.0.len() + it.1.len();
             image.layers.len() * size_of::<Digest>()
+                + image.documents.iter().map(bytes::Bytes::len).sum::<usize>()
                 + image.environment.iter().map(variable).sum::<usize>()
                 + image
                     .entrypoint

@@ -13,6 +13,7 @@ use std::{
 use bbb_digest::{Digest, Function};
 use bbb_store::{Error, Record, RecordName};
 use bbb_sync::lock;
+use bytes::Bytes;
 use prost::Message as _;
 use quick_cache::unsync::Cache;
 use ring::pbkdf2;
@@ -36,6 +37,8 @@ pub(crate) struct ImageRecord {
     pub(crate) layers: Vec<Digest>,
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) entrypoint: Option<Vec<String>>,
+    /// `None` in the records of 0.2.0.
+    pub(crate) documents: Option<Vec<Bytes>>,
     /// When the registry was last asked.
     pub(crate) confirmed: SystemTime,
 }
@@ -58,6 +61,14 @@ struct StoredImage {
     /// False in the records of 0.2.0.
     #[prost(bool, tag = "7")]
     knows_entrypoint: bool,
+    #[prost(message, optional, tag = "8")]
+    documents: Option<StoredDocuments>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct StoredDocuments {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    bodies: Vec<Bytes>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -76,6 +87,7 @@ impl ImageRecord {
             layers: self.layers.clone(),
             environment: self.environment.clone(),
             entrypoint: self.entrypoint.clone(),
+            documents: self.documents.clone().unwrap_or_default(),
             unconfirmed,
         }
     }
@@ -92,6 +104,7 @@ impl ImageRecord {
             confirmed_ms: confirmed.as_millis() as u64,
             entrypoint: self.entrypoint.clone().unwrap_or_default(),
             knows_entrypoint: self.entrypoint.is_some(),
+            documents: self.documents.clone().map(|bodies| StoredDocuments { bodies }),
         };
         Record::of_value(stored.encode_to_vec())
     }
@@ -108,6 +121,7 @@ impl ImageRecord {
             layers: stored.layers.iter().map(digest).collect::<Option<_>>()?,
             environment: stored.environment.iter().map(variable).collect::<Option<_>>()?,
             entrypoint: stored.knows_entrypoint.then_some(stored.entrypoint),
+            documents: stored.documents.map(|documents| documents.bodies),
             confirmed: UNIX_EPOCH.checked_add(Duration::from_millis(stored.confirmed_ms))?,
         })
     }
@@ -183,6 +197,7 @@ mod tests {
             layers: vec![digest("a"), digest("bb")],
             environment: vec![("A".into(), "b=c".into()), ("D".into(), String::new())],
             entrypoint: Some(vec!["/start".into()]),
+            documents: Some(vec!["{}".into()]),
             confirmed: UNIX_EPOCH + Duration::from_millis(1234),
         };
         assert_eq!(ImageRecord::decode(&record.encode()), Some(record));

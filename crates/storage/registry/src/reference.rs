@@ -72,6 +72,11 @@ impl Reference {
         &self.version
     }
 
+    /// Whether both images are in the same registry.
+    pub fn has_registry_of(&self, other: &Self) -> bool {
+        self.registry == other.registry
+    }
+
     pub(crate) fn registry(&self) -> &RegistryHost {
         &self.registry
     }

@@ -11,6 +11,7 @@ use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{Instances, Namespace, RecordName, Records};
 use bbb_sync::{SharedCall, SingleFlight, lock, wall_clock, with_causes};
+use bytes::Bytes;
 use http::Method;
 use quick_cache::unsync::Cache;
 use tokio::{
@@ -37,6 +38,9 @@ const MAX_IN_BACKGROUND: usize = 64;
 
 /// How many indexes may lie above a manifest.
 const MAX_INDEX_DEPTH: usize = 3;
+
+/// The limit on the documents in a record. Those of common images have under 30 KiB.
+const MAX_RECORDED_DOCUMENT_BYTES: usize = 512 << 10;
 
 /// For so long after a tag could not be confirmed, nobody waits for the next attempt.
 const OUTAGE_REMEMBERED_FOR: Duration = Duration::from_secs(120);
@@ -153,14 +157,14 @@ impl Resolver {
             key: (pull.instance.clone(), name),
         };
         let mut known = known.as_ref().and_then(ImageRecord::decode);
-        if let Some(known) = known.as_mut().filter(|known| known.entrypoint.is_none()) {
+        if let Some(known) = known.as_mut().filter(|known| known.documents.is_none()) {
             self.complete(&lookup, known).await;
         }
         Ok((lookup, known))
     }
 
-    /// Tries briefly to replace a record that lacks the entry point. Most actions need none, so a
-    /// registry that is down, or has deleted the image, changes nothing.
+    /// Tries briefly to replace a record that lacks the entry point and the documents. Most actions
+    /// need neither, so a registry that is down, or has deleted the image, changes nothing.
     async fn complete(&self, lookup: &Lookup, known: &mut ImageRecord) {
         let read = |repository: Arc<Repository>| async move {
             lookup.read_image(&repository, wall_clock()).await
@@ -307,13 +311,14 @@ impl Lookup {
         repository: &Repository,
         confirmed: SystemTime,
     ) -> Result<ImageRecord, Failure> {
+        let mut documents = Vec::new();
         let (mut digest, mut manifest) =
-            read_manifest(repository, self.reference.version()).await?;
+            read_manifest(repository, self.reference.version(), &mut documents).await?;
         let target = sha256(digest);
         for _ in 0..MAX_INDEX_DEPTH {
             let Manifest::Index(index) = manifest else { break };
             let chosen = Version::Digest(sha256(index.choose(&self.architecture)?));
-            (digest, manifest) = read_manifest(repository, &chosen).await?;
+            (digest, manifest) = read_manifest(repository, &chosen, &mut documents).await?;
         }
         let Manifest::Image { config, layers } = manifest else {
             let why = format!("the image has more than {MAX_INDEX_DEPTH} nested indexes");
@@ -322,12 +327,17 @@ impl Lookup {
         let body = repository.configuration(config).await?.body;
         verify(repository, "configuration", Digest::of(Function::Sha256, &body), sha256(config))?;
         let environment = parse_environment(&body, &self.architecture)?;
+        documents.push(body.clone());
+        if documents.iter().map(Bytes::len).sum::<usize>() > MAX_RECORDED_DOCUMENT_BYTES {
+            documents.clear();
+        }
         Ok(ImageRecord {
             target,
             manifest: digest,
             layers,
             environment,
             entrypoint: parse_entrypoint(&body),
+            documents: Some(documents),
             confirmed,
         })
     }
@@ -353,9 +363,11 @@ impl Lookup {
     }
 }
 
+/// Reads an index or a manifest, and adds its text to `documents`.
 async fn read_manifest(
     repository: &Repository,
     version: &Version,
+    documents: &mut Vec<Bytes>,
 ) -> Result<(Digest, Manifest), Failure> {
     let document = repository.manifest(Method::GET, version).await?;
     let digest = Digest::of(Function::Sha256, &document.body);
@@ -370,6 +382,7 @@ async fn read_manifest(
     {
         verify(repository, "manifest", digest, expected)?;
     }
+    documents.push(document.body);
     Ok((digest, manifest?))
 }
 

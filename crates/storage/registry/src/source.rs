@@ -4,6 +4,7 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bytes::Bytes;
 use tokio::sync::watch;
 
 /// Resolves references to images and brings their layers into the CAS.
@@ -68,6 +69,9 @@ pub struct Image {
     pub environment: Vec<(String, String)>,
     /// Its `Entrypoint`. `None` if that is unusable, or if only a node of 0.2.0 has read the configuration.
     pub entrypoint: Option<Vec<String>>,
+    /// Any indexes, the manifest and the configuration, in this order and as the registry has sent
+    /// them. Empty if they are too large, or if only a node of 0.2.0 has read them.
+    pub documents: Vec<Bytes>,
     /// Why the registry could not confirm that the tag still names this image.
     pub unconfirmed: Option<String>,
 }

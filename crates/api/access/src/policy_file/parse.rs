@@ -99,6 +99,7 @@ struct RawRule {
     rights: Spanned<Value>,
     scope: Option<Spanned<String>>,
     share: Option<Spanned<bool>>,
+    secrets: Option<Spanned<bool>>,
     weight: Option<NonZeroU16>,
     max_slots: Option<NonZeroU32>,
     highest_priority: Option<i32>,

@@ -65,7 +65,6 @@ impl Admission<'_> {
         let headers = self.platform_headers(headers, &stores, digest).await?;
         let allowance = caller.allowance(&instance);
         let share = share(caller, &client, allowance);
-        let priority = request.execution_policy.map_or(0, |policy| policy.priority);
         let tracked = self.tracker.request(instance.clone(), digest, metadata, client);
         let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
         let inlining = Inlining::new(&stores.cas, digest.function(), take_hints(&mut request));
@@ -87,11 +86,15 @@ impl Admission<'_> {
         let key = ActionKey { instance, action: digest, restrictions };
         let submission = loaded.submission(key, &options, self.settings);
         let mut submission = Submission {
-            priority: priority.max(allowance.highest_priority),
+            priority: priority(&request).max(allowance.highest_priority),
             share,
             invocation: tracked.metadata().invocation.as_str().into(),
             description: describe(&tracked, &loaded.action, &loaded.command).into(),
             registry_login: headers.registry_login(),
+            secrets: headers
+                .secrets
+                .select(&options.secret_names)
+                .map_err(status::failed_precondition)?,
             accepts_cached: !request.skip_cache_lookup,
             ..submission.map_err(|invalid| invalid.into_status())?
         };
@@ -139,7 +142,11 @@ impl Admission<'_> {
         stores: &Stores,
     ) -> Result<Reusable, NotReused> {
         let reuse = self.reuse.ok_or(NotReused::Unknown)?;
-        if !submission.accepts_cached || !submission.mergeable || options.forbids_reuse {
+        if !submission.accepts_cached
+            || !submission.mergeable
+            || options.forbids_reuse
+            || options.uses_docker_or_secrets()
+        {
             return Err(NotReused::NotWanted);
         }
         let removals = self.gate.removals(caller, &submission.key.instance);
@@ -182,8 +189,14 @@ impl Admission<'_> {
             scope: scope.map(|scope| Arc::clone(&scope.name)),
             shares: scope.is_some_and(|scope| scope.shares),
             no_network: !rights.allow(Rights::NETWORK),
+            // The worker refuses, because one that only declares the property needs no right.
+            may_run_containers: options.uses_docker && rights.allow(Rights::CONTAINERS),
         })
     }
+}
+
+fn priority(request: &ExecuteRequest) -> i32 {
+    request.execution_policy.map_or(0, |policy| policy.priority)
 }
 
 fn take_hints(request: &mut ExecuteRequest) -> InlineHints {

@@ -122,7 +122,9 @@ impl LoadedAction {
             inputs: with_named(inputs, options.image.as_deref(), IMAGE_PART_BYTES),
             blobs: self.blobs.clone(),
             // A probe would take a resource without being counted.
-            may_repeat: !runs_once && !options.has_counted_resources,
+            may_repeat: !runs_once
+                && !options.has_counted_resources
+                && !options.uses_docker_or_secrets(),
             runs_once,
             ..Submission::of(key)
         })

@@ -10,13 +10,15 @@ use std::{
 
 use bbb_platform::{
     Options, Override,
-    names::{REGISTRY_PASSWORD, REGISTRY_USERNAME},
+    names::{REGISTRY_PASSWORD, REGISTRY_USERNAME, SECRET_VALUES, SECRET_VALUES_BASE64},
     overridden,
 };
 use bbb_reapi::{Invalid, Properties};
 use bbb_scheduler::RegistryLogin;
 use bbb_sync::lock;
 use http::HeaderMap;
+
+use super::secret_headers::SentSecrets;
 
 const HEADER: &str = "x-buildbuddy-platform";
 
@@ -26,9 +28,13 @@ const MAX_VALUE_BYTES: usize = 8 << 10;
 /// How much of a name an error repeats.
 const MAX_QUOTED_BYTES: usize = 100;
 
-/// The properties in the headers of one request, by their names in lowercase.
+/// The properties in the headers of one request.
 #[derive(Default)]
-pub(super) struct PlatformHeaders(BTreeMap<String, String>);
+pub(super) struct PlatformHeaders {
+    /// By their names in lowercase.
+    properties: BTreeMap<String, String>,
+    pub(super) secrets: SentSecrets,
+}
 
 /// The ignored properties that have been logged. Bounded by the table of properties.
 #[derive(Debug, Default)]
@@ -49,7 +55,7 @@ impl PlatformHeaders {
             Some((Some(header.as_str().strip_prefix(HEADER)?.strip_prefix('.')?), value))
         });
         let pairs = headers.get_all(HEADER).iter().map(|value| (None, value));
-        let mut properties = BTreeMap::new();
+        let mut parsed = Self::default();
         for (name, value) in named.chain(pairs) {
             let text = str::from_utf8(value.as_bytes()).ok();
             let Some(text) = text.filter(|text| text.len() <= MAX_VALUE_BYTES) else {
@@ -58,14 +64,20 @@ impl PlatformHeaders {
             };
             let pair = name.map(|name| (name, text)).or_else(|| text.split_once('='));
             let (name, value) = pair.ok_or_else(|| Invalid::new(HEADER, "must be NAME=VALUE"))?;
-            properties.insert(name.trim().to_ascii_lowercase(), value.trim().to_owned());
+            let name = name.trim().to_ascii_lowercase();
+            let invalid = |what| Invalid::new(header_name(&name), what);
+            match name.as_str() {
+                SECRET_VALUES => parsed.secrets.add_plain(value).map_err(invalid)?,
+                SECRET_VALUES_BASE64 => parsed.secrets.add_base64(value).map_err(invalid)?,
+                _ => drop(parsed.properties.insert(name, value.trim().to_owned())),
+            }
         }
-        Ok(Self(properties))
+        Ok(parsed)
     }
 
     pub(super) fn registry_login(&self) -> Option<Arc<RegistryLogin>> {
         let [username, password] = [REGISTRY_USERNAME, REGISTRY_PASSWORD]
-            .map(|name| self.0.get(name).cloned().unwrap_or_default());
+            .map(|name| self.properties.get(name).cloned().unwrap_or_default());
         let is_given = !username.is_empty() || !password.is_empty();
         is_given.then(|| Arc::new(RegistryLogin { username, password }))
     }
@@ -73,7 +85,7 @@ impl PlatformHeaders {
     /// Whether it depends on the action's own properties if a header is accepted.
     pub(super) fn may_be_refused(&self) -> bool {
         let is_login = |name: &str| matches!(name, REGISTRY_USERNAME | REGISTRY_PASSWORD);
-        self.0.iter().any(|(name, value)| {
+        self.properties.iter().any(|(name, value)| {
             !is_login(name)
                 && matches!(Override::of(name, value, &[]), Override::Refused | Override::Satisfied)
         })
@@ -86,12 +98,12 @@ impl PlatformHeaders {
         logged: &LoggedHeaders,
     ) -> Result<Options, Invalid> {
         let mut options = own.options()?;
-        if self.0.is_empty() {
+        if self.properties.is_empty() {
             return Ok(options);
         }
         let mut properties: Vec<_> =
             own.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        for (name, value) in &self.0 {
+        for (name, value) in &self.properties {
             match Override::of(name, value, &properties) {
                 Override::Satisfied => {}
                 Override::Obeyed => {
@@ -110,7 +122,7 @@ impl PlatformHeaders {
                 Override::Refused => {
                     let what = "could change the result, but a header is not in the key under which that is cached; \
                                 give the action this platform property instead (Bazel: exec_properties or \
-                                --remote_default_exec_properties), and variables by --action_env";
+                                --remote_default_exec_properties), variables by --action_env, and secrets by env-secrets";
                     return Err(Invalid::new(header_name(name), what));
                 }
             }

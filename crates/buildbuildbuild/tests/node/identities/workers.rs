@@ -2,9 +2,11 @@
 //! has Bazel, TLS and load balancers.
 
 mod breaks;
+mod docker;
 mod findings;
 mod pull_requests;
 mod rights;
+mod secrets;
 
 use std::{
     fs,

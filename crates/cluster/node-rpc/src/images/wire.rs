@@ -34,6 +34,7 @@ pub fn image(image: &Image) -> ResolvedImage {
         unconfirmed: image.unconfirmed.clone(),
         entrypoint: image.entrypoint.clone().unwrap_or_default(),
         knows_entrypoint: image.entrypoint.is_some(),
+        documents: image.documents.clone(),
     }
 }
 
@@ -50,6 +51,7 @@ pub fn read_image(message: Option<ResolvedImage>) -> Result<Image, Status> {
                     unconfirmed,
                     entrypoint,
                     knows_entrypoint,
+                    documents,
                 }| {
         let variable = |text: &String| text.split_once('=').map(|(k, v)| (k.into(), v.into()));
         Some(Image {
@@ -58,6 +60,7 @@ pub fn read_image(message: Option<ResolvedImage>) -> Result<Image, Status> {
             layers: layers.iter().map(read_digest).collect::<Option<_>>()?,
             environment: environment.iter().map(variable).collect::<Option<_>>()?,
             entrypoint: knows_entrypoint.then_some(entrypoint),
+            documents,
             unconfirmed,
         })
     };

@@ -110,7 +110,7 @@ impl OperationTable {
         id: OperationId,
         submission: Submission,
     ) -> Result<OperationId, LimitReached> {
-        if submission.mergeable
+        if submission.may_merge()
             && let Some(&seq) = self.mergeable.get(&submission.key)
             && let Some(entry) = self.entries.get_mut(&seq)
         {
@@ -134,7 +134,7 @@ impl OperationTable {
             stage: Stage::Queued(QueuePosition::default()),
         };
         let state = Arc::new(state);
-        let is_mergeable = submission.mergeable;
+        let is_mergeable = submission.may_merge();
         // A submission carries its small blobs. A long queue drops them to bound its memory.
         let blobs = submission.blobs.for_queue_length(self.unfinished());
         let stored = Some(Box::new(Submission { blobs, ..submission }));

@@ -48,6 +48,7 @@ impl ImageSource for OneLayer {
             pinned,
             layers: vec![digest],
             environment: Vec::new(),
+            documents: Vec::new(),
             unconfirmed: None,
         }))
     }

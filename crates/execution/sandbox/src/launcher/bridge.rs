@@ -12,9 +12,10 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::net::{AddressFamily, RecvFlags, SocketType};
 
+use super::containers::InnerNamespaces;
 use super::mount_paths::{mount_tmpfs, set_attributes};
 use super::netlink;
-use super::network::Networks;
+use super::network;
 use super::template::RESOLVER;
 use crate::bridge::{HOST, INTERFACE, NAME_SERVER};
 use crate::descriptors;
@@ -32,11 +33,11 @@ pub(super) struct Connection(UnixStream);
 
 impl Connection {
     /// Moves this init into a new network namespace, and waits until the node has connected it.
-    pub(super) fn enter(networks: &Networks, socket: OwnedFd) -> Result<Self, Fault> {
+    pub(super) fn enter(inner: Option<&InnerNamespaces>, socket: OwnedFd) -> Result<Self, Fault> {
         // Without an address for IPv6, programs do not try it first.
         let has_ipv6 =
             has_global_ipv6(&fs::read_to_string("/proc/net/if_inet6").unwrap_or_default());
-        let network = networks.enter(None)?;
+        let network = network::enter_new(inner)?;
         // An address from a router's advertisement would appear while the command runs.
         let _ = fs::write("/proc/sys/net/ipv6/conf/default/accept_ra", "0");
         let mut socket = UnixStream::from(socket);

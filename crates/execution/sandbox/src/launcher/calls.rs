@@ -21,6 +21,8 @@ pub(crate) struct Passed {
     pub(super) layer_socket: Option<OwnedFd>,
     /// Where to send the namespaces for a bridge.
     pub(super) bridge_socket: Option<OwnedFd>,
+    /// Where to send the listener on the loopback port.
+    pub(super) port_socket: Option<OwnedFd>,
 }
 
 /// The socket, and what has been read from it but not yet handled.
@@ -58,23 +60,25 @@ impl Calls {
 
     /// Takes the descriptors of the order that [`Calls::next_call`] has just returned.
     pub(super) fn take_descriptors(&mut self, order: &Order) -> Result<Passed, Fault> {
-        let mut passed = Passed::default();
-        match (order.has_top_layer, order.network == Network::Bridge) {
-            _ if order.has_pipes => {
-                let [stdin, stdout, control] = self.take()?;
-                passed.pipes = Some(Pipes { stdin, stdout, control });
-            }
-            (true, true) => [passed.layer_socket, passed.bridge_socket] = self.take()?.map(Some),
-            (true, false) => [passed.layer_socket] = self.take()?.map(Some),
-            (false, true) => [passed.bridge_socket] = self.take()?.map(Some),
-            (false, false) => {}
+        let has_bridge = order.network == Network::Bridge;
+        let has_port = order.loopback_port.is_some();
+        if !(order.has_pipes || order.has_top_layer || has_bridge || has_port) {
+            return Ok(Passed::default());
         }
-        Ok(passed)
-    }
-
-    fn take<const COUNT: usize>(&mut self) -> Result<[OwnedFd; COUNT], Fault> {
-        let taken = self.descriptors.pop_front().and_then(|all| all.try_into().ok());
-        taken.ok_or_else(|| Fault::new(Step::ReceiveDescriptors, Errno::MFILE.into()))
+        let mut received = self.descriptors.pop_front().unwrap_or_default().into_iter();
+        let mut next = || {
+            received.next().ok_or_else(|| Fault::new(Step::ReceiveDescriptors, Errno::MFILE.into()))
+        };
+        if order.has_pipes {
+            let pipes = Pipes { stdin: next()?, stdout: next()?, control: next()? };
+            return Ok(Passed { pipes: Some(pipes), ..Passed::default() });
+        }
+        Ok(Passed {
+            pipes: None,
+            layer_socket: order.has_top_layer.then(&mut next).transpose()?,
+            bridge_socket: has_bridge.then(&mut next).transpose()?,
+            port_socket: has_port.then(&mut next).transpose()?,
+        })
     }
 
     /// Closes the descriptors of later orders. A new init calls this, because its copies would delay their end-of-file.

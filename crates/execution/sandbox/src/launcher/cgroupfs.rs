@@ -1,6 +1,6 @@
 //! The control group file system: this process's groups, their control files and counters.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -91,6 +91,22 @@ pub(super) fn v1_group(membership: &str, controller: &str) -> Option<PathBuf> {
 pub(super) fn v2_group(membership: &str) -> Option<PathBuf> {
     let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
     Some(Path::new(CGROUP_ROOT).join(path))
+}
+
+/// The v2 controllers to enable.
+const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
+
+/// Those of [`CONTROLLERS`] that a v2 group can give to its children.
+pub(super) fn available_controllers(folder: &Path) -> Vec<&'static str> {
+    let listed = fs::read_to_string(folder.join("cgroup.controllers")).unwrap_or_default();
+    CONTROLLERS.into_iter().filter(|name| listed.split_whitespace().any(|it| it == *name)).collect()
+}
+
+/// Enables the available controllers for the children of a v2 group, and returns for how many that worked.
+pub(super) fn enable_controllers(folder: &Path) -> usize {
+    let file = folder.join("cgroup.subtree_control");
+    let enable = |name: &&str| fs::write(&file, format!("+{name}")).is_ok();
+    available_controllers(folder).into_iter().filter(enable).count()
 }
 
 /// The number on the first line that consists of `prefix` and a number.

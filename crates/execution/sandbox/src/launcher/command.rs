@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions};
 use rustix::thread::{CapabilitySet, CapabilitySets, CpuSet};
 
+use super::containers::InnerNamespaces;
 use super::group_view::GroupView;
 use super::groups::{Controllers, Group};
 use super::identity;
@@ -68,6 +69,8 @@ pub(crate) struct SandboxPolicy {
     pub(crate) group_view: Option<GroupView>,
     /// The affinity mask; `None` inherits the node's.
     pub(crate) cpus: Option<CpuSet>,
+    /// Set if the command can run containers.
+    pub(crate) inner: Option<InnerNamespaces>,
     /// The seccomp filter. Present exactly when the action has namespaces.
     pub(crate) filter: Option<Vec<libc::sock_filter>>,
 }
@@ -251,7 +254,9 @@ impl Command {
         }
         rustix::thread::set_no_new_privs(true).during(Step::ChangeIdentity)?;
         let has_namespaces = self.policy.filter.is_some();
-        if has_namespaces {
+        if let Some(inner) = &self.policy.inner {
+            inner.enter_as_root()?;
+        } else if has_namespaces {
             let processes =
                 self.policy.limits.processes.filter(|_| !self.policy.controllers.processes);
             if processes.is_some() || self.policy.user != User::DEFAULT {

@@ -14,13 +14,14 @@ use std::path::{Path, PathBuf};
 
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 
-use super::cgroupfs::{self, CGROUP_ROOT, ControlFile, MAX_FILES, V1_FILES, V2_FILES};
+use super::cgroupfs::{
+    self, CGROUP_ROOT, ControlFile, MAX_FILES, V1_FILES, V2_FILES, available_controllers,
+    enable_controllers,
+};
+use super::delegation;
 
 /// The child group that receives the node and all other processes of its group.
 const LEAF: &str = "buildbuildbuild-nodes";
-
-/// The v2 controllers to enable.
-const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
 
 /// The maximum number of passes to empty a group in which new processes keep starting.
 const MAX_MOVE_PASSES: u32 = 100;
@@ -33,6 +34,8 @@ pub(super) struct GroupParents {
     /// Each base, with the control files to open in its groups.
     folders: Vec<(PathBuf, Vec<(ControlFile, &'static str)>)>,
     pub(super) is_v2: bool,
+    /// The base whose groups each get a child that the action manages.
+    delegating: Option<PathBuf>,
 }
 
 impl GroupParents {
@@ -40,6 +43,23 @@ impl GroupParents {
     pub(super) fn find() -> Option<Self> {
         let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
         GroupParents::find_v2(&membership).or_else(|| GroupParents::find_v1(&membership))
+    }
+
+    /// Makes commands enter a v2 group that they manage. `None` if there is no v2 hierarchy.
+    pub(super) fn with_delegation(mut self) -> Option<Self> {
+        if !self.is_v2 {
+            let base = delegation::own_hybrid_group().map(|own| own.join(name()));
+            let Some(base) = base.filter(|base| fs::create_dir(base).is_ok()) else {
+                self.remove_all();
+                return None;
+            };
+            self.folders.push((base, Vec::new()));
+        }
+        let (base, files) = self.folders.last_mut()?;
+        files.retain(|(purpose, _)| *purpose != ControlFile::Enter);
+        files.push((ControlFile::Enter, delegation::ENTER_FILE));
+        self.delegating = Some(base.clone());
+        Some(self)
     }
 
     /// Creates the v2 base below the group in which the node was started, or beside a shell's scope that has no limits
@@ -85,7 +105,11 @@ impl GroupParents {
         }
         // A controller that fails here is absent from the groups; the startup probe reports it.
         enable_controllers(&base);
-        Some(GroupParents { folders: vec![(base, V2_FILES.to_vec())], is_v2: true })
+        Some(GroupParents {
+            folders: vec![(base, V2_FILES.to_vec())],
+            is_v2: true,
+            delegating: None,
+        })
     }
 
     /// Creates a v1 base below this process's group in each hierarchy.
@@ -100,7 +124,11 @@ impl GroupParents {
                 folders.push((base, files.to_vec()));
             }
         }
-        if folders.is_empty() { None } else { Some(GroupParents { folders, is_v2: false }) }
+        if folders.is_empty() {
+            None
+        } else {
+            Some(GroupParents { folders, is_v2: false, delegating: None })
+        }
     }
 
     /// The group helper's main loop: creates and removes groups on request, and removes all when the
@@ -144,20 +172,17 @@ impl GroupParents {
                 break;
             }
         }
-        for (base, _) in &self.folders {
-            for group in fs::read_dir(base).into_iter().flatten().flatten() {
-                if group.file_type().is_ok_and(|kind| kind.is_dir()) {
-                    remove(&group.path());
-                }
-            }
-            remove(base);
-        }
+        self.remove_all();
+    }
+
+    fn remove_all(&self) {
+        self.folders.iter().for_each(|(base, _)| remove(base));
     }
 
     /// Removes a group. On failure, the cleanup at exit removes it.
     fn discard(&self, number: u32) {
         for (base, _) in &self.folders {
-            let _ = fs::remove_dir(base.join(number.to_string()));
+            let _ = remove_tree(&base.join(number.to_string()));
         }
     }
 
@@ -165,7 +190,12 @@ impl GroupParents {
         let mut files = Vec::new();
         for (base, names) in &self.folders {
             let folder = base.join(number.to_string());
-            if fs::create_dir(&folder).is_err() {
+            let created = fs::create_dir(&folder);
+            if self.delegating.as_ref() == Some(base) && delegation::add_child(&folder).is_err() {
+                // A command that cannot enter the child would run without limits.
+                return Vec::new();
+            }
+            if created.is_err() {
                 continue;
             }
             for (purpose, name) in names {
@@ -197,19 +227,6 @@ fn has_limits(folder: &Path) -> bool {
         ["memory.max", "memory.high", "memory.swap.max", "cpu.max", "cpuset.cpus", "io.max"];
     let mut values = files.iter().filter_map(|name| fs::read_to_string(folder.join(name)).ok());
     values.any(|value| value.split_whitespace().next().is_some_and(|limit| limit != "max"))
-}
-
-/// Those of [`CONTROLLERS`] that a v2 group can give to its children.
-fn available_controllers(folder: &Path) -> Vec<&'static str> {
-    let listed = fs::read_to_string(folder.join("cgroup.controllers")).unwrap_or_default();
-    CONTROLLERS.into_iter().filter(|name| listed.split_whitespace().any(|it| it == *name)).collect()
-}
-
-/// Enables the available controllers for the children of a v2 group, and returns for how many that worked.
-fn enable_controllers(folder: &Path) -> usize {
-    let file = folder.join("cgroup.subtree_control");
-    let enable = |name: &&str| fs::write(&file, format!("+{name}")).is_ok();
-    available_controllers(folder).into_iter().filter(enable).count()
 }
 
 /// True for a container's top group, a group that systemd marks (`Delegate=yes`), and the topmost group owned by a
@@ -255,9 +272,22 @@ fn name() -> String {
     format!("buildbuildbuild-{}-{nanos:x}", std::process::id())
 }
 
+/// Removes a group and as many of its descendants as have no processes.
+fn remove_tree(folder: &Path) -> io::Result<()> {
+    if fs::remove_dir(folder).is_ok() {
+        return Ok(());
+    }
+    for child in fs::read_dir(folder)?.flatten() {
+        if child.file_type()?.is_dir() {
+            let _ = remove_tree(&child.path());
+        }
+    }
+    fs::remove_dir(folder)
+}
+
 fn remove(folder: &Path) {
     for _ in 0..MAX_REMOVAL_ATTEMPTS {
-        match fs::remove_dir(folder) {
+        match remove_tree(folder) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 std::thread::sleep(std::time::Duration::from_millis(20));
             }

@@ -45,6 +45,8 @@ pub(crate) struct Groups {
     group_helper: OwnedFd,
     helper_pid: Pid,
     is_v2: bool,
+    /// Whether actions manage a child of their group, which therefore serves only one of them.
+    delegates: bool,
     pub(crate) controllers: Controllers,
     free: Vec<Group>,
     /// The number of the next group to create.
@@ -77,8 +79,9 @@ enum PeakBaseline {
 impl Groups {
     /// Forks the group helper. Must be called while this process has the node's privileges. Returns
     /// `None` if groups cannot be created.
-    pub(crate) fn start() -> Option<Self> {
+    pub(crate) fn start(delegates: bool) -> Option<Self> {
         let base = GroupParents::find()?;
+        let base = if delegates { base.with_delegation()? } else { base };
         let is_v2 = base.is_v2;
         let (group_helper, theirs) = rustix::net::socketpair(
             AddressFamily::UNIX,
@@ -100,6 +103,7 @@ impl Groups {
             group_helper,
             helper_pid,
             is_v2,
+            delegates,
             controllers: Controllers::default(),
             free: Vec::new(),
             next: 0,
@@ -178,8 +182,9 @@ impl Groups {
 
     /// Releases a group after all its processes have exited.
     pub(crate) fn put(&mut self, group: Group) {
-        if matches!(group.baseline, PeakBaseline::Past(_))
-            && group.dying_groups() < MAX_DYING_GROUPS
+        if self.delegates
+            || matches!(group.baseline, PeakBaseline::Past(_))
+                && group.dying_groups() < MAX_DYING_GROUPS
         {
             let mut request = vec![b'-'];
             request.extend(group.number.to_le_bytes());

@@ -10,14 +10,17 @@
 //! - Root without capabilities, if a folder's file system lacks id-mapped mounts. Then `template`
 //!   hides root-only files, and `/proc/sys`, which uid 0 may write, is mounted read-only.
 
+use std::ffi::c_int;
 use std::fs;
 use std::io::{Read, Write};
+use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 
 use rustix::mount::OpenTreeFlags;
 use rustix::process::{DumpableBehavior, Gid, Pid, Signal};
 
+use super::containers;
 use crate::User;
 use crate::fault::{During, Fault, Step};
 use crate::sys::{self, Forked};
@@ -27,10 +30,18 @@ pub(crate) const ACTION_ID: u32 = User::DEFAULT.uid;
 
 /// The host uid and gid of actions if the node is root. Outside the ranges that distributions
 /// assign.
-const ACTION_HOST_ID: u32 = 0x7000_03e8;
+pub(super) const ACTION_HOST_ID: u32 = 0x7000_03e8;
 
 /// The host uid of input files that actions may read but do not own.
 const INPUT_OWNER_ID: u32 = ACTION_HOST_ID + 1;
+
+/// The host ids of the users and groups 1 to 65,535 of an action that runs containers.
+pub(super) const SUBORDINATE_IDS: Range<u32> = 0x7001_0001..0x7002_0000;
+
+/// A kind of namespace: its flag for `unshare(2)`, and its name in `/proc/PID/ns`.
+pub(super) type NamespaceKind = (c_int, &'static str);
+
+pub(super) const USER: NamespaceKind = (libc::CLONE_NEWUSER, "user");
 
 /// The source from which a folder of the node is mounted.
 pub(crate) enum Folder {
@@ -55,7 +66,11 @@ pub(crate) struct Identity {
 
 /// Makes this process user [`ACTION_ID`] of a new user namespace, with all capabilities there, and
 /// moves it to a new mount namespace. If the node is root, `groups` become its supplementary groups on the host.
-pub(crate) fn assume(folders: &[PathBuf], groups: &[Gid]) -> Result<Identity, Fault> {
+pub(crate) fn assume(
+    folders: &[PathBuf],
+    groups: &[Gid],
+    runs_containers: bool,
+) -> Result<Identity, Fault> {
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
     let mut notes = Vec::new();
@@ -69,8 +84,14 @@ pub(crate) fn assume(folders: &[PathBuf], groups: &[Gid]) -> Result<Identity, Fa
         let input_owner = None;
         return Ok(Identity { folders, is_host_root: false, notes, host_user: uid, input_owner });
     }
-    let mapped = map_folders(folders);
+    let (first, count) = (SUBORDINATE_IDS.start, SUBORDINATE_IDS.len());
+    let more_ids =
+        if runs_containers { format!("\n{first} {first} {count}") } else { String::new() };
+    let mapped = map_folders(folders, &more_ids);
     let is_host_root = mapped.is_err();
+    if is_host_root && runs_containers {
+        return Err(containers::unsupported("id-mapped mounts of the worker's folder"));
+    }
     let folders = mapped.unwrap_or_else(|fault| {
         notes.push(format!(
             "actions run as the host's root without capabilities, since the node could not {}",
@@ -79,7 +100,8 @@ pub(crate) fn assume(folders: &[PathBuf], groups: &[Gid]) -> Result<Identity, Fa
         folders.iter().cloned().map(Folder::Path).collect()
     });
     let outer = if is_host_root { 0 } else { ACTION_HOST_ID };
-    let namespace = user_namespace(&format!("{ACTION_ID} {outer} 1"), Step::UserNamespace)?;
+    let map = format!("{ACTION_ID} {outer} 1{more_ids}");
+    let [namespace] = create_namespaces([USER], &map, Step::UserNamespace)?;
     set_supplementary_groups(groups)?;
     sys::enter(namespace.as_fd(), libc::CLONE_NEWUSER, Step::UserNamespace)?;
     let gid = Gid::from_raw(ACTION_ID);
@@ -106,9 +128,10 @@ fn set_supplementary_groups(groups: &[Gid]) -> Result<(), Fault> {
 }
 
 /// Creates id-mapped mounts that map root to [`ACTION_HOST_ID`] and [`INPUT_OWNER_ID`] to itself.
-fn map_folders(folders: &[PathBuf]) -> Result<Vec<Folder>, Fault> {
-    let map = format!("0 {ACTION_HOST_ID} 1\n{INPUT_OWNER_ID} {INPUT_OWNER_ID} 1");
-    let namespace = user_namespace(&map, Step::MountUserNamespace)?;
+/// `more_ids` are further lines of the map.
+fn map_folders(folders: &[PathBuf], more_ids: &str) -> Result<Vec<Folder>, Fault> {
+    let map = format!("0 {ACTION_HOST_ID} 1\n{INPUT_OWNER_ID} {INPUT_OWNER_ID} 1{more_ids}");
+    let [namespace] = create_namespaces([USER], &map, Step::MountUserNamespace)?;
     let map = |folder: &PathBuf| {
         let flags = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
@@ -123,16 +146,23 @@ fn map_folders(folders: &[PathBuf]) -> Result<Vec<Folder>, Fault> {
     folders.iter().map(map).collect()
 }
 
-/// Creates a user namespace with `map` for uids and gids, using a short-lived child. Each line of `map` has an id
-/// inside, the id outside, and a count.
-fn user_namespace(map: &str, step: Step) -> Result<OwnedFd, Fault> {
+/// Creates namespaces, among them a user namespace with `map` for uids and gids, in a short-lived
+/// child. Each line of `map` has an id inside, the id outside, and a count.
+pub(super) fn create_namespaces<const COUNT: usize>(
+    kinds: [NamespaceKind; COUNT],
+    map: &str,
+    step: Step,
+) -> Result<[OwnedFd; COUNT], Fault> {
+    let flags = kinds.iter().fold(0, |flags, (flag, _)| flags | flag);
     let (ready_reader, ready_writer) = std::io::pipe().during(step)?;
     let (done_reader, done_writer) = std::io::pipe().during(step)?;
     match sys::fork(0)? {
         Forked::Child => {
             drop(done_writer);
             drop(ready_reader);
-            if sys::unshare(libc::CLONE_NEWUSER, step).is_ok() {
+            if sys::unshare(flags, step).is_ok() {
+                // Otherwise only the host's root can open its files in `/proc`.
+                let _ = rustix::process::set_dumpable_behavior(DumpableBehavior::Dumpable);
                 let _ = (&ready_writer).write(b"!");
                 let _ = (&done_reader).read(&mut [0]);
             }
@@ -141,7 +171,7 @@ fn user_namespace(map: &str, step: Step) -> Result<OwnedFd, Fault> {
         Forked::Parent(pid) => {
             drop(ready_writer);
             let namespace = match (&ready_reader).read(&mut [0]) {
-                Ok(1) => map_and_open_namespace(pid, map, step),
+                Ok(1) => map_and_open(pid, kinds, map, step),
                 _ => Err(Fault::new(step, std::io::ErrorKind::PermissionDenied.into())),
             };
             drop(done_writer);
@@ -152,11 +182,18 @@ fn user_namespace(map: &str, step: Step) -> Result<OwnedFd, Fault> {
     }
 }
 
-fn map_and_open_namespace(pid: Pid, map: &str, step: Step) -> Result<OwnedFd, Fault> {
+fn map_and_open<const COUNT: usize>(
+    pid: Pid,
+    kinds: [NamespaceKind; COUNT],
+    map: &str,
+    step: Step,
+) -> Result<[OwnedFd; COUNT], Fault> {
     let pid = pid.as_raw_nonzero().to_string();
     write_map(&pid, "uid_map", map)?;
     write_map(&pid, "gid_map", map)?;
-    fs::File::open(format!("/proc/{pid}/ns/user")).map(OwnedFd::from).during(step)
+    let open = |(_, name)| fs::File::open(format!("/proc/{pid}/ns/{name}")).map(OwnedFd::from);
+    let opened = kinds.into_iter().map(open).collect::<Result<Vec<_>, _>>().during(step)?;
+    opened.try_into().map_err(|_| Fault::new(step, std::io::ErrorKind::NotFound.into()))
 }
 
 /// Moves this process into a nested user namespace, in which its ids are those of `user`.

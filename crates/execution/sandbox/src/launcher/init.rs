@@ -18,13 +18,14 @@ use rustix::thread::CpuSet;
 
 use super::calls::Passed;
 use super::command::{Command, SandboxPolicy};
+use super::containers::InnerNamespaces;
 use super::control::Control;
 use super::groups::Group;
 use super::oom::SharedKillCounter;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::Template;
 use super::top_layer::MountedLayer;
-use super::{SharedState, bridge, linked_root, mounts};
+use super::{SharedState, bridge, linked_root, mounts, network};
 use crate::fault::{During, Fault, Step};
 use crate::message::{Ending, OomKill, Order, Pipes, Report};
 use crate::streams::{Stdio, Streams, Truncation};
@@ -45,6 +46,8 @@ pub(crate) struct Resources {
     pub(crate) cpus: Option<CpuSet>,
     /// A network namespace to reuse instead of creating one.
     pub(crate) network: Option<OwnedFd>,
+    /// Set if the command can run containers.
+    pub(crate) inner: Option<InnerNamespaces>,
     /// The `pid_max` of the action's pid namespace.
     pub(crate) pid_max: Option<u32>,
     pub(crate) passed: Passed,
@@ -106,11 +109,14 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
     shared.check_launcher()?;
     rustix::process::setsid().during(Step::Spawn)?;
     let split = |Pipes { stdin, stdout, control }| ((stdin, stdout), control);
-    let Resources { network, pid_max, mut passed, .. } = resources;
+    let Resources { network, inner, pid_max, mut passed, .. } = resources;
     let (pipes, socket) = passed.pipes.take().map(split).unzip();
-    let (streams, stdio) = open_streams(&order, shared.template.as_ref(), pipes)?;
+    let (mut streams, stdio) = open_streams(&order, shared.template.as_ref(), pipes)?;
+    streams.mask(&order.secrets);
     let Isolated { folder, filter, network, bridge, top_layer, has_sys } = match &shared.template {
-        Some(template) => isolate(&order, template, shared, network, pid_max, passed)?,
+        Some(template) => {
+            isolate(&order, template, shared, network, inner.as_ref(), pid_max, passed)?
+        }
         None => {
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
                 .during(Step::ChildSubreaper)?;
@@ -127,8 +133,9 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
         user: order.user,
         controllers: shared.controllers,
         group: resources.group,
-        group_view: (is_limited && has_sys).then(|| shared.group_view.clone()),
+        group_view: (is_limited && has_sys && inner.is_none()).then(|| shared.group_view.clone()),
         cpus: resources.cpus,
+        inner,
         filter,
     };
     let command =
@@ -176,8 +183,9 @@ fn isolate(
     template: &Template,
     shared: &SharedState,
     network: Option<OwnedFd>,
+    inner: Option<&InnerNamespaces>,
     pid_max: Option<u32>,
-    Passed { layer_socket, bridge_socket, .. }: Passed,
+    Passed { layer_socket, bridge_socket, port_socket, .. }: Passed,
 ) -> Result<Isolated, Fault> {
     if let Some(root) = &template.linked_root
         && linked_root::is_wanted(order)
@@ -186,10 +194,18 @@ fn isolate(
         root.enter()?;
     }
     sys::unshare(libc::CLONE_NEWNS | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS, Step::Namespaces)?;
-    let is_offline = order.network == Network::Loopback;
-    let network = is_offline.then(|| shared.networks.enter(network)).transpose()?;
-    let connect = |socket| bridge::Connection::enter(&shared.networks, socket);
+    let network = match order.network {
+        Network::Loopback if inner.is_some() => {
+            network::enter_new(inner).map(|_not_pooled| None)?
+        }
+        Network::Loopback => Some(shared.networks.enter(network)?),
+        Network::Bridge | Network::Host => None,
+    };
+    let connect = |socket| bridge::Connection::enter(inner, socket);
     let bridge = bridge_socket.map(connect).transpose()?;
+    if let Some((port, node)) = order.loopback_port.zip(port_socket) {
+        network::send_listener(port, &node)?;
+    }
     rustix::system::sethostname(HOST_NAME).during(Step::HostName)?;
     let top_layer = layer_socket.map(|socket| template.mount_top_layer(&socket)).transpose()?;
     let has_sys = mounts::add(order, template, shared.shared_memory_bytes, pid_max)?;
@@ -238,7 +254,7 @@ fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>,
         group.kill();
     }
     tree.kill();
-    streams.copy();
+    streams.finish();
     if waited == WaitOutcome::Stopped {
         return Ok(None);
     }

@@ -15,7 +15,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use super::extra_mounts::ExtraMounts;
 use super::mount_paths::{inside, set_attributes};
 use super::template::Template;
-use super::{bridge, devices, image, linked_root, pid_limit, top_layer};
+use super::{bridge, containers, devices, image, linked_root, pid_limit, top_layer};
 use crate::fault::{During, Fault, Step};
 use crate::message::Order;
 use crate::{ExecRoot, Limits, Network, Uncovered};
@@ -74,6 +74,9 @@ pub(crate) fn add(
             fs::create_dir_all(&order.mount_point).during(Step::MountPoint)?;
         }
         mount_exec_root(order, template, &inside(root, &order.mount_point))?;
+    }
+    if template.has_containers && has_sys {
+        containers::mount_sysfs(root)?;
     }
     mount_proc(root, template, pid_max)?;
     mount_shm_and_pts(root, shm_bytes(&order.limits, shared_memory_bytes))?;

@@ -8,7 +8,7 @@
 use std::fs;
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 
 use rustix::net::{
@@ -16,10 +16,11 @@ use rustix::net::{
     SocketType,
 };
 
+use super::containers::InnerNamespaces;
 use super::identity::ACTION_ID;
 use super::{groups, netlink};
 use crate::fault::{During, Fault, Step};
-use crate::sys;
+use crate::{descriptors, sys};
 
 /// The maximum number of idle network namespaces.
 const MAX_SPARE: usize = 256;
@@ -73,17 +74,7 @@ impl Networks {
             sys::enter(network.as_fd(), libc::CLONE_NEWNET, Step::NetworkNamespace)?;
             return Ok(network);
         }
-        sys::unshare(libc::CLONE_NEWNET, Step::NetworkNamespace)?;
-        let socket = rustix::net::socket_with(
-            AddressFamily::INET,
-            SocketType::DGRAM,
-            SocketFlags::CLOEXEC,
-            None,
-        )
-        .during(Step::Loopback)?;
-        sys::raise_loopback(socket.as_fd())?;
-        configure();
-        fs::File::open("/proc/self/ns/net").map(OwnedFd::from).during(Step::NetworkNamespace)
+        enter_new(None)
     }
 
     /// Returns this init's namespace to the launcher if it has no sockets left.
@@ -100,6 +91,32 @@ impl Networks {
         let _ =
             rustix::net::sendmsg(&self.to_launcher, &[IoSlice::new(b"n")], &mut ancillary, flags);
     }
+}
+
+/// Moves this init into the network of `inner`, or else into a new one, and sets up its loopback.
+pub(super) fn enter_new(inner: Option<&InnerNamespaces>) -> Result<OwnedFd, Fault> {
+    match inner {
+        Some(inner) => {
+            sys::enter(inner.network.as_fd(), libc::CLONE_NEWNET, Step::NetworkNamespace)?;
+        }
+        None => sys::unshare(libc::CLONE_NEWNET, Step::NetworkNamespace)?,
+    }
+    let socket = rustix::net::socket_with(
+        AddressFamily::INET,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )
+    .during(Step::Loopback)?;
+    sys::raise_loopback(socket.as_fd())?;
+    configure();
+    fs::File::open("/proc/self/ns/net").map(OwnedFd::from).during(Step::NetworkNamespace)
+}
+
+/// Listens on a loopback port of this init's network, and sends the socket to `node`.
+pub(super) fn send_listener(port: u16, node: &OwnedFd) -> Result<(), Fault> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).during(Step::LoopbackPort)?;
+    descriptors::send(node, b"!", &[listener.into()]).map(drop).during(Step::LoopbackPort)
 }
 
 /// Makes ordinary calls work in a new namespace as they do in a container. Best effort: the kernel may lack IPv6, and

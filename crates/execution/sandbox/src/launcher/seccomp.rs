@@ -11,7 +11,7 @@ use libc::{
     SECCOMP_RET_ALLOW, SECCOMP_RET_ERRNO, SECCOMP_RET_KILL_PROCESS, sock_filter,
 };
 
-use super::syscalls::{ABIS, Verdict};
+use super::syscalls::{ABIS, Profile, Verdict};
 
 /// The bit that marks x32 call numbers, an unused second entry to every system call.
 const X32: u32 = 0x4000_0000;
@@ -44,8 +44,8 @@ struct Segment {
 ///
 /// For every action the kernel compiles the program and evaluates it for all numbers, to cache those that are always
 /// allowed. The binary search keeps that short.
-pub(crate) fn filter(allows_namespaces: bool) -> Vec<sock_filter> {
-    let tables = ABIS.map(|abi| (abi.arch, segments(abi.restricted(allows_namespaces))));
+pub(super) fn filter(profile: Profile) -> Vec<sock_filter> {
+    let tables = ABIS.map(|abi| (abi.arch, segments(abi.restricted(profile))));
     // Each ABI takes a comparison, a load and its search. One instruction precedes them all, and one follows.
     let end = tables.iter().map(|(_, segments)| segments.len() + 1).sum::<usize>() + 2;
     let mut program = vec![load(ARCH)];
@@ -190,24 +190,24 @@ mod tests {
 
     #[test]
     fn every_call_gets_its_verdict() {
-        check_verdicts(false);
-        check_verdicts(true);
+        check_verdicts(Profile::Strict);
+        check_verdicts(Profile::NestedNamespaces);
+        check_verdicts(Profile::Containers);
     }
 
-    fn check_verdicts(allows_namespaces: bool) {
-        let program = filter(allows_namespaces);
+    fn check_verdicts(profile: Profile) {
+        let program = filter(profile);
         assert!(program.len() < 256, "{} instructions", program.len());
         let refused = SECCOMP_RET_ERRNO | libc::EPERM as u32;
         let unknown = SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
         for abi in ABIS {
             let plain = |call| run(&program, abi.arch, call, [0; 3]);
             for call in 0..2000 {
-                let expected =
-                    match abi.restricted(allows_namespaces).find(|(number, _)| *number == call) {
-                        Some((_, Verdict::Refuse)) => refused,
-                        Some((_, Verdict::Unknown)) => unknown,
-                        _ => SECCOMP_RET_ALLOW,
-                    };
+                let expected = match abi.restricted(profile).find(|(number, _)| *number == call) {
+                    Some((_, Verdict::Refuse)) => refused,
+                    Some((_, Verdict::Unknown)) => unknown,
+                    _ => SECCOMP_RET_ALLOW,
+                };
                 assert_eq!(plain(call), expected, "{call} of {abi:?}");
             }
             if cfg!(target_arch = "x86_64") {
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn filters_clone_ioctl_and_prlimit_by_argument() {
-        let program = filter(false);
+        let program = filter(Profile::Strict);
         let refused = SECCOMP_RET_ERRNO | libc::EPERM as u32;
         let with =
             |call: libc::c_long, arguments| run(&program, ABIS[0].arch, call as u32, arguments);

@@ -4,6 +4,8 @@
 
 use Verdict::{Flags, Limits, Refuse, Request, Unknown};
 
+use crate::message::Settings;
+
 /// How the filter treats a call. The value is the offset of the instructions that implement it, after the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -18,6 +20,24 @@ pub(super) enum Verdict {
     Request = 8,
     /// Refused if it sets a limit of the init, which could not report without CPU time or files.
     Limits = 13,
+}
+
+/// Which calls the filter restricts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Profile {
+    Strict,
+    NestedNamespaces,
+    Containers,
+}
+
+impl Profile {
+    pub(super) const fn of(settings: &Settings) -> Self {
+        match settings {
+            Settings { containers: true, .. } => Self::Containers,
+            Settings { nested_namespaces: true, .. } => Self::NestedNamespaces,
+            _ => Self::Strict,
+        }
+    }
 }
 
 /// A system call convention.
@@ -39,15 +59,19 @@ pub(super) const ABIS: [Abi; 2] =
 
 impl Abi {
     /// The numbers and verdicts of the restricted calls that this ABI has.
-    pub(super) fn restricted(
-        self,
-        allows_namespaces: bool,
-    ) -> impl Iterator<Item = (u32, Verdict)> {
-        let calls = RESTRICTED.iter().chain(if allows_namespaces { &[] } else { FOR_NAMESPACES });
-        let calls = calls.map(move |(_, verdict, numbers)| (numbers[self.column], *verdict));
+    pub(super) fn restricted(self, profile: Profile) -> impl Iterator<Item = (u32, Verdict)> {
+        let calls =
+            RESTRICTED.iter().chain(if profile == Profile::Strict { FOR_NAMESPACES } else { &[] });
+        let calls = calls.map(move |(name, verdict, numbers)| {
+            // runc does without a keyring only if the kernel seems to have none.
+            let seems_absent = profile == Profile::Containers && KEYRING_CALLS.contains(name);
+            (numbers[self.column], if seems_absent { Unknown } else { *verdict })
+        });
         calls.filter(|(number, _)| *number != NONE)
     }
 }
+
+const KEYRING_CALLS: [&str; 3] = ["keyctl", "add_key", "request_key"];
 
 /// The ABI has no such call.
 const NONE: u32 = u32::MAX;

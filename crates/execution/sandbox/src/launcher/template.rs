@@ -22,7 +22,7 @@ use super::linked_root::LinkedRoot;
 use super::mount_paths::{descriptor_path, inside, open_path, set_attributes};
 use super::mounts::is_temporary;
 use super::top_layer::{self, FuseDevice, MountedLayer};
-use super::{devices, hiding};
+use super::{containers, devices, hiding};
 use crate::fault::{During, Fault, Step};
 use crate::hidden::HiddenPaths;
 use crate::message::Settings;
@@ -70,6 +70,8 @@ pub(crate) struct Template {
     folders: Vec<PathBuf>,
     /// Whether [`devices::OPTIONAL`] is mounted.
     has_devices: bool,
+    /// Whether actions can run containers.
+    pub(super) has_containers: bool,
     /// Set if orders may have a top layer.
     fuse: Option<FuseDevice>,
     /// The host folders that actions in images see too.
@@ -94,7 +96,11 @@ impl Template {
     pub(crate) fn enter(settings: &Settings) -> Result<Self, Fault> {
         let fuse = settings.top_layers.then(FuseDevice::find);
         // Enters new user and mount namespaces as the user that actions run as.
-        let identity = identity::assume(&settings.folders, &devices::groups(&settings.devices))?;
+        let identity = identity::assume(
+            &settings.folders,
+            &devices::groups(&settings.devices),
+            settings.containers,
+        )?;
         rustix::mount::mount_change(
             "/",
             MountPropagationFlags::REC | MountPropagationFlags::PRIVATE,
@@ -116,6 +122,9 @@ impl Template {
         .during(Step::MountRoot)?;
         let base = Path::new(base);
         populate_root(base, &sources, &settings.hidden_paths, identity.is_host_root)?;
+        if settings.containers {
+            containers::mount_host_sysfs(base)?;
+        }
         if fuse.is_some() {
             make_folder(&inside(base, Path::new(top_layer::MOUNT_POINT)))?;
         }
@@ -136,6 +145,7 @@ impl Template {
         Ok(Template {
             folders: settings.folders.clone(),
             has_devices: !settings.devices.is_empty(),
+            has_containers: settings.containers,
             fuse,
             image_folders: settings.image_folders.clone(),
             linked_root: None,
@@ -171,11 +181,14 @@ impl Template {
         self.fuse.as_ref().ok_or_else(unsupported)?.mount(node)
     }
 
-    /// The mount points that no action may see: the node's folders, and the devices that only some actions get.
+    /// The mount points that no action may see: the node's folders, the host's `/sys`, and the
+    /// devices that only some actions get.
     pub(crate) fn private_mounts(&self) -> impl Iterator<Item = PathBuf> {
         let folders =
             (0..self.folders.len()).map(|index| Path::new(FOLDERS).join(index.to_string()));
-        folders.chain(self.has_devices.then(|| devices::OPTIONAL.into()))
+        folders
+            .chain(self.has_devices.then(|| devices::OPTIONAL.into()))
+            .chain(self.has_containers.then(|| containers::HOST_SYSFS.into()))
     }
 }
 

@@ -48,6 +48,7 @@ prop_compose! {
             stderr: paths[6].clone(),
             has_pipes: !network,
             has_top_layer: network,
+loopback_port: None, secrets: Vec::new(),
             trial: None,
             network: if network { crate::Network::Bridge } else { crate::Network::Loopback },
             caches: vec![crate::CacheMount { folder: paths[1].clone(), point: paths[2].clone() }],

@@ -8,6 +8,7 @@
 )]
 
 mod bridge;
+mod containers;
 mod control;
 mod devices;
 mod ending;

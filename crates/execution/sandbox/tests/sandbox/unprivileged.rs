@@ -17,7 +17,7 @@ fn all_tests_pass_as_a_user_without_privileges() {
             .args(["--reuid=65534", "--regid=65534", "--clear-groups", "--inh-caps=-all"])
             .arg(std::env::current_exe().unwrap())
             // Starting a launcher forks, and the child briefly holds the files that other tests are writing.
-            .args(["--test-threads=1", "--skip", "unprivileged::"])
+            .args(["--test-threads=1", "--skip", "unprivileged::", "--skip", "containers::"])
             .env("TMPDIR", folder.path()),
     );
 }

@@ -57,7 +57,7 @@ impl Core {
             self.add_submitter(now, seq, id, &submission);
             return Ok(id);
         }
-        if submission.mergeable {
+        if submission.may_merge() {
             // The worker that last had the action may already have delivered its result under the
             // id of a merged submission.
             let ended = held_by
@@ -163,8 +163,9 @@ impl Core {
         let flow = self.entered_pool(pool_id, flow);
         let blobs = submission.blobs.for_queue_length(unfinished);
         let submission = Submission { blobs, ..submission };
+        let may_merge = submission.may_merge();
         let operation = new_operation(now, id, watched, submission, pool_id, flow, estimate);
-        if operation.mergeable {
+        if may_merge {
             self.mergeable.entry(Arc::clone(&operation.key)).or_insert(seq);
         }
         self.operations.insert(seq, Box::new(operation));
@@ -271,6 +272,7 @@ fn new_operation(
         inputs: bounded_inputs(submission.inputs),
         blobs: submission.blobs,
         registry_login: submission.registry_login,
+        secrets: submission.secrets,
         activity: None,
         pool,
         queued_at: now.since_start,

@@ -95,8 +95,7 @@ impl KnownGood {
         })?;
         let mut task = task.clone();
         task.submission.timeout = 3 * run + TIMEOUT_MARGIN;
-        task.submission.key.restrictions =
-            Restrictions { scope: Some(SCOPE.into()), shares: false, no_network: true };
+        task.submission.key.restrictions = Restrictions::of_check(SCOPE);
         Some(task)
     }
 }

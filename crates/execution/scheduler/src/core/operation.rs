@@ -21,8 +21,8 @@ use super::{
 };
 use crate::{
     ActionKey, AttemptId, Description, DiscardedRun, Estimate, InlineBlobs, InputPart, Kind, Lease,
-    OperationId, OperationState, Progress, QueuePosition, RegistryLogin, Run, Stage, Submission,
-    Task, history::Action,
+    OperationId, OperationState, Progress, QueuePosition, RegistryLogin, Run, Secrets, Stage,
+    Submission, Task, history::Action,
 };
 
 /// A shorter path has the lowest rank. Above it each doubling has two ranks, so that similar actions keep their order.
@@ -42,6 +42,7 @@ pub(super) struct Operation {
     pub(super) inputs: Arc<[InputPart]>,
     pub(super) blobs: InlineBlobs,
     pub(super) registry_login: Option<Arc<RegistryLogin>>,
+    pub(super) secrets: Secrets,
     /// The latest activity, and the lease under which it was reported.
     pub(super) activity: Option<Box<(Lease, Arc<str>)>>,
     pub(super) pool: PoolId,
@@ -205,6 +206,7 @@ impl Operation {
                 inputs: Arc::clone(&self.inputs),
                 blobs: self.blobs.clone(),
                 registry_login: self.registry_login.clone(),
+                secrets: self.secrets.clone(),
                 accepts_cached: self.accepts_cached,
                 is_retry: self.is_retry,
                 avoids: self.avoids.to_vec(),

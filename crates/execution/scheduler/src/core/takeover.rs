@@ -124,7 +124,7 @@ impl Core {
         // The id comes from a worker, so no client watches it yet.
         let is_watched = false;
         let mut submission = task.submission;
-        if submission.mergeable
+        if submission.may_merge()
             && let Some(&seq) = self.mergeable.get(&submission.key)
         {
             self.add_id(seq, Some(id), is_watched);

@@ -23,7 +23,8 @@ use super::{
     timers::TimerOwner,
 };
 use crate::{
-    AttemptId, End, Failure, InlineBlobs, Lease, OperationId, Progress, Stage, Task, ToWorker,
+    AttemptId, End, Failure, InlineBlobs, Lease, OperationId, Progress, Secrets, Stage, Task,
+    ToWorker,
 };
 
 impl Core {
@@ -170,6 +171,7 @@ impl Core {
         operation.phase = Phase::Ended { at: now.since_start, bytes };
         operation.failed_attempts = Vec::new();
         operation.blobs = InlineBlobs::default();
+        operation.secrets = Secrets::default();
         let pool = operation.pool;
         let flow = Arc::clone(&operation.flow);
         self.finished.insert((now.since_start, seq));

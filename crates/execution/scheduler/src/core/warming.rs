@@ -6,7 +6,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use super::{Core, Effect, WorkerId, pool::can_run};
-use crate::{InputPart, MAX_WARM_TASKS, Task, ToWorker, WorkerOffer};
+use crate::{InputPart, MAX_WARM_TASKS, Secrets, Task, ToWorker, WorkerOffer};
 
 /// Smaller parts are fetched as quickly as an action starts.
 const MIN_PART_BYTES: u64 = 1 << 20;
@@ -42,8 +42,9 @@ impl HotParts {
             // A later task's other inputs are less likely to have expired.
             if part.uses > 1 && part.uses.is_power_of_two() {
                 let mut task = task();
-                // A client's login lasts only as long as its operation.
+                // A client's login and secrets last only as long as its operation.
                 task.submission.registry_login = None;
+                task.submission.secrets = Secrets::default();
                 part.task = Some(Box::new(task));
             }
         }

@@ -124,6 +124,8 @@ fn check_sandbox(
         decline("its inputs are the root file system")
     } else if prepared.loaded.options.uses_equipment() {
         decline("it asks for a device or a counted resource")
+    } else if prepared.loaded.options.uses_docker_or_secrets() {
+        decline("it asks for Docker or a secret")
     } else if prepared.image.as_ref().is_some_and(|image| !image.entrypoint.is_empty()) {
         decline("it runs below its image's entry point")
     } else if prepared.loaded.task.attempt > 1 {

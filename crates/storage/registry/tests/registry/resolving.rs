@@ -35,8 +35,10 @@ async fn concurrent_pulls_get_each_part_once() {
         layers: vec![digest(b"lower"), digest(b"upper"), digest(b"lower")],
         environment: vec![("PATH".into(), "/opt".into())],
         entrypoint: Some(Vec::new()),
+        documents: images[0].documents.clone(),
         unconfirmed: None,
     };
+    assert_eq!((expected.documents.len(), digest(&expected.documents[0])), (2, manifest));
     assert!(images.iter().all(|image| **image == expected), "{images:?}");
     assert_eq!((server.count("/manifests/"), server.count("/blobs/")), (1, 3));
     rig.assert_has(b"lower").await;

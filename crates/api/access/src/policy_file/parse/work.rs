@@ -19,6 +19,9 @@ pub(super) fn rule(
     instances: &Arc<[String]>,
 ) -> Result<Option<WorkRule>, Located> {
     if !rights.allow(Rights::WORK) {
+        if let Some(key) = &raw.secrets {
+            return Err(at(key, "this key needs the right work; every client may send secrets"));
+        }
         return match raw.scopes.as_ref().or(raw.pools.as_ref()) {
             Some(key) => Err(at(key, "this key needs the right work; that for clients is scope")),
             None => Ok(None),
@@ -44,6 +47,7 @@ pub(super) fn rule(
         scopes: scopes.unwrap_or_else(|| vec!["*".to_owned()]),
         pools: raw.pools.as_ref().map(|key| list(key, false)).transpose()?,
         shares: raw.share.as_ref().is_some_and(|share| *share.get_ref()),
+        gets_secrets: raw.secrets.as_ref().is_some_and(|secrets| *secrets.get_ref()),
     }))
 }
 

@@ -99,6 +99,7 @@ impl WorkRule {
         exceeds(&self.instances, &other.instances)
             || exceeds(&self.scopes, &other.scopes)
             || other.pools.as_deref().is_some_and(has_more_pools)
+            || self.gets_secrets && !other.gets_secrets
             || self.shares && !other.shares
     }
 }

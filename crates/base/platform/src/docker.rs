@@ -1,0 +1,26 @@
+//! The properties by which BUILD files for BuildBuddy and EngFlow ask for Docker.
+
+use crate::table::{FALSE, Rule, Setting, is_one_of, rule};
+
+/// A worker with `--sandbox_containers` offers this pair.
+pub const CONTAINERS: (&str, &str) = ("sandbox-containers", "true");
+
+pub(crate) const ISOLATION_TYPE: &str = "workload-isolation-type";
+pub(crate) const PRIVILEGED: &str = "dockerPrivileged";
+pub(crate) const RUNTIME: &str = "dockerRuntime";
+
+/// Whether the property asks for a Docker daemon.
+pub(crate) fn asks_for_daemon((name, value): (&str, &str)) -> bool {
+    match rule(name) {
+        Some(Rule::Obey(Setting::Docker | Setting::DockerTcp)) => {
+            !value.trim().is_empty() && !is_one_of(value, FALSE)
+        }
+        _ => name.eq_ignore_ascii_case(RUNTIME) && is_one_of(value, &["sysbox-runc"]),
+    }
+}
+
+/// Whether [`CONTAINERS`] satisfies the property. BuildBuddy has Docker only in virtual machines,
+/// so BUILD files ask for both.
+pub(crate) fn is_satisfied_by_containers(required @ (name, _): (&str, &str)) -> bool {
+    asks_for_daemon(required) || name.eq_ignore_ascii_case(ISOLATION_TYPE)
+}

@@ -1,0 +1,26 @@
+//! The property by which an action names its secrets. Their values come in a header.
+
+use std::collections::BTreeSet;
+
+use crate::table::{FALSE, is_one_of};
+
+/// An action with secrets requires this pair. Workers of 0.2.0 do not offer it, and a node removes
+/// it from the offer of an external worker whose rule does not allow secrets.
+pub const TAKES_SECRETS: (&str, &str) = ("bbb-masking", "on");
+
+/// Whether `name` can be the environment variable of a secret.
+pub fn is_secret_name(name: &str) -> bool {
+    name.starts_with(|first: char| !first.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
+/// Parses the value of `env-secrets`. The error describes a valid value.
+pub(crate) fn parse_names(list: &str) -> Result<BTreeSet<String>, &'static str> {
+    if is_one_of(list, FALSE) {
+        return Ok(BTreeSet::new());
+    }
+    let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
+    let names: Option<_> =
+        names.map(|name| is_secret_name(name).then(|| name.to_owned())).collect();
+    names.ok_or("names of environment variables, separated by commas and without values")
+}

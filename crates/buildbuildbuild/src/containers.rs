@@ -1,0 +1,19 @@
+//! Starts the second sandbox of a worker with `--sandbox_containers`, for the worker and `doctor`.
+
+use bbb_sandbox::{Config, Launched, Sandbox as _};
+use bbb_sync::with_causes;
+
+/// What to do if that sandbox does not start.
+pub(crate) const REMEDY: &str = "Run the worker as root on the machine itself, not in a pod, with \
+    Linux 5.19 or later and --cache_dir on ext4, XFS or Btrfs. The systemd service needs the \
+    drop-in containers.conf.";
+
+/// Starts a sandbox like `strict` whose commands can run containers. The error says why not.
+pub(crate) async fn start_sandbox(strict: Config) -> Result<Launched, String> {
+    let config = Config { containers: true, top_layers: false, ..strict };
+    let sandbox = bbb_sandbox::start(config).await.map_err(|error| with_causes(&error))?;
+    match &sandbox.probe().overlay_refused {
+        Some(why) => Err(format!("containers require overlays: {why}")),
+        None => Ok(sandbox),
+    }
+}

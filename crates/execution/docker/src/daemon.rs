@@ -1,0 +1,77 @@
+//! Changes a request to the sandbox so that `dockerd` starts before its command.
+//!
+//! A script does that, inside the finished sandbox. The daemon is the client's code, so it must not
+//! run while the sandbox still sets up a process.
+
+use std::{
+    fs::Permissions, io, net::TcpListener, os::unix::fs::PermissionsExt as _, path::PathBuf,
+    sync::Arc,
+};
+
+use async_trait::async_trait;
+use bbb_sandbox_api::{
+    CacheMount, Error, Exit, LoopbackPort, Network, Probe, Request, Sandbox, Spawned,
+};
+use tokio::{fs, sync::mpsc};
+
+const START_SCRIPT: &str = include_str!("start.sh");
+
+/// Above the ephemeral ports, and unlikely to be published by a test.
+const PROXY_PORT: u16 = 64999;
+
+/// BuildBuddy's `enable-dockerd-tcp` opens this port. Nothing outside the action can reach it.
+const TCP_FLAGS: &str = "--host=unix:///var/run/docker.sock --host=tcp://0.0.0.0:2375 --tls=false";
+
+/// The sandbox of one action with Docker.
+pub(crate) struct DaemonSandbox {
+    pub(crate) inner: Arc<dyn Sandbox>,
+    /// Becomes `/var/lib/docker`. In the image's overlay, Docker would have to copy every layer.
+    pub(crate) data_root: PathBuf,
+    pub(crate) listens_on_tcp: bool,
+    /// The CA certificate that the daemon is to trust, in PEM.
+    pub(crate) proxy_certificate: String,
+    pub(crate) proxy_listener: mpsc::Sender<TcpListener>,
+}
+
+impl DaemonSandbox {
+    async fn prepare_folders(&self, request: &Request) -> io::Result<()> {
+        // The action has several users.
+        fs::set_permissions(&request.temporary, Permissions::from_mode(0o1777)).await?;
+        fs::create_dir(&self.data_root).await?;
+        fs::write(self.data_root.join("proxy-ca.pem"), &self.proxy_certificate).await
+    }
+}
+
+#[async_trait]
+impl Sandbox for DaemonSandbox {
+    async fn run(&self, mut request: Request) -> Result<Exit, Error> {
+        let prepared = self.prepare_folders(&request).await;
+        prepared
+            .map_err(|source| Error::Setup { what: "create Docker's folder".into(), source })?;
+        let proxy = format!("http://127.0.0.1:{PROXY_PORT}");
+        let flags = if self.listens_on_tcp { TCP_FLAGS } else { "" };
+        let prefix = ["/bin/sh", "-c", START_SCRIPT, "buildbuildbuild", &proxy, flags];
+        request.arguments.splice(..0, prefix.map(Into::into));
+        request
+            .caches
+            .push(CacheMount { folder: self.data_root.clone(), point: "/var/lib/docker".into() });
+        request.loopback_port =
+            Some(LoopbackPort { number: PROXY_PORT, listener: self.proxy_listener.clone() });
+        if request.network == Network::Host {
+            request.network = Network::Bridge;
+        }
+        self.inner.run(request).await
+    }
+
+    async fn spawn(&self, _: Request) -> Result<Spawned, Error> {
+        Err(Error::Invalid("a persistent worker cannot have Docker".into()))
+    }
+
+    async fn bridge_refusal(&self) -> Option<String> {
+        self.inner.bridge_refusal().await
+    }
+
+    fn probe(&self) -> &Probe {
+        self.inner.probe()
+    }
+}

@@ -1,0 +1,126 @@
+//! The wrappers around a worker's stager and runner. Actions without Docker pass through them.
+
+use std::{io, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_images::SourceOf;
+use bbb_sandbox_api::Sandbox;
+use bbb_worker::{Error, LoadedAction, Prepared, Ran, Report, Runner, Stager};
+use tokio::sync::mpsc;
+
+use crate::{authority::Authority, daemon::DaemonSandbox, proxy, pulls::Pulls};
+
+const ROOT: &str = "0:0";
+
+/// What a worker needs to run actions with Docker.
+pub struct Docker {
+    sandbox: Arc<dyn Sandbox>,
+    source_of: Arc<SourceOf>,
+    authority: Authority,
+    has_default_network: bool,
+}
+
+impl Docker {
+    /// The commands of `sandbox` must be able to run containers. `has_default_network` says whether
+    /// the worker's actions get the network without asking.
+    ///
+    /// # Errors
+    /// If no key can be generated.
+    pub fn new(
+        sandbox: Arc<dyn Sandbox>,
+        source_of: Arc<SourceOf>,
+        has_default_network: bool,
+    ) -> io::Result<Self> {
+        let authority = Authority::generate().map_err(io::Error::other)?;
+        Ok(Self { sandbox, source_of, authority, has_default_network })
+    }
+
+    async fn admit(&self, loaded: &LoadedAction) -> Result<(), Error> {
+        if !loaded.task.submission.key.restrictions.may_run_containers {
+            let why = "the action asks for Docker, which needs the right containers in the \
+                       client's rule of the policy, and a release after 0.2.0 on all nodes";
+            return Err(Error::Denied(why.into()));
+        }
+        if loaded.gets_network(self.has_default_network)
+            && let Some(why) = self.sandbox.bridge_refusal().await
+        {
+            return Err(Error::Unsuitable(format!(
+                "an action with Docker reaches the network only through a bridge: {why}"
+            )));
+        }
+        Ok(())
+    }
+
+    async fn run(&self, runner: &impl Runner, mut prepared: Prepared) -> Result<Ran, Error> {
+        let loaded = Arc::clone(&prepared.loaded);
+        let (proxy_listener, listeners) = mpsc::channel(1);
+        prepared.sandbox = Some(Arc::new(DaemonSandbox {
+            inner: Arc::clone(&self.sandbox),
+            data_root: prepared.folder().join("docker"),
+            listens_on_tcp: loaded.options.uses_docker_tcp,
+            proxy_certificate: self.authority.certificate_pem(),
+            proxy_listener,
+        }));
+        let pulls = Arc::new(Pulls::new((self.source_of)(&loaded.task), loaded));
+        // A test can pass without an image, so a fault of ours must end the run.
+        let mut ran = tokio::select! {
+            biased;
+            fault = pulls.storage_fault() => return Err(Error::fault("get an image for Docker", fault)),
+            Err(error) = proxy::serve(listeners, &self.authority, &pulls) => {
+                return Err(Error::fault("serve images to Docker", error));
+            }
+            ran = runner.run(prepared) => ran?,
+        };
+        ran.add_notes(pulls.notes());
+        Ok(ran)
+    }
+}
+
+/// A [`Stager`] or [`Runner`] that adds Docker to the actions that ask for it.
+pub struct WithDocker<T> {
+    inner: T,
+    docker: Option<Arc<Docker>>,
+}
+
+impl<T> WithDocker<T> {
+    /// Without `docker`, such actions are left to other workers.
+    pub const fn new(inner: T, docker: Option<Arc<Docker>>) -> Self {
+        Self { inner, docker }
+    }
+
+    fn docker_for(&self, loaded: &LoadedAction) -> Result<Option<&Docker>, Error> {
+        let lacking = || Error::Unsuitable("the worker has no --sandbox_containers".into());
+        loaded.options.uses_docker.then(|| self.docker.as_deref().ok_or_else(lacking)).transpose()
+    }
+}
+
+#[async_trait]
+impl<S: Stager> Stager for WithDocker<S> {
+    async fn stage(&self, mut loaded: LoadedAction, report: &Report) -> Result<Prepared, Error> {
+        let Some(docker) = self.docker_for(&loaded)? else {
+            return self.inner.stage(loaded, report).await;
+        };
+        docker.admit(&loaded).await?;
+        let requested_user = loaded.options.user.replace(ROOT.into());
+        let mut prepared = self.inner.stage(loaded, report).await?;
+        if !prepared.has_image() {
+            let why = "an action with Docker needs a container-image that has dockerd";
+            return Err(Error::Unsuitable(why.into()));
+        }
+        if requested_user.is_some_and(|user| !user.split(':').all(|id| matches!(id, "0" | "root")))
+        {
+            prepared.notes.push("ignored dockerUser: an action with Docker runs as root".into());
+        }
+        Ok(prepared)
+    }
+}
+
+#[async_trait]
+impl<R: Runner> Runner for WithDocker<R> {
+    async fn run(&self, prepared: Prepared) -> Result<Ran, Error> {
+        match self.docker_for(&prepared.loaded)? {
+            Some(docker) => Box::pin(docker.run(&self.inner, prepared)).await,
+            None => self.inner.run(prepared).await,
+        }
+    }
+}

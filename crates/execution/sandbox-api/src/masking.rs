@@ -1,0 +1,167 @@
+//! Replaces secrets in a stream, however its writes divide them.
+//!
+//! Only bytes that may begin a secret are held back, so live logs stay current.
+
+use std::{collections::VecDeque, ops::Range};
+
+const MASK: &[u8] = b"***";
+
+/// Programs indent or prefix the lines of a key, so each line is masked by itself too. A shorter
+/// line, such as a brace of JSON, is common in other text.
+const MIN_LINE_BYTES: usize = 8;
+
+/// Masks one stream. Positions count from the start of that stream.
+pub(crate) struct Masker {
+    patterns: Vec<Pattern>,
+    /// The bytes from the position `released` on.
+    held: VecDeque<u8>,
+    released: usize,
+    /// The occurrences that are not masked yet, in order. Overlapping ones are joined.
+    found: VecDeque<Range<usize>>,
+}
+
+impl Masker {
+    /// `None` if there is nothing to mask.
+    pub(crate) fn new(secrets: &[String]) -> Option<Self> {
+        // A shell drops the white space around a value.
+        let values = secrets.iter().map(|secret| secret.trim()).filter(|value| !value.is_empty());
+        let lines = values.clone().filter(|value| value.contains('\n')).flat_map(str::lines);
+        let lines = lines.map(str::trim).filter(|line| line.len() >= MIN_LINE_BYTES);
+        let patterns: Vec<_> = values.chain(lines).map(Pattern::new).collect();
+        (!patterns.is_empty()).then(|| Self {
+            patterns,
+            held: VecDeque::new(),
+            released: 0,
+            found: VecDeque::new(),
+        })
+    }
+
+    /// Takes the next bytes of the stream, and returns those that can be shown now.
+    pub(crate) fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
+        for &byte in chunk {
+            self.held.push_back(byte);
+            if let Some(length) = self.patterns.iter_mut().filter_map(|it| it.advance(byte)).max() {
+                self.add_occurrence(self.end() - length..self.end());
+            }
+        }
+        let undecided = self.patterns.iter().map(|pattern| pattern.matched).max().unwrap_or(0);
+        self.release(self.end() - undecided)
+    }
+
+    /// Returns what is left at the end of the stream.
+    pub(crate) fn finish(mut self) -> Vec<u8> {
+        self.release(self.end())
+    }
+
+    fn end(&self) -> usize {
+        self.released + self.held.len()
+    }
+
+    fn add_occurrence(&mut self, mut new: Range<usize>) {
+        while let Some(overlapped) = self.found.back().filter(|last| last.end > new.start) {
+            new.start = new.start.min(overlapped.start);
+            self.found.pop_back();
+        }
+        self.found.push_back(new);
+    }
+
+    /// Returns the masked bytes before `until`, where no later occurrence can begin.
+    fn release(&mut self, until: usize) -> Vec<u8> {
+        let mut shown = Vec::new();
+        while let Some(secret) = self.found.front().filter(|first| first.start < until).cloned() {
+            self.found.pop_front();
+            // Otherwise it overlaps an occurrence whose mask is shown already.
+            if secret.start >= self.released {
+                shown.extend(self.take_before(secret.start));
+                shown.extend(MASK);
+            }
+            drop(self.take_before(secret.end));
+        }
+        shown.extend(self.take_before(until));
+        shown
+    }
+
+    fn take_before(&mut self, position: usize) -> impl Iterator<Item = u8> {
+        let count = position.saturating_sub(self.released);
+        self.released += count;
+        self.held.drain(..count)
+    }
+}
+
+/// A Knuth-Morris-Pratt search. Unlike a library's, it tells how long an unfinished match is.
+struct Pattern {
+    bytes: Vec<u8>,
+    /// For each length of a match, the length of its longest proper suffix that matches too.
+    fallback: Vec<usize>,
+    /// How many of the latest bytes match the start of `bytes`; never all of it.
+    matched: usize,
+}
+
+impl Pattern {
+    fn new(text: &str) -> Self {
+        let mut pattern = Self { bytes: text.into(), fallback: vec![0, 0], matched: 0 };
+        for byte in text.bytes().skip(1) {
+            pattern.advance(byte);
+            pattern.fallback.push(pattern.matched);
+        }
+        Self { matched: 0, ..pattern }
+    }
+
+    /// Returns the pattern's length if `byte` completes it.
+    fn advance(&mut self, byte: u8) -> Option<usize> {
+        while self.matched > 0 && self.bytes[self.matched] != byte {
+            self.matched = self.fallback[self.matched];
+        }
+        self.matched += usize::from(self.bytes[self.matched] == byte);
+        if self.matched < self.bytes.len() {
+            return None;
+        }
+        self.matched = self.fallback[self.matched];
+        Some(self.bytes.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_a_possible_secret_is_held_back() {
+        let mut masker = Masker::new(&["token\n".into()]).unwrap();
+        assert_eq!(masker.push(b"a tok"), b"a ");
+        assert_eq!(masker.push(b"en"), b"***");
+        assert_eq!(masker.push(b", top, to"), b", top, ");
+        assert_eq!(masker.finish(), b"to");
+    }
+
+    #[test]
+    fn long_lines_of_a_secret_are_masked_alone() {
+        let mut masker = Masker::new(&["{\r\n  first line\r\n}".into()]).unwrap();
+        assert_eq!(masker.push(b"> {\n> first line\n> }\n"), b"> {\n> ***\n> }\n");
+    }
+
+    proptest! {
+        #[test]
+        fn chunks_are_masked_like_the_whole_text(
+            secrets in prop::collection::vec("[ab]{1,6}", 1..4),
+            chunks in prop::collection::vec("[abab.]{0,7}", 0..12),
+        ) {
+            let text = chunks.concat();
+            let (mut expected, mut hidden_until) = (String::new(), 0);
+            for at in 0..text.len() {
+                let here = secrets.iter().filter(|secret| text[at..].starts_with(*secret));
+                let length = here.map(String::len).max().unwrap_or(0);
+                if at >= hidden_until {
+                    expected += if length > 0 { "***" } else { &text[at..=at] };
+                }
+                hidden_until = hidden_until.max(at + length);
+            }
+            let mut masker = Masker::new(&secrets).unwrap();
+            let mut shown: Vec<_> = chunks.iter().flat_map(|it| masker.push(it.as_bytes())).collect();
+            shown.extend(masker.finish());
+            prop_assert_eq!(String::from_utf8(shown).unwrap(), expected);
+        }
+    }
+}
