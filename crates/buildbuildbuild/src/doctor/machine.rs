@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use bbb_sandbox::{Enforced, Launched, Mode, Probe, Sandbox as _};
+use bbb_sandbox::{Config, Enforced, Launched, Mode, Probe, Sandbox as _};
 use bbb_sync::with_causes;
 use rustix::process::{Resource, getrlimit};
 use tempfile::TempDir;
@@ -113,6 +113,15 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
             report_limits(&mut check, sandbox.probe(), unit);
             report_network(&mut check, sandbox.probe(), settings.sandbox_network);
             report_bridge(&mut check, &sandbox).await;
+            if settings.actions.containers {
+                let lacks_units_cgroups = unit.is_some() && sandbox.probe().groups.is_none();
+                report_containers(
+                    &mut check,
+                    settings.sandbox_config(scratch.path()),
+                    lacks_units_cgroups,
+                )
+                .await;
+            }
             if let Some(flags) = settings.actions.layer_flags() {
                 match bbb_input_layer::trial(&sandbox).await {
                     Ok(()) => check.ok(format!("the FUSE layer of {flags} works")),
@@ -130,16 +139,6 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
             check.error(what, "The node does not start.", fix);
         }
     }
-    if settings.actions.containers {
-        match containers::start_sandbox(settings.sandbox_config(scratch.path())).await {
-            Ok(_) => check.ok("the namespaces, mounts and cgroups of --sandbox_containers work"),
-            Err(why) => check.error(
-                format!("{why} (--sandbox_containers)"),
-                "The node does not start.",
-                containers::REMEDY,
-            ),
-        }
-    }
     let kills_together = match unit {
         Some(unit) => (!unit.has("OOMPolicy", "continue"))
             .then(|| "the unit lacks OOMPolicy=continue".to_owned()),
@@ -153,6 +152,22 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
         );
     }
     let _ = bbb_sandbox::remove_tree(scratch.path());
+}
+
+async fn report_containers(check: &mut Check<'_>, strict: Config, lacks_units_cgroups: bool) {
+    match containers::start_sandbox(strict).await {
+        Ok(_) => check.ok("the namespaces, mounts and cgroups of --sandbox_containers work"),
+        Err(_) if lacks_units_cgroups => check.warning(
+            "--sandbox_containers was not tried, because doctor cannot create cgroups here",
+            "The service may not start.",
+            "Run doctor with sudo systemd-run --scope -p Delegate=yes.",
+        ),
+        Err(why) => check.error(
+            format!("{why} (--sandbox_containers)"),
+            "The node does not start.",
+            containers::REMEDY,
+        ),
+    }
 }
 
 fn report_network(check: &mut Check<'_>, probe: &Probe, is_on_by_default: bool) {

@@ -61,7 +61,8 @@ impl Bridge {
             && rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN);
         let child = Command::new("/bin/sh")
             .args(["-c", WITH_SOCKET, "sh"])
-            .arg(find_program()?)
+            .args(is_privileged.then(with_private_mounts).flatten().into_iter().flatten())
+            .arg(find_program(PROGRAM)?)
             .args(["--ready-fd=3", "--exit-fd=4", "--configure", "--mtu=65520", "--enable-ipv6"])
             .args(["--cidr", SUBNET, "--enable-seccomp", "--netns-type=path"])
             .arg(if is_privileged {
@@ -99,8 +100,14 @@ impl Bridge {
     }
 }
 
-fn find_program() -> io::Result<PathBuf> {
+/// A command prefix, if the machine has `unshare`. The sandbox of `slirp4netns` 1.2 fails where `/tmp`
+/// is a shared mount, as under systemd.
+fn with_private_mounts() -> Option<[PathBuf; 2]> {
+    Some([find_program("unshare").ok()?, "--mount".into()])
+}
+
+fn find_program(name: &str) -> io::Result<PathBuf> {
     let folders = env::var_os("PATH").unwrap_or_else(|| DEFAULT_SEARCH_PATH.into());
-    let found = env::split_paths(&folders).map(|it| it.join(PROGRAM)).find(|it| it.is_file());
-    found.ok_or_else(|| io::Error::other(format!("{PROGRAM} is not on the worker's PATH")))
+    let found = env::split_paths(&folders).map(|it| it.join(name)).find(|it| it.is_file());
+    found.ok_or_else(|| io::Error::other(format!("{name} is not on the worker's PATH")))
 }

@@ -20,7 +20,6 @@ use std::path::PathBuf;
 use rustix::mount::OpenTreeFlags;
 use rustix::process::{DumpableBehavior, Gid, Pid, Signal};
 
-use super::containers;
 use crate::User;
 use crate::fault::{During, Fault, Step};
 use crate::sys::{self, Forked};
@@ -87,11 +86,12 @@ pub(crate) fn assume(
     let (first, count) = (SUBORDINATE_IDS.start, SUBORDINATE_IDS.len());
     let more_ids =
         if runs_containers { format!("\n{first} {first} {count}") } else { String::new() };
-    let mapped = map_folders(folders, &more_ids);
+    let mapped = match map_folders(folders, &more_ids) {
+        // The root of a container must never be the host's.
+        Err(fault) if runs_containers => return Err(fault),
+        mapped => mapped,
+    };
     let is_host_root = mapped.is_err();
-    if is_host_root && runs_containers {
-        return Err(containers::unsupported("id-mapped mounts of the worker's folder"));
-    }
     let folders = mapped.unwrap_or_else(|fault| {
         notes.push(format!(
             "actions run as the host's root without capabilities, since the node could not {}",
