@@ -2,7 +2,7 @@ from .. import runner
 from . import action_cost, chain, changed_output, cold_worker, crashed_member, many_outputs, reuse, small_blobs
 
 runner.main(
-    "scripts/bench-bucket",
+    "scripts/bench bucket",
     {
         "chain": chain.measure,
         "action_cost": action_cost.measure,

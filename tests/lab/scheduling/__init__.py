@@ -1,1 +1,1 @@
-"""How well the scheduler orders and places actions. `scripts/bench-scheduling` runs these experiments."""
+"""How well the scheduler orders and places actions. `scripts/bench scheduling` runs these experiments."""

@@ -2,7 +2,7 @@ from .. import runner
 from . import auto_slots, external, flood, large_action, long_last, many_nodes, memory_hogs, new_worker, sick_worker, working_day, zones
 
 runner.main(
-    "scripts/bench-scheduling",
+    "scripts/bench scheduling",
     {
         "long_last": long_last.measure,
         "memory_hogs": memory_hogs.measure,
