@@ -1,6 +1,6 @@
-//! Who asks for a page, and the defences that browsers need: checks of host and origin, and cookie attributes.
+//! Authenticates the visitor of a web UI request, and implements the browser defences: the `Host` check against DNS rebinding, the `Origin` check against CSRF, and cookie attributes.
 //!
-//! `bbb-access` checks the credentials and holds the rules, for the pages as for the API; see `docs/how-to/secure.md`.
+//! `bbb-access` checks the credentials and holds the rules, for the web UI as for the API; see `docs/how-to/secure.md`.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -27,8 +27,9 @@ pub(crate) struct Visitor {
     pub(crate) rejection: Option<bbb_access::Error>,
 }
 
-/// How browsers reach the pages.
+/// How browsers reach the web UI.
 #[derive(Debug, Default)]
+// RENAME: BrowserAccess
 pub struct Access {
     /// Whether the port asks for client certificates.
     pub client_certificates: bool,
@@ -36,12 +37,12 @@ pub struct Access {
     pub tls: bool,
     /// Whether the port listens on a loopback address only.
     pub loopback: bool,
-    /// The scheme, host and port under which people reach the pages, without a trailing slash.
+    /// The scheme, host and port under which people reach the web UI, without a trailing slash.
     pub public_url: Option<String>,
 }
 
 impl Visitor {
-    /// The sender of these headers at `now`, in Unix seconds.
+    /// Authenticates a request at `now`, in Unix seconds. A rejected credential gives an anonymous visitor.
     pub(crate) async fn of(gate: &Gate, headers: &HeaderMap, client: &Client, now: u64) -> Self {
         let gate = gate.clone();
         match gate.authenticator().authenticate_visitor(headers, client, now).await {
@@ -53,7 +54,7 @@ impl Visitor {
     }
 
     /// The holder of a share link, if its `token` opens the build with the id `build`.
-    pub(crate) fn guest(gate: &Gate, token: &str, build: &str, now: u64) -> Option<Self> {
+    pub(crate) fn from_share_link(gate: &Gate, token: &str, build: &str, now: u64) -> Option<Self> {
         let caller = gate.authenticator().guest(token, build, now)?;
         Some(Self { gate: gate.clone(), caller, rejection: None })
     }
@@ -84,7 +85,7 @@ impl Visitor {
         Some(self.caller.identity().filter(|_| is_limited)?.instances_with(Rights::PAGES))
     }
 
-    /// The results that the clients of a scope have got.
+    /// The action cache as the clients of `scope` see it.
     pub(crate) fn results_of_scope(
         &self,
         instance: &InstanceName,
@@ -135,7 +136,7 @@ impl Access {
             || ["localhost", "127.0.0.1", "[::1]"].contains(&host.host())
     }
 
-    /// The start of absolute links for a reader who asked `host`.
+    /// The start of absolute links for a visitor who asked `host`.
     pub(crate) fn base_url(&self, host: &Authority) -> String {
         let scheme = if self.tls { "https" } else { "http" };
         self.public_url.clone().unwrap_or_else(|| format!("{scheme}://{host}"))

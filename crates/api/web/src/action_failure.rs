@@ -12,7 +12,7 @@ use crate::listings::first_non_empty;
 const DEADLINE_EXCEEDED: u64 = 4;
 const MAX_DETAILS_CHARS: usize = 600;
 
-/// What is known about the end of an action.
+/// The facts from which a failure message is composed.
 #[derive(Default)]
 pub(crate) struct ActionFailure<'a> {
     pub(crate) mnemonic: &'a str,
@@ -40,7 +40,7 @@ impl ActionFailure<'_> {
     }
 }
 
-/// Appends the lines of `details` that say something new.
+/// Appends `details` to `start`, without repeated lines.
 pub(crate) fn with_details(start: String, details: &str) -> String {
     let details = format::clip(details, MAX_DETAILS_CHARS);
     let mut lines: Vec<&str> = Vec::new();

@@ -6,7 +6,7 @@ use bbb_store::{Stores, Wanted};
 use futures::TryStreamExt;
 
 use crate::error::{Error, Result};
-use crate::visit::Visit;
+use crate::request::PageRequest;
 
 /// The `{function}/{hash}/{size}` of a route, and the parameter `instance`.
 pub(crate) struct AddressedBlob {
@@ -16,18 +16,18 @@ pub(crate) struct AddressedBlob {
 }
 
 impl AddressedBlob {
-    pub(crate) fn of(visit: &Visit) -> Result<Self> {
+    pub(crate) fn of(request: &PageRequest) -> Result<Self> {
         let refuse =
             |cause| Error::bad_request(format!("The address has no valid digest: {cause}."));
         let [function, hash, size] =
-            ["function", "hash", "size"].map(|name| visit.param(name).to_ascii_lowercase());
+            ["function", "hash", "size"].map(|name| request.param(name).to_ascii_lowercase());
         let function = Function::from_name(&function)
             .ok_or_else(|| refuse(format!("{function} is not a digest function such as sha256")))?;
         let size = size.parse().map_err(|_| refuse(format!("{size} is not a size in bytes")))?;
         let digest =
             Digest::parse(function, &hash, size).map_err(|error| refuse(error.to_string()))?;
-        let instance = visit.url.get("instance").unwrap_or_default();
-        Ok(Self { instance: instance.to_owned(), digest, stores: visit.stores(instance)? })
+        let instance = request.url.get("instance").unwrap_or_default();
+        Ok(Self { instance: instance.to_owned(), digest, stores: request.stores(instance)? })
     }
 
     /// At most `limit` bytes of a blob of the same instance.

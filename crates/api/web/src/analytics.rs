@@ -30,20 +30,20 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.asset(bbb_html::chart::CSS);
     routes.by_instance("/trends", build_times::page);
     routes.by_instance("/summary", summary::page);
-    routes.by_instance("/tests", |visit| test_history::page(visit, test_history::GRID));
-    routes.by_instance("/tests/slow", |visit| test_history::page(visit, test_history::SLOWEST));
-    routes.by_instance("/tests/timeouts", |visit| {
-        test_history::page(visit, test_history::NEAR_TIMEOUT)
+    routes.by_instance("/tests", |request| test_history::page(request, test_history::GRID));
+    routes.by_instance("/tests/slow", |request| test_history::page(request, test_history::SLOWEST));
+    routes.by_instance("/tests/timeouts", |request| {
+        test_history::page(request, test_history::NEAR_TIMEOUT)
     });
-    routes.by_instance("/tests/stable", |visit| {
-        test_history::page(visit, test_history::NEVER_FAILED)
+    routes.by_instance("/tests/stable", |request| {
+        test_history::page(request, test_history::NEVER_FAILED)
     });
     routes.by_instance("/tests/flaky", flaky::ranking);
     routes.by_instance("/tests/flaky/logs", flaky::logs);
-    routes.by_instance("/cache", |visit| cache::page(visit, cache::OVERVIEW));
-    routes.by_instance("/cache/targets", |visit| cache::page(visit, cache::TARGETS));
-    routes.by_instance("/cache/determinism", |visit| cache::page(visit, cache::DETERMINISM));
-    routes.by_instance("/cache/evictions", |visit| cache::page(visit, cache::EVICTIONS));
+    routes.by_instance("/cache", |request| cache::page(request, cache::OVERVIEW));
+    routes.by_instance("/cache/targets", |request| cache::page(request, cache::TARGETS));
+    routes.by_instance("/cache/determinism", |request| cache::page(request, cache::DETERMINISM));
+    routes.by_instance("/cache/evictions", |request| cache::page(request, cache::EVICTIONS));
     routes.by_instance("/cache/tools", tool_caches::page);
     routes.by_instance("/cost", cost::usage);
     routes.by_instance("/cost/savings", cost::savings);

@@ -12,10 +12,10 @@ use serde::Serialize;
 use crate::connect;
 use crate::error::{Error, Result};
 use crate::listings::{BuildListEntry, build_status, builds_table};
-use crate::memo::Version;
+use crate::memo::DataVersion;
+use crate::request::{PageRequest, PageResult};
 use crate::routes::Routes;
 use crate::target::full_label;
-use crate::visit::{Answer, Visit};
 
 const PAGE_ROWS: usize = 50;
 /// The values that the filters suggest are reused for up to this long.
@@ -78,31 +78,31 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
     })
 }
 
-async fn page(visit: Visit) -> Answer {
-    let index = visit.index();
-    let mut filter = filter(&visit.url)?;
+async fn page(request: PageRequest) -> PageResult {
+    let index = request.index();
+    let mut filter = filter(&request.url)?;
     if let Some(name) = filter.target.as_ref().filter(|target| !target.contains([':', '/'])) {
         // A bare name stands for a label if exactly one label ends in it.
         let mut labels = index.labels_matching(name).await?.named;
         filter.target = labels.pop_first().filter(|_| labels.is_empty()).or(filter.target);
     }
-    let found = index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS).await?;
-    let values = if visit.wants_json { Arc::default() } else { filter_values(&visit).await? };
+    let found = index.builds(&filter, request.url.get("cursor"), PAGE_ROWS).await?;
+    let values = if request.wants_json { Arc::default() } else { filter_values(&request).await? };
     let builds = found.builds.into_iter().map(Into::into).collect();
-    visit.answer(&BuildListView { builds, next: found.next }, |history| {
-        draw(&visit, history, &values)
+    request.respond(&BuildListView { builds, next: found.next }, |history| {
+        draw(&request, history, &values)
     })
 }
 
-async fn filter_values(visit: &Visit) -> Result<Arc<FilterValues>> {
-    let version = Version { number: visit.now / SUGGESTION_SECONDS, growing: false };
-    let read = async { Ok(visit.index().filter_values().await?) };
-    let key = format!("{:?}", visit.instances());
-    visit.site.build_memos.filter_values.get(&key, version, read).await
+async fn filter_values(request: &PageRequest) -> Result<Arc<FilterValues>> {
+    let version = DataVersion { number: request.now / SUGGESTION_SECONDS, growing: false };
+    let read = async { Ok(request.index().filter_values().await?) };
+    let key = format!("{:?}", request.instances());
+    request.site.build_memos.filter_values.get(&key, version, read).await
 }
 
-fn draw(visit: &Visit, history: &BuildListView, values: &FilterValues) -> Page {
-    let url = &visit.url;
+fn draw(request: &PageRequest, history: &BuildListView, values: &FilterValues) -> Page {
+    let url = &request.url;
     let is_unfiltered = !url.to_string().contains('?');
     let page = Page::new(Nav::Builds, "Builds").live(is_unfiltered);
     if history.builds.is_empty() && is_unfiltered {
@@ -110,7 +110,7 @@ fn draw(visit: &Visit, history: &BuildListView, values: &FilterValues) -> Page {
             "No builds yet",
             html! {
                 p { "Add these lines to your " code { ".bazelrc" } " and run a build." }
-                (command(&connect::bazelrc(visit)))
+                (command(&connect::bazelrc(request)))
             },
         ));
     }
@@ -135,11 +135,11 @@ fn draw(visit: &Visit, history: &BuildListView, values: &FilterValues) -> Page {
     ))
 }
 
-fn status(word: &str) -> Result<BuildStatus> {
-    let known = BuildStatus::ALL.iter().find(|status| status.as_str().eq_ignore_ascii_case(word));
+fn status(typed: &str) -> Result<BuildStatus> {
+    let known = BuildStatus::ALL.iter().find(|status| status.as_str().eq_ignore_ascii_case(typed));
     known.copied().ok_or_else(|| {
         let words: Vec<_> = BuildStatus::ALL.iter().map(|status| status.as_str()).collect();
-        Error::bad_request(format!("status={word} is not one of {}.", words.join(", ")))
+        Error::bad_request(format!("status={typed} is not one of {}.", words.join(", ")))
     })
 }
 

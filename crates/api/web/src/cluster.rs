@@ -1,12 +1,12 @@
 //! The routes of the pages about the cluster's present state: the front page, the queue and the nodes.
 
-mod conclusions;
 mod external_workers;
+mod headlines;
 mod nodes;
 mod notices;
 mod overview;
 mod queue;
-mod refusals;
+mod refused_actions;
 mod state;
 mod suspects;
 
@@ -15,8 +15,8 @@ use std::sync::Arc;
 use crate::routes::Routes;
 
 pub(crate) fn routes(routes: &mut Routes) {
-    let refusals = Arc::default();
-    let overview = move |visit| overview::page(visit, Arc::clone(&refusals));
+    let refused_actions = Arc::default();
+    let overview = move |request| overview::page(request, Arc::clone(&refused_actions));
     routes.get("/", overview.clone());
     routes.get("/index", overview);
     routes.get("/queue", queue::page);

@@ -90,7 +90,7 @@ fn values(changes: &[ValueChange]) -> Markup {
     }
 }
 
-/// Says what a reader cannot see in a line.
+/// A bracketed remark about an invisible difference, such as trailing whitespace.
 fn note(text: &str) -> Markup {
     html! { @if !text.is_empty() { "  " em { "[" (text) "]" } } }
 }

@@ -1,4 +1,4 @@
-//! The error that a page's handler returns: an HTTP status, why the page cannot be shown, and what the reader can do
+//! The error that a page's handler returns: an HTTP status, why the page cannot be shown, and what the visitor can do
 //! about it.
 
 use http::StatusCode;
@@ -35,7 +35,7 @@ impl Error {
         Self::new(StatusCode::BAD_REQUEST, "This request is not valid", detail)
     }
 
-    /// A fault of the bucket, the disk or the index, with its chain of causes.
+    /// A fault of the bucket, the disk or the row index, with its chain of causes.
     pub(crate) fn unavailable(error: impl std::error::Error) -> Self {
         let first: &dyn std::error::Error = &error;
         let chain = std::iter::successors(Some(first), |&error| error.source());

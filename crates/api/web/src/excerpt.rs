@@ -77,7 +77,7 @@ impl Excerpt {
         // A line or two before the error are not worth a gap.
         let first = if start <= within.start + 2 { within.start } else { start };
         let shown =
-            joined(parts.into_iter().chain(std::iter::once(first..start)), first..within.end);
+            merge_ranges(parts.into_iter().chain(std::iter::once(first..start)), first..within.end);
         let is_partial = shown.len() < within.len();
         Self { line, is_partial, ..Self::of_lines(screen, shown, Some(line)) }
     }
@@ -86,7 +86,7 @@ impl Excerpt {
     pub(crate) fn of_trace(screen: &Screen, lines: usize) -> Self {
         let end = screen.len();
         let parts = [0..lines, root_cause(screen, 0..end), end.saturating_sub(lines)..end];
-        Self::of_lines(screen, joined(parts, 0..end), None)
+        Self::of_lines(screen, merge_ranges(parts, 0..end), None)
     }
 
     /// The lines with these ascending indexes.
@@ -188,7 +188,7 @@ fn root_cause(screen: &Screen, lines: Range<usize>) -> Range<usize> {
 }
 
 /// The lines of `parts` that lie within `bounds`, and each single line between two of them.
-fn joined(parts: impl IntoIterator<Item = Range<usize>>, bounds: Range<usize>) -> Vec<usize> {
+fn merge_ranges(parts: impl IntoIterator<Item = Range<usize>>, bounds: Range<usize>) -> Vec<usize> {
     let lines: BTreeSet<_> = parts.into_iter().flatten().filter(|at| bounds.contains(at)).collect();
     let between = lines.iter().filter(|&at| lines.contains(&(at + 2))).map(|at| at + 1);
     lines.union(&between.collect()).copied().collect()

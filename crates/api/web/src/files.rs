@@ -3,7 +3,7 @@
 mod blob;
 mod tree;
 
-pub(crate) use tree::Listing;
+pub(crate) use tree::DirectoryListing;
 
 use crate::routes::Routes;
 

@@ -1,10 +1,6 @@
-//! The pages and their JSON.
+//! The web UI: server-rendered pages about builds, actions and the cluster, and their JSON forms.
 //!
-//! A handler takes a `Visit`, gathers a view that can be serialized, and passes it to
-//! `Visit::answer` with the function that draws it. So HTML and JSON always have the same content.
-//!
-//! A *row* is a fact that the cluster recorded about a build, test, action or node. Pages read rows from the *index*,
-//! this node's SQLite copy of them.
+//! `router` checks access and calls a handler with a `PageRequest`. The handler gathers a serializable view model, mostly from the row index, and passes it to `PageRequest::respond` with a function that draws it. So HTML and JSON have the same content, and the serialized field names are a released API.
 
 mod access;
 mod action;
@@ -14,17 +10,18 @@ mod analytics;
 mod build;
 mod build_list;
 mod cluster;
-mod conclusion;
 mod connect;
 mod diff;
 mod error;
 mod excerpt;
 mod files;
+mod headline;
 mod listings;
 mod live;
 mod markdown;
 mod memo;
 mod raw;
+mod request;
 mod router;
 mod routes;
 mod s3_server;
@@ -37,7 +34,6 @@ mod target;
 mod test_case;
 mod tokens;
 mod urls;
-mod visit;
 
 pub use access::Access;
 pub use memo::BuildMemos;

@@ -9,13 +9,13 @@ mod statuses;
 
 use maud::{Markup, html};
 
-pub(crate) use actions::{actions_table, run_url};
+pub(crate) use actions::{action_row_url, actions_table};
 pub(crate) use builds::{BuildListEntry, builds_table};
 pub(crate) use cells::{build_link, file_name, first_non_empty, quiet_link, time_ago};
 pub(crate) use rows::{AllColumns, RowPage};
 pub(crate) use statuses::{action_status, build_status, found_no_worker, miss_label};
 
-/// Sets what stands between backticks as code.
+/// Renders text between backticks as `<code>`.
 pub(crate) fn with_code(doc: &str) -> Markup {
     html! { @for (index, part) in doc.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
 }

@@ -1,5 +1,4 @@
-//! Reads the *live* actions, those that are queued or running, from the scheduler, and draws them. The pages of the
-//! cluster, of builds and of actions use it.
+//! Reads the queued and running actions from the scheduler, and draws them for the cluster, build and action pages. These executions are not in the row index yet.
 
 use std::time::Duration;
 
@@ -35,10 +34,10 @@ pub(crate) async fn search(
     tokio::time::timeout(MAX_WAIT, found).await.unwrap_or_default()
 }
 
-pub(crate) async fn find(site: &Site, stored: &AddressedBlob) -> Option<LiveAction> {
-    let digest = digest_text(&stored.digest);
+pub(crate) async fn find(site: &Site, address: &AddressedBlob) -> Option<LiveAction> {
+    let digest = digest_text(&address.digest);
     let mut actions = list(site, MAX_SEARCHED).await.into_iter();
-    actions.find(|action| action.action == digest && action.instance == stored.instance)
+    actions.find(|action| action.action == digest && action.instance == address.instance)
 }
 
 pub(crate) fn url(action: &LiveAction) -> Option<Url> {
@@ -60,7 +59,7 @@ pub(crate) fn age(action: &LiveAction) -> String {
     format::micros(Timestamp::now().micros_since(action.queued))
 }
 
-/// An action's stage and its name, which `link` gets, then its kind and file.
+/// A table cell with the action's stage, name, mnemonic and file. `link` wraps the name.
 pub(crate) fn title(action: &LiveAction, link: impl FnOnce(&str) -> Markup) -> Markup {
     let (tone, label) = stage(action);
     let file = action_name(&action.source, &action.output);

@@ -1,4 +1,4 @@
-//! Writes CommonMark of a bounded size, in which users' text stays text.
+//! Writes CommonMark of a bounded size for a build's Markdown report, and prevents markup injection.
 //!
 //! Users' text goes into code spans and blocks. There it forms no link, image, mention or HTML.
 
@@ -49,7 +49,7 @@ impl Links {
     }
 }
 
-/// Our own words within a line.
+/// Escapes fixed wording for use within a line.
 pub(crate) fn words(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in on_one_line(text).chars() {
@@ -61,7 +61,7 @@ pub(crate) fn words(text: &str) -> String {
     escaped
 }
 
-/// Users' text within a line.
+/// Quotes user-supplied text as a code span.
 pub(crate) fn code(text: &str) -> String {
     let text = format::clip(on_one_line(text).trim(), MAX_SPAN_CHARS);
     let ticks = fence(&text, 1);
@@ -69,7 +69,7 @@ pub(crate) fn code(text: &str) -> String {
     format!("{ticks}{space}{text}{space}{ticks}")
 }
 
-/// Users' lines. The block must not be indented.
+/// Quotes user-supplied lines as a fenced block, which must not be indented.
 pub(crate) fn code_block(language: &str, text: &str) -> String {
     let text = text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "\u{fffd}");
     let ticks = fence(&text, 3);

@@ -1,5 +1,4 @@
-//! In-memory caches (*memos*) of what is expensive to derive from a build, so that paging and refreshing are cheap.
-//! [`blocking`] runs such derivations off the async threads.
+//! LRU caches of data that is expensive to derive from a build, such as its timeline and parsed log, so that paging and refreshing are cheap. [`blocking`] runs such derivations off the async threads.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -15,7 +14,7 @@ use crate::error::{Error, Result};
 
 /// A build may load one action row for this many bytes of the memos' memory, within the next two bounds.
 const CACHE_BYTES_PER_ROW: u64 = 32;
-/// Enough for 100,000 misses, each of which has a row for its lookup and one for its run.
+/// Enough for 100,000 misses, each of which has a row for its lookup and one for its execution.
 const MIN_ROW_LIMIT: u64 = 200_000;
 const MAX_ROW_LIMIT: u64 = 2_000_000;
 /// The most values of one kind that are cached.
@@ -60,7 +59,7 @@ impl BuildMemos {
 
 /// The state of the data that a value is derived from.
 #[derive(Clone, Copy)]
-pub(crate) struct Version {
+pub(crate) struct DataVersion {
     /// Changes whenever the data does.
     pub(crate) number: u64,
     /// Whether the data still grows, so that a slightly outdated value will do.
@@ -93,7 +92,7 @@ impl<V> Memo<V> {
     pub(crate) async fn get(
         &self,
         key: &str,
-        version: Version,
+        version: DataVersion,
         compute: impl Future<Output = Result<V>>,
     ) -> Result<Arc<V>> {
         if let Some(value) = self.find(key, version) {
@@ -116,7 +115,7 @@ impl<V> Memo<V> {
         Ok(value)
     }
 
-    fn find(&self, key: &str, version: Version) -> Option<Arc<V>> {
+    fn find(&self, key: &str, version: DataVersion) -> Option<Arc<V>> {
         let mut entries = lock(&self.entries);
         let position = entries.iter().position(|entry| entry.key == key)?;
         // Moves the entry to the front.
@@ -156,7 +155,7 @@ mod tests {
             tokio::time::advance(Duration::from_millis(100)).await;
             Ok(new)
         };
-        *memo.get(key, Version { number, growing }, compute).await.unwrap()
+        *memo.get(key, DataVersion { number, growing }, compute).await.unwrap()
     }
 
     #[tokio::test(start_paused = true)]

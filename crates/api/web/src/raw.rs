@@ -8,12 +8,12 @@ use bbb_store::{Stores, Wanted};
 use http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::visit::Answer;
+use crate::request::PageResult;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Streams a blob as a file called `name`.
-pub(crate) async fn blob(stores: &Stores, digest: &Digest, name: &str) -> Answer {
+pub(crate) async fn blob(stores: &Stores, digest: &Digest, name: &str) -> PageResult {
     let blob = stores.cas.get(*digest, Wanted::ALL).await?;
     let mut response = file(name, Body::from_stream(blob.into_stream()));
     response.headers_mut().insert(CONTENT_LENGTH, digest.size_bytes().into());

@@ -1,4 +1,4 @@
-//! The steps of a request: host and origin checks, route, access rule, handler, response headers.
+//! The web UI's HTTP entry point. For each request it authenticates the visitor, checks `Host` and `Origin`, finds the route, limits concurrency, enforces the route's [`Audience`], calls the handler, and adds security headers.
 
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, UNIX_EPOCH};
@@ -18,20 +18,20 @@ use tokio::time::timeout;
 
 use crate::access::Visitor;
 use crate::error::Error;
+use crate::request::{PageRequest, PageResult};
 use crate::routes::{Audience, Routes};
 use crate::session;
 use crate::site::Site;
-use crate::visit::{Answer, Visit};
 
 /// How many pages are prepared at a time, and how long another request waits to be one of them.
 const MAX_CONCURRENT_PAGES: usize = 16;
-const MAX_WAIT: Duration = Duration::from_secs(5);
+const MAX_PERMIT_WAIT: Duration = Duration::from_secs(5);
 /// The time until a response begins. Downloads may last longer.
 const MAX_ANSWER_TIME: Duration = Duration::from_secs(60);
 const MAX_FORM_BYTES: usize = 64 << 10;
 
 /// Every response gets those of these headers that it does not set itself.
-const HEADERS: [(&str, &str); 6] = [
+const DEFAULT_HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
@@ -49,18 +49,19 @@ static ROUTES: LazyLock<Routes> = LazyLock::new(all_routes);
 
 /// Serves all pages.
 pub fn router(site: Site) -> axum::Router {
-    let server = Arc::new(Server {
+    let server = Arc::new(WebServer {
         site: Arc::new(site),
         permits: Semaphore::new(MAX_CONCURRENT_PAGES),
         essential_permits: Semaphore::new(MAX_CONCURRENT_PAGES),
     });
-    axum::Router::new().fallback(move |request: Request| async move { server.serve(request).await })
+    axum::Router::new()
+        .fallback(move |http_request: Request| async move { server.serve(http_request).await })
 }
 
-/// Whether the page at `url` is open to readers who may see only some instances.
+/// Whether the page at `url` is open to visitors who may see only some instances.
 fn is_by_instance(url: &Url) -> bool {
     let audience = ROUTES.find(&Method::GET, url.path()).map(|(route, _)| route.audience);
-    matches!(audience, Some(Audience::InstanceMembers | Audience::Guests))
+    matches!(audience, Some(Audience::SomeInstances | Audience::ShareLinks))
 }
 
 fn all_routes() -> Routes {
@@ -85,22 +86,22 @@ fn all_routes() -> Routes {
     routes
 }
 
-struct Server {
+struct WebServer {
     site: Arc<Site>,
     permits: Semaphore,
     /// For the sign-in and cluster pages, which must load while other pages hold all `permits`.
     essential_permits: Semaphore,
 }
 
-impl Server {
-    async fn serve(&self, request: Request) -> Response {
-        let (Parts { method, uri, headers, extensions, .. }, body) = request.into_parts();
+impl WebServer {
+    async fn serve(&self, http_request: Request) -> Response {
+        let (Parts { method, uri, headers, extensions, .. }, body) = http_request.into_parts();
         let path = uri.path().strip_suffix(".json").unwrap_or(uri.path());
         let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let client = bbb_port::client::of(&headers, &extensions);
         let visitor = Visitor::of(&self.site.gate, &headers, &client, now).await;
-        let mut visit = Visit {
+        let mut request = PageRequest {
             site: Arc::clone(&self.site),
             host: uri.authority().cloned().or(host).unwrap_or(Authority::from_static("localhost")),
             url: Url::new(&format!("{path}?{}", uri.query().unwrap_or_default())),
@@ -113,69 +114,71 @@ impl Server {
             params: Vec::new(),
             is_by_instance,
         };
-        let answer = timeout(MAX_ANSWER_TIME, self.answer(&method, &mut visit, body)).await;
-        let answer = answer.unwrap_or_else(|_| Err(busy("The page took too long")));
-        let mut response = answer.unwrap_or_else(|error| error_response(&visit, &error));
-        for (name, value) in HEADERS {
+        let result = timeout(MAX_ANSWER_TIME, self.dispatch(&method, &mut request, body)).await;
+        let result = result.unwrap_or_else(|_| Err(busy("The page took too long")));
+        let mut response = result.unwrap_or_else(|error| error_response(&request, &error));
+        for (name, value) in DEFAULT_HEADERS {
             response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
         }
-        if !self.site.access.is_secure_context(&visit.host) {
+        if !self.site.access.is_secure_context(&request.host) {
             // Browsers ignore the header there, and log an error about it.
             response.headers_mut().remove("cross-origin-opener-policy");
         }
         response
     }
 
-    async fn answer(&self, method: &Method, visit: &mut Visit, body: Body) -> Answer {
-        if let Some(asset) = asset(&visit.url) {
+    async fn dispatch(&self, method: &Method, request: &mut PageRequest, body: Body) -> PageResult {
+        if let Some(asset) = asset(&request.url) {
             return Ok(asset);
         }
         let access = &self.site.access;
-        let is_limited = visit.visitor.only_instances().is_some();
+        let sees_some_instances = request.visitor.only_instances().is_some();
         // A browser sends a credential to this host name only. Another site can make it send none.
-        let needs_no_credential = visit.visitor.caller.credential() == Credential::None
-            && (is_limited || !visit.is_guest());
-        if needs_no_credential && !access.allows_host(&visit.host) {
+        let needs_no_credential = request.visitor.caller.credential() == Credential::None
+            && (sees_some_instances || !request.is_restricted());
+        if needs_no_credential && !access.allows_host(&request.host) {
             // The error page then shows no navigation, notices or node name.
-            visit.reader = Reader::Guest;
+            request.reader = Reader::Guest;
             return Err(forbidden("Unknown host name"));
         }
-        // The form of an issuer only leads to a redirect.
-        let may_change = !method.is_safe() && visit.url.path() != crate::single_sign_on::CALLBACK;
-        if may_change && !access.allows_origin(&visit.headers, &visit.host) {
+        // The OpenID issuer posts to the callback from another origin. That POST only redirects.
+        let may_change = !method.is_safe() && request.url.path() != crate::single_sign_on::CALLBACK;
+        if may_change && !access.allows_origin(&request.headers, &request.host) {
             return Err(forbidden("The form came from another site"));
         }
-        let Some((route, params)) = ROUTES.find(method, visit.url.path()) else {
-            return if visit.is_guest() {
-                session::refuse(visit, Rights::PAGES)
+        let Some((route, params)) = ROUTES.find(method, request.url.path()) else {
+            return if request.is_restricted() {
+                session::refuse(request, Rights::PAGES)
             } else {
                 Err(unknown_page())
             };
         };
-        visit.params = params;
+        request.params = params;
         if !method.is_safe() {
             let too_large =
                 |_| Error::bad_request(format!("A form may have {MAX_FORM_BYTES} bytes."));
-            visit.body = to_bytes(body, MAX_FORM_BYTES).await.map_err(too_large)?;
+            request.body = to_bytes(body, MAX_FORM_BYTES).await.map_err(too_large)?;
         }
         let permits = if route.is_essential { &self.essential_permits } else { &self.permits };
-        let permit = timeout(MAX_WAIT, permits.acquire()).await;
+        let permit = timeout(MAX_PERMIT_WAIT, permits.acquire()).await;
         let _permit = permit.map_err(|_| busy("Too many pages are loading"))?;
-        let handle = || route.handler.handle(visit.clone());
+        let handle = || route.handler.handle(request.clone());
         match route.audience {
             Audience::Anyone => handle().await,
             Audience::Administrators => {
-                visit.identities()?;
-                let is_admin = visit.visitor.has_everywhere(Rights::ADMIN);
-                if is_admin { handle().await } else { session::refuse(visit, Rights::ADMIN) }
+                request.identities()?;
+                let is_admin = request.visitor.has_everywhere(Rights::ADMIN);
+                if is_admin { handle().await } else { session::refuse(request, Rights::ADMIN) }
             }
-            _ if !visit.is_guest() => handle().await,
-            Audience::Guests => session::admit_guest(visit, &*route.handler).await,
-            Audience::InstanceMembers if is_limited => handle().await,
-            Audience::Members if is_limited && route.pattern == "/" => {
-                visit.redirect(&crate::urls::history())
+            _ if !request.is_restricted() => handle().await,
+            Audience::ShareLinks => session::serve_restricted(request, &*route.handler).await,
+            Audience::SomeInstances if sees_some_instances => handle().await,
+            Audience::AllInstances if sees_some_instances && route.pattern == "/" => {
+                request.redirect(&crate::urls::build_list())
             }
-            Audience::InstanceMembers | Audience::Members => session::refuse(visit, Rights::PAGES),
+            Audience::SomeInstances | Audience::AllInstances => {
+                session::refuse(request, Rights::PAGES)
+            }
         }
     }
 }
@@ -212,17 +215,17 @@ fn busy(title: &str) -> Error {
     Error::new(StatusCode::SERVICE_UNAVAILABLE, title, detail)
 }
 
-fn error_response(visit: &Visit, error: &Error) -> Response {
-    let response = if visit.wants_json {
+fn error_response(request: &PageRequest, error: &Error) -> Response {
+    let response = if request.wants_json {
         axum::Json(error).into_response()
-    } else if visit.wants_html() {
+    } else if request.wants_html() {
         let page = Page::new(Nav::None, &error.title).body(html! {
             p.muted { (error.detail) }
-            @if visit.reader != Reader::Guest {
+            @if request.reader != Reader::Guest {
                 div.row { a.button href="/i" { "All builds" } a.button href="/search" { "Search" } }
             }
         });
-        visit.html(&page, false)
+        request.html(&page)
     } else {
         format!("{}. {}\n", error.title, error.detail).into_response()
     };
@@ -263,7 +266,7 @@ mod tests {
             /cache /cache/targets /cache/determinism /cache/evictions /cache/tools /cost /cost/savings \
             /data /data/tables";
         assert_eq!(
-            of(Audience::InstanceMembers),
+            of(Audience::SomeInstances),
             by_instance
                 .split(' ')
                 .map(|path| format!("GET {}", path.replace('_', blob)))
@@ -272,7 +275,7 @@ mod tests {
         let is_of_build = |route: &String| {
             route.starts_with("GET /i/{id}") || route.starts_with("GET /invocation/{id}")
         };
-        assert!(of(Audience::Guests).iter().all(is_of_build));
-        assert!(of(Audience::Members).iter().all(|route| route.starts_with("GET ")));
+        assert!(of(Audience::ShareLinks).iter().all(is_of_build));
+        assert!(of(Audience::AllInstances).iter().all(|route| route.starts_with("GET ")));
     }
 }

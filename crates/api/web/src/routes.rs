@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use http::Method;
 use percent_encoding::percent_decode_str;
 
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 /// Who may use a route when the pages need a sign-in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,27 +16,27 @@ pub(crate) enum Audience {
     /// Callers who administer all instances.
     Administrators,
     /// Callers who may see the pages of all instances.
-    Members,
-    /// Also callers who may see those of some instances. The handler must show nothing of any other.
-    InstanceMembers,
-    /// Also those, if the build `{id}` is in one of their instances, and callers with a share link for it.
-    Guests,
+    AllInstances,
+    /// Also callers who may see only some instances. The handler must show nothing of any other.
+    SomeInstances,
+    /// Like `SomeInstances` if the build `{id}` is in the caller's instances. Also callers with a share link for that build.
+    ShareLinks,
     /// Also callers who have not signed in.
     Anyone,
 }
 
 /// An `async fn(Visit) -> Answer`.
 pub(crate) trait Handler: Send + Sync + 'static {
-    fn handle(&self, visit: Visit) -> BoxFuture<'static, Answer>;
+    fn handle(&self, request: PageRequest) -> BoxFuture<'static, PageResult>;
 }
 
 impl<H, F> Handler for H
 where
-    H: Fn(Visit) -> F + Send + Sync + 'static,
-    F: Future<Output = Answer> + Send + 'static,
+    H: Fn(PageRequest) -> F + Send + Sync + 'static,
+    F: Future<Output = PageResult> + Send + 'static,
 {
-    fn handle(&self, visit: Visit) -> BoxFuture<'static, Answer> {
-        Box::pin(self(visit))
+    fn handle(&self, request: PageRequest) -> BoxFuture<'static, PageResult> {
+        Box::pin(self(request))
     }
 }
 
@@ -61,17 +61,17 @@ type Params = Vec<(&'static str, String)>;
 
 impl Routes {
     pub(crate) fn get(&mut self, pattern: &'static str, handler: impl Handler) {
-        self.add(Method::GET, pattern, Audience::Members, handler);
+        self.add(Method::GET, pattern, Audience::AllInstances, handler);
     }
 
     /// Adds a page that a share link opens. It must show nothing but the build `{id}`.
-    pub(crate) fn shared(&mut self, pattern: &'static str, handler: impl Handler) {
-        self.add(Method::GET, pattern, Audience::Guests, handler);
+    pub(crate) fn shareable(&mut self, pattern: &'static str, handler: impl Handler) {
+        self.add(Method::GET, pattern, Audience::ShareLinks, handler);
     }
 
-    /// Adds a page that reads rows only through [`Visit::index`], and blobs only in instances that it asks the gate about.
+    /// Adds a page that reads rows only through [`PageRequest::index`], and blobs only in instances that it asks the gate about.
     pub(crate) fn by_instance(&mut self, pattern: &'static str, handler: impl Handler) {
-        self.add(Method::GET, pattern, Audience::InstanceMembers, handler);
+        self.add(Method::GET, pattern, Audience::SomeInstances, handler);
     }
 
     #[cfg(test)]
@@ -106,7 +106,7 @@ impl Routes {
         });
     }
 
-    /// The pages that a reader can open without knowing an id.
+    /// The pages that a visitor can open without knowing an id.
     pub(crate) fn entry_paths(&self) -> Vec<&'static str> {
         let pages = self.routes.iter().filter(|route| {
             route.method == Method::GET && route.audience != Audience::Administrators
@@ -151,7 +151,8 @@ mod tests {
     fn an_ending_selects_a_route_unless_its_dot_is_encoded() {
         let mut routes = Routes::default();
         for pattern in ["/i/{id}", "/i/{id}.md"] {
-            routes.get(pattern, |visit: Visit| async move { visit.redirect(&visit.url) });
+            routes
+                .get(pattern, |request: PageRequest| async move { request.redirect(&request.url) });
         }
         let found = |path| {
             let (route, mut params) = routes.find(&Method::GET, path).unwrap();

@@ -13,9 +13,9 @@ use serde::Serialize;
 
 use self::query::{SearchQuery, is_hex};
 use crate::error::{Error, Result};
+use crate::request::{PageRequest, PageResult};
 use crate::routes::Routes;
 use crate::target::full_label;
-use crate::visit::{Answer, Visit};
 use crate::{build_list, live, urls};
 
 const MAX_QUERY_BYTES: usize = 2048;
@@ -61,34 +61,35 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.by_instance("/search", page);
 }
 
-async fn page(visit: Visit) -> Answer {
-    let query = visit.url.get("q").unwrap_or_default();
+async fn page(request: PageRequest) -> PageResult {
+    let query = request.url.get("q").unwrap_or_default();
     if query.len() > MAX_QUERY_BYTES {
         return Err(Error::bad_request(format!("A search may have {MAX_QUERY_BYTES} bytes.")));
     }
     let matches = match SearchQuery::parse(query) {
         SearchQuery::Page(url) => vec![SearchMatch::new("page", url.to_string(), url)],
         SearchQuery::Digest(digest, instance) => {
-            blobs_with_digest(&visit, digest, instance).await?
+            blobs_with_digest(&request, digest, instance).await?
         }
-        SearchQuery::Operation(id) => in_progress(&visit, &id).await.into_iter().collect(),
+        SearchQuery::Operation(id) => in_progress(&request, &id).await.into_iter().collect(),
         SearchQuery::Text(text) if text.trim().is_empty() => Vec::new(),
-        SearchQuery::Text(text) => exact_or_partial_matches(&visit, &text).await?,
+        SearchQuery::Text(text) => exact_or_partial_matches(&request, &text).await?,
     };
     match matches.as_slice() {
-        [only] if !visit.wants_json => visit.redirect(&only.url),
-        _ => visit.answer(&SearchResults { query, matches }, |results| draw(&visit, results)),
+        [only] if !request.wants_json => request.redirect(&only.url),
+        _ => request.respond(&SearchResults { query, matches }, |results| draw(&request, results)),
     }
 }
 
-async fn exact_or_partial_matches(visit: &Visit, text: &str) -> Result<Vec<SearchMatch>> {
-    let mut matches = builds(visit, text).await?;
+async fn exact_or_partial_matches(request: &PageRequest, text: &str) -> Result<Vec<SearchMatch>> {
+    let mut matches = builds(request, text).await?;
     if is_hex(text) && Function::inferred_from_hex_len(text.len()).is_some() {
         let hash = text.to_ascii_lowercase();
-        matches.extend(recorded_action(visit, &hash).await?.or(in_progress(visit, &hash).await));
+        matches
+            .extend(recorded_action(request, &hash).await?.or(in_progress(request, &hash).await));
         return Ok(matches);
     }
-    for node in visit.site.cluster.nodes().into_iter().filter(|_| !visit.is_guest()) {
+    for node in request.site.cluster.nodes().into_iter().filter(|_| !request.is_restricted()) {
         if node.name.eq_ignore_ascii_case(text) || node.address == text {
             matches.push(SearchMatch::new("node", &node.name, urls::node(&node.name)));
         }
@@ -96,36 +97,37 @@ async fn exact_or_partial_matches(visit: &Visit, text: &str) -> Result<Vec<Searc
     for label in
         BTreeSet::from([text.to_owned(), full_label(text), full_label(&format!("//{text}"))])
     {
-        if !visit.index().target_history(&label, None, 1).await?.is_empty()
-            || !visit.index().target_actions(&label, None, 1).await?.is_empty()
+        if !request.index().target_history(&label, None, 1).await?.is_empty()
+            || !request.index().target_actions(&label, None, 1).await?.is_empty()
         {
             matches.push(SearchMatch::new("target", &label, urls::target(&label)));
         }
     }
     if matches.is_empty() {
-        matches = partial_matches(visit, text).await?;
+        matches = partial_matches(request, text).await?;
     }
     Ok(matches)
 }
 
 /// The targets with this name; or else those with a label, and the builds with a description, that contains it.
-async fn partial_matches(visit: &Visit, text: &str) -> Result<Vec<SearchMatch>> {
-    let LabelMatches { named, partial } = visit.index().labels_matching(text).await?;
+async fn partial_matches(request: &PageRequest, text: &str) -> Result<Vec<SearchMatch>> {
+    let LabelMatches { named, partial } = request.index().labels_matching(text).await?;
     let target = |label: &String| SearchMatch::new("target", label, urls::target(label));
     if !named.is_empty() {
         return Ok(named.iter().map(target).collect());
     }
     let mut matches: Vec<_> = partial.iter().map(target).collect();
-    let containing = urls::history().with("q", text);
-    if !visit.index().builds(&build_list::filter(&containing)?, None, 1).await?.builds.is_empty() {
+    let containing = urls::build_list().with("q", text);
+    if !request.index().builds(&build_list::filter(&containing)?, None, 1).await?.builds.is_empty()
+    {
         matches.push(SearchMatch::new("builds", "Builds that mention this", containing));
     }
     Ok(matches)
 }
 
-async fn builds(visit: &Visit, text: &str) -> Result<Vec<SearchMatch>> {
+async fn builds(request: &PageRequest, text: &str) -> Result<Vec<SearchMatch>> {
     let one = |id: &str| SearchMatch::new("build", id, urls::build(id));
-    if visit.index().build(text).await?.is_some() {
+    if request.index().build(text).await?.is_some() {
         return Ok(vec![one(text)]);
     }
     let mut matches = Vec::new();
@@ -133,10 +135,10 @@ async fn builds(visit: &Visit, text: &str) -> Result<Vec<SearchMatch>> {
         if ["id", "commit"].contains(&name) && text.len() < MIN_PREFIX_BYTES {
             continue;
         }
-        let url = urls::history().with(name, text);
+        let url = urls::build_list().with(name, text);
         let Ok(filter) = build_list::filter(&url) else { continue };
         // Two builds are enough to tell one match from several.
-        match visit.index().builds(&filter, None, 2).await?.builds.as_slice() {
+        match request.index().builds(&filter, None, 2).await?.builds.as_slice() {
             [] => {}
             [only] if name == "id" => matches.push(one(&only.row.invocation)),
             _ => matches.push(SearchMatch::new("builds", title, url)),
@@ -145,17 +147,17 @@ async fn builds(visit: &Visit, text: &str) -> Result<Vec<SearchMatch>> {
     Ok(matches)
 }
 
-async fn recorded_action(visit: &Visit, hash: &str) -> Result<Option<SearchMatch>> {
-    let Some(row) = visit.index().runs(hash, None, 1).await?.pop() else { return Ok(None) };
+async fn recorded_action(request: &PageRequest, hash: &str) -> Result<Option<SearchMatch>> {
+    let Some(row) = request.index().runs(hash, None, 1).await?.pop() else { return Ok(None) };
     let url =
         bbb_action_diff::action_digest(&row).map(|digest| urls::action(&row.instance, &digest));
     Ok(url.map(|url| SearchMatch::new("action", row.action, url)))
 }
 
 /// The unfinished action with this hash or operation id.
-async fn in_progress(visit: &Visit, id: &str) -> Option<SearchMatch> {
-    let mut actions = live::list(&visit.site, live::MAX_SEARCHED).await;
-    if let Some(instances) = visit.instances() {
+async fn in_progress(request: &PageRequest, id: &str) -> Option<SearchMatch> {
+    let mut actions = live::list(&request.site, live::MAX_SEARCHED).await;
+    if let Some(instances) = request.instances() {
         actions.retain(|action| instances.contains(&action.instance));
     }
     let found =
@@ -164,16 +166,16 @@ async fn in_progress(visit: &Visit, id: &str) -> Option<SearchMatch> {
 }
 
 async fn blobs_with_digest(
-    visit: &Visit,
+    request: &PageRequest,
     digest: Digest,
     instance: Option<String>,
 ) -> Result<Vec<SearchMatch>> {
     let instances: BTreeSet<_> = if let Some(instance) = instance {
         [instance].into()
-    } else if let Some(action) = recorded_action(visit, digest.hex().as_str()).await? {
+    } else if let Some(action) = recorded_action(request, digest.hex().as_str()).await? {
         return Ok(vec![action]);
     } else {
-        let recent = visit.index().builds(&BuildFilter::default(), None, RECENT_BUILDS).await?;
+        let recent = request.index().builds(&BuildFilter::default(), None, RECENT_BUILDS).await?;
         recent.builds.into_iter().map(|build| build.row.instance).chain([String::new()]).collect()
     };
     // Tools print BLAKE3 digests without the function, and they look like SHA-256.
@@ -181,7 +183,7 @@ async fn blobs_with_digest(
     let digests: BTreeSet<_> = as_blake3.into_iter().chain([digest]).collect();
     let mut matches = Vec::new();
     for instance in instances.iter().take(MAX_INSTANCES) {
-        let Ok(stores) = visit.stores(instance) else { continue };
+        let Ok(stores) = request.stores(instance) else { continue };
         for &digest in &digests {
             if stores.cas.find_missing(&[digest]).await?.is_empty() {
                 matches.push(classify(&*stores.cas, instance, digest).await);
@@ -203,7 +205,7 @@ async fn classify(cas: &dyn bbb_store::Cas, instance: &str, digest: Digest) -> S
     }
 }
 
-fn draw(visit: &Visit, results: &SearchResults<'_>) -> Page {
+fn draw(request: &PageRequest, results: &SearchResults<'_>) -> Page {
     let mut table = Table::new("Matches", [Column::main("Match"), Column::text("Kind")]);
     for found in &results.matches {
         table.row(&[&html! { a href=(found.url) { (found.title) } }, &found.kind]);
@@ -214,12 +216,13 @@ fn draw(visit: &Visit, results: &SearchResults<'_>) -> Page {
         .row("A target", html! { "Its label, such as " code { "//app:main" } ", or a part of it" })
         .row("An action", "Its hash or digest, or the name of its operation while it runs")
         .row("A file", html! { "Its digest as " code { "hash/size" } ", or a " code { "bytestream://" } " URI" });
-    let help = if visit.is_guest() { help } else { help.row("A node", "Its name or address") };
+    let help =
+        if request.is_restricted() { help } else { help.row("A node", "Its name or address") };
     Page::new(Nav::None, "Search").body(table.or(html! {
         @if !results.query.is_empty() {
             (empty(
                 &format!("Nothing matches “{}”", format::clip(results.query, 100)),
-                if visit.is_guest() { "It may have expired, or belong to an instance that you may not see." } else { "It may have expired, or belong to another cluster." },
+                if request.is_restricted() { "It may have expired, or belong to an instance that you may not see." } else { "It may have expired, or belong to another cluster." },
             ))
         }
         (section("What you can search for", help))

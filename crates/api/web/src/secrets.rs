@@ -11,7 +11,7 @@ use bbb_store::Cas;
 
 use crate::site::Site;
 
-/// What to mask in the output of one command.
+/// The redaction rules for one command's output.
 #[derive(Clone, Default)]
 pub(crate) struct Secrets(Arc<Redaction>);
 
@@ -21,16 +21,21 @@ impl Secrets {
         Self(Arc::clone(&site.redaction))
     }
 
-    /// Also the values of the secret variables of `action`, unless its command cannot be read.
-    pub(crate) async fn and_of_action(self, cas: &dyn Cas, action: Digest) -> Self {
+    /// Adds the values of the action's secret environment variables, if its command can be read.
+    pub(crate) async fn with_action_secrets(self, cas: &dyn Cas, action: Digest) -> Self {
         let Ok(action) = bbb_action_diff::read_action(cas, action).await else { return self };
         let Ok(command) = bbb_action_diff::read_command(cas, action.command).await else {
             return self;
         };
-        self.and_of_variables(command.environment.iter().map(|(name, value)| (&**name, &**value)))
+        self.with_secret_variables(
+            command.environment.iter().map(|(name, value)| (&**name, &**value)),
+        )
     }
 
-    fn and_of_variables<'a>(self, variables: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+    fn with_secret_variables<'a>(
+        self,
+        variables: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Self {
         // `Redaction::text` returns `Some` only if it masks something, so this asks whether the name marks a secret.
         let is_secret = |(name, _): &(&str, &str)| self.0.text(&format!("{name}=value")).is_some();
         let mut rules = Redaction::clone(&self.0);
@@ -47,7 +52,7 @@ impl Secrets {
         self.0.text(text).unwrap_or_else(|| text.to_owned())
     }
 
-    /// Terminal output. It loses its colours if they stand within a secret or its name.
+    /// Redacts terminal output. Colours are dropped if an escape sequence splits a secret or its name.
     pub(crate) fn output(&self, output: &[u8]) -> String {
         let text = self.text(&String::from_utf8_lossy(output));
         if !text.contains('\x1b') {
@@ -70,7 +75,7 @@ mod tests {
     #[test]
     fn masks_bare_values_of_the_action_and_secrets_between_colours() {
         let variables = [("API_TOKEN", "made-up-4242"), ("TMPDIR", "/tmp/folder")];
-        let secrets = Secrets::default().and_of_variables(variables.into_iter());
+        let secrets = Secrets::default().with_secret_variables(variables.into_iter());
         let screen = secrets.screen(b"made-up-4242 in /tmp/folder\nPASSWORD=\x1b[1mother\x1b[0m");
         assert_eq!(screen.text(), "<redacted> in /tmp/folder\nPASSWORD=<redacted>\n");
         assert!(secrets.output(b"\x1b[1mTOKEN=a\x1b[0m").starts_with("\x1b[1m"));

@@ -1,4 +1,4 @@
-//! The pages that set cookies: signing in and out, share links, and the theme.
+//! The web UI's cookie handlers: sign-in and sign-out, share links that open one build without a sign-in, and the colour theme. Also the response to a visitor who lacks a permission.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use serde::Serialize;
 
 use crate::access::Visitor;
 use crate::error::Error;
+use crate::request::{PageRequest, PageResult, THEME_COOKIE};
 use crate::routes::{Audience, Handler, Routes};
 use crate::urls;
-use crate::visit::{Answer, THEME_COOKIE, Visit};
 
 const SHARE_COOKIE: &str = "bbb_share";
 
@@ -35,41 +35,43 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.get("/share/{id}", share);
 }
 
-/// Runs `handler` for a guest who has a share link for the build `{id}` or may see some instances, and refuses
+/// Runs `handler` for a restricted visitor who has a share link for the build `{id}` or may see some instances, and refuses
 /// any other.
-pub(crate) async fn admit_guest(visit: &Visit, handler: &dyn Handler) -> Answer {
-    let as_guest = |token: &str| {
-        let visitor = Visitor::guest(&visit.site.gate, token, visit.param("id"), visit.now)?;
-        Some(Visit { visitor, ..visit.clone() })
+pub(crate) async fn serve_restricted(request: &PageRequest, handler: &dyn Handler) -> PageResult {
+    let with_share_token = |token: &str| {
+        let visitor =
+            Visitor::from_share_link(&request.site.gate, token, request.param("id"), request.now)?;
+        Some(PageRequest { visitor, ..request.clone() })
     };
-    let remembered = || cookies(&visit.headers, SHARE_COOKIE);
-    if let Some(token) = visit.url.get("share")
-        && let Some(guest) = as_guest(token)
+    let cookie_tokens = || cookies(&request.headers, SHARE_COOKIE);
+    if let Some(token) = request.url.get("share")
+        && let Some(authorized) = with_share_token(token)
     {
         // The cookie opens the build's other pages, whose links carry no token.
         let mut tokens = vec![token];
-        tokens.extend(remembered().filter(|other| *other != token).take(MAX_SHARES_IN_COOKIE - 1));
-        let page = handler.handle(guest).await?;
-        return with_cookie(visit, page, SHARE_COOKIE, &tokens.join("."), MAX_SHARE_DAYS);
+        tokens
+            .extend(cookie_tokens().filter(|other| *other != token).take(MAX_SHARES_IN_COOKIE - 1));
+        let page = handler.handle(authorized).await?;
+        return with_cookie(request, page, SHARE_COOKIE, &tokens.join("."), MAX_SHARE_DAYS);
     }
-    if let Some(guest) = remembered().find_map(as_guest) {
-        return handler.handle(guest).await;
+    if let Some(authorized) = cookie_tokens().find_map(with_share_token) {
+        return handler.handle(authorized).await;
     }
-    if visit.visitor.only_instances().is_some() {
-        return handler.handle(visit.clone()).await;
+    if request.visitor.only_instances().is_some() {
+        return handler.handle(request.clone()).await;
     }
-    refuse(visit, Rights::PAGES)
+    refuse(request, Rights::PAGES)
 }
 
 /// For a visitor who lacks `needed`: the sign-in form for a browser, an error for a program.
-pub(crate) fn refuse(visit: &Visit, needed: Rights) -> Answer {
-    let Visitor { caller, rejection, .. } = &visit.visitor;
+pub(crate) fn refuse(request: &PageRequest, needed: Rights) -> PageResult {
+    let Visitor { caller, rejection, .. } = &request.visitor;
     let audit = |reason: &str| {
-        visit.site.gate.audit().refusal(
+        request.site.gate.audit().refusal(
             caller,
             needed,
             "",
-            &format!("{}: {reason}", visit.url.path()),
+            &format!("{}: {reason}", request.url.path()),
         );
     };
     let (status, title, problem) = match rejection {
@@ -89,28 +91,29 @@ pub(crate) fn refuse(visit: &Visit, needed: Rights) -> Answer {
         }
     };
     problem.iter().for_each(|problem| audit(problem));
-    if !visit.wants_html() {
-        let name = header_name(visit);
+    if !request.wants_html() {
+        let name = header_name(request);
         let advice = || format!("Send the header {name}; with curl: -H '{name}: VALUE'");
         return Err(Error::new(status, title, problem.unwrap_or_else(advice) + "."));
     }
     let stale_link =
-        visit.url.get("share").map(|_| "This link has expired or is not for this page");
-    let form = sign_in_form(visit, &visit.url.without("share"), stale_link.or(problem.as_deref()));
+        request.url.get("share").map(|_| "This link has expired or is not for this page");
+    let form =
+        sign_in_form(request, &request.url.without("share"), stale_link.or(problem.as_deref()));
     Ok((status, form).into_response())
 }
 
 /// The header whose value signs a visitor in.
-fn header_name(visit: &Visit) -> &str {
-    let authenticator = visit.site.gate.authenticator();
+fn header_name(request: &PageRequest) -> &str {
+    let authenticator = request.site.gate.authenticator();
     authenticator
         .sign_in_header_name()
         .filter(|_| authenticator.identities().is_none())
         .unwrap_or(TOKEN_HEADER)
 }
 
-fn sign_in_form(visit: &Visit, next: &Url, problem: Option<&str>) -> Response {
-    let identities = visit.identities().ok();
+fn sign_in_form(request: &PageRequest, next: &Url, problem: Option<&str>) -> Response {
+    let identities = request.identities().ok();
     let has_issuer = identities.is_some_and(|identities| identities.has_sign_in());
     let page = Page::new(Nav::None, "Sign in").body(html! {
         form.stack.narrow method="post" action="/login" {
@@ -125,31 +128,31 @@ fn sign_in_form(visit: &Visit, next: &Url, problem: Option<&str>) -> Response {
             }
             input type="hidden" name="next" value=(next);
             label {
-                span { @if identities.is_some() { "Token" } @else { "Value of " (header_name(visit)) } }
+                span { @if identities.is_some() { "Token" } @else { "Value of " (header_name(request)) } }
                 input type="password" name="value" autocomplete="current-password" required autofocus;
             }
             button.primary[!has_issuer] { "Sign in" }
         }
     });
-    (StatusCode::UNAUTHORIZED, visit.html(&page, false)).into_response()
+    (StatusCode::UNAUTHORIZED, request.html(&page)).into_response()
 }
 
 /// With a policy file, also a visitor who may see the pages without a credential can sign in.
-async fn sign_in_page(visit: Visit) -> Answer {
-    let is_anonymous = visit.visitor.caller.credential() == Credential::None;
-    if is_anonymous && (visit.is_guest() || visit.identities().is_ok()) {
-        return Ok(sign_in_form(&visit, &Url::new("/"), None));
+async fn sign_in_page(request: PageRequest) -> PageResult {
+    let is_anonymous = request.visitor.caller.credential() == Credential::None;
+    if is_anonymous && (request.is_restricted() || request.identities().is_ok()) {
+        return Ok(sign_in_form(&request, &Url::new("/"), None));
     }
-    visit.redirect(&Url::new("/"))
+    request.redirect(&Url::new("/"))
 }
 
-async fn sign_in(visit: Visit) -> Answer {
-    let next = Url::new(&visit.field("next"));
-    let gate = &visit.site.gate;
-    let caller = &visit.visitor.caller;
-    let typed = visit.field("value");
-    let expires = visit.now + (DAY * SESSION_DAYS).as_secs();
-    let session = match (gate.authenticator().sign_in(&typed, expires), visit.identities()) {
+async fn sign_in(request: PageRequest) -> PageResult {
+    let next = Url::new(&request.field("next"));
+    let gate = &request.site.gate;
+    let caller = &request.visitor.caller;
+    let typed = request.field("value");
+    let expires = request.now + (DAY * SESSION_DAYS).as_secs();
+    let session = match (gate.authenticator().sign_in(&typed, expires), request.identities()) {
         (Some(session), _) => {
             gate.audit()
                 .record(caller, AuditEvent::SignedIn, "browser, with the value of a header")
@@ -158,38 +161,50 @@ async fn sign_in(visit: Visit) -> Answer {
         }
         (None, Ok(identities)) => identities.sign_in_with_token(caller, &typed, expires).await,
         (None, Err(_)) if gate.authenticator().sign_in_header_name().is_none() => {
-            return visit.redirect(&next);
+            return request.redirect(&next);
         }
         (None, Err(_)) => Err(bbb_access::Error::Invalid("the value is not correct".to_owned())),
     };
     match session {
         Ok(session) => {
-            with_cookie(&visit, visit.redirect(&next)?, SESSION_COOKIE, &session, SESSION_DAYS)
+            with_cookie(&request, request.redirect(&next)?, SESSION_COOKIE, &session, SESSION_DAYS)
         }
         Err(bbb_access::Error::Invalid(why)) => {
             gate.audit().refusal(caller, Rights::NONE, "", &format!("/login: {why}"));
-            Ok(sign_in_form(&visit, &next, Some("That value is not correct")))
+            Ok(sign_in_form(&request, &next, Some("That value is not correct")))
         }
         Err(fault) => Err(fault.into()),
     }
 }
 
-async fn sign_out(visit: Visit) -> Answer {
+async fn sign_out(request: PageRequest) -> PageResult {
     if let (Ok(identities), Credential::TokenSession(_)) =
-        (visit.identities(), visit.visitor.caller.credential())
+        (request.identities(), request.visitor.caller.credential())
     {
-        identities.sign_out(&visit.visitor.caller, &visit.headers).await?;
+        identities.sign_out(&request.visitor.caller, &request.headers).await?;
     }
-    with_cookie(&visit, visit.redirect(&Url::new("/"))?, SESSION_COOKIE, "", 0)
+    with_cookie(&request, request.redirect(&Url::new("/"))?, SESSION_COOKIE, "", 0)
 }
 
-async fn set_theme(visit: Visit) -> Answer {
-    let back = visit.redirect(&Url::new(&visit.field("next")))?;
-    with_cookie(&visit, back, THEME_COOKIE, Theme::named(&visit.field("theme")).name(), THEME_DAYS)
+async fn set_theme(request: PageRequest) -> PageResult {
+    let back = request.redirect(&Url::new(&request.field("next")))?;
+    with_cookie(
+        &request,
+        back,
+        THEME_COOKIE,
+        Theme::named(&request.field("theme")).name(),
+        THEME_DAYS,
+    )
 }
 
-fn with_cookie(visit: &Visit, response: Response, name: &str, value: &str, days: u32) -> Answer {
-    let cookie = visit.site.access.cookie(name, value, DAY * days);
+fn with_cookie(
+    request: &PageRequest,
+    response: Response,
+    name: &str,
+    value: &str,
+    days: u32,
+) -> PageResult {
+    let cookie = request.site.access.cookie(name, value, DAY * days);
     Ok(([(SET_COOKIE, cookie)], response).into_response())
 }
 
@@ -200,31 +215,31 @@ struct ShareLink {
     expires_ms: Option<i64>,
 }
 
-async fn share(visit: Visit) -> Answer {
-    let id = visit.param("id");
-    let days = visit.parsed("days")?.unwrap_or(DEFAULT_SHARE_DAYS);
+async fn share(request: PageRequest) -> PageResult {
+    let id = request.param("id");
+    let days = request.parsed("days")?.unwrap_or(DEFAULT_SHARE_DAYS);
     if !(1..=MAX_SHARE_DAYS).contains(&days) {
         return Err(Error::bad_request(format!("A link can last 1 to {MAX_SHARE_DAYS} days.")));
     }
-    let access = &visit.site.access;
-    let expires = visit.now + (DAY * days).as_secs();
-    let token = visit.visitor.share(id, expires);
+    let access = &request.site.access;
+    let expires = request.now + (DAY * days).as_secs();
+    let token = request.visitor.share(id, expires);
     let path = urls::build(id).with("share", token.as_deref().unwrap_or_default());
     let link = ShareLink {
-        url: format!("{}{path}", access.base_url(&visit.host)),
+        url: format!("{}{path}", access.base_url(&request.host)),
         expires_ms: token.map(|_| expires as i64 * 1000),
     };
-    visit.answer(&link, |link| draw_share(&visit, link, days))
+    request.respond(&link, |link| draw_share(&request, link, days))
 }
 
-fn draw_share(visit: &Visit, link: &ShareLink, chosen_days: u32) -> Page {
-    let id = visit.param("id");
+fn draw_share(request: &PageRequest, link: &ShareLink, chosen_days: u32) -> Page {
+    let id = request.param("id");
     let mut lifetimes = Tabs::new();
     for days in [1, DEFAULT_SHARE_DAYS, 30, MAX_SHARE_DAYS] {
         let label = format::plural(days.into(), "day");
-        lifetimes = lifetimes.tab(&label, &visit.url.with("days", days), days == chosen_days);
+        lifetimes = lifetimes.tab(&label, &request.url.with("days", days), days == chosen_days);
     }
-    let page = Page::new(Nav::Builds, "Share this build").crumb("Builds", &urls::history());
+    let page = Page::new(Nav::Builds, "Share this build").crumb("Builds", &urls::build_list());
     page.crumb(format::short(id), &urls::build(id)).body(html! {
         div.stack {
             @if let Some(expires_ms) = link.expires_ms {
@@ -237,7 +252,7 @@ fn draw_share(visit: &Visit, link: &ShareLink, chosen_days: u32) -> Page {
                 p { "These pages need no sign-in. Whoever can connect to the node can open this build and every other." }
             }
             (command(&link.url))
-            @if visit.site.access.client_certificates {
+            @if request.site.access.client_certificates {
                 p.muted { "The reader needs a client certificate to connect." }
             }
         }

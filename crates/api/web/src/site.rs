@@ -1,4 +1,4 @@
-//! The parts of a node that the pages read.
+//! [`Site`] holds the web UI's dependencies, which the node supplies at startup. The [`Cluster`] trait gives pages the nodes' status without a dependency on membership. This file also builds the site-wide banners about incomplete data.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -43,7 +43,7 @@ pub struct Site {
     pub index: Index,
     /// The build events.
     pub builds: Builds,
-    /// Why actions ran.
+    /// Explains cache misses.
     pub explainer: bbb_misses::Explainer,
     /// What the pages have derived from recent builds.
     pub build_memos: BuildMemos,
@@ -53,22 +53,24 @@ pub struct Site {
     pub prices: Option<bbb_trends::Prices>,
     /// The root of the recorded data, as other tools name it.
     pub data_location: String,
-    /// Where that is, if it is in an S3 bucket.
+    /// The S3 server of `data_location`, if it has one.
     pub data_server: Option<crate::S3Server>,
 }
 
 /// What the pages need to print flags and commands for clients.
 #[derive(Debug)]
+// RENAME: GrpcEndpoint
 pub struct Endpoint {
     /// The address of the gRPC services.
     pub address: SocketAddr,
-    /// Whether the pages are on that port too, so that the reader's own address also works.
+    /// Whether the pages are on that port too, so that the visitor's own address also works.
     pub shares_port: bool,
     /// The name of the header that clients must send.
     pub header_name: Option<String>,
 }
 
 /// The state of the cluster, answered from memory.
+// RENAME: ClusterStatusSource
 pub trait Cluster: Send + Sync {
     /// All nodes, this one included.
     fn nodes(&self) -> Vec<Node>;
@@ -102,20 +104,21 @@ pub struct Finding {
 
 /// What a node last reported about itself.
 #[derive(Clone, Debug, Default, Serialize)]
+// RENAME: NodeSummary
 pub struct Node {
     /// The value of its `--node_name`.
     pub name: String,
-    /// Its host and port.
+    /// The node's host and port.
     pub address: String,
     /// The version of the binary that it runs.
     pub version: String,
-    /// When it started or rejoined, in Unix milliseconds.
+    /// When the node started or rejoined, in Unix milliseconds.
     pub started_ms: i64,
-    /// Whether it runs the scheduler.
+    /// Whether the node runs the scheduler.
     pub schedules: bool,
-    /// Whether it is stopping.
+    /// Whether the node is stopping.
     pub leaving: bool,
-    /// Its worker's platform properties, without secrets.
+    /// The node's worker's platform properties, without secrets.
     pub platform: BTreeMap<String, String>,
     /// How many actions it runs at a time.
     pub slots: u32,
@@ -131,13 +134,13 @@ pub struct Node {
     pub disk_full: bool,
     /// Whether its disk returns errors.
     pub disk_failing: bool,
-    /// Its bucket requests that failed or were throttled in the last minute.
+    /// The node's bucket requests that failed or were throttled in the last minute.
     pub bucket_faults: u64,
     /// The rows that it could not record in the last hour.
     pub dropped_rows: u64,
 }
 
-/// Something that needs the reader's attention.
+/// A warning banner.
 #[derive(Debug, Serialize)]
 pub(crate) struct Notice {
     /// A stable name for programs.

@@ -1,7 +1,7 @@
 //! `/t?label=`: the history of one target across builds, with a tab each for its test runs, builds and actions.
 
 mod case;
-mod runs;
+mod results;
 mod unread;
 
 use std::collections::BTreeMap;
@@ -13,14 +13,14 @@ use bbb_rows::{ActionRow, TargetRow, TargetStatus, TestRow, TestStatus, Timestam
 use maud::html;
 use serde::Serialize;
 
-use self::runs::{Run, RunOutcome};
+use self::results::{ResultStatus, TimedResult};
 use self::unread::UnreadInput;
-use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
-use crate::listings::{AllColumns, RowPage, actions_table, build_link, run_url, time_ago};
+use crate::headline::{self, Headline};
+use crate::listings::{AllColumns, RowPage, action_row_url, actions_table, build_link, time_ago};
+use crate::request::{PageRequest, PageResult};
 use crate::routes::Routes;
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 const PAGE_ROWS: usize = 100;
 
@@ -31,10 +31,11 @@ struct TargetHistory {
     builds: RowPage<TargetRow>,
     actions: RowPage<ActionRow>,
     /// The builds among `tests` that ran the test, or for another target the runs among `actions`.
-    runs: Vec<Run>,
+    runs: Vec<TimedResult>,
     /// Empty without `--reuse`.
     unread_inputs: Vec<UnreadInput>,
-    conclusions: Vec<Conclusion>,
+    #[serde(rename = "conclusions")]
+    headlines: Vec<Headline>,
 }
 
 pub(crate) fn routes(routes: &mut Routes) {
@@ -57,56 +58,61 @@ pub(crate) fn full_label(typed: &str) -> String {
     }
 }
 
-async fn page(visit: Visit) -> Answer {
+async fn page(request: PageRequest) -> PageResult {
     let missing = || Error::bad_request("Name a target, as in /t?label=//app:main.");
-    let label = visit.url.get("label").ok_or_else(missing)?;
-    let before = visit.parsed("before")?.map(Timestamp);
-    let index = visit.index();
+    let label = request.url.get("label").ok_or_else(missing)?;
+    let before = request.parsed("before")?.map(Timestamp);
+    let index = request.index();
     let (tests, builds, actions) = tokio::try_join!(
         index.test_history(label, before, PAGE_ROWS),
         index.target_history(label, before, PAGE_ROWS),
         index.target_actions(label, before, PAGE_ROWS),
     )?;
     if tests.is_empty() && builds.is_empty() && actions.is_empty() && full_label(label) != label {
-        return visit.redirect(&urls::target(&full_label(label)));
+        return request.redirect(&urls::target(&full_label(label)));
     }
     let mut unread_inputs = Vec::new();
-    if visit.site.has_reuse {
+    if request.site.has_reuse {
         let rows = index.target_actions(label, before, unread::MAX_ROWS).await?;
-        unread_inputs = unread::among(&visit, &rows).await?;
+        unread_inputs = unread::among(&request, &rows).await?;
     }
     let tests = RowPage::new(tests, PAGE_ROWS, |row| row.ts);
     let actions = RowPage::of_actions(actions, PAGE_ROWS);
     let (runs, noun) = if tests.rows.is_empty() {
-        (actions.rows.iter().filter_map(|row| action_run(&row.0)).collect(), "run")
+        (actions.rows.iter().filter_map(|row| action_result(&row.0)).collect(), "run")
     } else {
-        (test_runs(&tests.rows), "build")
+        (test_results(&tests.rows), "build")
     };
     let history = TargetHistory {
         label: label.to_owned(),
         tests,
         builds: RowPage::new(builds, PAGE_ROWS, |row| row.ts),
         actions,
-        conclusions: runs::conclusion(runs.iter(), noun).into_iter().collect(),
+        headlines: results::headline(runs.iter(), noun).into_iter().collect(),
         runs,
         unread_inputs,
     };
-    visit.answer(&history, |history| draw(&visit, history))
+    request.respond(&history, |history| draw(&request, history))
 }
 
 /// `None` unless the row is an execution or an upload that passed or failed.
-fn action_run(row: &ActionRow) -> Option<Run> {
+fn action_result(row: &ActionRow) -> Option<TimedResult> {
     let outcome = match crate::listings::action_status(row).0 {
-        Tone::Bad => RunOutcome::Failed,
-        _ if row.exit_code == Some(0) && !row.failed() => RunOutcome::Passed,
+        Tone::Bad => ResultStatus::Failed,
+        _ if row.exit_code == Some(0) && !row.failed() => ResultStatus::Passed,
         _ => return None,
     };
     let ran = matches!(row.outcome, bbb_rows::Outcome::Executed | bbb_rows::Outcome::Uploaded);
-    Some(Run { ts: row.ts, outcome, duration_us: row.exec_us, url: run_url(row).filter(|_| ran)? })
+    Some(TimedResult {
+        ts: row.ts,
+        outcome,
+        duration_us: row.exec_us,
+        url: action_row_url(row).filter(|_| ran)?,
+    })
 }
 
-/// One run for each build and configuration, newest first. Its duration is that of all attempts.
-fn test_runs(rows: &[AllColumns<TestRow>]) -> Vec<Run> {
+/// One result for each build and configuration, newest first. Its duration is that of all attempts.
+fn test_results(rows: &[AllColumns<TestRow>]) -> Vec<TimedResult> {
     let mut by_build: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for AllColumns(row) in rows {
         by_build.entry((row.ts, &row.invocation, &row.config)).or_default().push(row);
@@ -115,15 +121,15 @@ fn test_runs(rows: &[AllColumns<TestRow>]) -> Vec<Run> {
         let failed =
             |row: &&TestRow| matches!(row.status, TestStatus::Failed | TestStatus::Timeout);
         let outcome = if !bbb_trends::failed_test::passed(&rows)? {
-            RunOutcome::Failed
+            ResultStatus::Failed
         } else if rows.iter().any(failed) {
-            RunOutcome::Flaky
+            ResultStatus::Flaky
         } else {
-            RunOutcome::Passed
+            ResultStatus::Passed
         };
         let row = rows.iter().find(|row| !row.cached)?;
         let duration_us = rows.iter().map(|row| row.duration_us).fold(0, u64::saturating_add);
-        Some(Run { ts: row.ts, outcome, duration_us, url: test_url(row) })
+        Some(TimedResult { ts: row.ts, outcome, duration_us, url: test_url(row) })
     };
     by_build.into_values().rev().filter_map(run).collect()
 }
@@ -132,38 +138,26 @@ fn test_url(row: &TestRow) -> Url {
     urls::test(&row.invocation, &row.target, &row.config)
 }
 
-fn draw(visit: &Visit, history: &TargetHistory) -> Page {
-    let TargetHistory { label, tests, builds, actions, runs, unread_inputs, conclusions } = history;
+fn draw(request: &PageRequest, history: &TargetHistory) -> Page {
+    let TargetHistory { label, tests, builds, runs, headlines, .. } = history;
     let page = Page::new(Nav::Builds, label)
-        .crumb("Builds", &urls::history())
+        .crumb("Builds", &urls::build_list())
         .meta(builds.rows.first().map_or("", |row| &row.0.kind))
         .asset(chart::CSS)
         .action(html! { @if let Some(latest) = tests.rows.first() { a.button href=(test_url(&latest.0)) { "Cases" } } })
         .action(html! { @if !tests.rows.is_empty() { a.button href=(Url::new("/tests").with("q", label)) { "By day" } } })
         .action(html! { a.button href=(Url::new("/cost").with("target", label)) { "Cost" } })
         .action(copy_button("Copy label", label));
-    // For each tab: its value of `view`, its title, its number of rows, where its next page begins, and its table.
-    let mut views = vec![
-        ("tests", "Test runs", tests.rows.len(), tests.next, tests_table(&tests.rows)),
-        ("builds", "Builds", builds.rows.len(), builds.next, builds_table(&builds.rows)),
-        (
-            "actions",
-            "Actions",
-            actions.rows.len(),
-            actions.next,
-            actions_table(visit, &actions.rows),
-        ),
-        ("unread", "Unread inputs", unread_inputs.len(), None, unread::table(unread_inputs)),
-    ];
-    views.retain(|(_, _, rows, ..)| *rows > 0);
-    let chosen = views.iter().find(|(name, ..)| visit.url.get("view") == Some(name));
-    let Some((current, _, _, next, table)) = chosen.or(views.first()) else {
+    let mut views = history_tabs(request, history);
+    views.retain(|tab| tab.rows > 0);
+    let chosen = views.iter().find(|tab| request.url.get("view") == Some(tab.name));
+    let Some(HistoryTab { name: current, next, table, .. }) = chosen.or(views.first()) else {
         let hint = "Check the spelling and the case. A target appears here once a build names it or runs one of its actions.";
         return page.body(empty("Nothing is recorded for this target", hint));
     };
     let url = |view| urls::target(label).with("view", view);
     let mut tabs = Tabs::new();
-    for (name, title, ..) in &views {
+    for HistoryTab { name, title, .. } in &views {
         tabs = tabs.tab(title, &url(name), name == current);
     }
     let next = next.map(|before| url(current).with("before", before.0));
@@ -175,9 +169,53 @@ fn draw(visit: &Visit, history: &TargetHistory) -> Page {
     let mut page = page.tabs(tabs);
     if *current == "tests" || tests.rows.is_empty() && *current != "unread" {
         page =
-            page.body(conclusion::draw(visit, conclusions)).body(runs::chart(title, runs.iter()));
+            page.body(headline::draw(request, headlines)).body(results::chart(title, runs.iter()));
     }
     page.body(table).body(paging("Newest first", None, next))
+}
+
+struct HistoryTab {
+    /// The value of the query parameter `view`.
+    name: &'static str,
+    title: &'static str,
+    rows: usize,
+    /// Where the next page begins.
+    next: Option<Timestamp>,
+    table: Table,
+}
+
+fn history_tabs(request: &PageRequest, history: &TargetHistory) -> Vec<HistoryTab> {
+    let TargetHistory { tests, builds, actions, unread_inputs, .. } = history;
+    vec![
+        HistoryTab {
+            name: "tests",
+            title: "Test runs",
+            rows: tests.rows.len(),
+            next: tests.next,
+            table: tests_table(&tests.rows),
+        },
+        HistoryTab {
+            name: "builds",
+            title: "Builds",
+            rows: builds.rows.len(),
+            next: builds.next,
+            table: builds_table(&builds.rows),
+        },
+        HistoryTab {
+            name: "actions",
+            title: "Actions",
+            rows: actions.rows.len(),
+            next: actions.next,
+            table: actions_table(request, &actions.rows),
+        },
+        HistoryTab {
+            name: "unread",
+            title: "Unread inputs",
+            rows: unread_inputs.len(),
+            next: None,
+            table: unread::table(unread_inputs),
+        },
+    ]
 }
 
 fn builds_table(rows: &[AllColumns<TargetRow>]) -> Table {

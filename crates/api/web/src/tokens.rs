@@ -8,8 +8,8 @@ use http::header::CACHE_CONTROL;
 use maud::{Markup, html};
 use serde::Serialize;
 
+use crate::request::{PageRequest, PageResult};
 use crate::routes::{Audience, Routes};
-use crate::visit::{Answer, Visit};
 
 #[derive(Serialize)]
 struct TokensView {
@@ -23,38 +23,38 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 /// A link to the page, for those who may open it.
-pub(crate) fn link(visit: &Visit) -> Markup {
-    let is_open = visit.identities().is_ok() && visit.visitor.has_everywhere(Rights::ADMIN);
+pub(crate) fn link(request: &PageRequest) -> Markup {
+    let is_open = request.identities().is_ok() && request.visitor.has_everywhere(Rights::ADMIN);
     html! { @if is_open { a.button href="/tokens" { "Tokens" } } }
 }
 
-async fn list(visit: Visit) -> Answer {
-    let view = TokensView { tokens: visit.identities()?.tokens().await? };
-    visit.answer(&view, |view| {
+async fn list(request: PageRequest) -> PageResult {
+    let view = TokensView { tokens: request.identities()?.tokens().await? };
+    request.respond(&view, |view| {
         let none =
             empty("No tokens are stored", "Those that the policy file defines are not listed.");
         let page =
-            Page::new(Nav::None, "Tokens").body(table(&view.tokens, visit.now * 1000).or(none));
+            Page::new(Nav::None, "Tokens").body(table(&view.tokens, request.now * 1000).or(none));
         page.body(section("Make a token", form()))
     })
 }
 
-async fn create(visit: Visit) -> Answer {
-    let lifetime = visit.field("expires_in");
-    let name = visit.field("name");
+async fn create(request: PageRequest) -> PageResult {
+    let lifetime = request.field("expires_in");
+    let name = request.field("name");
     let token =
-        visit.identities()?.create_token(&visit.visitor.caller, &name, Some(&lifetime)).await?;
+        request.identities()?.create_token(&request.visitor.caller, &name, Some(&lifetime)).await?;
     let page = Page::new(Nav::None, format!("The token {}", name.trim())).body(html! { div.stack {
         (banner(Tone::Info, "Copy it now", "The cluster keeps only its hash."))
         (command(&token))
         div.row { a.button href="/tokens" { "All tokens" } }
     } });
-    Ok(([(CACHE_CONTROL, "no-store")], visit.html(&page, false)).into_response())
+    Ok(([(CACHE_CONTROL, "no-store")], request.html(&page)).into_response())
 }
 
-async fn revoke(visit: Visit) -> Answer {
-    visit.identities()?.revoke(&visit.visitor.caller, &visit.field("id")).await?;
-    visit.redirect(&Url::new("/tokens"))
+async fn revoke(request: PageRequest) -> PageResult {
+    request.identities()?.revoke(&request.visitor.caller, &request.field("id")).await?;
+    request.redirect(&Url::new("/tokens"))
 }
 
 fn table(tokens: &[ListedToken], now_ms: u64) -> Table {

@@ -1,16 +1,16 @@
-//! The addresses of pages that other pages link to.
+//! Builds the URLs of the web UI's pages, so that links and redirects spell each route in one way.
 
 use bbb_action_diff::TreeNode;
 use bbb_digest::Digest;
 use bbb_html::Url;
 
 /// The list of builds. `build_list::filter` reads its parameters.
-pub(crate) fn history() -> Url {
+pub(crate) fn build_list() -> Url {
     Url::new("/i")
 }
 
 pub(crate) fn build(id: &str) -> Url {
-    history().join(id)
+    build_list().join(id)
 }
 
 pub(crate) fn compare(before: &str, after: &str) -> Url {
@@ -38,9 +38,9 @@ pub(crate) fn queue(stage: &str) -> Url {
     Url::new("/queue").with("stage", stage)
 }
 
-/// An action. The parameter `build` selects its run in that build.
+/// An action. The parameter `build` selects its request in that build.
 pub(crate) fn action(instance: &str, digest: &Digest) -> Url {
-    stored("/a", instance, digest)
+    digest_url("/a", instance, digest)
 }
 
 pub(crate) fn why(instance: &str, digest: &Digest) -> Url {
@@ -49,17 +49,17 @@ pub(crate) fn why(instance: &str, digest: &Digest) -> Url {
 
 /// A `Directory` message.
 pub(crate) fn tree(instance: &str, digest: &Digest) -> Url {
-    stored("/tree", instance, digest)
+    digest_url("/tree", instance, digest)
 }
 
 /// A page that shows a file. `name` may be empty.
 pub(crate) fn blob(instance: &str, digest: &Digest, name: &str) -> Url {
-    stored("/blob", instance, digest).with("name", name)
+    digest_url("/blob", instance, digest).with("name", name)
 }
 
 /// The bytes of a file. `name` may be empty.
 pub(crate) fn raw(instance: &str, digest: &Digest, name: &str) -> Url {
-    stored("/raw", instance, digest).with("name", name)
+    digest_url("/raw", instance, digest).with("name", name)
 }
 
 /// The page of a file or directory at `path`. A symbolic link has none.
@@ -74,7 +74,7 @@ pub(crate) fn entry(instance: &str, node: &TreeNode, path: &str) -> Option<Url> 
     Some(url.with("name", path))
 }
 
-fn stored(root: &str, instance: &str, digest: &Digest) -> Url {
+fn digest_url(root: &str, instance: &str, digest: &Digest) -> Url {
     let url = Url::new(root).join(digest.function()).join(digest.hex());
     url.join(digest.size_bytes()).with("instance", instance)
 }

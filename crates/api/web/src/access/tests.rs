@@ -126,7 +126,8 @@ async fn stores_need_a_credential_and_are_read_only_for_every_visitor() {
     let instance = InstanceName::default();
     assert!(visitor(&gate, &HeaderMap::new(), 0).stores(&instance).is_err());
     let writer = visitor(&gate, &headers("x-key", "a=b"), 0);
-    let guest = Visitor::guest(&gate, &writer.share("one", 9).unwrap(), "one", 0).unwrap();
+    let guest =
+        Visitor::from_share_link(&gate, &writer.share("one", 9).unwrap(), "one", 0).unwrap();
     assert_eq!(guest.reader(), Reader::Guest);
     for visitor in [writer, guest] {
         let cas = visitor.stores(&instance).unwrap().cas;

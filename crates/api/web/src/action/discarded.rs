@@ -1,4 +1,6 @@
-//! The runs of an action whose outcome no client got, with their output.
+//! Shows an action's discarded executions on its Runs tab, with their stdout and stderr.
+//!
+//! When the cluster gives up an execution, for example on a lost worker, no client gets its outcome. This list lets a user see what such an execution printed.
 
 use bbb_html::{KeyValues, Tone, banner, format, section_with, status};
 use bbb_rows::{DiscardedRunRow, RunState, Timestamp};
@@ -7,54 +9,59 @@ use maud::{Markup, html};
 use serde::Serialize;
 
 use super::output::OutputTail;
-use super::viewed::{MAX_RUNS, ViewedAction};
+use super::viewed::{MAX_ACTION_ROWS, ViewedAction};
 use crate::addressed_blob::digest_text;
 use crate::error::Result;
 use crate::listings::AllColumns;
+use crate::request::PageRequest;
 use crate::secrets::Secrets;
 use crate::urls;
-use crate::visit::Visit;
 
-/// How many runs a page shows. Each costs the reads of two logs.
-const RUNS_PER_PAGE: usize = 8;
+/// Kept small, because each listed execution reads two logs.
+const EXECUTIONS_PER_PAGE: usize = 8;
 
 #[derive(Serialize)]
-pub(super) struct DiscardedRuns {
+pub(super) struct DiscardedExecutions {
     /// Latest first.
-    items: Vec<DiscardedRun>,
+    items: Vec<DiscardedExecution>,
     /// The parameter `before` that shows earlier ones.
     next: Option<Timestamp>,
 }
 
 #[derive(Serialize)]
-struct DiscardedRun {
+struct DiscardedExecution {
     run: AllColumns<DiscardedRunRow>,
     stdout: OutputTail,
     stderr: OutputTail,
 }
 
-impl DiscardedRuns {
+impl DiscardedExecutions {
     pub(super) async fn read(
-        visit: &Visit,
+        request: &PageRequest,
         viewed: &ViewedAction,
         before: Option<Timestamp>,
     ) -> Result<Self> {
-        let rows = rows(visit, viewed, before).await?;
-        let next = rows.get(RUNS_PER_PAGE).map(|row| Timestamp(row.ts.0.saturating_add(1)));
-        let stored = &viewed.stored;
-        let secrets =
-            &Secrets::of(&visit.site).and_of_action(&*stored.stores.cas, stored.digest).await;
-        let logs = &*visit.site.logs;
+        let rows = rows(request, viewed, before).await?;
+        let next = rows.get(EXECUTIONS_PER_PAGE).map(|row| Timestamp(row.ts.0.saturating_add(1)));
+        let address = &viewed.address;
+        let secrets = &Secrets::of(&request.site)
+            .with_action_secrets(&*address.stores.cas, address.digest)
+            .await;
+        let logs = &*request.site.logs;
         let with_output = |row: DiscardedRunRow| async move {
             let (stdout, stderr) = tokio::join!(
                 OutputTail::ended(logs, &row.stdout_log, secrets),
                 OutputTail::ended(logs, &row.stderr_log, secrets)
             );
             let reason = secrets.text(&row.reason);
-            DiscardedRun { run: AllColumns(DiscardedRunRow { reason, ..row }), stdout, stderr }
+            DiscardedExecution {
+                run: AllColumns(DiscardedRunRow { reason, ..row }),
+                stdout,
+                stderr,
+            }
         };
         Ok(Self {
-            items: join_all(rows.into_iter().take(RUNS_PER_PAGE).map(with_output)).await,
+            items: join_all(rows.into_iter().take(EXECUTIONS_PER_PAGE).map(with_output)).await,
             next,
         })
     }
@@ -69,7 +76,7 @@ impl DiscardedRuns {
     }
 }
 
-impl DiscardedRun {
+impl DiscardedExecution {
     fn draw(&self) -> Markup {
         let run = &self.run.0;
         let (tone, state) = match run.state {
@@ -101,25 +108,25 @@ impl DiscardedRun {
     }
 }
 
-/// A banner if the request that the overview shows had further runs.
-pub(super) async fn notice(visit: &Visit, viewed: &ViewedAction) -> Result<Markup> {
-    let Some(request) = viewed.run.as_ref().filter(|run| run.outcome.ran()) else {
+/// A banner for the Overview tab, if the selected build had discarded executions of the action.
+pub(super) async fn notice(request: &PageRequest, viewed: &ViewedAction) -> Result<Markup> {
+    let Some(selected) = viewed.row.as_ref().filter(|run| run.outcome.ran()) else {
         return Ok(html! {});
     };
-    let rows = rows(visit, viewed, None).await?;
-    let count = rows.iter().filter(|row| row.invocation == request.invocation).count() as u64;
+    let rows = rows(request, viewed, None).await?;
+    let count = rows.iter().filter(|row| row.invocation == selected.invocation).count() as u64;
     let title = format!("This build has {} of the action", format::plural(count, "discarded run"));
     let link = html! { a href=(viewed.url.join("runs")) { "See the reason and the output" } };
     Ok(html! { @if count > 0 { (banner(Tone::Warn, &title, link)) } })
 }
 
 async fn rows(
-    visit: &Visit,
+    request: &PageRequest,
     viewed: &ViewedAction,
     before: Option<Timestamp>,
 ) -> Result<Vec<DiscardedRunRow>> {
-    let digest = digest_text(&viewed.stored.digest);
-    let mut rows = visit.index().discarded_runs(&digest, before, MAX_RUNS).await?;
-    rows.retain(|row| row.instance == viewed.stored.instance);
+    let digest = digest_text(&viewed.address.digest);
+    let mut rows = request.index().discarded_runs(&digest, before, MAX_ACTION_ROWS).await?;
+    rows.retain(|row| row.instance == viewed.address.instance);
     Ok(rows)
 }

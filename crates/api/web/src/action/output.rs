@@ -30,19 +30,19 @@ pub(super) struct OutputTail {
     /// The end of the output. Empty despite a size if it is no longer in the cache.
     tail: String,
     size_bytes: u64,
-    /// The whole output, once the action has ended.
+    /// The download URL of the whole output, once the action has ended.
     url: Option<Url>,
     /// For a failed command, the lines around its first error.
     first_error: Option<Excerpt>,
 }
 
 impl OutputTail {
-    /// What the log with this resource name holds now; nothing if it cannot be read yet.
+    /// The current end of a growing log. Empty if the log cannot be read yet.
     pub(super) async fn live(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
         Self::of_log(logs, resource, secrets, END_OF_LOG_PAUSE, MAX_READ_TIME).await
     }
 
-    /// The same for a log that no longer grows. That of a lost worker is read in many small pieces.
+    /// The end of a finished log. The timeouts are longer, because a lost worker's log is read in many small pieces.
     pub(super) async fn ended(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
         Self::of_log(logs, resource, secrets, MAX_READ_TIME, 5 * MAX_READ_TIME).await
     }
@@ -71,8 +71,8 @@ impl OutputTail {
     }
 
     /// The output of a result, which has a `digest`, `inline` bytes, or neither.
-    pub(super) async fn stored(
-        stored: &AddressedBlob,
+    pub(super) async fn from_cas(
+        address: &AddressedBlob,
         digest: Option<Digest>,
         inline: &[u8],
         name: &str,
@@ -85,15 +85,15 @@ impl OutputTail {
         let size_bytes = digest.size_bytes();
         let limit = TAIL_BYTES as u64;
         let read = if failed {
-            excerpt::read_ends(&*stored.stores.cas, digest).await
+            excerpt::read_ends(&*address.stores.cas, digest).await
         } else {
-            stored.read(digest, size_bytes.saturating_sub(limit), limit).await
+            address.read(digest, size_bytes.saturating_sub(limit), limit).await
         };
         let bytes = match read {
             Err(bbb_store::Error::Missing(_)) => return Ok(Self { size_bytes, ..Self::default() }),
             read => read?,
         };
-        let url = Some(urls::raw(&stored.instance, &digest, name));
+        let url = Some(urls::raw(&address.instance, &digest, name));
         let (name, secrets) = (name.to_owned(), secrets.clone());
         blocking(move || {
             let screen = failed.then(|| secrets.screen(&bytes));
@@ -133,7 +133,7 @@ impl OutputTail {
         self.size_bytes == 0
     }
 
-    /// The output alone.
+    /// The output without a heading.
     pub(super) fn text(&self) -> Markup {
         html! {
             @if self.tail.is_empty() {

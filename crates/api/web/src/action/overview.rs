@@ -1,7 +1,6 @@
-//! The first tab of an action's page: its command, stdout and stderr, outputs, and the time and memory that it used.
+//! An action's Overview tab: its command, stdout and stderr, output files, and the time and memory that it used.
 //!
-//! A *run* is the row that the cluster recorded for one request for the action. A *conflict* records that two runs
-//! gave different outputs.
+//! The tab combines the `Action` in the CAS, the cached result, and either the selected [`ActionRow`] or the scheduler's live state. Any of them may be missing.
 
 use bbb_action_diff::{ActionView, TreeEntry, TreeNode, Variable};
 use bbb_html::{
@@ -20,8 +19,8 @@ use crate::action_failure::ActionFailure;
 use crate::addressed_blob::digest_text;
 use crate::error::Result;
 use crate::listings::{AllColumns, first_non_empty};
+use crate::request::{PageRequest, PageResult};
 use crate::secrets::Secrets;
-use crate::visit::{Answer, Visit};
 use crate::{connect, live, urls};
 
 const OUTPUTS_PER_PAGE: usize = 200;
@@ -33,31 +32,32 @@ struct OverviewView<'a> {
     action: Option<&'a ActionView>,
     run: Option<AllColumns<ActionRow>>,
     live: Option<&'a LiveAction>,
-    /// Why the run failed.
+    /// Why the action failed.
     failure: Option<String>,
     stdout: OutputTail,
     stderr: OutputTail,
-    /// Those of the result that is cached now.
+    /// The outputs of the currently cached result.
     outputs: Vec<TreeEntry>,
+    /// Set if two executions gave different outputs.
     conflict: Option<AllColumns<ConflictRow>>,
     replay: String,
     /// How the result that is cached now was made.
-    made_with: MadeWith,
+    made_with: ResultProvenance,
 }
 
-/// What a worker says of the tools that made a result.
+/// The tools that produced a result, from the worker's auxiliary metadata.
 #[derive(Serialize)]
-struct MadeWith {
+struct ResultProvenance {
     image: Option<String>,
     host_tools: Option<String>,
     persistent_worker: Option<String>,
 }
 
-impl MadeWith {
+impl ResultProvenance {
     fn of(viewed: &ViewedAction) -> Self {
-        // A cached result beside a failed run is that of another run. The failure's details say the same.
+        // If the selected execution failed, a cached result belongs to another execution. The failure's details say the same.
         let result =
-            viewed.result.as_ref().filter(|_| !viewed.run.as_ref().is_some_and(ActionRow::failed));
+            viewed.result.as_ref().filter(|_| !viewed.row.as_ref().is_some_and(ActionRow::failed));
         let text =
             |name| worker_text(&result?.execution_metadata.as_ref()?.auxiliary_metadata, name);
         Self {
@@ -68,33 +68,34 @@ impl MadeWith {
     }
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let viewed = ViewedAction::read(&visit).await?;
-    let stored = &viewed.stored;
-    let digest = digest_text(&stored.digest);
-    let secrets = Secrets::of(&visit.site).and_of_action(&*stored.stores.cas, stored.digest).await;
-    let (stdout, stderr) = read_stdout_and_stderr(&visit, &viewed, &secrets).await?;
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let viewed = ViewedAction::read(&request).await?;
+    let address = &viewed.address;
+    let digest = digest_text(&address.digest);
+    let secrets =
+        Secrets::of(&request.site).with_action_secrets(&*address.stores.cas, address.digest).await;
+    let (stdout, stderr) = read_stdout_and_stderr(&request, &viewed, &secrets).await?;
     let outputs = viewed
         .result
         .as_ref()
-        .map(|result| bbb_action_diff::outputs(stored.digest.function(), result));
+        .map(|result| bbb_action_diff::outputs(address.digest.function(), result));
     let overview = OverviewView {
-        conflict: viewed.conflict(&visit).await?.map(AllColumns),
+        conflict: viewed.conflict(&request).await?.map(AllColumns),
         digest,
-        instance: &stored.instance,
+        instance: &address.instance,
         action: viewed.action.as_ref(),
-        run: viewed.run.clone().map(AllColumns),
+        run: viewed.row.clone().map(AllColumns),
         live: viewed.live.as_ref(),
-        failure: viewed.run.as_ref().and_then(failure_reason).map(|cause| secrets.text(&cause)),
+        failure: viewed.row.as_ref().and_then(failure_reason).map(|cause| secrets.text(&cause)),
         stdout,
         stderr,
         outputs: outputs.unwrap_or_default(),
-        replay: connect::tool_command(&visit, "replay", &stored.instance, &stored.digest),
-        made_with: MadeWith::of(&viewed),
+        replay: connect::tool_command(&request, "replay", &address.instance, &address.digest),
+        made_with: ResultProvenance::of(&viewed),
     };
-    let offset = visit.parsed("offset")?.unwrap_or(0).min(overview.outputs.len());
-    let discarded = discarded::notice(&visit, &viewed).await?;
-    visit.answer(&overview, |overview| draw(&viewed, overview, &discarded, offset))
+    let offset = request.parsed("offset")?.unwrap_or(0).min(overview.outputs.len());
+    let discarded = discarded::notice(&request, &viewed).await?;
+    request.respond(&overview, |overview| draw(&viewed, overview, &discarded, offset))
 }
 
 fn failure_reason(run: &ActionRow) -> Option<String> {
@@ -104,39 +105,39 @@ fn failure_reason(run: &ActionRow) -> Option<String> {
     (run.failed() && run.status != CANCELLED).then(|| failure.sentence())
 }
 
-/// Standard output and standard error.
 async fn read_stdout_and_stderr(
-    visit: &Visit,
+    request: &PageRequest,
     viewed: &ViewedAction,
     secrets: &Secrets,
 ) -> Result<(OutputTail, OutputTail)> {
     if let Some(live) = &viewed.live {
-        let logs = &*visit.site.logs;
+        let logs = &*request.site.logs;
         return Ok(tokio::join!(
             OutputTail::live(logs, &live.stdout, secrets),
             OutputTail::live(logs, &live.stderr, secrets)
         ));
     }
-    let stored = &viewed.stored;
-    let function = stored.digest.function();
+    let address = &viewed.address;
+    let function = address.digest.function();
     // Each stream is a pair of its digest, if it has one, and its inline bytes.
     let of_row = |text| (bbb_action_diff::parse_digest(function.name(), text), &[][..]);
     let of_result = |digest: Option<_>| bbb_reapi::digest(function, digest?).ok();
-    let [stdout, stderr] = match (&viewed.run, &viewed.result) {
-        // A cached result beside a failed run is that of another run.
-        (Some(run), result) if run.failed() || result.is_none() => {
-            [of_row(&run.stdout), of_row(&run.stderr)]
-        }
-        (_, Some(result)) => [
-            (of_result(result.stdout_digest.as_ref()), &result.stdout_raw[..]),
-            (of_result(result.stderr_digest.as_ref()), &result.stderr_raw[..]),
-        ],
-        _ => Default::default(),
-    };
-    let failed = viewed.run.as_ref().is_some_and(ActionRow::failed);
+    let [(stdout_digest, stdout_raw), (stderr_digest, stderr_raw)] =
+        match (&viewed.row, &viewed.result) {
+            // If the selected execution failed, a cached result belongs to another execution.
+            (Some(run), result) if run.failed() || result.is_none() => {
+                [of_row(&run.stdout), of_row(&run.stderr)]
+            }
+            (_, Some(result)) => [
+                (of_result(result.stdout_digest.as_ref()), &result.stdout_raw[..]),
+                (of_result(result.stderr_digest.as_ref()), &result.stderr_raw[..]),
+            ],
+            _ => Default::default(),
+        };
+    let failed = viewed.row.as_ref().is_some_and(ActionRow::failed);
     tokio::try_join!(
-        OutputTail::stored(stored, stdout.0, stdout.1, "stdout", secrets, failed),
-        OutputTail::stored(stored, stderr.0, stderr.1, "stderr", secrets, failed),
+        OutputTail::from_cas(address, stdout_digest, stdout_raw, "stdout", secrets, failed),
+        OutputTail::from_cas(address, stderr_digest, stderr_raw, "stderr", secrets, failed),
     )
 }
 
@@ -153,7 +154,7 @@ fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, discarded: &Markup, offs
             }))
         }
         @if let Some(action) = view.live { (progress(action)) }
-        @if let Some(run) = &viewed.run { div.stack { (reuse::notice(run)) (run_figures(run)) } }
+        @if let Some(run) = &viewed.row { div.stack { (reuse::notice(run)) (resource_figures(run)) } }
         (view.stderr.draw("Standard error"))
         (view.stdout.draw("Standard output"))
         @if let Some(action) = view.action {
@@ -189,7 +190,7 @@ fn progress(action: &LiveAction) -> Markup {
     }
 }
 
-fn run_figures(run: &ActionRow) -> Markup {
+fn resource_figures(run: &ActionRow) -> Markup {
     let known = |value, show: fn(u64) -> String| {
         if value > 0 { show(value) } else { format::NONE.to_owned() }
     };
@@ -229,7 +230,7 @@ fn outputs(viewed: &ViewedAction, entries: &[TreeEntry], offset: usize) -> Marku
             TreeNode::Directory { .. } | TreeNode::Tree { .. } => "directory".to_owned(),
         };
         table.row(&[
-            &html! { a.mono href=[urls::entry(&viewed.stored.instance, node, name)] { (name) } },
+            &html! { a.mono href=[urls::entry(&viewed.address.instance, node, name)] { (name) } },
             &size,
         ]);
     }
@@ -239,9 +240,9 @@ fn outputs(viewed: &ViewedAction, entries: &[TreeEntry], offset: usize) -> Marku
     html! { (table) (paging(&format::plural(entries.len() as u64, "output"), previous, next)) }
 }
 
-fn details(viewed: &ViewedAction, made_with: &MadeWith) -> KeyValues {
+fn details(viewed: &ViewedAction, made_with: &ResultProvenance) -> KeyValues {
     let mut pairs = KeyValues::new();
-    if let Some(run) = viewed.run.as_ref().filter(|run| run.outcome == Outcome::Executed) {
+    if let Some(run) = viewed.row.as_ref().filter(|run| run.outcome == Outcome::Executed) {
         let inputs = format!(
             "{}, {}",
             format::plural(run.input_files, "file"),
@@ -250,7 +251,7 @@ fn details(viewed: &ViewedAction, made_with: &MadeWith) -> KeyValues {
         pairs = pairs
             .row("Worker", html! { @if !run.worker.is_empty() { a href=[viewed.sees_cluster.then(|| urls::node(&run.worker))] { (run.worker) } } })
             .row("Attempts", run.attempts)
-            .optional("Expected", expected(run))
+            .optional("Expected", scheduler_estimate(run))
             .optional("Queued because", (run.queue_cause != QueueCause::Unknown).then(|| run.queue_cause.doc()))
             .row("Inputs", html! { a href=(viewed.url.join("inputs")) { (inputs) } });
     }
@@ -262,13 +263,13 @@ fn details(viewed: &ViewedAction, made_with: &MadeWith) -> KeyValues {
             .optional("Timeout", timeout.map(format::duration))
             .optional("Cacheable", action.do_not_cache.then_some("No"));
     }
-    let digest = viewed.stored.digest;
+    let digest = viewed.address.digest;
     let as_code = |text: &Option<String>| text.as_ref().map(|text| html! { code { (text) } });
     pairs
         .optional("Image", as_code(&made_with.image))
         .optional("Tools of the host", as_code(&made_with.host_tools))
         .optional("Persistent worker", made_with.persistent_worker.as_deref())
-        .row("Instance", &viewed.stored.instance)
+        .row("Instance", &viewed.address.instance)
         .row("Digest", html! { code { (digest.hex()) wbr; "/" (digest.size_bytes()) } })
 }
 
@@ -276,8 +277,8 @@ fn variables(variables: &[Variable]) -> Markup {
     html! { @for Variable { name, value } in variables { code.line { span.muted { (name) "=" } (value) } } }
 }
 
-/// What the scheduler estimated, and from what.
-fn expected(run: &ActionRow) -> Option<String> {
+/// The scheduler's estimate of run time and memory, and the basis of that estimate.
+fn scheduler_estimate(run: &ActionRow) -> Option<String> {
     let basis = match &*run.estimate_basis {
         "" => return None,
         "action" => "its earlier runs".to_owned(),

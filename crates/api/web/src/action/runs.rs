@@ -1,5 +1,4 @@
-//! The tab `runs` of an action's page: every recorded request for the action, its discarded runs, and how the outputs of two executions
-//! differed.
+//! An action's Runs tab: every recorded request for the action, its discarded executions, and an output diff if the action is nondeterministic.
 
 use bbb_action_diff::TreeDiff;
 use bbb_html::{Page, empty, paging, section};
@@ -7,48 +6,48 @@ use bbb_rows::{ActionRow, Timestamp};
 use maud::html;
 use serde::Serialize;
 
-use super::discarded::DiscardedRuns;
-use super::viewed::{MAX_RUNS, ViewedAction};
+use super::discarded::DiscardedExecutions;
+use super::viewed::{MAX_ACTION_ROWS, ViewedAction};
 use crate::addressed_blob::digest_text;
 use crate::diff;
 use crate::listings::{RowPage, actions_table};
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 #[derive(Serialize)]
 struct RunsView {
     runs: RowPage<ActionRow>,
-    /// From the last two runs whose outputs differed.
+    /// From the last two executions whose outputs differed.
     differing_outputs: Option<TreeDiff>,
-    discarded_runs: DiscardedRuns,
+    discarded_runs: DiscardedExecutions,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let viewed = ViewedAction::read(&visit).await?;
-    let stored = &viewed.stored;
-    let before = visit.parsed("before")?.map(Timestamp);
-    let rows = visit.index().runs(&digest_text(&stored.digest), before, MAX_RUNS).await?;
-    let mut runs = RowPage::of_actions(rows, MAX_RUNS);
-    runs.rows.retain(|row| row.0.instance == stored.instance);
-    let differing_outputs = match viewed.conflict(&visit).await? {
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let viewed = ViewedAction::read(&request).await?;
+    let address = &viewed.address;
+    let before = request.parsed("before")?.map(Timestamp);
+    let rows = request.index().runs(&digest_text(&address.digest), before, MAX_ACTION_ROWS).await?;
+    let mut runs = RowPage::of_actions(rows, MAX_ACTION_ROWS);
+    runs.rows.retain(|row| row.0.instance == address.instance);
+    let differing_outputs = match viewed.conflict(&request).await? {
         Some(conflict) => {
-            let files = bbb_action_diff::conflict_files(&*stored.stores.cas, &conflict).await?;
-            Some(files.redacted(&visit.site.redaction))
+            let files = bbb_action_diff::conflict_files(&*address.stores.cas, &conflict).await?;
+            Some(files.redacted(&request.site.redaction))
         }
         None => None,
     };
-    let discarded_runs = DiscardedRuns::read(&visit, &viewed, before).await?;
-    visit.answer(&RunsView { runs, differing_outputs, discarded_runs }, |runs| {
-        draw(&visit, &viewed, runs)
+    let discarded_runs = DiscardedExecutions::read(&request, &viewed, before).await?;
+    request.respond(&RunsView { runs, differing_outputs, discarded_runs }, |runs| {
+        draw(&request, &viewed, runs)
     })
 }
 
-fn draw(visit: &Visit, viewed: &ViewedAction, view: &RunsView) -> Page {
+fn draw(request: &PageRequest, viewed: &ViewedAction, view: &RunsView) -> Page {
     let next = view.runs.next.map(|before| viewed.url.join("runs").with("before", before.0));
     viewed.page("runs").body(html! {
         @if let Some(files) = &view.differing_outputs {
-            (section("Outputs that differed between runs", diff::files(&viewed.stored.instance, files)))
+            (section("Outputs that differed between runs", diff::files(&viewed.address.instance, files)))
         }
-        (actions_table(visit, &view.runs.rows).or(empty("No runs are recorded", "A run appears here when it has ended.")))
+        (actions_table(request, &view.runs.rows).or(empty("No runs are recorded", "A run appears here when it has ended.")))
         (paging("Newest first", None, next))
         (view.discarded_runs.draw(viewed))
     })

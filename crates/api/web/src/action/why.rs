@@ -1,5 +1,4 @@
-//! The tab `why` of an action's page: why the action was not cached, in a sentence, and then its differences from an
-//! earlier action. `bbb-misses` and `bbb-action-diff` compute both.
+//! An action's "Why not cached" tab: the reason for the cache miss, and a diff against an earlier action. `bbb-misses` and `bbb-action-diff` compute both.
 
 use bbb_action_diff::{ActionDiff, EarlierBuild, Explanation};
 use bbb_html::{Page, Tone, banner, command, format, section};
@@ -9,8 +8,8 @@ use serde::Serialize;
 
 use super::viewed::ViewedAction;
 use crate::error::Error;
-use crate::listings::{AllColumns, build_link, run_url};
-use crate::visit::{Answer, Visit};
+use crate::listings::{AllColumns, action_row_url, build_link};
+use crate::request::{PageRequest, PageResult};
 use crate::{connect, diff, urls};
 
 #[derive(Serialize)]
@@ -23,18 +22,18 @@ struct WhyView<'a> {
     diff: Option<&'a ActionDiff>,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let viewed = ViewedAction::read(&visit).await?;
-    let digest = viewed.stored.digest;
-    let cas = &*viewed.stored.stores.cas;
-    let explanation = match (visit.url.get("against"), &viewed.run) {
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let viewed = ViewedAction::read(&request).await?;
+    let digest = viewed.address.digest;
+    let cas = &*viewed.address.stores.cas;
+    let explanation = match (request.url.get("against"), &viewed.row) {
         (Some(other), _) => {
             let other = bbb_action_diff::parse_digest(digest.function().name(), other).ok_or_else(
                 || Error::bad_request(format!("against={other} is not a hash/size.")),
             )?;
-            bbb_action_diff::explain_against(cas, &visit.site.redaction, other, digest).await?
+            bbb_action_diff::explain_against(cas, &request.site.redaction, other, digest).await?
         }
-        (None, Some(run)) => visit.site.explainer.explain(run).await?,
+        (None, Some(run)) => request.site.explainer.explain(run).await?,
         (None, None) => Explanation::plain(
             MissReason::Unknown,
             "No finished request for this action is recorded yet.",
@@ -48,20 +47,20 @@ pub(super) async fn page(visit: Visit) -> Answer {
         earlier_build: explanation.earlier_build.as_ref(),
         diff: explanation.diff.as_ref(),
     };
-    visit.answer(&why, |why| draw(&visit, &viewed, why))
+    request.respond(&why, |why| draw(&request, &viewed, why))
 }
 
-fn draw(visit: &Visit, viewed: &ViewedAction, explanation: &WhyView<'_>) -> Page {
-    let instance = &viewed.stored.instance;
-    let was_cached = viewed.run.as_ref().is_some_and(|run| run.outcome == Outcome::Hit);
+fn draw(request: &PageRequest, viewed: &ViewedAction, explanation: &WhyView<'_>) -> Page {
+    let instance = &viewed.address.instance;
+    let was_cached = viewed.row.as_ref().is_some_and(|run| run.outcome == Outcome::Hit);
     let tone = if was_cached && explanation.diff.is_none() { Tone::Good } else { Tone::Info };
-    let in_terminal = connect::tool_command(visit, "why", instance, &viewed.stored.digest);
+    let in_terminal = connect::tool_command(request, "why", instance, &viewed.address.digest);
     viewed.page("why").live(viewed.is_pending()).body(html! {
         div.stack {
             (banner(tone, explanation.sentence, ""))
             @if let Some(AllColumns(earlier)) = &explanation.earlier {
                 p.muted {
-                    "Compared with " a href=[run_url(earlier)] { "the request of " (format::time(earlier.ts.0 / 1000)) }
+                    "Compared with " a href=[action_row_url(earlier)] { "the request of " (format::time(earlier.ts.0 / 1000)) }
                     @if !earlier.invocation.is_empty() { " in build " (build_link(&earlier.invocation)) }
                     @if let Some(build) = explanation.earlier_build { (build.origin()) } "."
                 }

@@ -1,6 +1,4 @@
 //! `/why?q=`: the cache misses of a build, a target or an action as plain text, for `buildbuildbuild why`.
-//!
-//! A *row* is the cluster's record of one request for an action: a cache lookup, an execution or an upload.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -15,10 +13,10 @@ use bbb_rows::{ActionRow, MissReason, Outcome, Reuse};
 use serde::Serialize;
 
 use crate::error::{Error, Result};
+use crate::request::{PageRequest, PageResult};
 use crate::search::MIN_PREFIX_BYTES;
 use crate::search::query::{SearchQuery, is_hex};
 use crate::target::full_label;
-use crate::visit::{Answer, Visit};
 use crate::{build_list, urls};
 
 /// How many misses are explained. The first ones of a build usually cause the others.
@@ -26,7 +24,7 @@ const MAX_EXPLAINED: usize = 5;
 /// How many recent rows of a target or an action are searched.
 const MAX_ROWS: usize = 2000;
 /// How many matches of an ambiguous name are listed.
-const MAX_OFFERED: usize = 5;
+const MAX_AMBIGUOUS_MATCHES: usize = 5;
 /// How long the answer waits for the analysis of a build.
 const MAX_ANALYSIS_WAIT: Duration = Duration::from_secs(20);
 
@@ -51,12 +49,12 @@ struct ExplainedMiss {
     explanation: Explanation,
 }
 
-pub(super) async fn answer(visit: Visit) -> Answer {
+pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     const USAGE: &str =
         "Give a target's label, the id or URL of a build, or the digest of an action";
-    let typed = visit.url.get("q").ok_or_else(|| Error::bad_request(format!("{USAGE} as q.")))?;
-    let MatchedRows { mut rows, is_whole_build } = find(&visit.site.index, typed).await?;
-    rows.retain(|row| visit.url.get("instance").is_none_or(|instance| row.instance == instance));
+    let typed = request.url.get("q").ok_or_else(|| Error::bad_request(format!("{USAGE} as q.")))?;
+    let MatchedRows { mut rows, is_whole_build } = find(&request.site.index, typed).await?;
+    rows.retain(|row| request.url.get("instance").is_none_or(|instance| row.instance == instance));
     // The report is about one build: that of the latest miss or reuse, or else of the latest hit.
     let is_reused = |row: &ActionRow| row.reuse == Reuse::Served;
     let last =
@@ -71,10 +69,10 @@ pub(super) async fn answer(visit: Visit) -> Answer {
     rows.retain(|row| row.invocation == invocation);
     let hits = rows.iter().filter(|row| row.outcome == Outcome::Hit).count();
     let reused: Vec<_> = rows.extract_if(.., |row| is_reused(row)).collect();
-    let answered: HashSet<_> = reused.iter().map(|row| &row.action).collect();
-    rows.retain(|row| row.outcome.ran() || !answered.contains(&row.action));
+    let reused_actions: HashSet<_> = reused.iter().map(|row| &row.action).collect();
+    rows.retain(|row| row.outcome.ran() || !reused_actions.contains(&row.action));
     let misses = misses(rows);
-    let explainer = &visit.site.explainer;
+    let explainer = &request.site.explainer;
     let analysis = explainer.of_build(&invocation, MAX_ANALYSIS_WAIT).await.unwrap_or_default();
     let findings = analysis.findings(Wording::Build).into_iter().filter(|_| is_whole_build);
     let mut report = MissReport {
@@ -90,23 +88,23 @@ pub(super) async fn answer(visit: Visit) -> Answer {
         run.miss_reason = analysis.get(run.ts, &run.action).map_or(run.miss_reason, |it| it.reason);
         let mut reason = run.miss_reason;
         if report.explained.len() < MAX_EXPLAINED {
-            // The explainer has stores of its own, so the gate decides first.
-            visit.stores(&run.instance)?;
+            // The explainer reads the stores directly, so check the visitor's permission first.
+            request.stores(&run.instance)?;
             let explanation = explainer.explain(&run).await?;
             reason = explanation.reason;
             report.explained.push(ExplainedMiss { run, explanation });
         }
-        let word = if reason == MissReason::Unknown { "unknown" } else { reason.as_str() };
-        *report.reasons.entry(word).or_default() += 1;
+        let reason_name = if reason == MissReason::Unknown { "unknown" } else { reason.as_str() };
+        *report.reasons.entry(reason_name).or_default() += 1;
     }
-    Ok(if visit.wants_json {
+    Ok(if request.wants_json {
         axum::Json(report).into_response()
     } else {
         report.to_string().into_response()
     })
 }
 
-/// The rows of what the user asked for.
+/// The action rows that match the query.
 struct MatchedRows {
     rows: Vec<ActionRow>,
     is_whole_build: bool,
@@ -139,17 +137,17 @@ async fn find(index: &Index, typed: &str) -> Result<MatchedRows> {
         }
     }
     if rows.is_empty() {
-        return find_by_part(index, &text).await;
+        return find_by_partial_name(index, &text).await;
     }
     Ok(MatchedRows { rows, is_whole_build: false })
 }
 
 /// The build whose id begins with `text`, or else the target with that name.
-async fn find_by_part(index: &Index, text: &str) -> Result<MatchedRows> {
+async fn find_by_partial_name(index: &Index, text: &str) -> Result<MatchedRows> {
     let mut ids = Vec::new();
     if text.len() >= MIN_PREFIX_BYTES {
-        let filter = build_list::filter(&urls::history().with("id", text))?;
-        let builds = index.builds(&filter, None, MAX_OFFERED).await?.builds;
+        let filter = build_list::filter(&urls::build_list().with("id", text))?;
+        let builds = index.builds(&filter, None, MAX_AMBIGUOUS_MATCHES).await?.builds;
         ids.extend(builds.into_iter().map(|build| build.row.invocation));
     }
     let is_whole_build = !ids.is_empty();
@@ -160,7 +158,7 @@ async fn find_by_part(index: &Index, text: &str) -> Result<MatchedRows> {
         [id] if is_whole_build => index.actions_of(id).await?,
         [label] => index.target_actions(label, None, MAX_ROWS).await?,
         several => {
-            let some = several[..several.len().min(MAX_OFFERED)].join(", ");
+            let some = several[..several.len().min(MAX_AMBIGUOUS_MATCHES)].join(", ");
             let message = format!("{text} is ambiguous; among its matches are {some}.");
             return Err(Error::bad_request(Printable(&message).to_string()));
         }
@@ -168,7 +166,7 @@ async fn find_by_part(index: &Index, text: &str) -> Result<MatchedRows> {
     Ok(MatchedRows { rows, is_whole_build })
 }
 
-/// One row for each action that missed, oldest first: its last run, or the lookup if it never ran.
+/// One row for each action that missed, oldest first: its last execution, or the lookup if it never ran.
 fn misses(mut rows: Vec<ActionRow>) -> Vec<ActionRow> {
     rows.sort_by_cached_key(|row| Reverse((row.outcome.ran(), row.ts)));
     let mut seen = HashSet::new();
@@ -205,7 +203,7 @@ impl Display for MissReport {
     }
 }
 
-/// The heading of an action, and what reuse has to do with it.
+/// Writes an action's heading, and a sentence about `--reuse` if one applies.
 fn write_action(f: &mut fmt::Formatter<'_>, run: &ActionRow) -> fmt::Result {
     let names = [&*run.mnemonic, &run.target, &run.output].join(" ");
     let digest = action_digest(run).map(|digest| digest.to_string()).unwrap_or_default();

@@ -1,8 +1,5 @@
 //! `/trends`: build times over a period, what builds waited for, and slowdowns. It draws the report of
 //! `bbb_trends::times`.
-//!
-//! A *dimension* is a property of builds, such as the branch, by which the reader filters and groups them. A
-//! *conclusion* is a one-sentence finding at the top of a page.
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{count, micros, percent, plural};
@@ -15,53 +12,59 @@ use maud::{Markup, html};
 use super::cells::{self, hours};
 use super::links::{self, number_link, secondary_number_link};
 use super::parameters::{self, GroupingChoice};
-use super::response::{self, conclude};
+use super::response::{self, new_headline};
 use super::{layout, slowdown};
-use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Error;
-use crate::visit::{Answer, Visit};
+use crate::headline::{Headline, Sentence};
+use crate::request::{PageRequest, PageResult};
 
-/// The query parameter, heading and value of each grouping. The list of builds filters by the same parameters.
+/// The build properties by which the page filters and groups. The build list accepts the same query parameters.
 const DIMENSIONS: [GroupingChoice<Dimension>; 6] = [
-    ("command", "Command", Dimension::Command),
-    ("pattern", "Pattern", Dimension::Pattern),
-    ("role", "CI or local", Dimension::Role),
-    ("branch", "Branch", Dimension::Branch),
-    ("repo", "Repository", Dimension::Repo),
-    ("user", "User", Dimension::User),
+    GroupingChoice { key: "command", heading: "Command", by: Dimension::Command },
+    GroupingChoice { key: "pattern", heading: "Pattern", by: Dimension::Pattern },
+    GroupingChoice { key: "role", heading: "CI or local", by: Dimension::Role },
+    GroupingChoice { key: "branch", heading: "Branch", by: Dimension::Branch },
+    GroupingChoice { key: "repo", heading: "Repository", by: Dimension::Repo },
+    GroupingChoice { key: "user", heading: "User", by: Dimension::User },
 ];
 const ROLES: [(&str, &str); 3] = [("", "Both"), ("ci", "CI"), ("local", "Local")];
 /// The names of `Waits::parts`.
-const WAITS: [&str; 6] = ["Queue", "Fetching", "Running", "Uploading", "Analysis", "Other"];
+const WAIT_LABELS: [&str; 6] = ["Queue", "Fetching", "Running", "Uploading", "Analysis", "Other"];
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let period = parameters::period(&visit)?;
-    let by = parameters::grouping(&visit, DIMENSIONS)?;
-    let day = visit.parsed("day")?;
-    if let Some(role) =
-        visit.url.get("role").filter(|role| !ROLES.iter().any(|it| it.0.eq_ignore_ascii_case(role)))
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let period = parameters::period(&request)?;
+    let grouping = parameters::grouping(&request, DIMENSIONS)?;
+    let day = request.parsed("day")?;
+    if let Some(role) = request
+        .url
+        .get("role")
+        .filter(|role| !ROLES.iter().any(|(value, _)| value.eq_ignore_ascii_case(role)))
     {
         return Err(Error::bad_request(format!("Cannot read role={role}: expected ci or local.")));
     }
-    let wanted = |(word, _, dimension)| Some((dimension, visit.url.get(word)?.to_owned()));
+    let wanted = |GroupingChoice { key, by: dimension, .. }| {
+        Some((dimension, request.url.get(key)?.to_owned()))
+    };
     let selection = Selection(DIMENSIONS.into_iter().filter_map(wanted).collect());
     let filtered = !selection.0.is_empty();
-    let report =
-        visit.index().read(move |db| times::report(db, period, &selection, by.2, day)).await?;
-    let select = |url: Url, (word, ..): GroupingChoice<_>| {
-        url.with(word, visit.url.get(word).unwrap_or_default())
+    let report = request
+        .index()
+        .read(move |db| times::report(db, period, &selection, grouping.by, day))
+        .await?;
+    let select = |url: Url, GroupingChoice { key, .. }: GroupingChoice<_>| {
+        url.with(key, request.url.get(key).unwrap_or_default())
     };
     let builds = DIMENSIONS.into_iter().fold(links::builds_of(period), select);
-    let page = layout::page(&visit, Nav::Trends, period);
-    response::send(&visit, page, &conclusions(&report), &report, || match report.total.builds {
-        0 if filtered => html! { (filters(&visit)) (layout::no_match("builds")) },
-        0 => layout::nothing_recorded(&visit, "builds"),
+    let page = layout::page(&request, Nav::Trends, period);
+    response::send(&request, page, &headlines(&report), &report, || match report.total.builds {
+        0 if filtered => html! { (filters(&request)) (layout::no_match("builds")) },
+        0 => layout::nothing_recorded(&request, "builds"),
         _ => html! {
-            (filters(&visit))
-            (figures(&report.total, &builds, &visit))
-            (charts(&visit, &report, &builds))
+            (filters(&request))
+            (figures(&report.total, &builds, &request))
+            (charts(&request, &report, &builds))
             div.columns { @for change in changes(&report) { (slowdown::evidence(change, &builds)) } }
-            (groups(&visit, &report, by, &builds))
+            (groups(&request, &report, grouping, &builds))
         },
     })
 }
@@ -71,7 +74,7 @@ fn changes(report: &Report) -> impl Iterator<Item = &TimeChange> {
     report.change.iter().chain(&report.other_changes)
 }
 
-fn conclusions(report: &Report) -> Vec<Conclusion> {
+fn headlines(report: &Report) -> Vec<Headline> {
     let Times { builds, p50_us, .. } = report.total;
     if builds == 0 {
         return Vec::new();
@@ -90,27 +93,27 @@ fn conclusions(report: &Report) -> Vec<Conclusion> {
             (None, true) => ("no_slowdown", Tone::Good, "builds have not become clearly slower"),
             (None, false) => ("no_trend", Tone::Info, "a trend needs builds on more days"),
         };
-        found.push(conclude(kind, tone, Sentence::new(format!("{took}, and {trend}.")), None));
+        found.push(new_headline(kind, tone, Sentence::new(format!("{took}, and {trend}.")), None));
     }
     found.extend(
         changes(report)
             .enumerate()
-            .map(|(rank, it)| slowdown::conclusion(it, report.period.to, rank == 0)),
+            .map(|(rank, it)| slowdown::headline(it, report.period.to, rank == 0)),
     );
     found
 }
 
-fn filters(visit: &Visit) -> Filters<'_> {
-    let form = Filters::new(&visit.url).keep("days").keep("to").keep("by");
-    DIMENSIONS.into_iter().fold(form, |form, (word, heading, dimension)| match dimension {
-        Dimension::Role => form.select(word, heading, &ROLES),
-        _ => form.text(word, heading),
+fn filters(request: &PageRequest) -> Filters<'_> {
+    let form = Filters::new(&request.url).keep("days").keep("to").keep("by");
+    DIMENSIONS.into_iter().fold(form, |form, GroupingChoice { key, heading, by }| match by {
+        Dimension::Role => form.select(key, heading, &ROLES),
+        _ => form.text(key, heading),
     })
 }
 
-fn figures(total: &Times, builds: &Url, visit: &Visit) -> Figures {
-    let capacity = parameters::same_period(visit, "/capacity");
-    let waits = if visit.may_open(&capacity) { &capacity } else { builds };
+fn figures(total: &Times, builds: &Url, request: &PageRequest) -> Figures {
+    let capacity = parameters::same_period(request, "/capacity");
+    let waits = if request.may_open(&capacity) { &capacity } else { builds };
     let failed = format!("{} failed", percent(total.failed, total.builds));
     let queued = percent(total.mean.queue_us, total.mean.parts().iter().sum());
     Figures::new()
@@ -128,16 +131,16 @@ fn figures(total: &Times, builds: &Url, visit: &Visit) -> Figures {
         )
 }
 
-fn charts(visit: &Visit, report: &Report, builds: &Url) -> Markup {
+fn charts(request: &PageRequest, report: &Report, builds: &Url) -> Markup {
     let Report { period, series, .. } = report;
     let series = layout::since_first(series, |point| point.times.builds > 0);
     let daily = period.step_days == 1;
     let link = |day: Day| {
         if daily {
-            visit.url.with("day", day)
+            request.url.with("day", day)
         } else {
             // The default period is shown by day. It ends a week after the selected week, whose last day is `day + 6`.
-            visit.url.without("days").with("to", Day(day.0 + 13).min(period.to))
+            request.url.without("days").with("to", Day(day.0 + 13).min(period.to))
         }
     };
     let builds_of = |day: Day| builds.with("from", day).with("to", period.end_of_step(day));
@@ -163,7 +166,7 @@ fn charts(visit: &Visit, report: &Report, builds: &Url) -> Markup {
         .series("75th percentile", Mark::Band("Middle half"), values(&|times| times.p75_us))
         .series("95th percentile", Mark::OuterBand("Up to 95%"), values(&|times| times.p95_us));
     let mut waits = chart("What builds waited for", &builds_of);
-    for (part, name) in WAITS.into_iter().enumerate() {
+    for (part, name) in WAIT_LABELS.into_iter().enumerate() {
         waits = waits.series(name, Mark::Bars(part + 1), values(&|times| times.mean.parts()[part]));
     }
     let hint =
@@ -177,9 +180,9 @@ fn charts(visit: &Visit, report: &Report, builds: &Url) -> Markup {
 }
 
 fn groups(
-    visit: &Visit,
+    request: &PageRequest,
     report: &Report,
-    (word, heading, by): GroupingChoice<Dimension>,
+    GroupingChoice { key, heading, by }: GroupingChoice<Dimension>,
     builds: &Url,
 ) -> Markup {
     let title = if by == Dimension::Role {
@@ -193,7 +196,7 @@ fn groups(
         Column::number("Median"),
         Column::number("95th percentile").wide_only(),
     ];
-    columns.extend(WAITS.map(|name| Column::number(name).wide_only()));
+    columns.extend(WAIT_LABELS.map(|name| Column::number(name).wide_only()));
     let mut table = Table::new(&title, columns);
     for times::GroupTimes { name, times } in &report.groups {
         let parts = times.mean.parts();
@@ -202,13 +205,13 @@ fn groups(
             .into_iter()
             .chain(shares);
         // The list of builds cannot select those without a name.
-        let url = (!name.is_empty()).then(|| builds.with(word, name));
+        let url = (!name.is_empty()).then(|| builds.with(key, name));
         let shown = ROLES
             .iter()
-            .find(|it| by == Dimension::Role && it.0 == name)
-            .map_or(&**name, |it| it.1);
-        let name = cells::named(shown, Some(visit.url.with(word, name)));
+            .find(|(value, _)| by == Dimension::Role && *value == name)
+            .map_or(&**name, |&(_, label)| label);
+        let name = cells::named(shown, Some(request.url.with(key, name)));
         cells::add_row(&mut table, name, links::number_links(url.as_ref(), numbers));
     }
-    section_with(&title, parameters::grouping_switch(visit, DIMENSIONS, word), table)
+    section_with(&title, parameters::grouping_switch(request, DIMENSIONS, key), table)
 }

@@ -1,7 +1,5 @@
 //! The four tabs of `/cache`: hit rates, targets with costly misses, nondeterministic outputs, and evictions. All
 //! draw the report of `bbb_trends::cache`.
-//!
-//! A *conclusion* is a one-sentence finding at the top of a page.
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{self, NONE, bytes, count, percent, plural};
@@ -14,33 +12,38 @@ use maud::{Markup, html};
 use super::cells::{self, hours};
 use super::layout::{self, remark};
 use super::{cache_causes, links, parameters, response};
-use crate::conclusion::{Conclusion, Sentence};
+use crate::headline::{Headline, Sentence};
 use crate::listings::miss_label;
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
-/// The causes of misses that a row of a ranking names.
+/// How many miss reasons each row of a ranking lists.
 const MAIN_CAUSES: usize = 2;
 
-/// The conclusions and the body of one tab.
-type Tab = (fn(&Report) -> Vec<Conclusion>, fn(&Visit, &Report) -> Markup);
-
-pub(super) const OVERVIEW: Tab = (cache_causes::conclusions, overview);
-pub(super) const TARGETS: Tab = (costliest_target, targets);
-pub(super) const DETERMINISM: Tab = (most_differing, determinism);
-pub(super) const EVICTIONS: Tab = (cost_of_evictions, evictions);
-
-pub(super) async fn page(visit: Visit, (conclude, view): Tab) -> Answer {
-    let period = parameters::period(&visit)?;
-    // Ranking the targets is most of the work.
-    let shows_targets = visit.wants_json || visit.url.path().contains("/targets");
-    let filter = shows_targets.then(|| parameters::filter(&visit));
-    let report = visit.index().read(move |db| cache::report(db, period, filter.as_deref())).await?;
-    let page = layout::page(&visit, Nav::Cache, period);
-    response::send(&visit, page, &conclude(&report), &report, || view(&visit, &report))
+/// The headlines and the body of one tab.
+#[derive(Clone, Copy)]
+pub(super) struct Tab {
+    headlines: fn(&Report) -> Vec<Headline>,
+    draw: fn(&PageRequest, &Report) -> Markup,
 }
 
-fn costliest_target(report: &Report) -> Vec<Conclusion> {
+pub(super) const OVERVIEW: Tab = Tab { headlines: cache_causes::headlines, draw: overview };
+pub(super) const TARGETS: Tab = Tab { headlines: costliest_target, draw: targets };
+pub(super) const DETERMINISM: Tab = Tab { headlines: most_nondeterministic, draw: determinism };
+pub(super) const EVICTIONS: Tab = Tab { headlines: cost_of_evictions, draw: evictions };
+
+pub(super) async fn page(request: PageRequest, Tab { headlines, draw }: Tab) -> PageResult {
+    let period = parameters::period(&request)?;
+    // Ranking the targets is most of the work.
+    let shows_targets = request.wants_json || request.url.path().contains("/targets");
+    let filter = shows_targets.then(|| parameters::filter(&request));
+    let report =
+        request.index().read(move |db| cache::report(db, period, filter.as_deref())).await?;
+    let page = layout::page(&request, Nav::Cache, period);
+    response::send(&request, page, &headlines(&report), &report, || draw(&request, &report))
+}
+
+fn costliest_target(report: &Report) -> Vec<Headline> {
     let Some(first) = report.targets.first().filter(|it| it.run_us > 0) else { return Vec::new() };
     let text =
         response::with_name(Sentence::new("Among these targets, the misses of "), &first.name)
@@ -51,19 +54,19 @@ fn costliest_target(report: &Report) -> Vec<Conclusion> {
             ));
     // An output path, which stands in for a missing label, has no page.
     let url = first.name.contains(':').then(|| links::target_until(&first.name, report.period.to));
-    vec![response::conclude("costliest_target", Tone::Info, text, url)]
+    vec![response::new_headline("costliest_target", Tone::Info, text, url)]
 }
 
-fn most_differing(report: &Report) -> Vec<Conclusion> {
+fn most_nondeterministic(report: &Report) -> Vec<Headline> {
     let Some(first) = report.nondeterministic.first() else { return Vec::new() };
     let text = response::with_name(Sentence::default(), &first.target).words(format!(
         " gave different outputs for equal inputs {}.",
         plural(first.count, "time")
     ));
-    vec![response::conclude("nondeterministic", Tone::Warn, text, None)]
+    vec![response::new_headline("nondeterministic", Tone::Warn, text, None)]
 }
 
-fn cost_of_evictions(report: &Report) -> Vec<Conclusion> {
+fn cost_of_evictions(report: &Report) -> Vec<Headline> {
     let (tone, text) = match report.rerun_after_eviction.actions {
         0 if report.evictions.is_empty() => return Vec::new(),
         0 => {
@@ -77,15 +80,15 @@ fn cost_of_evictions(report: &Report) -> Vec<Conclusion> {
             ),
         ),
     };
-    vec![response::conclude("evictions", tone, Sentence::new(text), None)]
+    vec![response::new_headline("evictions", tone, Sentence::new(text), None)]
 }
 
-fn overview(visit: &Visit, report: &Report) -> Markup {
+fn overview(request: &PageRequest, report: &Report) -> Markup {
     let Report { total, series, .. } = report;
     let series = layout::since_first(series, |point| point.hits + point.misses > 0);
     let lookups = total.hits + total.misses;
     if lookups == 0 {
-        return layout::nothing_recorded(visit, "actions");
+        return layout::nothing_recorded(request, "actions");
     }
     let figures = Figures::new()
         .figure(
@@ -135,15 +138,15 @@ fn overview(visit: &Visit, report: &Report) -> Markup {
     }
 }
 
-fn targets(visit: &Visit, report: &Report) -> Markup {
-    if report.targets.is_empty() && parameters::filter(visit).is_empty() {
-        return layout::nothing_recorded(visit, "targets");
+fn targets(request: &PageRequest, report: &Report) -> Markup {
+    if report.targets.is_empty() && parameters::filter(request).is_empty() {
+        return layout::nothing_recorded(request, "targets");
     }
     let table = ranking("Target", &report.targets, cells::target).or(layout::no_match("targets"));
-    html! { (parameters::label_filter(visit)) (section("Targets whose misses took longest", table)) }
+    html! { (parameters::label_filter(request)) (section("Targets whose misses took longest", table)) }
 }
 
-fn determinism(_: &Visit, report: &Report) -> Markup {
+fn determinism(_: &PageRequest, report: &Report) -> Markup {
     if report.nondeterministic.is_empty() {
         let how = html! {
             p { "Outputs are compared whenever a cached action runs again. To check all actions:" }
@@ -170,9 +173,9 @@ fn determinism(_: &Visit, report: &Report) -> Markup {
     section_with(title, "Each makes the actions that depend on it miss", table)
 }
 
-fn evictions(visit: &Visit, report: &Report) -> Markup {
+fn evictions(request: &PageRequest, report: &Report) -> Markup {
     let rerun = &report.rerun_after_eviction;
-    if visit.is_guest() {
+    if request.is_restricted() {
         let figures = Figures::new()
             .figure("Actions that ran again", count(rerun.actions), "")
             .figure("Their run time", hours(rerun.run_us), "");
@@ -187,7 +190,8 @@ fn evictions(visit: &Visit, report: &Report) -> Markup {
     }
     let sum = |of: fn(&Evictions) -> u64| report.evictions.iter().map(of).sum();
     let used = Resources { slot_us: rerun.run_us, ..Resources::default() };
-    let cost = visit.site.prices.as_ref().map(|it| Unit::Money(&it.currency).format(it.of(&used)));
+    let cost =
+        request.site.prices.as_ref().map(|it| Unit::Money(&it.currency).format(it.of(&used)));
     let figures = Figures::new()
         .figure("Evicted", bytes(sum(|tier| tier.bytes)), "")
         .figure(

@@ -1,8 +1,4 @@
-//! The conclusions and the table of root causes on `/cache`.
-//!
-//! A *root cause* is the changed source file, variable or option to which a cache miss was traced. A *setting* is a
-//! cause that is a variable, an option or a platform property. A *conclusion* is a one-sentence finding at the top
-//! of a page.
+//! The headlines and the root cause table of `/cache`. They show which changed files and settings (variables, options, platform properties) caused the most cache misses, and link to SQL queries for the affected builds.
 
 use bbb_html::format::{count, percent, plural};
 use bbb_html::{Column, Table, Tone, Url};
@@ -13,17 +9,17 @@ use bbb_trends::{Day, Period};
 
 use super::cells::{add_row, hours};
 use super::links::{self, number_links};
-use super::response::{self, conclude};
-use crate::conclusion::{Conclusion, Sentence};
+use super::response::{self, new_headline};
 use crate::diff;
+use crate::headline::{Headline, Sentence};
 
 /// How many settings get a sentence.
 const NAMED_SETTINGS: usize = 2;
 /// A setting that costs at least one in this many lookups is worth a warning.
-const NOTABLE_SHARE: u64 = 20;
+const WARN_AT_ONE_IN: u64 = 20;
 
 /// The hit rate, the settings that cost the most hits, and the change that made the most actions run.
-pub(super) fn conclusions(report: &Report) -> Vec<Conclusion> {
+pub(super) fn headlines(report: &Report) -> Vec<Headline> {
     let lookups = report.total.hits + report.total.misses;
     if lookups == 0 {
         return Vec::new();
@@ -33,19 +29,20 @@ pub(super) fn conclusions(report: &Report) -> Vec<Conclusion> {
         percent(report.total.hits, lookups),
         plural(lookups, "action")
     );
-    let mut conclusions = vec![conclude("hit_rate", Tone::Info, Sentence::new(rate), None)];
-    conclusions.extend(super::cache_reuse::conclusions(&report.reuse));
+    let mut headlines = vec![new_headline("hit_rate", Tone::Info, Sentence::new(rate), None)];
+    headlines.extend(super::cache_reuse::headlines(&report.reuse));
     for cause in report.settings.iter().take(NAMED_SETTINGS) {
         let text = subject("Differences in ", cause).words(format!(
             " cost {}: nothing else differed in those actions.",
             plural(cause.lost_hits, "cache hit")
         ));
-        let tone = if cause.lost_hits * NOTABLE_SHARE >= lookups { Tone::Warn } else { Tone::Info };
-        conclusions.push(conclude(
+        let tone =
+            if cause.lost_hits * WARN_AT_ONE_IN >= lookups { Tone::Warn } else { Tone::Info };
+        headlines.push(new_headline(
             "costly_setting",
             tone,
             text,
-            Some(runs_url(cause, report.period)),
+            Some(affected_builds_url(cause, report.period)),
         ));
     }
     let is_named = |cause: &&RootCause| {
@@ -55,14 +52,14 @@ pub(super) fn conclusions(report: &Report) -> Vec<Conclusion> {
     if let Some(cause) = report.causes.first().filter(|cause| !is_named(cause)) {
         let text = subject("The change that made the most actions run is that of ", cause)
             .words(format!(": {}.", plural(cause.actions, "action")));
-        conclusions.push(conclude(
+        headlines.push(new_headline(
             "main_cause",
             Tone::Info,
             text,
-            Some(runs_url(cause, report.period)),
+            Some(affected_builds_url(cause, report.period)),
         ));
     }
-    conclusions
+    headlines
 }
 
 pub(super) fn table(report: &Report) -> Table {
@@ -74,7 +71,7 @@ pub(super) fn table(report: &Report) -> Table {
     ];
     let mut table = Table::new("Root causes", columns);
     for cause in &report.causes {
-        let url = runs_url(cause, report.period);
+        let url = affected_builds_url(cause, report.period);
         let numbers = [count(cause.actions), count(cause.lost_hits), hours(cause.run_us)];
         add_row(&mut table, diff::cause(&as_changed(cause)), number_links(Some(&url), numbers));
     }
@@ -87,7 +84,7 @@ pub(super) fn reason_url(reason: MissReason, period: Period) -> Url {
 }
 
 /// The builds whose actions ran because of `cause`.
-fn runs_url(cause: &RootCause, period: Period) -> Url {
+fn affected_builds_url(cause: &RootCause, period: Period) -> Url {
     // The column `causes` has one cause on each line. Match a whole line, with any kind of change.
     let lines = Change::ALL.iter().map(|&change| {
         let line = sql_literal(&Cause { change, ..as_changed(cause) }.to_string());
@@ -108,7 +105,7 @@ fn as_changed(cause: &RootCause) -> Cause {
     Cause::new(cause.kind, Change::Changed, &cause.name)
 }
 
-/// `start`, and what has changed: "the variable PATH".
+/// `start` followed by the changed thing, such as "the variable PATH".
 fn subject(start: &str, cause: &RootCause) -> Sentence {
     let start = Sentence::new(start).words(as_changed(cause).subject());
     if cause.name.is_empty() { start } else { response::with_name(start, &cause.name) }

@@ -1,31 +1,32 @@
-//! The sentences on `/cache` about `--reuse`: what it has saved or would have, and whether it was right.
+//! The headlines on `/cache` about `--reuse`, which answers an action with the result of an earlier execution that read none of the changed inputs. They report the time that reuse saved or would have saved, and any wrong results.
 
 use bbb_html::Tone;
 use bbb_html::format::plural;
 use bbb_row_index::rollup::ReuseUsage;
 
-use super::{cells::hours, links, response::conclude};
-use crate::conclusion::{Conclusion, Sentence};
+use super::{cells::hours, links, response::new_headline};
+use crate::headline::{Headline, Sentence};
 
-const ROWS: &str = "SELECT ts, target, action, reuse, reused_from, unread_changes FROM actions\n\
+const REUSED_ACTIONS_SQL: &str = "SELECT ts, target, action, reuse, reused_from, unread_changes FROM actions\n\
                     WHERE reuse != '' ORDER BY ts DESC LIMIT 100";
-const VERDICTS: &str = "SELECT ts, target, action, verdict, reused_from, paths FROM rechecks\n\
+const RECHECKS_SQL: &str = "SELECT ts, target, action, verdict, reused_from, paths FROM rechecks\n\
                         WHERE reused_from != '' ORDER BY ts DESC LIMIT 100";
 
 /// One sentence for each mode that was in use.
-pub(super) fn conclusions(reuse: &ReuseUsage) -> Vec<Conclusion> {
+pub(super) fn headlines(reuse: &ReuseUsage) -> Vec<Headline> {
     let (tone, query) = match (reuse.wrong, unexplained(reuse)) {
-        (0, 0) => (Tone::Good, ROWS),
-        (0, _) => (Tone::Warn, ROWS),
-        _ => (Tone::Bad, VERDICTS),
+        (0, 0) => (Tone::Good, REUSED_ACTIONS_SQL),
+        (0, _) => (Tone::Warn, REUSED_ACTIONS_SQL),
+        _ => (Tone::Bad, RECHECKS_SQL),
     };
     let sentences = [("reuse_saved", served(reuse)), ("reuse_would_save", compared(reuse))];
-    let conclusion = |(kind, text): (_, Option<String>)| {
-        Some(conclude(kind, tone, Sentence::new(text?), Some(links::query(query))))
+    let headline = |(kind, text): (_, Option<String>)| {
+        Some(new_headline(kind, tone, Sentence::new(text?), Some(links::query(query))))
     };
-    sentences.into_iter().filter_map(conclusion).collect()
+    sentences.into_iter().filter_map(headline).collect()
 }
 
+/// The sentence about results that clients received through reuse.
 fn served(ReuseUsage { served, wrong, .. }: &ReuseUsage) -> Option<String> {
     let checks = match wrong {
         0 => String::new(),
@@ -35,6 +36,7 @@ fn served(ReuseUsage { served, wrong, .. }: &ReuseUsage) -> Option<String> {
     (served.count > 0).then(|| format!("Reuse saved {} in {actions}{checks}.", hours(served.sum)))
 }
 
+/// The sentence about actions that executed anyway, and were compared with the reusable result.
 fn compared(reuse @ ReuseUsage { compared, differed, wrong, .. }: &ReuseUsage) -> Option<String> {
     let answers = match (*wrong, unexplained(reuse)) {
         _ if *differed == 0 => "and no answer would have differed".to_owned(),

@@ -1,7 +1,4 @@
-//! `/capacity`: queue times, and the slots that would have been enough, from the report of `bbb_trends::capacity`.
-//!
-//! A *pool* is a named group of workers that an action can request, and a *slot* runs one action at a time. The
-//! slots needed come from *replaying* the recorded actions on a simulated pool.
+//! `/capacity`: queue times for each worker pool, and how many slots the pool needs to meet a target wait. `bbb_trends::capacity` computes that number by replaying the recorded actions in a simulation.
 
 use bbb_html::chart::{Cell, Chart, Grid, Mark, Shade, Unit};
 use bbb_html::format::{NONE, count, micros, percent, plural};
@@ -13,29 +10,29 @@ use maud::{Markup, html};
 
 use super::cells::{self, pool_name};
 use super::links::{self, secondary_number_link};
-use super::response::{self, conclude, with_name};
+use super::response::{self, new_headline, with_name};
 use super::{layout, parameters};
-use crate::conclusion::{Conclusion, Sentence};
-use crate::visit::{Answer, Visit};
+use crate::headline::{Headline, Sentence};
+use crate::request::{PageRequest, PageResult};
 
 /// An hour is shown as bad from this multiple of the acceptable wait.
 const BAD_WAIT_FACTOR: u64 = 5;
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let period = parameters::period(&visit)?;
-    let wait: Wait = visit.parsed("wait")?.unwrap_or_default();
-    let pool = visit.url.get("pool").map(str::to_owned);
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let period = parameters::period(&request)?;
+    let wait: Wait = request.parsed("wait")?.unwrap_or_default();
+    let pool = request.url.get("pool").map(str::to_owned);
     let report =
-        visit.index().read(move |db| capacity::report(db, period, wait, pool.as_deref())).await?;
-    let page = layout::page(&visit, Nav::Capacity, report.period);
-    response::send(&visit, page, &conclusions(&report), &report, || {
+        request.index().read(move |db| capacity::report(db, period, wait, pool.as_deref())).await?;
+    let page = layout::page(&request, Nav::Capacity, report.period);
+    response::send(&request, page, &headlines(&report), &report, || {
         if report.pools.is_empty() {
-            return layout::nothing_recorded(&visit, "remote executions");
+            return layout::nothing_recorded(&request, "remote executions");
         }
-        let url = visit.url.with("wait", visit.url.get("wait").unwrap_or(&seconds(wait.0)));
+        let url = request.url.with("wait", request.url.get("wait").unwrap_or(&seconds(wait.0)));
         html! {
             (Filters::new(&url).keep("days").keep("to").keep("pool").text("wait", "Acceptable wait"))
-            (pools(&report.pools, wait, &visit.url))
+            (pools(&report.pools, wait, &request.url))
             @if let Some(pool) = &report.pool {
                 @let aside = format!("Pool: {}", cells::clipped(pool_name(pool)));
                 (charts(&report, &aside))
@@ -48,7 +45,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
 }
 
 /// The chosen pool, then the other one that lacks the most slots.
-fn conclusions(report: &Report) -> Vec<Conclusion> {
+fn headlines(report: &Report) -> Vec<Headline> {
     let is_chosen = |pool: &&Pool| report.pool.as_ref() == Some(&pool.name);
     let lacking = |pool: &&Pool| pool.load.slots_needed.saturating_sub(pool.load.slots);
     let others = report
@@ -56,7 +53,7 @@ fn conclusions(report: &Report) -> Vec<Conclusion> {
         .iter()
         .filter(|pool| !is_chosen(pool) && lacks_slots(&pool.load, report.wait_us));
     let pools = report.pools.iter().find(is_chosen).into_iter().chain(others.max_by_key(lacking));
-    pools.map(|pool| conclusion(pool, report.wait_us)).collect()
+    pools.map(|pool| headline(pool, report.wait_us)).collect()
 }
 
 /// Whether actions waited too long, or the pool had slots but fewer than the replay needed.
@@ -64,7 +61,7 @@ fn lacks_slots(load: &Load, Wait(wait_us): Wait) -> bool {
     load.queue_p95_us > wait_us || (1..load.slots_needed).contains(&load.slots)
 }
 
-fn conclusion(Pool { name, load }: &Pool, wait: Wait) -> Conclusion {
+fn headline(Pool { name, load }: &Pool, wait: Wait) -> Headline {
     let pool = if name.is_empty() {
         Sentence::new("The default pool")
     } else {
@@ -73,7 +70,7 @@ fn conclusion(Pool { name, load }: &Pool, wait: Wait) -> Conclusion {
     if load.used_us == 0 {
         let text =
             pool.words(format!(" was asked for {}, and ran none.", plural(load.actions, "action")));
-        return conclude("nothing_ran", Tone::Warn, text, None);
+        return new_headline("nothing_ran", Tone::Warn, text, None);
     }
     let when = if load.replayed < load.actions { " on its busiest days" } else { "" };
     let needs = format!(
@@ -92,7 +89,7 @@ fn conclusion(Pool { name, load }: &Pool, wait: Wait) -> Conclusion {
     } else {
         ("enough_slots", Tone::Good)
     };
-    conclude(kind, tone, pool.words(needs).words(waited), None)
+    new_headline(kind, tone, pool.words(needs).words(waited), None)
 }
 
 /// The builds that queued longest among those that meet `condition`.
@@ -178,14 +175,16 @@ fn grid(report: &Report) -> Markup {
     ];
     let names = limits.map(|(_, limit_us)| format!("Up to {}", seconds(limit_us)));
     let mut legend: Vec<_> =
-        limits.iter().zip(&names).map(|(limit, name)| (limit.0, name.as_str())).collect();
+        limits.iter().zip(&names).map(|(&(shade, _), name)| (shade, name.as_str())).collect();
     legend.push((Shade::Bad, "Longer"));
     let mut grid = Grid::new("Day", hour_labels(), &legend);
     for day in report.hours.chunk_by(|a, b| a.day == b.day).rev() {
         let mut cells = vec![Cell::from((Shade::Empty, String::new())); 24];
         for capacity::Hour { day, hour, load } in day {
-            let shade =
-                limits.iter().find(|it| load.queue_p95_us <= it.1).map_or(Shade::Bad, |it| it.0);
+            let shade = limits
+                .iter()
+                .find(|&&(_, limit_us)| load.queue_p95_us <= limit_us)
+                .map_or(Shade::Bad, |&(shade, _)| shade);
             let mut text = micros(load.queue_p95_us);
             if load.replayed > 0 {
                 text += &format!(", {} needed", plural(load.slots_needed, "slot"));
@@ -223,7 +222,7 @@ mod tests {
                 slots_needed: 12,
                 replayed,
             };
-            conclusion(&Pool { name: "gpu".into(), load }, Wait::default()).text.to_string()
+            headline(&Pool { name: "gpu".into(), load }, Wait::default()).text.to_string()
         };
         let needs = "The pool gpu needs 12 slots to start 95% of its actions within 10 s";
         assert_eq!(

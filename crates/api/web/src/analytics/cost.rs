@@ -1,8 +1,7 @@
 //! `/cost` and `/cost/savings`: which targets and users used which resources, and what could be saved. They draw the
 //! reports of `bbb_trends::cost` and `bbb_trends::savings`.
 //!
-//! *Slot time* is the time for which actions occupied a worker's slot. Amounts are money if the node has `--price`,
-//! and otherwise slot time.
+//! Amounts are money if the node has `--price`. Otherwise they are slot time: how long actions occupied worker slots.
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{bytes, count, percent};
@@ -17,49 +16,49 @@ use super::cells::{self, amount, hours};
 use super::layout::{self, remark};
 use super::links::{self, number_link, secondary_number_link};
 use super::parameters::{self, GroupingChoice};
-use super::response::{self, conclude, with_name};
-use crate::conclusion::{Conclusion, Sentence};
+use super::response::{self, new_headline, with_name};
+use crate::headline::{Headline, Sentence};
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 const GROUPINGS: [GroupingChoice<Grouping>; 4] = [
-    ("target", "Target", Grouping::Target),
-    ("mnemonic", "Action kind", Grouping::Mnemonic),
-    ("repo", "Repository", Grouping::Repo),
-    ("user", "User", Grouping::User),
+    GroupingChoice { key: "target", heading: "Target", by: Grouping::Target },
+    GroupingChoice { key: "mnemonic", heading: "Action kind", by: Grouping::Mnemonic },
+    GroupingChoice { key: "repo", heading: "Repository", by: Grouping::Repo },
+    GroupingChoice { key: "user", heading: "User", by: Grouping::User },
 ];
 /// The names and colours of `Prices::parts`.
-const PARTS: [(&str, usize); 4] =
+const COST_SERIES: [(&str, usize); 4] =
     [("Slots", 3), ("Downloads", 2), ("Outputs", 4), ("Bucket requests", 1)];
 
-pub(super) async fn usage(visit: Visit) -> Answer {
-    let period = parameters::period(&visit)?;
-    let by = parameters::grouping(&visit, GROUPINGS)?;
-    let prices = visit.site.prices.clone();
-    let target = visit.url.get("target").map(str::to_owned);
-    let report = visit
+pub(super) async fn usage(request: PageRequest) -> PageResult {
+    let period = parameters::period(&request)?;
+    let grouping = parameters::grouping(&request, GROUPINGS)?;
+    let prices = request.site.prices.clone();
+    let target = request.url.get("target").map(str::to_owned);
+    let report = request
         .index()
-        .read(move |db| cost::report(db, period, prices.as_ref(), by.2, target.as_deref()))
+        .read(move |db| cost::report(db, period, prices.as_ref(), grouping.by, target.as_deref()))
         .await?;
-    let page = layout::page(&visit, Nav::Cost, period);
-    response::send(&visit, page, usage_conclusion(&report).as_slice(), &report, || {
-        let filters = Filters::new(&visit.url).keep("days").keep("to").text("target", "Target");
+    let page = layout::page(&request, Nav::Cost, period);
+    response::send(&request, page, usage_headline(&report).as_slice(), &report, || {
+        let filters = Filters::new(&request.url).keep("days").keep("to").text("target", "Target");
         if report.total.used == Resources::default() {
             return match report.target {
                 Some(_) => {
                     html! { (filters) (empty("This target used nothing", "Give its whole label, or choose a longer period.")) }
                 }
-                None => layout::nothing_recorded(&visit, "usage"),
+                None => layout::nothing_recorded(&request, "usage"),
             };
         }
         let report = &report;
         html! {
             (filters)
-            (figures(&visit, report))
+            (figures(&request, report))
             (chart(report))
-            @if !report.groups.is_empty() { (groups(&visit, report, by)) }
+            @if !report.groups.is_empty() { (groups(&request, report, grouping)) }
             p.muted {
-                @if visit.is_guest() {
+                @if request.is_restricted() {
                     "The totals of your instances are measured. The downloads of targets and action kinds are divided "
                     "in proportion. Bucket requests are known only for the whole cluster, and are left out."
                 } @else {
@@ -74,7 +73,7 @@ pub(super) async fn usage(visit: Visit) -> Answer {
     })
 }
 
-fn usage_conclusion(report: &Report) -> Option<Conclusion> {
+fn usage_headline(report: &Report) -> Option<Headline> {
     let Report { total, prices, .. } = report;
     if total.used == Resources::default() {
         return None;
@@ -106,37 +105,37 @@ fn usage_conclusion(report: &Report) -> Option<Conclusion> {
         text =
             with_name(text.words(format!("; the largest share, {share}, went to ")), &group.name);
     }
-    Some(conclude("usage", Tone::Info, text.words("."), None))
+    Some(new_headline("usage", Tone::Info, text.words("."), None))
 }
 
-pub(super) async fn savings(visit: Visit) -> Answer {
-    let period = parameters::period(&visit)?;
+pub(super) async fn savings(request: PageRequest) -> PageResult {
+    let period = parameters::period(&request)?;
     // The report is read in two halves, which run side by side.
-    let index = visit.index();
+    let index = request.index();
     let halves = [savings::of_targets, savings::of_tests_and_cluster].map(|half| {
-        let prices = visit.site.prices.clone();
+        let prices = request.site.prices.clone();
         index.read(move |db| half(db, period, prices.as_ref()))
     });
     let [targets, rest] = halves;
     let halves = tokio::try_join!(targets, rest)?;
-    let report = savings::merge(period, visit.site.prices.as_ref(), halves.into());
-    let page = layout::page(&visit, Nav::Cost, period);
+    let report = savings::merge(period, request.site.prices.as_ref(), halves.into());
+    let page = layout::page(&request, Nav::Cost, period);
     let largest =
-        report.savings.first().map(|saving| saving_conclusion(saving, report.prices.as_ref()));
-    response::send(&visit, page, largest.as_slice(), &report, || {
+        report.savings.first().map(|saving| saving_headline(saving, report.prices.as_ref()));
+    response::send(&request, page, largest.as_slice(), &report, || {
         if report.savings.is_empty() {
             let when = "Suggestions come from avoidable cache misses, repeated tests, slow workers and idle slots.";
             return empty("No savings found in this period", when);
         }
         let body = html! {
-            (savings_table(&report.savings, report.prices.as_ref(), &parameters::same_period(&visit, "/")))
+            (savings_table(&report.savings, report.prices.as_ref(), &parameters::same_period(&request, "/")))
             (remark("Estimates are for the whole period. They can overlap, so do not add them up."))
         };
         section("The changes that would save most", body)
     })
 }
 
-fn saving_conclusion(saving: &Saving, prices: Option<&Prices>) -> Conclusion {
+fn saving_headline(saving: &Saving, prices: Option<&Prices>) -> Headline {
     let saved = amount(&saving.estimate, prices);
     let unit = match saving.estimate {
         Spending { cost: Some(_), .. } => "",
@@ -151,7 +150,7 @@ fn saving_conclusion(saving: &Saving, prices: Option<&Prices>) -> Conclusion {
     if let Some(name) = subject_of(&saving.subject) {
         text = with_name(text.words(": "), name);
     }
-    conclude("largest_saving", Tone::Info, text.words("."), None)
+    new_headline("largest_saving", Tone::Info, text.words("."), None)
 }
 
 /// `period` has the parameters that select the period.
@@ -161,7 +160,7 @@ pub(super) fn savings_table(savings: &[Saving], prices: Option<&Prices>, period:
         [Column::prose("Change, and how it is estimated"), Column::number("Would save")],
     );
     for saving @ Saving { change, subject, estimate, method, .. } in savings {
-        let url = evidence(saving, period);
+        let url = evidence_url(saving, period);
         let change = html! {
             (change)
             @if let Some(name) = subject_of(subject) { ": " (cells::named(name, Some(url.clone()))) }
@@ -176,7 +175,7 @@ pub(super) fn savings_table(savings: &[Saving], prices: Option<&Prices>, period:
     table
 }
 
-/// The name of what a change applies to.
+/// The target or node to which a suggested saving applies.
 pub(super) fn subject_of(subject: &SavingSubject) -> Option<&str> {
     match subject {
         SavingSubject::Cluster => None,
@@ -185,7 +184,7 @@ pub(super) fn subject_of(subject: &SavingSubject) -> Option<&str> {
 }
 
 /// The page that shows what a saving is estimated from.
-fn evidence(saving: &Saving, period: &Url) -> Url {
+fn evidence_url(saving: &Saving, period: &Url) -> Url {
     let page = |path| parameters::with_period(Url::new(path), period);
     match (saving.kind, &saving.subject) {
         (_, SavingSubject::Node(name)) => urls::node(name),
@@ -203,12 +202,12 @@ fn evidence(saving: &Saving, period: &Url) -> Url {
 /// The builds of some days, or the actions of the report's target until the last of them.
 fn details_url(report: &Report, from: Day, to: Day) -> Url {
     match &report.target {
-        Some(label) => actions_of(label, to),
+        Some(label) => target_actions_url(label, to),
         None => links::builds(from, to),
     }
 }
 
-fn actions_of(label: &str, to: Day) -> Url {
+fn target_actions_url(label: &str, to: Day) -> Url {
     links::target_until(label, to).with("view", "actions")
 }
 
@@ -221,7 +220,7 @@ fn per_day(report: &Report, spending: &Spending) -> String {
     }
 }
 
-fn figures(visit: &Visit, report: &Report) -> Figures {
+fn figures(request: &PageRequest, report: &Report) -> Figures {
     let used = report.total.used;
     let url = details_url(report, report.period.from, report.period.to);
     let mut figures = Figures::new();
@@ -236,7 +235,7 @@ fn figures(visit: &Visit, report: &Report) -> Figures {
         .figure("Slot time", number_link(&url, hours(used.slot_us)), "")
         .figure("Downloads", secondary_number_link(&url, bytes(used.downloaded_bytes)), "")
         .figure("Outputs", secondary_number_link(&url, bytes(used.written_bytes)), "");
-    if !visit.is_guest() {
+    if !request.is_restricted() {
         let requests = count(used.bucket_reads + used.bucket_writes);
         figures = figures.figure("Bucket requests", secondary_number_link(&url, requests), "");
     }
@@ -251,7 +250,7 @@ fn figures(visit: &Visit, report: &Report) -> Figures {
         return figures;
     }
     let idle = number_link(
-        &parameters::same_period(visit, "/capacity"),
+        &parameters::same_period(request, "/capacity"),
         amount(&report.idle, report.prices.as_ref()),
     );
     figures.figure("Idle slots", idle, "not part of the usage")
@@ -278,7 +277,8 @@ fn chart(report: &Report) -> Markup {
     };
     if let Some(prices) = prices {
         let totals = prices.parts(&report.total.used);
-        for (part, (name, colour)) in PARTS.into_iter().enumerate().filter(|it| totals[it.0] > 0.0)
+        for (part, (name, colour)) in
+            COST_SERIES.into_iter().enumerate().filter(|&(part, _)| totals[part] > 0.0)
         {
             chart = chart.series(
                 name,
@@ -292,11 +292,15 @@ fn chart(report: &Report) -> Markup {
     section_with(&title, report.target.as_deref().map(cells::target).unwrap_or_default(), chart)
 }
 
-fn groups(visit: &Visit, report: &Report, (word, heading, by): GroupingChoice<Grouping>) -> Markup {
+fn groups(
+    request: &PageRequest,
+    report: &Report,
+    GroupingChoice { key, heading, by }: GroupingChoice<Grouping>,
+) -> Markup {
     let title = format!("By {}", heading.to_lowercase());
     let priced = report.prices.is_some();
     let mut columns = vec![Column::main(heading)];
-    let has_bucket = !visit.is_guest();
+    let has_bucket = !request.is_restricted();
     columns.extend(has_bucket.then(|| Column::number("Bucket requests").wide_only()));
     columns.extend(["Outputs", "Downloads"].map(|it| Column::number(it).wide_only()));
     columns.extend(priced.then(|| Column::number("Slot time").wide_only()));
@@ -304,16 +308,16 @@ fn groups(visit: &Visit, report: &Report, (word, heading, by): GroupingChoice<Gr
     let mut table = Table::new(&title, columns);
     for cost::GroupSpending { name, spending } in &report.groups {
         let details_url = match by {
-            Grouping::Target => actions_of(name, report.period.to),
+            Grouping::Target => target_actions_url(name, report.period.to),
             Grouping::Mnemonic => links::query(&format!(
                 "SELECT target, count(*) AS runs, sum(exec_us) FROM actions\n\
                  WHERE outcome = 'executed' AND mnemonic = {}\nGROUP BY target ORDER BY 3 DESC LIMIT 100",
                 sql_literal(name)
             )),
-            Grouping::Repo | Grouping::User => links::builds_of(report.period).with(word, name),
+            Grouping::Repo | Grouping::User => links::builds_of(report.period).with(key, name),
         };
         let url =
-            if by == Grouping::Target { visit.url.with(word, name) } else { details_url.clone() };
+            if by == Grouping::Target { request.url.with(key, name) } else { details_url.clone() };
         // An output path, which stands in for a missing label, has no page.
         let has_page = !name.is_empty() && (by != Grouping::Target || name.contains(':'));
         let used = spending.used;
@@ -329,5 +333,5 @@ fn groups(visit: &Visit, report: &Report, (word, heading, by): GroupingChoice<Gr
         let numbers = links::number_links(has_page.then_some(&details_url), numbers);
         cells::add_row(&mut table, cells::named(name, Some(url)), numbers);
     }
-    section_with(&title, parameters::grouping_switch(visit, GROUPINGS, word), table)
+    section_with(&title, parameters::grouping_switch(request, GROUPINGS, key), table)
 }

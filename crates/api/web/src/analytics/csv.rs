@@ -1,7 +1,7 @@
 //! Writes comma-separated values (RFC 4180) for the download of a query's result. A spreadsheet reads them as data,
 //! never as formulas.
 
-/// A value of a record, by how it must be written.
+/// One CSV field. The variant decides the quoting.
 pub(super) enum CsvField {
     /// Written as it is.
     Number(String),

@@ -13,7 +13,7 @@ use super::query_result;
 use super::sql_snippets::{self, EXAMPLES, SqlSnippet};
 use crate::error::Error;
 use crate::listings::with_code;
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 #[derive(Serialize)]
 struct QueryView<'a> {
@@ -30,7 +30,7 @@ struct TablesView {
 struct TableView {
     name: &'static str,
     doc: &'static str,
-    /// Both are null for a reader of some instances.
+    /// `rows` and `bytes` are null for a restricted visitor.
     rows: Option<u64>,
     bytes: Option<u64>,
     columns: &'static [bbb_rows::Column],
@@ -43,9 +43,9 @@ struct ToolsView<'a> {
     examples: &'static [SqlSnippet<&'static str>],
 }
 
-pub(super) async fn query(visit: Visit) -> Answer {
-    let sql = visit.url.get("q");
-    let wants_csv = match visit.url.get("format") {
+pub(super) async fn query(request: PageRequest) -> PageResult {
+    let sql = request.url.get("q");
+    let wants_csv = match request.url.get("format") {
         Some(format) if format.eq_ignore_ascii_case("csv") => true,
         Some(format) => {
             return Err(Error::bad_request(format!("Cannot read format={format}: expected csv.")));
@@ -53,15 +53,15 @@ pub(super) async fn query(visit: Visit) -> Answer {
         None => false,
     };
     let answer = match sql {
-        Some(sql) => visit.index().sql(sql).await.map(Some),
+        Some(sql) => request.index().sql(sql).await.map(Some),
         None => Ok(None),
     };
-    let with_form = page(&visit).body(form(sql.unwrap_or(EXAMPLES[0].sql)));
+    let with_form = page(&request).body(form(sql.unwrap_or(EXAMPLES[0].sql)));
     match answer {
-        // The form stays, so that the reader can correct the query.
-        Err(error @ bbb_row_index::Error::Query(_)) if !visit.wants_json => {
+        // The form stays, so that the visitor can correct the query.
+        Err(error @ bbb_row_index::Error::Query(_)) if !request.wants_json => {
             let refusal = banner(Tone::Bad, "The query did not run", error.to_string());
-            let mut response = visit.html(&with_form.body(refusal), false);
+            let mut response = request.html(&with_form.body(refusal));
             *response.status_mut() = StatusCode::BAD_REQUEST;
             Ok(response)
         }
@@ -70,39 +70,39 @@ pub(super) async fn query(visit: Visit) -> Answer {
             let name = if is_whole { "result.csv" } else { "partial-result.csv" };
             Ok(crate::raw::file(name, query_result::csv(&answer)))
         }
-        answer => visit.answer(&QueryView { sql, answer: answer? }, |view| {
+        answer => request.respond(&QueryView { sql, answer: answer? }, |view| {
             with_form.body(view.answer.as_ref().map(result).unwrap_or_default())
         }),
     }
 }
 
-pub(super) async fn tables(visit: Visit) -> Answer {
-    let counts = visit.index().counts().await?;
+pub(super) async fn tables(request: PageRequest) -> PageResult {
+    let counts = request.index().counts().await?;
     let view = |table: &bbb_rows::RowTable| {
         let (rows, bytes) =
             counts.iter().find(|it| it.table == *table).map(|it| (it.rows, it.bytes)).unzip();
         TableView { name: table.name(), doc: table.doc(), rows, bytes, columns: table.columns() }
     };
-    let is_open = |table: &&bbb_rows::RowTable| !visit.is_guest() || is_by_instance(**table);
+    let is_open = |table: &&bbb_rows::RowTable| !request.is_restricted() || is_by_instance(**table);
     let tables = bbb_rows::RowTable::ALL.iter().filter(is_open).map(view).collect();
-    visit.answer(&TablesView { tables }, |view| {
+    request.respond(&TablesView { tables }, |view| {
         let extras = "The query box also has the table `builds`: one row for each build, with the columns of \
                           `invocations`. Parquet files also have the column `segment`: the journal object that a row came from.";
-        view.tables.iter().fold(page(&visit).body(remark(with_code(extras))), |page, table| page.body(columns(table)))
+        view.tables.iter().fold(page(&request).body(remark(with_code(extras))), |page, table| page.body(columns(table)))
     })
 }
 
-pub(super) async fn tools(visit: Visit) -> Answer {
-    let location = &visit.site.data_location;
+pub(super) async fn tools(request: PageRequest) -> PageResult {
+    let location = &request.site.data_location;
     // Most tools refuse to define a table that has no files.
-    let counts = visit.index().counts().await?;
+    let counts = request.index().counts().await?;
     let stored: Vec<_> = counts.iter().filter(|it| it.bytes > 0).map(|it| it.table).collect();
     let tools = sql_snippets::definitions(
         location,
-        visit.site.data_server.as_ref(),
+        request.site.data_server.as_ref(),
         if stored.is_empty() { bbb_rows::RowTable::ALL } else { &stored },
     );
-    let wanted = visit.url.get("tool").unwrap_or(tools[0].name);
+    let wanted = request.url.get("tool").unwrap_or(tools[0].name);
     let chosen =
         tools.iter().position(|tool| tool.name.eq_ignore_ascii_case(wanted)).ok_or_else(|| {
             let names: Vec<_> = tools.iter().map(|tool| tool.name).collect();
@@ -111,9 +111,9 @@ pub(super) async fn tools(visit: Visit) -> Answer {
                 names.join(", ")
             ))
         })?;
-    visit.answer(&ToolsView { location, tools, examples: EXAMPLES }, |view| {
+    request.respond(&ToolsView { location, tools, examples: EXAMPLES }, |view| {
         let chosen = &view.tools[chosen];
-        let add = |tabs: Tabs, tool: &SqlSnippet<_>| tabs.tab(tool.name, &visit.url.with("tool", tool.name), tool.name == chosen.name);
+        let add = |tabs: Tabs, tool: &SqlSnippet<_>| tabs.tab(tool.name, &request.url.with("tool", tool.name), tool.name == chosen.name);
         let definitions = html! {
             p.muted {
                 "Each table has one Parquet file a day below " code { (location) "/tables" } ". "
@@ -121,15 +121,15 @@ pub(super) async fn tools(visit: Visit) -> Answer {
             }
             (command(&chosen.sql))
         };
-        page(&visit).body(html! {
+        page(&request).body(html! {
             (section_with("Define the tables", view.tools.iter().fold(Tabs::new(), add).segmented("Tool"), definitions))
             @for example in view.examples { (section(example.name, command(example.sql))) }
         })
     })
 }
 
-fn page(visit: &Visit) -> Page {
-    layout::tabbed(visit, Nav::Data).meta("The rows behind all pages")
+fn page(request: &PageRequest) -> Page {
+    layout::tabbed(request, Nav::Data).meta("The rows behind all pages")
 }
 
 fn form(sql: &str) -> Markup {

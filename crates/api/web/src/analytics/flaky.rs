@@ -1,6 +1,6 @@
 //! `/tests/flaky`: the ranking of flaky tests, and for one test the logs of a failure and a pass side by side.
 //!
-//! A *flake* is a failed run of a test that also passed on the same inputs. `bbb_trends::flaky` finds them.
+//! `bbb_trends::flaky` finds the flakes: failed test runs whose inputs also passed.
 
 use bbb_digest::Digest;
 use bbb_html::format::{self, count, plural};
@@ -17,13 +17,13 @@ use serde::Serialize;
 
 use super::cells::{self, hours};
 use super::links::{number_link, secondary_number_link};
-use super::response::{self, conclude, with_name};
+use super::response::{self, new_headline, with_name};
 use super::{layout, parameters};
-use crate::conclusion::{Conclusion, Sentence};
 use crate::error::{Error, Result};
+use crate::headline::{Headline, Sentence};
 use crate::listings::{build_link, time_ago};
+use crate::request::{PageRequest, PageResult};
 use crate::secrets::Secrets;
-use crate::visit::{Answer, Visit};
 use crate::{excerpt, urls};
 
 /// How much of the end of each log is read, and shown.
@@ -38,14 +38,14 @@ struct FlakeLogsView {
     passed_log: Option<String>,
 }
 
-pub(super) async fn ranking(visit: Visit) -> Answer {
-    let period = parameters::period(&visit)?;
-    let filter = parameters::filter(&visit);
+pub(super) async fn ranking(request: PageRequest) -> PageResult {
+    let period = parameters::period(&request)?;
+    let filter = parameters::filter(&request);
     let filtered = !filter.is_empty();
-    let report = visit.index().read(move |db| flaky::report(db, period, &filter)).await?;
-    let page = layout::page(&visit, Nav::Tests, period);
-    let logs = parameters::same_period(&visit, "/tests/flaky/logs");
-    response::send(&visit, page, conclusion(&report, &logs).as_slice(), &report, || {
+    let report = request.index().read(move |db| flaky::report(db, period, &filter)).await?;
+    let page = layout::page(&request, Nav::Tests, period);
+    let logs = parameters::same_period(&request, "/tests/flaky/logs");
+    response::send(&request, page, headline(&report, &logs).as_slice(), &report, || {
         if report.count == 0 && !filtered {
             let how = html! {
                 p { "A test is flaky if it fails and passes on the same inputs. To look for such tests:" }
@@ -61,11 +61,11 @@ pub(super) async fn ranking(visit: Visit) -> Answer {
                 @if report.truncated { " The period has too many failures; the oldest are left out." }
             }
         };
-        html! { (parameters::label_filter(&visit)) (section_with("Flaky tests", "By the time that they cost", body)) }
+        html! { (parameters::label_filter(&request)) (section_with("Flaky tests", "By the time that they cost", body)) }
     })
 }
 
-fn conclusion(report: &Report, logs: &Url) -> Option<Conclusion> {
+fn headline(report: &Report, logs: &Url) -> Option<Headline> {
     let worst = report.tests.first()?;
     let at_least = if report.truncated { "at least " } else { "" };
     let broke = match report.broken_builds {
@@ -80,7 +80,7 @@ fn conclusion(report: &Report, logs: &Url) -> Option<Conclusion> {
         with_name(tests, &worst.target)
             .words(format!(" cost the most, {}", format::micros(worst.lost_us)))
     };
-    Some(conclude(
+    Some(new_headline(
         "flaky_tests",
         Tone::Warn,
         text.words("."),
@@ -106,17 +106,19 @@ pub(super) fn table(tests: &[FlakyTest], logs: &Url) -> Table {
     table
 }
 
-pub(super) async fn logs(visit: Visit) -> Answer {
-    let period = parameters::period(&visit)?;
-    let label = visit.url.get("label").unwrap_or_default().to_owned();
-    let flakes = visit.index().read(move |db| flaky::flakes(db, period, &label)).await?;
+pub(super) async fn logs(request: PageRequest) -> PageResult {
+    let period = parameters::period(&request)?;
+    let label = request.url.get("label").unwrap_or_default().to_owned();
+    let flakes = request.index().read(move |db| flaky::flakes(db, period, &label)).await?;
     let FlakyTestDetail { test, builds } = flakes.ok_or_else(|| {
         Error::not_found("No flake of this test", "Check the label, or choose a longer period.")
     })?;
-    let (failed_log, passed_log) =
-        tokio::try_join!(read_end(&visit, &test.failed), read_end(&visit, &test.passed))?;
+    let (failed_log, passed_log) = tokio::try_join!(
+        read_log_tail(&request, &test.failed),
+        read_log_tail(&request, &test.passed)
+    )?;
     let page = Page::new(Nav::Tests, &test.target)
-        .crumb("Flaky tests", &parameters::same_period(&visit, "/tests/flaky"))
+        .crumb("Flaky tests", &parameters::same_period(&request, "/tests/flaky"))
         .meta(status(Tone::Warn, "Flaky"))
         .meta(layout::dates(period))
         .action(html! { a.button href=(urls::target(&test.target)) { "All runs" } });
@@ -131,15 +133,21 @@ pub(super) async fn logs(visit: Visit) -> Answer {
         format::micros(test.lost_us),
     ));
     let logs = FlakeLogsView { test, builds, failed_log, passed_log };
-    response::send(&visit, page, &[conclude("flaky_test", Tone::Warn, text, None)], &logs, || {
-        html! {
-            div.columns {
-                (log_section("Failed", &logs.test.failed, logs.failed_log.as_deref()))
-                (log_section("Passed on the same inputs", &logs.test.passed, logs.passed_log.as_deref()))
+    response::send(
+        &request,
+        page,
+        &[new_headline("flaky_test", Tone::Warn, text, None)],
+        &logs,
+        || {
+            html! {
+                div.columns {
+                    (log_section("Failed", &logs.test.failed, logs.failed_log.as_deref()))
+                    (log_section("Passed on the same inputs", &logs.test.passed, logs.passed_log.as_deref()))
+                }
+                (section_with("Builds in which it flaked", "Latest first", builds_table(&logs.builds)))
             }
-            (section_with("Builds in which it flaked", "Latest first", builds_table(&logs.builds)))
-        }
-    })
+        },
+    )
 }
 
 fn builds_table(builds: &[FlakyBuild]) -> Table {
@@ -174,7 +182,7 @@ fn log_section(title: &str, run: &Run, text: Option<&str>) -> Markup {
             @if !run.invocation.is_empty() {
                 li { a href=(urls::build(&run.invocation)) { "Build " (format::short(&run.invocation)) } }
             }
-            @if let Some((instance, digest)) = text.and(blob_of(run)) {
+            @if let Some((instance, digest)) = text.and(log_digest(run)) {
                 li { a href=(urls::raw(instance, &digest, "test.log")) { "Whole log" } }
             }
         }
@@ -187,19 +195,19 @@ fn log_section(title: &str, run: &Run, text: Option<&str>) -> Markup {
     section(title, body)
 }
 
-fn blob_of(run: &Run) -> Option<(&str, Digest)> {
+fn log_digest(run: &Run) -> Option<(&str, Digest)> {
     let log = run.log.as_ref()?;
     Some((&log.instance, bbb_action_diff::parse_digest(&log.digest_function, &log.digest)?))
 }
 
-async fn read_end(visit: &Visit, run: &Run) -> Result<Option<String>> {
-    let Some((instance, digest)) = blob_of(run) else { return Ok(None) };
+async fn read_log_tail(request: &PageRequest, run: &Run) -> Result<Option<String>> {
+    let Some((instance, digest)) = log_digest(run) else { return Ok(None) };
     let end = Wanted::part(digest.size_bytes().saturating_sub(MAX_LOG_BYTES), None);
-    let blob = match visit.stores(instance)?.cas.get(digest, end).await {
+    let blob = match request.stores(instance)?.cas.get(digest, end).await {
         Err(bbb_store::Error::Missing(_)) => return Ok(None),
         found => found?,
     };
     let pieces: Vec<Bytes> = blob.into_stream().try_collect().await?;
     let end = pieces.concat();
-    Ok(Some(Secrets::of(&visit.site).output(excerpt::whole_lines(&end, digest.size_bytes()))))
+    Ok(Some(Secrets::of(&request.site).output(excerpt::whole_lines(&end, digest.size_bytes()))))
 }

@@ -7,14 +7,15 @@ use bbb_trends::{Day, Period, capacity};
 use maud::{Markup, Render, html};
 
 use super::parameters::same_period;
-use crate::visit::Visit;
+use crate::request::PageRequest;
 
 const MIN_CHART_COLUMNS: usize = 7;
-const RANGES: [(u32, &str); 4] = [(7, "7 days"), (30, "30 days"), (90, "90 days"), (365, "Year")];
+const PERIOD_CHOICES: [(u32, &str); 4] =
+    [(7, "7 days"), (30, "30 days"), (90, "90 days"), (365, "Year")];
 
 /// An empty page with the title and the tabs of `nav`.
-pub(super) fn tabbed(visit: &Visit, nav: Nav) -> Page {
-    let (title, views): (_, &[_]) = match nav {
+pub(super) fn tabbed(request: &PageRequest, nav: Nav) -> Page {
+    let (title, tab_paths): (_, &[_]) = match nav {
         Nav::Tests => (
             "Tests",
             &[
@@ -44,21 +45,25 @@ pub(super) fn tabbed(visit: &Visit, nav: Nav) -> Page {
         _ => ("Trends", &[("Build time", "/trends"), ("Weekly summary", "/summary")]),
     };
     let add = |tabs: Tabs, &(label, path)| {
-        tabs.tab(label, &same_period(visit, path), path == visit.url.path())
+        tabs.tab(label, &same_period(request, path), path == request.url.path())
     };
-    let scope = if visit.is_guest() { "Only your instances" } else { "" };
+    let scope = if request.is_restricted() { "Only your instances" } else { "" };
     let page = Page::new(nav, title).asset(chart::CSS).meta(scope);
-    let open = views.iter().filter(|(_, path)| visit.may_open(&Url::new(path)));
-    if views.is_empty() { page } else { page.tabs(open.fold(Tabs::new(), add)) }
+    let open = tab_paths.iter().filter(|(_, path)| request.may_open(&Url::new(path)));
+    if tab_paths.is_empty() { page } else { page.tabs(open.fold(Tabs::new(), add)) }
 }
 
 /// [`tabbed`], with the period and the choice of its length.
-pub(super) fn page(visit: &Visit, nav: Nav, period: Period) -> Page {
-    let ranges = RANGES.into_iter().filter(|it| nav != Nav::Capacity || it.0 <= capacity::MAX_DAYS);
+pub(super) fn page(request: &PageRequest, nav: Nav, period: Period) -> Page {
+    let ranges = PERIOD_CHOICES
+        .into_iter()
+        .filter(|&(days, _)| nav != Nav::Capacity || days <= capacity::MAX_DAYS);
     let add = |tabs: Tabs, (days, label)| {
-        tabs.tab(label, &visit.url.without("day").with("days", days), days == period.days)
+        tabs.tab(label, &request.url.without("day").with("days", days), days == period.days)
     };
-    tabbed(visit, nav).meta(dates(period)).action(ranges.fold(Tabs::new(), add).segmented("Period"))
+    tabbed(request, nav)
+        .meta(dates(period))
+        .action(ranges.fold(Tabs::new(), add).segmented("Period"))
 }
 
 pub(super) fn dates(period: Period) -> String {
@@ -83,10 +88,10 @@ pub(super) fn over_time<'a>(
 }
 
 /// Says that `things` are absent, and which flags make Bazel report them.
-pub(super) fn nothing_recorded(visit: &Visit, things: &str) -> Markup {
+pub(super) fn nothing_recorded(request: &PageRequest, things: &str) -> Markup {
     let next_step = html! {
         p { "Choose another period, or add these lines to " code { ".bazelrc" } " and build." }
-        (bbb_html::command(&crate::connect::bazelrc(visit)))
+        (bbb_html::command(&crate::connect::bazelrc(request)))
     };
     empty(&format!("No {things} in this period"), next_step)
 }

@@ -8,7 +8,7 @@ use crate::urls;
 
 /// The builds from one day to another.
 pub(super) fn builds(from: Day, to: Day) -> Url {
-    urls::history().with("from", from).with("to", to)
+    urls::build_list().with("from", from).with("to", to)
 }
 
 pub(super) fn builds_of(period: Period) -> Url {

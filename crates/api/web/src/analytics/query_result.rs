@@ -1,4 +1,4 @@
-//! Formats the result of a reader's SQL query on `/data`, as a table and as CSV.
+//! Formats the result of a visitor's SQL query on `/data`, as a table and as CSV.
 //!
 //! SQLite returns times and durations as plain numbers, so a column's name and values decide how it is shown.
 
@@ -16,7 +16,7 @@ use super::csv::{self, CsvField};
 use crate::urls;
 
 /// Microseconds from 2020 to 2049. No count, size or duration is this large.
-const TIMES_US: Range<i64> = 1_577_836_800_000_000..2_524_608_000_000_000;
+const PLAUSIBLE_TIMESTAMPS_US: Range<i64> = 1_577_836_800_000_000..2_524_608_000_000_000;
 const DAY_US: i64 = 86_400_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -29,18 +29,18 @@ enum ColumnMeaning {
     Plain,
 }
 
-pub(super) fn table(answer: &SqlResult) -> Table {
-    let meanings = meanings(answer);
+pub(super) fn table(result: &SqlResult) -> Table {
+    let meanings = meanings(result);
     let column = |(index, name): (usize, &String)| {
-        if answer.rows.iter().any(|row| row[index].is_number()) {
+        if result.rows.iter().any(|row| row[index].is_number()) {
             Column::number(name)
         } else {
             Column::text(name)
         }
     };
     let mut table =
-        Table::new("Result", answer.columns.iter().enumerate().map(column).collect::<Vec<_>>());
-    for row in &answer.rows {
+        Table::new("Result", result.columns.iter().enumerate().map(column).collect::<Vec<_>>());
+    for row in &result.rows {
         let cells: Vec<_> =
             row.iter().zip(&meanings).map(|(value, meaning)| cell(value, *meaning)).collect();
         table.row(&cells.iter().map(|cell| cell as &dyn Render).collect::<Vec<_>>());
@@ -49,11 +49,11 @@ pub(super) fn table(answer: &SqlResult) -> Table {
 }
 
 /// Times are in UTC, in the form of ISO 8601. Durations stay numbers, so that they can be added up.
-pub(super) fn csv(answer: &SqlResult) -> String {
-    let meanings = meanings(answer);
+pub(super) fn csv(result: &SqlResult) -> String {
+    let meanings = meanings(result);
     let mut text = String::new();
-    csv::write_record(&mut text, answer.columns.iter().cloned().map(CsvField::Text));
-    for row in &answer.rows {
+    csv::write_record(&mut text, result.columns.iter().cloned().map(CsvField::Text));
+    for row in &result.rows {
         csv::write_record(
             &mut text,
             row.iter().zip(&meanings).map(|(value, meaning)| field(value, *meaning)),
@@ -62,10 +62,10 @@ pub(super) fn csv(answer: &SqlResult) -> String {
     text
 }
 
-fn meanings(answer: &SqlResult) -> Vec<ColumnMeaning> {
+fn meanings(result: &SqlResult) -> Vec<ColumnMeaning> {
     let of_column =
-        |(index, name): (usize, &String)| meaning(name, answer.rows.iter().map(|row| &row[index]));
-    answer.columns.iter().enumerate().map(of_column).collect()
+        |(index, name): (usize, &String)| meaning(name, result.rows.iter().map(|row| &row[index]));
+    result.columns.iter().enumerate().map(of_column).collect()
 }
 
 fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> ColumnMeaning {
@@ -79,7 +79,8 @@ fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> C
         let mut known = values.clone().filter(|value| !value.is_null() && **value != 0).peekable();
         known.peek().is_some()
             && known.all(|it| {
-                it.as_i64().is_some_and(|it| TIMES_US.contains(&it.saturating_mul(factor)))
+                it.as_i64()
+                    .is_some_and(|it| PLAUSIBLE_TIMESTAMPS_US.contains(&it.saturating_mul(factor)))
             })
     };
     match name {
@@ -155,12 +156,12 @@ mod tests {
     fn csv_has_times_in_utc_and_durations_as_numbers() {
         let columns = ["ts", "wall_us", "=x"].map(String::from).into();
         let rows = vec![vec![json!(NOON), json!(1500), json!("-a")]];
-        let answer = SqlResult { columns, rows, ..SqlResult::default() };
+        let result = SqlResult { columns, rows, ..SqlResult::default() };
         assert_eq!(
-            csv(&answer),
+            csv(&result),
             "\"ts\",\"wall_us\",\"'=x\"\r\n\"2024-10-09T12:00:00.000000Z\",1500,\"'-a\"\r\n"
         );
-        let html = table(&answer).render().0;
+        let html = table(&result).render().0;
         assert!(html.contains("2024-10-09 12:00 UTC") && html.contains(">1 ms<"), "{html}");
     }
 }

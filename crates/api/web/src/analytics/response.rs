@@ -1,42 +1,41 @@
-//! Sends a report of `bbb-trends` together with its conclusions, as JSON or as a page.
-//!
-//! A *conclusion* is a one-sentence finding at the top of a page.
+//! The last step of the analytics handlers: sends a `bbb-trends` report and its [`Headline`]s as JSON or as HTML.
 
 use bbb_html::{Page, Tone, Url};
 use maud::Markup;
 use serde::Serialize;
 
 use super::cells::clipped;
-use crate::conclusion::{self, Conclusion, Sentence};
-use crate::visit::{Answer, Visit};
+use crate::headline::{self, Headline, Sentence};
+use crate::request::{PageRequest, PageResult};
 
 #[derive(Serialize)]
 struct ReportView<'a, R> {
-    conclusions: &'a [Conclusion],
+    #[serde(rename = "conclusions")]
+    headlines: &'a [Headline],
     #[serde(flatten)]
     report: &'a R,
 }
 
-/// Sends `report` as JSON, or as `page` with the conclusions above what `body` draws.
+/// Sends `report` as JSON, or as `page` with the headlines above what `body` draws.
 pub(super) fn send<R: Serialize>(
-    visit: &Visit,
+    request: &PageRequest,
     page: Page,
-    conclusions: &[Conclusion],
+    headlines: &[Headline],
     report: &R,
     body: impl FnOnce() -> Markup,
-) -> Answer {
-    visit.answer(&ReportView { conclusions, report }, |_| {
-        page.findings(conclusion::draw(visit, conclusions)).body(body())
+) -> PageResult {
+    request.respond(&ReportView { headlines, report }, |_| {
+        page.findings(headline::draw(request, headlines)).body(body())
     })
 }
 
-pub(super) fn conclude(
+pub(super) fn new_headline(
     kind: &'static str,
     tone: Tone,
     text: Sentence,
     url: Option<Url>,
-) -> Conclusion {
-    Conclusion { kind, tone, text, url }
+) -> Headline {
+    Headline { kind, tone, text, url }
 }
 
 /// Appends a name from a client, which may be long.

@@ -1,7 +1,6 @@
 //! Describes a slowdown of builds and its causes, as a sentence and as a table, for `/trends` and `/summary`.
 //!
-//! `bbb_trends::slowdown` finds each [`TimeChange`]. Its pairs of values are `[before, after]`, the two *sides* of the
-//! change. A change is *like for like* if builds of the same kind became slower; otherwise the mix of builds changed.
+//! `bbb_trends::slowdown` finds each [`TimeChange`], whose arrays are indexed by `BEFORE` and `AFTER`. `like_for_like` means that builds of the same kind became slower; otherwise the mix of builds changed.
 
 use bbb_html::format::{self, count, micros};
 use bbb_html::{Column, Table, Tone, Url, section};
@@ -12,16 +11,25 @@ use maud::{Markup, html};
 
 use super::cells::pool_name;
 use super::links::{self, number_link, secondary_number_link};
-use super::response::{conclude, with_name};
-use crate::conclusion::{Conclusion, Sentence};
+use super::response::{new_headline, with_name};
+use crate::headline::{Headline, Sentence};
 use crate::{listings, urls};
 
 /// The most causes that a sentence names.
 const MAX_NAMED: usize = 2;
+const BEFORE: usize = 0;
+const AFTER: usize = 1;
+
+/// The case of a phrase's first letter.
+#[derive(Clone, Copy, PartialEq)]
+enum Initial {
+    Upper,
+    Lower,
+}
 
 /// `last_day` ends the period. `is_first` marks a report's first change: of the slowdowns that ended, only that one
 /// has causes.
-pub(super) fn conclusion(change: &TimeChange, last_day: Day, is_first: bool) -> Conclusion {
+pub(super) fn headline(change: &TimeChange, last_day: Day, is_first: bool) -> Headline {
     let (kind, tone) = match change {
         TimeChange { slower: false, .. } => ("no_slowdown", Tone::Info),
         TimeChange { shape: ChangeShape::Day, .. } => ("slow_day", Tone::Warn),
@@ -33,7 +41,7 @@ pub(super) fn conclusion(change: &TimeChange, last_day: Day, is_first: bool) -> 
     if change.slower && (is_first || change.ended.is_none()) {
         text = with_causes(text, change);
     }
-    conclude(kind, tone, text.words("."), None)
+    new_headline(kind, tone, text.words("."), None)
 }
 
 /// The measurements on both sides of a change. `builds` is the list of the selected builds.
@@ -56,21 +64,21 @@ pub(super) fn evidence(change: &TimeChange, builds: &Url) -> Markup {
     let compared = html! {
         "Median build"
         span.sub {
-            a href=(sides[0]) { (format::plural(change.builds[0], "build")) } " of " (days[0]) ", and "
-            a href=(sides[1]) { (count(change.builds[1])) } " of " (days[1])
+            a href=(sides[BEFORE]) { (format::plural(change.builds[BEFORE], "build")) } " of " (days[BEFORE]) ", and "
+            a href=(sides[AFTER]) { (count(change.builds[AFTER])) } " of " (days[AFTER])
         }
     };
-    let [before, after] =
-        [0, 1].map(|side| secondary_number_link(&sides[side], micros(change.p50_us[side])));
+    let [before, after] = [BEFORE, AFTER]
+        .map(|side| secondary_number_link(&sides[side], micros(change.p50_us[side])));
     table.row(&[&compared, &before, &after]);
     for cause in &change.causes {
-        let page = page_of(cause, change);
-        let name = describe(Sentence::default(), cause, true);
+        let page = cause_url(cause, change);
+        let name = describe(Sentence::default(), cause, Initial::Upper);
         let what = html! {
             @if let Some(url) = &page { a href=(url) { (name) } } @else { (name) }
             span.sub { (cause.measure) }
         };
-        let [before, after] = [0, 1]
+        let [before, after] = [BEFORE, AFTER]
             .map(|side| number_link(page.as_ref().unwrap_or(&sides[side]), value(cause, side)));
         table.row(&[&what, &before, &after]);
     }
@@ -88,8 +96,8 @@ fn what_happened(change: &TimeChange, last_day: Day) -> String {
     let recovered = change.ended.map(|day| format!(", and recovered around {}", day.short()));
     let recovered = recovered.unwrap_or_default();
     match (change.shape, change.ended) {
-        (ChangeShape::Day, _) if change.builds[1] == 0 => format!("No builds ended on {day}"),
-        (ChangeShape::Day, _) if change.builds[0] == 0 => {
+        (ChangeShape::Day, _) if change.builds[AFTER] == 0 => format!("No builds ended on {day}"),
+        (ChangeShape::Day, _) if change.builds[BEFORE] == 0 => {
             format!("The week before {day} has no builds to compare with")
         }
         (ChangeShape::Day, _) if !change.slower => {
@@ -97,7 +105,7 @@ fn what_happened(change: &TimeChange, last_day: Day) -> String {
         }
         (ChangeShape::Day, _) => format!("{were} {slower} on {day} than in the week before"),
         (ChangeShape::Gradual, _) => {
-            let [from, to] = [change.day, change.days[1][1]].map(Day::short);
+            let [from, to] = [change.day, change.days[AFTER][1]].map(Day::short);
             format!("{became} {slower} between {from} and {to}{recovered}")
         }
         (ChangeShape::Step, _) if !is_on_one_day(change) => {
@@ -139,18 +147,23 @@ fn with_causes(sentence: Sentence, change: &TimeChange) -> Sentence {
         ([first, second], _) => {
             let sentence = sentence
                 .words(format!("; the likely causes {} ", if is_over { "were" } else { "are" }));
-            describe(describe(sentence, first, false).words(" and "), second, false)
+            describe(
+                describe(sentence, first, Initial::Lower).words(" and "),
+                second,
+                Initial::Lower,
+            )
         }
-        ([only], _) => describe(sentence.words(format!("; the likely cause {is} ")), only, false),
-        (_, Some(cause)) => describe(sentence.words("; "), cause, false),
+        ([only], _) => {
+            describe(sentence.words(format!("; the likely cause {is} ")), only, Initial::Lower)
+        }
+        (_, Some(cause)) => describe(sentence.words("; "), cause, Initial::Lower),
         (_, None) if change.like_for_like => sentence.words("; no single cause stands out"),
         (_, None) => sentence,
     }
 }
 
-/// Appends a noun phrase for the kinds that precede `Branch` in [`CauseKind`], and a clause for the others. `begins`
-/// capitalises it.
-fn describe(sentence: Sentence, cause: &Cause, begins: bool) -> Sentence {
+/// Appends a noun phrase for the kinds that precede `Branch` in [`CauseKind`], and a clause for the others.
+fn describe(sentence: Sentence, cause: &Cause, case: Initial) -> Sentence {
     let name = cause.name.as_str();
     let (words, name) = match cause.kind {
         CauseKind::Node => ("the slow worker ", name),
@@ -179,7 +192,7 @@ fn describe(sentence: Sentence, cause: &Cause, begins: bool) -> Sentence {
     };
     let (initial, rest) = words.split_at(1);
     let sentence = sentence
-        .words(if begins { initial.to_uppercase() } else { initial.to_owned() })
+        .words(if case == Initial::Upper { initial.to_uppercase() } else { initial.to_owned() })
         .words(rest);
     let sentence = if name.is_empty() { sentence } else { with_name(sentence, name) };
     match (&cause.range, cause.kind, MissReason::parse(&cause.name)) {
@@ -192,7 +205,7 @@ fn describe(sentence: Sentence, cause: &Cause, begins: bool) -> Sentence {
 }
 
 /// The page about what a cause names, for the days around the change.
-fn page_of(cause: &Cause, change: &TimeChange) -> Option<Url> {
+fn cause_url(cause: &Cause, change: &TimeChange) -> Option<Url> {
     let name = &cause.name;
     let [[from, _], [_, to]] = change.days;
     let around = |path| Url::new(path).with("days", to.0 + 1 - from.0).with("to", to);
@@ -206,7 +219,7 @@ fn page_of(cause: &Cause, change: &TimeChange) -> Option<Url> {
         CauseKind::CacheMisses => Some(around("/cache")),
         CauseKind::Branch => Some(builds("branch")),
         CauseKind::User => Some(builds("user")),
-        CauseKind::Commit => Some(urls::history().with("commit", name)),
+        CauseKind::Commit => Some(urls::build_list().with("commit", name)),
         CauseKind::Workload => Some(builds("q")),
         _ => None,
     }
@@ -251,7 +264,7 @@ mod tests {
             p50_us: [1, 2],
             causes: causes.iter().map(cause).collect(),
         };
-        conclusion(&change, Day(DAY.0 + 9), true).text.to_string()
+        headline(&change, Day(DAY.0 + 9), true).text.to_string()
     }
 
     #[test]

@@ -1,8 +1,5 @@
 //! `/summary`: one week compared with the week before, as a page and as plain text for a chat message. It draws the
 //! report of `bbb_trends::summary`.
-//!
-//! A *figure* is a headline number, such as the hit rate, and a *movement* is a significant change of one. A
-//! *conclusion* is a one-sentence finding at the top of a page.
 
 use bbb_html::format::{NONE, count, micros, percent, plural};
 use bbb_html::{Figures, Nav, Tone, Url, command, section, section_with};
@@ -14,11 +11,11 @@ use serde::Serialize;
 
 use super::cells::{amount, clipped, hours};
 use super::links::{self, number_link};
-use super::response::{self, conclude};
+use super::response::{self, new_headline};
 use super::{capacity, cost, flaky, layout, parameters, slowdown};
-use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Result;
-use crate::visit::{Answer, Visit};
+use crate::headline::{Headline, Sentence};
+use crate::request::{PageRequest, PageResult};
 
 /// The figures in the order of the page, with their names.
 const FIGURES: [(Figure, &str); 6] = [
@@ -29,7 +26,7 @@ const FIGURES: [(Figure, &str); 6] = [
     (Figure::HitRate, "Cache hit rate"),
     (Figure::Spending, "Slot time"),
 ];
-/// The most figures that the first conclusion names.
+/// The most figures that the first headline names.
 const MAX_NAMED: usize = 2;
 
 #[derive(Serialize)]
@@ -40,31 +37,31 @@ struct SummaryView {
     report: Report,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let today = parameters::today(&visit);
-    let to = visit.parsed("to")?.unwrap_or(today);
-    let report = read(&visit, to).await?;
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let today = parameters::today(&request);
+    let to = request.parsed("to")?.unwrap_or(today);
+    let report = read(&request, to).await?;
     let Weeks { week, previous, .. } = &report.weeks;
     let neighbours = html! {
-        @if is_active(previous) { a.button href=(visit.url.with("to", previous.period.to)) { "Week before" } }
-        @if to < today { a.button href=(visit.url.with("to", Day(to.0 + 7).min(today))) { "Week after" } }
+        @if is_active(previous) { a.button href=(request.url.with("to", previous.period.to)) { "Week before" } }
+        @if to < today { a.button href=(request.url.with("to", Day(to.0 + 7).min(today))) { "Week after" } }
     };
     let page =
-        layout::tabbed(&visit, Nav::Trends).meta(layout::dates(week.period)).action(neighbours);
-    let conclusions = conclusions(&report);
-    let summary = SummaryView { text: text(&report, &conclusions), report };
-    response::send(&visit, page, &conclusions, &summary, || {
+        layout::tabbed(&request, Nav::Trends).meta(layout::dates(week.period)).action(neighbours);
+    let headlines = headlines(&report);
+    let summary = SummaryView { text: text(&report, &headlines), report };
+    response::send(&request, page, &headlines, &summary, || {
         if is_active(&summary.report.weeks.week) {
-            body(&visit, &summary)
+            body(&request, &summary)
         } else {
-            layout::nothing_recorded(&visit, "builds")
+            layout::nothing_recorded(&request, "builds")
         }
     })
 }
 
-async fn read(visit: &Visit, to: Day) -> Result<Report> {
-    let site = &visit.site;
-    let index = visit.index();
+async fn read(request: &PageRequest, to: Day) -> Result<Report> {
+    let site = &request.site;
+    let index = request.index();
     let prices = site.prices.clone();
     let weeks = index.read(move |db| summary::weeks(db, to, prices.as_ref()));
     let prices = site.prices.clone();
@@ -73,8 +70,8 @@ async fn read(visit: &Visit, to: Day) -> Result<Report> {
     Ok(Report { prices: site.prices.clone(), weeks, advice })
 }
 
-/// What moved since the week before, then the week's slowdowns.
-fn conclusions(report: &Report) -> Vec<Conclusion> {
+/// The significant changes since the week before, then the week's slowdowns.
+fn headlines(report: &Report) -> Vec<Headline> {
     let Weeks { week, previous, moved, change, other_changes } = &report.weeks;
     if week.times.builds == 0 {
         return Vec::new();
@@ -104,18 +101,17 @@ fn conclusions(report: &Report) -> Vec<Conclusion> {
         } else {
             ""
         };
-        conclude("steady_week", Tone::Info, Sentence::new(format!("{took}{same}.")), None)
+        new_headline("steady_week", Tone::Info, Sentence::new(format!("{took}{same}.")), None)
     } else {
         let clauses: Vec<_> = moved.iter().take(MAX_NAMED).map(clause).collect();
         let text = Sentence::new(format!("Since the week before, {}.", clauses.join(", and ")));
         let is_worse = moved.iter().take(MAX_NAMED).any(|movement| tone(*movement) == Tone::Bad);
-        conclude("changed_week", if is_worse { Tone::Warn } else { Tone::Info }, text, None)
+        new_headline("changed_week", if is_worse { Tone::Warn } else { Tone::Info }, text, None)
     };
-    let slowdowns =
-        change.iter().chain(other_changes).enumerate().map(|(rank, change)| Conclusion {
-            url: Some(Url::new("/trends").with("days", 14).with("to", week.period.to)),
-            ..slowdown::conclusion(change, week.period.to, rank == 0)
-        });
+    let slowdowns = change.iter().chain(other_changes).enumerate().map(|(rank, change)| Headline {
+        url: Some(Url::new("/trends").with("days", 14).with("to", week.period.to)),
+        ..slowdown::headline(change, week.period.to, rank == 0)
+    });
     std::iter::once(first).chain(slowdowns).collect()
 }
 
@@ -128,7 +124,7 @@ fn tone(Movement { figure, rose }: Movement) -> Tone {
     }
 }
 
-fn body(visit: &Visit, SummaryView { text, report }: &SummaryView) -> Markup {
+fn body(request: &PageRequest, SummaryView { text, report }: &SummaryView) -> Markup {
     let period = report.weeks.week.period;
     let this_week = |path| Url::new(path).with("days", 7).with("to", period.to);
     let mut figures = Figures::new();
@@ -157,7 +153,7 @@ fn body(visit: &Visit, SummaryView { text, report }: &SummaryView) -> Markup {
             (section("Largest savings", cost::savings_table(&report.advice.savings, report.prices.as_ref(), &this_week("/"))))
         }
         @if !report.advice.pools.is_empty() { (capacity::pools(&report.advice.pools, Wait::default(), &this_week("/capacity"))) }
-        (section_with("As a message", html! { a href=(visit.url.json()) { "JSON for a bot" } }, command(text)))
+        (section_with("As a message", html! { a href=(request.url.json()) { "JSON for a bot" } }, command(text)))
     }
 }
 
@@ -213,9 +209,9 @@ fn value(figure: Figure, week: &Week, report: &Report) -> String {
     }
 }
 
-fn text(report: &Report, conclusions: &[Conclusion]) -> String {
+fn text(report: &Report, headlines: &[Headline]) -> String {
     let mut lines = vec![format!("Build summary, {}", layout::dates(report.weeks.week.period))];
-    lines.extend(conclusions.iter().map(|conclusion| conclusion.text.to_string()));
+    lines.extend(headlines.iter().map(|headline| headline.text.to_string()));
     lines.extend(comparison(report).map(|Comparison { name, now, before, .. }| {
         if before.is_empty() {
             format!("{name}: {now}")

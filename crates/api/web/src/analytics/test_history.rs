@@ -1,7 +1,5 @@
 //! Four tabs of `/tests`: results by day, the slowest tests, those near their timeout, and those that never failed.
 //! All draw the report of `bbb_trends::test_history`.
-//!
-//! A *conclusion* is a one-sentence finding at the top of a page.
 
 use bbb_html::chart::{Cell, Grid, Shade};
 use bbb_html::format::{count, percent, plural};
@@ -11,10 +9,10 @@ use maud::{Markup, html};
 
 use super::cells::{self, hours};
 use super::links::{self, number_link, secondary_number_link};
-use super::response::{self, conclude, with_name};
+use super::response::{self, new_headline, with_name};
 use super::{layout, parameters};
-use crate::conclusion::{Conclusion, Sentence};
-use crate::visit::{Answer, Visit};
+use crate::headline::{Headline, Sentence};
+use crate::request::{PageRequest, PageResult};
 
 const LEGEND: [(Shade, &str); 4] = [
     (Shade::Good, "Passed"),
@@ -23,36 +21,36 @@ const LEGEND: [(Shade, &str); 4] = [
     (Shade::Bad, "All failed"),
 ];
 
-/// One tab: the functions that make its conclusion and its content.
+/// One tab: the functions that make its headline and its content.
 #[derive(Clone, Copy)]
 pub(super) struct Tab {
-    conclude: fn(&Report) -> Option<Conclusion>,
+    headline: fn(&Report) -> Option<Headline>,
     draw: fn(&Report) -> Markup,
 }
 
-pub(super) const GRID: Tab = Tab { conclude: failures_conclusion, draw: grid };
-pub(super) const SLOWEST: Tab = Tab { conclude: slowest_conclusion, draw: slowest };
-pub(super) const NEAR_TIMEOUT: Tab = Tab { conclude: timeout_conclusion, draw: near_timeout };
-pub(super) const NEVER_FAILED: Tab = Tab { conclude: never_failed_conclusion, draw: never_failed };
+pub(super) const GRID: Tab = Tab { headline: failures_headline, draw: grid };
+pub(super) const SLOWEST: Tab = Tab { headline: slowest_headline, draw: slowest };
+pub(super) const NEAR_TIMEOUT: Tab = Tab { headline: timeout_headline, draw: near_timeout };
+pub(super) const NEVER_FAILED: Tab = Tab { headline: never_failed_headline, draw: never_failed };
 
-pub(super) async fn page(visit: Visit, view: Tab) -> Answer {
-    let period = parameters::period(&visit)?;
-    let filter = parameters::filter(&visit);
+pub(super) async fn page(request: PageRequest, tab: Tab) -> PageResult {
+    let period = parameters::period(&request)?;
+    let filter = parameters::filter(&request);
     let filtered = !filter.is_empty();
-    let report = visit.index().read(move |db| test_history::report(db, period, &filter)).await?;
-    let page = layout::page(&visit, Nav::Tests, period);
-    response::send(&visit, page, (view.conclude)(&report).as_slice(), &report, || {
+    let report = request.index().read(move |db| test_history::report(db, period, &filter)).await?;
+    let page = layout::page(&request, Nav::Tests, period);
+    response::send(&request, page, (tab.headline)(&report).as_slice(), &report, || {
         match report.tests {
             0 if filtered => {
-                html! { (parameters::label_filter(&visit)) (layout::no_match("tests")) }
+                html! { (parameters::label_filter(&request)) (layout::no_match("tests")) }
             }
-            0 => layout::nothing_recorded(&visit, "tests"),
-            _ => html! { (parameters::label_filter(&visit)) ((view.draw)(&report)) },
+            0 => layout::nothing_recorded(&request, "tests"),
+            _ => html! { (parameters::label_filter(&request)) ((tab.draw)(&report)) },
         }
     })
 }
 
-fn failures_conclusion(report: &Report) -> Option<Conclusion> {
+fn failures_headline(report: &Report) -> Option<Headline> {
     let worst = report.grid.first()?;
     let Results { passed, failed, .. } = report.total;
     let tests = plural(report.tests, "test");
@@ -64,7 +62,7 @@ fn failures_conclusion(report: &Report) -> Option<Conclusion> {
             ),
             _ => format!("No run failed in {} of {tests}.", plural(passed, "run")),
         };
-        return Some(conclude(
+        return Some(new_headline(
             "no_failures",
             if passed == 0 { Tone::Info } else { Tone::Good },
             Sentence::new(text),
@@ -81,20 +79,20 @@ fn failures_conclusion(report: &Report) -> Option<Conclusion> {
         count(failures),
         plural(runs, "run")
     ));
-    Some(conclude("failures", Tone::Warn, text, Some(runs_of(&worst.target, report))))
+    Some(new_headline("failures", Tone::Warn, text, Some(history_url(&worst.target, report))))
 }
 
-fn slowest_conclusion(report: &Report) -> Option<Conclusion> {
+fn slowest_headline(report: &Report) -> Option<Headline> {
     let test = report.slowest.first()?;
     let text = with_name(Sentence::new("The slowest test is "), &test.target).words(format!(
         ", with a mean of {} over {}.",
         hours(test.mean_us),
         plural(test.runs, "run")
     ));
-    Some(conclude("slowest_test", Tone::Info, text, Some(runs_of(&test.target, report))))
+    Some(new_headline("slowest_test", Tone::Info, text, Some(history_url(&test.target, report))))
 }
 
-fn timeout_conclusion(report: &Report) -> Option<Conclusion> {
+fn timeout_headline(report: &Report) -> Option<Headline> {
     let tests = &report.near_timeout;
     let test = tests.iter().rev().max_by_key(|test| test.timeouts)?;
     let text = with_name(Sentence::default(), &test.target).words(match test.timeouts {
@@ -105,10 +103,10 @@ fn timeout_conclusion(report: &Report) -> Option<Conclusion> {
         ),
         timeouts => format!(" timed out in {} of {}.", count(timeouts), plural(test.runs, "run")),
     });
-    Some(conclude("near_timeout", Tone::Warn, text, Some(runs_of(&test.target, report))))
+    Some(new_headline("near_timeout", Tone::Warn, text, Some(history_url(&test.target, report))))
 }
 
-fn never_failed_conclusion(report: &Report) -> Option<Conclusion> {
+fn never_failed_headline(report: &Report) -> Option<Headline> {
     let test = report.never_failed.first()?;
     let text =
         with_name(Sentence::new("Of the tests that often ran and never failed, "), &test.target)
@@ -117,10 +115,10 @@ fn never_failed_conclusion(report: &Report) -> Option<Conclusion> {
                 hours(test.total_us),
                 plural(test.runs, "run")
             ));
-    Some(conclude("never_failed", Tone::Info, text, Some(runs_of(&test.target, report))))
+    Some(new_headline("never_failed", Tone::Info, text, Some(history_url(&test.target, report))))
 }
 
-fn runs_of(label: &str, report: &Report) -> Url {
+fn history_url(label: &str, report: &Report) -> Url {
     links::target_until(label, report.period.to)
 }
 
@@ -185,7 +183,7 @@ fn near_timeout(report: &Report) -> Markup {
         let used_us = if test.longest_us == 0 { test.timeout_us } else { test.longest_us };
         let used = html! { (percent(used_us, test.timeout_us)) (meter(used_us, test.timeout_us)) };
         let [longest, timeout] = [test.longest_us, test.timeout_us].map(|us| html! { (hours(us)) });
-        let url = runs_of(&test.target, report);
+        let url = history_url(&test.target, report);
         let numbers = [longest, timeout, used, html! { (count(test.timeouts)) }]
             .map(|it| secondary_number_link(&url, it));
         cells::add_row(&mut table, cells::target(&test.target), numbers);
@@ -209,8 +207,11 @@ fn cell(&Results { passed, failed, cached }: &Results, url: Url) -> Cell {
         _ => Shade::Mixed,
     };
     let counts = [(passed, "passed"), (failed, "failed"), (cached, "cached")];
-    let words: Vec<_> =
-        counts.iter().filter(|it| it.0 > 0).map(|(runs, how)| format!("{runs} {how}")).collect();
+    let words: Vec<_> = counts
+        .iter()
+        .filter(|(runs, _)| *runs > 0)
+        .map(|(runs, how)| format!("{runs} {how}"))
+        .collect();
     Cell { shade, text: words.join(", "), url: Some(url) }
 }
 
@@ -225,7 +226,7 @@ fn times(tests: &[TestTimes], report: &Report) -> Table {
     let mut table = Table::new("Tests", columns);
     for test in tests {
         let [mean, longest, total] = [test.mean_us, test.longest_us, test.total_us].map(hours);
-        let url = runs_of(&test.target, report);
+        let url = history_url(&test.target, report);
         let numbers = links::number_links(Some(&url), [count(test.runs), mean, longest, total]);
         cells::add_row(&mut table, cells::target(&test.target), numbers);
     }

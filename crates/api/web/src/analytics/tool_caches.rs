@@ -1,4 +1,4 @@
-//! `/cache/tools`: the use of the HTTP caches by tool and by identity, and the lines that connect each tool.
+//! `/cache/tools`: hit rates and traffic of the HTTP caches (ccache, Gradle and others), by tool and by identity, and the configuration that connects each tool.
 
 use bbb_digest::InstanceName;
 use bbb_html::format::{self, count};
@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::cells::clipped;
 use super::{layout, parameters, response};
 use crate::error::{Error, Result};
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 const MICROS_PER_DAY: i64 = 86_400_000_000;
 const MAX_IDENTITIES: usize = 200;
@@ -21,7 +21,7 @@ const MAX_IDENTITIES: usize = 200;
 struct ToolCachesView {
     tools: Vec<ToolUse>,
     identities: Vec<ToolUse>,
-    /// Says so if the period has more rows than one query reads.
+    /// Warnings, for example that the period has more rows than one query reads.
     notes: Vec<String>,
     setup: String,
 }
@@ -39,15 +39,15 @@ struct ToolUse {
     saved_us: u64,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let period = parameters::period(&visit)?;
-    let tool = Tool::named(visit.url.get("tool").unwrap_or("ccache"))
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let period = parameters::period(&request)?;
+    let tool = Tool::named(request.url.get("tool").unwrap_or("ccache"))
         .ok_or_else(|| Error::bad_request("There is no such tool."))?;
-    let view = read(&visit, period, tool).await?;
-    let page = layout::page(&visit, Nav::Cache, period);
-    response::send(&visit, page, &[], &view, || {
+    let view = read(&request, period, tool).await?;
+    let page = layout::page(&request, Nav::Cache, period);
+    response::send(&request, page, &[], &view, || {
         let add = |tabs: Tabs, it: &&Tool| {
-            tabs.tab(it.title, &visit.url.with("tool", it.name), it.name == tool.name)
+            tabs.tab(it.title, &request.url.with("tool", it.name), it.name == tool.name)
         };
         let connect = html! { (TOOLS.iter().fold(Tabs::new(), add).segmented("Tool")) (command(view.setup.trim_end())) };
         let unused = empty("No tool used its HTTP cache in this period", "Connect one as below.");
@@ -62,7 +62,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
     })
 }
 
-async fn read(visit: &Visit, period: Period, tool: &Tool) -> Result<ToolCachesView> {
+async fn read(request: &PageRequest, period: Period, tool: &Tool) -> Result<ToolCachesView> {
     let days = period.range();
     let sums = ["hits", "misses", "uploads", "refused", "read_bytes", "written_bytes", "saved_us"]
         .map(|column| format!("total({column})"))
@@ -77,10 +77,10 @@ async fn read(visit: &Visit, period: Period, tool: &Tool) -> Result<ToolCachesVi
     };
     let by_tool = sums_by("NULL", "tool", TOOLS.len() * 2);
     let by_identity = sums_by("coalesce(identity, '')", "tool, identity", MAX_IDENTITIES);
-    let result = visit.index().sql(&format!("{by_tool} UNION ALL {by_identity}")).await?;
+    let result = request.index().sql(&format!("{by_tool} UNION ALL {by_identity}")).await?;
     let (tools, identities): (Vec<_>, Vec<_>) = result.rows.iter().partition(|it| it[1].is_null());
-    let instance: InstanceName = visit.parsed("instance")?.unwrap_or_default();
-    let setup = Setup::new(&origin(visit), instance, !visit.site.gate.policy().is_open());
+    let instance: InstanceName = request.parsed("instance")?.unwrap_or_default();
+    let setup = Setup::new(&origin(request), instance, !request.site.gate.policy().is_open());
     Ok(ToolCachesView {
         tools: tools.into_iter().map(|row| tool_use(row)).collect(),
         identities: identities.into_iter().map(|row| tool_use(row)).collect(),
@@ -89,16 +89,17 @@ async fn read(visit: &Visit, period: Period, tool: &Tool) -> Result<ToolCachesVi
     })
 }
 
-/// The reader's own address, unless the pages have a port of their own.
-fn origin(visit: &Visit) -> String {
-    let site = &visit.site;
+/// The visitor's own address, unless the pages have a port of their own.
+fn origin(request: &PageRequest) -> String {
+    let site = &request.site;
     if site.endpoint.shares_port {
-        return site.access.base_url(&visit.host);
+        return site.access.base_url(&request.host);
     }
     let address = site.endpoint.address;
     format!("{}://{address}", if site.access.tls { "https" } else { "http" })
 }
 
+/// Converts a result row. The columns are in the order of the query in [`read`].
 fn tool_use(row: &[Value]) -> ToolUse {
     let text = |column: usize| row[column].as_str().unwrap_or_default().to_owned();
     let sum = |column: usize| row[column].as_f64().unwrap_or_default() as u64;

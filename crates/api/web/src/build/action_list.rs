@@ -1,4 +1,4 @@
-//! The tab Actions of a build: a table that is filtered, sorted and paged in memory. It includes the actions that
+//! A build's Actions tab: a table that is filtered, sorted and paged in memory. It includes the actions that
 //! are still queued or running.
 
 use std::cmp::Reverse;
@@ -15,14 +15,14 @@ use serde::Serialize;
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash, reason_key};
-use super::list::{Paged, Search, Window, choice};
+use super::paging::{PageWindow, Paged, TextFilter, choice};
 use super::progress;
 use super::why_ran::{ExplainedActions, MAX_ANALYSIS_WAIT};
-use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::{Error, Result};
+use crate::headline::{self, Headline, Sentence};
 use crate::listings::{miss_label, quiet_link};
 use crate::memo::blocking;
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 /// The most mnemonics that the filter offers.
 const MAX_MNEMONICS: usize = 100;
@@ -38,7 +38,7 @@ const OUTCOMES: [(&str, &str); 8] = [
     ("uploaded", "Ran locally"),
 ];
 /// The values of the parameter `sort`, and the headings of their columns. `table` relies on this order.
-const ORDERS: [(&str, &str); 8] = [
+const SORT_COLUMNS: [(&str, &str); 8] = [
     ("total", "Total"),
     ("name", "Action"),
     ("start", "Start"),
@@ -50,61 +50,62 @@ const ORDERS: [(&str, &str); 8] = [
 ];
 
 #[derive(Serialize)]
-struct View {
+struct ActionListView {
     actions: Paged<Action>,
-    conclusions: Vec<Conclusion>,
+    #[serde(rename = "conclusions")]
+    headlines: Vec<Headline>,
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
     let needs_reasons =
-        visit.wants_json || ["reason", "cause"].iter().any(|it| visit.url.get(it).is_some());
+        request.wants_json || ["reason", "cause"].iter().any(|it| request.url.get(it).is_some());
     let explained = if needs_reasons {
-        ExplainedActions::load(&visit.site, &build, MAX_ANALYSIS_WAIT).await?
+        ExplainedActions::load(&request.site, &build, MAX_ANALYSIS_WAIT).await?
     } else {
-        ExplainedActions { actions: build.actions(&visit.site).await?, misses: None }
+        ExplainedActions { actions: build.actions(&request.site).await?, misses: None }
     };
-    let unfinished = unfinished(&visit, &build).await;
-    blocking(move || show(&visit, &build, &explained, &unfinished)).await?
+    let unfinished = unfinished(&request, &build).await;
+    blocking(move || show(&request, &build, &explained, &unfinished)).await?
 }
 
 /// Redirects from the start of a hash, which is all that the timeline has, to the action.
-pub(super) async fn open(visit: Visit, build: Invocation) -> Answer {
-    let hash = visit.param("hash").to_ascii_lowercase();
-    if visit.is_guest() {
-        return visit.redirect(&build.url("actions").with("q", hash));
+pub(super) async fn open(request: PageRequest, build: Invocation) -> PageResult {
+    let hash = request.param("hash").to_ascii_lowercase();
+    if request.is_restricted() {
+        return request.redirect(&build.url("actions").with("q", hash));
     }
-    let actions = build.actions(&visit.site).await?;
-    let unfinished = unfinished(&visit, &build).await;
+    let actions = build.actions(&request.site).await?;
+    let unfinished = unfinished(&request, &build).await;
     let url = blocking(move || {
         let mut all = actions.and_unfinished(&unfinished);
         let action = all.find(|action| action.digest.hex().as_str().starts_with(&hash))?;
         Some(labels::action_url(build.id(), action))
     });
     let unknown = || Error::not_found("No such action", "This build has no action with this hash.");
-    visit.redirect(&url.await?.ok_or_else(unknown)?)
+    request.redirect(&url.await?.ok_or_else(unknown)?)
 }
 
-async fn unfinished(visit: &Visit, build: &Invocation) -> Vec<Action> {
-    progress::as_actions(&progress::read(&visit.site, build).await.actions)
+async fn unfinished(request: &PageRequest, build: &Invocation) -> Vec<Action> {
+    progress::as_actions(&progress::read(&request.site, build).await.actions)
 }
 
 fn show(
-    visit: &Visit,
+    request: &PageRequest,
     build: &Invocation,
     explained: &ExplainedActions,
     unfinished: &[Action],
-) -> Answer {
+) -> PageResult {
     let all: Vec<_> = explained.actions.and_unfinished(unfinished).collect();
-    let order = choice(visit, "sort", &ORDERS)?;
-    let mut chosen = filter(visit, &all)?;
-    if let Some(line) = visit.url.get("cause") {
-        retain_cause(&mut chosen, explained.misses.as_deref(), line)?;
+    let order = choice(request, "sort", &SORT_COLUMNS)?;
+    let mut matching = filter(request, &all)?;
+    if let Some(line) = request.url.get("cause") {
+        retain_cause(&mut matching, explained.misses.as_deref(), line)?;
     }
-    let conclusions = conclude(&chosen, all.len()).into_iter().collect();
+    let headlines = outcome_headline(&matching, all.len()).into_iter().collect();
     match order {
-        "name" => chosen.sort_by_key(|action| (&action.target, &action.output)),
-        "start" => chosen.sort_by_cached_key(|action| action.start_us),
-        _ => chosen.sort_by_cached_key(|action| {
+        "name" => matching.sort_by_key(|action| (&action.target, &action.output)),
+        "start" => matching.sort_by_cached_key(|action| action.start_us),
+        _ => matching.sort_by_cached_key(|action| {
             Reverse(match order {
                 "queue" => action.queue_us,
                 "fetch" => action.fetch_us,
@@ -115,43 +116,46 @@ fn show(
             })
         }),
     }
-    let view = View { actions: Window::of(visit)?.cut(chosen).map(Action::clone), conclusions };
-    frame::answer(visit, build, Tab::Actions, &view, |page| {
-        page.findings(conclusion::draw(visit, &view.conclusions))
-            .body(html! { @if !all.is_empty() { (filters(visit, &all)) } })
+    let view = ActionListView {
+        actions: PageWindow::of(request)?.paginate(matching).map(Action::clone),
+        headlines,
+    };
+    frame::respond(request, build, Tab::Actions, &view, |page| {
+        page.findings(headline::draw(request, &view.headlines))
+            .body(html! { @if !all.is_empty() { (filters(request, &all)) } })
             .body(
-                table(visit, build, &view.actions.items, Some(order))
-                    .or(frame::no_actions(visit, build)),
+                table(request, build, &view.actions.items, Some(order))
+                    .or(frame::no_actions(request, build)),
             )
-            .body(view.actions.links(&visit.url))
+            .body(view.actions.links(&request.url))
     })
 }
 
-/// What became of the `chosen` actions, which the filters left of `total`.
-fn conclude(chosen: &[&Action], total: usize) -> Option<Conclusion> {
-    let longest = chosen.iter().max_by_key(|action| action.total_us)?;
+/// Counts the outcomes of the `matching` actions, and names the longest. `total` is the count before filtering.
+fn outcome_headline(matching: &[&Action], total: usize) -> Option<Headline> {
+    let longest = matching.iter().max_by_key(|action| action.total_us)?;
     let mut counts = BTreeMap::new();
-    for action in chosen {
+    for action in matching {
         let label = labels::action(action);
         *counts.entry((label.urgency(), label.text)).or_insert(0) += 1;
     }
-    let counts = counts
-        .iter()
-        .map(|((_, word), count)| format!("{} {}", format::count(*count), word.to_lowercase()));
+    let counts = counts.iter().map(|((_, outcome_text), count)| {
+        format!("{} {}", format::count(*count), outcome_text.to_lowercase())
+    });
     let counts = counts.collect::<Vec<_>>().join(", ");
     let all = format::plural(total as u64, "action");
-    let mut text = Sentence::new(if chosen.len() == total {
+    let mut text = Sentence::new(if matching.len() == total {
         format!("{all}: {counts}")
     } else {
-        format!("The filters leave {} of {all}: {counts}", format::count(chosen.len() as u64))
+        format!("The filters leave {} of {all}: {counts}", format::count(matching.len() as u64))
     });
-    if chosen.len() > 1 && longest.outcome.ran() {
+    if matching.len() > 1 && longest.outcome.ran() {
         let verb = if longest.progress.is_some() { "has taken" } else { "took" };
         let took = format!(", {verb} {}", format::micros(longest.total_us));
         text = labels::name_action(text.words("; the longest, "), longest).words(took);
     }
-    let tone = if chosen.iter().any(|action| action.failed) { Tone::Bad } else { Tone::Info };
-    Some(Conclusion { kind: "actions", tone, text: text.words("."), url: None })
+    let tone = if matching.iter().any(|action| action.failed) { Tone::Bad } else { Tone::Info };
+    Some(Headline { kind: "actions", tone, text: text.words("."), url: None })
 }
 
 fn reasons() -> Vec<(&'static str, &'static str)> {
@@ -162,20 +166,20 @@ fn reasons() -> Vec<(&'static str, &'static str)> {
         .collect()
 }
 
-fn filter<'a>(visit: &Visit, actions: &[&'a Action]) -> Result<Vec<&'a Action>> {
-    let search = Search::of(visit)?;
-    let outcome = choice(visit, "outcome", &OUTCOMES)?;
-    let reason = choice(visit, "reason", &reasons())?;
+fn filter<'a>(request: &PageRequest, actions: &[&'a Action]) -> Result<Vec<&'a Action>> {
+    let search = TextFilter::of(request)?;
+    let outcome = choice(request, "outcome", &OUTCOMES)?;
+    let reason = choice(request, "reason", &reasons())?;
     let [mnemonic, target, worker] =
-        ["mnemonic", "target", "worker"].map(|name| visit.url.get(name));
+        ["mnemonic", "target", "worker"].map(|name| request.url.get(name));
     let equals = |wanted: Option<&str>, value| {
         wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(value))
     };
     // The text also matches the start of a hash, unless it is short: words such as `add` are hexadecimal too.
     let hash =
-        visit.url.get("q").and_then(|text| text.split('/').next()).filter(|hash| hash.len() >= 8);
+        request.url.get("q").and_then(|text| text.split('/').next()).filter(|hash| hash.len() >= 8);
     let hash = hash.map(str::to_ascii_lowercase);
-    let chosen = actions.iter().copied().filter(|action| {
+    let matching = actions.iter().copied().filter(|action| {
         let missed = action.outcome != Outcome::Hit;
         let has_outcome = match outcome {
             "" => true,
@@ -192,10 +196,10 @@ fn filter<'a>(visit: &Visit, actions: &[&'a Action]) -> Result<Vec<&'a Action>> 
             && (search.matches(&[&action.target, &action.source, &action.output, &action.mnemonic])
                 || hash.as_ref().is_some_and(|hash| action.digest.hex().as_str().starts_with(hash)))
     });
-    Ok(chosen.collect())
+    Ok(matching.collect())
 }
 
-/// Keeps the runs that have the root cause in `line`.
+/// Keeps the executed actions that have the root cause in `line`.
 fn retain_cause(actions: &mut Vec<&Action>, misses: Option<&Misses>, line: &str) -> Result<()> {
     let wanted = Cause::parse(line).ok_or_else(|| {
         Error::bad_request(format!(
@@ -212,15 +216,15 @@ fn retain_cause(actions: &mut Vec<&Action>, misses: Option<&Misses>, line: &str)
     Ok(())
 }
 
-fn filters<'a>(visit: &'a Visit, actions: &[&Action]) -> Filters<'a> {
+fn filters<'a>(request: &'a PageRequest, actions: &[&Action]) -> Filters<'a> {
     let mut mnemonics = BTreeSet::new();
     mnemonics
         .extend(actions.iter().map(|action| &*action.mnemonic).filter(|name| !name.is_empty()));
     let mut kinds = vec![("", "Any")];
     kinds.extend(mnemonics.into_iter().take(MAX_MNEMONICS).map(|name| (name, name)));
-    let mut filters = Filters::new(&visit.url).text("q", "Name or digest");
+    let mut filters = Filters::new(&request.url).text("q", "Name or digest");
     for (name, label) in [("target", "Target"), ("worker", "Worker"), ("cause", "Root cause")] {
-        if visit.url.get(name).is_some() {
+        if request.url.get(name).is_some() {
             filters = filters.text(name, label);
         }
     }
@@ -233,24 +237,25 @@ fn filters<'a>(visit: &'a Visit, actions: &[&Action]) -> Filters<'a> {
 
 /// With an `order`, the headings are links that sort.
 pub(super) fn table(
-    visit: &Visit,
+    request: &PageRequest,
     build: &Invocation,
     actions: &[Action],
     order: Option<&str>,
 ) -> Table {
-    let [total, name, start, queue, fetch, run, upload, memory] = ORDERS.map(|(key, heading)| {
-        let column = match key {
-            "name" => Column::main(heading),
-            "total" => Column::number(heading),
-            _ => Column::number(heading).wide_only(),
-        };
-        match order {
-            Some(order) => {
-                column.sortable(&visit.url.without("offset").with("sort", key), key == order)
+    let [total, name, start, queue, fetch, run, upload, memory] =
+        SORT_COLUMNS.map(|(key, heading)| {
+            let column = match key {
+                "name" => Column::main(heading),
+                "total" => Column::number(heading),
+                _ => Column::number(heading).wide_only(),
+            };
+            match order {
+                Some(order) => {
+                    column.sortable(&request.url.without("offset").with("sort", key), key == order)
+                }
+                None => column,
             }
-            None => column,
-        }
-    });
+        });
     let result = Column::text("Result").wide_only();
     let worker = Column::text("Worker").wide_only();
     let mut table = Table::new(
@@ -260,8 +265,8 @@ pub(super) fn table(
     for action in actions {
         let worker = if action.outcome.ran() { &*action.worker } else { "" };
         table.row(&[
-            &labels::action_cell(visit, build.id(), action),
-            &result_cell(visit, build, action),
+            &labels::action_cell(request, build.id(), action),
+            &result_cell(request, build, action),
             &quiet_link(&build.url("actions").with("worker", worker), worker),
             &format::millis((action.start_us / 1000).saturating_sub(build.summary.start_ms)),
             &or_dash(action.queue_us, format::micros),
@@ -275,9 +280,9 @@ pub(super) fn table(
     table
 }
 
-fn result_cell(visit: &Visit, build: &Invocation, action: &Action) -> Markup {
+fn result_cell(request: &PageRequest, build: &Invocation, action: &Action) -> Markup {
     html! {
         (labels::action(action).text)
-        @if action.progress.is_none() { span.sub { (labels::why_cell(visit, build.id(), action)) } }
+        @if action.progress.is_none() { span.sub { (labels::why_cell(request, build.id(), action)) } }
     }
 }

@@ -1,4 +1,6 @@
-//! Reads the files that a build names. A share link opens these blobs and no others.
+//! Reads the files attached to a build, such as test logs, `test.xml`, the profile and the output of failed actions. The build's pages get them as bytes, as redacted excerpts or as parsed test reports.
+//!
+//! A share link gives access to these blobs and no others, so [`requested`] finds only files that the build names.
 
 use std::sync::Arc;
 
@@ -14,13 +16,13 @@ use super::invocation::Invocation;
 use crate::access::Visitor;
 use crate::error::{Error, Result};
 use crate::excerpt::{self, Excerpt};
-use crate::memo::{Version, blocking};
+use crate::memo::{DataVersion, blocking};
+use crate::request::PageRequest;
 use crate::secrets::Secrets;
-use crate::visit::Visit;
 
 /// Why a file cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unreadable {
+pub(super) enum UnreadableFile {
     #[error(
         "it stayed on the client; Bazel uploads files only with --remote_cache or --remote_executor"
     )]
@@ -33,13 +35,13 @@ pub(super) enum Unreadable {
     Fault(bbb_store::Error),
 }
 
-impl Unreadable {
+impl UnreadableFile {
     pub(super) fn sentence(&self, file: &File) -> String {
         format!("Cannot show {}: {self}.", file.name)
     }
 }
 
-impl From<bbb_store::Error> for Unreadable {
+impl From<bbb_store::Error> for UnreadableFile {
     fn from(error: bbb_store::Error) -> Self {
         match error {
             bbb_store::Error::Missing(_) => Self::Missing,
@@ -53,11 +55,11 @@ pub(super) async fn read_end(
     visitor: &Visitor,
     file: &File,
     limit_bytes: u64,
-) -> Result<Vec<u8>, Unreadable> {
+) -> Result<Vec<u8>, UnreadableFile> {
     if let Some(text) = &file.contents {
         return Ok(text.as_bytes()[text.len().saturating_sub(limit_bytes as usize)..].to_vec());
     }
-    let (instance, digest) = file.blob().ok_or(Unreadable::OnClient)?;
+    let (instance, digest) = file.blob().ok_or(UnreadableFile::OnClient)?;
     let wanted = Wanted::part(digest.size_bytes().saturating_sub(limit_bytes), None);
     let mut chunks = visitor.stores(&instance)?.cas.get(digest, wanted).await?.into_stream();
     let mut bytes = Vec::with_capacity(digest.size_bytes().min(limit_bytes) as usize);
@@ -72,9 +74,9 @@ pub(super) async fn read(
     visitor: &Visitor,
     file: &File,
     limit_bytes: u64,
-) -> Result<Vec<u8>, Unreadable> {
+) -> Result<Vec<u8>, UnreadableFile> {
     if size_bytes(file).is_some_and(|size| size > limit_bytes) {
-        return Err(Unreadable::TooLarge(limit_bytes));
+        return Err(UnreadableFile::TooLarge(limit_bytes));
     }
     read_end(visitor, file, limit_bytes).await
 }
@@ -103,12 +105,13 @@ fn stored_file(name: &str, instance: &str, digest: &Digest) -> File {
 }
 
 /// The build's file with the route's `{hash}`. The parameter `name` chooses among equal files.
-pub(super) async fn requested(visit: &Visit, build: &Invocation) -> Result<File> {
-    let hash = visit.param("hash").to_ascii_lowercase();
+pub(super) async fn requested(request: &PageRequest, build: &Invocation) -> Result<File> {
+    let hash = request.param("hash").to_ascii_lowercase();
     let has_hash = move |file: &File| {
-        file.uri.contains(&hash) && file.blob().is_some_and(|blob| blob.1.hex().as_str() == hash)
+        file.uri.contains(&hash)
+            && file.blob().is_some_and(|(_, digest)| digest.hex().as_str() == hash)
     };
-    let name = visit.url.get("name").unwrap_or_default().to_owned();
+    let name = request.url.get("name").unwrap_or_default().to_owned();
     let events = build.events.clone();
     let is_wanted = has_hash.clone();
     let named = blocking(move || {
@@ -117,29 +120,29 @@ pub(super) async fn requested(visit: &Visit, build: &Invocation) -> Result<File>
     });
     let file = match named.await? {
         Some(file) => Some(file),
-        None => build.actions(&visit.site).await?.all.iter().flat_map(logs_of).find(has_hash),
+        None => build.actions(&request.site).await?.all.iter().flat_map(logs_of).find(has_hash),
     };
     let unknown = || Error::not_found("No such file", "This build names no file with this hash.");
     let file = file.ok_or_else(unknown)?;
     if let Some((instance, _)) = file.blob() {
         // The page may show a copy that was parsed for another visitor, without reading the store.
-        visit.visitor.stores(&instance)?;
+        request.visitor.stores(&instance)?;
     }
     Ok(file)
 }
 
-/// What to mask in the output of a command, which the cluster knows if it has a `run` of it.
-pub(super) async fn secrets(visit: &Visit, run: Option<&Action>) -> Secrets {
-    let secrets = Secrets::of(&visit.site);
-    match run.map(|run| (visit.stores(&run.instance), run.digest)) {
-        Some((Ok(stores), action)) => secrets.and_of_action(&*stores.cas, action).await,
+/// The secrets to mask in a command's output. They include the action's secret variables if the cluster recorded the `execution`.
+pub(super) async fn secrets(request: &PageRequest, execution: Option<&Action>) -> Secrets {
+    let secrets = Secrets::of(&request.site);
+    match execution.map(|execution| (request.stores(&execution.instance), execution.digest)) {
+        Some((Ok(stores), action)) => secrets.with_action_secrets(&*stores.cas, action).await,
         _ => secrets,
     }
 }
 
 /// The first error of a file if its command `failed`, or else its last `lines` lines.
 pub(super) async fn excerpt(
-    visit: &Visit,
+    request: &PageRequest,
     build: &Invocation,
     file: &File,
     secrets: &Secrets,
@@ -147,7 +150,7 @@ pub(super) async fn excerpt(
     lines: usize,
 ) -> Excerpt {
     let select = if failed { Excerpt::of_failure } else { Excerpt::of_end };
-    let selected = match ends(visit, file, secrets).await {
+    let selected = match read_redacted_ends(request, file, secrets).await {
         Ok(screen) => {
             blocking(move || select(&screen, test_log_header(&screen)..screen.len(), lines)).await
         }
@@ -165,18 +168,22 @@ pub(super) async fn excerpt(
 }
 
 /// Both ends of a file, redacted.
-async fn ends(visit: &Visit, file: &File, secrets: &Secrets) -> Result<Arc<Screen>> {
-    let unreadable = |why: Unreadable| Error::not_found("Not in the cache", why.sentence(file));
+async fn read_redacted_ends(
+    request: &PageRequest,
+    file: &File,
+    secrets: &Secrets,
+) -> Result<Arc<Screen>> {
+    let unreadable = |why: UnreadableFile| Error::not_found("Not in the cache", why.sentence(file));
     if let Some(text) = &file.contents {
         return Ok(Arc::new(secrets.screen(text.as_bytes())));
     }
-    let (instance, digest) = file.blob().ok_or_else(|| unreadable(Unreadable::OnClient))?;
-    let bytes = excerpt::read_ends(&*visit.visitor.stores(&instance)?.cas, digest).await;
+    let (instance, digest) = file.blob().ok_or_else(|| unreadable(UnreadableFile::OnClient))?;
+    let bytes = excerpt::read_ends(&*request.visitor.stores(&instance)?.cas, digest).await;
     let bytes = bytes.map_err(|error| unreadable(error.into()))?;
     let owned = secrets.clone();
     let parse = blocking(move || owned.screen(&bytes));
-    let version = Version { number: secrets.fingerprint(), growing: false };
-    visit.site.build_memos.logs.get(&format!("ends {}", file.uri), version, parse).await
+    let version = DataVersion { number: secrets.fingerprint(), growing: false };
+    request.site.build_memos.logs.get(&format!("ends {}", file.uri), version, parse).await
 }
 
 /// The number of lines that Bazel puts before the output of a test.
@@ -226,6 +233,6 @@ mod tests {
         let file = |instance| stored_file("log", instance, &Digest::of(Function::Sha256, CONTENT));
         assert_eq!(read(&visitor, &file("open"), 100).await.unwrap(), CONTENT);
         let refused = read(&visitor, &file("closed"), 100).await;
-        assert!(matches!(refused, Err(Unreadable::Fault(bbb_store::Error::Denied(_)))));
+        assert!(matches!(refused, Err(UnreadableFile::Fault(bbb_store::Error::Denied(_)))));
     }
 }

@@ -11,7 +11,7 @@ use crate::urls;
 
 /// One attempt to run the build's command.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Attempt {
+pub(super) struct InvocationAttempt {
     id: String,
     url: Url,
     status: BuildStatus,
@@ -24,23 +24,23 @@ pub(super) fn list(
     builds: &[bbb_row_index::Build],
     current: &str,
     status: BuildStatus,
-) -> Vec<Attempt> {
+) -> Vec<InvocationAttempt> {
     let attempt = |build: &bbb_row_index::Build| {
         let id = build.row.invocation.clone();
         let current = id == current;
         let status = if current { status } else { build.row.status };
-        Attempt { url: urls::build(&id), id, status, current }
+        InvocationAttempt { url: urls::build(&id), id, status, current }
     };
     builds.iter().filter(|_| builds.len() > 1).map(attempt).collect()
 }
 
 /// Says why there are several attempts, and links to the others.
-pub(super) fn draw(attempts: &[Attempt]) -> Markup {
+pub(super) fn draw(attempts: &[InvocationAttempt]) -> Markup {
     let Some(position) = attempts.iter().position(|attempt| attempt.current) else {
         return html! {};
     };
     let title = format!("Attempt {} of {}", position + 1, attempts.len());
-    let is_retried = |attempt: &Attempt| attempt.status == BuildStatus::Retried;
+    let is_retried = |attempt: &InvocationAttempt| attempt.status == BuildStatus::Retried;
     let shares_id = attempts.iter().any(|attempt| RunId::parse(&attempt.id).start_ms.is_some());
     let detail = html! {
         @if attempts.iter().any(is_retried) { "The cache had lost a file, so Bazel repeated the build. " }

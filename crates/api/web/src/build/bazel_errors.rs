@@ -27,7 +27,7 @@ const OTHER_MESSAGES: [&str; 8] = [
 pub(super) struct BazelError<'a> {
     /// The first line, without `ERROR: `.
     text: &'a str,
-    /// That line and those up to Bazel's next message.
+    /// The line range from the error up to Bazel's next message.
     pub(super) lines: Range<usize>,
 }
 
@@ -59,7 +59,7 @@ impl<'a> BazelErrors<'a> {
         Self(errors)
     }
 
-    /// The error about `action`, which is one of `all` that failed, unless that is in doubt.
+    /// The error about `action`; `None` if the match is ambiguous. `all` lists the build's failed actions.
     pub(super) fn of_action(
         &self,
         action: &FailedAction,
@@ -90,14 +90,14 @@ impl<'a> BazelErrors<'a> {
         found.first().copied().filter(|first| found.iter().all(|it| it.reason() == first.reason()))
     }
 
-    /// What Bazel says about the outputs of the action that `failure` is about.
+    /// Bazel's errors about the failed action's outputs. They precede `failure`, with the same BUILD file location.
     pub(super) fn about_outputs(&self, failure: &BazelError<'_>) -> Vec<&'a str> {
         let earlier = self.0.iter().rev().skip_while(|it| it.lines.start >= failure.lines.start);
-        let same_rule = earlier
-            .filter_map(BazelError::location)
-            .filter(|it| Some(it.0) == failure.location().map(|it| it.0));
+        let same_rule = earlier.filter_map(BazelError::location).filter(|&(location, _)| {
+            Some(location) == failure.location().map(|(location, _)| location)
+        });
         let mut texts: Vec<_> =
-            same_rule.map(|it| it.1).take_while(|text| is_about_output(text)).collect();
+            same_rule.map(|(_, text)| text).take_while(|text| is_about_output(text)).collect();
         texts.reverse();
         texts
     }

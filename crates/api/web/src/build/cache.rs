@@ -1,8 +1,6 @@
-//! The tab Cache of a build: how well the caches served it, and why actions missed.
+//! A build's Cache tab: how well the caches served it, and why actions missed.
 //!
-//! The three hit rates count different things, so nothing here adds them up. A miss has a *reason*, such as a
-//! changed input, and may have *root causes*, the files or variables to which `bbb-misses` traced it. A *guest* is a
-//! reader who came by a share link, and may see only that build.
+//! The three hit rates (action cache, CAS, Bazel's local cache) count different things, so they are never added up. `bbb-misses` supplies each miss's reason and root causes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,20 +15,21 @@ use serde::Serialize;
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash, reason_key};
-use super::list::{Paged, Window};
+use super::paging::{PageWindow, Paged};
 use super::why_ran::{self, ExplainedActions};
-use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
-use crate::listings::{miss_label, run_url};
+use crate::headline::{self, Headline};
+use crate::listings::{action_row_url, miss_label};
 use crate::memo::blocking;
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 const PAGE_ROWS: usize = 10;
 
 #[derive(Serialize)]
-struct View<'a> {
-    conclusions: Vec<Conclusion>,
-    /// The runs by their root causes.
+struct CacheView<'a> {
+    #[serde(rename = "conclusions")]
+    headlines: Vec<Headline>,
+    /// The cache misses, grouped by root cause.
     causes: Paged<&'a Group>,
     action_cache: HitRate,
     /// The blobs that the client asked about before uploading.
@@ -86,29 +85,31 @@ impl HitRate {
     }
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
     let explained =
-        ExplainedActions::load(&visit.site, &build, why_ran::max_wait(&visit, &build)).await?;
-    let transfers = visit.site.index.transfers_of(build.id()).await.map_err(Error::unavailable)?;
+        ExplainedActions::load(&request.site, &build, why_ran::max_wait(&request, &build)).await?;
+    let transfers =
+        request.site.index.transfers_of(build.id()).await.map_err(Error::unavailable)?;
     let mut reused = Vec::new();
-    // Changed inputs reveal other builds, which a guest must not see.
-    if build.summary.actions.reused > 0 && !visit.is_guest() {
+    // Changed inputs reveal other builds, which a restricted visitor must not see.
+    if build.summary.actions.reused > 0 && !request.is_restricted() {
         let if_served = |row: ActionRow| (row.reuse == Reuse::Served).then_some(row);
-        reused = visit.site.index.map_actions_of(build.id(), if_served).await?;
+        reused = request.site.index.map_actions_of(build.id(), if_served).await?;
         reused.sort_by_key(|row| (Reverse(row.saved_us), row.ts));
     }
-    blocking(move || show(&visit, &build, &explained, &transfers, &reused)).await?
+    blocking(move || show(&request, &build, &explained, &transfers, &reused)).await?
 }
 
 fn show(
-    visit: &Visit,
+    request: &PageRequest,
     build: &Invocation,
     ExplainedActions { actions, misses: analysis }: &ExplainedActions,
     transfers: &[TransferRow],
     reused: &[ActionRow],
-) -> Answer {
-    // Causes reveal other builds, which a guest must not see.
-    let groups = analysis.iter().filter(|_| !visit.is_guest()).flat_map(|misses| misses.groups());
+) -> PageResult {
+    // Causes reveal other builds, which a restricted visitor must not see.
+    let groups =
+        analysis.iter().filter(|_| !request.is_restricted()).flat_map(|misses| misses.groups());
     let causes: Vec<_> = groups.filter(|group| !group.causes.is_empty()).collect();
     let evidence = |group: Option<&Group>| Some(why_ran::actions_url(build, group?));
     let of_kind = |op: &'static str| transfers.iter().filter(move |row| row.op == op);
@@ -118,9 +119,9 @@ fn show(
         actions.all.iter().filter(|action| action.outcome != Outcome::Hit).collect();
     misses.sort_by_cached_key(|action| action.start_us);
     let totals = &build.summary.actions;
-    let view = View {
-        conclusions: why_ran::conclude(visit, analysis.as_deref(), Wording::Build, evidence),
-        causes: Window::named(visit, "causes", PAGE_ROWS)?.cut(causes),
+    let view = CacheView {
+        headlines: why_ran::cause_headlines(request, analysis.as_deref(), Wording::Build, evidence),
+        causes: PageWindow::named(request, "causes", PAGE_ROWS)?.paginate(causes),
         action_cache: HitRate { hits: totals.hits, misses: totals.misses() },
         cas: HitRate { hits: blobs("present"), misses: blobs("missing") },
         local_cache: build.events.metrics.as_ref().map_or_else(HitRate::default, |metrics| {
@@ -129,14 +130,15 @@ fn show(
         downloaded_bytes: bytes("read"),
         uploaded_bytes: bytes("write"),
         reasons: by_reason(&misses),
-        mnemonics: Window::named(visit, "mnemonics", PAGE_ROWS)?.cut(by_mnemonic(actions)),
-        misses: Window::named(visit, "misses", PAGE_ROWS)?.cut(misses),
-        reused: Window::named(visit, "reused", PAGE_ROWS)?.cut(Vec::from_iter(reused)),
+        mnemonics: PageWindow::named(request, "mnemonics", PAGE_ROWS)?
+            .paginate(by_mnemonic(actions)),
+        misses: PageWindow::named(request, "misses", PAGE_ROWS)?.paginate(misses),
+        reused: PageWindow::named(request, "reused", PAGE_ROWS)?.paginate(Vec::from_iter(reused)),
     };
-    frame::answer(visit, build, Tab::Cache, &view, |page| {
-        page.live(build.live || why_ran::is_pending(&view.conclusions))
-            .findings(conclusion::draw(visit, &view.conclusions))
-            .body(draw(visit, build, actions, &view))
+    frame::respond(request, build, Tab::Cache, &view, |page| {
+        page.live(build.live || why_ran::is_pending(&view.headlines))
+            .findings(headline::draw(request, &view.headlines))
+            .body(draw(request, build, actions, &view))
     })
 }
 
@@ -169,8 +171,13 @@ fn by_mnemonic(actions: &ActionSet) -> Vec<MnemonicHitRate<'_>> {
     rows
 }
 
-fn draw(visit: &Visit, build: &Invocation, actions: &ActionSet, view: &View<'_>) -> Markup {
-    let View { action_cache, cas, local_cache, .. } = view;
+fn draw(
+    request: &PageRequest,
+    build: &Invocation,
+    actions: &ActionSet,
+    view: &CacheView<'_>,
+) -> Markup {
+    let CacheView { action_cache, cas, local_cache, .. } = view;
     let with_outcome = |outcome| build.url("actions").with("outcome", outcome);
     let figures = Figures::new()
         .figure(
@@ -192,28 +199,28 @@ fn draw(visit: &Visit, build: &Invocation, actions: &ActionSet, view: &View<'_>)
         .figure("Uploaded", or_dash(view.uploaded_bytes, format::bytes), "");
     html! {
         (figures)
-        @if action_cache.total() == 0 { (frame::no_actions(visit, build)) }
+        @if action_cache.total() == 0 { (frame::no_actions(request, build)) }
         @if view.causes.total > 0 {
             (section_with("Root causes", "Generated inputs are followed back to what changed them", html! {
-                (why_ran::cause_table(build, actions, &view.causes.items)) (view.causes.links(&visit.url))
+                (why_ran::cause_table(build, actions, &view.causes.items)) (view.causes.links(&request.url))
             }))
         }
         div.columns {
             @if !view.reasons.is_empty() { (section("Why actions missed", reason_table(build, &view.reasons))) }
             @if view.mnemonics.total > 0 {
                 (section("Action cache by kind", html! {
-                    (mnemonic_table(build, &view.mnemonics.items)) (view.mnemonics.links(&visit.url))
+                    (mnemonic_table(build, &view.mnemonics.items)) (view.mnemonics.links(&request.url))
                 }))
             }
         }
         @if view.reused.total > 0 {
             (section_with("Reused results", "An earlier run had read none of the inputs that changed", html! {
-                (reuse_table(&view.reused.items)) (view.reused.links(&visit.url))
+                (reuse_table(&view.reused.items)) (view.reused.links(&request.url))
             }))
         }
         @if view.misses.total > 0 {
             (section_with("First misses", "An early miss often causes the later ones", html! {
-                (miss_table(visit, build.id(), &view.misses.items)) (view.misses.links(&visit.url))
+                (miss_table(request, build.id(), &view.misses.items)) (view.misses.links(&request.url))
             }))
         }
     }
@@ -230,7 +237,7 @@ fn reuse_table(rows: &[&ActionRow]) -> Table {
         let name = if row.target.is_empty() { format::short(&row.action) } else { &row.target };
         let mut changes = row.unread_changes.lines();
         table.row(&[
-            &html! { a href=[run_url(row)] { (name) } " " span.muted { (row.mnemonic) " " (row.source) } },
+            &html! { a href=[action_row_url(row)] { (name) } " " span.muted { (row.mnemonic) " " (row.source) } },
             &html! { code { (changes.next().unwrap_or_default()) } @if changes.next().is_some() { " and more" } },
             &format::micros(row.saved_us),
         ]);
@@ -277,14 +284,14 @@ fn mnemonic_table(build: &Invocation, rows: &[MnemonicHitRate<'_>]) -> Table {
     table
 }
 
-pub(super) fn miss_table(visit: &Visit, build: &str, misses: &[&Action]) -> Table {
+pub(super) fn miss_table(request: &PageRequest, build: &str, misses: &[&Action]) -> Table {
     let columns =
         [Column::main("Action"), Column::text("Why"), Column::number("Run time").wide_only()];
     let mut table = Table::new("Misses", columns);
     for action in misses {
         table.row(&[
-            &labels::action_cell(visit, build, action),
-            &labels::why_cell(visit, build, action),
+            &labels::action_cell(request, build, action),
+            &labels::why_cell(request, build, action),
             &or_dash(action.exec_us, format::micros),
         ]);
     }

@@ -1,4 +1,4 @@
-//! `/i/ID/vs`: lists earlier builds of the same repository, from which the reader picks one to compare this build
+//! `/i/ID/vs`: lists earlier builds of the same repository, from which the visitor picks one to compare this build
 //! with.
 
 use bbb_html::{Column, Nav, Page, Table, empty, format, section};
@@ -10,25 +10,25 @@ use serde::Serialize;
 
 use super::invocation::Invocation;
 use super::labels;
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 /// How many earlier builds are examined, and how many of them are offered.
 const MAX_EXAMINED_BUILDS: usize = 200;
 const MAX_OFFERED_BUILDS: usize = 20;
 
 #[derive(Serialize)]
-struct View<'a> {
+struct CandidatesView<'a> {
     build: &'a Invocation,
     /// Earlier builds of the repository; those of the same command and targets first.
     candidates: Vec<BuildSummary>,
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
     if let Some(other) =
-        visit.url.get("with").map(bbb_rows::build_id_in).filter(|id| !id.is_empty())
+        request.url.get("with").map(bbb_rows::build_id_in).filter(|id| !id.is_empty())
     {
-        return visit.redirect(&urls::compare(other, build.id()));
+        return request.redirect(&urls::compare(other, build.id()));
     }
     let this = &build.summary;
     let filter = BuildFilter {
@@ -36,17 +36,17 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         until: Some(Timestamp(this.start_ms.saturating_mul(1000))),
         ..BuildFilter::default()
     };
-    let earlier = visit.site.index.builds(&filter, None, MAX_EXAMINED_BUILDS).await?.builds;
+    let earlier = request.site.index.builds(&filter, None, MAX_EXAMINED_BUILDS).await?.builds;
     let mut candidates: Vec<_> = earlier.into_iter().map(BuildSummary::of_index).collect();
     candidates.retain(|other| other.id != this.id);
     candidates.sort_by_key(|other| {
         (other.tool != this.tool, other.pattern != this.pattern, other.command != this.command)
     });
     candidates.truncate(MAX_OFFERED_BUILDS);
-    visit.answer(&View { build: &build, candidates }, draw)
+    request.respond(&CandidatesView { build: &build, candidates }, draw)
 }
 
-fn draw(view: &View<'_>) -> Page {
+fn draw(view: &CandidatesView<'_>) -> Page {
     let build = view.build;
     let columns = [
         Column::main("Build"),
@@ -66,7 +66,7 @@ fn draw(view: &View<'_>) -> Page {
     let none =
         empty("No earlier build of this repository", "Paste the link of any other build above.");
     Page::new(Nav::Builds, "Compare with another build")
-        .crumb("Builds", &urls::history())
+        .crumb("Builds", &urls::build_list())
         .crumb(&build.summary.title(), &urls::build(build.id()))
         .body(html! { form.filters action=(build.url("vs")) {
             label { span { "Id or link of a build" } input name="with" required spellcheck="false"; }

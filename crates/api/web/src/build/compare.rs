@@ -10,21 +10,22 @@ use serde::Serialize;
 use super::differences::{self, ActionPair, Difference};
 use super::invocation::Invocation;
 use super::labels::{self, StatusLabel, or_dash};
-use super::list::{Paged, Window};
+use super::paging::{PageWindow, Paged};
 use super::why_ran::{self, ExplainedActions};
 use super::{cache, details, frame};
 use crate::addressed_blob::digest_text;
-use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::Result;
+use crate::headline::{self, Headline, Sentence};
 use crate::memo::blocking;
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 const PAGE_ROWS: usize = 15;
 
 #[derive(Serialize)]
-struct View<'a> {
-    conclusions: Vec<Conclusion>,
+struct ComparisonView<'a> {
+    #[serde(rename = "conclusions")]
+    headlines: Vec<Headline>,
     before: &'a Invocation,
     after: &'a Invocation,
     settings: Paged<Difference<String>>,
@@ -36,58 +37,58 @@ struct View<'a> {
     slower_tests: Paged<Difference<u64>>,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let (before, after) = tokio::try_join!(load(&visit, "id"), load(&visit, "other"))?;
-    let before_actions = before.actions(&visit.site).await?;
-    let max_wait = why_ran::max_wait(&visit, &after);
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let (before, after) = tokio::try_join!(load(&request, "id"), load(&request, "other"))?;
+    let before_actions = before.actions(&request.site).await?;
+    let max_wait = why_ran::max_wait(&request, &after);
     let (explained, changes) = tokio::join!(
-        ExplainedActions::load(&visit.site, &after, max_wait),
-        after.changes_since(&before, &visit.site, max_wait),
+        ExplainedActions::load(&request.site, &after, max_wait),
+        after.changes_since(&before, &request.site, max_wait),
     );
     let after_actions = explained?.actions;
     blocking(move || {
-        let window = |name| Window::named(&visit, name, PAGE_ROWS);
+        let window = |name| PageWindow::named(&request, name, PAGE_ROWS);
         let actions = differences::actions(&before_actions, &after_actions);
         let results = differences::results(&before, &after);
         // The page that compares a group's first action with its counterpart in the first build.
-        let proof = |group: Option<&Group>| {
+        let diff_url = |group: Option<&Group>| {
             let (ts, digest) = &group?.first;
             let earlier = &changes.as_ref()?.get(*ts, digest)?.previous;
-            Some(why_ran::proof_url(&after, &after_actions, group?)?.with("against", earlier))
+            Some(why_ran::first_diff_url(&after, &after_actions, group?)?.with("against", earlier))
         };
-        let mut conclusions: Vec<_> = new_failures(&results).into_iter().collect();
-        conclusions.extend(duration(&before, &after));
-        conclusions.extend(why_ran::conclude(
-            &visit,
+        let mut headlines: Vec<_> = new_failures(&results).into_iter().collect();
+        headlines.extend(duration(&before, &after));
+        headlines.extend(why_ran::cause_headlines(
+            &request,
             changes.as_deref(),
             Wording::Comparison,
-            proof,
+            diff_url,
         ));
-        let view = View {
-            conclusions,
+        let view = ComparisonView {
+            headlines,
             before: &before,
             after: &after,
-            settings: window("settings")?.cut(differences::settings(&before, &after)),
-            results: window("results")?.cut(results),
-            lost_hits: window("lost_hits")?.cut(actions.lost_hits),
-            ran_again: window("ran_again")?.cut(actions.ran_again),
-            added: window("added")?.cut(actions.added),
-            slower_actions: window("slower_actions")?.cut(actions.slower),
+            settings: window("settings")?.paginate(differences::settings(&before, &after)),
+            results: window("results")?.paginate(results),
+            lost_hits: window("lost_hits")?.paginate(actions.lost_hits),
+            ran_again: window("ran_again")?.paginate(actions.ran_again),
+            added: window("added")?.paginate(actions.added),
+            slower_actions: window("slower_actions")?.paginate(actions.slower),
             slower_tests: window("slower_tests")?
-                .cut(differences::slower_tests(&before.events, &after.events)),
+                .paginate(differences::slower_tests(&before.events, &after.events)),
         };
-        visit.answer(&view, |view| draw(&visit, view))
+        request.respond(&view, |view| draw(&request, view))
     })
     .await?
 }
 
-async fn load(visit: &Visit, placeholder: &str) -> Result<Invocation> {
-    let id = visit.param(placeholder);
-    Invocation::load(&visit.site, id).await?.ok_or_else(|| frame::unknown(id))
+async fn load(request: &PageRequest, placeholder: &str) -> Result<Invocation> {
+    let id = request.param(placeholder);
+    Invocation::load(&request.site, id).await?.ok_or_else(|| frame::unknown(id))
 }
 
 /// Names the targets that fail now and passed before.
-fn new_failures(results: &[Difference<StatusLabel>]) -> Option<Conclusion> {
+fn new_failures(results: &[Difference<StatusLabel>]) -> Option<Headline> {
     let has_tone = |label: Option<StatusLabel>, tone| label.is_some_and(|label| label.tone == tone);
     let mut broken = results
         .iter()
@@ -100,11 +101,11 @@ fn new_failures(results: &[Difference<StatusLabel>]) -> Option<Conclusion> {
             format::plural(others, "other target")
         )),
     };
-    Some(Conclusion { kind: "new_failures", tone: Tone::Bad, text, url: None })
+    Some(Headline { kind: "new_failures", tone: Tone::Bad, text, url: None })
 }
 
 /// Compares the durations of two builds that have ended.
-fn duration(before: &Invocation, after: &Invocation) -> Option<Conclusion> {
+fn duration(before: &Invocation, after: &Invocation) -> Option<Headline> {
     if before.is_running() || after.is_running() {
         return None;
     }
@@ -119,12 +120,12 @@ fn duration(before: &Invocation, after: &Invocation) -> Option<Conclusion> {
         )
     };
     let url = Some(after.url("timing"));
-    Some(Conclusion { kind: "duration", tone: Tone::Info, text: Sentence::new(text), url })
+    Some(Headline { kind: "duration", tone: Tone::Info, text: Sentence::new(text), url })
 }
 
-fn draw(visit: &Visit, view: &View<'_>) -> Page {
-    let View { before, after, .. } = view;
-    let misses = |pairs: &[ActionPair<'_>]| miss_table(visit, after.id(), pairs);
+fn draw(request: &PageRequest, view: &ComparisonView<'_>) -> Page {
+    let ComparisonView { before, after, .. } = view;
+    let misses = |pairs: &[ActionPair<'_>]| miss_table(request, after.id(), pairs);
     let remark = if !before.has_events() || !after.has_events() {
         Some(
             "Options, environment and results are not compared, because that needs the events of both builds.",
@@ -133,23 +134,23 @@ fn draw(visit: &Visit, view: &View<'_>) -> Page {
         (view.settings.total == 0).then_some("Both builds have the same commit, options and environment, as far as these are stored.")
     };
     Page::new(Nav::Builds, "Compare builds")
-        .crumb("Builds", &urls::history())
+        .crumb("Builds", &urls::build_list())
         .action(html! { a.button href=(urls::compare(after.id(), before.id())) { "Swap" } })
-        .findings(conclusion::draw(visit, &view.conclusions))
+        .findings(headline::draw(request, &view.headlines))
         .body(html! { div.columns { (card("Before", before)) (card("After", after)) } })
         .body(html! { div.comparison {
             (figures(before, after))
-            (list(visit, "Results that differ", &view.results, |rows| change_table("Target", rows, StatusLabel::render)))
+            (paged_section(request, "Results that differ", &view.results, |rows| change_table("Target", rows, StatusLabel::render)))
             @if let Some(remark) = remark { (section("Settings", html! { p.muted { (remark) } })) }
-            (list(visit, "Settings that differ", &view.settings, |rows| change_table("Setting", rows, |text| details::value(text))))
-            (list(visit, "Cached before, not cached now", &view.lost_hits, misses))
-            (list(visit, "Slower actions", &view.slower_actions, |pairs| slower_table(visit, after.id(), pairs)))
-            (list(visit, "Slower tests", &view.slower_tests, |rows| change_table("Test", rows, |&ms| format::millis(ms).render())))
-            (list(visit, "Not cached in either build", &view.ran_again, misses))
-            (list(visit, "Not requested before, not cached now", &view.added, |rows| cache::miss_table(visit, after.id(), rows)))
+            (paged_section(request, "Settings that differ", &view.settings, |rows| change_table("Setting", rows, |text| details::value(text))))
+            (paged_section(request, "Cached before, not cached now", &view.lost_hits, misses))
+            (paged_section(request, "Slower actions", &view.slower_actions, |pairs| slower_table(request, after.id(), pairs)))
+            (paged_section(request, "Slower tests", &view.slower_tests, |rows| change_table("Test", rows, |&ms| format::millis(ms).render())))
+            (paged_section(request, "Not cached in either build", &view.ran_again, misses))
+            (paged_section(request, "Not requested before, not cached now", &view.added, |rows| cache::miss_table(request, after.id(), rows)))
         } })
         .asset(frame::CSS)
-        .live(before.live || after.live || why_ran::is_pending(&view.conclusions))
+        .live(before.live || after.live || why_ran::is_pending(&view.headlines))
 }
 
 fn card(role: &str, build: &Invocation) -> Markup {
@@ -167,9 +168,14 @@ fn card(role: &str, build: &Invocation) -> Markup {
 }
 
 /// A section with one page of a list, unless the list is empty.
-fn list<T>(visit: &Visit, title: &str, rows: &Paged<T>, table: impl Fn(&[T]) -> Table) -> Markup {
+fn paged_section<T>(
+    request: &PageRequest,
+    title: &str,
+    rows: &Paged<T>,
+    table: impl Fn(&[T]) -> Table,
+) -> Markup {
     html! { @if rows.total > 0 {
-        (section_with(title, format::count(rows.total as u64), html! { (table(&rows.items)) (rows.links(&visit.url)) }))
+        (section_with(title, format::count(rows.total as u64), html! { (table(&rows.items)) (rows.links(&request.url)) }))
     } }
 }
 
@@ -223,7 +229,7 @@ fn change_table<T>(subject: &str, changes: &[Difference<T>], show: fn(&T) -> Mar
     table
 }
 
-fn miss_table(visit: &Visit, build: &str, pairs: &[ActionPair<'_>]) -> Table {
+fn miss_table(request: &PageRequest, build: &str, pairs: &[ActionPair<'_>]) -> Table {
     let columns =
         [Column::main("Action"), Column::text("Why"), Column::number("Run time").wide_only()];
     let mut table = Table::new("Misses", columns);
@@ -232,9 +238,9 @@ fn miss_table(visit: &Visit, build: &str, pairs: &[ActionPair<'_>]) -> Table {
         let against = labels::why_url(build, after).with("against", digest_text(&before.digest));
         let differs = after.outcome.ran() && before.digest != after.digest;
         table.row(&[
-            &labels::action_cell(visit, build, after),
+            &labels::action_cell(request, build, after),
             &html! {
-                (labels::why_cell(visit, build, after))
+                (labels::why_cell(request, build, after))
                 @if differs { span.sub { a href=(against) { "Compare both actions" } } }
             },
             &or_dash(after.exec_us, format::micros),
@@ -243,11 +249,11 @@ fn miss_table(visit: &Visit, build: &str, pairs: &[ActionPair<'_>]) -> Table {
     table
 }
 
-fn slower_table(visit: &Visit, build: &str, pairs: &[ActionPair<'_>]) -> Table {
+fn slower_table(request: &PageRequest, build: &str, pairs: &[ActionPair<'_>]) -> Table {
     let mut table = number_table("Action");
     for ActionPair { before, after } in pairs {
         table.row(&[
-            &labels::action_cell(visit, build, after),
+            &labels::action_cell(request, build, after),
             &format::micros(before.exec_us),
             &format::micros(after.exec_us),
             &difference(before.exec_us, after.exec_us, format::micros),

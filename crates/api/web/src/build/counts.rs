@@ -25,7 +25,7 @@ pub(super) fn of_tests(build: &Invocation, counts: &Counts) -> String {
 
 /// The parts whose number is not zero, as a list.
 pub(super) fn nonzero_counts(parts: &[(u64, &str)]) -> String {
-    let present = parts.iter().filter(|part| part.0 > 0);
+    let present = parts.iter().filter(|(count, _)| *count > 0);
     present.map(|(n, what)| format!("{} {what}", format::count(*n))).collect::<Vec<_>>().join(", ")
 }
 

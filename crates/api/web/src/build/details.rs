@@ -1,4 +1,4 @@
-//! The tab Details of a build: its options, metadata and environment, and Bazel's own metrics. All come from build
+//! A build's Details tab: its options, metadata and environment, and Bazel's own metrics. All come from build
 //! events.
 
 use std::collections::BTreeMap;
@@ -10,13 +10,13 @@ use serde::Serialize;
 
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 /// A longer value is cut in HTML.
 const MAX_VALUE_CHARS: usize = 1000;
 
 #[derive(Serialize)]
-struct View<'a> {
+struct DetailsView<'a> {
     workspace: &'a str,
     options: &'a [BuildOption],
     metadata: Vec<Setting<'a>>,
@@ -31,9 +31,9 @@ struct Setting<'a> {
     value: &'a str,
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
     let events = &build.events;
-    let view = View {
+    let view = DetailsView {
         workspace: &events.workspace,
         options: &events.options,
         metadata: settings(&events.metadata),
@@ -41,11 +41,11 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         environment: settings(&events.environment),
         metrics: &events.metrics,
     };
-    frame::answer(&visit, &build, Tab::Details, &view, |page| {
+    frame::respond(&request, &build, Tab::Details, &view, |page| {
         page.body(if build.has_events() {
             draw(&view)
         } else {
-            frame::no_rows(&visit, &build, "details", "")
+            frame::no_rows(&request, &build, "details", "")
         })
     })
 }
@@ -59,7 +59,7 @@ pub(super) fn value(text: &str) -> Markup {
     html! { code.muted[text.starts_with(REDACTED)] { (format::clip(text, MAX_VALUE_CHARS)) } }
 }
 
-fn draw(view: &View<'_>) -> Markup {
+fn draw(view: &DetailsView<'_>) -> Markup {
     let options = |startup| {
         let chosen = view.options.iter().filter(|option| option.startup == startup);
         chosen
@@ -82,7 +82,7 @@ fn draw(view: &View<'_>) -> Markup {
     } }
 }
 
-fn figures(view: &View<'_>) -> KeyValues {
+fn figures(view: &DetailsView<'_>) -> KeyValues {
     let rows = KeyValues::new().row("Workspace", view.workspace);
     let Some(metrics) = view.metrics else { return rows };
     let known = |value: u64| (value > 0).then_some(value);

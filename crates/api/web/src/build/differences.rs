@@ -1,7 +1,6 @@
 //! Finds the differences between two builds, for the comparison page.
 //!
-//! An action's *shape* is a hash of its instance, target, mnemonic and output paths, or 0 if these are unknown. It
-//! pairs an action with its *counterpart* in the other build although their digests differ.
+//! A changed action has a new digest, so actions are also paired by `shape`: a hash of the instance, target, mnemonic and output paths, or 0 if these are unknown.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -25,7 +24,7 @@ const ALWAYS_DIFFERENT: [&str; 8] = [
     "BUILD_TIMESTAMP",
     "FORMATTED_DATE",
 ];
-/// Something is slower if it takes this much longer, and a tenth longer.
+/// An action or test counts as slower if it loses at least this time and at least 10%.
 const MIN_SLOWDOWN_US: u64 = 100_000;
 
 /// A value that differs. `None` means that the build does not have it.
@@ -51,13 +50,13 @@ pub(super) struct ActionChanges<'a> {
     pub(super) lost_hits: Vec<ActionPair<'a>>,
     /// The counterpart was not cached either.
     pub(super) ran_again: Vec<ActionPair<'a>>,
-    /// Those that ran longer than their counterpart.
+    /// The subset of `ran_again` that became slower.
     pub(super) slower: Vec<ActionPair<'a>>,
     /// There is no counterpart: the action is new, or was up to date on the client.
     pub(super) added: Vec<&'a Action>,
 }
 
-type Values<T> = BTreeMap<String, T>;
+type ValuesByName<T> = BTreeMap<String, T>;
 
 /// The origin, options, metadata and environment variables that differ.
 pub(super) fn settings(before: &Invocation, after: &Invocation) -> Vec<Difference<String>> {
@@ -151,8 +150,8 @@ fn slowdown(before_us: u64, after_us: u64) -> Option<u64> {
 
 fn differing<T: Clone + PartialEq>(
     kind: &'static str,
-    before: &Values<T>,
-    after: &Values<T>,
+    before: &ValuesByName<T>,
+    after: &ValuesByName<T>,
 ) -> Vec<Difference<T>> {
     let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
     let names = names.into_iter().filter(|&name| before.get(name) != after.get(name));
@@ -166,7 +165,7 @@ fn differing<T: Clone + PartialEq>(
         .collect()
 }
 
-fn origin(build: &Invocation) -> Values<String> {
+fn origin(build: &Invocation) -> ValuesByName<String> {
     let summary = &build.summary;
     let values = [
         ("Branch", &summary.origin.branch),
@@ -185,8 +184,8 @@ fn origin(build: &Invocation) -> Values<String> {
 }
 
 /// The values of each option, one on each line: the order of repeated options matters.
-fn options(build: &Build) -> Values<String> {
-    let mut options = Values::<Vec<&str>>::new();
+fn options(build: &Build) -> ValuesByName<String> {
+    let mut options = ValuesByName::<Vec<&str>>::new();
     // Metadata is compared key by key.
     for option in build.options.iter().filter(|option| option.name != "build_metadata") {
         options.entry(format!("--{}", option.name)).or_default().push(&option.value);
@@ -195,12 +194,12 @@ fn options(build: &Build) -> Values<String> {
 }
 
 /// The worst result of each target over its configurations. A test's result replaces `Built`.
-fn verdicts(build: &Build) -> Values<StatusLabel> {
+fn verdicts(build: &Build) -> ValuesByName<StatusLabel> {
     let mut targets: Vec<_> =
         build.targets.iter().map(|target| (&target.label, labels::target(target.status))).collect();
     let mut tests: Vec<_> =
         build.tests.iter().map(|test| (&test.label, labels::test(test.status))).collect();
-    let mut verdicts = Values::new();
+    let mut verdicts = ValuesByName::new();
     // A later entry replaces an earlier one, so the most urgent comes last.
     for results in [&mut targets, &mut tests] {
         results.sort_by_key(|(_, label)| Reverse(label.urgency()));

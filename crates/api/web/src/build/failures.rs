@@ -1,8 +1,7 @@
 //! Finds what made a build fail, for its overview and its Markdown report: for each failure the reason, the first
 //! error in its output, and the command.
 //!
-//! Three sources are combined: Bazel's build events, Bazel's console output, and *runs*, the cluster's records of
-//! the executions. `card` draws the result.
+//! Three sources are combined, because each is incomplete: Bazel's build events, Bazel's console output, and the cluster's rows of the executions. `card` draws the result.
 
 mod card;
 
@@ -17,16 +16,16 @@ use serde::Serialize;
 pub(super) use self::card::draw;
 use super::bazel_errors::{BazelError, BazelErrors};
 use super::invocation::Invocation;
-use super::list::{Paged, Window};
+use super::paging::{PageWindow, Paged};
 use super::repeat::{RepeatCommand, shell_line};
 use super::{attachment, labels, test_findings, test_list};
 use crate::action_failure::{self, ActionFailure};
-use crate::conclusion::Conclusion;
 use crate::error::Result;
 use crate::excerpt::Excerpt;
+use crate::headline::Headline;
+use crate::request::PageRequest;
 use crate::secrets::Secrets;
 use crate::test_case;
-use crate::visit::Visit;
 
 /// The most failures on a page, whatever `limit` says: each one reads blobs.
 const MAX_PAGE_FAILURES: usize = 20;
@@ -56,10 +55,10 @@ pub(super) struct Failure {
     pub(super) repeat: Option<String>,
     /// The first `MAX_CASES` of a test's failed cases.
     pub(super) cases: Vec<FailedCase>,
-    /// The number of all of them.
+    /// The total number of failed cases.
     pub(super) failed_cases: usize,
     /// What earlier builds say about a test.
-    pub(super) history: Vec<Conclusion>,
+    pub(super) history: Vec<Headline>,
 }
 
 #[derive(Serialize)]
@@ -75,17 +74,17 @@ pub(super) struct FailedCase {
 /// Where a failure is known from.
 enum FailureSource<'a> {
     /// A failed action in Bazel's build events.
-    Reported(&'a FailedAction),
+    ActionEvent(&'a FailedAction),
     Test(&'a Test),
     /// A failed action of a client that sends no events.
-    Recorded(&'a Action),
+    ActionRow(&'a Action),
     /// An error of loading, analysis or Bazel itself, which only the log describes.
     Other,
 }
 
-/// All that is known about a build.
+/// The sources from which a build's failures are described.
 struct FailureContext<'a> {
-    visit: &'a Visit,
+    request: &'a PageRequest,
     build: &'a Invocation,
     actions: &'a ActionSet,
     log: &'a Screen,
@@ -94,27 +93,27 @@ struct FailureContext<'a> {
 
 /// The failures that the request asks for; `rows` of them unless it sets `limit`.
 pub(super) async fn find(
-    visit: &Visit,
+    request: &PageRequest,
     build: &Invocation,
     log: &Screen,
     rows: usize,
 ) -> Result<Paged<Failure>> {
-    let mut window = Window::named(visit, "offset", rows)?;
+    let mut window = PageWindow::named(request, "offset", rows)?;
     window.limit = window.limit.min(MAX_PAGE_FAILURES);
     if build.summary.status == BuildStatus::Passed {
-        return Ok(window.cut([]));
+        return Ok(window.paginate([]));
     }
     let mut actions = Default::default();
     if build.summary.actions.failed > 0 || !build.events.failed_actions.is_empty() {
-        match build.actions(&visit.site).await {
+        match build.actions(&request.site).await {
             // With events, the rows only add to a card, so a fault must not hide the failure.
             Err(_) if build.has_events() => {}
             read => actions = read?,
         }
     }
     let context =
-        FailureContext { visit, build, actions: &actions, log, errors: BazelErrors::of(log) };
-    let sources = window.cut(context.sources());
+        FailureContext { request, build, actions: &actions, log, errors: BazelErrors::of(log) };
+    let sources = window.paginate(context.sources());
     let described: Vec<_> = sources.items.iter().map(|source| context.describe(source)).collect();
     let mut failures = join_all(described).await.into_iter();
     Ok(sources.map(|_| failures.next().unwrap_or_default()))
@@ -127,15 +126,15 @@ impl<'a> FailureContext<'a> {
                 .actions
                 .all
                 .iter()
-                .filter(|run| run.failed)
-                .map(FailureSource::Recorded)
+                .filter(|row| row.failed)
+                .map(FailureSource::ActionRow)
                 .collect();
         }
         let events = &self.build.events;
         let ran_and_failed =
             |test: &&Test| test.status.is_failure() && test.status != TestStatus::FailedToBuild;
         let mut sources: Vec<_> =
-            events.failed_actions.iter().map(FailureSource::Reported).collect();
+            events.failed_actions.iter().map(FailureSource::ActionEvent).collect();
         sources.extend(events.tests.iter().filter(ran_and_failed).map(FailureSource::Test));
         let has_other = !events.problems.is_empty() || self.errors.has_missing_input();
         if self.build.summary.status == BuildStatus::Failed && (sources.is_empty() || has_other) {
@@ -146,29 +145,29 @@ impl<'a> FailureContext<'a> {
 
     async fn describe(&self, source: &FailureSource<'_>) -> Failure {
         match source {
-            FailureSource::Reported(action) => self.reported(action).await,
+            FailureSource::ActionEvent(action) => self.describe_action_event(action).await,
             FailureSource::Test(test) => self.test(test).await,
-            FailureSource::Recorded(run) => self.recorded(run).await,
+            FailureSource::ActionRow(row) => self.describe_action_row(row).await,
             FailureSource::Other => self.other(),
         }
     }
 
-    async fn reported(&self, action: &FailedAction) -> Failure {
+    async fn describe_action_event(&self, action: &FailedAction) -> Failure {
         let all = &self.build.events.failed_actions;
-        let run = run_of(action, all, self.actions);
+        let row = matching_row(action, all, self.actions);
         let console_error = self.errors.of_action(action, all);
-        let secrets = attachment::secrets(self.visit, run).await;
+        let secrets = attachment::secrets(self.request, row).await;
         let mut files: Vec<_> = action.stdout.iter().chain(&action.stderr).cloned().collect();
         // If Bazel's event names no blob, the cluster's record of the output is used.
-        if let Some(run) = run.filter(|_| files.iter().all(|file| file.blob().is_none())) {
-            files = attachment::logs_of(run).collect();
+        if let Some(row) = row.filter(|_| files.iter().all(|file| file.blob().is_none())) {
+            files = attachment::logs_of(row).collect();
         }
         let mut output = self.excerpts(&files, &secrets).await;
         if let Some(copy) = console_error.and_then(|message| self.console_copy(message)) {
             let is_unreadable = output.iter().all(|output| output.text.is_empty());
             let has_output = action.stdout.is_some() || action.stderr.is_some();
             // The event stream knew secrets that no page knows, such as those of the client's environment.
-            if copy.has_mask || is_unreadable && has_output {
+            if copy.has_redaction || is_unreadable && has_output {
                 output = vec![copy.excerpt];
             }
         }
@@ -177,40 +176,40 @@ impl<'a> FailureContext<'a> {
         Failure {
             kind: "action",
             label: action.label.clone(),
-            message: secrets.text(&reported_cause(action, run, console_error, &self.errors)),
+            message: secrets.text(&action_event_message(action, row, console_error, &self.errors)),
             command: (!action.command.is_empty()).then(|| shell_line(&action.command)),
             output,
-            url: run.map(|run| labels::action_url(self.build.id(), run)),
+            url: row.map(|row| labels::action_url(self.build.id(), row)),
             repeat: self.repeat(command, &action.label),
             ..Failure::default()
         }
     }
 
     async fn test(&self, test: &Test) -> Failure {
-        let Self { visit, build, .. } = *self;
+        let Self { request, build, .. } = *self;
         let attempt = test_list::decisive_attempt(test).map(|index| &test.attempts[index]);
-        let is_run = |run: &&Action| {
-            run.failed && &*run.mnemonic == "TestRunner" && *run.target == test.label
+        let is_failed_test_row = |row: &&Action| {
+            row.failed && &*row.mnemonic == "TestRunner" && *row.target == test.label
         };
-        let runs: Vec<_> = self.actions.all.iter().filter(is_run).collect();
-        let secrets = attachment::secrets(visit, runs.first().copied()).await;
+        let rows: Vec<_> = self.actions.all.iter().filter(is_failed_test_row).collect();
+        let secrets = attachment::secrets(request, rows.first().copied()).await;
         let read_log = async {
             let file = attempt.and_then(TestAttempt::log)?;
             let failed = test.status != TestStatus::Timeout;
-            Some(attachment::excerpt(visit, build, file, &secrets, failed, EXCERPT_LINES).await)
+            Some(attachment::excerpt(request, build, file, &secrets, failed, EXCERPT_LINES).await)
         };
         let (log, report, history) = tokio::join!(
             read_log,
-            attachment::report(&visit.visitor, attempt, MAX_REPORT_BYTES),
-            test_findings::conclusions(visit, build, test),
+            attachment::report(&request.visitor, attempt, MAX_REPORT_BYTES),
+            test_findings::headlines(request, build, test),
         );
-        // Which run belongs to the attempt is not known, so the runs must agree.
-        let agreed_run =
-            runs.first().filter(|first| runs.iter().all(|run| run.message == first.message));
+        // The attempt's own row is not known, so a message is used only if all rows agree.
+        let agreed_row =
+            rows.first().filter(|first| rows.iter().all(|row| row.message == first.message));
         // For a test that writes no `test.xml`, Bazel makes one with a single case, whose message has the exit code.
         let placeholder = report.placeholder().filter(|_| test.status == TestStatus::Failed);
         let details = [
-            agreed_run.map_or("", |run| &run.message),
+            agreed_row.map_or("", |row| &row.message),
             attempt.map_or("", |attempt| &attempt.details),
             placeholder.map_or("", |case| &case.message),
         ];
@@ -240,25 +239,25 @@ impl<'a> FailureContext<'a> {
         }
     }
 
-    async fn recorded(&self, run: &Action) -> Failure {
-        let site = &self.visit.site;
-        let secrets = attachment::secrets(self.visit, Some(run)).await;
+    async fn describe_action_row(&self, row: &Action) -> Failure {
+        let site = &self.request.site;
+        let secrets = attachment::secrets(self.request, Some(row)).await;
         let mut command = None;
-        if let Ok(stores) = self.visit.stores(&run.instance)
+        if let Ok(stores) = self.request.stores(&row.instance)
             && let Ok(stored) =
-                bbb_action_diff::load_action(&*stores.cas, &site.redaction, run.digest).await
+                bbb_action_diff::load_action(&*stores.cas, &site.redaction, row.digest).await
         {
             command = Some(shell_line(&stored.arguments));
         }
-        let Action { mnemonic, status, exit_code, message: details, .. } = run;
+        let Action { mnemonic, status, exit_code, message: details, .. } = row;
         let failure = ActionFailure { mnemonic, status: *status, exit_code: *exit_code, details };
         Failure {
             kind: "action",
-            label: run.name(),
+            label: row.name(),
             message: secrets.text(&failure.sentence()),
             command,
-            output: self.excerpts(&attachment::logs_of(run).collect::<Vec<_>>(), &secrets).await,
-            url: Some(labels::action_url(self.build.id(), run)),
+            output: self.excerpts(&attachment::logs_of(row).collect::<Vec<_>>(), &secrets).await,
+            url: Some(labels::action_url(self.build.id(), row)),
             ..Failure::default()
         }
     }
@@ -295,7 +294,7 @@ impl<'a> FailureContext<'a> {
         let mut excerpts = Vec::new();
         for file in files {
             excerpts.push(
-                attachment::excerpt(self.visit, self.build, file, secrets, true, EXCERPT_LINES)
+                attachment::excerpt(self.request, self.build, file, secrets, true, EXCERPT_LINES)
                     .await,
             );
         }
@@ -315,7 +314,7 @@ impl<'a> FailureContext<'a> {
             lines.clone().rfind(|&index| is_hint(text(index))).map_or(lines.start, |hint| hint + 1);
         lines.start = lines.clone().find(|&index| !text(index).is_empty())?;
         Some(ConsoleCopy {
-            has_mask: lines.clone().any(|index| text(index).contains(REDACTED)),
+            has_redaction: lines.clone().any(|index| text(index).contains(REDACTED)),
             excerpt: self.in_log(Excerpt::of_failure(self.log, lines, EXCERPT_LINES)),
         })
     }
@@ -335,37 +334,37 @@ impl<'a> FailureContext<'a> {
 struct ConsoleCopy {
     excerpt: Excerpt,
     /// Whether a secret is masked in it.
-    has_mask: bool,
+    has_redaction: bool,
 }
 
-/// The cluster's row for an action that Bazel reports, unless that is in doubt.
-fn run_of<'a>(
+/// The cluster's row for an action that Bazel reports, unless the match is ambiguous.
+fn matching_row<'a>(
     action: &FailedAction,
     all: &[FailedAction],
-    runs: &'a ActionSet,
+    rows: &'a ActionSet,
 ) -> Option<&'a Action> {
     let is_alike =
         |label: &str, mnemonic: &str| label == action.label && mnemonic == action.mnemonic;
     let alike = || {
-        runs.all.iter().rev().filter(|run| is_alike(&run.target, &run.mnemonic) && !run.cancelled())
+        rows.all.iter().rev().filter(|row| is_alike(&row.target, &row.mnemonic) && !row.cancelled())
     };
     // The recorded output is the first by name, such as `a.d` for the primary output `a.o`.
     let stem = |path: &'_ str| path.rsplit_once('.').map_or(path, |parts| parts.0).to_owned();
-    let same_output = alike().find(|run| {
-        !run.output.is_empty() && stem(&action.primary_output).ends_with(&stem(&run.output))
+    let same_output = alike().find(|row| {
+        !row.output.is_empty() && stem(&action.primary_output).ends_with(&stem(&row.output))
     });
     let is_only_failure =
         all.iter().filter(|other| is_alike(&other.label, &other.mnemonic)).count() == 1;
     // A shard that merely failed is no failed action for Bazel.
     let explains =
-        |run: &&Action| run.failed && (&*run.mnemonic != "TestRunner" || run.status != 0);
+        |row: &&Action| row.failed && (&*row.mnemonic != "TestRunner" || row.status != 0);
     same_output.or_else(|| alike().find(explains).filter(|_| is_only_failure))
 }
 
-/// Why an action that Bazel reports failed, as a sentence. The cluster's `run` takes precedence over Bazel's words.
-fn reported_cause(
+/// Why an action that Bazel reports failed, as a sentence. The cluster's `row` takes precedence over Bazel's words.
+fn action_event_message(
     action: &FailedAction,
-    run: Option<&Action>,
+    row: Option<&Action>,
     console_error: Option<&BazelError<'_>>,
     errors: &BazelErrors<'_>,
 ) -> String {
@@ -376,17 +375,17 @@ fn reported_cause(
     let signal = termination.filter(|_| printed_code.is_none()).unwrap_or_default();
     let about_outputs =
         console_error.map(|error| errors.about_outputs(error).join("\n")).unwrap_or_default();
-    let run = run.filter(|run| run.failed);
+    let row = row.filter(|row| row.failed);
     let details = [
-        run.map_or("", |run| &run.message),
+        row.map_or("", |row| &row.message),
         &about_outputs,
         action_failure::bazel_details(&action.failure),
         signal,
     ];
     let failure = ActionFailure {
         mnemonic: &action.mnemonic,
-        status: run.map_or(0, |run| run.status),
-        exit_code: run.map_or(printed_code, |run| run.exit_code),
+        status: row.map_or(0, |row| row.status),
+        exit_code: row.map_or(printed_code, |row| row.exit_code),
         details: crate::listings::first_non_empty(details),
     };
     failure.sentence()
@@ -409,7 +408,7 @@ mod tests {
 
     use super::*;
 
-    fn reported(name: &str, exit_code: i32, failure: &str) -> FailedAction {
+    fn describe_action_event(name: &str, exit_code: i32, failure: &str) -> FailedAction {
         FailedAction {
             label: "//:lib".into(),
             mnemonic: "Compile".into(),
@@ -439,22 +438,30 @@ mod tests {
     fn each_action_of_a_target_gets_its_own_cause_and_no_exit_code_of_bazels() {
         let generic = "Compile returned a non-zero exit code when running remotely";
         let all = [
-            reported("a", 1, generic),
-            reported("a_b", 34, "remote spawn failed: mandatory output a_b.o was not created"),
-            reported("c", 34, "remote spawn failed: Remote Execution Failure:\nUnavailable"),
-            reported("local", 1, "gcc failed: error executing Compile command"),
-            reported("silent", 1, generic),
+            describe_action_event("a", 1, generic),
+            describe_action_event(
+                "a_b",
+                34,
+                "remote spawn failed: mandatory output a_b.o was not created",
+            ),
+            describe_action_event(
+                "c",
+                34,
+                "remote spawn failed: Remote Execution Failure:\nUnavailable",
+            ),
+            describe_action_event("local", 1, "gcc failed: error executing Compile command"),
+            describe_action_event("silent", 1, generic),
         ];
         let rows =
             [row("a", Some(7), 0, ""), row("a_b", Some(0), 0, ""), row("c", None, 9, "no worker")];
         let mut converter = ActionConverter::new(3);
-        let runs = ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into());
+        let rows = ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into());
         let log = ansi::parse(b"ERROR: /BUILD:1:1: Compiling local.c failed: (Exit 3): gcc failed: error executing Compile command (from target //:lib) gcc");
         let errors = BazelErrors::of(&log);
         let causes = all.each_ref().map(|action| {
-            reported_cause(
+            action_event_message(
                 action,
-                run_of(action, &all, &runs),
+                matching_row(action, &all, &rows),
                 errors.of_action(action, &all),
                 &errors,
             )

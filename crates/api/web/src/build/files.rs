@@ -1,4 +1,4 @@
-//! The outputs and logs that a build names, and their download.
+//! A build's Files tab and its download route. The tab lists the outputs and logs that the build events name, and checks which of them are in the CAS.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -11,13 +11,13 @@ use serde::Serialize;
 use super::attachment;
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
-use super::list::{Paged, Search, Window};
+use super::paging::{PageWindow, Paged, TextFilter};
 use super::test_list::attempt_name;
 use crate::access::Visitor;
 use crate::error::{Error, Result};
 use crate::memo::blocking;
 use crate::raw;
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 /// Files with these endings open in the log viewer.
 const TEXT_ENDINGS: [&str; 6] = [".log", ".txt", ".xml", ".json", "stdout", "stderr"];
@@ -26,7 +26,7 @@ const TEXT_ENDINGS: [&str; 6] = [".log", ".txt", ".xml", ".json", "stdout", "std
 const MAX_SUGGESTED: usize = 200;
 
 #[derive(Serialize)]
-struct View {
+struct FilesView {
     files: Paged<ListedFile>,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct ListedFile {
     /// The test attempt or failed action that wrote the file.
     owner: String,
     size_bytes: Option<u64>,
-    location: Location,
+    location: FileLocation,
     download: Option<Url>,
     #[serde(skip)]
     viewer: Option<Url>,
@@ -46,7 +46,7 @@ pub(super) struct ListedFile {
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Location {
+enum FileLocation {
     Cluster,
     Client,
     /// Named as a blob, but evicted or never uploaded.
@@ -60,7 +60,7 @@ impl ListedFile {
             name: file.name.clone(),
             owner: owner.to_owned(),
             size_bytes: attachment::size_bytes(file),
-            location: if url.is_some() { Location::Cluster } else { Location::Client },
+            location: if url.is_some() { FileLocation::Cluster } else { FileLocation::Client },
             download: url.as_ref().map(|url| url.join("raw")),
             viewer: url.filter(|_| TEXT_ENDINGS.iter().any(|end| file.name.ends_with(end))),
             blob: file.blob(),
@@ -68,38 +68,39 @@ impl ListedFile {
     }
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
     let listing = {
-        let visit = visit.clone();
+        let request = request.clone();
         let build = build.clone();
-        blocking(move || list(&visit, &build))
+        blocking(move || list(&request, &build))
     };
-    let mut view = View { files: listing.await?? };
-    check_presence(&visit.visitor, &mut view.files.items).await?;
-    frame::answer(&visit, &build, Tab::Files, &view, |page| {
-        let none = frame::no_rows(&visit, &build, "files", "No target of this build has outputs.");
-        let on_client = view.files.items.iter().any(|file| file.location == Location::Client);
+    let mut view = FilesView { files: listing.await?? };
+    check_presence(&request.visitor, &mut view.files.items).await?;
+    frame::respond(&request, &build, Tab::Files, &view, |page| {
+        let none =
+            frame::no_rows(&request, &build, "files", "No target of this build has outputs.");
+        let on_client = view.files.items.iter().any(|file| file.location == FileLocation::Client);
         let labels = build.events.targets.iter().take(MAX_SUGGESTED).map(|target| &target.label);
-        page.body(Filters::new(&visit.url).text("q", "Name").suggest("target", "Target", labels))
+        page.body(Filters::new(&request.url).text("q", "Name").suggest("target", "Target", labels))
             .body(table(&view.files.items).or(none))
-            .body(view.files.links(&visit.url))
+            .body(view.files.links(&request.url))
             .body(html! { @if on_client { p.muted {
                 "Bazel uploads files only with " code { "--remote_cache" } " or " code { "--remote_executor" } "."
             } } })
     })
 }
 
-pub(super) async fn download(visit: Visit, build: Invocation) -> Answer {
-    let file = attachment::requested(&visit, &build).await?;
+pub(super) async fn download(request: PageRequest, build: Invocation) -> PageResult {
+    let file = attachment::requested(&request, &build).await?;
     let (instance, digest) =
         file.blob().ok_or_else(|| Error::bad_request("The file is on the client."))?;
-    raw::blob(&visit.visitor.stores(&instance)?, &digest, &file.name).await
+    raw::blob(&request.visitor.stores(&instance)?, &digest, &file.name).await
 }
 
-fn list(visit: &Visit, build: &Invocation) -> Result<Paged<ListedFile>> {
+fn list(request: &PageRequest, build: &Invocation) -> Result<Paged<ListedFile>> {
     let events = &build.events;
-    let search = Search::of(visit)?;
-    let target = visit.url.get("target");
+    let search = TextFilter::of(request)?;
+    let target = request.url.get("target");
     let wanted = |label: &str| target.is_none_or(|target| target.eq_ignore_ascii_case(label));
     let targets = events.targets.iter().filter(|target| wanted(&target.label));
     let outputs = events.files(targets.flat_map(|target| &target.outputs));
@@ -124,7 +125,9 @@ fn list(visit: &Visit, build: &Invocation) -> Result<Paged<ListedFile>> {
         events.tool_logs.iter().filter(|_| target.is_none()).map(|file| (String::new(), file)),
     );
     files.retain(|(_, file)| !file.uri.is_empty() && search.matches(&[&file.name]));
-    Ok(Window::of(visit)?.cut(files).map(|(owner, file)| ListedFile::new(build, &owner, file)))
+    Ok(PageWindow::of(request)?
+        .paginate(files)
+        .map(|(owner, file)| ListedFile::new(build, &owner, file)))
 }
 
 /// Removes the links of files that the cluster lacks. Bazel also names blobs it never uploaded.
@@ -139,7 +142,7 @@ pub(super) async fn check_presence(visitor: &Visitor, files: &mut [ListedFile]) 
         missing.extend(digests.into_iter().map(|digest| Some((instance.clone(), digest))));
     }
     for file in files.iter_mut().filter(|file| missing.contains(&file.blob)) {
-        file.location = Location::Missing;
+        file.location = FileLocation::Missing;
         file.download = None;
         file.viewer = None;
     }
@@ -157,7 +160,7 @@ pub(super) fn table(files: &[ListedFile]) -> Table {
                 @if let Some(url) = &file.viewer { a href=(url) { "View" } }
                 @match (&file.download, file.location) {
                     (Some(url), _) => a href=(url) download { "Download" },
-                    (None, Location::Client) => span.muted { "On the client" },
+                    (None, FileLocation::Client) => span.muted { "On the client" },
                     (None, _) => span.muted { "Not in this cluster" },
                 }
             } },

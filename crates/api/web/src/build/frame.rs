@@ -1,19 +1,17 @@
 //! The heading and the tabs that all pages of a build share, and the messages that replace an unknown build or an
 //! empty list.
-//!
-//! A *guest* is a reader who came by a share link, and may see only that build.
 
 use bbb_html::{Asset, Nav, Page, Tabs, Tone, asset, banner, empty, format, status};
 use http::StatusCode;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::attempts::{self, Attempt};
-use super::invocation::{Invocation, Source};
+use super::attempts::{self, InvocationAttempt};
+use super::invocation::{BuildSource, Invocation};
 use super::labels;
 use crate::error::Error;
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 pub(super) const CSS: Asset = asset!("build.css");
 
@@ -33,29 +31,29 @@ pub(super) enum Tab {
 #[derive(Serialize)]
 struct BuildPageView<'a, V> {
     build: &'a Invocation,
-    /// All attempts of the command, if there are several. A guest gets none.
-    build_attempts: &'a [Attempt],
+    /// All attempts of the command, if there are several. A restricted visitor gets none.
+    build_attempts: &'a [InvocationAttempt],
     #[serde(flatten)]
     view: &'a V,
 }
 
 /// Answers with `view` as JSON, or with what `draw` adds to the frame.
-pub(super) fn answer(
-    visit: &Visit,
+pub(super) fn respond(
+    request: &PageRequest,
     build: &Invocation,
     tab: Tab,
     view: &impl Serialize,
     draw: impl FnOnce(Page) -> Page,
-) -> Answer {
-    let build_attempts = if visit.is_guest() { &[][..] } else { &build.attempts };
+) -> PageResult {
+    let build_attempts = if request.is_restricted() { &[][..] } else { &build.attempts };
     let framed = BuildPageView { build, build_attempts, view };
-    visit.answer(&framed, |_| draw(heading(visit, build, build_attempts, tab)))
+    request.respond(&framed, |_| draw(heading(request, build, build_attempts, tab)))
 }
 
 /// The page of a build that is not known. Bazel prints the link before it sends the first event.
-pub(super) fn waiting(visit: &Visit) -> Answer {
-    if visit.wants_json {
-        return Err(unknown(visit.param("id")));
+pub(super) fn waiting(request: &PageRequest) -> PageResult {
+    if request.wants_json {
+        return Err(unknown(request.param("id")));
     }
     let explanation = html! {
         p { "A build that has just started appears here within seconds. This page refreshes by itself." }
@@ -65,14 +63,14 @@ pub(super) fn waiting(visit: &Visit) -> Answer {
         }
     };
     let page = Page::new(Nav::Builds, "Waiting for this build")
-        .crumb("Builds", &urls::history())
+        .crumb("Builds", &urls::build_list())
         .meta(status(Tone::Waiting, "No events yet"))
-        .meta(html! { code { (format::clip(visit.param("id"), 80)) } })
+        .meta(html! { code { (format::clip(request.param("id"), 80)) } })
         .body(empty("Nothing has arrived under this id", explanation))
         .body(html! { noscript data-static { meta http-equiv="refresh" content="5"; } })
         .asset(CSS)
         .live(true);
-    let mut response = visit.html(&page, false);
+    let mut response = request.html(&page);
     *response.status_mut() = StatusCode::NOT_FOUND;
     Ok(response)
 }
@@ -83,21 +81,26 @@ pub(super) fn unknown(id: &str) -> Error {
 }
 
 /// Explains an empty list of `things` that come from build events.
-pub(super) fn no_rows(visit: &Visit, build: &Invocation, things: &str, hint: &str) -> Markup {
+pub(super) fn no_rows(
+    request: &PageRequest,
+    build: &Invocation,
+    things: &str,
+    hint: &str,
+) -> Markup {
     let hint = match build.source {
-        _ if is_filtered(visit) => return no_match(things),
-        Source::Requests => "This needs build events, and the client sent none.",
-        Source::Tables => "This needs the build's events, which are not available.",
-        Source::Events if build.is_running() => {
+        _ if is_filtered(request) => return no_match(things),
+        BuildSource::Requests => "This needs build events, and the client sent none.",
+        BuildSource::Tables => "This needs the build's events, which are not available.",
+        BuildSource::Events if build.is_running() => {
             "The build is running. This page refreshes by itself."
         }
-        Source::Events => hint,
+        BuildSource::Events => hint,
     };
     empty(&format!("No {things}"), hint)
 }
 
 /// Explains an empty list of actions.
-pub(super) fn no_actions(visit: &Visit, build: &Invocation) -> Markup {
+pub(super) fn no_actions(request: &PageRequest, build: &Invocation) -> Markup {
     let is_set = |name| build.events.option(name).is_some_and(|value| !value.is_empty());
     let hint = if build.unrecorded_actions().is_some() {
         "Bazel reports remote actions, but no record of them has arrived here."
@@ -106,30 +109,35 @@ pub(super) fn no_actions(visit: &Visit, build: &Invocation) -> Markup {
     } else {
         "The build did not use this cluster's cache or workers. Add --remote_executor or --remote_cache."
     };
-    no_rows(visit, build, "actions", hint)
+    no_rows(request, build, "actions", hint)
 }
 
 pub(super) fn no_match(things: &str) -> Markup {
     empty(&format!("No matching {things}"), "Change or clear the filters.")
 }
 
-fn is_filtered(visit: &Visit) -> bool {
+fn is_filtered(request: &PageRequest) -> bool {
     let filters =
         ["q", "status", "outcome", "reason", "cause", "mnemonic", "target", "worker", "offset"];
-    filters.iter().any(|name| visit.url.get(name).is_some())
+    filters.iter().any(|name| request.url.get(name).is_some())
 }
 
-fn heading(visit: &Visit, build: &Invocation, attempts: &[Attempt], tab: Tab) -> Page {
+fn heading(
+    request: &PageRequest,
+    build: &Invocation,
+    attempts: &[InvocationAttempt],
+    tab: Tab,
+) -> Page {
     let summary = &build.summary;
     let origin = &summary.origin;
     let filter = |label: &str, value: &str, shown: &str| {
-        let builds = urls::history().with(&label.to_lowercase(), value);
+        let builds = urls::build_list().with(&label.to_lowercase(), value);
         html! { @if !value.is_empty() {
-            (label) " " span.origin { (visit.link(&builds, format::clip(shown, 48))) }
+            (label) " " span.origin { (request.link(&builds, format::clip(shown, 48))) }
         } }
     };
     Page::new(Nav::Builds, summary.title())
-        .crumb("Builds", &urls::history())
+        .crumb("Builds", &urls::build_list())
         .meta(labels::build(summary.status))
         .meta(format::millis(summary.duration_ms))
         .meta(format::time(summary.start_ms))
@@ -148,8 +156,8 @@ fn heading(visit: &Visit, build: &Invocation, attempts: &[Attempt], tab: Tab) ->
                 " on " a href=(link.url) rel="noreferrer" title=(link.url) { (link.forge) }
             }
         })
-        .action(html! { @if !visit.is_guest() { a.button href=(build.url("vs")) { "Compare" } } })
-        .action(visit.share_button(build.id()))
+        .action(html! { @if !request.is_restricted() { a.button href=(build.url("vs")) { "Compare" } } })
+        .action(request.share_button(build.id()))
         .tabs(tabs(build, tab))
         .body(html! { div.stack {
             (attempts::draw(attempts))

@@ -9,13 +9,13 @@ use serde::Serialize;
 
 use super::{frame, labels};
 use crate::error::Error;
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 const PAGE_BUILDS: usize = 100;
 
 #[derive(Serialize)]
-struct View<'a> {
+struct BuildGroupView<'a> {
     group: &'a str,
     start_ms: i64,
     duration_ms: u64,
@@ -25,10 +25,10 @@ struct View<'a> {
     next: Option<String>,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let group = visit.param("group").trim();
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let group = request.param("group").trim();
     let filter = BuildFilter { group: Some(group.to_owned()), ..BuildFilter::default() };
-    let found = visit.site.index.builds(&filter, visit.url.get("cursor"), PAGE_BUILDS).await?;
+    let found = request.site.index.builds(&filter, request.url.get("cursor"), PAGE_BUILDS).await?;
     let builds: Vec<_> = found.builds.into_iter().rev().map(BuildSummary::of_index).collect();
     let Some(start_ms) = builds.first().map(|build| build.start_ms).filter(|_| !group.is_empty())
     else {
@@ -37,11 +37,11 @@ pub(super) async fn page(visit: Visit) -> Answer {
     };
     let duration_ms =
         builds.iter().map(BuildSummary::end_ms).fold(start_ms, i64::max).abs_diff(start_ms);
-    let view = View { group, start_ms, duration_ms, builds, next: found.next };
-    visit.answer(&view, |view| draw(&visit, view))
+    let view = BuildGroupView { group, start_ms, duration_ms, builds, next: found.next };
+    request.respond(&view, |view| draw(&request, view))
 }
 
-fn draw(visit: &Visit, view: &View<'_>) -> Page {
+fn draw(request: &PageRequest, view: &BuildGroupView<'_>) -> Page {
     let sum = |value: fn(&BuildSummary) -> u64| {
         view.builds.iter().map(value).fold(0, u64::saturating_add)
     };
@@ -57,9 +57,9 @@ fn draw(visit: &Visit, view: &View<'_>) -> Page {
         .figure("Sum of durations", format::millis(sum(|build| build.duration_ms)), "")
         .figure("Remote actions", format::count(actions), "")
         .figure("Action cache hits", format::percent(sum(|build| build.actions.hits), actions), "");
-    let earlier = view.next.as_ref().map(|cursor| visit.url.with("cursor", cursor));
+    let earlier = view.next.as_ref().map(|cursor| request.url.with("cursor", cursor));
     Page::new(Nav::Builds, "Group of builds")
-        .crumb("Builds", &urls::history())
+        .crumb("Builds", &urls::build_list())
         .meta(html! { @if let Some(label) = worst { (label) } })
         .meta(format::time(view.start_ms))
         .meta(view.group)
@@ -70,7 +70,7 @@ fn draw(visit: &Visit, view: &View<'_>) -> Page {
         .live(view.builds.iter().any(|build| build.status == bbb_rows::BuildStatus::Running))
 }
 
-fn table(view: &View<'_>) -> Table {
+fn table(view: &BuildGroupView<'_>) -> Table {
     let columns = [
         Column::main("Build"),
         Column::text("When").wide_only(),

@@ -1,9 +1,7 @@
 //! Loads one build for its pages, by joining its build events with the rows that the cluster recorded for it. Either
 //! source may be absent.
 //!
-//! Rows are read from the *index*, this node's SQLite copy of them. Several builds can have the same invocation id;
-//! each is then a *run* of that id, told apart by its start time (`RunId`). A build's *attempts* are those runs, and
-//! Bazel's own retries.
+//! Clients choose invocation ids, so several invocation attempts can share one id. [`RunId`] tells them apart by start time. Bazel's own retries also count as attempts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,17 +15,17 @@ use bbb_rows::{BuildStatus, RunId, Timestamp};
 use bbb_timeline::{ActionConverter, ActionSet, BuildSummary};
 use serde::Serialize;
 
-use super::attempts::{self, Attempt};
+use super::attempts::{self, InvocationAttempt};
 use crate::error::{Error, Result};
-use crate::memo::{Version, blocking};
+use crate::memo::{DataVersion, blocking};
+use crate::request::PageRequest;
 use crate::site::Site;
-use crate::visit::Visit;
 use crate::{live, urls};
 
 /// Pages refresh for this long after the last event, because action rows can arrive later.
-const SETTLE_MS: u64 = 15_000;
+const LATE_ROWS_GRACE_MS: u64 = 15_000;
 /// A client without build events may still be building this long after its last action.
-const QUIET_MS: u64 = 120_000;
+const IDLE_CLIENT_GRACE_MS: u64 = 120_000;
 
 /// One build, as all of its pages see it. It is the key `build` of their JSON.
 #[derive(Clone, Serialize)]
@@ -37,17 +35,17 @@ pub(super) struct Invocation {
     /// Empty unless the `source` is `Events`.
     #[serde(skip)]
     pub(super) events: Arc<Build>,
-    pub(super) source: Source,
+    pub(super) source: BuildSource,
     /// Whether the content may still change.
     pub(super) live: bool,
-    /// What the pages lack, in sentences.
+    /// Warnings about missing data, as sentences.
     pub(super) warnings: Vec<String>,
     /// The page of the commit on its forge.
     pub(super) commit_link: Option<CommitLink>,
-    /// All attempts of the command, if there are several. They are other builds, which a guest must not see.
+    /// All attempts of the command, if there are several. They are other builds, which a restricted visitor must not see.
     #[serde(skip)]
-    pub(super) attempts: Vec<Attempt>,
-    /// The id under which the index has its rows; empty while the index does not know the build.
+    pub(super) attempts: Vec<InvocationAttempt>,
+    /// The id under which the row index has its rows; empty while the row index does not know the build.
     #[serde(skip)]
     indexed_id: String,
 }
@@ -55,7 +53,7 @@ pub(super) struct Invocation {
 /// Where the description of a build comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Source {
+pub(super) enum BuildSource {
     Events,
     /// The build's row in the tables, which outlives its events.
     Tables,
@@ -66,10 +64,10 @@ pub(super) enum Source {
 impl Invocation {
     /// The build `{id}` of a route. For a visitor who may see only some instances, a build with any part in another is
     /// unknown: clients choose invocation ids, so one id can have events and actions in several.
-    pub(super) async fn load_for(visit: &Visit) -> Result<Option<Self>> {
-        let site = &visit.site;
-        let found = Self::load(site, visit.param("id")).await?;
-        let (Some(build), Some(visible)) = (&found, visit.visitor.only_instances()) else {
+    pub(super) async fn load_for(request: &PageRequest) -> Result<Option<Self>> {
+        let site = &request.site;
+        let found = Self::load(site, request.param("id")).await?;
+        let (Some(build), Some(visible)) = (&found, request.visitor.only_instances()) else {
             return Ok(found);
         };
         if !visible.contains(&build.summary.instance) {
@@ -108,7 +106,8 @@ impl Invocation {
             Ok(attempts) => (attempts, None),
             Err(fault) => (Attempts::default(), Some(fault)),
         };
-        let indexed = own_run(&attempts, id, events.as_ref().ok().and_then(Option::as_deref));
+        let indexed =
+            find_own_attempt(&attempts, id, events.as_ref().ok().and_then(Option::as_deref));
         let mut build = match (events, indexed) {
             (Ok(Some(events)), indexed) => Self::of_events(events, indexed),
             (events, Some(indexed)) => {
@@ -121,7 +120,7 @@ impl Invocation {
                 return index_fault.map_or(Ok(None), |it| Err(Error::unavailable(it)));
             }
         };
-        // An id that selects one run stays as it is, so that links lead to the same run.
+        // An id that selects one attempt stays as it is, so that links lead to the same attempt.
         if RunId::parse(id).start_ms.is_some() {
             id.trim().clone_into(&mut build.summary.id);
         }
@@ -135,7 +134,7 @@ impl Invocation {
         Ok(Some(build))
     }
 
-    /// Sums up the rows of a run that shares its invocation id with others.
+    /// Sums up the rows of an attempt that shares its invocation id with others.
     async fn count_own_actions(&mut self, site: &Site, attempts: &Attempts) -> Result<()> {
         let Some(all) = attempts.shared_totals.filter(|_| !self.indexed_id.is_empty()) else {
             return Ok(());
@@ -159,7 +158,7 @@ impl Invocation {
         let commit_link = CommitLink::new(&events.origin.repo, &events.origin.commit, variable);
         let now_ms = Timestamp::now().0 / 1000;
         let ended = events.complete || events.outcome == Outcome::Abandoned;
-        let live = !ended || now_ms.abs_diff(summary.end_ms()) < SETTLE_MS;
+        let live = !ended || now_ms.abs_diff(summary.end_ms()) < LATE_ROWS_GRACE_MS;
         if events.outcome == Outcome::Running && summary.start_ms > 0 {
             // A long action sends no events.
             summary.duration_ms = now_ms.max(summary.end_ms()).abs_diff(summary.start_ms);
@@ -174,7 +173,7 @@ impl Invocation {
         Self {
             summary,
             events,
-            source: Source::Events,
+            source: BuildSource::Events,
             live,
             warnings,
             commit_link,
@@ -184,9 +183,9 @@ impl Invocation {
     }
 
     fn of_index(indexed: bbb_row_index::Build) -> Self {
-        let source = if indexed.synthesised { Source::Requests } else { Source::Tables };
+        let source = if indexed.synthesised { BuildSource::Requests } else { BuildSource::Tables };
         let summary = BuildSummary::of_index(indexed);
-        let live = (Timestamp::now().0 / 1000).abs_diff(summary.end_ms()) < QUIET_MS;
+        let live = (Timestamp::now().0 / 1000).abs_diff(summary.end_ms()) < IDLE_CLIENT_GRACE_MS;
         Self {
             commit_link: CommitLink::new(&summary.origin.repo, &summary.origin.commit, |_| None),
             indexed_id: summary.id.clone(),
@@ -214,7 +213,7 @@ impl Invocation {
     }
 
     pub(super) fn has_events(&self) -> bool {
-        self.source == Source::Events
+        self.source == BuildSource::Events
     }
 
     /// The number of remote runs and cache hits that Bazel reports, if the cluster has recorded none under the build's id.
@@ -231,13 +230,13 @@ impl Invocation {
     }
 
     /// The version under which data derived from this build is cached. `number` must change when that data does.
-    pub(super) fn version(&self, number: u64) -> Version {
-        // Another run may take over the id.
+    pub(super) fn version(&self, number: u64) -> DataVersion {
+        // Another attempt may take over the id.
         let number = number ^ self.events.start_ms.rotate_left(32);
-        Version { number, growing: self.is_running() }
+        DataVersion { number, growing: self.is_running() }
     }
 
-    /// Why its actions ran. `None` if that is not known within `max_wait`.
+    /// Why the build's actions missed the cache. `None` if that is not known within `max_wait`.
     pub(super) async fn misses(&self, site: &Site, max_wait: Duration) -> Option<Arc<Misses>> {
         if self.summary.action_rows() == 0 {
             return Some(Arc::default());
@@ -274,18 +273,22 @@ impl Invocation {
     }
 }
 
-/// The run among `attempts` that has this id, or whose `events` these are. The index learns of a run after its events.
-fn own_run(attempts: &Attempts, id: &str, events: Option<&Build>) -> Option<bbb_row_index::Build> {
+/// The attempt among `attempts` that has this id, or whose `events` these are. The index learns of an attempt after its events.
+fn find_own_attempt(
+    attempts: &Attempts,
+    id: &str,
+    events: Option<&Build>,
+) -> Option<bbb_row_index::Build> {
     let wanted = RunId::parse(id.trim());
     let started = events.filter(|events| !events.command.is_empty() && events.start_ms > 0);
     let start_ms = started.map(|events| events.start_ms).or(wanted.start_ms);
     let is_own = |build: &&bbb_row_index::Build| {
         let run = RunId::parse(&build.row.invocation);
-        let is_same_run = match start_ms.filter(|_| !build.row.command.is_empty()) {
+        let is_same_attempt = match start_ms.filter(|_| !build.row.command.is_empty()) {
             Some(start_ms) => start_ms.try_into() == Ok(build.row.started.0 / 1000),
             None => run.start_ms == wanted.start_ms,
         };
-        is_same_run && run.invocation.eq_ignore_ascii_case(wanted.invocation)
+        is_same_attempt && run.invocation.eq_ignore_ascii_case(wanted.invocation)
     };
     attempts.builds.iter().find(is_own).cloned()
 }

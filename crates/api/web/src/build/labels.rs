@@ -7,10 +7,10 @@ use bbb_rows::{BuildStatus, MissReason, Outcome};
 use bbb_timeline::{Action, BuildSummary, Progress};
 use maud::{Markup, Render, html};
 
-use crate::conclusion::Sentence;
+use crate::headline::Sentence;
 use crate::listings::{build_status, miss_label};
+use crate::request::PageRequest;
 use crate::urls;
-use crate::visit::Visit;
 
 /// The longest name that a sentence quotes.
 pub(super) const MAX_NAME_CHARS: usize = 120;
@@ -31,7 +31,7 @@ impl StatusLabel {
         status_icon(self.tone, self.text)
     }
 
-    /// Sorts what needs attention first.
+    /// A sort key that puts failures first.
     pub(super) fn urgency(self) -> u8 {
         match self.tone {
             Tone::Bad => 0,
@@ -83,7 +83,7 @@ pub(super) fn test(status: TestStatus) -> StatusLabel {
     }
 }
 
-/// *Merged* means that the request joined an equal action that was already queued or running.
+/// An action's status. "Merged" means that the request joined an equal action in flight.
 pub(super) fn action(action: &Action) -> StatusLabel {
     const DEADLINE_EXCEEDED: u64 = 4;
     match action.outcome {
@@ -108,7 +108,7 @@ pub(super) fn action(action: &Action) -> StatusLabel {
     }
 }
 
-/// The page of an action's run in `build`.
+/// The page of an action as requested in `build`.
 pub(super) fn action_url(build: &str, action: &Action) -> Url {
     urls::action(&action.instance, &action.digest).with("build", build)
 }
@@ -118,22 +118,22 @@ pub(super) fn why_url(build: &str, action: &Action) -> Url {
 }
 
 /// An action's state and name, above its kind and output.
-pub(super) fn action_cell(visit: &Visit, build: &str, row: &Action) -> Markup {
+pub(super) fn action_cell(request: &PageRequest, build: &str, row: &Action) -> Markup {
     html! {
         (action(row).icon())
         @if row.outcome == Outcome::Miss {
             (row.name())
         } @else {
-            (visit.link(&action_url(build, row), row.name()))
+            (request.link(&action_url(build, row), row.name()))
         }
         span.sub { (joined(&[&row.mnemonic, &row.detail()])) }
     }
 }
 
-/// The reason for a miss, linked to its proof.
-pub(super) fn why_cell(visit: &Visit, build: &str, action: &Action) -> Markup {
+/// The reason for a miss, linked to the action's "Why not cached" tab.
+pub(super) fn why_cell(request: &PageRequest, build: &str, action: &Action) -> Markup {
     html! {
-        @if action.outcome.ran() { (visit.link(&why_url(build, action), miss_label(action.miss_reason))) }
+        @if action.outcome.ran() { (request.link(&why_url(build, action), miss_label(action.miss_reason))) }
     }
 }
 

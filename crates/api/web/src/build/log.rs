@@ -1,4 +1,4 @@
-//! The tab Log of a build, and the same viewer for the build's text files: paging, search and links to lines.
+//! A build's Log tab, and the same viewer for the build's text files: paging, search and links to lines.
 //!
 //! Output is first parsed into a [`Screen`], the lines that a terminal would show in the end.
 
@@ -11,15 +11,15 @@ use futures::TryStreamExt;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::attachment::{self, Unreadable};
+use super::attachment::{self, UnreadableFile};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
-use super::list::{Paged, Search, Window};
+use super::paging::{PageWindow, Paged, TextFilter};
 use crate::error::{Error, Result};
 use crate::memo::blocking;
+use crate::request::{PageRequest, PageResult};
 use crate::secrets::Secrets;
 use crate::site::Site;
-use crate::visit::{Answer, Visit};
 use crate::{excerpt, raw};
 
 const PAGE_LINES: usize = 500;
@@ -37,7 +37,7 @@ struct ViewedLog {
 }
 
 #[derive(Serialize)]
-struct View<'a> {
+struct LogView<'a> {
     #[serde(flatten)]
     output: ViewedLog,
     lines: Paged<NumberedLine<'a>>,
@@ -51,8 +51,8 @@ struct NumberedLine<'a> {
     styled: Line<'a>,
 }
 
-pub(super) async fn console(visit: Visit, build: Invocation) -> Answer {
-    let screen = console_screen(&visit.site, &build).await?;
+pub(super) async fn console(request: PageRequest, build: Invocation) -> PageResult {
+    let screen = console_screen(&request.site, &build).await?;
     let log = &build.events.log;
     let output = ViewedLog {
         name: "build.log".to_owned(),
@@ -60,35 +60,35 @@ pub(super) async fn console(visit: Visit, build: Invocation) -> Answer {
         truncated: log.omitted_bytes > 0 && !reads_stored_log(&build),
         download: build.url("log").join("raw"),
     };
-    blocking(move || show(&visit, &build, Tab::Log, output, &screen)).await?
+    blocking(move || show(&request, &build, Tab::Log, output, &screen)).await?
 }
 
-pub(super) async fn download(visit: Visit, build: Invocation) -> Answer {
-    let chunks = visit.site.builds.full_log(build.id()).await.map_err(Error::unavailable)?;
+pub(super) async fn download(request: PageRequest, build: Invocation) -> PageResult {
+    let chunks = request.site.builds.full_log(build.id()).await.map_err(Error::unavailable)?;
     Ok(raw::file("build.log", Body::from_stream(chunks)))
 }
 
-pub(super) async fn file(visit: Visit, build: Invocation) -> Answer {
-    let file = attachment::requested(&visit, &build).await?;
+pub(super) async fn file(request: PageRequest, build: Invocation) -> PageResult {
+    let file = attachment::requested(&request, &build).await?;
     let size_bytes = attachment::size_bytes(&file).unwrap_or(0);
     let parse = async {
-        match attachment::read_end(&visit.visitor, &file, MAX_VIEWED_BYTES).await {
+        match attachment::read_end(&request.visitor, &file, MAX_VIEWED_BYTES).await {
             Ok(bytes) => {
-                let secrets = Secrets::of(&visit.site);
+                let secrets = Secrets::of(&request.site);
                 blocking(move || secrets.screen(excerpt::whole_lines(&bytes, size_bytes))).await
             }
-            Err(Unreadable::Fault(fault)) => Err(fault.into()),
+            Err(UnreadableFile::Fault(fault)) => Err(fault.into()),
             Err(error) => Err(Error::not_found("Not in the cache", error.sentence(&file))),
         }
     };
-    let screen = visit.site.build_memos.logs.get(&file.uri, build.version(0), parse).await?;
+    let screen = request.site.build_memos.logs.get(&file.uri, build.version(0), parse).await?;
     let output = ViewedLog {
         size_bytes,
         truncated: size_bytes > MAX_VIEWED_BYTES,
-        download: unfiltered(&visit.url).join("raw"),
+        download: unfiltered(&request.url).join("raw"),
         name: file.name,
     };
-    blocking(move || show(&visit, &build, Tab::Files, output, &screen)).await?
+    blocking(move || show(&request, &build, Tab::Files, output, &screen)).await?
 }
 
 /// The console output as a terminal would show it.
@@ -126,33 +126,39 @@ fn unfiltered(url: &Url) -> Url {
     Url::new(url.path()).with("name", url.get("name").unwrap_or_default())
 }
 
-fn show(visit: &Visit, build: &Invocation, tab: Tab, output: ViewedLog, screen: &Screen) -> Answer {
-    let search = Search::of(visit)?;
-    let mut window = Window::named(visit, "offset", PAGE_LINES)?;
-    if !search.is_active() && visit.url.get("offset").is_none() {
+fn show(
+    request: &PageRequest,
+    build: &Invocation,
+    tab: Tab,
+    output: ViewedLog,
+    screen: &Screen,
+) -> PageResult {
+    let search = TextFilter::of(request)?;
+    let mut window = PageWindow::named(request, "offset", PAGE_LINES)?;
+    if !search.is_active() && request.url.get("offset").is_none() {
         // The page is centred on `line`. Without one it shows the end.
-        let line = visit.parsed("line")?.unwrap_or(usize::MAX);
+        let line = request.parsed("line")?.unwrap_or(usize::MAX);
         let last_page = screen.len().saturating_sub(window.limit);
         window.offset = line.saturating_sub(window.limit / 2 + 1).min(last_page);
     }
     let lines = screen.lines().zip(1..).filter(|(line, _)| search.matches(&[line.text()]));
     let lines = lines.map(|(styled, number)| NumberedLine { number, text: styled.text(), styled });
-    let view = View { output, lines: window.cut(lines) };
-    frame::answer(visit, build, tab, &view, |page| {
+    let view = LogView { output, lines: window.paginate(lines) };
+    frame::respond(request, build, tab, &view, |page| {
         page.body(html! { section {
             @if tab == Tab::Files { h2 { (view.output.name) } }
-            (toolbar(&visit.url, &view, &search))
+            (toolbar(&request.url, &view, &search))
             @if view.lines.items.is_empty() {
-                (frame::no_rows(visit, build, "lines", "The output is empty."))
+                (frame::no_rows(request, build, "lines", "The output is empty."))
             } @else {
-                (draw_lines(&visit.url, &view, &search))
+                (draw_lines(&request.url, &view, &search))
             }
-            (view.lines.links(&visit.url.without("line")))
+            (view.lines.links(&request.url.without("line")))
         } })
     })
 }
 
-fn toolbar(url: &Url, view: &View<'_>, search: &Search) -> Markup {
+fn toolbar(url: &Url, view: &LogView<'_>, search: &TextFilter) -> Markup {
     let noun = if search.is_active() { "matching line" } else { "line" };
     html! {
         div.toolbar {
@@ -175,7 +181,7 @@ fn toolbar(url: &Url, view: &View<'_>, search: &Search) -> Markup {
     }
 }
 
-fn draw_lines(url: &Url, view: &View<'_>, search: &Search) -> Markup {
+fn draw_lines(url: &Url, view: &LogView<'_>, search: &TextFilter) -> Markup {
     // Links are relative, because the path would be most of the page.
     let base = unfiltered(url).to_string();
     let other_parameters =

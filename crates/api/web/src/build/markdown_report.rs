@@ -1,6 +1,4 @@
 //! `/i/ID.md`: a build's overview as Markdown of at most 16 KiB, for pull requests, CI summaries and coding agents.
-//!
-//! A *guest* is a reader who came by a share link, and may see only that build.
 
 use axum::response::IntoResponse;
 use bbb_html::format;
@@ -11,12 +9,12 @@ use http::header::CONTENT_TYPE;
 use super::failures::Failure;
 use super::invocation::Invocation;
 use super::next_steps::NextSteps;
-use super::overview::{self, View};
+use super::overview::{self, BuildOverview};
 use super::{frame, labels};
-use crate::conclusion::Conclusion;
+use crate::headline::Headline;
 use crate::markdown::{self, Document, Links, code, code_block};
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 /// The sizes of the four parts, which add up to 16 KiB. So no part can push out another.
 const VERDICT_BYTES: usize = 2 << 10;
@@ -29,20 +27,20 @@ const OUTPUT_BYTES: usize = 1500;
 const LINE_CHARS: usize = 200;
 
 /// Answers 202 instead of 200 while a later request may get more.
-pub(super) async fn page(visit: Visit) -> Answer {
-    let id = visit.param("id");
-    let build = Invocation::load_for(&visit).await?.ok_or_else(|| frame::unknown(id))?;
-    let view = overview::view(&visit, &build, MAX_FAILURES).await?;
-    let links = Links { base: visit.site.access.base_url(&visit.host) };
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let id = request.param("id");
+    let build = Invocation::load_for(&request).await?.ok_or_else(|| frame::unknown(id))?;
+    let view = overview::view(&request, &build, MAX_FAILURES).await?;
+    let links = Links { base: request.site.access.base_url(&request.host) };
     let text = [
         verdict(&build, &view, &links),
-        failures(&view.failures.items, &links, visit.is_guest()),
-        conclusions(&view.conclusions, &links, visit.is_guest()),
+        failures(&view.failures.items, &links, request.is_restricted()),
+        headlines(&view.headlines, &links, request.is_restricted()),
         next_steps(&build, &view, &links),
     ];
-    let status = if is_settled(&build) { StatusCode::OK } else { StatusCode::ACCEPTED };
+    let status = if is_final(&build) { StatusCode::OK } else { StatusCode::ACCEPTED };
     // Some browsers would offer Markdown as a download.
-    let content_type = if visit.wants_html() {
+    let content_type = if request.wants_html() {
         "text/plain; charset=utf-8"
     } else {
         "text/markdown; charset=utf-8"
@@ -52,7 +50,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
 
 /// Whether the report is final: the build no longer changes, or its last event has arrived and the cluster has
 /// recorded as many actions as Bazel counts.
-fn is_settled(build: &Invocation) -> bool {
+fn is_final(build: &Invocation) -> bool {
     let events = &build.events;
     let runners = events.metrics.iter().flat_map(|metrics| &metrics.runners);
     let remote = runners.filter(|runner| ["remote", "remote cache hit"].contains(&&*runner.name));
@@ -60,7 +58,7 @@ fn is_settled(build: &Invocation) -> bool {
     !build.live || events.complete && build.summary.action_count() >= reported
 }
 
-fn verdict(build: &Invocation, view: &View, links: &Links) -> String {
+fn verdict(build: &Invocation, view: &BuildOverview, links: &Links) -> String {
     let summary = &build.summary;
     let origin = &summary.origin;
     let mut document = Document::new(VERDICT_BYTES);
@@ -87,7 +85,7 @@ fn verdict(build: &Invocation, view: &View, links: &Links) -> String {
 }
 
 /// Each failure gets an equal share of the space.
-fn failures(failures: &[Failure], links: &Links, is_guest: bool) -> String {
+fn failures(failures: &[Failure], links: &Links, is_restricted: bool) -> String {
     let share = FAILURES_BYTES / failures.len().max(1);
     let of_failure = |failure: &Failure| {
         let mut document = Document::new(share);
@@ -96,13 +94,13 @@ fn failures(failures: &[Failure], links: &Links, is_guest: bool) -> String {
         } else {
             code(&failure.label)
         };
-        // A test's page is part of the build. An action's is not, so a guest cannot open it.
-        let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !is_guest);
+        // A test's page is part of the build. An action's is not, so a restricted visitor cannot open it.
+        let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !is_restricted);
         if !url.is_some_and(|url| document.push(&format!("### {}", links.to(&name, url)))) {
             document.push(&format!("### {name}"));
         }
         document.push(&code(&failure.message));
-        document.push(&list(&failure.history, links, is_guest));
+        document.push(&list(&failure.history, links, is_restricted));
         let output = output(failure);
         // A third of the lines still holds the first error, with which the output begins.
         for bytes in [OUTPUT_BYTES, OUTPUT_BYTES / 3] {
@@ -144,24 +142,25 @@ fn shortened(text: &str, limit_bytes: usize) -> String {
     lines.join("\n")
 }
 
-fn conclusions(conclusions: &[Conclusion], links: &Links, is_guest: bool) -> String {
+fn headlines(headlines: &[Headline], links: &Links, is_restricted: bool) -> String {
     let mut document = Document::new(CONCLUSIONS_BYTES);
-    let block = |count| format!("### Findings\n\n{}", list(&conclusions[..count], links, is_guest));
+    let block =
+        |count| format!("### Findings\n\n{}", list(&headlines[..count], links, is_restricted));
     // Appends the longest list that fits.
-    (1..=conclusions.len()).rev().find(|&count| document.push(&block(count)));
+    (1..=headlines.len()).rev().find(|&count| document.push(&block(count)));
     document.finish()
 }
 
-fn list(conclusions: &[Conclusion], links: &Links, is_guest: bool) -> String {
-    let item = |conclusion: &Conclusion| {
-        let url = conclusion.url.as_ref().filter(|_| !is_guest);
+fn list(headlines: &[Headline], links: &Links, is_restricted: bool) -> String {
+    let item = |headline: &Headline| {
+        let url = headline.url.as_ref().filter(|_| !is_restricted);
         let link = url.map(|url| format!(" {}", links.to("Details", url))).unwrap_or_default();
-        format!("- {}{link}\n", conclusion.text.markdown())
+        format!("- {}{link}\n", headline.text.markdown())
     };
-    conclusions.iter().map(item).collect()
+    headlines.iter().map(item).collect()
 }
 
-fn next_steps(build: &Invocation, view: &View, links: &Links) -> String {
+fn next_steps(build: &Invocation, view: &BuildOverview, links: &Links) -> String {
     let mut document = Document::new(NEXT_STEPS_BYTES);
     let failures = &view.failures;
     if failures.total == 0 {

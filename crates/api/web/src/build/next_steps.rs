@@ -1,5 +1,4 @@
-//! Suggests what to do about a failed build, for its overview and its Markdown report: repeat its failed tests, or
-//! compare it with the last *green* (passed) build.
+//! Suggests what to do about a failed build, for its overview and its Markdown report: repeat its failed tests, or compare it with the last green build.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +11,8 @@ use serde::Serialize;
 
 use super::invocation::Invocation;
 use super::repeat::RepeatCommand;
+use crate::request::PageRequest;
 use crate::urls;
-use crate::visit::Visit;
 
 /// More labels would not fit a command line everywhere. Repeating the build runs them all.
 const MAX_REPEATED_TESTS: usize = 200;
@@ -33,7 +32,7 @@ pub(super) struct NextSteps {
 #[derive(Serialize)]
 pub(super) struct GreenBuild {
     id: String,
-    /// That of this build, or else the default branch.
+    /// The failed build's branch, or else a default branch.
     pub(super) branch: String,
     pub(super) commit: String,
     start_ms: i64,
@@ -42,7 +41,7 @@ pub(super) struct GreenBuild {
 }
 
 impl NextSteps {
-    pub(super) async fn of(visit: &Visit, build: &Invocation) -> Self {
+    pub(super) async fn of(request: &PageRequest, build: &Invocation) -> Self {
         if build.summary.status != BuildStatus::Failed {
             return Self::default();
         }
@@ -55,7 +54,7 @@ impl NextSteps {
         Self {
             failed_tests: labels.len() as u64,
             repeat_failed_tests: repeat.flatten(),
-            last_green: last_green(visit, build).await,
+            last_green: last_green(request, build).await,
         }
     }
 
@@ -82,10 +81,10 @@ impl NextSteps {
     }
 }
 
-/// Searches the build's branch, then the default branches; without a known branch, the user's own builds. A reader
+/// Searches the build's branch, then the default branches; without a known branch, the user's own builds. A visitor
 /// with only a share link gets `None`.
-async fn last_green(visit: &Visit, build: &Invocation) -> Option<GreenBuild> {
-    if visit.is_guest() || build.summary.command.is_empty() {
+async fn last_green(request: &PageRequest, build: &Invocation) -> Option<GreenBuild> {
+    if request.is_restricted() || build.summary.command.is_empty() {
         return None;
     }
     let this = &build.summary;
@@ -103,7 +102,7 @@ async fn last_green(visit: &Visit, build: &Invocation) -> Option<GreenBuild> {
             until: time(this.start_ms),
             ..BuildFilter::default()
         };
-        let found = visit.site.index.builds(&filter, None, EXAMINED_BUILDS).await.ok()?.builds;
+        let found = request.site.index.builds(&filter, None, EXAMINED_BUILDS).await.ok()?.builds;
         let rows = found.into_iter().map(|found| found.row).filter(|row| row.invocation != this.id);
         // An empty filter matches every value.
         let rows = rows.filter(|row| row.repo.is_empty() == origin.repo.is_empty());

@@ -1,6 +1,6 @@
-//! The first page of a build: the failures or the end of the log, the findings and the headline figures.
+//! The first page of a build: the failures or the end of the log, the headlines and the key figures.
 //!
-//! `markdown_report` shows the same [`View`] as text. A *conclusion* is a one-sentence finding at the top of a page.
+//! `markdown_report` shows the same [`BuildOverview`] as text.
 
 use bbb_build_events::Counts;
 use bbb_html::{Figures, KeyValues, Tone, Url, banner, format, section, section_with};
@@ -13,24 +13,25 @@ use serde::Serialize;
 use super::counts::{self, nonzero_counts};
 use super::failures::{self, Failure};
 use super::frame::{self, Tab};
-use super::invocation::{Invocation, Source};
-use super::list::Paged;
+use super::invocation::{BuildSource, Invocation};
 use super::next_steps::NextSteps;
+use super::paging::Paged;
 use super::repeat::RepeatCommand;
 use super::{action_list, labels, log, progress, time_spent, why_ran};
-use crate::conclusion::{self, Conclusion};
 use crate::error::Result;
 use crate::excerpt::Excerpt;
+use crate::headline::{self, Headline};
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 const PAGE_FAILURES: usize = 3;
 const LOG_LINES: usize = 14;
 const LISTED_ACTIONS: usize = 8;
 
 #[derive(Serialize)]
-pub(super) struct View {
-    pub(super) conclusions: Vec<Conclusion>,
+pub(super) struct BuildOverview {
+    #[serde(rename = "conclusions")]
+    pub(super) headlines: Vec<Headline>,
     pub(super) failures: Paged<Failure>,
     pub(super) next_steps: NextSteps,
     targets: Counts,
@@ -44,31 +45,35 @@ pub(super) struct View {
     latest_actions: Vec<Action>,
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    let view = view(&visit, &build, PAGE_FAILURES).await?;
-    frame::answer(&visit, &build, Tab::Overview, &view, |page| {
-        page.live(build.live || why_ran::is_pending(&view.conclusions))
-            .body(draw(&visit, &build, &view))
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
+    let view = view(&request, &build, PAGE_FAILURES).await?;
+    frame::respond(&request, &build, Tab::Overview, &view, |page| {
+        page.live(build.live || why_ran::is_pending(&view.headlines))
+            .body(draw(&request, &build, &view))
     })
 }
 
 /// The content of the page and of its Markdown form, with `rows` failures by default.
-pub(super) async fn view(visit: &Visit, build: &Invocation, rows: usize) -> Result<View> {
+pub(super) async fn view(
+    request: &PageRequest,
+    build: &Invocation,
+    rows: usize,
+) -> Result<BuildOverview> {
     let events = &build.events;
-    let screen = log::console_screen(&visit.site, build).await?;
+    let screen = log::console_screen(&request.site, build).await?;
     let mut latest_actions = Vec::new();
     if !build.has_events() {
-        let actions = build.actions(&visit.site).await?;
+        let actions = build.actions(&request.site).await?;
         latest_actions.extend(actions.all.iter().rev().take(LISTED_ACTIONS).cloned());
     }
     let (time, causes, failures, next_steps) = tokio::join!(
-        time_spent::conclusions(visit, build),
-        why_ran::conclusions(visit, build),
-        failures::find(visit, build, &screen, rows),
-        NextSteps::of(visit, build),
+        time_spent::headlines(request, build),
+        why_ran::headlines(request, build),
+        failures::find(request, build, &screen, rows),
+        NextSteps::of(request, build),
     );
-    Ok(View {
-        conclusions: [time, causes].concat(),
+    Ok(BuildOverview {
+        headlines: [time, causes].concat(),
         failures: failures?,
         next_steps,
         targets: events.target_counts(),
@@ -77,12 +82,12 @@ pub(super) async fn view(visit: &Visit, build: &Invocation, rows: usize) -> Resu
         log: Excerpt::of_end(&screen, 0..screen.len(), LOG_LINES)
             .with_source("log", Some(build.url("log"))),
         repeat: RepeatCommand::of_build(events),
-        in_progress: progress::first_actions(&visit.site, build).await,
+        in_progress: progress::first_actions(&request.site, build).await,
         latest_actions,
     })
 }
 
-impl View {
+impl BuildOverview {
     /// `3 tests (1 failed)`, and likewise the targets.
     pub(super) fn counts(&self, build: &Invocation) -> Vec<String> {
         let all = [
@@ -96,31 +101,31 @@ impl View {
     }
 }
 
-fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
+fn draw(request: &PageRequest, build: &Invocation, view: &BuildOverview) -> Markup {
     // The log of a failed build ends with what the cards show.
     let shows_log = view.failures.total == 0 || build.summary.status != BuildStatus::Failed;
     html! {
-        (failures::draw(visit, &view.failures))
+        (failures::draw(request, &view.failures))
         (view.next_steps.draw())
         @if build.summary.status == BuildStatus::Disconnected {
             (banner(Tone::Warn, "The events stopped before the result",
                 "The client was killed or lost its connection. This is what arrived until then."))
         }
-        (conclusion::draw(visit, &view.conclusions))
+        (headline::draw(request, &view.headlines))
         (figures(build, view))
-        @if !view.in_progress.is_empty() { (section("In progress", progress::table(visit, &view.in_progress))) }
+        @if !view.in_progress.is_empty() { (section("In progress", progress::table(request, &view.in_progress))) }
         @if shows_log && !view.log.text.is_empty() {
             (section_with("Log", html! { a href=(build.url("log")) { "Full log" } }, &view.log))
         }
         @if !view.latest_actions.is_empty() {
             (section_with("Latest actions", html! { a href=(build.url("actions")) { "All actions" } },
-                action_list::table(visit, build, &view.latest_actions, None)))
+                action_list::table(request, build, &view.latest_actions, None)))
         }
         div.columns {
-            (section("About", about(visit, build)))
+            (section("About", about(request, build)))
             @match (&view.repeat, build.source) {
                 (Some(repeat), _) => (section("Repeat this build", repeat)),
-                (None, Source::Requests) => (section("No build events", html! { p.muted {
+                (None, BuildSource::Requests) => (section("No build events", html! { p.muted {
                     "This page is made from the client's requests, so it has no log, targets or tests. "
                     "Bazel sends those when " code { "--bes_backend" } " names this cluster."
                     @if build.id().ends_with("-auto") {
@@ -128,17 +133,17 @@ fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
                         "origin and time. They can belong to several builds."
                     }
                 } })),
-                (None, Source::Tables) => (section("No build events", html! { p.muted {
+                (None, BuildSource::Tables) => (section("No build events", html! { p.muted {
                     "The log, targets and tests are not available. They are deleted after "
                     code { "--bes_keep" } "; actions are kept for " code { "--insight_keep" } "."
                 } })),
-                (None, Source::Events) => {}
+                (None, BuildSource::Events) => {}
             }
         }
     }
 }
 
-fn figures(build: &Invocation, view: &View) -> Figures {
+fn figures(build: &Invocation, view: &BuildOverview) -> Figures {
     let summary = &build.summary;
     let totals = &summary.actions;
     let link =
@@ -170,7 +175,7 @@ fn figures(build: &Invocation, view: &View) -> Figures {
         (totals.merged, "merged", "merged"),
         (totals.uploaded, "ran locally", "uploaded"),
     ];
-    let ran = html! { @for (index, (count, what, outcome)) in ran.iter().filter(|part| part.0 > 0).enumerate() {
+    let ran = html! { @for (index, (count, what, outcome)) in ran.iter().filter(|(count, ..)| *count > 0).enumerate() {
         @if index > 0 { ", " }
         (link(&actions.with("outcome", outcome), nonzero_counts(&[(*count, what)])))
     } };
@@ -189,10 +194,10 @@ fn figures(build: &Invocation, view: &View) -> Figures {
         )
 }
 
-fn about(visit: &Visit, build: &Invocation) -> KeyValues {
+fn about(request: &PageRequest, build: &Invocation) -> KeyValues {
     let summary = &build.summary;
     let origin = &summary.origin;
-    let link = |url: Url, text: &str| html! { @if !text.is_empty() { (visit.link(&url, text)) } };
+    let link = |url: Url, text: &str| html! { @if !text.is_empty() { (request.link(&url, text)) } };
     let exit = summary.exit_code.filter(|&code| code != 0);
     KeyValues::new()
         .row("Id", html! { code { (summary.id) } })
@@ -201,7 +206,7 @@ fn about(visit: &Visit, build: &Invocation) -> KeyValues {
             "Exit code",
             exit.map(|code| labels::joined(&[&code.to_string(), &build.events.exit_name])),
         )
-        .row("Repository", link(urls::history().with("repo", &origin.repo), &origin.repo))
+        .row("Repository", link(urls::build_list().with("repo", &origin.repo), &origin.repo))
         .row("Commit", html! { @if !origin.commit.is_empty() { code { (origin.commit) } } })
         .row("Group", link(Url::new("/g").join(&origin.group), &origin.group))
         .row("Host", &origin.host)

@@ -1,7 +1,5 @@
 //! Describes a running build for its overview and timing page: how far it is, and which of its actions are queued or
 //! running now. The scheduler supplies those actions.
-//!
-//! A *conclusion* is a one-sentence finding at the top of a page.
 
 use std::sync::LazyLock;
 
@@ -14,11 +12,11 @@ use regex::Regex;
 
 use super::invocation::Invocation;
 use super::{labels, similar};
-use crate::conclusion::{Conclusion, Sentence};
+use crate::headline::{Headline, Sentence};
 use crate::listings::first_non_empty;
 use crate::live;
+use crate::request::PageRequest;
 use crate::site::Site;
-use crate::visit::Visit;
 
 /// The rows of the table on the overview.
 const LISTED_ACTIONS: usize = 8;
@@ -32,14 +30,14 @@ pub(super) async fn read(site: &Site, build: &Invocation) -> LiveActions {
     search(site, build, live::MAX_SEARCHED).await
 }
 
-/// The first of those.
+/// The first few queued and running actions, for the overview.
 pub(super) async fn first_actions(site: &Site, build: &Invocation) -> Vec<LiveAction> {
     search(site, build, LISTED_ACTIONS).await.actions
 }
 
 async fn search(site: &Site, build: &Invocation, limit: usize) -> LiveActions {
     let totals = &build.summary.actions;
-    // More cache misses than runs: some of those actions may still be queued or running.
+    // More cache misses than executions: some of those actions may still be queued or running.
     let has_open_lookups = totals.misses() > totals.executed + totals.merged + totals.uploaded
         && (Timestamp::now().0 / 1000).abs_diff(build.summary.end_ms()) < MAX_SILENCE_MS;
     let may_run = build.is_running() || !build.has_events() && (build.live || has_open_lookups);
@@ -49,7 +47,7 @@ async fn search(site: &Site, build: &Invocation, limit: usize) -> LiveActions {
     live::search(site, |state| *state.invocation == *build.id(), limit).await
 }
 
-/// The actions in the form of finished ones that end now.
+/// Converts live actions to [`Action`]s that end now, so that lists and the timeline can show both kinds.
 pub(super) fn as_actions(unfinished: &[LiveAction]) -> Vec<Action> {
     let now = Timestamp::now();
     let mut converter = ActionConverter::new(unfinished.len() as u64);
@@ -81,16 +79,16 @@ pub(super) fn as_actions(unfinished: &[LiveAction]) -> Vec<Action> {
 }
 
 /// What the build waits for, how far it is, and how long it may take.
-pub(super) async fn conclusions(
-    visit: &Visit,
+pub(super) async fn headlines(
+    request: &PageRequest,
     build: &Invocation,
     unfinished: &LiveActions,
-) -> Vec<Conclusion> {
+) -> Vec<Headline> {
     let waiting = waiting(unfinished).map(|(tone, text)| {
         let list = build.url("actions").with("outcome", "unfinished");
-        Conclusion { kind: "waiting", tone, text, url: unfinished.actions.first().map(|_| list) }
+        Headline { kind: "waiting", tone, text, url: unfinished.actions.first().map(|_| list) }
     });
-    [waiting, progress_conclusion(build), similar::conclusion(visit, build).await]
+    [waiting, progress_headline(build), similar::headline(request, build).await]
         .into_iter()
         .flatten()
         .collect()
@@ -145,10 +143,10 @@ fn count_by_stage(all: &[LiveAction]) -> String {
     }
 }
 
-fn progress_conclusion(build: &Invocation) -> Option<Conclusion> {
+fn progress_headline(build: &Invocation) -> Option<Headline> {
     let totals = &build.summary.actions;
     let finished = totals.hits + totals.executed + totals.merged + totals.uploaded;
-    let mut text = match reported_count(&build.events.log) {
+    let mut text = match bazel_progress_counts(&build.events.log) {
         Some((done, known)) => {
             format!("Bazel last reported {done} of {known} known actions as done")
         }
@@ -164,11 +162,11 @@ fn progress_conclusion(build: &Invocation) -> Option<Conclusion> {
         text += &format!(", with results for {} of {all}", format::count(ended as u64));
     }
     let url = Some(build.url("actions"));
-    Some(Conclusion { kind: "progress", tone: Tone::Info, text: Sentence::new(text + "."), url })
+    Some(Headline { kind: "progress", tone: Tone::Info, text: Sentence::new(text + "."), url })
 }
 
 /// The two numbers of Bazel's last line like `[1,234 / 5,678] Compiling…`.
-fn reported_count(log: &Log) -> Option<(String, String)> {
+fn bazel_progress_counts(log: &Log) -> Option<(String, String)> {
     static COUNT: LazyLock<Option<Regex>> = LazyLock::new(|| {
         Regex::new(r"^(?:\([0-9:]{8}\) )?\[([0-9,]{1,13}) / ([0-9,]{1,13})\] ").ok()
     });
@@ -178,7 +176,7 @@ fn reported_count(log: &Log) -> Option<(String, String)> {
     Some((found[1].to_owned(), found[2].to_owned()))
 }
 
-pub(super) fn table(visit: &Visit, actions: &[LiveAction]) -> Table {
+pub(super) fn table(request: &PageRequest, actions: &[LiveAction]) -> Table {
     let columns =
         [Column::main("Action"), Column::prose("State").wide_only(), Column::number("Age")];
     let mut table = Table::new("Actions in progress", columns);
@@ -186,7 +184,7 @@ pub(super) fn table(visit: &Visit, actions: &[LiveAction]) -> Table {
         let Some(url) = live::url(action) else { continue };
         let worker_or_wait_reason = first_non_empty([&action.worker, &action.waiting]);
         table.row(&[
-            &live::title(action, |name| visit.link(&url, name)),
+            &live::title(action, |name| request.link(&url, name)),
             &labels::joined(&[live::stage(action).1, worker_or_wait_reason, &action.activity]),
             &live::age(action),
         ]);
@@ -235,7 +233,8 @@ mod tests {
 
     #[test]
     fn reads_the_last_count_that_bazel_printed() {
-        let count = |head: &str| reported_count(&Log { head: head.into(), ..Log::default() });
+        let count =
+            |head: &str| bazel_progress_counts(&Log { head: head.into(), ..Log::default() });
         let log = "[3 / 9] Compiling a.cc\n\x1b[32m[1,200 / 5,000]\x1b[0m 4 actions\ntest says [7 / 8] ok\n";
         assert_eq!(count(log), Some(("1,200".into(), "5,000".into())));
         assert_eq!(count("[1/2] ninja\n"), None);

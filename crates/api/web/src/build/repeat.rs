@@ -1,4 +1,4 @@
-//! Composes the `bazel` command line that repeats a build or some of its targets, for readers to copy.
+//! Composes the `bazel` command line that repeats a build or some of its targets, for visitors to copy.
 
 use std::borrow::Cow;
 
@@ -6,8 +6,8 @@ use bbb_build_events::{Build, REDACTED, takes_arguments};
 use maud::{Markup, Render, html};
 use serde::Serialize;
 
-/// Options that identify one run. Repeating them would file the new build under the old id.
-const IDENTIFYING: [&str; 2] = ["--invocation_id=", "--build_request_id="];
+/// Options that identify one invocation. Repeating them would file the new build under the old id.
+const INVOCATION_ID_OPTIONS: [&str; 2] = ["--invocation_id=", "--build_request_id="];
 
 #[derive(Debug, Serialize)]
 pub(super) struct RepeatCommand {
@@ -46,7 +46,7 @@ impl RepeatCommand {
         patterns: impl Iterator<Item = &'a String>,
     ) -> Option<Self> {
         let (redacted, options): (Vec<_>, Vec<_>) = (options.map(String::as_str))
-            .filter(|option| !identifies_run(option))
+            .filter(|option| !identifies_invocation(option))
             .partition(|option| option.contains(REDACTED));
         let patterns: Vec<_> = patterns.map(String::as_str).collect();
         let mut words = vec!["bazel", command];
@@ -75,12 +75,11 @@ impl Render for RepeatCommand {
     }
 }
 
-/// Whether the option gives the ids or the origin (such as commit and role) of one build, and must not be repeated.
-/// With the origin of a CI job, a run with local changes would count as a result of that commit.
-fn identifies_run(option: &str) -> bool {
+/// Whether the option gives the ids or the origin (such as commit and role) of one build, and must not be repeated. With the origin of a CI job, a build with local changes would count as a result of that commit.
+fn identifies_invocation(option: &str) -> bool {
     let key = option.strip_prefix("--build_metadata=").and_then(|pair| pair.split('=').next());
     key.is_some_and(|key| bbb_build_events::describes_origin(&key.to_ascii_uppercase()))
-        || IDENTIFYING.iter().any(|name| option.starts_with(name))
+        || INVOCATION_ID_OPTIONS.iter().any(|name| option.starts_with(name))
 }
 
 /// Bazel refuses these options beside patterns or an expression.

@@ -1,6 +1,4 @@
-//! Tells the reader of a running build how long recent builds with the same command and targets took.
-//!
-//! A *guest* is a reader who came by a share link, and may see only that build.
+//! The headline that helps to estimate a running build's duration: how long recent successful builds with the same command and targets took.
 
 use bbb_html::{Tone, format};
 use bbb_row_index::BuildFilter;
@@ -9,21 +7,21 @@ use bbb_timeline::BuildSummary;
 use tokio::time::timeout;
 
 use super::invocation::Invocation;
-use crate::conclusion::{Conclusion, Sentence};
-use crate::visit::Visit;
+use crate::headline::{Headline, Sentence};
+use crate::request::PageRequest;
 use crate::{live, urls};
 
-const SEARCHED_US: i64 = 14 * 86_400_000_000;
+const LOOKBACK_US: i64 = 14 * 86_400_000_000;
 /// The most builds that are read, and the most of them that count.
 const MAX_READ: usize = 50;
 const MAX_COUNTED: usize = 10;
 /// Fewer builds do not show what is usual.
 const MIN_FOR_WARNING: usize = 5;
 
-/// Nothing for a guest, who must not learn of other builds.
-pub(super) async fn conclusion(visit: &Visit, build: &Invocation) -> Option<Conclusion> {
+/// Nothing for a restricted visitor, who must not learn of other builds.
+pub(super) async fn headline(request: &PageRequest, build: &Invocation) -> Option<Headline> {
     let summary = &build.summary;
-    if visit.is_guest() || summary.pattern.is_empty() {
+    if request.is_restricted() || summary.pattern.is_empty() {
         return None;
     }
     let filter = BuildFilter {
@@ -31,15 +29,15 @@ pub(super) async fn conclusion(visit: &Visit, build: &Invocation) -> Option<Conc
         text: Some(summary.pattern.clone()),
         repo: Some(summary.origin.repo.clone()),
         status: Some(BuildStatus::Passed),
-        since: Some(Timestamp(Timestamp::now().0 - SEARCHED_US)),
+        since: Some(Timestamp(Timestamp::now().0 - LOOKBACK_US)),
         ..BuildFilter::default()
     };
-    let found = timeout(live::MAX_WAIT, visit.site.index.builds(&filter, None, MAX_READ));
+    let found = timeout(live::MAX_WAIT, request.site.index.builds(&filter, None, MAX_READ));
     let found = found.await.ok()?.ok()?;
     let (tone, text) = describe(summary, found.builds.iter().map(|build| &build.row))?;
-    let url = urls::history().with("status", "passed").with("command", &summary.command);
+    let url = urls::build_list().with("status", "passed").with("command", &summary.command);
     let url = url.with("pattern", &summary.pattern).with("repo", &summary.origin.repo);
-    Some(Conclusion { kind: "similar_builds", tone, text, url: Some(url) })
+    Some(Headline { kind: "similar_builds", tone, text, url: Some(url) })
 }
 
 /// `passed` has the latest build first.

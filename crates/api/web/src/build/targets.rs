@@ -1,4 +1,4 @@
-//! The tab Targets of a build: the top-level targets from its build events, failures first.
+//! A build's Targets tab: the top-level targets from its build events, failures first.
 
 use bbb_build_events::Target;
 use bbb_html::{Column, Filters, Table, format};
@@ -8,10 +8,10 @@ use serde::Serialize;
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels;
-use super::list::{Paged, Search, Window, choice};
+use super::paging::{PageWindow, Paged, TextFilter, choice};
 use crate::memo::blocking;
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 const STATUSES: [(&str, &str); 5] = [
     ("", "Any"),
@@ -22,38 +22,38 @@ const STATUSES: [(&str, &str); 5] = [
 ];
 
 #[derive(Serialize)]
-struct View<'a> {
+struct TargetsView<'a> {
     targets: Paged<&'a Target>,
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    blocking(move || show(&visit, &build)).await?
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
+    blocking(move || show(&request, &build)).await?
 }
 
-fn show(visit: &Visit, build: &Invocation) -> Answer {
-    let search = Search::of(visit)?;
-    let status = choice(visit, "status", &STATUSES)?;
+fn show(request: &PageRequest, build: &Invocation) -> PageResult {
+    let search = TextFilter::of(request)?;
+    let status = choice(request, "status", &STATUSES)?;
     let mut targets: Vec<_> = build.events.targets.iter().collect();
     targets.retain(|target| {
         (status.is_empty() || labels::target(target.status).text.eq_ignore_ascii_case(status))
             && search.matches(&[&target.label, &target.kind])
     });
     targets.sort_by_key(|target| (labels::target(target.status).urgency(), &target.label));
-    let view = View { targets: Window::of(visit)?.cut(targets) };
-    frame::answer(visit, build, Tab::Targets, &view, |page| {
+    let view = TargetsView { targets: PageWindow::of(request)?.paginate(targets) };
+    frame::respond(request, build, Tab::Targets, &view, |page| {
         let none =
-            frame::no_rows(visit, build, "targets", "No target was analyzed. The log says why.");
+            frame::no_rows(request, build, "targets", "No target was analyzed. The log says why.");
         page.body(
-            Filters::new(&visit.url)
+            Filters::new(&request.url)
                 .text("q", "Label or rule")
                 .select("status", "Result", &STATUSES),
         )
-        .body(table(visit, build, &view.targets.items).or(none))
-        .body(view.targets.links(&visit.url))
+        .body(table(request, build, &view.targets.items).or(none))
+        .body(view.targets.links(&request.url))
     })
 }
 
-fn table(visit: &Visit, build: &Invocation, targets: &[&Target]) -> Table {
+fn table(request: &PageRequest, build: &Invocation, targets: &[&Target]) -> Table {
     let columns = [
         Column::main("Target"),
         Column::text("Result").wide_only(),
@@ -69,7 +69,7 @@ fn table(visit: &Visit, build: &Invocation, targets: &[&Target]) -> Table {
         table.row(&[
             &html! {
                 (label.icon())
-                (visit.link(&urls::target(&target.label), &target.label))
+                (request.link(&urls::target(&target.label), &target.label))
                 span.sub { (labels::joined(&[&target.aspect, &format::clip(&target.failure, 160)])) }
             },
             &label.text,

@@ -1,5 +1,4 @@
-//! `/i/ID/test?label=`: one test of a build, with its shards and attempts, and the cases, log and files of one
-//! attempt. A *case* is an entry of the attempt's `test.xml`.
+//! `/i/ID/test?label=`: one test of a build, with its shards and attempts, and the cases, log and files of one attempt. The cases come from the attempt's `test.xml`.
 
 use bbb_build_events::{Test, TestAttempt, TestCase, TestStatus};
 use bbb_html::{Column, Table, copy_button, empty, format, section, section_with, status_icon};
@@ -10,17 +9,17 @@ use serde::Serialize;
 use super::files::{self, ListedFile};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
-use super::list::{Paged, Window};
+use super::paging::{PageWindow, Paged};
 use super::repeat::RepeatCommand;
 use super::test_list::{TestSummary, attempt_name, decisive_attempt};
 use super::{attachment, labels, test_findings};
-use crate::conclusion::{self, Conclusion};
 use crate::error::{Error, Result};
 use crate::excerpt::Excerpt;
+use crate::headline::{self, Headline};
 use crate::listings::first_non_empty;
 use crate::memo::blocking;
+use crate::request::{PageRequest, PageResult};
 use crate::secrets::Secrets;
-use crate::visit::{Answer, Visit};
 use crate::{test_case, urls};
 
 const MAX_REPORT_BYTES: u64 = 16 << 20;
@@ -29,11 +28,11 @@ const PAGE_ROWS: usize = 20;
 /// The lines from each end of a trace.
 const TRACE_LINES: usize = 20;
 /// The test's action is looked for among this many of its target, up to this long after the build.
-const EXAMINED_RUNS: usize = 8;
+const MAX_SEARCHED_ROWS: usize = 8;
 const CLOCK_MARGIN_MS: i64 = 5000;
 
 #[derive(Serialize)]
-struct View<'a> {
+struct TestDetailView<'a> {
     test: TestSummary<'a>,
     repeat: Option<RepeatCommand>,
     attempts: Paged<NumberedAttempt<'a>>,
@@ -45,7 +44,7 @@ struct View<'a> {
     log: Option<Excerpt>,
     files: Paged<ListedFile>,
     /// What earlier builds say about a failed test.
-    history: Vec<Conclusion>,
+    history: Vec<Headline>,
 }
 
 #[derive(Serialize)]
@@ -55,43 +54,44 @@ struct NumberedAttempt<'a> {
     attempt: &'a TestAttempt,
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
     if !build.has_events() {
         // A target's history also links to builds whose events have expired.
-        return visit.redirect(&urls::build(build.id()));
+        return request.redirect(&urls::build(build.id()));
     }
-    let test = requested_test(&visit, &build)?;
-    let selected = visit.parsed("attempt")?.or(decisive_attempt(test).map(|index| index + 1));
+    let test = requested_test(&request, &build)?;
+    let selected = request.parsed("attempt")?.or(decisive_attempt(test).map(|index| index + 1));
     let attempt = selected.and_then(|number| test.attempts.get(number.checked_sub(1)?));
     if selected.is_some() && attempt.is_none() {
         let attempts = format::plural(test.attempts.len() as u64, "attempt");
         return Err(Error::not_found("No such attempt", format!("This test has {attempts}.")));
     }
-    let secrets = secrets(&visit, &build, test).await;
+    let secrets = secrets(&request, &build, test).await;
     let read_log = async {
         let failed = attempt?.status == TestStatus::Failed;
         Some(
-            attachment::excerpt(&visit, &build, attempt?.log()?, &secrets, failed, LOG_LINES).await,
+            attachment::excerpt(&request, &build, attempt?.log()?, &secrets, failed, LOG_LINES)
+                .await,
         )
     };
     let (log, report, history) = tokio::join!(
         read_log,
-        attachment::report(&visit.visitor, attempt, MAX_REPORT_BYTES),
-        test_findings::conclusions(&visit, &build, test),
+        attachment::report(&request.visitor, attempt, MAX_REPORT_BYTES),
+        test_findings::headlines(&request, &build, test),
     );
-    let cases = Window::named(&visit, "cases", PAGE_ROWS)?.cut(report.cases);
+    let cases = PageWindow::named(&request, "cases", PAGE_ROWS)?.paginate(report.cases);
     let cases_error = report.error.map(|error| secrets.text(&error));
     let cases = blocking(move || cases.map(|case| test_case::redacted(&case, &secrets))).await?;
     let outputs = attempt.map_or(&[][..], |attempt| &attempt.files);
-    let outputs = Window::named(&visit, "files", PAGE_ROWS)?.cut(outputs);
+    let outputs = PageWindow::named(&request, "files", PAGE_ROWS)?.paginate(outputs);
     let mut files = outputs.map(|file| ListedFile::new(&build, "", file));
-    files::check_presence(&visit.visitor, &mut files.items).await?;
+    files::check_presence(&request.visitor, &mut files.items).await?;
     let attempts =
         test.attempts.iter().zip(1..).map(|(attempt, number)| NumberedAttempt { number, attempt });
-    let view = View {
+    let view = TestDetailView {
         test: TestSummary::new(&build, test),
         repeat: RepeatCommand::of_targets(&build.events, &build.events.command, [&test.label]),
-        attempts: Window::named(&visit, "attempts", PAGE_ROWS)?.cut(attempts),
+        attempts: PageWindow::named(&request, "attempts", PAGE_ROWS)?.paginate(attempts),
         selected,
         cases,
         cases_error,
@@ -99,9 +99,9 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         files,
         history,
     };
-    frame::answer(&visit, &build, Tab::Tests, &view, |page| {
-        page.body(heading(&visit, &build, test, &view)).body(match attempt {
-            Some(attempt) => draw_attempt(&visit, test, attempt, &view),
+    frame::respond(&request, &build, Tab::Tests, &view, |page| {
+        page.body(heading(&request, &build, test, &view)).body(match attempt {
+            Some(attempt) => draw_attempt(&request, test, attempt, &view),
             None => empty(
                 "This test has not run",
                 "It is still waiting, was skipped, or could not be built.",
@@ -110,10 +110,10 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     })
 }
 
-fn requested_test<'a>(visit: &Visit, build: &'a Invocation) -> Result<&'a Test> {
+fn requested_test<'a>(request: &PageRequest, build: &'a Invocation) -> Result<&'a Test> {
     let label =
-        visit.url.get("label").ok_or_else(|| Error::bad_request("Name a test with ?label=."))?;
-    let config = visit.url.get("config").unwrap_or_default();
+        request.url.get("label").ok_or_else(|| Error::bad_request("Name a test with ?label=."))?;
+    let config = request.url.get("config").unwrap_or_default();
     let mut tests = build.events.tests.iter();
     tests.find(|test| test.label == label && test.configuration.starts_with(config)).ok_or_else(
         || {
@@ -127,21 +127,27 @@ fn requested_test<'a>(visit: &Visit, build: &'a Invocation) -> Result<&'a Test> 
 
 /// What to mask in the test's output, including the secret variables of its action. The action is looked for in the
 /// target's rows, because all those of the build would take much longer to read.
-async fn secrets(visit: &Visit, build: &Invocation, test: &Test) -> Secrets {
+async fn secrets(request: &PageRequest, build: &Invocation, test: &Test) -> Secrets {
     let end_ms = build.summary.end_ms().saturating_add(CLOCK_MARGIN_MS);
     let before = Timestamp(end_ms.saturating_mul(1000));
-    let rows = visit.site.index.target_actions(&test.label, Some(before), EXAMINED_RUNS).await;
-    let runs = rows.iter().flatten().filter(|row| row.mnemonic == "TestRunner");
-    // This build's run, or else that of another.
-    let run = runs.min_by_key(|row| row.invocation != build.id());
-    let secrets = Secrets::of(&visit.site);
-    match run.map(|row| (visit.stores(&row.instance), bbb_action_diff::action_digest(row))) {
-        Some((Ok(stores), Some(action))) => secrets.and_of_action(&*stores.cas, action).await,
+    let rows =
+        request.site.index.target_actions(&test.label, Some(before), MAX_SEARCHED_ROWS).await;
+    let test_rows = rows.iter().flatten().filter(|row| row.mnemonic == "TestRunner");
+    // Prefer this build's row.
+    let best_row = test_rows.min_by_key(|row| row.invocation != build.id());
+    let secrets = Secrets::of(&request.site);
+    match best_row.map(|row| (request.stores(&row.instance), bbb_action_diff::action_digest(row))) {
+        Some((Ok(stores), Some(action))) => secrets.with_action_secrets(&*stores.cas, action).await,
         _ => secrets,
     }
 }
 
-fn heading(visit: &Visit, build: &Invocation, test: &Test, view: &View<'_>) -> Markup {
+fn heading(
+    request: &PageRequest,
+    build: &Invocation,
+    test: &Test,
+    view: &TestDetailView<'_>,
+) -> Markup {
     html! { section {
         div.toolbar {
             div {
@@ -152,18 +158,18 @@ fn heading(visit: &Visit, build: &Invocation, test: &Test, view: &View<'_>) -> M
                 }
             }
             div.row {
-                @if !visit.is_guest() { a.button href=(urls::target(&test.label)) { "History" } }
+                @if !request.is_restricted() { a.button href=(urls::target(&test.label)) { "History" } }
                 a.button href=(build.url("actions").with("target", &test.label)) { "Actions" }
                 @if let Some(repeat) = &view.repeat { (copy_button("Copy Bazel command", &repeat.command)) }
             }
         }
-        (conclusion::draw(visit, &view.history))
-        (attempt_table(visit, test, view).or(html! {}))
-        (view.attempts.links(&visit.url))
+        (headline::draw(request, &view.history))
+        (attempt_table(request, test, view).or(html! {}))
+        (view.attempts.links(&request.url))
     } }
 }
 
-fn attempt_table(visit: &Visit, test: &Test, view: &View<'_>) -> Table {
+fn attempt_table(request: &PageRequest, test: &Test, view: &TestDetailView<'_>) -> Table {
     let columns = [
         Column::main("Attempt"),
         Column::text("Result").wide_only(),
@@ -180,7 +186,7 @@ fn attempt_table(visit: &Visit, test: &Test, view: &View<'_>) -> Table {
         } else {
             labels::joined(&[&attempt.strategy, &attempt.host])
         };
-        let url = visit.url.without("cases").without("files").with("attempt", number);
+        let url = request.url.without("cases").without("files").with("attempt", number);
         table.row(&[
             &html! {
                 (label.icon())
@@ -196,26 +202,36 @@ fn attempt_table(visit: &Visit, test: &Test, view: &View<'_>) -> Table {
     table
 }
 
-fn draw_attempt(visit: &Visit, test: &Test, attempt: &TestAttempt, view: &View<'_>) -> Markup {
+fn draw_attempt(
+    request: &PageRequest,
+    test: &Test,
+    attempt: &TestAttempt,
+    view: &TestDetailView<'_>,
+) -> Markup {
     let name = if view.attempts.total > 1 { attempt_name(test, attempt) } else { String::new() };
     html! {
         @if view.cases.total > 0 || view.cases_error.is_some() {
             (section_with("Cases", name, html! {
                 @if let Some(error) = &view.cases_error { p.muted { (error) } }
-                (case_table(visit, test, attempt, &view.cases.items).or(html! {}))
-                (view.cases.links(&visit.url))
+                (case_table(request, test, attempt, &view.cases.items).or(html! {}))
+                (view.cases.links(&request.url))
             }))
         }
         @if let Some(log) = &view.log {
             (section_with("Log", html! { @if let Some(url) = &log.url { a href=(url) { "Full log" } } }, log))
         }
         @if view.files.total > 0 {
-            (section("Files", html! { (files::table(&view.files.items)) (view.files.links(&visit.url)) }))
+            (section("Files", html! { (files::table(&view.files.items)) (view.files.links(&request.url)) }))
         }
     }
 }
 
-fn case_table(visit: &Visit, test: &Test, attempt: &TestAttempt, cases: &[TestCase]) -> Table {
+fn case_table(
+    request: &PageRequest,
+    test: &Test,
+    attempt: &TestAttempt,
+    cases: &[TestCase],
+) -> Table {
     let columns =
         [Column::main("Case"), Column::text("Suite").wide_only(), Column::number("Duration")];
     let mut table = Table::new("Cases", columns);
@@ -226,7 +242,7 @@ fn case_table(visit: &Visit, test: &Test, attempt: &TestAttempt, cases: &[TestCa
         table.row(&[
             &html! {
                 (status_icon(tone, label))
-                (visit.link(&history, format::clip(first_non_empty([&case.name, "(no name)"]), 300)))
+                (request.link(&history, format::clip(first_non_empty([&case.name, "(no name)"]), 300)))
                 @if !trace.is_empty() { pre.trace { (trace) } }
             },
             &format::clip(&case.suite, 300),

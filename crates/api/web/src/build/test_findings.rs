@@ -1,7 +1,5 @@
 //! Answers "is it my change?" for a failed test, from its results in earlier builds. `bbb_trends::failed_test`
 //! computes the findings; this file reads the results for it, and puts each finding into a sentence.
-//!
-//! A *guest* is a reader who came by a share link, and may see only that build.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,36 +11,40 @@ use bbb_trends::failed_test::{self, FLAKY_DAYS, FailedTest, Finding, RecentFlake
 use tokio::time::{Instant, timeout_at};
 
 use super::invocation::Invocation;
-use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Result;
-use crate::memo::Version;
+use crate::headline::{Headline, Sentence};
+use crate::memo::DataVersion;
+use crate::request::PageRequest;
 use crate::site::Site;
 use crate::urls;
-use crate::visit::Visit;
 
 /// How many results are read at first, and how many if those leave a question open.
-const READ_ROWS: [usize; 2] = [60, 1000];
-/// The longest wait for them. A slow bucket must not hold back the failure itself.
+const ROW_LIMITS: [usize; 2] = [60, 1000];
+/// The longest wait for the earlier results. A slow bucket must not hold back the failure itself.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 /// Findings are reused for up to this long, because the page of a running build refreshes every second.
-const REUSE_SECONDS: u64 = 10;
+const CACHE_SECONDS: u64 = 10;
 /// A build that began earlier counts if it ended at most this much later.
 const OVERLAP_MS: i64 = 15 * 60_000;
 
-/// Empty unless the test ran and failed, and for a guest, who may know nothing of other builds.
-pub(super) async fn conclusions(visit: &Visit, build: &Invocation, test: &Test) -> Vec<Conclusion> {
-    if visit.is_guest() || !matches!(test.status, TestStatus::Failed | TestStatus::Timeout) {
+/// Empty unless the test ran and failed, and for a restricted visitor, who may know nothing of other builds.
+pub(super) async fn headlines(
+    request: &PageRequest,
+    build: &Invocation,
+    test: &Test,
+) -> Vec<Headline> {
+    if request.is_restricted() || !matches!(test.status, TestStatus::Failed | TestStatus::Timeout) {
         return Vec::new();
     }
     let failed = failed_test(build, test);
     let key = format!("{} {} {}", build.id(), test.configuration, test.label);
-    let version = Version { number: visit.now / REUSE_SECONDS, growing: false };
+    let version = DataVersion { number: request.now / CACHE_SECONDS, growing: false };
     let deadline = Instant::now() + MAX_WAIT;
     let before = Timestamp(build.summary.end_ms().saturating_add(OVERLAP_MS).saturating_mul(1000));
     let compute = async {
         let mut findings = Vec::new();
-        for limit in READ_ROWS {
-            let read = timeout_at(deadline, read(&visit.site, &failed, before, limit)).await;
+        for limit in ROW_LIMITS {
+            let read = timeout_at(deadline, read(&request.site, &failed, before, limit)).await;
             let Ok(Ok((found, has_older))) = read else { break };
             findings = found;
             if !has_older || !failed_test::needs_older_rows(&findings) {
@@ -51,19 +53,14 @@ pub(super) async fn conclusions(visit: &Visit, build: &Invocation, test: &Test) 
         }
         Ok(findings)
     };
-    let findings = visit.site.build_memos.test_findings.get(&key, version, compute).await;
+    let findings = request.site.build_memos.test_findings.get(&key, version, compute).await;
     let findings = findings.unwrap_or_else(|_| Arc::default());
     if findings.is_empty() {
         let text = Sentence::new("The earlier results of this test could not be read just now.");
         let url = Some(urls::target(&test.label));
-        return vec![Conclusion {
-            kind: "test_history_unavailable",
-            tone: Tone::Neutral,
-            text,
-            url,
-        }];
+        return vec![Headline { kind: "test_history_unavailable", tone: Tone::Neutral, text, url }];
     }
-    findings.iter().map(|finding| conclusion(finding, &failed)).collect()
+    findings.iter().map(|finding| headline(finding, &failed)).collect()
 }
 
 fn failed_test(build: &Invocation, test: &Test) -> FailedTest {
@@ -105,7 +102,7 @@ async fn read(
     Ok((site.index.read(move |db| failed_test::findings(db, &test, &rows)).await?, has_older))
 }
 
-fn conclusion(finding: &Finding, test: &FailedTest) -> Conclusion {
+fn headline(finding: &Finding, test: &FailedTest) -> Headline {
     let history = urls::target(&test.label);
     let result = |verdict: &Verdict| urls::test(&verdict.build.id, &test.label, &verdict.config);
     let (kind, tone, url) = match finding {
@@ -123,7 +120,7 @@ fn conclusion(finding: &Finding, test: &FailedTest) -> Conclusion {
         }
         Finding::NoBaseline => ("no_baseline", Tone::Neutral, history),
     };
-    Conclusion { kind, tone, text: sentence(finding, test), url: Some(url) }
+    Headline { kind, tone, text: sentence(finding, test), url: Some(url) }
 }
 
 fn sentence(finding: &Finding, test: &FailedTest) -> Sentence {

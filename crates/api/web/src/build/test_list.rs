@@ -1,4 +1,4 @@
-//! The tab Tests of a build: the tests from its build events, failures first, then the slowest.
+//! A build's Tests tab: the tests from its build events, failures first, then the slowest.
 
 use std::cmp::Reverse;
 
@@ -10,9 +10,9 @@ use serde::Serialize;
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels;
-use super::list::{Paged, Search, Window, choice};
+use super::paging::{PageWindow, Paged, TextFilter, choice};
 use crate::memo::blocking;
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 const STATUSES: [(&str, &str); 7] = [
     ("", "Any"),
@@ -25,7 +25,7 @@ const STATUSES: [(&str, &str); 7] = [
 ];
 
 #[derive(Serialize)]
-struct View<'a> {
+struct TestListView<'a> {
     tests: Paged<TestSummary<'a>>,
 }
 
@@ -88,13 +88,13 @@ pub(super) fn attempt_name(test: &Test, attempt: &TestAttempt) -> String {
     ])
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    blocking(move || show(&visit, &build)).await?
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
+    blocking(move || show(&request, &build)).await?
 }
 
-fn show(visit: &Visit, build: &Invocation) -> Answer {
-    let search = Search::of(visit)?;
-    let status = choice(visit, "status", &STATUSES)?;
+fn show(request: &PageRequest, build: &Invocation) -> PageResult {
+    let search = TextFilter::of(request)?;
+    let status = choice(request, "status", &STATUSES)?;
     let mut tests: Vec<_> =
         build.events.tests.iter().filter(|test| search.matches(&[&test.label])).collect();
     tests.retain(|test| match status {
@@ -105,13 +105,16 @@ fn show(visit: &Visit, build: &Invocation) -> Answer {
         other => labels::test(test.status).text.eq_ignore_ascii_case(other),
     });
     tests.sort_by_key(|test| (labels::test(test.status).urgency(), Reverse(test.duration_ms)));
-    let view =
-        View { tests: Window::of(visit)?.cut(tests).map(|test| TestSummary::new(build, test)) };
-    frame::answer(visit, build, Tab::Tests, &view, |page| {
-        let none = frame::no_rows(visit, build, "tests", "This build ran no tests.");
-        page.body(Filters::new(&visit.url).text("q", "Label").select("status", "Result", &STATUSES))
-            .body(table(&view.tests.items).or(none))
-            .body(view.tests.links(&visit.url))
+    let view = TestListView {
+        tests: PageWindow::of(request)?.paginate(tests).map(|test| TestSummary::new(build, test)),
+    };
+    frame::respond(request, build, Tab::Tests, &view, |page| {
+        let none = frame::no_rows(request, build, "tests", "This build ran no tests.");
+        page.body(
+            Filters::new(&request.url).text("q", "Label").select("status", "Result", &STATUSES),
+        )
+        .body(table(&view.tests.items).or(none))
+        .body(view.tests.links(&request.url))
     })
 }
 
@@ -128,7 +131,7 @@ fn table(tests: &[TestSummary<'_>]) -> Table {
     for test in tests {
         let mut label = labels::test(test.status);
         if test.status == TestStatus::Incomplete {
-            // The word of Bazel's summary.
+            // Bazel's own summary calls such a test skipped.
             label.text = "Skipped";
         }
         table.row(&[

@@ -1,8 +1,4 @@
-//! Puts into a sentence where the time of a build went, for its overview and timing page. `bbb-timeline` finds the
-//! cause. For a running build, `progress` supplies the sentences.
-//!
-//! A *conclusion* is a one-sentence finding at the top of a page. A *row* is the cluster's record of one request for
-//! an action: a cache lookup, an execution or an upload.
+//! The headline that says where a build's time went, on its Overview and Timing tabs. `bbb-timeline` finds the dominant cause, and this file words it. For a running build, `progress` supplies the headlines.
 
 use bbb_html::{Tone, Url, format};
 use bbb_rows::{Outcome, QueueCause};
@@ -11,58 +7,61 @@ use tokio::time::timeout;
 
 use super::invocation::Invocation;
 use super::{attachment, labels, progress, timeline_loader};
-use crate::conclusion::{Conclusion, Sentence};
+use crate::headline::{Headline, Sentence};
 use crate::live;
-use crate::visit::Visit;
+use crate::request::PageRequest;
 
-/// The overview lays out a build only up to these sizes. The timing page has the answer for larger ones.
+/// The overview computes a timeline only up to these sizes. The timing page has the answer for larger ones.
 const MAX_OVERVIEW_ROWS: u64 = 20_000;
 const MAX_OVERVIEW_PROFILE_BYTES: u64 = 1 << 20;
 /// A shorter delay is no reason for a warning.
 const NOTABLE_DELAY_US: u64 = 10_000_000;
 
-/// The conclusions for the overview.
-pub(super) async fn conclusions(visit: &Visit, build: &Invocation) -> Vec<Conclusion> {
-    let unfinished = progress::read(&visit.site, build).await;
+/// The headlines for the overview.
+pub(super) async fn headlines(request: &PageRequest, build: &Invocation) -> Vec<Headline> {
+    let unfinished = progress::read(&request.site, build).await;
     if build.is_running() || !unfinished.actions.is_empty() {
-        return progress::conclusions(visit, build, &unfinished).await;
+        return progress::headlines(request, build, &unfinished).await;
     }
     let profile_bytes = build.events.profile().and_then(attachment::size_bytes).unwrap_or(0);
     if build.summary.action_rows() > MAX_OVERVIEW_ROWS || profile_bytes > MAX_OVERVIEW_PROFILE_BYTES
     {
         return of_metrics(build).into_iter().collect();
     }
-    match timeout(live::MAX_WAIT, timeline_loader::load(&visit.site, &visit.visitor, build, &[]))
-        .await
+    match timeout(
+        live::MAX_WAIT,
+        timeline_loader::load(&request.site, &request.visitor, build, &[]),
+    )
+    .await
     {
-        Ok(Ok(timeline)) => of_timeline(visit, build, &timeline).into_iter().collect(),
+        Ok(Ok(timeline)) => of_timeline(request, build, &timeline).into_iter().collect(),
         _ => of_metrics(build).into_iter().collect(),
     }
 }
 
-/// The conclusion about a build that has ended.
+/// The headline about a build that has ended.
 pub(super) fn of_timeline(
-    visit: &Visit,
+    request: &PageRequest,
     build: &Invocation,
     timeline: &Timeline,
-) -> Option<Conclusion> {
+) -> Option<Headline> {
     let spent = timeline.time_spent.as_ref()?;
     // The time of an action without a row would pass for time outside of the cluster.
-    if !spent.has_profile && lacks_rows(build, visit.site.build_memos.max_rows) {
+    if !spent.has_profile && lacks_rows(build, request.site.build_memos.max_rows) {
         return None;
     }
     let (kind, text) = describe(spent, build.summary.duration_ms.saturating_mul(1000));
     let is_delayed = matches!(spent.cause, TimeCause::Delay(_) | TimeCause::Step(_, Some(_)));
     let tone =
         if is_delayed && spent.part_us >= NOTABLE_DELAY_US { Tone::Warn } else { Tone::Info };
-    Some(Conclusion { kind, tone, text, url: Some(evidence(visit, build, &spent.cause)) })
+    Some(Headline { kind, tone, text, url: Some(evidence_url(request, build, &spent.cause)) })
 }
 
-/// What Bazel's own figures say, without a look at single actions.
-fn of_metrics(build: &Invocation) -> Option<Conclusion> {
+/// The fallback without a timeline: the critical path from Bazel's build metrics.
+fn of_metrics(build: &Invocation) -> Option<Headline> {
     let path_us = build.events.metrics.as_ref()?.critical_path_ms.saturating_mul(1000);
     let share = format::micros_of(path_us, build.summary.duration_ms.saturating_mul(1000));
-    (path_us > 0).then(|| Conclusion {
+    (path_us > 0).then(|| Headline {
         kind: "time_critical_path",
         tone: Tone::Info,
         text: Sentence::new(format!("The longest chain of dependent actions took {share}.")),
@@ -78,13 +77,13 @@ fn lacks_rows(build: &Invocation, max_rows: u64) -> bool {
     build.summary.action_rows() > max_rows || remote > Some(totals.executed + totals.merged)
 }
 
-fn evidence(visit: &Visit, build: &Invocation, cause: &TimeCause) -> Url {
+fn evidence_url(request: &PageRequest, build: &Invocation, cause: &TimeCause) -> Url {
     let sorted = |order| build.url("actions").with("sort", order);
     match cause {
         TimeCause::Step(Step { action: Some(action), .. }, _)
             if action.outcome != Outcome::Miss =>
         {
-            if visit.is_guest() {
+            if request.is_restricted() {
                 build.url("actions").with("q", action.short_hash())
             } else {
                 labels::action_url(build.id(), action)
@@ -97,7 +96,7 @@ fn evidence(visit: &Visit, build: &Invocation, cause: &TimeCause) -> Url {
     }
 }
 
-/// The kind of the conclusion, and its sentence.
+/// The kind of the headline, and its sentence.
 fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
     let share = format::micros_of(spent.part_us, duration_us);
     let went_to = |what: &str| Sentence::new(format!("{share} went to {what}"));

@@ -9,12 +9,12 @@ use bbb_rows::Timestamp;
 use bbb_timeline::Timeline;
 use bbb_tracker::LiveAction;
 
-use super::attachment::{self, Unreadable};
+use super::attachment::{self, UnreadableFile};
 use super::invocation::Invocation;
 use super::progress;
 use crate::access::Visitor;
 use crate::error::{Error, Result};
-use crate::memo::{Version, blocking};
+use crate::memo::{DataVersion, blocking};
 use crate::site::Site;
 
 /// The largest profile that is read, as stored.
@@ -39,7 +39,7 @@ pub(super) async fn load(
     let mut version = build.version(actions.rows + milestones.map(u64::from).iter().sum::<u64>());
     if !unfinished.is_empty() {
         // The bars of unfinished actions grow. The time in microseconds exceeds every count of rows.
-        version = Version { number: Timestamp::now().0.unsigned_abs(), growing: true };
+        version = DataVersion { number: Timestamp::now().0.unsigned_abs(), growing: true };
     }
     let compute = async {
         let mut note = None;
@@ -47,7 +47,7 @@ pub(super) async fn load(
         if let Some(file) = file {
             match attachment::read(visitor, file, MAX_PROFILE_BYTES).await {
                 Ok(read) => bytes = Some(read),
-                Err(Unreadable::Fault(fault)) => return Err(fault.into()),
+                Err(UnreadableFile::Fault(fault)) => return Err(fault.into()),
                 Err(error) => note = Some(error.sentence(file)),
             }
         } else if build.events.complete {

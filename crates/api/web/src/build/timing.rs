@@ -1,4 +1,4 @@
-//! The tab Timing of a build: the frame of the Gantt chart, which `timeline.js` draws in the browser, the chart's
+//! A build's Timing tab: the frame of the Gantt chart, which `timeline.js` draws in the browser, the chart's
 //! data, and the same content as tables.
 
 use std::io::Read;
@@ -16,13 +16,13 @@ use serde::Serialize;
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
-use super::list::{Paged, Window};
+use super::paging::{PageWindow, Paged};
 use super::{progress, time_spent, timeline_loader};
-use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
+use crate::headline::{self, Headline};
 use crate::listings::quiet_link;
 use crate::memo::blocking;
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 
 pub(super) const SCRIPT: Asset = asset!("timeline.js");
 pub(super) const CANVAS_SCRIPT: Asset = asset!("timeline-canvas.js");
@@ -30,62 +30,63 @@ pub(super) const CANVAS_SCRIPT: Asset = asset!("timeline-canvas.js");
 const PAGE_ROWS: usize = 15;
 
 #[derive(Serialize)]
-struct View<'a> {
+struct TimingView<'a> {
     critical_path: Paged<&'a Step>,
     critical_path_estimated: bool,
     phases: Paged<&'a Step>,
     workers: Paged<&'a WorkerTotals>,
     mnemonics: Paged<&'a RunTotals>,
     notes: &'a [String],
-    conclusions: Vec<Conclusion>,
+    #[serde(rename = "conclusions")]
+    headlines: Vec<Headline>,
 }
 
-pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    let unfinished = progress::read(&visit.site, &build).await;
+pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
+    let unfinished = progress::read(&request.site, &build).await;
     let timeline =
-        timeline_loader::load(&visit.site, &visit.visitor, &build, &unfinished.actions).await?;
-    let conclusions = if build.is_running() || !unfinished.actions.is_empty() {
-        progress::conclusions(&visit, &build, &unfinished).await
+        timeline_loader::load(&request.site, &request.visitor, &build, &unfinished.actions).await?;
+    let headlines = if build.is_running() || !unfinished.actions.is_empty() {
+        progress::headlines(&request, &build, &unfinished).await
     } else {
-        time_spent::of_timeline(&visit, &build, &timeline).into_iter().collect()
+        time_spent::of_timeline(&request, &build, &timeline).into_iter().collect()
     };
-    let window = |name| Window::named(&visit, name, PAGE_ROWS);
-    let view = View {
-        critical_path: window("critical_path")?.cut(&timeline.critical_path.steps),
+    let window = |name| PageWindow::named(&request, name, PAGE_ROWS);
+    let view = TimingView {
+        critical_path: window("critical_path")?.paginate(&timeline.critical_path.steps),
         critical_path_estimated: timeline.critical_path.is_estimated,
-        phases: window("phases")?.cut(&timeline.phases),
-        workers: window("workers")?.cut(&timeline.workers),
-        mnemonics: window("mnemonics")?.cut(&timeline.mnemonics),
+        phases: window("phases")?.paginate(&timeline.phases),
+        workers: window("workers")?.paginate(&timeline.workers),
+        mnemonics: window("mnemonics")?.paginate(&timeline.mnemonics),
         notes: &timeline.notes,
-        conclusions,
+        headlines,
     };
-    frame::answer(&visit, &build, Tab::Timing, &view, |page| {
+    frame::respond(&request, &build, Tab::Timing, &view, |page| {
         let page = if timeline.bar_count > 0 { page.asset(SCRIPT) } else { page };
-        page.findings(conclusion::draw(&visit, &view.conclusions)).body(html! { section {
+        page.findings(headline::draw(&request, &view.headlines)).body(html! { section {
             @if timeline.bar_count > 0 {
                 (chart(&build, &timeline))
             } @else if build.summary.action_count() > 0 {
                 (empty("No action has run", "The timeline shows actions that run. Cache hits take no slot."))
             } @else {
-                (frame::no_actions(&visit, &build))
+                (frame::no_actions(&request, &build))
             }
             @for note in view.notes { p.muted { (note) } }
         } })
-        .body(tables(&visit, &build, &view))
+        .body(tables(&request, &build, &view))
     })
 }
 
 /// The data of the chart.
-pub(super) async fn chart_data(visit: Visit, build: Invocation) -> Answer {
-    if visit.wants_json {
-        return visit.redirect(&build.url("timing"));
+pub(super) async fn chart_data(request: PageRequest, build: Invocation) -> PageResult {
+    if request.wants_json {
+        return request.redirect(&build.url("timing"));
     }
-    let unfinished = progress::read(&visit.site, &build).await;
-    let gzip = timeline_loader::load(&visit.site, &visit.visitor, &build, &unfinished.actions)
+    let unfinished = progress::read(&request.site, &build).await;
+    let gzip = timeline_loader::load(&request.site, &request.visitor, &build, &unfinished.actions)
         .await?
         .chart_gzip
         .clone();
-    let accepted = visit.headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
+    let accepted = request.headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|encodings| encodings.contains("gzip")) {
         return Ok(([(CONTENT_ENCODING, "gzip")], gzip).into_response());
     }
@@ -147,7 +148,7 @@ fn chart(build: &Invocation, timeline: &Timeline) -> Markup {
     }
 }
 
-fn tables(visit: &Visit, build: &Invocation, view: &View<'_>) -> Markup {
+fn tables(request: &PageRequest, build: &Invocation, view: &TimingView<'_>) -> Markup {
     let totals = &build.summary.actions;
     let stages = [
         ("Queue", totals.queue_us),
@@ -162,14 +163,14 @@ fn tables(visit: &Visit, build: &Invocation, view: &View<'_>) -> Markup {
     } else {
         "From Bazel's profile"
     };
-    let url = &visit.url;
+    let url = &request.url;
     html! {
         @if totals.exec_us > 0 {
             (section_with("Time in actions", "Summed over all finished actions", linked_stacked_bar(&stages, &sorted, format::micros)))
         }
         @if view.critical_path.total > 0 {
             (section_with("Critical path", source, html! {
-                (path_table(visit, build, &view.critical_path.items)) (view.critical_path.links(url))
+                (path_table(request, build, &view.critical_path.items)) (view.critical_path.links(url))
             }))
         }
         div.columns {
@@ -199,7 +200,7 @@ fn totals_cells(build: &Invocation, totals: &RunTotals, url: &Url) -> [Markup; 2
     ]
 }
 
-fn path_table(visit: &Visit, build: &Invocation, steps: &[&Step]) -> Table {
+fn path_table(request: &PageRequest, build: &Invocation, steps: &[&Step]) -> Table {
     let [start, queue, run] =
         ["Start", "Queue", "Run"].map(|name| Column::number(name).wide_only());
     let result = Column::text("Result").wide_only();
@@ -211,7 +212,7 @@ fn path_table(visit: &Visit, build: &Invocation, steps: &[&Step]) -> Table {
         let action = step.action.as_ref();
         table.row(&[
             &match action {
-                Some(action) => visit.link(&labels::action_url(build.id(), action), &step.name),
+                Some(action) => request.link(&labels::action_url(build.id(), action), &step.name),
                 None => html! { (step.name) },
             },
             &action.map_or("", |action| labels::action(action).text),

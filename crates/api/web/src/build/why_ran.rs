@@ -1,9 +1,7 @@
 //! Shows why the actions of a build ran instead of coming from the cache, for its overview, its tab Cache and
 //! comparisons.
 //!
-//! `bbb-misses` analyses the build in the background, so pages wait for it only briefly. It forms *groups* of
-//! actions with the same *root causes*: the changed files or variables to which their misses were traced. A *guest*
-//! is a reader who came by a share link, and may see only that build.
+//! `bbb-misses` groups the misses by root cause, such as a changed file or variable. That analysis runs in the background, so pages wait only briefly and then refresh.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +14,11 @@ use maud::html;
 
 use super::invocation::Invocation;
 use super::labels::{or_dash, reason_key};
-use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Result;
-use crate::memo::{Version, blocking};
+use crate::headline::{Headline, Sentence};
+use crate::memo::{DataVersion, blocking};
+use crate::request::PageRequest;
 use crate::site::Site;
-use crate::visit::Visit;
 use crate::{diff, urls};
 
 /// How long a JSON request waits for the analysis of misses, and a page that cannot do without it.
@@ -30,7 +28,7 @@ const BROWSER_WAIT: Duration = Duration::from_millis(250);
 /// A build with more requests takes longer than that, so a browser gets only an answer that is ready.
 const MAX_AWAITED_ROWS: u64 = 5000;
 const LARGE_BUILD_BROWSER_WAIT: Duration = Duration::from_millis(10);
-/// The kind of the conclusion that stands in while the analysis runs.
+/// The kind of the headline that stands in while the analysis runs.
 const PENDING: &str = "why_pending";
 /// How many causes of a group its row names.
 const LISTED_CAUSES: usize = 5;
@@ -50,7 +48,7 @@ impl ExplainedActions {
         if let Some(misses) = misses.clone().filter(|misses| misses.corrections() > 0) {
             // The version depends on both counts. The rotation keeps their bits apart.
             let number = build.version(actions.rows).number ^ misses.corrections().rotate_left(24);
-            let version = Version { number, growing: false };
+            let version = DataVersion { number, growing: false };
             let corrected = blocking(move || {
                 actions.with_reasons(|ts, hash| misses.get(ts, hash).map(|row| row.reason))
             });
@@ -62,8 +60,8 @@ impl ExplainedActions {
 }
 
 /// How long this request waits for the analysis of the build's misses.
-pub(super) fn max_wait(visit: &Visit, build: &Invocation) -> Duration {
-    if !visit.wants_html() {
+pub(super) fn max_wait(request: &PageRequest, build: &Invocation) -> Duration {
+    if !request.wants_html() {
         MAX_ANALYSIS_WAIT
     } else if build.summary.action_rows() > MAX_AWAITED_ROWS {
         LARGE_BUILD_BROWSER_WAIT
@@ -72,32 +70,32 @@ pub(super) fn max_wait(visit: &Visit, build: &Invocation) -> Duration {
     }
 }
 
-/// Whether a page with these conclusions should refresh.
-pub(super) fn is_pending(conclusions: &[Conclusion]) -> bool {
-    conclusions.iter().any(|conclusion| conclusion.kind == PENDING)
+/// Whether a page with these headlines should refresh.
+pub(super) fn is_pending(headlines: &[Headline]) -> bool {
+    headlines.iter().any(|headline| headline.kind == PENDING)
 }
 
-/// The conclusions for the overview.
-pub(super) async fn conclusions(visit: &Visit, build: &Invocation) -> Vec<Conclusion> {
-    let misses = build.misses(&visit.site, max_wait(visit, build)).await;
-    conclude(visit, misses.as_deref(), Wording::Build, |_| Some(build.url("cache")))
+/// The headlines for the overview.
+pub(super) async fn headlines(request: &PageRequest, build: &Invocation) -> Vec<Headline> {
+    let misses = build.misses(&request.site, max_wait(request, build)).await;
+    cause_headlines(request, misses.as_deref(), Wording::Build, |_| Some(build.url("cache")))
 }
 
-/// One sentence for each of the largest groups. Causes reveal other builds, which a guest must not see.
-pub(super) fn conclude(
-    visit: &Visit,
+/// One sentence for each of the largest groups. Causes reveal other builds, which a restricted visitor must not see.
+pub(super) fn cause_headlines(
+    request: &PageRequest,
     misses: Option<&Misses>,
     wording: Wording,
     evidence: impl Fn(Option<&Group>) -> Option<Url>,
-) -> Vec<Conclusion> {
-    if visit.is_guest() {
+) -> Vec<Headline> {
+    if request.is_restricted() {
         return Vec::new();
     }
     let Some(misses) = misses else {
         let text = Sentence::new("Why actions ran is not known yet.");
-        return vec![Conclusion { kind: PENDING, tone: Tone::Waiting, text, url: evidence(None) }];
+        return vec![Headline { kind: PENDING, tone: Tone::Waiting, text, url: evidence(None) }];
     };
-    let conclude = |finding: Finding<'_>| Conclusion {
+    let cause_headlines = |finding: Finding<'_>| Headline {
         kind: match finding.group {
             Some(group) if group.causes.is_empty() => "why_reason",
             Some(_) => "why_cause",
@@ -110,7 +108,7 @@ pub(super) fn conclude(
             Piece::Name(name) => text.name(name),
         }),
     };
-    misses.findings(wording).into_iter().map(conclude).collect()
+    misses.findings(wording).into_iter().map(cause_headlines).collect()
 }
 
 /// The list of the actions of a group.
@@ -122,7 +120,11 @@ pub(super) fn actions_url(build: &Invocation, group: &Group) -> Url {
 }
 
 /// The page with the differences of the first action of a group.
-pub(super) fn proof_url(build: &Invocation, actions: &ActionSet, group: &Group) -> Option<Url> {
+pub(super) fn first_diff_url(
+    build: &Invocation,
+    actions: &ActionSet,
+    group: &Group,
+) -> Option<Url> {
     let (ts, digest) = &group.first;
     let action =
         actions.ended_at(*ts).find(|action| digest.starts_with(action.digest.hex().as_str()))?;
@@ -140,7 +142,7 @@ pub(super) fn cause_table(build: &Invocation, actions: &ActionSet, groups: &[&Gr
             &html! {
                 @for cause in group.causes.iter().take(LISTED_CAUSES) { div { (diff::cause(cause)) } }
                 @if left_out > 0 { div { "and " (format::plural(left_out, "other change")) } }
-                @if let Some(url) = proof_url(build, actions, group) {
+                @if let Some(url) = first_diff_url(build, actions, group) {
                     span.sub { a href=(url) { "Differences of the first action" } }
                 }
             },

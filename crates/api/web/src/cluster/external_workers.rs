@@ -1,4 +1,4 @@
-//! The external workers on the cluster's pages. They are no nodes, so only the scheduler knows them.
+//! The table of external workers and the page of one such worker. External workers are not cluster members, so the data comes from the scheduler's snapshot.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub(super) struct ExternalWorker {
     pub(super) slots: u32,
     pub(super) busy_slots: u32,
     draining: bool,
-    /// Why the scheduler has taken it out.
+    /// Why the scheduler has taken the worker out of service.
     trouble: Option<String>,
     pools: Vec<String>,
     /// Without secrets.

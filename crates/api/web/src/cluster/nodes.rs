@@ -1,5 +1,4 @@
-//! `/nodes` and `/nodes/NAME`: the list of nodes, and the page of one. A *finding* is a health problem that a node
-//! reports.
+//! `/nodes` and `/nodes/NAME`: the node list, and one node's health, load and running actions. Both routes also show external workers.
 
 use bbb_html::{
     Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, format, meter, section, status,
@@ -10,22 +9,23 @@ use bbb_tracker::LiveAction;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::conclusions;
 use super::external_workers::{self, WorkerView};
+use super::headlines;
 use super::notices::{self, health};
 use super::state::ClusterState;
-use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
+use crate::headline::{self, Headline};
 use crate::listings::quiet_link;
+use crate::request::{PageRequest, PageResult};
 use crate::site::{Finding, Node};
-use crate::visit::{Answer, Visit};
 use crate::{live, urls};
 
 #[derive(Serialize)]
-struct ListView {
+struct NodeListView {
     #[serde(flatten)]
     state: ClusterState,
-    conclusions: Vec<Conclusion>,
+    #[serde(rename = "conclusions")]
+    headlines: Vec<Headline>,
 }
 
 #[derive(Serialize)]
@@ -36,14 +36,14 @@ struct NodeView {
     actions: Vec<LiveAction>,
 }
 
-pub(super) async fn list(visit: Visit) -> Answer {
-    let state = ClusterState::read(&visit.site).await;
-    let view = ListView { conclusions: vec![conclusions::of_nodes(&state)], state };
-    visit.answer(&view, |ListView { state, conclusions }| {
+pub(super) async fn list(request: PageRequest) -> PageResult {
+    let state = ClusterState::read(&request.site).await;
+    let view = NodeListView { headlines: vec![headlines::of_nodes(&state)], state };
+    request.respond(&view, |NodeListView { state, headlines }| {
         let notices = notices::of_nodes(&state.nodes, &state.findings);
         state
             .page("/nodes")
-            .findings(conclusion::draw(&visit, conclusions))
+            .findings(headline::draw(&request, headlines))
             .findings(html! { @for notice in notices { (notice) } })
             .body(table(&state.nodes, &state.findings))
             .body(html! {
@@ -54,15 +54,15 @@ pub(super) async fn list(visit: Visit) -> Answer {
     })
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let name = visit.param("name");
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let name = request.param("name");
     let ClusterState { nodes, external_workers, mut findings, .. } =
-        ClusterState::read(&visit.site).await;
+        ClusterState::read(&request.site).await;
     findings.retain(|finding| finding.nodes.iter().any(|it| it == name));
     let is_here = |state: &OperationState| matches!(&state.stage, Stage::Executing { worker, .. } if **worker == *name);
-    let actions = async { live::search(&visit.site, is_here, live::MAX_SEARCHED).await.actions };
+    let actions = async { live::search(&request.site, is_here, live::MAX_SEARCHED).await.actions };
     if let Some(worker) = external_workers.into_iter().find(|worker| worker.name == name) {
-        return visit.answer(
+        return request.respond(
             &WorkerView { worker, findings, actions: actions.await },
             external_workers::draw,
         );
@@ -72,7 +72,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
             format!("{name} has left the cluster or was never in it. /nodes lists the members.");
         Error::not_found("No such node", detail)
     })?;
-    visit.answer(&NodeView { node, findings, actions: actions.await }, draw)
+    request.respond(&NodeView { node, findings, actions: actions.await }, draw)
 }
 
 pub(super) fn table(nodes: &[Node], findings: &[Finding]) -> Table {

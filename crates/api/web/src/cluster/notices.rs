@@ -1,23 +1,18 @@
-//! Decides what in the cluster needs an operator's attention, for the cluster's pages.
-//!
-//! A *finding* is a health problem that a node reports, such as a full disk. A *notice* is a banner on a page; it
-//! comes from a finding, or from the state of the queue. A *pool* is the set of actions that request the same kind of
-//! worker.
+//! Builds the warning banners ([`Notice`]) of the cluster's pages, from the nodes' health findings and from action queues that are slow or have no worker. Also derives each node's health label.
 
 use bbb_html::{Tone, format};
 use bbb_platform::EXTERNAL;
 
-use super::state::{ClusterState, QueuePool};
+use super::state::{ActionQueueSummary, ClusterState};
 use crate::site::{Finding, Node, Notice};
 
 /// Object stores fail now and then. Fewer faults in a minute are not worth a notice.
 const MIN_BUCKET_FAULTS: u64 = 5;
 const LONG_WAIT_MS: u64 = 60_000;
-/// How many nodes a notice names, and how many pools get a notice.
+/// How many nodes a notice names, and how many action queues get a notice.
 const MAX_NAMED: usize = 3;
 
-/// The findings, then what the queue and the recent builds show. Those know more than a finding of the same kind, and
-/// replace it.
+/// All banners of the front page. A notice from the scheduler or from recent builds is more specific than a health finding of the same kind, and replaces that finding.
 pub(super) fn of_cluster(state: &ClusterState, refused: Option<Notice>) -> Vec<Notice> {
     let mut specific = of_queue(state);
     specific.extend(refused);
@@ -59,7 +54,7 @@ pub(super) fn of_nodes(nodes: &[Node], findings: &[Finding]) -> Vec<Notice> {
 
 pub(super) fn of_queue(state: &ClusterState) -> Vec<Notice> {
     if state.scheduler_answers {
-        return state.pools.iter().filter_map(of_pool).take(MAX_NAMED).collect();
+        return state.pools.iter().filter_map(of_action_queue).take(MAX_NAMED).collect();
     }
     vec![Notice {
         kind: "no_scheduler",
@@ -70,47 +65,47 @@ pub(super) fn of_queue(state: &ClusterState) -> Vec<Notice> {
     }]
 }
 
-fn of_pool(pool: &QueuePool) -> Option<Notice> {
-    let actions = format::plural(pool.queued, "queued action");
-    if pool.is_asleep {
+fn of_action_queue(queue: &ActionQueueSummary) -> Option<Notice> {
+    let actions = format::plural(queue.queued, "queued action");
+    if queue.is_asleep {
         return Some(Notice {
             kind: "pool_asleep",
             tone: Tone::Running,
             title: format!("Waiting for the autoscaler to start a worker for {actions}"),
             detail: format!(
                 "They ask for {}, and fail if none comes within 15 minutes.",
-                pool.name()
+                queue.name()
             ),
         });
     }
-    if pool.queued > 0 && pool.slots == 0 {
-        let detail = if pool.asks_for.is_empty() {
+    if queue.queued > 0 && queue.slots == 0 {
+        let detail = if queue.asks_for.is_empty() {
             "Start a node with --worker_slots above 0.".to_owned()
-        } else if pool.asks_for.contains(&format!("{}={}", EXTERNAL.0, EXTERNAL.1)) {
+        } else if queue.asks_for.contains(&format!("{}={}", EXTERNAL.0, EXTERNAL.1)) {
             format!(
                 "Start an external worker for {}, whose rule in the policy admits them.",
-                pool.name()
+                queue.name()
             )
         } else {
             format!(
                 "Start a node that offers {} (--platform), or change the build's exec_properties.",
-                pool.name()
+                queue.name()
             )
         };
         let title = format!("No worker can run {actions}");
         return Some(Notice { kind: "no_worker", tone: Tone::Bad, title, detail });
     }
-    (pool.oldest_wait_ms >= LONG_WAIT_MS).then(|| Notice {
+    (queue.oldest_wait_ms >= LONG_WAIT_MS).then(|| Notice {
         kind: "long_wait",
         tone: Tone::Warn,
         title: format!(
             "Actions have been waiting for up to {}",
-            format::millis(pool.oldest_wait_ms)
+            format::millis(queue.oldest_wait_ms)
         ),
         detail: format!(
             "{actions} for {}, on {}. More nodes would shorten the wait.",
-            pool.name(),
-            format::plural(pool.slots, "slot")
+            queue.name(),
+            format::plural(queue.slots, "slot")
         ),
     })
 }
@@ -162,7 +157,7 @@ mod tests {
         let state = ClusterState {
             nodes: vec![Node { name: "n".to_owned(), ..Node::default() }],
             findings: vec![finding("disk_full"), finding("no_worker")],
-            pools: vec![QueuePool { queued: 1, ..QueuePool::default() }],
+            pools: vec![ActionQueueSummary { queued: 1, ..ActionQueueSummary::default() }],
             scheduler_answers: true,
             ..ClusterState::default()
         };
@@ -175,7 +170,12 @@ mod tests {
         let kinds = |bucket_faults, slots, oldest_wait_ms| {
             let state = ClusterState {
                 nodes: vec![Node { name: "n".to_owned(), bucket_faults, ..Node::default() }],
-                pools: vec![QueuePool { queued: 1, slots, oldest_wait_ms, ..QueuePool::default() }],
+                pools: vec![ActionQueueSummary {
+                    queued: 1,
+                    slots,
+                    oldest_wait_ms,
+                    ..ActionQueueSummary::default()
+                }],
                 scheduler_answers: true,
                 ..ClusterState::default()
             };

@@ -11,13 +11,13 @@ use maud::{Markup, html};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::refusals::RefusalMemo;
+use super::refused_actions::RefusalMemo;
 use super::state::{ClusterState, MAX_WAIT};
-use super::{conclusions, external_workers, nodes, notices, suspects};
-use crate::conclusion::{self, Conclusion};
+use super::{external_workers, headlines, nodes, notices, suspects};
+use crate::headline::{self, Headline};
 use crate::listings::{BuildListEntry, builds_table, quiet_link};
+use crate::request::{PageRequest, PageResult};
 use crate::site::{Notice, Site};
-use crate::visit::{Answer, Visit};
 use crate::{connect, live, tokens, urls};
 
 /// The rows of each table. Each links to the whole list.
@@ -35,13 +35,14 @@ struct OverviewView {
     #[serde(flatten)]
     state: ClusterState,
     actions: Vec<LiveAction>,
-    /// Null while the index does not answer.
+    /// Null while the row index does not answer.
     history: Option<RecentBuilds>,
     has_bucket: bool,
     bazelrc: String,
     /// The command of an external worker; null unless the policy admits them.
     worker_command: Option<String>,
-    conclusions: Vec<Conclusion>,
+    #[serde(rename = "conclusions")]
+    headlines: Vec<Headline>,
 }
 
 #[derive(Serialize)]
@@ -60,13 +61,13 @@ struct LastHourTotals {
     truncated: bool,
 }
 
-pub(super) async fn page(visit: Visit, refusals: Arc<RefusalMemo>) -> Answer {
-    let site = &visit.site;
+pub(super) async fn page(request: PageRequest, refused_actions: Arc<RefusalMemo>) -> PageResult {
+    let site = &request.site;
     let (state, actions, history, refused, suspects) = tokio::join!(
         ClusterState::read(site),
         live::list(site, MAX_ROWS),
         timeout(MAX_WAIT, history(site)),
-        timeout(MAX_WAIT, refusals.notice(&site.index)),
+        timeout(MAX_WAIT, refused_actions.notice(&site.index)),
         timeout(MAX_WAIT, suspects::notices(&site.index))
     );
     let mut attention = notices::of_cluster(&state, refused.unwrap_or_default());
@@ -74,18 +75,18 @@ pub(super) async fn page(visit: Visit, refusals: Arc<RefusalMemo>) -> Answer {
     let overview = OverviewView {
         attention,
         notices: site.notices(),
-        conclusions: vec![conclusions::of_cluster(&state)],
+        headlines: vec![headlines::of_cluster(&state)],
         state,
         actions,
         history: history.ok().and_then(Result::ok),
         has_bucket: site.cluster.has_bucket(),
-        bazelrc: connect::bazelrc(&visit),
-        worker_command: connect::worker_command(&visit),
+        bazelrc: connect::bazelrc(&request),
+        worker_command: connect::worker_command(&request),
     };
-    visit.answer(&overview, |view| {
+    request.respond(&overview, |view| {
         draw(view)
-            .findings(conclusion::draw(&visit, &view.conclusions))
-            .action(tokens::link(&visit))
+            .findings(headline::draw(&request, &view.headlines))
+            .action(tokens::link(&request))
     })
 }
 
@@ -163,8 +164,8 @@ fn figures(view: &OverviewView) -> Figures {
     figures
         .figure(
             "Builds, last hour",
-            quiet_link(&urls::history(), builds),
-            quiet_link(&urls::history().with("status", "failed"), failed),
+            quiet_link(&urls::build_list(), builds),
+            quiet_link(&urls::build_list().with("status", "failed"), failed),
         )
         .figure(
             "Cache hits, last hour",

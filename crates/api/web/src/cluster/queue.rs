@@ -1,5 +1,6 @@
-//! `/queue`: the actions that run or wait now, and why they wait. A *pool* here is the set of actions that request
-//! the same kind of worker. The parameter `pool` is coarser: it selects by the platform property `Pool` alone.
+//! `/queue`: the scheduler's action queues, the running and queued actions, and why they wait.
+//!
+//! The page and its JSON call the action queues "pools". The query parameter `pool` is coarser: it selects by the platform property `Pool` alone.
 
 use bbb_html::{Column, Page, Table, Tabs, Url, empty, format, section, section_with};
 use bbb_scheduler::{OperationState, Stage};
@@ -7,12 +8,12 @@ use bbb_tracker::LiveAction;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::state::{ClusterState, QueuePool};
-use super::{conclusions, notices};
-use crate::conclusion::{self, Conclusion};
+use super::state::{ActionQueueSummary, ClusterState};
+use super::{headlines, notices};
 use crate::error::Error;
+use crate::headline::{self, Headline};
 use crate::listings::{first_non_empty, quiet_link};
-use crate::visit::{Answer, Visit};
+use crate::request::{PageRequest, PageResult};
 use crate::{live, urls};
 
 const MAX_ROWS: usize = 200;
@@ -26,37 +27,44 @@ struct QueueView {
     #[serde(flatten)]
     state: ClusterState,
     actions: Vec<LiveAction>,
-    conclusions: Vec<Conclusion>,
+    #[serde(rename = "conclusions")]
+    headlines: Vec<Headline>,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let stage = visit.url.get("stage").unwrap_or_default().to_ascii_lowercase();
-    if STAGES.iter().all(|known| known.0 != stage) {
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let stage = request.url.get("stage").unwrap_or_default().to_ascii_lowercase();
+    if STAGES.iter().all(|&(known, _)| known != stage) {
         return Err(Error::bad_request("stage must be one of: running, queued."));
     }
-    let pool = visit.url.get("pool");
+    let pool = request.url.get("pool");
     let wanted = |operation: &OperationState| {
-        let has_pool = first_non_empty([&operation.description.pool, DEFAULT_POOL]);
+        let requested_pool = first_non_empty([&operation.description.pool, DEFAULT_POOL]);
         (stage.is_empty() || (stage == "queued") == matches!(operation.stage, Stage::Queued(_)))
-            && pool.is_none_or(|pool| pool.eq_ignore_ascii_case(has_pool))
+            && pool.is_none_or(|pool| pool.eq_ignore_ascii_case(requested_pool))
     };
-    let (state, found) =
-        tokio::join!(ClusterState::read(&visit.site), live::search(&visit.site, wanted, MAX_ROWS));
-    let conclusions = conclusions::of_queue(&state).into_iter().collect();
-    visit.answer(&QueueView { state, actions: found.actions, conclusions }, |view| {
-        draw(&visit, view, &stage)
+    let (state, found) = tokio::join!(
+        ClusterState::read(&request.site),
+        live::search(&request.site, wanted, MAX_ROWS)
+    );
+    let headlines = headlines::of_queue(&state).into_iter().collect();
+    request.respond(&QueueView { state, actions: found.actions, headlines }, |view| {
+        draw(&request, view, &stage)
     })
 }
 
-fn draw(visit: &Visit, QueueView { state, actions, conclusions }: &QueueView, stage: &str) -> Page {
-    let title = visit
+fn draw(
+    request: &PageRequest,
+    QueueView { state, actions, headlines }: &QueueView,
+    stage: &str,
+) -> Page {
+    let title = request
         .url
         .get("pool")
         .map_or("Actions".into(), |pool| format!("Actions of the pool {pool}"));
-    let page = state.page("/queue").findings(conclusion::draw(visit, conclusions));
+    let page = state.page("/queue").findings(headline::draw(request, headlines));
     page.findings(html! { @for notice in notices::of_queue(state) { (notice) } }).body(html! {
         @if state.running + state.queued > 0 {
-            (section("Pools", pools_table(&state.pools)))
+            (section("Pools", action_queues_table(&state.pools)))
             (section_with(&title, stage_switch(stage), html! {
                 (live::table(actions).or(html! { p.muted { "There are none now." } }))
                 @if actions.len() == MAX_ROWS { p.muted { "These are the first " (MAX_ROWS) "." } }
@@ -76,12 +84,12 @@ fn stage_switch(current: &str) -> Markup {
 }
 
 /// The actions in a stage that name the same pool. They may differ in other properties.
-fn actions_of(pool: &QueuePool, stage: &str) -> Url {
+fn actions_of(pool: &ActionQueueSummary, stage: &str) -> Url {
     let properties = pool.asks_for.iter().filter_map(|property| property.split_once('='));
     urls::queue(stage).with("pool", bbb_tracker::pools(properties).next().unwrap_or(DEFAULT_POOL))
 }
 
-fn pools_table(pools: &[QueuePool]) -> Table {
+fn action_queues_table(pools: &[ActionQueueSummary]) -> Table {
     let columns = [
         Column::main("Asks for"),
         Column::number("Slots").wide_only(),

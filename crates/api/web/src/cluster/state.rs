@@ -13,9 +13,9 @@ use tokio::time::timeout;
 use super::external_workers::ExternalWorker;
 use crate::site::{Finding, Node, Site};
 
-/// The pages also load while the scheduler or the bucket does not answer.
+/// Bounds each read, so that the cluster's pages load while the scheduler or the bucket hangs.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
-/// How many pools are shown: first those without workers, then the longest queues.
+/// How many action queues are shown: first those without workers, then the longest queues.
 const MAX_POOLS: usize = 100;
 
 /// The nodes and the queue at one moment.
@@ -23,7 +23,7 @@ const MAX_POOLS: usize = 100;
 pub(super) struct ClusterState {
     pub(super) nodes: Vec<Node>,
     pub(super) external_workers: Vec<ExternalWorker>,
-    /// The overview has them under `attention`.
+    /// The front page's JSON lists these under `attention`.
     #[serde(skip)]
     pub(super) findings: Vec<Finding>,
     /// If false, the following counts are not known.
@@ -31,15 +31,15 @@ pub(super) struct ClusterState {
     /// Actions that workers have, including those that they prepare ahead of a free slot.
     pub(super) running: u64,
     pub(super) queued: u64,
-    pub(super) pools: Vec<QueuePool>,
-    /// The workers that the scheduler has taken out, each with why. The overview has them under `attention`.
+    pub(super) pools: Vec<ActionQueueSummary>,
+    /// The workers that the scheduler has taken out, each with why. The front page's JSON lists these under `attention`.
     #[serde(skip)]
     pub(super) workers_out: Vec<(String, String)>,
 }
 
-/// The unfinished actions that ask for the same kind of worker.
+/// One action queue: the unfinished actions that need the same kind of worker.
 #[derive(Default, Serialize)]
-pub(super) struct QueuePool {
+pub(super) struct ActionQueueSummary {
     /// The platform properties and resources that they request, each as `name=value`.
     pub(super) asks_for: Vec<String>,
     pub(super) running: u64,
@@ -71,7 +71,7 @@ impl ClusterState {
             .workers
             .iter()
             .filter_map(|it| Some((it.offer.name.clone(), it.trouble.clone()?)));
-        let mut pools: Vec<_> = snapshot.pools.iter().map(QueuePool::from).collect();
+        let mut pools: Vec<_> = snapshot.pools.iter().map(ActionQueueSummary::from).collect();
         pools.sort_by_key(|pool| (pool.slots > 0, Reverse(pool.queued)));
         pools.truncate(MAX_POOLS);
         let external = snapshot.workers.iter().filter(|worker| is_external(&worker.offer.name));
@@ -112,13 +112,13 @@ impl ClusterState {
     }
 }
 
-impl QueuePool {
+impl ActionQueueSummary {
     pub(super) fn name(&self) -> String {
         if self.asks_for.is_empty() { "any worker".to_owned() } else { self.asks_for.join(", ") }
     }
 }
 
-impl From<&PoolState> for QueuePool {
+impl From<&PoolState> for ActionQueueSummary {
     fn from(pool: &PoolState) -> Self {
         let properties = pool.requirement.redacted();
         let mut asks_for: Vec<_> =

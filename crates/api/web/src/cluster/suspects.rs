@@ -1,4 +1,6 @@
-//! Notices for the front page about the writers and workers that the cluster's check of its cache suspects.
+//! Front page warnings about possible cache poisoning.
+//!
+//! The cluster executes some cached actions again (rechecks). If the outputs differ, the recheck's row may blame the result's writer or a worker. This file turns such rows into banners, with the `distrust` command that withdraws the suspect's results.
 
 use bbb_html::{Tone, format};
 use bbb_row_index::Index;
@@ -57,7 +59,7 @@ fn notice(row: &RecheckRow) -> Option<Notice> {
             ),
             None,
         ),
-        // A tool that has gone cold and a wrong reuse are health findings.
+        // Shortcut bans are already shown as health findings.
         Verdict::SuspectTool
         | Verdict::WrongReuse
         | Verdict::Nondeterministic
@@ -72,7 +74,7 @@ fn notice(row: &RecheckRow) -> Option<Notice> {
     Some(Notice { kind, tone: Tone::Warn, title, detail })
 }
 
-/// Words for the writer of the cached result, and the flag of `distrust` that names it.
+/// Describes the cached result's writer, and returns the `distrust` flag that selects that writer.
 fn writer(row: &RecheckRow) -> (String, Option<String>) {
     let RecheckRow { writer, writer_node, .. } = row;
     match (row.uploaded, writer.is_empty()) {

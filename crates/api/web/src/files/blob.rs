@@ -7,8 +7,8 @@ use serde::Serialize;
 use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::error::Error;
 use crate::listings::{file_name, first_non_empty};
+use crate::request::{PageRequest, PageResult};
 use crate::secrets::Secrets;
-use crate::visit::{Answer, Visit};
 use crate::{raw, urls};
 
 const PAGE_BYTES: u64 = 128 << 10;
@@ -26,35 +26,35 @@ struct FileView<'a> {
     next: Option<u64>,
 }
 
-pub(super) async fn download(visit: Visit) -> Answer {
-    let AddressedBlob { stores, digest, .. } = AddressedBlob::of(&visit)?;
-    raw::blob(&stores, &digest, visit.url.get("name").unwrap_or(visit.param("hash"))).await
+pub(super) async fn download(request: PageRequest) -> PageResult {
+    let AddressedBlob { stores, digest, .. } = AddressedBlob::of(&request)?;
+    raw::blob(&stores, &digest, request.url.get("name").unwrap_or(request.param("hash"))).await
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let stored = AddressedBlob::of(&visit)?;
-    let size_bytes = stored.digest.size_bytes();
-    let offset = visit.parsed("offset")?.unwrap_or(0);
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let address = AddressedBlob::of(&request)?;
+    let size_bytes = address.digest.size_bytes();
+    let offset = request.parsed("offset")?.unwrap_or(0);
     if offset > size_bytes {
         return Err(Error::bad_request(format!("offset={offset} is past the end of the file.")));
     }
-    let mut bytes = stored.read(stored.digest, offset, PAGE_BYTES).await?;
+    let mut bytes = address.read(address.digest, offset, PAGE_BYTES).await?;
     let has_more = offset + PAGE_BYTES < size_bytes;
     if has_more {
         bytes.truncate(page_end(&bytes));
     }
-    let name = visit.url.get("name").unwrap_or_default();
-    let text = (!bytes.contains(&0)).then(|| Secrets::of(&visit.site).output(&bytes));
+    let name = request.url.get("name").unwrap_or_default();
+    let text = (!bytes.contains(&0)).then(|| Secrets::of(&request.site).output(&bytes));
     let file = FileView {
         name,
-        digest: digest_text(&stored.digest),
+        digest: digest_text(&address.digest),
         size_bytes,
-        raw_url: urls::raw(&stored.instance, &stored.digest, name),
+        raw_url: urls::raw(&address.instance, &address.digest, name),
         offset,
         text,
         next: has_more.then_some(offset + bytes.len() as u64),
     };
-    visit.answer(&file, |file| draw(&visit.url, file))
+    request.respond(&file, |file| draw(&request.url, file))
 }
 
 /// Where to cut a page: after its last line, or else before its last character.

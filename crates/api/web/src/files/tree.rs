@@ -16,20 +16,20 @@ use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::error::{Error, Result};
 use crate::listings::{file_name, first_non_empty};
 use crate::memo::blocking;
+use crate::request::{PageRequest, PageResult};
 use crate::urls;
-use crate::visit::{Answer, Visit};
 
 const MAX_ENTRIES: usize = 500;
 /// Subdirectories are read in rounds, breadth first.
 const MAX_ROUNDS: usize = 12;
 const READS_PER_ROUND: usize = 16;
-/// A larger `Directory` message is unlikely to fit, and is read only when the reader opens it.
+/// A larger `Directory` message is unlikely to fit, and is read only when the visitor opens it.
 const MAX_SUBDIRECTORY_BYTES: u64 = 32 << 10;
 /// A listing with more entries starts with its directories closed.
 const MAX_OPEN_ENTRIES: usize = 40;
 
 #[derive(Serialize)]
-pub(crate) struct Listing {
+pub(crate) struct DirectoryListing {
     /// Breadth first.
     entries: Vec<ListedEntry>,
     /// The number of entries directly in the directory.
@@ -50,29 +50,33 @@ struct ListedEntry {
     children: Option<Range<usize>>,
 }
 
-/// Where directories are read: in the CAS, or in one `Tree` message, which `packed` names.
+/// Where directories are read: in the CAS, or in one `Tree` message, which the query parameter `packed` names.
 struct DirectorySource<'a> {
-    stored: &'a AddressedBlob,
-    packed: Option<(Digest, Tree)>,
+    address: &'a AddressedBlob,
+    tree_message: Option<(Digest, Tree)>,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
-    let stored = AddressedBlob::of(&visit)?;
-    let listing = Listing::read(&visit, &stored, stored.digest).await?;
-    visit.answer(&listing, |listing| {
-        let path = visit.url.get("name").unwrap_or_default();
+pub(super) async fn page(request: PageRequest) -> PageResult {
+    let address = AddressedBlob::of(&request)?;
+    let listing = DirectoryListing::read(&request, &address, address.digest).await?;
+    request.respond(&listing, |listing| {
+        let path = request.url.get("name").unwrap_or_default();
         Page::new(Nav::Builds, first_non_empty([file_name(path), "Directory"]))
             .meta(html! { @if path.contains('/') { code { (path) } } })
-            .action(copy_button("Copy digest", &digest_text(&stored.digest)))
-            .body(listing.draw(&visit.url))
+            .action(copy_button("Copy digest", &digest_text(&address.digest)))
+            .body(listing.draw(&request.url))
     })
 }
 
-impl Listing {
-    pub(crate) async fn read(visit: &Visit, stored: &AddressedBlob, root: Digest) -> Result<Self> {
-        let source = DirectorySource::open(stored, visit.url.get("packed")).await?;
-        let offset: usize = visit.parsed("offset")?.unwrap_or(0);
-        let parent = visit.url.get("name").unwrap_or_default();
+impl DirectoryListing {
+    pub(crate) async fn read(
+        request: &PageRequest,
+        address: &AddressedBlob,
+        root: Digest,
+    ) -> Result<Self> {
+        let source = DirectorySource::open(address, request.url.get("packed")).await?;
+        let offset: usize = request.parsed("offset")?.unwrap_or(0);
+        let parent = request.url.get("name").unwrap_or_default();
         let top = source.list(root).await?;
         let total = top.len();
         let shown = top.into_iter().skip(offset).take(MAX_ENTRIES);
@@ -162,31 +166,35 @@ impl ListedEntry {
 }
 
 impl<'a> DirectorySource<'a> {
-    async fn open(stored: &'a AddressedBlob, packed: Option<&str>) -> Result<Self> {
-        let Some(packed) = packed else { return Ok(Self { stored, packed: None }) };
-        let function = stored.digest.function();
-        let digest = bbb_action_diff::parse_digest(function.name(), packed)
-            .ok_or_else(|| Error::bad_request(format!("packed={packed} is not a hash/size.")))?;
-        let bytes = stored.stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await?;
+    async fn open(address: &'a AddressedBlob, tree_message: Option<&str>) -> Result<Self> {
+        let Some(tree_message) = tree_message else {
+            return Ok(Self { address, tree_message: None });
+        };
+        let function = address.digest.function();
+        let digest =
+            bbb_action_diff::parse_digest(function.name(), tree_message).ok_or_else(|| {
+                Error::bad_request(format!("packed={tree_message} is not a hash/size."))
+            })?;
+        let bytes = address.stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await?;
         let decoded = blocking(move || Tree::decode(function, &bytes)).await?;
         let tree = decoded.map_err(bbb_action_diff::Error::from)?;
-        Ok(Self { stored, packed: Some((digest, tree)) })
+        Ok(Self { address, tree_message: Some((digest, tree)) })
     }
 
     async fn list(&self, digest: Digest) -> Result<Vec<TreeEntry>, bbb_action_diff::Error> {
-        let Some((packed, tree)) = &self.packed else {
-            return bbb_action_diff::list_directory(&*self.stored.stores.cas, digest).await;
+        let Some((tree_message, tree)) = &self.tree_message else {
+            return bbb_action_diff::list_directory(&*self.address.stores.cas, digest).await;
         };
         let directory =
-            if *packed == digest { Some(&tree.root) } else { tree.children.get(&digest) };
+            if *tree_message == digest { Some(&tree.root) } else { tree.children.get(&digest) };
         directory.map(bbb_action_diff::entries).ok_or(bbb_action_diff::Error::Missing(digest))
     }
 
     fn entry(&self, parent: &str, TreeEntry { name, node }: TreeEntry) -> ListedEntry {
         let path = if parent.is_empty() { name } else { format!("{parent}/{name}") };
-        let mut url = urls::entry(&self.stored.instance, &node, &path);
-        if let (Some((packed, _)), TreeNode::Directory { .. }) = (&self.packed, &node) {
-            url = url.map(|url| url.with("packed", digest_text(packed)));
+        let mut url = urls::entry(&self.address.instance, &node, &path);
+        if let (Some((tree_message, _)), TreeNode::Directory { .. }) = (&self.tree_message, &node) {
+            url = url.map(|url| url.with("packed", digest_text(tree_message)));
         }
         ListedEntry { path, node, url, children: None }
     }

@@ -69,7 +69,7 @@ impl BuildListEntry {
         let unbuilt = self.tests_failed_to_build;
         let parts =
             [(self.tests_failed.saturating_sub(unbuilt), "failed"), (unbuilt, "failed to build")];
-        let parts = parts.into_iter().filter(|part| part.0 > 0);
+        let parts = parts.into_iter().filter(|(tests, _)| *tests > 0);
         let parts = parts.map(|(tests, how)| format!("{} {how}", format::plural(tests, "test")));
         parts.collect::<Vec<_>>().join(", ")
     }
@@ -105,7 +105,7 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
         let branch = html! {
             (filter_link("branch", &build.branch)) " "
             @if !build.commit.is_empty() {
-                a.quiet href=(urls::history().with("commit", &build.commit)) { code.muted { (format::short(&build.commit)) } }
+                a.quiet href=(urls::build_list().with("commit", &build.commit)) { code.muted { (format::short(&build.commit)) } }
             }
         };
         table.row(&[
@@ -132,5 +132,5 @@ fn filter_link(name: &str, value: &str) -> Markup {
     if value.is_empty() {
         return html! { span.muted { (format::NONE) } };
     }
-    quiet_link(&urls::history().with(name, value), format::clip(value, 28))
+    quiet_link(&urls::build_list().with(name, value), format::clip(value, 28))
 }

@@ -1,4 +1,4 @@
-//! `/t/case`: the history of one test case, from the *report* (`test.xml`) of each build that ran its test.
+//! `/t/case`: the history of one test case, from the report (`test.xml`) of each build that ran its test.
 //!
 //! The cluster records no rows for cases, because a large test has thousands in every run. Reports are blobs, so
 //! every node can read them until the events of their build expire.
@@ -10,14 +10,14 @@ use futures::{StreamExt as _, stream};
 use maud::html;
 use serde::Serialize;
 
-use super::runs::{self, Run, RunOutcome};
+use super::results::{self, ResultStatus, TimedResult};
 use crate::addressed_blob::AddressedBlob;
-use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
+use crate::headline::{self, Headline};
 use crate::listings::{AllColumns, RowPage, build_link, time_ago};
 use crate::memo::blocking;
+use crate::request::{PageRequest, PageResult};
 use crate::secrets::Secrets;
-use crate::visit::{Answer, Visit};
 use crate::{test_case, urls};
 
 /// What one page reads at most: results, builds that ran the test, reports and their bytes.
@@ -28,12 +28,13 @@ const MAX_BYTES: u64 = 16 << 20;
 const CONCURRENT_READS: usize = 8;
 
 #[derive(Serialize)]
-struct View {
+struct CaseHistory {
     label: String,
     suite: String,
     name: String,
-    conclusions: Vec<Conclusion>,
-    runs: Vec<CaseRun>,
+    #[serde(rename = "conclusions")]
+    headlines: Vec<Headline>,
+    runs: Vec<CaseResult>,
     /// Builds in which the case was skipped or absent, or whose reports were not read.
     builds_without_result: usize,
     /// The parameter `before` of the next page.
@@ -41,9 +42,9 @@ struct View {
 }
 
 #[derive(Serialize)]
-struct CaseRun {
+struct CaseResult {
     #[serde(flatten)]
-    run: Run,
+    run: TimedResult,
     invocation: String,
     branch: String,
     commit: String,
@@ -72,32 +73,32 @@ struct WantedCase {
     secrets: Secrets,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
+pub(super) async fn page(request: PageRequest) -> PageResult {
     let missing =
         || Error::bad_request("Name a case, as in /t/case?label=//app:test&suite=Cart&name=adds.");
-    let label = visit.url.get("label").ok_or_else(missing)?.to_owned();
+    let label = request.url.get("label").ok_or_else(missing)?.to_owned();
     let [suite, name] =
-        ["suite", "name"].map(|key| visit.url.get(key).unwrap_or_default().to_owned());
-    let shard = visit.parsed("shard")?.unwrap_or(1);
-    let before = visit.parsed("before")?.map(Timestamp);
-    let rows = visit.index().test_history(&label, before, MAX_ROWS).await?;
+        ["suite", "name"].map(|key| request.url.get(key).unwrap_or_default().to_owned());
+    let shard = request.parsed("shard")?.unwrap_or(1);
+    let before = request.parsed("before")?.map(Timestamp);
+    let rows = request.index().test_history(&label, before, MAX_ROWS).await?;
     let mut budget = ReadBudget { reports: MAX_REPORTS, bytes: MAX_BYTES };
     let (mut builds, next) = choose_builds(RowPage::new(rows, MAX_ROWS, |row| row.ts), shard);
-    let wanted = WantedCase { suite, name, secrets: Secrets::of(&visit.site) };
+    let wanted = WantedCase { suite, name, secrets: Secrets::of(&request.site) };
     // A case usually stays in its shard.
-    read(&visit, &wanted, &mut builds, &mut budget, |row| row.shard == shard).await;
-    read(&visit, &wanted, &mut builds, &mut budget, |_| true).await;
+    read(&request, &wanted, &mut builds, &mut budget, |row| row.shard == shard).await;
+    read(&request, &wanted, &mut builds, &mut budget, |_| true).await;
     let runs: Vec<_> = builds.iter().filter_map(BuildReports::run).collect();
-    let view = View {
+    let view = CaseHistory {
         label,
         suite: wanted.suite,
         name: wanted.name,
-        conclusions: runs::conclusion(runs.iter().map(|it| &it.run), "build").into_iter().collect(),
+        headlines: results::headline(runs.iter().map(|it| &it.run), "build").into_iter().collect(),
         builds_without_result: builds.len() - runs.len(),
         runs,
         next,
     };
-    visit.answer(&view, |view| draw(&visit, view))
+    request.respond(&view, |view| draw(&request, view))
 }
 
 /// The latest builds whose reports of `shard` fit into the budget, and where the next page begins.
@@ -122,7 +123,7 @@ fn choose_builds(rows: RowPage<TestRow>, shard: u64) -> (Vec<BuildReports>, Opti
 
 /// Reads the chosen reports of the builds in which the case is not found yet.
 async fn read(
-    visit: &Visit,
+    request: &PageRequest,
     wanted: &WantedCase,
     builds: &mut [BuildReports],
     budget: &mut ReadBudget,
@@ -135,7 +136,7 @@ async fn read(
         if rows.iter().all(|row| budget.take(row)) {
             reads.push(async move {
                 for row in &rows {
-                    let Some(found) = wanted.in_report(visit, row).await else {
+                    let Some(found) = wanted.in_report(request, row).await else {
                         return build.found.clear();
                     };
                     build.found.extend(found);
@@ -161,12 +162,16 @@ fn report_digest(row: &TestRow) -> Option<bbb_digest::Digest> {
 
 impl WantedCase {
     /// The results and milliseconds of the case in one report; `None` if that cannot be read.
-    async fn in_report(&self, visit: &Visit, row: &TestRow) -> Option<Vec<(CaseStatus, u64)>> {
+    async fn in_report(
+        &self,
+        request: &PageRequest,
+        row: &TestRow,
+    ) -> Option<Vec<(CaseStatus, u64)>> {
         let digest = report_digest(row)?;
         let stored = AddressedBlob {
             instance: row.instance.clone(),
             digest,
-            stores: visit.stores(&row.instance).ok()?,
+            stores: request.stores(&row.instance).ok()?,
         };
         let xml = stored.read(digest, 0, digest.size_bytes()).await.ok()?;
         let wanted = self.clone();
@@ -178,7 +183,7 @@ impl WantedCase {
         blocking(find).await.ok()
     }
 
-    /// Links have the names as pages show them.
+    /// A URL has the redacted names, so both forms are compared.
     fn matches(&self, case: &TestCase) -> bool {
         let same = |wanted: &str, text: &str| {
             wanted == text.trim()
@@ -189,22 +194,27 @@ impl WantedCase {
 }
 
 impl BuildReports {
-    fn run(&self) -> Option<CaseRun> {
+    fn run(&self) -> Option<CaseResult> {
         let ran: Vec<_> =
-            self.found.iter().filter(|found| found.0 != CaseStatus::Skipped).collect();
-        let duration_ms = ran.iter().map(|found| found.1).max()?;
-        let all = |status| ran.iter().all(|found| found.0 == status);
+            self.found.iter().filter(|(status, _)| *status != CaseStatus::Skipped).collect();
+        let duration_ms = ran.iter().map(|(_, duration_ms)| *duration_ms).max()?;
+        let all = |status| ran.iter().all(|(actual, _)| *actual == status);
         let outcome = if all(CaseStatus::Passed) {
-            RunOutcome::Passed
+            ResultStatus::Passed
         } else if all(CaseStatus::Failed) {
-            RunOutcome::Failed
+            ResultStatus::Failed
         } else {
-            RunOutcome::Flaky
+            ResultStatus::Flaky
         };
         let row = &self.row;
         let url = urls::test(&row.invocation, &row.target, &row.config);
-        Some(CaseRun {
-            run: Run { ts: row.ts, outcome, duration_us: duration_ms.saturating_mul(1000), url },
+        Some(CaseResult {
+            run: TimedResult {
+                ts: row.ts,
+                outcome,
+                duration_us: duration_ms.saturating_mul(1000),
+                url,
+            },
             invocation: row.invocation.clone(),
             branch: row.branch.clone(),
             commit: row.commit_sha.clone(),
@@ -212,19 +222,19 @@ impl BuildReports {
     }
 }
 
-fn draw(visit: &Visit, view: &View) -> Page {
+fn draw(request: &PageRequest, view: &CaseHistory) -> Page {
     let none = empty(
         "No result of this case was found",
         "Cases are read from the test.xml that Bazel uploads with --remote_cache or --remote_executor. Cached results do not count.",
     );
-    let next = view.next.map(|before| visit.url.with("before", before.0));
+    let next = view.next.map(|before| request.url.with("before", before.0));
     Page::new(Nav::Builds, crate::listings::first_non_empty([&view.name, "Test case"]))
-        .crumb("Builds", &urls::history())
+        .crumb("Builds", &urls::build_list())
         .crumb(&format::clip(&view.label, 100), &urls::target(&view.label))
         .meta(format::clip(&view.suite, 200))
         .asset(chart::CSS)
-        .body(conclusion::draw(visit, &view.conclusions))
-        .body(runs::chart("Duration in each build", view.runs.iter().map(|it| &it.run)))
+        .body(headline::draw(request, &view.headlines))
+        .body(results::chart("Duration in each build", view.runs.iter().map(|it| &it.run)))
         .body(table(&view.runs).or(none))
         .body(html! { @if view.builds_without_result > 0 { p.muted {
             "The test ran in " (format::plural(view.builds_without_result as u64, "more build"))
@@ -233,7 +243,7 @@ fn draw(visit: &Visit, view: &View) -> Page {
         .body(paging("Newest first", None, next))
 }
 
-fn table(runs: &[CaseRun]) -> Table {
+fn table(runs: &[CaseResult]) -> Table {
     let columns = [
         Column::main("Result"),
         Column::text("Build").wide_only(),
@@ -242,11 +252,11 @@ fn table(runs: &[CaseRun]) -> Table {
         Column::number("When"),
     ];
     let mut table = Table::new("Runs of the case", columns);
-    for CaseRun { run, invocation, branch, commit } in runs {
+    for CaseResult { run, invocation, branch, commit } in runs {
         let (tone, label) = test_case::label(match run.outcome {
-            RunOutcome::Passed => CaseStatus::Passed,
-            RunOutcome::Flaky => CaseStatus::Flaky,
-            RunOutcome::Failed => CaseStatus::Failed,
+            ResultStatus::Passed => CaseStatus::Passed,
+            ResultStatus::Flaky => CaseStatus::Flaky,
+            ResultStatus::Failed => CaseStatus::Failed,
         });
         table.row(&[
             &html! { a href=(run.url) { (status(tone, label)) } },

@@ -1,4 +1,6 @@
-//! The inputs of a target that change although its actions do not read them, from the rows that `--reuse` marks.
+//! A target's "Unread inputs" tab: inputs whose changes caused cache misses although no action of the target reads them. They point to unnecessary dependencies.
+//!
+//! The candidates come from the column `unread_changes`, which `--reuse` fills. An input is dropped if it is in the read set of one of the target's actions.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -11,13 +13,12 @@ use futures::future::try_join_all;
 use serde::Serialize;
 
 use crate::error::Result;
-use crate::visit::Visit;
+use crate::request::PageRequest;
 
 /// How many of the target's latest rows are counted.
 pub(super) const MAX_ROWS: usize = 2000;
 const MAX_LISTED: usize = 100;
-/// The reads of one version of each action are fetched. So are those of this many latest rows,
-/// because only outputs tell actions apart, and some have none.
+/// One read set is fetched for each distinct action. The read sets of this many latest rows are fetched too, because only outputs tell actions apart, and some actions have none.
 const LATEST_ROWS: usize = 16;
 const CONCURRENT_READS: usize = 8;
 
@@ -33,20 +34,20 @@ pub(super) struct UnreadInput {
 }
 
 /// `rows` has the latest first. The inputs that caused the most misses come first.
-pub(super) async fn among(visit: &Visit, rows: &[ActionRow]) -> Result<Vec<UnreadInput>> {
+pub(super) async fn among(request: &PageRequest, rows: &[ActionRow]) -> Result<Vec<UnreadInput>> {
     let mut inputs = count_changes(rows);
     let mut shapes = HashSet::new();
     let answered = rows.iter().filter(|row| row.outcome != Outcome::Miss).enumerate();
     let actions: Vec<_> = answered
         .filter(|(index, row)| shapes.insert((row.shape, &row.output)) || *index < LATEST_ROWS)
         .collect();
-    for some in actions.chunks(CONCURRENT_READS) {
+    for batch in actions.chunks(CONCURRENT_READS) {
         if inputs.is_empty() {
             break;
         }
-        let fetches: Vec<_> = some.iter().map(|(_, row)| reads(visit, row)).collect();
-        for reads in try_join_all(fetches).await?.into_iter().flatten() {
-            inputs.retain(|input| !reads.has_looked_at(&input.path));
+        let fetches: Vec<_> = batch.iter().map(|(_, row)| read_set(request, row)).collect();
+        for read_set in try_join_all(fetches).await?.into_iter().flatten() {
+            inputs.retain(|input| !read_set.has_looked_at(&input.path));
         }
     }
     inputs.sort_by_key(|input| Reverse((input.reruns + input.reuses, input.rerun_us)));
@@ -54,16 +55,16 @@ pub(super) async fn among(visit: &Visit, rows: &[ActionRow]) -> Result<Vec<Unrea
     Ok(inputs)
 }
 
-async fn reads(visit: &Visit, row: &ActionRow) -> Result<Option<ReadSet>> {
+async fn read_set(request: &PageRequest, row: &ActionRow) -> Result<Option<ReadSet>> {
     let (Ok(instance), Some(action)) = (row.instance.parse(), action_digest(row)) else {
         return Ok(None);
     };
-    Ok(reads_of(&visit.stores(&row.instance)?, &instance, &row.scope, action).await?)
+    Ok(reads_of(&request.stores(&row.instance)?, &instance, &row.scope, action).await?)
 }
 
 fn count_changes(rows: &[ActionRow]) -> Vec<UnreadInput> {
     let mut inputs = BTreeMap::<&str, UnreadInput>::new();
-    // A row has all changes since its original run, also those that earlier rows have had.
+    // A row has all changes since its original execution, also those that earlier rows have had.
     let mut counted = HashSet::new();
     for row in rows.iter().rev() {
         let mut versions = row.unread_versions.lines();

@@ -5,30 +5,30 @@ use bbb_html::{Tone, command, copy_button, format, status_icon};
 use maud::{Markup, html};
 
 use super::Failure;
-use crate::build::list::Paged;
-use crate::conclusion;
-use crate::visit::Visit;
+use crate::build::paging::Paged;
+use crate::headline;
+use crate::request::PageRequest;
 
 /// A longer command is folded away, so that the output stays in view.
 const MAX_OPEN_COMMAND_BYTES: usize = 300;
 /// A longer command is cut in HTML.
 const MAX_COMMAND_CHARS: usize = 10_000;
 
-pub(in crate::build) fn draw(visit: &Visit, failures: &Paged<Failure>) -> Markup {
+pub(in crate::build) fn draw(request: &PageRequest, failures: &Paged<Failure>) -> Markup {
     html! { div.stack {
-        @for failure in &failures.items { (card(visit, failure)) }
-        (failures.links(&visit.url))
+        @for failure in &failures.items { (card(request, failure)) }
+        (failures.links(&request.url))
     } }
 }
 
 impl Failure {
-    /// Whether the failed cases tell what the test's log would.
+    /// Whether a failed case has a message, which then takes the place of the test's log.
     pub(in crate::build) fn has_case_messages(&self) -> bool {
         self.cases.iter().any(|case| !case.text.is_empty())
     }
 }
 
-fn card(visit: &Visit, failure: &Failure) -> Markup {
+fn card(request: &PageRequest, failure: &Failure) -> Markup {
     let title = if failure.label.is_empty() { "The build failed" } else { &failure.label };
     let output = html! { @for output in &failure.output { (output) } };
     html! { article.card.failure {
@@ -36,8 +36,8 @@ fn card(visit: &Visit, failure: &Failure) -> Markup {
             h2 { (status_icon(Tone::Bad, "Failed")) (format::clip(title, 200)) }
             p { (failure.message) }
         }
-        (conclusion::draw(visit, &failure.history))
-        (cases(visit, failure))
+        (headline::draw(request, &failure.history))
+        (cases(request, failure))
         @if !failure.has_case_messages() {
             (output)
         } @else if !output.0.is_empty() {
@@ -52,16 +52,16 @@ fn card(visit: &Visit, failure: &Failure) -> Markup {
             },
             None => {}
         }
-        (buttons(visit, failure))
+        (buttons(request, failure))
     } }
 }
 
-fn cases(visit: &Visit, failure: &Failure) -> Markup {
+fn cases(request: &PageRequest, failure: &Failure) -> Markup {
     let more = (failure.failed_cases - failure.cases.len()) as u64;
     html! {
         @for case in &failure.cases { div.case {
             h3 {
-                (visit.link(&case.url, format::clip(&case.name, 200)))
+                (request.link(&case.url, format::clip(&case.name, 200)))
                 " " span.muted { (format::clip(&case.suite, 200)) }
             }
             @if !case.text.is_empty() { pre { (case.text) } }
@@ -70,9 +70,9 @@ fn cases(visit: &Visit, failure: &Failure) -> Markup {
     }
 }
 
-fn buttons(visit: &Visit, failure: &Failure) -> Markup {
+fn buttons(request: &PageRequest, failure: &Failure) -> Markup {
     // A test's page is part of the build. An action's is not, so a share link does not open it.
-    let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !visit.is_guest());
+    let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !request.is_restricted());
     html! { div.row {
         @if let Some(url) = url { a.button href=(url) { "Open " (failure.kind) } }
         @for output in &failure.output {

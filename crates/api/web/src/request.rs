@@ -1,4 +1,4 @@
-//! One request for a page, and the one way to answer it.
+//! [`PageRequest`] is the argument of every web UI handler. It gives the request's parameters, limits stores and rows to what the visitor may see, and builds the response as HTML or JSON.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -24,13 +24,13 @@ use crate::site::Site;
 pub(crate) const THEME_COOKIE: &str = "bbb_theme";
 
 /// What a handler returns.
-pub(crate) type Answer = Result<Response>;
+pub(crate) type PageResult = Result<Response>;
 
 /// A request that has passed the access rules.
 #[derive(Clone)]
-pub(crate) struct Visit {
+pub(crate) struct PageRequest {
     pub(crate) site: Arc<Site>,
-    /// The host and port that the reader asked for.
+    /// The host and port that the visitor asked for.
     pub(crate) host: Authority,
     /// When the request arrived, in Unix seconds.
     pub(crate) now: u64,
@@ -45,11 +45,11 @@ pub(crate) struct Visit {
     pub(crate) reader: Reader,
     /// The decoded values of the route's placeholders.
     pub(crate) params: Vec<(&'static str, String)>,
-    /// Whether the page at a URL is open to readers who may see only some instances. The router knows that.
+    /// Whether the page at a URL is open to visitors who may see only some instances. The router knows that.
     pub(crate) is_by_instance: fn(&Url) -> bool,
 }
 
-impl Visit {
+impl PageRequest {
     /// The path segment at `{name}` in the route, or nothing if the route has none.
     pub(crate) fn param(&self, name: &str) -> &str {
         self.params.iter().find(|(key, _)| *key == name).map_or("", |(_, value)| value)
@@ -80,7 +80,7 @@ impl Visit {
         Ok(self.visitor.stores(&name)?)
     }
 
-    /// The results that the clients of a scope have got in an instance, if the visitor may see its pages.
+    /// The action cache as the clients of `scope` see it, if the visitor may see the instance's pages.
     pub(crate) fn results_of_scope(
         &self,
         instance: &str,
@@ -97,23 +97,23 @@ impl Visit {
         Ok(self.site.gate.authenticator().identities().ok_or_else(missing)?)
     }
 
-    /// Whether the reader has at most a share link or some instances. A build's pages then show nothing outside of it.
-    pub(crate) fn is_guest(&self) -> bool {
+    /// Whether the visitor may see less than the whole cluster: at most a shared build or some instances. A build's pages then reveal nothing about other builds.
+    pub(crate) fn is_restricted(&self) -> bool {
         matches!(self.reader, Reader::Guest | Reader::Restricted { .. })
     }
 
-    /// The instances that the reader may see; `None` for the whole cluster.
+    /// The instances that the visitor may see; `None` for the whole cluster.
     pub(crate) fn instances(&self) -> Option<InstanceSet> {
-        self.is_guest().then(|| self.visitor.only_instances().unwrap_or_default())
+        self.is_restricted().then(|| self.visitor.only_instances().unwrap_or_default())
     }
 
-    /// The recorded rows that the reader may see.
+    /// The recorded rows that the visitor may see.
     pub(crate) fn index(&self) -> Index {
         let index = &self.site.index;
         self.instances().map_or_else(|| index.clone(), |instances| index.restricted_to(instances))
     }
 
-    /// Whether the reader may follow a link to this kind of page. A share link opens its build, and no kind of page.
+    /// Whether the visitor may follow a link to this kind of page. A share link opens its build, and no kind of page.
     pub(crate) fn may_open(&self, url: &Url) -> bool {
         match self.reader {
             Reader::Guest => false,
@@ -122,32 +122,41 @@ impl Visit {
         }
     }
 
-    /// A link; plain text if the reader may not open it.
+    /// A link; plain text if the visitor may not open it.
     pub(crate) fn link(&self, url: &Url, label: impl maud::Render) -> Markup {
         html! { @if self.may_open(url) { a href=(url) { (label) } } @else { (label) } }
     }
 
     /// The button that leads to a link that shares a build.
     pub(crate) fn share_button(&self, build: &str) -> Markup {
-        html! { @if !self.is_guest() { a.button href=(Url::new("/share").join(build)) { "Share" } } }
+        html! { @if !self.is_restricted() { a.button href=(Url::new("/share").join(build)) { "Share" } } }
     }
 
     /// Answers with `view` as JSON, or with the page that `draw` makes of it.
-    pub(crate) fn answer<V: Serialize>(&self, view: &V, draw: impl FnOnce(&V) -> Page) -> Answer {
+    pub(crate) fn respond<V: Serialize>(
+        &self,
+        view: &V,
+        draw: impl FnOnce(&V) -> Page,
+    ) -> PageResult {
         if self.wants_json {
             return Ok(axum::Json(view).into_response());
         }
-        Ok(self.html(&draw(view), true))
+        Ok(self.document(&draw(view), true))
     }
 
-    /// Sends the reader to another page, in the form that was asked for.
-    pub(crate) fn redirect(&self, url: &Url) -> Answer {
+    /// Sends the visitor to another page, in the form that was asked for.
+    pub(crate) fn redirect(&self, url: &Url) -> PageResult {
         let url = if self.wants_json { &url.json() } else { url };
         Ok(Redirect::to(&url.to_string()).into_response())
     }
 
-    /// Answers with `page` in the layout of the site. With `has_json`, its footer links to its JSON form.
-    pub(crate) fn html(&self, page: &Page, has_json: bool) -> Response {
+    /// Responds with a page that has no JSON form.
+    pub(crate) fn html(&self, page: &Page) -> Response {
+        self.document(page, false)
+    }
+
+    /// Puts `page` into the site's layout. With `has_json`, the footer links to the JSON form.
+    fn document(&self, page: &Page, has_json: bool) -> Response {
         let served_by =
             format!("Served by {} · version {}", self.site.node_name, self.site.version);
         let frame = Frame {
@@ -159,9 +168,9 @@ impl Visit {
             reader: self.reader,
             banners: html! { @if self.reader != Reader::Guest { @for notice in self.site.notices() {
                 // The details are about the whole cluster.
-                @if self.is_guest() { (banner(notice.tone, &notice.title, "")) } @else { (notice) }
+                @if self.is_restricted() { (banner(notice.tone, &notice.title, "")) } @else { (notice) }
             } } },
-            served_by: if self.is_guest() { "" } else { &served_by },
+            served_by: if self.is_restricted() { "" } else { &served_by },
             has_json,
         };
         Html(page.document(&frame)).into_response()

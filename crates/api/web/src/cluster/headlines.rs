@@ -5,20 +5,20 @@ use bbb_html::{Tone, format};
 
 use super::notices::health;
 use super::state::ClusterState;
-use crate::conclusion::{Conclusion, Sentence};
+use crate::headline::{Headline, Sentence};
 
 /// How many nodes a sentence names.
 const MAX_NAMED: usize = 3;
 
 /// `All 3 nodes are healthy; 5 of 16 slots are busy, and no action is queued.`
-pub(super) fn of_cluster(state: &ClusterState) -> Conclusion {
+pub(super) fn of_cluster(state: &ClusterState) -> Headline {
     let (tone, nodes) = healthy_nodes(state);
-    match load(state) {
-        Some((load_tone, load)) => {
+    match slot_usage(state) {
+        Some((load_tone, slot_usage)) => {
             let tone = if tone == Tone::Good && state.queued > 0 { load_tone } else { tone };
-            conclusion("cluster", tone, Sentence::new(format!("{nodes}; {load}.")))
+            headline("cluster", tone, Sentence::new(format!("{nodes}; {slot_usage}.")))
         }
-        None => conclusion(
+        None => headline(
             "cluster",
             Tone::Warn,
             Sentence::new(format!("{nodes}; the queue is not known.")),
@@ -27,14 +27,14 @@ pub(super) fn of_cluster(state: &ClusterState) -> Conclusion {
 }
 
 /// `None` while the scheduler does not answer, which a notice says.
-pub(super) fn of_queue(state: &ClusterState) -> Option<Conclusion> {
-    let (tone, load) = load(state)?;
-    let (initial, rest) = load.split_at_checked(1)?;
-    Some(conclusion("queue", tone, Sentence::new(format!("{}{rest}.", initial.to_uppercase()))))
+pub(super) fn of_queue(state: &ClusterState) -> Option<Headline> {
+    let (tone, slot_usage) = slot_usage(state)?;
+    let (initial, rest) = slot_usage.split_at_checked(1)?;
+    Some(headline("queue", tone, Sentence::new(format!("{}{rest}.", initial.to_uppercase()))))
 }
 
 /// `2 of 3 nodes are healthy; see a (disk full).`
-pub(super) fn of_nodes(state: &ClusterState) -> Conclusion {
+pub(super) fn of_nodes(state: &ClusterState) -> Headline {
     let (tone, nodes) = healthy_nodes(state);
     let mut text = Sentence::new(nodes);
     let states = state.nodes.iter().map(|node| (node, health(node, &state.findings)));
@@ -47,11 +47,11 @@ pub(super) fn of_nodes(state: &ClusterState) -> Conclusion {
         0 => ".".to_owned(),
         more => format!(" and {more} more."),
     };
-    conclusion("nodes", tone, text.words(end))
+    headline("nodes", tone, text.words(end))
 }
 
-fn conclusion(kind: &'static str, tone: Tone, text: Sentence) -> Conclusion {
-    Conclusion { kind, tone, text, url: None }
+fn headline(kind: &'static str, tone: Tone, text: Sentence) -> Headline {
+    Headline { kind, tone, text, url: None }
 }
 
 fn healthy_nodes(state: &ClusterState) -> (Tone, String) {
@@ -69,8 +69,8 @@ fn healthy_nodes(state: &ClusterState) -> (Tone, String) {
     (worst.unwrap_or(Tone::Good), text)
 }
 
-/// How busy the slots are and what waits, as a clause.
-fn load(state: &ClusterState) -> Option<(Tone, String)> {
+/// A clause about busy slots and queued actions.
+fn slot_usage(state: &ClusterState) -> Option<(Tone, String)> {
     if !state.scheduler_answers {
         return None;
     }
@@ -122,7 +122,7 @@ fn is_or_are(count: u64) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::super::state::QueuePool;
+    use super::super::state::ActionQueueSummary;
     use super::*;
     use crate::site::Node;
 
@@ -140,7 +140,11 @@ mod tests {
         assert_eq!(of_cluster(&state).text.to_string(), text);
         state.running = 7;
         state.queued = 2;
-        state.pools = vec![QueuePool { queued: 2, oldest_wait_ms: 5000, ..QueuePool::default() }];
+        state.pools = vec![ActionQueueSummary {
+            queued: 2,
+            oldest_wait_ms: 5000,
+            ..ActionQueueSummary::default()
+        }];
         let text = "6 of 12 slots are busy, workers hold 1 more action, \
                     and 2 actions are queued, for up to 5.0 s; no worker matches 2 of them.";
         assert_eq!(of_queue(&state).unwrap().text.to_string(), text);

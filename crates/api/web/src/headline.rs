@@ -1,5 +1,4 @@
-//! A *conclusion* is a one-sentence finding at the top of a page, such as "9 of 11 minutes went to linking". Most
-//! pages have some, and their JSON lists them under `conclusions`. This file has the type, and draws it.
+//! The one-sentence summaries at the top of most pages, such as "9 of 11 minutes went to linking", and their HTML, Markdown and JSON forms.
 
 use std::fmt::{self, Display};
 
@@ -7,12 +6,12 @@ use bbb_html::{Tone, Url, status_icon};
 use maud::{Markup, Render, html};
 use serde::{Serialize, Serializer};
 
+use crate::request::PageRequest;
 use crate::urls;
-use crate::visit::Visit;
 
-/// What a page concludes from its data.
+/// A one-sentence summary of a page's data. JSON lists these under `conclusions`.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Conclusion {
+pub(crate) struct Headline {
     /// A stable name for programs.
     pub(crate) kind: &'static str,
     #[serde(skip)]
@@ -22,7 +21,7 @@ pub(crate) struct Conclusion {
     pub(crate) url: Option<Url>,
 }
 
-/// Our words and users' text, kept apart so that each format can quote the latter.
+/// Fixed wording and user-supplied names, kept apart so that each output format can quote the names.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sentence(Vec<SentencePart>);
 
@@ -37,7 +36,7 @@ impl Sentence {
         Self::default().words(words)
     }
 
-    /// Appends words of ours, with the spaces that they need.
+    /// Appends fixed wording, which must include its surrounding spaces.
     pub(crate) fn words(mut self, words: impl Display) -> Self {
         self.0.push(SentencePart::Words(words.to_string()));
         self
@@ -82,26 +81,26 @@ impl Render for Sentence {
 }
 
 /// Give the result to `Page::findings`, which puts it above the filters.
-pub(crate) fn draw(visit: &Visit, conclusions: &[Conclusion]) -> Markup {
-    html! { @if !conclusions.is_empty() { ul.conclusions aria-label="Findings" {
-        @for conclusion in conclusions { li {
-            (status_icon(conclusion.tone, icon_label(conclusion.tone)))
+pub(crate) fn draw(request: &PageRequest, headlines: &[Headline]) -> Markup {
+    html! { @if !headlines.is_empty() { ul.conclusions aria-label="Findings" {
+        @for headline in headlines { li {
+            (status_icon(headline.tone, icon_label(headline.tone)))
             p {
-                (conclusion.text)
-                @if let Some(url) = conclusion.url.as_ref().filter(|url| is_openable_other_page(visit, url)) {
-                    " " a href=(url) aria-label={ "Details: " (conclusion.text.to_string()) } { "Details" }
+                (headline.text)
+                @if let Some(url) = headline.url.as_ref().filter(|url| is_openable_other_page(request, url)) {
+                    " " a href=(url) aria-label={ "Details: " (headline.text.to_string()) } { "Details" }
                 }
             }
         } }
     } } }
 }
 
-/// Whether `url` is another page, which the reader may open.
-fn is_openable_other_page(visit: &Visit, url: &Url) -> bool {
+/// Whether `url` is another page, which the visitor may open.
+fn is_openable_other_page(request: &PageRequest, url: &Url) -> bool {
     // A share link opens the pages below the build's address, except comparisons.
-    let page = url.path().strip_prefix(urls::build(visit.param("id")).path());
+    let page = url.path().strip_prefix(urls::build(request.param("id")).path());
     let is_shared = page.is_some_and(|page| page.starts_with('/') && !page.starts_with("/vs"));
-    *url != visit.url && (is_shared || visit.may_open(url))
+    *url != request.url && (is_shared || request.may_open(url))
 }
 
 fn icon_label(tone: Tone) -> &'static str {

@@ -7,7 +7,7 @@ use regex::bytes::{Regex, RegexBuilder};
 use serde::Serialize;
 
 use crate::error::{Error, Result};
-use crate::visit::Visit;
+use crate::request::PageRequest;
 
 /// The rows of a table on one page, unless `limit` says otherwise.
 const PAGE_ROWS: usize = 50;
@@ -18,7 +18,7 @@ const MAX_QUERY_BYTES: usize = 1000;
 
 /// The part of a list that a request asks for.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Window {
+pub(super) struct PageWindow {
     /// The query parameter that holds the offset.
     #[serde(skip)]
     parameter: &'static str,
@@ -26,23 +26,27 @@ pub(super) struct Window {
     pub(super) limit: usize,
 }
 
-impl Window {
+impl PageWindow {
     /// The window of a page that has one list.
-    pub(super) fn of(visit: &Visit) -> Result<Self> {
-        Self::named(visit, "offset", PAGE_ROWS)
+    pub(super) fn of(request: &PageRequest) -> Result<Self> {
+        Self::named(request, "offset", PAGE_ROWS)
     }
 
     /// The window of one of several lists. `parameter` has its offset, and `rows` is its default length.
-    pub(super) fn named(visit: &Visit, parameter: &'static str, rows: usize) -> Result<Self> {
-        let limit = visit.parsed("limit")?.unwrap_or(rows);
+    pub(super) fn named(
+        request: &PageRequest,
+        parameter: &'static str,
+        rows: usize,
+    ) -> Result<Self> {
+        let limit = request.parsed("limit")?.unwrap_or(rows);
         if !(1..=MAX_PAGE_ROWS).contains(&limit) {
             return Err(Error::bad_request(format!("limit must be from 1 to {MAX_PAGE_ROWS}.")));
         }
-        Ok(Self { parameter, offset: visit.parsed(parameter)?.unwrap_or(0), limit })
+        Ok(Self { parameter, offset: request.parsed(parameter)?.unwrap_or(0), limit })
     }
 
     /// Counts all `items` and keeps those within the window.
-    pub(super) fn cut<T>(self, items: impl IntoIterator<Item = T>) -> Paged<T> {
+    pub(super) fn paginate<T>(self, items: impl IntoIterator<Item = T>) -> Paged<T> {
         let mut page = Paged { window: self, total: 0, items: Vec::new() };
         for item in items {
             if page.total >= self.offset && page.items.len() < self.limit {
@@ -58,7 +62,7 @@ impl Window {
 #[derive(Debug, Serialize)]
 pub(super) struct Paged<T> {
     #[serde(flatten)]
-    window: Window,
+    window: PageWindow,
     pub(super) total: usize,
     pub(super) items: Vec<T>,
 }
@@ -71,7 +75,7 @@ impl<T> Paged<T> {
 
     /// The links to the previous and the next page, if there are any.
     pub(super) fn links(&self, url: &Url) -> Markup {
-        let Window { parameter, offset, limit } = self.window;
+        let PageWindow { parameter, offset, limit } = self.window;
         let start = offset.min(self.total);
         let end = start + self.items.len();
         let [first, last, total] = [start + 1, end, self.total].map(|n| format::count(n as u64));
@@ -85,11 +89,11 @@ impl<T> Paged<T> {
 }
 
 /// The text of the parameter `q`, which matches anywhere and ignores the case of ASCII letters.
-pub(super) struct Search(Option<Regex>);
+pub(super) struct TextFilter(Option<Regex>);
 
-impl Search {
-    pub(super) fn of(visit: &Visit) -> Result<Self> {
-        let Some(text) = visit.url.get("q") else { return Ok(Self(None)) };
+impl TextFilter {
+    pub(super) fn of(request: &PageRequest) -> Result<Self> {
+        let Some(text) = request.url.get("q") else { return Ok(Self(None)) };
         if text.len() > MAX_QUERY_BYTES {
             return Err(Error::bad_request(format!("Search for at most {MAX_QUERY_BYTES} bytes.")));
         }
@@ -124,12 +128,12 @@ impl Search {
 
 /// The value of a parameter that must be one of the `(value, label)` pairs. The first is the default.
 pub(super) fn choice(
-    visit: &Visit,
+    request: &PageRequest,
     name: &str,
     options: &[(&'static str, &str)],
 ) -> Result<&'static str> {
-    let values = || options.iter().map(|option| option.0);
-    let requested = visit.url.get(name);
+    let values = || options.iter().map(|&(value, _)| value);
+    let requested = request.url.get(name);
     values()
         .find(|value| requested.is_none_or(|requested| value.eq_ignore_ascii_case(requested)))
         .ok_or_else(|| {

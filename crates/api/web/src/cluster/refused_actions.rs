@@ -21,13 +21,18 @@ const MAX_LISTED_BUILDS: usize = 100;
 const MAX_READ_BUILDS: usize = 5;
 const MAX_ACTIONS: u64 = 20_000;
 
-/// The pool of a refused action, by build id and number of failed actions. It saves reading the
-/// same rows on every refresh. `None` means that the build has no refused action.
+/// Caches the worker pool that a build's refused action requested, so that a page refresh does not read the same rows again. `None` means that the build has no refused action.
 #[derive(Default)]
-pub(super) struct RefusalMemo(Mutex<HashMap<(String, u64), Option<String>>>);
+pub(super) struct RefusalMemo(Mutex<HashMap<MemoKey, Option<String>>>);
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct MemoKey {
+    invocation: String,
+    failed_actions: u64,
+}
 
 impl RefusalMemo {
-    /// A notice for the newest such build.
+    /// A notice for the newest build with a refused action.
     pub(super) async fn notice(&self, index: &Index) -> Option<Notice> {
         let since = Some(Timestamp(Timestamp::now().0 - WINDOW_US));
         let filter = BuildFilter { since, ..BuildFilter::default() };
@@ -39,14 +44,15 @@ impl RefusalMemo {
             let pool = match known {
                 Some(pool) => pool,
                 None => {
-                    let pools = index
-                        .map_actions_of(&key.0, |row| found_no_worker(&row).then_some(row.pool));
+                    let pools = index.map_actions_of(&key.invocation, |row| {
+                        found_no_worker(&row).then_some(row.pool)
+                    });
                     pools.await.ok()?.pop()
                 }
             };
             lock(&self.0).insert(key.clone(), pool.clone());
             if let Some(pool) = pool {
-                return Some(refusal_notice(&key.0, &pool));
+                return Some(refusal_notice(&key.invocation, &pool));
             }
         }
         None
@@ -54,9 +60,9 @@ impl RefusalMemo {
 }
 
 /// A build's key in the memo. `None` if no action of it failed, or if it has too many to read.
-fn key(Build { row, totals, .. }: Build) -> Option<(String, u64)> {
+fn key(Build { row, totals, .. }: Build) -> Option<MemoKey> {
     (totals.failed > 0 && totals.hits + totals.misses() <= MAX_ACTIONS)
-        .then_some((row.invocation, totals.failed))
+        .then_some(MemoKey { invocation: row.invocation, failed_actions: totals.failed })
 }
 
 fn refusal_notice(build: &str, pool: &str) -> Notice {
