@@ -18,7 +18,7 @@ use tokio::{
 
 use self::{
     gossip_task::GossipTask,
-    introduction_task::{IntroductionTask, Notice},
+    introduction_task::{IntroductionEvent, IntroductionTask},
 };
 use crate::{
     ClusterView, Introduce, Member, MemberId, Properties, Sealer,
@@ -48,14 +48,14 @@ const MAX_DATAGRAM_BYTES: usize = MAX_PACKET_BYTES + MAX_SEAL_BYTES;
 /// The queue length for discovered addresses. Discovery waits when the queue is full.
 const MAX_CANDIDATES: usize = 256;
 
-/// The queue length for notices; as many as gossip tracks members. Overflow is dropped, and the next
-/// regular introduction makes up for it.
-const MAX_NOTICES: usize = 4_096;
+/// The queue length for introduction events; as many as gossip tracks members. Overflow is dropped, and the next regular introduction makes up for it.
+const MAX_EVENTS: usize = 4_096;
 
 /// How long leaving may take.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Seals and verifies gossip packets.
+// RENAME: PacketCipher
 pub trait Envelope: Send + 'static {
     /// The datagram that carries `packet`: at most [`MAX_SEAL_BYTES`] longer.
     fn seal(&mut self, packet: &[u8]) -> Vec<u8>;
@@ -70,10 +70,11 @@ pub type OwnProperties = Arc<dyn Fn() -> Properties + Send + Sync>;
 
 /// A handle to this node's cluster membership.
 #[derive(Clone)]
+// RENAME: MembershipHandle
 pub struct Cluster {
     view: watch::Receiver<Arc<ClusterView>>,
     candidates: mpsc::Sender<SocketAddr>,
-    notices: mpsc::Sender<Notice>,
+    introduction_events: mpsc::Sender<IntroductionEvent>,
     is_leaving: Arc<watch::Sender<bool>>,
     leave: mpsc::Sender<oneshot::Sender<()>>,
 }
@@ -115,7 +116,7 @@ impl Cluster {
         let node = GossipId::try_from(me.clone()).map_err(|cause| StartError { name, cause })?;
         let start = Instant::now();
         let (candidates_sender, candidates) = mpsc::channel(MAX_CANDIDATES);
-        let (notices_sender, notices) = mpsc::channel(MAX_NOTICES);
+        let (events_sender, introduction_events) = mpsc::channel(MAX_EVENTS);
         let (leave_sender, leave) = mpsc::channel(1);
         let (live_sender, live) =
             watch::channel(Arc::new(LiveNodes { me: me.clone(), others: Vec::new() }));
@@ -129,7 +130,7 @@ impl Cluster {
             GossipTask { gossip, socket, envelope, candidates, leave, live: live_sender, start };
         let introduction_task = IntroductionTask {
             live,
-            notices,
+            introduction_events,
             is_leaving,
             introduce,
             own_properties,
@@ -141,7 +142,7 @@ impl Cluster {
         Ok(Self {
             view,
             candidates: candidates_sender,
-            notices: notices_sender,
+            introduction_events: events_sender,
             is_leaving: Arc::new(is_leaving_sender),
             leave: leave_sender,
         })
@@ -171,19 +172,19 @@ impl Cluster {
     /// Records the properties from an incoming introduction. A member's entry updates immediately;
     /// a live non-member is contacted immediately. The caller must have authenticated `from`.
     pub fn update_properties(&self, from: &MemberId, properties: Properties) {
-        let _dropped =
-            self.notices.try_send(Notice::Properties(from.clone(), Box::new(properties)));
+        let _dropped = self
+            .introduction_events
+            .try_send(IntroductionEvent::Properties(from.clone(), Box::new(properties)));
     }
 
     /// Repeats the introduction to a member now, and until it answers.
     pub fn introduce_again(&self, to: &MemberId) {
-        let _dropped = self.notices.try_send(Notice::Introduce(to.clone()));
+        let _dropped = self.introduction_events.try_send(IntroductionEvent::Introduce(to.clone()));
     }
 
-    /// The view, for showing the members' loads. In a large cluster those can be minutes old; this call has them
-    /// fetched again, for the next one.
+    /// The view, for showing the members' loads. In a large cluster the loads can be minutes old, so this call also starts a refresh in the background.
     pub fn view_for_loads(&self) -> Arc<ClusterView> {
-        let _dropped = self.notices.try_send(Notice::LoadsRead);
+        let _dropped = self.introduction_events.try_send(IntroductionEvent::LoadsRead);
         Arc::clone(&self.view.borrow())
     }
 

@@ -13,9 +13,9 @@ const MAX_DEPARTURES: usize = 100;
 pub struct Departure {
     /// The name, generation and addresses that the node had as a member.
     pub id: MemberId,
-    /// When it dropped out of this node's view.
+    /// When the node dropped out of this node's view.
     pub at: SystemTime,
-    /// Whether it announced its stop. Otherwise it died, hangs or cannot be reached.
+    /// Whether the node announced its stop. Otherwise it died, hangs or cannot be reached.
     pub was_announced: bool,
 }
 

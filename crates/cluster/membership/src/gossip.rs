@@ -1,25 +1,14 @@
-//! Membership by gossip: the SWIM protocol (Das, Gupta, Motivala, 2002), using the foca library.
+//! Membership and failure detection by gossip: the SWIM protocol (Das, Gupta, Motivala, 2002), using the foca library.
 //!
-//! A *generation* identifies one life of a node: it increases at a restart, and when the node
-//! rejoins after being declared down. An *incarnation* is SWIM's counter within a generation, with
-//! which a node refutes a suspicion.
+//! This is a pure core, run by `cluster/gossip_task.rs`. Packets, discovered addresses and the time go in; packets to send come out. It has no clock, socket or task, so a simulation can run it under loss, delay, partitions and crashes.
 //!
-//! This is a pure core, run by `cluster/gossip_task.rs`. Packets, discovered addresses and the time
-//! go in; packets to send come out. It has no clock, socket or task, so a simulation can run it
-//! under loss, delay, partitions and crashes.
+//! On top of foca it adds [`Hello`] probes of discovered addresses and of ring [`Neighbours`], direct queries to suspects, and a rate limit on rejoins. A node that was declared down rejoins with a higher [`MemberId::generation`], whereas a suspect only raises SWIM's incarnation number. foca's members include nodes that the `ClusterView` has not admitted.
 //!
 //! Guarantees:
 //! - An unresponsive member is removed within seconds; a slow or lossy one is not.
 //! - Partitions heal without intervention.
 //! - If two nodes claim one address or name, the newer generation wins.
 //! - No packet causes a panic or unbounded growth.
-//!
-//! A *hello* is a packet that carries the sender's identity. Members form a ring by a hash of their
-//! names and ports, in which each monitors its successors, its *neighbours*.
-//! A *member* here is any node that foca knows, whether or not it is in the `ClusterView`.
-//!
-//! On top of foca it adds hello packets, which probe bare addresses and ring neighbours; direct
-//! queries to suspects; and a rate limit on new generations.
 
 use std::{collections::BTreeMap, fmt, net::SocketAddr, time::Duration};
 
@@ -27,10 +16,10 @@ use foca::{Foca, Member, NoCustomBroadcast, Notification, PostcardCodec, Runtime
 use rand::{SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use self::{
-    config::ROUND,
+    config::ROUND_INTERVAL,
     neighbours::Neighbours,
     packet::{Hello, KnownGeneration, Packet, Suspicion},
-    renewals::Renewals,
+    renewals::RejoinLimiter,
     suspects::Suspects,
     timers::Timers,
     unconfirmed::UnconfirmedPeers,
@@ -60,7 +49,7 @@ const MAX_KNOWN: usize = 4_096;
 
 /// A tick later than this means that this node stalled (stopped, or starved of CPU by its actions).
 /// It must not suspect others for their silence during that time.
-const STALL: Duration = Duration::from_millis(500);
+const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Limit on suspects queried per round.
 const QUERIES_PER_ROUND: usize = 16;
@@ -75,7 +64,7 @@ pub(crate) struct Gossip {
     neighbours: Neighbours,
     unconfirmed: UnconfirmedPeers,
     suspects: Suspects,
-    renewals: Renewals,
+    renewals: RejoinLimiter,
     /// This node's generation at its start, and the value of `now` at that time.
     first_generation: (u64, Duration),
     next_round: Duration,
@@ -85,6 +74,12 @@ pub(crate) struct Gossip {
     is_leaving: bool,
     /// Whether the live members or this node's identity may have changed.
     has_changed: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum HelloKind {
+    Probe,
+    Reply,
 }
 
 /// Collects the outputs of foca and of the core.
@@ -114,7 +109,7 @@ impl Gossip {
             neighbours: Neighbours::new(now),
             unconfirmed: UnconfirmedPeers::default(),
             suspects: Suspects::default(),
-            renewals: Renewals::new(now),
+            renewals: RejoinLimiter::new(now),
             next_round: now,
             syncs_left: 0,
             rng,
@@ -180,7 +175,7 @@ impl Gossip {
     pub(crate) fn tick(&mut self, now: Duration) {
         self.effects.now = now;
         let late = now.saturating_sub(self.next_tick());
-        if late > STALL {
+        if late > STALL_THRESHOLD {
             self.effects.timers.postpone(late);
             self.neighbours.reset_timeouts(now);
             self.suspects.reset_timeouts();
@@ -193,7 +188,7 @@ impl Gossip {
             log_error("timer", self.me().gossip, outcome);
         }
         if self.next_round <= now {
-            self.next_round = now + ROUND;
+            self.next_round = now + ROUND_INTERVAL;
             self.round();
         }
         self.apply_effects();
@@ -246,12 +241,12 @@ impl Gossip {
             if self.is_active(address) {
                 self.unconfirmed.forget(address);
             } else {
-                self.send_hello(address, true);
+                self.send_hello(address, HelloKind::Probe);
             }
         }
         let members = self.foca.iter_members().map(Member::id);
         for neighbour in self.neighbours.take_due(self.foca.identity(), members, now) {
-            self.send_hello(neighbour.id().gossip, true);
+            self.send_hello(neighbour.id().gossip, HelloKind::Probe);
         }
     }
 
@@ -289,7 +284,7 @@ impl Gossip {
             self.renew(known.generation);
         }
         if hello.wants_reply {
-            self.send_hello(from.gossip, false);
+            self.send_hello(from.gossip, HelloKind::Reply);
         }
         match self.known(from.gossip) {
             // The sender is already a member.
@@ -333,7 +328,7 @@ impl Gossip {
             if suspect_id.generation >= me.generation {
                 self.renew(suspect_id.generation);
             }
-            self.send_hello(suspicion.from.id().gossip, false);
+            self.send_hello(suspicion.from.id().gossip, HelloKind::Reply);
         }
     }
 
@@ -368,8 +363,8 @@ impl Gossip {
         }
     }
 
-    /// Sends a hello: a probe if `wants_reply`, otherwise a reply.
-    fn send_hello(&mut self, address: SocketAddr, wants_reply: bool) {
+    fn send_hello(&mut self, address: SocketAddr, kind: HelloKind) {
+        let wants_reply = kind == HelloKind::Probe;
         let hello =
             Hello { from: self.foca.identity().clone(), known: self.known(address), wants_reply };
         self.effects.outbox.push((address, Packet::Hello(hello).encode()));

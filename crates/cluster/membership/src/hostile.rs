@@ -1,5 +1,4 @@
-//! Invariants that hold for arbitrary network input, shared by the fuzz targets and property tests.
-//! Packets are *sealed* (encrypted and authenticated) with a cluster key, and *opened* with it.
+//! Checks for the fuzz targets and property tests: forged, corrupted or replayed packets are refused, and arbitrary gossip causes only a bounded number of replies.
 
 use std::{
     net::SocketAddr,

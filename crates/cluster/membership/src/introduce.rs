@@ -1,4 +1,4 @@
-//! The trait for introductions between members, implemented in `bbb-node-rpc`.
+//! The trait for introductions, the periodic mTLS handshake between nodes. `bbb-node-rpc` implements it, so that this crate needs no gRPC.
 //!
 //! Gossip only shows that a node is alive. An introduction verifies that the node belongs to this
 //! cluster and fetches its properties.
@@ -30,7 +30,7 @@ pub trait Introduce: Send + Sync + 'static {
         longest_pause: Duration,
     ) -> Result<Properties, IntroduceError>;
 
-    /// A value that stands for what introductions carry besides the properties. When it changes, all are repeated.
+    /// The version of the data that introductions carry besides the properties. A change repeats the introductions to all members.
     fn revision(&self) -> u64;
 }
 

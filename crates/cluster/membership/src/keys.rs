@@ -1,9 +1,6 @@
 //! A cluster's secret keys and the keys derived from them.
 //!
-//! A [`SecretKey`] is user-supplied text that passed a strength check. A [`KeyRing`] holds the
-//! cluster name and its keys: the first encrypts what this node sends, and any can decrypt.
-//! An *open* cluster is one without a key. It uses the same code with a public constant as its
-//! secret, which protects only against accidents.
+//! A [`SecretKey`] is user-supplied text that passed a strength check. A [`KeyRing`] holds the cluster name and its keys: the first encrypts what this node sends, and any can decrypt. A cluster without a key uses the same code with a public constant as its secret, which protects only against accidents.
 //!
 //! Derivation uses HKDF-SHA256 (RFC 5869) over a protocol salt, a purpose and the cluster name. No
 //! two purposes share a key, and clusters with different names cannot communicate even with equal
@@ -46,7 +43,7 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 const SALT: &[u8] = b"buildbuildbuild cluster v1";
 
 /// The public secret of clusters without a key.
-const OPEN_SECRET: &[u8] = b"open: everybody knows this key";
+const KEYLESS_SECRET: &[u8] = b"open: everybody knows this key";
 
 /// A secret shared by all nodes of a cluster, with an estimated entropy of at least 128 bits.
 ///
@@ -156,7 +153,7 @@ struct KeyRingData {
     tag: ClusterTag,
     is_open: bool,
     /// The key id of an open cluster with this name.
-    open_id: KeyId,
+    keyless_key_id: KeyId,
     keys: Vec<RootKey>,
     mismatches: AtomicU64,
 }
@@ -179,17 +176,18 @@ impl KeyRing {
 
     /// Creates the ring of a cluster without a key. Anyone who knows the cluster name can derive
     /// it.
+    // RENAME: keyless
     pub fn open(cluster_name: &str) -> Self {
-        Self::of(cluster_name, vec![RootKey::new(cluster_name, OPEN_SECRET)], true)
+        Self::of(cluster_name, vec![RootKey::new(cluster_name, KEYLESS_SECRET)], true)
     }
 
     fn of(cluster_name: &str, keys: Vec<RootKey>, is_open: bool) -> Self {
-        let open = RootKey::new(cluster_name, OPEN_SECRET);
+        let open = RootKey::new(cluster_name, KEYLESS_SECRET);
         Self(Arc::new(KeyRingData {
             cluster_name: cluster_name.to_owned(),
             tag: ClusterTag(*open.derive(b"cluster tag")),
             is_open,
-            open_id: open.id,
+            keyless_key_id: open.id,
             keys,
             mismatches: AtomicU64::new(0),
         }))
@@ -205,6 +203,7 @@ impl KeyRing {
     }
 
     /// Whether the cluster has no key, so that any host that reaches it can join.
+    // RENAME: is_keyless
     pub fn is_open(&self) -> bool {
         self.0.is_open
     }
@@ -225,8 +224,8 @@ impl KeyRing {
     }
 
     /// The key id that a node with this cluster name but no key would send.
-    pub(crate) fn open_id(&self) -> KeyId {
-        self.0.open_id
+    pub(crate) fn keyless_key_id(&self) -> KeyId {
+        self.0.keyless_key_id
     }
 }
 

@@ -29,25 +29,27 @@ impl fmt::Display for MemberId {
 
 /// The properties that a node reports in introductions.
 #[derive(Clone, Debug, Default, PartialEq)]
+// RENAME: MemberProperties
 pub struct Properties {
-    /// The version of its program.
+    /// The version of the node's binary.
     pub version: String,
-    /// How many actions it runs at a time.
+    /// How many actions the node runs at a time.
     pub slots: u32,
-    /// The platform properties of its workers.
+    /// The platform properties of the node's workers.
     pub platform: BTreeMap<String, String>,
     /// Whether the node is draining. It then owns no digests and takes no work.
     pub is_leaving: bool,
-    /// The zone of its machine; empty if it has none. Each zone has its own owners.
+    /// The zone of the node's machine; empty if it has none. Each zone has its own owners.
     pub zone: String,
-    /// Whether its machine may be taken away at any time. It then owns digests only if no other member of its zone does.
+    /// Whether the node's machine may be taken away at any time. It then owns digests only if no other member of its zone does.
     pub is_preemptible: bool,
     /// Usage and health figures, which may be a few seconds old.
     pub load: Load,
 }
 
-/// How busy a node is.
+/// A node's load and health figures.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
+// RENAME: MemberLoad
 pub struct Load {
     /// Actions that run.
     pub running: u32,
@@ -69,7 +71,7 @@ pub struct Load {
     pub dropped_rows: u64,
     /// One bit for each kind of health finding that the node reports; 0 from releases that do not report them.
     pub findings: u64,
-    /// The fingerprint of its policy file; 0 without one, and `None` from releases that do not report it.
+    /// The fingerprint of the node's policy file; 0 without one, and `None` from releases that do not report it.
     pub policy: Option<u64>,
 }
 

@@ -25,7 +25,7 @@ impl ClusterView {
         }
         let key = u64::from_le_bytes(prefix);
         let mut best: [Option<(u64, &MemberId)>; OWNERS] = [None; OWNERS];
-        for &(index, seed) in &*self.candidates {
+        for &(index, seed) in &*self.owner_candidates {
             let mut scored = Some((score(seed, key), &self.members()[index].id));
             // Inserts into `best`, which is in descending order. `None` ranks below every score.
             for ranked in &mut best {

@@ -38,13 +38,13 @@ use chacha20poly1305::{AeadInPlace as _, KeyInit as _, Tag, XChaCha20Poly1305, X
 
 use crate::keys::{KeyId, KeyRing};
 
-use replay::Replays;
+use replay::ReplayFilter;
 
 const MAGIC: &[u8; 3] = b"bbb";
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 12;
 const NONCE_BYTES: usize = 24;
-/// The *stamp* is the boot id, the counter and the time, which precede the payload.
+/// The boot id, the counter and the time, which precede the payload.
 const STAMP_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 
@@ -57,6 +57,7 @@ const MAX_ENTRY_AGE: Duration = Duration::from_mins(10);
 
 /// The use of a sealed packet. Each purpose has its own key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: SealPurpose
 pub enum Purpose {
     /// Gossip packets. Replays are refused.
     Gossip,
@@ -95,11 +96,12 @@ pub struct Sealer {
     keys: Vec<(KeyId, XChaCha20Poly1305)>,
     boot: u64,
     counter: AtomicU64,
-    replays: Mutex<Replays>,
+    replays: Mutex<ReplayFilter>,
 }
 
 /// An authenticated, decrypted packet.
 #[derive(Debug, PartialEq, Eq)]
+// RENAME: UnsealedPacket
 pub struct Opened {
     /// The plaintext.
     pub payload: Vec<u8>,
@@ -107,6 +109,7 @@ pub struct Opened {
 
 /// Why a packet was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME: UnsealError
 pub enum Refusal {
     /// The bytes are not a sealed packet.
     #[error("is not a cluster packet")]
@@ -257,7 +260,7 @@ impl Sealer {
 
     /// The refusal for an unknown key id.
     fn unknown_key_refusal(&self, id: KeyId) -> Refusal {
-        if id == self.ring.open_id() {
+        if id == self.ring.keyless_key_id() {
             Refusal::SenderHasNoKey
         } else if self.ring.is_open() {
             Refusal::WeHaveNoKey

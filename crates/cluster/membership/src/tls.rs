@@ -1,8 +1,8 @@
-//! Mutual TLS between nodes, with certificate authorities derived from the cluster keys.
+//! mTLS between nodes, with a certificate authority (CA) derived from each cluster key.
 //!
-//! Nodes need no provisioned certificates. Each derives the authority of the first key in its
+//! Nodes need no provisioned certificates. Each derives the CA of the first key in its
 //! [`KeyRing`] and issues itself a one-day certificate, renewed after half a day. It trusts the
-//! authorities of all its keys, so each side must have the other's first key.
+//! CAs of all its keys, so each side must have the other's first key.
 //!
 //! Only TLS 1.3 is allowed, and both sides must present a valid certificate. Certificates are
 //! checked at the handshake only. Authorizing requests is up to the caller.

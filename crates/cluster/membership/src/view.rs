@@ -1,5 +1,4 @@
-//! [`ClusterView`]: the members that one node has admitted, and which of them schedules. It is an
-//! immutable value, replaced as a whole when it changes. Other crates read membership only here.
+//! [`ClusterView`]: the members that one node has admitted, and which of them is the leader. It is an immutable value, replaced as a whole when it changes. Other crates read membership only here.
 
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ pub struct ClusterView {
     members: Arc<[Member]>,
     /// The index and the rendezvous hashing seed of each member that may own keys. Precomputed because every owner
     /// lookup needs them.
-    pub(crate) candidates: Arc<[(usize, u64)]>,
+    pub(crate) owner_candidates: Arc<[(usize, u64)]>,
     departures: Arc<[Departure]>,
 }
 
@@ -24,18 +23,18 @@ impl ClusterView {
         let zone = me.properties.zone.clone();
         let mut members: Vec<Member> = others.into_iter().chain([me]).collect();
         members.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
-        let near = || {
+        let eligible = || {
             members
                 .iter()
                 .enumerate()
                 .filter(|(_, it)| !it.properties.is_leaving && it.properties.zone == zone)
         };
-        let has_lasting = near().any(|(_, member)| !member.properties.is_preemptible);
-        let candidates = near()
-            .filter(|(_, member)| !(has_lasting && member.properties.is_preemptible))
+        let has_non_preemptible = eligible().any(|(_, member)| !member.properties.is_preemptible);
+        let owner_candidates = eligible()
+            .filter(|(_, member)| !(has_non_preemptible && member.properties.is_preemptible))
             .map(|(index, member)| (index, seed(&member.id.name)))
             .collect();
-        Self { me: id, members: members.into(), candidates, departures: Arc::default() }
+        Self { me: id, members: members.into(), owner_candidates, departures: Arc::default() }
     }
 
     /// Makes this the view that follows `previous`: it remembers the members that are gone.
@@ -86,12 +85,10 @@ impl ClusterView {
         self.members.iter().filter(|member| member.id != self.me)
     }
 
-    /// The member that schedules for the cluster: the oldest one, preferring members that are not
-    /// leaving, and then those that are not preemptible.
+    /// The leader, which schedules for the cluster: the oldest member, preferring members that are not leaving, and then those that are not preemptible.
     ///
-    /// Joining nodes have later generations, so the scheduler changes only when it leaves, is
-    /// lost, or is preemptible. This assumes that clock skew, which sealing limits to minutes, is less than its
-    /// uptime. A lost node rejoins with a new generation.
+    /// Joining nodes have later generations, so the leader changes only when it leaves, is lost, or is preemptible. This assumes that clock skew, which sealing limits to minutes, is less than its uptime. A lost node rejoins with a new generation.
+    // RENAME: leader
     pub fn scheduler(&self) -> &Member {
         let seniority = |Member { id, properties }: &&Member| {
             (properties.is_leaving, properties.is_preemptible, id.generation)

@@ -5,8 +5,7 @@
 //! and exchanges properties. An unreachable member is dropped only after [`DROP_AFTER`], because
 //! gossip still considers it alive.
 //!
-//! A node repeats about one introduction a second, whatever the number of members. What must be
-//! known sooner is sent when it changes.
+//! A node repeats about one introduction a second, whatever the number of members. Urgent changes, such as the start of a drain, are sent at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,7 +52,7 @@ struct LiveNode {
     last_success: Duration,
     /// The time of the next introduction.
     due: Duration,
-    /// The longest pause that the last introduction promised.
+    /// The maximum interval that the last introduction announced to this node.
     longest_pause: Duration,
     /// Consecutive failures to reach the node.
     failures: u32,
@@ -168,8 +167,8 @@ impl Admission {
         }
     }
 
-    /// Makes the members due whose properties are older than in a small cluster.
-    pub(super) fn make_old_due(&mut self, now: Duration) {
+    /// Schedules a refresh of each member for when its properties are [`SMALL_CLUSTER_PAUSE`] old.
+    pub(super) fn make_stale_due(&mut self, now: Duration) {
         for node in self.nodes.values_mut().filter(|node| node.is_answering()) {
             node.due = node.due.min(now.max(node.last_success + SMALL_CLUSTER_PAUSE));
         }
@@ -236,7 +235,7 @@ impl LiveNode {
         now: Duration,
     ) {
         if self.failures == 0 {
-            // A long pause is no sign of a fault.
+            // In a large cluster the last success can be long ago. That regular interval must not use up the grace period.
             self.last_success = self.last_success.max(now.saturating_sub(SMALL_CLUSTER_PAUSE));
         }
         self.due = now + BACKOFF.delay(self.failures);

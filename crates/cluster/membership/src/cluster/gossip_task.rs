@@ -1,6 +1,4 @@
-//! The task that runs gossip for a [`Cluster`](super::Cluster). It connects the pure [`Gossip`]
-//! core to a socket, a clock and an [`Envelope`] (the encryption of packets), and publishes the
-//! live nodes.
+//! The task that runs gossip for a [`Cluster`](super::Cluster). It connects the pure [`Gossip`] core to a socket, a clock and packet encryption, and publishes the live nodes.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -32,7 +30,7 @@ pub(super) struct GossipTask<E> {
     pub(super) envelope: E,
     /// Gossip addresses from discovery.
     pub(super) candidates: mpsc::Receiver<SocketAddr>,
-    /// Asks to leave; answered when it is done.
+    /// Requests to leave the cluster. The task replies once it has announced the departure.
     pub(super) leave: mpsc::Receiver<oneshot::Sender<()>>,
     pub(super) live: watch::Sender<Arc<LiveNodes>>,
     pub(super) start: Instant,

@@ -20,21 +20,31 @@ const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 type Introduction =
     Pin<Box<dyn Future<Output = (MemberId, Result<Properties, IntroduceError>)> + Send>>;
 
-/// What other parts of the node tell the task.
+/// A message from the membership handle to the task.
 #[derive(Debug)]
-pub(super) enum Notice {
+pub(super) enum IntroductionEvent {
     /// The properties from an incoming introduction.
     Properties(MemberId, Box<Properties>),
     /// An introduction to this node is needed.
     Introduce(MemberId),
-    /// Somebody is reading the members' loads.
+    /// The members' loads were read, so stale ones should be refreshed.
     LoadsRead,
+}
+
+/// The state whose changes are sent to all members without waiting for the regular interval.
+#[derive(PartialEq)]
+struct UrgentState {
+    generation: u64,
+    revision: u64,
+    findings: u64,
+    has_bucket_faults: bool,
+    policy: Option<u64>,
 }
 
 /// The inputs and the output of the task.
 pub(super) struct IntroductionTask {
     pub(super) live: watch::Receiver<Arc<LiveNodes>>,
-    pub(super) notices: mpsc::Receiver<Notice>,
+    pub(super) introduction_events: mpsc::Receiver<IntroductionEvent>,
     pub(super) is_leaving: watch::Receiver<bool>,
     pub(super) introduce: Arc<dyn Introduce>,
     pub(super) own_properties: OwnProperties,
@@ -49,7 +59,7 @@ impl IntroductionTask {
         let mut running: FuturesUnordered<Introduction> = FuturesUnordered::new();
         let mut load = time::interval(LOAD_INTERVAL);
         load.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut told = self.urgent_state(&self.me());
+        let mut announced = self.urgent_state(&self.me());
         loop {
             let due = admission.next_due().map(|due| self.start + due);
             let mut is_load_due = false;
@@ -65,14 +75,14 @@ impl IntroductionTask {
                 Some((id, outcome)) = running.next() => {
                     admission.introduced(&id, outcome, self.start.elapsed(), rand::random());
                 }
-                Some(notice) = self.notices.recv() => apply(notice, &mut admission, self.start.elapsed()),
+                Some(notice) = self.introduction_events.recv() => apply(notice, &mut admission, self.start.elapsed()),
                 Ok(()) = self.is_leaving.changed() => admission.make_all_due(self.start.elapsed()),
                 _ = load.tick() => is_load_due = true,
                 () = until(due) => {}
             }
             let me = self.me();
-            if is_load_due && told != self.urgent_state(&me) {
-                told = self.urgent_state(&me);
+            if is_load_due && announced != self.urgent_state(&me) {
+                announced = self.urgent_state(&me);
                 admission.make_all_due(self.start.elapsed());
             }
             for id in admission.take_due(self.start.elapsed()) {
@@ -89,10 +99,15 @@ impl IntroductionTask {
         Member { id: self.live.borrow().me.clone(), properties }
     }
 
-    /// What the members must learn without waiting for the next regular introduction.
-    fn urgent_state(&self, me: &Member) -> (u64, u64, u64, bool, Option<u64>) {
+    fn urgent_state(&self, me: &Member) -> UrgentState {
         let Load { findings, bucket_faults, policy, .. } = me.properties.load;
-        (me.id.generation, self.introduce.revision(), findings, bucket_faults > 0, policy)
+        UrgentState {
+            generation: me.id.generation,
+            revision: self.introduce.revision(),
+            findings,
+            has_bucket_faults: bucket_faults > 0,
+            policy,
+        }
     }
 
     fn introduction(&self, me: Member, id: MemberId, longest_pause: Duration) -> Introduction {
@@ -121,11 +136,13 @@ impl IntroductionTask {
     }
 }
 
-fn apply(notice: Notice, admission: &mut Admission, now: Duration) {
+fn apply(notice: IntroductionEvent, admission: &mut Admission, now: Duration) {
     match notice {
-        Notice::Properties(id, properties) => admission.update_properties(&id, *properties, now),
-        Notice::Introduce(id) => admission.make_due(&id, now),
-        Notice::LoadsRead => admission.make_old_due(now),
+        IntroductionEvent::Properties(id, properties) => {
+            admission.update_properties(&id, *properties, now)
+        }
+        IntroductionEvent::Introduce(id) => admission.make_due(&id, now),
+        IntroductionEvent::LoadsRead => admission.make_stale_due(now),
     }
 }
 

@@ -4,8 +4,7 @@
 //! find peers, it lists the prefix and reads some unknown entries. No two nodes write the same
 //! object, so the store needs only plain PUT, GET, DELETE and LIST.
 //!
-//! Entries are *sealed*: encrypted and authenticated with a cluster key. Staleness is measured by the bucket's clock,
-//! not the nodes'.
+//! Entries are encrypted and authenticated with a cluster key. Staleness is measured by the bucket's clock, not the nodes'.
 //!
 //! # Requests
 //! Per node and hour: 120 PUT, and 60 LIST with peers or 360 alone (30 more in the first minute).
@@ -42,7 +41,7 @@ use crate::{KeyRing, Purpose, Sealer};
 
 #[cfg(any(test, feature = "hostile"))]
 pub use entry::check_entry_name;
-use entry::{Classified, EntryName, MAX_ENTRY_BYTES, classify};
+use entry::{ClassifiedEntries, EntryName, MAX_ENTRY_BYTES, classify};
 
 /// How often a node writes its entry.
 const WRITE_INTERVAL: Duration = Duration::from_secs(30);
@@ -67,6 +66,7 @@ pub(crate) const MAX_READ: usize = 8;
 const MAX_REMOVED: usize = 16;
 
 /// Keeps an entry for this node in the bucket, and reads those of others.
+// RENAME: BucketDiscovery
 pub struct BucketList {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
@@ -165,7 +165,8 @@ impl BucketList {
         state: &mut ListingState,
     ) -> Result<(), RequestError> {
         let listed = self.list(&mut state.after).await?;
-        let Classified { unknown, expired } = classify(&self.prefix, &listed, &context.view());
+        let ClassifiedEntries { unknown, expired } =
+            classify(&self.prefix, &listed, &context.view());
         let unknown = unknown.into_iter().sample(&mut rand::rng(), MAX_READ);
         let expired = expired.into_iter().sample(&mut rand::rng(), MAX_REMOVED);
         let reads: Vec<_> = unknown.iter().map(|key| self.fetch(key)).collect();

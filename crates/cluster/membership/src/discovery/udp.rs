@@ -3,8 +3,7 @@
 //! A node announces itself every second at first, then every few seconds. A receiver that does not
 //! know the sender replies directly, so announcements need to get through in one direction only.
 //!
-//! Announcements are *sealed*: encrypted and authenticated with a cluster key. Other packets have no effect, and rate
-//! limits bound the cost of reading and decrypting them.
+//! Announcements are encrypted and authenticated with a cluster key. Other packets have no effect, and rate limits bound the cost of reading and decrypting them.
 
 mod limits;
 mod networks;
@@ -48,6 +47,7 @@ const MAX_PACKET_BYTES: usize = MAX_CONTACT_BYTES + Sealer::OVERHEAD_BYTES;
 /// Announces this node to broadcast addresses and multicast groups, and receives the announcements
 /// of others.
 #[derive(Debug)]
+// RENAME: UdpAnnouncer
 pub struct Udp {
     targets: Vec<UdpTarget>,
     sealer: Sealer,
@@ -122,10 +122,11 @@ impl Discovery for Udp {
                         transport.refresh().await;
                         refresh_at = now + REFRESH_INTERVAL;
                     }
-                    if let Some(packet) = self.packet(&context, true) {
+                    let wants_reply = true;
+                    if let Some(packet) = self.packet(&context, wants_reply) {
                         transport.announce(&packet).await;
                     }
-                    announce_at = now + pause_after(now - started).mul_f64(jitter());
+                    announce_at = now + announce_interval(now - started).mul_f64(jitter());
                 }
                 Some(Err(error)) => {
                     tracing::debug!(%error, "failed to receive announcements");
@@ -135,11 +136,12 @@ impl Discovery for Udp {
                     if !limits.allow_read(now) {
                         paused_until = now + RateLimits::READ_BACKOFF;
                     }
+                    let wants_reply = false;
                     if length <= MAX_PACKET_BYTES
-                        && limits.allow_open(now, from.ip())
+                        && limits.allow_decrypt(now, from.ip())
                         && self.handle_packet(&buffer[..length], from, &context)
                         && limits.allow_reply(now)
-                        && let Some(packet) = self.packet(&context, false)
+                        && let Some(packet) = self.packet(&context, wants_reply)
                     {
                         transport.reply(from, &packet).await;
                     }
@@ -150,7 +152,7 @@ impl Discovery for Udp {
 }
 
 /// The announcement interval of a node that has run for `age`.
-fn pause_after(age: Duration) -> Duration {
+fn announce_interval(age: Duration) -> Duration {
     if age < STARTUP_PHASE { STARTUP_INTERVAL } else { INTERVAL }
 }
 

@@ -21,7 +21,7 @@ const PROBE_ROUND_TRIP: Duration = Duration::from_millis(300);
 /// departure.
 const FAN_OUT: NonZero<usize> = NonZero::new(4).unwrap();
 
-/// How long a suspect has to refute. It is queried every [`ROUND`], so a live node fails only if
+/// How long a suspect has to refute. It is queried every [`ROUND_INTERVAL`], so a live node fails only if
 /// fifteen queries or replies and the gossip are all lost.
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(3_000);
 
@@ -39,7 +39,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 const FORGET_DOWN_AFTER: Duration = Duration::from_secs(600);
 
 /// How often suspects are queried and unconfirmed peers are probed.
-pub(super) const ROUND: Duration = Duration::from_millis(200);
+pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
 /// foca's configuration.
 pub(super) fn foca_config() -> Config {

@@ -1,5 +1,4 @@
-//! Limits how often a node renews its identity, that is, takes a new generation to rejoin after the
-//! cluster declared it down.
+//! Rate-limits how often a node rejoins with a new generation after the cluster declared it down.
 
 use std::time::Duration;
 
@@ -10,12 +9,12 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A token bucket. It keeps two nodes that force each other to renew from flooding the network.
 #[derive(Debug)]
-pub(super) struct Renewals {
+pub(super) struct RejoinLimiter {
     tokens: u32,
     refilled_at: Duration,
 }
 
-impl Renewals {
+impl RejoinLimiter {
     pub(super) const fn new(now: Duration) -> Self {
         Self { tokens: BURST, refilled_at: now }
     }

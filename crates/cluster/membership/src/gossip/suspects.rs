@@ -1,5 +1,4 @@
-//! Times out suspects: members that failed a probe, and whose Down update (SWIM's verdict) never
-//! reached this node. [`Gossip`](super::Gossip) updates them in each round.
+//! A fallback timeout for SWIM suspicions. The node that suspects a member normally declares it down, but that update can be lost. So [`Gossip`](super::Gossip) also declares a member down that has stayed suspect for too long.
 
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
 

@@ -153,7 +153,7 @@ fn unconfirmed_peers_are_bounded_and_all_probed() {
 
 #[test]
 fn new_generations_are_bounded() {
-    let mut renewals = Renewals::new(SECOND);
+    let mut renewals = RejoinLimiter::new(SECOND);
     let taken = (0..100).filter(|_| renewals.allow(SECOND * 60)).count();
     // A burst of 8 is allowed, then one renewal every 5 s.
     assert_eq!(taken, 8);

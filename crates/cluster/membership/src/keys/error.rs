@@ -41,7 +41,7 @@ pub enum KeyError {
     At {
         /// The key's position.
         position: KeyPosition,
-        /// What is wrong with it.
+        /// The underlying error.
         cause: Box<Self>,
     },
     /// The content of a key file is invalid.
@@ -49,7 +49,7 @@ pub enum KeyError {
     InFile {
         /// The path of the key file, as configured.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         cause: Box<Self>,
     },
     /// The file is too large to be a key file.

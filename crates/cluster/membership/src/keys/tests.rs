@@ -154,7 +154,7 @@ fn derivations_stay_the_same() {
     let shown = format!(
         "{} {} {} {:x?}",
         ring.tag(),
-        ring.open_id(),
+        ring.keyless_key_id(),
         root.id,
         *root.derive::<4>(b"gossip")
     );
@@ -175,7 +175,7 @@ fn derived_keys_differ_by_name_secret_and_purpose() {
         for purpose in [b"one", b"two"] {
             assert!(seen.insert(*ring.roots()[0].derive::<32>(purpose)));
         }
-        assert_eq!(ring.is_open(), ring.roots()[0].id == ring.open_id());
+        assert_eq!(ring.is_open(), ring.roots()[0].id == ring.keyless_key_id());
     }
     assert_eq!(KeyRing::new("a", &keys).unwrap().tag(), KeyRing::open("a").tag());
     assert_ne!(KeyRing::open("a").tag(), KeyRing::open("b").tag());

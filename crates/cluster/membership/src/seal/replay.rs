@@ -1,5 +1,4 @@
-//! Replay protection: a sliding window over each sender's counter, as in IPsec (RFC 4303, appendix
-//! A).
+//! Replay protection for encrypted gossip and discovery packets: a sliding window over each sender's counter, as in IPsec (RFC 4303, appendix A).
 //!
 //! The table holds [`MAX_SENDERS`] senders and evicts the longest silent one. A packet from an
 //! unknown sender is admitted only if it is newer than the last packet of every evicted sender.
@@ -7,7 +6,7 @@
 //! evicted, and its new window does not know its earlier packets. This does not refuse timely
 //! packets in a cluster smaller than the table.
 //!
-//! A sender is identified by its *boot id*, a random number that each `Sealer` chooses.
+//! A sender is identified by its boot id, a random number that each `Sealer` chooses.
 //!
 //! The table is not persistent. After a restart a packet that has not expired can be admitted once
 //! more.
@@ -24,7 +23,7 @@ const WORDS: usize = WINDOW as usize / 64;
 
 /// The replay windows by boot id.
 #[derive(Default)]
-pub(super) struct Replays {
+pub(super) struct ReplayFilter {
     senders: HashMap<u64, ReplayWindow>,
     /// The newest timestamp among evicted senders. `None`, before the first eviction, is less than any timestamp.
     evicted_ms: Option<u64>,
@@ -33,7 +32,7 @@ pub(super) struct Replays {
 /// One sender's replay window.
 struct ReplayWindow {
     newest_ms: u64,
-    /// [`Replays::evicted_ms`] when the sender entered the table.
+    /// [`ReplayFilter::evicted_ms`] when the sender entered the table.
     evicted_ms: Option<u64>,
     /// The largest counter.
     highest: u64,
@@ -41,7 +40,7 @@ struct ReplayWindow {
     seen: [u64; WORDS],
 }
 
-impl Replays {
+impl ReplayFilter {
     /// Records a packet. Returns false if it may be a replay.
     pub(super) fn admit(&mut self, boot: u64, counter: u64, sealed_ms: u64) -> bool {
         if let Some(sender) = self.senders.get_mut(&boot) {

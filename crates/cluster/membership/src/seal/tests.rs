@@ -1,6 +1,6 @@
 //! Tests of sealing (authenticated encryption of cluster packets): keys, clock skew and replays.
 //!
-//! `ring` takes a cluster name and keys, of which the first seals and any opens. `Replays::admit`
+//! `ring` takes a cluster name and keys, of which the first seals and any opens. `ReplayFilter::admit`
 //! takes the sender's boot id, its packet counter and the time of sealing in milliseconds.
 
 use std::collections::HashSet;
@@ -120,7 +120,7 @@ fn refusals_say_what_to_do() {
 
 #[test]
 fn packets_too_far_behind_are_refused() {
-    let mut replays = Replays::default();
+    let mut replays = ReplayFilter::default();
     assert!(replays.admit(1, 0, 0));
     assert!(replays.admit(1, WINDOW, 0));
     assert!(!replays.admit(1, 0, 0));
@@ -133,7 +133,7 @@ fn packets_too_far_behind_are_refused() {
 
 #[test]
 fn eviction_does_not_readmit_old_packets() {
-    let mut replays = Replays::default();
+    let mut replays = ReplayFilter::default();
     let senders = MAX_SENDERS as u64 + 100;
     for boot in 0..senders {
         assert!(replays.admit(boot, 0, 1_000 + boot));
@@ -149,7 +149,7 @@ fn eviction_does_not_readmit_old_packets() {
 
 #[test]
 fn sender_that_returns_after_its_eviction_cannot_be_replayed() {
-    let mut replays = Replays::default();
+    let mut replays = ReplayFilter::default();
     assert!(replays.admit(0, 0, 1_000) && replays.admit(0, 1, 1_001));
     for boot in 1..=MAX_SENDERS as u64 {
         assert!(replays.admit(boot, 0, 2_000));
@@ -165,7 +165,7 @@ proptest! {
     fn nothing_is_admitted_twice(
         packets in prop::collection::vec((0..4_u64, 0..3_000_u64), 1..400),
     ) {
-        let mut replays = Replays::default();
+        let mut replays = ReplayFilter::default();
         let mut admitted = HashSet::new();
         let mut highest = [None; 4];
         for (boot, counter) in packets {

@@ -1,4 +1,4 @@
-//! Derives a certificate authority from a cluster key. Every node gets identical bytes.
+//! Derives the CA for mTLS between nodes from a cluster key. Every node computes identical bytes, so no certificate needs to be distributed.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -13,7 +13,7 @@ use crate::keys::RootKey;
 const PKCS8_HEAD: [u8; 16] =
     [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// The authority that signs node certificates.
+/// The CA that signs node certificates.
 pub(super) struct Authority {
     pub(super) certificate: CertificateDer<'static>,
     pub(super) issuer: Issuer<'static, KeyPair>,
@@ -29,13 +29,13 @@ impl Authority {
             &PKCS_ED25519,
         )?;
         let mut params = CertificateParams::default();
-        // The key id gives each key's authority a distinct name.
+        // The key id gives each key's CA a distinct name.
         params.distinguished_name = rcgen::DistinguishedName::new();
         params
             .distinguished_name
             .push(DnType::CommonName, format!("bbb cluster authority {}", root.id));
         params.serial_number = Some(SerialNumber::from(1));
-        // The authority never expires. Removing the key from the ring revokes it.
+        // The CA never expires. Removing the key from the ring revokes it.
         params.not_before = date_time_ymd(2000, 1, 1);
         params.not_after = date_time_ymd(4000, 1, 1);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

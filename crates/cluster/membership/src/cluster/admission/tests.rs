@@ -181,7 +181,7 @@ fn an_idle_node_makes_about_one_introduction_a_second_in_a_cluster_of_any_size()
 fn a_reader_of_the_loads_refreshes_each_old_one_once() {
     let rng = &mut StdRng::seed_from_u64(1);
     let mut admission = with_members(100, rng);
-    admission.make_old_due(3 * SECOND);
+    admission.make_stale_due(3 * SECOND);
     assert_eq!(answer_all(&mut admission, 4 * SECOND, rng), 0);
     assert_eq!(answer_all(&mut admission, 8 * SECOND, rng), 100);
 }

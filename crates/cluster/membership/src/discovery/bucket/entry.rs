@@ -84,7 +84,7 @@ const fn is_plain(c: char) -> bool {
 
 /// The result of classifying a listing.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Classified {
+pub(super) struct ClassifiedEntries {
     /// Fresh entries of nodes that are not members, to be read.
     pub(super) unknown: Vec<Path>,
     /// Entries to be deleted.
@@ -95,7 +95,11 @@ pub(super) struct Classified {
 ///
 /// Ages use only the bucket's clock. "Now" is the modification time of this node's own entry, which
 /// is rewritten regularly, or of the newest entry if the own one is not listed.
-pub(super) fn classify(prefix: &Path, listed: &[ObjectMeta], view: &ClusterView) -> Classified {
+pub(super) fn classify(
+    prefix: &Path,
+    listed: &[ObjectMeta],
+    view: &ClusterView,
+) -> ClassifiedEntries {
     let entries = listed.iter().filter(|meta| meta.size <= MAX_ENTRY_BYTES);
     let entries: Vec<(EntryName, &ObjectMeta)> = entries
         .filter_map(|meta| Some((EntryName::parse(prefix, &meta.location)?, meta)))
@@ -105,7 +109,7 @@ pub(super) fn classify(prefix: &Path, listed: &[ObjectMeta], view: &ClusterView)
     let Some((_, reference)) =
         own.or_else(|| entries.iter().max_by_key(|(_, meta)| meta.last_modified))
     else {
-        return Classified::default();
+        return ClassifiedEntries::default();
     };
     let now = SystemTime::from(reference.last_modified);
     let age = |meta: &ObjectMeta| now.duration_since(meta.last_modified.into()).unwrap_or_default();
@@ -113,7 +117,7 @@ pub(super) fn classify(prefix: &Path, listed: &[ObjectMeta], view: &ClusterView)
     let fresh = latest(
         entries.iter().filter(|(_, meta)| age(meta) <= STALE_AFTER).map(|(name, _)| name.clone()),
     );
-    let mut classified = Classified::default();
+    let mut classified = ClassifiedEntries::default();
     for (name, meta) in entries.iter().filter(|(name, _)| *name != me) {
         // No member has this name, or the member is of an earlier generation.
         let is_newer = known.get(&name.hash).is_none_or(|known| name.generation > *known);
@@ -191,7 +195,7 @@ mod tests {
     /// Classifies `listed` for a node that knows `others`. Returns (unknown, expired).
     fn classify_for(others: &[(&str, u64)], listed: &[ObjectMeta]) -> (Vec<Path>, Vec<Path>) {
         let view = view(&[&[("me", 5)], others].concat());
-        let Classified { unknown, expired } = classify(&prefix(), listed, &view);
+        let ClassifiedEntries { unknown, expired } = classify(&prefix(), listed, &view);
         (unknown, expired)
     }
 

@@ -1,5 +1,4 @@
-//! Rate limits for incoming UDP announcements. They bound the cost of a flood and keep one source
-//! from crowding out the others. To "open" a packet is to authenticate and decrypt it.
+//! Rate limits for incoming UDP announcements. They bound the cost of a flood and keep one source from crowding out the others.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -12,11 +11,11 @@ use tokio::time::Instant;
 /// Beyond this rate the kernel's buffer fills and drops packets at no cost to the node.
 const READ_PER_SECOND: u32 = 20_000;
 /// Decryption costs a few microseconds per packet.
-const OPENED_PER_SECOND: u32 = 1_000;
+const DECRYPTS_PER_SECOND: u32 = 1_000;
 /// Packets decrypted per second for each source slot.
-const OPENED_PER_SOURCE: u32 = 100;
+const DECRYPTS_PER_SOURCE: u32 = 100;
 /// Number of source slots. Addresses map to slots by a hash with a random key.
-const SOURCES: usize = 256;
+const SOURCE_SLOTS: usize = 256;
 /// Replies per second. A new node gets one reply from each member.
 const REPLIES_PER_SECOND: u32 = 20;
 
@@ -50,7 +49,7 @@ impl TokenBucket {
 #[derive(Debug)]
 pub(super) struct RateLimits {
     read: TokenBucket,
-    opened: TokenBucket,
+    decrypted: TokenBucket,
     by_source: Vec<TokenBucket>,
     replies: TokenBucket,
     hasher: RandomState,
@@ -63,8 +62,8 @@ impl RateLimits {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             read: TokenBucket::new(READ_PER_SECOND, now),
-            opened: TokenBucket::new(OPENED_PER_SECOND, now),
-            by_source: vec![TokenBucket::new(OPENED_PER_SOURCE, now); SOURCES],
+            decrypted: TokenBucket::new(DECRYPTS_PER_SECOND, now),
+            by_source: vec![TokenBucket::new(DECRYPTS_PER_SOURCE, now); SOURCE_SLOTS],
             replies: TokenBucket::new(REPLIES_PER_SECOND, now),
             hasher: RandomState::new(),
         }
@@ -75,14 +74,14 @@ impl RateLimits {
         self.read.take(now)
     }
 
-    pub(super) fn allow_open(&mut self, now: Instant, source: IpAddr) -> bool {
+    pub(super) fn allow_decrypt(&mut self, now: Instant, source: IpAddr) -> bool {
         // One host can use many IPv6 addresses, so a /64 counts as one source.
         let source = match source.to_canonical() {
             IpAddr::V4(v4) => u64::from(v4.to_bits()),
             IpAddr::V6(v6) => (v6.to_bits() >> 64) as u64,
         };
-        let slot = self.hasher.hash_one(source) as usize % SOURCES;
-        self.by_source[slot].take(now) && self.opened.take(now)
+        let slot = self.hasher.hash_one(source) as usize % SOURCE_SLOTS;
+        self.by_source[slot].take(now) && self.decrypted.take(now)
     }
 
     pub(super) fn allow_reply(&mut self, now: Instant) -> bool {
@@ -99,20 +98,21 @@ mod tests {
     }
 
     /// How many of `count` packets from each source are opened within a second.
-    fn opened(
+    fn decrypted(
         limits: &mut RateLimits,
         from: Instant,
         sources: impl Iterator<Item = u32> + Clone,
         count: u32,
     ) -> u32 {
         let step = Duration::from_secs(1) / count;
-        let mut opened = 0;
+        let mut decrypted = 0;
         for i in 0..count {
-            opened +=
-                sources.clone().filter(|s| limits.allow_open(from + step * i, address(*s))).count()
-                    as u32;
+            decrypted += sources
+                .clone()
+                .filter(|s| limits.allow_decrypt(from + step * i, address(*s)))
+                .count() as u32;
         }
-        opened
+        decrypted
     }
 
     #[test]
@@ -122,10 +122,10 @@ mod tests {
         for second in 0..10 {
             let from = start + Duration::from_secs(second);
             // At most the burst of two seconds' worth, and one second's refill.
-            assert!(opened(&mut limits, from, 1..2, 50_000) <= 3 * OPENED_PER_SOURCE);
+            assert!(decrypted(&mut limits, from, 1..2, 50_000) <= 3 * DECRYPTS_PER_SOURCE);
         }
         let after = start + Duration::from_secs(10);
-        let others = (2..100).filter(|other| limits.allow_open(after, address(*other))).count();
+        let others = (2..100).filter(|other| limits.allow_decrypt(after, address(*other))).count();
         assert!(others >= 95, "{others} of 98: others are in another slot, but for bad luck");
     }
 
@@ -133,8 +133,11 @@ mod tests {
     fn flood_from_many_sources_hits_the_global_limit() {
         let start = Instant::now();
         let mut limits = RateLimits::new(start);
-        let opened = opened(&mut limits, start, 0..5_000, 20);
-        assert!((OPENED_PER_SECOND..=3 * OPENED_PER_SECOND).contains(&opened), "{opened}");
+        let decrypted = decrypted(&mut limits, start, 0..5_000, 20);
+        assert!(
+            (DECRYPTS_PER_SECOND..=3 * DECRYPTS_PER_SECOND).contains(&decrypted),
+            "{decrypted}"
+        );
     }
 
     #[test]

@@ -1,5 +1,4 @@
-//! The sockets for announcements. A [`Listener`] shares its port with other nodes on the host. A
-//! [`Sender`] has its own port, on which it also receives replies.
+//! The sockets of UDP discovery (`--autojoin_udp`). A [`Listener`] shares its port with other nodes on the host. A [`Sender`] has its own port, on which it also receives replies.
 //!
 //! A listener binds the wildcard address, because a socket bound to an interface address gets no
 //! broadcasts and interfaces can change. It receives only the groups it has joined. With
@@ -110,18 +109,19 @@ impl Sender {
         networks: &Networks,
         packet: &[u8],
     ) -> (usize, Option<io::Error>) {
-        let mut sent = (0, None);
+        let mut sent = 0;
+        let mut last_error = None;
         for (interface, address) in destinations(target, networks) {
             let result = match self.set_interface(&interface, target) {
                 Ok(()) => self.socket.send_to(packet, address).await,
                 Err(error) => Err(error),
             };
             match result {
-                Ok(_) => sent.0 += 1,
-                Err(error) => sent.1 = Some(error),
+                Ok(_) => sent += 1,
+                Err(error) => last_error = Some(error),
             }
         }
-        sent
+        (sent, last_error)
     }
 
     /// Sets the outgoing interface and hop limit for the next multicast packet.
@@ -155,7 +155,7 @@ enum OutgoingInterface {
 fn destinations(target: &UdpTarget, networks: &Networks) -> Vec<(OutgoingInterface, SocketAddr)> {
     let address = target.address();
     match address {
-        SocketAddr::V4(v4) if target.is_group() => networks
+        SocketAddr::V4(v4) if target.is_multicast() => networks
             .multicast_interfaces_v4()
             .map(|(_, own)| (OutgoingInterface::V4(own), v4.into()))
             .collect(),
@@ -177,7 +177,7 @@ fn destinations(target: &UdpTarget, networks: &Networks) -> Vec<(OutgoingInterfa
 pub(super) fn groups(target: &UdpTarget, networks: &Networks) -> Vec<(IpAddr, u32)> {
     let ip = target.address().ip();
     match target.address() {
-        _ if !target.is_group() => Vec::new(),
+        _ if !target.is_multicast() => Vec::new(),
         SocketAddr::V4(_) => {
             networks.multicast_interfaces_v4().map(|(index, _)| (ip, index)).collect()
         }

@@ -64,7 +64,7 @@ impl UdpTarget {
     }
 
     /// Whether the target is a multicast group.
-    pub(super) fn is_group(&self) -> bool {
+    pub(super) fn is_multicast(&self) -> bool {
         self.0.ip().is_multicast()
     }
 

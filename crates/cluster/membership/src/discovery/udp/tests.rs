@@ -191,8 +191,8 @@ async fn retries_binding_an_occupied_port() {
 
 #[test]
 fn announces_more_often_at_startup() {
-    assert_eq!(pause_after(Duration::ZERO), Duration::from_secs(1));
-    assert_eq!(pause_after(Duration::from_secs(10)), Duration::from_secs(5));
+    assert_eq!(announce_interval(Duration::ZERO), Duration::from_secs(1));
+    assert_eq!(announce_interval(Duration::from_secs(10)), Duration::from_secs(5));
 }
 
 /// The test that runs in a namespace.

@@ -80,8 +80,10 @@ impl Transport {
             let listeners = &mut self.listeners;
             state.log_reach(&self.networks);
             let socket = (target.address().is_ipv6(), target.address().port());
-            if let Err(error) = ensure(listeners, socket, || Listener::bind(&target))
-                .and_then(|()| ensure(&mut self.senders, socket.0, || Sender::bind(&target)))
+            if let Err(error) =
+                ensure(listeners, socket, || Listener::bind(&target)).and_then(|()| {
+                    ensure(&mut self.senders, target.address().is_ipv6(), || Sender::bind(&target))
+                })
             {
                 state.warn_cannot_listen(&error);
             }
@@ -90,7 +92,7 @@ impl Transport {
         for (socket, groups) in wanted {
             let Some(listener) = self.listeners.get_mut(&socket) else { continue };
             let (joined, last_error) = listener.set_groups(&groups);
-            for state in self.targets.iter_mut().filter(|state| state.target.is_group()) {
+            for state in self.targets.iter_mut().filter(|state| state.target.is_multicast()) {
                 let uses_socket =
                     (state.target.address().is_ipv6(), state.target.address().port()) == socket;
                 match &last_error {
@@ -139,7 +141,7 @@ impl Transport {
             .listeners
             .values()
             .map(|listener| &listener.socket)
-            .chain(self.senders.values().map(|m| &m.socket))
+            .chain(self.senders.values().map(|sender| &sender.socket))
             .collect();
         let first = self.poll_offset.checked_rem(sockets.len()).unwrap_or(0);
         let (before, after) = sockets.split_at(first);
@@ -159,7 +161,9 @@ impl TargetState {
     /// Logs which hosts the target reaches, whenever that changes.
     fn log_reach(&mut self, networks: &Networks) {
         let reach = match self.target.address().ip() {
-            IpAddr::V4(ip) if !self.target.is_group() && !self.target.is_limited_broadcast() => {
+            IpAddr::V4(ip)
+                if !self.target.is_multicast() && !self.target.is_limited_broadcast() =>
+            {
                 networks.reach(ip)
             }
             _ => Reach::Network,
