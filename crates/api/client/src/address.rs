@@ -1,4 +1,4 @@
-//! The address of a server, as a link or a `.bazelrc` writes it.
+//! Parses a server's address from a web UI link or from a Bazel flag such as `--remote_cache`. Client commands infer their server from these, and compare addresses before they send credentials.
 
 use std::fmt;
 
@@ -35,7 +35,7 @@ impl Address {
         Self::of_url(&url).filter(|_| matches!(url.path(), "" | "/"))
     }
 
-    /// Whether both name one server.
+    /// Whether both addresses name the same server. `localhost` equals `127.0.0.1`.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         let is_local = |it: &Self| matches!(&*it.host, "localhost" | "127.0.0.1");
         (self.port, self.is_tls) == (other.port, other.is_tls)

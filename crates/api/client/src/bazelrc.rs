@@ -1,4 +1,4 @@
-//! Reads a `.bazelrc` with its imports, and works out the options of a build. The node's `doctor` uses it too.
+//! Reads a `.bazelrc` with its imports, and computes the options that Bazel would use. Client commands infer their server and headers from these options, and the node's `doctor` checks them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ const MAX_APPLIED_CONFIGS: usize = 128;
 /// The lines of a file and of its imports, in order.
 ///
 /// # Errors
-/// In words, if it or a file that it must import cannot be read.
+/// A message for the user, if the file or a required import cannot be read.
 pub fn read_bazelrc(path: &Path) -> Result<Vec<BazelrcLine>, String> {
     let workspace = std::path::absolute(path).ok().and_then(|path| Some(path.parent()?.to_owned()));
     let lines = read_with_imports(path, &workspace.unwrap_or_default())?;
@@ -32,15 +32,15 @@ pub(crate) fn read_with_imports(
 ) -> Result<Vec<(bool, BazelrcLine)>, String> {
     let read = |path: &Path| {
         let text = read_text(path).map_err(|why| format!("{} {why}", path.display()))?;
-        let is_inside = path.canonicalize().is_ok_and(|it| it.starts_with(workspace));
-        Ok::<_, String>(bazelrc_lines(&text).into_iter().rev().map(move |it| (is_inside, it)))
+        let is_in_workspace = path.canonicalize().is_ok_and(|it| it.starts_with(workspace));
+        Ok::<_, String>(bazelrc_lines(&text).into_iter().rev().map(move |it| (is_in_workspace, it)))
     };
     let mut pending: Vec<_> = read(path)?.collect();
     let mut lines = Vec::new();
     let mut files = 1;
-    while let Some((is_inside, line)) = pending.pop() {
+    while let Some((is_in_workspace, line)) = pending.pop() {
         let ("import" | "try-import", [name]) = (&*line.command, &*line.words) else {
-            lines.push((is_inside, line));
+            lines.push((is_in_workspace, line));
             continue;
         };
         files += 1;
@@ -153,7 +153,7 @@ impl BazelOptions {
         self.values.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// The value that counts. An empty one turns an option off.
+    /// An option's effective value, which is the last. An empty value turns the option off.
     pub fn last(&self, name: &str) -> Option<&str> {
         self.all(name).last().map(String::as_str).filter(|value| !value.is_empty())
     }

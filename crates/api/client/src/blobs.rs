@@ -1,5 +1,4 @@
-//! Moves many blobs between files and a node: small ones in batches, large ones as streams. `cache` and `gocacheprog`
-//! use it, together with their routes for entries.
+//! [`CacheClient`] transfers many blobs between local files and a node's CAS: small ones in batches, large ones as streams. It also calls the HTTP routes that map keys to blobs. The subcommands `cache` and `gocacheprog` use it.
 
 use std::{collections::HashMap, io::Write as _};
 
@@ -17,24 +16,24 @@ use crate::{
     destination::{Destination, cannot_write},
     progress::Progress,
     remote_cas::{LocalBlob, RemoteCas},
-    retry::{Failure, is_busy},
+    retry::{CallError, is_retryable_status},
 };
 
 /// A larger blob is streamed.
 const MAX_BATCHED_BYTES: u64 = 1 << 20;
 const BATCH_BYTES: u64 = 2 << 20;
-/// What a blob adds to a batch beside its content.
+/// The allowance for each blob's digest and framing in a batch.
 const OVERHEAD_BYTES: u64 = 512;
 const CONCURRENT_CALLS: usize = 6;
 
-/// The blobs of one instance.
+/// A client for one instance's CAS and HTTP caches.
 #[derive(Clone, Debug)]
-pub(crate) struct Blobs {
+pub(crate) struct CacheClient {
     pub(crate) connection: Connection,
     pub(crate) instance: InstanceName,
 }
 
-impl Blobs {
+impl CacheClient {
     /// Uploads those of `blobs` that the node lacks.
     pub(crate) async fn upload(
         &self,
@@ -111,9 +110,11 @@ impl Blobs {
         let body = serde_json::to_string(body)?;
         match self.connection.exchange(Method::POST, &path, body).await? {
             (StatusCode::OK, text) => Ok(text),
-            (status, text) if is_busy(status) => Err(Failure::Busy(status, text).into()),
+            (status, text) if is_retryable_status(status) => {
+                Err(CallError::Busy(status, text).into())
+            }
             (status @ StatusCode::FORBIDDEN, text) => {
-                Err(Failure::Denied(format!("{} ({status})", text.trim())).into())
+                Err(CallError::Denied(format!("{} ({status})", text.trim())).into())
             }
             (status, text) => anyhow::bail!("{} ({status})", text.trim()),
         }
@@ -127,7 +128,7 @@ impl Blobs {
         }
     }
 
-    /// The instance name as one segment of a path. The name of no tool begins with an escape.
+    /// The instance name as one segment of a path. The first byte is always percent-encoded, so that the segment cannot be mistaken for a tool's name.
     pub(crate) fn instance_segment(&self) -> String {
         let mut name = self.instance.as_str().bytes();
         let first = name.next().map(|byte| format!("%{byte:02X}")).unwrap_or_default();

@@ -1,5 +1,6 @@
-//! The subcommands `cache save` and `cache restore`, which keep a CI job's folders as a tree of blobs, and
-//! `cache import`.
+//! The subcommands `cache save`, `cache restore` and `cache import`.
+//!
+//! Like GitHub's `actions/cache`, save and restore keep a CI job's folders under a key. The folders are stored as a REAPI directory tree instead of an archive, so only changed files are transferred.
 
 mod attributes;
 mod contents;
@@ -20,12 +21,12 @@ use bbb_tool_wire::{
     files::{Found, TOOL, Wanted},
 };
 
-use self::{paths::Paths, restore::PartlyWritten, scan::Scan};
+use self::{paths::SavedPaths, restore::PartlyWritten, scan::TreeScan};
 use crate::{
-    blobs::Blobs,
+    blobs::CacheClient,
     progress::{Progress, size},
     remote_cas::LocalBlob,
-    retry::{Patience, is_denied, is_unavailable},
+    retry::{RetryPolicy, is_denied, is_unavailable},
     server::ServerArgs,
     warn,
 };
@@ -40,11 +41,11 @@ const MAX_NAMED_FILES: usize = 5;
 #[command(disable_help_subcommand = true)]
 pub struct Args {
     #[command(subcommand)]
-    action: Action,
+    action: CacheCommand,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
-enum Action {
+enum CacheCommand {
     /// Store files and folders under a key; uploads only what the cluster lacks
     Save {
         /// The name of the entry, like npm-linux-HASH
@@ -53,7 +54,7 @@ enum Action {
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<PathBuf>,
         #[command(flatten)]
-        place: Place,
+        options: FolderArgs,
     },
     /// Bring them back with their times; downloads only what differs, and prints hit, fallback or miss first
     Restore {
@@ -66,19 +67,19 @@ enum Action {
         #[arg(long, value_name = "PREFIX")]
         fallback: Vec<String>,
         #[command(flatten)]
-        place: Place,
+        options: FolderArgs,
     },
     /// Copy the cache of bazel-remote into the cluster
     Import {
         /// Its --dir, or its bucket as s3://BUCKET/PREFIX, with keys and endpoint in the AWS_ variables
         source: String,
         #[command(flatten)]
-        cluster: Cluster,
+        cluster: ClusterArgs,
     },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-struct Place {
+struct FolderArgs {
     /// The folder that the paths are relative to
     #[arg(long, value_name = "DIR", default_value = ".")]
     directory: PathBuf,
@@ -86,11 +87,11 @@ struct Place {
     #[arg(long = "best_effort")]
     best_effort: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-struct Cluster {
+struct ClusterArgs {
     /// The instance name
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     instance: InstanceName,
@@ -98,11 +99,11 @@ struct Cluster {
     server: ServerArgs,
 }
 
-type Saved = bbb_tool_wire::files::Saved<Paths>;
+type Saved = bbb_tool_wire::files::Saved<SavedPaths>;
 
 /// Why an entry cannot be restored here without harm. It is found before anything is written, and makes a miss.
 #[derive(Debug)]
-struct Conflict(String);
+struct RestoreConflict(String);
 
 /// Returns a line that says what was done.
 ///
@@ -111,18 +112,21 @@ struct Conflict(String);
 /// `--best_effort`, only if a path is not allowed, or a restore has failed after it began to replace files.
 pub(crate) async fn run(Args { action }: Args) -> anyhow::Result<String> {
     match action {
-        Action::Save { key, paths, place } => match save(key, paths.try_into()?, &place).await {
-            Err(error) if place.best_effort || is_denied(&error) => {
-                warn(&format!("nothing was saved: {error:#}"));
-                Ok(String::new())
+        CacheCommand::Save { key, paths, options } => {
+            match save(key, paths.try_into()?, &options).await {
+                Err(error) if options.best_effort || is_denied(&error) => {
+                    warn(&format!("nothing was saved: {error:#}"));
+                    Ok(String::new())
+                }
+                saved => saved,
             }
-            saved => saved,
-        },
-        Action::Restore { key, paths, fallback, place } => {
+        }
+        CacheCommand::Restore { key, paths, fallback, options } => {
             let is_miss = |error: &anyhow::Error| {
-                error.is::<Conflict>() || (place.best_effort && !error.is::<PartlyWritten>())
+                error.is::<RestoreConflict>()
+                    || (options.best_effort && !error.is::<PartlyWritten>())
             };
-            let restored = match restore(&key, paths.try_into()?, &fallback, &place).await {
+            let restored = match restore(&key, paths.try_into()?, &fallback, &options).await {
                 Err(error) if is_miss(&error) => {
                     warn(&format!("nothing was restored: {error:#}"));
                     None
@@ -131,25 +135,27 @@ pub(crate) async fn run(Args { action }: Args) -> anyhow::Result<String> {
             };
             Ok(restored.unwrap_or_else(|| format!("miss {key:?}\n")))
         }
-        Action::Import { source, cluster } => {
-            import::run(&source, &cluster.connect(Patience::USUAL).await?).await
+        CacheCommand::Import { source, cluster } => {
+            import::run(&source, &cluster.connect(RetryPolicy::DEFAULT).await?).await
         }
     }
 }
 
-impl Cluster {
-    async fn connect(&self, patience: Patience) -> anyhow::Result<Blobs> {
-        let connection = self.server.connect_with(patience).await?;
-        Ok(Blobs { connection, instance: self.instance.clone() })
+impl ClusterArgs {
+    async fn connect(&self, policy: RetryPolicy) -> anyhow::Result<CacheClient> {
+        let connection = self.server.connect_with(policy).await?;
+        Ok(CacheClient { connection, instance: self.instance.clone() })
     }
 }
 
-impl Place {
-    async fn connect(&self) -> anyhow::Result<Blobs> {
-        self.cluster.connect(if self.best_effort { Patience::BRIEF } else { Patience::USUAL }).await
+impl FolderArgs {
+    async fn connect(&self) -> anyhow::Result<CacheClient> {
+        self.cluster
+            .connect(if self.best_effort { RetryPolicy::BEST_EFFORT } else { RetryPolicy::DEFAULT })
+            .await
     }
 
-    /// Warns that a save goes on without something, or fails if it may not.
+    /// With `--best_effort`, warns that the save omits some files. Otherwise fails.
     fn leave_out(&self, problem: &str) -> anyhow::Result<()> {
         anyhow::ensure!(self.best_effort, "{problem}");
         warn(&format!("left out of the save: {problem}"));
@@ -157,23 +163,23 @@ impl Place {
     }
 }
 
-async fn save(key: String, mut paths: Paths, place: &Place) -> anyhow::Result<String> {
-    let directory = &place.directory;
+async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyhow::Result<String> {
+    let directory = &options.directory;
     let is_absent = |path: &Path| directory.join(path).symlink_metadata().is_err();
     for path in paths.iter().filter(|path| is_absent(path)) {
-        place.leave_out(&format!("{path:?} is not in {}", directory.display()))?;
+        options.leave_out(&format!("{path:?} is not in {}", directory.display()))?;
     }
     paths.retain(|path| !is_absent(path));
-    let blobs = place.connect().await?;
+    let blobs = options.connect().await?;
     let progress = Progress::new("Saving");
     let mut left_out = BTreeSet::new();
     let mut rescans = 0;
     let (scan, attributes) = loop {
         paths.retain(|path| !left_out.contains(path));
         anyhow::ensure!(!paths.is_empty(), "no path is left");
-        let mut scan = Scan::without(directory, &paths, &left_out)?;
+        let mut scan = TreeScan::without(directory, &paths, &left_out)?;
         if !scan.vanished.is_empty() {
-            place.leave_out(&have_changed(&scan.vanished))?;
+            options.leave_out(&changed_files_message(&scan.vanished))?;
         }
         check_paths(&scan, directory, &paths)?;
         let encoded = attributes::encode(scan.metadata.values());
@@ -187,8 +193,8 @@ async fn save(key: String, mut paths: Paths, place: &Place) -> anyhow::Result<St
         if changed.is_empty() || is_unavailable(&error) || is_denied(&error) {
             return Err(error);
         }
-        anyhow::ensure!(rescans < MAX_RESCANS, "{}", have_changed(&changed));
-        place.leave_out(&have_changed(&changed))?;
+        anyhow::ensure!(rescans < MAX_RESCANS, "{}", changed_files_message(&changed));
+        options.leave_out(&changed_files_message(&changed))?;
         left_out.extend(changed);
         rescans += 1;
     };
@@ -204,7 +210,7 @@ async fn save(key: String, mut paths: Paths, place: &Place) -> anyhow::Result<St
     Ok(format!("saved {:?}: {} files, {all}; uploaded {moved}\n", saved.key, scan.files.len()))
 }
 
-fn have_changed(files: &BTreeSet<PathBuf>) -> String {
+fn changed_files_message(files: &BTreeSet<PathBuf>) -> String {
     let named: Vec<_> = files.iter().take(MAX_NAMED_FILES).map(|it| format!("{it:?}")).collect();
     let more = match files.len() - named.len() {
         0 => String::new(),
@@ -213,7 +219,7 @@ fn have_changed(files: &BTreeSet<PathBuf>) -> String {
     format!("{}{more} changed during the save", named.join(", "))
 }
 
-fn check_paths(scan: &Scan, directory: &Path, paths: &Paths) -> anyhow::Result<()> {
+fn check_paths(scan: &TreeScan, directory: &Path, paths: &SavedPaths) -> anyhow::Result<()> {
     for path in paths.iter() {
         let metadata = scan.metadata.get(path).with_context(|| {
             format!("{path:?} is no file, folder or link, or lies behind a link that is saved too")
@@ -228,12 +234,12 @@ fn check_paths(scan: &Scan, directory: &Path, paths: &Paths) -> anyhow::Result<(
 /// `None` for a miss.
 async fn restore(
     key: &str,
-    named: Paths,
+    named: SavedPaths,
     fallbacks: &[String],
-    place: &Place,
+    options: &FolderArgs,
 ) -> anyhow::Result<Option<String>> {
-    let directory = &place.directory;
-    let blobs = place.connect().await?;
+    let directory = &options.directory;
+    let blobs = options.connect().await?;
     let mut saves = look_up(&blobs, key, &named, fallbacks).await?;
     // Nodes up to f8e1ca7f ignore the paths.
     if !named.is_empty() && paths_of(&saves) != named {
@@ -241,8 +247,8 @@ async fn restore(
     }
     let is_hit = |saves: &[Saved]| saves.last().is_some_and(|latest| latest.key == key);
     // A save with `--best_effort` lacks the paths that were absent, and is stored under the others.
-    if place.best_effort && named.iter().count() > 1 && !is_hit(&saves) {
-        let mut parts = look_up(&blobs, key, &Paths::from_iter([]), fallbacks).await?;
+    if options.best_effort && named.iter().count() > 1 && !is_hit(&saves) {
+        let mut parts = look_up(&blobs, key, &SavedPaths::from_iter([]), fallbacks).await?;
         parts.retain(|saved| saved.paths.iter().all(|it| named.iter().any(|own| own == it)));
         if saves.is_empty() || is_hit(&parts) {
             saves = parts;
@@ -251,39 +257,39 @@ async fn restore(
     let Some(Saved { key: found_key, .. }) = saves.last() else { return Ok(None) };
     let all = paths_of(&saves);
     let locations = all.locate(directory, &named)?;
-    let local = Scan::of(directory, &all)?;
+    let local = TreeScan::of(directory, &all)?;
     let progress = Progress::new("Restoring");
     let contents = contents::read(&blobs, &saves, &local, &progress).await?;
     let written = restore::write(&blobs, &contents, &locations, &local, &progress).await?;
-    // Nothing tells a save whose other paths were absent from one that never named them.
+    // A save that lacks some of the named paths is only a fallback: those paths may have been absent, or never part of the save.
     let is_whole = named.iter().all(|path| all.cover(path));
     let outcome = if found_key == key && is_whole { "hit" } else { "fallback" };
-    let content_bytes = contents.values().map(contents::Item::size_bytes).sum();
+    let content_bytes = contents.values().map(contents::SavedItem::size_bytes).sum();
     let [all, moved] = [content_bytes, progress.done_bytes()].map(size);
     Ok(Some(format!("{outcome} {found_key:?}: {all}; wrote {written} files, downloaded {moved}\n")))
 }
 
 /// The saves that the node finds, oldest first. Without `paths`, all of one key.
 async fn look_up(
-    blobs: &Blobs,
+    blobs: &CacheClient,
     key: &str,
-    paths: &Paths,
+    paths: &SavedPaths,
     fallbacks: &[String],
 ) -> anyhow::Result<Vec<Saved>> {
     let wanted = Wanted { key: key.to_owned(), fallbacks: fallbacks.to_vec(), paths };
     let found = blobs.post(TOOL, "restore", &wanted).await?;
-    let found: Option<Found<Paths>> = serde_json::from_str(&found).context(INVALID_ENTRY)?;
+    let found: Option<Found<SavedPaths>> = serde_json::from_str(&found).context(INVALID_ENTRY)?;
     Ok(found.into_iter().flat_map(|it| it.earlier.into_iter().chain([it.latest])).collect())
 }
 
-fn paths_of(saves: &[Saved]) -> Paths {
+fn paths_of(saves: &[Saved]) -> SavedPaths {
     saves.iter().map(|saved| &saved.paths).collect()
 }
 
-impl std::fmt::Display for Conflict {
+impl std::fmt::Display for RestoreConflict {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Conflict {}
+impl std::error::Error for RestoreConflict {}

@@ -1,4 +1,4 @@
-//! The subcommand `completions` of both binaries.
+//! The subcommand `completions` of `bbb` and `buildbuildbuild`, which prints a shell completion script.
 
 use clap_complete::Shell;
 

@@ -18,7 +18,10 @@ use crate::{
     address::Address,
     dialer::{CONNECT_TIMEOUT, Dialer},
     hedge::hedged,
-    retry::{Failure, Patience, Traffic, failure_in, is_busy, no_answer, of_status},
+    retry::{
+        ByteCounter, CallError, RetryPolicy, connect_error_in, connection_lost, error_from_status,
+        is_retryable_status,
+    },
     server::ServerArgs,
 };
 
@@ -30,8 +33,8 @@ pub struct Connection {
     /// Use it only within [`Connection::retrying`].
     pub(crate) channel: Channel,
     pub(crate) headers: HeaderMap,
-    pub(crate) traffic: Traffic,
-    patience: Patience,
+    pub(crate) traffic: ByteCounter,
+    policy: RetryPolicy,
     /// Replaces `headers` in gRPC calls.
     pub(crate) credential: Option<Arc<dyn RenewedCredential>>,
 }
@@ -45,23 +48,23 @@ pub trait RenewedCredential: fmt::Debug + Send + Sync {
 impl ServerArgs {
     /// A connection with the user's credential.
     pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
-        self.connect_with(Patience::USUAL).await
+        self.connect_with(RetryPolicy::DEFAULT).await
     }
 
     /// Like [`ServerArgs::connect`], with other limits for its calls.
-    pub(crate) async fn connect_with(&self, patience: Patience) -> anyhow::Result<Connection> {
-        Ok(Connection { headers: self.headers().await?, ..self.connect_anonymously(patience)? })
+    pub(crate) async fn connect_with(&self, policy: RetryPolicy) -> anyhow::Result<Connection> {
+        Ok(Connection { headers: self.headers().await?, ..self.connect_anonymously(policy)? })
     }
 
     /// A connection without any header.
-    pub(crate) fn connect_anonymously(&self, patience: Patience) -> anyhow::Result<Connection> {
-        self.connect_tuned(patience, |endpoint| endpoint)
+    pub(crate) fn connect_anonymously(&self, policy: RetryPolicy) -> anyhow::Result<Connection> {
+        self.connect_tuned(policy, |endpoint| endpoint)
     }
 
-    /// The same, with other settings of HTTP/2.
+    /// Like [`ServerArgs::connect_anonymously`]; `tune` changes the HTTP/2 settings.
     pub(crate) fn connect_tuned(
         &self,
-        patience: Patience,
+        policy: RetryPolicy,
         tune: impl FnOnce(Endpoint) -> Endpoint,
     ) -> anyhow::Result<Connection> {
         let Address { host, port, is_tls } = self.address()?;
@@ -70,20 +73,20 @@ impl ServerArgs {
         let (url, source) = self.url_and_source();
         let scheme = if is_tls { "https" } else { "http" };
         let origin: Uri = format!("{scheme}://{host}:{port}").parse()?;
-        let traffic = Traffic::default();
+        let traffic = ByteCounter::default();
         let dialer = Dialer {
             server: format!("{url} ({source})"),
             uri: format!("http://{host}:{port}").parse()?,
             tls,
             proxy: Proxy::for_target(&origin)?,
-            timeout: CONNECT_TIMEOUT.min(patience.max_wait),
+            timeout: CONNECT_TIMEOUT.min(policy.max_wait),
             traffic: traffic.clone(),
         };
         // The endpoint's scheme is `http` also with TLS, because the dialer does the handshake instead of tonic.
         let endpoint = tune(Endpoint::from(dialer.uri.clone()).origin(origin));
         let connector = tower::service_fn(move |_| dialer.clone().dial());
         let channel = endpoint.connect_with_connector_lazy(connector);
-        Ok(Connection { channel, headers: HeaderMap::new(), traffic, patience, credential: None })
+        Ok(Connection { channel, headers: HeaderMap::new(), traffic, policy, credential: None })
     }
 
     /// The node's host, and its address as a browser writes it: `https://HOST:PORT`.
@@ -99,17 +102,17 @@ impl ServerArgs {
 }
 
 impl Connection {
-    /// The same connection with other limits.
-    pub(crate) fn with(&self, patience: Patience) -> Self {
-        Self { patience, ..self.clone() }
+    /// The same connection with another retry policy.
+    pub(crate) fn with_policy(&self, policy: RetryPolicy) -> Self {
+        Self { policy, ..self.clone() }
     }
 
-    /// Runs a call within the connection's limits.
+    /// Runs a call under the connection's retry policy.
     pub(crate) async fn retrying<T, F: Future<Output = anyhow::Result<T>>>(
         &self,
         attempt: impl Fn() -> F,
     ) -> anyhow::Result<T> {
-        self.patience.retrying(&self.traffic, attempt).await
+        self.policy.retrying(&self.traffic, attempt).await
     }
 
     /// A gRPC request with the connection's headers.
@@ -122,26 +125,25 @@ impl Connection {
     }
 
     /// Like [`Connection::retrying`], for a call that may run twice at once; see [`hedged`].
-    pub(crate) async fn transferring<T, F: Future<Output = anyhow::Result<T>>>(
+    pub(crate) async fn retrying_hedged<T, F: Future<Output = anyhow::Result<T>>>(
         &self,
-        attempt: impl Fn(Traffic) -> F,
+        attempt: impl Fn(ByteCounter) -> F,
     ) -> anyhow::Result<T> {
-        if !self.patience.hedges {
-            return self.retrying(|| attempt(Traffic::default())).await;
+        if !self.policy.hedges {
+            return self.retrying(|| attempt(ByteCounter::default())).await;
         }
         self.retrying(|| hedged(&self.traffic, &attempt)).await
     }
 
-    /// The error of a gRPC call. An external worker repeats more: its expired ticket is renewed, and
-    /// its server is known to be a node, so that HTTP's 400 and 404 come from a proxy.
+    /// Classifies a gRPC status. An external worker retries more codes: its expired ticket gets renewed, and its server is known to be a node, so HTTP 400 and 404 (`Internal`, `Unimplemented`) come from a proxy.
     pub(crate) fn error(&self, status: Status) -> anyhow::Error {
         match status.code() {
             Code::Unauthenticated | Code::Internal | Code::Unimplemented
                 if self.credential.is_some() =>
             {
-                Failure::Unavailable(status.message().to_owned()).into()
+                CallError::Unavailable(status.message().to_owned()).into()
             }
-            _ => of_status(status),
+            _ => error_from_status(status),
         }
     }
 
@@ -192,7 +194,7 @@ impl Connection {
         let attempt = || self.attempt(method.clone(), path, Full::new(body.clone()), !is_change);
         match self.retrying(attempt).await.map_err(anyhow::Error::downcast) {
             Ok(response) => Ok(response),
-            Err(Ok(Failure::Busy(status, text))) => Ok((status, text)),
+            Err(Ok(CallError::Busy(status, text))) => Ok((status, text)),
             Err(Ok(failure)) => Err(failure.into()),
             Err(Err(error)) => Err(error),
         }
@@ -207,8 +209,8 @@ impl Connection {
         is_repeatable: bool,
     ) -> anyhow::Result<(StatusCode, String)> {
         let lost = |error: &(dyn std::error::Error + 'static)| {
-            failure_in(error).unwrap_or_else(|| {
-                let error = no_answer(error);
+            connect_error_in(error).unwrap_or_else(|| {
+                let error = connection_lost(error);
                 if is_repeatable {
                     error
                 } else {
@@ -227,8 +229,8 @@ impl Connection {
             Err(error) => return Err(lost(&*error)),
         };
         let text = String::from_utf8_lossy(&body).into_owned();
-        if matches!(status.as_u16(), 429 | 503) || (is_repeatable && is_busy(status)) {
-            return Err(Failure::Busy(status, text).into());
+        if matches!(status.as_u16(), 429 | 503) || (is_repeatable && is_retryable_status(status)) {
+            return Err(CallError::Busy(status, text).into());
         }
         Ok((status, text))
     }

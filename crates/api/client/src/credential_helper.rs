@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::{
     address::Address,
-    job,
-    stored_login::{REUSE_FOR, StoredLogin},
+    ci_job,
+    stored_credentials::{StoredCredentials, TOKEN_CACHE_TTL},
     warn,
     workspace::Workspace,
 };
@@ -22,9 +22,9 @@ use crate::{
 const BUILD_EVENTS: &str = "/google.devtools.build.v1.PublishBuildEvent";
 const MAX_REQUEST_BYTES: u64 = 1 << 20;
 
-/// Reads the request from stdin and returns the response. A host without a login gets no header.
+/// Reads the request from stdin and returns the response. A host without stored credentials gets no header.
 ///
-/// `BBB_TOKEN` is never an answer, because it names no host and Bazel also asks for the hosts of its downloads.
+/// `BBB_TOKEN` is never returned, because it names no host and Bazel also asks for the hosts of its downloads.
 ///
 /// # Errors
 /// If the request is malformed, or the token cannot be read.
@@ -33,33 +33,33 @@ pub(crate) async fn run() -> anyhow::Result<String> {
     let request: Value =
         serde_json::from_reader(io::stdin().take(MAX_REQUEST_BYTES)).context(USAGE)?;
     let uri = request["uri"].as_str().context(USAGE)?.parse::<Uri>().ok();
-    let headers = match uri.as_ref().map(login_for).transpose()?.flatten() {
-        Some(login) => {
-            json!({ "Authorization": [format!("Bearer {}", login.recent_token().await?)] })
+    let headers = match uri.as_ref().map(credentials_for).transpose()?.flatten() {
+        Some(credentials) => {
+            json!({ "Authorization": [format!("Bearer {}", credentials.recent_token().await?)] })
         }
         None => json!({}),
     };
-    let lasts = if job::id().is_some() { job::ANSWER_LASTS } else { REUSE_FOR };
+    let ttl = if ci_job::id().is_some() { ci_job::HELPER_RESPONSE_TTL } else { TOKEN_CACHE_TTL };
     let expires =
-        DateTime::<Utc>::from(SystemTime::now() + lasts).to_rfc3339_opts(SecondsFormat::Secs, true);
+        DateTime::<Utc>::from(SystemTime::now() + ttl).to_rfc3339_opts(SecondsFormat::Secs, true);
     Ok(format!("{}\n", json!({ "headers": headers, "expires": expires })))
 }
 
-fn login_for(uri: &Uri) -> anyhow::Result<Option<StoredLogin>> {
+fn credentials_for(uri: &Uri) -> anyhow::Result<Option<StoredCredentials>> {
     let Some(host) = uri.host() else { return Ok(None) };
     // For build events, Bazel's server passes the variables of the first job that it has served. But the current folder
     // is the workspace, in which one job runs at a time.
-    let login = match uri.path() {
-        BUILD_EVENTS => StoredLogin::read_latest_here(host)?,
-        _ => StoredLogin::read(host)?,
+    let credentials = match uri.path() {
+        BUILD_EVENTS => StoredCredentials::read_for_current_checkout(host)?,
+        _ => StoredCredentials::read(host)?,
     };
-    let Some(login) = login else { return Ok(None) };
-    if !login.needs_tls {
-        return Ok(Some(login));
+    let Some(credentials) = credentials else { return Ok(None) };
+    if !credentials.needs_tls {
+        return Ok(Some(credentials));
     }
     // Bazel writes `https` for every gRPC server, also for one without TLS. So only the port and `.bazelrc` tell.
     let port = uri.port_u16().unwrap_or(443);
-    if matches!(uri.scheme_str(), Some("http" | "grpc")) || !login.allows_port(port) {
+    if matches!(uri.scheme_str(), Some("http" | "grpc")) || !credentials.allows_port(port) {
         warn(&format!("the login for {host} needs TLS, on a port to which you have logged in"));
         return Ok(None);
     }
@@ -70,5 +70,5 @@ fn login_for(uri: &Uri) -> anyhow::Result<Option<StoredLogin>> {
         warn(&format!("the login for {host} needs TLS, but .bazelrc has grpc:// for that host"));
         return Ok(None);
     }
-    Ok(Some(login))
+    Ok(Some(credentials))
 }

@@ -1,4 +1,4 @@
-//! Replaces a file in one step, so that it is never seen half written or with a wrong time.
+//! Replaces a downloaded file atomically, by renaming a temporary file, so that the file is never seen half written or with a wrong mtime. `cache restore` and `gocacheprog` use it.
 
 use std::{
     fs::{File, Permissions},
@@ -16,12 +16,12 @@ use tempfile::NamedTempFile;
 pub(crate) struct Destination {
     pub(crate) path: PathBuf,
     /// `None` for the mode and the time of any new file.
-    pub(crate) stamp: Option<Stamp>,
+    pub(crate) stamp: Option<ModeAndMtime>,
 }
 
 /// The permission bits and the modification time of a file or folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct ModeAndMtime {
     pub(crate) mode: u32,
     pub(crate) modified: SystemTime,
 }
@@ -49,7 +49,7 @@ impl Destination {
     }
 }
 
-impl Stamp {
+impl ModeAndMtime {
     pub(crate) fn apply(self, file: &File) -> io::Result<()> {
         file.set_modified(self.modified)?;
         file.set_permissions(Permissions::from_mode(self.mode))

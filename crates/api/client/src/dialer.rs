@@ -1,4 +1,4 @@
-//! Opens the socket of a connection: directly or through a proxy's tunnel, with or without TLS.
+//! Opens the TCP socket of a client's connection: directly or through a proxy's `CONNECT` tunnel, with or without TLS. The socket counts its bytes, so that `retry` can tell a slow call from a stalled one.
 
 use std::{
     io,
@@ -21,12 +21,11 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tower::{BoxError, ServiceExt as _};
 
-use crate::retry::{CannotConnect, Traffic, root_cause};
+use crate::retry::{ByteCounter, CannotConnect, root_cause};
 
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What is written counts as progress. By default the kernel takes megabytes, and on a slow link a call would time out
-/// while they are sent.
+/// `TCP_NOTSENT_LOWAT`. Written bytes count as progress. By default the kernel buffers megabytes, and on a slow network a call would time out while they drain.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
 
@@ -39,9 +38,9 @@ pub(crate) struct Dialer {
     pub(crate) uri: Uri,
     pub(crate) tls: Option<(TlsConnector, ServerName<'static>)>,
     pub(crate) proxy: Option<Proxy>,
-    /// The addresses of a name divide this among them.
+    /// The connect timeout, which is divided among the host's IP addresses.
     pub(crate) timeout: Duration,
-    pub(crate) traffic: Traffic,
+    pub(crate) traffic: ByteCounter,
 }
 
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -49,7 +48,10 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// A socket that counts its bytes.
-struct Metered(TcpStream, Traffic);
+struct MeteredSocket {
+    stream: TcpStream,
+    traffic: ByteCounter,
+}
 
 impl Dialer {
     pub(crate) async fn dial(self) -> Result<TokioIo<Box<dyn Socket>>, CannotConnect> {
@@ -89,7 +91,7 @@ impl Dialer {
         #[cfg(target_os = "linux")]
         let _is_supported =
             socket2::SockRef::from(socket.inner()).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
-        let socket = Metered(socket.into_inner(), self.traffic.clone());
+        let socket = MeteredSocket { stream: socket.into_inner(), traffic: self.traffic.clone() };
         Ok(match &self.tls {
             Some((tls, name)) => Box::new(tls.connect(name.clone(), socket).await?),
             None => Box::new(socket),
@@ -97,20 +99,20 @@ impl Dialer {
     }
 }
 
-impl AsyncRead for Metered {
+impl AsyncRead for MeteredSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.0).poll_read(context, buffer))?;
-        self.1.add(buffer.filled().len() - before);
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        self.traffic.add(buffer.filled().len() - before);
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Metered {
+impl AsyncWrite for MeteredSocket {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -124,8 +126,8 @@ impl AsyncWrite for Metered {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.0).poll_write_vectored(context, slices))?;
-        self.1.add(written);
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices))?;
+        self.traffic.add(written);
         Poll::Ready(Ok(written))
     }
 
@@ -134,10 +136,10 @@ impl AsyncWrite for Metered {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
+        Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
+        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

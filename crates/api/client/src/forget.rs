@@ -2,7 +2,7 @@
 
 use http::Method;
 
-use crate::{retry::Patience, server::ServerArgs};
+use crate::{retry::RetryPolicy, server::ServerArgs};
 
 /// The command line of `forget`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -23,5 +23,9 @@ pub struct Args {
 /// If the node cannot be reached or refuses.
 pub(crate) async fn run(Args { build, user, server }: Args) -> anyhow::Result<String> {
     let query = serde_urlencoded::to_string([("build", build), ("user", user)])?;
-    server.connect_with(Patience::LONG).await?.text(Method::PUT, &format!("/forget?{query}")).await
+    server
+        .connect_with(RetryPolicy::LONG)
+        .await?
+        .text(Method::PUT, &format!("/forget?{query}"))
+        .await
 }

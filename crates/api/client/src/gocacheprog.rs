@@ -25,15 +25,15 @@ use futures::{SinkExt as _, StreamExt as _, channel::mpsc, executor::block_on, f
 use tokio::sync::watch;
 
 use self::{
-    local::{LocalCopy, OutageMark},
+    local::{LocalCache, OutageMark},
     protocol::{Command, Request, Response},
 };
 use crate::{
-    blobs::Blobs,
+    blobs::CacheClient,
     destination::Destination,
     progress::Progress,
     remote_cas::LocalBlob,
-    retry::{Patience, is_unavailable},
+    retry::{RetryPolicy, is_unavailable},
     server::ServerArgs,
     warn,
 };
@@ -64,24 +64,24 @@ type Lookup = (i64, String);
 
 struct Session {
     args: Args,
-    local: LocalCopy,
-    /// When it was made.
-    connection: tokio::sync::Mutex<Option<(Instant, Blobs)>>,
+    local: LocalCache,
+    /// The client, and when it was created.
+    connection: tokio::sync::Mutex<Option<(Instant, CacheClient)>>,
     /// The file that tells later commands of an outage. A job runs Go many times, and only the first should wait.
     outage: OutageMark,
-    reads: Calls,
-    writes: Calls,
-    counts: Mutex<Counts>,
+    reads: FailureLatch,
+    writes: FailureLatch,
+    counts: Mutex<HitStats>,
 }
 
-/// Calls of one kind. The first failure ends them all, also those under way.
-struct Calls {
+/// Disables one kind of call after its first failure, and cancels such calls in flight.
+struct FailureLatch {
     name: &'static str,
     has_failed: watch::Sender<bool>,
 }
 
 #[derive(Default)]
-struct Counts {
+struct HitStats {
     local_hits: u64,
     remote_hits: u64,
     /// When each action was missed. Go works on it until its `put`.
@@ -94,19 +94,19 @@ struct Counts {
 /// If the flags are wrong, the local copy cannot be written, or stdin does not have Go's protocol.
 pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     let (_, origin) = args.server.host_and_origin()?;
-    let local = LocalCopy::open(args.dir.clone())?;
+    let local = LocalCache::open(args.dir.clone())?;
     let session = Arc::new(Session {
         outage: local.outage_mark(&origin),
         local,
         connection: None.into(),
         args,
-        reads: Calls::new("the cluster's cache"),
-        writes: Calls::new("uploads"),
+        reads: FailureLatch::new("the cluster's cache"),
+        writes: FailureLatch::new("uploads"),
         counts: Mutex::default(),
     });
     let (lookups, queued_lookups) = mpsc::channel(MAX_QUEUED);
     let (uploads, queued_uploads) = mpsc::channel(MAX_QUEUED);
-    Response::greeting().send();
+    Response::capabilities().send();
     let reading = Arc::clone(&session);
     let reader = thread::spawn(move || reading.read_requests(lookups, uploads));
     let lookups = (queued_lookups.ready_chunks(MAX_BATCH))
@@ -117,7 +117,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     let close = reader.join().ok().context("the thread that reads requests has failed")??;
     session.local.trim();
     if session.args.stats {
-        let Counts { local_hits, remote_hits, misses } = &*session.counts();
+        let HitStats { local_hits, remote_hits, misses } = &*session.counts();
         warn(&format!(
             "{remote_hits} remote hits, {local_hits} local hits, {} misses",
             misses.len()
@@ -169,7 +169,7 @@ impl Session {
     }
 
     async fn look_up(&self, batch: Vec<Lookup>) {
-        let found = self.reads.run(self.noting_outage(self.fetch(&batch))).await;
+        let found = self.reads.run(self.recording_outage(self.fetch(&batch))).await;
         let mut found = found.unwrap_or_default().into_iter();
         for (id, action) in batch {
             let output = found.next().flatten().filter(|output| output.action == action);
@@ -219,11 +219,11 @@ impl Session {
             self.outage.clear();
             Ok(())
         };
-        let stored = async { Ok(self.writes.run(self.noting_outage(stored)).await) };
+        let stored = async { Ok(self.writes.run(self.recording_outage(stored)).await) };
         self.reads.run(stored).await;
     }
 
-    async fn noting_outage<T>(
+    async fn recording_outage<T>(
         &self,
         call: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
@@ -234,28 +234,29 @@ impl Session {
         })
     }
 
-    async fn blobs(&self) -> anyhow::Result<Blobs> {
+    async fn blobs(&self) -> anyhow::Result<CacheClient> {
         let mut connection = self.connection.lock().await;
         let blobs = match &*connection {
             Some((made, blobs)) if made.elapsed() < RECONNECT_EVERY => blobs,
             _ => {
-                let blobs = Blobs {
-                    connection: self.args.server.connect_with(Patience::BRIEF).await?,
+                let blobs = CacheClient {
+                    connection: self.args.server.connect_with(RetryPolicy::BEST_EFFORT).await?,
                     instance: self.args.instance.clone(),
                 };
                 &connection.insert((Instant::now(), blobs)).1
             }
         };
-        let patience = if self.outage.is_recent() { Patience::PROBE } else { Patience::BRIEF };
-        Ok(Blobs { connection: blobs.connection.with(patience), ..blobs.clone() })
+        let policy =
+            if self.outage.is_recent() { RetryPolicy::PROBE } else { RetryPolicy::BEST_EFFORT };
+        Ok(CacheClient { connection: blobs.connection.with_policy(policy), ..blobs.clone() })
     }
 
-    fn counts(&self) -> std::sync::MutexGuard<'_, Counts> {
+    fn counts(&self) -> std::sync::MutexGuard<'_, HitStats> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Calls {
+impl FailureLatch {
     fn new(name: &'static str) -> Self {
         Self { name, has_failed: watch::Sender::new(false) }
     }

@@ -10,22 +10,22 @@ use bbb_sync::Backoff;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::sleep;
 
-use crate::retry::{Failure, Traffic};
+use crate::retry::{ByteCounter, CallError};
 
 /// How long a call stalls before its second attempt, and before each further one.
 const HEDGE_AFTER: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(40));
 const MAX_ATTEMPTS: u32 = 4;
-/// A call waits this many times as long while others move, because they may fill a slow link.
+/// A call waits this many times as long while other calls make progress, because they may fill a slow network.
 const BUSY_FACTOR: u32 = 8;
 const TICK: Duration = Duration::from_secs(1);
 
 /// The outcome of the first attempt that ends. An attempt that streams counts its bytes in the
-/// [`Traffic`] that it is given.
+/// [`ByteCounter`] that it is given.
 pub(crate) async fn hedged<T, F: Future<Output = anyhow::Result<T>>>(
-    connection: &Traffic,
-    attempt: impl Fn(Traffic) -> F,
+    connection: &ByteCounter,
+    attempt: impl Fn(ByteCounter) -> F,
 ) -> anyhow::Result<T> {
-    let own = Traffic::default();
+    let own = ByteCounter::default();
     let mut attempts = FuturesUnordered::new();
     for number in 0..MAX_ATTEMPTS {
         attempts.push(attempt(own.clone()));
@@ -35,10 +35,10 @@ pub(crate) async fn hedged<T, F: Future<Output = anyhow::Result<T>>>(
             () = stalls_for(HEDGE_AFTER.delay(number), &own, connection) => {}
         }
     }
-    Err(Failure::Unavailable(format!("no answer to {MAX_ATTEMPTS} attempts")).into())
+    Err(CallError::Unavailable(format!("no answer to {MAX_ATTEMPTS} attempts")).into())
 }
 
-async fn stalls_for(limit: Duration, own: &Traffic, connection: &Traffic) {
+async fn stalls_for(limit: Duration, own: &ByteCounter, connection: &ByteCounter) {
     let mut has_moved = own.progress_check();
     let mut have_others_moved = connection.progress_check();
     let mut stall = Duration::ZERO;
@@ -62,10 +62,10 @@ mod tests {
     /// The attempt that has answered, and the second at which each began. Attempt `n` takes
     /// `seconds[n]`, during which it moves `own_rate` bytes a second, and other calls `other_rate`.
     async fn run(seconds: &[u32], own_rate: usize, other_rate: usize) -> (Option<usize>, Vec<u64>) {
-        let connection = Traffic::default();
+        let connection = ByteCounter::default();
         let began = Instant::now();
         let starts = RefCell::new(Vec::new());
-        let attempt = async |own: Traffic| {
+        let attempt = async |own: ByteCounter| {
             let number = starts.borrow().len();
             starts.borrow_mut().push(began.elapsed().as_secs());
             for _ in 0..seconds[number] {

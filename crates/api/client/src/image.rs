@@ -8,7 +8,7 @@ use bbb_platform::names::IMAGE_SCHEME;
 use http::Method;
 use serde_json::Value;
 
-use crate::{connection::Connection, retry::Patience, server::ServerArgs};
+use crate::{connection::Connection, retry::RetryPolicy, server::ServerArgs};
 
 /// The command line of `image`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -36,13 +36,13 @@ enum ImageAction {
 /// An image as the node has resolved it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ResolvedImage {
-    /// Its reference by digest.
+    /// The image's reference by digest.
     pub(crate) pinned: String,
-    /// Its packed layers, the lowest first.
+    /// The image's packed layers, the lowest first.
     pub(crate) layers: Vec<Digest>,
     /// Defaults for the environment of commands.
     pub(crate) environment: Vec<(String, String)>,
-    /// Its entry point, if the node knows it.
+    /// The image's entry point, if the node knows it.
     pub(crate) entrypoint: Option<Vec<String>>,
     /// The exec root of the node's cache. A node of 0.2.0 names none.
     pub(crate) exec_root: Option<String>,
@@ -50,10 +50,9 @@ pub(crate) struct ResolvedImage {
 
 /// Runs the subcommand and prints its output.
 ///
-/// # Errors
-/// If the node cannot be reached, or the image cannot be had.
+/// # Errors If the node cannot be reached, or the image cannot be pulled.
 pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
-    let connection = args.server.or_found(None)?.connect().await?;
+    let connection = args.server.or_inferred(None)?.connect().await?;
     let instance = args.instance.unwrap_or_default();
     let image = with_scheme(&args.image);
     match args.action {
@@ -81,7 +80,7 @@ pub(crate) async fn resolve(
 ) -> anyhow::Result<ResolvedImage> {
     let query = serde_urlencoded::to_string([("instance", instance.as_str()), ("image", image)])?;
     let text = connection
-        .with(Patience::LONG)
+        .with_policy(RetryPolicy::LONG)
         .text(Method::PUT, &format!("/images/{verb}?{query}"))
         .await?;
     let parse = || {

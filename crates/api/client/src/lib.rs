@@ -1,12 +1,12 @@
 //! The client commands: subcommands that call a running node and need nothing else of it.
 //!
-//! The binaries `bbb` and `buildbuildbuild` both offer [`ClientCommand`]. The crate compiles for macOS too, so it must
-//! not depend on the node, the sandbox, the disk store, the pages or a system call that only Linux has.
+//! The binaries `bbb` and `buildbuildbuild` both offer [`ClientCommand`]. The crate compiles for macOS too, so it must not depend on the node, the sandbox, the disk store, the web UI or a system call that only Linux has.
 
 mod address;
 mod bazelrc;
 mod blobs;
 mod cache;
+mod ci_job;
 mod completions;
 mod connection;
 mod credential_helper;
@@ -18,7 +18,6 @@ mod forget;
 mod gocacheprog;
 mod hedge;
 mod image;
-mod job;
 mod log;
 mod login;
 mod progress;
@@ -30,7 +29,7 @@ mod retry;
 mod server;
 mod setup;
 mod status;
-mod stored_login;
+mod stored_credentials;
 mod stream_reader;
 mod tls;
 mod token;

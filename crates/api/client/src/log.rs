@@ -1,12 +1,12 @@
-//! The subcommand `log`, which follows a live log.
+//! The subcommand `log`, which follows a growing log, such as a running action's stdout, like `tail -f`.
 //!
-//! It prints only the log's bytes. If the node fails, it goes on from the current offset.
+//! It prints only the log's bytes. If the node fails, it resumes at the current offset.
 
 use std::io::Write;
 
 use anyhow::Context as _;
 
-use crate::{retry::Patience, server::ServerArgs, stream_reader::StreamReader};
+use crate::{retry::RetryPolicy, server::ServerArgs, stream_reader::StreamReader};
 
 /// The command line of `log`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -33,8 +33,8 @@ pub(crate) async fn run(
         Some(name) => (Some(first), name),
         None => (None, first),
     };
-    let server = server.or_positional(url)?.or_found(None)?;
-    let connection = server.connect_with(Patience::FOLLOWING).await?;
+    let server = server.or_positional(url)?.or_inferred(None)?;
+    let connection = server.connect_with(RetryPolicy::LOG_FOLLOWING).await?;
     let mut reader = StreamReader::new(connection, name.clone());
     while let Some(piece) = reader.next().await.with_context(|| name.clone())? {
         out.write_all(&piece).and_then(|()| out.flush()).context("cannot print the log")?;

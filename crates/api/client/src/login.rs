@@ -1,7 +1,6 @@
-//! The subcommands `login` and `logout`.
+//! The subcommands `login` and `logout`, which store and remove the credentials that client commands and Bazel's credential helper send to a host.
 //!
-//! For a person, `login` makes up a token and shows a link with its hash. The person signs in there, on any machine,
-//! and confirms. The token itself never passes through a browser.
+//! For a person, `login` generates a token and shows a link with its hash. The person signs in there, on any machine, and confirms. The token itself never passes through a browser.
 
 use std::{
     env,
@@ -15,11 +14,12 @@ use bbb_digest::{Digest, Function};
 use http::{Method, StatusCode};
 
 use crate::{
+    ci_job,
     connection::Connection,
-    job, print,
-    retry::Patience,
+    print,
+    retry::RetryPolicy,
     server::ServerArgs,
-    stored_login::{StoredLogin, TokenSource, bearer},
+    stored_credentials::{StoredCredentials, TokenSource, bearer},
     whoami,
 };
 
@@ -49,7 +49,7 @@ pub struct LogoutArgs {
     server: ServerArgs,
 }
 
-/// Stores a login once the node has accepted it, and returns what it may do and how Bazel uses it.
+/// Stores the credentials once the node has accepted them. Returns their permissions and the flag for Bazel.
 ///
 /// # Errors
 /// If the node cannot be reached or refuses the token.
@@ -59,7 +59,7 @@ pub(crate) async fn run(
     let (host, origin) = server.host_and_origin()?;
     let address = server.address()?;
     let started = Instant::now();
-    let mut connection = server.connect_anonymously(Patience::USUAL)?;
+    let mut connection = server.connect_anonymously(RetryPolicy::DEFAULT)?;
     let source = match (token_file, github_audience) {
         (Some(path), _) if path.as_os_str() == "-" => {
             let mut bytes = Vec::new();
@@ -68,12 +68,14 @@ pub(crate) async fn run(
         }
         (Some(path), _) => TokenSource::File(std::path::absolute(path)?),
         (None, Some(audience)) => TokenSource::of_github_job(audience.trim())?,
-        (None, None) => TokenSource::Token(in_browser(connection.clone(), &origin).await?),
+        (None, None) => {
+            TokenSource::Token(sign_in_with_browser(connection.clone(), &origin).await?)
+        }
     };
     connection.headers = bearer(&source.token().await?)?;
     let rights = connection.get_text(whoami::PATH).await?;
-    StoredLogin::write(&host, source, address.is_tls.then_some(address.port))?;
-    outlast_answers_from_before(started).await;
+    StoredCredentials::write(&host, source, address.is_tls.then_some(address.port))?;
+    wait_for_helper_cache_expiry(started).await;
     let program = env::current_exe().context("cannot find the path of this program")?;
     Ok(format!("{rights}For Bazel: --credential_helper={host}={}\n", program.display()))
 }
@@ -84,7 +86,7 @@ pub(crate) async fn run(
 /// If there is none, or the node cannot be reached.
 pub(crate) async fn log_out(LogoutArgs { server }: LogoutArgs) -> anyhow::Result<String> {
     let (host, _) = server.host_and_origin()?;
-    let login = StoredLogin::read_own(&host)?
+    let login = StoredCredentials::read_own(&host)?
         .with_context(|| format!("you are not signed in to {host}"))?;
     let outcome = match login.source {
         TokenSource::Token(_) => {
@@ -93,20 +95,20 @@ pub(crate) async fn log_out(LogoutArgs { server }: LogoutArgs) -> anyhow::Result
         TokenSource::File(_) | TokenSource::Github { .. } => Ok(()),
     };
     login.remove()?;
-    outlast_answers_from_before(Instant::now()).await;
+    wait_for_helper_cache_expiry(Instant::now()).await;
     outcome.context("the token is gone from this machine, but works until it expires")?;
     Ok(format!("Signed out of {host}.\n"))
 }
 
 /// In a job, waits until Bazel's server no longer uses what the credential helper has answered before `time`.
-async fn outlast_answers_from_before(time: Instant) {
-    if job::id().is_some() {
-        tokio::time::sleep_until((time + job::ANSWER_LASTS).into()).await;
+async fn wait_for_helper_cache_expiry(time: Instant) {
+    if ci_job::id().is_some() {
+        tokio::time::sleep_until((time + ci_job::HELPER_RESPONSE_TTL).into()).await;
     }
 }
 
 /// Returns a token once a person has confirmed it.
-async fn in_browser(mut connection: Connection, origin: &str) -> anyhow::Result<String> {
+async fn sign_in_with_browser(mut connection: Connection, origin: &str) -> anyhow::Result<String> {
     let pages = connection.get_text(PATH).await?;
     let pages = if pages.is_empty() { origin } else { &pages };
     let sha256 = |bytes: &[u8]| Digest::of(Function::Sha256, bytes).hex().to_string();

@@ -1,4 +1,4 @@
-//! A progress bar on stderr, if that is a terminal.
+//! The progress bar of the `cache` subcommands' transfers. It is drawn on stderr, if that is a terminal.
 
 use std::{
     io::{self, IsTerminal as _, Write as _},

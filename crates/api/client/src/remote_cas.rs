@@ -1,5 +1,4 @@
-//! [`RemoteCas`]: the calls that move blobs to and from a node, each with its deadline and retries.
-//! The client commands and external workers share them.
+//! [`RemoteCas`]: a gRPC client for a node's CAS, with timeouts and retries. The client commands and external workers share it.
 
 mod batches;
 mod upload;
@@ -37,7 +36,7 @@ impl RemoteCas {
         Self { connection, instance }
     }
 
-    /// Streams a part of a blob, not verified. After a break, it goes on at its offset.
+    /// Streams a part of a blob, not verified. An interrupted stream resumes at its offset.
     ///
     /// # Errors
     /// If the blob is missing, or its first piece does not arrive.

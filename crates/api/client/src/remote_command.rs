@@ -1,4 +1,4 @@
-//! Runs a command without input files on the cluster, ahead of all builds. Its result is never cached.
+//! A minimal REAPI client that executes a command without input files, at a high priority and without caching. `image warm` and `setup bazel --image` use it to run a command in a container image.
 
 use std::{
     collections::BTreeMap,
@@ -22,9 +22,9 @@ use bbb_reapi::{
 };
 use prost::Message;
 
-use crate::{connection::Connection, retry::of_status, stream_reader::StreamReader};
+use crate::{connection::Connection, retry::error_from_status, stream_reader::StreamReader};
 
-/// Ahead of all builds.
+/// In REAPI, lower values run first.
 const PRIORITY: i32 = -1000;
 const MAX_STDOUT_BYTES: usize = 1 << 20;
 
@@ -43,7 +43,7 @@ impl RemoteCommand<'_> {
         connection.retrying(|| self.attempt(connection)).await
     }
 
-    /// What the command has printed.
+    /// The command's stdout, inline or from the CAS.
     pub(crate) async fn stdout(
         &self,
         connection: &Connection,
@@ -74,9 +74,12 @@ impl RemoteCommand<'_> {
             ..Default::default()
         };
         let mut client = ExecutionClient::new(connection.channel.clone());
-        let mut updates =
-            client.execute(connection.request(request)).await.map_err(of_status)?.into_inner();
-        while let Some(update) = updates.message().await.map_err(of_status)? {
+        let mut updates = client
+            .execute(connection.request(request))
+            .await
+            .map_err(error_from_status)?
+            .into_inner();
+        while let Some(update) = updates.message().await.map_err(error_from_status)? {
             connection.traffic.add_heartbeat();
             if let Some(activity) = activity(&update) {
                 let _ =
@@ -125,12 +128,12 @@ impl RemoteCommand<'_> {
         };
         // `Execute` reports a blob that was not stored.
         let mut client = ContentAddressableStorageClient::new(connection.channel.clone());
-        client.batch_update_blobs(connection.request(request)).await.map_err(of_status)?;
+        client.batch_update_blobs(connection.request(request)).await.map_err(error_from_status)?;
         Ok(action_digest)
     }
 }
 
-/// What the operation waits for, in the node's words.
+/// The node's progress message for an executing operation.
 fn activity(update: &Operation) -> Option<String> {
     let metadata =
         reapi::ExecuteOperationMetadata::decode(&*update.metadata.as_ref()?.value).ok()?;

@@ -59,7 +59,7 @@ pub struct Args {
 /// If the action cannot be downloaded or its program cannot be started.
 pub(crate) async fn run(args: Args, image_runner: Option<ImageRunner>) -> anyhow::Result<()> {
     let cas = RemoteCas {
-        connection: args.server.or_found(None)?.connect().await?,
+        connection: args.server.or_inferred(None)?.connect().await?,
         instance: args.instance.unwrap_or_default(),
     };
     let action = match read_action(&cas, args.action).await {

@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The command line of `report`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// The invocation id of the build, or the URL of one of its pages
+    /// The invocation id of the build, or its URL in the web UI
     build: String,
     /// How long to wait for the build's last events and records. After that, what has arrived is printed
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_wait)]
@@ -32,7 +32,7 @@ pub(crate) async fn run(Args { build, wait, server }: Args) -> anyhow::Result<St
     // Form encoding gives `=ID`, with `+` for a space. A path needs the id alone, with `%20`.
     let encoded = serde_urlencoded::to_string([("", id)])?;
     let path = format!("/i/{}.md", encoded[1..].replace('+', "%20"));
-    let connection = server.or_found(Some(&build))?.connect().await?;
+    let connection = server.or_inferred(Some(&build))?.connect().await?;
     let started = Instant::now();
     let mut partial = None;
     loop {

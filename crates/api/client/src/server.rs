@@ -1,7 +1,6 @@
 //! Which server a command calls, and which credential it sends there (docs/adr/0097-a-found-server-gets-no-secret.md).
 //!
-//! The user names a server by `--server` or `BBB_SERVER`. A command that looks at builds may also find one, in a link or
-//! in `.bazelrc`. Others write those, so a found server gets only credentials that are known to be for it.
+//! The user names a server explicitly by `--server` or `BBB_SERVER`. A command that looks at builds may also infer one from a link or from `.bazelrc`. Other people write links and rc files, so an inferred server gets only credentials that are known to be meant for that server.
 
 use std::{env, net::TcpStream, sync::Once, time::Duration};
 
@@ -10,7 +9,7 @@ use http::{HeaderMap, HeaderName, Uri};
 
 use crate::{
     address::Address,
-    stored_login::{StoredLogin, bearer},
+    stored_credentials::{StoredCredentials, bearer},
     tls::TlsArgs,
     warn,
     workspace::Workspace,
@@ -64,7 +63,7 @@ impl ServerArgs {
     }
 
     /// Without `--server`, takes the server of `link` if that is one. Without `BBB_SERVER` either, takes Bazel's.
-    pub(crate) fn or_found(mut self, link: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) fn or_inferred(mut self, link: Option<&str>) -> anyhow::Result<Self> {
         if self.is_given() {
             return Ok(self);
         }
@@ -75,7 +74,7 @@ impl ServerArgs {
         let workspace = Workspace::here();
         let has_secret = !self.header.is_empty() || self.tls.has_client_key();
         let source = if link.is_some() { ServerSource::Link } else { ServerSource::Bazelrc };
-        let found = link.or_else(|| bazels_server(&workspace, has_secret, has_local_node));
+        let found = link.or_else(|| server_from_bazelrc(&workspace, has_secret, has_local_node));
         let Some(found) = found else { return Ok(self) };
         if !self.address().is_ok_and(|named| named.is_same(&found)) {
             if source == ServerSource::Bazelrc {
@@ -88,9 +87,9 @@ impl ServerArgs {
             self.server = Some(found.to_string());
             self.source = source;
         }
-        // A repository that chooses the authority can pose as the host, so it is not used beside the user's own credentials.
-        if !has_secret && self.login()?.is_none() && self.variable_token().is_none() {
-            let first = workspace.headers_for_found(&found).into_iter().next();
+        // A repository that chooses the CA can impersonate the host, so its `--tls_certificate` is not used with the user's own credentials.
+        if !has_secret && self.stored_credentials()?.is_none() && self.variable_token().is_none() {
+            let first = workspace.headers_for_inferred(&found).into_iter().next();
             *self.bazel_headers = first.map(|it| it.headers).unwrap_or_default();
             self.tls.or_certificate(workspace.certificate_for(&found));
         }
@@ -108,7 +107,7 @@ impl ServerArgs {
     }
 
     /// Whether only a link or `.bazelrc` names the server.
-    pub(crate) const fn is_found(&self) -> bool {
+    pub(crate) const fn is_inferred(&self) -> bool {
         matches!(self.source, ServerSource::Link | ServerSource::Bazelrc)
     }
 
@@ -142,15 +141,14 @@ impl ServerArgs {
         Ok(Address { host: uri.host().with_context(usage)?.to_owned(), port, is_tls })
     }
 
-    /// The login that may go to the server. One that was meant for TLS must not travel without.
-    pub(crate) fn login(&self) -> anyhow::Result<Option<StoredLogin>> {
+    /// The stored credentials that may be sent to the server. Credentials stored for TLS are never sent without TLS.
+    pub(crate) fn stored_credentials(&self) -> anyhow::Result<Option<StoredCredentials>> {
         let Address { host, port, is_tls } = self.address()?;
-        let login = StoredLogin::read(&host)?.filter(|login| is_tls || !login.needs_tls);
-        Ok(login.filter(|login| !self.is_found() || login.allows_port(port)))
+        let login = StoredCredentials::read(&host)?.filter(|login| is_tls || !login.needs_tls);
+        Ok(login.filter(|login| !self.is_inferred() || login.allows_port(port)))
     }
 
-    /// The user's credential. A login goes before the variable, so that a pull request keeps its scope beside a shared
-    /// secret.
+    /// The user's credential. Stored credentials take precedence over `BBB_TOKEN`, so that a pull request keeps its scope beside a shared secret.
     pub(crate) async fn headers(&self) -> anyhow::Result<HeaderMap> {
         if !self.header.is_empty() {
             let parse = |header: &String| {
@@ -161,7 +159,7 @@ impl ServerArgs {
             return headers.context("--header: use NAME=VALUE");
         }
         let server = self.address()?;
-        if let Some(login) = self.login()? {
+        if let Some(login) = self.stored_credentials()? {
             let token = login.source.token().await?;
             if self.variable_token().is_some_and(|variable| variable != token) {
                 // An external worker comes here at each renewal.
@@ -187,15 +185,14 @@ impl ServerArgs {
 
     /// `BBB_TOKEN` names no host, so it is for the server that the user names.
     fn variable_token(&self) -> Option<String> {
-        variable(TOKEN_VARIABLE).filter(|_| !self.is_found())
+        variable(TOKEN_VARIABLE).filter(|_| !self.is_inferred())
     }
 }
 
 /// The server of the workspace's builds, or `None` for the default.
 ///
-/// A node on this machine goes before a server that the user may not mean: one that needs a `--config`, one outside of
-/// a workspace, and any for a command with a credential among its flags.
-fn bazels_server(
+/// A node on this machine is preferred to a server that the user may not mean: one that needs a `--config`, one outside of a workspace, and any for a command with a credential among its flags.
+fn server_from_bazelrc(
     workspace: &Workspace,
     has_secret: bool,
     has_local_node: impl Fn() -> bool,
@@ -204,8 +201,8 @@ fn bazels_server(
         warn(&format!("using {DEFAULT_SERVER}, because {problem}"));
         return None;
     }
-    let usual = workspace.usual_server();
-    let is_sure = usual.is_some() && workspace.is_marked && !has_secret;
+    let usual = workspace.default_server();
+    let is_sure = usual.is_some() && workspace.has_workspace_file && !has_secret;
     let servers = usual.map_or_else(|| workspace.servers_of_configs(), |it| vec![it]);
     match &servers[..] {
         [] => None,
@@ -252,7 +249,7 @@ mod tests {
         ] {
             let workspace = Workspace::of_texts(text, "");
             let hosts = [false, true].map(|has_node| {
-                bazels_server(&workspace, has_secret, || has_node).map(|it| it.host)
+                server_from_bazelrc(&workspace, has_secret, || has_node).map(|it| it.host)
             });
             assert_eq!(hosts.map(Option::unwrap_or_default), [alone, beside_a_node], "{text}");
         }

@@ -1,17 +1,17 @@
-//! The subcommand `setup`, a client of the route `/setup/TOOL`. With `--image`, it sets up a Bazel workspace.
+//! The subcommand `setup`, which prints the configuration that connects a build tool to the cluster, from the route `/setup/TOOL`. With `--image`, it configures a Bazel workspace for remote execution instead.
 
 mod bazel;
 mod files;
+mod generate;
 mod modules;
 mod probe;
 #[cfg(test)]
 mod tests;
-mod texts;
 
 use bbb_digest::InstanceName;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::{retry::Patience, server::ServerArgs};
+use crate::{retry::RetryPolicy, server::ServerArgs};
 
 /// The command line of `setup`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -43,5 +43,5 @@ pub(crate) async fn run(Args { tool, instance, bazel, server }: Args) -> anyhow:
     let query =
         serde_urlencoded::to_string([("origin", &*origin), ("instance", instance.as_str())])?;
     let path = format!("/setup/{}?{query}", utf8_percent_encode(&tool, NON_ALPHANUMERIC));
-    server.connect_anonymously(Patience::USUAL)?.get_text(&path).await
+    server.connect_anonymously(RetryPolicy::DEFAULT)?.get_text(&path).await
 }

@@ -1,4 +1,4 @@
-//! The subcommand `status`, which prints a node's page `/status` or `/status.json`.
+//! The subcommand `status`, which prints a cluster's health and load from a node's route `/status` or `/status.json`.
 
 use anyhow::Context as _;
 use http::Method;
@@ -33,7 +33,7 @@ pub(crate) struct StatusPage {
 /// # Errors
 /// If the node cannot be reached or refuses.
 pub(crate) async fn run(Args { json, check, server }: Args) -> anyhow::Result<StatusPage> {
-    let connection = server.or_found(None)?.connect().await?;
+    let connection = server.or_inferred(None)?.connect().await?;
     let text = connection.text(Method::GET, if json { "/status.json" } else { "/status" }).await?;
     let fails_check = if !check {
         false

@@ -1,4 +1,4 @@
-//! Reads a blob or a log by `ByteStream`, and goes on from the current offset after a failure.
+//! A resumable `ByteStream.Read` of a blob or a log: after a failure, it continues at the current offset.
 
 use std::{fmt, ops::Range, sync::Mutex};
 
@@ -7,7 +7,7 @@ use bbb_reapi::proto::bytestream::{
 };
 use tonic::{Code, Status, Streaming};
 
-use crate::{connection::Connection, retry::Failure};
+use crate::{connection::Connection, retry::CallError};
 
 pub(crate) struct StreamReader {
     connection: Connection,
@@ -19,7 +19,7 @@ pub(crate) struct StreamReader {
     stream: Mutex<Option<Streaming<ReadResponse>>>,
 }
 
-/// The node has no such blob or log, in its words.
+/// The node has no such blob or log. Holds the node's message.
 #[derive(Debug)]
 pub(crate) struct NotFound(String);
 
@@ -41,8 +41,8 @@ impl StreamReader {
     pub(crate) async fn next(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let piece = match self.end {
             Some(end) if self.offset >= end => None,
-            Some(_) => self.connection.transferring(|_| self.attempt()).await?,
-            // A log is silent while its command is.
+            Some(_) => self.connection.retrying_hedged(|_| self.attempt()).await?,
+            // No hedging for a log, which is silent while its command prints nothing.
             None => self.connection.retrying(|| self.attempt()).await?,
         };
         self.offset += piece.as_ref().map_or(0, Vec::len) as i64;
@@ -69,7 +69,7 @@ impl StreamReader {
         };
         let piece = stream.message().await.map_err(failed)?;
         if piece.is_none() && self.end.is_some() {
-            return Err(Failure::Unavailable("the stream ended early".into()).into());
+            return Err(CallError::Unavailable("the stream ended early".into()).into());
         }
         *bbb_sync::lock(&self.stream) = Some(stream);
         Ok(piece.map(|piece| piece.data))

@@ -1,4 +1,4 @@
-//! The flags for TLS that all client commands share.
+//! The TLS and mTLS flags of all client commands, and the rustls connector that they configure.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,13 +16,13 @@ use tokio_rustls::TlsConnector;
 /// The certificates of a client.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct TlsArgs {
-    /// PEM certificates that the node's certificate is checked against [default: those of the system]
+    /// PEM CA certificates that the node's certificate is checked against [default: those of the system]
     #[arg(long = "tls_certificate", value_name = "FILE")]
     tls_certificate: Option<PathBuf>,
-    /// PEM certificate of this client
+    /// PEM certificate of this client, for mTLS
     #[arg(long = "tls_client_certificate", value_name = "FILE", requires = "tls_client_key")]
     tls_client_certificate: Option<PathBuf>,
-    /// PEM key of this client
+    /// PEM key of this client, for mTLS
     #[arg(long = "tls_client_key", value_name = "FILE", requires = "tls_client_certificate")]
     pub(crate) tls_client_key: Option<PathBuf>,
 }
@@ -83,7 +83,7 @@ impl TlsArgs {
     }
 }
 
-/// Words for the refusals that rustls gives only a name.
+/// Advice for certificate errors whose rustls message is only a name.
 pub(crate) fn explain(error: &rustls::Error) -> Option<&'static str> {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => Some(

@@ -1,4 +1,4 @@
-//! The subcommand `token`, a client of the route `/access/tokens`.
+//! The subcommand `token`, which creates, lists and revokes a cluster's access tokens through the route `/access/tokens`.
 
 use anyhow::Context as _;
 use chrono::{DateTime, SecondsFormat};
@@ -46,7 +46,7 @@ enum TokenAction {
 }
 
 #[derive(Deserialize)]
-struct Listing {
+struct TokenList {
     tokens: Vec<ListedToken>,
 }
 
@@ -76,7 +76,7 @@ pub(crate) async fn run(Args { action }: Args) -> anyhow::Result<String> {
 }
 
 fn table(json: &str) -> anyhow::Result<String> {
-    let Listing { tokens } =
+    let TokenList { tokens } =
         serde_json::from_str(json).context("the server's answer is no list of tokens")?;
     let line = |id: &str, kind: &str, expires: &str, identity: &str| {
         format!("{id:14}{kind:9}{expires:22}{identity}\n")

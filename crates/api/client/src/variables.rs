@@ -1,19 +1,19 @@
-//! Takes flags from `BBB_` variables, by the rules of a node, so that a worker's service needs no command line.
+//! Turns `BBB_*` environment variables into flags, by the same rules as a node, so that an external worker's service needs no command line.
 
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, Command};
 
-/// The flags of `command` that `variables` set and `words` lack, as further words of the command line.
+/// The flags of `command` that `variables` set and `arguments` lack, as additional arguments.
 pub fn flags_from_variables(
     command: &Command,
-    words: &[String],
+    arguments: &[String],
     variables: &BTreeMap<String, String>,
 ) -> Vec<String> {
-    let to_word = |(variable, value): (&String, &String)| {
+    let to_argument = |(variable, value): (&String, &String)| {
         let arg = flag_of_variable(command, variable)?;
         let flag = format!("--{}", arg.get_long()?);
-        let is_given = words.iter().any(|word| word.split('=').next() == Some(&flag));
+        let is_given = arguments.iter().any(|argument| argument.split('=').next() == Some(&flag));
         // `ServerArgs` reads `BBB_SERVER` itself, and names it in messages.
         if is_given || flag == "--server" {
             return None;
@@ -25,7 +25,7 @@ pub fn flags_from_variables(
             _ => Some(format!("{flag}={value}")),
         }
     };
-    variables.iter().filter_map(to_word).collect()
+    variables.iter().filter_map(to_argument).collect()
 }
 
 /// The flag that `variable` sets. The variable of a repeatable flag may end in `_` and a number.

@@ -1,13 +1,12 @@
-//! The subcommand `whoami`, a client of the route `/access/whoami`.
+//! The subcommand `whoami`, which prints the caller's identity and permissions from the route `/access/whoami`.
 //!
-//! Bazel sends the headers of its `.bazelrc` beside the login, so a build may have another identity than this command.
-//! The command therefore also asks with those headers, if they are meant for this node.
+//! Bazel sends the headers of its `.bazelrc` beside the stored credentials, so a build may have another identity than this command. The command therefore repeats the request with those headers, if they are meant for this node.
 
 use http::HeaderMap;
 
 use crate::{
     server::ServerArgs,
-    stored_login::bearer,
+    stored_credentials::bearer,
     workspace::{BazelHeaders, Workspace},
 };
 
@@ -23,7 +22,7 @@ pub struct Args {
 
 /// Headers that a client may send beside the login.
 #[derive(Debug)]
-struct Addition {
+struct ExtraHeaders {
     /// Who sends them, as the start of a sentence.
     source: String,
     headers: HeaderMap,
@@ -34,24 +33,24 @@ struct Addition {
 /// # Errors
 /// If the node cannot be reached, or the credential is not valid.
 pub(crate) async fn run(Args { server }: Args) -> anyhow::Result<String> {
-    let server = server.or_found(None)?;
+    let server = server.or_inferred(None)?;
     let mut connection = server.connect().await?;
     let mut text = connection.get_text(PATH).await?;
     let login = login_headers(&server).await.unwrap_or_default();
     let (workspace, address) = (Workspace::here(), server.address()?);
-    let of_bazel = if server.is_found() {
-        workspace.headers_for_found(&address)
+    let of_bazel = if server.is_inferred() {
+        workspace.headers_for_inferred(&address)
     } else {
-        workspace.headers_for_named(&address)
+        workspace.headers_for_explicit(&address)
     };
-    let mut additions: Vec<_> = of_bazel.into_iter().map(Addition::from).collect();
+    let mut extra_headers: Vec<_> = of_bazel.into_iter().map(ExtraHeaders::from).collect();
     if !login.is_empty() && !connection.headers.contains_key(http::header::AUTHORIZATION) {
         let source = "A client that sends your --header".to_owned();
-        additions.insert(0, Addition { source, headers: connection.headers.clone() });
+        extra_headers.insert(0, ExtraHeaders { source, headers: connection.headers.clone() });
     }
     let beside = if login.is_empty() { "" } else { " beside your login" };
     let mut answers = vec![text.clone()];
-    for Addition { source, mut headers } in additions {
+    for ExtraHeaders { source, mut headers } in extra_headers {
         for (name, value) in &login {
             headers.append(name, value.clone());
         }
@@ -72,10 +71,10 @@ pub(crate) async fn run(Args { server }: Args) -> anyhow::Result<String> {
 
 /// A login that does not work must not fail a command that was given `--header`.
 async fn login_headers(server: &ServerArgs) -> Option<HeaderMap> {
-    bearer(&server.login().ok()??.source.token().await.ok()?).ok()
+    bearer(&server.stored_credentials().ok()??.source.token().await.ok()?).ok()
 }
 
-impl From<BazelHeaders> for Addition {
+impl From<BazelHeaders> for ExtraHeaders {
     fn from(BazelHeaders { config, flag, headers }: BazelHeaders) -> Self {
         let with = config.map(|it| format!(" with --config={it}")).unwrap_or_default();
         Self { source: format!("A build{with} that sends the --{flag} of .bazelrc"), headers }

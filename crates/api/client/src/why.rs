@@ -24,7 +24,7 @@ pub struct Args {
 /// # Errors
 /// If the node cannot be reached, or knows no such action.
 pub(crate) async fn run(Args { what, against, instance, server }: Args) -> anyhow::Result<String> {
-    let connection = server.or_found(Some(&what))?.connect().await?;
+    let connection = server.or_inferred(Some(&what))?.connect().await?;
     if let Some(before) = against {
         let after = digest::parse(&what)
             .map_err(|error| anyhow::anyhow!("--against needs two digests: {what}: {error}"))?;

@@ -1,4 +1,4 @@
-//! [`WorkerServer`]: how an external worker reaches the cluster. It dials as a client command does, and stays for months.
+//! [`WorkerServer`]: the server to which an external worker connects. It uses the client commands' flags and dialer, but requires TLS beyond loopback, and adds keepalive pings and large HTTP/2 windows for a long-lived connection.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -7,7 +7,7 @@ use tonic::Status;
 
 use crate::{
     connection::Connection,
-    retry::{CannotConnect, Patience, no_answer},
+    retry::{CannotConnect, RetryPolicy, connection_lost},
     server::ServerArgs,
 };
 
@@ -24,10 +24,12 @@ pub struct WorkerServer(ServerArgs);
 
 /// Why a call had no answer.
 #[derive(Debug)]
+// RENAME: TransportFailure
 pub struct NoAnswer {
     /// One line for the operator.
     pub message: String,
     /// Whether TLS has refused the other side.
+    // RENAME: is_tls_error
     pub is_of_certificate: bool,
 }
 
@@ -57,7 +59,7 @@ impl WorkerServer {
     /// # Errors
     /// If a certificate or a proxy's variable cannot be used.
     pub fn connect(&self) -> anyhow::Result<Connection> {
-        self.0.connect_tuned(Patience::WORKER, |endpoint| {
+        self.0.connect_tuned(RetryPolicy::WORKER, |endpoint| {
             endpoint
                 .http2_keep_alive_interval(PING_EVERY)
                 .keep_alive_timeout(PING_TIMEOUT)
@@ -83,7 +85,7 @@ impl NoAnswer {
             Some(CannotConnect { message, is_final }) => {
                 Self { message: message.clone(), is_of_certificate: *is_final }
             }
-            None => Self { message: no_answer(source).to_string(), is_of_certificate: false },
+            None => Self { message: connection_lost(source).to_string(), is_of_certificate: false },
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The servers that Bazel would use in the current folder, and the headers that it would send them.
+//! Finds the servers that Bazel would use in the current folder, and the headers that it would send them. Client commands use these when `--server` is absent.
 //!
 //! A cloned repository can name any server and import any file. So the lines of files in the workspace are kept apart
 //! from the user's other lines, and a header is found only for a server that its own group of lines names.
@@ -28,11 +28,13 @@ const HEADER_FLAGS: [&str; 4] =
 pub(crate) struct Workspace {
     root: PathBuf,
     /// Whether the folder has one of [`WORKSPACE_FILES`].
-    pub(crate) is_marked: bool,
-    /// In Bazel's order.
+    pub(crate) has_workspace_file: bool,
+    /// All lines, in Bazel's order.
     lines: Vec<BazelrcLine>,
-    /// Those of files outside the workspace, and those of files in it.
-    groups: [Vec<BazelrcLine>; 2],
+    /// The lines of files outside the workspace.
+    user_lines: Vec<BazelrcLine>,
+    /// The lines of files in the workspace.
+    workspace_lines: Vec<BazelrcLine>,
     /// Why a file was left out.
     pub(crate) problem: Option<String>,
 }
@@ -58,12 +60,13 @@ impl Workspace {
         files.extend(home_file);
         files.dedup();
         let mut all =
-            Self { root: root.to_owned(), is_marked: marked.is_some(), ..Self::default() };
+            Self { root: root.to_owned(), has_workspace_file: marked.is_some(), ..Self::default() };
         for file in files.iter().filter(|file| file.is_file()) {
             let read = read_with_imports(file, root);
             for (is_inside, line) in read.map_err(|why| all.problem = Some(why)).unwrap_or_default()
             {
-                all.groups[usize::from(is_inside)].push(line.clone());
+                let group = if is_inside { &mut all.workspace_lines } else { &mut all.user_lines };
+                group.push(line.clone());
                 all.lines.push(line);
             }
         }
@@ -71,7 +74,7 @@ impl Workspace {
     }
 
     /// The server of a build without `--config`.
-    pub(crate) fn usual_server(&self) -> Option<Address> {
+    pub(crate) fn default_server(&self) -> Option<Address> {
         servers(&BazelOptions::with(&self.lines, None)).next()
     }
 
@@ -93,15 +96,16 @@ impl Workspace {
     }
 
     /// The headers for a server that the user has not named.
-    pub(crate) fn headers_for_found(&self, server: &Address) -> Vec<BazelHeaders> {
+    pub(crate) fn headers_for_inferred(&self, server: &Address) -> Vec<BazelHeaders> {
         let is_meant = |targets: &[Address]| targets.iter().any(|it| it.is_same(server));
-        let variants = self.groups.iter().flat_map(|lines| BazelOptions::of_each_config(lines));
+        let groups = [&self.user_lines, &self.workspace_lines];
+        let variants = groups.iter().flat_map(|lines| BazelOptions::of_each_config(lines));
         headers(&Vec::from_iter(variants), is_meant)
     }
 
     /// The headers for a server that the user has named: those for any port of its host, or all if no file names a
     /// server. Those for TLS must not travel without it.
-    pub(crate) fn headers_for_named(&self, server: &Address) -> Vec<BazelHeaders> {
+    pub(crate) fn headers_for_explicit(&self, server: &Address) -> Vec<BazelHeaders> {
         let variants = BazelOptions::of_each_config(&self.lines);
         let names_none =
             variants.iter().all(|it| SERVER_FLAGS.iter().all(|flag| it.last(flag).is_none()));
@@ -195,7 +199,7 @@ mod tests {
             ("build --remote_cache=node --bes_backend=other --bes_header=k=4".to_owned(), true, ""),
         ] {
             let server = Address { host: "node".into(), port: 2, is_tls };
-            let headers = Workspace::of_texts(&text, "").headers_for_named(&server);
+            let headers = Workspace::of_texts(&text, "").headers_for_explicit(&server);
             assert_eq!(values(&headers), expected, "{text}");
         }
     }
@@ -216,7 +220,7 @@ mod tests {
             (key.to_owned(), String::new(), ""),
         ] {
             let node = Address::of_bazel_flag("node").unwrap();
-            let headers = Workspace::of_texts(&bazelrc, &home).headers_for_found(&node);
+            let headers = Workspace::of_texts(&bazelrc, &home).headers_for_inferred(&node);
             assert_eq!(values(&headers), expected, "{bazelrc} {home}");
         }
     }

@@ -1,5 +1,4 @@
-//! The times, modes and hard links of a save. They are a blob beside the tree, so that folders of equal content keep
-//! equal digests.
+//! Encodes the mtimes, modes and hard links that `cache save` stores and `cache restore` applies. They are a separate blob beside the directory tree, so that folders of equal content keep equal digests.
 //!
 //! The blob is a stored format. It has one item for each file, folder and link at or below the saved paths, in the
 //! order of their paths, which are compared name by name.
@@ -13,17 +12,17 @@ use std::{
 
 use prost::Message as _;
 
-use crate::destination::Stamp;
+use crate::destination::ModeAndMtime;
 
 /// No encoded item is larger.
 pub(super) const MAX_ITEM_BYTES: u64 = 64;
-/// Without set-user-ID, set-group-ID and the sticky bit.
+/// The mode bits that are saved: all but setuid, setgid and the sticky bit.
 pub(super) const PERMISSIONS: u32 = 0o777;
 
-/// Of one file, folder or link.
+/// The attributes of one file, folder or symlink.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Attributes {
-    pub(super) stamp: Stamp,
+    pub(super) stamp: ModeAndMtime,
     /// The index of an earlier item that is the same file.
     pub(super) hard_link: Option<usize>,
 }
@@ -51,7 +50,7 @@ pub(super) fn encode<'a>(items: impl Iterator<Item = &'a Metadata>) -> Vec<u8> {
         let is_linked = metadata.is_file() && metadata.nlink() > 1;
         let inode = (metadata.dev(), metadata.ino());
         let first = is_linked.then(|| *inodes.entry(inode).or_insert(index));
-        let modified = metadata.modified().map(since_1970).unwrap_or_default();
+        let modified = metadata.modified().map(since_epoch).unwrap_or_default();
         StoredItem {
             modified_ns: u64::try_from(modified.as_nanos()).unwrap_or(u64::MAX),
             mode: metadata.mode() & PERMISSIONS,
@@ -66,14 +65,14 @@ pub(super) fn decode(blob: &[u8], count: usize) -> Option<Vec<Attributes>> {
     let items = StoredList::decode(blob).ok().filter(|list| list.items.len() == count)?.items;
     let parse = |(index, item): (usize, StoredItem)| {
         let modified = SystemTime::UNIX_EPOCH + Duration::from_nanos(item.modified_ns);
-        let stamp = Stamp { mode: item.mode & PERMISSIONS, modified };
+        let stamp = ModeAndMtime { mode: item.mode & PERMISSIONS, modified };
         let hard_link = item.hard_link.map(|first| first as usize);
         hard_link.is_none_or(|first| first < index).then_some(Attributes { stamp, hard_link })
     };
     items.into_iter().enumerate().map(parse).collect()
 }
 
-pub(super) fn since_1970(time: SystemTime) -> Duration {
+pub(super) fn since_epoch(time: SystemTime) -> Duration {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
@@ -86,8 +85,10 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let folder = tempfile::tempdir().unwrap();
         std::fs::hard_link(&file, folder.path().join("twin")).unwrap();
-        let stamp =
-            Stamp { mode: 0o640, modified: SystemTime::UNIX_EPOCH + Duration::from_nanos(7) };
+        let stamp = ModeAndMtime {
+            mode: 0o640,
+            modified: SystemTime::UNIX_EPOCH + Duration::from_nanos(7),
+        };
         stamp.apply(file.as_file()).unwrap();
         let blob = encode([&file.as_file().metadata().unwrap(); 2].into_iter());
         assert_eq!(blob, b"\x0a\x05\x08\x07\x10\xa0\x03\x0a\x07\x08\x07\x10\xa0\x03\x18\x00");

@@ -1,4 +1,4 @@
-//! Reads the list of files, folders and links that the saves of a key have. It writes nothing.
+//! The first step of `cache restore`: downloads the directory trees and attributes that were saved under a key, and merges them into one list of files, folders and symlinks. `restore` then writes that list to the disk.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -10,38 +10,40 @@ use bbb_digest::{Digest, Function};
 use bbb_reapi::Directory;
 use bbb_store::MAX_MESSAGE_BYTES;
 
-use super::{Conflict, INVALID_ENTRY, Saved, attributes, scan::Scan};
-use crate::{blobs::Blobs, destination::Stamp, progress::Progress, remote_cas::LocalBlob};
+use super::{INVALID_ENTRY, RestoreConflict, Saved, attributes, scan::TreeScan};
+use crate::{
+    blobs::CacheClient, destination::ModeAndMtime, progress::Progress, remote_cas::LocalBlob,
+};
 
 /// A small tree can name the same directory so often that it would never end.
 const MAX_ITEMS: usize = 5_000_000;
 
 /// Everything at or below the saved paths. The parent of an item is a folder among them, or lies above those paths.
-pub(super) type Contents = BTreeMap<PathBuf, Item>;
+pub(super) type Contents = BTreeMap<PathBuf, SavedItem>;
 
-pub(super) struct Item {
-    pub(super) kind: ItemKind,
+pub(super) struct SavedItem {
+    pub(super) kind: SavedItemKind,
     /// `None` if the save has no attributes.
-    pub(super) stamp: Option<Stamp>,
+    pub(super) stamp: Option<ModeAndMtime>,
     /// An earlier path that was the same file. A later save may have replaced it.
     pub(super) hard_link: Option<PathBuf>,
 }
 
 #[derive(PartialEq, Eq)]
-pub(super) enum ItemKind {
+pub(super) enum SavedItemKind {
     File { digest: Digest, is_executable: bool },
-    Link(String),
+    Symlink(String),
     Folder,
 }
 
 /// Each of `saves` replaces what the earlier ones have at its paths. Directories that `local` has are not downloaded.
 pub(super) async fn read(
-    blobs: &Blobs,
+    blobs: &CacheClient,
     saves: &[Saved],
-    local: &Scan,
+    local: &TreeScan,
     progress: &Progress,
 ) -> anyhow::Result<Contents> {
-    let reader = Reader { blobs, local, progress };
+    let reader = TreeReader { blobs, local, progress };
     let mut all = Contents::new();
     for saved in saves {
         let mut contents =
@@ -54,9 +56,10 @@ pub(super) async fn read(
         all.retain(|path, _| !saved.paths.cover(path));
         for parent in saved.paths.outermost().flat_map(|path| path.ancestors().skip(1)) {
             if parent.ancestors().any(|it| all.contains_key(it)) {
-                let item = all.entry(parent.to_owned()).or_insert(Item::new(ItemKind::Folder));
+                let item =
+                    all.entry(parent.to_owned()).or_insert(SavedItem::new(SavedItemKind::Folder));
                 let reason = || format!("{parent:?} is a folder in only some saves of the key");
-                anyhow::ensure!(item.kind == ItemKind::Folder, Conflict(reason()));
+                anyhow::ensure!(item.kind == SavedItemKind::Folder, RestoreConflict(reason()));
             }
         }
         all.append(&mut contents);
@@ -64,26 +67,26 @@ pub(super) async fn read(
     Ok(all)
 }
 
-impl Item {
-    fn new(kind: ItemKind) -> Self {
+impl SavedItem {
+    fn new(kind: SavedItemKind) -> Self {
         Self { kind, stamp: None, hard_link: None }
     }
 
     pub(super) fn size_bytes(&self) -> u64 {
         match self.kind {
-            ItemKind::File { digest, .. } => digest.size_bytes(),
-            ItemKind::Link(_) | ItemKind::Folder => 0,
+            SavedItemKind::File { digest, .. } => digest.size_bytes(),
+            SavedItemKind::Symlink(_) | SavedItemKind::Folder => 0,
         }
     }
 }
 
-struct Reader<'a> {
-    blobs: &'a Blobs,
-    local: &'a Scan,
+struct TreeReader<'a> {
+    blobs: &'a CacheClient,
+    local: &'a TreeScan,
     progress: &'a Progress,
 }
 
-impl Reader<'_> {
+impl TreeReader<'_> {
     async fn tree(&self, root: Digest, earlier_items: usize) -> anyhow::Result<Contents> {
         let mut items = Vec::new();
         let mut level = vec![(PathBuf::new(), root)];
@@ -94,22 +97,24 @@ impl Reader<'_> {
                 let directory = Directory::decode(Function::Sha256, &messages[&digest]);
                 let directory = directory.context(INVALID_ENTRY)?;
                 for file in &directory.files {
-                    let kind =
-                        ItemKind::File { digest: file.digest, is_executable: file.is_executable };
+                    let kind = SavedItemKind::File {
+                        digest: file.digest,
+                        is_executable: file.is_executable,
+                    };
                     items.push((folder.join(file.name.as_str()), kind));
                 }
                 for link in &directory.symlinks {
-                    let kind = ItemKind::Link(link.target.clone());
+                    let kind = SavedItemKind::Symlink(link.target.clone());
                     items.push((folder.join(link.name.as_str()), kind));
                 }
                 let children = directory.directories.iter();
                 level.extend(children.map(|it| (folder.join(it.name.as_str()), it.digest)));
-                items.push((folder, ItemKind::Folder));
+                items.push((folder, SavedItemKind::Folder));
                 let count = earlier_items + items.len() + level.len();
                 anyhow::ensure!(count <= MAX_ITEMS, "the entry has over {MAX_ITEMS} files");
             }
         }
-        Ok(items.into_iter().map(|(path, kind)| (path, Item::new(kind))).collect())
+        Ok(items.into_iter().map(|(path, kind)| (path, SavedItem::new(kind))).collect())
     }
 
     async fn add_attributes(&self, digest: Digest, contents: &mut Contents) -> anyhow::Result<()> {

@@ -1,6 +1,6 @@
 //! `cache import`: copies the folder or the bucket of bazel-remote through the node's HTTP cache, which checks each hash.
 //!
-//! Blobs go first, because the node takes a result only with its blobs. A second run skips the blobs that are there.
+//! Blobs go first, because the node takes a result only with its blobs. A repeated import skips the blobs that are there.
 
 use std::{env, io, path::Path as FilePath, sync::Arc};
 
@@ -15,7 +15,7 @@ use object_store::{
 };
 
 use crate::{
-    blobs::Blobs,
+    blobs::CacheClient,
     progress::{Progress, size},
     warn,
 };
@@ -23,7 +23,7 @@ use crate::{
 const CONCURRENT_COPIES: usize = 64;
 const MAX_WARNINGS: u64 = 10;
 
-/// The folders of bazel-remote in the order of the import, each with its kind. `raw` has what it did not validate.
+/// The folders of bazel-remote in the order of the import, each with its kind. `raw` has the action cache entries that bazel-remote did not validate.
 const FOLDERS: [(&str, &str); 6] = [
     ("cas.v2", "cas"),
     ("cas", "cas"),
@@ -40,14 +40,14 @@ struct Totals {
     skipped: u64,
 }
 
-enum Outcome {
+enum CopyOutcome {
     Copied,
     Present,
     /// The entry is damaged, too large, or a result without its blobs.
     Skipped(String),
 }
 
-pub(super) async fn run(source: &str, node: &Blobs) -> anyhow::Result<String> {
+pub(super) async fn run(source: &str, node: &CacheClient) -> anyhow::Result<String> {
     let (store, prefix) = open(source).with_context(|| format!("cannot open {source}"))?;
     let progress = Progress::new("Importing");
     let mut totals = Totals::default();
@@ -67,9 +67,9 @@ pub(super) async fn run(source: &str, node: &Blobs) -> anyhow::Result<String> {
             std::pin::pin!(listed.map_ok(copy_one).try_buffer_unordered(CONCURRENT_COPIES));
         while let Some((outcome, object)) = copies.try_next().await? {
             match outcome {
-                Outcome::Copied => totals.copied += 1,
-                Outcome::Present => totals.present += 1,
-                Outcome::Skipped(reason) => {
+                CopyOutcome::Copied => totals.copied += 1,
+                CopyOutcome::Present => totals.present += 1,
+                CopyOutcome::Skipped(reason) => {
                     totals.skipped += 1;
                     if totals.skipped <= MAX_WARNINGS {
                         warn(&format!("skipping {}: {}", object.location, reason.trim()));
@@ -113,15 +113,16 @@ async fn copy(
     object: &ObjectMeta,
     folder: &str,
     kind: &str,
-    node: &Blobs,
-) -> anyhow::Result<Outcome> {
+    node: &CacheClient,
+) -> anyhow::Result<CopyOutcome> {
     // In a folder, the hash is followed by a size and a random text.
     let name = object.location.filename().unwrap_or_default();
     let Some(hash) = name.get(..64).filter(|hash| hash.bytes().all(|it| it.is_ascii_hexdigit()))
     else {
-        return Ok(Outcome::Skipped("its name is no SHA-256 hash".into()));
+        return Ok(CopyOutcome::Skipped("its name is no SHA-256 hash".into()));
     };
-    let of_bazel = |kind| format!("/{}/{kind}/{hash}", node.instance_segment()).replace("//", "/");
+    let bazel_cache_path =
+        |kind| format!("/{}/{kind}/{hash}", node.instance_segment()).replace("//", "/");
     // bazel-remote's own header is a frame that zstd skips.
     let is_compressed = folder == "cas.v2" && !name.ends_with(".v1");
     let put = async |path: String| {
@@ -129,18 +130,24 @@ async fn copy(
     };
     match kind {
         "cas" => {
-            let (status, _) =
-                node.connection.exchange(Method::HEAD, &of_bazel(kind), String::new()).await?;
-            if status == StatusCode::OK { Ok(Outcome::Present) } else { put(of_bazel(kind)).await }
+            let (status, _) = node
+                .connection
+                .exchange(Method::HEAD, &bazel_cache_path(kind), String::new())
+                .await?;
+            if status == StatusCode::OK {
+                Ok(CopyOutcome::Present)
+            } else {
+                put(bazel_cache_path(kind)).await
+            }
         }
-        "ac" => put(of_bazel(kind)).await,
-        _ if is_of_ccache(hash) => put(node.path("ccache", &format!("ac/{hash}"))).await,
-        _ => put(of_bazel("ac")).await,
+        "ac" => put(bazel_cache_path(kind)).await,
+        _ if is_ccache_key(hash) => put(node.path("ccache", &format!("ac/{hash}"))).await,
+        _ => put(bazel_cache_path("ac")).await,
     }
 }
 
 /// ccache fills its 40 digits up to 64 by repeating them.
-fn is_of_ccache(hash: &str) -> bool {
+fn is_ccache_key(hash: &str) -> bool {
     hash[40..] == hash[..24]
 }
 
@@ -148,26 +155,27 @@ async fn put(
     store: &dyn ObjectStore,
     object: &ObjectMeta,
     is_compressed: bool,
-    node: &Blobs,
+    node: &CacheClient,
     path: &str,
-) -> anyhow::Result<Outcome> {
+) -> anyhow::Result<CopyOutcome> {
     let mut pieces = match store.get(&object.location).await {
         Ok(content) => content.into_stream().map_err(io::Error::other).boxed(),
         Err(object_store::Error::NotFound { .. }) => {
-            return Ok(Outcome::Skipped("it was deleted meanwhile".into()));
+            return Ok(CopyOutcome::Skipped("it was deleted meanwhile".into()));
         }
         Err(error) => return Err(error.into()),
     };
     if is_compressed {
-        // The node refuses what is left of a damaged blob, for its hash.
+        // A damaged blob ends early, and then fails the node's hash check.
         let decoded = zstd::decode(pieces, |error| error);
         pieces = decoded.take_while(|piece| std::future::ready(piece.is_ok())).boxed();
     }
     let body = StreamBody::new(pieces.map_ok(Frame::data));
-    let (status, text) = node.connection.attempt(Method::PUT, path, body, true).await?;
+    let is_repeatable = true;
+    let (status, text) = node.connection.attempt(Method::PUT, path, body, is_repeatable).await?;
     match status {
-        StatusCode::OK => Ok(Outcome::Copied),
-        StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE => Ok(Outcome::Skipped(text)),
+        StatusCode::OK => Ok(CopyOutcome::Copied),
+        StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE => Ok(CopyOutcome::Skipped(text)),
         _ => anyhow::bail!("{} ({status})", text.trim()),
     }
 }

@@ -1,4 +1,4 @@
-//! The paths of a save, and where they lie on this machine.
+//! Validates the paths of `cache save` and `cache restore`, and resolves where a restore writes them. A cache entry is untrusted, so neither `..` nor a symlink may lead it out of `--directory` without the user's consent.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -9,18 +9,18 @@ use std::{
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use super::Conflict;
+use super::RestoreConflict;
 use crate::destination::cannot_write;
 
 /// Paths in UTF-8 that are relative to `--directory`, without `.` and `..`. The empty path is that folder.
 #[derive(Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(try_from = "Vec<PathBuf>")]
-pub(super) struct Paths(BTreeSet<PathBuf>);
+pub(super) struct SavedPaths(BTreeSet<PathBuf>);
 
 /// The absolute path of each outermost path. No folder above one is a symbolic link, but some may not exist yet.
-pub(super) struct Locations(HashMap<PathBuf, PathBuf>);
+pub(super) struct RestoreLocations(HashMap<PathBuf, PathBuf>);
 
-impl Paths {
+impl SavedPaths {
     pub(super) fn iter(&self) -> impl Iterator<Item = &Path> {
         self.0.iter().map(PathBuf::as_path)
     }
@@ -47,8 +47,8 @@ impl Paths {
     /// because one entry could otherwise make the link through which the next one writes.
     ///
     /// # Errors
-    /// A [`Conflict`] if a path lies outside, or below something that is no folder.
-    pub(super) fn locate(&self, base: &Path, named: &Self) -> anyhow::Result<Locations> {
+    /// A [`RestoreConflict`] if a path lies outside, or below something that is no folder.
+    pub(super) fn locate(&self, base: &Path, named: &Self) -> anyhow::Result<RestoreLocations> {
         fs::create_dir_all(base).with_context(|| cannot_write(base))?;
         let base = base.canonicalize()?;
         let locate = |path: &Path| {
@@ -57,23 +57,25 @@ impl Paths {
                 if location.symlink_metadata().is_ok() {
                     let folder = location.canonicalize().ok().filter(|it| it.is_dir());
                     location = folder.ok_or_else(|| {
-                        Conflict(format!("{location:?} is no folder, but the entry has {path:?}"))
+                        RestoreConflict(format!(
+                            "{location:?} is no folder, but the entry has {path:?}"
+                        ))
                     })?;
                 }
                 location.push(name);
             }
             if !location.starts_with(&base) && !named.cover(path) {
-                return Err(Conflict(format!(
+                return Err(RestoreConflict(format!(
                     "a symbolic link leads {path:?} out of --directory; to allow that, name the saved paths after the key"
                 )));
             }
             Ok((path.to_owned(), location))
         };
-        Ok(Locations(self.outermost().map(locate).collect::<Result<_, _>>()?))
+        Ok(RestoreLocations(self.outermost().map(locate).collect::<Result<_, _>>()?))
     }
 }
 
-impl Locations {
+impl RestoreLocations {
     /// `None` unless the paths cover `path`.
     pub(super) fn of(&self, path: &Path) -> Option<PathBuf> {
         let (outermost, location) = path.ancestors().find_map(|it| self.0.get_key_value(it))?;
@@ -85,7 +87,7 @@ impl Locations {
     }
 }
 
-impl TryFrom<Vec<PathBuf>> for Paths {
+impl TryFrom<Vec<PathBuf>> for SavedPaths {
     type Error = anyhow::Error;
 
     fn try_from(paths: Vec<PathBuf>) -> anyhow::Result<Self> {
@@ -94,7 +96,7 @@ impl TryFrom<Vec<PathBuf>> for Paths {
 }
 
 /// The union.
-impl<'a> FromIterator<&'a Self> for Paths {
+impl<'a> FromIterator<&'a Self> for SavedPaths {
     fn from_iter<I: IntoIterator<Item = &'a Self>>(sets: I) -> Self {
         Self(sets.into_iter().flat_map(|paths| paths.0.iter().cloned()).collect())
     }
@@ -112,7 +114,7 @@ fn normal_form(path: &Path) -> anyhow::Result<PathBuf> {
 mod tests {
     use super::*;
 
-    fn paths(texts: &[&str]) -> anyhow::Result<Paths> {
+    fn paths(texts: &[&str]) -> anyhow::Result<SavedPaths> {
         texts.iter().map(PathBuf::from).collect::<Vec<_>>().try_into()
     }
 
@@ -121,7 +123,7 @@ mod tests {
         assert_eq!(paths(&["./a//b/", "a/./b"]).unwrap(), paths(&["a/b"]).unwrap());
         for outside in ["/a", "../a", "a/../b"] {
             assert!(paths(&[outside]).is_err(), "{outside}");
-            assert!(serde_json::from_value::<Paths>(serde_json::json!([outside])).is_err());
+            assert!(serde_json::from_value::<SavedPaths>(serde_json::json!([outside])).is_err());
         }
     }
 
@@ -131,7 +133,9 @@ mod tests {
         std::os::unix::fs::symlink(&outside, base.path().join("link")).unwrap();
         let saved = paths(&["link/a"]).unwrap();
         assert!(
-            saved.locate(base.path(), &paths(&[]).unwrap()).is_err_and(|it| it.is::<Conflict>())
+            saved
+                .locate(base.path(), &paths(&[]).unwrap())
+                .is_err_and(|it| it.is::<RestoreConflict>())
         );
         let location = saved.locate(base.path(), &saved).unwrap().of(Path::new("link/a/b"));
         assert_eq!(location, Some(outside.path().canonicalize().unwrap().join("a/b")));

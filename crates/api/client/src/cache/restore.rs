@@ -1,5 +1,4 @@
-//! Writes the contents of an entry as tar would extract them, and downloads only the files that differ from what is
-//! there. Other files stay.
+//! The last step of `cache restore`: writes a cache entry's files as tar would extract them. Only files that differ from the local ones are downloaded, and files outside the entry stay.
 //!
 //! The entry is not trusted. Each of its folders is made a real one, files are renamed into place, and symbolic links
 //! come last. So nothing is written outside the saved paths.
@@ -25,22 +24,22 @@ use rustix::{
 use tempfile::TempDir;
 
 use super::{
-    Conflict, INVALID_ENTRY,
-    attributes::{PERMISSIONS, since_1970},
-    contents::{Contents, Item, ItemKind},
-    paths::Locations,
-    scan::Scan,
+    INVALID_ENTRY, RestoreConflict,
+    attributes::{PERMISSIONS, since_epoch},
+    contents::{Contents, SavedItem, SavedItemKind},
+    paths::RestoreLocations,
+    scan::TreeScan,
 };
 use crate::{
-    blobs::Blobs,
-    destination::{Destination, Stamp, cannot_write},
+    blobs::CacheClient,
+    destination::{Destination, ModeAndMtime, cannot_write},
     progress::Progress,
 };
 
 /// The time of files that were saved without one: 2 January 1980. Every source is newer, so make and Cargo build again.
 /// Zip archives cannot hold a time before 1980.
 const UNKNOWN_TIME: Duration = Duration::from_hours(3653 * 24);
-const OWNER: u32 = 0o700;
+const OWNER_RWX: u32 = 0o700;
 
 /// The context of an error after which some files are those of the entry, and others are not.
 #[derive(Debug)]
@@ -48,26 +47,26 @@ pub(super) struct PartlyWritten;
 
 /// Downloaded files that wait in temporary folders, each on the file system of its destination.
 #[derive(Default)]
-struct Staged {
-    /// By the folder that it is in.
+struct StagedDownloads {
+    /// The temporary folders, by parent folder.
     folders: HashMap<PathBuf, TempDir>,
-    /// Each with its destination.
+    /// Pairs of a temporary file and its destination.
     files: Vec<(PathBuf, PathBuf)>,
 }
 
 /// The steps of a restore, in their order. Paths are absolute.
 #[derive(Default)]
-struct Plan<'a> {
+struct RestorePlan<'a> {
     /// Empty folders in the place of a file or link.
     empty_folders: Vec<PathBuf>,
     /// Parents first.
-    folders: Vec<(PathBuf, Stamp)>,
-    /// Those of them that are not folders yet.
+    folders: Vec<(PathBuf, ModeAndMtime)>,
+    /// The paths in `folders` that are not folders yet.
     new_folders: HashSet<PathBuf>,
     /// Files that have the right content already.
-    kept: Vec<(PathBuf, Stamp)>,
+    unchanged: Vec<(PathBuf, ModeAndMtime)>,
     downloads: HashMap<Digest, Vec<Destination>>,
-    /// Each with the file that it becomes a link to.
+    /// Pairs of a hard link's path and its original.
     hard_links: Vec<(PathBuf, PathBuf)>,
     links: Vec<(PathBuf, &'a str, SystemTime)>,
 }
@@ -75,19 +74,19 @@ struct Plan<'a> {
 /// Returns how many files got a new content.
 ///
 /// # Errors
-/// A [`Conflict`] if a folder with files is in the place of a file or link. [`PartlyWritten`] if a file was replaced.
+/// A [`RestoreConflict`] if a folder with files is in the place of a file or link. [`PartlyWritten`] if a file was replaced.
 pub(super) async fn write(
-    blobs: &Blobs,
+    blobs: &CacheClient,
     contents: &Contents,
-    locations: &Locations,
-    local: &Scan,
+    locations: &RestoreLocations,
+    local: &TreeScan,
     progress: &Progress,
 ) -> anyhow::Result<usize> {
-    let mut plan = Plan::new(contents, locations, local)?;
+    let mut plan = RestorePlan::new(contents, locations, local)?;
     for (path, stamp) in plan.folders.iter().filter(|(path, _)| !plan.new_folders.contains(path)) {
         make_writable_folder(path, stamp.mode).with_context(|| cannot_write(path))?;
     }
-    let mut staged = Staged::default();
+    let mut staged = StagedDownloads::default();
     for destination in plan.downloads.values_mut().flatten() {
         staged.redirect(destination, &plan.new_folders)?;
     }
@@ -97,7 +96,11 @@ pub(super) async fn write(
     Ok(written)
 }
 
-fn replace(plan: &Plan<'_>, staged: Staged, locations: &Locations) -> anyhow::Result<()> {
+fn replace(
+    plan: &RestorePlan<'_>,
+    staged: StagedDownloads,
+    locations: &RestoreLocations,
+) -> anyhow::Result<()> {
     // No folder is removed after this.
     for path in &plan.empty_folders {
         fs::remove_dir(path).with_context(|| cannot_write(path))?;
@@ -108,7 +111,7 @@ fn replace(plan: &Plan<'_>, staged: Staged, locations: &Locations) -> anyhow::Re
     for (path, stamp) in &plan.folders {
         make_writable_folder(path, stamp.mode).with_context(|| cannot_write(path))?;
     }
-    for (path, stamp) in &plan.kept {
+    for (path, stamp) in &plan.unchanged {
         stamp_file(path, *stamp).with_context(|| cannot_write(path))?;
     }
     for (file, path) in &staged.files {
@@ -129,7 +132,7 @@ fn replace(plan: &Plan<'_>, staged: Staged, locations: &Locations) -> anyhow::Re
     Ok(())
 }
 
-impl Staged {
+impl StagedDownloads {
     /// Points `destination` into a temporary folder, which is in the nearest folder above it that exists and stays.
     fn redirect(
         &mut self,
@@ -159,8 +162,12 @@ impl fmt::Display for PartlyWritten {
     }
 }
 
-impl<'a> Plan<'a> {
-    fn new(contents: &'a Contents, locations: &Locations, local: &Scan) -> anyhow::Result<Self> {
+impl<'a> RestorePlan<'a> {
+    fn new(
+        contents: &'a Contents,
+        locations: &RestoreLocations,
+        local: &TreeScan,
+    ) -> anyhow::Result<Self> {
         let mut plan = Self::default();
         let allowed = allowed_by_umask();
         // As with tar, the umask does not apply to the saved modes for root.
@@ -168,35 +175,35 @@ impl<'a> Plan<'a> {
         for (relative, item) in contents {
             let path = locations.of(relative).context(INVALID_ENTRY)?;
             let folder = local.metadata.get(relative).filter(|it| it.is_dir());
-            if folder.is_some() && item.kind != ItemKind::Folder {
+            if folder.is_some() && item.kind != SavedItemKind::Folder {
                 let reason = || {
                     format!(
                         "the entry has a file or link in the place of the folder {relative:?}, which is not empty"
                     )
                 };
-                anyhow::ensure!(path.read_dir()?.next().is_none(), Conflict(reason()));
+                anyhow::ensure!(path.read_dir()?.next().is_none(), RestoreConflict(reason()));
                 plan.empty_folders.push(path.clone());
             }
             let mode = match (item.stamp, &item.kind, folder) {
                 (Some(saved), ..) => saved.mode & allowed_if_saved,
-                (None, ItemKind::Folder, Some(current)) => current.mode() & PERMISSIONS,
-                (None, ItemKind::File { is_executable: false, .. }, _) => 0o666 & allowed,
+                (None, SavedItemKind::Folder, Some(current)) => current.mode() & PERMISSIONS,
+                (None, SavedItemKind::File { is_executable: false, .. }, _) => 0o666 & allowed,
                 (None, ..) => allowed,
             };
             let modified =
                 item.stamp.map_or(SystemTime::UNIX_EPOCH + UNKNOWN_TIME, |it| it.modified);
-            let stamp = Stamp { mode, modified };
+            let stamp = ModeAndMtime { mode, modified };
             match &item.kind {
-                ItemKind::Folder => {
+                SavedItemKind::Folder => {
                     plan.new_folders.extend(folder.is_none().then(|| path.clone()));
                     plan.folders.push((path, stamp));
                 }
-                ItemKind::Link(target) => plan.links.push((path, target, modified)),
-                ItemKind::File { digest, .. } => {
+                SavedItemKind::Symlink(target) => plan.links.push((path, target, modified)),
+                SavedItemKind::File { digest, .. } => {
                     let original = original_of(item, contents).and_then(|it| locations.of(it));
                     plan.hard_links.extend(original.map(|original| (path.clone(), original)));
                     if local.files.get(relative) == Some(digest) {
-                        plan.kept.push((path, stamp));
+                        plan.unchanged.push((path, stamp));
                     } else {
                         let destination = Destination { path, stamp: Some(stamp) };
                         plan.downloads.entry(*digest).or_default().push(destination);
@@ -209,7 +216,7 @@ impl<'a> Plan<'a> {
 }
 
 /// The path that `item` is a hard link to, if the entry has the same file there.
-fn original_of<'a>(item: &Item, contents: &'a Contents) -> Option<&'a PathBuf> {
+fn original_of<'a>(item: &SavedItem, contents: &'a Contents) -> Option<&'a PathBuf> {
     let (path, original) = contents.get_key_value(item.hard_link.as_ref()?)?;
     (original.kind == item.kind && original.stamp == item.stamp).then_some(path)
 }
@@ -224,15 +231,15 @@ fn allowed_by_umask() -> u32 {
 
 fn make_writable_folder(path: &Path, mode: u32) -> io::Result<()> {
     match path.symlink_metadata() {
-        Ok(current) if current.is_dir() && current.mode() & OWNER == OWNER => Ok(()),
+        Ok(current) if current.is_dir() && current.mode() & OWNER_RWX == OWNER_RWX => Ok(()),
         Ok(current) if current.is_dir() => {
-            fs::set_permissions(path, Permissions::from_mode(current.mode() | OWNER))
+            fs::set_permissions(path, Permissions::from_mode(current.mode() | OWNER_RWX))
         }
-        _ => remove_file(path).and_then(|()| DirBuilder::new().mode(mode | OWNER).create(path)),
+        _ => remove_file(path).and_then(|()| DirBuilder::new().mode(mode | OWNER_RWX).create(path)),
     }
 }
 
-fn stamp_file(path: &Path, stamp: Stamp) -> anyhow::Result<()> {
+fn stamp_file(path: &Path, stamp: ModeAndMtime) -> anyhow::Result<()> {
     let mut file = File::open(path)?;
     let current = file.metadata()?;
     if current.mode() & PERMISSIONS == stamp.mode && current.modified()? == stamp.modified {
@@ -245,11 +252,11 @@ fn stamp_file(path: &Path, stamp: Stamp) -> anyhow::Result<()> {
     Destination { path: path.to_owned(), stamp: Some(stamp) }.replace_with(&mut file)
 }
 
-fn stamp_folder(path: &Path, stamp: Stamp) -> io::Result<()> {
+fn stamp_folder(path: &Path, stamp: ModeAndMtime) -> io::Result<()> {
     let folder = File::open(path)?;
     // Set-group-ID decides the group of new files in a shared folder.
     let mode = stamp.mode | (folder.metadata()?.mode() & 0o7000);
-    match (Stamp { mode, ..stamp }).apply(&folder) {
+    match (ModeAndMtime { mode, ..stamp }).apply(&folder) {
         // A mounted volume is often writable but belongs to another user.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         applied => applied,
@@ -267,7 +274,7 @@ fn hard_link(path: &Path, original: &Path) -> io::Result<()> {
 fn link(path: &Path, target: &str, modified: SystemTime) -> io::Result<()> {
     remove_file(path)?;
     symlink(target, path)?;
-    let time = Timespec::try_from(since_1970(modified)).map_err(io::Error::other)?;
+    let time = Timespec::try_from(since_epoch(modified)).map_err(io::Error::other)?;
     let times = Timestamps { last_access: time, last_modification: time };
     Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }

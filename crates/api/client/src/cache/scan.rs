@@ -1,5 +1,4 @@
-//! Hashes files and folders into a tree of REAPI `Directory` messages. Like tar, it follows only the symbolic links
-//! above the given paths.
+//! Hashes local files and folders into a tree of REAPI `Directory` messages. `cache save` uploads the tree, and `cache restore` uses it to skip unchanged files. Like tar, the scan follows only the symbolic links above the given paths.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -16,62 +15,63 @@ use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_store::HashedFile;
 use prost::Message as _;
 
-use super::paths::Paths;
+use super::paths::SavedPaths;
 use crate::remote_cas::LocalBlob;
 
 /// The tree of some paths below a folder. Its maps have relative paths.
-pub(super) struct Scan {
+pub(super) struct TreeScan {
     pub(super) root: Digest,
     pub(super) files: HashMap<PathBuf, Digest>,
-    /// Of each file, folder and link at or below the paths. It is read before the content, so a file that changes
-    /// meanwhile does not look newer than it is.
+    /// The metadata of each file, folder and link at or below the paths. It is read before the content, so a file that changes meanwhile does not look newer than it is.
     pub(super) metadata: BTreeMap<PathBuf, Metadata>,
     /// The files and the `Directory` messages.
     pub(super) blobs: HashMap<Digest, LocalBlob>,
     pub(super) content_bytes: u64,
-    /// What was removed while the scan ran. The tree does not have it.
+    /// The paths that were removed during the scan, and are not in the tree.
     pub(super) vanished: BTreeSet<PathBuf>,
 }
 
 /// Walks the folders below `base`.
-struct Listing<'a> {
+struct DirectoryWalker<'a> {
     base: &'a Path,
     left_out: &'a BTreeSet<PathBuf>,
     found: BTreeMap<PathBuf, Metadata>,
     vanished: BTreeSet<PathBuf>,
 }
 
-enum Node {
+enum TreeNode {
     File { is_executable: bool },
-    Link(String),
-    Folder(BTreeMap<String, Node>),
+    Symlink(String),
+    Folder(BTreeMap<String, TreeNode>),
 }
 
-impl Scan {
+impl TreeScan {
     /// Scans those of `paths` that exist in `base`.
-    pub(super) fn of(base: &Path, paths: &Paths) -> anyhow::Result<Self> {
+    pub(super) fn of(base: &Path, paths: &SavedPaths) -> anyhow::Result<Self> {
         Self::without(base, paths, &BTreeSet::new())
     }
 
-    /// Like [`Scan::of`], as if the files `left_out` did not exist.
+    /// Like [`TreeScan::of`], as if the files `left_out` did not exist.
     pub(super) fn without(
         base: &Path,
-        paths: &Paths,
+        paths: &SavedPaths,
         left_out: &BTreeSet<PathBuf>,
     ) -> anyhow::Result<Self> {
-        let mut root = Node::Folder(BTreeMap::new());
-        let mut listing =
-            Listing { base, left_out, found: BTreeMap::new(), vanished: BTreeSet::new() };
+        let mut root = TreeNode::Folder(BTreeMap::new());
+        let mut walker =
+            DirectoryWalker { base, left_out, found: BTreeMap::new(), vanished: BTreeSet::new() };
         for path in paths.outermost().filter(|path| base.join(path).symlink_metadata().is_ok()) {
-            let Some(listed) = listing.list(path)? else { continue };
+            let Some(listed) = walker.list(path)? else { continue };
             let mut node = &mut root;
             for name in path.iter().map(|name| name.to_string_lossy().into_owned()) {
-                let Node::Folder(children) = node else { anyhow::bail!("{path:?} has changed") };
-                node = children.entry(name).or_insert(Node::Folder(BTreeMap::new()));
+                let TreeNode::Folder(children) = node else {
+                    anyhow::bail!("{path:?} has changed")
+                };
+                node = children.entry(name).or_insert(TreeNode::Folder(BTreeMap::new()));
             }
             *node = listed;
         }
-        let Listing { found: mut metadata, mut vanished, .. } = listing;
+        let DirectoryWalker { found: mut metadata, mut vanished, .. } = walker;
         let files = metadata.iter().filter(|(_, it)| it.is_file()).map(|(path, _)| &**path);
         let files = hash_all(base, &files.collect::<Vec<_>>())?;
         let unhashed =
@@ -85,7 +85,7 @@ impl Scan {
             blobs: HashMap::new(),
             content_bytes: 0,
         };
-        if let Node::Folder(children) = root {
+        if let TreeNode::Folder(children) = root {
             scan.root = scan.add_folder(base, Path::new(""), children);
         }
         Ok(scan)
@@ -105,13 +105,13 @@ impl Scan {
         &mut self,
         base: &Path,
         folder: &Path,
-        children: BTreeMap<String, Node>,
+        children: BTreeMap<String, TreeNode>,
     ) -> Digest {
         let mut directory = reapi::Directory::default();
         for (name, node) in children {
             let path = folder.join(&name);
             match node {
-                Node::File { is_executable } => {
+                TreeNode::File { is_executable } => {
                     let Some(&digest) = self.files.get(&path) else { continue };
                     self.content_bytes += digest.size_bytes();
                     self.blobs.entry(digest).or_insert_with(|| LocalBlob::File(base.join(path)));
@@ -120,14 +120,14 @@ impl Scan {
                         reapi::FileNode { name, digest, is_executable, ..Default::default() };
                     directory.files.push(file);
                 }
-                Node::Link(target) => {
+                TreeNode::Symlink(target) => {
                     directory.symlinks.push(reapi::SymlinkNode {
                         name,
                         target,
                         ..Default::default()
                     });
                 }
-                Node::Folder(children) => {
+                TreeNode::Folder(children) => {
                     let digest = Some(self.add_folder(base, &path, children).to_proto());
                     directory.directories.push(reapi::DirectoryNode { name, digest });
                 }
@@ -140,9 +140,9 @@ impl Scan {
     }
 }
 
-impl Listing<'_> {
+impl DirectoryWalker<'_> {
     /// `None` for a socket, a pipe, a device, and what is gone or left out. Adds all else to `found`.
-    fn list(&mut self, relative: &Path) -> anyhow::Result<Option<Node>> {
+    fn list(&mut self, relative: &Path) -> anyhow::Result<Option<TreeNode>> {
         if self.left_out.contains(relative) {
             return Ok(None);
         }
@@ -156,7 +156,7 @@ impl Listing<'_> {
         }
     }
 
-    fn list_existing(&mut self, relative: &Path) -> anyhow::Result<Option<Node>> {
+    fn list_existing(&mut self, relative: &Path) -> anyhow::Result<Option<TreeNode>> {
         let path = &self.base.join(relative);
         let cannot_read = || format!("cannot read {}", path.display());
         let not_text = || format!("a name or link in {} is not UTF-8", path.display());
@@ -167,11 +167,11 @@ impl Listing<'_> {
         self.found.insert(relative.to_owned(), metadata.clone());
         if metadata.is_symlink() {
             let target = path.read_link().with_context(cannot_read)?;
-            return Ok(Some(Node::Link(target.to_str().with_context(not_text)?.to_owned())));
+            return Ok(Some(TreeNode::Symlink(target.to_str().with_context(not_text)?.to_owned())));
         }
         if metadata.is_file() {
             let is_executable = metadata.permissions().mode() & 0o100 != 0;
-            return Ok(Some(Node::File { is_executable }));
+            return Ok(Some(TreeNode::File { is_executable }));
         }
         let mut children = BTreeMap::new();
         for entry in fs::read_dir(path).with_context(cannot_read)? {
@@ -179,7 +179,7 @@ impl Listing<'_> {
             let name = entry.file_name().into_string().ok().with_context(not_text)?;
             children.extend(self.list(&relative.join(&name))?.map(|node| (name, node)));
         }
-        Ok(Some(Node::Folder(children)))
+        Ok(Some(TreeNode::Folder(children)))
     }
 }
 

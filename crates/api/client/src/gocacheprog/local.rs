@@ -1,5 +1,4 @@
-//! The local copy of Go's cache: `actions/ID` describes an output, and `blobs/HASH` is its content. Several processes
-//! may share the folder, because files are renamed into place.
+//! The disk cache of `gocacheprog`, from which Go reads outputs: `actions/ID` describes an output, and `blobs/HASH` is its content. Several processes may share the folder, because files are renamed into place.
 
 use std::{
     env,
@@ -24,17 +23,17 @@ const TRIM_EVERY: Duration = Duration::from_hours(24);
 /// A file's time is its last use, to this precision.
 const TOUCH_EVERY: Duration = Duration::from_hours(1);
 /// How long after a failed call the commands only probe the cluster.
-const OUTAGE_LASTS: Duration = Duration::from_mins(2);
+const OUTAGE_TTL: Duration = Duration::from_mins(2);
 const FOLDERS: [&str; 2] = ["actions", "blobs"];
 
-pub(super) struct LocalCopy(PathBuf);
+pub(super) struct LocalCache(PathBuf);
 
 /// A file whose time is that of a cluster's last outage. If it cannot be written, the next command waits again.
 pub(super) struct OutageMark(PathBuf);
 
 impl OutageMark {
     pub(super) fn is_recent(&self) -> bool {
-        age(&self.0).is_some_and(|age| age < OUTAGE_LASTS)
+        age(&self.0).is_some_and(|age| age < OUTAGE_TTL)
     }
 
     /// A failed probe does not renew the mark, or a cluster that is only slow would never be used again.
@@ -49,7 +48,7 @@ impl OutageMark {
     }
 }
 
-impl LocalCopy {
+impl LocalCache {
     pub(super) fn open(folder: Option<PathBuf>) -> anyhow::Result<Self> {
         let variable = |name| env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
         let caches = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));

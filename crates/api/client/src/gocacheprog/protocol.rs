@@ -18,7 +18,7 @@ const MAX_LINE_BYTES: u64 = 4096;
 pub(super) struct Request {
     pub(super) id: i64,
     pub(super) command: Command,
-    /// In hex.
+    /// Go's action id, in hex.
     pub(super) action: String,
     /// In base64, as Go wants it back.
     pub(super) output_id: String,
@@ -99,7 +99,7 @@ pub(super) fn read_body(
 }
 
 impl Response {
-    pub(super) fn greeting() -> Self {
+    pub(super) fn capabilities() -> Self {
         Self { known_commands: &["get", "put", "close"], ..Self::default() }
     }
 
@@ -125,7 +125,7 @@ impl Response {
 
     /// Writes one line to stdout, which no other thread interrupts.
     pub(super) fn send(&self) {
-        // `LocalCopy::open` has checked that paths are text.
+        // `LocalCache::open` has checked that paths are text.
         crate::print(&(serde_json::to_string(self).unwrap_or_default() + "\n"));
     }
 }

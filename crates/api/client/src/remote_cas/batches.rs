@@ -1,4 +1,4 @@
-//! The calls about many blobs at once. The digests of one call have the same function.
+//! The batch calls of [`RemoteCas`]: `FindMissingBlobs`, `BatchReadBlobs` and `BatchUpdateBlobs`. All digests of one call must have the same digest function.
 
 use std::collections::HashMap;
 
@@ -22,7 +22,7 @@ use super::RemoteCas;
 const DIGESTS_PER_LOOKUP: usize = 10_000;
 
 impl RemoteCas {
-    /// Those of any number of `digests` that the node lacks.
+    /// The digests that the node lacks. A long list is split into several calls.
     ///
     /// # Errors
     /// If the node refuses or does not answer.
@@ -36,9 +36,9 @@ impl RemoteCas {
                     blob_digests: digests.iter().map(Digest::to_proto).collect(),
                     digest_function: function_code(function) as i32,
                 });
-                self.answer(self.client().find_missing_blobs(request).await)
+                self.response_message(self.client().find_missing_blobs(request).await)
             };
-            for wire in self.connection.transferring(attempt).await?.missing_blob_digests {
+            for wire in self.connection.retrying_hedged(attempt).await?.missing_blob_digests {
                 missing.push(bbb_reapi::digest(function, &wire)?);
             }
         }
@@ -59,7 +59,9 @@ impl RemoteCas {
                 ..Default::default()
             });
             let mut received = HashMap::new();
-            for blob in self.answer(self.client().batch_read_blobs(request).await)?.responses {
+            for blob in
+                self.response_message(self.client().batch_read_blobs(request).await)?.responses
+            {
                 let exists = blob.status.as_ref().is_none_or(|it| it.code != Code::NotFound as i32);
                 self.check(blob.status.filter(|_| exists))?;
                 let digest = bbb_reapi::digest(function, &blob.digest.unwrap_or_default())?;
@@ -67,7 +69,7 @@ impl RemoteCas {
             }
             Ok(received)
         };
-        let received = self.connection.transferring(attempt).await?;
+        let received = self.connection.retrying_hedged(attempt).await?;
         let content = |digest| {
             received
                 .get(digest)
@@ -94,13 +96,13 @@ impl RemoteCas {
                 requests: blobs.iter().map(blob).collect(),
                 digest_function: function_code(first.function()) as i32,
             });
-            let answer = self.answer(self.client().batch_update_blobs(request).await)?;
+            let answer = self.response_message(self.client().batch_update_blobs(request).await)?;
             answer.responses.into_iter().try_for_each(|blob| self.check(blob.status))
         };
-        self.connection.transferring(attempt).await
+        self.connection.retrying_hedged(attempt).await
     }
 
-    pub(super) fn answer<T>(
+    pub(super) fn response_message<T>(
         &self,
         response: Result<tonic::Response<T>, Status>,
     ) -> anyhow::Result<T> {

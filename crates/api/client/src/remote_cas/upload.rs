@@ -1,4 +1,4 @@
-//! Uploads one large blob by `ByteStream`.
+//! The upload of one blob by `ByteStream.Write`, for blobs that are too large for a batch.
 
 use std::{
     future,
@@ -18,7 +18,7 @@ use futures::{
 };
 
 use super::RemoteCas;
-use crate::retry::Traffic;
+use crate::retry::ByteCounter;
 
 const PIECE_BYTES: usize = 512 << 10;
 
@@ -68,9 +68,9 @@ impl RemoteCas {
             let pieces = pieces(blob.open(digest).await?);
             let requests = WriteRequests { resource_name, pieces, offset: 0, size_bytes, traffic };
             let mut client = ByteStreamClient::new(self.connection.channel.clone());
-            self.answer(client.write(self.connection.request(requests)).await)
+            self.response_message(client.write(self.connection.request(requests)).await)
         };
-        let is_whole = self.connection.transferring(attempt).await?.committed_size == size_bytes;
+        let is_whole = self.connection.retrying_hedged(attempt).await?.committed_size == size_bytes;
         anyhow::ensure!(is_whole, "the file of the blob {digest} cannot be read to its end");
         Ok(())
     }
@@ -78,12 +78,12 @@ impl RemoteCas {
 
 /// The messages of one upload. The compiler cannot prove a call `Send` whose stream is made of closures.
 struct WriteRequests {
-    /// Only the first message has it.
+    /// Sent in the first message only.
     resource_name: String,
     pieces: BoxStream<'static, Bytes>,
     offset: i64,
     size_bytes: i64,
-    traffic: Traffic,
+    traffic: ByteCounter,
 }
 
 impl Stream for WriteRequests {

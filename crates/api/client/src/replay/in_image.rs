@@ -1,4 +1,4 @@
-//! The part of `replay` for an action that ran in a container image. Only a program with a sandbox can run it so.
+//! Finds and downloads the container image for `replay`. Running the command in the image needs the Linux sandbox, on which this crate must not depend, so the binary passes in an [`ImageRunner`].
 
 use std::{
     io::{self, Write as _},
@@ -26,6 +26,7 @@ pub type ImageRunner = fn(InImage) -> BoxFuture<'static, anyhow::Result<i32>>;
 
 /// A command, and all that it needs on this machine.
 #[derive(Debug)]
+// RENAME: ImageCommand
 pub struct InImage {
     /// The arguments, environment and working directory.
     pub command: Command,
@@ -41,8 +42,7 @@ pub struct InImage {
     pub scratch: tempfile::TempDir,
 }
 
-/// Has the node pull the image that `--image` or the action names. Warns and returns `None` if only the action names
-/// one and it cannot be had: workers may offer such a name for their own tools.
+/// Has the node pull the image that `--image` or the action names. Warns and returns `None` if only the action names one and it cannot be pulled: workers may offer such a name for their own tools.
 pub(super) async fn find(
     cas: &RemoteCas,
     flag: Option<&str>,

@@ -13,10 +13,10 @@ use bbb_platform::names::{IMAGE, REGISTRY_PASSWORD, REGISTRY_USERNAME};
 use bbb_textfile::{BazelrcLine, bazelrc_lines};
 
 use super::{
-    files::{Change, UserFile},
-    modules::Modules,
+    files::{FileEdit, UserFile},
+    generate::{CONFIG, RemoteBuildConfig},
+    modules::BazelModules,
     probe,
-    texts::{CONFIG, RemoteBuild},
 };
 use crate::{bazelrc::read_bazelrc, image, server::ServerArgs, warn, workspace::root_around};
 
@@ -43,7 +43,7 @@ pub(super) struct ImageArgs {
 /// The files of a workspace that the command edits.
 pub(super) struct WorkspaceFiles {
     build: UserFile,
-    modules: Modules,
+    modules: BazelModules,
     bazelrc: UserFile,
 }
 
@@ -70,7 +70,7 @@ pub(super) async fn run(
         probe::run(&connection, instance, properties.clone(), args.compiler.as_deref()).await;
     let tools = tools.with_context(|| format!("cannot examine {image}"))?;
     tools.warnings().for_each(warn);
-    let build = RemoteBuild {
+    let build = RemoteBuildConfig {
         server: server.address()?.to_string(),
         origin: server.host_and_origin()?.1,
         instance,
@@ -85,7 +85,7 @@ pub(super) async fn run(
         warn("the lines contain no credentials or certificates; give Bazel yours in ~/.bazelrc");
     }
     if !args.write {
-        return Ok(Vec::from_iter(changes.iter().map(Change::preview)).join("\n"));
+        return Ok(Vec::from_iter(changes.iter().map(FileEdit::preview)).join("\n"));
     }
     let mut report = vec![format!("Image: {pinned}")];
     report.extend(
@@ -118,13 +118,13 @@ impl WorkspaceFiles {
         );
         Ok(Self {
             build,
-            modules: Modules::read(root)?,
+            modules: BazelModules::read(root)?,
             bazelrc: UserFile::read(root, ".bazelrc")?,
         })
     }
 
     /// `.bazelrc` is last, so that it never names a target that a failed write has left out.
-    pub(super) fn changes(&self, build: &RemoteBuild<'_>) -> Vec<Change<'_>> {
+    pub(super) fn changes(&self, build: &RemoteBuildConfig<'_>) -> Vec<FileEdit<'_>> {
         let mut all = vec![self.build.with_block(&build.build_file(&self.modules))];
         all.extend(self.modules.add_missing(build.tools.compiler.is_some()));
         all.push(self.bazelrc.with_block(&build.bazelrc()));
@@ -144,7 +144,7 @@ pub(super) fn conflicts(lines: &[BazelrcLine], written: &str) -> BTreeSet<String
 
 fn parse_property(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) =
-        text.split_once('=').filter(|it| !it.0.trim().is_empty()).ok_or("use NAME=VALUE")?;
+        text.split_once('=').filter(|(name, _)| !name.trim().is_empty()).ok_or("use NAME=VALUE")?;
     match &*name.trim().to_ascii_lowercase() {
         IMAGE => Err("use --image"),
         REGISTRY_USERNAME | REGISTRY_PASSWORD => Err(

@@ -1,4 +1,4 @@
-//! Edits a file that belongs to the user. Every byte outside of one marked block stays as it is.
+//! Edits the user's `.bazelrc`, `BUILD` and `MODULE.bazel` for `setup bazel --write`. Generated lines are appended, or replace one block between marker comments. Every other byte stays as it is.
 
 use std::{
     fs::{self, Permissions},
@@ -23,12 +23,12 @@ pub(super) struct UserFile {
     /// The target, if the file is a symbolic link.
     path: PathBuf,
     bytes: Vec<u8>,
-    /// With both markers.
+    /// The byte range of the generated block, including both markers.
     block: Option<Range<usize>>,
 }
 
 /// New lines for a file.
-pub(super) struct Change<'a> {
+pub(super) struct FileEdit<'a> {
     file: &'a UserFile,
     lines: String,
     /// The lines go to the end if they replace nothing.
@@ -62,20 +62,20 @@ impl UserFile {
     }
 
     /// Replaces the block, or adds one.
-    pub(super) fn with_block(&self, lines: &str) -> Change<'_> {
+    pub(super) fn with_block(&self, lines: &str) -> FileEdit<'_> {
         let lines = format!(
             "{BEGIN}\n# Running the command again replaces this block. Put your own lines after it.\n{lines}{END}\n"
         );
-        Change { file: self, lines, replaced: self.block.clone() }
+        FileEdit { file: self, lines, replaced: self.block.clone() }
     }
 
     /// Adds lines that are the user's from then on.
-    pub(super) const fn with_appended(&self, lines: String) -> Change<'_> {
-        Change { file: self, lines, replaced: None }
+    pub(super) const fn with_appended(&self, lines: String) -> FileEdit<'_> {
+        FileEdit { file: self, lines, replaced: None }
     }
 }
 
-impl Change<'_> {
+impl FileEdit<'_> {
     pub(super) fn preview(&self) -> String {
         format!("# In {}:\n{}", self.file.name, self.lines)
     }

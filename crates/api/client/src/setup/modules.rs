@@ -1,10 +1,10 @@
-//! Finds the modules that `MODULE.bazel` depends on, and adds the missing ones.
+//! Finds the `bazel_dep`s of `MODULE.bazel`, and adds `platforms` and `rules_cc` if the BUILD file that `setup bazel --image` generates needs them.
 //!
 //! It reads calls whose arguments are string literals, and evaluates nothing.
 
 use std::{collections::BTreeMap, path::Path};
 
-use super::files::{Change, UserFile};
+use super::files::{FileEdit, UserFile};
 
 pub(super) const PLATFORMS: &str = "platforms";
 pub(super) const RULES_CC: &str = "rules_cc";
@@ -16,14 +16,14 @@ const FILE: &str = "MODULE.bazel";
 const MAX_FILES: usize = 256;
 
 /// The direct dependencies of a workspace.
-pub(super) struct Modules {
+pub(super) struct BazelModules {
     /// `None` beside only a `WORKSPACE`, for which Bazel defines both repositories itself.
     file: Option<UserFile>,
     /// The name of each module's repository.
     repositories: BTreeMap<String, String>,
 }
 
-impl Modules {
+impl BazelModules {
     pub(super) fn read(root: &Path) -> anyhow::Result<Self> {
         let file = root.join(FILE).exists().then(|| UserFile::read(root, FILE)).transpose()?;
         let mut repositories = BTreeMap::new();
@@ -58,7 +58,7 @@ impl Modules {
         self.repositories.get(module).map_or(module, String::as_str)
     }
 
-    pub(super) fn add_missing(&self, has_toolchain: bool) -> Option<Change<'_>> {
+    pub(super) fn add_missing(&self, has_toolchain: bool) -> Option<FileEdit<'_>> {
         let needed = VERSIONS.iter().filter(|(name, _)| has_toolchain || *name != RULES_CC);
         let missing = needed.filter(|(name, _)| !self.repositories.contains_key(*name));
         let lines = Vec::from_iter(missing.map(|(name, version)| {

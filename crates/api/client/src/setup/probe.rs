@@ -1,11 +1,11 @@
-//! Finds the architecture and the compiler of an image, by running `probe.sh` in it on a worker.
+//! Finds a container image's architecture and C++ compiler, by running `probe.sh` in the image on a worker. `setup bazel --image` generates a toolchain from the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bbb_action_diff::Printable;
 use bbb_digest::InstanceName;
 
-use crate::{connection::Connection, remote_command::RemoteCommand, retry::Patience};
+use crate::{connection::Connection, remote_command::RemoteCommand, retry::RetryPolicy};
 
 pub(super) const SCRIPT: &str = include_str!("probe.sh");
 
@@ -54,7 +54,7 @@ pub(super) async fn run(
 ) -> anyhow::Result<ImageTools> {
     let arguments = &["/bin/sh", "-c", SCRIPT, "probe", compiler.unwrap_or_default()];
     let command = RemoteCommand { instance, arguments, properties, label: "worker" };
-    let result = command.run(&connection.with(Patience::LONG)).await?;
+    let result = command.run(&connection.with_policy(RetryPolicy::LONG)).await?;
     ImageTools::parse(result.exit_code, &command.stdout(connection, &result).await?)
 }
 
@@ -70,8 +70,12 @@ impl ImageTools {
             }
         }
         anyhow::ensure!(exit_code == 0, "{} (exit code {exit_code})", messages.join("\n"));
-        let all =
-            |key| facts.iter().filter(move |it| it.0 == key && !it.1.is_empty()).map(|it| it.1);
+        let all = |key| {
+            facts
+                .iter()
+                .filter(move |(name, value)| *name == key && !value.is_empty())
+                .map(|&(_, value)| value)
+        };
         let one = |key| all(key).next().map(str::to_owned);
         let cpu = match all("machine").next() {
             Some("x86_64") => Cpu { constraint: "x86_64", flag: "k8", property: "amd64" },

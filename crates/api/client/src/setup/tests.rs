@@ -14,8 +14,8 @@ use tempfile::TempDir;
 use super::{
     bazel::{WorkspaceFiles, conflicts},
     files::UserFile,
+    generate::RemoteBuildConfig,
     probe::{ImageTools, SCRIPT},
-    texts::RemoteBuild,
 };
 use crate::bazelrc::{BazelOptions, read_bazelrc};
 
@@ -35,7 +35,7 @@ fn workspace(files: &[(&str, &str)]) -> TempDir {
 
 /// Writes the files for an image whose probe prints `facts`, and returns the report.
 fn set_up(root: &TempDir, facts: &str) -> anyhow::Result<String> {
-    let build = RemoteBuild {
+    let build = RemoteBuildConfig {
         server: "grpc://node:1".into(),
         origin: "http://node:1".into(),
         instance: &"team/a".parse()?,

@@ -1,5 +1,4 @@
-//! What `login` remembers for a host: a token, or where to get the current one. The other client commands and the
-//! credential helper read it, and give the token to that host only.
+//! The credentials that `login` stores for a host: a token, or where to get the current one. The other client commands and the credential helper read them, and give the token to that host only.
 //!
 //! The files are in `buildbuildbuild/logins` of the user's folder for settings: `HOST.json` for the user, and
 //! `HOST.jobs/ID.json` for each CI job. Beside those, `ID.token` is the job's latest token from GitHub, and
@@ -20,18 +19,18 @@ use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    age, job,
-    retry::{Failure, Patience, Traffic, is_busy, root_cause},
+    age, ci_job,
+    retry::{ByteCounter, CallError, RetryPolicy, is_retryable_status, root_cause},
 };
 
 /// How long a token is reused. It is well within the five minutes of GitHub's tokens.
-pub(crate) const REUSE_FOR: Duration = Duration::from_mins(1);
+pub(crate) const TOKEN_CACHE_TTL: Duration = Duration::from_mins(1);
 /// The files of a job that has not logged out are removed after this time. GitHub ends a job after five days.
 const MAX_JOB_AGE: Duration = Duration::from_hours(7 * 24);
 
 /// The content of a login's file.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct StoredLogin {
+pub(crate) struct StoredCredentials {
     pub(crate) source: TokenSource,
     /// Whether `login` reached the node with TLS.
     pub(crate) needs_tls: bool,
@@ -46,20 +45,19 @@ pub(crate) struct StoredLogin {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TokenSource {
     Token(String),
-    /// Read at each use, because Kubernetes replaces it.
+    /// A token file. It is read at each use, because Kubernetes replaces it.
     File(PathBuf),
-    /// Asked for anew, because these tokens last five minutes. The job's variables are stored, because a Bazel server
-    /// that outlives a job runs the helper for build events with those of an earlier one.
+    /// GitHub Actions' OIDC endpoint. Tokens are requested on demand, because they last five minutes. The job's variables are stored, because a Bazel server that outlives a job runs the helper for build events with those of an earlier one.
     Github {
         url: String,
         request_token: String,
     },
 }
 
-impl StoredLogin {
-    /// The login of this job, or else the user's.
+impl StoredCredentials {
+    /// The credentials of this job, or else the user's.
     pub(crate) fn read(host: &str) -> anyhow::Result<Option<Self>> {
-        job::id().map_or_else(|| Self::read_own(host), |job| Self::read_for_job(host, job))
+        ci_job::id().map_or_else(|| Self::read_own(host), |job| Self::read_for_job(host, job))
     }
 
     fn read_for_job(host: &str, job: String) -> anyhow::Result<Option<Self>> {
@@ -67,20 +65,20 @@ impl StoredLogin {
             return Ok(Some(own));
         }
         let Ok(path) = path(host, None) else { return Ok(None) };
-        // Clients up to f8e1ca7f leave the login of another job there.
+        // Clients up to f8e1ca7f leave the credentials of another job there.
         Ok(Self::at(path)?.filter(|login| !matches!(login.source, TokenSource::Github { .. })))
     }
 
-    /// The login that [`StoredLogin::write`] would replace.
+    /// The credentials that [`StoredCredentials::write`] would replace.
     pub(crate) fn read_own(host: &str) -> anyhow::Result<Option<Self>> {
-        path(host, job::id()).map_or(Ok(None), Self::at)
+        path(host, ci_job::id()).map_or(Ok(None), Self::at)
     }
 
-    /// Like [`StoredLogin::read`], for a process whose variables may be those of an earlier job: takes the job that has
+    /// Like [`StoredCredentials::read`], for a process whose variables may be those of an earlier job: takes the job that has
     /// last logged in for the current folder.
-    pub(crate) fn read_latest_here(host: &str) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn read_for_current_checkout(host: &str) -> anyhow::Result<Option<Self>> {
         let latest = || {
-            let own = path(host, Some(job::id()?)).ok()?;
+            let own = path(host, Some(ci_job::id()?)).ok()?;
             let here = env::current_dir().ok()?;
             let marks = here.ancestors().filter_map(|folder| latest_path(host, folder).ok());
             let modified = |file: &Path| file.metadata().and_then(|it| it.modified()).ok();
@@ -90,13 +88,13 @@ impl StoredLogin {
         latest().map_or_else(|| Self::read(host), |job| Self::read_for_job(host, job))
     }
 
-    /// Stores the login of this job, or outside of one the user's. `tls_port` is the node's port, if it has TLS.
+    /// Stores the credentials of this job, or outside of one the user's. `tls_port` is the node's port, if it has TLS.
     pub(crate) fn write(
         host: &str,
         source: TokenSource,
         tls_port: Option<u16>,
     ) -> anyhow::Result<()> {
-        let job = job::id();
+        let job = ci_job::id();
         let path = path(host, job.clone())?;
         let earlier = Self::read_own(host).ok().flatten().filter(|_| tls_port.is_some());
         let login = Self {
@@ -113,7 +111,7 @@ impl StoredLogin {
             }
         }
         write_secret(&login.path, &serde_json::to_vec(&login)?)?;
-        let Some(checkout) = job::checkout() else { return Ok(()) };
+        let Some(checkout) = ci_job::checkout() else { return Ok(()) };
         let mark = latest_path(host, &checkout)?;
         // Where no job has ever logged in, nothing reads it.
         if mark.parent().is_some_and(Path::is_dir) {
@@ -133,14 +131,14 @@ impl StoredLogin {
         self.tls_ports.is_empty() || self.tls_ports.contains(&port)
     }
 
-    /// A token that may be [`REUSE_FOR`] old, so that GitHub is not asked each time that Bazel asks.
+    /// A token that may be [`TOKEN_CACHE_TTL`] old, so that GitHub is not asked each time that Bazel asks.
     pub(crate) async fn recent_token(&self) -> anyhow::Result<String> {
         // The user's login gets no token file, because only a job's `login` removes it.
-        if !matches!(self.source, TokenSource::Github { .. }) || job::id().is_none() {
+        if !matches!(self.source, TokenSource::Github { .. }) || ci_job::id().is_none() {
             return self.source.token().await;
         }
         let path = self.token_path();
-        if age(&path).is_some_and(|age| age < REUSE_FOR)
+        if age(&path).is_some_and(|age| age < TOKEN_CACHE_TTL)
             && let Ok(token) = fs::read_to_string(&path)
         {
             return Ok(token);
@@ -242,7 +240,7 @@ fn write_secret(path: &Path, content: &[u8]) -> anyhow::Result<()> {
 
 async fn github_token(url: &str, request_token: &str) -> anyhow::Result<String> {
     #[derive(Deserialize)]
-    struct Answer {
+    struct TokenResponse {
         value: String,
     }
     let _already_installed = rustls::crypto::ring::default_provider().install_default();
@@ -252,16 +250,16 @@ async fn github_token(url: &str, request_token: &str) -> anyhow::Result<String> 
         client = client.proxy(login.into_iter().fold(proxy, reqwest::Proxy::custom_http_auth));
     }
     let client = client.build()?;
-    let lost = |error: reqwest::Error| Failure::Unavailable(root_cause(&error));
+    let lost = |error: reqwest::Error| CallError::Unavailable(root_cause(&error));
     let attempt = || async {
         let response = client.get(url).bearer_auth(request_token).send().await.map_err(lost)?;
         let status = response.status();
-        if is_busy(status) {
-            return Err(Failure::Busy(status, "its service is unavailable".into()).into());
+        if is_retryable_status(status) {
+            return Err(CallError::Busy(status, "its service is unavailable".into()).into());
         }
         anyhow::ensure!(status.is_success(), "it refuses ({status}); run login in each job");
         Ok(response.bytes().await.map_err(lost)?)
     };
-    let body = Patience::BRIEF.retrying(&Traffic::default(), attempt).await?;
-    Ok(serde_json::from_slice::<Answer>(&body)?.value)
+    let body = RetryPolicy::BEST_EFFORT.retrying(&ByteCounter::default(), attempt).await?;
+    Ok(serde_json::from_slice::<TokenResponse>(&body)?.value)
 }

@@ -1,11 +1,11 @@
-//! The lines of the BUILD file and of `.bazelrc`. Nothing in them depends on the client's machine.
+//! Generates the BUILD file (platform and C++ toolchain) and the `.bazelrc` lines of `setup bazel --image`. Nothing in them depends on the client's machine, so they can be committed.
 
 use std::{collections::BTreeMap, path::Path};
 
 use bbb_digest::InstanceName;
 
 use super::{
-    modules::{Modules, PLATFORMS, RULES_CC},
+    modules::{BazelModules, PLATFORMS, RULES_CC},
     probe::{Compiler, Cpu, ImageTools},
 };
 
@@ -20,20 +20,20 @@ const REPRODUCIBLE_FLAGS: [&str; 4] = [
     r#"-D__TIME__="redacted""#,
 ];
 
-/// What the lines are made from.
-pub(super) struct RemoteBuild<'a> {
+/// The inputs of the generated files.
+pub(super) struct RemoteBuildConfig<'a> {
     pub(super) server: String,
     /// The server as a browser writes it.
     pub(super) origin: String,
     pub(super) instance: &'a InstanceName,
     pub(super) package: &'a str,
-    /// As the user has named it. The properties have its digest.
+    /// The image as the user named it. The properties have its digest.
     pub(super) image: &'a str,
     pub(super) properties: BTreeMap<&'a str, &'a str>,
     pub(super) tools: ImageTools,
 }
 
-impl RemoteBuild<'_> {
+impl RemoteBuildConfig<'_> {
     pub(super) fn bazelrc(&self) -> String {
         let Self { server, origin, package, .. } = self;
         let platform = format!("//{package}:linux");
@@ -65,7 +65,7 @@ impl RemoteBuild<'_> {
         Vec::from_iter(lines.iter().map(|flags| format!("build:{CONFIG} {flags}\n"))).concat()
     }
 
-    pub(super) fn build_file(&self, modules: &Modules) -> String {
+    pub(super) fn build_file(&self, modules: &BazelModules) -> String {
         let cpu = self.tools.cpu;
         let mut properties = self.properties.clone();
         for (name, value) in [("OSFamily", "linux"), ("Arch", cpu.property)] {
@@ -88,11 +88,11 @@ impl RemoteBuild<'_> {
 }
 
 /// The flags follow those that Bazel gives a local compiler, so that a workspace builds in the same way with both.
-fn with_toolchain(platform: &str, compiler: &Compiler, cpu: Cpu, modules: &Modules) -> String {
+fn with_toolchain(platform: &str, compiler: &Compiler, cpu: Cpu, modules: &BazelModules) -> String {
     let is_elsewhere =
         |path: &&str| !SYSTEM_FOLDERS.iter().any(|it| Path::new(path).starts_with(it));
     let includes = compiler.include_folders.iter().map(String::as_str).filter(is_elsewhere);
-    // With `--as-needed`, LLD would drop it from a test that needs it only through a shared library.
+    // With `--as-needed`, LLD would drop the C++ library from a test that needs it only through a shared library.
     let library = compiler.library.as_ref().map(|it| format!("-l{it}"));
     let libcxx = (compiler.library.as_deref() == Some("c++")).then_some("-stdlib=libc++");
     format!(
