@@ -1,4 +1,4 @@
-//! Converts terminal output to HTML.
+//! Converts terminal output with ANSI escape sequences to HTML, for the logs in the web UI.
 //!
 //! The result is what a terminal shows at the end: carriage returns, erasing and cursor movement
 //! (ECMA-48) are applied, so progress bars leave only their last state. Colours and text attributes

@@ -1,4 +1,4 @@
-//! The blocks that a page is made of. A page and a section space their children evenly.
+//! The web UI's basic content blocks: sections, banners, empty states, copyable commands, key figures and key-value lists. A page and a section space their children evenly.
 
 use maud::{Markup, Render, html};
 
@@ -39,7 +39,7 @@ pub fn command(text: &str) -> Markup {
     } }
 }
 
-/// A row of two to six headline numbers.
+/// A row of two to six key figures.
 #[derive(Debug, Default)]
 pub struct Figures(Vec<Markup>);
 

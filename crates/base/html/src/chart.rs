@@ -1,4 +1,4 @@
-//! Charts as SVG, each with its numbers in a table behind it.
+//! The web UI's bar, line and band charts, rendered on the server as SVG. Each can also show its numbers as a table.
 //!
 //! Positions are percentages, so a chart fills any width while its text keeps its size.
 
@@ -23,6 +23,9 @@ pub const CSS: Asset = crate::asset!("chart.css");
 const MAX_LABELS: usize = 8;
 /// The part of its column that a bar covers.
 const BAR_WIDTH: f64 = 0.7;
+/// The indexes of an extent's edges.
+const LOWER: usize = 0;
+const UPPER: usize = 1;
 
 /// How a series is drawn. Numbers select the colours `--series-1` to `--series-6`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,21 +128,22 @@ impl<'a> Chart<'a> {
             .filter_map(|column| Some((column, self.extent(series, column)?.map(|it| scale.y(it)))))
             .collect();
         // Lines and bands continue through adjacent columns. Each bar is a shape of its own.
-        let joined =
-            |a: &(usize, _), b: &(usize, _)| a.0 + 1 == b.0 && !matches!(mark, Mark::Bars(_));
-        let outline = |run: &[(usize, [f64; 2])]| {
+        let joined = |&(left, _): &(usize, _), &(right, _): &(usize, _)| {
+            left + 1 == right && !matches!(mark, Mark::Bars(_))
+        };
+        let outline = |segment: &[(usize, [f64; 2])]| {
             // A single value is as wide as a bar, because a point would be invisible.
-            let corners: Vec<_> = match *run {
+            let corners: Vec<_> = match *segment {
                 [(column, ys)] => {
                     [-0.5, 0.5].map(|side| (self.x(column, 0.5 + side * BAR_WIDTH), ys)).into()
                 }
-                _ => run.iter().map(|&(column, ys)| (self.x(column, 0.5), ys)).collect(),
+                _ => segment.iter().map(|&(column, ys)| (self.x(column, 0.5), ys)).collect(),
             };
-            // Side 0 is the lower edge, side 1 the upper one. A line has only the upper one.
+            // A line has only the upper edge.
             let edge =
                 |side: usize| corners.iter().map(move |(x, ys)| format!(" {x:.2},{:.1}", ys[side]));
-            let lower = edge(0).rev().filter(|_| !matches!(mark, Mark::Line(_)));
-            format!("M{}", edge(1).chain(lower).collect::<String>())
+            let lower = edge(LOWER).rev().filter(|_| !matches!(mark, Mark::Line(_)));
+            format!("M{}", edge(UPPER).chain(lower).collect::<String>())
         };
         points.chunk_by(joined).map(outline).collect()
     }
@@ -155,19 +159,20 @@ impl<'a> Chart<'a> {
 
     fn plot(&self) -> Markup {
         let tops = |series| {
-            (0..self.labels.len()).filter_map(move |column| Some(self.extent(series, column)?[1]))
+            (0..self.labels.len())
+                .filter_map(move |column| Some(self.extent(series, column)?[UPPER]))
         };
         let scale =
             Scale::new(self.unit, (0..self.series.len()).flat_map(tops).fold(0.0, f64::max));
-        let every = self.labels.len().div_ceil(MAX_LABELS).max(1);
+        let label_step = self.labels.len().div_ceil(MAX_LABELS).max(1);
         html! {
             svg.plot aria-hidden="true" {
                 @for (y, label) in scale.ticks() {
                     line x2="100%" y1=(percent(y)) y2=(percent(y)) {}
                     text.tick x="-8" y=(percent(y)) { (label) }
                 }
-                @for (column, label) in self.labels.iter().enumerate().step_by(every) {
-                    text.wide[column / every % 2 == 1] x=(percent(self.x(column, 0.5))) y="100%" dy="20" { (label) }
+                @for (column, label) in self.labels.iter().enumerate().step_by(label_step) {
+                    text.wide[column / label_step % 2 == 1] x=(percent(self.x(column, 0.5))) y="100%" dy="20" { (label) }
                 }
                 svg viewBox="0 0 100 100" preserveAspectRatio="none" {
                     @for (index, series) in self.series.iter().enumerate() {

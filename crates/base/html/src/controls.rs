@@ -1,4 +1,4 @@
-//! Tabs, filters and paging. Their state is in the address, so they work without JavaScript.
+//! The web UI's tabs, filter forms and paging links. Their state is in the URL, so they work without JavaScript.
 
 use maud::{Markup, Render, html};
 

@@ -1,4 +1,4 @@
-//! The document around a page's content: navigation, search box, heading and footer.
+//! The web UI's page layout. A handler fills a [`Page`] with a heading and content, and [`Page::document`] adds the navigation, search box and footer.
 
 use maud::{DOCTYPE, Markup, Render, html};
 
@@ -44,7 +44,7 @@ const NAVIGATION: [(Nav, &str, &str); 8] = [
     (Nav::Data, "Data", "/data"),
 ];
 
-/// The reader's choice of colours.
+/// The visitor's choice of colours.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Theme {
     /// Follows the operating system.
@@ -74,10 +74,12 @@ impl Theme {
     }
 }
 
-/// How much of the site the reader may open.
+/// How much of the site the visitor may open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: AccessLevel
 pub enum Reader {
     /// Everything, without a session: the pages are open, or the request has a valid header.
+    // RENAME: Unrestricted
     Member,
     /// Everything, until signing out.
     SignedIn,
@@ -87,15 +89,17 @@ pub enum Reader {
         is_signed_in: bool,
     },
     /// A shared build at most, so the navigation is left out.
+    // RENAME: SharedBuildOnly
     Guest,
 }
 
 /// What the document shows apart from the page itself.
 #[derive(Debug)]
+// RENAME: LayoutContext
 pub struct Frame<'a> {
     /// The page's address, for the link to its JSON and the return from forms.
     pub url: &'a Url,
-    /// The reader's choice of light or dark colours.
+    /// The visitor's choice of light or dark colours.
     pub theme: Theme,
     /// Decides whether the navigation and the sign-out button appear.
     pub reader: Reader,
@@ -151,7 +155,8 @@ impl Page {
         Self { tabs: tabs.render(), ..self }
     }
 
-    /// Appends to the page's conclusions, which stand above all [`body`](Self::body) content, filters included.
+    /// Appends to the page's headlines and notices, which stand above all [`body`](Self::body) content, filters included.
+    // RENAME: headlines
     pub fn findings(mut self, findings: impl Render) -> Self {
         findings.render_to(&mut self.findings.0);
         self

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 
 use crate::url::Url;
 
-/// What a state means to the reader.
+/// The icon and colour of a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
     /// Passed, healthy, cached: a green check mark.
@@ -61,7 +61,8 @@ pub fn stacked_bar(parts: &[(&str, u64)], show: fn(u64) -> String) -> Markup {
 
 /// A [`stacked_bar`] whose parts open `urls`, in the same order.
 pub fn linked_stacked_bar(parts: &[(&str, u64)], urls: &[Url], show: fn(u64) -> String) -> Markup {
-    let sum = |end: usize| parts[..end].iter().map(|part| part.1).fold(0, u64::saturating_add);
+    let sum =
+        |end: usize| parts[..end].iter().map(|&(_, value)| value).fold(0, u64::saturating_add);
     let total = sum(parts.len());
     html! {
         div {

@@ -1,4 +1,4 @@
-//! Tables whose columns decide alignment, wrapping and what a phone leaves out.
+//! The web UI's HTML tables. Each [`Column`] decides its alignment, its wrapping, and whether narrow screens hide it.
 
 use maud::{Markup, Render, html};
 

@@ -1,4 +1,4 @@
-//! Addresses of pages, built from parts that are encoded on the way in.
+//! [`Url`] builds the web UI's links and reads query parameters. It percent-encodes segments and parameters, and never names another host, so user input is safe in links and redirects.
 
 use std::fmt::{self, Display};
 

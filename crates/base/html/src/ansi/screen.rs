@@ -12,7 +12,13 @@ pub struct Screen {
     /// The offset of each line feed in `text`.
     line_ends: Vec<usize>,
     /// The offsets in `text` at which the style changes.
-    changes: Vec<(usize, Style)>,
+    changes: Vec<StyleChange>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct StyleChange {
+    offset: usize,
+    style: Style,
 }
 
 /// One line of a [`Screen`]. It renders as escaped text and `<span>` elements, without a line feed.
@@ -60,10 +66,10 @@ impl Screen {
     }
 
     pub(super) fn push_line(&mut self, cells: &[(char, Style)]) {
-        let mut current = self.changes.last().map(|change| change.1);
+        let mut current = self.changes.last().map(|change| change.style);
         for &(character, style) in cells {
             if current != Some(style) {
-                self.changes.push((self.text.len(), style));
+                self.changes.push(StyleChange { offset: self.text.len(), style });
                 current = Some(style);
             }
             self.text.push(character);
@@ -82,11 +88,11 @@ impl<'a> Line<'a> {
     /// The pieces of the text with their styles.
     pub fn spans(self) -> impl Iterator<Item = (&'a str, Style)> {
         let Screen { text, changes, .. } = self.screen;
-        let first = changes.partition_point(|change| change.0 <= self.start).saturating_sub(1);
+        let first = changes.partition_point(|change| change.offset <= self.start).saturating_sub(1);
         (first..changes.len()).map_while(move |index| {
-            let (start, style) = changes[index];
-            let start = start.max(self.start);
-            let end = changes.get(index + 1).map_or(self.end, |next| next.0.min(self.end));
+            let StyleChange { offset, style } = changes[index];
+            let start = offset.max(self.start);
+            let end = changes.get(index + 1).map_or(self.end, |next| next.offset.min(self.end));
             (start < end).then(|| (&text[start..end], style))
         })
     }

@@ -1,4 +1,4 @@
-//! Text attributes, as set by SGR ("select graphic rendition") sequences.
+//! Maps the colours and text attributes of ANSI SGR sequences (`ESC [ … m`) to a fixed set of CSS classes.
 
 use anstyle_parse::Params;
 

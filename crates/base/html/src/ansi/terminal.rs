@@ -14,6 +14,9 @@ pub const MAX_COLUMNS: usize = 4096;
 const MAX_ROWS: usize = 128;
 /// Moving past the end of a line adds at most this many spaces, so short input gives short output.
 const MAX_PADDING: usize = 8;
+/// Modes of the erase sequences.
+const ERASE_FROM_CURSOR: usize = 0;
+const ERASE_TO_CURSOR: usize = 1;
 
 /// Interprets `output` as UTF-8 with escape sequences. Invalid bytes become U+FFFD.
 pub fn parse(output: &[u8]) -> Screen {
@@ -71,15 +74,15 @@ impl Terminal {
         self.column += 1;
     }
 
-    /// Mode 0 erases from the cursor on, 1 up to the cursor, and 2 the whole line. Unlike a terminal, this leaves no
-    /// spaces in front of the cursor.
+    /// Erases from the cursor, up to the cursor, or in any other mode the whole line. Unlike a terminal, this leaves no spaces in front of the cursor.
     fn erase_in_line(&mut self, mode: usize) {
         let cells = &mut self.rows[self.row];
-        if mode == 0 {
+        if mode == ERASE_FROM_CURSOR {
             cells.truncate(self.column);
             return;
         }
-        let end = if mode == 1 { cells.len().min(self.column + 1) } else { cells.len() };
+        let end =
+            if mode == ERASE_TO_CURSOR { cells.len().min(self.column + 1) } else { cells.len() };
         cells.drain(..end);
         self.column = 0;
     }
@@ -125,8 +128,8 @@ impl Perform for Terminal {
             b'G' => self.column = count - 1,
             b'K' => self.erase_in_line(first),
             // Only "erase below": clearing the whole screen must not delete a log.
-            b'J' if first == 0 => {
-                self.erase_in_line(0);
+            b'J' if first == ERASE_FROM_CURSOR => {
+                self.erase_in_line(ERASE_FROM_CURSOR);
                 self.rows.truncate(self.row + 1);
             }
             _ => {}

@@ -39,7 +39,7 @@ impl Shade {
 pub struct Cell {
     /// The colour and shape with which the cell is filled.
     pub shade: Shade,
-    /// Its numbers in words; empty if nothing happened.
+    /// The tooltip; empty if nothing happened.
     pub text: String,
     /// The page with the builds or actions behind it. A cell without text is no link.
     pub url: Option<Url>,
@@ -53,6 +53,7 @@ impl From<(Shade, String)> for Cell {
 
 /// Named rows of shaded cells. Each cell has its numbers as a tooltip, which screen readers announce.
 #[derive(Debug)]
+// RENAME: HeatMap
 pub struct Grid<'a> {
     heading: &'a str,
     labels: Vec<String>,

@@ -42,8 +42,10 @@ impl Unit<'_> {
 /// The vertical axis of a chart.
 pub(super) struct Scale<'a> {
     unit: Unit<'a>,
-    /// The value of 1 on the axis, and its symbol.
-    base: (f64, &'static str),
+    /// The value of 1 on the axis.
+    base: f64,
+    /// The unit symbol after each label.
+    symbol: &'static str,
     /// The distance between grid lines, as a multiple of `base`.
     step: f64,
     steps: u32,
@@ -55,26 +57,26 @@ impl<'a> Scale<'a> {
         let times = [(HOUR_US, " h"), (6e7, " min"), (1e6, " s")];
         // A time axis takes the largest unit that fits into `max` more than 2.5 times. The lower bounds of `max`
         // keep a step from being smaller than 1 ms, 1 or 0.01.
-        let (base, max) = match unit {
+        let ((base, symbol), max) = match unit {
             Unit::Micros | Unit::Hours => (
-                times.into_iter().find(|it| max > 2.5 * it.0).unwrap_or((1e3, " ms")),
+                times.into_iter().find(|(unit_us, _)| max > 2.5 * unit_us).unwrap_or((1e3, " ms")),
                 max.max(4e3),
             ),
             Unit::Percent => ((1.0, "%"), 100.0),
             Unit::Count => ((1.0, ""), max.max(4.0)),
             Unit::Money(_) => ((1.0, ""), max.max(0.04)),
         };
-        let max = max / base.0;
+        let max = max / base;
         // The step is the smallest of 1, 2, 5 or 10 times a power of ten that needs at most `MAX_STEPS`.
         let power = 10_f64.powf((max / MAX_STEPS).log10().floor());
         let factor = [1.0, 2.0, 5.0].into_iter().find(|factor| factor * power * MAX_STEPS >= max);
         let step = factor.unwrap_or(10.0) * power;
-        Self { unit, base, step, steps: (max / step).ceil() as u32 }
+        Self { unit, base, symbol, step, steps: (max / step).ceil() as u32 }
     }
 
     /// The distance of a value from the top, in percent.
     pub(super) fn y(&self, value: f64) -> f64 {
-        100.0 - 100.0 * value / (self.base.0 * self.step * f64::from(self.steps))
+        100.0 - 100.0 * value / (self.base * self.step * f64::from(self.steps))
     }
 
     /// The position and the label of each grid line.
@@ -85,9 +87,9 @@ impl<'a> Scale<'a> {
             let label = match self.unit {
                 _ if index == 0 => "0".to_owned(),
                 Unit::Money(currency) => money(&number, currency),
-                _ => number + self.base.1,
+                _ => number + self.symbol,
             };
-            (self.y(value * self.base.0), label)
+            (self.y(value * self.base), label)
         })
     }
 }
