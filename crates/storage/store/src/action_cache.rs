@@ -29,7 +29,7 @@ pub trait ActionCache: Send + Sync + fmt::Debug + fmt::Display + 'static {
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()>;
 }
 
-/// The action cache that [`Section::Results`] of a store forms.
+/// Adapts [`Section::Results`] of a record store to the [`ActionCache`] trait.
 #[derive(Debug)]
 pub struct ResultRecords<R>(pub R);
 

@@ -1,4 +1,4 @@
-//! The traits of what stands behind a node's local cache: the bucket, or other nodes in front of it.
+//! The traits of the backing store behind a node's local cache: the bucket, or the peers that cache the bucket. They keep `bbb-tiers` independent of the bucket's format.
 
 use std::{fmt, sync::Arc};
 
@@ -28,8 +28,7 @@ pub trait BackingStores: Send + Sync + 'static {
     }
 }
 
-/// What a bucket with an index offers beyond blobs and results. Every node has the index, so a lookup needs neither an
-/// owner nor a cache, and concurrent reads and writes of small blobs share requests.
+/// Queries on the index of a bucket in format 2. Every node has the index, so a lookup needs neither an owner nor a cache. In this format, concurrent reads and writes of small blobs share requests.
 ///
 /// The methods fail with [`Error::Unavailable`](crate::Error::Unavailable) on any fault.
 #[async_trait]
@@ -38,8 +37,7 @@ pub trait BucketIndex: Send + Sync + fmt::Debug + 'static {
     /// methods do nothing and find nothing.
     fn is_in_use(&self) -> bool;
 
-    /// Learns of every write that any node has acknowledged. A lookup can miss one whose announcement was lost, which
-    /// costs an upload; call this before an absence makes a request fail.
+    /// Loads every write that any node has acknowledged. A lookup can miss a write whose announcement was lost, which normally costs only an upload. Call this before failing a request for a missing blob.
     async fn catch_up(&self) -> Result<()>;
 
     /// The chunks of a blob, in order, if it is stored as chunks.
@@ -57,7 +55,7 @@ pub trait BucketIndex: Send + Sync + fmt::Debug + 'static {
     ) -> Result<Option<Digest>>;
 }
 
-/// The store that all nodes share. It has the last word on what exists.
+/// The store that all nodes share. It is the source of truth for which blobs exist.
 pub trait SharedStore: BackingStores {
     /// Which blobs of an instance exist.
     fn existence(self: Arc<Self>, instance: &InstanceName) -> Arc<dyn Existence>;
@@ -78,9 +76,11 @@ pub trait Existence: Send + Sync + fmt::Debug + 'static {
     /// Returns the digests for which [`Self::find_missing`] would have to ask the store. All others are present.
     fn unknown(&self, digests: &[Digest]) -> Vec<Digest>;
 
-    /// Learns that the store has just acknowledged another node's writes of these blobs.
+    /// Records that the store has just acknowledged another node's writes of these blobs.
+    // RENAME: record_written
     fn note_written(&self, digests: &[Digest]);
 
-    /// Learns that another node has just found a blob missing.
+    /// Records that another node has just found a blob missing.
+    // RENAME: record_missing
     fn note_missing(&self, digest: Digest);
 }

@@ -40,7 +40,7 @@ pub enum Content {
 /// A whole uncompressed blob on the local disk, open for reading and pinned against eviction.
 #[derive(Clone)]
 pub struct PinnedFile {
-    /// Its offset is shared, so reads are positional.
+    /// Clones share the file offset, so reads are positional.
     pub(crate) file: Arc<File>,
     /// The requested byte range.
     pub range: Range<u64>,
@@ -83,6 +83,7 @@ pub trait FileGuard: Send + Sync + fmt::Display {
 
 /// The range and preferred encoding of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: ReadOptions
 pub struct Wanted {
     /// The start offset in the uncompressed blob.
     pub offset: u64,

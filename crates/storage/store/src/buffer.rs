@@ -1,7 +1,7 @@
 //! A pool of buffers for `PinnedFile` reads.
 //!
 //! Large buffers are reused, because fresh memory must be zeroed and causes a fault per page. The
-//! pool holds at most [`MAX_SPARE`] idle buffers.
+//! pool holds at most [`MAX_IDLE_BUFFERS`] idle buffers.
 
 use std::{
     ops::{Deref, DerefMut},
@@ -15,7 +15,7 @@ use bytes::Bytes;
 pub const READ_CHUNK_BYTES: u64 = 512 << 10;
 
 /// The maximum number of idle buffers (8 MiB in total).
-const MAX_SPARE: usize = 16;
+const MAX_IDLE_BUFFERS: usize = 16;
 
 const SIZE_BYTES: usize = READ_CHUNK_BYTES as usize;
 
@@ -23,7 +23,7 @@ const SIZE_BYTES: usize = READ_CHUNK_BYTES as usize;
 const MIN_POOLED_BYTES: usize = SIZE_BYTES / 2;
 
 /// Idle buffers. The most recently returned is reused first, while it is still in the CPU cache.
-static SPARE: Mutex<Vec<Box<[u8]>>> = Mutex::new(Vec::new());
+static IDLE_BUFFERS: Mutex<Vec<Box<[u8]>>> = Mutex::new(Vec::new());
 
 /// A buffer of `len` bytes with unspecified initial content.
 pub(crate) struct Buffer {
@@ -34,10 +34,11 @@ pub(crate) struct Buffer {
 impl Buffer {
     pub(crate) fn take(len: usize) -> Self {
         let is_pooled = (MIN_POOLED_BYTES..=SIZE_BYTES).contains(&len);
-        let spare =
-            is_pooled.then(|| SPARE.lock().unwrap_or_else(PoisonError::into_inner).pop()).flatten();
+        let idle = is_pooled
+            .then(|| IDLE_BUFFERS.lock().unwrap_or_else(PoisonError::into_inner).pop())
+            .flatten();
         let size = if is_pooled { SIZE_BYTES } else { len };
-        Self { memory: spare.unwrap_or_else(|| vec![0; size].into_boxed_slice()), len }
+        Self { memory: idle.unwrap_or_else(|| vec![0; size].into_boxed_slice()), len }
     }
 
     /// Converts to `Bytes`. The memory is released when the last slice is dropped.
@@ -51,9 +52,9 @@ impl Drop for Buffer {
         if self.memory.len() != SIZE_BYTES {
             return;
         }
-        let mut spare = SPARE.lock().unwrap_or_else(PoisonError::into_inner);
-        if spare.len() < MAX_SPARE {
-            spare.push(std::mem::take(&mut self.memory));
+        let mut idle = IDLE_BUFFERS.lock().unwrap_or_else(PoisonError::into_inner);
+        if idle.len() < MAX_IDLE_BUFFERS {
+            idle.push(std::mem::take(&mut self.memory));
         }
     }
 }
@@ -89,9 +90,9 @@ mod tests {
             buffer.fill(7);
             assert_eq!(buffer.into_bytes(), vec![7; len]);
         }
-        let taken: Vec<_> = (0..2 * MAX_SPARE).map(|_| Buffer::take(SIZE_BYTES)).collect();
+        let taken: Vec<_> = (0..2 * MAX_IDLE_BUFFERS).map(|_| Buffer::take(SIZE_BYTES)).collect();
         drop(taken);
-        assert!(SPARE.lock().unwrap().len() <= MAX_SPARE);
+        assert!(IDLE_BUFFERS.lock().unwrap().len() <= MAX_IDLE_BUFFERS);
     }
 
     #[test]
@@ -99,7 +100,7 @@ mod tests {
         let mut buffer = Buffer::take(SIZE_BYTES);
         buffer.fill(1);
         let part = buffer.into_bytes().slice(10..20);
-        for _ in 0..2 * MAX_SPARE {
+        for _ in 0..2 * MAX_IDLE_BUFFERS {
             Buffer::take(SIZE_BYTES).fill(2);
         }
         assert_eq!(part, [1; 10][..]);

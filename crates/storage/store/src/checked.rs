@@ -11,17 +11,18 @@ use crate::{Blob, Content, Error, Result, Wanted, blocking::blocking};
 /// The largest input that is hashed inline, which takes a fraction of a millisecond.
 const MAX_INLINE_HASH_BYTES: usize = 128 << 10;
 
-/// Whether a store hashes what it is given.
+/// Whether a store hashes a blob while writing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hashing {
-    /// As in [`Cas::put`](crate::Cas::put).
+    /// The store verifies the hash, as in [`Cas::put`](crate::Cas::put).
     Needed,
-    /// As in [`Cas::put_verified`](crate::Cas::put_verified).
+    /// The caller verifies the hash, as in [`Cas::put_verified`](crate::Cas::put_verified).
     Skipped,
 }
 
 /// A whole blob in memory whose hash was checked.
 #[derive(Clone, Debug)]
+// RENAME: VerifiedBlob
 pub struct Checked {
     digest: Digest,
     bytes: Bytes,

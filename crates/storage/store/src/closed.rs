@@ -1,4 +1,4 @@
-//! [`Closed`]: the results and records of stores that give access only to blobs.
+//! A stub that denies all access to action results and records, for [`Stores`](crate::Stores) whose user may access only blobs.
 
 use std::{fmt, sync::Arc};
 
@@ -9,35 +9,36 @@ use crate::{ActionCache, ActionResult, Error, Records, Result, Section};
 
 /// Results and records that can be neither read nor written.
 #[derive(Debug)]
+// RENAME: DenyAll
 pub struct Closed;
 
-fn closed<T>() -> Result<T> {
+fn denied<T>() -> Result<T> {
     Err(Error::Denied("these stores give access only to blobs".to_owned()))
 }
 
 #[async_trait]
 impl ActionCache for Closed {
     async fn get(&self, _: Digest) -> Result<Option<Arc<ActionResult>>> {
-        closed()
+        denied()
     }
 
     async fn put(&self, _: Digest, _: ActionResult) -> Result<()> {
-        closed()
+        denied()
     }
 }
 
 #[async_trait]
 impl Records for Closed {
     async fn get_message(&self, _: Section, _: Digest) -> Result<Option<Arc<ActionResult>>> {
-        closed()
+        denied()
     }
 
     async fn put_message(&self, _: Section, _: Digest, _: ActionResult) -> Result<()> {
-        closed()
+        denied()
     }
 
     async fn delete_message(&self, _: Section, _: Digest) -> Result<()> {
-        closed()
+        denied()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Completeness checking: a layer for action results and other records.
+//! Completeness checking: a layer that serves an action result or record only while all its blobs exist. A client would otherwise get a cache hit whose outputs it cannot download.
 
 use std::{fmt, sync::Arc};
 
@@ -67,15 +67,13 @@ impl<T: ?Sized> Complete<T> {
 
     /// Returns the blobs of an entry that is about to be written, or [`Error::Incomplete`].
     ///
-    /// Touch them again after the write, so that an LRU store evicts the entry before them. A read detects any blob
-    /// that was lost in between.
-    async fn require(&self, key: Digest, entry: &ActionResult) -> Result<Vec<Digest>> {
+    /// The caller touches the blobs again after the write, so that an LRU store evicts the entry before them. A read detects any blob that was lost in between.
+    async fn require_complete(&self, key: Digest, entry: &ActionResult) -> Result<Vec<Digest>> {
         let References { all, missing } = self.current_references(key, entry).await?;
         if missing.is_empty() { Ok(all) } else { Err(Error::Incomplete(missing)) }
     }
 
-    /// Looks a second time before it reports a blob as missing. The entry's writer may have found the blob in a pack
-    /// that a crashed node wrote but never announced.
+    /// Like [`Self::references`], but refreshes the bucket index before reporting a blob as missing. The entry's writer may have found the blob in a pack that a crashed node wrote but never announced.
     async fn current_references(&self, key: Digest, entry: &ActionResult) -> Result<References> {
         let references = self.references(key, entry).await?;
         match self.trees.index().filter(|_| !references.missing.is_empty()) {
@@ -87,7 +85,7 @@ impl<T: ?Sized> Complete<T> {
         }
     }
 
-    /// Counts as a use of the blobs that exist.
+    /// Lists the entry's blobs and checks their existence, which counts as a use.
     async fn references(&self, key: Digest, entry: &ActionResult) -> Result<References> {
         match self.trees.closure(key, entry).await {
             Ok(all) => {
@@ -119,7 +117,7 @@ impl ActionCache for Complete {
     }
 
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
-        let blobs = self.require(action, &result).await?;
+        let blobs = self.require_complete(action, &result).await?;
         self.entries.put(action, result).await?;
         self.touch(&blobs).await.map(drop)
     }
@@ -143,7 +141,7 @@ impl Records for Complete<dyn Records> {
         key: Digest,
         message: ActionResult,
     ) -> Result<()> {
-        let blobs = self.require(key, &message).await?;
+        let blobs = self.require_complete(key, &message).await?;
         self.entries.put_message(section, key, message).await?;
         self.touch(&blobs).await.map(drop)
     }

@@ -79,19 +79,19 @@ pub async fn action_cache(cache: Arc<dyn ActionCache>) {
     assert!((0..16).contains(&found.exit_code));
 }
 
-/// Checks that nothing written to `one` is visible in `other`.
+/// Checks that nothing written to the first pair of stores is visible in the second.
 pub async fn isolation(
-    one: (Arc<dyn Cas>, Arc<dyn ActionCache>),
-    other: (Arc<dyn Cas>, Arc<dyn ActionCache>),
+    (cas, results): (Arc<dyn Cas>, Arc<dyn ActionCache>),
+    (other_cas, other_results): (Arc<dyn Cas>, Arc<dyn ActionCache>),
 ) {
     for len in [100, 1 << 20] {
         let bytes = data(len);
         let digest = Digest::of(Function::Sha256, &bytes);
-        one.0.put(digest, bytes.into()).await.unwrap();
-        assert_missing(&*other.0, digest).await;
-        one.1.put(digest, ActionResult::default()).await.unwrap();
-        assert!(other.1.get(digest).await.unwrap().is_none());
-        assert!(one.1.get(digest).await.unwrap().is_some());
+        cas.put(digest, bytes.into()).await.unwrap();
+        assert_missing(&*other_cas, digest).await;
+        results.put(digest, ActionResult::default()).await.unwrap();
+        assert!(other_results.get(digest).await.unwrap().is_none());
+        assert!(results.get(digest).await.unwrap().is_some());
     }
 }
 

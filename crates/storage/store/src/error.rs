@@ -45,7 +45,7 @@ pub enum Error {
         /// The limit that was reached.
         what: String,
     },
-    /// The caller lacks the right. Do not retry.
+    /// The caller lacks permission. Do not retry.
     #[error("permission denied: {0}")]
     Denied(String),
     /// The store cannot answer now: retry.
@@ -69,6 +69,7 @@ impl Error {
 
     /// Copies the error for another waiter on the same operation.
     #[must_use]
+    // RENAME: duplicate
     pub fn again(&self) -> Self {
         let copy = |source: &io::Error| io::Error::new(source.kind(), source.to_string());
         match self {

@@ -25,7 +25,7 @@ pub async fn open_as_source(digest: Digest, path: PathBuf) -> io::Result<Source>
         if size_bytes <= MAX_READ_AT_ONCE_BYTES {
             read(&file, 0, size_bytes).map(SourceContent::Bytes)
         } else {
-            Ok(SourceContent::Stream(pieces(file, size_bytes)))
+            Ok(SourceContent::Stream(stream_file(file, size_bytes)))
         }
     });
     let content = opened.await.map_err(io::Error::other).flatten()?;
@@ -33,7 +33,7 @@ pub async fn open_as_source(digest: Digest, path: PathBuf) -> io::Result<Source>
 }
 
 /// Streams an open file, reading on blocking threads.
-fn pieces(file: File, size_bytes: u64) -> SourceStream {
+fn stream_file(file: File, size_bytes: u64) -> SourceStream {
     let file = Arc::new(file);
     stream::try_unfold(0, move |start| {
         let file = Arc::clone(&file);

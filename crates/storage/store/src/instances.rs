@@ -36,28 +36,28 @@ impl Stores {
 /// accepted. The stores are only views, so an instance uses no storage until it is written to.
 pub struct Instances {
     build: Box<dyn Fn(&InstanceName) -> Stores + Send + Sync>,
-    known: Mutex<HashMap<InstanceName, Stores>>,
+    cached: Mutex<HashMap<InstanceName, Stores>>,
 }
 
 /// The cache is cleared at this size, so that a client cannot exhaust memory by inventing names.
-const MAX_KNOWN: usize = 1024;
+const MAX_CACHED_INSTANCES: usize = 1024;
 
 impl Instances {
     /// Uses `build` to create the stores of an instance.
     pub fn new(build: impl Fn(&InstanceName) -> Stores + Send + Sync + 'static) -> Self {
-        Self { build: Box::new(build), known: Mutex::default() }
+        Self { build: Box::new(build), cached: Mutex::default() }
     }
 
     /// The stores of an instance.
     pub fn get(&self, name: &InstanceName) -> Stores {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(stores) = known.get(name) {
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(stores) = cached.get(name) {
             return stores.clone();
         }
-        if known.len() >= MAX_KNOWN {
-            known.clear();
+        if cached.len() >= MAX_CACHED_INSTANCES {
+            cached.clear();
         }
-        known.entry(name.clone()).or_insert_with(|| (self.build)(name)).clone()
+        cached.entry(name.clone()).or_insert_with(|| (self.build)(name)).clone()
     }
 }
 

@@ -1,7 +1,6 @@
 //! The trait for stores of log journals, and the names of journal entries.
 //!
-//! A *journal* saves a node's live logs, so that they outlive the node. Each *entry* has the bytes that these logs
-//! gained since the one before. `bbb-logs` writes and reads journals; the bucket or a local folder stores them.
+//! A node journals its live logs, so that they outlive the node. Each entry has the bytes that these logs gained since the previous entry. `bbb-logs` writes and reads journals; the bucket or a local folder stores them.
 
 use std::fmt;
 
@@ -43,7 +42,7 @@ pub trait JournalStore: Send + Sync + fmt::Debug + 'static {
     async fn remove(&self, entries: &[EntryName]) -> Result<()>;
 }
 
-/// The name of a journal entry: `{host}/{at_ms}-{life}-{filter}`, in hex.
+/// The name of a journal entry: `HOST/TIME-INCARNATION-FILTER`, in hex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct EntryName {
     /// The node that wrote the entry.
@@ -51,6 +50,7 @@ pub struct EntryName {
     /// The creation time in Unix milliseconds. Unique within one process.
     pub at_ms: u64,
     /// A random ID of the writing process.
+    // RENAME: incarnation
     pub life: u32,
     /// The logs that the entry may contain.
     pub filter: Filter,
@@ -91,6 +91,7 @@ impl fmt::Display for EntryName {
 /// A Bloom filter of the logs in an entry, which lets readers skip entries by name. The false
 /// positive rate is 1 in 70 with 16 logs, and 1 in 6 with 64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+// RENAME: LogBloomFilter
 pub struct Filter([u64; 4]);
 
 impl Filter {

@@ -1,10 +1,8 @@
 //! The storage traits, the blob types that they exchange, and directory trees read through them.
 //!
-//! [`Cas`] stores blobs, [`Records`] named values, and [`ActionCache`] the results among those. [`LocalStore`] and
-//! [`QueueStore`] are what a node asks of its own disk, [`BackingStores`] and [`Existence`] what it asks of the bucket.
+//! [`Cas`] stores blobs, [`ActionCache`] action results, and [`Records`] both results and named values. A node's disk implements [`LocalStore`] and [`QueueStore`]; the bucket implements [`BackingStores`] and [`Existence`].
 //!
-//! Every implementation promises that it serves no byte whose hash was not checked on the way in, never reports a
-//! fault as a miss, and bounds every buffer. [`conformance`] has the test suite for these promises.
+//! Every implementation serves only bytes whose hash was checked on the way in, never reports a fault as a miss, and bounds every buffer. [`conformance`] tests these guarantees.
 //!
 //! The stores themselves are in `bbb-disk` and `bbb-bucket`; `bbb-tiers` combines them.
 

@@ -1,7 +1,6 @@
-//! The traits of a node's own store, for the layers that use it as a cache and for workers.
+//! The traits of a node's disk store, for the tiers that use it as a cache and for workers that stage inputs from it.
 //!
-//! They do not say how blobs are laid out: a user asks the store to place a blob at a path, and never learns where the
-//! store keeps it.
+//! The traits hide the file layout: a caller has the store place a blob at a path, and never learns the blob's own path.
 
 use std::{fmt, path::Path, sync::Arc};
 
@@ -60,8 +59,7 @@ pub trait GrowingBlob: Send {
     async fn finish(self: Box<Self>) -> Result<PinnedFile>;
 }
 
-/// Temporary data that is no blob, and can be read while it grows. It is deleted when the spool and all its readers
-/// are dropped.
+/// A temporary file outside the CAS that can be read while it grows. It is deleted when the spool and all its readers are dropped.
 #[async_trait]
 pub trait Spool: Send {
     /// A reader of what has been appended so far.

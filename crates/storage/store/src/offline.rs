@@ -1,4 +1,4 @@
-//! An action cache layer for clients that lack the right to the network.
+//! An action cache layer for clients whose actions are not permitted to use the network.
 //!
 //! The actions of these clients run without the network, even on a worker that gives it to all other actions. They may
 //! then give another result, so it is stored under a separate key, which only these clients look up.
@@ -10,12 +10,12 @@ use bbb_digest::Digest;
 
 use crate::{ActionCache, ActionResult, Result, Scoped};
 
-/// Reads the usual results, and then those of runs that were denied the network.
+/// Looks up an action's usual result first, then the result of an execution without network access.
 #[derive(Debug)]
 pub struct WithOffline(pub Arc<dyn ActionCache>);
 
 impl WithOffline {
-    /// What stands for `action` in the key of such a result. Keys are stored, so the derivation must not change.
+    /// The cache key for the result of `action` without network access. Keys are stored, so the derivation must not change.
     pub fn key(action: Digest) -> Digest {
         // No policy can give a client this scope, because of the control character.
         Scoped::key("\toffline", action)

@@ -41,11 +41,12 @@ pub struct Provenance {
     pub had_network: bool,
     /// The id of the tool, if a persistent worker ran the action; otherwise empty.
     #[prost(string, tag = "8")]
+    // RENAME: persistent_tool
     pub warm_tool: String,
     /// The verified identity of the external worker that ran the action; otherwise empty.
     #[prost(string, tag = "9")]
     pub worker_identity: String,
-    /// The fingerprint of all that the command looked at, if other actions may reuse the result; otherwise empty.
+    /// The fingerprint of the execution's read set, if other actions may reuse the result; otherwise empty.
     #[prost(bytes = "vec", tag = "10")]
     pub read_facts: Vec<u8>,
     /// Set if the result is that of another action. All other fields are then those of the original.
@@ -77,7 +78,7 @@ impl Provenance {
         Self::decode(&*entries.iter().find(|entry| entry.type_url == TYPE_URL)?.value).ok()
     }
 
-    /// Whether a worker ran the action. The markers of removals name no node.
+    /// Whether a worker ran the action. False for the tombstone of a removed result, which names no node.
     pub fn is_executed(&self) -> bool {
         !self.is_uploaded && !self.node.is_empty()
     }
@@ -92,7 +93,7 @@ impl Provenance {
         result.execution_metadata.get_or_insert_default().auxiliary_metadata.push(entry);
     }
 
-    /// Makes `result` again what its writer stored.
+    /// Strips the provenance from `result`.
     pub fn remove(result: &mut ActionResult) {
         let Some(metadata) = &mut result.execution_metadata else { return };
         let entries = metadata.auxiliary_metadata.len();

@@ -1,4 +1,4 @@
-//! The trait through which write-back keeps its queue in a node's own store, so that the queue survives the process.
+//! The trait through which write-back persists its queue on the node's disk, so that pending uploads survive a restart.
 
 use std::{any::Any, io};
 

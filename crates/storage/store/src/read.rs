@@ -84,11 +84,10 @@ impl PinnedFile {
         }
     }
 
-    /// The open file, if a part of it may be sent without being read: its bytes need no check, and its last one is in the
-    /// page cache, so that the rest very probably is.
+    /// The open file, if `part` may be sent with zero copy: the file needs no verification, and the last byte of `part` is in the page cache, so that the rest very probably is too.
     pub fn cached_file(&self, part: &Range<u64>) -> Option<&Arc<File>> {
         let last = part.end.checked_sub(1)?;
-        (self.guard.is_confirmed() && read_now(&self.file, &mut [0], last) == 1)
+        (self.guard.is_confirmed() && read_from_page_cache(&self.file, &mut [0], last) == 1)
             .then_some(&self.file)
     }
 
@@ -149,7 +148,8 @@ impl PinnedFile {
     async fn read_local(&self, part: Range<u64>) -> Result<Bytes> {
         let mut buffer = Buffer::take((part.end - part.start) as usize);
         let is_small = buffer.len() as u64 <= READ_CHUNK_BYTES;
-        let read = if is_small { read_now(&self.file, &mut buffer, part.start) } else { 0 };
+        let read =
+            if is_small { read_from_page_cache(&self.file, &mut buffer, part.start) } else { 0 };
         if read == buffer.len() && self.guard.verify(&self.file, part.start, &buffer).is_ok() {
             return Ok(buffer.into_bytes());
         }
@@ -186,13 +186,13 @@ async fn concat(pieces: BoxStream<'static, Result<Bytes>>) -> Result<Bytes> {
 /// Reads whatever is in the page cache and returns the byte count. Returns 0 on an error, leaving
 /// the blocking read to report it.
 #[cfg(target_os = "linux")]
-fn read_now(file: &File, buffer: &mut [u8], offset: u64) -> usize {
+fn read_from_page_cache(file: &File, buffer: &mut [u8], offset: u64) -> usize {
     let buffers = &mut [io::IoSliceMut::new(buffer)];
     rustix::io::preadv2(file, buffers, offset, rustix::io::ReadWriteFlags::NOWAIT).unwrap_or(0)
 }
 
 /// Only Linux has a read that never waits for the disk. Elsewhere the blocking read does all the work.
 #[cfg(not(target_os = "linux"))]
-fn read_now(_: &File, _: &mut [u8], _: u64) -> usize {
+fn read_from_page_cache(_: &File, _: &mut [u8], _: u64) -> usize {
     0
 }

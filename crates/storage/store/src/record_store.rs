@@ -32,7 +32,7 @@ pub trait Records: Send + Sync + fmt::Debug + fmt::Display + 'static {
     async fn delete_message(&self, section: Section, key: Digest) -> Result<()>;
 }
 
-/// A part of a store with keys of its own. The sections are part of the stored formats.
+/// A separate key space within a store. The sections are part of the stored formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Section {
     /// Action results, by the digest of the action.

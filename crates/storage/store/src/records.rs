@@ -34,11 +34,11 @@ pub enum Namespace {
     LogPages,
     /// Remote assets, by a digest of their URI and qualifiers.
     Assets,
-    /// What references to container images resolve to. Their names begin with `image `.
+    /// The images that container image references resolve to. The names begin with `image `.
     Images,
     /// Copies of pages of the bucket's index on a node's disk, by their keys in the bucket.
     IndexPages,
-    /// The latest runs of commands, with what they read. Their names begin with `reads `.
+    /// The latest read sets of each command. The names begin with `reads `.
     Reads,
 }
 

@@ -1,7 +1,6 @@
-//! An action cache layer that gives a *scope*, such as a pull request, results of its own on top of the shared ones.
+//! An action cache layer that confines a client's results to its scope, such as a pull request, while the client still reads the shared results.
 //!
-//! A scope's result lies among the shared ones, under a key that no action has. So tiers, peers and expiry need not
-//! know scopes, and a scope costs one more lookup.
+//! A scoped result is stored in the shared action cache, under a derived key that no action has. Tiers, peers and expiry therefore need not know scopes, and a scope costs one more lookup.
 
 use std::{
     fmt,
@@ -23,8 +22,7 @@ pub struct Scoped {
 }
 
 impl Scoped {
-    /// The scope of the runs by which the cluster checks results. No policy can give it to a client, because of the
-    /// control character.
+    /// The scope of rechecks, which execute cached actions again. No policy can give it to a client, because of the control character.
     pub const RECHECK: &str = "\trecheck";
 
     /// Wraps `shared`. The scope's own results are misses once their [`Provenance`] is older than `lifetime`.

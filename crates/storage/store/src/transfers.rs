@@ -1,7 +1,6 @@
-//! Decides how many inputs or outputs of an action move at once.
+//! Plans the order and concurrency in which a worker downloads an action's inputs or uploads its outputs.
 //!
-//! `--download_concurrency` bounds them. With a bucket index it bounds only the large ones: small blobs share requests,
-//! so they move in large groups, and inputs in the order in which the bucket has them.
+//! `--download_concurrency` bounds concurrent transfers. With a bucket index it applies only to large blobs. Small blobs share bucket requests, so they are transferred in large groups, and inputs in the bucket's storage order.
 
 use std::time::Duration;
 
@@ -19,14 +18,15 @@ const GROUP_BLOBS: usize = 512;
 
 const CONCURRENT_GROUPS: usize = 2;
 
-/// How long the index may take to say where inputs are. They may all be on this machine.
+/// The timeout for looking up the storage order. It is short, because all inputs may be cached locally.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The positions of blobs, in the order in which to move them.
+/// A transfer schedule. It names each blob by its position in the caller's list of digests.
 #[derive(Debug, Default, PartialEq, Eq)]
+// RENAME: TransferPlan
 pub struct Transfers {
     groups: Vec<Vec<usize>>,
-    single: Vec<usize>,
+    ungrouped: Vec<usize>,
     concurrency: usize,
 }
 
@@ -52,25 +52,25 @@ impl Transfers {
         let order = (0..digests.len()).collect();
         match stores.index() {
             Some(_) => Self::grouped(digests, order, concurrency),
-            None => Self { groups: Vec::new(), single: order, concurrency },
+            None => Self { groups: Vec::new(), ungrouped: order, concurrency },
         }
     }
 
     fn grouped(digests: &[Digest], order: Vec<usize>, concurrency: usize) -> Self {
         let mut transfers = Self { concurrency, ..Self::default() };
         let mut group_bytes = 0;
-        for at in order {
-            let size_bytes = digests[at].size_bytes();
+        for position in order {
+            let size_bytes = digests[position].size_bytes();
             match transfers.groups.last_mut() {
-                _ if size_bytes > MAX_SMALL_BYTES => transfers.single.push(at),
+                _ if size_bytes > MAX_SMALL_BYTES => transfers.ungrouped.push(position),
                 Some(group)
                     if group.len() < GROUP_BLOBS && group_bytes + size_bytes <= GROUP_BYTES =>
                 {
-                    group.push(at);
+                    group.push(position);
                     group_bytes += size_bytes;
                 }
                 _ => {
-                    transfers.groups.push(vec![at]);
+                    transfers.groups.push(vec![position]);
                     group_bytes = size_bytes;
                 }
             }
@@ -78,9 +78,10 @@ impl Transfers {
         transfers
     }
 
-    /// Whether all blobs move at once.
+    /// Whether there is at most one group and no other blob, so that all transfers start together.
+    // RENAME: is_single_group
     pub fn is_one_step(&self) -> bool {
-        self.groups.len() <= 1 && self.single.is_empty()
+        self.groups.len() <= 1 && self.ungrouped.is_empty()
     }
 
     /// Runs `transfer` for each position, and yields the outcomes in any order.
@@ -88,12 +89,12 @@ impl Transfers {
         self,
         transfer: impl Fn(usize) -> F + Clone,
     ) -> impl Stream<Item = F::Output> {
-        let single = stream::iter(self.single).map(transfer.clone());
+        let ungrouped = stream::iter(self.ungrouped).map(transfer.clone());
         let groups =
             stream::iter(self.groups).map(move |group| join_all(group.into_iter().map(&transfer)));
         stream::select(
             groups.buffer_unordered(CONCURRENT_GROUPS).flat_map(stream::iter),
-            single.buffer_unordered(self.concurrency.max(1)),
+            ungrouped.buffer_unordered(self.concurrency.max(1)),
         )
     }
 }
@@ -110,7 +111,7 @@ mod tests {
         let mut digests = vec![sized(1); GROUP_BLOBS + 1];
         digests.extend([sized(MAX_SMALL_BYTES + 1), sized(MAX_SMALL_BYTES)]);
         let transfers = Transfers::grouped(&digests, (0..digests.len()).rev().collect(), 3);
-        assert_eq!(transfers.single, [GROUP_BLOBS + 1]);
+        assert_eq!(transfers.ungrouped, [GROUP_BLOBS + 1]);
         assert_eq!(transfers.groups[0][..2], [GROUP_BLOBS + 2, GROUP_BLOBS]);
         assert_eq!(transfers.groups[1], [1, 0]);
 

@@ -57,10 +57,10 @@ pub struct TreeCache {
     memory: TreeMemory,
     presence_clock: PresenceClock,
     /// The distinct files of each `Tree` message.
-    tree_files: Cache<Key, Arc<[Digest]>, ListWeight>,
+    tree_files: Cache<TreeKey, Arc<[Digest]>, FileListWeighter>,
 }
 
-type Key = (InstanceName, Digest);
+type TreeKey = (InstanceName, Digest);
 
 /// Why reading a tree failed.
 #[derive(Debug, thiserror::Error)]
@@ -85,11 +85,12 @@ impl TreeError {
 }
 
 #[derive(Clone, Debug)]
-struct ListWeight;
+struct FileListWeighter;
 
-impl Weighter<Key, Arc<[Digest]>> for ListWeight {
-    fn weight(&self, _: &Key, list: &Arc<[Digest]>) -> u64 {
-        (128 + size_of_val::<[Digest]>(list)) as u64
+impl Weighter<TreeKey, Arc<[Digest]>> for FileListWeighter {
+    fn weight(&self, _: &TreeKey, list: &Arc<[Digest]>) -> u64 {
+        const ENTRY_OVERHEAD_BYTES: usize = 128;
+        (ENTRY_OVERHEAD_BYTES + size_of_val::<[Digest]>(list)) as u64
     }
 }
 
@@ -102,7 +103,7 @@ impl TreeCache {
             index: Arc::default(),
             memory: TreeMemory::new(7 * eighth, 6 * eighth),
             presence_clock: PresenceClock::new(),
-            tree_files: Cache::with_weighter(1_000, eighth, ListWeight),
+            tree_files: Cache::with_weighter(1_000, eighth, FileListWeighter),
         }
     }
 }
@@ -135,14 +136,14 @@ impl Trees {
         if let Some(subtree) = self.cache.index.find_and_retain(&self.instance, root) {
             return Ok(subtree);
         }
-        let reading = self
+        let partial = self
             .retry_with_wait_lock(
                 |wait_lock| async move { self.read(root, wait_lock.as_ref()).await },
             )
             .await?;
-        match reading.missing.first() {
+        match partial.missing.first() {
             Some(missing) => Err(Error::Missing(*missing).into()),
-            None => self.assemble(root, reading).await,
+            None => self.assemble(root, partial).await,
         }
     }
 
@@ -155,6 +156,7 @@ impl Trees {
     /// # Errors
     /// [`Error::Missing`] if a `Tree` is not stored, or [`TreeError::Invalid`] for an invalid
     /// message.
+    // RENAME: referenced_blobs
     pub async fn closure(
         &self,
         action: Digest,

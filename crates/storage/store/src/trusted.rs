@@ -1,6 +1,6 @@
-//! An action cache layer that turns results written before a cutoff time into misses.
+//! An action cache layer that turns results written before a cutoff time into misses, so that an operator can invalidate bad results without deleting them.
 //!
-//! It sets the [`write_time`] of each result, and removes it when it reads one, so clients get back what they stored.
+//! The layer adds a [`write_time`] to each result on write and strips it on read, so clients get their results back unchanged.
 
 use std::{
     fmt,

@@ -1,4 +1,4 @@
-//! When a node accepted an action result, by its own clock. This orders the results of one action.
+//! Stamps an action result with the time at which a node accepted it, by that node's clock. The stamp decides which of two results is newer, and whether a cutoff applies.
 //!
 //! The time travels inside the stored result, as an entry of `auxiliary_metadata`. It therefore survives every tier,
 //! write-back and renewal of a bucket object.

@@ -20,9 +20,12 @@ const PIECE_BYTES: usize = 128 << 10;
 /// A byte stream with the caller's error type.
 pub type ByteStream<E> = BoxStream<'static, Result<Bytes, E>>;
 
-/// Decodes a stream of zstd frames. Invalid or truncated input yields an error converted by `bad`.
-pub fn decode<E: Send + 'static>(input: ByteStream<E>, bad: fn(io::Error) -> E) -> ByteStream<E> {
-    transcode(input, decoder(), bad)
+/// Decodes a stream of zstd frames. Invalid or truncated input yields an error converted by `map_error`.
+pub fn decode<E: Send + 'static>(
+    input: ByteStream<E>,
+    map_error: fn(io::Error) -> E,
+) -> ByteStream<E> {
+    transcode(input, decoder(), map_error)
 }
 
 /// A decoder that refuses frames whose window is too large.
@@ -33,8 +36,11 @@ pub fn decoder() -> io::Result<Decoder<'static>> {
 }
 
 /// Encodes a stream as one zstd frame.
-pub fn encode<E: Send + 'static>(input: ByteStream<E>, bad: fn(io::Error) -> E) -> ByteStream<E> {
-    transcode(input, Encoder::new(LEVEL), bad)
+pub fn encode<E: Send + 'static>(
+    input: ByteStream<E>,
+    map_error: fn(io::Error) -> E,
+) -> ByteStream<E> {
+    transcode(input, Encoder::new(LEVEL), map_error)
 }
 
 /// Encodes a buffer as one zstd frame.
@@ -68,14 +74,14 @@ struct Transcoder<O, E> {
     /// Whether the operation is at a frame boundary, where the stream may end.
     between_frames: bool,
     /// Whether the last output chunk was full, so that zstd may have more buffered.
-    output_waits: bool,
+    has_pending_output: bool,
     input_ended: bool,
 }
 
 fn transcode<O, E>(
     input: ByteStream<E>,
     new: io::Result<O>,
-    bad: fn(io::Error) -> E,
+    map_error: fn(io::Error) -> E,
 ) -> ByteStream<E>
 where
     O: Operation + Send + 'static,
@@ -83,14 +89,14 @@ where
 {
     let operation = match new {
         Ok(operation) => operation,
-        Err(error) => return stream::once(async move { Err(bad(error)) }).boxed(),
+        Err(error) => return stream::once(async move { Err(map_error(error)) }).boxed(),
     };
     let transcoder = Transcoder {
         input,
         rest: Bytes::new(),
         operation,
         between_frames: true,
-        output_waits: false,
+        has_pending_output: false,
         input_ended: false,
     };
     stream::try_unfold(Some(transcoder), move |transcoder| async move {
@@ -102,7 +108,7 @@ where
                     None => transcoder.input_ended = true,
                 }
             }
-            let (piece, ended) = transcoder.step().map_err(bad)?;
+            let (piece, ended) = transcoder.step().map_err(map_error)?;
             match (piece.is_empty(), ended) {
                 (false, false) => return Ok(Some((piece, Some(transcoder)))),
                 (false, true) => return Ok(Some((piece, None))),
@@ -120,14 +126,14 @@ impl<O: Operation, E> Transcoder<O, E> {
         let mut piece = Vec::with_capacity(PIECE_BYTES);
         let mut out = OutBuffer::around(&mut piece);
         let mut input = InBuffer::around(&self.rest[..self.rest.len().min(PIECE_BYTES)]);
-        if !input.src.is_empty() || self.output_waits {
+        if !input.src.is_empty() || self.has_pending_output {
             // `run` returns 0 at the end of a frame.
             self.between_frames = self.operation.run(&mut input, &mut out)? == 0;
         }
         let taken = input.pos();
         self.rest.advance(taken);
-        self.output_waits = out.pos() == PIECE_BYTES && !self.between_frames;
-        let at_end = self.input_ended && self.rest.is_empty() && !self.output_waits;
+        self.has_pending_output = out.pos() == PIECE_BYTES && !self.between_frames;
+        let at_end = self.input_ended && self.rest.is_empty() && !self.has_pending_output;
         let ended = at_end && self.operation.finish(&mut out, self.between_frames)? == 0;
         Ok((piece.into(), ended))
     }

@@ -1,4 +1,4 @@
-//! Keeps the answer to `GetTree` with a cached tree, within the same memory budget.
+//! Caches the encoded `GetTree` response beside a cached tree, so that repeated calls need not encode it again. The pages count against the tree memory budget.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{Trees, memory::Reservation};
 pub struct CachedPages {
     /// The pages, in order.
     pub pages: Vec<Bytes>,
-    /// The directories in them. The store may have lost some since.
+    /// The directories in the pages. The store may have lost some since the pages were cached.
     pub directories: Vec<Digest>,
     _directories_memory: Reservation,
 }

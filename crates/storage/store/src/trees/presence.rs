@@ -20,23 +20,26 @@ use std::{
 use bbb_digest::Digest;
 use tokio::{task, time::Instant};
 
-use super::{Subtree, TreeError, Trees, Walk, reading::children_first};
+use super::{Subtree, TreeError, Trees, Walk, reading::post_order};
 use crate::{Error, Result};
 
 /// How long a positive existence check is reused. Long enough that widely shared subtrees are
 /// rarely rechecked, and short enough that blobs in use barely age in the disk's LRU order.
+// RENAME: PRESENCE_TTL
 pub const SEEN_FOR: Duration = Duration::from_secs(5);
 
 /// The number of digests per `find_missing` call.
 const FIND_MISSING_BATCH: usize = 8192;
 
 /// The maximum number of attempts when a tree's blobs appear and disappear during the check.
-const ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// The result of checking a tree's completeness.
 #[derive(Debug)]
+// RENAME: TreePresence
 pub enum Found {
     /// All blobs are stored, and remain for the store's guaranteed lifetime.
+    // RENAME: Complete
     Whole(Arc<Subtree>),
     /// The missing directories and files, without duplicates. Never empty.
     Missing(Vec<Digest>),
@@ -68,9 +71,9 @@ impl PresenceClock {
     }
 
     fn is_confirmed(&self, subtree: &Subtree, now: u64) -> bool {
-        let seen = subtree.seen();
-        seen > self.invalidated_at.load(Ordering::Relaxed)
-            && now.saturating_sub(seen) < SEEN_FOR.as_nanos() as u64
+        let confirmed_at = subtree.confirmed_at();
+        confirmed_at > self.invalidated_at.load(Ordering::Relaxed)
+            && now.saturating_sub(confirmed_at) < SEEN_FOR.as_nanos() as u64
     }
 }
 
@@ -81,9 +84,11 @@ impl Trees {
     /// # Errors
     /// As [`Self::subtree`], except that missing blobs yield [`Found::Missing`].
     pub async fn find(&self, root: Digest) -> Result<Found, TreeError> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             match self.subtree(root).await {
-                Ok(subtree) if self.is_whole(&subtree).await? => return Ok(Found::Whole(subtree)),
+                Ok(subtree) if self.is_complete(&subtree).await? => {
+                    return Ok(Found::Whole(subtree));
+                }
                 Ok(_) | Err(TreeError::Storage(Error::Missing(_))) => {}
                 Err(error) => return Err(error),
             }
@@ -101,17 +106,17 @@ impl Trees {
     }
 
     /// Whether all blobs exist in the subtrees that were not recently confirmed.
-    async fn is_whole(&self, subtree: &Arc<Subtree>) -> Result<bool> {
+    async fn is_complete(&self, subtree: &Arc<Subtree>) -> Result<bool> {
         let presence_clock = &self.cache.presence_clock;
         let now = presence_clock.now();
-        let unseen = |subtree: &&Arc<Subtree>| !presence_clock.is_confirmed(subtree, now);
-        if !unseen(&subtree) {
+        let is_unconfirmed = |subtree: &&Arc<Subtree>| !presence_clock.is_confirmed(subtree, now);
+        if !is_unconfirmed(&subtree) {
             return Ok(true);
         }
-        let to_check = children_first(
+        let to_check = post_order(
             subtree,
             |subtree| subtree.digest(),
-            |subtree| subtree.below().map(|(_, below)| below).filter(unseen),
+            |subtree| subtree.below().map(|(_, below)| below).filter(is_unconfirmed),
         );
         let blobs = to_check.iter().flat_map(|subtree| {
             let files = subtree.directory().files.iter().map(|file| file.digest);
@@ -122,8 +127,8 @@ impl Trees {
         }
         for subtree in to_check {
             // A subtree's confirmation is only as recent as its oldest descendant's.
-            let below = subtree.below().map(|(_, below)| below.seen());
-            subtree.set_seen(below.fold(now, u64::min));
+            let below = subtree.below().map(|(_, below)| below.confirmed_at());
+            subtree.set_confirmed_at(below.fold(now, u64::min));
         }
         Ok(true)
     }
@@ -151,9 +156,9 @@ impl Trees {
         let mut absent = HashSet::new();
         let mut blobs = blobs.peekable();
         while blobs.peek().is_some() {
-            let some: Vec<Digest> = blobs.by_ref().take(FIND_MISSING_BATCH).collect();
-            absent.extend(self.cas.find_missing(&some).await?);
-            if some.len() == FIND_MISSING_BATCH {
+            let batch: Vec<Digest> = blobs.by_ref().take(FIND_MISSING_BATCH).collect();
+            absent.extend(self.cas.find_missing(&batch).await?);
+            if batch.len() == FIND_MISSING_BATCH {
                 task::yield_now().await;
             }
         }

@@ -22,7 +22,7 @@ use crate::{Error, Result, blocking::blocking};
 /// 4,096.
 const MAX_DEPTH: u32 = 2048;
 
-/// How many directories of one tree are read at once. With a bucket index, where reads share requests, a whole batch is.
+/// The number of concurrent directory reads for one tree. With a bucket index, reads share requests, so a whole batch is read at once.
 const CONCURRENT_READS: usize = 32;
 
 /// How many encoded directories of one tree count against its memory at once.
@@ -45,7 +45,7 @@ pub(super) const MAX_INLINE_PARSE_BYTES: u64 = 64 << 10;
 
 /// The directories found while reading a tree.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct PartialTree {
     /// Directories read from the CAS.
     pub(super) read: HashMap<Digest, Arc<Directory>>,
     /// Subtrees that were already in memory. Their descendants were not visited.
@@ -56,8 +56,7 @@ pub(super) struct Reading {
 }
 
 impl Trees {
-    /// Runs `attempt`. If it returns `None` for lack of memory, runs it again with the wait lock: the right to wait for
-    /// memory while holding some, which one reader has at a time.
+    /// Runs `attempt`. If it returns `None` for lack of memory, runs it again with the [`WaitLock`].
     pub(super) async fn retry_with_wait_lock<T, F>(
         &self,
         attempt: impl Fn(Option<WaitLock>) -> F,
@@ -94,7 +93,7 @@ impl Trees {
             return Ok(false);
         }
         // The cache retains no tree during the wait, so memory is freed as soon as a tree's users drop it.
-        let _pause = self.cache.index.wait();
+        let _pause = self.cache.index.pause_retention();
         reservation.wait(memory, bytes).await.map(|()| true)
     }
 
@@ -104,48 +103,52 @@ impl Trees {
         &self,
         root: Digest,
         wait_lock: Option<&WaitLock>,
-    ) -> Result<Option<Reading>, TreeError> {
-        let mut reading = Reading::default();
+    ) -> Result<Option<PartialTree>, TreeError> {
+        let mut partial = PartialTree::default();
         let mut seen = HashSet::from([root]);
         let mut level = vec![root];
         loop {
             level.retain(|digest| match self.cache.index.find(&self.instance, *digest) {
-                // A subtree in memory needs no read. `seen` keeps the digests distinct, so this is always false.
-                Some(subtree) => reading.known.insert(*digest, subtree).is_some(),
+                // A subtree in memory needs no read.
+                Some(subtree) => {
+                    partial.known.insert(*digest, subtree);
+                    false
+                }
                 None => true,
             });
             if level.is_empty() {
-                return Ok(Some(reading));
+                return Ok(Some(partial));
             }
-            if reading.read.len() + level.len() > MAX_DIRECTORIES {
+            if partial.read.len() + level.len() > MAX_DIRECTORIES {
                 let what = format!("has more than {MAX_DIRECTORIES} directories");
-                return Err(refused(root, what));
+                return Err(invalid_root(root, what));
             }
             let entries_bytes = ENTRY_BYTES * level.len() as u64;
-            if !self.grow(&mut reading.reservation, entries_bytes, wait_lock).await? {
+            if !self.grow(&mut partial.reservation, entries_bytes, wait_lock).await? {
                 return Ok(None);
             }
             for batch in mem::take(&mut level).chunks(BATCH_DIRECTORIES) {
-                if !self.read_batch(batch, &mut reading, wait_lock).await? {
+                if !self.read_batch(batch, &mut partial, wait_lock).await? {
                     return Ok(None);
                 }
-                let read = batch.iter().filter_map(|digest| reading.read.get(digest));
-                let below = read.flat_map(|directory| &directory.directories);
-                level.extend(below.map(|node| node.digest).filter(|digest| seen.insert(*digest)));
+                let read = batch.iter().filter_map(|digest| partial.read.get(digest));
+                let children = read.flat_map(|directory| &directory.directories);
+                level
+                    .extend(children.map(|node| node.digest).filter(|digest| seen.insert(*digest)));
             }
         }
     }
 
-    /// Adds directories to `reading`. Their encoded messages count only until all are parsed. Returns
+    /// Adds directories to `partial`. Their encoded messages count only until all are parsed. Returns
     /// false if memory is short and the caller does not hold the wait lock.
     async fn read_batch(
         &self,
         batch: &[Digest],
-        reading: &mut Reading,
+        partial: &mut PartialTree,
         wait_lock: Option<&WaitLock>,
     ) -> Result<bool, TreeError> {
         let messages_bytes = batch.iter().map(Digest::size_bytes).fold(0, u64::saturating_add);
-        if !self.grow(&mut reading.reservation, messages_bytes, wait_lock).await? {
+        if !self.grow(&mut partial.reservation, messages_bytes, wait_lock).await? {
             return Ok(false);
         }
         let mut read = stream::iter(batch.to_vec())
@@ -154,16 +157,16 @@ impl Trees {
         while let Some((digest, directory)) = read.next().await {
             match directory {
                 Ok((directory, bytes)) => {
-                    if !self.grow(&mut reading.reservation, bytes, wait_lock).await? {
+                    if !self.grow(&mut partial.reservation, bytes, wait_lock).await? {
                         return Ok(false);
                     }
-                    reading.read.insert(digest, Arc::new(directory));
+                    partial.read.insert(digest, Arc::new(directory));
                 }
-                Err(TreeError::Storage(Error::Missing(digest))) => reading.missing.push(digest),
+                Err(TreeError::Storage(Error::Missing(digest))) => partial.missing.push(digest),
                 Err(error) => return Err(error),
             }
         }
-        drop(reading.reservation.split(messages_bytes));
+        drop(partial.reservation.split(messages_bytes));
         Ok(true)
     }
 
@@ -190,14 +193,14 @@ impl Trees {
     pub(super) async fn assemble(
         &self,
         root: Digest,
-        reading: Reading,
+        partial: PartialTree,
     ) -> Result<Arc<Subtree>, TreeError> {
         let index_ref =
             IndexRef { instance: self.instance.clone(), index: Arc::downgrade(&self.cache.index) };
-        let subtree = if reading.is_small() {
-            reading.assemble(root, &index_ref)?
+        let subtree = if partial.is_small() {
+            partial.assemble(root, &index_ref)?
         } else {
-            let assemble = move || Ok(reading.assemble(root, &index_ref));
+            let assemble = move || Ok(partial.assemble(root, &index_ref));
             blocking("assembling a tree", assemble).await??
         };
         self.cache.index.retain_root(&subtree);
@@ -205,7 +208,7 @@ impl Trees {
     }
 }
 
-impl Reading {
+impl PartialTree {
     /// Whether the tree is small enough to assemble inline.
     fn is_small(&self) -> bool {
         let nodes = self
@@ -216,7 +219,7 @@ impl Reading {
     }
 
     fn assemble(mut self, root: Digest, index_ref: &IndexRef) -> Result<Arc<Subtree>, TreeError> {
-        let order = children_first(
+        let order = post_order(
             root,
             |digest| *digest,
             |digest| {
@@ -226,19 +229,19 @@ impl Reading {
         );
         for digest in order {
             let Some(directory) = self.read.get(&digest) else { continue };
-            let below: Option<Box<[_]>> = directory
+            let children: Option<Box<[_]>> = directory
                 .directories
                 .iter()
                 .map(|node| self.known.get(&node.digest).cloned())
                 .collect();
-            let below = below.ok_or(Error::Missing(digest))?;
-            if below.iter().any(|below| below.totals().depth >= MAX_DEPTH) {
+            let children = children.ok_or(Error::Missing(digest))?;
+            if children.iter().any(|children| children.totals().depth >= MAX_DEPTH) {
                 let what = format!("has directories nested more than {MAX_DEPTH} deep");
-                return Err(refused(root, what));
+                return Err(invalid_root(root, what));
             }
             let memory = self.reservation.split(memory_bytes(directory));
             let subtree =
-                Subtree::new(digest, Arc::clone(directory), below, index_ref.clone(), memory);
+                Subtree::new(digest, Arc::clone(directory), children, index_ref.clone(), memory);
             let Some(index) = index_ref.index.upgrade() else { continue };
             self.known.insert(digest, index.intern(subtree));
         }
@@ -246,27 +249,27 @@ impl Reading {
     }
 }
 
-fn refused(root: Digest, what: String) -> TreeError {
+fn invalid_root(root: Digest, what: String) -> TreeError {
     TreeError::invalid(root, Invalid::new("input_root_digest", what))
 }
 
 /// Returns `root` and its distinct descendants in post-order. Content addressing rules out cycles.
-pub(super) fn children_first<N: Clone, I: Iterator<Item = N>>(
+pub(super) fn post_order<N: Clone, I: Iterator<Item = N>>(
     root: N,
-    name: impl Fn(&N) -> Digest,
-    below: impl Fn(N) -> I,
+    digest_of: impl Fn(&N) -> Digest,
+    children: impl Fn(N) -> I,
 ) -> Vec<N> {
     let mut seen = HashSet::new();
     let mut order = Vec::new();
     // Each node is pushed twice: to visit its children, and to emit it after them.
-    let mut waiting = vec![(root, false)];
-    while let Some((node, children_done)) = waiting.pop() {
+    let mut stack = vec![(root, false)];
+    while let Some((node, children_done)) = stack.pop() {
         if children_done {
             order.push(node);
-        } else if seen.insert(name(&node)) {
-            waiting.push((node.clone(), true));
-            let unseen = below(node).filter(|node| !seen.contains(&name(node)));
-            waiting.extend(unseen.map(|node| (node, false)));
+        } else if seen.insert(digest_of(&node)) {
+            stack.push((node.clone(), true));
+            let unseen = children(node).filter(|node| !seen.contains(&digest_of(node)));
+            stack.extend(unseen.map(|node| (node, false)));
         }
     }
     order
@@ -279,7 +282,7 @@ mod tests {
 
     use super::*;
 
-    fn reading(directories: usize, files: usize) -> Reading {
+    fn partial(directories: usize, files: usize) -> PartialTree {
         let empty = Digest::of(Function::Sha256, b"");
         let file = |number: usize| FileNode {
             name: FileName::new(&format!("f{number}")).unwrap(),
@@ -291,17 +294,17 @@ mod tests {
         let mut directory = Directory::default();
         directory.files.extend((0..files).map(file));
         let directory = Arc::new(directory);
-        let name = |number: usize| Digest::of(Function::Sha256, &number.to_be_bytes());
-        let read = (0..directories).map(|number| (name(number), Arc::clone(&directory)));
-        Reading { read: read.collect(), ..Reading::default() }
+        let digest_of = |number: usize| Digest::of(Function::Sha256, &number.to_be_bytes());
+        let read = (0..directories).map(|number| (digest_of(number), Arc::clone(&directory)));
+        PartialTree { read: read.collect(), ..PartialTree::default() }
     }
 
     #[test]
     fn large_trees_are_not_assembled_inline() {
-        assert!(reading(MAX_INLINE_DIRECTORIES, 1).is_small());
-        assert!(!reading(MAX_INLINE_DIRECTORIES + 1, 1).is_small());
-        assert!(reading(1, MAX_INLINE_NODES).is_small());
-        assert!(!reading(1, MAX_INLINE_NODES + 1).is_small());
-        assert!(!reading(MAX_INLINE_DIRECTORIES, MAX_INLINE_NODES).is_small());
+        assert!(partial(MAX_INLINE_DIRECTORIES, 1).is_small());
+        assert!(!partial(MAX_INLINE_DIRECTORIES + 1, 1).is_small());
+        assert!(partial(1, MAX_INLINE_NODES).is_small());
+        assert!(!partial(1, MAX_INLINE_NODES + 1).is_small());
+        assert!(!partial(MAX_INLINE_DIRECTORIES, MAX_INLINE_NODES).is_small());
     }
 }

@@ -29,7 +29,7 @@ pub struct Subtree {
     /// The subdirectories, in the order of `directory.directories`.
     below: Box<[Arc<Subtree>]>,
     totals: Totals,
-    seen: AtomicU64,
+    confirmed_at: AtomicU64,
     index_ref: IndexRef,
     _memory: Reservation,
 }
@@ -78,7 +78,7 @@ impl Subtree {
             directory,
             below,
             totals,
-            seen: AtomicU64::new(0),
+            confirmed_at: AtomicU64::new(0),
             index_ref,
             _memory: memory,
         }
@@ -95,11 +95,13 @@ impl Subtree {
     }
 
     /// The subdirectories, in message order.
+    // RENAME: children
     pub fn below(&self) -> impl Iterator<Item = (&DirectoryNode, &Arc<Self>)> {
         self.directory.directories.iter().zip(&self.below)
     }
 
     /// The subdirectory at `index` of [`Self::below`].
+    // RENAME: child_at
     pub fn below_at(&self, index: usize) -> Option<(&DirectoryNode, &Arc<Self>)> {
         self.directory.directories.get(index).zip(self.below.get(index))
     }
@@ -119,13 +121,13 @@ impl Subtree {
     }
 
     /// When all blobs were last confirmed to exist, on the `PresenceClock` clock. 0 if never.
-    pub(super) fn seen(&self) -> u64 {
-        self.seen.load(Ordering::Relaxed)
+    pub(super) fn confirmed_at(&self) -> u64 {
+        self.confirmed_at.load(Ordering::Relaxed)
     }
 
     /// Records a successful existence check. If two calls race, either value is valid.
-    pub(super) fn set_seen(&self, at: u64) {
-        self.seen.store(at, Ordering::Relaxed);
+    pub(super) fn set_confirmed_at(&self, at: u64) {
+        self.confirmed_at.store(at, Ordering::Relaxed);
     }
 }
 
@@ -147,10 +149,14 @@ impl Drop for Subtree {
 /// A subtree's size in memory, excluding its descendants.
 pub(super) fn memory_bytes(directory: &Directory) -> u64 {
     /// The allocator's overhead per string.
-    const ALLOCATED: usize = 16;
-    let names: usize = directory.names().map(|name| name.as_str().len() + ALLOCATED).sum();
-    let targets: usize =
-        directory.symlinks.iter().map(|link| link.target.capacity() + ALLOCATED).sum();
+    const ALLOCATION_OVERHEAD_BYTES: usize = 16;
+    let names: usize =
+        directory.names().map(|name| name.as_str().len() + ALLOCATION_OVERHEAD_BYTES).sum();
+    let targets: usize = directory
+        .symlinks
+        .iter()
+        .map(|link| link.target.capacity() + ALLOCATION_OVERHEAD_BYTES)
+        .sum();
     let nodes = vec_bytes(&directory.files)
         + vec_bytes(&directory.directories)
         + vec_bytes(&directory.symlinks);

@@ -12,7 +12,7 @@ use bbb_reapi::Directory;
 use super::{
     Subtree, TreeError, Trees,
     memory::{Reservation, WaitLock},
-    reading::{ENTRY_BYTES, Reading},
+    reading::{ENTRY_BYTES, PartialTree},
 };
 
 /// The directories of a tree. Counts against the memory budget until dropped.
@@ -54,48 +54,48 @@ impl Trees {
         wait_lock: Option<WaitLock>,
     ) -> Result<Option<Walk>, TreeError> {
         let wait_lock = wait_lock.as_ref();
-        let Some(mut reading) = self.read(root, wait_lock).await? else { return Ok(None) };
-        if reading.missing.is_empty() {
+        let Some(mut partial) = self.read(root, wait_lock).await? else { return Ok(None) };
+        if partial.missing.is_empty() {
             // Cache the complete tree for later requests.
-            let subtree = self.assemble(root, reading).await?;
-            reading = Reading::default();
-            reading.known.insert(root, subtree);
+            let subtree = self.assemble(root, partial).await?;
+            partial = PartialTree::default();
+            partial.known.insert(root, subtree);
         }
-        let directories = reading.directories(root);
+        let directories = partial.directories(root);
         let list_bytes = ENTRY_BYTES * directories.len() as u64;
-        if !self.grow(&mut reading.reservation, list_bytes, wait_lock).await? {
+        if !self.grow(&mut partial.reservation, list_bytes, wait_lock).await? {
             return Ok(None);
         }
-        let Reading { known, missing, reservation, .. } = reading;
+        let PartialTree { known, missing, reservation, .. } = partial;
         let known = known.into_values().collect();
         Ok(Some(Walk { directories, missing, _known: known, _reservation: reservation }))
     }
 }
 
 /// A directory to visit. A `Known` subtree links to its children, so they need no lookup.
-enum Step<'a> {
+enum QueuedDirectory<'a> {
     Known(&'a Arc<Subtree>),
     Read(Digest, &'a Arc<Directory>),
 }
 
-impl Reading {
+impl PartialTree {
     /// Lists the directories breadth-first, so that the order does not depend on what was cached.
     fn directories(&self, root: Digest) -> Vec<(Digest, Arc<Directory>)> {
         let mut directories = Vec::new();
         let mut seen = HashSet::from([root]);
-        let mut steps = VecDeque::from_iter(self.step(root));
-        while let Some(step) = steps.pop_front() {
-            match step {
-                Step::Known(subtree) => {
+        let mut queue = VecDeque::from_iter(self.lookup(root));
+        while let Some(next) = queue.pop_front() {
+            match next {
+                QueuedDirectory::Known(subtree) => {
                     let below = subtree.below().map(|(_, below)| below);
                     let below = below.filter(|below| seen.insert(below.digest()));
-                    steps.extend(below.map(Step::Known));
+                    queue.extend(below.map(QueuedDirectory::Known));
                     directories.push((subtree.digest(), Arc::clone(subtree.directory())));
                 }
-                Step::Read(digest, directory) => {
+                QueuedDirectory::Read(digest, directory) => {
                     let below = directory.directories.iter().map(|node| node.digest);
                     let below = below.filter(|digest| seen.insert(*digest));
-                    steps.extend(below.filter_map(|digest| self.step(digest)));
+                    queue.extend(below.filter_map(|digest| self.lookup(digest)));
                     directories.push((digest, Arc::clone(directory)));
                 }
             }
@@ -103,8 +103,8 @@ impl Reading {
         directories
     }
 
-    fn step(&self, digest: Digest) -> Option<Step<'_>> {
-        let read = self.read.get(&digest).map(|directory| Step::Read(digest, directory));
-        read.or_else(|| self.known.get(&digest).map(Step::Known))
+    fn lookup(&self, digest: Digest) -> Option<QueuedDirectory<'_>> {
+        let read = self.read.get(&digest).map(|directory| QueuedDirectory::Read(digest, directory));
+        read.or_else(|| self.known.get(&digest).map(QueuedDirectory::Known))
     }
 }

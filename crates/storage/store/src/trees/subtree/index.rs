@@ -28,8 +28,8 @@ pub(in crate::trees) struct SubtreeIndex {
 struct TreeIndexState {
     entries: HashMap<Key, IndexEntry>,
     /// The retained roots, least recently used first.
-    order: BTreeMap<u64, Key>,
-    /// Counts uses of roots, and so gives the keys of `order`.
+    lru: BTreeMap<u64, Key>,
+    /// Counts uses of roots, and so gives the keys of `lru`.
     clock: u64,
     /// The number of readers waiting for memory. Nothing is retained while there are any.
     waiting: usize,
@@ -45,7 +45,7 @@ struct IndexEntry {
 struct Retained {
     subtree: Arc<Subtree>,
     last_used: u64,
-    /// The answer to `GetTree`, if it was asked for.
+    /// The cached `GetTree` response, once a client has requested it.
     pages: Option<Arc<CachedPages>>,
 }
 
@@ -136,7 +136,7 @@ impl SubtreeIndex {
     }
 
     /// Releases all roots, and retains none until the guard is dropped.
-    pub(in crate::trees) fn wait(&self) -> RetentionPause<'_> {
+    pub(in crate::trees) fn pause_retention(&self) -> RetentionPause<'_> {
         self.state().waiting += 1;
         while self.evict_oldest() {}
         RetentionPause(self)
@@ -150,7 +150,7 @@ impl SubtreeIndex {
     #[cfg(test)]
     pub(in crate::trees) fn counts(&self) -> (usize, usize) {
         let state = self.state();
-        (state.entries.len(), state.order.len())
+        (state.entries.len(), state.lru.len())
     }
 }
 
@@ -163,7 +163,7 @@ impl TreeIndexState {
         self.clock += 1;
         match &mut slot.retained {
             Some(retained) => {
-                self.order.remove(&retained.last_used);
+                self.lru.remove(&retained.last_used);
                 retained.last_used = self.clock;
             }
             none => {
@@ -171,11 +171,11 @@ impl TreeIndexState {
                 *none = Some(Retained { subtree, last_used: self.clock, pages: None });
             }
         }
-        self.order.insert(self.clock, key);
+        self.lru.insert(self.clock, key);
     }
 
     fn take_oldest(&mut self) -> Option<Arc<Subtree>> {
-        let (_, key) = self.order.pop_first()?;
+        let (_, key) = self.lru.pop_first()?;
         let retained = self.entries.get_mut(&key)?.retained.take()?;
         Some(retained.subtree)
     }
