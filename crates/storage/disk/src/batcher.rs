@@ -1,7 +1,6 @@
-//! A queue of blocking jobs that few threads work off together.
+//! A work queue that runs blocking jobs in batches on a few threads, for small writes (`writers`) and for SIMD hashing (`hashing`).
 //!
-//! Waking a thread costs about as much as writing a small file. Here a thread stays while jobs
-//! wait, and another one starts only when a whole batch is waiting.
+//! Waking a thread costs about as much as writing a small file. A thread therefore keeps running while jobs are queued, and another starts only when a whole batch is waiting.
 
 use std::{
     collections::VecDeque,
@@ -23,31 +22,31 @@ pub(super) struct Batcher<J> {
     queue: Arc<Mutex<Queue<J>>>,
     permits: Arc<Semaphore>,
     max_threads: usize,
-    work: fn(&mut Jobs<J>),
+    work: fn(&mut JobReceiver<J>),
 }
 
 struct Queue<J> {
-    waiting: VecDeque<Waiting<J>>,
-    /// The sum over `waiting`.
+    waiting: VecDeque<QueuedJob<J>>,
+    /// The total cost of the jobs in `waiting`.
     cost: usize,
     threads: usize,
 }
 
-struct Waiting<J> {
+struct QueuedJob<J> {
     job: J,
     cost: usize,
     _permit: OwnedSemaphorePermit,
 }
 
 /// One thread's access to the queue.
-pub(super) struct Jobs<J> {
+pub(super) struct JobReceiver<J> {
     queue: Arc<Mutex<Queue<J>>>,
     has_exited: bool,
 }
 
 impl<J: Send + 'static> Batcher<J> {
     /// `work` takes jobs and runs them. It is called again while any are waiting.
-    pub(super) fn new(work: fn(&mut Jobs<J>)) -> Self {
+    pub(super) fn new(work: fn(&mut JobReceiver<J>)) -> Self {
         Self {
             queue: Arc::new(Mutex::new(Queue { waiting: VecDeque::new(), cost: 0, threads: 0 })),
             permits: Arc::new(Semaphore::new(MAX_WAITING)),
@@ -60,14 +59,14 @@ impl<J: Send + 'static> Batcher<J> {
     pub(super) async fn submit(&self, job: J, cost: usize) {
         let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return };
         let mut queue = lock(&self.queue);
-        queue.waiting.push_back(Waiting { job, cost, _permit: permit });
+        queue.waiting.push_back(QueuedJob { job, cost, _permit: permit });
         queue.cost += cost;
         if queue.threads > 0 && (queue.cost < BATCH_COST || queue.threads >= self.max_threads) {
             return;
         }
         queue.threads += 1;
         drop(queue);
-        let mut jobs = Jobs { queue: Arc::clone(&self.queue), has_exited: false };
+        let mut jobs = JobReceiver { queue: Arc::clone(&self.queue), has_exited: false };
         let work = self.work;
         // Each job has its own reply, so nobody waits for the thread.
         drop(bbb_sync::spawn_blocking(move || {
@@ -78,7 +77,7 @@ impl<J: Send + 'static> Batcher<J> {
     }
 }
 
-impl<J> Jobs<J> {
+impl<J> JobReceiver<J> {
     /// Takes the oldest jobs, until they cost at least `cost` or none is left.
     pub(super) fn take(&mut self, cost: usize) -> Vec<J> {
         let mut queue = lock(&self.queue);
@@ -93,7 +92,7 @@ impl<J> Jobs<J> {
         jobs
     }
 
-    /// Checks and leaves under one lock, so that no job is left without a thread.
+    /// Checks for jobs and deregisters the thread under one lock, so that no job is left without a thread.
     fn exit_if_empty(&mut self) -> bool {
         let mut queue = lock(&self.queue);
         self.has_exited = queue.waiting.is_empty();
@@ -102,7 +101,7 @@ impl<J> Jobs<J> {
     }
 }
 
-impl<J> Drop for Jobs<J> {
+impl<J> Drop for JobReceiver<J> {
     /// If the last thread panicked or never started, drops the waiting jobs so that their callers fail.
     fn drop(&mut self) {
         if self.has_exited {

@@ -1,8 +1,6 @@
-//! Implements `Cas` and `LocalCache` for one instance on the local disk. A file is checked before its blob is first
-//! served or reported as present.
+//! Implements `Cas` and `LocalCache` for one instance on the local disk.
 //!
-//! An entry is *checked* once this process has written its file or found it intact. An unchecked
-//! one needs a look at the file's size and modification time, and a hash if those are unexpected.
+//! A file that this process did not write is verified before its blob is first served or reported as present: by size and modification time, and by hash if those are unexpected.
 
 use std::{
     fmt,
@@ -24,12 +22,12 @@ use hashbrown::{DefaultHashBuilder, HashTable, hash_table::Entry};
 
 use super::{
     SMALL_BLOB_BYTES, blocking, growing_blob::GrowingFile, guard::ReadGuard, hashing::UploadHash,
-    index::Key, layout::FileKind, read::Opened, spool::SpoolWriter, verify::MetadataCheck,
-    view::View,
+    index::Key, instance::DiskInstance, layout::FileKind, read::Opened, spool::SpoolWriter,
+    verify::MetadataCheck,
 };
 
 /// The most attempts to read a blob whose file changes concurrently.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// How many digests are looked up per acquisition of the index lock.
 const LOOKUPS_AT_ONCE: usize = 512;
@@ -38,7 +36,9 @@ const LOOKUPS_AT_ONCE: usize = 512;
 const CONCURRENT_CHECKS: usize = 8;
 
 #[derive(Debug)]
-pub(super) struct DiskCas(pub(super) View);
+pub(super) struct DiskCas {
+    pub(super) instance: DiskInstance,
+}
 
 #[async_trait]
 impl Cas for DiskCas {
@@ -49,18 +49,18 @@ impl Cas for DiskCas {
         if digest.is_empty() {
             return Ok(blob(Content::Bytes(Bytes::new())));
         }
-        let disk = &self.0.disk;
+        let disk = &self.instance.disk;
         let slice = |bytes: Bytes| {
             disk.counters.blob_hits.fetch_add(1, Ordering::Relaxed);
             blob(Content::Bytes(bytes.slice(range.start as usize..range.end as usize)))
         };
-        for _ in 0..ATTEMPTS {
-            let Some(key) = self.0.find_to_read(FileKind::Blob, digest).await? else {
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(key) = self.instance.find_to_read(FileKind::Blob, digest).await? else {
                 disk.counters.blob_misses.fetch_add(1, Ordering::Relaxed);
                 return Err(Error::Missing(digest));
             };
             if size_bytes <= SMALL_BLOB_BYTES
-                && let Some(bytes) = disk.small.get((key.instance, digest))
+                && let Some(bytes) = disk.small_blobs.get((key.instance, digest))
             {
                 return Ok(slice(bytes));
             }
@@ -71,7 +71,7 @@ impl Cas for DiskCas {
             let Some(pin) = disk.pin(&key) else { continue };
             match disk.open_entry(key, checksums.clone()).await? {
                 Opened::Bytes(bytes) => {
-                    disk.small.insert_read((key.instance, digest), bytes.clone());
+                    disk.small_blobs.insert_read((key.instance, digest), bytes.clone());
                     return Ok(slice(bytes));
                 }
                 Opened::File(file) => {
@@ -80,7 +80,7 @@ impl Cas for DiskCas {
                     let file = guard.attach(Arc::new(file), range);
                     return Ok(blob(Content::File(file)));
                 }
-                Opened::Changed => disk.mark_unchecked(&key),
+                Opened::Changed => disk.mark_unverified(&key),
             }
         }
         let error = io::Error::other("its file keeps changing");
@@ -96,12 +96,12 @@ impl Cas for DiskCas {
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        let (mut missing, unsure) = self.look_up(digests);
-        if !unsure.is_empty() {
-            let unsure = self.check_metadata_of(unsure, &mut missing).await?;
-            let checked: Vec<Option<Digest>> = stream::iter(unsure)
+        let (mut missing, unverified) = self.look_up(digests);
+        if !unverified.is_empty() {
+            let unverified = self.check_metadata_of(unverified, &mut missing).await?;
+            let checked: Vec<Option<Digest>> = stream::iter(unverified)
                 .map(|digest| async move {
-                    let found = self.0.find(FileKind::Blob, digest).await?;
+                    let found = self.instance.find(FileKind::Blob, digest).await?;
                     Ok::<_, Error>(found.is_none().then_some(digest))
                 })
                 .buffer_unordered(CONCURRENT_CHECKS)
@@ -118,13 +118,13 @@ impl Cas for DiskCas {
 #[deny(clippy::missing_trait_methods)]
 impl LocalCache for DiskCas {
     fn limit_bytes(&self) -> u64 {
-        self.0.disk.index().limit_bytes()
+        self.instance.disk.index().limit_bytes()
     }
 
     fn touch(&self, digests: &[Digest]) {
-        let Some(instance) = self.0.id() else { return };
+        let Some(instance) = self.instance.id() else { return };
         for digests in digests.chunks(LOOKUPS_AT_ONCE) {
-            let mut index = self.0.disk.index();
+            let mut index = self.instance.disk.index();
             for digest in digests {
                 index.use_entry(&Key { instance, kind: FileKind::Blob, digest: *digest });
             }
@@ -132,31 +132,31 @@ impl LocalCache for DiskCas {
     }
 
     fn mark_read(&self, digest: Digest) {
-        if let Some(key) = self.0.key(FileKind::Blob, digest) {
-            self.0.disk.index().read_entry(&key);
+        if let Some(key) = self.instance.key(FileKind::Blob, digest) {
+            self.instance.disk.index().read_entry(&key);
         }
     }
 
     async fn put_checked(&self, blob: &Checked) -> Result<()> {
-        self.0.disk.refuse_when_closed()?;
-        let key = self.0.key_to_write(FileKind::Blob, blob.digest());
-        self.0.disk.store_bytes(key, vec![blob.bytes().clone()], UploadHash::Skipped).await
+        self.instance.disk.refuse_when_closed()?;
+        let key = self.instance.key_to_write(FileKind::Blob, blob.digest());
+        self.instance.disk.store_bytes(key, vec![blob.bytes().clone()], UploadHash::Skipped).await
     }
 
     async fn begin_blob(&self, digest: Digest, hashing: Hashing) -> Result<Box<dyn GrowingBlob>> {
-        self.0.disk.refuse_when_closed()?;
-        let key = self.0.key_to_write(FileKind::Blob, digest);
-        Ok(Box::new(GrowingFile::begin(&self.0.disk, key, hashing).await?))
+        self.instance.disk.refuse_when_closed()?;
+        let key = self.instance.key_to_write(FileKind::Blob, digest);
+        Ok(Box::new(GrowingFile::begin(&self.instance.disk, key, hashing).await?))
     }
 
     async fn spool(&self) -> Result<Box<dyn Spool>> {
-        Ok(Box::new(SpoolWriter::create(&self.0.disk).await?))
+        Ok(Box::new(SpoolWriter::create(&self.instance.disk).await?))
     }
 }
 
 impl DiskCas {
     async fn store(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
-        self.0.disk.refuse_when_closed()?;
+        self.instance.disk.refuse_when_closed()?;
         if digest.is_empty() {
             return match source.content {
                 SourceContent::Bytes(bytes)
@@ -170,21 +170,24 @@ impl DiskCas {
                 _ => Ok(()),
             };
         }
-        if self.0.find(FileKind::Blob, digest).await?.is_some() {
+        if self.instance.find(FileKind::Blob, digest).await?.is_some() {
             return Ok(());
         }
-        self.0.disk.store(self.0.key_to_write(FileKind::Blob, digest), source, hashing).await
+        self.instance
+            .disk
+            .store(self.instance.key_to_write(FileKind::Blob, digest), source, hashing)
+            .await
     }
 
     /// Returns the digests that the index knows to be missing, and those that need a check on disk.
     fn look_up(&self, digests: &[Digest]) -> (Vec<Digest>, Vec<Digest>) {
-        let disk = &self.0.disk;
+        let disk = &self.instance.disk;
         let is_complete = disk.is_complete();
         let mut missing = Vec::new();
-        let mut unsure = Vec::new();
+        let mut unverified = Vec::new();
         let count = digests.len();
         for digests in digests.chunks(LOOKUPS_AT_ONCE) {
-            let instance = self.0.id();
+            let instance = self.instance.id();
             let mut index = disk.index();
             for digest in digests {
                 if digest.is_empty() {
@@ -196,33 +199,33 @@ impl DiskCas {
                     digest: *digest,
                 });
                 match key.and_then(|key| index.use_entry(&key)) {
-                    Some(known) if known.checked && !disk.mending.doubts_index() => {}
+                    Some(known) if known.is_verified && !disk.repair.index_may_be_stale() => {}
                     None if is_complete => {
                         if missing.is_empty() {
                             missing.reserve_exact(count);
                         }
                         missing.push(*digest);
                     }
-                    Some(_) | None => unsure.push(*digest),
+                    Some(_) | None => unverified.push(*digest),
                 }
             }
         }
-        (missing, unsure)
+        (missing, unverified)
     }
 
     /// Checks the metadata of many files in one blocking call. Adds absent blobs to `missing` and
     /// returns those that need hashing.
     async fn check_metadata_of(
         &self,
-        unsure: Vec<Digest>,
+        unverified: Vec<Digest>,
         missing: &mut Vec<Digest>,
     ) -> Result<Vec<Digest>> {
-        let disk = Arc::clone(&self.0.disk);
-        let segment = self.0.segment().to_owned();
+        let disk = Arc::clone(&self.instance.disk);
+        let segment = self.instance.segment().to_owned();
         let (absent, needs_hash) = blocking("looking for files", move || {
             let mut absent = Vec::new();
             let mut needs_hash = Vec::new();
-            for digest in unsure {
+            for digest in unverified {
                 match disk.check_metadata(&segment, FileKind::Blob, digest) {
                     Ok(MetadataCheck::Good) => {}
                     Ok(MetadataCheck::NeedsHash) => needs_hash.push(digest),
@@ -267,6 +270,6 @@ fn remove_duplicates(digests: &mut Vec<Digest>) {
 
 impl fmt::Display for DiskCas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        self.instance.fmt(f)
     }
 }

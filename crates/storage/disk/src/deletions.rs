@@ -1,8 +1,6 @@
-//! Notices when another program deletes from the trees that actions run on, so that no result is made from a partial tree.
+//! Detects when another program, such as a tmp cleaner, deletes from staged input trees, so that no action result comes from a partial tree.
 //!
-//! The kernel queues an inotify event before the deleting call returns, so [`Deletions::count`] is never behind for a
-//! watched folder. Beyond the budget of watches, and for the folders of running actions, two *sentinels* stand in: an old
-//! file and an empty folder, which a clean-up job deletes along with the rest.
+//! The kernel queues an inotify event before the deleting call returns, so [`DeletionDetector::count`] is always current for a watched folder. Folders beyond the watch budget and those of running actions have no watch. Two sentinels cover them: an old file and an empty folder, which a cleaner deletes along with the rest.
 
 use std::{
     fs, io,
@@ -17,15 +15,15 @@ use bbb_sync::lock;
 
 use crate::os::Watcher;
 
-/// Each ended watch queues an event. The queue is emptied after this many, long before it overflows.
-const ENDS_AT_ONCE: usize = 512;
-/// The store takes at most this fraction of its user's watches. Persistent workers and editors need some too.
-const WATCH_SHARE: usize = 4;
+/// Removing a watch queues an inotify event. The queue is drained after this many removals, long before it overflows.
+const UNWATCH_BATCH: usize = 512;
+/// The store uses at most `max_user_watches` divided by this. Persistent workers and editors need watches too.
+const WATCH_LIMIT_DIVISOR: usize = 4;
 
 #[derive(Debug)]
-pub(super) struct Deletions {
+pub(super) struct DeletionDetector {
     watcher: Watcher,
-    /// Locked while events are read, so that no caller returns before the events that another has taken are counted.
+    /// Locked while events are read, so that no caller returns before the events that another caller has read are counted.
     count: Mutex<u64>,
     spare_watches: AtomicUsize,
 }
@@ -33,22 +31,22 @@ pub(super) struct Deletions {
 /// The watches on the folders of one tree. Drop or [end](Self::end) it before the tree is removed.
 #[derive(Debug)]
 pub struct TreeWatch {
-    deletions: Arc<Deletions>,
+    deletions: Arc<DeletionDetector>,
     watches: Mutex<Vec<i32>>,
     count_before: u64,
     entries: u64,
 }
 
-impl Deletions {
+impl DeletionDetector {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             watcher: Watcher::new(),
             count: Mutex::default(),
-            spare_watches: AtomicUsize::new(Watcher::max_watches() / WATCH_SHARE),
+            spare_watches: AtomicUsize::new(Watcher::max_watches() / WATCH_LIMIT_DIVISOR),
         })
     }
 
-    /// Grows whenever something that is watched has been deleted.
+    /// The number of deletions detected so far.
     pub(super) fn count(&self) -> u64 {
         let mut count = lock(&self.count);
         *count += self.watcher.take_deletions();
@@ -56,7 +54,7 @@ impl Deletions {
     }
 
     /// Counts the deletion of a sentinel that had no watch.
-    pub(super) fn add(&self) {
+    pub(super) fn record_unwatched(&self) {
         *lock(&self.count) += 1;
     }
 
@@ -121,7 +119,7 @@ impl TreeWatch {
         self.entries
     }
 
-    /// Whether something was deleted since, from this tree or another.
+    /// Whether a deletion was detected since the watch began, in this tree or any other.
     pub fn is_suspect(&self) -> bool {
         self.deletions.count() != self.count_before
     }
@@ -129,9 +127,9 @@ impl TreeWatch {
     /// Stops watching.
     pub fn end(&self) {
         let mut watches = lock(&self.watches);
-        for some in std::mem::take(&mut *watches).chunks(ENDS_AT_ONCE) {
-            some.iter().for_each(|watch| self.deletions.watcher.unwatch(*watch));
-            self.deletions.spare_watches.fetch_add(some.len(), Ordering::Relaxed);
+        for batch in std::mem::take(&mut *watches).chunks(UNWATCH_BATCH) {
+            batch.iter().for_each(|watch| self.deletions.watcher.unwatch(*watch));
+            self.deletions.spare_watches.fetch_add(batch.len(), Ordering::Relaxed);
             self.deletions.count();
         }
     }

@@ -1,4 +1,4 @@
-//! A summary of recent evictions, of constant size.
+//! Summarises recent evictions in constant memory, for `Disk::take_evictions`. The largest entries are listed by digest, and the rest are summed.
 
 use std::cmp::Reverse;
 

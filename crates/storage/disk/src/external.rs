@@ -12,7 +12,7 @@ use bbb_store::Result;
 
 use super::{
     Disk, Reservation, TreeWatch,
-    index::{ExternalId, charge},
+    index::{ExternalId, size_on_disk},
 };
 
 /// Lets other components keep files in the store's folder as external entries. These count against
@@ -29,6 +29,7 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     ///
     /// # Errors
     /// [`Error::Full`](bbb_store::Error::Full) if there is no space and all entries are in use.
+    // RENAME: add
     async fn take(&self, bytes: u64, on_evict: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry>;
 
     /// Reserves space for files that cannot be evicted, until the reservation is dropped. Evicts
@@ -42,12 +43,10 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// until that much is free.
     fn report_full(&self, bytes: u64);
 
-    /// Grows when the file system reports lost writes, or another program deletes from the folder. Files written there
-    /// before the count last changed may read back wrong, or be gone.
+    /// A counter that increases when the file system reports lost writes, or another program deletes from the folder. Files written before the last increase may be corrupt or gone.
     fn damage_count(&self) -> u64;
 
-    /// Grows with [`Self::damage_count`], and also when a blob is found damaged. Copies that were
-    /// made of it before may be wrong too.
+    /// [`Self::damage_count`] plus the number of stored files found damaged. Earlier copies of such a file may be corrupt too.
     fn incident_count(&self) -> u64;
 
     /// Makes deletions from one folder count as damage, wherever it is moved. Blocks.
@@ -74,68 +73,70 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
 
 /// Implements [`ExternalEntries`] for a [`Disk`].
 #[derive(Debug)]
-pub(super) struct DiskExternalEntries(pub(super) Arc<Disk>);
+pub(super) struct DiskExternalEntries {
+    pub(super) disk: Arc<Disk>,
+}
 
 #[async_trait]
 impl ExternalEntries for DiskExternalEntries {
     async fn take(&self, bytes: u64, on_evict: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry> {
-        let reservation = self.0.reserve(charge(bytes)).await?;
+        let reservation = self.disk.reserve(size_on_disk(bytes)).await?;
         let bytes = reservation.bytes();
-        let mut index = self.0.index();
-        reservation.settle(&mut index);
-        let number = index.add_external(bytes, on_evict);
+        let mut index = self.disk.index();
+        reservation.release_locked(&mut index);
+        let id = index.add_external(bytes, on_evict);
         drop(index);
-        Ok(ExternalEntry { disk: Arc::clone(&self.0), number })
+        Ok(ExternalEntry { disk: Arc::clone(&self.disk), id })
     }
 
     async fn reserve(&self, bytes: u64) -> Result<Reservation> {
-        self.0.reserve(bytes).await
+        self.disk.reserve(bytes).await
     }
 
     fn report_full(&self, bytes: u64) {
-        self.0.report_full(bytes);
+        self.disk.report_full(bytes);
     }
 
     fn damage_count(&self) -> u64 {
-        self.0.write_out.failures() + self.0.deletions.count()
+        self.disk.write_out.failures() + self.disk.deletions.count()
     }
 
     fn incident_count(&self) -> u64 {
-        self.damage_count() + self.0.counters.damaged.load(Ordering::Relaxed)
+        self.damage_count() + self.disk.counters.damaged.load(Ordering::Relaxed)
     }
 
     fn watch_folder(&self, folder: &Path) -> TreeWatch {
-        self.0.deletions.watch_movable(folder)
+        self.disk.deletions.watch_movable(folder)
     }
 
     fn watch_tree(&self, root: &Path) -> io::Result<TreeWatch> {
-        self.0.deletions.watch_tree(root)
+        self.disk.deletions.watch_tree(root)
     }
 
     async fn evict(&self, bytes: u64) -> Result<()> {
-        let target_bytes = self.0.index().taken_bytes().saturating_sub(bytes);
-        self.0.evict(target_bytes).await.map(drop)
+        let target_bytes = self.disk.index().taken_bytes().saturating_sub(bytes);
+        self.disk.evict(target_bytes).await.map(drop)
     }
 
     fn stored_bytes(&self) -> u64 {
-        self.0.index().stored_bytes()
+        self.disk.index().stored_bytes()
     }
 
     fn limit_bytes(&self) -> u64 {
-        self.0.settings.limit_bytes
+        self.disk.settings.limit_bytes
     }
 }
 
 /// An external entry. It occupies space in the store until it is evicted or this handle is dropped.
 pub struct ExternalEntry {
     disk: Arc<Disk>,
-    number: ExternalId,
+    id: ExternalId,
 }
 
 impl ExternalEntry {
     /// Frees the entry's space beyond `bytes`, because files have left it.
     pub fn shrink_to(&self, bytes: u64) {
-        self.disk.index().shrink_external(self.number, charge(bytes));
+        self.disk.index().shrink_external(self.id, size_on_disk(bytes));
     }
 
     /// Sets the size of a pinned entry whose files have changed. Evicts other entries as needed.
@@ -144,26 +145,27 @@ impl ExternalEntry {
     /// [`Error::Full`](bbb_store::Error::Full) if it cannot grow that far. Its size then stays.
     pub async fn resize(&self, bytes: u64) -> Result<()> {
         self.shrink_to(bytes);
-        let more_bytes = charge(bytes).saturating_sub(self.disk.index().external_size(self.number));
+        let more_bytes =
+            size_on_disk(bytes).saturating_sub(self.disk.index().external_size(self.id));
         if more_bytes > 0 {
             let reservation = self.disk.reserve(more_bytes).await?;
             let mut index = self.disk.index();
-            reservation.settle(&mut index);
-            index.grow_external(self.number, more_bytes);
+            reservation.release_locked(&mut index);
+            index.grow_external(self.id, more_bytes);
         }
         Ok(())
     }
 
     /// Pins the entry until the returned guard is dropped, which counts as a use. `None` if it was evicted.
     pub fn pin(&self) -> Option<ExternalPin> {
-        let is_pinned = self.disk.index().pin_external(self.number);
-        is_pinned.then(|| ExternalPin { disk: Arc::clone(&self.disk), number: self.number })
+        let is_pinned = self.disk.index().pin_external(self.id);
+        is_pinned.then(|| ExternalPin { disk: Arc::clone(&self.disk), id: self.id })
     }
 }
 
 impl Drop for ExternalEntry {
     fn drop(&mut self) {
-        let removed = self.disk.index().remove_external(self.number);
+        let removed = self.disk.index().remove_external(self.id);
         // The callback may own pins of this store, so it must be dropped outside the index lock.
         drop(removed);
     }
@@ -173,24 +175,24 @@ impl Drop for ExternalEntry {
 /// first.
 pub struct ExternalPin {
     disk: Arc<Disk>,
-    number: ExternalId,
+    id: ExternalId,
 }
 
 impl Drop for ExternalPin {
     fn drop(&mut self) {
-        let removed = self.disk.index().unpin_external(self.number);
+        let removed = self.disk.index().unpin_external(self.id);
         drop(removed);
     }
 }
 
 impl fmt::Debug for ExternalEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ExternalEntry").field(&self.number).finish()
+        f.debug_tuple("ExternalEntry").field(&self.id).finish()
     }
 }
 
 impl fmt::Debug for ExternalPin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ExternalPin").field(&self.number).finish()
+        f.debug_tuple("ExternalPin").field(&self.id).finish()
     }
 }

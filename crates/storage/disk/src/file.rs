@@ -1,5 +1,4 @@
-//! File operations for the rest of the store. A file is written under a temporary name or none, *sealed*
-//! (given the store's mode and modification time), and then renamed or linked into place.
+//! Low-level file operations of the store: atomic creation, copying and hashing. A file is written under a temporary name or with `O_TMPFILE`, marked as verified by [`seal`], and then renamed or linked into place.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -35,20 +34,20 @@ const MKDIR_ATTEMPTS: usize = 8;
 
 /// A temporary file, removed on drop unless it was renamed into place.
 #[derive(Debug)]
-pub(super) struct Temporary {
+pub(super) struct TempFile {
     path: PathBuf,
     /// False for a caller's file, which is never removed.
     is_ours: bool,
     is_placed: AtomicBool,
-    /// The file, if it was not created under `path`.
+    /// The open file, if it was created with `O_TMPFILE` instead of under `path`.
     unnamed: Option<File>,
 }
 
-impl Temporary {
+impl TempFile {
     /// Makes a temporary file that is open for writing.
     pub(super) fn create(disk: &Disk) -> io::Result<(File, Self)> {
         let path = disk.layout.temporary();
-        let file = disk.in_own_folder(&path, || {
+        let file = disk.create_with_parents(&path, || {
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)
         })?;
         Ok((file, Self { path, is_ours: true, is_placed: AtomicBool::new(false), unnamed: None }))
@@ -65,7 +64,7 @@ impl Temporary {
             return write(&file).map(|()| temporary);
         }
         let path = disk.layout.temporary();
-        let file = disk.in_own_folder(&path, || create_unnamed(&path))?;
+        let file = disk.create_with_parents(&path, || create_unnamed(&path))?;
         write(&file)?;
         Ok(Self { path, is_ours: true, is_placed: AtomicBool::new(false), unnamed: Some(file) })
     }
@@ -115,8 +114,8 @@ pub(super) fn can_link_unnamed(layout: &Layout) -> bool {
 }
 
 impl Disk {
-    /// Runs `create` for a temporary `path`. If its folder was deleted, a write need not wait for `mend.rs` to make it again.
-    pub(super) fn in_own_folder<T>(
+    /// Runs `create` for a temporary `path`. Recreates a deleted parent folder, so that the write need not wait for `repair.rs`.
+    pub(super) fn create_with_parents<T>(
         &self,
         path: &Path,
         create: impl Fn() -> io::Result<T>,
@@ -149,7 +148,7 @@ fn with_folders<T>(target: &Path, create: impl Fn() -> io::Result<T>) -> io::Res
     create()
 }
 
-impl Drop for Temporary {
+impl Drop for TempFile {
     fn drop(&mut self) {
         if self.is_ours && !*self.is_placed.get_mut() {
             // The folder of temporary files is emptied at the next start in any case.
@@ -168,7 +167,7 @@ impl FileKind {
     }
 }
 
-/// Sets the mode and the modification time by which later changes to the file are detected.
+/// Marks a file as verified by making it read-only and giving it the store's fixed modification time. Any later write changes that time, which reveals the change.
 pub(super) fn seal(file: &File, kind: FileKind, mtime: i64) -> io::Result<()> {
     let time = Timespec { tv_sec: mtime, tv_nsec: 0 };
     rustix::fs::fchmod(file, kind.mode())?;

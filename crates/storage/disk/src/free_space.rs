@@ -1,16 +1,16 @@
-//! The free space of the file system, and how a store gets enough of it to open.
+//! Queries the file system's free bytes and inodes, and deletes entries at startup if it is too full for the node to start.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use super::{
-    index::charge,
+    index::size_on_disk,
     layout::{ENTRY_FOLDERS, Layout},
 };
 
 /// The free bytes that a node needs for the folders and small files that it creates at start.
 const START_BYTES: u64 = 1 << 20;
 
-/// The inodes that the store keeps free, also for those folders and files. At most a quarter of all.
+/// The number of inodes that the store keeps free, capped at a quarter of the file system's inodes.
 const SPARE_INODES: u64 = 256;
 
 /// Whether fewer than [`SPARE_INODES`] are free. Some file systems have no limit, and report none at all.
@@ -60,7 +60,7 @@ fn remove_files(folder: &Path, wanted_bytes: u64) -> u64 {
             // Fails unless the folder is empty now.
             let _ = fs::remove_dir(entry.path());
         } else if metadata.nlink() == 1 && fs::remove_file(entry.path()).is_ok() {
-            freed_bytes += charge(metadata.len());
+            freed_bytes += size_on_disk(metadata.len());
         }
     }
     freed_bytes

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{
     Disk, blocking, file,
     guard::ReadGuard,
-    index::{Key, charge},
+    index::{Key, size_on_disk},
     write::Upload,
 };
 
@@ -27,8 +27,8 @@ impl GrowingFile {
     /// Creates the file of the blob `key`, with its full size reserved.
     pub(super) async fn begin(disk: &Arc<Disk>, key: Key, hashing: Hashing) -> Result<Self> {
         let size_bytes = key.digest.size_bytes();
-        let hash = disk.lanes.begin(key.digest, hashing);
-        let upload = Upload::begin(disk, key.digest, hash, charge(size_bytes)).await?;
+        let hash = disk.hashers.begin(key.digest, hashing);
+        let upload = Upload::begin(disk, key.digest, hash, size_on_disk(size_bytes)).await?;
         let path = upload.temporary.path().to_owned();
         // The bytes may not be on the device yet, so reads are verified against checksums.
         let checksums = Some(Arc::clone(&upload.unconfirmed.checksums));

@@ -1,8 +1,6 @@
-//! Checks reads of the files that the store returns to callers.
+//! Implements `FileGuard`, which pins a file that the store has returned and checks the reads from it.
 //!
-//! A blob is *unconfirmed* until a `syncfs` has shown that it reached the device (`write_out.rs`).
-//! Until then the kernel could lose its pages unnoticed, so reads are compared with checksums kept
-//! in memory.
+//! Until a `syncfs` has confirmed a blob (`write_out.rs`), the kernel could lose its pages unnoticed, so reads are compared with checksums kept in memory.
 
 use std::{fmt, fs::File, io, ops::Range, path::PathBuf, sync::Arc};
 

@@ -1,9 +1,6 @@
-//! Hashes concurrent uploads side by side, on processors where that is faster.
+//! Multi-buffer hashing: hashes concurrent uploads in the SIMD lanes of one core, on processors where that is faster.
 //!
-//! A *lane* is one of the `LANES` positions in a SIMD register; each lane hashes a different
-//! upload. An upload that starts while few others are open is hashed alone, by its writer. The
-//! others hand their pieces to a thread that keeps its lanes filled from a queue. That thread never
-//! waits for more uploads to fill a lane.
+//! An upload that starts while few others are open is hashed by its own writer. The others queue their pieces for a hashing thread, which assigns one upload to each lane. That thread never waits for more uploads to fill a lane.
 
 use std::{io, sync::Arc};
 
@@ -15,7 +12,7 @@ use bbb_store::{
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::batcher::{BATCH_COST, Batcher, Jobs};
+use crate::batcher::{BATCH_COST, Batcher, JobReceiver};
 
 /// Hashing a smaller blob costs less than handing it to another thread.
 const MIN_BLOB_BYTES: u64 = 32 << 10;
@@ -27,8 +24,8 @@ const STEP_LEN: usize = 32 << 10;
 const LANE_COST: usize = BATCH_COST / LANES;
 
 /// The hashing threads of a store.
-pub(super) struct Lanes {
-    batcher: Batcher<Job>,
+pub(super) struct HasherPool {
+    batcher: Batcher<HashJob>,
     /// Each open upload holds one clone.
     uploads: Arc<()>,
 }
@@ -39,17 +36,17 @@ pub(super) enum UploadHash {
     /// The caller verifies the bytes.
     Skipped,
     /// The writer of the pieces hashes them.
-    Alone { hasher: Hasher, _open: Option<Arc<Open>> },
-    /// [`Lanes::update`] hashes the pieces.
-    InLanes { hasher: Hasher, _open: Arc<Open> },
+    Inline { hasher: Hasher, _open: Option<Arc<OpenUploadGuard>> },
+    /// [`HasherPool::update`] hashes the pieces.
+    Simd { hasher: Hasher, _open: Arc<OpenUploadGuard> },
 }
 
-/// Counts an upload as open.
-pub(super) struct Open {
+/// Counts an upload as open until dropped.
+pub(super) struct OpenUploadGuard {
     _uploads: Arc<()>,
 }
 
-struct Job {
+struct HashJob {
     hasher: Hasher,
     pieces: Arc<[Bytes]>,
     /// The position of the next byte.
@@ -58,9 +55,9 @@ struct Job {
     reply: oneshot::Sender<Hasher>,
 }
 
-impl Lanes {
+impl HasherPool {
     pub(super) fn new() -> Self {
-        Self { batcher: Batcher::new(work), uploads: Arc::default() }
+        Self { batcher: Batcher::new(hash_queued_jobs), uploads: Arc::default() }
     }
 
     /// Starts the hash of an upload.
@@ -71,20 +68,25 @@ impl Lanes {
         let (function, size_bytes) = (digest.function(), digest.size_bytes());
         let may_share = size_bytes >= MIN_BLOB_BYTES && Hasher::lanes_are_faster(function);
         let others = Arc::strong_count(&self.uploads) - 1;
-        match may_share.then(|| Arc::new(Open { _uploads: Arc::clone(&self.uploads) })) {
+        match may_share.then(|| Arc::new(OpenUploadGuard { _uploads: Arc::clone(&self.uploads) })) {
             Some(open) if others >= MIN_LANES => {
-                UploadHash::InLanes { hasher: Hasher::for_lanes(function, size_bytes), _open: open }
+                UploadHash::Simd { hasher: Hasher::for_lanes(function, size_bytes), _open: open }
             }
-            open => UploadHash::Alone { hasher: Hasher::new(function, size_bytes), _open: open },
+            open => UploadHash::Inline { hasher: Hasher::new(function, size_bytes), _open: open },
         }
     }
 
-    /// Hashes the next pieces of an upload that is in lanes, and leaves other uploads to their writers.
+    /// Hashes the next pieces of an [`UploadHash::Simd`] upload. Does nothing for other uploads.
     pub(super) async fn update(&self, hash: &mut UploadHash, pieces: &Arc<[Bytes]>) -> Result<()> {
-        let UploadHash::InLanes { hasher, .. } = hash else { return Ok(()) };
+        let UploadHash::Simd { hasher, .. } = hash else { return Ok(()) };
         let (reply, replied) = oneshot::channel();
-        let job =
-            Job { hasher: hasher.clone(), pieces: Arc::clone(pieces), piece: 0, offset: 0, reply };
+        let job = HashJob {
+            hasher: hasher.clone(),
+            pieces: Arc::clone(pieces),
+            piece: 0,
+            offset: 0,
+            reply,
+        };
         self.batcher.submit(job, LANE_COST).await;
         let replied = replied.await;
         *hasher =
@@ -94,9 +96,9 @@ impl Lanes {
 }
 
 impl UploadHash {
-    /// Hashes the next pieces on this thread, if that is the writer's job.
-    pub(super) fn update_if_alone(&mut self, pieces: &[Bytes]) {
-        if let Self::Alone { hasher, .. } = self {
+    /// Hashes the next pieces on this thread, if the upload is [`Self::Inline`].
+    pub(super) fn update_if_inline(&mut self, pieces: &[Bytes]) {
+        if let Self::Inline { hasher, .. } = self {
             pieces.iter().for_each(|piece| hasher.update(piece));
         }
     }
@@ -105,15 +107,13 @@ impl UploadHash {
     pub(super) fn verify(self, expected: Digest) -> Result<()> {
         match self {
             Self::Skipped => Ok(()),
-            Self::Alone { hasher, .. } | Self::InLanes { hasher, .. } => {
-                check_hash(expected, hasher)
-            }
+            Self::Inline { hasher, .. } | Self::Simd { hasher, .. } => check_hash(expected, hasher),
         }
     }
 }
 
-fn work(jobs: &mut Jobs<Job>) {
-    let mut active: Vec<Job> = Vec::with_capacity(LANES);
+fn hash_queued_jobs(jobs: &mut JobReceiver<HashJob>) {
+    let mut active: Vec<HashJob> = Vec::with_capacity(LANES);
     loop {
         active.extend(jobs.take((LANES - active.len()) * LANE_COST));
         if active.is_empty() {
@@ -122,14 +122,14 @@ fn work(jobs: &mut Jobs<Job>) {
         for job in active.extract_if(.., |job| job.is_done() || job.reply.is_closed()) {
             let _cancelled = job.reply.send(job.hasher);
         }
-        step(&mut active);
+        hash_step(&mut active);
     }
 }
 
-/// Advances the jobs, none of which is done.
-fn step(jobs: &mut [Job]) {
+/// Hashes up to [`STEP_LEN`] bytes of each job. No job may be done yet.
+fn hash_step(jobs: &mut [HashJob]) {
     let mut inputs = Vec::with_capacity(LANES);
-    for Job { hasher, pieces, piece, offset, .. } in &mut *jobs {
+    for HashJob { hasher, pieces, piece, offset, .. } in &mut *jobs {
         let rest = &pieces[*piece][*offset..];
         let next = &rest[..rest.len().min(STEP_LEN)];
         *offset += next.len();
@@ -146,7 +146,7 @@ fn step(jobs: &mut [Job]) {
     }
 }
 
-impl Job {
+impl HashJob {
     fn is_done(&self) -> bool {
         self.piece == self.pieces.len()
     }
@@ -162,17 +162,19 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_uploads_get_their_own_digests() {
-        let lanes = Lanes::new();
+        let hashers = HasherPool::new();
         let upload = async |number: usize| {
             // Uneven blob and piece sizes, so that the lanes run out of bytes at different times.
             let blob = data(number * 9_973);
             let pieces: Vec<_> =
                 blob.chunks(61 + number * 997).map(Bytes::copy_from_slice).collect();
             let hasher = Hasher::for_lanes(Function::Sha256, blob.len() as u64);
-            let mut hash =
-                UploadHash::InLanes { hasher, _open: Arc::new(Open { _uploads: Arc::default() }) };
+            let mut hash = UploadHash::Simd {
+                hasher,
+                _open: Arc::new(OpenUploadGuard { _uploads: Arc::default() }),
+            };
             for pieces in pieces.chunks(5).chain([&[][..], &[Bytes::new()]]) {
-                lanes.update(&mut hash, &pieces.into()).await.unwrap();
+                hashers.update(&mut hash, &pieces.into()).await.unwrap();
             }
             hash.verify(Digest::of(Function::Sha256, &blob)).unwrap();
         };

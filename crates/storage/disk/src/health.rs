@@ -1,4 +1,4 @@
-//! Whether the store's file system is full or failing.
+//! Tracks from failed writes whether the store's file system is full or failing. `problems.rs` turns that state into health findings.
 
 use std::{
     io,
@@ -41,7 +41,7 @@ impl DiskHealth {
 
 /// The last problem of each kind.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Problems {
+pub(super) struct RecentFailures {
     /// Set while the file system counts as full: the free bytes that it needs to recover.
     needed_bytes: Option<u64>,
     last_error: Option<(Instant, String)>,
@@ -50,7 +50,7 @@ pub(super) struct Problems {
 impl Disk {
     /// The condition of the file system. Makes no system call unless it was full.
     pub fn health(&self) -> DiskHealth {
-        let Problems { needed_bytes, last_error } = self.problems().clone();
+        let RecentFailures { needed_bytes, last_error } = self.problems().clone();
         if let Some((_, error)) = last_error.filter(|(at, _)| at.elapsed() < FAILING_FOR) {
             let dir = self.dir().display();
             return DiskHealth::Failing(format!(
@@ -86,7 +86,7 @@ impl Disk {
         )
     }
 
-    fn problems(&self) -> MutexGuard<'_, Problems> {
+    fn problems(&self) -> MutexGuard<'_, RecentFailures> {
         self.problems.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -7,10 +7,6 @@
 //! value of a counter. A min-heap has one node per entry, whose stamp is updated only when the node
 //! reaches the top. A node that stays on top is therefore the least recently used. A pinned entry
 //! that reaches the top leaves the heap, and returns with its stamp when its last pin is released.
-//!
-//! The *snapshot* is the file in which the store saves its index of entries and their LRU order.
-//! The *startup scan* then lists the store's folder to find files that the snapshot lacks.
-//! *External entries* are files of other components that share the limit and the LRU order.
 
 mod ceiling;
 mod entry;
@@ -31,7 +27,7 @@ use super::{
     layout::FileKind,
 };
 use entry::IndexEntry;
-pub(super) use entry::{BLOCK_BYTES, InstanceId, Key, charge};
+pub(super) use entry::{BLOCK_BYTES, InstanceId, Key, size_on_disk};
 use external::ExternalEntries;
 pub(super) use external::{ExternalId, RemoveCallback};
 
@@ -41,10 +37,17 @@ pub(super) struct Slot(u32);
 
 /// The result of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct IndexHit {
     pub(super) slot: Slot,
     /// Whether this process has written the file or found it intact.
-    pub(super) checked: bool,
+    pub(super) is_verified: bool,
+}
+
+/// An entry that was looked up by its slot number.
+pub(super) struct SlotEntry {
+    pub(super) key: Key,
+    pub(super) charged_bytes: u64,
+    pub(super) known: IndexHit,
 }
 
 /// All entries of the store, and its space accounting.
@@ -53,7 +56,7 @@ pub(super) struct Index {
     /// The entries by slot number, in chunks of [`CHUNK_LEN`].
     entries: Vec<Box<[IndexEntry]>>,
     /// The vacant slots.
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
     /// Finds the slot of a key.
     table: HashTable<u32>,
     /// The min-heap of `(stamp, slot)`.
@@ -67,7 +70,7 @@ pub(super) struct Index {
     used_bytes: u64,
     reserved_bytes: u64,
     /// The size of the snapshot's entries that are not loaded yet.
-    expected_bytes: u64,
+    unloaded_bytes: u64,
     /// How many snapshot entries are loaded, which is also the stamp of the last one.
     loaded_entries: u64,
     counts: [u64; FileKind::ALL.len()],
@@ -75,7 +78,7 @@ pub(super) struct Index {
     instance_counts: Vec<u32>,
     pub(super) evictions: EvictionLog,
     /// The victims whose files are not deleted yet. These are at most one batch.
-    leaving: HashSet<Key>,
+    evicting: HashSet<Key>,
     externals: ExternalEntries,
 }
 
@@ -95,7 +98,7 @@ pub(super) enum VictimKind {
 }
 
 /// The entry's file is known to be intact.
-const CHECKED: u8 = 1;
+const VERIFIED: u8 = 1;
 /// The startup scan or a later access has seen the file.
 const SEEN: u8 = 2;
 /// The entry was removed. Its slot is freed once it has no pins and no heap node.
@@ -112,7 +115,7 @@ impl Index {
     pub(super) fn new(limit_bytes: u64) -> Self {
         Self {
             entries: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
             table: HashTable::new(),
             order: BinaryHeap::new(),
             hasher: DefaultHashBuilder::default(),
@@ -121,12 +124,12 @@ impl Index {
             ceiling_bytes: limit_bytes,
             used_bytes: 0,
             reserved_bytes: 0,
-            expected_bytes: 0,
+            unloaded_bytes: 0,
             loaded_entries: 0,
             counts: [0; FileKind::ALL.len()],
             instance_counts: Vec::new(),
             evictions: EvictionLog::default(),
-            leaving: HashSet::new(),
+            evicting: HashSet::new(),
             externals: ExternalEntries::default(),
         }
     }
@@ -138,7 +141,7 @@ impl Index {
     /// The total size of entries, external entries, reservations and snapshot entries still to be
     /// loaded.
     pub(super) const fn taken_bytes(&self) -> u64 {
-        self.used_bytes.saturating_add(self.reserved_bytes).saturating_add(self.expected_bytes)
+        self.used_bytes.saturating_add(self.reserved_bytes).saturating_add(self.unloaded_bytes)
     }
 
     /// How many entries of a kind there are.
@@ -152,13 +155,13 @@ impl Index {
     }
 
     /// Looks up an entry without marking it as used.
-    pub(super) fn find(&self, key: &Key) -> Option<Known> {
+    pub(super) fn find(&self, key: &Key) -> Option<IndexHit> {
         let hash = hash_of(&self.hasher, key);
         let slot = *self.table.find(hash, |slot| self.entry(*slot).is(key))?;
-        Some(Known { slot: Slot(slot), checked: self.entry(slot).flags & CHECKED != 0 })
+        Some(IndexHit { slot: Slot(slot), is_verified: self.entry(slot).flags & VERIFIED != 0 })
     }
 
-    /// The digest of the blob that `key` names but for its size.
+    /// Finds the digest of the blob that matches `key`, ignoring the size.
     pub(super) fn find_by_hash(&self, key: &Key) -> Option<Digest> {
         let slots = self.table.iter_hash(hash_of(&self.hasher, key));
         let is_match = |found: &Key| {
@@ -169,18 +172,18 @@ impl Index {
         slots.filter_map(|slot| self.entry(*slot).key()).find(is_match).map(|found| found.digest)
     }
 
-    /// Finds an entry and counts it as used if it is checked.
-    pub(super) fn use_entry(&mut self, key: &Key) -> Option<Known> {
+    /// Finds an entry and counts it as used if it is verified.
+    pub(super) fn use_entry(&mut self, key: &Key) -> Option<IndexHit> {
         let known = self.find(key)?;
-        if known.checked {
+        if known.is_verified {
             self.touch(known.slot);
         }
         Some(known)
     }
 
     /// Like [`Self::use_entry`], and counts the entry as read.
-    pub(super) fn read_entry(&mut self, key: &Key) -> Option<Known> {
-        self.use_entry(key).inspect(|known| self.set_unread(known.slot, false))
+    pub(super) fn read_entry(&mut self, key: &Key) -> Option<IndexHit> {
+        self.use_entry(key).inspect(|known| self.set_unread(known.slot, /* unread */ false))
     }
 
     /// Marks whether an entry is still unread after its write.
@@ -216,17 +219,21 @@ impl Index {
         entry.flags &= !OFF_HEAP;
         let stamp = entry.stamp;
         let is_dead = entry.flags & DEAD != 0;
-        if is_dead { self.free.push(slot.0) } else { self.order.push(Reverse((stamp, slot.0))) }
+        if is_dead {
+            self.free_slots.push(slot.0)
+        } else {
+            self.order.push(Reverse((stamp, slot.0)))
+        }
     }
 
     /// Adds or updates an entry as the most recently used. `size_bytes` is the size of its file.
-    pub(super) fn insert(&mut self, key: &Key, size_bytes: u64, checked: bool) -> Slot {
+    pub(super) fn insert(&mut self, key: &Key, size_bytes: u64, is_verified: bool) -> Slot {
         self.clock += 1;
-        self.insert_at(key, size_bytes, checked, self.clock)
+        self.insert_at(key, size_bytes, is_verified, self.clock)
     }
 
     /// Adds or updates an entry that was last used at `stamp`.
-    fn insert_at(&mut self, key: &Key, size_bytes: u64, checked: bool, stamp: u64) -> Slot {
+    fn insert_at(&mut self, key: &Key, size_bytes: u64, is_verified: bool, stamp: u64) -> Slot {
         let hash = hash_of(&self.hasher, key);
         let slot = match self.table.find(hash, |slot| self.entry(*slot).is(key)) {
             Some(slot) => *slot,
@@ -242,13 +249,13 @@ impl Index {
                 slot
             }
         };
-        let blocks = u32::try_from(charge(size_bytes) / BLOCK_BYTES).unwrap_or(u32::MAX);
+        let blocks = u32::try_from(size_on_disk(size_bytes) / BLOCK_BYTES).unwrap_or(u32::MAX);
         let entry = self.entry_mut(slot);
-        let before = entry.charge();
+        let before = entry.size_on_disk();
         entry.blocks = blocks;
         entry.stamp = entry.stamp.max(stamp);
-        entry.flags = entry.flags & OFF_HEAP | SEEN | if checked { CHECKED } else { 0 };
-        let after = entry.charge();
+        entry.flags = entry.flags & OFF_HEAP | SEEN | if is_verified { VERIFIED } else { 0 };
+        let after = entry.size_on_disk();
         self.used_bytes = self.used_bytes - before + after;
         Slot(slot)
     }
@@ -259,19 +266,19 @@ impl Index {
         &mut self,
         key: &Key,
         size_bytes: u64,
-        checked: bool,
+        is_verified: bool,
         opened_at: u64,
     ) -> Slot {
         let stamp =
             if key.kind == FileKind::Result { opened_at.saturating_sub(1) } else { opened_at };
-        self.insert_at(key, size_bytes, checked, stamp)
+        self.insert_at(key, size_bytes, is_verified, stamp)
     }
 
     /// Prepares to load a snapshot. Its bytes count against the limit at once, and all later uses
     /// rank as newer than its entries.
-    pub(super) fn expect(&mut self, entries: u64, charged_bytes: u64) {
+    pub(super) fn begin_snapshot_load(&mut self, entries: u64, charged_bytes: u64) {
         self.clock += entries;
-        self.expected_bytes = charged_bytes;
+        self.unloaded_bytes = charged_bytes;
         // Avoids rehashing under the lock during the load.
         let count = usize::try_from(entries).unwrap_or(usize::MAX);
         let Self { table, entries, hasher, order, .. } = self;
@@ -279,33 +286,38 @@ impl Index {
         order.reserve(count);
     }
 
-    /// Adds the next snapshot entry as unchecked, in LRU order. An entry that is already in the
-    /// index is left unchanged.
+    /// Adds the next snapshot entry as unverified, in LRU order, unless it is already indexed.
     pub(super) fn insert_from_snapshot(&mut self, key: &Key, charged_bytes: u64) {
-        self.expected_bytes = self.expected_bytes.saturating_sub(charged_bytes);
+        self.unloaded_bytes = self.unloaded_bytes.saturating_sub(charged_bytes);
         self.loaded_entries += 1;
         if self.find(key).is_none() {
-            let slot = self.insert_at(key, charged_bytes, false, self.loaded_entries);
+            let slot = self.insert_at(
+                key,
+                charged_bytes,
+                /* is_verified */ false,
+                self.loaded_entries,
+            );
             self.entry_mut(slot.0).flags = 0;
         }
     }
 
     /// Ends the loading of the snapshot, whether or not it succeeded.
-    pub(super) fn expect_no_more(&mut self) {
-        self.expected_bytes = 0;
+    pub(super) fn end_snapshot_load(&mut self) {
+        self.unloaded_bytes = 0;
     }
 
     /// Returns a stamp between those of the snapshot's entries and all later uses.
-    pub(super) fn opened(&mut self) -> u64 {
+    pub(super) fn stamp_opening(&mut self) -> u64 {
         // Two stamps, because `adopt` ranks results one below blobs.
         self.clock += 2;
         self.clock
     }
 
     /// Marks whether an entry's file is as expected.
-    pub(super) fn set_checked(&mut self, slot: Slot, checked: bool) {
+    pub(super) fn set_verified(&mut self, slot: Slot, is_verified: bool) {
         let entry = self.entry_mut(slot.0);
-        entry.flags = entry.flags & (DEAD | OFF_HEAP) | SEEN | if checked { CHECKED } else { 0 };
+        entry.flags =
+            entry.flags & (DEAD | OFF_HEAP) | SEEN | if is_verified { VERIFIED } else { 0 };
     }
 
     /// Whether the startup scan or a later access has seen the file.
@@ -315,7 +327,7 @@ impl Index {
 
     /// Forgets an entry, pinned or not.
     pub(super) fn remove(&mut self, key: &Key) -> bool {
-        let Some(Known { slot: Slot(slot), .. }) = self.find(key) else { return false };
+        let Some(IndexHit { slot: Slot(slot), .. }) = self.find(key) else { return false };
         self.unlink(slot, key);
         let entry = self.entry_mut(slot);
         entry.flags = entry.flags & OFF_HEAP | DEAD;
@@ -336,7 +348,7 @@ impl Index {
         let (_, slot) = entry?;
         self.order.pop();
         let key = self.entry(slot).key()?;
-        let bytes = self.entry(slot).charge();
+        let bytes = self.entry(slot).size_on_disk();
         if key.kind != FileKind::Executable {
             self.evictions.add(Eviction {
                 digest: Some(key.digest),
@@ -347,20 +359,20 @@ impl Index {
             });
         }
         self.unlink(slot, &key);
-        self.free.push(slot);
+        self.free_slots.push(slot);
         self.reserved_bytes += bytes;
-        self.leaving.insert(key);
+        self.evicting.insert(key);
         Some(Victim { what: VictimKind::File(key), bytes })
     }
 
     /// Whether `key` is a victim whose file is about to be deleted.
-    pub(super) fn is_leaving(&self, key: &Key) -> bool {
-        self.leaving.contains(key)
+    pub(super) fn is_being_evicted(&self, key: &Key) -> bool {
+        self.evicting.contains(key)
     }
 
     /// Ends the eviction of a file, and releases its space.
     pub(super) fn finish_eviction(&mut self, key: &Key, bytes: u64) {
-        self.leaving.remove(key);
+        self.evicting.remove(key);
         self.release_evicted(bytes);
     }
 
@@ -379,7 +391,7 @@ impl Index {
                 PeekMut::pop(top);
             } else if entry.flags & DEAD != 0 {
                 PeekMut::pop(top);
-                self.free.push(slot);
+                self.free_slots.push(slot);
             } else {
                 return Some((stamp, slot));
             }
@@ -416,14 +428,14 @@ impl Index {
         (entry.blocks != 0).then_some(entry.stamp)
     }
 
-    /// The key, stamp, charged bytes and state of the entry in a slot.
-    pub(super) fn at(&self, slot: u32) -> Option<(Key, u64, u64, Known)> {
+    /// The entry in a slot, unless the slot is vacant.
+    pub(super) fn at(&self, slot: u32) -> Option<SlotEntry> {
         let entry = self.entries.get(slot as usize / CHUNK_LEN)?.get(slot as usize % CHUNK_LEN)?;
         if entry.blocks == 0 || entry.flags & DEAD != 0 {
             return None;
         }
-        let known = Known { slot: Slot(slot), checked: entry.flags & CHECKED != 0 };
-        Some((entry.key()?, entry.stamp, entry.charge(), known))
+        let known = IndexHit { slot: Slot(slot), is_verified: entry.flags & VERIFIED != 0 };
+        Some(SlotEntry { key: entry.key()?, charged_bytes: entry.size_on_disk(), known })
     }
 
     /// Removes an entry from the hash table and the totals.
@@ -433,7 +445,7 @@ impl Index {
             found.remove();
         }
         let entry = self.entry_mut(slot);
-        let bytes = entry.charge();
+        let bytes = entry.size_on_disk();
         entry.blocks = 0;
         self.used_bytes -= bytes;
         self.counts[key.kind as usize] -= 1;
@@ -441,14 +453,14 @@ impl Index {
     }
 
     fn allocate_slot(&mut self, entry: IndexEntry) -> u32 {
-        if self.free.is_empty() {
+        if self.free_slots.is_empty() {
             let first = self.slots();
             let vacant = entry.clone();
             debug_assert_eq!(vacant.blocks, 0, "a new entry marks a slot as vacant");
             self.entries.push(vec![vacant; CHUNK_LEN].into_boxed_slice());
-            self.free.extend((first..first + CHUNK_LEN as u32).rev());
+            self.free_slots.extend((first..first + CHUNK_LEN as u32).rev());
         }
-        let slot = self.free.pop().unwrap_or_default();
+        let slot = self.free_slots.pop().unwrap_or_default();
         *self.entry_mut(slot) = entry;
         slot
     }

@@ -1,4 +1,4 @@
-//! The metadata of a stored file that is linked into an input root.
+//! Normalises the metadata of a stored file that is hard-linked into an input root.
 //!
 //! An action sees the mode, time and extended attributes of the store's own inode, so these must be the same on every
 //! worker. They are set when a file is first linked, which also covers files stored by earlier versions.
@@ -62,7 +62,7 @@ impl Disk {
     /// this process has already checked.
     pub(super) fn is_intact_input(&self, key: &Key, metadata: &Metadata) -> bool {
         file::is_sealed(metadata, key.digest.size_bytes(), INPUT_MTIME_SECONDS)
-            && self.index().find(key).is_some_and(|known| known.checked)
+            && self.index().find(key).is_some_and(|known| known.is_verified)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Takes in a stream whose digest is known only at its end, such as a download or a file from an archive.
+//! Spools a stream whose digest is known only at its end, such as a download or a file from an archive, to a scratch file that can then move into the CAS.
 //!
 //! Data is hashed as it is written. Disk cache space is reserved as data arrives, so a false length
 //! claim costs nothing.
@@ -33,6 +33,7 @@ const MAX_EVICTIONS: usize = 8;
 /// A stream that is being written to a scratch file. Dropping it deletes the file.
 ///
 /// Methods fail with [`Error::Full`] if there is no space, and with [`Error::Unavailable`] on any fault.
+// RENAME: ScratchWriter
 pub struct Intake {
     disk: Arc<Disk>,
     writer: Option<Writer>,
@@ -46,27 +47,27 @@ pub struct Intake {
 
 /// The state that moves to a blocking thread for each write.
 struct Writer {
-    path: Temporary,
+    path: TempPath,
     file: File,
-    hashing: Hashing,
+    hashers: Hashers,
 }
 
 impl Writer {
-    async fn create(disk: &Arc<Disk>, hashing: Hashing) -> Result<Self, Error> {
+    async fn create(disk: &Arc<Disk>, hashers: Hashers) -> Result<Self, Error> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = disk.scratch().join(format!("intake-{number}"));
         let disk = Arc::clone(disk);
         blocking("creating a scratch file", move || {
             let create = || OpenOptions::new().read(true).write(true).create_new(true).open(&path);
-            let file = disk.in_own_folder(&path, create)?;
-            Ok(Self { path: Temporary(path), file, hashing })
+            let file = disk.create_with_parents(&path, create)?;
+            Ok(Self { path: TempPath(path), file, hashers })
         })
         .await
     }
 }
 
-struct Hashing {
+struct Hashers {
     digest: Hasher,
     /// Set if the checksum uses a different function than the digest.
     check: Option<Hasher>,
@@ -74,9 +75,9 @@ struct Hashing {
 
 /// The path of a file that is deleted on drop.
 #[derive(Debug)]
-struct Temporary(PathBuf);
+struct TempPath(PathBuf);
 
-impl Drop for Temporary {
+impl Drop for TempPath {
     fn drop(&mut self) {
         // The store may already have moved the file.
         let _ = std::fs::remove_file(&self.0);
@@ -84,10 +85,11 @@ impl Drop for Temporary {
 }
 
 /// A whole stream on the disk. Dropping it deletes the data, unless a store has taken that over.
+// RENAME: ScratchBlob
 pub struct Received {
     file: HashedFile,
     checksum: Digest,
-    _path: Temporary,
+    _path: TempPath,
     _reservation: Reservation,
 }
 
@@ -101,7 +103,7 @@ impl Intake {
         let reservation = disk.reserve(0).await?;
         let mut evictions = 0;
         let writer = loop {
-            match Writer::create(disk, Hashing::new(function, checksum_function)).await {
+            match Writer::create(disk, Hashers::new(function, checksum_function)).await {
                 Err(Error::Full { .. }) if evictions < MAX_EVICTIONS => evictions += 1,
                 writer => break writer?,
             }
@@ -165,7 +167,7 @@ impl Intake {
                 writer.file.write_all_at(piece, offset)?;
                 offset += piece.len() as u64;
             }
-            batch.iter().for_each(|piece| writer.hashing.update(piece));
+            batch.iter().for_each(|piece| writer.hashers.update(piece));
             Ok(())
         })
         .await
@@ -178,10 +180,10 @@ impl Intake {
         if !had_bytes {
             return Ok(());
         }
-        let hashing = Hashing::new(self.function, self.checksum_function);
+        let hashers = Hashers::new(self.function, self.checksum_function);
         self.work("emptying a scratch file", move |writer| {
             writer.file.set_len(0)?;
-            writer.hashing = hashing;
+            writer.hashers = hashers;
             Ok(())
         })
         .await
@@ -190,12 +192,12 @@ impl Intake {
     /// Flushes the file, and computes its digest.
     pub async fn finish(mut self) -> Result<Received, Error> {
         self.flush().await?;
-        let Some(Writer { path, file, hashing }) = self.writer.take() else {
+        let Some(Writer { path, file, hashers }) = self.writer.take() else {
             return Err(earlier_write_failed());
         };
         drop(file);
-        let digest = hashing.digest.finish();
-        let checksum = hashing.check.map_or(digest, Hasher::finish);
+        let digest = hashers.digest.finish();
+        let checksum = hashers.check.map_or(digest, Hasher::finish);
         let hashed = match self.function {
             // Git hashes start with the length, which was unknown while streaming.
             Function::GitSha1 => {
@@ -217,9 +219,9 @@ impl Intake {
         work: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     ) -> Result<(), Error> {
         let mut writer = self.writer.take().ok_or_else(earlier_write_failed)?;
-        let (worked, writer) = blocking(what, move || Ok((work(&mut writer), writer))).await?;
+        let (result, writer) = blocking(what, move || Ok((work(&mut writer), writer))).await?;
         self.writer = Some(writer);
-        worked.map_err(|error| scratch_error(what, self.batch_bytes as u64, error))
+        result.map_err(|error| scratch_error(what, self.batch_bytes as u64, error))
     }
 }
 
@@ -248,7 +250,7 @@ impl Received {
     }
 }
 
-impl Hashing {
+impl Hashers {
     fn new(function: Function, checksum_function: Option<Function>) -> Self {
         let checked_by = checksum_function.filter(|other| *other != function);
         let check = checked_by.map(|function| Hasher::new(function, 0));
@@ -280,6 +282,6 @@ async fn blocking<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    let worked = bbb_sync::spawn_blocking(work).await.map_err(io::Error::other);
-    worked.and_then(|worked| worked).map_err(|error| scratch_error(what, BATCH_BYTES as u64, error))
+    let result = bbb_sync::spawn_blocking(work).await.map_err(io::Error::other);
+    result.and_then(|result| result).map_err(|error| scratch_error(what, BATCH_BYTES as u64, error))
 }

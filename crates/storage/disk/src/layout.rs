@@ -9,12 +9,11 @@
 //! ac/<instance>%asset/<function>/<xx>/<hash>-<size> records of remote assets, by a digest of their identifiers
 //! tmp/                                              files that are being written
 //! scratch/                                          files of other components; emptied at startup
-//! trash/                                            tmp/ and scratch/ of earlier runs, until deleted
+//! trash/                                            old tmp/ and scratch/, until deleted
 //! queue/                                            pending write-backs
 //! ```
 //!
-//! `STATE` says how the last run ended, the time of `SYNCED` says up to when files are known to be
-//! on the device, `SENTINEL` reveals clean-up jobs, and `snapshot` is the saved index. `<xx>` is the first byte of the hash.
+//! `STATE` records how the previous process ended. The modification time of `SYNCED` is the time up to which files are known to be on the device. `SENTINEL` detects tmp cleaners, and `snapshot` is the saved index. `<xx>` is the first byte of the hash.
 
 use std::{
     fmt::Write as _,
@@ -129,7 +128,7 @@ impl Layout {
         self.root.join("SENTINEL")
     }
 
-    /// A file that is as old as any in the store, and a folder that is empty while the store runs.
+    /// The paths that a tmp cleaner is sure to delete: a file as old as any in the store, and a folder that is empty while the store runs.
     pub(super) fn sentinels(&self) -> [PathBuf; 2] {
         [self.sentinel(), self.trash()]
     }

@@ -6,7 +6,7 @@
 //! - After a machine crash, or if its size or modification time is unexpected, a blob is hashed
 //!   again before it is served or reported as present.
 //! - The folder stays within its limit, including temporary files and reservations.
-//! - Whatever another program deletes from the folder becomes a miss, and the store goes on (`mend`, `deletions`).
+//! - An entry that another program deletes becomes a miss, and the store keeps working (`repair`, `deletions`).
 //! - Eviction follows LRU order and skips entries that are in use.
 //!
 //! To detect changes, the store *seals* each verified file: it gives them all the same modification
@@ -34,26 +34,26 @@ mod hashing;
 mod health;
 mod index;
 mod input;
+mod instance;
 mod intake;
 mod layout;
 mod links;
 mod load;
-mod mend;
 mod os;
 mod problems;
 mod queue;
 mod read;
 mod records;
+mod repair;
 mod scan;
 mod scrub;
-mod small;
+mod small_blobs;
 mod snapshot;
 mod space;
 mod spool;
 mod state;
 mod synced;
 mod verify;
-mod view;
 mod write;
 mod write_out;
 mod writers;
@@ -78,10 +78,10 @@ use quick_cache::{Weighter, sync::Cache};
 use tokio::sync::{Notify, watch};
 
 use index::{Index, InstanceId};
+use instance::{DiskInstance, InstanceFolders};
 use layout::{FileKind, Layout};
-use load::{LastSession, Loading};
+use load::{Loading, PreviousProcess};
 use snapshot::Snapshot;
-use view::{Segments, View};
 
 pub use deletions::TreeWatch;
 pub use evictions::Eviction;
@@ -89,8 +89,8 @@ pub use external::{ExternalEntries, ExternalEntry, ExternalPin};
 pub use health::DiskHealth;
 pub use input::{input_mode, input_mtime};
 pub use intake::{Intake, Received, scratch_error};
-pub use mend::SetUpFolder;
 pub use problems::DiskProblem;
+pub use repair::SetUpFolder;
 pub use space::Reservation;
 pub use state::OpenError;
 pub use state::write_durably;
@@ -130,16 +130,16 @@ pub struct Disk {
     settings: DiskSettings,
     /// The modification time that marks a file as unchanged, in seconds since 1970.
     mtime: i64,
-    /// The folder's file system.
+    /// The device number of the folder's file system.
     device: u64,
     /// See [`file::can_link_unnamed`].
     can_link_unnamed: bool,
     index: Mutex<Index>,
     /// Maps the folder name of each instance to its ID in the index.
-    segments: Segments,
+    instance_folders: InstanceFolders,
     /// Whether the index covers all files. Until then, an index miss is checked on disk.
     complete: AtomicBool,
-    /// The state of loading the previous run's snapshot.
+    /// The progress of loading the previous process's snapshot.
     loading: watch::Sender<Loading>,
     closed: AtomicBool,
     /// Locks, striped by digest, that keep a file and its index entry consistent. Each is held for
@@ -150,18 +150,18 @@ pub struct Disk {
     /// The threads that write small files in batches.
     writers: writers::Writers,
     /// The threads that hash several uploads at once.
-    lanes: hashing::Lanes,
+    hashers: hashing::HasherPool,
     /// Held for one batch of evictions, until its files are gone even if the caller stops waiting.
     eviction: Arc<tokio::sync::Mutex<()>>,
     eviction_wanted: Notify,
-    small: small::SmallBlobs,
+    small_blobs: small_blobs::SmallBlobs,
     results: Cache<(InstanceId, Digest), Arc<ActionResult>, ResultWeight>,
     counters: Counters,
     /// Tracks which blobs the kernel has written to the device.
     write_out: write_out::WriteOut,
-    problems: Mutex<health::Problems>,
-    deletions: Arc<deletions::Deletions>,
-    mending: mend::Mending,
+    problems: Mutex<health::RecentFailures>,
+    deletions: Arc<deletions::DeletionDetector>,
+    repair: repair::RepairState,
     /// Holds the `flock` that keeps other processes out of the folder.
     lock: Mutex<std::fs::File>,
 }
@@ -243,21 +243,23 @@ impl Disk {
         group.spawn("evict", Arc::clone(&disk).evict_in_background(stop.clone()));
         group.spawn("snapshot", Arc::clone(&disk).snapshot_at_intervals(stop.clone()));
         group.spawn("sync", Arc::clone(&disk).sync_after_writes(stop.clone()));
-        group.spawn("mend", Arc::clone(&disk).mend_at_intervals(stop.clone()));
+        group.spawn("mend", Arc::clone(&disk).repair_at_intervals(stop.clone()));
         group.spawn("load, scan and scrub", Arc::clone(&disk).load_scan_and_scrub(last, stop));
         Ok(disk)
     }
 
     /// Opens the folder without starting background tasks.
-    fn open_without_tasks(settings: DiskSettings) -> Result<(Arc<Self>, LastSession), OpenError> {
+    fn open_without_tasks(
+        settings: DiskSettings,
+    ) -> Result<(Arc<Self>, PreviousProcess), OpenError> {
         let folder = state::Folder::open(&settings.dir)?;
         let mut index = Index::new(settings.limit_bytes);
         let snapshot = Snapshot::find(&folder.layout.snapshot());
         if let Some(snapshot) = &snapshot {
-            index.expect(snapshot.entries, snapshot.charged_bytes);
+            index.begin_snapshot_load(snapshot.entries, snapshot.charged_bytes);
         }
-        let opened_at = index.opened();
-        let last = LastSession { snapshot, was_clean: folder.was_clean, opened_at };
+        let opened_at = index.stamp_opening();
+        let last = PreviousProcess { snapshot, was_clean: folder.was_clean, opened_at };
         let memory_bytes = settings.memory_bytes;
         let disk = Arc::new(Self {
             can_link_unnamed: file::can_link_unnamed(&folder.layout),
@@ -266,25 +268,25 @@ impl Disk {
             mtime: folder.mtime,
             device: folder.device,
             index: Mutex::new(index),
-            segments: Segments::default(),
+            instance_folders: InstanceFolders::default(),
             complete: AtomicBool::new(false),
             loading: watch::Sender::new(Loading::Running),
             closed: AtomicBool::new(false),
             path_locks: [const { Mutex::new(()) }; LOCK_STRIPES],
             check_locks: [const { tokio::sync::Mutex::const_new(()) }; LOCK_STRIPES],
             writers: writers::Writers::new(),
-            lanes: hashing::Lanes::new(),
+            hashers: hashing::HasherPool::new(),
             eviction: Arc::default(),
             eviction_wanted: Notify::new(),
             // Small blobs get three quarters of the memory, results the rest. 5,000 is an estimate
             // of the number of results, not a limit.
-            small: small::SmallBlobs::new(memory_bytes / 4 * 3),
+            small_blobs: small_blobs::SmallBlobs::new(memory_bytes / 4 * 3),
             results: Cache::with_weighter(5_000, memory_bytes / 4, ResultWeight),
             counters: Counters::default(),
             write_out: folder.write_out,
             problems: Mutex::default(),
-            deletions: deletions::Deletions::new(),
-            mending: mend::Mending::default(),
+            deletions: deletions::DeletionDetector::new(),
+            repair: repair::RepairState::default(),
             lock: Mutex::new(folder.lock),
         });
         disk.layout.sentinels().iter().for_each(|path| disk.deletions.watch_sentinel(path));
@@ -295,7 +297,7 @@ impl Disk {
 
     /// The blobs of an instance.
     pub fn cas(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn Cas> {
-        Arc::new(blobs::DiskCas(View::new(self, instance)))
+        Arc::new(blobs::DiskCas { instance: DiskInstance::new(self, instance) })
     }
 
     /// The results of an instance. Wrap them in [`Complete`](bbb_store::Complete) to check that their
@@ -314,7 +316,7 @@ impl Disk {
         hash: Digest,
     ) -> Result<Option<Digest>> {
         let is_complete = self.is_complete();
-        let key = View::new(self, instance).key(FileKind::Blob, hash);
+        let key = DiskInstance::new(self, instance).key(FileKind::Blob, hash);
         match key.and_then(|key| self.index().find_by_hash(&key)) {
             None if !is_complete => {
                 let cause = io::Error::other("the index of the disk is still loading");
@@ -331,12 +333,12 @@ impl Disk {
 
     /// The blobs of an instance, for placing them in folders on this file system.
     pub fn local_files(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn LocalFiles> {
-        Arc::new(links::Links(View::new(self, instance)))
+        Arc::new(links::DiskLocalFiles { instance: DiskInstance::new(self, instance) })
     }
 
     /// The interface through which other components account for their files in the store's folder.
     pub fn external_entries(self: &Arc<Self>) -> Arc<dyn ExternalEntries> {
-        Arc::new(external::DiskExternalEntries(Arc::clone(self)))
+        Arc::new(external::DiskExternalEntries { disk: Arc::clone(self) })
     }
 
     /// A folder on the store's file system, for hard links to blobs and for files to be moved into
@@ -363,7 +365,7 @@ impl Disk {
         !state::is_new(&Layout::new(dir.to_owned()))
     }
 
-    /// What was evicted since the last call.
+    /// The entries evicted since the last call.
     pub fn take_evictions(&self) -> Vec<Eviction> {
         self.index().evictions.take()
     }
@@ -433,7 +435,7 @@ impl Disk {
     }
 
     fn path(&self, key: &index::Key) -> PathBuf {
-        self.layout.entry(&self.segments.get(key.instance), key.kind, key.digest)
+        self.layout.entry(&self.instance_folders.get(key.instance), key.kind, key.digest)
     }
 
     fn refuse_when_closed(&self) -> Result<()> {
@@ -447,7 +449,7 @@ impl Disk {
 
 impl LocalStore for Disk {
     fn local_cache(self: Arc<Self>, instance: &InstanceName) -> Arc<dyn LocalCache> {
-        Arc::new(blobs::DiskCas(View::new(&self, instance)))
+        Arc::new(blobs::DiskCas { instance: DiskInstance::new(&self, instance) })
     }
 }
 

@@ -3,9 +3,6 @@
 //!
 //! File systems limit the links per file (65,000 on ext4). A file at the limit is replaced by a
 //! copy, and existing links keep the old inode.
-//!
-//! A blob is *unconfirmed* until a `syncfs` has shown that it reached the device (`write_out.rs`).
-//! Until then it has checksums in memory.
 
 use std::{
     fmt,
@@ -23,29 +20,31 @@ use bbb_store::{Error, LocalFiles, PinnedBlob, Result};
 use super::{
     Disk, Reservation, blocking,
     checksums::Checksums,
-    file::{self, Temporary},
+    file::{self, TempFile},
     guard::ReadGuard,
     index::Key,
     input::set_input_metadata,
+    instance::DiskInstance,
     layout::FileKind,
     read::{Opened, Pin},
     stripe_of,
-    view::View,
     write_out::{Unconfirmed, lost_writes},
 };
 
 /// The most attempts to link a file that changes concurrently.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// If a file that hit the link limit now has no more links than this, another thread has replaced
 /// it.
 const FEW_LINKS: u64 = 1000;
 
 #[derive(Debug)]
-pub(super) struct Links(pub(super) View);
+pub(super) struct DiskLocalFiles {
+    pub(super) instance: DiskInstance,
+}
 
 #[async_trait]
-impl LocalFiles for Links {
+impl LocalFiles for DiskLocalFiles {
     async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
         let kind = if executable { FileKind::Executable } else { FileKind::Blob };
         if digest.is_empty() {
@@ -55,12 +54,14 @@ impl LocalFiles for Links {
     }
 }
 
-impl Links {
+impl DiskLocalFiles {
     /// Pins the file of a blob that is not empty.
     pub(super) async fn pin_file(&self, digest: Digest, kind: FileKind) -> Result<Linkable> {
-        let disk = &self.0.disk;
-        for _ in 0..ATTEMPTS {
-            let Some(blob) = self.0.find_to_read(FileKind::Blob, digest).await? else { break };
+        let disk = &self.instance.disk;
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(blob) = self.instance.find_to_read(FileKind::Blob, digest).await? else {
+                break;
+            };
             let key = Key { kind, ..blob };
             if kind == FileKind::Executable {
                 let Some(_source) = disk.pin(&blob) else { continue };
@@ -69,20 +70,20 @@ impl Links {
             let checksums = disk.write_out.checksums(&key);
             let Some(pin) = disk.pin(&key) else { continue };
             if checksums.is_none() || self.is_intact(key, checksums).await? {
-                return Ok(Linkable(pin));
+                return Ok(Linkable { pin });
             }
         }
         Err(Error::Missing(digest))
     }
 
-    /// Verifies an unconfirmed file, because reads through a link bypass the store.
+    /// Verifies a file that no `syncfs` has confirmed yet, because reads through a link bypass the store.
     async fn is_intact(&self, key: Key, checksums: Option<Arc<Checksums>>) -> Result<bool> {
-        let disk = &self.0.disk;
+        let disk = &self.instance.disk;
         let file = match disk.open_entry(key, checksums.clone()).await? {
             Opened::Bytes(_) => return Ok(true),
             Opened::File(file) => Arc::new(file),
             Opened::Changed => {
-                disk.mark_unchecked(&key);
+                disk.mark_unverified(&key);
                 return Ok(false);
             }
         };
@@ -95,14 +96,14 @@ impl Links {
     }
 
     /// Creates the executable copy of a blob if it is missing. If the blob's file has changed,
-    /// marks it as unchecked instead.
+    /// marks it as unverified instead.
     async fn ensure_executable_copy(&self, blob: Key, key: Key) -> Result<()> {
-        if self.0.find(FileKind::Executable, key.digest).await?.is_some() {
+        if self.instance.find(FileKind::Executable, key.digest).await?.is_some() {
             return Ok(());
         }
-        let disk = &self.0.disk;
+        let disk = &self.instance.disk;
         let _guard = disk.check_locks[stripe_of(key.digest)].lock().await;
-        if disk.index().use_entry(&key).is_some_and(|known| known.checked) {
+        if disk.index().use_entry(&key).is_some_and(|known| known.is_verified) {
             return Ok(());
         }
         let is_copied = disk.retry_when_full(key.digest, || {
@@ -114,20 +115,20 @@ impl Links {
             }
         });
         if !is_copied.await? {
-            disk.mark_unchecked(&blob);
+            disk.mark_unverified(&blob);
         }
         Ok(())
     }
 }
 
 impl Disk {
-    /// False if the blob's file is gone, changed or damaged.
+    /// Stores a copy of the entry `from` as `to`. Returns false if the source file is gone, changed or damaged.
     fn copy_blocking(&self, from: &Key, to: &Key, reservation: Reservation) -> io::Result<bool> {
         let failures = self.write_out.failures();
         let known = self.write_out.checksums(from);
-        // A failed sync discards the checksums and marks the entry as unchecked. So `None` above
-        // means "confirmed" only if the entry is still checked.
-        if !self.index().find(from).is_some_and(|known| known.checked) {
+        // A failed sync discards the checksums and marks the entry as unverified. So `None` above
+        // means "confirmed" only if the entry is still verified.
+        if !self.index().find(from).is_some_and(|known| known.is_verified) {
             return Ok(false);
         }
         let size_bytes = to.digest.size_bytes();
@@ -146,8 +147,8 @@ impl Disk {
     }
 
     /// A sealed temporary copy of a file.
-    fn copy_of(&self, from: File, key: &Key) -> io::Result<Temporary> {
-        let (mut to, temporary) = Temporary::create(self)?;
+    fn copy_of(&self, from: File, key: &Key) -> io::Result<TempFile> {
+        let (mut to, temporary) = TempFile::create(self)?;
         file::copy(from, &mut to)?;
         file::seal(&to, key.kind, self.mtime)?;
         Ok(temporary)
@@ -173,17 +174,19 @@ impl Disk {
 
 /// A pinned file of the store. It holds only the pin, because staging keeps one for every file of a
 /// tree.
-pub(super) struct Linkable(Pin);
+pub(super) struct Linkable {
+    pin: Pin,
+}
 
 #[cfg(test)]
 pub(super) const LINKABLE_BYTES: usize = size_of::<Linkable>();
 
 impl PinnedBlob for Linkable {
     fn place_at(&self, to: &Path) -> Result<()> {
-        let key = self.0.key()?;
+        let key = self.pin.key()?;
         self.link_as_stored(to)?;
         // Through the link, because a put may have replaced the store's file.
-        let prepared = self.0.disk().prepare_input(&key, to);
+        let prepared = self.pin.disk().prepare_input(&key, to);
         prepared
             .or_else(|error| fs::remove_file(to).and(Err(error)))
             .map_err(|error| Error::unavailable(format!("linking {}", to.display()), error))
@@ -193,8 +196,8 @@ impl PinnedBlob for Linkable {
 impl Linkable {
     /// Creates a hard link that no action sees; blocks. The file keeps its time, which saves hashing it after a restart.
     pub(super) fn link_as_stored(&self, to: &Path) -> Result<()> {
-        let disk = self.0.disk();
-        let key = &self.0.key()?;
+        let disk = self.pin.disk();
+        let key = &self.pin.key()?;
         let path = disk.path(key);
         let failed = |error| {
             let what = format!("linking {} to {}", path.display(), to.display());
@@ -202,7 +205,7 @@ impl Linkable {
         };
         let mut last_error = io::Error::from(io::ErrorKind::TooManyLinks);
         let mut was_replaced = false;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             match fs::symlink_metadata(&path) {
                 Ok(metadata) if disk.is_expected(key, &metadata) => {}
                 Ok(_) | Err(_) => {
@@ -234,7 +237,7 @@ impl Linkable {
 
 impl fmt::Debug for Linkable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Linkable").field(&self.0).finish()
+        f.debug_tuple("Linkable").field(&self.pin).finish()
     }
 }
 
@@ -252,8 +255,8 @@ impl PinnedBlob for EmptyFile {
     }
 }
 
-impl fmt::Display for Links {
+impl fmt::Display for DiskLocalFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        self.instance.fmt(f)
     }
 }

@@ -1,11 +1,8 @@
-//! Loads the previous run's index snapshot in the background. Meanwhile the store serves requests
-//! and checks index misses on disk.
+//! Loads the index snapshot of the previous process in the background, so that startup time does not depend on the cache size. Meanwhile the store serves requests and checks index misses on disk.
 //!
 //! The snapshot's total size counts against the limit from the start. An entry that is written or
 //! read before the loader reaches it keeps its newer state, and counts twice until then. That can
 //! delay a write but cannot exceed the limit. Eviction starts only when loading has ended.
-//!
-//! The *snapshot* is the file in which the store saves its index of entries and their LRU order.
 
 use std::{
     io,
@@ -31,11 +28,11 @@ pub(super) enum Loading {
     Interrupted,
 }
 
-/// The state that the previous run left.
+/// The state that the previous process left.
 #[derive(Debug)]
-pub(super) struct LastSession {
+pub(super) struct PreviousProcess {
     pub(super) snapshot: Option<Snapshot>,
-    /// Whether it ended cleanly with its whole index in the snapshot.
+    /// Whether that process stopped cleanly, with its whole index in the snapshot.
     pub(super) was_clean: bool,
     /// The index's stamp when the store was opened. All snapshot entries are older.
     pub(super) opened_at: u64,
@@ -54,7 +51,7 @@ impl Disk {
             None => Loading::Done,
         };
         if loading == Loading::Done {
-            self.index().expect_no_more();
+            self.index().end_snapshot_load();
         }
         self.loading.send_replace(loading);
         self.wake_eviction();
@@ -97,7 +94,7 @@ impl Disk {
 
     /// Returns `false` if a stop interrupted it.
     fn load_snapshot_blocking(&self, snapshot: Snapshot, stop: &Stop) -> io::Result<bool> {
-        let mut entries = snapshot.check()?.entries(&self.segments)?;
+        let mut entries = snapshot.check()?.entries(&self.instance_folders)?;
         loop {
             let batch = entries.next(ENTRIES_AT_ONCE)?;
             if batch.is_empty() {

@@ -1,4 +1,4 @@
-//! The calls that only Linux has, and what other systems do instead. Both modules have the same items.
+//! Selects the platform's file system calls: those of Linux, or POSIX fallbacks for macOS. Both modules export the same items.
 
 #[cfg(target_os = "linux")]
 mod linux;

@@ -1,5 +1,4 @@
-//! What nodes and external workers report of their disk: failed writes, a lack of space even while
-//! nothing is written, and deletions by other programs.
+//! Derives the disk's health findings, which nodes and external workers report: failed writes, low free space even while nothing is written, and deletions by other programs.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -11,8 +10,8 @@ use crate::{Disk, DiskHealth, DiskStats};
 const EXHAUSTED_BYTES: u64 = 1 << 20;
 /// A file system is full if even an empty store would leave fewer bytes free.
 const USABLE_BYTES: u64 = 16 << 20;
-/// A file system is nearly full below this share of `--cache_size`, or below [`MAX_MARGIN_BYTES`] if that is less.
-const MARGIN_SHARE: u64 = 50;
+/// A file system is nearly full below `--cache_size` divided by this, or below [`MAX_MARGIN_BYTES`] if that is less.
+const MARGIN_DIVISOR: u64 = 50;
 const MAX_MARGIN_BYTES: u64 = 1 << 30;
 
 /// A kind of health finding about a disk.
@@ -46,7 +45,7 @@ impl DiskProblem {
 impl Disk {
     /// The current problems with their causes. Blocks.
     pub fn findings(&self) -> BTreeMap<DiskProblem, String> {
-        let of_writes =
+        let write_problem =
             problem(self.health(), FreeSpace::of(self.dir()), &self.stats(), self.dir());
         let deletion = self.recent_deletion().map(|entries| {
             let folder = self.dir().display();
@@ -54,11 +53,11 @@ impl Disk {
                 format!("files or folders of {folder} were deleted; cache entries lost: {entries}");
             (DiskProblem::FilesDeleted, cause)
         });
-        of_writes.into_iter().chain(deletion).collect()
+        write_problem.into_iter().chain(deletion).collect()
     }
 }
 
-/// What `statvfs` says.
+/// The relevant results of `statvfs`.
 #[derive(Clone, Copy)]
 struct FreeSpace {
     /// Zero if the file system has run out of inodes.
@@ -100,7 +99,8 @@ fn problem(
         let cause = format!("{file_system} has {free} free, and the cache has too little to evict");
         return Some((DiskProblem::Full, cause));
     }
-    let margin_bytes = (stats.limit_bytes / MARGIN_SHARE).clamp(EXHAUSTED_BYTES, MAX_MARGIN_BYTES);
+    let margin_bytes =
+        (stats.limit_bytes / MARGIN_DIVISOR).clamp(EXHAUSTED_BYTES, MAX_MARGIN_BYTES);
     (free_bytes < margin_bytes).then(|| {
         (
             DiskProblem::NearlyFull,

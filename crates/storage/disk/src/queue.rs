@@ -22,9 +22,9 @@ use futures::future::BoxFuture;
 use self::folder::QueueFolder;
 use crate::{
     Disk,
+    instance::DiskInstance,
     layout::FileKind,
-    links::{Linkable, Links},
-    view::View,
+    links::{DiskLocalFiles, Linkable},
 };
 
 pub(super) struct DiskQueue {
@@ -46,7 +46,9 @@ impl DiskQueue {
     }
 
     async fn pin(&self, instance: &InstanceName, digest: Digest) -> Result<Linkable> {
-        Links(View::new(&self.disk, instance)).pin_file(digest, FileKind::Blob).await
+        DiskLocalFiles { instance: DiskInstance::new(&self.disk, instance) }
+            .pin_file(digest, FileKind::Blob)
+            .await
     }
 
     /// Retains the space of an entry from the previous process. Restores a blob that was evicted meanwhile.

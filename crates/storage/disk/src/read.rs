@@ -1,8 +1,5 @@
 //! Pins, opens and reads stored files. Data in the kernel's caches is read on the async thread,
 //! everything else on a blocking thread.
-//!
-//! An entry is *checked* once this process has written its file or found it intact. A file has
-//! `checksums` while it may not have reached the device (`write_out.rs`).
 
 use std::{
     fmt,
@@ -21,9 +18,9 @@ use super::{
     checksums::Checksums,
     file,
     index::{Key, Slot},
+    instance::is_absent,
     layout::FileKind,
     os,
-    view::is_absent,
 };
 
 /// The result of opening a stored file.
@@ -70,10 +67,10 @@ impl fmt::Debug for Pin {
 }
 
 impl Disk {
-    /// Pins an entry. Returns `None` if it is gone or unchecked.
+    /// Pins an entry. Returns `None` if it is gone or unverified.
     pub(super) fn pin(self: &Arc<Self>, key: &Key) -> Option<Pin> {
         let mut index = self.index();
-        let slot = index.find(key).filter(|known| known.checked)?.slot;
+        let slot = index.find(key).filter(|known| known.is_verified)?.slot;
         index.pin(slot);
         drop(index);
         Some(Pin { disk: Arc::clone(self), slot })

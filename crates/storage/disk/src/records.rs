@@ -2,8 +2,6 @@
 //!
 //! A file holds a magic line, a checksum and the encoded `ActionResult`. The checksum also covers
 //! the instance and the action digest, and is verified whenever the file is read.
-//!
-//! A *segment* is the folder name of an instance; `%` is that of the empty instance name.
 
 use std::{
     fmt, fs,
@@ -20,11 +18,11 @@ use quick_cache::sync::GuardResult;
 
 use super::{
     Disk, Reservation, blocking,
-    file::{self, Temporary},
+    file::{self, TempFile},
     index::Key,
+    instance::{DiskInstance, is_absent},
     layout::FileKind,
     read::Opened,
-    view::{View, is_absent},
 };
 
 /// The first bytes of a result file, with the format version.
@@ -33,7 +31,7 @@ const MAGIC: &[u8] = b"bbb result 1\n";
 const CHECKSUM_LEN: usize = 32;
 
 /// The most attempts to read a result whose file changes concurrently.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// A reader does not wait for another reader of the same result.
 const NO_WAIT: Option<Duration> = Some(Duration::ZERO);
@@ -45,11 +43,12 @@ pub(super) struct DiskRecords([SectionFolder; Section::ALL.len()]);
 impl DiskRecords {
     pub(super) fn new(disk: &Arc<Disk>, instance: &InstanceName) -> Self {
         Self(Section::ALL.map(|section| {
-            SectionFolder(match section {
-                Section::Results => View::new(disk, instance),
-                Section::LogPages => View::beside(disk, instance, "log"),
-                Section::Records => View::beside(disk, instance, "asset"),
-            })
+            let instance = match section {
+                Section::Results => DiskInstance::new(disk, instance),
+                Section::LogPages => DiskInstance::internal(disk, instance, "log"),
+                Section::Records => DiskInstance::internal(disk, instance, "asset"),
+            };
+            SectionFolder { instance }
         }))
     }
 
@@ -85,13 +84,17 @@ impl Records for DiskRecords {
 
 /// The records of one section, by their keys.
 #[derive(Debug)]
-struct SectionFolder(View);
+struct SectionFolder {
+    instance: DiskInstance,
+}
 
 impl SectionFolder {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        let disk = &self.0.disk;
-        for _ in 0..ATTEMPTS {
-            let Some(key) = self.0.find_to_read(FileKind::Result, action).await? else { break };
+        let disk = &self.instance.disk;
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(key) = self.instance.find_to_read(FileKind::Result, action).await? else {
+                break;
+            };
             let hit = |result| {
                 disk.counters.result_hits.fetch_add(1, Ordering::Relaxed);
                 Ok(Some(result))
@@ -105,7 +108,7 @@ impl SectionFolder {
                     GuardResult::Timeout => None,
                 };
             match disk.open_entry(key, None).await? {
-                Opened::Bytes(bytes) => match decode(self.0.segment(), action, &bytes) {
+                Opened::Bytes(bytes) => match decode(self.instance.segment(), action, &bytes) {
                     Some(result) => {
                         let result = Arc::new(result);
                         if let Some(placeholder) = placeholder {
@@ -116,7 +119,7 @@ impl SectionFolder {
                     }
                     None => self.drop_unreadable(key).await?,
                 },
-                Opened::File(_) | Opened::Changed => disk.mark_unchecked(&key),
+                Opened::File(_) | Opened::Changed => disk.mark_unverified(&key),
             }
         }
         disk.counters.result_misses.fetch_add(1, Ordering::Relaxed);
@@ -124,10 +127,10 @@ impl SectionFolder {
     }
 
     async fn put(&self, action: Digest, result: Arc<ActionResult>) -> Result<()> {
-        let disk = &self.0.disk;
+        let disk = &self.instance.disk;
         disk.refuse_when_closed()?;
-        let key = self.0.key_to_write(FileKind::Result, action);
-        let bytes = encode(self.0.segment(), action, &result);
+        let key = self.instance.key_to_write(FileKind::Result, action);
+        let bytes = encode(self.instance.segment(), action, &result);
         disk.write_file(action, bytes.len() as u64, move |disk, reservation| {
             Ok(disk.write_result(&key, &bytes, Arc::clone(&result), reservation))
         })
@@ -135,9 +138,9 @@ impl SectionFolder {
     }
 
     async fn delete(&self, digest: Digest) -> Result<()> {
-        let disk = Arc::clone(&self.0.disk);
+        let disk = Arc::clone(&self.instance.disk);
         disk.refuse_when_closed()?;
-        let Some(key) = self.0.find(FileKind::Result, digest).await? else { return Ok(()) };
+        let Some(key) = self.instance.find(FileKind::Result, digest).await? else { return Ok(()) };
         blocking("deleting a record", move || {
             let path = disk.path(&key);
             let _path_lock = disk.path_lock(digest);
@@ -156,8 +159,8 @@ impl SectionFolder {
 
     /// Drops a result that cannot be decoded, unless it was replaced meanwhile.
     async fn drop_unreadable(&self, key: Key) -> Result<()> {
-        let disk = Arc::clone(&self.0.disk);
-        let segment = self.0.segment().to_owned();
+        let disk = Arc::clone(&self.instance.disk);
+        let segment = self.instance.segment().to_owned();
         blocking("dropping a result", move || {
             let path = disk.path(&key);
             let read = || {
@@ -190,7 +193,7 @@ impl Disk {
         result: Arc<ActionResult>,
         reservation: Reservation,
     ) -> io::Result<()> {
-        let (mut file, temporary) = Temporary::create(self)?;
+        let (mut file, temporary) = TempFile::create(self)?;
         file.write_all(bytes)?;
         file::seal(&file, key.kind, self.mtime)?;
         drop(file);
@@ -236,7 +239,7 @@ fn checksum(segment: &str, action: Digest, payload: &[u8]) -> blake3::Hash {
 
 impl fmt::Display for DiskRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.folder(Section::Results).0.fmt(f)
+        self.folder(Section::Results).instance.fmt(f)
     }
 }
 

@@ -1,10 +1,4 @@
-//! The background scan of the folder at startup, after the snapshot is loaded. It adds files that
-//! the snapshot lacks, checks the metadata of the others, and removes entries whose files are gone.
-//! The store serves requests meanwhile.
-//!
-//! The *snapshot* is the file in which the store saves its index of entries and their LRU order. A
-//! *leaf folder* is `<cas or ac>/<instance>/<function>/<first byte of the hash>`, and holds the
-//! files.
+//! Reconciles the index with the store's folder at startup, because the index snapshot may be stale or missing. The scan adds files that the snapshot lacks, checks the metadata of the others, and removes entries whose files are gone. The store serves requests meanwhile.
 
 use std::{fs, io, path::Path, path::PathBuf, sync::Arc};
 
@@ -14,11 +8,11 @@ use bbb_store::{Error, Result};
 
 use super::{
     Disk, blocking,
-    index::Key,
+    index::{Key, SlotEntry},
+    instance::is_absent,
     layout::{ENTRY_FOLDERS, parse_name},
-    load::LastSession,
+    load::PreviousProcess,
     state,
-    view::is_absent,
 };
 
 /// How many slots are visited per acquisition of the index lock.
@@ -27,8 +21,8 @@ const SLOTS_AT_ONCE: u32 = 2048;
 impl Disk {
     /// Loads the snapshot, empties the trash, scans the folder, and then scrubs until `stop` is
     /// requested.
-    pub(super) async fn load_scan_and_scrub(self: Arc<Self>, last: LastSession, stop: Stop) {
-        let LastSession { snapshot, was_clean, opened_at } = last;
+    pub(super) async fn load_scan_and_scrub(self: Arc<Self>, last: PreviousProcess, stop: Stop) {
+        let PreviousProcess { snapshot, was_clean, opened_at } = last;
         if !self.load(snapshot, was_clean, &stop).await {
             return;
         }
@@ -127,7 +121,7 @@ impl Disk {
 
     /// Indexes the files of one leaf folder.
     fn scan_folder(&self, leaf: &LeafFolder, path: &Path) -> io::Result<()> {
-        let instance = self.segments.intern(&leaf.instance);
+        let instance = self.instance_folders.intern(&leaf.instance);
         let entries = match fs::read_dir(path) {
             Ok(entries) => entries,
             // Removed with the last entry of its instance.
@@ -151,7 +145,7 @@ impl Disk {
             }) {
                 Some((kind, digest)) => {
                     let key = Key { instance, kind, digest };
-                    let is_known = self.index().find(&key).is_some_and(|known| known.checked);
+                    let is_known = self.index().find(&key).is_some_and(|known| known.is_verified);
                     if !is_known {
                         let scanned = self.scan_file(&key, &entry, leaf.opened_at);
                         let scanned = scanned.or_else(|error| self.drop_if_damaged(&key, error));
@@ -181,9 +175,9 @@ impl Disk {
         let is_good = self.needs_no_hash(key, &metadata);
         let mut index = self.index();
         match index.find(key) {
-            Some(known) if known.checked => {}
-            Some(known) => index.set_checked(known.slot, is_good),
-            None if index.is_leaving(key) => {}
+            Some(known) if known.is_verified => {}
+            Some(known) => index.set_verified(known.slot, is_good),
+            None if index.is_being_evicted(key) => {}
             None => {
                 index.adopt(key, metadata.len(), is_good, opened_at);
             }
@@ -197,7 +191,7 @@ impl Disk {
         for first in (0..slots).step_by(SLOTS_AT_ONCE as usize) {
             let mut index = self.index();
             for slot in first..first + SLOTS_AT_ONCE {
-                if let Some((key, .., known)) = index.at(slot)
+                if let Some(SlotEntry { key, known, .. }) = index.at(slot)
                     && !index.is_seen(known.slot)
                 {
                     index.remove(&key);
@@ -207,7 +201,7 @@ impl Disk {
     }
 }
 
-/// The context for scanning a leaf folder.
+/// The context for scanning a folder `<cas or ac>/<instance>/<function>/<first byte of the hash>`.
 struct LeafFolder {
     folder: &'static str,
     instance: String,

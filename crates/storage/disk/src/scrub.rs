@@ -1,9 +1,6 @@
-//! The scrubber: a background task that rehashes all blobs at a limited rate and drops damaged
-//! ones. Unchecked entries come first.
+//! The scrubber: a background task that rehashes all blobs at a limited rate and drops damaged ones.
 //!
-//! An entry is *checked* once this process has written its file or found it intact. Each round
-//! makes two passes over the slots of the index: a fast one for the unchecked entries, then a slow
-//! one for the checked ones.
+//! Each round makes two passes over the index: a fast one for the entries that this process has not verified yet, then a slow one for the verified entries.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,10 +8,14 @@ use bbb_lifecycle::Stop;
 use bbb_store::{Error, Result};
 use tokio::{task, time};
 
-use super::{Disk, blocking, file, index::Key, layout::FileKind};
+use super::{
+    Disk, blocking, file,
+    index::{Key, SlotEntry},
+    layout::FileKind,
+};
 
-/// How much faster unchecked files are read than checked ones.
-const UNCHECKED_SPEEDUP: u64 = 16;
+/// How much faster unverified files are read than verified ones.
+const UNVERIFIED_SPEEDUP: u64 = 16;
 
 /// How many slots are visited before yielding to other tasks.
 const SLOTS_AT_ONCE: u32 = 256;
@@ -30,8 +31,8 @@ impl Disk {
             return;
         }
         loop {
-            for (unchecked_only, speed) in
-                [(true, bytes_per_second * UNCHECKED_SPEEDUP), (false, bytes_per_second)]
+            for (unverified_only, speed) in
+                [(true, bytes_per_second * UNVERIFIED_SPEEDUP), (false, bytes_per_second)]
             {
                 let mut slot = 0;
                 let mut has_checked_all = self.is_complete();
@@ -39,7 +40,7 @@ impl Disk {
                     if stop.is_requested() {
                         return;
                     }
-                    let pause = match self.scrub_slot(slot, unchecked_only).await {
+                    let pause = match self.scrub_slot(slot, unverified_only).await {
                         Ok(bytes) => Duration::from_secs_f64(bytes as f64 / speed as f64),
                         Err(error) => {
                             tracing::warn!(%error, "Failed to scrub a file; the next pass tries again");
@@ -55,7 +56,7 @@ impl Disk {
                         return;
                     }
                 }
-                if unchecked_only && has_checked_all {
+                if unverified_only && has_checked_all {
                     // No file is left that the previous process may have failed to sync.
                     self.write_out.clear_inherited();
                 }
@@ -71,13 +72,15 @@ impl Disk {
     pub(super) async fn scrub_slot(
         self: &Arc<Self>,
         slot: u32,
-        unchecked_only: bool,
+        unverified_only: bool,
     ) -> Result<u64> {
-        let Some((key, _, bytes, known)) = self.index().at(slot) else { return Ok(0) };
-        if key.kind == FileKind::Result || known.checked == unchecked_only {
+        let Some(SlotEntry { key, charged_bytes: bytes, known }) = self.index().at(slot) else {
+            return Ok(0);
+        };
+        if key.kind == FileKind::Result || known.is_verified == unverified_only {
             return Ok(0);
         }
-        if unchecked_only {
+        if unverified_only {
             self.check_without_touch(key).await?;
             return Ok(bytes);
         }

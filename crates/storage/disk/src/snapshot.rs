@@ -7,8 +7,6 @@
 //! another version is ignored.
 //!
 //! The file is streamed through a buffer, never held in memory whole.
-//!
-//! The *charged bytes* of an entry are its file's size rounded up to whole blocks.
 
 use std::{
     fs::{self, File},
@@ -25,8 +23,8 @@ use tokio::time;
 use super::{
     Disk, blocking,
     index::{InstanceId, Key},
+    instance::InstanceFolders,
     layout::FileKind,
-    view::Segments,
 };
 
 const MAGIC: &[u8] = b"bbb snapshot 2\n";
@@ -65,7 +63,7 @@ pub(super) struct Snapshot {
     body_len: u64,
     /// The entry count from the footer; not yet verified.
     pub(super) entries: u64,
-    /// The total size from the footer; not yet verified.
+    /// The total size of the entries, each rounded up to whole blocks. From the footer; not yet verified.
     pub(super) charged_bytes: u64,
 }
 
@@ -125,7 +123,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// If the file cannot be read or is of another version.
-    pub(super) fn entries(self, segments: &Segments) -> io::Result<Entries<'_>> {
+    pub(super) fn entries(self, instance_folders: &InstanceFolders) -> io::Result<Entries<'_>> {
         let mut body = BufReader::with_capacity(BUFFER_BYTES, self.file).take(self.body_len);
         let mut magic = [0; MAGIC.len()];
         body.read_exact(&mut magic)?;
@@ -140,7 +138,7 @@ impl Snapshot {
             let name = std::str::from_utf8(&name).map_err(|_| damaged())?;
             instances.push((name.to_owned(), None));
         }
-        Ok(Entries { body, segments, instances })
+        Ok(Entries { body, instance_folders, instances })
     }
 }
 
@@ -148,7 +146,7 @@ impl Snapshot {
 #[derive(Debug)]
 pub(super) struct Entries<'a> {
     body: io::Take<BufReader<File>>,
-    segments: &'a Segments,
+    instance_folders: &'a InstanceFolders,
     /// An instance gets its number with its first entry, so that the names of unused instances are forgotten.
     instances: Vec<(String, Option<InstanceId>)>,
 }
@@ -177,7 +175,7 @@ impl Entries<'_> {
         let function = *FUNCTIONS.get(usize::from(function)).ok_or_else(damaged)?;
         let instance = u32::from_le_bytes(read_array(body)?) as usize;
         let (name, id) = self.instances.get_mut(instance).ok_or_else(damaged)?;
-        let instance = *id.get_or_insert_with(|| self.segments.intern(name));
+        let instance = *id.get_or_insert_with(|| self.instance_folders.intern(name));
         let size_bytes = u64::from_le_bytes(read_array(body)?);
         let charged_bytes = u64::from_le_bytes(read_array(body)?);
         let mut hash = [0; 64];
@@ -240,9 +238,9 @@ impl Disk {
         let order = self.lru_order();
         file.write_all(MAGIC)?;
         // Read after the order, so that it covers the instances of all those entries.
-        let segments = self.segments.all();
-        file.write_all(&(segments.len() as u32).to_le_bytes())?;
-        for segment in &segments {
+        let instance_folders = self.instance_folders.all();
+        file.write_all(&(instance_folders.len() as u32).to_le_bytes())?;
+        for segment in &instance_folders {
             file.write_all(&(segment.len() as u16).to_le_bytes())?;
             file.write_all(segment.as_bytes())?;
         }
@@ -251,12 +249,13 @@ impl Disk {
         for slots in order.chunks(SLOTS_AT_ONCE as usize) {
             let entries: Vec<(Key, u64)> = {
                 let index = self.index();
-                let entry =
-                    |(_, slot): &(u64, u32)| index.at(*slot).map(|(key, _, bytes, _)| (key, bytes));
+                let entry = |(_, slot): &(u64, u32)| {
+                    index.at(*slot).map(|entry| (entry.key, entry.charged_bytes))
+                };
                 slots.iter().filter_map(entry).collect()
             };
             for (key, bytes) in entries {
-                if (key.instance.0 as usize) < segments.len() {
+                if (key.instance.0 as usize) < instance_folders.len() {
                     write_entry(&mut file, &key, bytes)?;
                     count += 1;
                     charged_bytes = charged_bytes.saturating_add(bytes);

@@ -13,17 +13,17 @@ use bbb_store::{Error, Result};
 
 use super::{
     Disk, blocking, file,
-    index::{Key, RemoveCallback, Victim, VictimKind, charge},
-    view::is_absent,
+    index::{Key, RemoveCallback, Victim, VictimKind, size_on_disk},
+    instance::is_absent,
 };
 
 /// The most entries evicted per batch.
 const VICTIMS_AT_ONCE: usize = 64;
 
 /// Background eviction starts when the free space is below the limit divided by this.
-const START_BELOW: u64 = 40;
+const START_HEADROOM_DIVISOR: u64 = 40;
 /// Background eviction stops when the free space reaches the limit divided by this.
-const STOP_AT: u64 = 20;
+const STOP_HEADROOM_DIVISOR: u64 = 20;
 
 /// The most space that background eviction keeps free.
 const MAX_HEADROOM_BYTES: u64 = 8 << 30;
@@ -34,7 +34,7 @@ pub(super) enum Evicted {
     /// Usage is at or below the target.
     Enough,
     /// Some entries were evicted, but the target may not have been reached.
-    Less,
+    Partial,
     /// Nothing was evicted, because all entries are in use.
     Nothing,
 }
@@ -79,7 +79,7 @@ impl Reservation {
 
     /// Releases the reservation under the caller's index lock, so that the caller can atomically
     /// replace it with an entry.
-    pub(super) fn settle(mut self, index: &mut super::index::Index) {
+    pub(super) fn release_locked(mut self, index: &mut super::index::Index) {
         index.release(std::mem::take(&mut self.bytes));
     }
 }
@@ -104,12 +104,12 @@ impl Disk {
 
     /// Reserves space for one file, rounded up to whole blocks.
     pub async fn reserve_file(self: &Arc<Self>, size_bytes: u64) -> Result<Reservation> {
-        self.reserve(charge(size_bytes)).await
+        self.reserve(size_on_disk(size_bytes)).await
     }
 
     /// Like [`Self::reserve_file`], but only if nothing must be evicted.
     pub(super) fn try_reserve_file(self: &Arc<Self>, size_bytes: u64) -> Option<Reservation> {
-        let bytes = charge(size_bytes);
+        let bytes = size_on_disk(size_bytes);
         self.take_free_bytes(bytes).then(|| Reservation { disk: Arc::clone(self), bytes })
     }
 
@@ -151,7 +151,7 @@ impl Disk {
 
     /// Evicts entries because the file system is full before the store has reached its limit.
     pub(super) async fn evict_for_full_disk(self: &Arc<Self>, size_bytes: u64) -> Result<Evicted> {
-        let wanted = charge(size_bytes).saturating_mul(2).max(1 << 20);
+        let wanted = size_on_disk(size_bytes).saturating_mul(2).max(1 << 20);
         let target = self.index().taken_bytes().saturating_sub(wanted);
         self.evict(target).await
     }
@@ -162,7 +162,7 @@ impl Disk {
         loop {
             match self.evict_batch(target_bytes).await? {
                 Evicted::Enough => return Ok(Evicted::Enough),
-                Evicted::Less => outcome = Evicted::Less,
+                Evicted::Partial => outcome = Evicted::Partial,
                 Evicted::Nothing => return Ok(outcome),
             }
         }
@@ -185,7 +185,7 @@ impl Disk {
             };
             disk.remove_victims(victims);
             let is_enough = disk.index().taken_bytes() <= target_bytes;
-            Ok(if is_enough { Evicted::Enough } else { Evicted::Less })
+            Ok(if is_enough { Evicted::Enough } else { Evicted::Partial })
         })
         .await
     }
@@ -231,13 +231,17 @@ impl Disk {
             self.counters.evicted_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         for instance in instances {
-            self.remove_folders_if_unused(&self.segments.get(instance));
+            self.remove_folders_if_unused(&self.instance_folders.get(instance));
         }
     }
 
     /// Removes the folders of an instance that has no entries; blocks.
     pub(super) fn remove_folders_if_unused(&self, segment: &str) {
-        if self.segments.known(segment).is_none_or(|instance| self.index().is_unused(instance)) {
+        if self
+            .instance_folders
+            .known(segment)
+            .is_none_or(|instance| self.index().is_unused(instance))
+        {
             for folder in self.layout.instance_folders(segment) {
                 // One level for the digest function, one for the first byte of the hash.
                 file::remove_empty_folders(&folder, 2);
@@ -282,9 +286,9 @@ impl Disk {
                 () = stop.requested() => return,
                 () = self.eviction_wanted.notified() => {}
             }
-            let target = self.usage_with_headroom(STOP_AT);
+            let target = self.usage_with_headroom(STOP_HEADROOM_DIVISOR);
             match self.evict_batch(target).await {
-                Ok(Evicted::Less) => self.eviction_wanted.notify_one(),
+                Ok(Evicted::Partial) => self.eviction_wanted.notify_one(),
                 Ok(Evicted::Enough | Evicted::Nothing) => {}
                 Err(error) => {
                     tracing::error!(%error, "Background eviction failed; later writes start it again");
@@ -295,18 +299,16 @@ impl Disk {
 
     /// Wakes background eviction if free space is low.
     pub(super) fn wake_eviction(&self) {
-        let target = self.usage_with_headroom(START_BELOW);
+        let target = self.usage_with_headroom(START_HEADROOM_DIVISOR);
         if self.index().taken_bytes() > target {
             self.eviction_wanted.notify_one();
         }
     }
 
-    /// The usage at which `1/part` of the limit is free, with the free space capped for large
-    /// stores.
-    fn usage_with_headroom(&self, part: u64) -> u64 {
+    /// The usage at which `1/divisor` of the limit is free, with the free space capped for large stores.
+    fn usage_with_headroom(&self, divisor: u64) -> u64 {
         let limit = self.settings.limit_bytes;
-        // 20 is `STOP_AT`: the cap is `MAX_HEADROOM_BYTES` where eviction stops, and half of that
-        // where it starts.
-        limit - (limit / part).min(MAX_HEADROOM_BYTES * 20 / part)
+        // The cap is `MAX_HEADROOM_BYTES` where eviction stops, and half of that where it starts.
+        limit - (limit / divisor).min(MAX_HEADROOM_BYTES * STOP_HEADROOM_DIVISOR / divisor)
     }
 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::{
     Disk, Reservation, blocking,
     checksums::Checksums,
-    file::{self, Temporary},
+    file::{self, TempFile},
 };
 
 /// The writing end of a spool.
@@ -28,11 +28,11 @@ pub(super) struct SpoolWriter {
     reader: PinnedFile,
 }
 
-/// What the writer shares with the readers. The last of them deletes the file and frees its space.
+/// The state that the writer shares with the readers. Dropping it deletes the file and frees its space.
 struct SpoolFile {
     reservation: Mutex<Reservation>,
     checksums: Checksums,
-    temporary: Temporary,
+    temporary: TempFile,
 }
 
 impl SpoolWriter {
@@ -40,7 +40,7 @@ impl SpoolWriter {
         let reservation = Mutex::new(disk.reserve(0).await?);
         let disk = Arc::clone(disk);
         let create = move || {
-            let (writable, temporary) = Temporary::create(&disk)?;
+            let (writable, temporary) = TempFile::create(&disk)?;
             let read_only = Arc::new(file::open(temporary.path())?);
             let file =
                 Arc::new(SpoolFile { reservation, checksums: Checksums::default(), temporary });

@@ -1,14 +1,6 @@
-//! Opens the store's folder for `Disk::open`: checks its version, locks it against other processes,
-//! and determines how the previous run ended.
+//! Opens the store's folder for `Disk::open`: checks its version, locks it against other processes, and determines how the previous process ended.
 //!
-//! The store marks every verified file by giving it one agreed modification time, `mtime`, and
-//! trusts such a file without hashing it. The file `STATE` records that time, the kernel's boot ID
-//! and whether the run stopped cleanly. The next run keeps the time after a clean stop, or within
-//! the same boot, where the page cache still has every write. Otherwise the machine may have
-//! crashed and lost data, so the run picks a new time and every older file is hashed before its
-//! next use.
-//!
-//! The *snapshot* is the file in which the store saves its index of entries and their LRU order.
+//! The store gives every verified file one fixed modification time, `mtime`, and trusts such a file without hashing it. The file `STATE` records that time, the kernel's boot ID and whether the process stopped cleanly. The next process keeps the time after a clean stop, or within the same boot, where the page cache still has every write. Otherwise the machine may have crashed and lost data, so the process picks a new time and every older file is hashed before its next use.
 
 use std::{
     fs::{self, File},
@@ -22,8 +14,8 @@ use std::{
 use rustix::fs::FlockOperation;
 
 use super::{
-    free_space::free_space_for_start, input::INPUT_MTIME_SECONDS, layout::Layout, view::is_gone,
-    write_out::WriteOut,
+    free_space::free_space_for_start, input::INPUT_MTIME_SECONDS, instance::is_gone,
+    layout::Layout, write_out::WriteOut,
 };
 
 /// The content of the version file.
@@ -71,14 +63,14 @@ pub(super) struct Folder {
     pub(super) write_out: WriteOut,
     /// The modification time of files that need not be hashed again.
     pub(super) mtime: i64,
-    /// The folder's file system.
+    /// The device number of the folder's file system.
     pub(super) device: u64,
-    /// Whether the previous run ended with [`mark_clean`] and a complete snapshot.
+    /// Whether the previous process ended with [`mark_clean`] and a complete snapshot.
     pub(super) was_clean: bool,
 }
 
 impl Folder {
-    /// Opens or creates the folder, locks it, and moves the previous run's temporary files to the
+    /// Opens or creates the folder, locks it, and moves the previous process's temporary files to the
     /// trash.
     pub(super) fn open(dir: &Path) -> Result<Self, OpenError> {
         let io_error = |what, path: &Path| {
@@ -125,12 +117,12 @@ impl Folder {
     }
 }
 
-/// Writes those of an open store's folders and control files that are missing.
+/// Recreates the missing folders and control files of an open store.
 pub(super) fn restore(layout: &Layout, mtime: i64) -> io::Result<()> {
     if is_gone(&layout.version()) {
         write_durably(&layout.version(), VERSION.as_bytes())?;
     }
-    // This process goes on marking the deleted file. The next must therefore take no file for synced.
+    // This process keeps updating the deleted `SYNCED`. The new one is dated 1970, so that the next process treats no file as synced.
     create_old_file(&layout.synced())?;
     if is_gone(&layout.state()) {
         State { mtime, boot: boot_id(), clean: false, whole: false }.write(&layout.state())?;
@@ -212,9 +204,9 @@ fn check_version(layout: &Layout, may_write: bool) -> Result<(), OpenError> {
 struct State {
     /// The modification time that marks verified files, in seconds since 1970.
     mtime: i64,
-    /// The kernel's boot ID during the run that wrote the file.
+    /// The kernel's boot ID when the file was written.
     boot: Option<String>,
-    /// Whether that run synced all files and stopped. False while it runs.
+    /// Whether the process synced all files and stopped. False while it runs.
     clean: bool,
     /// Whether the snapshot that it left lists every file.
     whole: bool,

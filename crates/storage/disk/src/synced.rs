@@ -1,4 +1,4 @@
-//! The layer behind `--sync_writes`.
+//! Implements `--sync_writes`: a storage layer that acknowledges a write only after `syncfs`, so that the write survives a power loss.
 
 use std::{fmt, sync::Arc};
 
@@ -6,21 +6,21 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{ActionCache, ActionResult, Blob, Cas, Result, Source, SourceStream, Wanted};
 
-use super::{Disk, layout::FileKind, view::View};
+use super::{Disk, instance::DiskInstance, layout::FileKind};
 
-/// Acknowledges a write only when the disk's file system has been synced, so that the write survives a power loss.
+/// Syncs the disk's file system after each write.
 ///
 /// Wraps a [`Cas`] or [`ActionCache`] that writes below the disk's folder: the disk's own, or tiers with write-back.
 #[derive(Debug)]
 pub struct Synced<S: ?Sized> {
     store: Arc<S>,
-    view: View,
+    instance: DiskInstance,
 }
 
 impl<S: ?Sized> Synced<S> {
     /// Syncs `disk` after each write to `store`, which holds the data of `instance`.
     pub fn new(store: Arc<S>, disk: &Arc<Disk>, instance: &InstanceName) -> Self {
-        Self { store, view: View::new(disk, instance) }
+        Self { store, instance: DiskInstance::new(disk, instance) }
     }
 }
 
@@ -32,19 +32,20 @@ impl Cas for Synced<dyn Cas> {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        self.view.disk.durably(self.store.put(digest, source)).await
+        self.instance.disk.durably(self.store.put(digest, source)).await
     }
 
     async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
-        self.view.disk.durably(self.store.put_verified(digest, stream)).await
+        self.instance.disk.durably(self.store.put_verified(digest, stream)).await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         // "Present" ends a client's upload just as an acknowledgement does.
-        let disk = &self.view.disk;
+        let disk = &self.instance.disk;
         let failures = disk.write_out.failures();
         let missing = self.store.find_missing(digests).await?;
-        let mut keys = digests.iter().filter_map(|digest| self.view.key(FileKind::Blob, *digest));
+        let mut keys =
+            digests.iter().filter_map(|digest| self.instance.key(FileKind::Blob, *digest));
         // So sync first if any of the blobs may not be on the device yet.
         if keys.any(|key| disk.write_out.may_be_unconfirmed(&key)) {
             disk.sync().await?;
@@ -65,7 +66,7 @@ impl ActionCache for Synced<dyn ActionCache> {
     }
 
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
-        self.view.disk.durably(self.store.put(action, result)).await
+        self.instance.disk.durably(self.store.put(action, result)).await
     }
 }
 

@@ -190,7 +190,7 @@ async fn a_written_blob_replaces_a_stray_file_with_or_without_a_temporary_name()
         Arc::get_mut(&mut disk).unwrap().can_link_unnamed &= allows_unnamed;
         let target = dir.path().join("cas/new/folders/blob");
         for content in ["first", "second"] {
-            let temporary = file::Temporary::of_blob(&disk, &[content.into()]).unwrap();
+            let temporary = file::TempFile::of_blob(&disk, &[content.into()]).unwrap();
             assert_eq!(temporary.path().exists(), !disk.can_link_unnamed);
             temporary.put_in_place(&target).unwrap();
             assert_eq!(fs::read_to_string(&target).unwrap(), content);
@@ -212,7 +212,7 @@ async fn an_instance_costs_nothing_before_it_is_written_to() {
         assert!(store.disk.action_cache(&name).get(digest).await.unwrap().is_none());
         assert!(store.disk.cas(&name).get(digest, Wanted::ALL).await.is_err());
     }
-    assert!(store.disk.segments.all().is_empty());
+    assert!(store.disk.instance_folders.all().is_empty());
     assert!(!dir.path().join("cas").exists() && !dir.path().join("ac").exists());
 }
 
@@ -344,7 +344,7 @@ async fn damage_is_noticed_at_the_next_read() {
     assert_eq!(
         store.disk.stats().taken_bytes,
         // Of each length, only the blob with the new modification time is left.
-        LENS.map(|len| index::charge(len as u64)).iter().sum::<u64>()
+        LENS.map(|len| index::size_on_disk(len as u64)).iter().sum::<u64>()
     );
 }
 
@@ -382,7 +382,7 @@ async fn scrubber_finds_damage_that_metadata_does_not_show() {
     fs::remove_file(store.path(FileKind::Blob, gone)).unwrap();
     let slots = store.disk.index().slots();
     for slot in 0..slots {
-        store.disk.scrub_slot(slot, /* unchecked_only */ false).await.unwrap();
+        store.disk.scrub_slot(slot, /* unverified_only */ false).await.unwrap();
     }
     assert!(!store.is_present(gone).await);
 }

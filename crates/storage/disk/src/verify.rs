@@ -2,22 +2,19 @@
 //! size and modification time first, hashes the file if those are not conclusive, and drops damaged
 //! entries.
 //!
-//! A file is *sealed* when it has the store's modification time, which marks it as verified. An
-//! entry is *checked* once this process has written its file or found it intact. A file is
-//! *suspect* if a failed or missing sync means that it may not have reached the device; it is then
-//! hashed whatever its metadata says.
+//! A file that may not have reached the device, because of a failed or missing sync, is hashed whatever its metadata says.
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, sync::Arc, sync::atomic::Ordering};
 
 use bbb_digest::Digest;
 use bbb_store::{Error, Result};
 
-use super::{Disk, blocking, file, index::Key, layout::FileKind, stripe_of, view::is_absent};
+use super::{Disk, blocking, file, index::Key, instance::is_absent, layout::FileKind, stripe_of};
 
 /// The result of checking a file's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MetadataCheck {
-    /// The file is unchanged, and its entry is now marked as checked.
+    /// The file is unchanged, and its entry is now marked as verified.
     Good,
     /// The file must be hashed.
     NeedsHash,
@@ -26,7 +23,7 @@ pub(super) enum MetadataCheck {
 }
 
 impl Disk {
-    /// Checks the metadata of an unchecked or unindexed file. Marks an intact entry as used.
+    /// Checks the metadata of an unverified or unindexed file. Marks an intact entry as used.
     pub(super) fn check_metadata(
         &self,
         segment: &str,
@@ -38,7 +35,7 @@ impl Disk {
         let metadata = match path.symlink_metadata() {
             Ok(metadata) => metadata,
             Err(error) if is_absent(&error) => {
-                if let Some(instance) = self.segments.known(segment) {
+                if let Some(instance) = self.instance_folders.known(segment) {
                     self.drop_deleted(&Key { instance, kind, digest });
                 }
                 return Ok(MetadataCheck::Absent);
@@ -46,12 +43,12 @@ impl Disk {
             Err(error) if file::is_damage(&error) => return Ok(MetadataCheck::NeedsHash),
             Err(error) => return Err(error),
         };
-        let key = Key { instance: self.segments.intern(segment), kind, digest };
+        let key = Key { instance: self.instance_folders.intern(segment), kind, digest };
         let is_good = self.needs_no_hash(&key, &metadata);
         let mut index = self.index();
         match index.find(&key) {
             Some(known) if is_good => {
-                index.set_checked(known.slot, true);
+                index.set_verified(known.slot, /* is_verified */ true);
                 index.touch(known.slot);
             }
             Some(_) => {}
@@ -62,7 +59,7 @@ impl Disk {
         Ok(if is_good { MetadataCheck::Good } else { MetadataCheck::NeedsHash })
     }
 
-    /// Whether an unchecked entry can be trusted by its file's metadata alone.
+    /// Whether an unverified entry can be trusted by its file's metadata alone.
     pub(super) fn needs_no_hash(&self, key: &Key, metadata: &fs::Metadata) -> bool {
         self.is_expected(key, metadata)
             && (key.kind == FileKind::Result || !self.write_out.is_suspect(metadata))
@@ -82,7 +79,7 @@ impl Disk {
     pub(super) async fn check_without_touch(self: &Arc<Self>, key: Key) -> Result<bool> {
         // Hashing can take long, so concurrent callers wait here and share one check.
         let _guard = self.check_locks[stripe_of(key.digest)].lock().await;
-        if self.index().find(&key).is_some_and(|known| known.checked) {
+        if self.index().find(&key).is_some_and(|known| known.is_verified) {
             return Ok(true);
         }
         let disk = Arc::clone(self);
@@ -149,9 +146,9 @@ impl Disk {
         }
         let mut index = self.index();
         match index.find(key) {
-            Some(known) => index.set_checked(known.slot, true),
+            Some(known) => index.set_verified(known.slot, /* is_verified */ true),
             None => {
-                index.insert(key, metadata.len(), true);
+                index.insert(key, metadata.len(), /* is_verified */ true);
             }
         }
         Ok(true)
@@ -216,17 +213,17 @@ impl Disk {
     }
 
     /// Notes that an entry's file was found changed or gone, so that it is checked before its next use.
-    pub(super) fn mark_unchecked(&self, key: &Key) {
+    pub(super) fn mark_unverified(&self, key: &Key) {
         let mut index = self.index();
         if let Some(known) = index.find(key) {
-            index.set_checked(known.slot, false);
+            index.set_verified(known.slot, /* is_verified */ false);
         }
     }
 
     /// Removes an entry from the memory caches.
     pub(super) fn forget_in_memory(&self, key: &Key) {
         match key.kind {
-            FileKind::Blob => self.small.remove((key.instance, key.digest)),
+            FileKind::Blob => self.small_blobs.remove((key.instance, key.digest)),
             FileKind::Result => drop(self.results.remove(&(key.instance, key.digest))),
             FileKind::Executable => {}
         }

@@ -1,9 +1,5 @@
 //! Stores blobs from memory, streams and files. Data is hashed and written to a temporary file,
 //! which is renamed into place only if the digest matches.
-//!
-//! Before the rename a file is *sealed*: it gets the store's modification time, which marks it as
-//! verified. A blob is *unconfirmed* until a `syncfs` has shown that it reached the device
-//! (`write_out.rs`).
 
 use std::{
     fs,
@@ -24,9 +20,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use super::{
     Disk, Reservation, blocking,
     checksums::Checksums,
-    file::{self, Temporary},
+    file::{self, TempFile},
     hashing::UploadHash,
-    index::{Key, charge},
+    index::{Key, size_on_disk},
     space::Evicted,
     write_out::{Unconfirmed, lost_writes},
 };
@@ -40,21 +36,21 @@ const SMALL_PIECE_BYTES: usize = 16 << 10;
 
 /// The most attempts to write on a full file system, where other writers may take the freed space
 /// first.
-const ATTEMPTS: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 
 /// An error of the input stream.
 enum InputError {
-    /// The sender stopped.
-    Broken(io::Error),
+    /// The stream was interrupted.
+    Interrupted(io::Error),
     /// The input is not valid zstd.
-    Bad(io::Error),
+    InvalidZstd(io::Error),
 }
 
 impl InputError {
     fn into_error(self, digest: Digest) -> Error {
         match self {
-            Self::Broken(source) => Error::Interrupted { digest, source },
-            Self::Bad(error) => Error::Unreadable { digest, what: error.to_string() },
+            Self::Interrupted(source) => Error::Interrupted { digest, source },
+            Self::InvalidZstd(error) => Error::Unreadable { digest, what: error.to_string() },
         }
     }
 }
@@ -69,23 +65,23 @@ impl Disk {
     ) -> Result<()> {
         let size_bytes = key.digest.size_bytes();
         let limit_bytes = self.settings.limit_bytes;
-        if charge(size_bytes) > limit_bytes {
+        if size_on_disk(size_bytes) > limit_bytes {
             let what = format!("the whole store is limited to {limit_bytes} bytes");
             return Err(Error::Full { size_bytes, what });
         }
         let bytes_stream = |bytes| stream::once(async { Ok(bytes) }).boxed();
-        let hash = || self.lanes.begin(key.digest, hashing);
+        let hash = || self.hashers.begin(key.digest, hashing);
         let stream = match source.content {
-            SourceContent::File(file) => return self.take_over(key, file).await,
+            SourceContent::File(file) => return self.move_or_copy_in(key, file).await,
             SourceContent::Bytes(bytes) if source.encoding == Encoding::Identity => {
                 return self.store_bytes(key, vec![bytes], hash()).await;
             }
             SourceContent::Bytes(bytes) => bytes_stream(bytes),
-            SourceContent::Stream(stream) => stream.map_err(InputError::Broken).boxed(),
+            SourceContent::Stream(stream) => stream.map_err(InputError::Interrupted).boxed(),
         };
         let stream = match source.encoding {
             Encoding::Identity => stream,
-            Encoding::Zstd => zstd::decode(stream, InputError::Bad),
+            Encoding::Zstd => zstd::decode(stream, InputError::InvalidZstd),
         };
         // Boxed, so that the future of a small write stays small.
         Box::pin(self.store_stream(key, stream, hash())).await
@@ -101,10 +97,10 @@ impl Disk {
         let digest = key.digest;
         check_size(digest, pieces.iter().map(|piece| piece.len() as u64).sum())?;
         let pieces = pieces.into();
-        self.lanes.update(&mut hash, &pieces).await?;
+        self.hashers.update(&mut hash, &pieces).await?;
         self.write_file(digest, digest.size_bytes(), move |disk, reservation| {
             let mut hash = hash.clone();
-            hash.update_if_alone(&pieces);
+            hash.update_if_inline(&pieces);
             hash.verify(digest)?;
             Ok(disk.write_pieces(&key, &pieces, reservation))
         })
@@ -118,7 +114,7 @@ impl Disk {
         reservation: Reservation,
     ) -> io::Result<()> {
         let unconfirmed = self.write_out.begin();
-        let temporary = Temporary::of_blob(self, pieces)?;
+        let temporary = TempFile::of_blob(self, pieces)?;
         pieces.iter().for_each(|piece| unconfirmed.checksums.append(piece));
         self.commit(
             key,
@@ -126,20 +122,20 @@ impl Disk {
             &temporary,
             Some(unconfirmed),
             reservation,
-            || self.small.insert_written((key.instance, key.digest), pieces),
+            || self.small_blobs.insert_written((key.instance, key.digest), pieces),
         )
     }
 
-    /// Renames a temporary file into place and adds it to the index. `then` runs under the path
+    /// Renames a temporary file into place and adds it to the index. `after_insert` runs under the path
     /// lock. `unconfirmed` is `None` for results, which carry their own checksum.
     pub(super) fn commit(
         &self,
         key: &Key,
         size_bytes: u64,
-        temporary: &Temporary,
+        temporary: &TempFile,
         unconfirmed: Option<Unconfirmed>,
         reservation: Reservation,
-        then: impl FnOnce(),
+        after_insert: impl FnOnce(),
     ) -> io::Result<()> {
         let path = self.path(key);
         let path_lock = self.path_lock(key.digest);
@@ -148,20 +144,20 @@ impl Disk {
             self.write_out.register(key, Arc::clone(&unconfirmed.checksums));
         }
         let mut index = self.index();
-        reservation.settle(&mut index);
-        let slot = index.insert(key, size_bytes, true);
-        index.set_unread(slot, true);
+        reservation.release_locked(&mut index);
+        let slot = index.insert(key, size_bytes, /* is_verified */ true);
+        index.set_unread(slot, /* unread */ true);
         drop(index);
         // Removes the previous file's cached content, and invalidates the placeholder of a reader
         // that is about to cache it.
         self.forget_in_memory(key);
-        then();
+        after_insert();
         drop(path_lock);
         self.schedule_sync();
         // If a sync failed while this file was being written, the file may have lost data, and no
         // later sync reports that. So hash it now.
         if unconfirmed.is_some_and(|file| file.failures != self.write_out.failures()) {
-            self.mark_unchecked(key);
+            self.mark_unverified(key);
             if !self.check_blocking(key)? {
                 return Err(lost_writes());
             }
@@ -204,7 +200,9 @@ impl Disk {
             return Err(Error::unavailable(format!("writing {digest}"), error));
         }
         let size_bytes = digest.size_bytes();
-        if attempts >= ATTEMPTS || self.evict_for_full_disk(size_bytes).await? == Evicted::Nothing {
+        if attempts >= MAX_ATTEMPTS
+            || self.evict_for_full_disk(size_bytes).await? == Evicted::Nothing
+        {
             return Err(self.report_full(size_bytes));
         }
         tracing::warn!(%error, "File system filled up below --cache_size; evicted more entries. Free space or lower --cache_size");
@@ -221,7 +219,7 @@ impl Disk {
         let digest = key.digest;
         let mut upload = None;
         let mut received_bytes = 0;
-        let mut gathered = Gathered::default();
+        let mut buffered = WriteBuffer::default();
         while let Some(piece) = stream.next().await {
             let piece = piece.map_err(|error| error.into_error(digest))?;
             received_bytes += piece.len() as u64;
@@ -229,16 +227,18 @@ impl Disk {
                 let found = format!("more than {} bytes", digest.size_bytes());
                 return Err(Error::Mismatch { expected: digest, found });
             }
-            gathered.push(piece);
-            if gathered.len_bytes >= FLUSH_BYTES && digest.size_bytes() > FLUSH_BYTES {
+            buffered.push(piece);
+            if buffered.len_bytes >= FLUSH_BYTES && digest.size_bytes() > FLUSH_BYTES {
                 let begun = match upload {
                     Some(upload) => upload,
-                    None => Upload::begin(self, digest, hash.clone(), 0).await?,
+                    None => {
+                        Upload::begin(self, digest, hash.clone(), /* reserved_bytes */ 0).await?
+                    }
                 };
-                upload = Some(self.append(key, begun, gathered.take()).await?);
+                upload = Some(self.append(key, begun, buffered.take()).await?);
             }
         }
-        let pieces = gathered.take();
+        let pieces = buffered.take();
         let Some(mut upload) = upload else { return self.store_bytes(key, pieces, hash).await };
         if !pieces.is_empty() {
             upload = self.append(key, upload, pieces).await?;
@@ -257,7 +257,7 @@ impl Disk {
         let wanted = upload.size_bytes + len_bytes;
         upload.reservation.grow(wanted.saturating_sub(upload.reservation.bytes())).await?;
         let pieces: Arc<[Bytes]> = pieces.into();
-        self.lanes.update(&mut upload.hash, &pieces).await?;
+        self.hashers.update(&mut upload.hash, &pieces).await?;
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -279,7 +279,7 @@ impl Disk {
     pub(super) async fn finish(self: &Arc<Self>, key: Key, upload: Upload) -> Result<()> {
         let Upload { file, temporary, hash, mut reservation, unconfirmed, size_bytes } = upload;
         check_size(key.digest, size_bytes)?;
-        reservation.grow(charge(size_bytes).saturating_sub(reservation.bytes())).await?;
+        reservation.grow(size_on_disk(size_bytes).saturating_sub(reservation.bytes())).await?;
         let mtime = self.mtime;
         let temporary = blocking("storing a blob", move || {
             hash.verify(key.digest)?;
@@ -310,14 +310,14 @@ impl Disk {
     }
 
     /// Moves a file into the store if possible, and otherwise copies it.
-    async fn take_over(self: &Arc<Self>, key: Key, hashed: HashedFile) -> Result<()> {
+    async fn move_or_copy_in(self: &Arc<Self>, key: Key, hashed: HashedFile) -> Result<()> {
         let digest = key.digest;
         if hashed.digest() != digest {
             let found = hashed.digest().to_string();
             return Err(Error::Mismatch { expected: digest, found });
         }
         self.write_file(digest, digest.size_bytes(), move |disk, reservation| {
-            match disk.take_over_blocking(&key, &hashed, reservation) {
+            match disk.move_or_copy_in_blocking(&key, &hashed, reservation) {
                 Ok(false) => Err(Error::Mismatch { expected: digest, found: "other bytes".into() }),
                 moved => Ok(moved.map(drop)),
             }
@@ -325,8 +325,8 @@ impl Disk {
         .await
     }
 
-    /// False if the file no longer holds what was hashed.
-    fn take_over_blocking(
+    /// Returns false if the file's content changed after it was hashed.
+    fn move_or_copy_in_blocking(
         &self,
         key: &Key,
         hashed: &HashedFile,
@@ -345,7 +345,7 @@ impl Disk {
             && metadata.dev() == self.device;
         if is_movable && super::input::remove_attributes(&from).is_ok() {
             file::seal(&from, key.kind, self.mtime)?;
-            let temporary = Temporary::adopt(hashed.path());
+            let temporary = TempFile::adopt(hashed.path());
             // The file was written at an unknown time, so any failed sync so far may have hit it.
             // `failures: 0` makes `commit` hash it if there was one.
             let checksums = Arc::new(Checksums::of_file(&from, size_bytes)?);
@@ -354,7 +354,7 @@ impl Disk {
             return Ok(true);
         }
         let unconfirmed = self.write_out.begin();
-        let (mut to, temporary) = Temporary::create(self)?;
+        let (mut to, temporary) = TempFile::create(self)?;
         let mut hasher = Hasher::new(key.digest.function(), size_bytes);
         let mut buffer = vec![0; (size_bytes as usize + 1).min(256 << 10)];
         while hasher.size_bytes() <= size_bytes {
@@ -379,14 +379,14 @@ impl Disk {
 
 /// Buffered input that is not written yet.
 #[derive(Default)]
-struct Gathered {
+struct WriteBuffer {
     pieces: Vec<Bytes>,
     /// Consecutive small pieces, concatenated.
     small: BytesMut,
     len_bytes: u64,
 }
 
-impl Gathered {
+impl WriteBuffer {
     fn push(&mut self, piece: Bytes) {
         self.len_bytes += piece.len() as u64;
         if piece.len() < SMALL_PIECE_BYTES {
@@ -414,7 +414,7 @@ impl Gathered {
 /// A blob that is being written to a temporary file in pieces.
 pub(super) struct Upload {
     file: fs::File,
-    pub(super) temporary: Temporary,
+    pub(super) temporary: TempFile,
     pub(super) unconfirmed: Unconfirmed,
     pub(super) hash: UploadHash,
     /// How much is written.
@@ -437,7 +437,7 @@ impl Upload {
             async move {
                 let reservation = disk.reserve(reserved_bytes).await?;
                 blocking("writing a blob", move || {
-                    Ok(Temporary::create(&disk).and_then(|(file, temporary)| {
+                    Ok(TempFile::create(&disk).and_then(|(file, temporary)| {
                         file::allocate(&file, reserved_bytes)?;
                         let unconfirmed = disk.write_out.begin();
                         Ok(Self { file, temporary, unconfirmed, hash, size_bytes: 0, reservation })
@@ -457,7 +457,7 @@ impl Upload {
             offset += piece.len() as u64;
         }
         self.size_bytes = offset;
-        self.hash.update_if_alone(pieces);
+        self.hash.update_if_inline(pieces);
         pieces.iter().for_each(|piece| self.unconfirmed.checksums.append(piece));
         Ok(())
     }
@@ -470,14 +470,14 @@ mod tests {
     #[test]
     fn buffer_keeps_order_and_merges_small_pieces() {
         let bytes: Bytes = (0..200_000_u32).map(|number| (number % 251) as u8).collect();
-        let mut gathered = Gathered::default();
+        let mut buffered = WriteBuffer::default();
         let small = (0..100_000).map(|at| bytes.slice(at..at + 1));
         let large = [bytes.slice(100_000..150_000), Bytes::new(), bytes.slice(150_000..199_999)];
-        small.chain(large).chain([bytes.slice(199_999..)]).for_each(|piece| gathered.push(piece));
-        assert_eq!(gathered.len_bytes, 200_000);
-        let pieces = gathered.take();
+        small.chain(large).chain([bytes.slice(199_999..)]).for_each(|piece| buffered.push(piece));
+        assert_eq!(buffered.len_bytes, 200_000);
+        let pieces = buffered.take();
         assert_eq!(pieces.iter().map(Bytes::len).collect::<Vec<_>>(), [100_000, 50_000, 49_999, 1]);
         assert_eq!(pieces.concat(), bytes);
-        assert!(gathered.take().is_empty() && gathered.len_bytes == 0);
+        assert!(buffered.take().is_empty() && buffered.len_bytes == 0);
     }
 }

@@ -1,4 +1,4 @@
-//! Confirms with `syncfs` that the kernel wrote stored files to the device.
+//! Confirms with `syncfs` that the kernel wrote stored files to the device. A failed write-out of dirty pages would otherwise corrupt blobs silently.
 //!
 //! A blob is *unconfirmed* from its commit until a `syncfs` that started later has succeeded. Reads of an
 //! unconfirmed blob are verified against its [`Checksums`]. When `syncfs` fails, every unconfirmed blob becomes
@@ -6,9 +6,6 @@
 //!
 //! The modification time of the file `SYNCED` carries this over a restart: files changed after that time are suspect
 //! in the next process. The time stops advancing at the first failure, and a clean stop removes the file.
-//!
-//! *Write-out* is the kernel's copying of written pages to the device. A *round* is one call of
-//! `syncfs`; rounds are numbered from 1. The *mark* is the file `SYNCED`.
 
 use std::{
     collections::HashMap,
@@ -34,14 +31,14 @@ const MAX_UNCONFIRMED: usize = 100_000;
 /// Margin for the coarse clock of file times, and for the time between a file's rename and its registration.
 const CLOCK_MARGIN_SECONDS: i64 = 2;
 
-/// The state of write-out of one store.
+/// Tracks which blobs have reached the device. Its `syncfs` rounds are numbered from 1.
 #[derive(Debug)]
 pub(super) struct WriteOut {
     /// `SYNCED`, open since the start: `syncfs` reports each error once per open file, even if another process
     /// has seen the error already (Linux 5.8).
-    mark: File,
+    synced_file: File,
     /// Locked before the index where both are needed.
-    ledger: Mutex<Ledger>,
+    state: Mutex<SyncState>,
     /// The last finished round. Locked during `syncfs`, so that no round misses an error that another consumed.
     finished: Mutex<u64>,
     /// A copy of `finished` on which async callers queue, so that they occupy only one blocking thread.
@@ -51,7 +48,7 @@ pub(super) struct WriteOut {
 }
 
 #[derive(Debug, Default)]
-struct Ledger {
+struct SyncState {
     /// Each unconfirmed blob, with the round that will confirm it.
     unconfirmed: HashMap<Key, (u64, Arc<Checksums>)>,
     /// The number of the last round of `syncfs` that started.
@@ -72,20 +69,20 @@ pub(super) struct Unconfirmed {
 }
 
 impl WriteOut {
-    /// Reads the mark of the previous process, or creates one.
+    /// Opens the `SYNCED` file of the previous process, or creates one.
     pub(super) fn open(layout: &Layout) -> io::Result<Self> {
         let path = layout.synced();
-        let (mark, inherited_since) = match File::open(&path) {
-            Ok(mark) => {
-                let since = mark.metadata()?.mtime() - CLOCK_MARGIN_SECONDS;
-                (mark, Some(since))
+        let (synced_file, inherited_since) = match File::open(&path) {
+            Ok(synced_file) => {
+                let since = synced_file.metadata()?.mtime() - CLOCK_MARGIN_SECONDS;
+                (synced_file, Some(since))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => (File::create(&path)?, None),
             Err(error) => return Err(error),
         };
         Ok(Self {
-            mark,
-            ledger: Mutex::new(Ledger { inherited_since, ..Ledger::default() }),
+            synced_file,
+            state: Mutex::new(SyncState { inherited_since, ..SyncState::default() }),
             finished: Mutex::default(),
             queue: tokio::sync::Mutex::default(),
             written: Notify::new(),
@@ -94,7 +91,7 @@ impl WriteOut {
 
     /// How often the file system reported lost writes since the store was opened.
     pub(super) fn failures(&self) -> u64 {
-        self.ledger().failures
+        self.state().failures
     }
 
     /// Call before writing the first byte of a file.
@@ -104,36 +101,36 @@ impl WriteOut {
 
     /// Registers a blob that now has its final name.
     pub(super) fn register(&self, key: &Key, checksums: Arc<Checksums>) {
-        let mut ledger = self.ledger();
-        let round = ledger.started + 1;
-        ledger.unconfirmed.insert(*key, (round, checksums));
+        let mut state = self.state();
+        let round = state.started + 1;
+        state.unconfirmed.insert(*key, (round, checksums));
     }
 
     /// The checksums of a blob while it is unconfirmed. Call this before pinning the blob: a failure in between
     /// then makes the pin fail.
     pub(super) fn checksums(&self, key: &Key) -> Option<Arc<Checksums>> {
-        self.ledger().unconfirmed.get(key).map(|(_, checksums)| Arc::clone(checksums))
+        self.state().unconfirmed.get(key).map(|(_, checksums)| Arc::clone(checksums))
     }
 
     /// Whether a blob is unconfirmed, or may have been left so by the previous process.
     pub(super) fn may_be_unconfirmed(&self, key: &Key) -> bool {
-        let ledger = self.ledger();
-        !ledger.has_synced || ledger.unconfirmed.contains_key(key)
+        let state = self.state();
+        !state.has_synced || state.unconfirmed.contains_key(key)
     }
 
-    /// Whether the file of an unchecked entry must be hashed even if its size and time are as expected.
+    /// Whether the file of an unverified entry must be hashed even if its size and time are as expected.
     pub(super) fn is_suspect(&self, metadata: &fs::Metadata) -> bool {
-        let ledger = self.ledger();
-        ledger.failures > 0 || ledger.inherited_since.is_some_and(|since| metadata.ctime() >= since)
+        let state = self.state();
+        state.failures > 0 || state.inherited_since.is_some_and(|since| metadata.ctime() >= since)
     }
 
     /// Records that every file of the previous process has been checked.
     pub(super) fn clear_inherited(&self) {
-        self.ledger().inherited_since = None;
+        self.state().inherited_since = None;
     }
 
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, SyncState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -141,7 +138,7 @@ impl Disk {
     /// Waits for a `syncfs` that starts after this call. Concurrent callers share one. The outcome shows in
     /// [`WriteOut::failures`].
     pub(super) async fn sync(self: &Arc<Self>) -> Result<()> {
-        let needed = self.write_out.ledger().started + 1;
+        let needed = self.write_out.state().started + 1;
         let mut finished = self.write_out.queue.lock().await;
         if *finished < needed {
             let disk = Arc::clone(self);
@@ -189,10 +186,10 @@ impl Disk {
     /// Schedules the sync for a file just written. Blocks while too many blobs are unconfirmed.
     pub(super) fn schedule_sync(&self) {
         self.write_out.written.notify_one();
-        let ledger = self.write_out.ledger();
-        let is_over = ledger.unconfirmed.len() > MAX_UNCONFIRMED;
-        let needed = ledger.started + 1;
-        drop(ledger);
+        let state = self.write_out.state();
+        let is_over = state.unconfirmed.len() > MAX_UNCONFIRMED;
+        let needed = state.started + 1;
+        drop(state);
         if is_over {
             self.sync_round(needed);
         }
@@ -206,12 +203,12 @@ impl Disk {
     pub(super) fn sync_for_close(&self) -> io::Result<()> {
         // No finished round has this number, so a new one always runs.
         self.sync_round(u64::MAX);
-        let ledger = self.write_out.ledger();
-        if ledger.failures > 0 {
+        let state = self.write_out.state();
+        if state.failures > 0 {
             return Err(lost_writes());
         }
-        if ledger.inherited_since.is_none() {
-            // A mark that stays only costs the next process some hashing.
+        if state.inherited_since.is_none() {
+            // A leftover `SYNCED` file only costs the next process some hashing.
             let _ = fs::remove_file(self.layout.synced());
         }
         Ok(())
@@ -219,13 +216,13 @@ impl Disk {
 
     /// Makes every unconfirmed blob suspect, because the file system lost a write.
     pub(super) fn write_out_failed(&self, error: &io::Error) {
-        let mut ledger = self.write_out.ledger();
-        ledger.failures += 1;
-        let blobs = ledger.unconfirmed.len();
-        for (key, _) in ledger.unconfirmed.drain() {
-            self.mark_unchecked(&key);
+        let mut state = self.write_out.state();
+        state.failures += 1;
+        let blobs = state.unconfirmed.len();
+        for (key, _) in state.unconfirmed.drain() {
+            self.mark_unverified(&key);
         }
-        drop(ledger);
+        drop(state);
         self.report_failing(error);
         tracing::error!(dir = %self.dir().display(), %error, blobs,
             "The file system failed to write to its device; recent blobs are hashed again before use. Check the kernel log");
@@ -240,12 +237,12 @@ impl Disk {
         }
         let round = *finished + 1;
         let started_at = SystemTime::now();
-        write_out.ledger().started = round;
+        write_out.state().started = round;
         let unconfirmed = || {
-            let keys: Vec<_> = write_out.ledger().unconfirmed.keys().copied().collect();
+            let keys: Vec<_> = write_out.state().unconfirmed.keys().copied().collect();
             keys.iter().map(|key| self.path(key)).collect()
         };
-        match os::sync_file_system(&write_out.mark, unconfirmed) {
+        match os::sync_file_system(&write_out.synced_file, unconfirmed) {
             Ok(()) => self.confirm(round, started_at),
             Err(error) => self.write_out_failed(&error),
         }
@@ -254,15 +251,15 @@ impl Disk {
     }
 
     fn confirm(&self, round: u64, started_at: SystemTime) {
-        let mut ledger = self.write_out.ledger();
-        ledger.has_synced = true;
-        ledger.unconfirmed.retain(|_, (needed, _)| *needed > round);
-        ledger.unconfirmed.shrink_to_fit();
-        let is_all_confirmed = ledger.failures == 0 && ledger.inherited_since.is_none();
-        drop(ledger);
+        let mut state = self.write_out.state();
+        state.has_synced = true;
+        state.unconfirmed.retain(|_, (needed, _)| *needed > round);
+        state.unconfirmed.shrink_to_fit();
+        let is_all_confirmed = state.failures == 0 && state.inherited_since.is_none();
+        drop(state);
         if is_all_confirmed {
-            // A mark that stays behind only costs the next process some hashing.
-            let _ = self.write_out.mark.set_modified(started_at);
+            // An outdated time only costs the next process some hashing.
+            let _ = self.write_out.synced_file.set_modified(started_at);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Writes whole files, the small ones in batches.
+//! Runs whole-file writes on blocking threads. Small files are written in batches, to save thread wake-ups.
 //!
 //! A write first goes through a [`Batcher`], where it neither evicts nor retries. If it finds no
 //! space there, it runs again alone, under a permit. Until it has ended, later writes also skip the
@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::{
     Disk, Reservation,
-    batcher::{BATCH_COST, Batcher, Jobs},
+    batcher::{BATCH_COST, Batcher, JobReceiver},
     blocking,
 };
 
@@ -26,30 +26,30 @@ const FILE_COST_BYTES: u64 = 32 << 10;
 /// A batch has 32 small files or one of this size. A larger file would hold up the others.
 const BATCH_BYTES: u64 = 1 << 20;
 
-/// The outer error is final. The inner one is the file system's.
-type Written = Result<io::Result<()>>;
+/// The outer error is final. The inner error comes from the file system, and eviction may cure it.
+type WriteResult = Result<io::Result<()>>;
 
 /// Writes a file into reserved space; blocks.
-type Write = Arc<dyn Fn(&Disk, Reservation) -> Written + Send + Sync>;
+type WriteFn = Arc<dyn Fn(&Disk, Reservation) -> WriteResult + Send + Sync>;
 
 /// The writing threads of a store.
 pub(super) struct Writers {
-    batcher: Batcher<Job>,
+    batcher: Batcher<WriteJob>,
     /// One for each processor. More threads would only contend in the kernel.
     permits: Semaphore,
     /// Each write that failed in its batch holds a clone until it ends.
     failed: Arc<()>,
 }
 
-struct Job {
+struct WriteJob {
     disk: Weak<Disk>,
     size_bytes: u64,
-    write: Write,
-    reply: oneshot::Sender<Tried>,
+    write: WriteFn,
+    reply: oneshot::Sender<BatchOutcome>,
 }
 
-/// What became of a job in its batch.
-enum Tried {
+/// The outcome of a write in its batch.
+enum BatchOutcome {
     Ended(Result<()>),
     /// The store had no free space (`None`), or the file system returned this error. The `Arc` is a
     /// clone of `Writers::failed`.
@@ -61,7 +61,7 @@ enum Tried {
 impl Writers {
     pub(super) fn new() -> Self {
         let permits = Semaphore::new(thread::available_parallelism().map_or(4, usize::from));
-        Self { batcher: Batcher::new(work), permits, failed: Arc::default() }
+        Self { batcher: Batcher::new(write_batch), permits, failed: Arc::default() }
     }
 }
 
@@ -71,24 +71,25 @@ impl Disk {
         self: &Arc<Self>,
         digest: Digest,
         size_bytes: u64,
-        write: impl Fn(&Self, Reservation) -> Written + Send + Sync + 'static,
+        write: impl Fn(&Self, Reservation) -> WriteResult + Send + Sync + 'static,
     ) -> Result<()> {
-        let write: Write = Arc::new(write);
+        let write: WriteFn = Arc::new(write);
         // The rare paths are boxed, or they would make the future of every write several times larger.
         if size_bytes > BATCH_BYTES {
             return Box::pin(self.write_alone(digest, size_bytes, write)).await;
         }
         let (reply, replied) = oneshot::channel();
-        let job = Job { disk: Arc::downgrade(self), size_bytes, write: Arc::clone(&write), reply };
+        let job =
+            WriteJob { disk: Arc::downgrade(self), size_bytes, write: Arc::clone(&write), reply };
         let cost =
             (FILE_COST_BYTES + size_bytes).min(BATCH_BYTES) * BATCH_COST as u64 / BATCH_BYTES;
         self.writers.batcher.submit(job, cost as usize).await;
         match replied.await.map_err(stopped)? {
-            Tried::Ended(ended) => ended,
-            Tried::Failed(error, _failed) => {
+            BatchOutcome::Ended(ended) => ended,
+            BatchOutcome::Failed(error, _failed) => {
                 Box::pin(self.write_with_permit(digest, size_bytes, write, error)).await
             }
-            Tried::Skipped => {
+            BatchOutcome::Skipped => {
                 Box::pin(self.write_with_permit(digest, size_bytes, write, None)).await
             }
         }
@@ -98,13 +99,13 @@ impl Disk {
         self: &Arc<Self>,
         digest: Digest,
         size_bytes: u64,
-        write: Write,
+        write: WriteFn,
         error: Option<io::Error>,
     ) -> Result<()> {
         // Taken before any space is reserved, so that waiters hold none.
         let _permit = self.writers.permits.acquire().await.map_err(stopped)?;
         if let Some(error) = error {
-            self.recover(error, digest, 1).await?;
+            self.recover(error, digest, /* attempts */ 1).await?;
         }
         self.write_alone(digest, size_bytes, write).await
     }
@@ -113,7 +114,7 @@ impl Disk {
         self: &Arc<Self>,
         digest: Digest,
         size_bytes: u64,
-        write: Write,
+        write: WriteFn,
     ) -> Result<()> {
         self.retry_when_full(digest, || {
             let disk = Arc::clone(self);
@@ -128,25 +129,25 @@ impl Disk {
 }
 
 /// Replies after the whole batch, so that the runtime is woken once.
-fn work(jobs: &mut Jobs<Job>) {
+fn write_batch(jobs: &mut JobReceiver<WriteJob>) {
     let batch = jobs.take(BATCH_COST).into_iter().filter(|job| !job.reply.is_closed());
-    let tried: Vec<_> = batch.map(|job| (job.run(), job.reply)).collect();
-    for (tried, reply) in tried {
-        let _cancelled = reply.send(tried);
+    let outcomes: Vec<_> = batch.map(|job| (job.run(), job.reply)).collect();
+    for (outcome, reply) in outcomes {
+        let _cancelled = reply.send(outcome);
     }
 }
 
-impl Job {
-    fn run(&self) -> Tried {
-        let Some(disk) = self.disk.upgrade() else { return Tried::Skipped };
+impl WriteJob {
+    fn run(&self) -> BatchOutcome {
+        let Some(disk) = self.disk.upgrade() else { return BatchOutcome::Skipped };
         if Arc::strong_count(&disk.writers.failed) > 1 {
-            return Tried::Skipped;
+            return BatchOutcome::Skipped;
         }
-        let failed = |error| Tried::Failed(error, Arc::clone(&disk.writers.failed));
+        let failed = |error| BatchOutcome::Failed(error, Arc::clone(&disk.writers.failed));
         let Some(reservation) = disk.try_reserve_file(self.size_bytes) else { return failed(None) };
         match (self.write)(&disk, reservation) {
             Ok(Err(error)) => failed(Some(error)),
-            ended => Tried::Ended(ended.map(drop)),
+            ended => BatchOutcome::Ended(ended.map(drop)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The key of a stored file, and its compact record in the index.
+//! The key of a stored file, and its in-memory record in the index. The record is compact, because there is one for every file.
 
 use bbb_digest::{Digest, Function};
 
@@ -8,7 +8,7 @@ use crate::layout::FileKind;
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 /// The bytes that a file of this size takes on disk.
-pub(crate) const fn charge(size_bytes: u64) -> u64 {
+pub(crate) const fn size_on_disk(size_bytes: u64) -> u64 {
     match size_bytes {
         0 => BLOCK_BYTES,
         _ => size_bytes.div_ceil(BLOCK_BYTES) * BLOCK_BYTES,
@@ -41,7 +41,7 @@ pub(super) struct IndexEntry {
     pub(super) pins: u32,
     function: Function,
     kind: FileKind,
-    /// The bits `CHECKED`, `SEEN` and so on, from `index.rs`.
+    /// The bits `VERIFIED`, `SEEN` and so on, from `index.rs`.
     pub(super) flags: u8,
 }
 
@@ -106,7 +106,7 @@ impl IndexEntry {
         Some(Key { instance: InstanceId(self.instance), kind: self.kind, digest })
     }
 
-    pub(super) const fn charge(&self) -> u64 {
+    pub(super) const fn size_on_disk(&self) -> u64 {
         self.blocks as u64 * BLOCK_BYTES
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct ExternalEntries {
     all: HashMap<ExternalId, ExternalEntry>,
     /// The unpinned entries, by the stamp of their last use.
     idle: BTreeMap<u64, ExternalId>,
-    last: ExternalId,
+    last_id: ExternalId,
     bytes: u64,
 }
 
@@ -51,8 +51,8 @@ impl ExternalEntries {
         self.idle.first_key_value().map(|(stamp, _)| *stamp)
     }
 
-    fn remove(&mut self, number: ExternalId) -> Option<ExternalEntry> {
-        let external = self.all.remove(&number)?;
+    fn remove(&mut self, id: ExternalId) -> Option<ExternalEntry> {
+        let external = self.all.remove(&id)?;
         self.idle.remove(&external.stamp);
         self.bytes -= external.bytes;
         Some(external)
@@ -70,31 +70,31 @@ impl Index {
         self.clock += 1;
         self.used_bytes += bytes;
         let externals = &mut self.externals;
-        externals.last += 1;
+        externals.last_id += 1;
         externals.bytes += bytes;
         let external =
             ExternalEntry { bytes, stamp: self.clock, pins: 0, is_gone: false, on_evict };
-        externals.all.insert(externals.last, external);
-        externals.idle.insert(self.clock, externals.last);
-        externals.last
+        externals.all.insert(externals.last_id, external);
+        externals.idle.insert(self.clock, externals.last_id);
+        externals.last_id
     }
 
     /// The size of an external entry; 0 if it was evicted.
-    pub(crate) fn external_size(&self, number: ExternalId) -> u64 {
-        self.externals.all.get(&number).map_or(0, |external| external.bytes)
+    pub(crate) fn external_size(&self, id: ExternalId) -> u64 {
+        self.externals.all.get(&id).map_or(0, |external| external.bytes)
     }
 
     /// Adds `bytes` to an external entry, unless it was evicted.
-    pub(crate) fn grow_external(&mut self, number: ExternalId, bytes: u64) {
-        let Some(external) = self.externals.all.get_mut(&number) else { return };
+    pub(crate) fn grow_external(&mut self, id: ExternalId, bytes: u64) {
+        let Some(external) = self.externals.all.get_mut(&id) else { return };
         external.bytes += bytes;
         self.externals.bytes += bytes;
         self.used_bytes += bytes;
     }
 
     /// Lowers the size of an external entry to at most `bytes`.
-    pub(crate) fn shrink_external(&mut self, number: ExternalId, bytes: u64) {
-        let Some(external) = self.externals.all.get_mut(&number) else { return };
+    pub(crate) fn shrink_external(&mut self, id: ExternalId, bytes: u64) {
+        let Some(external) = self.externals.all.get_mut(&id) else { return };
         let freed_bytes = external.bytes.saturating_sub(bytes);
         external.bytes -= freed_bytes;
         self.externals.bytes -= freed_bytes;
@@ -102,62 +102,62 @@ impl Index {
     }
 
     /// Marks an external entry as used. Returns `false` if it was evicted.
-    pub(crate) fn touch_external(&mut self, number: ExternalId) -> bool {
+    pub(crate) fn touch_external(&mut self, id: ExternalId) -> bool {
         let ExternalEntries { all, idle, .. } = &mut self.externals;
-        let Some(external) = all.get_mut(&number) else { return false };
+        let Some(external) = all.get_mut(&id) else { return false };
         self.clock += 1;
         let before = std::mem::replace(&mut external.stamp, self.clock);
         if idle.remove(&before).is_some() {
-            idle.insert(self.clock, number);
+            idle.insert(self.clock, id);
         }
         true
     }
 
     /// Pins an external entry until [`Self::unpin_external`] and marks it as used. Returns `false`
     /// if it was evicted.
-    pub(crate) fn pin_external(&mut self, number: ExternalId) -> bool {
-        let is_there = self.touch_external(number);
+    pub(crate) fn pin_external(&mut self, id: ExternalId) -> bool {
+        let exists = self.touch_external(id);
         let ExternalEntries { all, idle, .. } = &mut self.externals;
-        if let Some(external) = all.get_mut(&number) {
+        if let Some(external) = all.get_mut(&id) {
             external.pins += 1;
             idle.remove(&external.stamp);
         }
-        is_there
+        exists
     }
 
     /// Releases one pin and marks the entry as used. Drop the returned callback outside the index
     /// lock.
-    pub(crate) fn unpin_external(&mut self, number: ExternalId) -> Option<RemoveCallback> {
-        self.touch_external(number);
+    pub(crate) fn unpin_external(&mut self, id: ExternalId) -> Option<RemoveCallback> {
+        self.touch_external(id);
         let ExternalEntries { all, idle, .. } = &mut self.externals;
-        let external = all.get_mut(&number)?;
+        let external = all.get_mut(&id)?;
         external.pins = external.pins.saturating_sub(1);
         if external.pins > 0 {
             return None;
         }
         if !external.is_gone {
-            idle.insert(external.stamp, number);
+            idle.insert(external.stamp, id);
             return None;
         }
-        self.forget_external(number)
+        self.forget_external(id)
     }
 
     /// Removes an external entry, at once or with its last pin. Drop the returned callback outside
     /// the index lock.
-    pub(crate) fn remove_external(&mut self, number: ExternalId) -> Option<RemoveCallback> {
-        let external = self.externals.all.get_mut(&number)?;
+    pub(crate) fn remove_external(&mut self, id: ExternalId) -> Option<RemoveCallback> {
+        let external = self.externals.all.get_mut(&id)?;
         if external.pins > 0 {
             external.is_gone = true;
             return None;
         }
-        self.forget_external(number)
+        self.forget_external(id)
     }
 
     /// Removes the least recently used unpinned external entry. Its bytes stay reserved until
     /// [`Self::release`].
     pub(super) fn take_external(&mut self) -> Option<(RemoveCallback, u64)> {
-        let (_, number) = self.externals.idle.first_key_value()?;
-        let ExternalEntry { bytes, on_evict, .. } = self.externals.remove(*number)?;
+        let (_, id) = self.externals.idle.first_key_value()?;
+        let ExternalEntry { bytes, on_evict, .. } = self.externals.remove(*id)?;
         self.used_bytes -= bytes;
         self.reserved_bytes += bytes;
         Some((on_evict, bytes))
@@ -168,8 +168,8 @@ impl Index {
         (self.externals.count(), self.externals.bytes())
     }
 
-    fn forget_external(&mut self, number: ExternalId) -> Option<RemoveCallback> {
-        let ExternalEntry { bytes, on_evict, .. } = self.externals.remove(number)?;
+    fn forget_external(&mut self, id: ExternalId) -> Option<RemoveCallback> {
+        let ExternalEntry { bytes, on_evict, .. } = self.externals.remove(id)?;
         self.used_bytes -= bytes;
         Some(on_evict)
     }

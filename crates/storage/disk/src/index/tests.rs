@@ -119,7 +119,7 @@ impl Pair {
         match op {
             Op::Insert(number, size) => {
                 let key = key(number);
-                let bytes = charge(size.into());
+                let bytes = size_on_disk(size.into());
                 index.insert(&key, size.into(), true);
                 match model.position(Thing::IndexEntry(key)) {
                     Some(at) => {
@@ -269,9 +269,9 @@ proptest! {
         }
         let Pair { index, model, .. } = pair;
         let mut listed: Vec<_> = (0..index.slots()).filter_map(|slot| index.at(slot)).collect();
-        listed.sort_by_key(|(_, stamp, ..)| *stamp);
+        listed.sort_by_key(|entry| index.stamp(entry.known.slot.0));
         let listed: Vec<_> =
-            listed.into_iter().map(|(key, _, bytes, _)| (Thing::IndexEntry(key), bytes)).collect();
+            listed.into_iter().map(|entry| (Thing::IndexEntry(entry.key), entry.charged_bytes)).collect();
         let is_entry = |(thing, _): &(Thing, u64)| matches!(thing, Thing::IndexEntry(_));
         let entries: Vec<_> = model.things.into_iter().filter(is_entry).collect();
         prop_assert_eq!(listed, entries);
@@ -294,8 +294,8 @@ fn scanned_files_rank_between_snapshot_entries_and_new_uses() {
     };
     let mut index = Index::new(1 << 30);
     let remembered = key(FileKind::Blob, b"remembered");
-    index.expect(1, 4096);
-    let opened_at = index.opened();
+    index.begin_snapshot_load(1, 4096);
+    let opened_at = index.stamp_opening();
     let used = key(FileKind::Result, b"used");
     index.insert(&used, 1, true);
     index.insert_from_snapshot(&remembered, 1);
@@ -316,18 +316,18 @@ fn snapshot_bytes_count_until_loaded_or_abandoned() {
         digest: Digest::of(Function::Sha256, text),
     };
     let mut index = Index::new(10 * BLOCK_BYTES);
-    index.expect(3, 9 * BLOCK_BYTES);
-    let _ = index.opened();
+    index.begin_snapshot_load(3, 9 * BLOCK_BYTES);
+    let _ = index.stamp_opening();
     assert!(!index.reserve(2 * BLOCK_BYTES), "the limit holds before anything was taken in");
     index.insert(&key(b"a"), 1, true);
     index.insert_from_snapshot(&key(b"a"), BLOCK_BYTES);
     index.insert_from_snapshot(&key(b"b"), 2 * BLOCK_BYTES);
     assert_eq!(index.taken_bytes(), (1 + 2 + 6) * BLOCK_BYTES);
-    assert!(index.find(&key(b"a")).unwrap().checked, "what was stored since is known better");
-    assert!(!index.find(&key(b"b")).unwrap().checked);
+    assert!(index.find(&key(b"a")).unwrap().is_verified, "what was stored since is known better");
+    assert!(!index.find(&key(b"b")).unwrap().is_verified);
     assert_eq!(next_file(&mut index), Some((key(b"b"), 2 * BLOCK_BYTES)), "a was used since");
     index.release(2 * BLOCK_BYTES);
-    index.expect_no_more();
+    index.end_snapshot_load();
     assert_eq!(index.taken_bytes(), BLOCK_BYTES);
 }
 

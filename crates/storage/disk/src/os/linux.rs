@@ -1,4 +1,4 @@
-//! With the calls of Linux.
+//! The store's Linux-only system calls: `O_TMPFILE`, `fallocate`, reflinks, direct and non-blocking reads, `syncfs` and inotify. `portable.rs` has the fallbacks.
 
 use std::{
     fs::{self, File},
@@ -36,7 +36,7 @@ pub(crate) fn create_unnamed(beside: &Path) -> io::Result<File> {
     Ok(rustix::fs::open(folder, flags, Mode::RUSR | Mode::WUSR)?.into())
 }
 
-/// Gives such a file a name.
+/// Links a file from [`create_unnamed`] at `to`.
 pub(crate) fn link(file: &File, to: &Path) -> io::Result<()> {
     Ok(rustix::fs::linkat(file, "", CWD, to, AtFlags::EMPTY_PATH)?)
 }
@@ -100,7 +100,7 @@ pub(crate) fn sync_file_system(
     file.sync_all()
 }
 
-/// Notices deletions with inotify. Empty if the kernel gives no further instance.
+/// Detects deletions with inotify. Holds `None`, and detects nothing, if no inotify instance could be created.
 #[derive(Debug)]
 pub(crate) struct Watcher(Option<OwnedFd>);
 

@@ -1,4 +1,4 @@
-//! With the calls of POSIX. Shortcuts report that they are unavailable, as they do on an old kernel or a simple file system.
+//! POSIX fallbacks for the system calls in `linux.rs`, used on macOS. Optional fast paths report that they are unsupported, which callers already handle for old kernels and simple file systems.
 
 use std::{
     collections::HashMap,
@@ -13,10 +13,10 @@ use bbb_digest::Digest;
 use bbb_sync::lock;
 use rustix::io::Errno;
 
-/// No error tells corrupt metadata from other faults of the device.
+/// POSIX has no separate error number for corrupt metadata.
 pub(crate) const CORRUPT_METADATA: Errno = Errno::IO;
 
-/// macOS puts this label on the files that some programs create, and keeps it there.
+/// macOS sets this attribute on the files that some programs create, and does not let it be removed.
 const SYSTEM_ATTRIBUTE: &[u8] = b"com.apple.provenance";
 
 pub(crate) fn create_unnamed(_: &Path) -> io::Result<File> {
@@ -60,7 +60,7 @@ pub(crate) fn sync_file_system(
     rustix::fs::sync();
     for path in unconfirmed() {
         match crate::file::open(&path) {
-            // It was evicted.
+            // The blob was evicted.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             // Not `sync_all`, which flushes the device's cache each time on macOS.
             blob => rustix::fs::fsync(blob?)?,
@@ -69,7 +69,7 @@ pub(crate) fn sync_file_system(
     file.sync_all()
 }
 
-/// Watches no folders, and looks at the sentinels whenever it is asked. It has the inode of each.
+/// Detects deletions without inotify, by comparing each sentinel's inode number with the recorded one. It cannot watch folders.
 #[derive(Debug)]
 pub(crate) struct Watcher(Mutex<HashMap<PathBuf, u64>>);
 

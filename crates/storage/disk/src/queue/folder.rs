@@ -126,13 +126,13 @@ impl QueueFolder {
 
     /// Puts a blob into the folder; blocks.
     pub(super) fn add_blob(&self, entry: &QueueEntry, blob: &Linkable) -> Result<()> {
-        self.name(&entry.instance)?;
+        self.ensure_instance_file(&entry.instance)?;
         blob.link_as_stored(&self.path(entry))
     }
 
     /// Puts a result into the folder; blocks.
     pub(super) fn add_result(&self, entry: &QueueEntry, bytes: &[u8]) -> Result<()> {
-        self.name(&entry.instance)?;
+        self.ensure_instance_file(&entry.instance)?;
         let new = self.dir.join(format!("{NEW}{:016x}", entry.number));
         let written = fs::File::create(&new)
             .and_then(|mut file| file.write_all(bytes))
@@ -160,7 +160,7 @@ impl QueueFolder {
     }
 
     /// Writes the instance file, which must exist before the instance's first entry.
-    fn name(&self, instance: &InstanceName) -> Result<()> {
+    fn ensure_instance_file(&self, instance: &InstanceName) -> Result<()> {
         // The lock is held during the write, which happens once per instance unless the file is deleted.
         let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.dir.join(format!("{}{INSTANCE_SUFFIX}", id_of(instance)));

@@ -85,7 +85,7 @@ async fn serves_and_keeps_its_limit_before_the_snapshot_is_loaded() {
     let at_start = store.disk.stats();
     assert_eq!((at_start.blobs, at_start.is_complete), (0, false));
     // The snapshot's total: one block for the result, and the blobs of 100 and 400 KiB.
-    assert_eq!(at_start.taken_bytes, index::charge(1) + (500 << 10));
+    assert_eq!(at_start.taken_bytes, index::size_on_disk(1) + (500 << 10));
     assert!(store.is_readable(old).await);
     assert!(store.results().get(old).await.unwrap().is_some());
     assert!(!store.is_present(Digest::of(Function::Sha256, b"absent")).await);
@@ -173,7 +173,7 @@ async fn snapshot_entries_without_files_are_removed() {
     assert!(store.is_present(stored).await);
     // The scan removes the entry that was never requested.
     let left = || (store.disk.stats().blobs, store.disk.stats().taken_bytes);
-    until(|| left() == (1, index::charge(100))).await;
+    until(|| left() == (1, index::size_on_disk(100))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -56,10 +56,10 @@ async fn scrubbing_does_not_change_the_lru_order() {
     let store = Store::open(dir.path(), 1000 * KIB);
     store.until_index_complete().await;
     assert!(store.is_readable(new).await);
-    for unchecked_only in [true, false] {
+    for unverified_only in [true, false] {
         let slots = store.disk.index().slots();
         for slot in 0..slots {
-            store.disk.scrub_slot(slot, unchecked_only).await.unwrap();
+            store.disk.scrub_slot(slot, unverified_only).await.unwrap();
         }
     }
     store.put(400 * KIB as usize).await;
@@ -137,8 +137,12 @@ async fn many_writers_at_the_limit_all_get_through() {
         }
     });
     futures::future::join_all(writers).await;
-    let bytes_on_disk =
-        || file_sizes(&dir.path().join("cas")).iter().map(|size| index::charge(*size)).sum::<u64>();
+    let bytes_on_disk = || {
+        file_sizes(&dir.path().join("cas"))
+            .iter()
+            .map(|size| index::size_on_disk(*size))
+            .sum::<u64>()
+    };
     until(|| store.disk.stats().taken_bytes == bytes_on_disk()).await;
     assert!(bytes_on_disk() <= 4000 * KIB && store.disk.stats().evictions > 0);
 }
@@ -164,7 +168,7 @@ async fn blob_stored_again_during_its_eviction_survives() {
     store.disk.remove_victims(victims);
     assert!(store.is_present(stored_again).await && store.is_readable(stored_again).await);
     assert!(!store.is_present(gone).await && !store.path(FileKind::Blob, gone).exists());
-    assert_eq!(store.disk.stats().taken_bytes, index::charge(70_000));
+    assert_eq!(store.disk.stats().taken_bytes, index::size_on_disk(70_000));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,7 +190,7 @@ async fn the_scan_does_not_bring_back_a_blob_during_its_eviction() {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, bytes).unwrap();
     assert!(store.disk.scan(0, &store.group.stop()).await.unwrap());
-    assert_eq!(store.disk.stats().taken_bytes, index::charge(70_000));
+    assert_eq!(store.disk.stats().taken_bytes, index::size_on_disk(70_000));
 }
 
 /// The caller gives up on `None`, so space that others released meanwhile must yield an empty batch
@@ -221,8 +225,12 @@ async fn accounting_is_exact_after_concurrent_duplicate_puts() {
         });
         futures::future::join_all(puts).await;
     }
-    let bytes_on_disk =
-        || file_sizes(&dir.path().join("cas")).iter().map(|size| index::charge(*size)).sum::<u64>();
+    let bytes_on_disk = || {
+        file_sizes(&dir.path().join("cas"))
+            .iter()
+            .map(|size| index::size_on_disk(*size))
+            .sum::<u64>()
+    };
     until(|| store.disk.stats().taken_bytes == bytes_on_disk()).await;
     assert!(bytes_on_disk() <= 400 * KIB && store.disk.stats().evictions > 100);
 }

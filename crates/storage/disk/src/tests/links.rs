@@ -96,7 +96,7 @@ async fn file_at_the_link_limit_is_replaced_by_a_copy() {
     let is_new = path.metadata().unwrap().ino() != inode;
     assert_eq!(is_new, full_at.is_some(), "a new file where the old one was full");
     assert!(store.is_readable(digest).await);
-    assert_eq!(store.disk.stats().taken_bytes, index::charge(100));
+    assert_eq!(store.disk.stats().taken_bytes, index::size_on_disk(100));
 }
 
 #[tokio::test(flavor = "multi_thread")]

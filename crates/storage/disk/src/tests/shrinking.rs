@@ -52,5 +52,5 @@ async fn an_instance_leaves_no_folder_or_name_after_its_last_entry() {
     fs::create_dir_all(dir.path().join("cas/left/sha256/00")).unwrap();
     let store = Store::open(dir.path(), 1 << 30);
     until(|| folders("cas") == 1).await;
-    assert!(!store.disk.segments.all().iter().any(|name| name.starts_with("branch")));
+    assert!(!store.disk.instance_folders.all().iter().any(|name| name.starts_with("branch")));
 }

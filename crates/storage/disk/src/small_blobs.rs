@@ -1,4 +1,4 @@
-//! The small blobs that are kept in memory.
+//! An in-memory cache of small blobs, which saves opening and reading their files.
 //!
 //! Most uploads are never read from memory, so blobs that were only written get a small cache of their own.
 //! Otherwise one large upload would fill all the memory that is meant for popular blobs.
@@ -17,7 +17,7 @@ use super::index::InstanceId;
 const MAX_WRITTEN_BLOB_BYTES: usize = 16 << 10;
 
 /// Written blobs get one part in this many of the memory, up to [`MAX_WRITTEN_BYTES`].
-const WRITTEN_PART: u64 = 4;
+const WRITTEN_MEMORY_DIVISOR: u64 = 4;
 const MAX_WRITTEN_BYTES: u64 = 8 << 20;
 
 type Key = (InstanceId, Digest);
@@ -39,7 +39,7 @@ impl Weighter<Key, Bytes> for Weight {
 
 impl SmallBlobs {
     pub(super) fn new(memory_bytes: u64) -> Self {
-        let written_bytes = (memory_bytes / WRITTEN_PART).min(MAX_WRITTEN_BYTES);
+        let written_bytes = (memory_bytes / WRITTEN_MEMORY_DIVISOR).min(MAX_WRITTEN_BYTES);
         Self {
             read: Cache::with_weighter(10_000, memory_bytes - written_bytes, Weight),
             written: first_in_first_out(written_bytes),

@@ -1,9 +1,6 @@
-//! The background task that puts the store's folder right after another program has deleted from it, and keeps some
-//! inodes free.
+//! The background task that repairs the store's folder after another program has deleted from it. The task also evicts entries to keep some inodes free.
 //!
-//! Each second it makes the missing folders and control files again, and looks for the files of a few entries. After any
-//! sign of a deletion it looks for all of them, and drops the entries that have none. The other program may still be at
-//! work, so for some minutes each lookup looks for its file too.
+//! Each second it recreates missing folders and control files, and checks that the files of a few random entries exist. After any sign of a deletion it checks all entries, and drops those without a file. The other program may still be running, so for [`REPORT_FOR`] every lookup also checks that its file exists.
 
 use std::{
     fs::{self, File, Permissions},
@@ -21,87 +18,110 @@ use bbb_lifecycle::Stop;
 use bbb_sync::{lock, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
-use super::{Disk, free_space::lacks_inodes, index::Key, space::Evicted, state, view::is_gone};
+use super::{
+    Disk,
+    free_space::lacks_inodes,
+    index::{Key, SlotEntry},
+    instance::is_gone,
+    space::Evicted,
+    state,
+};
 
-const MEND_EVERY: Duration = Duration::from_secs(1);
-/// How many entries are looked for in each round.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+/// How many random entries are checked in each round.
 const SAMPLE_LEN: u32 = 4;
 /// How long after a deletion [`Disk::recent_deletion`] reports it.
 const REPORT_FOR: Duration = Duration::from_mins(10);
 
-/// Sets up a folder that was made again.
+/// Initialises a recreated folder.
 pub type SetUpFolder = fn(&Path) -> io::Result<()>;
 
 #[derive(Debug, Default)]
-pub(super) struct Mending {
+pub(super) struct RepairState {
     /// The folders of other components, parents first.
-    kept: Mutex<Vec<(PathBuf, Permissions, SetUpFolder)>>,
-    /// Whether an entry has lost its file since all were last looked for.
+    kept: Mutex<Vec<KeptFolder>>,
+    /// Whether a file was found missing since the last check of all entries.
     has_lost_file: AtomicBool,
-    /// When the last deletion was noticed, and how many entries it and those shortly before it have cost.
-    last: Mutex<Option<(Instant, u64)>>,
-    /// Whether `last` is set, for lookups, which take no further lock.
-    doubts_index: AtomicBool,
+    /// The latest deletion, until it is [`REPORT_FOR`] old.
+    last: Mutex<Option<RecentDeletion>>,
+    /// Whether `last` is set. Lookups read this flag to avoid the lock.
+    index_may_be_stale: AtomicBool,
 }
 
-impl Mending {
-    /// Whether an entry counts only if its file is seen.
-    pub(super) fn doubts_index(&self) -> bool {
-        self.doubts_index.load(Ordering::Relaxed)
+#[derive(Clone, Debug)]
+struct KeptFolder {
+    folder: PathBuf,
+    permissions: Permissions,
+    set_up: SetUpFolder,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RecentDeletion {
+    detected_at: Instant,
+    /// Includes the entries lost to deletions shortly before this one.
+    lost_entries: u64,
+}
+
+impl RepairState {
+    /// Whether lookups must check that an entry's file still exists.
+    pub(super) fn index_may_be_stale(&self) -> bool {
+        self.index_may_be_stale.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_lost_file(&self) {
+    pub(super) fn record_lost_file(&self) {
         self.has_lost_file.store(true, Ordering::Relaxed);
-        self.note_deletion(1);
+        self.record_deletion(1);
     }
 
-    fn note_deletion(&self, entries: u64) {
+    fn record_deletion(&self, entries: u64) {
         let mut last = lock(&self.last);
-        *last = Some((Instant::now(), last.map_or(0, |(_, count)| count) + entries));
-        self.doubts_index.store(true, Ordering::Relaxed);
+        let lost_entries = last.map_or(0, |deletion| deletion.lost_entries) + entries;
+        *last = Some(RecentDeletion { detected_at: Instant::now(), lost_entries });
+        self.index_may_be_stale.store(true, Ordering::Relaxed);
     }
 
     fn forget_old_deletion(&self) {
         let mut last = lock(&self.last);
-        last.take_if(|(at, _)| at.elapsed() >= REPORT_FOR);
-        self.doubts_index.store(last.is_some(), Ordering::Relaxed);
+        last.take_if(|deletion| deletion.detected_at.elapsed() >= REPORT_FOR);
+        self.index_may_be_stale.store(last.is_some(), Ordering::Relaxed);
     }
 }
 
 impl Disk {
-    /// Makes a folder below the store's again whenever it is deleted, with the mode that it has now.
+    /// Registers a subfolder of the store to be recreated, with its current mode, whenever it is deleted.
     ///
     /// # Errors
     /// If it does not exist now.
     pub fn keep_folder(&self, folder: &Path, set_up: SetUpFolder) -> io::Result<()> {
         let permissions = folder.metadata()?.permissions();
-        lock(&self.mending.kept).push((folder.to_owned(), permissions, set_up));
+        lock(&self.repair.kept).push(KeptFolder { folder: folder.to_owned(), permissions, set_up });
         Ok(())
     }
 
-    /// Set if another program has lately deleted from the folder: how many blobs and results were lost.
+    /// The number of blobs and results lost, if another program has recently deleted from the folder.
     pub fn recent_deletion(&self) -> Option<u64> {
-        lock(&self.mending.last).map(|(_, count)| count)
+        lock(&self.repair.last).map(|deletion| deletion.lost_entries)
     }
 
     /// Runs until `stop` is requested.
-    pub(super) async fn mend_at_intervals(self: Arc<Self>, stop: Stop) {
+    pub(super) async fn repair_at_intervals(self: Arc<Self>, stop: Stop) {
         let mut deletions = 0;
-        while stop.until_requested(sleep(MEND_EVERY)).await.is_some() {
+        while stop.until_requested(sleep(REPAIR_INTERVAL)).await.is_some() {
             let disk = Arc::clone(&self);
             let stopping = stop.clone();
-            deletions =
-                spawn_blocking(move || disk.mend(deletions, &stopping)).await.unwrap_or(deletions);
+            deletions = spawn_blocking(move || disk.repair(deletions, &stopping))
+                .await
+                .unwrap_or(deletions);
             stop.until_requested(self.keep_inodes_free()).await;
         }
     }
 
     /// One round. Takes the count of deletions that the last round has handled, and returns the new one. Blocks.
-    fn mend(&self, handled: u64, stop: &Stop) -> u64 {
-        self.mending.forget_old_deletion();
+    fn repair(&self, handled: u64, stop: &Stop) -> u64 {
+        self.repair.forget_old_deletion();
         let has_lost_sentinel = self.layout.sentinels().iter().any(|path| is_gone(path));
         if has_lost_sentinel && self.deletions.count() == handled {
-            self.deletions.add();
+            self.deletions.record_unwatched();
         }
         let deletions = self.deletions.count();
         let has_restored = match self.restore_folder() {
@@ -113,24 +133,28 @@ impl Disk {
         };
         let slots = self.index().slots();
         for _ in 0..SAMPLE_LEN.min(slots) {
-            self.look_for(bbb_sync::random() as u32 % slots);
+            self.drop_slot_if_deleted(bbb_sync::random() as u32 % slots);
         }
-        let has_lost_file = self.mending.has_lost_file.swap(false, Ordering::Relaxed);
+        let has_lost_file = self.repair.has_lost_file.swap(false, Ordering::Relaxed);
         if has_restored || has_lost_file || deletions != handled {
-            self.mending.note_deletion(0);
-            (0..slots).take_while(|_| !stop.is_requested()).for_each(|slot| self.look_for(slot));
+            self.repair.record_deletion(0);
+            (0..slots)
+                .take_while(|_| !stop.is_requested())
+                .for_each(|slot| self.drop_slot_if_deleted(slot));
         }
         deletions
     }
 
-    /// Makes the missing folders and control files, and returns whether there were any.
+    /// Recreates missing folders and control files, and returns whether any were missing.
     fn restore_folder(&self) -> io::Result<bool> {
         let layout = &self.layout;
-        let kept = lock(&self.mending.kept).clone();
+        let kept = lock(&self.repair.kept).clone();
         let files =
             [layout.version(), layout.state(), layout.lock(), layout.synced(), layout.sentinel()];
-        let mut needed =
-            files.into_iter().chain(layout.own_folders()).chain(kept.iter().map(|it| it.0.clone()));
+        let mut needed = files
+            .into_iter()
+            .chain(layout.own_folders())
+            .chain(kept.iter().map(|it| it.folder.clone()));
         if !needed.any(|path| is_gone(&path)) || self.closed.load(Ordering::Acquire) {
             return Ok(false);
         }
@@ -144,7 +168,9 @@ impl Disk {
         self.lock_again()?;
         state::restore(layout, self.mtime)?;
         layout.sentinels().iter().for_each(|path| self.deletions.watch_sentinel(path));
-        for (folder, permissions, set_up) in kept.into_iter().filter(|it| is_gone(&it.0)) {
+        for KeptFolder { folder, permissions, set_up } in
+            kept.into_iter().filter(|it| is_gone(&it.folder))
+        {
             fs::create_dir_all(&folder)?;
             set_up(&folder)?;
             fs::set_permissions(folder, permissions)?;
@@ -152,7 +178,7 @@ impl Disk {
         Ok(true)
     }
 
-    /// The lock of a deleted file keeps no other node out.
+    /// Locks the `LOCK` file again if it was deleted, because a lock on a deleted file excludes no other node.
     fn lock_again(&self) -> io::Result<()> {
         let mut held = lock(&self.lock);
         let file = File::create(self.layout.lock())?;
@@ -163,8 +189,8 @@ impl Disk {
         Ok(())
     }
 
-    fn look_for(&self, slot: u32) {
-        let Some((key, ..)) = self.index().at(slot) else { return };
+    fn drop_slot_if_deleted(&self, slot: u32) {
+        let Some(SlotEntry { key, .. }) = self.index().at(slot) else { return };
         self.drop_if_deleted(&key);
     }
 
@@ -186,16 +212,16 @@ impl Disk {
         drop(index);
         self.forget_in_memory(key);
         if was_known && is_complete {
-            self.mending.note_lost_file();
+            self.repair.record_lost_file();
         }
     }
 
-    /// Not all that create files below the store's folder can evict for them.
+    /// Evicts while inodes are short, because some components create files in the store's folder and cannot evict.
     async fn keep_inodes_free(self: &Arc<Self>) {
         loop {
             let disk = Arc::clone(self);
             let is_short = spawn_blocking(move || lacks_inodes(disk.dir())).await.unwrap_or(false);
-            if !is_short || !matches!(self.evict_batch(0).await, Ok(Evicted::Less)) {
+            if !is_short || !matches!(self.evict_batch(0).await, Ok(Evicted::Partial)) {
                 return;
             }
         }

@@ -1,8 +1,4 @@
-//! Maps an instance to its folder and index keys, for `blobs`, `records` and `links`. An instance
-//! gets no folder or ID before its first write.
-//!
-//! A *segment* is an instance's folder name: the instance name, escaped to one path component. An
-//! entry is *checked* once this process has written its file or found it intact.
+//! Maps an instance name to its folder and index keys, and looks up its entries, for `blobs`, `records` and `links`. An instance gets no folder or ID before its first write.
 
 use std::{
     collections::HashMap,
@@ -23,15 +19,15 @@ use super::{
 
 /// Interns the folder names of the instances that have been written to.
 #[derive(Debug, Default)]
-pub(super) struct Segments(RwLock<Numbered>);
+pub(super) struct InstanceFolders(RwLock<InternTable>);
 
 #[derive(Debug, Default)]
-struct Numbered {
+struct InternTable {
     by_segment: HashMap<Arc<str>, InstanceId>,
     by_id: Vec<Arc<str>>,
 }
 
-impl Segments {
+impl InstanceFolders {
     /// The ID of an instance, if it has one.
     pub(super) fn known(&self, segment: &str) -> Option<InstanceId> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).by_segment.get(segment).copied()
@@ -42,8 +38,8 @@ impl Segments {
         if let Some(id) = self.known(segment) {
             return id;
         }
-        let mut segments = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let Numbered { by_segment, by_id } = &mut *segments;
+        let mut instance_folders = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let InternTable { by_segment, by_id } = &mut *instance_folders;
         *by_segment.entry(segment.into()).or_insert_with_key(|name| {
             by_id.push(Arc::clone(name));
             InstanceId(by_id.len() as u32 - 1)
@@ -52,8 +48,8 @@ impl Segments {
 
     /// The folder name for an ID. All IDs come from [`Self::intern`], so none is unknown.
     pub(super) fn get(&self, id: InstanceId) -> Arc<str> {
-        let segments = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        segments.by_id.get(id.0 as usize).cloned().unwrap_or_default()
+        let instance_folders = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        instance_folders.by_id.get(id.0 as usize).cloned().unwrap_or_default()
     }
 
     /// All folder names, in ID order.
@@ -62,16 +58,16 @@ impl Segments {
     }
 }
 
-/// One instance's view of the store.
+/// A handle to one instance's entries in the store.
 #[derive(Debug)]
-pub(super) struct View {
+pub(super) struct DiskInstance {
     pub(super) disk: Arc<Disk>,
     name: InstanceName,
     segment: String,
     id: OnceLock<InstanceId>,
 }
 
-impl View {
+impl DiskInstance {
     pub(super) fn new(disk: &Arc<Disk>, name: &InstanceName) -> Self {
         let disk = Arc::clone(disk);
         let segment = segment(name, ESCAPE);
@@ -80,12 +76,12 @@ impl View {
 
     /// A view of an instance's internal records. Clients cannot reach it, because no instance name
     /// escapes to this folder name.
-    pub(super) fn beside(disk: &Arc<Disk>, name: &InstanceName, what: &str) -> Self {
-        let segment = format!("{}{ESCAPE}{what}", segment(name, ESCAPE));
+    pub(super) fn internal(disk: &Arc<Disk>, name: &InstanceName, suffix: &str) -> Self {
+        let segment = format!("{}{ESCAPE}{suffix}", segment(name, ESCAPE));
         Self { segment, ..Self::new(disk, name) }
     }
 
-    /// The folder of the instance.
+    /// The instance's folder name: the instance name, escaped to one path segment.
     pub(super) fn segment(&self) -> &str {
         &self.segment
     }
@@ -93,7 +89,7 @@ impl View {
     /// The ID of the instance, if anything was ever written in it.
     pub(super) fn id(&self) -> Option<InstanceId> {
         self.id.get().copied().or_else(|| {
-            let id = self.disk.segments.known(&self.segment)?;
+            let id = self.disk.instance_folders.known(&self.segment)?;
             Some(*self.id.get_or_init(|| id))
         })
     }
@@ -105,11 +101,11 @@ impl View {
 
     /// The key of an entry that is about to be written.
     pub(super) fn key_to_write(&self, kind: FileKind, digest: Digest) -> Key {
-        let id = *self.id.get_or_init(|| self.disk.segments.intern(&self.segment));
+        let id = *self.id.get_or_init(|| self.disk.instance_folders.intern(&self.segment));
         Key { instance: id, kind, digest }
     }
 
-    /// Finds an intact entry and marks it as used. Checks the file if the entry is unchecked. While
+    /// Finds an intact entry and marks it as used. Checks the file if the entry is unverified. While
     /// the index is incomplete, an index miss is checked on disk.
     pub(super) async fn find(&self, kind: FileKind, digest: Digest) -> Result<Option<Key>> {
         self.look_up(kind, digest, /* is_read */ false).await
@@ -125,7 +121,7 @@ impl View {
         // missing.
         let is_complete = self.disk.is_complete();
         if let Some(key) = self.key(kind, digest) {
-            if self.disk.mending.doubts_index() {
+            if self.disk.repair.index_may_be_stale() {
                 let disk = Arc::clone(&self.disk);
                 let look = move || {
                     disk.drop_if_deleted(&key);
@@ -139,7 +135,7 @@ impl View {
                 self.disk.index().use_entry(&key)
             };
             match known {
-                Some(known) if known.checked => return Ok(Some(key)),
+                Some(known) if known.is_verified => return Ok(Some(key)),
                 Some(_) => return Ok(self.disk.check(key).await?.then_some(key)),
                 None => {}
             }
@@ -173,7 +169,7 @@ pub(super) fn is_gone(path: &Path) -> bool {
     path.symlink_metadata().is_err_and(|error| is_absent(&error))
 }
 
-impl fmt::Display for View {
+impl fmt::Display for DiskInstance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}[{}]", self.disk, self.name)
     }
