@@ -63,8 +63,10 @@ impl Cas for ByOwner<dyn Cas> {
             (_, true) => self.own.find_missing(&own).await,
             (true, false) => self.others.find_missing(&others).await,
             (false, false) => {
-                let both = (self.own.find_missing(&own), self.others.find_missing(&others));
-                let (mut missing, of_others) = tokio::try_join!(both.0, both.1)?;
+                let (mut missing, of_others) = tokio::try_join!(
+                    self.own.find_missing(&own),
+                    self.others.find_missing(&others)
+                )?;
                 missing.extend(of_others);
                 Ok(missing)
             }

@@ -1,4 +1,4 @@
-//! Reads from one store at a time, without filling the local cache. The layers for reading share these functions.
+//! Helpers for `read_through`, `read_once` and `reuse_chunks` that read a blob from the local cache or directly from the backing store, without filling the cache.
 
 use std::{io, sync::Arc};
 
@@ -60,7 +60,7 @@ pub(crate) async fn read_direct(
     Ok(Blob { content, ..blob })
 }
 
-/// A mismatch in a read is the backing store's fault, not the client's.
+/// Converts a digest mismatch to `Unavailable`, because in a read it is the backing store's fault and not the client's.
 pub(crate) fn mismatch_as_damage(error: Error, backing: &dyn Cas) -> Error {
     let Error::Mismatch { expected: digest, found } = error else { return error };
     tracing::warn!(%digest, found, %backing, "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE");

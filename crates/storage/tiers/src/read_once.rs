@@ -1,7 +1,6 @@
-//! Keeps small blobs whose digests other nodes own in memory until they are read again.
+//! A cache admission policy: a small blob that another node owns stays in memory after its first read, and is written to the local disk only at its second read, or when a worker needs it as a file.
 //!
-//! Making the file is a third of the cost of a first read, and is wasted if no other read follows. So such a blob
-//! enters the local cache at its second read, or when a worker needs it as a file.
+//! Creating the file is a third of the cost of a first read, and is wasted if no other read follows.
 
 use std::{
     fmt,
@@ -34,10 +33,10 @@ type Key = (InstanceName, Digest);
 /// The blobs of all instances that were read once.
 pub(crate) struct FirstReads {
     blobs: Cache<Key, Arc<FirstRead>, Weight>,
-    fetches: SingleFlight<Key, Fetched>,
+    fetches: SingleFlight<Key, FetchResult>,
 }
 
-type Fetched = Result<Arc<FirstRead>, Arc<Error>>;
+type FetchResult = Result<Arc<FirstRead>, Arc<Error>>;
 
 struct FirstRead {
     /// The whole blob, verified.
@@ -74,26 +73,27 @@ pub(crate) struct ReadOnce {
 }
 
 impl ReadOnce {
-    async fn fetch(&self, key: &Key) -> Fetched {
+    async fn fetch(&self, key: &Key) -> FetchResult {
         let (fetch, has_joined) = self.join_or_begin(key.clone());
         match fetch.await {
             // A joined fetch may have missed a write that preceded this read. The next one starts later.
             Err(error) if has_joined && matches!(*error, Error::Missing(_)) => {
-                self.join_or_begin(key.clone()).0.await
+                let (retry, _) = self.join_or_begin(key.clone());
+                retry.await
             }
             fetched => fetched,
         }
     }
 
     /// Returns the blob's fetch, and whether it was already running.
-    fn join_or_begin(&self, key: Key) -> (SharedCall<Fetched>, bool) {
+    fn join_or_begin(&self, key: Key) -> (SharedCall<FetchResult>, bool) {
         let backing_store = Arc::clone(&self.backing_store);
         let first_reads = Arc::clone(&self.first_reads);
         self.first_reads.fetches.join_or_start(key.clone(), async move {
             let (_, digest) = key;
             let bytes =
                 read_direct(&backing_store, digest, Wanted::ALL).await?.into_bytes().await?;
-            // The copy lets go of the connection's buffer.
+            // Copy the bytes, so that they do not retain the connection's buffer.
             let bytes = Bytes::copy_from_slice(&bytes);
             let entry = Arc::new(FirstRead { bytes, is_read_again: AtomicBool::new(false) });
             first_reads.blobs.insert(key, Arc::clone(&entry));

@@ -25,7 +25,7 @@ use bbb_store::{Blob, Cas, Error, LocalCache, Result, Source, SourceStream, Want
 
 pub(crate) use self::{fetch::Fetches, files::FetchingFiles};
 use self::{
-    fetch::{Progress, Request, SMALL_BYTES, Subscription},
+    fetch::{FetchProgress, FetchRequest, SMALL_BYTES, Subscription},
     reader::Reader,
 };
 use crate::direct::{read_direct, read_local};
@@ -34,8 +34,8 @@ use crate::direct::{read_direct, read_local};
 /// store itself.
 const WORTH_WAITING_BYTES: u64 = 8 << 20;
 
-/// A large blob is fetched whole if a read wants at least one part in this many.
-const WORTH_FETCHING_PART: u64 = 4;
+/// A large blob is fetched whole if a read covers at least its size divided by this.
+const WORTH_FETCHING_DIVISOR: u64 = 4;
 
 /// The layer for one instance.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ impl ReadThrough {
     ) -> Result<Option<Blob>> {
         let is_small = digest.size_bytes() <= SMALL_BYTES;
         let reader = if is_small || is_worth_fetching(digest, wanted) {
-            self.begin(digest, wanted, completed)
+            self.join_or_begin_fetch(digest, wanted, completed)
         } else {
             match self.join_in_reach(digest, wanted) {
                 Some(reader) => Some(reader),
@@ -70,18 +70,25 @@ impl ReadThrough {
         match reader.blob(wanted).await {
             // The joined fetch may have missed a write that was acknowledged before this read
             // began. The next fetch starts later and sees it.
-            Err(Error::Missing(_)) if has_joined => match self.begin(digest, wanted, None) {
-                Some(reader) => reader.blob(wanted).await.map(Some),
-                None => Ok(None),
-            },
+            Err(Error::Missing(_)) if has_joined => {
+                match self.join_or_begin_fetch(digest, wanted, None) {
+                    Some(reader) => reader.blob(wanted).await.map(Some),
+                    None => Ok(None),
+                }
+            }
             read => read.map(Some),
         }
     }
 
     /// Joins or starts the blob's fetch. Returns `None` if `completed` is given and outdated, because the blob may be
     /// cached by now.
-    fn begin(&self, digest: Digest, wanted: Wanted, completed: Option<u64>) -> Option<Reader> {
-        let request = Request {
+    fn join_or_begin_fetch(
+        &self,
+        digest: Digest,
+        wanted: Wanted,
+        completed: Option<u64>,
+    ) -> Option<Reader> {
+        let request = FetchRequest {
             local: Arc::clone(&self.local),
             backing_store: Arc::clone(&self.backing_store),
             prefer: wanted.prefer,
@@ -94,9 +101,9 @@ impl ReadThrough {
     fn join_in_reach(&self, digest: Digest, wanted: Wanted) -> Option<Reader> {
         let subscription = self.fetches.join(&self.instance, digest)?;
         let reached = match &*subscription.progress.borrow() {
-            Progress::Growing { readable_bytes, .. } => *readable_bytes,
-            Progress::Complete(_) => u64::MAX,
-            Progress::Requested | Progress::NoSpace | Progress::Failed(_) => 0,
+            FetchProgress::Growing { readable_bytes, .. } => *readable_bytes,
+            FetchProgress::Complete(_) => u64::MAX,
+            FetchProgress::Requested | FetchProgress::NoSpace | FetchProgress::Failed(_) => 0,
         };
         let start = wanted.within(digest.size_bytes()).start;
         let is_in_reach = start <= reached.saturating_add(WORTH_WAITING_BYTES);
@@ -115,7 +122,7 @@ fn is_worth_fetching(digest: Digest, wanted: Wanted) -> bool {
     let size_bytes = digest.size_bytes();
     let range = wanted.within(size_bytes);
     range.start <= WORTH_WAITING_BYTES
-        && range.end - range.start >= size_bytes / WORTH_FETCHING_PART
+        && range.end - range.start >= size_bytes / WORTH_FETCHING_DIVISOR
 }
 
 #[async_trait]

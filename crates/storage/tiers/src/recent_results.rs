@@ -26,7 +26,7 @@ type Key = (InstanceName, Digest);
 pub(crate) struct ResultMemory {
     results: Cache<Key, (Instant, Arc<ActionResult>), Weight>,
     /// How long a result is served after it was read.
-    fresh: Duration,
+    ttl: Duration,
     /// Counts finished puts. A read that overlapped the end of a put is not cached.
     puts: AtomicU64,
 }
@@ -42,21 +42,21 @@ impl Weighter<Key, (Instant, Arc<ActionResult>)> for Weight {
 }
 
 impl ResultMemory {
-    pub(crate) fn new(limit_bytes: u64, fresh: Duration) -> Self {
+    pub(crate) fn new(limit_bytes: u64, ttl: Duration) -> Self {
         let results = Cache::with_weighter(4_000, limit_bytes, Weight);
-        Self { results, fresh, puts: AtomicU64::new(0) }
+        Self { results, ttl, puts: AtomicU64::new(0) }
     }
 
     fn get(&self, key: &Key) -> Option<Arc<ActionResult>> {
-        let (since, result) = self.results.get(key)?;
-        (since.elapsed() < self.fresh).then_some(result)
+        let (read_at, result) = self.results.get(key)?;
+        (read_at.elapsed() < self.ttl).then_some(result)
     }
 
     /// Caches a result, unless a put has finished since the counter was `puts`.
     fn insert(&self, key: Key, result: Arc<ActionResult>, puts: u64) {
-        let since = Instant::now();
+        let read_at = Instant::now();
         if self.puts.load(Ordering::Acquire) == puts {
-            self.results.insert(key.clone(), (since, result));
+            self.results.insert(key.clone(), (read_at, result));
         }
         // A put may have finished between the check and the insert.
         if self.puts.load(Ordering::Acquire) != puts {
@@ -64,7 +64,7 @@ impl ResultMemory {
         }
     }
 
-    fn forget(&self, key: &Key) {
+    fn invalidate(&self, key: &Key) {
         self.puts.fetch_add(1, Ordering::AcqRel);
         self.results.remove(key);
     }
@@ -74,7 +74,7 @@ pub(crate) struct RecentResults {
     pub(crate) instance: InstanceName,
     pub(crate) inner: Arc<dyn ActionCache>,
     pub(crate) memory: Arc<ResultMemory>,
-    /// An index knows the newest result, so this layer does nothing while one is in use.
+    /// A bucket index knows the newest result, so this layer is bypassed while one is in use.
     pub(crate) index: Option<Arc<dyn BucketIndex>>,
 }
 
@@ -101,7 +101,7 @@ impl ActionCache for RecentResults {
         let key = (self.instance.clone(), action);
         let stored = self.inner.put(action, result).await;
         // Even a failed put may have taken effect.
-        self.memory.forget(&key);
+        self.memory.invalidate(&key);
         stored
     }
 }

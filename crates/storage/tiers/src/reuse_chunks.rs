@@ -1,8 +1,6 @@
-//! The layer that builds a large blob from the chunks which it shares with blobs in the local cache, so that only the
-//! changed chunks travel. It stands between the local cache and the backing store.
+//! The layer that assembles a large blob from the chunks that it shares with blobs in the local cache, so that only the changed chunks are downloaded. It sits between the local cache and the backing store.
 //!
-//! A node remembers where the chunks lie in the large blobs that it has fetched or written since it started. An external
-//! worker uses the same [`ChunkOrigins`].
+//! [`ChunkOrigins`] records the chunk offsets in the large blobs that this process has fetched or written. External workers use it too.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -33,7 +31,7 @@ const ENTRY_BYTES: u64 = 256;
 /// A large blob, and the offset of a chunk in it.
 type Origin = (Digest, u64);
 
-/// Where the chunks of large blobs come from.
+/// The remote store that lists and serves the chunks of large blobs.
 #[async_trait]
 pub trait ChunkSource: Send + Sync + 'static {
     /// The chunks of `blob`. `None` also on a fault, which the read of the whole blob then reports or avoids.
@@ -43,7 +41,7 @@ pub trait ChunkSource: Send + Sync + 'static {
     async fn read(&self, chunk: Digest, blob: Digest, offset: u64) -> Result<Bytes>;
 }
 
-/// The blob in which each chunk was last seen. It is only read in the reader's own instance.
+/// Maps each chunk to the blob in which it was last seen. Instances share the map, but that blob is read only from the reader's own instance.
 #[derive(Debug)]
 pub struct ChunkOrigins(Cache<Digest, Origin>);
 
@@ -53,8 +51,7 @@ impl ChunkOrigins {
         Self(Cache::new((limit_bytes / ENTRY_BYTES).max(1) as usize))
     }
 
-    /// The content of `blob`, not verified, if `local` has at least half of it in other blobs. The caller then brings the
-    /// blob into `local`, in this way or another.
+    /// Assembles `blob` if `local` has at least half of its bytes in other blobs. The whole blob's digest is not verified. Records `blob` as the origin of its chunks either way, so the caller should then store it in `local`.
     pub async fn assemble(
         &self,
         blob: Digest,

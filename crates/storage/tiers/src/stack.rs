@@ -1,7 +1,6 @@
-//! Stacks the layers of this crate for each instance, and owns what they share between instances.
+//! Builds each instance's stack of storage layers, and owns the caches and budgets that all instances share.
 //!
-//! A *route* is a backing store with the local cache's layers in front of it. A node has one for the digests that it
-//! owns, and in a cluster a second one for the others.
+//! A node has one [`Route`] for the digests that it owns, and in a cluster a second one for the digests that other nodes own.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -39,8 +38,9 @@ pub struct TiersSettings {
     /// How many bytes of results are kept in memory.
     pub results_bytes: u64,
     /// How long a result is served from memory. Another node may replace it in that time.
+    // RENAME: results_ttl
     pub results_fresh: Duration,
-    /// The memory for where chunks lie in cached blobs.
+    /// The memory for [`ChunkOrigins`].
     pub chunk_origins_bytes: u64,
 }
 
@@ -57,7 +57,7 @@ impl Default for TiersSettings {
     }
 }
 
-/// What stands behind the local cache.
+/// The backing stores behind the local cache.
 #[derive(Clone)]
 pub enum Upstream {
     /// One store for all digests.
@@ -91,7 +91,7 @@ struct RemoteOwned {
     first_reads: Arc<FirstReads>,
 }
 
-/// One instance's way to a backing store, without write-back.
+/// One instance's backing store and the caching layers in front of it, without write-back.
 struct Route {
     backing_store: BackingStore,
     read_through: ReadThrough,
@@ -191,8 +191,9 @@ impl Tiers {
     }
 
     /// Counts of pending write-backs.
+    // RENAME: pending_counts
     pub fn waiting(&self) -> PendingWriteBacks {
-        self.queue.as_ref().map(|queue| queue.waiting()).unwrap_or_default()
+        self.queue.as_ref().map(|queue| queue.pending_counts()).unwrap_or_default()
     }
 
     /// The pending write-backs, for peers that ask. `None` if there are none and will be none.
@@ -249,12 +250,12 @@ impl Tiers {
         Route { backing_store, read_through, cached }
     }
 
-    /// Takes the same part of each route, and chooses between them by a digest's owner.
-    fn by_owner(&self, instance: &InstanceName, part: fn(Route) -> BackingStore) -> BackingStore {
+    /// Picks a store from each route with `select`, and dispatches between the two by digest ownership.
+    fn by_owner(&self, instance: &InstanceName, select: fn(Route) -> BackingStore) -> BackingStore {
         let owned = self.owned_route(instance);
-        let Some(remote) = &self.remote_owned else { return part(owned) };
-        let others = part(self.remote_route(remote, instance, &owned));
-        let owned = part(owned);
+        let Some(remote) = &self.remote_owned else { return select(owned) };
+        let others = select(self.remote_route(remote, instance, &owned));
+        let owned = select(owned);
         BackingStore {
             cas: Arc::new(ByOwner::new(&remote.owners, owned.cas, others.cas)),
             results: Arc::new(ByOwner::new(&remote.owners, owned.results, others.results)),
@@ -262,7 +263,7 @@ impl Tiers {
     }
 
     fn upload_target(&self, instance: &InstanceName) -> UploadTarget {
-        // Reads may come from the local cache; presence is the backing store's alone.
+        // Reads may come from the local cache, but only the backing store answers existence checks.
         let BackingStore { cas, results } = self.by_owner(instance, |route| route.cached);
         let cache = Arc::clone(&self.write_back_trees);
         let trees = Arc::new(

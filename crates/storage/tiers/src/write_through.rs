@@ -42,7 +42,7 @@ use tokio::{
     time,
 };
 
-use self::pipe::{Rest, TimedInput, copy, pipe};
+use self::pipe::{RemainingInput, TimedInput, clone_piece, pipe};
 
 /// How long the backing store may stall a stream before the rest goes only to the local cache.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -104,7 +104,7 @@ impl WriteThrough {
             Checked::new(digest, bytes.clone()).await?;
         }
         let input = || stream::iter([Ok(bytes.clone())]).boxed();
-        let local = logged(digest, put(&*self.local, digest, encoding, input()));
+        let local = log_local_failure(digest, put(&*self.local, digest, encoding, input()));
         let (stored, _) = tokio::join!(put(&*self.inner, digest, encoding, input()), local);
         stored
     }
@@ -112,10 +112,10 @@ impl WriteThrough {
     async fn verify_and_write(&self, digest: Digest, input: SourceStream) -> Result<()> {
         // The tiers see a mismatch only as a broken stream.
         let mismatch = Arc::new(OnceLock::new());
-        let noted = Arc::clone(&mismatch);
+        let recorded = Arc::clone(&mismatch);
         let input = verify(digest, input, move |error| {
             if let Error::Mismatch { found, .. } = &error {
-                noted.get_or_init(|| found.clone());
+                recorded.get_or_init(|| found.clone());
             }
             io::Error::other(error)
         });
@@ -134,19 +134,24 @@ impl WriteThrough {
         input: SourceStream,
     ) -> Result<()> {
         match self.write_both(digest, encoding, input).await {
-            Written::Finished(stored) => stored,
+            FirstAttempt::Finished(stored) => stored,
             // Start the second upload only after the first has released its buffers. Otherwise both
             // can deadlock on the buffer budget.
-            Written::LocalOnly => upload_from_local(&*self.local, &*self.inner, digest).await,
+            FirstAttempt::LocalOnly => upload_from_local(&*self.local, &*self.inner, digest).await,
         }
     }
 
     /// Runs the local write, the upload and `forward`, which feeds both through pipes, until the upload ends or has to
     /// restart from the local copy.
-    async fn write_both(&self, digest: Digest, encoding: Encoding, input: SourceStream) -> Written {
+    async fn write_both(
+        &self,
+        digest: Digest,
+        encoding: Encoding,
+        input: SourceStream,
+    ) -> FirstAttempt {
         let (local_end, local) = pipe();
         let (backing_end, backing_store) = pipe();
-        let local = logged(digest, put(&*self.local, digest, encoding, local));
+        let local = log_local_failure(digest, put(&*self.local, digest, encoding, local));
         let mut backing_store = Box::pin(put(&*self.inner, digest, encoding, backing_store));
         let (notify, cached) = oneshot::channel();
         let forward = self.forward(
@@ -172,14 +177,14 @@ impl WriteThrough {
                 }
                 forwarded = &mut forward, if !is_forwarded => match forwarded {
                     Forwarded::Done => is_forwarded = true,
-                    Forwarded::LocalOnly => return Written::LocalOnly,
+                    Forwarded::LocalOnly => return FirstAttempt::LocalOnly,
                     Forwarded::LocalFailed => break Err(local_copy_failed(digest, local_error.take())),
                     Forwarded::Slow(rest) => {
                         drop(backing_store);
                         let (cached, ()) = tokio::join!(local, rest.forward());
                         return match cached {
-                            Ok(()) => Written::LocalOnly,
-                            Err(fault) => Written::Finished(Err(local_copy_failed(digest, Some(fault)))),
+                            Ok(()) => FirstAttempt::LocalOnly,
+                            Err(fault) => FirstAttempt::Finished(Err(local_copy_failed(digest, Some(fault)))),
                         };
                     }
                 },
@@ -190,7 +195,7 @@ impl WriteThrough {
         if stored.is_ok() && is_forwarded && !is_local_done {
             let _logged = local.await;
         }
-        Written::Finished(stored)
+        FirstAttempt::Finished(stored)
     }
 
     /// Copies a stream into both pipes at the pace of the slower one, until the backing store stops
@@ -208,10 +213,10 @@ impl WriteThrough {
         let mut input = TimedInput::new(input);
         while let Some(next) = input.next(&local).await {
             let Ok(piece) = next else {
-                return Forwarded::Slow(Rest { input: input.input, local });
+                return Forwarded::Slow(RemainingInput { input: input.input, local });
             };
             // The local write may have ended: it found the blob cached, or failed.
-            let local_accepts = local.send(copy(&piece)).await.is_ok();
+            let local_accepts = local.send(clone_piece(&piece)).await.is_ok();
             // After a stall, pieces go only to the local cache.
             if is_stalled {
                 if local_accepts {
@@ -277,7 +282,7 @@ impl WriteThrough {
         let opened = open_as_source(digest, file.path().to_owned()).await.map_err(|error| {
             Error::unavailable(format!("reading {}", file.path().display()), error)
         })?;
-        let _logged = logged(digest, self.local.put(digest, file.into())).await;
+        let _logged = log_local_failure(digest, self.local.put(digest, file.into())).await;
         self.inner.put(digest, opened).await
     }
 }
@@ -315,7 +320,7 @@ async fn put(
 
 /// Runs a write to the local cache and logs its failure. Callers can ignore the error unless they
 /// need the cached copy.
-async fn logged(digest: Digest, write: impl Future<Output = Result<()>>) -> Result<()> {
+async fn log_local_failure(digest: Digest, write: impl Future<Output = Result<()>>) -> Result<()> {
     let cached = write.await;
     match &cached {
         Ok(()) => {}
@@ -345,11 +350,11 @@ enum Forwarded {
     /// The upload depended on the local write, which failed.
     LocalFailed,
     /// The client is slow, so the upload must not wait for the rest.
-    Slow(Rest),
+    Slow(RemainingInput),
 }
 
 /// The outcome of the first attempt to write a stream to both tiers.
-enum Written {
+enum FirstAttempt {
     /// The final result of the write.
     Finished(Result<()>),
     /// Only the local cache has the blob.

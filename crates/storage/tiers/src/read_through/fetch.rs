@@ -46,7 +46,7 @@ pub(super) const WITHHELD_BYTES: u64 = 64 << 10;
 
 /// The state of a fetch.
 #[derive(Clone, Debug)]
-pub(super) enum Progress {
+pub(super) enum FetchProgress {
     /// The backing store has not answered yet.
     Requested,
     /// The first `readable_bytes` of `file` can be read. `frames` holds the zstd frames, if the
@@ -71,12 +71,12 @@ pub(super) enum CompletedFetch {
     File { file: PinnedFile, frames: Option<PinnedFile> },
 }
 
-type Id = (InstanceName, Digest);
+type FetchKey = (InstanceName, Digest);
 
 /// The table of running fetches.
 pub(crate) struct Fetches {
     group: TaskGroup,
-    running: Mutex<HashMap<Id, Arc<watch::Sender<Progress>>>>,
+    running: Mutex<HashMap<FetchKey, Arc<watch::Sender<FetchProgress>>>>,
     /// How many fetches have added a blob to the local cache.
     completed: AtomicU64,
     buffers: Budget,
@@ -111,7 +111,7 @@ impl Fetches {
         self: &Arc<Self>,
         instance: &InstanceName,
         digest: Digest,
-        request: Request,
+        request: FetchRequest,
         completed: Option<u64>,
     ) -> Option<Subscription> {
         let id = (instance.clone(), digest);
@@ -122,7 +122,7 @@ impl Fetches {
         if completed.is_some_and(|completed| completed != self.completed()) {
             return None;
         }
-        let (progress, reader) = watch::channel(Progress::Requested);
+        let (progress, reader) = watch::channel(FetchProgress::Requested);
         let progress = Arc::new(progress);
         running.insert(id.clone(), Arc::clone(&progress));
         drop(running);
@@ -137,21 +137,21 @@ impl Fetches {
         self.running().len()
     }
 
-    fn running(&self) -> MutexGuard<'_, HashMap<Id, Arc<watch::Sender<Progress>>>> {
+    fn running(&self) -> MutexGuard<'_, HashMap<FetchKey, Arc<watch::Sender<FetchProgress>>>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A subscription to a fetch.
 pub(super) struct Subscription {
-    pub(super) progress: watch::Receiver<Progress>,
+    pub(super) progress: watch::Receiver<FetchProgress>,
     /// Whether the fetch was already running. If so, it can miss a recently written blob.
     pub(super) has_joined: bool,
 }
 
 /// The source, destination and preferred encoding of a fetch.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct FetchRequest {
     pub(super) local: Arc<dyn LocalCache>,
     pub(super) backing_store: Arc<dyn Cas>,
     pub(super) prefer: Encoding,
@@ -160,12 +160,12 @@ pub(super) struct Request {
 /// One fetch. Dropping it removes it from the table.
 struct Fetch {
     fetches: Arc<Fetches>,
-    id: Id,
-    progress: Arc<watch::Sender<Progress>>,
+    id: FetchKey,
+    progress: Arc<watch::Sender<FetchProgress>>,
 }
 
 /// The outcome of a download.
-enum End {
+enum Downloaded {
     /// The verified blob, not yet cached; its zstd frames, if any; and its memory reservation.
     Memory(Checked, Option<Bytes>, Reservation),
     /// The blob's file in the local cache, and the file of its zstd frames, if any.
@@ -176,54 +176,55 @@ enum End {
 
 impl Fetch {
     /// Runs until the fetch completes, fails or loses its last reader, or the task group stops.
-    async fn run(self, request: Request) {
+    async fn run(self, request: FetchRequest) {
+        let (_, digest) = self.id;
         let stop = self.fetches.group.stop();
-        let ended = {
+        let outcome = {
             let download = self.download(&request);
             tokio::pin!(download);
             loop {
                 tokio::select! {
                     biased;
-                    ended = &mut download => break ended,
+                    outcome = &mut download => break outcome,
                     () = self.progress.closed() => if self.unregister_if_unread() { return },
                     () = stop.requested() => {
                         let error = io::Error::other("the node is stopping");
-                        break Err(Error::unavailable(format!("fetching {}", self.id.1), error));
+                        break Err(Error::unavailable(format!("fetching {digest}"), error));
                     }
                 }
             }
         };
-        match ended {
-            Ok(End::Memory(checked, frames, _buffer)) => {
+        match outcome {
+            Ok(Downloaded::Memory(checked, frames, _buffer)) => {
                 let bytes = checked.bytes().clone();
                 let completed = |is_cached| CompletedFetch::Memory {
                     bytes: bytes.clone(),
                     frames: frames.clone(),
                     is_cached,
                 };
-                self.publish(Progress::Complete(completed(false)));
+                self.publish(FetchProgress::Complete(completed(/* is_cached */ false)));
                 // The fetch stays in the table during the write, so new readers are served from
                 // memory.
                 let is_cached = self.store(&*request.local, &checked).await;
                 self.unregister();
-                self.publish(Progress::Complete(completed(is_cached)));
+                self.publish(FetchProgress::Complete(completed(is_cached)));
             }
-            Ok(End::File(file, frames)) => {
+            Ok(Downloaded::File(file, frames)) => {
                 self.unregister();
-                self.publish(Progress::Complete(CompletedFetch::File { file, frames }));
+                self.publish(FetchProgress::Complete(CompletedFetch::File { file, frames }));
             }
-            Ok(End::NoSpace) => {
+            Ok(Downloaded::NoSpace) => {
                 self.unregister();
-                self.publish(Progress::NoSpace);
+                self.publish(FetchProgress::NoSpace);
             }
             Err(error) => {
                 self.unregister();
-                self.publish(Progress::Failed(Arc::new(error)));
+                self.publish(FetchProgress::Failed(Arc::new(error)));
             }
         }
     }
 
-    async fn download(&self, request: &Request) -> Result<End> {
+    async fn download(&self, request: &FetchRequest) -> Result<Downloaded> {
         let (_, digest) = self.id;
         let size_bytes = digest.size_bytes();
         let downloaded = if size_bytes <= SMALL_BYTES {
@@ -235,7 +236,7 @@ impl Fetch {
     }
 
     /// Fetches a blob into memory.
-    async fn download_small(&self, request: &Request) -> Result<End> {
+    async fn download_small(&self, request: &FetchRequest) -> Result<Downloaded> {
         let (_, digest) = self.id;
         let size_bytes = digest.size_bytes();
         let buffer = self.fetches.buffers.reserve(size_bytes).await;
@@ -246,7 +247,7 @@ impl Fetch {
             (Encoding::Zstd, Content::Bytes(frames)) => {
                 (decode(digest, frames.clone()).await?, Some(frames))
             }
-            (_, content) => (gather(digest, Blob { content, ..blob }).await?, None),
+            (_, content) => (collect_bytes(digest, Blob { content, ..blob }).await?, None),
         };
         let is_verified =
             request.backing_store.verifies_reads() && bytes.len() as u64 == size_bytes;
@@ -255,15 +256,15 @@ impl Fetch {
         } else {
             Checked::new(digest, bytes).await?
         };
-        Ok(End::Memory(checked, frames, buffer))
+        Ok(Downloaded::Memory(checked, frames, buffer))
     }
 
     /// Fetches a blob into a cache file that readers can read while it grows.
-    async fn download_large(&self, request: &Request) -> Result<End> {
+    async fn download_large(&self, request: &FetchRequest) -> Result<Downloaded> {
         let (_, digest) = self.id;
         let local = &request.local;
         if digest.size_bytes() > local.limit_bytes() {
-            return Ok(End::NoSpace);
+            return Ok(Downloaded::NoSpace);
         }
         let _buffer = self.fetches.buffers.reserve(LARGE_IN_MEMORY_BYTES).await;
         // Ask the backing store before reserving space, so that a missing blob evicts nothing.
@@ -278,7 +279,7 @@ impl Fetch {
         let (stream, spooled) = match blob.encoding {
             Encoding::Identity => (blob.into_stream(), None),
             Encoding::Zstd => match local.spool().await {
-                Ok(spool) => spooling(blob, spool),
+                Ok(spool) => decode_and_spool(blob, spool),
                 Err(error) => return Ok(self.not_cached(&error)),
             },
         };
@@ -289,7 +290,7 @@ impl Fetch {
         let grown = |readable_bytes| {
             let file = file.clone();
             let frames = frames();
-            Progress::Growing { file, readable_bytes, frames }
+            FetchProgress::Growing { file, readable_bytes, frames }
         };
         self.publish(grown(0));
         let mut arrived_bytes = 0;
@@ -309,7 +310,7 @@ impl Fetch {
             Ok(file) => {
                 local.mark_read(digest);
                 self.fetches.completed.fetch_add(1, Ordering::Release);
-                Ok(End::File(file, frames()))
+                Ok(Downloaded::File(file, frames()))
             }
             Err(error @ Error::Mismatch { .. }) => Err(error),
             Err(error) => Ok(self.not_cached(&error)),
@@ -331,7 +332,7 @@ impl Fetch {
         }
     }
 
-    fn not_cached(&self, error: &Error) -> End {
+    fn not_cached(&self, error: &Error) -> Downloaded {
         let (_, digest) = self.id;
         match error {
             Error::Full { .. } => {
@@ -341,10 +342,10 @@ impl Fetch {
                 tracing::warn!(%digest, %error, "Failed to store a blob in the local cache; check the disk of --cache_dir");
             }
         }
-        End::NoSpace
+        Downloaded::NoSpace
     }
 
-    fn publish(&self, progress: Progress) {
+    fn publish(&self, progress: FetchProgress) {
         self.progress.send_replace(progress);
     }
 
@@ -375,13 +376,13 @@ impl Drop for Fetch {
 }
 
 /// The file with the frames received so far; `None` once a write to it has failed.
-type Spooled = watch::Receiver<Option<PinnedFile>>;
+type SpooledFrames = watch::Receiver<Option<PinnedFile>>;
 
 /// Decodes a compressed blob and also writes its frames to `spool`.
-fn spooling(
+fn decode_and_spool(
     blob: Blob,
     spool: Box<dyn Spool>,
-) -> (BoxStream<'static, Result<Bytes>>, Option<Spooled>) {
+) -> (BoxStream<'static, Result<Bytes>>, Option<SpooledFrames>) {
     let (progress, spooled) = watch::channel(Some(spool.reader().clone()));
     // Labelled as uncompressed, so that `into_stream` yields the frames undecoded.
     let frames = Blob { encoding: Encoding::Identity, ..blob }.into_stream();
@@ -427,7 +428,7 @@ async fn decode(digest: Digest, frames: Bytes) -> Result<Bytes> {
 }
 
 /// Collects a small blob in memory. Fails if it exceeds the digest's size.
-async fn gather(digest: Digest, blob: Blob) -> Result<Bytes> {
+async fn collect_bytes(digest: Digest, blob: Blob) -> Result<Bytes> {
     let size_bytes = digest.size_bytes() as usize;
     let mut stream = blob.into_stream();
     let mut bytes = BytesMut::new();

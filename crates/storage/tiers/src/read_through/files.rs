@@ -10,7 +10,7 @@ use bbb_store::{Error, LocalFiles, PinnedBlob, Result, Wanted};
 use super::ReadThrough;
 
 /// The most attempts to pin a blob, which can be evicted between its fetch and the pin.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 pub(crate) struct FetchingFiles {
     pub(crate) local: Arc<dyn LocalFiles>,
@@ -25,19 +25,21 @@ impl LocalFiles for FetchingFiles {
             Err(Error::Full { size_bytes: digest.size_bytes(), what: what.to_owned() })
         };
         let mut has_retried = false;
-        for attempt in 0..ATTEMPTS {
-            // With this count, `begin` starts no fetch if another has completed since, which may have cached the blob.
+        for attempt in 0..MAX_ATTEMPTS {
+            // With this count, no fetch starts if another has completed since, which may have cached the blob.
             let completed = (attempt == 0).then(|| self.read_through.fetches.completed());
             match self.local.pin(digest, executable).await {
                 Err(Error::Missing(_)) => {}
                 Ok(file) if attempt > 0 => return Ok(Arc::new(FetchedFile(file))),
                 pinned => return pinned,
             }
-            let Some(reader) = self.read_through.begin(digest, Wanted::ALL, completed) else {
+            let Some(reader) =
+                self.read_through.join_or_begin_fetch(digest, Wanted::ALL, completed)
+            else {
                 continue;
             };
             let has_joined = reader.has_joined;
-            match reader.ended().await {
+            match reader.wait_until_cached().await {
                 // The blob is cached, so the next attempt pins it.
                 Ok(true) => {}
                 Ok(false) => return full("the local cache is full"),

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use tokio::sync::watch;
 
-use super::fetch::{CompletedFetch, Progress, WITHHELD_BYTES};
+use super::fetch::{CompletedFetch, FetchProgress, WITHHELD_BYTES};
 use crate::direct::{read_direct, with_fallback};
 
 /// A reader of a fetch. The fetch runs as long as it has a reader.
 pub(super) struct Reader {
-    pub(super) progress: watch::Receiver<Progress>,
+    pub(super) progress: watch::Receiver<FetchProgress>,
     /// Whether the fetch was already running when this reader joined.
     pub(super) has_joined: bool,
     /// The fallback if the local cache cannot hold the blob.
@@ -29,57 +29,56 @@ impl Reader {
     pub(super) async fn blob(mut self, wanted: Wanted) -> Result<Blob> {
         let size_bytes = self.digest.size_bytes();
         let range = wanted.within(size_bytes);
-        let first = self.until(|progress| !matches!(progress, Progress::Requested)).await?;
+        let first = self.wait_for(|progress| !matches!(progress, FetchProgress::Requested)).await?;
         let wants_frames = wanted.prefer == Encoding::Zstd && wanted.is_all();
-        let (encoding, content) = match first {
-            Progress::Complete(CompletedFetch::Memory { frames: Some(frames), .. })
-                if wants_frames =>
-            {
-                (Encoding::Zstd, Content::Bytes(frames))
-            }
-            Progress::Complete(CompletedFetch::Memory { bytes, .. }) => {
-                let part = bytes.slice(range.start as usize..range.end as usize);
-                (Encoding::Identity, Content::Bytes(part))
-            }
-            Progress::Complete(CompletedFetch::File { mut file, .. }) => {
-                file.range = range;
-                let content = Content::File(file);
-                let blob = Blob { size_bytes, encoding: Encoding::Identity, content };
-                return Ok(with_fallback(blob, &self.backing_store, self.digest));
-            }
-            Progress::Growing { frames: Some(_), .. } if wants_frames => {
-                (Encoding::Zstd, Content::Stream(self.follow(Form::Frames)))
-            }
-            Progress::NoSpace => {
-                return read_direct(&self.backing_store, self.digest, wanted).await;
-            }
-            Progress::Failed(error) => return Err(error.again()),
-            Progress::Requested | Progress::Growing { .. } => {
-                (Encoding::Identity, Content::Stream(self.follow(Form::Decoded(range))))
-            }
-        };
+        let (encoding, content) =
+            match first {
+                FetchProgress::Complete(CompletedFetch::Memory {
+                    frames: Some(frames), ..
+                }) if wants_frames => (Encoding::Zstd, Content::Bytes(frames)),
+                FetchProgress::Complete(CompletedFetch::Memory { bytes, .. }) => {
+                    let part = bytes.slice(range.start as usize..range.end as usize);
+                    (Encoding::Identity, Content::Bytes(part))
+                }
+                FetchProgress::Complete(CompletedFetch::File { mut file, .. }) => {
+                    file.range = range;
+                    let content = Content::File(file);
+                    let blob = Blob { size_bytes, encoding: Encoding::Identity, content };
+                    return Ok(with_fallback(blob, &self.backing_store, self.digest));
+                }
+                FetchProgress::Growing { frames: Some(_), .. } if wants_frames => {
+                    (Encoding::Zstd, Content::Stream(self.follow(ReadFormat::Frames)))
+                }
+                FetchProgress::NoSpace => {
+                    return read_direct(&self.backing_store, self.digest, wanted).await;
+                }
+                FetchProgress::Failed(error) => return Err(error.again()),
+                FetchProgress::Requested | FetchProgress::Growing { .. } => {
+                    (Encoding::Identity, Content::Stream(self.follow(ReadFormat::Decoded(range))))
+                }
+            };
         Ok(Blob { size_bytes, encoding, content })
     }
 
     /// Waits for the fetch to end. Returns whether the blob is now in the local cache.
-    pub(super) async fn ended(mut self) -> Result<bool> {
+    pub(super) async fn wait_until_cached(mut self) -> Result<bool> {
         // The fetch closes the channel when it has finished.
         while self.progress.changed().await.is_ok() {}
         let last = self.progress.borrow().clone();
         match last {
-            Progress::Complete(CompletedFetch::Memory { is_cached, .. }) => Ok(is_cached),
-            Progress::Complete(CompletedFetch::File { .. }) => Ok(true),
-            Progress::NoSpace => Ok(false),
-            Progress::Failed(error) => Err(error.again()),
-            Progress::Requested | Progress::Growing { .. } => Err(self.interrupted()),
+            FetchProgress::Complete(CompletedFetch::Memory { is_cached, .. }) => Ok(is_cached),
+            FetchProgress::Complete(CompletedFetch::File { .. }) => Ok(true),
+            FetchProgress::NoSpace => Ok(false),
+            FetchProgress::Failed(error) => Err(error.again()),
+            FetchProgress::Requested | FetchProgress::Growing { .. } => Err(self.interrupted()),
         }
     }
 
     /// Streams the bytes as they arrive.
-    fn follow(self, form: Form) -> BoxStream<'static, Result<Bytes>> {
-        let at = if let Form::Decoded(range) = &form { range.start } else { 0 };
+    fn follow(self, format: ReadFormat) -> BoxStream<'static, Result<Bytes>> {
+        let offset = if let ReadFormat::Decoded(range) = &format { range.start } else { 0 };
         let rest = None;
-        let following = FetchStream { reader: self, form, at, rest };
+        let following = FetchStream { reader: self, format, offset, rest };
         stream::try_unfold(following, |mut following| async move {
             let piece = following.next().await?;
             Ok(piece.map(|piece| (piece, following)))
@@ -88,7 +87,10 @@ impl Reader {
     }
 
     /// Waits for a state of the fetch that meets `condition`.
-    async fn until(&mut self, condition: impl Fn(&Progress) -> bool) -> Result<Progress> {
+    async fn wait_for(
+        &mut self,
+        condition: impl Fn(&FetchProgress) -> bool,
+    ) -> Result<FetchProgress> {
         let waited = self.progress.wait_for(|progress| condition(progress)).await;
         let progress = waited.ok().map(|progress| progress.clone());
         progress.ok_or_else(|| self.interrupted())
@@ -101,7 +103,7 @@ impl Reader {
 }
 
 /// The data that a reader takes from a fetch.
-enum Form {
+enum ReadFormat {
     /// A range of the blob.
     Decoded(Range<u64>),
     /// All zstd frames, as received.
@@ -111,9 +113,9 @@ enum Form {
 /// The state of a streaming read from a running fetch.
 struct FetchStream {
     reader: Reader,
-    form: Form,
+    format: ReadFormat,
     /// The offset of the next byte to read.
-    at: u64,
+    offset: u64,
     /// The rest of the read, from the backing store, after the local cache has failed.
     rest: Option<BoxStream<'static, Result<Bytes>>>,
 }
@@ -131,42 +133,44 @@ impl FetchStream {
             if let Some(rest) = &mut self.rest {
                 return rest.try_next().await;
             }
-            let form = &self.form;
-            let at = self.at;
-            let has_more = |progress: &Progress| match progress {
-                Progress::Requested => false,
-                Progress::Growing { .. } => readable(form, progress)
-                    .is_none_or(|readable| readable.end > at || readable.is_end),
-                Progress::Complete(_) | Progress::NoSpace | Progress::Failed(_) => true,
+            let format = &self.format;
+            let offset = self.offset;
+            let has_more = |progress: &FetchProgress| match progress {
+                FetchProgress::Requested => false,
+                FetchProgress::Growing { .. } => readable(format, progress)
+                    .is_none_or(|readable| readable.end > offset || readable.is_end),
+                FetchProgress::Complete(_) | FetchProgress::NoSpace | FetchProgress::Failed(_) => {
+                    true
+                }
             };
-            let progress = self.reader.until(has_more).await?;
-            if let Some(Readable { file, end, is_end }) = readable(form, &progress) {
-                if at >= end && is_end {
+            let progress = self.reader.wait_for(has_more).await?;
+            if let Some(Readable { file, end, is_end }) = readable(format, &progress) {
+                if offset >= end && is_end {
                     return Ok(None);
                 }
-                let end = end.min(at + READ_CHUNK_BYTES);
-                match file.read(at..end).await {
+                let end = end.min(offset + READ_CHUNK_BYTES);
+                match file.read(offset..end).await {
                     Ok(piece) => {
-                        self.at = end;
+                        self.offset = end;
                         return Ok(Some(piece));
                     }
                     // Another source may frame the blob differently, so the client has to resume.
-                    Err(error) if matches!(form, Form::Frames) => return Err(error),
+                    Err(error) if matches!(format, ReadFormat::Frames) => return Err(error),
                     Err(error) => {
                         tracing::warn!(%error, "Failed to read a fetched blob; using the backing store");
                     }
                 }
             }
             // No local file can supply the next bytes.
-            match (progress, form) {
-                (Progress::Failed(error), _) => return Err(error.again()),
-                (_, Form::Decoded(range)) => {
+            match (progress, format) {
+                (FetchProgress::Failed(error), _) => return Err(error.again()),
+                (_, ReadFormat::Decoded(range)) => {
                     let Reader { backing_store, digest, .. } = &self.reader;
-                    let part = Wanted::part(at, Some(range.end - at));
+                    let part = Wanted::part(offset, Some(range.end - offset));
                     self.rest =
                         Some(read_direct(backing_store, *digest, part).await?.into_stream());
                 }
-                (_, Form::Frames) => {
+                (_, ReadFormat::Frames) => {
                     let source =
                         io::Error::other("the local cache has no space for the compressed blob");
                     return Err(Error::unavailable("fetching a blob", source));
@@ -177,20 +181,22 @@ impl FetchStream {
 }
 
 /// How much of the requested data is in a file so far; `None` if no file holds it.
-fn readable(form: &Form, progress: &Progress) -> Option<Readable> {
-    let (file, end, is_end) = match (form, progress) {
-        (Form::Decoded(range), Progress::Growing { file, readable_bytes, .. }) => {
+fn readable(format: &ReadFormat, progress: &FetchProgress) -> Option<Readable> {
+    let (file, end, is_end) = match (format, progress) {
+        (ReadFormat::Decoded(range), FetchProgress::Growing { file, readable_bytes, .. }) => {
             (file, range.end.min(*readable_bytes), range.end <= *readable_bytes)
         }
-        (Form::Decoded(range), Progress::Complete(CompletedFetch::File { file, .. })) => {
-            (file, range.end, true)
-        }
-        (Form::Frames, Progress::Growing { frames: Some(file), .. }) => {
+        (
+            ReadFormat::Decoded(range),
+            FetchProgress::Complete(CompletedFetch::File { file, .. }),
+        ) => (file, range.end, true),
+        (ReadFormat::Frames, FetchProgress::Growing { frames: Some(file), .. }) => {
             (file, file.range.end.saturating_sub(WITHHELD_BYTES), false)
         }
-        (Form::Frames, Progress::Complete(CompletedFetch::File { frames: Some(file), .. })) => {
-            (file, file.range.end, true)
-        }
+        (
+            ReadFormat::Frames,
+            FetchProgress::Complete(CompletedFetch::File { frames: Some(file), .. }),
+        ) => (file, file.range.end, true),
         _ => return None,
     };
     Some(Readable { file: file.clone(), end, is_end })

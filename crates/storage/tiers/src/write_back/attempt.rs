@@ -1,4 +1,4 @@
-//! One attempt to upload a pending write-back, and what follows from its outcome for the entry.
+//! Makes one attempt to upload a pending write-back, for the upload task. Depending on the outcome, the entry is then removed, retried, postponed or dropped.
 
 use std::{io, sync::Arc};
 
@@ -10,8 +10,8 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
     backlog::{SET_ASIDE_AFTER, SizeClass},
-    copies::Original,
     queue::{UploadTarget, WriteBackQueue},
+    replication::Original,
 };
 
 /// The memory for the small entries that are being uploaded.
@@ -25,11 +25,11 @@ const MAX_FILE_CALLS: usize = 16;
 const MAX_READ_FAILURES: u32 = 5;
 
 /// The outcome of one attempt to upload an entry.
-enum Outcome {
+enum UploadOutcome {
     Written,
-    /// Another result of the same action takes precedence, or the entry is a copy whose original was uploaded.
+    /// Another result of the same action takes precedence, or the entry is a replica that needs no upload any more.
     Superseded,
-    /// The entry is a copy whose original is still pending.
+    /// The entry is a replica whose original is still pending.
     LeftToOrigin,
     /// The result needs the pending blob with this number.
     Blocked(u64),
@@ -41,7 +41,7 @@ enum Outcome {
     Failed(String),
 }
 
-impl From<Error> for Outcome {
+impl From<Error> for UploadOutcome {
     fn from(error: Error) -> Self {
         match error {
             Error::Unavailable { source, .. }
@@ -56,8 +56,8 @@ impl From<Error> for Outcome {
     }
 }
 
-/// What an attempt says about the backing store.
-pub(super) enum Health {
+/// The backing store's health, as one attempt observed it.
+pub(super) enum BackingStoreHealth {
     Up,
     /// With the entry that failed, and the error.
     Down(QueueEntry, String),
@@ -83,35 +83,35 @@ impl Default for AttemptLimits {
 }
 
 impl WriteBackQueue {
-    /// Tries to upload an entry that was taken from the backlog, and hands it back.
+    /// Tries to upload an entry that was taken from the backlog, then removes or requeues it.
     pub(super) async fn attempt(
         self: Arc<Self>,
         entry: QueueEntry,
         target: UploadTarget,
         limits: Arc<AttemptLimits>,
-    ) -> Health {
-        let mut health = Health::Unknown;
-        match self.write(&entry, &target, &limits).await.unwrap_or_else(Outcome::from) {
-            Outcome::Written => {
+    ) -> BackingStoreHealth {
+        let mut health = BackingStoreHealth::Unknown;
+        match self.write(&entry, &target, &limits).await.unwrap_or_else(UploadOutcome::from) {
+            UploadOutcome::Written => {
                 self.state().backlog.written += 1;
                 self.remove(&entry, &limits).await;
-                health = Health::Up;
+                health = BackingStoreHealth::Up;
             }
-            Outcome::Superseded => self.remove(&entry, &limits).await,
-            Outcome::Blocked(blob) => self.state().backlog.block(&entry, blob),
-            Outcome::LeftToOrigin => {
+            UploadOutcome::Superseded => self.remove(&entry, &limits).await,
+            UploadOutcome::Blocked(blob) => self.state().backlog.block(&entry, blob),
+            UploadOutcome::LeftToOrigin => {
                 self.state().backlog.postpone(&entry, Instant::now() + self.settings.copy_delay);
             }
-            Outcome::Dropped(error) => {
+            UploadOutcome::Dropped(error) => {
                 let QueueEntry { kind, digest, .. } = entry;
                 tracing::error!(?kind, %digest, error, "Dropped a pending write-back that can never be uploaded; a client must upload or rebuild it");
                 self.state().backlog.dropped += 1;
                 self.remove(&entry, &limits).await;
             }
-            Outcome::Refused(error) => {
+            UploadOutcome::Refused(error) => {
                 health = self.retry_later(entry, /* is_own_failure */ true, error);
             }
-            Outcome::Failed(error) => {
+            UploadOutcome::Failed(error) => {
                 health = self.retry_later(entry, /* is_own_failure */ false, error);
             }
         }
@@ -123,11 +123,11 @@ impl WriteBackQueue {
         entry: &QueueEntry,
         target: &UploadTarget,
         limits: &AttemptLimits,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<UploadOutcome, Error> {
         if self.state().backlog.is_superseded(entry) {
-            return Ok(Outcome::Superseded);
+            return Ok(UploadOutcome::Superseded);
         }
-        if let Some(outcome) = self.check_copy(entry).await? {
+        if let Some(outcome) = self.check_replica(entry).await? {
             return Ok(outcome);
         }
         match entry.kind {
@@ -136,20 +136,20 @@ impl WriteBackQueue {
         }
     }
 
-    /// Returns the outcome for a copy that needs no upload now; see [`copies`](super::copies).
-    async fn check_copy(&self, entry: &QueueEntry) -> Result<Option<Outcome>, Error> {
+    /// Returns the outcome for a replica that needs no upload now; see [`replication`](super::replication).
+    async fn check_replica(&self, entry: &QueueEntry) -> Result<Option<UploadOutcome>, Error> {
         let origin = self.state().backlog.origin(entry);
-        let Some((origin, holders)) = origin.zip(self.holders()) else { return Ok(None) };
+        let Some((origin, peers)) = origin.zip(self.peers()) else { return Ok(None) };
         let is_stopping = self.state().backlog.is_stopping();
         let original =
-            if is_stopping { Original::Unknown } else { holders.original(&origin, entry).await };
+            if is_stopping { Original::Unknown } else { peers.original(&origin, entry).await };
         let is_done = match (original, entry.kind) {
-            (Original::Pending, _) => return Ok(Some(Outcome::LeftToOrigin)),
+            (Original::Pending, _) => return Ok(Some(UploadOutcome::LeftToOrigin)),
             // The origin may have dropped the blob as damaged.
-            (_, EntryKind::Blob) => holders.is_uploaded(&entry.instance, entry.digest).await?,
+            (_, EntryKind::Blob) => peers.is_uploaded(&entry.instance, entry.digest).await?,
             (original, EntryKind::Result) => original == Original::Finished,
         };
-        Ok(is_done.then_some(Outcome::Superseded))
+        Ok(is_done.then_some(UploadOutcome::Superseded))
     }
 
     async fn write_blob(
@@ -157,10 +157,10 @@ impl WriteBackQueue {
         entry: &QueueEntry,
         target: &UploadTarget,
         limits: &AttemptLimits,
-    ) -> Result<Outcome, Error> {
-        let mut reading = None;
+    ) -> Result<UploadOutcome, Error> {
+        let mut read_permit = None;
         let _memory = if SizeClass::of(entry) == SizeClass::Small {
-            reading = Some(limits.reads.acquire().await);
+            read_permit = Some(limits.reads.acquire().await);
             Some(limits.memory.reserve(entry.digest.size_bytes()).await)
         } else {
             None
@@ -169,10 +169,10 @@ impl WriteBackQueue {
             Ok(source) => source,
             Err(error) => return Ok(self.unreadable(entry, &error)),
         };
-        drop(reading);
+        drop(read_permit);
         match target.cas.put(entry.digest, source).await {
             Err(Error::Interrupted { source, .. }) => Ok(self.unreadable(entry, &source)),
-            put => put.map(|()| Outcome::Written),
+            put => put.map(|()| UploadOutcome::Written),
         }
     }
 
@@ -181,50 +181,55 @@ impl WriteBackQueue {
         entry: &QueueEntry,
         target: &UploadTarget,
         limits: &AttemptLimits,
-    ) -> Result<Outcome, Error> {
-        let reading = limits.reads.acquire().await;
+    ) -> Result<UploadOutcome, Error> {
+        let read_permit = limits.reads.acquire().await;
         let result = match self.store.read_result(entry).await {
             Ok(Some(result)) => result,
-            Ok(None) => return Ok(Outcome::Dropped("wrong checksum".to_owned())),
+            Ok(None) => return Ok(UploadOutcome::Dropped("wrong checksum".to_owned())),
             Err(error) => return Ok(self.unreadable(entry, &error)),
         };
         if let Some(blob) = self.pending_blob_of(target, entry.digest, &result).await? {
-            return Ok(Outcome::Blocked(blob));
+            return Ok(UploadOutcome::Blocked(blob));
         }
         // A message takes about twice its length in memory.
         let _memory = limits.memory.reserve(2 * result.encoded_len() as u64).await;
-        drop(reading);
-        // A bucket with an index orders results itself. This check is for format 1, and spares the upload of a copy.
+        drop(read_permit);
+        // A bucket with an index orders results itself. This check is for format 1, and spares the upload of a replica.
         if let Some(since) = self.since(entry)
             && let Some(stored) = target.results.get(entry.digest).await?
-            && (*stored == result || since.yields(&result, &stored))
+            && (*stored == result || since.is_overridden(&result, &stored))
         {
             tracing::debug!(action = %entry.digest, "Discarded a stale write-back; the bucket has a result");
-            return Ok(Outcome::Superseded);
+            return Ok(UploadOutcome::Superseded);
         }
-        target.results.put(entry.digest, result).await.map(|()| Outcome::Written)
+        target.results.put(entry.digest, result).await.map(|()| UploadOutcome::Written)
     }
 
-    /// Classifies an error in reading an entry's file. The entry was acknowledged, so errors that may pass are retried.
-    fn unreadable(&self, entry: &QueueEntry, error: &io::Error) -> Outcome {
+    /// Classifies an error in reading an entry's file. The entry was acknowledged, so transient errors are retried.
+    fn unreadable(&self, entry: &QueueEntry, error: &io::Error) -> UploadOutcome {
         let is_gone =
             matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof);
         let is_media_error = matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
             || is_corrupt_metadata(error);
         let error = format!("cannot read the local file: {error}");
         if is_gone || is_media_error && self.state().backlog.failures(entry) >= MAX_READ_FAILURES {
-            Outcome::Dropped(error)
+            UploadOutcome::Dropped(error)
         } else {
-            Outcome::Refused(error)
+            UploadOutcome::Refused(error)
         }
     }
 
-    fn retry_later(&self, entry: QueueEntry, is_own_failure: bool, error: String) -> Health {
+    fn retry_later(
+        &self,
+        entry: QueueEntry,
+        is_own_failure: bool,
+        error: String,
+    ) -> BackingStoreHealth {
         let QueueEntry { kind, digest, .. } = entry;
         let own_failures = self.state().backlog.fail(&entry, is_own_failure, Instant::now());
         let Some(failures) = own_failures else {
             // Nothing shows that the entry is at fault, so the bucket may be down.
-            return Health::Down(entry, error);
+            return BackingStoreHealth::Down(entry, error);
         };
         if failures == SET_ASIDE_AFTER {
             tracing::error!(
@@ -234,7 +239,7 @@ impl WriteBackQueue {
         } else {
             tracing::debug!(?kind, %digest, error, failures, "Write-back failed; retrying the entry later");
         }
-        Health::Unknown
+        BackingStoreHealth::Unknown
     }
 
     async fn remove(&self, entry: &QueueEntry, limits: &AttemptLimits) {

@@ -1,8 +1,6 @@
 //! Decides which pending write-back is uploaded next. Does no I/O and reads no clock.
 //!
-//! An entry is in one place at a time: gathered for the next flush, ready, taken by the uploader, deferred, or blocked
-//! by another entry. An entry is deferred after a failure, and while it is a copy whose origin has time to upload it.
-//! An entry that keeps failing is also *set aside*: it is still retried, but a stopping node does not wait for it.
+//! An entry is in one state at a time: gathered for the next flush, ready, taken by the uploader, deferred, or blocked by another entry. An entry is deferred after a failure, and while it is a replica whose origin has time to upload it. An entry that keeps failing is also *set aside*: it is still retried, but a stopping node does not wait for it.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
@@ -16,7 +14,7 @@ use tokio::time::Instant;
 
 use bbb_store::{EntryKind, QueueEntry, RetainedSpace};
 
-use super::{copies::CopyOrigin, pending_since::PendingSince};
+use super::{pending_since::PendingSince, replication::CopyOrigin};
 
 /// Larger blobs gain nothing from sharing an object, so they are not gathered.
 const MAX_SMALL_BYTES: u64 = 1 << 20;
@@ -49,11 +47,11 @@ pub struct PendingWriteBacks {
 
 /// How an entry came into the queue.
 pub(super) enum Arrival {
-    /// From a previous run, in which it may have been a copy.
+    /// Left by a previous process, possibly as a replica.
     Leftover,
     /// Written through this node at this time.
     Written(SystemTime),
-    /// Copied from another node at the time `at`. The origin has until `due` for the upload.
+    /// Replicated from another node at the time `at`. The origin has until `due` for the upload.
     Copied { at: SystemTime, origin: CopyOrigin, due: Instant },
 }
 
@@ -78,47 +76,47 @@ impl SizeClass {
 /// All pending entries, by their numbers in the queue.
 #[derive(Default)]
 pub(super) struct Backlog {
-    items: HashMap<u64, Item>,
+    items: HashMap<u64, BacklogEntry>,
     /// The latest entry for each blob and action, by [`key`].
     latest: HashMap<(InstanceName, EntryKind, Digest), u64>,
     /// Small entries that become ready at the next flush.
     gathered: Vec<u64>,
     ready_small: VecDeque<u64>,
     ready_large: VecDeque<u64>,
-    /// Failed entries and copies, by the time of their next attempt.
+    /// Failed entries and replicas, by the time of their next attempt.
     deferred: BTreeSet<(Instant, u64)>,
     /// Pairs of an entry and a result that waits for it.
     blocked: BTreeSet<(u64, u64)>,
     set_aside: HashSet<u64>,
     blobs: usize,
     bytes: u64,
-    /// Whether the node stops soon, so that copies no longer wait for their origins.
+    /// Whether the node stops soon, so that replicas no longer wait for their origins.
     is_stopping: bool,
     pub(super) written: u64,
     pub(super) dropped: u64,
 }
 
-struct Item {
+struct BacklogEntry {
     entry: QueueEntry,
     space: RetainedSpace,
-    /// `None` for an entry from a previous run.
+    /// `None` for an entry from a previous process.
     added: Option<SystemTime>,
-    /// For a copy, its origin and the time before which it is not attempted.
-    copy: Option<(CopyOrigin, Instant)>,
+    /// For a replica, its origin and the time before which it is not attempted.
+    replica: Option<(CopyOrigin, Instant)>,
     parked: Option<Parked>,
     failures: u32,
     /// The value of `Backlog::written` when this entry last failed.
     written_at_last_failure: Option<u64>,
 }
 
-/// Where an entry was last put to wait. It may have left since.
+/// The reason why an entry last had to wait. The wait may be over.
 #[derive(Clone, Copy)]
 enum Parked {
     Until(Instant),
     ForBlob(u64),
 }
 
-/// Leaves out the size of a blob, which its hash determines.
+/// The lookup key of an entry. It ignores a blob's size, so that the blob can be found by its hash alone.
 fn key(
     instance: &InstanceName,
     kind: EntryKind,
@@ -129,7 +127,7 @@ fn key(
 }
 
 impl Backlog {
-    pub(super) fn waiting(&self) -> PendingWriteBacks {
+    pub(super) fn pending_counts(&self) -> PendingWriteBacks {
         let Self { blobs, bytes, written, dropped, .. } = *self;
         let results = self.items.len() - blobs;
         PendingWriteBacks {
@@ -172,15 +170,15 @@ impl Backlog {
     pub(super) fn since(&self, entry: &QueueEntry, now: SystemTime) -> Option<PendingSince> {
         let item = self.items.get(&entry.number)?;
         Some(match item.added.map(|added| now.duration_since(added).unwrap_or_default()) {
-            Some(age) if item.copy.is_some() => PendingSince::Copied(age),
+            Some(age) if item.replica.is_some() => PendingSince::Copied(age),
             Some(age) if age <= STALE_AFTER => PendingSince::Recently(age),
             _ => PendingSince::Long,
         })
     }
 
-    /// The node that an entry is a copy from.
+    /// The node that sent the entry, if it is a replica.
     pub(super) fn origin(&self, entry: &QueueEntry) -> Option<CopyOrigin> {
-        self.items.get(&entry.number)?.copy.as_ref().map(|(origin, _)| origin.clone())
+        self.items.get(&entry.number)?.replica.as_ref().map(|(origin, _)| origin.clone())
     }
 
     /// Whether every entry is set aside or waits for one that is. True for an empty backlog.
@@ -205,26 +203,26 @@ impl Backlog {
             self.bytes += entry.digest.size_bytes();
         }
         let older = self.latest.insert(key, number);
-        // This node owes the upload of the result that it acknowledged, or of one that replaces it.
-        let replaces_own = older.is_some_and(|older| self.items[&older].copy.is_none());
-        let (added, copy) = match arrival {
+        // A replica that replaces this node's own result counts as its own, because this node must upload one of the two.
+        let replaces_own = older.is_some_and(|older| self.items[&older].replica.is_none());
+        let (added, replica) = match arrival {
             Arrival::Leftover => (None, None),
             Arrival::Written(at) => (Some(at), None),
             Arrival::Copied { at, .. } if replaces_own => (Some(at), None),
             Arrival::Copied { at, origin, due } => (Some(at), Some((origin, due))),
         };
-        let item = Item {
+        let item = BacklogEntry {
             entry,
             space,
             added,
-            copy,
+            replica,
             parked: None,
             failures: 0,
             written_at_last_failure: None,
         };
         self.items.insert(number, item);
         match older {
-            // The older result may be uploading, and must not land last. Otherwise the uploader discards it.
+            // The new result waits for the older one, whose upload may be running and must not finish last. If that upload has not begun, the uploader discards the older result.
             Some(older) => {
                 self.blocked.insert((older, number));
                 self.unpark(older);
@@ -234,13 +232,13 @@ impl Backlog {
         true
     }
 
-    /// Releases the deferred entries that are due. Copies join the next flush.
+    /// Releases the deferred entries that are due. Replicas join the next flush.
     pub(super) fn release_due(&mut self, now: Instant) {
         while let Some(&(due, number)) = self.deferred.first()
             && due <= now
         {
             self.deferred.pop_first();
-            if self.items[&number].copy.is_some() {
+            if self.items[&number].replica.is_some() {
                 self.gather(number);
             } else {
                 self.make_ready(number);
@@ -269,7 +267,7 @@ impl Backlog {
         self.deferred.first().map(|(due, _)| *due)
     }
 
-    /// Makes all deferred entries ready, and defers no more copies.
+    /// Makes all deferred entries ready, and defers no more replicas.
     pub(super) fn prepare_stop(&mut self) {
         self.is_stopping = true;
         for (_, number) in mem::take(&mut self.deferred) {
@@ -291,9 +289,11 @@ impl Backlog {
         }
     }
 
-    /// Gives the origin of a copy until `until` for the upload.
+    /// Gives the origin of a replica until `until` for the upload.
     pub(super) fn postpone(&mut self, entry: &QueueEntry, until: Instant) {
-        if let Some(Item { copy: Some((_, due)), .. }) = self.items.get_mut(&entry.number) {
+        if let Some(BacklogEntry { replica: Some((_, due)), .. }) =
+            self.items.get_mut(&entry.number)
+        {
             *due = until;
         }
         self.schedule(entry.number, Self::gather);
@@ -339,17 +339,17 @@ impl Backlog {
         let waiters = (entry.number, 0)..=(entry.number, u64::MAX);
         while let Some(&pair @ (_, result)) = self.blocked.range(waiters.clone()).next() {
             self.blocked.remove(&pair);
-            // With a flush for each step, an action that is written often would never be uploaded.
+            // A result that waited for an older one skips the flush delay. Otherwise an action that is written often would never be uploaded.
             let is_successor = entry.kind == EntryKind::Result;
             self.schedule(result, if is_successor { Self::make_ready } else { Self::gather });
         }
         self.items.remove(&entry.number)?.space
     }
 
-    /// Defers a copy until it is due, and passes any other entry to `release`.
+    /// Defers a replica until it is due, and passes any other entry to `release`.
     fn schedule(&mut self, number: u64, release: fn(&mut Self, u64)) {
         let item = &self.items[&number];
-        match item.copy {
+        match item.replica {
             Some((_, due)) if !self.is_stopping => {
                 let entry = item.entry.clone();
                 self.park(&entry, Parked::Until(due));

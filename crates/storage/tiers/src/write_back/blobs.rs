@@ -1,7 +1,5 @@
 //! The `Cas` layer of write-back. A write returns once the blob is in the queue and, in a cluster, on a second node;
 //! or else once it is in the backing store.
-//!
-//! To *write through* is to store a blob in the backing store before acknowledging it, as without write-back.
 
 use std::{fmt, sync::Arc};
 
@@ -12,8 +10,8 @@ use bbb_store::{
 };
 
 use super::{
-    copies::CopyOutlook,
-    queue::{Claim, UploadTarget, WriteBackQueue},
+    queue::{Admission, UploadTarget, WriteBackQueue},
+    replication::CopyOutlook,
 };
 use crate::write_through::upload_from_local;
 
@@ -40,11 +38,11 @@ impl Cas for QueuedBlobs {
             return self.inner.put(digest, source).await;
         }
         let slot = match queue.claim(&target.instance, digest) {
-            Claim::QueueSlot(slot) => slot,
-            Claim::AlreadyPending => return Ok(()),
-            Claim::Full => return self.inner.put(digest, source).await,
+            Admission::QueueSlot(slot) => slot,
+            Admission::AlreadyPending => return Ok(()),
+            Admission::Full => return self.inner.put(digest, source).await,
         };
-        if queue.copy_outlook() == CopyOutlook::Impossible {
+        if queue.replica_availability() == CopyOutlook::Impossible {
             drop(slot);
             return self.inner.put(digest, source).await;
         }
@@ -73,8 +71,8 @@ impl Cas for QueuedBlobs {
             }
             Err(error) => return Err(error),
         }
-        // The copy comes first, because a queued blob is reported as present.
-        if !queue.copy_blob(&target.instance, digest, &*self.local).await {
+        // Replicate first, because a queued blob is reported as present.
+        if !queue.replicate_blob(&target.instance, digest, &*self.local).await {
             drop(slot);
             return upload_from_local(&*self.local, &*target.cas, digest).await;
         }

@@ -1,4 +1,4 @@
-//! How long an entry has been pending, which decides between a pending result and the one in the backing store.
+//! Resolves conflicts between a pending action result and the backing store's result of the same action. The later write time wins. If a write time is missing, the age of the pending entry decides.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,30 +10,31 @@ const COMPARE_WITHIN: Duration = Duration::from_secs(1);
 
 /// How long an entry has been pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+// RENAME: PendingAge
 pub enum PendingSince {
     /// The entry was added this long ago.
     Recently(Duration),
-    /// The entry is a copy that arrived this long ago.
+    /// The entry is a replica that arrived this long ago.
     Copied(Duration),
     /// The entry has waited over a restart or for minutes.
     Long,
 }
 
 impl PendingSince {
-    /// The result to serve: `pending`, or that of the backing store if it is newer. A fault of that store is no error.
+    /// Returns `pending`, or the backing store's result if that is newer. If that store fails or is slow, returns `pending`.
     pub async fn newest(
         self,
         pending: ActionResult,
         stored: impl Future<Output = Result<Option<Arc<ActionResult>>>>,
     ) -> Arc<ActionResult> {
         match timeout(COMPARE_WITHIN, stored).await {
-            Ok(Ok(Some(stored))) if self.yields(&pending, &stored) => stored,
+            Ok(Ok(Some(stored))) if self.is_overridden(&pending, &stored) => stored,
             _ => Arc::new(pending),
         }
     }
 
-    /// Whether `stored` counts in the place of `pending`. Without write times, only a recent original goes first.
-    pub(super) fn yields(self, pending: &ActionResult, stored: &ActionResult) -> bool {
+    /// Whether `stored` takes precedence over `pending`. Without write times, `pending` wins only if it is recent and no replica.
+    pub(super) fn is_overridden(self, pending: &ActionResult, stored: &ActionResult) -> bool {
         write_time::is_replaced_by(pending, stored).unwrap_or(!matches!(self, Self::Recently(_)))
     }
 }

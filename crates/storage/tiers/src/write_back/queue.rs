@@ -1,7 +1,4 @@
-//! The queue of write-back: admits entries to its store and to the backlog, within the limits.
-//!
-//! The *store* keeps the entries on the disk, and the *backlog* orders them in memory. A blob that is not admitted is
-//! *written through*: stored in the backing store before it is acknowledged.
+//! Admission to the write-back queue. An entry within the limits is persisted in the `QueueStore` on disk, and added to the [`Backlog`], which orders uploads in memory. The caller writes any other entry through to the backing store.
 
 use std::{
     io,
@@ -23,8 +20,8 @@ use tokio::{
 
 use super::{
     backlog::{Arrival, Backlog, PendingWriteBacks},
-    copies::{CopyHolders, CopyOrigin, CopyOutlook},
     pending_since::PendingSince,
+    replication::{CopyHolders, CopyOrigin, CopyOutlook},
 };
 
 /// The limit on pending entries. Each takes a few hundred bytes of memory.
@@ -45,10 +42,11 @@ pub struct WriteBackSettings {
     pub concurrency: usize,
     /// The interval at which the gathered small entries are uploaded. With zero, none are gathered.
     pub flush_every: Duration,
-    /// How long the copy of another node's entry waits before each question to that node. It must be the same on all
-    /// nodes, and should allow for two flushes: one for a result's blobs and one for the result.
+    /// The interval at which a node polls the origin of a replica. It must be the same on all nodes, and should allow for two flushes: one for a result's blobs and one for the result.
+    // RENAME: replica_poll_interval
     pub copy_delay: Duration,
-    /// Whether a copy is confirmed only when it would survive a power loss.
+    /// Whether a replica is acknowledged only when it would survive a power loss.
+    // RENAME: syncs_replicas
     pub syncs_copies: bool,
     /// How long uploads continue after a stop request. The rest resumes at the next start.
     pub drain: Duration,
@@ -68,7 +66,7 @@ impl Default for WriteBackSettings {
 }
 
 impl WriteBackSettings {
-    /// For a node without `--write_back`: it only uploads the entries of a previous run.
+    /// For a node without `--write_back`: it only uploads the entries of a previous process.
     pub fn leftovers() -> Self {
         Self { limit_bytes: 0, ..Self::default() }
     }
@@ -94,8 +92,8 @@ pub struct WriteBackQueue {
     pub(super) changed: Notify,
     /// Wakes the calls that wait for an upload.
     pub(super) removed: Notify,
-    /// Weak, because the other nodes' side refers to this queue.
-    pub(super) holders: OnceLock<Weak<dyn CopyHolders>>,
+    /// Weak, because the implementation refers back to this queue.
+    pub(super) peers: OnceLock<Weak<dyn CopyHolders>>,
 }
 
 #[derive(Default)]
@@ -110,8 +108,8 @@ pub(super) struct QueueState {
     upload_waiters: usize,
 }
 
-/// The queue's answer to a new blob.
-pub(crate) enum Claim {
+/// The outcome of admitting a blob to the queue.
+pub(crate) enum Admission {
     /// The blob fits.
     QueueSlot(QueueSlot),
     /// The blob is already pending.
@@ -171,7 +169,7 @@ impl WriteBackQueue {
         for (entry, space) in leftovers {
             state.backlog.insert(entry, space, Arrival::Leftover);
         }
-        let waiting = state.backlog.waiting();
+        let waiting = state.backlog.pending_counts();
         if waiting.blobs + waiting.results > 0 {
             tracing::info!(?waiting, "Resuming write-back of entries left by the previous run");
         }
@@ -181,12 +179,12 @@ impl WriteBackQueue {
             state: state.into(),
             changed: Notify::new(),
             removed: Notify::new(),
-            holders: OnceLock::new(),
+            peers: OnceLock::new(),
         })))
     }
 
-    pub(crate) fn waiting(&self) -> PendingWriteBacks {
-        self.state().backlog.waiting()
+    pub(crate) fn pending_counts(&self) -> PendingWriteBacks {
+        self.state().backlog.pending_counts()
     }
 
     /// Splits blobs into those that are pending and the others.
@@ -202,28 +200,27 @@ impl WriteBackQueue {
     }
 
     /// Reserves a slot for a blob that is about to enter the local cache.
-    pub(crate) fn claim(self: &Arc<Self>, instance: &InstanceName, digest: Digest) -> Claim {
+    pub(crate) fn claim(self: &Arc<Self>, instance: &InstanceName, digest: Digest) -> Admission {
         let mut state = self.state();
         if state.backlog.find(instance, EntryKind::Blob, digest).is_some() {
-            return Claim::AlreadyPending;
+            return Admission::AlreadyPending;
         }
         let bytes = digest.size_bytes();
-        let taken_bytes = state.backlog.waiting().bytes + state.claimed_bytes;
+        let taken_bytes = state.backlog.pending_counts().bytes + state.claimed_bytes;
         let is_backing_off = state.backoff_until.is_some_and(|until| Instant::now() < until);
         if is_backing_off
             || state.is_closing
             || state.is_full()
             || taken_bytes.saturating_add(bytes) > self.settings.limit_bytes
         {
-            return Claim::Full;
+            return Admission::Full;
         }
         state.claimed_bytes += bytes;
         state.claims += 1;
-        Claim::QueueSlot(QueueSlot { queue: Arc::clone(self), bytes })
+        Admission::QueueSlot(QueueSlot { queue: Arc::clone(self), bytes })
     }
 
-    /// Adds a blob from the local cache, as a copy if it has an `origin`. On return, the entry survives the end of
-    /// the process.
+    /// Adds a blob from the local cache, as a replica if it has an `origin`. On return, the entry survives the end of the process.
     pub(crate) async fn add_blob(
         self: &Arc<Self>,
         instance: &InstanceName,
@@ -247,7 +244,7 @@ impl WriteBackQueue {
         self.settings.limit_bytes > 0 && !state.is_full() && !state.is_closing
     }
 
-    /// Adds a result, as a copy if it has an `origin`. On return, the entry survives the end of the process.
+    /// Adds a result, as a replica if it has an `origin`. On return, the entry survives the end of the process.
     pub(super) async fn add_result(
         self: &Arc<Self>,
         instance: &InstanceName,
@@ -274,7 +271,7 @@ impl WriteBackQueue {
         origin.map_or(Arrival::Written(at), |origin| Arrival::Copied { at, origin, due })
     }
 
-    /// Waits until this node has no own entry for `digest` left to upload. Nothing is gathered meanwhile.
+    /// Waits until this node has no entry of its own for `digest` left to upload. Uploads skip the flush delay meanwhile.
     pub(super) async fn until_uploaded(
         &self,
         instance: &InstanceName,
@@ -321,7 +318,7 @@ impl WriteBackQueue {
         action: Digest,
         result: &ActionResult,
     ) -> Result<Option<u64>> {
-        if self.waiting().blobs == 0 {
+        if self.pending_counts().blobs == 0 {
             return Ok(None);
         }
         let needed = match target.trees.closure(action, result).await {
@@ -339,40 +336,38 @@ impl WriteBackQueue {
     }
 
     /// The other nodes; `None` outside a cluster.
-    pub(super) fn holders(&self) -> Option<Arc<dyn CopyHolders>> {
-        self.holders.get().and_then(Weak::upgrade)
+    pub(super) fn peers(&self) -> Option<Arc<dyn CopyHolders>> {
+        self.peers.get().and_then(Weak::upgrade)
     }
 
-    pub(super) fn copy_outlook(&self) -> CopyOutlook {
-        self.holders().map_or(CopyOutlook::Alone, |holders| holders.outlook())
+    pub(super) fn replica_availability(&self) -> CopyOutlook {
+        self.peers().map_or(CopyOutlook::Alone, |peers| peers.outlook())
     }
 
-    /// Copies a blob if that is needed. Returns `false` if the blob must be written through.
-    pub(super) async fn copy_blob(
+    /// Replicates a blob, unless this node is alone. Returns `false` if the blob must be written through.
+    pub(super) async fn replicate_blob(
         &self,
         instance: &InstanceName,
         digest: Digest,
         local: &dyn Cas,
     ) -> bool {
-        let Some(holders) = self.holders() else { return true };
-        holders.outlook() == CopyOutlook::Alone || holders.copy_blob(instance, digest, local).await
+        let Some(peers) = self.peers() else { return true };
+        peers.outlook() == CopyOutlook::Alone || peers.copy_blob(instance, digest, local).await
     }
 
-    /// Copies a result if that is needed. Returns `false` if the result must be written through.
-    pub(super) async fn copy_result(
+    /// Replicates a result, unless this node is alone. Returns `false` if the result must be written through.
+    pub(super) async fn replicate_result(
         &self,
         instance: &InstanceName,
         action: Digest,
         result: &ActionResult,
     ) -> bool {
-        let Some(holders) = self.holders() else { return true };
-        holders.outlook() == CopyOutlook::Alone
-            || holders.copy_result(instance, action, result).await
+        let Some(peers) = self.peers() else { return true };
+        peers.outlook() == CopyOutlook::Alone || peers.copy_result(instance, action, result).await
     }
 
-    /// Whether the holder of a copy that began `elapsed` ago may have asked about it already. If the entry was not
-    /// queued here at that moment, the holder has discarded its copy.
-    pub(super) fn may_have_been_asked(&self, elapsed: Duration) -> bool {
+    /// Whether the peer that was sent a replica `elapsed` ago may have polled this node already. If the entry was not queued here at that moment, the peer has discarded its replica.
+    pub(super) fn may_have_been_polled(&self, elapsed: Duration) -> bool {
         elapsed >= self.settings.copy_delay / 2
     }
 
@@ -402,7 +397,7 @@ impl WriteBackQueue {
 impl QueueState {
     /// Whether entries must not be gathered: the node stops, a call waits for an upload, or the queue is half full.
     pub(super) fn is_urgent(&self, settings: &WriteBackSettings) -> bool {
-        let PendingWriteBacks { blobs, results, bytes, .. } = self.backlog.waiting();
+        let PendingWriteBacks { blobs, results, bytes, .. } = self.backlog.pending_counts();
         self.backlog.is_stopping()
             || self.upload_waiters > 0
             || blobs + results > MAX_WAITING / 2
@@ -410,7 +405,7 @@ impl QueueState {
     }
 
     fn is_full(&self) -> bool {
-        let PendingWriteBacks { blobs, results, .. } = self.backlog.waiting();
+        let PendingWriteBacks { blobs, results, .. } = self.backlog.pending_counts();
         blobs + results + self.claims >= MAX_WAITING
     }
 }

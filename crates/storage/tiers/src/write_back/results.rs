@@ -63,15 +63,15 @@ impl ActionCache for QueuedResults {
             return inner.put(action, result).await;
         }
         let began = Instant::now();
-        let mut is_safe = queue.copy_result(instance, action, &result).await;
-        if !is_safe && !self.would_overtake(action, &result).await? {
+        let mut is_replicated = queue.replicate_result(instance, action, &result).await;
+        if !is_replicated && !self.would_overtake(action, &result).await? {
             return inner.put(action, result).await;
         }
         queue.add_result(instance, action, &result, /* origin */ None).await?;
-        if is_safe && queue.may_have_been_asked(began.elapsed()) {
-            is_safe = queue.copy_result(instance, action, &result).await;
+        if is_replicated && queue.may_have_been_polled(began.elapsed()) {
+            is_replicated = queue.replicate_result(instance, action, &result).await;
         }
-        if is_safe {
+        if is_replicated {
             return Ok(());
         }
         queue.until_uploaded(instance, EntryKind::Result, action).await.map_err(|error| {

@@ -4,9 +4,7 @@
 //! writes them as one object. A result whose blobs are in one flush goes with the next. Flushes follow the wall clock:
 //! all nodes then send their results to the owners at the moment when those write their own entries.
 //!
-//! A failure that may be an outage of the bucket pauses all uploads. An entry that fails while others succeed is
-//! retried alone, and after a few such failures it is *set aside*: it stays in the queue, but a
-//! stopping node does not wait for it. The queue is *stalled* if only such entries, and those that need them, are left.
+//! A failure that may be an outage of the bucket pauses all uploads. An entry that fails while others succeed is retried alone. After a few such failures it stays in the queue, but a stopping node no longer waits for it.
 
 use std::{
     sync::Arc,
@@ -21,12 +19,12 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    attempt::{AttemptLimits, Health},
+    attempt::{AttemptLimits, BackingStoreHealth},
     backlog::SizeClass,
     queue::{UploadTarget, WriteBackQueue},
 };
 
-/// How many small entries are uploaded at once. So many gathered entries are flushed early.
+/// The number of concurrent small uploads. A batch of this size is flushed early.
 const MAX_SMALL_UPLOADS: usize = 1024;
 
 /// The pause of all uploads after a failure that may be an outage.
@@ -45,21 +43,22 @@ impl WriteBackQueue {
         let limits = Arc::new(AttemptLimits::default());
         let mut small = FuturesUnordered::new();
         let mut large = FuturesUnordered::new();
-        let mut pacing = Pacing::new();
+        let mut backoff = OutageBackoff::new();
         let mut flush_at = None;
         // Set once a stop is requested.
         let mut drain_deadline: Option<Instant> = None;
         loop {
             let now = Instant::now();
-            flush_at = self.release(flush_at, now);
-            let Pacing { pauses, paused_until, last_progress } = pacing;
+            flush_at = self.release_due_entries(flush_at, now);
+            let OutageBackoff { pauses, paused_until, last_progress } = backoff;
             let is_paused = now < paused_until;
-            let few = self.settings.concurrency;
+            let large_limit = self.settings.concurrency;
             // A few attempts are enough to learn whether an outage is over.
-            let many = if pauses == 0 { MAX_SMALL_UPLOADS } else { few };
-            for (class, running, limit) in
-                [(SizeClass::Small, &mut small, many), (SizeClass::Large, &mut large, few)]
-            {
+            let small_limit = if pauses == 0 { MAX_SMALL_UPLOADS } else { large_limit };
+            for (class, running, limit) in [
+                (SizeClass::Small, &mut small, small_limit),
+                (SizeClass::Large, &mut large, large_limit),
+            ] {
                 while !is_paused
                     && running.len() < limit
                     && let Some(entry) = self.take(class)
@@ -85,7 +84,7 @@ impl WriteBackQueue {
                 biased;
                 () = stop.requested(), if drain_deadline.is_none() => {
                     self.close();
-                    pacing = Pacing { pauses, ..Pacing::new() };
+                    backoff = OutageBackoff { pauses, ..OutageBackoff::new() };
                     drain_deadline = Some(Instant::now() + self.settings.drain);
                     continue;
                 }
@@ -95,13 +94,13 @@ impl WriteBackQueue {
                 () = self.changed.notified() => continue,
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => continue,
             };
-            pacing.note(health);
+            backoff.record(health);
         }
         self.warn_of_leftovers();
     }
 
     /// Makes the entries ready whose time has come. Takes and returns the time of the next flush, if any is needed.
-    fn release(&self, flush_at: Option<Instant>, now: Instant) -> Option<Instant> {
+    fn release_due_entries(&self, flush_at: Option<Instant>, now: Instant) -> Option<Instant> {
         let mut state = self.state();
         state.backlog.release_due(now);
         let gathered = state.backlog.gathered();
@@ -121,7 +120,7 @@ impl WriteBackQueue {
     }
 
     fn warn_of_leftovers(&self) {
-        let pending = self.waiting();
+        let pending = self.pending_counts();
         if pending.blobs + pending.results > 0 {
             tracing::warn!(
                 ?pending,
@@ -131,33 +130,33 @@ impl WriteBackQueue {
     }
 }
 
-/// How the latest uploads went.
+/// The backoff state that pauses all uploads during an outage.
 #[derive(Clone, Copy)]
-struct Pacing {
+struct OutageBackoff {
     /// The number of pauses since the last success.
     pauses: u32,
     paused_until: Instant,
     last_progress: Instant,
 }
 
-impl Pacing {
+impl OutageBackoff {
     fn new() -> Self {
         let now = Instant::now();
         Self { pauses: 0, paused_until: now, last_progress: now }
     }
 
-    fn note(&mut self, health: Health) {
+    fn record(&mut self, health: BackingStoreHealth) {
         match health {
-            Health::Up => *self = Self::new(),
+            BackingStoreHealth::Up => *self = Self::new(),
             // Uploads that fail together lengthen the pause once, and are logged once.
-            Health::Down(QueueEntry { kind, digest, .. }, error)
+            BackingStoreHealth::Down(QueueEntry { kind, digest, .. }, error)
                 if self.paused_until <= Instant::now() =>
             {
                 tracing::warn!(?kind, %digest, error, "Write-back failed; pausing uploads, then retrying");
                 self.paused_until = Instant::now() + PAUSE.jittered(self.pauses);
                 self.pauses += 1;
             }
-            Health::Down(..) | Health::Unknown => {}
+            BackingStoreHealth::Down(..) | BackingStoreHealth::Unknown => {}
         }
     }
 }

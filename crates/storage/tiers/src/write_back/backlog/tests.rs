@@ -38,7 +38,7 @@ fn sets_aside_an_entry_that_fails_alone_but_not_in_an_outage() {
             backlog.written += others_written;
             now += BACKOFF.max;
         }
-        assert_eq!(backlog.waiting().set_aside, set_aside);
+        assert_eq!(backlog.pending_counts().set_aside, set_aside);
     }
 }
 

@@ -1,4 +1,4 @@
-//! A node's pending write-backs as its peers may see them, and the way in for their copies.
+//! The interface through which `bbb-node-rpc` serves peers from the write-back queue: they look up and read this node's pending entries, and store replicas of their own.
 
 use std::{
     fmt, io,
@@ -12,9 +12,9 @@ use prost::Message as _;
 
 use super::{
     backlog::PendingWriteBacks,
-    copies::{CopyHolders, CopyOrigin},
     pending_since::PendingSince,
-    queue::{Claim, WriteBackQueue},
+    queue::{Admission, WriteBackQueue},
+    replication::{CopyHolders, CopyOrigin},
 };
 
 /// Looks up the entries that this node has acknowledged and not uploaded. An entry is found from before its
@@ -28,7 +28,7 @@ pub struct PendingEntries {
 impl PendingEntries {
     /// Whether any entry is pending, or may be added later.
     pub fn is_in_use(&self) -> bool {
-        let PendingWriteBacks { blobs, results, .. } = self.queue.waiting();
+        let PendingWriteBacks { blobs, results, .. } = self.queue.pending_counts();
         self.queue.settings.limit_bytes > 0 || blobs + results > 0
     }
 
@@ -37,7 +37,7 @@ impl PendingEntries {
         self.since(instance, EntryKind::Blob, digest)
     }
 
-    /// The pending blob that has the hash of `hash`, whose size does not count.
+    /// Finds a pending blob by its hash. The size in `hash` is ignored.
     pub fn blob_by_hash(&self, instance: &InstanceName, hash: Digest) -> Option<Digest> {
         Some(self.queue.state().backlog.find_by_hash(instance, EntryKind::Blob, hash)?.digest)
     }
@@ -66,7 +66,7 @@ impl PendingEntries {
         None
     }
 
-    /// Uploads a pending entry without delay, and waits for that. A copy is left to its origin.
+    /// Uploads a pending entry without delay, and waits for the upload. A replica is left to its origin.
     ///
     /// # Errors
     /// If the upload takes too long.
@@ -79,15 +79,17 @@ impl PendingEntries {
         self.queue.until_uploaded(instance, kind, digest).await
     }
 
-    /// Makes the queue copy new entries to `holders`. Only the first call has an effect.
-    pub fn copy_to(&self, holders: Weak<dyn CopyHolders>) {
-        let _already_set = self.queue.holders.set(holders);
+    /// Makes the queue replicate new entries to `peers`. Only the first call has an effect.
+    // RENAME: replicate_to
+    pub fn copy_to(&self, peers: Weak<dyn CopyHolders>) {
+        let _already_set = self.queue.peers.set(peers);
     }
 
-    /// Queues the copy of a blob that is about to be pending on `origin`.
+    /// Queues the replica of a blob that is about to be pending on `origin`.
     ///
     /// # Errors
     /// [`Error::Full`] if the queue takes no more, or as for [`Cas::put`](bbb_store::Cas::put).
+    // RENAME: add_blob_replica
     pub async fn hold_blob(
         &self,
         origin: CopyOrigin,
@@ -96,11 +98,11 @@ impl PendingEntries {
         source: Source,
     ) -> Result<()> {
         let queue = &self.queue;
-        self.confirm(async {
+        self.write_replica(async {
             let slot = match queue.claim(instance, digest) {
-                Claim::QueueSlot(slot) => slot,
-                Claim::AlreadyPending => return Ok(()),
-                Claim::Full => return Err(takes_no_copies(digest.size_bytes())),
+                Admission::QueueSlot(slot) => slot,
+                Admission::AlreadyPending => return Ok(()),
+                Admission::Full => return Err(queue_full(digest.size_bytes())),
             };
             Arc::clone(&self.local).local_cache(instance).put(digest, source).await?;
             queue.add_blob(instance, digest, Some(origin), slot).await
@@ -108,10 +110,11 @@ impl PendingEntries {
         .await
     }
 
-    /// Queues the copy of a result that is about to be pending on `origin`, unless a newer result is pending here.
+    /// Queues the replica of a result that is about to be pending on `origin`, unless a newer result is pending here.
     ///
     /// # Errors
     /// [`Error::Full`] if the queue takes no more, [`Error::Unavailable`] if its store fails.
+    // RENAME: add_result_replica
     pub async fn hold_result(
         &self,
         origin: CopyOrigin,
@@ -120,9 +123,9 @@ impl PendingEntries {
         result: &ActionResult,
     ) -> Result<()> {
         if !self.queue.takes_results() {
-            return Err(takes_no_copies(result.encoded_len() as u64));
+            return Err(queue_full(result.encoded_len() as u64));
         }
-        self.confirm(async {
+        self.write_replica(async {
             let pending = self.read_result(instance, action).await;
             if pending
                 .is_some_and(|pending| write_time::is_replaced_by(result, &pending) == Some(true))
@@ -134,8 +137,8 @@ impl PendingEntries {
         .await
     }
 
-    /// Runs the write of a copy, and syncs it if the settings say so.
-    async fn confirm(&self, write: impl Future<Output = Result<()>> + Send) -> Result<()> {
+    /// Runs the write of a replica, and syncs it if the settings require that.
+    async fn write_replica(&self, write: impl Future<Output = Result<()>> + Send) -> Result<()> {
         if self.queue.settings.syncs_copies {
             self.queue.store.durably(Box::pin(write)).await
         } else {
@@ -143,7 +146,7 @@ impl PendingEntries {
         }
     }
 
-    /// Uploads all entries without delay from now on, including copies. For a node that begins to drain.
+    /// Uploads all entries without delay from now on, including replicas. For a node that begins to drain.
     pub fn prepare_stop(&self) {
         self.queue.state().backlog.prepare_stop();
         self.queue.changed.notify_one();
@@ -168,12 +171,12 @@ impl PendingEntries {
     }
 }
 
-fn takes_no_copies(size_bytes: u64) -> Error {
+fn queue_full(size_bytes: u64) -> Error {
     Error::Full { size_bytes, what: "the write-back queue is full or closed".to_owned() }
 }
 
 impl fmt::Debug for PendingEntries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.queue.waiting().fmt(f)
+        self.queue.pending_counts().fmt(f)
     }
 }

@@ -1,16 +1,14 @@
-//! The copies that let a pending entry survive the loss of its machine.
+//! Replication of pending write-backs, which lets an acknowledged write survive the loss of its machine. `bbb-node-rpc` implements the trait.
 //!
-//! The *origin* of an entry sends a copy to one other node, the *holder*, before it queues the entry itself. So an
-//! entry that is reported as present is on two nodes. The holder queues the copy and serves it, but leaves the upload
-//! to the origin, and asks it at intervals:
+//! The node that accepts a write, its origin, sends a replica to one peer before it queues the entry itself. An entry that is reported as present is therefore on two nodes. The peer queues and serves the replica, but leaves the upload to the origin, which it polls:
 //!
-//! | the origin | a copied blob | a copied result |
+//! | the origin | a blob's replica | a result's replica |
 //! |---|---|---|
 //! | still has the entry | stays | stays |
 //! | is done with it | is uploaded if the bucket lacks it | is discarded |
 //! | does not answer, or has restarted | the same | is uploaded, unless the bucket has a newer result |
 //!
-//! A holder that stops does not ask, and acts as in the last row. A copy is never copied again.
+//! A stopping peer does not poll, and acts as in the last row. A replica is never replicated again.
 
 use std::sync::Arc;
 
@@ -18,16 +16,20 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{ActionResult, Cas, QueueEntry, Result};
 
-/// The other nodes of a cluster, as the holders of this node's copies and the origins of the copies that it holds.
+/// The peers that store this node's replicas, and whose replicas this node stores.
 #[async_trait]
+// RENAME: ReplicaPeers
 pub trait CopyHolders: Send + Sync + 'static {
-    /// Whether a new entry needs a copy, and whether one can be made. Calls no other node.
+    /// Whether a new entry needs a replica, and whether one can be made. Calls no other node.
+    // RENAME: availability
     fn outlook(&self) -> CopyOutlook;
 
-    /// Copies a blob from `local`. Returns whether another node or the bucket has the blob now.
+    /// Replicates a blob from `local`. Returns whether another node or the bucket has the blob now.
+    // RENAME: replicate_blob
     async fn copy_blob(&self, instance: &InstanceName, digest: Digest, local: &dyn Cas) -> bool;
 
-    /// Copies a result. Returns whether another node has it now.
+    /// Replicates a result. Returns whether another node has it now.
+    // RENAME: replicate_result
     async fn copy_result(
         &self,
         instance: &InstanceName,
@@ -35,7 +37,8 @@ pub trait CopyHolders: Send + Sync + 'static {
         result: &ActionResult,
     ) -> bool;
 
-    /// Asks the origin of a copy about its own entry.
+    /// Queries the state of a replica's original on its origin.
+    // RENAME: origin_state
     async fn original(&self, origin: &CopyOrigin, copy: &QueueEntry) -> Original;
 
     /// Whether the bucket has a blob. Pending entries do not count.
@@ -45,19 +48,21 @@ pub trait CopyHolders: Send + Sync + 'static {
     async fn is_uploaded(&self, instance: &InstanceName, digest: Digest) -> Result<bool>;
 }
 
-/// What the members of the cluster mean for a new entry.
+/// Whether a new entry can be replicated, given the cluster's current members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: ReplicaAvailability
 pub enum CopyOutlook {
     /// There is no other member. The local disk acknowledges the entry.
     Alone,
-    /// Some member may take a copy.
+    /// Some member may accept a replica.
     Possible,
-    /// No member takes copies. The entry is written through.
+    /// No member accepts replicas. The entry is written through.
     Impossible,
 }
 
-/// The process that sent a copy.
+/// The process that sent a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: ReplicaOrigin
 pub struct CopyOrigin {
     /// The node's name.
     pub name: Arc<str>,
@@ -67,6 +72,7 @@ pub struct CopyOrigin {
 
 /// The state of an entry on its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: OriginState
 pub enum Original {
     /// The origin will upload the entry, or a newer result of the action.
     Pending,
