@@ -11,6 +11,7 @@
 //!
 //! This crate knows nothing about clients or other nodes.
 
+mod client_logs;
 mod journal;
 mod live_log;
 mod local;
@@ -18,7 +19,6 @@ mod pages;
 mod relayed;
 mod tail;
 mod writer;
-mod written;
 
 use std::fmt;
 
@@ -61,9 +61,11 @@ pub enum LogError {
     Full(String),
     /// The log was interrupted, and the rest of its data is lost.
     #[error("the log is incomplete: its command did not finish, or its node was lost")]
+    // RENAME: Truncated
     Cut,
     /// This node is shutting down. Resume from the same offset through another node.
     #[error("this node is stopping: continue on another node")]
+    // RENAME: ShuttingDown
     Leaving,
     /// The store or the hosting node failed.
     #[error("the log cannot be read or written now")]
@@ -75,6 +77,7 @@ pub type LogBytes = BoxStream<'static, Result<Bytes, LogError>>;
 
 /// The write status of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: LogWriteStatus
 pub struct Written {
     /// The number of bytes written.
     pub committed: u64,
@@ -119,6 +122,7 @@ pub trait Logs: Send + Sync + fmt::Debug + 'static {
     ///
     /// # Errors
     /// [`LogError::Unknown`], or [`LogError::Storage`] on any fault.
+    // RENAME: write_status
     async fn written(&self, log: &LogWriteResource) -> Result<Written, LogError>;
 }
 

@@ -1,5 +1,4 @@
-//! A *live log*: a log whose file on this node can still grow, because an action prints to it or a
-//! client appends to it.
+//! The shared state of a log whose file on this node can still grow, because an action prints to it or a client appends to it.
 //!
 //! `LocalLogs` has one [`LiveLog`] for each. Readers (`tail.rs`) and the journal read the file
 //! directly, and watch the [`LogStatus`] to learn where the log ends.
@@ -12,7 +11,7 @@ use std::{
 use bbb_digest::Digest;
 use tokio::{sync::watch, time::Instant};
 
-use super::writer::Writer;
+use super::writer::ClientLogWriter;
 
 /// Whether a log can still grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,11 +46,11 @@ pub(super) struct LiveLog {
     /// The content of the log, once it has ended.
     pub(super) digest: OnceLock<Digest>,
     /// The write side of a client-written log. `None` for an action's output.
-    pub(super) writer: Option<Writer>,
+    pub(super) writer: Option<ClientLogWriter>,
 }
 
 impl LiveLog {
-    pub(super) fn new(path: PathBuf, writer: Option<Writer>) -> Arc<Self> {
+    pub(super) fn new(path: PathBuf, writer: Option<ClientLogWriter>) -> Arc<Self> {
         let (status, _) = watch::channel(LogStatus::Live);
         Arc::new(Self { path, created_at: Instant::now(), status, digest: OnceLock::new(), writer })
     }

@@ -1,10 +1,7 @@
-//! Tracks this node's logs and runs the tasks that write pages and the journal.
+//! Tracks this node's logs, and runs the background tasks that index finished logs (`pages`) and back up live ones (`journal`).
 //!
 //! The worker registers action output here. A read is served from the live file, else from the
 //! finished blob, else from the journal.
-//!
-//! A finished log is a CAS blob, and a *page* is a record that maps log IDs to such blobs. The
-//! *journal* saves the new bytes of live logs every second, so that they outlive the node.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -30,7 +27,7 @@ use super::{
     pages::LogIndex,
     relayed::with_stored_rest,
     tail,
-    writer::{Totals, Writer},
+    writer::{ClientLogWriter, Quota},
 };
 
 /// The maximum number of finished logs whose digests stay in memory.
@@ -64,7 +61,7 @@ pub struct LocalLogs {
     pub(super) index: LogIndex,
     pub(super) external_entries: Arc<dyn ExternalEntries>,
     /// The number and size of the open logs that clients write.
-    pub(super) written: Arc<Totals>,
+    pub(super) quota: Arc<Quota>,
     journal: Arc<Journal>,
     /// Requested when the node begins to shut down.
     leaving: Stop,
@@ -103,7 +100,7 @@ impl LocalLogs {
         let LogStores { journals, external_entries } = stores;
         let index = LogIndex::new(Arc::clone(&instances));
         let journal = Arc::new(Journal::new(host, journals));
-        let written = Arc::default();
+        let quota = Arc::default();
         let table = Mutex::default();
         let logs = Self {
             host,
@@ -111,7 +108,7 @@ impl LocalLogs {
             instances,
             index,
             external_entries,
-            written,
+            quota,
             journal,
             leaving,
             table,
@@ -281,12 +278,12 @@ impl LocalLogs {
 
     /// The client-written logs that have ended or been idle too long, and that no task is storing.
     pub(super) fn abandoned(&self) -> Vec<(LogResource, Arc<LiveLog>)> {
-        self.client_logs_where(Writer::is_abandoned)
+        self.client_logs_where(ClientLogWriter::is_abandoned)
     }
 
     fn client_logs_where(
         &self,
-        condition: impl Fn(&Writer) -> bool,
+        condition: impl Fn(&ClientLogWriter) -> bool,
     ) -> Vec<(LogResource, Arc<LiveLog>)> {
         let table = self.table();
         let wanted = |live: &LiveLog| live.writer.as_ref().is_some_and(&condition);
@@ -348,15 +345,15 @@ impl Logs for LocalLogs {
     }
 
     async fn create(&self, instance: &InstanceName) -> Result<LogWriteResource, LogError> {
-        self.create_written(instance).await
+        self.create_client_log(instance).await
     }
 
     async fn append(&self, log: &LogWriteResource, piece: LogPiece) -> Result<Written, LogError> {
-        self.append_written(log, piece).await
+        self.append_to_client_log(log, piece).await
     }
 
     async fn written(&self, log: &LogWriteResource) -> Result<Written, LogError> {
-        self.write_status(log)
+        self.client_log_status(log)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Pages: the index in which `LocalLogs` looks up the digests of finished logs.
+//! The index from log IDs to the CAS digests of finished logs, which lets any node serve them. It is stored in small records called pages.
 //!
 //! Logs are grouped by instance, node and start second. Each flush writes one page per group, so
 //! many short actions share one request. A group's pages are numbered, and readers scan them in
@@ -28,7 +28,12 @@ const MAX_IN_PAGE: usize = 4096;
 const MAX_PAGES: u32 = 1024;
 
 /// The instance, node and start second that the logs of a page share.
-type Group = (InstanceName, LogHost, u32);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PageGroup {
+    instance: InstanceName,
+    host: LogHost,
+    began: u32,
+}
 
 pub(super) struct LogIndex {
     instances: Arc<Instances>,
@@ -37,7 +42,7 @@ pub(super) struct LogIndex {
 
 #[derive(Default)]
 struct PendingLogs {
-    groups: BTreeMap<Group, Vec<(LogId, Digest)>>,
+    groups: BTreeMap<PageGroup, Vec<(LogId, Digest)>>,
     count: usize,
 }
 
@@ -63,17 +68,21 @@ impl LogIndex {
         let groups = mem::take(&mut *self.pending()).groups;
         let mut flushed = Vec::new();
         for (group, logs) in groups {
-            for part in logs.chunks(MAX_IN_PAGE) {
-                match self.write(&group, part).await {
+            for page_logs in logs.chunks(MAX_IN_PAGE) {
+                match self.write(&group, page_logs).await {
                     Ok(()) => {
-                        let named = part.iter().map(|(id, _)| (group.0.clone(), *id));
+                        let named = page_logs.iter().map(|(id, _)| (group.instance.clone(), *id));
                         flushed.extend(named.map(|(instance, id)| LogResource { instance, id }));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "Failed to write the index of finished logs; will retry");
                         let mut pending = self.pending();
-                        pending.count += part.len();
-                        pending.groups.entry(group.clone()).or_default().extend_from_slice(part);
+                        pending.count += page_logs.len();
+                        pending
+                            .groups
+                            .entry(group.clone())
+                            .or_default()
+                            .extend_from_slice(page_logs);
                     }
                 }
             }
@@ -81,10 +90,10 @@ impl LogIndex {
         flushed
     }
 
-    async fn write(&self, group: &Group, logs: &[(LogId, Digest)]) -> Result<()> {
-        let pages = self.instances.get(&group.0).records;
+    async fn write(&self, group: &PageGroup, logs: &[(LogId, Digest)]) -> Result<()> {
+        let pages = self.instances.get(&group.instance).records;
         let mut number = 0;
-        // Skip existing pages, from this run or a previous one.
+        // Skip existing pages, which this process or a previous one wrote.
         while number < MAX_PAGES && pages.get(LogPages, &page_name(group, number)).await?.is_some()
         {
             number += 1;
@@ -122,8 +131,8 @@ impl LogIndex {
     }
 }
 
-fn group(log: &LogResource) -> Group {
-    (log.instance.clone(), log.id.host, log.id.began())
+fn group(log: &LogResource) -> PageGroup {
+    PageGroup { instance: log.instance.clone(), host: log.id.host, began: log.id.began() }
 }
 
 /// The label of a log in a page, which also records the digest function.
@@ -131,7 +140,7 @@ fn label(log: LogId, function: Function) -> String {
     format!("{log}/{function}")
 }
 
-fn page_name((_, host, began): &Group, number: u32) -> RecordName {
+fn page_name(PageGroup { host, began, .. }: &PageGroup, number: u32) -> RecordName {
     let name = format!("log page {:016x} {began:08x} {number}", host.0);
     Digest::of(Function::Sha256, name.as_bytes()).into()
 }

@@ -1,6 +1,6 @@
-//! The live logs of an action that runs on an external worker, which sends their first bytes to this node.
+//! Hosts the live stdout and stderr of an action on an external worker. The worker relays the start of each log to this node, and readers get the rest from the finished blob.
 //!
-//! Their names have the worker as host, so they have no journal. Readers get the rest from the finished blob.
+//! These logs are not journaled, because their IDs name the worker as host.
 
 use std::{
     fs::{self, File},
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{
-    ActionLogs, LocalLogs, LogBytes, LogError, live_log::LiveLog, written::RESERVATION_BYTES,
+    ActionLogs, LocalLogs, LogBytes, LogError, client_logs::RESERVATION_BYTES, live_log::LiveLog,
 };
 
 /// The stdout and stderr of one attempt. Dropping this without calling `end` marks them as interrupted.

@@ -210,18 +210,18 @@ fn cancelled_calls_release_their_quota() {
         assert!(futures::poll!(&mut creating).is_pending());
         drop((creating, occupied));
         // `taken()` is the quota in use: (open logs, their bytes).
-        until(|| logs.written.taken() == (0, 0) && file_count(&logs.folder) == 0).await;
+        until(|| logs.quota.taken() == (0, 0) && file_count(&logs.folder) == 0).await;
 
         let log = logs.create(&InstanceName::default()).await.unwrap();
         let occupied = one_thread::occupy_thread();
         let mut appending = logs.append(&log, piece(5, "not here", /* is_last */ false));
         assert!(futures::poll!(&mut appending).is_pending());
         drop((appending, occupied));
-        until(|| logs.written.taken() == (1, 0)).await;
+        until(|| logs.quota.taken() == (1, 0)).await;
         logs.append(&log, piece(0, "here", /* is_last */ false)).await.unwrap();
-        assert_eq!(logs.written.taken(), (1, 4));
+        assert_eq!(logs.quota.taken(), (1, 4));
         logs.append(&log, piece(4, "", /* is_last */ true)).await.unwrap();
-        until(|| logs.written.taken() == (0, 0) && file_count(&logs.folder) == 0).await;
+        until(|| logs.quota.taken() == (0, 0) && file_count(&logs.folder) == 0).await;
     });
 }
 
@@ -269,12 +269,12 @@ async fn log_finishes_after_a_partial_store_failure() {
     let log = logs.create(&InstanceName::default()).await.unwrap();
     let failed = logs.append(&log, piece(0, "all of it", /* is_last */ true)).await;
     assert!(matches!(failed, Err(LogError::Storage(_))), "{failed:?}");
-    assert_eq!(logs.written.taken(), (1, 9));
+    assert_eq!(logs.quota.taken(), (1, 9));
     HAS_RECOVERED.store(true, Ordering::Relaxed);
     for (log, live) in logs.abandoned() {
         logs.finish(&log, &live).await.unwrap();
     }
-    until(|| logs.written.taken() == (0, 0)).await;
+    until(|| logs.quota.taken() == (0, 0)).await;
     assert_eq!(read_all(logs.read(&log.log, 0).await.unwrap()).await.unwrap(), b"all of it");
     assert!(logs.written(&log).await.unwrap().has_ended);
 }

@@ -1,4 +1,4 @@
-//! The file and the quota of a log that a client writes.
+//! The write side of a log that a client creates through the LogStream API: its file, its write token, and the quota that all such logs share.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -26,7 +26,7 @@ const MAX_WRITTEN_BYTES: u64 = 4 << 30;
 
 /// The number and total size of open client-written logs.
 #[derive(Debug, Default)]
-pub(super) struct Totals(Mutex<Counts>);
+pub(super) struct Quota(Mutex<Counts>);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -34,15 +34,15 @@ struct Counts {
     bytes: u64,
 }
 
-/// A share of the totals, released on drop.
-pub(super) struct Share {
-    totals: Arc<Totals>,
+/// A share of the quota, released on drop.
+pub(super) struct QuotaShare {
+    quota: Arc<Quota>,
     logs: usize,
     bytes: u64,
 }
 
 /// The write side of a client-written log.
-pub(super) struct Writer {
+pub(super) struct ClientLogWriter {
     /// The secret that a client must present to append.
     pub(super) token: u128,
     state: Mutex<WriterState>,
@@ -55,8 +55,8 @@ pub(super) struct WriterState {
     pub(super) len: u64,
     /// Disk cache reservations of equal size.
     pub(super) reservations: Vec<ExternalPin>,
-    /// This log's share of the totals.
-    share: Share,
+    /// This log's share of the quota.
+    share: QuotaShare,
     /// When the log was created or last appended to.
     touched: Instant,
     pub(super) has_ended: bool,
@@ -64,8 +64,8 @@ pub(super) struct WriterState {
     pub(super) hashed: Option<HashedFile>,
 }
 
-impl Writer {
-    pub(super) fn new(file: LogFile, share: Share) -> Self {
+impl ClientLogWriter {
+    pub(super) fn new(file: LogFile, share: QuotaShare) -> Self {
         let touched = Instant::now();
         let reservations = Vec::new();
         let state = WriterState {
@@ -93,7 +93,7 @@ impl Writer {
     }
 
     /// Appends a chunk and adds `share` to the log's quota usage. Blocks.
-    pub(super) fn append(&self, piece: &LogPiece, share: Share) -> Result<u64, LogError> {
+    pub(super) fn append(&self, piece: &LogPiece, share: QuotaShare) -> Result<u64, LogError> {
         let mut state = self.state();
         if state.has_ended {
             return Err(LogError::Ended);
@@ -118,8 +118,8 @@ impl Writer {
     }
 }
 
-impl Totals {
-    pub(super) fn take_log(self: &Arc<Self>) -> Result<Share, LogError> {
+impl Quota {
+    pub(super) fn take_log(self: &Arc<Self>) -> Result<QuotaShare, LogError> {
         let mut counts = self.counts();
         if counts.logs >= MAX_OPEN_LOGS {
             return Err(LogError::Full(format!(
@@ -127,10 +127,10 @@ impl Totals {
             )));
         }
         counts.logs += 1;
-        Ok(Share { totals: Arc::clone(self), logs: 1, bytes: 0 })
+        Ok(QuotaShare { quota: Arc::clone(self), logs: 1, bytes: 0 })
     }
 
-    pub(super) fn take_bytes(self: &Arc<Self>, bytes: u64) -> Result<Share, LogError> {
+    pub(super) fn take_bytes(self: &Arc<Self>, bytes: u64) -> Result<QuotaShare, LogError> {
         let mut counts = self.counts();
         if counts.bytes + bytes > MAX_WRITTEN_BYTES {
             return Err(LogError::Full(format!(
@@ -138,7 +138,7 @@ impl Totals {
             )));
         }
         counts.bytes += bytes;
-        Ok(Share { totals: Arc::clone(self), logs: 0, bytes })
+        Ok(QuotaShare { quota: Arc::clone(self), logs: 0, bytes })
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
@@ -153,16 +153,16 @@ impl Totals {
     }
 }
 
-impl Share {
+impl QuotaShare {
     fn absorb(&mut self, mut other: Self) {
         self.logs += std::mem::take(&mut other.logs);
         self.bytes += std::mem::take(&mut other.bytes);
     }
 }
 
-impl Drop for Share {
+impl Drop for QuotaShare {
     fn drop(&mut self) {
-        let mut counts = self.totals.counts();
+        let mut counts = self.quota.counts();
         counts.logs -= self.logs;
         counts.bytes -= self.bytes;
     }

@@ -18,23 +18,23 @@ const CHECKSUM_LEN: usize = 32;
 
 /// A range of bytes appended to one log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Part {
+pub(super) struct LogSegment {
     pub(super) log: LogResource,
     pub(super) offset: u64,
     pub(super) bytes: Bytes,
 }
 
-impl Part {
+impl LogSegment {
     pub(super) fn end(&self) -> u64 {
         self.offset + self.bytes.len() as u64
     }
 }
 
 /// Encodes an entry. Blocks while compressing.
-pub(super) fn encode(name: &EntryName, parts: &[Part]) -> Result<Bytes> {
-    let files = parts.iter().map(|part| reapi::OutputFile {
-        path: format!("{}/{}", part.log, part.offset),
-        contents: part.bytes.clone().into(),
+pub(super) fn encode(name: &EntryName, segments: &[LogSegment]) -> Result<Bytes> {
+    let files = segments.iter().map(|segment| reapi::OutputFile {
+        path: format!("{}/{}", segment.log, segment.offset),
+        contents: segment.bytes.clone().into(),
         ..reapi::OutputFile::default()
     });
     let message =
@@ -51,7 +51,7 @@ pub(super) fn encode(name: &EntryName, parts: &[Part]) -> Result<Bytes> {
 ///
 /// # Errors
 /// If the entry is corrupt or was written under another name.
-pub(super) fn decode(name: &EntryName, entry: &[u8]) -> io::Result<Vec<Part>> {
+pub(super) fn decode(name: &EntryName, entry: &[u8]) -> io::Result<Vec<LogSegment>> {
     let bad = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
     let rest = entry.strip_prefix(MAGIC).ok_or_else(|| bad("is not a journal entry"))?;
     let (sum, rest) = rest.split_at_checked(CHECKSUM_LEN).ok_or_else(|| bad("is too short"))?;
@@ -65,15 +65,15 @@ pub(super) fn decode(name: &EntryName, entry: &[u8]) -> io::Result<Vec<Part>> {
     }
     let message = reapi::ActionResult::decode(zstd::decode_bytes(compressed, len as usize)?)
         .map_err(io::Error::other)?;
-    let parts = message.output_files.into_iter().map(part);
-    parts.collect::<Option<_>>().ok_or_else(|| bad("has an invalid log name"))
+    let segments = message.output_files.into_iter().map(parse_segment);
+    segments.collect::<Option<_>>().ok_or_else(|| bad("has an invalid log name"))
 }
 
-fn part(file: reapi::OutputFile) -> Option<Part> {
+fn parse_segment(file: reapi::OutputFile) -> Option<LogSegment> {
     let (log, offset) = file.path.rsplit_once('/')?;
     match Resource::parse(log).ok()? {
         Resource::Log(log) => {
-            Some(Part { log, offset: offset.parse().ok()?, bytes: file.contents.into() })
+            Some(LogSegment { log, offset: offset.parse().ok()?, bytes: file.contents.into() })
         }
         _ => None,
     }

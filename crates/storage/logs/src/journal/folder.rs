@@ -32,8 +32,7 @@ pub struct JournalFolder {
 }
 
 impl JournalFolder {
-    /// Opens `folder`, which nothing else may use. A task in `tasks` registers the entries of
-    /// previous runs with the disk cache, whatever node name they used.
+    /// Opens `folder`, which nothing else may use. A task in `tasks` registers the entries of previous processes with the disk cache, whatever node name they used.
     ///
     /// # Errors
     /// If the directory cannot be created.
@@ -43,7 +42,7 @@ impl JournalFolder {
         tasks: &TaskGroup,
     ) -> io::Result<Arc<Self>> {
         fs::create_dir_all(&folder)?;
-        // Not in the task: it would remove the directory that a write has just made.
+        // `hosts` removes empty directories, so it must finish before any write can create one.
         let hosts = hosts(&folder);
         let journals = Arc::new(Self { folder, external_entries, cache_entries: Mutex::default() });
         let stop = tasks.stop();

@@ -13,7 +13,7 @@ use crate::{LogBytes, LogError};
 
 /// The tolerated clock skew in seconds. One node timestamps a log's ID and another its entries. S3
 /// rejects requests with a larger skew.
-const MAX_CLOCK_DIFFERENCE: u32 = 15 * 60;
+const MAX_CLOCK_SKEW_SECONDS: u32 = 15 * 60;
 
 /// The maximum number of concurrent entry reads across all readers.
 const MAX_CONCURRENT_READS: usize = 8;
@@ -25,8 +25,8 @@ pub(super) struct JournalReader {
     permits: Semaphore,
 }
 
-/// The offset and bytes of a log's part in one entry, if there is one.
-type Found = Option<(u64, Bytes)>;
+/// The offset and bytes of a log's segment in one entry, if there is one.
+type SegmentAtOffset = Option<(u64, Bytes)>;
 
 impl JournalReader {
     pub(super) fn new(store: Arc<dyn JournalStore>) -> Self {
@@ -42,7 +42,7 @@ impl JournalReader {
         log: &LogResource,
         offset: u64,
     ) -> Result<LogBytes, LogError> {
-        let since = log.id.began().saturating_sub(MAX_CLOCK_DIFFERENCE);
+        let since = log.id.began().saturating_sub(MAX_CLOCK_SKEW_SECONDS);
         let mut names = self.store.list(log.id.host, u64::from(since) * 1000).await?;
         names.retain(|name| name.filter.may_have(log.id));
         let reader = Arc::clone(self);
@@ -76,16 +76,20 @@ impl JournalReader {
         Ok(bytes.boxed())
     }
 
-    /// Reads one entry and extracts the part for `log`.
-    async fn fetch(self: Arc<Self>, name: EntryName, log: LogResource) -> Result<Found, Error> {
+    /// Reads one entry and extracts the segment of `log`.
+    async fn fetch(
+        self: Arc<Self>,
+        name: EntryName,
+        log: LogResource,
+    ) -> Result<SegmentAtOffset, Error> {
         // The semaphore is never closed.
         let _permit = self.permits.acquire().await;
         let Some(bytes) = self.store.read(&name).await? else { return Ok(None) };
         let decoded = blocking("reading a journal", move || Ok(entry::decode(&name, &bytes)));
         match decoded.await? {
-            Ok(parts) => {
-                let part = parts.into_iter().find(|part| part.log == log);
-                Ok(part.map(|part| (part.offset, part.bytes)))
+            Ok(segments) => {
+                let segment = segments.into_iter().find(|segment| segment.log == log);
+                Ok(segment.map(|segment| (segment.offset, segment.bytes)))
             }
             Err(error) => {
                 tracing::warn!(entry = %name, %error, "Skipping a corrupt log journal entry; a log may lack some output");

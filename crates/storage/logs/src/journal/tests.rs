@@ -149,10 +149,10 @@ fn filter_has_no_false_negatives_and_few_false_positives() {
 
 #[test]
 fn entries_round_trip_and_corruption_is_detected() {
-    use entry::{Part, decode, encode};
+    use entry::{LogSegment, decode, encode};
     let part = |instance: &str, offset, bytes: &'static [u8]| {
         let log = bbb_reapi::LogResource { instance: instance.parse().unwrap(), id: log(9) };
-        Part { log, offset, bytes: Bytes::from_static(bytes) }
+        LogSegment { log, offset, bytes: Bytes::from_static(bytes) }
     };
     let parts = [part("", 0, b"one"), part("a/b", 1 << 40, b"two")];
     let name = entry(7, 1, 9);
@@ -181,7 +181,7 @@ async fn slow_readers_do_not_block_others() {
     for at in 0..3 {
         let name = entry(7, 1000 + at, 9);
         let bytes = Bytes::from_static(b"abc");
-        let part = entry::Part { log: log.clone(), offset: 3 * at, bytes };
+        let part = entry::LogSegment { log: log.clone(), offset: 3 * at, bytes };
         journals.write(&name, entry::encode(&name, &[part]).unwrap()).await.unwrap();
     }
     let journal = Journal::new(LogHost(7), journals);

@@ -1,7 +1,6 @@
-//! Writes this node's journal, and deletes entries once no log needs them. The background tasks of
-//! `LocalLogs` drive both.
+//! Writes the new bytes of this node's live logs to the journal, so that they survive a crash, and deletes journal entries once no log needs them. The background tasks of `LocalLogs` drive both.
 //!
-//! The journal is a sequence of *entries*. An entry has one *part* for each log in it: that log's new bytes.
+//! Each entry has one [`LogSegment`] for each log that has grown.
 
 use std::{
     collections::HashMap,
@@ -19,7 +18,7 @@ use bytes::Bytes;
 
 use super::{
     EntryName, Filter, JournalStore,
-    entry::{self, Part},
+    entry::{self, LogSegment},
     read::JournalReader,
 };
 use crate::{LogBytes, LogError, live_log::LiveLog, tail};
@@ -28,10 +27,10 @@ use crate::{LogBytes, LogError, live_log::LiveLog, tail};
 const MAX_ENTRY_LOG_BYTES: usize = 4 << 20;
 
 /// The maximum data per log in one entry, so that a verbose log cannot starve the others.
-const MAX_PART_BYTES: usize = 1 << 20;
+const MAX_SEGMENT_BYTES: usize = 1 << 20;
 
 /// The maximum number of logs in one entry.
-const MAX_PARTS: usize = 1024;
+const MAX_SEGMENTS: usize = 1024;
 
 /// The maximum journaled length of a log. Later bytes are lost if the node dies.
 const MAX_JOURNALED_BYTES: u64 = 1 << 30;
@@ -53,7 +52,7 @@ pub(crate) const MIN_LOG_AGE: Duration = Duration::from_millis(100);
 pub(crate) struct Journal {
     host: LogHost,
     /// The random ID of this process in the names of its entries.
-    life: u32,
+    incarnation: u32,
     store: Arc<dyn JournalStore>,
     reader: Arc<JournalReader>,
     state: Mutex<JournalState>,
@@ -69,7 +68,7 @@ struct JournalState {
     /// Entries that no log needs any more.
     pending_deletion: Vec<EntryName>,
     /// The interrupted logs that are yet to be written, oldest first.
-    interrupted: Vec<Part>,
+    interrupted: Vec<LogSegment>,
 }
 
 /// An entry that is stored or being written.
@@ -91,7 +90,7 @@ struct JournaledLog {
 }
 
 /// The offset up to which an entry covers a log.
-struct PartEnd {
+struct SegmentEnd {
     log: LogResource,
     live: Arc<LiveLog>,
     end: u64,
@@ -109,9 +108,9 @@ struct Candidate {
 
 impl Journal {
     pub(crate) fn new(host: LogHost, store: Arc<dyn JournalStore>) -> Self {
-        let life = uuid::Uuid::new_v4().as_u128() as u32;
+        let incarnation = uuid::Uuid::new_v4().as_u128() as u32;
         let reader = Arc::new(JournalReader::new(Arc::clone(&store)));
-        Self { host, life, store, reader, state: Mutex::default() }
+        Self { host, incarnation, store, reader, state: Mutex::default() }
     }
 
     /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Cut`]. Used when
@@ -135,16 +134,16 @@ impl Journal {
         let Some(selected) = self.select_logs(live) else { return Ok(false) };
         let journal = Arc::clone(self);
         let made = blocking("reading live logs", move || {
-            let (parts, has_more) = gather(selected);
-            if parts.is_empty() {
+            let (segments, has_more) = read_segments(selected);
+            if segments.is_empty() {
                 return Ok(None);
             }
-            let (parts, live): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
-            let name = journal.name(&parts);
-            let bytes = entry::encode(&name, &parts)?;
-            let ends = parts.into_iter().zip(live).map(|(part, live)| PartEnd {
-                end: part.end(),
-                log: part.log,
+            let (segments, live): (Vec<_>, Vec<_>) = segments.into_iter().unzip();
+            let name = journal.name(&segments);
+            let bytes = entry::encode(&name, &segments)?;
+            let ends = segments.into_iter().zip(live).map(|(segment, live)| SegmentEnd {
+                end: segment.end(),
+                log: segment.log,
                 live,
             });
             Ok(Some((name, bytes, ends.collect::<Vec<_>>(), has_more)))
@@ -156,16 +155,15 @@ impl Journal {
         wrote.map(|()| has_more)
     }
 
-    /// Queues the first [`MAX_PART_BYTES`] of an interrupted log for an entry that stays, as those of a lost node do.
-    /// Reads the file at once, because it is about to be reused.
+    /// Queues the first [`MAX_SEGMENT_BYTES`] of an interrupted log for an entry that this node never deletes, so that the log stays readable. Reads the file at once, because it is about to be reused.
     pub(crate) fn keep_interrupted(&self, log: &LogResource, path: &Path, len: u64) {
-        let mut bytes = vec![0; len.min(MAX_PART_BYTES as u64) as usize];
+        let mut bytes = vec![0; len.min(MAX_SEGMENT_BYTES as u64) as usize];
         let is_read = len > 0
             && tail::open_blocking(path).and_then(|file| file.read_exact_at(&mut bytes, 0)).is_ok();
         let mut state = self.state();
-        let queued: usize = state.interrupted.iter().map(|part| part.bytes.len()).sum();
-        if is_read && queued < MAX_INTERRUPTED_BYTES && state.interrupted.len() < MAX_PARTS {
-            state.interrupted.push(Part { log: log.clone(), offset: 0, bytes: bytes.into() });
+        let queued: usize = state.interrupted.iter().map(|segment| segment.bytes.len()).sum();
+        if is_read && queued < MAX_INTERRUPTED_BYTES && state.interrupted.len() < MAX_SEGMENTS {
+            state.interrupted.push(LogSegment { log: log.clone(), offset: 0, bytes: bytes.into() });
         } else {
             state.forget(log);
         }
@@ -177,16 +175,17 @@ impl Journal {
     /// As [`JournalStore::write`]. The next call tries again.
     pub(crate) async fn write_interrupted(&self) -> Result<()> {
         loop {
-            let parts = self.state().next_interrupted();
-            let count = parts.len();
+            let segments = self.state().next_interrupted();
+            let count = segments.len();
             if count == 0 {
                 return Ok(());
             }
-            let name = self.name(&parts);
-            let bytes = blocking("compressing logs", move || entry::encode(&name, &parts)).await?;
+            let name = self.name(&segments);
+            let bytes =
+                blocking("compressing logs", move || entry::encode(&name, &segments)).await?;
             self.store.write(&name, bytes).await?;
             let written: Vec<_> = self.state().interrupted.drain(..count).collect();
-            self.forget(written.iter().map(|part| &part.log));
+            self.forget(written.iter().map(|segment| &segment.log));
         }
     }
 
@@ -236,14 +235,14 @@ impl Journal {
         Some(selected)
     }
 
-    fn name(&self, parts: &[Part]) -> EntryName {
+    fn name(&self, segments: &[LogSegment]) -> EntryName {
         let mut filter = Filter::default();
-        parts.iter().for_each(|part| filter.add(part.log.id));
+        segments.iter().for_each(|segment| filter.add(segment.log.id));
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let mut state = self.state();
         // Keep entry names increasing even if the clock goes backwards.
         state.last_at_ms = u64::try_from(now).unwrap_or(0).max(state.last_at_ms + 1);
-        EntryName { host: self.host, at_ms: state.last_at_ms, life: self.life, filter }
+        EntryName { host: self.host, at_ms: state.last_at_ms, life: self.incarnation, filter }
     }
 
     fn state(&self) -> MutexGuard<'_, JournalState> {
@@ -253,10 +252,10 @@ impl Journal {
 
 impl JournalState {
     /// The oldest interrupted logs that fit into one entry.
-    fn next_interrupted(&self) -> Vec<Part> {
+    fn next_interrupted(&self) -> Vec<LogSegment> {
         let mut bytes = 0;
-        let fits = |part: &&Part| {
-            bytes += part.bytes.len();
+        let fits = |segment: &&LogSegment| {
+            bytes += segment.bytes.len();
             bytes <= MAX_ENTRY_LOG_BYTES
         };
         self.interrupted.iter().take_while(fits).cloned().collect()
@@ -264,14 +263,14 @@ impl JournalState {
 
     /// Registers an entry before its write, because even a failed write may leave an object to
     /// delete.
-    fn begin(&mut self, name: EntryName, ends: &[PartEnd]) -> u32 {
+    fn begin(&mut self, name: EntryName, ends: &[SegmentEnd]) -> u32 {
         self.last_number = self.last_number.wrapping_add(1);
         let number = self.last_number;
         // Skip finished logs: their only `forget` call may be past, so the entry would leak.
-        let live = ends.iter().filter(|part| part.live.is_live());
+        let live = ends.iter().filter(|segment| segment.live.is_live());
         // Adds the entry to each log's list, and counts the logs.
         let logs = live
-            .map(|part| self.logs.entry(part.log.clone()).or_default().entries.push(number))
+            .map(|segment| self.logs.entry(segment.log.clone()).or_default().entries.push(number))
             .count();
         let entry = EntryState { name, logs, is_written: false };
         self.entries.insert(number, entry);
@@ -280,8 +279,8 @@ impl JournalState {
 
     /// Records that a write has returned and advances the logs' offsets. After a failed write,
     /// `ends` is empty.
-    fn end(&mut self, number: u32, ends: &[PartEnd]) {
-        for PartEnd { log, end, .. } in ends {
+    fn end(&mut self, number: u32, ends: &[SegmentEnd]) {
+        for SegmentEnd { log, end, .. } in ends {
             if let Some(journaled) = self.logs.get_mut(log) {
                 journaled.len = *end;
             }
@@ -313,31 +312,31 @@ impl JournalState {
 }
 
 /// Reads as much new log data as fits in one entry, and returns whether more remains. Blocks.
-fn gather(selected: Vec<Candidate>) -> (Vec<(Part, Arc<LiveLog>)>, bool) {
-    let mut parts = Vec::new();
+fn read_segments(selected: Vec<Candidate>) -> (Vec<(LogSegment, Arc<LiveLog>)>, bool) {
+    let mut segments = Vec::new();
     let mut remaining = MAX_ENTRY_LOG_BYTES;
     let mut has_more = false;
     for Candidate { log, live, journaled, .. } in selected {
-        if remaining == 0 || parts.len() == MAX_PARTS {
-            return (parts, true);
+        if remaining == 0 || segments.len() == MAX_SEGMENTS {
+            return (segments, true);
         }
-        match part(&live, journaled, remaining.min(MAX_PART_BYTES)) {
+        match read_new_bytes(&live, journaled, remaining.min(MAX_SEGMENT_BYTES)) {
             Ok(Some((bytes, has_rest))) => {
                 remaining -= bytes.len();
                 has_more |= has_rest;
-                parts.push((Part { log, offset: journaled, bytes }, live));
+                segments.push((LogSegment { log, offset: journaled, bytes }, live));
             }
             // The log has no new data, or is being moved into the CAS.
             Ok(None) => {}
             Err(error) => tracing::debug!(%log, %error, "Failed to read a live log for journaling"),
         }
     }
-    (parts, has_more)
+    (segments, has_more)
 }
 
 /// Reads up to `limit` bytes of a log from `offset`, and returns whether more remain. `None` if there are no new bytes,
 /// or the log is no longer live.
-fn part(live: &LiveLog, offset: u64, limit: usize) -> io::Result<Option<(Bytes, bool)>> {
+fn read_new_bytes(live: &LiveLog, offset: u64, limit: usize) -> io::Result<Option<(Bytes, bool)>> {
     let len = match live.path.symlink_metadata() {
         Ok(metadata) => metadata.len().min(MAX_JOURNALED_BYTES),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

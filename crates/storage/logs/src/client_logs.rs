@@ -14,7 +14,7 @@ use futures::TryStreamExt as _;
 use super::{
     LocalLogs, LogError, LogPiece, Written,
     live_log::LiveLog,
-    writer::{LogFile, Share, Writer},
+    writer::{ClientLogWriter, LogFile, QuotaShare},
 };
 
 /// The size limit for one client-written log.
@@ -24,7 +24,7 @@ const MAX_LOG_BYTES: u64 = 1 << 30;
 pub(super) const RESERVATION_BYTES: u64 = 256 << 10;
 
 impl LocalLogs {
-    pub(super) async fn create_written(
+    pub(super) async fn create_client_log(
         &self,
         instance: &InstanceName,
     ) -> Result<LogWriteResource, LogError> {
@@ -35,18 +35,18 @@ impl LocalLogs {
         let id = LogId { host: self.host, number, channel: Channel::Written };
         let log = LogResource { instance: instance.clone(), id };
         let path = self.folder.join(id.to_string());
-        let share = self.written.take_log()?;
+        let share = self.quota.take_log()?;
         let file_path = path.clone();
         let make = move || {
             LogFile::make(file_path).map_err(|error| Error::unavailable("creating a log", error))
         };
-        let writer = Writer::new(blocking("creating a log", make).await?, share);
+        let writer = ClientLogWriter::new(blocking("creating a log", make).await?, share);
         let token = writer.token;
         self.table().live.insert(log.clone(), LiveLog::new(path, Some(writer)));
         Ok(LogWriteResource { log, token })
     }
 
-    pub(super) async fn append_written(
+    pub(super) async fn append_to_client_log(
         &self,
         log: &LogWriteResource,
         piece: LogPiece,
@@ -76,10 +76,11 @@ impl LocalLogs {
         Ok(Written { committed, has_ended: is_last })
     }
 
-    pub(super) fn write_status(&self, log: &LogWriteResource) -> Result<Written, LogError> {
+    pub(super) fn client_log_status(&self, log: &LogWriteResource) -> Result<Written, LogError> {
         match self.find_writable(log) {
             Ok(live) => {
-                let state = live.writer.as_ref().map(Writer::state).ok_or(LogError::Unknown)?;
+                let state =
+                    live.writer.as_ref().map(ClientLogWriter::state).ok_or(LogError::Unknown)?;
                 Ok(Written { committed: state.len, has_ended: state.has_ended })
             }
             Err(error) => match self.table().ended.get(&log.log) {
@@ -132,7 +133,11 @@ impl LocalLogs {
     }
 
     /// Reserves quota and disk cache space for a chunk.
-    async fn reserve_space(&self, live: &LiveLog, piece: &LogPiece) -> Result<Share, LogError> {
+    async fn reserve_space(
+        &self,
+        live: &LiveLog,
+        piece: &LogPiece,
+    ) -> Result<QuotaShare, LogError> {
         let bytes = piece.data.len() as u64;
         let Some(writer) = &live.writer else { return Err(LogError::Unknown) };
         let (len, taken) = {
@@ -151,7 +156,7 @@ impl LocalLogs {
                 || LogError::Full("the cache is full of entries in use (--cache_size)".into());
             reservations.push(cache_entry.pin().ok_or_else(full)?);
         }
-        let share = self.written.take_bytes(bytes)?;
+        let share = self.quota.take_bytes(bytes)?;
         writer.state().reservations.append(&mut reservations);
         Ok(share)
     }
