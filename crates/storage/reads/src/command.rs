@@ -1,4 +1,4 @@
-//! [`CommandKey`]: an action without its inputs.
+//! The key under which read sets are recorded: a hash of an `Action` without its input root. Actions with the same key are candidates for reusing each other's results.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use prost::encoding::{DecodeContext, decode_key, skip_field};
@@ -29,7 +29,7 @@ impl CommandKey {
         Self(Digest::of(Function::Sha256, &hashed))
     }
 
-    /// A name for people and files.
+    /// A short ID, for display and for file names.
     pub fn id(self) -> String {
         format!("{}{}", Self::ID_PREFIX, &self.0.hex().as_str()[..32])
     }

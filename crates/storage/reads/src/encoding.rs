@@ -1,4 +1,4 @@
-//! The stored form of a [`ReadSet`].
+//! Serialises a [`ReadSet`], which is stored as a CAS blob.
 //!
 //! The byte 1 is followed by all paths, each before its children, and siblings in the order of their names. A path has
 //! its depth in two bytes (little-endian), its marks in one, the length of its last segment in one, and that segment.
@@ -42,7 +42,7 @@ impl ReadSet {
     }
 }
 
-/// A mark of a later version may stand for a fact that this one cannot check.
+/// Rejects unknown bits, because a later version's mark may stand for a fact that this version cannot check.
 fn marks(bits: u8) -> Option<Marks> {
     Marks::ALL.has(Marks(bits)).then_some(Marks(bits))
 }

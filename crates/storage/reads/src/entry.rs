@@ -1,12 +1,13 @@
-//! [`Entry`]: the files, symlinks and subdirectories of a directory as one list.
+//! Presents the files, symlinks and subdirectories of a REAPI `Directory` as one list, for lookups by name or by position.
 
 use std::sync::Arc;
 
 use bbb_reapi::{FileNode, SymlinkNode};
 use bbb_store::Subtree;
 
-/// What a directory has under a name.
+/// An entry of a directory.
 #[derive(Clone, Copy, Debug)]
+// RENAME: SubtreeEntry
 pub enum Entry<'a> {
     /// A regular file.
     File(&'a FileNode),
@@ -24,8 +25,10 @@ impl<'a> Entry<'a> {
 
     /// The entry of `tree` with this name.
     pub fn named(tree: &'a Subtree, name: &str) -> Option<Self> {
-        // Most names of a path are those of directories, and files are many.
-        let any = || Self::all_of(tree).find_map(|(it, entry)| (it == name).then_some(entry));
+        // Search subdirectories first: most path segments name one, and they are fewer than files.
+        let any = || {
+            Self::all_of(tree).find_map(|(entry_name, entry)| (entry_name == name).then_some(entry))
+        };
         tree.child(name).map(Self::Directory).or_else(any)
     }
 
@@ -39,7 +42,7 @@ impl<'a> Entry<'a> {
         if let Some(symlink) = directory.symlinks.get(index) {
             return Some((symlink.name.as_str(), Self::Symlink(symlink)));
         }
-        let (node, below) = tree.below_at(index - directory.symlinks.len())?;
-        Some((node.name.as_str(), Self::Directory(below)))
+        let (node, subtree) = tree.below_at(index - directory.symlinks.len())?;
+        Some((node.name.as_str(), Self::Directory(subtree)))
     }
 }

@@ -1,4 +1,4 @@
-//! The rule of reuse: what a command has learned about an input tree from the paths in its [`ReadSet`].
+//! Decides whether a result can be reused for another input tree. Evaluating a [`ReadSet`] against a tree yields [`Fact`]s: everything that the command could observe at those paths. If two trees give the same fingerprint of these facts, the command cannot tell them apart.
 
 use std::{collections::HashMap, sync::Arc, time::UNIX_EPOCH};
 
@@ -8,12 +8,12 @@ use bbb_store::Subtree;
 
 use crate::{CommandKey, Entry, Marks, PathId, ReadSet};
 
-/// Something that is true of a path in a tree.
+/// An observation of a path in an input tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fact<'a> {
-    /// Nothing is there.
+    /// The path does not exist.
     Absent,
-    /// A file with this content, executable bit and properties. A lookup is enough, because it shows the size.
+    /// A file with this content, executable bit and properties. Even a lookup depends on the content, because it reveals the size.
     File(Digest, bool, NodeProperties),
     /// A symlink with this target and properties.
     Symlink(&'a str, NodeProperties),
@@ -37,7 +37,7 @@ pub enum EntryKind {
 }
 
 /// A path that is still to be visited.
-struct Pending<'s, 't> {
+struct PendingPath<'s, 't> {
     depth: usize,
     name: &'s str,
     path: PathId,
@@ -45,37 +45,35 @@ struct Pending<'s, 't> {
 }
 
 impl ReadSet {
-    /// All facts of these paths in `tree`. Paths below something that is no directory have none.
+    /// All facts of these paths in `tree`. Paths below a non-directory have none.
     pub fn facts<'t>(&self, tree: &'t Arc<Subtree>) -> Vec<(PathId, Fact<'t>)> {
         let mut facts = Vec::new();
-        self.visit(tree, |at, fact| facts.push((at.path, fact)));
+        self.visit(tree, |current, fact| facts.push((current.path, fact)));
         facts
     }
 
-    /// A hash of these paths, their facts in `tree`, the command and the `tools` that it runs with. Runs with equal
-    /// fingerprints see the same. Fingerprints are stored, so any change of the rule needs another first line.
+    /// A hash of these paths, their facts in `tree`, the command and the `tools` that it runs with. Executions with equal fingerprints observe the same inputs. Fingerprints are stored, so any change to the derivation needs a new version in the prefix.
     pub fn fingerprint(&self, tree: &Arc<Subtree>, command: CommandKey, tools: &str) -> Vec<u8> {
-        let mut hashed = Hashed(b"bbb facts 1\n".to_vec());
-        hashed.bytes(command.0.hash());
-        hashed.bytes(tools.as_bytes());
-        self.visit(tree, |at, fact| {
-            hashed.number(at.depth as u64);
-            hashed.bytes(at.name.as_bytes());
-            hashed.fact(&fact);
+        let mut input = FingerprintInput(b"bbb facts 1\n".to_vec());
+        input.bytes(command.0.hash());
+        input.bytes(tools.as_bytes());
+        self.visit(tree, |current, fact| {
+            input.number(current.depth as u64);
+            input.bytes(current.name.as_bytes());
+            input.fact(&fact);
         });
-        Digest::of(Function::Sha256, &hashed.0).hash().to_vec()
+        Digest::of(Function::Sha256, &input.0).hash().to_vec()
     }
 
-    /// Whether all files of `tree` are among these paths, apart from Bazel's external repositories.
-    /// Those hold toolchains, of which no command looks at everything, and they seldom change.
+    /// Whether this set covers all files of `tree`, apart from Bazel's external repositories. Those hold toolchains, which no command reads completely and which seldom change.
     pub fn has_all_sources(&self, tree: &Subtree) -> bool {
         let mut pending = vec![(PathId::ROOT, tree)];
         while let Some((path, tree)) = pending.pop() {
             for (name, entry) in Entry::all_of(tree) {
                 match (entry, self.child(path, name)) {
-                    (Entry::Directory(below), _)
-                        if name == "external" || below.totals().files == 0 => {}
-                    (Entry::Directory(below), Some(path)) => pending.push((path, below)),
+                    (Entry::Directory(subtree), _)
+                        if name == "external" || subtree.totals().files == 0 => {}
+                    (Entry::Directory(subtree), Some(path)) => pending.push((path, subtree)),
                     (Entry::Directory(_) | Entry::File(_), None) => return false,
                     (Entry::File(_) | Entry::Symlink(_), _) => {}
                 }
@@ -85,26 +83,30 @@ impl ReadSet {
     }
 
     /// Visits each path before its children, and siblings in the order of their names.
-    fn visit<'t>(&self, tree: &'t Arc<Subtree>, mut note: impl FnMut(&Pending<'_, 't>, Fact<'t>)) {
+    fn visit<'t>(
+        &self,
+        tree: &'t Arc<Subtree>,
+        mut on_fact: impl FnMut(&PendingPath<'_, 't>, Fact<'t>),
+    ) {
         let entry = Some(Entry::Directory(tree));
-        let mut pending = vec![Pending { depth: 0, name: "", path: PathId::ROOT, entry }];
-        while let Some(at) = pending.pop() {
-            note(&at, Fact::of(at.entry));
-            let Some(Entry::Directory(tree)) = at.entry else { continue };
-            if self.marks(at.path).has(Marks::LISTED) {
-                note(&at, Fact::listing(tree));
+        let mut pending = vec![PendingPath { depth: 0, name: "", path: PathId::ROOT, entry }];
+        while let Some(current) = pending.pop() {
+            on_fact(&current, Fact::of(current.entry));
+            let Some(Entry::Directory(tree)) = current.entry else { continue };
+            if self.marks(current.path).has(Marks::LISTED) {
+                on_fact(&current, Fact::listing(tree));
             }
-            if self.marks(at.path).has(Marks::MODES) {
-                note(&at, Fact::modes(tree));
+            if self.marks(current.path).has(Marks::MODES) {
+                on_fact(&current, Fact::modes(tree));
             }
-            if self.marks(at.path).has(Marks::OUTPUT) {
-                note(&at, Fact::Subtree(tree.digest()));
+            if self.marks(current.path).has(Marks::OUTPUT) {
+                on_fact(&current, Fact::Subtree(tree.digest()));
             }
             let found: HashMap<_, _> = Entry::all_of(tree)
-                .filter(|(name, _)| self.child(at.path, name).is_some())
+                .filter(|(name, _)| self.child(current.path, name).is_some())
                 .collect();
-            pending.extend(self.children(at.path).rev().map(|(name, path)| Pending {
-                depth: at.depth + 1,
+            pending.extend(self.children(current.path).rev().map(|(name, path)| PendingPath {
+                depth: current.depth + 1,
                 name,
                 path,
                 entry: found.get(name).copied(),
@@ -114,7 +116,7 @@ impl ReadSet {
 }
 
 impl<'a> Fact<'a> {
-    /// What a lookup shows.
+    /// The fact that a lookup of `entry` observes.
     fn of(entry: Option<Entry<'a>>) -> Self {
         match entry {
             None => Self::Absent,
@@ -144,10 +146,10 @@ impl<'a> Fact<'a> {
     }
 }
 
-/// The bytes of a fingerprint. Everything has a length or a tag, so different facts give different bytes.
-struct Hashed(Vec<u8>);
+/// The hash input of a fingerprint. Every value has a length or a tag, so different facts give different bytes.
+struct FingerprintInput(Vec<u8>);
 
-impl Hashed {
+impl FingerprintInput {
     fn fact(&mut self, fact: &Fact<'_>) {
         match fact {
             Fact::Absent => self.0.push(b'a'),

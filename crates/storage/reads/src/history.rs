@@ -1,8 +1,6 @@
-//! [`History`]: the latest runs of each command, in the stores of its instance.
+//! Stores the read sets of each command's latest executions, so that a later action can reuse a result or prefetch only the inputs that it needs.
 //!
-//! A command has one record for each scope, which lists its runs. Each [`ReadSet`] is a blob. Nothing here needs to be
-//! trusted or to last: a run only points to an action, whose cached result says which facts it was made from. So nodes that
-//! write a record at the same time may lose each other's runs.
+//! A command has one record for each scope, which lists its executions. Each [`ReadSet`] is a CAS blob. The records are only hints: each execution points to an action, whose cached result has the authoritative fingerprint. It is therefore harmless that concurrent writers may overwrite each other's updates.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_reapi::{ToProto as _, proto::reapi};
@@ -14,12 +12,13 @@ use prost::Message as _;
 
 use crate::{CommandKey, ReadSet, set::MAX_ENCODED_BYTES};
 
-/// The most runs in a record, and the most different sets among them. A lookup reads each set.
-const MAX_RUNS: usize = 32;
-const MAX_SETS: usize = 8;
+/// The limits on executions in a record, and on distinct read sets among them. A lookup loads each read set.
+const MAX_EXECUTIONS: usize = 32;
+const MAX_READ_SETS: usize = 8;
 
-/// The runs of one command that were cached in one scope.
+/// The executions of one command whose results were cached in one scope.
 #[derive(Clone, Copy, Debug)]
+// RENAME: ReadSetHistory
 pub struct History<'a> {
     /// The stores of the command's instance.
     pub stores: &'a Stores,
@@ -31,26 +30,27 @@ pub struct History<'a> {
     pub scope: Option<&'a str>,
 }
 
-/// What a worker knows about the reads of a run.
+/// The read set of one execution and its context, as the worker reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recording {
     /// The action without its inputs.
     pub command: CommandKey,
-    /// The digest of its input tree.
+    /// The digest of the action's input tree.
     pub input_root: Digest,
     /// The encoded [`ReadSet`].
     pub reads: Bytes,
-    /// What it ran with, as a worker offers it; empty for an image that the action names by its digest.
+    /// The tools that the command ran with, as the worker advertises them. Empty for an image that the action pins by digest.
     pub tools: String,
-    /// See [`ReadSet::fingerprint`]. Empty if the result may depend on more, so that the reads only help to fetch.
+    /// See [`ReadSet::fingerprint`]. Empty if the result may depend on more than the read set, which then serves only for prefetching.
     pub fingerprint: Vec<u8>,
     /// See [`ReadSet::has_all_sources`].
     pub saw_all_sources: bool,
 }
 
-/// A stored run. The fields are those of [`Recording`].
+/// A stored execution. The fields are those of [`Recording`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`Recording` documents them")]
+// RENAME: RecordedExecution
 pub struct RecordedRun {
     /// The action that ran.
     pub action: Digest,
@@ -64,14 +64,14 @@ pub struct RecordedRun {
 
 /// The value of a record. This message is a stored format.
 #[derive(prost::Message)]
-struct StoredRuns {
+struct StoredExecutions {
     /// The latest first.
     #[prost(message, repeated, tag = "1")]
-    runs: Vec<StoredRun>,
+    executions: Vec<StoredExecution>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct StoredRun {
+struct StoredExecution {
     #[prost(message, optional, tag = "1")]
     action: Option<reapi::Digest>,
     #[prost(message, optional, tag = "2")]
@@ -86,8 +86,7 @@ struct StoredRun {
     saw_all_sources: bool,
 }
 
-/// What the run of `action` has read, or else the latest run of its command, in `scope` or else in
-/// none. An empty `scope` stands for none. `None` if nothing is recorded or the action has expired.
+/// The read set of `action`, or else that of its command's latest execution. Searches `scope` unless it is empty, then the shared history. `None` if nothing is recorded or the action has expired.
 ///
 /// # Errors
 /// If the store fails.
@@ -105,36 +104,39 @@ pub async fn reads_of(
     let command = CommandKey::of(instance, function, &encoded);
     for scope in (!scope.is_empty()).then_some(Some(scope)).into_iter().chain([None]) {
         let history = History { stores, command, function, scope };
-        let runs = history.runs().await?;
-        if let Some(run) = runs.iter().find(|run| run.action == action).or(runs.first()) {
-            return history.reads(run).await;
+        let executions = history.runs().await?;
+        if let Some(execution) =
+            executions.iter().find(|execution| execution.action == action).or(executions.first())
+        {
+            return history.reads(execution).await;
         }
     }
     Ok(None)
 }
 
 impl History<'_> {
-    /// The runs, the latest first.
+    /// The recorded executions, the latest first.
     ///
     /// # Errors
     /// If the store fails.
+    // RENAME: executions
     pub async fn runs(&self) -> Result<Vec<RecordedRun>> {
         let digest = |stored: Option<_>| bbb_reapi::digest(self.function, &stored?).ok();
         let parse =
-            |StoredRun { action, input_root, reads, tools, fingerprint, saw_all_sources }| {
+            |StoredExecution { action, input_root, reads, tools, fingerprint, saw_all_sources }| {
                 let [action, input_root, reads] =
                     [digest(action)?, digest(input_root)?, digest(reads)?];
                 Some(RecordedRun { action, input_root, reads, tools, fingerprint, saw_all_sources })
             };
-        Ok(bounded(self.stored_runs().await?).into_iter().filter_map(parse).collect())
+        Ok(bounded(self.stored_executions().await?).into_iter().filter_map(parse).collect())
     }
 
-    /// The set of a run. `None` if it has expired, or if a later version has written it.
+    /// Loads an execution's read set. `None` if it has expired, or if a later version has written it.
     ///
     /// # Errors
     /// If the store fails.
-    pub async fn reads(&self, run: &RecordedRun) -> Result<Option<ReadSet>> {
-        match self.stores.cas.get_bytes(run.reads, MAX_ENCODED_BYTES).await {
+    pub async fn reads(&self, execution: &RecordedRun) -> Result<Option<ReadSet>> {
+        match self.stores.cas.get_bytes(execution.reads, MAX_ENCODED_BYTES).await {
             Ok(bytes) => {
                 bbb_store::blocking("decode reads", move || Ok(ReadSet::decode(&bytes))).await
             }
@@ -143,7 +145,7 @@ impl History<'_> {
         }
     }
 
-    /// Adds a run of `action`. It replaces an earlier one with the same fingerprint.
+    /// Records an execution of `action`, replacing any with the same fingerprint.
     ///
     /// # Errors
     /// If the store fails.
@@ -151,14 +153,15 @@ impl History<'_> {
         let Recording { input_root, reads, tools, fingerprint, saw_all_sources, .. } =
             recording.clone();
         let digest = Digest::of(self.function, &reads);
-        let mut runs = self.stored_runs().await?;
-        runs.retain(|run| run.fingerprint != fingerprint);
+        let mut executions = self.stored_executions().await?;
+        executions.retain(|execution| execution.fingerprint != fingerprint);
         let [action, input_root, set] = [action, input_root, digest].map(|it| Some(it.to_proto()));
-        runs.insert(
+        executions.insert(
             0,
-            StoredRun { action, input_root, reads: set, tools, fingerprint, saw_all_sources },
+            StoredExecution { action, input_root, reads: set, tools, fingerprint, saw_all_sources },
         );
-        let record = Record::of_value(StoredRuns { runs: bounded(runs) }.encode_to_vec());
+        let record =
+            Record::of_value(StoredExecutions { executions: bounded(executions) }.encode_to_vec());
         let name = self.name();
         futures::try_join!(
             self.stores.cas.put(digest, reads.into()),
@@ -167,10 +170,10 @@ impl History<'_> {
         .map(drop)
     }
 
-    async fn stored_runs(&self) -> Result<Vec<StoredRun>> {
+    async fn stored_executions(&self) -> Result<Vec<StoredExecution>> {
         let record = self.stores.records.get(Namespace::Reads, &self.name()).await?;
-        let stored = record.and_then(|record| StoredRuns::decode(&*record.value).ok());
-        Ok(stored.unwrap_or_default().runs)
+        let stored = record.and_then(|record| StoredExecutions::decode(&*record.value).ok());
+        Ok(stored.unwrap_or_default().executions)
     }
 
     fn name(&self) -> RecordName {
@@ -179,31 +182,31 @@ impl History<'_> {
     }
 }
 
-/// The latest of `runs` that fit the limits.
-fn bounded(runs: Vec<StoredRun>) -> Vec<StoredRun> {
+/// The latest of `executions` that fit the limits.
+fn bounded(executions: Vec<StoredExecution>) -> Vec<StoredExecution> {
     let mut sets = Vec::new();
-    let fits = |run: &StoredRun| {
-        if !sets.contains(&run.reads) && sets.len() < MAX_SETS {
-            sets.push(run.reads.clone());
+    let fits = |execution: &StoredExecution| {
+        if !sets.contains(&execution.reads) && sets.len() < MAX_READ_SETS {
+            sets.push(execution.reads.clone());
         }
-        sets.contains(&run.reads)
+        sets.contains(&execution.reads)
     };
-    runs.into_iter().filter(fits).take(MAX_RUNS).collect()
+    executions.into_iter().filter(fits).take(MAX_EXECUTIONS).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn run(set: usize) -> StoredRun {
+    fn execution(set: usize) -> StoredExecution {
         let reads = Some(reapi::Digest { hash: set.to_string(), size_bytes: 1 });
-        StoredRun { reads, ..StoredRun::default() }
+        StoredExecution { reads, ..StoredExecution::default() }
     }
 
     #[test]
     fn a_record_keeps_the_latest_runs_of_the_latest_sets() {
-        assert_eq!(bounded(vec![run(0); 100]).len(), MAX_RUNS);
-        let kept = bounded((0..20).chain([3]).map(run).collect());
-        assert_eq!(kept, (0..MAX_SETS).chain([3]).map(run).collect::<Vec<_>>());
+        assert_eq!(bounded(vec![execution(0); 100]).len(), MAX_EXECUTIONS);
+        let kept = bounded((0..20).chain([3]).map(execution).collect());
+        assert_eq!(kept, (0..MAX_READ_SETS).chain([3]).map(execution).collect::<Vec<_>>());
     }
 }

@@ -1,8 +1,6 @@
-//! What commands have looked at among their inputs, and whether that is the same in another tree.
+//! Read sets: which inputs a command accessed, and whether those inputs are the same in another tree. Result reuse (`--reuse`) and input prefetching build on them.
 //!
-//! A [`ReadSet`] holds the paths that one run looked up or listed. Together with an input tree it gives [`Fact`]s. If
-//! another tree gives the same facts, the same command sees the same there. [`History`] stores the latest runs of each
-//! [`CommandKey`].
+//! A [`ReadSet`] holds the paths that one execution looked up or listed. Evaluated against an input tree, it gives [`Fact`]s. A command cannot tell two trees with the same facts apart. [`History`] stores the latest read sets of each [`CommandKey`].
 //!
 //! This crate knows neither how reads are observed nor who may get a result.
 

@@ -1,4 +1,4 @@
-//! [`ReadSet`]: the paths that a command has looked at, as a tree of names. It says nothing about what was there.
+//! [`ReadSet`]: a trie of the input paths that a command has accessed. It decides which input changes matter for reuse, and which inputs a worker prefetches. It holds only paths; `facts.rs` adds their content.
 
 use std::{collections::BTreeMap, ops::BitOr};
 
@@ -28,18 +28,20 @@ struct ReadPath {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathId(usize);
 
-/// What happened to a path besides its lookup. The bits are stored.
+/// Flags for how a path was accessed beyond its lookup. The bits are a stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME: AccessMarks
 pub struct Marks(pub(crate) u8);
 
-/// How much of an input a worker fetches ahead.
+/// How much of an input a worker prefetches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: PrefetchSelection
 pub enum Selection {
-    /// All of it.
+    /// The input and all its descendants.
     Whole,
-    /// The input itself, and what is selected below this path.
+    /// The input itself, and the descendants that the read set selects below this path.
     Path(PathId),
-    /// None of it.
+    /// The input is not prefetched.
     Nothing,
 }
 
@@ -49,13 +51,13 @@ impl PathId {
 }
 
 impl Marks {
-    /// It was only looked up.
+    /// The path was only looked up.
     pub const NONE: Self = Self(0);
     /// The directory was listed.
     pub const LISTED: Self = Self(1);
-    /// It is a declared output, so all inputs at and below it count.
+    /// The path is a declared output, so the result depends on all inputs at and below it.
     pub const OUTPUT: Self = Self(2);
-    /// The file's content is known not to have been read. This is a hint for fetching, and no fact.
+    /// The file's content is known not to have been read. This affects prefetching, but not the fingerprint.
     pub const UNREAD: Self = Self(4);
     /// The modes of all files in the directory may have been seen.
     pub const MODES: Self = Self(8);
@@ -120,35 +122,35 @@ impl ReadSet {
         self.paths[path.0].marks.0 &= !marks.0;
     }
 
-    /// Whether paths have been left out. Such a set proves nothing.
+    /// Whether paths were left out because of the size limits. Such a set cannot justify reuse.
     pub const fn has_overflowed(&self) -> bool {
         self.has_overflowed
     }
 
-    /// Whether a change of the file at `path` counts.
+    /// Whether the command could observe a change to the file at `path`.
     pub fn has_looked_at(&self, path: &str) -> bool {
         self.find(path).is_some()
     }
 
-    /// Whether it counts if `path` is added or removed.
+    /// Whether the command could observe that `path` is added or removed.
     pub fn has_seen_name(&self, path: &str) -> bool {
         let parent = self.find(path.rsplit_once('/').map_or("", |(parent, _)| parent));
         self.has_looked_at(path) || parent.is_some_and(|it| self.marks(it).has(Marks::LISTED))
     }
 
-    /// `path` itself, or the output that it lies in.
+    /// Finds `path`, or the declared output that contains it.
     fn find(&self, path: &str) -> Option<PathId> {
         path.split_terminator('/').try_fold(PathId::ROOT, |at, name| {
             if self.marks(at).has(Marks::OUTPUT) { Some(at) } else { self.child(at, name) }
         })
     }
 
-    /// What to fetch ahead of the input root.
+    /// The prefetch selection for the input root.
     pub fn select_root(&self) -> Selection {
         self.selection(PathId::ROOT)
     }
 
-    /// What to fetch ahead of the input `name` in a directory with the selection `parent`.
+    /// The prefetch selection for the input `name` in a directory with the selection `parent`.
     pub fn select(&self, parent: Selection, name: &str) -> Selection {
         let Selection::Path(parent) = parent else { return parent };
         self.child(parent, name).map_or(Selection::Nothing, |path| self.selection(path))
@@ -170,7 +172,7 @@ impl ReadSet {
         self.paths[parent.0].children.get(name).copied()
     }
 
-    /// In the order of their names.
+    /// The children of `parent`, sorted by name.
     pub(crate) fn children(
         &self,
         parent: PathId,
