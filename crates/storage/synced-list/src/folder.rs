@@ -1,4 +1,4 @@
-//! The requests to a folder of objects, each with a timeout and without retries.
+//! A thin wrapper around an `ObjectStore` for the entries of a synced list and their disk copies. It gives each request a timeout, treats "not found" as absence, and does not retry.
 
 use std::{
     collections::BTreeSet,
@@ -43,6 +43,7 @@ impl ObjectFolder {
     }
 
     /// When an object was written, by the store's clock.
+    // RENAME: last_modified
     pub async fn written(&self, name: &str) -> Result<SystemTime, Error> {
         Ok(timeout(REQUEST_TIMEOUT, self.0.head(&name.into())).await??.last_modified.into())
     }

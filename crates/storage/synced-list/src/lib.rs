@@ -1,8 +1,6 @@
-//! A list of small records that all nodes of a bucket share, such as tokens and cold tools.
+//! A list of small records that all nodes share through the bucket, such as tokens and shortcut bans.
 //!
-//! Each entry is a JSON object of its own that never changes, so concurrent changes need no conditional writes and
-//! cannot undo each other. While the store fails, the known entries stay. A node keeps *copies* of some entries on its
-//! disk, by which it notices what was deleted from the bucket while no node ran.
+//! Each entry is a separate immutable JSON object, so concurrent changes need no conditional writes and cannot undo each other. While the store fails, the known entries stay in force. A node keeps copies of some entries on its disk, so that it can detect and restore entries that were deleted from the bucket while no node ran.
 //!
 //! The crate does not know what entries mean, or when to synchronize them.
 
@@ -24,7 +22,7 @@ const CONCURRENT_REQUESTS: usize = 32;
 /// Entries by the names of their objects.
 pub type Entries<R> = BTreeMap<String, <R as ListRules>::Entry>;
 
-/// What differs between lists. By default, every object is an entry that must stay and has a copy.
+/// The entry type and policies of one list. By default, every object is an entry that is copied to disk and restored if deleted.
 pub trait ListRules: Send + Sync {
     /// The content of an object.
     type Entry: Clone + Serialize + Send + Sync;
@@ -38,22 +36,23 @@ pub trait ListRules: Send + Sync {
     }
 
     /// Whether the entry stays in force, and is stored again, if its object is deleted.
+    // RENAME: survives_deletion
     fn must_stay(_name: &str, _entry: &Self::Entry) -> bool {
         true
     }
 
-    /// The copies that the disk should have, by their names there.
+    /// The entries to copy to disk, by file name.
     fn copies(entries: &Entries<Self>) -> BTreeMap<String, &Self::Entry> {
         entries.iter().map(|(name, entry)| (name.clone(), entry)).collect()
     }
 
-    /// The name of the entry of which a file on the disk is the copy. `None` for any other file.
+    /// Maps the file name of a disk copy to its entry's name. `None` for any other file.
     fn original_of(file: &str) -> Option<&str> {
         Some(file)
     }
 }
 
-/// This node's view of a list. A call that fails may have changed a part of it.
+/// This node's cached state of a list. A failed call may have updated it partly.
 pub struct SyncedList<R: ListRules> {
     rules: R,
     store: ObjectFolder,
@@ -61,7 +60,7 @@ pub struct SyncedList<R: ListRules> {
     entries: Entries<R>,
     /// The entries that the last listing lacked.
     gone: Entries<R>,
-    /// The objects in the store that are no entries. They are read only once.
+    /// The objects that failed to parse, so that they are not read again.
     unreadable: BTreeSet<String>,
     has_read_copies: bool,
     has_changed: bool,
@@ -102,7 +101,7 @@ impl<R: ListRules> SyncedList<R> {
         &self.gone
     }
 
-    /// Lists the store, drops the deleted entries unless they must stay, and reads the new ones.
+    /// Lists the store, drops deleted entries unless [`ListRules::must_stay`] holds, and reads the new ones.
     pub async fn pull(&mut self) -> Result<(), Error> {
         self.gone.clear();
         if let Some(disk) = self.disk.clone().filter(|_| !self.has_read_copies) {
@@ -123,7 +122,7 @@ impl<R: ListRules> SyncedList<R> {
         Ok(())
     }
 
-    /// Stores the entries again that are [gone](Self::gone) and must stay. Returns whether there were any.
+    /// Writes the [deleted](Self::gone) entries that are still in force back to the store. Returns whether there were any.
     pub async fn restore(&self) -> Result<bool, Error> {
         let mut has_written = false;
         for (name, entry) in &self.gone {
@@ -155,7 +154,7 @@ impl<R: ListRules> SyncedList<R> {
         Ok(())
     }
 
-    /// Makes the copies agree with the entries. A failing disk has a finding of its own, and must not stop the list.
+    /// Brings the disk copies up to date. A failure is only logged, because a failing disk has its own health finding and must not block the list.
     pub async fn update_copies(&self) {
         if let Some(disk) = &self.disk
             && self.has_read_copies
@@ -169,7 +168,7 @@ impl<R: ListRules> SyncedList<R> {
         let mut missing = R::copies(&self.entries);
         let mut obsolete = self.copies_in(disk).await?;
         obsolete.retain(|file| missing.remove(file).is_none());
-        // In this order, so that a crash cannot lose both an entry and the one that replaces it.
+        // Write before deleting, so that a crash cannot lose both an entry and its replacement.
         for (file, entry) in missing {
             disk.put(&file, serde_json::to_vec(entry)?).await?;
         }
