@@ -1,9 +1,6 @@
 //! The entry point for the Remote Asset gRPC services: looks up, fetches and pushes assets.
 //!
-//! A fetch tries its URIs in order. A record is served only while all its content is in the CAS.
-//!
-//! A *record* maps a URI and qualifiers to content. An *origin* is the server that a URL names; the type `Origin`
-//! instead says whether a record was pushed or fetched.
+//! A fetch first looks for a cached [`Record`], which is served only while all its content is in the CAS. On a miss it tries the URIs in order.
 
 use std::{fmt, io, sync::Arc, time::SystemTime};
 
@@ -28,18 +25,18 @@ use crate::{
     flight::InFlightFetches,
     git,
     key::key,
-    record::{Origin, Standing, Validators},
+    record::{Origin, Usability, Validators},
 };
 
 /// The maximum number of concurrent record reads or writes per request.
-const LOOKED_UP_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_RECORD_CALLS: usize = 8;
 
 /// The maximum number of archives unpacked concurrently. Each takes a thread and up to about 150
 /// MiB.
-const UNPACKED_AT_ONCE: usize = 2;
+const MAX_CONCURRENT_UNPACKS: usize = 2;
 
 /// The maximum number of concurrent git fetches. Each runs several processes.
-const CLONED_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_CLONES: usize = 4;
 
 /// The assets of all instances. Cheap to clone.
 #[derive(Clone)]
@@ -49,7 +46,7 @@ struct AssetsState {
     instances: Arc<Instances>,
     disk: Arc<Disk>,
     origins: Origins,
-    /// Knows the writers that are distrusted.
+    /// The source of the cutoffs for distrusted writers.
     trust: Option<Arc<dyn TrustCutoff>>,
     /// The maximum size of a fetched asset.
     limit_bytes: u64,
@@ -78,8 +75,8 @@ impl Assets {
         tasks: &TaskGroup,
     ) -> Self {
         let fetches = InFlightFetches::new(tasks.clone());
-        let unpacking = Arc::new(Semaphore::new(UNPACKED_AT_ONCE));
-        let cloning = Semaphore::new(CLONED_AT_ONCE);
+        let unpacking = Arc::new(Semaphore::new(MAX_CONCURRENT_UNPACKS));
+        let cloning = Semaphore::new(MAX_CONCURRENT_CLONES);
         let shared = AssetsState {
             instances,
             disk,
@@ -99,8 +96,8 @@ impl Assets {
     /// If the store fails.
     pub async fn find(&self, fetch: &Fetch, now: SystemTime) -> Result<Option<Found>, FetchError> {
         match self.0.look_up(fetch, now).await? {
-            LookedUp::Found(found) => Ok(Some(found)),
-            LookedUp::Stale(_) => Ok(None),
+            RecordLookup::Found(found) => Ok(Some(found)),
+            RecordLookup::Stale(_) => Ok(None),
         }
     }
 
@@ -123,8 +120,8 @@ impl Assets {
         let start = || async move {
             // Another fetch may have finished since the miss, on this node or another.
             match shared.look_up(&fetch, now).await? {
-                LookedUp::Found(found) => Ok(found),
-                LookedUp::Stale(stale) => {
+                RecordLookup::Found(found) => Ok(found),
+                RecordLookup::Stale(stale) => {
                     shared.fetch_from_origins(fetch, stale, deadline, now).await
                 }
             }
@@ -158,12 +155,12 @@ impl Assets {
             .iter()
             .map(|name| records.put(Namespace::Assets, name, stored.clone()))
             .collect::<Vec<_>>();
-        stream::iter(writes).buffer_unordered(LOOKED_UP_AT_ONCE).try_collect().await
+        stream::iter(writes).buffer_unordered(MAX_CONCURRENT_RECORD_CALLS).try_collect().await
     }
 }
 
 /// The result of looking up a request's URIs.
-enum LookedUp {
+enum RecordLookup {
     Found(Found),
     /// The records that can be revalidated, each with its URI's index.
     Stale(Vec<(usize, Record)>),
@@ -177,37 +174,42 @@ impl AssetsState {
     }
 
     /// Decodes a stored record. `None` if it is unreadable or distrusted.
-    fn trusted(&self, fetch: &Fetch, stored: Option<bbb_store::Record>) -> Option<Record> {
+    fn decode_if_trusted(
+        &self,
+        fetch: &Fetch,
+        stored: Option<bbb_store::Record>,
+    ) -> Option<Record> {
         let record = Record::decode(fetch.kind, &stored?)?;
         let cutoff = self.trust.as_ref().map(|trust| trust.for_writer(&record.writer));
         cutoff.is_none_or(|cutoff| record.since >= cutoff).then_some(record)
     }
 
-    async fn look_up(&self, fetch: &Fetch, now: SystemTime) -> Result<LookedUp, Error> {
+    async fn look_up(&self, fetch: &Fetch, now: SystemTime) -> Result<RecordLookup, Error> {
         let records = &self.records(&fetch.instance);
         let name = |uri| RecordName::from(key(fetch.kind, fetch.function, uri, &fetch.qualifiers));
         let names: Vec<RecordName> = fetch.uris.iter().map(name).collect();
         let lookups =
             names.iter().map(|name| records.get(Namespace::Assets, name)).collect::<Vec<_>>();
         // Preserve the order, which is the client's preference.
-        let known: Vec<_> = stream::iter(lookups).buffered(LOOKED_UP_AT_ONCE).try_collect().await?;
+        let known: Vec<_> =
+            stream::iter(lookups).buffered(MAX_CONCURRENT_RECORD_CALLS).try_collect().await?;
         if let Some(trust) = self.trust.as_ref().filter(|_| known.iter().any(Option::is_some)) {
             // Also brings the cutoffs of single writers up to date.
             trust.current().await;
         }
         let mut stale = Vec::new();
         for (index, stored) in known.into_iter().enumerate() {
-            let Some(record) = self.trusted(fetch, stored) else { continue };
+            let Some(record) = self.decode_if_trusted(fetch, stored) else { continue };
             // Client headers without a checksum make a fetch private, so only a pushed record serves it.
             let may_be_served = record.origin == Origin::Pushed || fetch.qualifiers.may_be_shared();
-            match standing(&record, fetch, now) {
+            match usability(&record, fetch, now) {
                 _ if !may_be_served => {}
-                Standing::Usable => return Ok(LookedUp::Found(found(index, &record))),
-                Standing::Stale => stale.push((index, record)),
-                Standing::Unusable => {}
+                Usability::Usable => return Ok(RecordLookup::Found(found(index, &record))),
+                Usability::Stale => stale.push((index, record)),
+                Usability::Unusable => {}
             }
         }
-        Ok(LookedUp::Stale(stale))
+        Ok(RecordLookup::Stale(stale))
     }
 
     async fn fetch_from_origins(
@@ -279,7 +281,7 @@ impl AssetsState {
                 self.download(fetch, (index, url), known, retry_deadline, now).await?
             }
         };
-        let record = fetched(fetch, content, validators, now);
+        let record = fetched_record(fetch, content, validators, now);
         self.store_record(fetch, uri, &record, now).await?;
         Ok(found(index, &record))
     }
@@ -300,8 +302,8 @@ impl AssetsState {
         // Do not overwrite a usable record written during the fetch: it may be an acknowledged
         // push.
         let current = records.get(Namespace::Assets, &name).await?;
-        let current = self.trusted(fetch, current);
-        if current.is_some_and(|current| standing(&current, fetch, now) == Standing::Usable) {
+        let current = self.decode_if_trusted(fetch, current);
+        if current.is_some_and(|current| usability(&current, fetch, now) == Usability::Usable) {
             return Ok(());
         }
         records.put(Namespace::Assets, &name, record.encode()).await
@@ -395,15 +397,20 @@ fn deadline_for_first(deadline: Instant, uris: &[AssetUri]) -> Instant {
 }
 
 /// Classifies `record` by how far it can satisfy `fetch` at `now`.
-fn standing(record: &Record, fetch: &Fetch, now: SystemTime) -> Standing {
-    record.standing(now, fetch.oldest, fetch.qualifiers.integrity().is_some())
+fn usability(record: &Record, fetch: &Fetch, now: SystemTime) -> Usability {
+    record.usability(now, fetch.oldest, fetch.qualifiers.integrity().is_some())
 }
 
 fn found(uri: usize, record: &Record) -> Found {
     Found { uri, content: record.content, expires: record.expires }
 }
 
-fn fetched(fetch: &Fetch, content: Digest, validators: Validators, since: SystemTime) -> Record {
+fn fetched_record(
+    fetch: &Fetch,
+    content: Digest,
+    validators: Validators,
+    since: SystemTime,
+) -> Record {
     let blobs = Vec::new();
     let directories = Vec::new();
     let origin = Origin::Fetched(validators);

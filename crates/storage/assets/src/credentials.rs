@@ -1,5 +1,4 @@
-//! The HTTP headers that a client supplies through qualifiers or URL logins. Most are credentials,
-//! so their values are never displayed, logged or stored.
+//! The HTTP headers that a client supplies for a fetch, through qualifiers or a URL's userinfo. Most are credentials, so their values are never displayed, logged or stored.
 
 use std::fmt;
 
@@ -101,13 +100,13 @@ impl Credentials {
         Ok(())
     }
 
-    /// Adds the logins embedded in URIs, unless an `Authorization` header is already set.
-    pub(crate) fn add_logins(&mut self, uris: &[AssetUri]) {
+    /// Adds the credentials embedded in URIs, unless an `Authorization` header is already set.
+    pub(crate) fn add_userinfo(&mut self, uris: &[AssetUri]) {
         for (index, uri) in uris.iter().enumerate() {
-            if let Some(login) = uri.login()
+            if let Some(authorization) = uri.authorization()
                 && !self.headers(index).contains_key(header::AUTHORIZATION)
             {
-                self.for_one_uri.push((index, header::AUTHORIZATION, login.clone()));
+                self.for_one_uri.push((index, header::AUTHORIZATION, authorization.clone()));
             }
         }
     }
@@ -194,7 +193,7 @@ mod tests {
         let json =
             r#"{"https://a/x": {"Authorization": "Basic xyz"}, "https://other/": {"a": "b"}}"#;
         credentials.add_by_url("q", json, &uris()).unwrap();
-        credentials.add_logins(&uris());
+        credentials.add_userinfo(&uris());
         let value_of = |index: usize, name: &str| {
             credentials.headers(index).get(name).map(|value| value.to_str().unwrap().to_owned())
         };

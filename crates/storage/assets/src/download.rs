@@ -48,9 +48,9 @@ pub(crate) enum Downloaded {
     Unchanged(Validators),
 }
 
-/// What a failed download has received, so that another of the same content can resume it.
+/// The bytes that a failed download has received, so that a later download of the same content can resume.
 #[derive(Default)]
-pub struct PartialDownload(Option<(Intake, Option<Resume>)>);
+pub struct PartialDownload(Option<(Intake, Option<ResumeKey>)>);
 
 impl PartialDownload {
     /// How many bytes have been received.
@@ -114,12 +114,12 @@ struct Download<'a> {
     /// The bytes received so far, in a scratch file.
     intake: Intake,
     /// Set if the partial download can be resumed.
-    resume: Option<Resume>,
+    resume: Option<ResumeKey>,
 }
 
 /// Identifies a partial download. It resumes only from the same URL with the same `ETag`.
 #[derive(PartialEq, Eq)]
-struct Resume {
+struct ResumeKey {
     etag: HeaderValue,
     /// The URL without its query, because signatures change with each redirect.
     location: String,
@@ -272,12 +272,12 @@ fn range_header(text: &str) -> HeaderValue {
 }
 
 /// Returns the resume state if the response has a strong `ETag` (RFC 9110, section 13.1.5).
-fn resume(location: &Url, response: &OriginResponse) -> Option<Resume> {
+fn resume(location: &Url, response: &OriginResponse) -> Option<ResumeKey> {
     let etag = response.headers().get(header::ETAG)?;
     let is_strong = etag.as_bytes().starts_with(b"\"");
     let location = location[..Position::AfterPath].to_owned();
     (is_strong && etag.len() <= MAX_VALIDATOR_BYTES)
-        .then(|| Resume { etag: etag.clone(), location })
+        .then(|| ResumeKey { etag: etag.clone(), location })
 }
 
 /// Returns the total length if `content_range` runs exactly from `start` to the end (RFC 9110,

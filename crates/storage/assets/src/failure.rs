@@ -28,11 +28,13 @@ pub enum FetchStatus {
 
 /// Why fetching one URI failed.
 #[derive(Debug, thiserror::Error)]
+// RENAME: UriFetchError
 pub enum Failure {
     /// A failure outside this cluster's control.
     #[error("{what}")]
     Upstream {
         /// The status for the client.
+        // RENAME: status
         failed: FetchStatus,
         /// The cause, without the URI.
         what: String,
@@ -75,8 +77,10 @@ pub enum FetchError {
     #[error("{what}")]
     Upstream {
         /// The status for the client.
+        // RENAME: status
         failed: FetchStatus,
         /// The index of the URI that caused the status.
+        // RENAME: uri_index
         uri: usize,
         /// The error messages of all URIs tried.
         what: String,

@@ -51,6 +51,7 @@ pub(crate) enum Route {
 
 /// The HTTP client for all origins.
 #[derive(Clone)]
+// RENAME: OriginClient
 pub struct Origins {
     policy: Arc<FetchPolicy>,
     resolver: Resolver,
@@ -164,12 +165,12 @@ impl Origins {
         let endpoint = match proxy {
             None => Endpoint::Origin(address),
             Some(proxy) if url.scheme() == "https" => {
-                let login = proxy.login.clone();
-                Endpoint::Tunnel(tunnel::open(address, login, url, &self.timeouts).await?)
+                let authorization = proxy.login.clone();
+                Endpoint::Tunnel(tunnel::open(address, authorization, url, &self.timeouts).await?)
             }
             Some(proxy) => {
-                let login = proxy.login.clone();
-                headers.extend(login.map(|login| (header::PROXY_AUTHORIZATION, login)));
+                let authorization = proxy.login.clone();
+                headers.extend(authorization.map(|value| (header::PROXY_AUTHORIZATION, value)));
                 Endpoint::Proxy(address)
             }
         };

@@ -24,7 +24,7 @@ pub struct Qualifiers {
     credentials: Credentials,
     /// The names of qualifiers that fetching does not support.
     unsupported: Vec<Box<str>>,
-    /// The scope whose own record is meant. No client can send this as a qualifier.
+    /// The scope whose private record is addressed. No client can send this as a qualifier.
     scope: Option<Box<str>>,
 }
 
@@ -53,7 +53,7 @@ impl Qualifiers {
             }
             qualifiers.add(kind, uris, name, value)?;
         }
-        qualifiers.credentials.add_logins(uris);
+        qualifiers.credentials.add_userinfo(uris);
         Ok(qualifiers)
     }
 

@@ -15,6 +15,7 @@ const VERSION: u32 = 1;
 
 /// An asset's content digest and cache metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: AssetRecord
 pub struct Record {
     /// Blob or directory.
     pub kind: AssetKind,
@@ -30,12 +31,13 @@ pub struct Record {
     pub expires: Option<SystemTime>,
     /// Whether the asset was pushed or fetched.
     pub origin: Origin,
-    /// Who had it stored. Empty in the records of earlier releases.
+    /// The client that pushed or fetched the asset. Empty in the records of earlier releases.
     pub writer: Provenance,
 }
 
 /// How an asset was obtained.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: AssetSource
 pub enum Origin {
     /// A client pushed it.
     Pushed,
@@ -143,23 +145,24 @@ impl Record {
     }
 
     /// Whether the record can serve a client that accepts nothing older than `oldest`. If
-    /// `is_checked`, a checksum pins the content, so HTTP freshness is ignored.
-    pub(crate) fn standing(
+    /// `has_checksum`, a checksum pins the content, so HTTP freshness is ignored.
+    pub(crate) fn usability(
         &self,
         now: SystemTime,
         oldest: Option<SystemTime>,
-        is_checked: bool,
-    ) -> Standing {
+        has_checksum: bool,
+    ) -> Usability {
         if self.expires.is_some_and(|expires| expires <= now) {
-            return Standing::Unusable;
+            return Usability::Unusable;
         }
         let is_too_old = oldest.is_some_and(|oldest| self.since < oldest);
         match &self.origin {
-            Origin::Pushed if is_too_old => Standing::Unusable,
-            Origin::Pushed => Standing::Usable,
+            Origin::Pushed if is_too_old => Usability::Unusable,
+            Origin::Pushed => Usability::Usable,
             Origin::Fetched(validators) => {
-                let is_fresh = is_checked || validators.fresh_until.is_none_or(|until| now < until);
-                if is_fresh && !is_too_old { Standing::Usable } else { Standing::Stale }
+                let is_fresh =
+                    has_checksum || validators.fresh_until.is_none_or(|until| now < until);
+                if is_fresh && !is_too_old { Usability::Usable } else { Usability::Stale }
             }
         }
     }
@@ -167,7 +170,7 @@ impl Record {
 
 /// Whether a record can serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum Usability {
     /// Serve the record.
     Usable,
     /// Revalidate the record with the origin.
@@ -230,7 +233,7 @@ mod tests {
 
     #[test]
     fn usability_depends_on_age_expiry_and_freshness() {
-        use Standing::{Stale, Unusable, Usable};
+        use Usability::{Stale, Unusable, Usable};
         let pushed = record(AssetKind::Blob, Origin::Pushed);
         let fetched = record(AssetKind::Blob, validators(Some(150)));
         let unlimited = record(AssetKind::Blob, validators(None));
@@ -248,9 +251,9 @@ mod tests {
             (&unlimited, 199, None, false, Usable),
             (&unlimited, 199, Some(3800), false, Stale),
         ];
-        for (record, now, oldest, is_checked, expected) in cases {
-            let found = record.standing(at(now), oldest.map(at), is_checked);
-            assert_eq!(found, expected, "{record:?} at {now}, {oldest:?}, {is_checked}");
+        for (record, now, oldest, has_checksum, expected) in cases {
+            let found = record.usability(at(now), oldest.map(at), has_checksum);
+            assert_eq!(found, expected, "{record:?} at {now}, {oldest:?}, {has_checksum}");
         }
     }
 }

@@ -13,6 +13,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A request to fetch an asset.
 #[derive(Clone, Debug)]
+// RENAME: AssetFetch
 pub struct Fetch {
     /// The REAPI instance whose stores hold the asset.
     pub instance: InstanceName,
@@ -28,12 +29,13 @@ pub struct Fetch {
     pub timeout: Option<Duration>,
     /// The request's `oldest_content_accepted`.
     pub oldest: Option<SystemTime>,
-    /// Who asks, for the record of a download.
+    /// The requesting client, which is stored in the record of a download.
     pub writer: Provenance,
 }
 
 /// A request to associate URIs with content in the CAS.
 #[derive(Clone, Debug)]
+// RENAME: AssetPush
 pub struct Push {
     /// The REAPI instance whose stores hold the asset.
     pub instance: InstanceName,
@@ -51,14 +53,16 @@ pub struct Push {
     pub directories: Vec<Digest>,
     /// When the asset expires; `None` if it has no expiry of its own.
     pub expires: Option<SystemTime>,
-    /// Who pushes.
+    /// The pushing client.
     pub writer: Provenance,
 }
 
 /// An asset that is available in the CAS.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: FoundAsset
 pub struct Found {
     /// The index of the URI that provided the asset.
+    // RENAME: uri_index
     pub uri: usize,
     /// The blob, or the root of the tree.
     pub content: Digest,

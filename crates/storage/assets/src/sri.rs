@@ -51,8 +51,9 @@ impl Integrity {
             };
             // Options may follow a `?`, and are ignored.
             let encoded = rest.split('?').next().unwrap_or_default();
+            let (_, function) = FUNCTIONS[rank];
             let hash = STANDARD.decode(encoded).ok();
-            let hash = hash.filter(|hash| hash.len() == FUNCTIONS[rank].1.hash_len());
+            let hash = hash.filter(|hash| hash.len() == function.hash_len());
             let Some(hash) = hash else {
                 return Err(Invalid::new(
                     field,

@@ -1,6 +1,6 @@
-//! Single requests for crates that speak a protocol over HTTP, such as that of container registries.
+//! An HTTP client interface for other crates, such as `bbb-registry`.
 //!
-//! They get the fetch policy, proxies, redirects, retries and timeouts of asset downloads, and no records.
+//! Its requests get the fetch policy, proxies, redirects, retries and timeouts of asset downloads, but are not cached as assets.
 
 use std::{
     fmt,

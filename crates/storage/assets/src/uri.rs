@@ -19,7 +19,7 @@ pub struct AssetUri {
     /// fragment.
     name: Box<str>,
     url: Option<Url>,
-    login: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
 }
 
 impl AssetUri {
@@ -46,7 +46,7 @@ impl AssetUri {
             }
             Err(_) => None,
         };
-        let login = url.as_ref().and_then(basic_login);
+        let authorization = url.as_ref().and_then(basic_login);
         if let Some(url) = &mut url {
             // These calls fail only for URLs that cannot have credentials.
             let _ = url.set_password(None);
@@ -54,10 +54,10 @@ impl AssetUri {
             url.set_fragment(None);
         }
         let name = match &url {
-            Some(url) if is_http || login.is_some() => url.as_str(),
+            Some(url) if is_http || authorization.is_some() => url.as_str(),
             _ => original,
         };
-        Ok(Self { name: name.into(), login, url: url.filter(|_| is_http) })
+        Ok(Self { name: name.into(), authorization, url: url.filter(|_| is_http) })
     }
 
     /// The form used in record keys.
@@ -71,8 +71,8 @@ impl AssetUri {
     }
 
     /// The embedded user and password as an `Authorization` header value.
-    pub(crate) fn login(&self) -> Option<&HeaderValue> {
-        self.login.as_ref()
+    pub(crate) fn authorization(&self) -> Option<&HeaderValue> {
+        self.authorization.as_ref()
     }
 }
 
@@ -125,9 +125,9 @@ mod tests {
         assert_eq!(uri.name(), "https://example.com/b?sig=1");
         assert_eq!(uri.to_string(), "https://example.com/b");
         assert_eq!(format!("{uri:?}"), "AssetUri(https://example.com/b)");
-        let login = uri.login().unwrap();
-        assert_eq!(login.to_str().unwrap(), "Basic bWU6cEBzcw==");
-        assert!(login.is_sensitive());
+        let authorization = uri.authorization().unwrap();
+        assert_eq!(authorization.to_str().unwrap(), "Basic bWU6cEBzcw==");
+        assert!(authorization.is_sensitive());
     }
 
     #[test]

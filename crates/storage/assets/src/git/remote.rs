@@ -72,9 +72,15 @@ impl Remote {
             headers
         };
         // There is no checksum to protect the content, so redirects must not leave TLS.
-        let (mut final_url, mut response) =
-            follow(origins, &Method::GET, &refs_url, false, request_headers, retry_deadline)
-                .await?;
+        let (mut final_url, mut response) = follow(
+            origins,
+            &Method::GET,
+            &refs_url,
+            /* has_checksum */ false,
+            request_headers,
+            retry_deadline,
+        )
+        .await?;
         if response.status() != StatusCode::OK {
             return Err(status_error(&response));
         }
@@ -138,8 +144,8 @@ impl Remote {
                 String::new()
             }
             Route::Proxy(proxy) => {
-                let login = proxy.login.as_ref().and_then(login_of).unwrap_or_default();
-                format!("http://{login}{}:{}", proxy.host(), proxy.port())
+                let userinfo = proxy.login.as_ref().and_then(userinfo_of).unwrap_or_default();
+                format!("http://{userinfo}{}:{}", proxy.host(), proxy.port())
             }
         };
         // An empty value disables proxies, regardless of the environment.
@@ -203,8 +209,8 @@ async fn read_advertisement(response: &mut OriginResponse) -> Result<Vec<u8>, At
 }
 
 /// Converts `Basic` credentials to the `user:password@` part of a URL.
-fn login_of(login: &HeaderValue) -> Option<String> {
-    let basic = login.to_str().ok()?.strip_prefix("Basic ")?;
+fn userinfo_of(authorization: &HeaderValue) -> Option<String> {
+    let basic = authorization.to_str().ok()?.strip_prefix("Basic ")?;
     let both = String::from_utf8(STANDARD.decode(basic).ok()?).ok()?;
     let (user, password) = both.split_once(':').unwrap_or((&both, ""));
     let encoded =

@@ -20,7 +20,7 @@ use super::{
     error::{HopError, INVALID_LOCATION, cause_of},
     response::OriginResponse,
     timeouts::Timeouts,
-    tunnel::{Driver, Tunnel},
+    tunnel::{IoDriver, Tunnel},
 };
 
 /// Limits on the size and number of response headers. hyper stops reading at about 400 KiB.
@@ -29,7 +29,7 @@ const MAX_HEADERS: usize = 200;
 
 const USER_AGENT: &str = concat!("buildbuildbuild/", env!("CARGO_PKG_VERSION"));
 
-/// What the client connects to.
+/// The single endpoint that the client may connect to.
 pub(super) enum Endpoint {
     /// An address of the origin that the fetch policy permits.
     Origin(SocketAddr),
@@ -53,7 +53,7 @@ pub(super) async fn send(
     }
     let is_tls = url.scheme() == "https";
     let builder = builder(tls, is_tls, &timeouts);
-    let mut relay = Driver::default();
+    let mut relay = IoDriver::default();
     let builder = match endpoint {
         Endpoint::Origin(address) => Ok(builder.dns_resolver(Pinned(Some(address)))),
         Endpoint::Proxy(address) => {

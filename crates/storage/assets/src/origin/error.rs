@@ -1,4 +1,4 @@
-//! Why a hop, one request to an origin, fails. `retry.rs` decides from it whether to retry.
+//! The errors of a single HTTP request to an origin server, which is one hop of a redirect chain. `retry.rs` uses the variant to decide whether to retry.
 
 use std::{error::Error, time::Duration};
 

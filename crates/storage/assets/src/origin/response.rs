@@ -1,4 +1,4 @@
-//! An origin's response, whose body downloads and git fetches read at a minimum rate.
+//! The HTTP response of an origin server, for downloads and git fetches. Reading its body enforces a minimum throughput, so that a stalled server cannot hold a fetch forever.
 
 use bbb_sync::with_causes;
 use bytes::Bytes;
@@ -9,20 +9,20 @@ use url::Url;
 use super::{
     error::{HopError, cause_of},
     timeouts::{RateGuard, Timeouts},
-    tunnel::Driver,
+    tunnel::IoDriver,
 };
 
 /// A response with a streaming body. Dropping it closes the connection.
 pub(crate) struct OriginResponse {
     response: reqwest::Response,
     /// The relay of the tunnel through a proxy, if the request used one.
-    relay: Driver,
+    relay: IoDriver,
     rate: RateGuard,
     timeouts: Timeouts,
 }
 
 impl OriginResponse {
-    pub(super) fn new(response: reqwest::Response, relay: Driver, timeouts: Timeouts) -> Self {
+    pub(super) fn new(response: reqwest::Response, relay: IoDriver, timeouts: Timeouts) -> Self {
         Self { response, relay, rate: RateGuard::default(), timeouts }
     }
 

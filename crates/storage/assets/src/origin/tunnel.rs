@@ -30,14 +30,14 @@ pub(super) struct Tunnel {
     /// A name in Linux's abstract namespace, which accepts one connection from this process.
     pub(super) socket: String,
     /// Copies between that connection and the tunnel. Dropping it closes both.
-    pub(super) relay: Driver,
+    pub(super) relay: IoDriver,
 }
 
-/// I/O that has no task, and makes progress only within [`Driver::drive`].
+/// I/O that has no task, and makes progress only within [`IoDriver::drive`].
 #[derive(Default)]
-pub(super) struct Driver(Option<BoxFuture<'static, ()>>);
+pub(super) struct IoDriver(Option<BoxFuture<'static, ()>>);
 
-impl Driver {
+impl IoDriver {
     /// Ignores the result of `io`: its failure closes a connection, which the awaited work reports.
     fn new(io: impl Future + Send + 'static) -> Self {
         Self(Some(io.map(drop).boxed()))
@@ -59,33 +59,34 @@ impl Driver {
 /// Opens a tunnel to the origin of `url` through the proxy at `proxy`.
 pub(super) async fn open(
     proxy: SocketAddr,
-    login: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
     url: &Url,
     timeouts: &Timeouts,
 ) -> Result<Tunnel, HopError> {
     let stream = time::timeout(timeouts.connect, TcpStream::connect(proxy)).await;
     let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = stream.map_err(|error| HopError::NotConnected(error.to_string()))?;
-    let tunnel = time::timeout(timeouts.handshake, request_tunnel(stream, login, url)).await;
+    let tunnel =
+        time::timeout(timeouts.handshake, request_tunnel(stream, authorization, url)).await;
     let tunnel = tunnel
         .map_err(|_| HopError::Timeout("the tunnel through the proxy", timeouts.handshake))??;
     let socket = format!("\0buildbuildbuild-tunnel-{:032x}", rand::random::<u128>());
     let listener = UnixListener::bind(&socket).map_err(|error| {
         HopError::Transient(format!("cannot create a Unix socket for the tunnel: {error}"))
     })?;
-    Ok(Tunnel { socket, relay: Driver::new(relay(listener, tunnel)) })
+    Ok(Tunnel { socket, relay: IoDriver::new(relay(listener, tunnel)) })
 }
 
 async fn request_tunnel(
     stream: TcpStream,
-    login: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
     url: &Url,
 ) -> Result<Upgraded, HopError> {
     let host = url.host_str().unwrap_or_default();
     let authority = format!("{host}:{}", url.port_or_known_default().unwrap_or_default());
     let mut request = Request::connect(&authority).header(header::HOST, &authority);
-    if let Some(login) = login {
-        request = request.header(header::PROXY_AUTHORIZATION, login);
+    if let Some(authorization) = authorization {
+        request = request.header(header::PROXY_AUTHORIZATION, authorization);
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(|error| {
         HopError::Permanent(format!("cannot open a tunnel to {host} through the proxy: {error}"))
@@ -94,7 +95,7 @@ async fn request_tunnel(
         HopError::Transient(format!("sending the request to the proxy: {}", with_causes(&error)))
     };
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-    let mut connection = Driver::new(connection.with_upgrades());
+    let mut connection = IoDriver::new(connection.with_upgrades());
     let response = connection.drive(sender.send_request(request)).await.map_err(failed)?;
     if !response.status().is_success() {
         return Err(HopError::Proxy(response.status()));
