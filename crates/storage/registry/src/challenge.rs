@@ -1,17 +1,17 @@
-//! Parses the `WWW-Authenticate` header (RFC 9110, section 11.6.1), by which a registry says how to log in.
+//! Parses the `WWW-Authenticate` header (RFC 9110, section 11.6.1), with which a registry tells a client how to authenticate.
 
-/// A way to log in that a registry offers.
+/// An authentication scheme that a registry offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Challenge {
-    /// Send the login with each request.
+    /// Send the credentials with each request.
     Basic,
-    /// Get a token, with or without a login, and send that.
+    /// Get a token, with or without credentials, and send the token.
     Bearer {
         /// The URL of the token server.
         realm: String,
         /// The registry's name at the token server.
         service: Option<String>,
-        /// The rights to ask for, separated by spaces.
+        /// The permissions to request, separated by spaces.
         scope: Option<String>,
     },
 }

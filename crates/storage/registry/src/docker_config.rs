@@ -1,4 +1,4 @@
-//! Reads the operator's logins from Docker's `config.json`, or Podman's `auth.json`. Only `auths` counts.
+//! Reads the operator's registry credentials (`--registry_config`) from Docker's `config.json` or Podman's `auth.json`. Only `auths` is used; credential helpers are not run.
 
 use std::{
     fmt,
@@ -19,7 +19,7 @@ use crate::{
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// A file of logins. It is read again before each use, because tokens such as ECR's last only hours. Cheap to clone.
+/// A credentials file. It is read again before each use, because tokens such as ECR's last only hours. Cheap to clone.
 #[derive(Clone)]
 pub struct DockerConfig(Arc<ConfigFile>);
 
@@ -30,24 +30,25 @@ struct ConfigFile {
 
 struct LastRead {
     /// From the last valid version of the file.
-    logins: Arc<Logins>,
+    auths: Arc<Logins>,
     /// Whether the last read failed, which has been logged.
     is_broken: bool,
 }
 
 /// The content of a `config.json`.
 #[derive(Debug, Default, PartialEq, Eq)]
+// RENAME: DockerAuths
 pub struct Logins {
-    entries: Vec<LoginEntry>,
+    entries: Vec<AuthEntry>,
     warnings: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct LoginEntry {
+struct AuthEntry {
     registry: RegistryHost,
-    /// The repositories that the login is for; empty for all.
+    /// The repository prefix that the credentials apply to; empty for all.
     prefix: String,
-    login: Login,
+    credentials: Login,
 }
 
 /// Why a `config.json` is unusable. No message quotes a value.
@@ -79,7 +80,7 @@ impl DockerConfig {
     /// If it is unreadable or malformed. The message does not name the file.
     pub fn load(path: impl Into<PathBuf>) -> Result<Self, DockerConfigError> {
         let path = path.into();
-        let state = LastRead { logins: Arc::new(read(&path)?), is_broken: false };
+        let state = LastRead { auths: Arc::new(read(&path)?), is_broken: false };
         Ok(Self(Arc::new(ConfigFile { path, state: Mutex::new(state) })))
     }
 
@@ -88,31 +89,31 @@ impl DockerConfig {
         &self.0.path
     }
 
-    /// Logs what the file asks for in vain, such as credential helpers.
+    /// Logs the parts of the file that are ignored, such as credential helpers.
     pub(crate) fn log_warnings(&self) {
-        for what in &lock(&self.0.state).logins.warnings {
+        for what in &lock(&self.0.state).auths.warnings {
             tracing::warn!(path = %self.0.path.display(), what, "Ignoring a part of --registry_config");
         }
     }
 
-    /// The logins that the file has now. While it is missing or half written, the previous ones.
-    pub(crate) async fn logins(&self) -> Arc<Logins> {
+    /// The file's current credentials, or the previous ones while it is missing or half written.
+    pub(crate) async fn auths(&self) -> Arc<Logins> {
         let config = self.clone();
-        // If the runtime is stopping, the previous logins serve.
+        // If the runtime is stopping, the previous credentials are used.
         let _ = bbb_sync::spawn_blocking(move || config.reload()).await;
-        Arc::clone(&lock(&self.0.state).logins)
+        Arc::clone(&lock(&self.0.state).auths)
     }
 
     fn reload(&self) {
-        let logins = read(&self.0.path);
+        let auths = read(&self.0.path);
         let mut state = lock(&self.0.state);
-        let was_broken = std::mem::replace(&mut state.is_broken, logins.is_err());
+        let was_broken = std::mem::replace(&mut state.is_broken, auths.is_err());
         let path = self.0.path.display();
-        match logins {
-            Ok(logins) if logins == *state.logins => {}
-            Ok(logins) => {
-                tracing::info!(%path, logins = logins.entries.len(), "Reloaded --registry_config");
-                state.logins = Arc::new(logins);
+        match auths {
+            Ok(auths) if auths == *state.auths => {}
+            Ok(auths) => {
+                tracing::info!(%path, logins = auths.entries.len(), "Reloaded --registry_config");
+                state.auths = Arc::new(auths);
                 drop(state);
                 self.log_warnings();
             }
@@ -140,30 +141,32 @@ impl Logins {
         let json: Value = serde_json::from_str(&bbb_textfile::decode(bytes))
             .map_err(|error| DockerConfigError::Syntax(error.line(), error.column()))?;
         let json = json.as_object().ok_or(DockerConfigError::Shape)?;
-        let mut logins = Self::default();
+        let mut parsed = Self::default();
         for helper in ["credsStore", "credHelpers"].into_iter().filter(|it| json.contains_key(*it))
         {
-            logins.warnings.push(format!(
+            parsed.warnings.push(format!(
                 "{helper}: credential helpers are not run; write the logins into auths"
             ));
         }
         match json.get("auths") {
             Some(Value::Object(auths)) => {
-                auths.iter().try_for_each(|(key, entry)| logins.add(key, entry))?;
+                auths.iter().try_for_each(|(key, entry)| parsed.add(key, entry))?;
             }
             Some(_) => return Err(DockerConfigError::Shape),
-            None => logins.warnings.push("the file has no auths, and so no logins".to_owned()),
+            None => parsed.warnings.push("the file has no auths, and so no logins".to_owned()),
         }
-        Ok(logins)
+        Ok(parsed)
     }
 
-    /// The most specific login for a repository.
+    /// The most specific credentials for a repository.
     pub(crate) fn find(&self, registry: &RegistryHost, repository: &str) -> Option<&Login> {
         let matching = self
             .entries
             .iter()
             .filter(|entry| entry.registry == *registry && is_within(repository, &entry.prefix));
-        matching.min_by_key(|entry| std::cmp::Reverse(entry.prefix.len())).map(|entry| &entry.login)
+        matching
+            .min_by_key(|entry| std::cmp::Reverse(entry.prefix.len()))
+            .map(|entry| &entry.credentials)
     }
 
     fn add(&mut self, key: &str, entry: &Value) -> Result<(), DockerConfigError> {
@@ -180,7 +183,7 @@ impl Logins {
             ));
             return Ok(());
         }
-        let login = match (text("auth"), text("username"), text("password")) {
+        let credentials = match (text("auth"), text("username"), text("password")) {
             (Some(auth), ..) => decode_auth(auth).ok_or_else(malformed)?,
             (None, Some(username), Some(password)) => {
                 Login { username: username.to_owned(), password: password.to_owned() }
@@ -189,7 +192,7 @@ impl Logins {
             (None, None, None) => return Ok(()),
             (None, ..) => return Err(malformed()),
         };
-        self.entries.push(LoginEntry { registry, prefix: prefix.to_owned(), login });
+        self.entries.push(AuthEntry { registry, prefix: prefix.to_owned(), credentials });
         Ok(())
     }
 }
@@ -233,9 +236,9 @@ mod tests {
 
     use super::*;
 
-    fn found(logins: &Logins, registry: &str, repository: &str) -> Option<String> {
-        let login = logins.find(&RegistryHost::parse(registry).unwrap(), repository)?;
-        Some(format!("{} {}", login.username, login.password))
+    fn found(auths: &Logins, registry: &str, repository: &str) -> Option<String> {
+        let credentials = auths.find(&RegistryHost::parse(registry).unwrap(), repository)?;
+        Some(format!("{} {}", credentials.username, credentials.password))
     }
 
     #[test]
@@ -251,14 +254,14 @@ mod tests {
         let text = format!("\u{feff}{json:#}\r\n");
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes(), &utf16] {
-            let logins = Logins::parse(bytes).unwrap();
-            assert_eq!(found(&logins, "docker.io", "library/a").unwrap(), "hub a:b");
-            assert_eq!(found(&logins, "quay.io", "team/a").unwrap(), "team d");
-            assert_eq!(found(&logins, "quay.io", "teams/a").unwrap(), "all c");
+            let auths = Logins::parse(bytes).unwrap();
+            assert_eq!(found(&auths, "docker.io", "library/a").unwrap(), "hub a:b");
+            assert_eq!(found(&auths, "quay.io", "team/a").unwrap(), "team d");
+            assert_eq!(found(&auths, "quay.io", "teams/a").unwrap(), "all c");
             for registry in ["helper.io", "azure.io", "quay.io:444"] {
-                assert_eq!(found(&logins, registry, "a"), None);
+                assert_eq!(found(&auths, registry, "a"), None);
             }
-            let warnings = logins.warnings.join("\n");
+            let warnings = auths.warnings.join("\n");
             assert!(warnings.contains("credsStore: credential helpers are not run"), "{warnings}");
             assert!(warnings.contains("azure.io: identitytoken"), "{warnings}");
         }
@@ -284,8 +287,8 @@ mod tests {
         fn any_login_survives(username in "[^:]{1,8}", password in "[^\r\n]{1,20}") {
             let auth = STANDARD.encode(format!("{username}:{password}"));
             let text = json!({"auths": {"a.io": {"auth": auth}}}).to_string();
-            let logins = Logins::parse(text.as_bytes()).unwrap();
-            prop_assert_eq!(found(&logins, "a.io", "b"), Some(format!("{username} {password}")));
+            let auths = Logins::parse(text.as_bytes()).unwrap();
+            prop_assert_eq!(found(&auths, "a.io", "b"), Some(format!("{username} {password}")));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Why a registry did not supply something, classified by what is tried next.
+//! The errors of requests to a registry or mirror. The variant decides whether the request is retried, another server is tried, or a stale tag may be used.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::{ManifestError, PullError, Reference};
 
 /// A failure of a request to a registry or mirror. The messages do not name the image.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum RegistryError {
     /// The server is down, slow or limits the rate. A stale tag may be used. Also holds the delay that it asks for, or zero.
     #[error("{0}")]
     Unavailable(String, Duration),
@@ -18,7 +18,7 @@ pub(crate) enum Failure {
     /// The server or the fetch policy denies access.
     #[error("{0}")]
     Denied(String),
-    /// The server does not have it.
+    /// The server lacks the tag, manifest or blob.
     #[error("{0}")]
     Absent(String),
     /// The image itself is unusable, so no other server is asked.
@@ -28,7 +28,7 @@ pub(crate) enum Failure {
     Storage(#[from] bbb_store::Error),
 }
 
-impl Failure {
+impl RegistryError {
     /// Describes a failed request for `what` to `server`.
     pub(crate) fn of_transfer(error: TransferError, server: &str, what: &str) -> Self {
         let text = format!("cannot get {what} from {server}: {error}");
@@ -47,7 +47,7 @@ impl Failure {
         }
     }
 
-    /// Whether the failure says nothing about the image or the right to it.
+    /// Whether the server is at fault, so that the failure says nothing about the image or the permission to pull it.
     pub(crate) fn is_outage(&self) -> bool {
         matches!(self, Self::Unavailable(..) | Self::Faulty(_))
     }
@@ -80,7 +80,7 @@ impl Failure {
     }
 }
 
-impl From<ManifestError> for Failure {
+impl From<ManifestError> for RegistryError {
     fn from(error: ManifestError) -> Self {
         match error {
             // A proxy's error page looks like this too.

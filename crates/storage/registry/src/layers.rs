@@ -1,5 +1,4 @@
-//! Downloads the layers that the CAS lacks. Concurrent pulls share the download of a layer, which continues while any
-//! of them waits.
+//! Downloads the layers of a container image that the CAS lacks. Concurrent pulls share the download of a layer, which continues while any of them waits.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -22,28 +21,29 @@ use tokio::{
 };
 
 use crate::{
-    Image, Pull, PullError, Pulled, Reference, Settings, failure::Failure, patience::repeated,
-    reference::RegistryHost, remote::Remote, repository::Repository,
+    Image, Pull, PullError, Pulled, Reference, Settings, failure::RegistryError,
+    reference::RegistryHost, remote::RegistryClient, repository::Repository,
+    retry::retry_during_outage,
 };
 
 /// How many layers are downloaded at once for one image, and on the whole node.
-const AT_ONCE_PER_IMAGE: usize = 4;
-const AT_ONCE: usize = 16;
+const MAX_DOWNLOADS_PER_IMAGE: usize = 4;
+const MAX_CONCURRENT_DOWNLOADS: usize = 16;
 
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
 
 /// How many failed pulls are remembered.
 const MAX_FAILURES: usize = 256;
 
-pub(crate) struct Layers {
+pub(crate) struct LayerFetcher {
     instances: Arc<Instances>,
     disk: Arc<Disk>,
-    remote: Arc<Remote>,
+    remote: Arc<RegistryClient>,
     downloads: SingleFlight<DownloadKey, Result<(), FailedDownload>>,
     /// The bytes that each running download has received.
     received: Mutex<HashMap<DownloadKey, u64>>,
     downloading: Semaphore,
-    /// By pull and manifest: the error, and when to forget it.
+    /// A negative cache: the error of each failed pull and manifest, with its expiry.
     failures: Mutex<Cache<(Pull, Digest), (PullError, Instant)>>,
     failure_remembered_for: Duration,
     patience: Duration,
@@ -51,7 +51,7 @@ pub(crate) struct Layers {
     pub(crate) pulled_bytes: AtomicU64,
 }
 
-/// Pulls share a download across repositories and logins. Not across registries, so that a slow one delays no other.
+/// Pulls share a download across repositories and credentials, but not across registries, so that a slow registry delays no other.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct DownloadKey {
     instance: InstanceName,
@@ -64,14 +64,14 @@ struct DownloadKey {
 #[derive(Clone)]
 struct FailedDownload {
     started_by: Arc<Pull>,
-    failure: Arc<Failure>,
+    failure: Arc<RegistryError>,
 }
 
-impl Layers {
+impl LayerFetcher {
     pub(crate) fn new(
         instances: Arc<Instances>,
         disk: Arc<Disk>,
-        remote: Arc<Remote>,
+        remote: Arc<RegistryClient>,
         settings: &Settings,
     ) -> Self {
         Self {
@@ -80,7 +80,7 @@ impl Layers {
             remote,
             downloads: SingleFlight::default(),
             received: Mutex::default(),
-            downloading: Semaphore::new(AT_ONCE),
+            downloading: Semaphore::new(MAX_CONCURRENT_DOWNLOADS),
             failures: Mutex::new(Cache::new(MAX_FAILURES)),
             failure_remembered_for: settings.failure_remembered_for,
             patience: settings.patience,
@@ -136,7 +136,7 @@ impl Layers {
         image: &Image,
         mut missing: HashSet<Digest>,
         progress: &watch::Sender<Pulled>,
-    ) -> Result<(), Arc<Failure>> {
+    ) -> Result<(), Arc<RegistryError>> {
         let pull = &Arc::new(pull.clone());
         let key = |layer| DownloadKey {
             instance: pull.instance.clone(),
@@ -149,7 +149,7 @@ impl Layers {
         let lowest_first = image.layers.iter().filter(|layer| unlisted.remove(layer));
         let fetches: Vec<_> =
             lowest_first.map(|layer| self.fetch_layer(key(*layer), pull, reference)).collect();
-        let mut fetches = stream::iter(fetches).buffer_unordered(AT_ONCE_PER_IMAGE);
+        let mut fetches = stream::iter(fetches).buffer_unordered(MAX_DOWNLOADS_PER_IMAGE);
         let mut bytes = 0;
         loop {
             let arrived = |layer: &Digest| {
@@ -158,7 +158,7 @@ impl Layers {
                 }
                 lock(&self.received).get(&key(*layer)).copied().unwrap_or(0)
             };
-            // A download that starts again does not move the figure back.
+            // Reported progress never decreases, even if a download restarts.
             bytes = image.layers.iter().map(arrived).sum::<u64>().max(bytes);
             let layers = image.layers.iter().take_while(|layer| !missing.contains(layer)).count();
             let pulled = Pulled { layers, bytes };
@@ -177,10 +177,10 @@ impl Layers {
         key: DownloadKey,
         pull: &Arc<Pull>,
         reference: &Reference,
-    ) -> Result<Digest, Arc<Failure>> {
+    ) -> Result<Digest, Arc<RegistryError>> {
         let layer = key.layer;
         let fetched = match self.share_download(key.clone(), pull, reference).await {
-            // The other pull's login or repository may be the cause.
+            // The other pull's credentials or repository may be the cause.
             Err(failed) if failed.started_by != *pull => {
                 let key = DownloadKey { only_for: Some(Arc::clone(pull)), ..key };
                 self.share_download(key, pull, reference).await
@@ -211,7 +211,7 @@ impl Layers {
         key: DownloadKey,
         pull: &Pull,
         reference: &Reference,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RegistryError> {
         // The semaphore is never closed.
         let _permit = self.downloading.acquire().await;
         let layer = key.layer;
@@ -231,9 +231,10 @@ impl Layers {
         let download = |repository: Arc<Repository>| async move {
             repository.layer(&self.disk, layer, partial, on_progress).await
         };
-        let round = || self.remote.ask(&servers, &download);
+        let round = || self.remote.try_servers(&servers, &download);
         let received =
-            repeated(self.patience, || received_bytes.load(Ordering::Relaxed), round).await?;
+            retry_during_outage(self.patience, || received_bytes.load(Ordering::Relaxed), round)
+                .await?;
         self.pulled_bytes.fetch_add(layer.size_bytes(), Ordering::Relaxed);
         cas.put(layer, received.source()).await?;
         tracing::debug!(image = %reference, %layer, "Pulled a layer");
@@ -241,9 +242,9 @@ impl Layers {
     }
 }
 
-/// A download's entry in [`Layers::received`], which is removed on drop.
+/// A download's entry in [`LayerFetcher::received`], which is removed on drop.
 struct ByteCounter<'a> {
-    layers: &'a Layers,
+    layers: &'a LayerFetcher,
     key: DownloadKey,
 }
 

@@ -6,8 +6,8 @@
 //! Guarantees:
 //! - Every manifest, configuration and layer is bounded in size, and checked against its digest if one is known.
 //! - Every connection goes through the fetch policy of `bbb-assets`, also those to token servers and after redirects.
-//! - A login is sent only to its registry and that registry's token server. It is never logged or stored.
-//! - What a client's login has resolved is remembered for that login alone.
+//! - Credentials are sent only to their registry and its token server. They are never logged or stored.
+//! - An image that was resolved with a client's credentials is cached only for those credentials.
 //!
 //! This crate knows nothing about unpacking, actions or other nodes.
 
@@ -16,7 +16,6 @@ mod docker_config;
 mod failure;
 mod layers;
 mod manifest;
-mod patience;
 mod recent;
 mod record;
 mod reference;
@@ -24,6 +23,7 @@ mod registries;
 mod remote;
 mod repository;
 mod resolver;
+mod retry;
 mod settings;
 mod source;
 

@@ -1,5 +1,4 @@
-//! Parses indexes, manifests and configurations, in OCI's format and Docker's schema 2, and refuses what an action
-//! cannot run in. It does no I/O.
+//! Parses image indexes, manifests and configurations, in OCI's format and Docker's schema 2, and rejects images that an action cannot run in. It does no I/O.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -178,7 +177,7 @@ impl Index {
                 None | Some("" | "v1" | "v8") => Some(0),
                 Some(_) => Some(1),
             },
-            // The entry's configuration, or its own entries, will tell.
+            // The platform is checked later, in the entry's configuration or nested index.
             None => Some(2),
         };
         let ranked = self.0.iter().filter_map(|entry| Some((rank(entry)?, entry)));

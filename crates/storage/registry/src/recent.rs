@@ -1,4 +1,4 @@
-//! Answers repeated requests for an image from memory, and lets concurrent ones share one lookup.
+//! An in-memory cache of resolved image references, because every action with an image resolves one. It also caches failures briefly, and lets concurrent requests share one lookup.
 
 use std::{
     fmt,
@@ -13,30 +13,31 @@ use tokio::time::Instant;
 
 use crate::{Image, Pull, PullError};
 
-/// The memory for answers, and about how many fit.
+/// The cache's memory limit, and its estimated number of entries.
 const CAPACITY_BYTES: u64 = 8 << 20;
-const EXPECTED_ANSWERS: usize = 4096;
+const EXPECTED_ENTRIES: usize = 4096;
 
-/// An estimate of an answer's size without its lists and login.
-const ANSWER_BYTES: usize = 1 << 10;
+/// An estimate of an entry's size without its lists and credentials.
+const ENTRY_BYTES: usize = 1 << 10;
 
-/// An image, and how long the reference may be taken to name it.
+/// The image that a reference resolved to, with the expiry of that resolution.
 #[derive(Clone, Debug)]
+// RENAME: ImageResolution
 pub struct Resolved {
     /// The image.
     pub image: Arc<Image>,
-    /// When to resolve the reference again. Whoever keeps a copy must not extend this.
+    /// When to resolve the reference again. A downstream cache must not extend this.
     pub expires: Instant,
 }
 
 /// The recent answers to [`ImageSource::resolve`](crate::ImageSource::resolve), refusals included.
 pub struct RecentImages {
-    answers: Arc<Mutex<Cache<Pull, Answer, AnswerBytes>>>,
+    cache: Arc<Mutex<Cache<Pull, CachedResolution, ResolutionWeighter>>>,
     lookups: SingleFlight<Pull, Result<Resolved, PullError>>,
     failure_remembered_for: Duration,
 }
 
-struct Answer {
+struct CachedResolution {
     outcome: Result<Resolved, PullError>,
     expires: Instant,
 }
@@ -44,9 +45,9 @@ struct Answer {
 impl RecentImages {
     /// Creates an empty cache that keeps a registry's refusal or outage for `failure_remembered_for`.
     pub fn new(failure_remembered_for: Duration) -> Self {
-        let answers = Cache::with_weighter(EXPECTED_ANSWERS, CAPACITY_BYTES, AnswerBytes);
-        let answers = Arc::new(Mutex::new(answers));
-        Self { answers, lookups: SingleFlight::default(), failure_remembered_for }
+        let cache = Cache::with_weighter(EXPECTED_ENTRIES, CAPACITY_BYTES, ResolutionWeighter);
+        let cache = Arc::new(Mutex::new(cache));
+        Self { cache, lookups: SingleFlight::default(), failure_remembered_for }
     }
 
     /// Returns the remembered answer, or joins the lookup in flight, or runs the future that `look_up` makes.
@@ -61,16 +62,16 @@ impl RecentImages {
     where
         F: Future<Output = Result<Resolved, PullError>> + Send + 'static,
     {
-        if let Some(outcome) = remembered(&self.answers, pull) {
+        if let Some(outcome) = get_unexpired(&self.cache, pull) {
             return outcome;
         }
-        let answers = Arc::clone(&self.answers);
+        let cache = Arc::clone(&self.cache);
         let failure_remembered_for = self.failure_remembered_for;
         let key = pull.clone();
         let lookup = Box::pin(look_up());
         let (shared, _) = self.lookups.join_or_start(pull.clone(), async move {
             // Another lookup may have ended since the miss.
-            if let Some(outcome) = remembered(&answers, &key) {
+            if let Some(outcome) = get_unexpired(&cache, &key) {
                 return outcome;
             }
             let outcome = lookup.await;
@@ -81,7 +82,7 @@ impl RecentImages {
                 }
                 Err(PullError::Invalid(_) | PullError::Storage(_)) => return outcome,
             };
-            lock(&answers).insert(key, Answer { outcome: outcome.clone(), expires });
+            lock(&cache).insert(key, CachedResolution { outcome: outcome.clone(), expires });
             outcome
         });
         shared.await
@@ -94,23 +95,25 @@ impl fmt::Debug for RecentImages {
     }
 }
 
-fn remembered(
-    answers: &Mutex<Cache<Pull, Answer, AnswerBytes>>,
+fn get_unexpired(
+    cache: &Mutex<Cache<Pull, CachedResolution, ResolutionWeighter>>,
     pull: &Pull,
 ) -> Option<Result<Resolved, PullError>> {
-    let answers = lock(answers);
-    let answer = answers.get(pull).filter(|answer| Instant::now() < answer.expires)?;
-    Some(answer.outcome.clone())
+    let cache = lock(cache);
+    let entry = cache.get(pull).filter(|entry| Instant::now() < entry.expires)?;
+    Some(entry.outcome.clone())
 }
 
 #[derive(Clone)]
-struct AnswerBytes;
+struct ResolutionWeighter;
 
-impl Weighter<Pull, Answer> for AnswerBytes {
-    fn weight(&self, pull: &Pull, answer: &Answer) -> u64 {
-        let login = pull.login.as_ref().map_or(0, |it| it.username.len() + it.password.len());
-        let image = answer.outcome.as_ref().map_or(0, |Resolved { image, .. }| {
-            let variable = |it: &(String, String)| size_of_val(it) + it.0.len() + it.1.len();
+impl Weighter<Pull, CachedResolution> for ResolutionWeighter {
+    fn weight(&self, pull: &Pull, entry: &CachedResolution) -> u64 {
+        let credentials = pull.login.as_ref().map_or(0, |it| it.username.len() + it.password.len());
+        let image = entry.outcome.as_ref().map_or(0, |Resolved { image, .. }| {
+            let variable = |(name, value): &(String, String)| {
+                size_of::<(String, String)>() + name.len() + value.len()
+            };
             image.layers.len() * size_of::<Digest>()
                 + image.documents.iter().map(bytes::Bytes::len).sum::<usize>()
                 + image.environment.iter().map(variable).sum::<usize>()
@@ -121,6 +124,6 @@ impl Weighter<Pull, Answer> for AnswerBytes {
                     .map(|it| size_of_val(it) + it.len())
                     .sum::<usize>()
         });
-        (ANSWER_BYTES + login + image) as u64
+        (ENTRY_BYTES + credentials + image) as u64
     }
 }

@@ -1,7 +1,6 @@
-//! The records in which the store remembers what references have resolved to.
+//! The stored records that cache which image a reference resolved to, so that all nodes share one registry lookup. A record's name depends on the credentials, which keeps private images from other clients.
 //!
-//! They lie among the remote assets, under names that the Remote Asset API cannot reach. A record refers to no blob:
-//! it is written before the layers arrive, and says which ones to fetch after they were evicted.
+//! The records are stored with the remote assets, under names that the Remote Asset API cannot reach. A record references no blob: it is written before the layers arrive, and lists the layers to fetch again after their eviction.
 
 use std::{
     io,
@@ -19,16 +18,16 @@ use quick_cache::unsync::Cache;
 use ring::pbkdf2;
 use tokio::sync::Semaphore;
 
-use crate::{Image, Login, Pull, Reference, repository::LoginSource};
+use crate::{Image, Login, Pull, Reference, repository::CredentialsSource};
 
 /// The cost of guessing a password from the name of a record: OWASP's figure for PBKDF2 with SHA-512.
 const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::new(210_000).unwrap();
 
 /// How many hashed passwords are kept, and how many are computed at once.
-const MAX_HASHED_LOGINS: usize = 256;
+const MAX_CACHED_HASHES: usize = 256;
 const HASHED_AT_ONCE: usize = 2;
 
-/// What a reference has resolved to.
+/// The image that a reference has resolved to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ImageRecord {
     /// The hash of the index or manifest that the reference names.
@@ -39,7 +38,7 @@ pub(crate) struct ImageRecord {
     pub(crate) entrypoint: Option<Vec<String>>,
     /// `None` in the records of 0.2.0.
     pub(crate) documents: Option<Vec<Bytes>>,
-    /// When the registry was last asked.
+    /// When the registry last confirmed the record.
     pub(crate) confirmed: SystemTime,
 }
 
@@ -127,25 +126,25 @@ impl ImageRecord {
     }
 }
 
-/// Whose records a pull may use. It is part of their names, so its form must not change.
+/// Identifies the credentials with which a record was resolved: none, the operator's, or a hash of a client's. It is part of record names, so its form must not change.
 #[derive(Clone, Debug)]
-pub(crate) struct Audience(String);
+pub(crate) struct CredentialsId(String);
 
-impl Audience {
+impl CredentialsId {
     pub(crate) fn record_name(&self, reference: &Reference, architecture: &str) -> RecordName {
         format!("image 1 {reference} {architecture} {}", self.0).as_str().into()
     }
 }
 
-/// Finds the [`Audience`] of logins.
-pub(crate) struct Audiences {
-    hashed: Mutex<Cache<(String, Login), Audience>>,
+/// Derives [`CredentialsId`]s, and caches the expensive password hashes.
+pub(crate) struct CredentialsIds {
+    hashed: Mutex<Cache<(String, Login), CredentialsId>>,
     hashing: Semaphore,
 }
 
-impl Audiences {
+impl CredentialsIds {
     pub(crate) fn new() -> Self {
-        let hashed = Mutex::new(Cache::new(MAX_HASHED_LOGINS));
+        let hashed = Mutex::new(Cache::new(MAX_CACHED_HASHES));
         Self { hashed, hashing: Semaphore::new(HASHED_AT_ONCE) }
     }
 
@@ -153,35 +152,39 @@ impl Audiences {
         &self,
         pull: &Pull,
         reference: &Reference,
-        login: &LoginSource,
-    ) -> Result<Audience, Error> {
-        let login = match login {
-            LoginSource::Anonymous => return Ok(Audience("anonymous".to_owned())),
-            // Every client may use this login, so its password proves nothing. The records outlive its rotation.
-            LoginSource::Operator(_) => return Ok(Audience("operator".to_owned())),
-            LoginSource::Client(login) => login,
+        credentials: &CredentialsSource,
+    ) -> Result<CredentialsId, Error> {
+        let credentials = match credentials {
+            CredentialsSource::Anonymous => return Ok(CredentialsId("anonymous".to_owned())),
+            // Every client may use the operator's credentials, so the ID omits the password. The records then survive its rotation.
+            CredentialsSource::Operator(_) => return Ok(CredentialsId("operator".to_owned())),
+            CredentialsSource::Client(credentials) => credentials,
         };
-        // The salt cannot be random, because every node must find the record from the login alone.
-        let salt = format!("{}\0{}\0{}", pull.instance, reference.registry(), login.username);
-        let key = (salt, login.clone());
-        if let Some(audience) = lock(&self.hashed).get(&key) {
-            return Ok(audience.clone());
+        // The salt cannot be random, because every node must find the record from the credentials alone.
+        let salt = format!("{}\0{}\0{}", pull.instance, reference.registry(), credentials.username);
+        let key = (salt, credentials.clone());
+        if let Some(credentials_id) = lock(&self.hashed).get(&key) {
+            return Ok(credentials_id.clone());
         }
         let _permit = self.hashing.acquire().await;
-        let hashed = bbb_sync::spawn_blocking(move || (hash_login(&key.0, &key.1), key)).await;
-        let (audience, key) = hashed
+        let hashed = bbb_sync::spawn_blocking(move || {
+            let (salt, credentials) = &key;
+            (hash_credentials(salt, credentials), key)
+        })
+        .await;
+        let (credentials_id, key) = hashed
             .map_err(|error| Error::unavailable("hashing a login", io::Error::other(error)))?;
-        lock(&self.hashed).insert(key, audience.clone());
-        Ok(audience)
+        lock(&self.hashed).insert(key, credentials_id.clone());
+        Ok(credentials_id)
     }
 }
 
-fn hash_login(salt: &str, login: &Login) -> Audience {
+fn hash_credentials(salt: &str, credentials: &Login) -> CredentialsId {
     let mut hash = [0; 32];
-    let password = login.password.as_bytes();
+    let password = credentials.password.as_bytes();
     let algorithm = pbkdf2::PBKDF2_HMAC_SHA512;
     pbkdf2::derive(algorithm, PBKDF2_ITERATIONS, salt.as_bytes(), password, &mut hash);
-    Audience(format!("login:{}", const_hex::encode(hash)))
+    CredentialsId(format!("login:{}", const_hex::encode(hash)))
 }
 
 #[cfg(test)]
@@ -213,12 +216,14 @@ mod tests {
             login: None,
         };
         let reference = pull.reference.parse().unwrap();
-        let login = LoginSource::Client(Login { username: "me".into(), password: "secret".into() });
-        let audience = Audiences::new().of(&pull, &reference, &login).await.unwrap();
+        let credentials =
+            CredentialsSource::Client(Login { username: "me".into(), password: "secret".into() });
+        let credentials_id =
+            CredentialsIds::new().of(&pull, &reference, &credentials).await.unwrap();
         // From Python's `hashlib.pbkdf2_hmac`.
         let hash = "e0a7b5544f56d2022a66cc60626d8879b4b1607cd9d85e3e581e8627ba29abe3";
         let expected =
             format!("image 1 docker://docker.io/library/debian:latest amd64 login:{hash}");
-        assert_eq!(audience.record_name(&reference, "amd64").to_string(), expected);
+        assert_eq!(credentials_id.record_name(&reference, "amd64").to_string(), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! The [`ImageSource`] of one node. It applies the operator's policy, and passes on what that permits.
+//! A node's entry point for pulling container images. It enforces the operator's policy (allowed images, required digests, size limit), then delegates to `resolver` and `layers`.
 
 use std::{
     fmt,
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::{
     Image, ImageSource, Pull, PullError, Pulled, RecentImages, Reference, ReferenceError, Resolved,
-    Settings, Version, layers::Layers, remote::Remote, resolver::Resolver,
+    Settings, Version, layers::LayerFetcher, remote::RegistryClient, resolver::Resolver,
 };
 
 /// The limit for a user name and password together. Cloud providers' tokens and keys have a few KiB.
@@ -28,7 +28,7 @@ struct RegistriesState {
     settings: Settings,
     recent: RecentImages,
     resolver: Arc<Resolver>,
-    layers: Arc<Layers>,
+    layers: Arc<LayerFetcher>,
 }
 
 impl Registries {
@@ -46,9 +46,10 @@ impl Registries {
         if let Some(config) = &settings.config {
             config.log_warnings();
         }
-        let remote = Arc::new(Remote::new(origins, &settings));
+        let remote = Arc::new(RegistryClient::new(origins, &settings));
         let remembered_for = settings.failure_remembered_for;
-        let layers = Layers::new(Arc::clone(&instances), disk, Arc::clone(&remote), &settings);
+        let layers =
+            LayerFetcher::new(Arc::clone(&instances), disk, Arc::clone(&remote), &settings);
         let resolver = Resolver::new(instances, remote, settings.clone(), tasks.clone());
         Self(Arc::new(RegistriesState {
             settings,
@@ -80,8 +81,9 @@ impl Registries {
         let allowed = &self.settings().allowed;
         let invalid = |error: ReferenceError| PullError::Invalid(error.to_string());
         let reference: Reference = pull.reference.parse().map_err(invalid)?;
-        let login_bytes = pull.login.as_ref().map_or(0, |it| it.username.len() + it.password.len());
-        if login_bytes > MAX_LOGIN_BYTES {
+        let credentials_bytes =
+            pull.login.as_ref().map_or(0, |it| it.username.len() + it.password.len());
+        if credentials_bytes > MAX_LOGIN_BYTES {
             let why = format!("the login for {reference} is longer than {MAX_LOGIN_BYTES} bytes");
             return Err(PullError::Invalid(why));
         }
@@ -137,12 +139,12 @@ impl Registries {
         self.0.recent.get(pull, look_up).await
     }
 
-    /// Asks the registry what a reference names now, whatever is recorded, and even if actions may not use tags.
+    /// Resolves a reference at the registry, however fresh its record is, and even if actions may not use tags.
     ///
     /// # Errors
     /// See [`PullError`].
     pub async fn resolve_now(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
-        let reference = self.admit_with(pull, false)?;
+        let reference = self.admit_with(pull, /* require_digests */ false)?;
         let image = self.0.resolver.resolve_now(pull, &reference).await;
         Ok(Arc::new(image.map_err(|failure| failure.to_error(&reference))?))
     }

@@ -1,4 +1,4 @@
-//! Chooses the servers and logins for a reference, and tries them in order: the mirrors, then the registry.
+//! Mirror fallback: chooses the servers and credentials for an image reference, and tries the mirrors first, then the registry. A mirror that was recently unavailable is tried last.
 
 use std::{
     collections::HashMap,
@@ -14,9 +14,9 @@ use url::Url;
 
 use crate::{
     DockerConfig, Login, Logins, Mirror, Reference, Settings,
-    failure::Failure,
+    failure::RegistryError,
     reference::RegistryHost,
-    repository::{Access, LoginSource, Repository},
+    repository::{CredentialsSource, Repository, RepositoryEndpoint},
 };
 
 /// How many repositories keep their tokens.
@@ -25,30 +25,30 @@ const MAX_SESSIONS: usize = 256;
 /// How long a mirror that did not answer is asked after its registry instead of before.
 const MIRROR_DEMOTED_FOR: Duration = Duration::from_secs(60);
 
-/// The registries and mirrors.
-pub(crate) struct Remote {
+/// The client for all registries and mirrors.
+pub(crate) struct RegistryClient {
     origins: Origins,
     config: Option<DockerConfig>,
     mirrors: Vec<Mirror>,
-    sessions: Mutex<Cache<Access, Arc<Repository>>>,
+    sessions: Mutex<Cache<RepositoryEndpoint, Arc<Repository>>>,
     /// When each mirror last failed to answer.
     mirror_outages: Mutex<HashMap<String, Instant>>,
 }
 
-/// The ways to one repository.
+/// The mirrors and the registry that may serve one repository.
 pub(crate) struct Servers {
-    mirrors: Vec<Access>,
-    registry: Access,
+    mirrors: Vec<RepositoryEndpoint>,
+    registry: RepositoryEndpoint,
 }
 
 impl Servers {
-    /// The login that the registry gets.
-    pub(crate) fn login(&self) -> &LoginSource {
-        &self.registry.login
+    /// The credentials for the registry.
+    pub(crate) fn credentials(&self) -> &CredentialsSource {
+        &self.registry.credentials
     }
 }
 
-impl Remote {
+impl RegistryClient {
     pub(crate) fn new(origins: Origins, settings: &Settings) -> Self {
         Self {
             origins: origins.allowing(settings.named_servers()),
@@ -59,70 +59,81 @@ impl Remote {
         }
     }
 
-    /// The servers for `reference`. The client's `login` is for the registry, so no mirror gets it.
-    pub(crate) async fn servers(&self, reference: &Reference, login: Option<&Login>) -> Servers {
-        let logins = match &self.config {
-            Some(config) => config.logins().await,
+    /// The servers for `reference`. The client's `credentials` are for the registry, so no mirror gets them.
+    pub(crate) async fn servers(
+        &self,
+        reference: &Reference,
+        credentials: Option<&Login>,
+    ) -> Servers {
+        let auths = match &self.config {
+            Some(config) => config.auths().await,
             None => Arc::new(Logins::default()),
         };
-        let operators = |host: &RegistryHost, name: &str| {
-            logins.find(host, name).cloned().map_or(LoginSource::Anonymous, LoginSource::Operator)
+        let operator_credentials = |host: &RegistryHost, name: &str| {
+            auths
+                .find(host, name)
+                .cloned()
+                .map_or(CredentialsSource::Anonymous, CredentialsSource::Operator)
         };
         let host = reference.registry();
         let name = reference.repository();
-        let mirrors =
-            self.mirrors.iter().filter(|mirror| mirror.of == *host).map(|mirror| Access {
+        let mirrors = self.mirrors.iter().filter(|mirror| mirror.of == *host).map(|mirror| {
+            RepositoryEndpoint {
                 server: format!("the mirror {}", mirror.host),
-                url: below(&mirror.api, name),
+                url: repository_url(&mirror.api, name),
                 name: mirror.repository(name),
-                login: operators(&mirror.host, &mirror.repository(name)),
+                credentials: operator_credentials(&mirror.host, &mirror.repository(name)),
                 is_mirror: true,
-            });
-        let registry = Access {
+            }
+        });
+        let registry = RepositoryEndpoint {
             server: host.to_string(),
-            url: below(host.api(), name),
+            url: repository_url(host.api(), name),
             name: name.to_owned(),
-            login: login.cloned().map_or_else(|| operators(host, name), LoginSource::Client),
+            credentials: credentials
+                .cloned()
+                .map_or_else(|| operator_credentials(host, name), CredentialsSource::Client),
             is_mirror: false,
         };
         Servers { mirrors: mirrors.collect(), registry }
     }
 
-    /// Returns the first answer that `ask` gets from one of `servers`.
-    pub(crate) async fn ask<T, F: Future<Output = Result<T, Failure>>>(
+    /// Runs `request` against each of `servers` until one succeeds or the failure is final.
+    pub(crate) async fn try_servers<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,
         servers: &Servers,
-        ask: impl Fn(Arc<Repository>) -> F,
-    ) -> Result<T, Failure> {
+        request: impl Fn(Arc<Repository>) -> F,
+    ) -> Result<T, RegistryError> {
         let (demoted, preferred): (Vec<_>, Vec<_>) =
             servers.mirrors.iter().partition(|mirror| self.is_demoted(mirror));
-        let mut of_mirrors = Vec::new();
-        if let Some(answer) = self.ask_mirrors(&preferred, &ask, &mut of_mirrors).await? {
-            return Ok(answer);
+        let mut mirror_failures = Vec::new();
+        if let Some(response) = self.try_mirrors(&preferred, &request, &mut mirror_failures).await?
+        {
+            return Ok(response);
         }
-        let of_registry = match ask(self.repository(&servers.registry)).await {
+        let registry_failure = match request(self.repository(&servers.registry)).await {
             Err(failure) if !is_final(&failure) => failure,
             outcome => return outcome,
         };
-        match self.ask_mirrors(&demoted, &ask, &mut of_mirrors).await? {
-            Some(answer) => Ok(answer),
-            None => Err(of_mirrors.iter().fold(of_registry, Failure::with_mirror)),
+        match self.try_mirrors(&demoted, &request, &mut mirror_failures).await? {
+            Some(response) => Ok(response),
+            None => Err(mirror_failures.iter().fold(registry_failure, RegistryError::with_mirror)),
         }
     }
 
     /// Returns `None` if all `mirrors` fail, and adds the reasons to `failures`.
-    async fn ask_mirrors<T, F: Future<Output = Result<T, Failure>>>(
+    async fn try_mirrors<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,
-        mirrors: &[&Access],
-        ask: &impl Fn(Arc<Repository>) -> F,
-        failures: &mut Vec<Failure>,
-    ) -> Result<Option<T>, Failure> {
+        mirrors: &[&RepositoryEndpoint],
+        request: &impl Fn(Arc<Repository>) -> F,
+        failures: &mut Vec<RegistryError>,
+    ) -> Result<Option<T>, RegistryError> {
         for mirror in mirrors {
-            let failure = match ask(self.repository(mirror)).await {
+            let failure = match request(self.repository(mirror)).await {
                 Err(failure) if !is_final(&failure) => failure,
                 outcome => return outcome.map(Some),
             };
-            if matches!(failure, Failure::Unavailable(..)) && !self.is_demoted(mirror) {
+            if matches!(failure, RegistryError::Unavailable(..)) && !self.is_demoted(mirror) {
                 tracing::warn!(%failure, "Registry mirror is unavailable; preferring the registry for a minute");
                 lock(&self.mirror_outages).insert(mirror.server.clone(), Instant::now());
             } else {
@@ -133,28 +144,28 @@ impl Remote {
         Ok(None)
     }
 
-    fn is_demoted(&self, mirror: &Access) -> bool {
+    fn is_demoted(&self, mirror: &RepositoryEndpoint) -> bool {
         let outages = lock(&self.mirror_outages);
         outages.get(&mirror.server).is_some_and(|since| since.elapsed() < MIRROR_DEMOTED_FOR)
     }
 
-    fn repository(&self, access: &Access) -> Arc<Repository> {
+    fn repository(&self, endpoint: &RepositoryEndpoint) -> Arc<Repository> {
         let mut sessions = lock(&self.sessions);
-        if let Some(repository) = sessions.get(access) {
+        if let Some(repository) = sessions.get(endpoint) {
             return Arc::clone(repository);
         }
-        let repository = Arc::new(Repository::new(self.origins.clone(), access.clone()));
-        sessions.insert(access.clone(), Arc::clone(&repository));
+        let repository = Arc::new(Repository::new(self.origins.clone(), endpoint.clone()));
+        sessions.insert(endpoint.clone(), Arc::clone(&repository));
         repository
     }
 }
 
 /// Whether another server would make no difference.
-fn is_final(failure: &Failure) -> bool {
-    matches!(failure, Failure::Unusable(_) | Failure::Storage(_))
+fn is_final(failure: &RegistryError) -> bool {
+    matches!(failure, RegistryError::Unusable(_) | RegistryError::Storage(_))
 }
 
-fn below(api: &Url, repository: &str) -> Url {
+fn repository_url(api: &Url, repository: &str) -> Url {
     let mut url = api.clone();
     url.set_path(&format!("{}/{repository}", api.path()));
     url

@@ -17,7 +17,7 @@ use url::{Position, Url};
 
 use crate::{
     Challenge, Login, Version,
-    failure::Failure,
+    failure::RegistryError,
     manifest::{MANIFEST_TYPES, MAX_DOCUMENT_BYTES},
     reference::is_loopback,
 };
@@ -30,38 +30,38 @@ const LAYER_RETRIED_FOR: Duration = Duration::from_secs(60 * 60);
 
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
-/// The lifetime of a token that states none (Docker's token specification), and the longest that is believed.
+/// The lifetime of a token that states none (Docker's token specification), and the cap on a stated lifetime.
 const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
-/// Where a repository is, and who asks for it.
+/// A repository's location on one server, and the credentials to use there.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Access {
+pub(crate) struct RepositoryEndpoint {
     /// The server, as errors name it.
     pub(crate) server: String,
     /// The URL that `manifests/` and `blobs/` lie in.
     pub(crate) url: Url,
     /// The repository's name on this server.
     pub(crate) name: String,
-    pub(crate) login: LoginSource,
+    pub(crate) credentials: CredentialsSource,
     pub(crate) is_mirror: bool,
 }
 
-/// A login, and whose it is.
+/// Credentials, and who supplied them.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(crate) enum LoginSource {
+pub(crate) enum CredentialsSource {
     Anonymous,
     Operator(Login),
     Client(Login),
 }
 
-/// A repository, and what earlier requests have learned about reaching it.
+/// A client for one repository, which caches its authorization between requests.
 pub(crate) struct Repository {
     origins: Origins,
-    pub(crate) access: Access,
+    pub(crate) endpoint: RepositoryEndpoint,
     session: Mutex<Session>,
     /// Held while a token is fetched, so that concurrent requests share it.
-    logging_in: tokio::sync::Mutex<()>,
+    auth_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Clone, Default)]
@@ -73,8 +73,8 @@ struct Session {
 }
 
 impl Repository {
-    pub(crate) fn new(origins: Origins, access: Access) -> Self {
-        Self { origins, access, session: Mutex::default(), logging_in: Default::default() }
+    pub(crate) fn new(origins: Origins, endpoint: RepositoryEndpoint) -> Self {
+        Self { origins, endpoint, session: Mutex::default(), auth_lock: Default::default() }
     }
 
     /// Sends a GET or HEAD for a manifest or index.
@@ -82,7 +82,7 @@ impl Repository {
         &self,
         method: Method,
         version: &Version,
-    ) -> Result<Document, Failure> {
+    ) -> Result<Document, RegistryError> {
         let what = match version {
             Version::Tag(tag) => format!("the tag {tag}"),
             Version::Digest(_) => format!("the manifest {version}"),
@@ -91,20 +91,20 @@ impl Repository {
     }
 
     /// Reads an image's configuration. The caller checks its digest.
-    pub(crate) async fn configuration(&self, digest: Digest) -> Result<Document, Failure> {
+    pub(crate) async fn configuration(&self, digest: Digest) -> Result<Document, RegistryError> {
         let name = oci_digest(digest);
         let what = format!("the configuration {name}");
         self.read(Method::GET, &format!("blobs/{name}"), "*/*", &what).await
     }
 
-    /// Downloads and verifies a layer. Continues `partial`, and leaves there what a failed call has received.
+    /// Downloads and verifies a layer. Resumes from `partial`, and leaves the received bytes there after a failure.
     pub(crate) async fn layer(
         &self,
         disk: &Arc<Disk>,
         digest: Digest,
         partial: &tokio::sync::Mutex<PartialDownload>,
         on_progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<Received, Failure> {
+    ) -> Result<Received, RegistryError> {
         let name = oci_digest(digest);
         let what = format!("the layer {name} of {} bytes", digest.size_bytes());
         let path = format!("blobs/{name}");
@@ -115,8 +115,8 @@ impl Repository {
         loop {
             let before = partial.lock().await.size_bytes();
             match self.request(&path, &what, &send).await {
-                // A new token has expired in its turn, since it has brought more bytes.
-                Err(Failure::Denied(_)) if partial.lock().await.size_bytes() > before => {}
+                // The download made progress before the denial, so its token has expired. Retry with a new one.
+                Err(RegistryError::Denied(_)) if partial.lock().await.size_bytes() > before => {}
                 outcome => return outcome,
             }
         }
@@ -128,7 +128,7 @@ impl Repository {
         path: &str,
         accept: &'static str,
         what: &str,
-    ) -> Result<Document, Failure> {
+    ) -> Result<Document, RegistryError> {
         let method = &method;
         self.request(path, what, |url, authorization| async move {
             let transfer = self.transfer(&url, authorization, DOCUMENT_TIMEOUT);
@@ -144,7 +144,7 @@ impl Repository {
         path: &str,
         what: &str,
         send: impl Fn(Url, Option<HeaderValue>) -> F,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, RegistryError> {
         let mut new_authorization = None;
         loop {
             let session = lock(&self.session).clone();
@@ -152,13 +152,15 @@ impl Repository {
             let authorization = new_authorization.clone().or_else(|| session.authorization());
             let rejection = match send(url.clone(), authorization.clone()).await {
                 Ok(answer) => return Ok(answer),
-                // A host that the registry redirects to must not get the login by asking for it.
+                // A redirect target must not obtain the credentials by sending its own challenge.
                 Err(TransferError::Rejected(it)) if it.url.origin() == url.origin() => it,
-                Err(error) => return Err(Failure::of_transfer(error, &self.access.server, what)),
+                Err(error) => {
+                    return Err(RegistryError::of_transfer(error, &self.endpoint.server, what));
+                }
             };
             match rejection.status {
                 StatusCode::UNAUTHORIZED if new_authorization.is_none() => {
-                    new_authorization = Some(self.log_in(&rejection, authorization).await?);
+                    new_authorization = Some(self.authenticate(&rejection, authorization).await?);
                 }
                 StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                     return Err(self.denied(rejection.status));
@@ -171,23 +173,23 @@ impl Repository {
                 }
                 _ => {
                     let error = TransferError::Rejected(rejection);
-                    return Err(Failure::of_transfer(error, &self.access.server, what));
+                    return Err(RegistryError::of_transfer(error, &self.endpoint.server, what));
                 }
             }
         }
     }
 
     fn may_upgrade_to_tls(&self, url: &Url) -> bool {
-        url.scheme() == "http" && is_loopback(url) && !self.access.is_mirror
+        url.scheme() == "http" && is_loopback(url) && !self.endpoint.is_mirror
     }
 
     /// Answers the challenge in `rejection`, which a request with the header `rejected` got.
-    async fn log_in(
+    async fn authenticate(
         &self,
         rejection: &Rejection,
         rejected: Option<HeaderValue>,
-    ) -> Result<HeaderValue, Failure> {
-        let _logging_in = self.logging_in.lock().await;
+    ) -> Result<HeaderValue, RegistryError> {
+        let _guard = self.auth_lock.lock().await;
         let current = lock(&self.session).authorization();
         if let Some(newer) = current.filter(|current| Some(current) != rejected.as_ref()) {
             return Ok(newer);
@@ -202,9 +204,9 @@ impl Repository {
                 self.token(&self.token_url(&rejection.url, &realm, service, scope)?).await?
             }
             None => {
-                return Err(Failure::Denied(format!(
+                return Err(RegistryError::Denied(format!(
                     "{} answers {}, and offers neither Basic nor Bearer authentication",
-                    self.access.server, rejection.status
+                    self.endpoint.server, rejection.status
                 )));
             }
         };
@@ -219,16 +221,18 @@ impl Repository {
         realm: &str,
         service: Option<String>,
         scope: Option<String>,
-    ) -> Result<Url, Failure> {
-        let server = &self.access.server;
+    ) -> Result<Url, RegistryError> {
+        let server = &self.endpoint.server;
         let url = registry.join(realm).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         let mut url = url.ok_or_else(|| {
-            Failure::Faulty(format!("{server} names a token server that is not an HTTP URL"))
+            RegistryError::Faulty(format!("{server} names a token server that is not an HTTP URL"))
         })?;
         if registry.scheme() == "https" && url.scheme() == "http" {
-            return Err(Failure::Faulty(format!("{server} names a token server without TLS")));
+            return Err(RegistryError::Faulty(format!(
+                "{server} names a token server without TLS"
+            )));
         }
-        let scope = scope.unwrap_or_else(|| format!("repository:{}:pull", self.access.name));
+        let scope = scope.unwrap_or_else(|| format!("repository:{}:pull", self.endpoint.name));
         url.query_pairs_mut()
             .extend_pairs(service.map(|service| ("service", service)))
             .extend_pairs(scope.split(' ').map(|scope| ("scope", scope)));
@@ -236,7 +240,7 @@ impl Repository {
     }
 
     /// Returns the header with a new token, and how long to use it.
-    async fn token(&self, url: &Url) -> Result<(HeaderValue, Duration), Failure> {
+    async fn token(&self, url: &Url) -> Result<(HeaderValue, Duration), RegistryError> {
         let server = &url[Position::BeforeHost..Position::AfterPort];
         let transfer = self.transfer(url, self.basic(), DOCUMENT_TIMEOUT);
         let document = match transfer.read(Method::GET, "application/json", MAX_TOKEN_BYTES).await {
@@ -245,8 +249,8 @@ impl Repository {
                 return Err(self.denied(it.status));
             }
             Err(error) => {
-                let what = format!("a token for {}", self.access.server);
-                return Err(Failure::of_transfer(error, server, &what));
+                let what = format!("a token for {}", self.endpoint.server);
+                return Err(RegistryError::of_transfer(error, server, &what));
             }
         };
         // The parser's error is dropped, because it could quote the token.
@@ -255,45 +259,47 @@ impl Repository {
         let token = field("token").or(field("access_token"));
         let header = token.and_then(|token| secret_header(&format!("Bearer {token}")));
         let header = header.ok_or_else(|| {
-            Failure::Faulty(format!("the token server {server} answers without a token"))
+            RegistryError::Faulty(format!("the token server {server} answers without a token"))
         })?;
         let lifetime = json.get("expires_in").and_then(Value::as_u64).map(Duration::from_secs);
-        // The margin is for the way to the registry.
+        // Expire the token early, so that it is still valid when a request reaches the registry.
         Ok((header, lifetime.unwrap_or(DEFAULT_TOKEN_LIFETIME).min(MAX_TOKEN_LIFETIME) * 9 / 10))
     }
 
     fn basic(&self) -> Option<HeaderValue> {
-        let (LoginSource::Operator(login) | LoginSource::Client(login)) = &self.access.login else {
+        let (CredentialsSource::Operator(credentials) | CredentialsSource::Client(credentials)) =
+            &self.endpoint.credentials
+        else {
             return None;
         };
-        let pair = STANDARD.encode(format!("{}:{}", login.username, login.password));
+        let pair = STANDARD.encode(format!("{}:{}", credentials.username, credentials.password));
         secret_header(&format!("Basic {pair}"))
     }
 
     /// Many registries answer alike for a private repository and for one that does not exist.
-    fn denied(&self, status: StatusCode) -> Failure {
-        let cause = match self.access.login {
-            LoginSource::Anonymous if self.access.is_mirror => {
+    fn denied(&self, status: StatusCode) -> RegistryError {
+        let cause = match self.endpoint.credentials {
+            CredentialsSource::Anonymous if self.endpoint.is_mirror => {
                 "it needs a login from --registry_config"
             }
-            LoginSource::Anonymous => {
+            CredentialsSource::Anonymous => {
                 "it needs a login, from container-registry-username and \
                  container-registry-password or from --registry_config"
             }
-            LoginSource::Operator(_) => "the login from --registry_config is refused",
-            LoginSource::Client(_) => {
+            CredentialsSource::Operator(_) => "the login from --registry_config is refused",
+            CredentialsSource::Client(_) => {
                 "the login from container-registry-username and container-registry-password is refused"
             }
         };
-        let server = &self.access.server;
-        Failure::Denied(format!(
+        let server = &self.endpoint.server;
+        RegistryError::Denied(format!(
             "{server} answers {status}: {cause}, or the repository does not exist"
         ))
     }
 
     fn url(&self, path: &str, needs_tls: bool) -> Url {
-        let mut url = self.access.url.clone();
-        url.set_path(&format!("{}/{path}", self.access.url.path()));
+        let mut url = self.endpoint.url.clone();
+        url.set_path(&format!("{}/{path}", self.endpoint.url.path()));
         if needs_tls {
             // The change from http to https cannot fail.
             let _ = url.set_scheme("https");

@@ -1,4 +1,4 @@
-//! Resolves a reference from its record in the store, and asks the registry if that is missing or stale.
+//! Resolves an image reference to its manifest and layers: from the stored record while that is fresh, otherwise at the registry. A stale tag is revalidated, and is still used if the registry is slow or down, so that builds survive a registry outage.
 
 use std::{
     pin::pin,
@@ -21,19 +21,19 @@ use tokio::{
 
 use crate::{
     Image, Manifest, Pull, Reference, Resolved, Settings, Version,
-    failure::Failure,
+    failure::RegistryError,
     parse_entrypoint, parse_environment,
-    patience::repeated,
-    record::{Audience, Audiences, ImageRecord},
+    record::{CredentialsId, CredentialsIds, ImageRecord},
     reference::parse_sha256,
-    remote::{Remote, Servers},
+    remote::{RegistryClient, Servers},
     repository::{Repository, oci_digest},
+    retry::retry_during_outage,
 };
 
 /// How many references are looked up at registries at once. Each may hold a document of 4 MiB.
-const ASKED_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_QUERIES: usize = 32;
 
-/// How many confirmations may continue after their callers have gone on with the stale tag.
+/// How many revalidations may continue after their callers have proceeded with the stale tag.
 const MAX_IN_BACKGROUND: usize = 64;
 
 /// How many indexes may lie above a manifest.
@@ -42,26 +42,31 @@ const MAX_INDEX_DEPTH: usize = 3;
 /// The limit on the documents in a record. Those of common images have under 30 KiB.
 const MAX_RECORDED_DOCUMENT_BYTES: usize = 512 << 10;
 
-/// For so long after a tag could not be confirmed, nobody waits for the next attempt.
+/// After a failed revalidation, callers use the stale tag without waiting for this long.
 const OUTAGE_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 const MAX_OUTAGES: usize = 1024;
 
 /// How long an unconfirmed tag is used before the next attempt.
 const UNCONFIRMED_FOR: Duration = Duration::from_secs(10);
 
-type RecordKey = (InstanceName, RecordName);
-type Refreshed = Result<ImageRecord, Arc<Failure>>;
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct RecordKey {
+    instance: InstanceName,
+    name: RecordName,
+}
+
+type Refreshed = Result<ImageRecord, Arc<RegistryError>>;
 
 pub(crate) struct Resolver {
     instances: Arc<Instances>,
-    remote: Arc<Remote>,
+    remote: Arc<RegistryClient>,
     settings: Settings,
     tasks: TaskGroup,
-    audiences: Audiences,
+    credentials_ids: CredentialsIds,
     refreshes: SingleFlight<RecordKey, Refreshed>,
     /// When and why stale tags could not be confirmed.
     outages: Mutex<Cache<RecordKey, (Instant, String)>>,
-    asking: Semaphore,
+    query_permits: Semaphore,
     in_background: Arc<Semaphore>,
 }
 
@@ -70,7 +75,7 @@ struct Lookup {
     reference: Reference,
     architecture: String,
     servers: Servers,
-    audience: Audience,
+    credentials_id: CredentialsId,
     records: Arc<dyn Records>,
     key: RecordKey,
 }
@@ -78,7 +83,7 @@ struct Lookup {
 impl Resolver {
     pub(crate) fn new(
         instances: Arc<Instances>,
-        remote: Arc<Remote>,
+        remote: Arc<RegistryClient>,
         settings: Settings,
         tasks: TaskGroup,
     ) -> Self {
@@ -87,10 +92,10 @@ impl Resolver {
             remote,
             settings,
             tasks,
-            audiences: Audiences::new(),
+            credentials_ids: CredentialsIds::new(),
             refreshes: SingleFlight::default(),
             outages: Mutex::new(Cache::new(MAX_OUTAGES)),
-            asking: Semaphore::new(ASKED_AT_ONCE),
+            query_permits: Semaphore::new(MAX_CONCURRENT_QUERIES),
             in_background: Arc::new(Semaphore::new(MAX_IN_BACKGROUND)),
         }
     }
@@ -100,7 +105,7 @@ impl Resolver {
         self: &Arc<Self>,
         pull: &Pull,
         reference: &Reference,
-    ) -> Result<Resolved, Arc<Failure>> {
+    ) -> Result<Resolved, Arc<RegistryError>> {
         let (lookup, known) = self.read_record(pull, reference).await?;
         let Settings { tag_fresh_for, tag_stale_for, .. } = self.settings;
         let resolved = |record: &ImageRecord, unconfirmed, valid_for| Resolved {
@@ -109,13 +114,13 @@ impl Resolver {
         };
         let fresh_for = |record: &ImageRecord| match reference.version() {
             Version::Tag(_) => tag_fresh_for.saturating_sub(age(record.confirmed)),
-            // A digest never goes stale, but reading its record keeps that from expiring.
+            // A digest never goes stale, but its record must be read now and then so that it does not expire.
             Version::Digest(_) => tag_fresh_for.max(UNCONFIRMED_FOR),
         };
         let current = match known {
             Some(known) if !fresh_for(&known).is_zero() => known,
             Some(stale) if age(stale.confirmed) < tag_fresh_for + tag_stale_for => {
-                match self.confirm(lookup, stale.clone()).await {
+                match self.revalidate(lookup, stale.clone()).await {
                     Err(failure) if failure.is_outage() => {
                         let valid_for = UNCONFIRMED_FOR.min(tag_fresh_for);
                         return Ok(resolved(&stale, Some(failure.to_string()), valid_for));
@@ -123,7 +128,10 @@ impl Resolver {
                     confirmed => confirmed?,
                 }
             }
-            known => self.refresh(lookup, known).0.await?,
+            known => {
+                let (refresh, _) = self.refresh(lookup, known);
+                refresh.await?
+            }
         };
         Ok(resolved(&current, None, fresh_for(&current)))
     }
@@ -133,45 +141,47 @@ impl Resolver {
         self: &Arc<Self>,
         pull: &Pull,
         reference: &Reference,
-    ) -> Result<Image, Arc<Failure>> {
+    ) -> Result<Image, Arc<RegistryError>> {
         let (lookup, known) = self.read_record(pull, reference).await?;
-        Ok(self.refresh(lookup, known).0.await?.image(reference, None))
+        let (refresh, _) = self.refresh(lookup, known);
+        Ok(refresh.await?.image(reference, None))
     }
 
     async fn read_record(
         &self,
         pull: &Pull,
         reference: &Reference,
-    ) -> Result<(Lookup, Option<ImageRecord>), Failure> {
+    ) -> Result<(Lookup, Option<ImageRecord>), RegistryError> {
         let servers = self.remote.servers(reference, pull.login.as_ref()).await;
-        let audience = self.audiences.of(pull, reference, servers.login()).await?;
-        let name = audience.record_name(reference, &pull.architecture);
+        let credentials_id =
+            self.credentials_ids.of(pull, reference, servers.credentials()).await?;
+        let name = credentials_id.record_name(reference, &pull.architecture);
         let records = self.instances.get(&pull.instance).records;
         let known = records.get(Namespace::Images, &name).await?;
         let lookup = Lookup {
             reference: reference.clone(),
             architecture: pull.architecture.clone(),
             servers,
-            audience,
+            credentials_id,
             records,
-            key: (pull.instance.clone(), name),
+            key: RecordKey { instance: pull.instance.clone(), name },
         };
         let mut known = known.as_ref().and_then(ImageRecord::decode);
         if let Some(known) = known.as_mut().filter(|known| known.documents.is_none()) {
-            self.complete(&lookup, known).await;
+            self.upgrade_old_record(&lookup, known).await;
         }
         Ok((lookup, known))
     }
 
     /// Tries briefly to replace a record that lacks the entry point and the documents. Most actions
     /// need neither, so a registry that is down, or has deleted the image, changes nothing.
-    async fn complete(&self, lookup: &Lookup, known: &mut ImageRecord) {
+    async fn upgrade_old_record(&self, lookup: &Lookup, known: &mut ImageRecord) {
         let read = |repository: Arc<Repository>| async move {
             lookup.read_image(&repository, wall_clock()).await
         };
         let reading = async {
-            let _permit = self.asking.acquire().await;
-            self.remote.ask(&lookup.servers, &read).await
+            let _permit = self.query_permits.acquire().await;
+            self.remote.try_servers(&lookup.servers, &read).await
         };
         if let Ok(Ok(record)) = time::timeout(self.settings.confirm_within, reading).await {
             let _repeated_by_the_next_lookup = lookup.store(&record, Some(known)).await;
@@ -180,7 +190,7 @@ impl Resolver {
     }
 
     /// Refreshes a stale tag in the background. Waits for that briefly, and not at all during an outage.
-    async fn confirm(self: &Arc<Self>, lookup: Lookup, stale: ImageRecord) -> Refreshed {
+    async fn revalidate(self: &Arc<Self>, lookup: Lookup, stale: ImageRecord) -> Refreshed {
         let outage = lock(&self.outages).get(&lookup.key).cloned();
         let outage = outage.filter(|(since, _)| since.elapsed() < OUTAGE_REMEMBERED_FOR);
         let (refresh, is_joined) = self.refresh(lookup, Some(stale));
@@ -200,7 +210,7 @@ impl Resolver {
                 Err(_) => self.too_slow(),
             },
         };
-        Err(Arc::new(Failure::Unavailable(why, Duration::ZERO)))
+        Err(Arc::new(RegistryError::Unavailable(why, Duration::ZERO)))
     }
 
     /// Starts or joins the call that asks the registry and updates the record. The flag is true for a joined call.
@@ -211,15 +221,15 @@ impl Resolver {
     ) -> (SharedCall<Refreshed>, bool) {
         let this = Arc::clone(self);
         self.refreshes.join_or_start(lookup.key.clone(), async move {
-            let asked = match &known {
-                Some(known) => this.ask_again(&lookup, known).await,
-                None => this.ask(&lookup, None).await,
+            let outcome = match &known {
+                Some(known) => this.query_and_track_outage(&lookup, known).await,
+                None => this.query_registry(&lookup, None).await,
             };
-            let written = match &asked {
+            let written = match &outcome {
                 Ok(record) => lookup.store(record, known.as_ref()).await,
-                // A later outage must not bring back a tag that was deleted, or a login that was revoked.
+                // A later outage must not bring back a deleted tag or revoked credentials.
                 Err(failure) if known.is_some() && !failure.is_outage() => {
-                    lookup.records.delete(Namespace::Images, &lookup.key.1).await
+                    lookup.records.delete(Namespace::Images, &lookup.key.name).await
                 }
                 Err(_) => Ok(()),
             };
@@ -227,32 +237,32 @@ impl Resolver {
                 let error = with_causes(&error);
                 tracing::warn!(image = %lookup.reference, error, "Failed to update an image's record; its registry will be asked again");
             }
-            asked.map_err(Arc::new)
+            outcome.map_err(Arc::new)
         })
     }
 
-    /// Like [`Self::ask`], and notes whether the registry has an outage.
-    async fn ask_again(
+    /// Like [`Self::query_registry`], and records whether the registry has an outage.
+    async fn query_and_track_outage(
         &self,
         lookup: &Lookup,
         known: &ImageRecord,
-    ) -> Result<ImageRecord, Failure> {
-        let mut asking = pin!(self.ask(lookup, Some(known)));
-        let asked = match time::timeout(self.settings.confirm_within, &mut asking).await {
-            Ok(asked) => asked,
+    ) -> Result<ImageRecord, RegistryError> {
+        let mut query = pin!(self.query_registry(lookup, Some(known)));
+        let outcome = match time::timeout(self.settings.confirm_within, &mut query).await {
+            Ok(outcome) => outcome,
             Err(_) => {
-                self.note_outage(lookup, self.too_slow());
-                asking.await
+                self.record_outage(lookup, self.too_slow());
+                query.await
             }
         };
-        match &asked {
-            Err(failure) if failure.is_outage() => self.note_outage(lookup, failure.to_string()),
+        match &outcome {
+            Err(failure) if failure.is_outage() => self.record_outage(lookup, failure.to_string()),
             _ => drop(lock(&self.outages).remove(&lookup.key)),
         }
-        asked
+        outcome
     }
 
-    fn note_outage(&self, lookup: &Lookup, why: String) {
+    fn record_outage(&self, lookup: &Lookup, why: String) {
         let mut outages = lock(&self.outages);
         if outages.get(&lookup.key).is_none() {
             tracing::warn!(image = %lookup.reference, why, "Failed to confirm a tag; using the image that it last named");
@@ -264,14 +274,14 @@ impl Resolver {
         format!("the registry did not answer within {:?}", self.settings.confirm_within)
     }
 
-    async fn ask(
+    async fn query_registry(
         &self,
         lookup: &Lookup,
         known: Option<&ImageRecord>,
-    ) -> Result<ImageRecord, Failure> {
+    ) -> Result<ImageRecord, RegistryError> {
         // The semaphore is never closed.
-        let _permit = self.asking.acquire().await;
-        let ask = |repository: Arc<Repository>| async move {
+        let _permit = self.query_permits.acquire().await;
+        let query_registry = |repository: Arc<Repository>| async move {
             let confirmed = wall_clock();
             match known {
                 Some(known) if lookup.is_unchanged(&repository, known).await? => {
@@ -281,25 +291,25 @@ impl Resolver {
             }
         };
         let Settings { tag_fresh_for, tag_stale_for, patience, .. } = self.settings;
-        let round = || self.remote.ask(&lookup.servers, &ask);
-        // During an outage, actions go on with a stale record.
+        let round = || self.remote.try_servers(&lookup.servers, &query_registry);
+        // Do not retry through an outage if actions can use the stale record.
         if known.is_some_and(|known| age(known.confirmed) < tag_fresh_for + tag_stale_for) {
             return round().await;
         }
-        repeated(patience, || 0, round).await
+        retry_during_outage(patience, /* received */ || 0, round).await
     }
 }
 
 impl Lookup {
-    /// Asks by HEAD, which Docker Hub does not count as a pull.
+    /// Checks the reference's digest with HEAD, which Docker Hub does not count as a pull.
     async fn is_unchanged(
         &self,
         repository: &Repository,
         known: &ImageRecord,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, RegistryError> {
         match repository.manifest(Method::HEAD, self.reference.version()).await {
             Ok(head) => Ok(stated_hash(&head) == Some(known.target)),
-            Err(failure @ Failure::Unavailable(..)) => Err(failure),
+            Err(failure @ RegistryError::Unavailable(..)) => Err(failure),
             // Some servers do not support HEAD.
             Err(_) => Ok(false),
         }
@@ -310,7 +320,7 @@ impl Lookup {
         &self,
         repository: &Repository,
         confirmed: SystemTime,
-    ) -> Result<ImageRecord, Failure> {
+    ) -> Result<ImageRecord, RegistryError> {
         let mut documents = Vec::new();
         let (mut digest, mut manifest) =
             read_manifest(repository, self.reference.version(), &mut documents).await?;
@@ -322,7 +332,7 @@ impl Lookup {
         }
         let Manifest::Image { config, layers } = manifest else {
             let why = format!("the image has more than {MAX_INDEX_DEPTH} nested indexes");
-            return Err(Failure::Unusable(why));
+            return Err(RegistryError::Unusable(why));
         };
         let body = repository.configuration(config).await?.body;
         verify(repository, "configuration", Digest::of(Function::Sha256, &body), sha256(config))?;
@@ -350,11 +360,11 @@ impl Lookup {
     ) -> bbb_store::Result<()> {
         let pinned = self.reference.pinned(record.target);
         let is_new = known.is_none_or(|known| known.target != record.target);
-        let mut names = vec![self.key.1.clone()];
+        let mut names = vec![self.key.name.clone()];
         if is_new {
             tracing::info!(image = %self.reference, digest = %pinned.version(), "Resolved an image");
             if pinned != self.reference {
-                names.push(self.audience.record_name(&pinned, &self.architecture));
+                names.push(self.credentials_id.record_name(&pinned, &self.architecture));
             }
         }
         let stored = record.encode();
@@ -368,7 +378,7 @@ async fn read_manifest(
     repository: &Repository,
     version: &Version,
     documents: &mut Vec<Bytes>,
-) -> Result<(Digest, Manifest), Failure> {
+) -> Result<(Digest, Manifest), RegistryError> {
     let document = repository.manifest(Method::GET, version).await?;
     let digest = Digest::of(Function::Sha256, &document.body);
     let expected = match version {
@@ -391,13 +401,13 @@ fn verify(
     what: &str,
     found: Digest,
     expected: [u8; 32],
-) -> Result<(), Failure> {
+) -> Result<(), RegistryError> {
     if sha256(found) == expected {
         return Ok(());
     }
-    Err(Failure::Faulty(format!(
+    Err(RegistryError::Faulty(format!(
         "{} sends a {what} with the digest {} instead of {}",
-        repository.access.server,
+        repository.endpoint.server,
         oci_digest(found),
         Version::Digest(expected)
     )))

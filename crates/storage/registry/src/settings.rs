@@ -1,4 +1,4 @@
-//! What an operator decides about images, and the parsers of the flags' values.
+//! The operator's settings for pulling container images, and the parsers of `--registry_mirror` and `--allowed_images`.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
 /// The settings of [`Registries`](crate::Registries).
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The logins for pulls that bring none (`--registry_config`).
+    /// The credentials for pulls that bring none (`--registry_config`).
     pub config: Option<DockerConfig>,
     /// The servers that are asked before their registries, in order (`--registry_mirror`).
     pub mirrors: Vec<Mirror>,
@@ -29,7 +29,8 @@ pub struct Settings {
     pub tag_stale_for: Duration,
     /// How long a pull waits for the registry to confirm a stale tag, before it uses that tag unconfirmed.
     pub confirm_within: Duration,
-    /// How long a pull goes on without progress while its registry is down.
+    /// How long a pull is retried without progress while its registry is down.
+    // RENAME: outage_timeout
     pub patience: Duration,
     /// How long a failed pull is answered from memory.
     pub failure_remembered_for: Duration,

@@ -1,4 +1,4 @@
-//! The interface through which workers get images.
+//! The trait through which workers get container images, with its request and result types. It hides whether this node or another one contacts the registry.
 
 use std::{fmt, sync::Arc};
 
@@ -30,6 +30,7 @@ pub trait ImageSource: Send + Sync + 'static {
 
 /// A request for an image.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+// RENAME: ImageRequest
 pub struct Pull {
     /// The instance whose stores hold the image.
     pub instance: InstanceName,
@@ -37,12 +38,14 @@ pub struct Pull {
     pub reference: String,
     /// The architecture, in the spelling of OCI: `amd64` or `arm64`.
     pub architecture: String,
-    /// The client's login. Without one, the operator's applies.
+    /// The client's credentials. Without them, the operator's apply.
+    // RENAME: credentials
     pub login: Option<Login>,
 }
 
 /// A user name and password for a registry.
 #[derive(Clone, PartialEq, Eq, Hash)]
+// RENAME: PullCredentials
 pub struct Login {
     /// The user name.
     pub username: String,
@@ -83,8 +86,9 @@ impl Image {
     }
 }
 
-/// How far the layers of an image have come.
+/// The download progress of an image's layers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME: PullProgress
 pub struct Pulled {
     /// This many layers, from the lowest, are in the CAS.
     pub layers: usize,
@@ -98,8 +102,7 @@ pub enum PullError {
     /// The reference is malformed.
     #[error("{0}")]
     Invalid(String),
-    /// Another attempt would fail too: the image is absent, broken, too large, forbidden or for another architecture,
-    /// or the login was refused.
+    /// Another attempt would fail too: the image is absent, broken, too large, forbidden or for another architecture, or the credentials were refused.
     #[error("{0}")]
     Refused(String),
     /// The registry did not answer, even after retries.

@@ -1,38 +1,37 @@
-//! Repeats a request to a registry and its mirrors through an outage, and for as long as it makes progress.
+//! Retries a registry request during an outage. The timeout restarts whenever a download makes progress, so that a large layer can complete over an unreliable connection.
 
 use std::time::Duration;
 
 use bbb_assets::Timeouts;
 use tokio::time::{self, Instant};
 
-use crate::failure::Failure;
+use crate::failure::RegistryError;
 
-/// The pause between two rounds is this fraction of the patience. Each round also has retries of its own.
-const PAUSE_SHARE: u32 = 30;
+/// The pause between rounds is the timeout divided by this. Each round also has retries of its own.
+const PAUSE_DIVISOR: u32 = 30;
 
-/// Calls `round` until it fails otherwise than by an outage, or has made no progress for `patience`.
+/// Calls `round` until it returns anything but [`RegistryError::Unavailable`], or has made no progress for `timeout`.
 ///
-/// `received` returns the number of bytes so far. Only [`Timeouts::BODY_STEP_BYTES`] more than ever before are progress, so
-/// this ends for a bounded download.
-pub(crate) async fn repeated<T, F: Future<Output = Result<T, Failure>>>(
-    patience: Duration,
+/// `received` returns the number of bytes so far. Progress means [`Timeouts::BODY_STEP_BYTES`] more than at the last progress, so the retries end for a bounded download.
+pub(crate) async fn retry_during_outage<T, F: Future<Output = Result<T, RegistryError>>>(
+    timeout: Duration,
     received: impl Fn() -> u64,
     round: impl Fn() -> F,
-) -> Result<T, Failure> {
-    let mut give_up_at = Instant::now() + patience;
+) -> Result<T, RegistryError> {
+    let mut give_up_at = Instant::now() + timeout;
     let mut most_bytes = 0;
     loop {
         let outcome = round().await;
-        let Err(Failure::Unavailable(_, retry_after)) = outcome else { return outcome };
+        let Err(RegistryError::Unavailable(_, retry_after)) = outcome else { return outcome };
         let now = Instant::now();
         if received() >= most_bytes + Timeouts::BODY_STEP_BYTES {
             most_bytes = received();
-            give_up_at = now + patience;
+            give_up_at = now + timeout;
         }
         if give_up_at.checked_duration_since(now).is_none_or(|left| retry_after > left) {
             return outcome;
         }
-        time::sleep(retry_after.max(patience / PAUSE_SHARE)).await;
+        time::sleep(retry_after.max(timeout / PAUSE_DIVISOR)).await;
     }
 }
 
@@ -52,11 +51,14 @@ mod tests {
         let round = || async {
             received.set(received.get() + bytes);
             if started.elapsed().as_secs() < down_for {
-                return Err(Failure::Unavailable("down".into(), Duration::from_secs(retry_after)));
+                return Err(RegistryError::Unavailable(
+                    "down".into(),
+                    Duration::from_secs(retry_after),
+                ));
             }
             Ok(())
         };
-        let outcome = repeated(PATIENCE, || received.get(), round).await;
+        let outcome = retry_during_outage(PATIENCE, || received.get(), round).await;
         (outcome.is_ok(), started.elapsed().as_secs())
     }
 
