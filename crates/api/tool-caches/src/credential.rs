@@ -1,15 +1,15 @@
-//! Recognises what tools send when their job has no token, as in a pull request from a fork.
+//! Recognises the placeholder credentials that tools send when their CI job has no token, as in a pull request from a fork. The server treats such a request as anonymous instead of rejecting it.
 
 use bbb_access::TOKEN_HEADER;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 
-/// Turborepo uses no remote cache without a token, so its lines send this one.
+/// Turborepo uses no remote cache without a token, so its setup snippet sends this one.
 pub(crate) const NO_TOKEN: &str = "none";
-/// `token:`, the user name of Gradle's lines with an empty password.
+/// Base64 of `token:`, the user name in Gradle's setup snippet with an empty password.
 const EMPTY_PASSWORD: &str = "dG9rZW46";
 
-/// The headers without the empty credentials, if there is any.
-pub(crate) fn without_empty(headers: &HeaderMap) -> Option<HeaderMap> {
+/// The headers without placeholder credentials. `None` if they contain none.
+pub(crate) fn without_placeholders(headers: &HeaderMap) -> Option<HeaderMap> {
     let mut rest = headers.clone();
     for name in [AUTHORIZATION.as_str(), TOKEN_HEADER] {
         if headers.get(name).is_some_and(is_empty) {
@@ -40,12 +40,12 @@ mod tests {
             HeaderMap::from_iter(pairs.map(|it| (it.0.parse().unwrap(), it.1.parse().unwrap())))
         };
         for empty in ["", " ", "Bearer", "bearer  ", "Bearer none", "Basic dG9rZW46"] {
-            let rest = without_empty(&headers("bbb_a", empty)).unwrap();
+            let rest = without_placeholders(&headers("bbb_a", empty)).unwrap();
             assert_eq!(rest.keys().collect::<Vec<_>>(), [TOKEN_HEADER], "{empty:?}");
-            assert!(without_empty(&headers("", empty)).unwrap().is_empty());
+            assert!(without_placeholders(&headers("", empty)).unwrap().is_empty());
         }
         for token in ["bbb_a", "Bearer bbb_a", "Bearer nonesuch", "Basic dG9rZW46eA==", "Basic"] {
-            assert_eq!(without_empty(&headers("bbb_a", token)), None, "{token:?}");
+            assert_eq!(without_placeholders(&headers("bbb_a", token)), None, "{token:?}");
         }
     }
 }

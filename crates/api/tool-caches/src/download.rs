@@ -1,4 +1,4 @@
-//! Sends a blob, with ranges and conditions (RFC 9110, sections 13 and 14), and never as a page.
+//! Sends a CAS blob as an HTTP response, with support for range and conditional requests (RFC 9110, sections 13 and 14). The response is always an attachment, so that no browser renders uploaded content.
 
 use axum::{body::Body, response::Response};
 use bbb_digest::Digest;
@@ -10,7 +10,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderValue, Method, StatusCode, header};
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     error::{Error, Result},
     outage::Operation,
     range::ByteRange,
@@ -19,7 +19,7 @@ use crate::{
 /// A file is read in pieces of this size while memory is short. The port would copy smaller ones.
 const SMALL_PIECE_BYTES: u64 = 36 << 10;
 
-impl Call<'_> {
+impl RequestContext<'_> {
     /// Answers GET or HEAD with a blob. For HEAD, the caller must know that it exists.
     pub(crate) async fn send(&mut self, digest: Digest) -> Result<Response> {
         let size_bytes = digest.size_bytes();
@@ -31,12 +31,13 @@ impl Call<'_> {
         let range = (self.header(header::RANGE))
             .filter(|_| is_get && self.header(header::IF_RANGE).is_none_or(|it| it == tag))
             .map_or(ByteRange::Whole, |range| ByteRange::parse(range, size_bytes));
-        let is_known = self.header(header::IF_NONE_MATCH).is_some_and(|it| matches_tag(it, digest));
+        let is_not_modified =
+            self.header(header::IF_NONE_MATCH).is_some_and(|it| matches_tag(it, digest));
         let response = Response::builder()
             .header(header::ETAG, tag)
             .header(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         let (response, part) = match range {
-            _ if is_known => (response.status(StatusCode::NOT_MODIFIED), None),
+            _ if is_not_modified => (response.status(StatusCode::NOT_MODIFIED), None),
             ByteRange::Whole => (response, Some(0..size_bytes)),
             ByteRange::Part(part) => {
                 let range = format!("bytes {}-{}/{size_bytes}", part.start, part.end - 1);
@@ -48,7 +49,7 @@ impl Call<'_> {
                 (response.header(header::CONTENT_RANGE, format!("bytes */{size_bytes}")), None)
             }
         };
-        let Some(part) = part else { return finish(response, Body::empty()) };
+        let Some(part) = part else { return as_attachment(response, Body::empty()) };
         let length = part.end - part.start;
         let mut body = Body::empty();
         if is_get {
@@ -59,7 +60,7 @@ impl Call<'_> {
             body = self.body_of(blob).await?;
             self.counts.read_bytes += length;
         }
-        finish(response.header(header::CONTENT_LENGTH, length), body)
+        as_attachment(response.header(header::CONTENT_LENGTH, length), body)
     }
 
     async fn body_of(&mut self, blob: Blob) -> Result<Body> {
@@ -87,7 +88,7 @@ impl Call<'_> {
 }
 
 /// Completes a response whose body a client has uploaded, so that no browser shows or runs it.
-pub(crate) fn finish(response: http::response::Builder, body: Body) -> Result<Response> {
+pub(crate) fn as_attachment(response: http::response::Builder, body: Body) -> Result<Response> {
     response
         .header(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"))
         .header(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"))
@@ -114,7 +115,7 @@ fn file_body(file: PinnedFile, sender: Option<FileSender>, memory: Budget) -> Bo
     }))
 }
 
-/// The start of the file's range.
+/// The next piece of the file's range: a placeholder for a zero-copy send if possible, otherwise the bytes.
 async fn next_piece(
     file: &PinnedFile,
     sender: Option<&FileSender>,

@@ -1,4 +1,4 @@
-//! Entries: what a tool's key stands for, and how that is stored.
+//! The cache entry that a tool's key maps to, and its encoding as an `ActionResult`, which lets the action cache store it.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use prost::Message as _;
 const CONTENT: &str = "content";
 const ATTRIBUTES: &str = "attributes";
 
-/// A blob or a tree, and what the tool wants back with it.
+/// A blob or a tree, with the metadata that its tool stores beside it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// Of the blob, or of the tree's root `Directory`.
+    /// The digest of the blob, or of the tree's root `Directory`.
     pub(crate) digest: Digest,
     pub(crate) is_tree: bool,
     /// A blob that describes the files of a tree. The entry is served only while that blob exists too.
@@ -21,8 +21,9 @@ pub(crate) struct Entry {
     /// When the content was made, in nanoseconds since 1970 by the client's clock; zero if that is not known.
     pub(crate) made_at_ns: u64,
     /// How long the content took to make; zero if that is not known.
-    pub(crate) made_in: Duration,
-    pub(crate) note: String,
+    pub(crate) build_time: Duration,
+    /// Tool-specific data, such as Turborepo's headers or Go's output ID.
+    pub(crate) metadata: String,
 }
 
 /// The value of an entry's record. This message is a stored format.
@@ -31,7 +32,7 @@ struct StoredValue {
     #[prost(uint64, tag = "1")]
     made_in_us: u64,
     #[prost(string, tag = "2")]
-    note: String,
+    metadata: String,
     #[prost(uint64, tag = "3")]
     made_at_ns: u64,
 }
@@ -42,32 +43,33 @@ pub(crate) fn record_name(tool: &str, key: &str) -> RecordName {
 }
 
 impl Entry {
-    pub(crate) fn blob(digest: Digest, made_in: Duration) -> Self {
+    pub(crate) fn blob(digest: Digest, build_time: Duration) -> Self {
         Self {
             digest,
             is_tree: false,
             attributes: None,
             made_at_ns: 0,
-            made_in,
-            note: String::new(),
+            build_time,
+            metadata: String::new(),
         }
     }
 
     /// `None` if the record names no content, as after a deletion.
     pub(crate) fn of(result: &ActionResult) -> Option<Self> {
         let record = Record::from_message(result, Function::Sha256)?;
-        let StoredValue { made_in_us, note, made_at_ns } =
+        let StoredValue { made_in_us, metadata, made_at_ns } =
             StoredValue::decode(&*record.value).ok()?;
         let [blob, attributes] = [CONTENT, ATTRIBUTES].map(|label| record.blob(label));
         let digest = blob.or(record.trees.last().copied())?;
-        let made_in = Duration::from_micros(made_in_us);
-        Some(Self { digest, is_tree: blob.is_none(), attributes, made_at_ns, made_in, note })
+        let build_time = Duration::from_micros(made_in_us);
+        Some(Self { digest, is_tree: blob.is_none(), attributes, made_at_ns, build_time, metadata })
     }
 
     pub(crate) fn into_result(self, name: &RecordName) -> ActionResult {
-        let made_in_us = u64::try_from(self.made_in.as_micros()).unwrap_or(u64::MAX);
-        let value = StoredValue { made_in_us, note: self.note, made_at_ns: self.made_at_ns }
-            .encode_to_vec();
+        let made_in_us = u64::try_from(self.build_time.as_micros()).unwrap_or(u64::MAX);
+        let value =
+            StoredValue { made_in_us, metadata: self.metadata, made_at_ns: self.made_at_ns }
+                .encode_to_vec();
         let blob = (!self.is_tree).then(|| (CONTENT.to_owned(), self.digest));
         let blobs = blob.into_iter().chain(self.attributes.map(|it| (ATTRIBUTES.to_owned(), it)));
         let trees = Vec::from_iter(self.is_tree.then_some(self.digest));
@@ -85,7 +87,7 @@ mod tests {
         assert_eq!(name.key(), Digest::of(Function::Sha256, b"bbb record name\0tool/nx/1"));
         for is_tree in [false, true] {
             let blob = Entry::blob(name.key(), Duration::from_micros(7));
-            let entry = Entry { is_tree, note: "n".into(), ..blob };
+            let entry = Entry { is_tree, metadata: "n".into(), ..blob };
             let result = entry.clone().into_result(&name);
             assert_eq!(result.stdout_raw, b"\x08\x07\x12\x01n");
             assert_eq!(Entry::of(&result), Some(entry));

@@ -1,9 +1,9 @@
-//! Why a request fails, and the HTTP response for that.
+//! The errors of the HTTP tool caches, and their mapping to HTTP statuses.
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
 
-/// The failures of a request, named after what the client does next.
+/// The reasons why a request fails.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{0}")]
@@ -77,7 +77,7 @@ impl IntoResponse for Error {
     }
 }
 
-/// A response with one line for people.
+/// A response with a one-line plain-text message.
 pub(crate) fn plain_text(status: StatusCode, line: &str) -> Response {
     // Nx shows the message only if the type is exactly this.
     (status, [(header::CONTENT_TYPE, "text/plain")], format!("{line}\n")).into_response()

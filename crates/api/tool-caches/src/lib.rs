@@ -12,9 +12,9 @@
 //! | `tools` | speak the protocols |
 //! | `methods` | answer GET, PUT and DELETE of one entry |
 //! | `download`, `upload`, `removal` | send, receive and remove content |
-//! | `call` | look up and write entries for one caller |
+//! | `context` | look up and write entries for one caller |
 
-mod call;
+mod context;
 mod credential;
 mod download;
 mod entry;

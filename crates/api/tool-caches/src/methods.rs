@@ -1,4 +1,4 @@
-//! GET, PUT and DELETE of one entry, which most protocols share.
+//! The generic handlers for GET, PUT and DELETE of one cache entry, which the protocols in `tools` share.
 
 use axum::response::{IntoResponse as _, Response};
 use bbb_access::Rights;
@@ -6,13 +6,13 @@ use bbb_store::ActionResult;
 use http::{Method, StatusCode, header};
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     download::matches_tag,
     entry::{Entry, record_name},
     error::{Error, Result},
 };
 
-impl Call<'_> {
+impl RequestContext<'_> {
     /// Answers GET and HEAD with the blob of `key`, and returns its entry too.
     pub(crate) async fn get(&mut self, key: &str) -> Result<(Response, Entry)> {
         let found = match self.find(key).await?.filter(|entry| !entry.is_tree) {
@@ -21,8 +21,8 @@ impl Call<'_> {
         };
         if self.head.method == Method::GET {
             match &found {
-                Ok((_, entry)) => self.counts.lookup(Some(entry.made_in)),
-                Err(Error::Missing) => self.missed(record_name(self.tool, key).key()),
+                Ok((_, entry)) => self.counts.lookup(Some(entry.build_time)),
+                Err(Error::Missing) => self.record_miss(record_name(self.tool, key).key()),
                 Err(_) => {}
             }
         }
@@ -35,7 +35,7 @@ impl Call<'_> {
         self.store(key, entry).await
     }
 
-    /// The first half of [`Self::put`]: checks the right and the conditions, and stores the body as a blob.
+    /// The first half of [`Self::put`]: checks the permission and the preconditions, and stores the body as a blob.
     pub(crate) async fn receive_entry(&mut self, key: &str) -> Result<Entry> {
         self.require(Rights::UPLOAD)?;
         if key.is_empty() {
@@ -50,8 +50,8 @@ impl Call<'_> {
                 return Err(Error::Precondition);
             }
         }
-        let made_in = self.time_since_miss(record_name(self.tool, key).key());
-        Ok(Entry::blob(self.receive(None).await?, made_in))
+        let build_time = self.time_since_miss(record_name(self.tool, key).key());
+        Ok(Entry::blob(self.receive(None).await?, build_time))
     }
 
     /// The second half of [`Self::put`].

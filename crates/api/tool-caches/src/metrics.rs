@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bbb_metrics::{Counters, Histograms, REQUEST_SECONDS, Scrape, counters, histograms};
 
-use crate::{tools::TOOLS, usage::Counts};
+use crate::{tools::TOOLS, usage::UsageCounts};
 
 const UNAVAILABLE: &str = "unavailable";
 
@@ -37,14 +37,14 @@ impl Metrics {
         };
         // `rate()` misses the first increase of a series that did not exist before.
         for tool in TOOLS {
-            metrics.count(tool.name, Counts::default());
+            metrics.count(tool.name, UsageCounts::default());
             metrics.requests.with_label_values(&[tool.name, UNAVAILABLE]);
             metrics.seconds.with_label_values(&[tool.name]);
         }
         metrics
     }
 
-    pub(crate) fn count(&self, tool: &str, counts: Counts) {
+    pub(crate) fn count(&self, tool: &str, counts: UsageCounts) {
         for (family, label, count) in [
             (&self.requests, "hit", counts.hits),
             (&self.requests, "miss", counts.misses),

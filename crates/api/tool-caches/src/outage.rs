@@ -1,8 +1,6 @@
-//! Keeps requests from waiting for a bucket that is down.
+//! A circuit breaker that keeps HTTP cache requests from waiting for a bucket that is down.
 //!
-//! The stores retry a failing bucket for most of a minute, which suits Bazel's gRPC calls. A tool that can build without
-//! its cache needs a quick answer instead. No operation has a deadline here: it is given up only while the node knows
-//! that the bucket fails, so a slow bucket and large transfers keep working.
+//! The stores retry a failing bucket for most of a minute, which suits Bazel's gRPC calls. A tool that can build without its cache needs a quick answer instead. There is no fixed deadline: an operation is abandoned only while the node knows that the bucket fails, so a slow bucket and large transfers keep working.
 
 use std::{
     fmt,
@@ -25,10 +23,10 @@ const DOWNLOAD_GRACE: Duration = Duration::from_secs(2);
 /// After one operation has used up its grace, those of its kind get none for this long. Otherwise the waits of a job
 /// with thousands of requests would add up.
 const SKIP_FOR: Duration = Duration::from_secs(30);
-/// An operation that takes this long makes the node check the bucket. One that never answers has no other symptom.
+/// An operation that takes this long makes the node check the bucket, because a hanging bucket has no other symptom.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 
-/// What the node knows about its bucket.
+/// The bucket's health, as the node observes it.
 pub trait BucketState: Send + Sync + fmt::Debug {
     /// Whether the bucket fails all requests. Sends none.
     fn is_down(&self) -> bool;
@@ -40,6 +38,7 @@ pub trait BucketState: Send + Sync + fmt::Debug {
     fn watch(&self);
 
     /// Whether the bucket answers a request now.
+    // RENAME: is_reachable
     fn answers(&self) -> BoxFuture<'_, bool>;
 }
 
@@ -61,7 +60,7 @@ pub(crate) enum Operation {
 pub(crate) struct OutageGuard {
     /// `None` without a bucket.
     bucket: Option<Arc<dyn BucketState>>,
-    /// By [`Operation`].
+    /// Until when each [`Operation`] fails at once during an outage, indexed by its discriminant.
     skipped_until: Arc<Mutex<[Option<Instant>; 4]>>,
 }
 

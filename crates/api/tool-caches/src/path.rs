@@ -11,7 +11,7 @@ use crate::tool::Tool;
 /// The longest key, as it stands in the path.
 const MAX_KEY_BYTES: usize = 1024;
 
-/// What a path names.
+/// The tool, instance and key that a request path names.
 #[derive(Debug)]
 pub struct Target<'a> {
     /// The tool whose protocol answers.

@@ -1,4 +1,4 @@
-//! The header `Range`, by RFC 9110, section 14.
+//! Parses the HTTP `Range` header (RFC 9110, section 14) for partial downloads.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! DELETE by an administrator: removes one entry for everybody and in all scopes.
+//! Handles an administrator's DELETE, which removes a bad cache entry for all clients and scopes, and records that in the audit log.
 
 use axum::response::Response;
 use bbb_access::{Removals, Rights};
@@ -7,12 +7,12 @@ use bbb_rows::AuditEvent;
 use http::StatusCode;
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     entry::record_name,
     error::{Error, Result, plain_text},
 };
 
-impl Call<'_> {
+impl RequestContext<'_> {
     /// Answers DELETE of the entry `key`.
     pub(crate) async fn remove(&mut self, key: &str) -> Result<Response> {
         if key.is_empty() {

@@ -1,4 +1,4 @@
-//! The steps of a request: path, caller, the tool's protocol, counts, response headers.
+//! The HTTP entry point of the tool caches. It picks the tool from the path, authenticates the caller, runs the tool's handler, records metrics and usage, and sets the common response headers.
 
 use std::{
     pin::pin,
@@ -23,7 +23,7 @@ use serde::Deserialize;
 use tokio::time::{interval, timeout};
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     credential,
     error::{Error, Result},
     metrics::Metrics,
@@ -33,10 +33,10 @@ use crate::{
     setup::Setup,
     tool::Tool,
     tools::TOOLS,
-    usage::{self, Counts, Usage},
+    usage::{self, Usage, UsageCounts},
 };
 
-/// `GET /setup/TOOL?origin=URL&instance=NAME` returns the lines for a tool. It needs no right.
+/// `GET /setup/TOOL?origin=URL&instance=NAME` returns a tool's setup snippet. It needs no permission.
 const SETUP_PATH: &str = "/setup/";
 
 /// How many misses are remembered, to time the work until their upload.
@@ -52,7 +52,7 @@ const MAX_LINGER_TIME: Duration = Duration::from_secs(2);
 pub struct ToolCaches {
     settings: Settings,
     misses: Cache<Digest, Instant>,
-    storing: Budget,
+    store_buffers: Budget,
     outage: OutageGuard,
     usage: Usage,
     metrics: Metrics,
@@ -61,15 +61,15 @@ pub struct ToolCaches {
 }
 
 impl ToolCaches {
-    /// Starts to record their use in `tasks`.
+    /// Creates the caches, and spawns the task that records their usage in `tasks`.
     pub fn start(settings: Settings, tasks: &TaskGroup) -> Arc<Self> {
         let misses = Cache::new(MAX_MISSES);
-        let storing = Budget::new(settings.memory.total_bytes());
+        let store_buffers = Budget::new(settings.memory.total_bytes());
         let caches = Arc::new(Self {
             outage: OutageGuard::new(settings.bucket.clone()),
             settings,
             misses,
-            storing,
+            store_buffers,
             usage: Usage::default(),
             metrics: Metrics::new(),
             log: Throttle::default(),
@@ -87,7 +87,7 @@ impl ToolCaches {
         caches
     }
 
-    /// Whether a path is one of theirs.
+    /// Whether the tool caches serve `path`.
     pub fn serves(path: &str) -> bool {
         Target::of(path).is_some() || path.starts_with(SETUP_PATH)
     }
@@ -101,11 +101,11 @@ impl ToolCaches {
     pub async fn serve(self: Arc<Self>, request: Request) -> Response {
         let (head, body) = request.into_parts();
         let mut body = Some(body);
-        let answer = match Target::of(head.uri.path()) {
-            Some(target) => self.answer(target, &head, &mut body).await,
+        let result = match Target::of(head.uri.path()) {
+            Some(target) => self.serve_tool(target, &head, &mut body).await,
             None => self.setup(&head),
         };
-        let mut response = answer.unwrap_or_else(|error| {
+        let mut response = result.unwrap_or_else(|error| {
             let is_notable = matches!(
                 error,
                 Error::Unauthenticated(_)
@@ -134,13 +134,13 @@ impl ToolCaches {
         }
         let headers = response.headers_mut();
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        // What a key stands for depends on the caller's scope, so no proxy may keep it.
+        // A key's entry depends on the caller's scope, so no proxy may cache the response.
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
         response
     }
 
-    /// Measures a request, and gives its tool the answer to a fault with which it builds on.
-    async fn answer(
+    /// Dispatches a request and records its latency. Turns a fault into the response that lets the tool build without its cache.
+    async fn serve_tool(
         &self,
         mut target: Target<'_>,
         head: &Parts,
@@ -151,10 +151,10 @@ impl ToolCaches {
             target.tool = Tool::named("ccache").unwrap_or(target.tool);
         }
         let began = Instant::now();
-        let answer = self.dispatch(&target, head, body).await;
+        let result = self.dispatch(&target, head, body).await;
         let tool = target.tool.name;
         self.metrics.observe(tool, began.elapsed());
-        let Err(Error::Unavailable(error)) = answer else { return answer };
+        let Err(Error::Unavailable(error)) = result else { return result };
         self.metrics.count_unavailable(tool);
         if let Some(left_out) = self.outage_log.admit() {
             tracing::warn!(
@@ -164,7 +164,7 @@ impl ToolCaches {
                 "A tool's cache is unavailable; its builds go on without it"
             );
         }
-        if is_check(&target, head) {
+        if is_health_check(&target, head) {
             return Err(Error::Unavailable(error));
         }
         Ok((target.tool.unavailable)(&head.method, error))
@@ -178,7 +178,7 @@ impl ToolCaches {
     ) -> Result<Response> {
         let instance = target.instance().map_err(Error::Invalid)?;
         let caller = self.caller(head).await?;
-        // The right to administer includes no other.
+        // The admin permission does not imply read, so a DELETE needs only one of the two.
         let to_remove = if head.method == Method::DELETE { Rights::ADMIN } else { Rights::NONE };
         let stores =
             self.settings.gate.stores_for(&caller, &instance, Rights::READ.with(to_remove));
@@ -190,15 +190,15 @@ impl ToolCaches {
                 "the credential is missing or wrong; send a token as the bearer token or as the password".into(),
             )
         })?;
-        if is_check(target, head) {
+        if is_health_check(target, head) {
             return self.outage.check().await.map(|()| StatusCode::OK.into_response());
         }
         let tool = target.tool;
-        let mut call = Call {
+        let mut context = RequestContext {
             settings: &self.settings,
             outage: &self.outage,
             misses: &self.misses,
-            storing: &self.storing,
+            store_buffers: &self.store_buffers,
             tool: tool.name,
             key: target.key,
             head,
@@ -206,15 +206,15 @@ impl ToolCaches {
             caller,
             instance,
             stores,
-            counts: Counts::default(),
+            counts: UsageCounts::default(),
         };
-        let answer = (tool.serve)(&mut call).await;
-        if matches!(answer, Err(Error::TooLarge(_))) {
-            call.counts.refused += 1;
+        let result = (tool.serve)(&mut context).await;
+        if matches!(result, Err(Error::TooLarge(_))) {
+            context.counts.refused += 1;
         }
-        self.metrics.count(tool.name, call.counts);
-        self.usage.add(tool.name, call.caller.name(), call.instance.as_str(), call.counts);
-        answer
+        self.metrics.count(tool.name, context.counts);
+        self.usage.add(tool.name, context.caller.name(), context.instance.as_str(), context.counts);
+        result
     }
 
     async fn caller(&self, head: &Parts) -> Result<Caller> {
@@ -226,7 +226,8 @@ impl ToolCaches {
             Some(caller) => caller,
             None => self.outage.run(Operation::Authentication, sent.map(Result::Ok)).await?,
         };
-        let rest = caller.is_err().then(|| credential::without_empty(&head.headers)).flatten();
+        let rest =
+            caller.is_err().then(|| credential::without_placeholders(&head.headers)).flatten();
         if let Some(rest) = &rest {
             caller = gate.authenticator().authenticate(rest, &client).await;
         }
@@ -271,8 +272,8 @@ impl ToolCaches {
     }
 }
 
-/// A tool's own URL tells whether the caller can use the cache now. The lines of `setup` ask before a job begins.
-fn is_check(target: &Target<'_>, head: &Parts) -> bool {
+/// Whether the request is a GET or HEAD of a tool's base URL, which reports whether the caller can use the cache now. Setup snippets send it before a job begins.
+fn is_health_check(target: &Target<'_>, head: &Parts) -> bool {
     target.key.is_empty() && matches!(head.method, Method::GET | Method::HEAD)
 }
 
@@ -280,8 +281,7 @@ fn agent_is(headers: &HeaderMap, start: &str) -> bool {
     headers.get(header::USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(start.as_bytes()))
 }
 
-/// Reads a body that nobody wants. Most clients read no response until they have sent all, and a connection that
-/// closes before that fails their build.
+/// Reads and discards a request body. Most clients read no response until they have sent the whole body, and a connection that closes earlier fails their build.
 async fn discard(body: Body, limit: Duration) {
     let mut pieces = body.into_data_stream();
     let read_all = async { while let Some(Ok(_)) = pieces.next().await {} };

@@ -1,4 +1,4 @@
-//! What the caches need of the node that serves them.
+//! The dependencies and limits that the node passes to [`ToolCaches`](crate::ToolCaches) at startup.
 
 use std::sync::Arc;
 
@@ -11,30 +11,30 @@ use futures::future::BoxFuture;
 
 use crate::outage::BucketState;
 
-/// The node's parts and limits.
+/// The configuration of the tool caches.
 #[derive(Debug)]
 pub struct Settings {
-    /// The way to the stores.
+    /// Authorizes callers and provides their stores.
     pub gate: Gate,
-    /// Takes uploads until their digest is known, and finds blobs by their hash.
+    /// Spools uploads until their digest is known, and finds blobs by their hash.
     pub disk: Arc<Disk>,
-    /// `None` without a bucket.
+    /// The bucket's health. `None` without a bucket.
     pub bucket: Option<Arc<dyn BucketState>>,
-    /// `None` outside a cluster.
+    /// The pending write-backs of other nodes. `None` outside a cluster.
     pub pending: Option<Arc<dyn PendingBlobs>>,
     /// The memory for bodies. A transfer that gets none continues in small pieces.
     pub memory: Budget,
-    /// The limit of a body.
+    /// The size limit of a request body.
     pub max_body_bytes: u64,
     /// Whether clients may store results and entries.
     pub client_results: bool,
-    /// Takes the rows of `tool_caches`.
+    /// Records usage in the table `tool_caches`.
     pub recorder: Recorder,
 }
 
 /// The blobs that other nodes have acknowledged and not yet written to the bucket.
 pub trait PendingBlobs: Send + Sync + std::fmt::Debug {
-    /// The one that has the hash of `hash`.
+    /// Finds a pending blob by its hash. The size in `hash` is ignored.
     fn find<'a>(
         &'a self,
         instance: &'a InstanceName,

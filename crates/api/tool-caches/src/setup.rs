@@ -1,4 +1,4 @@
-//! What the lines that connect a tool are made from. The command `setup` and the page show the same lines.
+//! The URLs, flags and shell fragments from which each tool builds its setup snippet: the configuration that points the tool at this cluster. The `setup` command and the web UI show these snippets.
 
 use bbb_digest::InstanceName;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -70,7 +70,7 @@ esac
         )
     }
 
-    /// `text` if clients need a token, which the lines expect in the variable `BBB_TOKEN`.
+    /// `text` if clients need a token, otherwise the empty string. Snippets expect the token in `BBB_TOKEN`.
     pub(crate) fn if_token(&self, text: &'static str) -> &'static str {
         if self.needs_token { text } else { "" }
     }

@@ -1,4 +1,4 @@
-//! The list of tools. To add one, write its file and name it here.
+//! The registry of the build tools whose HTTP cache protocols the node serves. To add one, write its file and list it here.
 
 mod bazel;
 mod ccache;
@@ -11,7 +11,7 @@ mod turborepo;
 
 use crate::tool::Tool;
 
-/// All tools, in the order of the pages.
+/// All tools, in the order in which the web UI lists them.
 pub static TOOLS: [&Tool; 8] = [
     &bazel::TOOL,
     &ccache::TOOL,

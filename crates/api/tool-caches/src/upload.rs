@@ -1,4 +1,4 @@
-//! Reads the bodies of requests. Nothing is stored before a body has arrived whole and its hash is checked.
+//! Reads request bodies within the size and memory limits: uploads into the CAS, and small messages into memory. Nothing is stored before a body has arrived whole and its hash is checked.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     error::{Error, Result},
     outage::Operation,
 };
 
 /// How long a client may send nothing.
-const MAX_PAUSE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a request waits for memory.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
 /// A body up to this size needs no scratch file.
@@ -28,12 +28,12 @@ const MAX_SMALL_BYTES: u64 = 128 << 10;
 const INTAKE_BYTES: u64 = 1200 << 10;
 /// The most that the decoder of a compressed body holds.
 const DECODER_BYTES: u64 = 33 << 20;
-/// What the stores hold of one file that they take.
+/// The most buffer memory that is reserved for storing one file.
 const MAX_STORING_BYTES: u64 = 4 << 20;
 const MAX_JSON_BYTES: u64 = 1 << 20;
 
-/// A body, with its limit.
-struct Pieces {
+/// Reads a request body, and enforces its size limit and idle timeout.
+struct BodyReader {
     stream: BoxStream<'static, Result<Bytes>>,
     /// The size, if the request states it.
     size_bytes: Option<u64>,
@@ -42,12 +42,12 @@ struct Pieces {
     _decoder: Reservation,
 }
 
-impl Call<'_> {
+impl RequestContext<'_> {
     /// Stores the body as a blob. With `expected`, whose size is ignored, the body must have that hash.
     pub(crate) async fn receive(&mut self, expected: Option<Digest>) -> Result<Digest> {
         let settings = self.settings;
         let outage = self.outage;
-        let mut pieces = self.pieces(settings.max_body_bytes).await?;
+        let mut reader = self.body_reader(settings.max_body_bytes).await?;
         let check = |digest: Digest| match expected {
             Some(expected) if expected.hash() != digest.hash() => Err(Error::Invalid(format!(
                 "the body has the SHA-256 hash {}, not {}",
@@ -56,10 +56,10 @@ impl Call<'_> {
             ))),
             _ => Ok(digest),
         };
-        let small = pieces.size_bytes.filter(|size| *size <= MAX_SMALL_BYTES);
+        let small = reader.size_bytes.filter(|size| *size <= MAX_SMALL_BYTES);
         let digest = match small.and_then(|size| settings.memory.try_reserve_spare(size)) {
             Some(memory) => {
-                let bytes = memory.holding(pieces.collect().await?);
+                let bytes = memory.holding(reader.collect().await?);
                 let digest = check(Digest::of(Function::Sha256, &bytes))?;
                 outage.run(Operation::Write, self.stores.cas.put(digest, bytes.into())).await?;
                 digest
@@ -67,16 +67,16 @@ impl Call<'_> {
             None => {
                 let batch = settings.memory.try_reserve_spare(INTAKE_BYTES);
                 let mut intake = Intake::begin(&settings.disk, Function::Sha256, None).await?;
-                while let Some(piece) = pieces.next().await? {
+                while let Some(piece) = reader.next().await? {
                     intake.write(piece).await?;
                     if batch.is_none() {
                         intake.flush().await?;
                     }
                 }
                 let received = intake.finish().await?;
-                drop((batch, pieces));
+                drop((batch, reader));
                 let buffer_bytes = MAX_STORING_BYTES.min(2 * received.digest().size_bytes());
-                let _storing = self.storing.reserve(buffer_bytes).await;
+                let _storing = self.store_buffers.reserve(buffer_bytes).await;
                 let put = self.stores.cas.put(check(received.digest())?, received.source());
                 outage.run(Operation::Write, put).await?;
                 received.digest()
@@ -92,9 +92,9 @@ impl Call<'_> {
         if self.header(header::CONTENT_ENCODING).is_some_and(|it| it != "identity") {
             return Err(Error::Invalid("this body must not have a Content-Encoding".into()));
         }
-        let mut pieces = self.pieces(limit_bytes).await?;
-        let memory = self.reserve(pieces.size_bytes.unwrap_or(limit_bytes)).await?;
-        Ok(memory.holding(pieces.collect().await?))
+        let mut reader = self.body_reader(limit_bytes).await?;
+        let memory = self.reserve(reader.size_bytes.unwrap_or(limit_bytes)).await?;
+        Ok(memory.holding(reader.collect().await?))
     }
 
     pub(crate) async fn json<T: DeserializeOwned>(&mut self) -> Result<T> {
@@ -102,7 +102,7 @@ impl Call<'_> {
             .map_err(|error| Error::Invalid(format!("cannot read the body as JSON: {error}")))
     }
 
-    async fn pieces(&mut self, limit_bytes: u64) -> Result<Pieces> {
+    async fn body_reader(&mut self, limit_bytes: u64) -> Result<BodyReader> {
         let size_bytes = self.header(header::CONTENT_LENGTH).and_then(|it| it.parse().ok());
         if size_bytes.is_some_and(|size| size > limit_bytes) {
             return Err(Error::TooLarge(limit_bytes));
@@ -121,7 +121,7 @@ impl Call<'_> {
         if decoder.is_some() {
             stream = zstd::decode(stream, |error| Error::Invalid(format!("invalid zstd: {error}")));
         }
-        Ok(Pieces {
+        Ok(BodyReader {
             stream,
             size_bytes: size_bytes.filter(|_| decoder.is_none()),
             received_bytes: 0,
@@ -139,9 +139,9 @@ impl Call<'_> {
     }
 }
 
-impl Pieces {
+impl BodyReader {
     async fn next(&mut self) -> Result<Option<Bytes>> {
-        let piece = timeout(MAX_PAUSE, self.stream.try_next()).await;
+        let piece = timeout(IDLE_TIMEOUT, self.stream.try_next()).await;
         let piece = piece.map_err(|_| Error::Invalid("the client stopped sending".into()))??;
         self.received_bytes += piece.as_ref().map_or(0, |piece| piece.len() as u64);
         if self.received_bytes > self.limit_bytes {
@@ -170,11 +170,12 @@ mod tests {
     use super::*;
 
     /// Reads a body whose limit is four bytes. A client that `stalls` never ends it.
-    async fn read(pieces: &[&'static str], size_bytes: Option<u64>, stalls: bool) -> String {
-        let pieces: Vec<_> = pieces.iter().map(|piece| Ok(Bytes::from(*piece))).collect();
-        let stream = stream::iter(pieces).chain(stream::pending().take(stalls.into())).boxed();
+    async fn read(reader: &[&'static str], size_bytes: Option<u64>, stalls: bool) -> String {
+        let reader: Vec<_> = reader.iter().map(|piece| Ok(Bytes::from(*piece))).collect();
+        let stream = stream::iter(reader).chain(stream::pending().take(stalls.into())).boxed();
         let _decoder = Reservation::default();
-        let mut body = Pieces { stream, size_bytes, received_bytes: 0, limit_bytes: 4, _decoder };
+        let mut body =
+            BodyReader { stream, size_bytes, received_bytes: 0, limit_bytes: 4, _decoder };
         body.collect().await.map_or_else(|it| it.to_string(), |it| String::from_utf8(it).unwrap())
     }
 

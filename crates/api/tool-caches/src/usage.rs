@@ -1,4 +1,4 @@
-//! Sums up the use of the caches by tool and identity, as rows of `tool_caches`.
+//! Aggregates hits, misses and bytes by tool, identity and instance, and periodically records the sums as rows of the table `tool_caches`. That avoids one row per request.
 
 use std::{
     collections::HashMap,
@@ -19,9 +19,9 @@ const MAX_OPEN_SUMS: usize = 4096;
 /// Clients report some durations themselves. One hit counts for no more than this.
 const MAX_SAVED: Duration = Duration::from_hours(24);
 
-/// What one request has done.
+/// The usage counters of one request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
+pub(crate) struct UsageCounts {
     pub(crate) hits: u64,
     pub(crate) misses: u64,
     pub(crate) uploads: u64,
@@ -31,13 +31,13 @@ pub(crate) struct Counts {
     saved_us: u64,
 }
 
-impl Counts {
-    /// Counts a hit on content that took so long to make, or a miss.
-    pub(crate) fn lookup(&mut self, made_in: Option<Duration>) {
-        match made_in {
-            Some(made_in) => {
+impl UsageCounts {
+    /// Counts a hit that saved `build_time` of build time, or a miss for `None`.
+    pub(crate) fn lookup(&mut self, build_time: Option<Duration>) {
+        match build_time {
+            Some(build_time) => {
                 self.hits += 1;
-                self.saved_us += made_in.min(MAX_SAVED).as_micros() as u64;
+                self.saved_us += build_time.min(MAX_SAVED).as_micros() as u64;
             }
             None => self.misses += 1,
         }
@@ -59,8 +59,8 @@ struct Sum {
 }
 
 impl Usage {
-    pub(crate) fn add(&self, tool: &str, identity: &str, instance: &str, counts: Counts) {
-        if counts == Counts::default() {
+    pub(crate) fn add(&self, tool: &str, identity: &str, instance: &str, counts: UsageCounts) {
+        if counts == UsageCounts::default() {
             return;
         }
         let mut names = [tool, identity, instance];
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     fn hit(usage: &Usage, identity: &str) {
-        let mut counts = Counts::default();
+        let mut counts = UsageCounts::default();
         counts.lookup(Some(Duration::MAX));
         usage.add("nx", identity, "main", counts);
     }

@@ -1,8 +1,6 @@
 //! Bazel's HTTP cache, as bazel-remote serves it: `ac/HASH` is an action result, and `cas/HASH` a blob.
 //!
-//! These are the results and blobs of gRPC, whose keys also have a size. A blob's size comes from the index of the disk
-//! or the bucket. So does an action's, because Bazel uploads the `Action` as a blob before its result. A result
-//! without that blob gets a key of its own, which only HTTP finds.
+//! HTTP shares its results and blobs with gRPC, but its keys lack the digest's size. The size is looked up in the index of the disk or the bucket. That also works for an action, because Bazel uploads the `Action` as a blob before its result. A result without that blob gets a separate key, which only HTTP finds.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,8 +13,8 @@ use http::{Method, StatusCode, header};
 use prost::Message as _;
 
 use crate::{
-    call::Call,
-    download::finish,
+    context::RequestContext,
+    download::as_attachment,
     entry::record_name,
     error::{Error, Result},
     outage::{Operation, as_miss},
@@ -29,37 +27,38 @@ pub(super) static TOOL: Tool = Tool {
     name: "bazel",
     title: "Bazel over HTTP",
     setup,
-    serve: |call| Box::pin(serve(call)),
+    serve: |context| Box::pin(serve(context)),
     unavailable: as_miss,
 };
 
 /// The limit of an action result, as with gRPC.
 const MAX_RESULT_BYTES: u64 = 4 << 20;
 
-async fn serve(call: &mut Call<'_>) -> Result<Response> {
-    let (kind, hash) = call.key.split_once('/').ok_or(Error::NoRoute)?;
-    // The size stands for an unknown one.
+async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
+    let (kind, hash) = context.key.split_once('/').ok_or(Error::NoRoute)?;
+    // The size is unknown, so 1 is a placeholder.
     let hash = Digest::parse(Function::Sha256, hash, 1).map_err(|_| Error::NoRoute)?;
-    match (kind, &call.head.method) {
-        ("ac", &Method::GET | &Method::HEAD) => get_result(call, hash).await,
-        ("ac", &Method::PUT) => put_result(call, hash).await,
+    match (kind, &context.head.method) {
+        ("ac", &Method::GET | &Method::HEAD) => get_result(context, hash).await,
+        ("ac", &Method::PUT) => put_result(context, hash).await,
         ("ac", &Method::DELETE) => {
-            let action = with_size(call, hash).await?;
-            let of_grpc = action.into_iter().flat_map(|it| [it, WithOffline::key(it)]);
-            let keys: Vec<_> = of_grpc.chain([record_name(TOOL.name, call.key).key()]).collect();
-            call.remove_results(&keys).await
+            let action = find_digest(context, hash).await?;
+            let grpc_keys = action.into_iter().flat_map(|it| [it, WithOffline::key(it)]);
+            let keys: Vec<_> =
+                grpc_keys.chain([record_name(TOOL.name, context.key).key()]).collect();
+            context.remove_results(&keys).await
         }
         ("cas", &Method::GET | &Method::HEAD) => {
-            let digest = with_size(call, hash).await?.ok_or(Error::Missing)?;
-            let is_head = call.head.method == Method::HEAD;
-            if is_head && !exists(call, digest).await? {
+            let digest = find_digest(context, hash).await?.ok_or(Error::Missing)?;
+            let is_head = context.head.method == Method::HEAD;
+            if is_head && !exists(context, digest).await? {
                 return Err(Error::Missing);
             }
-            call.send(digest).await
+            context.send(digest).await
         }
         ("cas", &Method::PUT) => {
-            call.require(Rights::STORE_BLOBS)?;
-            call.receive(Some(hash)).await?;
+            context.require(Rights::STORE_BLOBS)?;
+            context.receive(Some(hash)).await?;
             Ok(StatusCode::OK.into_response())
         }
         ("ac", _) => Err(Error::Method("GET, HEAD, PUT, DELETE")),
@@ -68,65 +67,66 @@ async fn serve(call: &mut Call<'_>) -> Result<Response> {
     }
 }
 
-async fn get_result(call: &mut Call<'_>, hash: Digest) -> Result<Response> {
-    let own_key = record_name(TOOL.name, call.key).key();
+async fn get_result(context: &mut RequestContext<'_>, hash: Digest) -> Result<Response> {
+    let http_only_key = record_name(TOOL.name, context.key).key();
     let mut found = None;
-    if let Some(action) = with_size(call, hash).await? {
-        found = call.find_result(action).await?;
+    if let Some(action) = find_digest(context, hash).await? {
+        found = context.find_result(action).await?;
         if found.is_some() {
-            // The `Action` must last as long as its result is used.
-            exists(call, action).await?;
+            // Marks the `Action` blob as used, because the result cannot be found without its size.
+            exists(context, action).await?;
         }
     }
     if found.is_none() {
-        found = call.find_result(own_key).await?;
+        found = context.find_result(http_only_key).await?;
     }
-    if call.head.method == Method::GET {
+    if context.head.method == Method::GET {
         match &found {
-            Some(result) => call.counts.lookup(Some(run_time(result).unwrap_or_default())),
-            None => call.counts.lookup(None),
+            Some(result) => context.counts.lookup(Some(execution_time(result).unwrap_or_default())),
+            None => context.counts.lookup(None),
         }
     }
     let mut result = Arc::unwrap_or_clone(found.ok_or(Error::Missing)?);
     Provenance::remove(&mut result);
     let body = result.encode_to_vec();
-    finish(Response::builder().header(header::CONTENT_LENGTH, body.len()), body.into())
+    as_attachment(Response::builder().header(header::CONTENT_LENGTH, body.len()), body.into())
 }
 
-async fn put_result(call: &mut Call<'_>, hash: Digest) -> Result<Response> {
-    call.require(Rights::UPLOAD)?;
-    let message = call.message(MAX_RESULT_BYTES).await?;
+async fn put_result(context: &mut RequestContext<'_>, hash: Digest) -> Result<Response> {
+    context.require(Rights::UPLOAD)?;
+    let message = context.message(MAX_RESULT_BYTES).await?;
     let invalid = |what: String| Error::Invalid(format!("the body is no ActionResult: {what}"));
     parts::check_request(parts::ACTION_RESULT, &message).map_err(|it| invalid(it.to_string()))?;
     let mut result = ActionResult::decode(&*message).map_err(|it| invalid(it.to_string()))?;
     accept_result(Function::Sha256, &mut result).map_err(|it| invalid(it.to_string()))?;
-    let key =
-        with_size(call, hash).await?.unwrap_or_else(|| record_name(TOOL.name, call.key).key());
-    call.write_result(key, result).await?;
-    call.counts.uploads += 1;
+    let key = find_digest(context, hash)
+        .await?
+        .unwrap_or_else(|| record_name(TOOL.name, context.key).key());
+    context.write_result(key, result).await?;
+    context.counts.uploads += 1;
     Ok(StatusCode::OK.into_response())
 }
 
 /// Counts as a use of the blob.
-async fn exists(call: &mut Call<'_>, digest: Digest) -> Result<bool> {
+async fn exists(context: &mut RequestContext<'_>, digest: Digest) -> Result<bool> {
     let digests = [digest];
-    let missing = call.stores.cas.find_missing(&digests);
-    Ok(call.outage.run(Operation::Lookup, missing).await?.is_empty())
+    let missing = context.stores.cas.find_missing(&digests);
+    Ok(context.outage.run(Operation::Lookup, missing).await?.is_empty())
 }
 
-/// The digest of the blob that has the hash of `hash`, if one is known.
-async fn with_size(call: &mut Call<'_>, hash: Digest) -> Result<Option<Digest>> {
+/// Completes `hash` with the size of the stored or pending blob, if one is known.
+async fn find_digest(context: &mut RequestContext<'_>, hash: Digest) -> Result<Option<Digest>> {
     let empty = Digest::empty(Function::Sha256);
     if hash.hash() == empty.hash() {
         return Ok(Some(empty));
     }
-    let Settings { disk, pending, .. } = call.settings;
-    let instance = &call.instance;
-    let index = match (disk.find_by_hash(instance, hash), call.stores.index()) {
+    let Settings { disk, pending, .. } = context.settings;
+    let instance = &context.instance;
+    let index = match (disk.find_by_hash(instance, hash), context.stores.index()) {
         (Ok(None) | Err(_), Some(index)) => index,
         (on_disk, _) => return Ok(on_disk?),
     };
-    let outage = call.outage;
+    let outage = context.outage;
     let stored = || {
         outage.run(Operation::Lookup, index.find_by_hash(instance, Function::Sha256, hash.hash()))
     };
@@ -140,7 +140,7 @@ async fn with_size(call: &mut Call<'_>, hash: Digest) -> Result<Option<Digest>> 
     }
 }
 
-fn run_time(result: &ActionResult) -> Option<Duration> {
+fn execution_time(result: &ActionResult) -> Option<Duration> {
     let times = result.execution_metadata.as_ref()?;
     let start = timestamp(times.execution_start_timestamp.as_ref()?).ok()?;
     timestamp(times.execution_completed_timestamp.as_ref()?).ok()?.duration_since(start).ok()

@@ -10,7 +10,7 @@ use futures::TryStreamExt as _;
 use http::Method;
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     entry::Entry,
     error::{Error, Result},
     outage::{Operation, as_miss},
@@ -22,7 +22,7 @@ pub(super) static TOOL: Tool = Tool {
     name: "ccache",
     title: "ccache",
     setup,
-    serve: |call| Box::pin(serve(call)),
+    serve: |context| Box::pin(serve(context)),
     unavailable: as_miss,
 };
 
@@ -30,27 +30,27 @@ pub(super) static TOOL: Tool = Tool {
 const TYPE_OFFSET: u64 = 3;
 const MANIFEST: u8 = 1;
 
-async fn serve(call: &mut Call<'_>) -> Result<Response> {
-    let key = call.key.replace('/', "");
-    match call.head.method {
-        Method::GET | Method::HEAD => Ok(call.get(&key).await?.0),
+async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
+    let key = context.key.replace('/', "");
+    match context.head.method {
+        Method::GET | Method::HEAD => context.get(&key).await.map(|(response, _)| response),
         Method::PUT => {
-            let mut entry = call.receive_entry(&key).await?;
+            let mut entry = context.receive_entry(&key).await?;
             // A compilation misses and uploads both a manifest and a result. Its time counts once.
-            if !entry.made_in.is_zero() && is_manifest(call, &entry).await? {
-                entry.made_in = Duration::ZERO;
+            if !entry.build_time.is_zero() && is_manifest(context, &entry).await? {
+                entry.build_time = Duration::ZERO;
             }
-            call.store(&key, entry).await
+            context.store(&key, entry).await
         }
-        Method::DELETE => call.delete(&key).await,
+        Method::DELETE => context.delete(&key).await,
         _ => Err(Error::Method("GET, HEAD, PUT, DELETE")),
     }
 }
 
-async fn is_manifest(call: &mut Call<'_>, entry: &Entry) -> Result<bool> {
-    let blob = call.stores.cas.get(entry.digest, Wanted::part(TYPE_OFFSET, Some(1)));
+async fn is_manifest(context: &mut RequestContext<'_>, entry: &Entry) -> Result<bool> {
+    let blob = context.stores.cas.get(entry.digest, Wanted::part(TYPE_OFFSET, Some(1)));
     let byte = async { blob.await?.into_stream().try_next().await };
-    let byte = call.outage.run(Operation::Download, byte).await?;
+    let byte = context.outage.run(Operation::Download, byte).await?;
     Ok(byte.is_some_and(|byte| *byte == [MANIFEST]))
 }
 

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     entry::{Entry, record_name},
     error::{Error, Result},
     outage::{Operation, as_fault},
@@ -42,7 +42,7 @@ pub(super) static TOOL: Tool = Tool {
     name: bbb_tool_wire::files::TOOL,
     title: "Any CI job",
     setup,
-    serve: |call| Box::pin(serve(call)),
+    serve: |context| Box::pin(serve(context)),
     unavailable: as_fault,
 };
 
@@ -59,9 +59,9 @@ static KEY_LOCKS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
 
 type Paths = BTreeSet<String>;
 
-/// What an entry keeps in its note.
+/// The JSON in [`Entry::metadata`].
 #[derive(Deserialize, Serialize)]
-struct Note {
+struct SaveMetadata {
     #[serde(flatten)]
     saved: Saved<Paths>,
     /// The paths of the key's other saves, oldest first.
@@ -69,64 +69,70 @@ struct Note {
     earlier_paths: Vec<Paths>,
 }
 
-/// What a restore gets, and how long its latest save took to make.
+/// The response to a restore, and the build time of its latest save.
 struct Hit {
     found: Found<Paths>,
-    made_in: Duration,
+    build_time: Duration,
 }
 
-async fn serve(call: &mut Call<'_>) -> Result<Response> {
-    match (&call.head.method, call.key) {
-        (&Method::POST, "save") => save(call).await,
-        (&Method::POST, "restore") => restore(call).await,
+async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
+    match (&context.head.method, context.key) {
+        (&Method::POST, "save") => save(context).await,
+        (&Method::POST, "restore") => restore(context).await,
         (&Method::DELETE, key) if !key.is_empty() => {
             let key = percent_decode_str(key).decode_utf8();
             let key = key.map_err(|_| Error::Invalid("the key is not UTF-8".into()))?;
-            call.remove(&format!("key/{key}")).await
+            context.remove(&format!("key/{key}")).await
         }
         _ => Err(Error::NoRoute),
     }
 }
 
-async fn save(call: &mut Call<'_>) -> Result<Response> {
-    call.require(Rights::UPLOAD)?;
-    let saved: Saved<Paths> = call.json().await?;
+async fn save(context: &mut RequestContext<'_>) -> Result<Response> {
+    context.require(Rights::UPLOAD)?;
+    let saved: Saved<Paths> = context.json().await?;
     let root = digest(&saved.root)?;
     let attributes = saved.attributes.as_ref().map(digest).transpose()?;
     let name = format!("key/{}", saved.key);
     let record = record_name(TOOL.name, &name).key();
     let _lock = KEY_LOCKS[usize::from(record.hash()[0])].lock().await;
-    let earlier_paths = remaining_paths(call, &name, &saved.paths).await?;
-    let note = Note { saved, earlier_paths };
-    let Note { saved, earlier_paths } = &note;
+    let earlier_paths = remaining_paths(context, &name, &saved.paths).await?;
+    let metadata = SaveMetadata { saved, earlier_paths };
+    let SaveMetadata { saved, earlier_paths } = &metadata;
     let key = &saved.key;
     let prefixes = key.match_indices(SEPARATORS).map(|(at, _)| format!("prefix/{}", &key[..=at]));
     let prefixes: Vec<_> = prefixes.collect();
-    let note = serde_json::to_string(&note).unwrap_or_default();
+    let metadata = serde_json::to_string(&metadata).unwrap_or_default();
     if !(1..=MAX_KEY_BYTES).contains(&key.len())
         || prefixes.len() > MAX_PREFIXES
         || earlier_paths.len() >= MAX_SAVES
-        || note.len() > MAX_NOTE_BYTES
+        || metadata.len() > MAX_NOTE_BYTES
     {
         return Err(Error::Invalid(format!(
             "a key has 1 to {MAX_KEY_BYTES} bytes and at most {MAX_PREFIXES} of {SEPARATORS:?}; \
              its paths have at most {MAX_NOTE_BYTES} bytes, in at most {MAX_SAVES} different saves"
         )));
     }
-    let made_in = call.time_since_miss(record);
-    let entry = Entry { digest: root, is_tree: true, attributes, made_at_ns: 0, made_in, note };
-    let response = call.store(&name_with(&saved.paths, &name), entry.clone()).await?;
-    call.counts.written_bytes += saved.content_bytes;
-    let aliases = prefixes.into_iter().flat_map(|it| [name_with(&saved.paths, &it), it]);
-    let writes: Vec<_> = aliases.chain([name]).map(|it| call.write(&it, entry.clone())).collect();
+    let build_time = context.time_since_miss(record);
+    let entry =
+        Entry { digest: root, is_tree: true, attributes, made_at_ns: 0, build_time, metadata };
+    let response = context.store(&name_for_paths(&saved.paths, &name), entry.clone()).await?;
+    context.counts.written_bytes += saved.content_bytes;
+    let aliases = prefixes.into_iter().flat_map(|it| [name_for_paths(&saved.paths, &it), it]);
+    let writes: Vec<_> =
+        aliases.chain([name]).map(|it| context.write(&it, entry.clone())).collect();
     try_join_all(writes).await?;
     Ok(response)
 }
 
 /// The paths of the saves under `name` that still exist, and that a save of `new` does not replace whole.
-async fn remaining_paths(call: &mut Call<'_>, name: &str, new: &Paths) -> Result<Vec<Paths>> {
-    let Some((latest, _)) = find_one(call, name).await? else { return Ok(Vec::new()) };
-    let earlier = find_earlier(call, &latest).await?.into_iter().flatten();
+async fn remaining_paths(
+    context: &mut RequestContext<'_>,
+    name: &str,
+    new: &Paths,
+) -> Result<Vec<Paths>> {
+    let Some((latest, _)) = find_one(context, name).await? else { return Ok(Vec::new()) };
+    let earlier = find_earlier(context, &latest).await?.into_iter().flatten();
     let is_replaced = |path: &String| {
         Path::new(path).ancestors().filter_map(Path::to_str).any(|it| new.contains(it))
     };
@@ -135,76 +141,86 @@ async fn remaining_paths(call: &mut Call<'_>, name: &str, new: &Paths) -> Result
 }
 
 /// Returns `null` for a miss, so that the command can tell one from a node without this route.
-async fn restore(call: &mut Call<'_>) -> Result<Response> {
-    let Wanted { key, fallbacks, paths } = call.json().await?;
+async fn restore(context: &mut RequestContext<'_>) -> Result<Response> {
+    let Wanted { key, fallbacks, paths } = context.json().await?;
     if fallbacks.len() > MAX_PREFIXES || !fallbacks.iter().all(|it| it.ends_with(SEPARATORS)) {
         return Err(Error::Invalid(format!(
             "give at most {MAX_PREFIXES} fallbacks, each of which ends in one of {SEPARATORS:?}"
         )));
     }
     let name = format!("key/{key}");
-    let mut hit = find(call, &name, &paths).await?;
+    let mut hit = find(context, &name, &paths).await?;
     match &hit {
-        Some(hit) => call.counts.lookup(Some(hit.made_in)),
-        None => call.missed(record_name(TOOL.name, &name).key()),
+        Some(hit) => context.counts.lookup(Some(hit.build_time)),
+        None => context.record_miss(record_name(TOOL.name, &name).key()),
     }
     for prefix in fallbacks {
         if hit.is_none() {
-            hit = find(call, &format!("prefix/{prefix}"), &paths).await?;
+            hit = find(context, &format!("prefix/{prefix}"), &paths).await?;
         }
     }
     let found = hit.map(|hit| hit.found);
     let saves = found.iter().flat_map(|found| once(&found.latest).chain(&found.earlier));
-    call.counts.read_bytes += saves.map(|saved| saved.content_bytes).fold(0, u64::saturating_add);
+    context.counts.read_bytes +=
+        saves.map(|saved| saved.content_bytes).fold(0, u64::saturating_add);
     Ok(Json(found).into_response())
 }
 
 /// The save of `paths`. Without paths, all saves of the key, or `None` if one of them is gone.
-async fn find(call: &mut Call<'_>, name: &str, paths: &Paths) -> Result<Option<Hit>> {
+async fn find(context: &mut RequestContext<'_>, name: &str, paths: &Paths) -> Result<Option<Hit>> {
     // This name comes first, because nodes up to f8e1ca7f write no other.
-    let mut latest = find_one(call, name).await?;
-    if !paths.is_empty() && latest.as_ref().is_none_or(|(note, _)| note.saved.paths != *paths) {
-        latest = find_one(call, &name_with(paths, name)).await?;
+    let mut latest = find_one(context, name).await?;
+    if !paths.is_empty()
+        && latest.as_ref().is_none_or(|(metadata, _)| metadata.saved.paths != *paths)
+    {
+        latest = find_one(context, &name_for_paths(paths, name)).await?;
     }
-    let Some((note, made_in)) = latest else { return Ok(None) };
-    let earlier = if paths.is_empty() { find_earlier(call, &note).await? } else { Vec::new() };
+    let Some((metadata, build_time)) = latest else { return Ok(None) };
+    let earlier =
+        if paths.is_empty() { find_earlier(context, &metadata).await? } else { Vec::new() };
     let earlier: Option<Vec<_>> = earlier.into_iter().collect();
-    Ok(earlier.map(|earlier| Hit { found: Found { latest: note.saved, earlier }, made_in }))
+    Ok(earlier.map(|earlier| Hit { found: Found { latest: metadata.saved, earlier }, build_time }))
 }
 
-/// The note under `name`, and how long its save took to make.
-async fn find_one(call: &mut Call<'_>, name: &str) -> Result<Option<(Note, Duration)>> {
-    let Some(result) = call.find_result(record_name(TOOL.name, name).key()).await? else {
+/// The metadata and build time of the save under `name`, unless an administrator has removed it.
+async fn find_one(
+    context: &mut RequestContext<'_>,
+    name: &str,
+) -> Result<Option<(SaveMetadata, Duration)>> {
+    let Some(result) = context.find_result(record_name(TOOL.name, name).key()).await? else {
         return Ok(None);
     };
     let Some(entry) = Entry::of(&result) else {
         return Ok(None);
     };
-    let Some(note) = Note::of(&entry) else { return Ok(None) };
-    let key = record_name(TOOL.name, &format!("key/{}", note.saved.key)).key();
-    let removals = call.removals()?;
-    let is_removed = call.outage.run(Operation::Lookup, removals.covers(key, &result)).await?;
-    Ok((!is_removed).then_some((note, entry.made_in)))
+    let Some(metadata) = SaveMetadata::of(&entry) else { return Ok(None) };
+    let key = record_name(TOOL.name, &format!("key/{}", metadata.saved.key)).key();
+    let removals = context.removals()?;
+    let is_removed = context.outage.run(Operation::Lookup, removals.covers(key, &result)).await?;
+    Ok((!is_removed).then_some((metadata, entry.build_time)))
 }
 
 /// Each save is an entry with its own writer, so it can expire or be distrusted alone.
-async fn find_earlier(call: &mut Call<'_>, latest: &Note) -> Result<Vec<Option<Saved<Paths>>>> {
+async fn find_earlier(
+    context: &mut RequestContext<'_>,
+    latest: &SaveMetadata,
+) -> Result<Vec<Option<Saved<Paths>>>> {
     let name = format!("key/{}", latest.saved.key);
     let paths = latest.earlier_paths.iter().take(MAX_SAVES);
-    let lookups: Vec<_> = paths.map(|paths| call.find(&name_with(paths, &name))).collect();
+    let lookups: Vec<_> = paths.map(|paths| context.find(&name_for_paths(paths, &name))).collect();
     let entries = try_join_all(lookups).await?;
-    Ok(entries.into_iter().map(|entry| Some(Note::of(&entry?)?.saved)).collect())
+    Ok(entries.into_iter().map(|entry| Some(SaveMetadata::of(&entry?)?.saved)).collect())
 }
 
-/// Names are stored, so the derivation must not change.
-fn name_with(paths: &Paths, name: &str) -> String {
+/// Qualifies `name` with a hash of `paths`. Names are stored, so the derivation must not change.
+fn name_for_paths(paths: &Paths, name: &str) -> String {
     let list: String = paths.iter().flat_map(|path| [path, "\0"]).collect();
     format!("paths/{}/{name}", Digest::of(Function::Sha256, list.as_bytes()).hex())
 }
 
-impl Note {
+impl SaveMetadata {
     fn of(entry: &Entry) -> Option<Self> {
-        serde_json::from_str(&entry.note).ok()
+        serde_json::from_str(&entry.metadata).ok()
     }
 }
 
@@ -212,7 +228,7 @@ fn digest(name: &BlobName) -> Result<Digest> {
     name.digest().map_err(|error| Error::Invalid(error.to_string()))
 }
 
-/// `sed` removes the login from the repository's URL, where GitLab puts a new token for each job.
+/// `sed` removes the credentials from the repository's URL, where GitLab puts a new token for each job.
 fn setup(setup: &Setup) -> String {
     let token = setup.if_token("# These use BBB_TOKEN, or the token of `buildbuildbuild login`.\n");
     let flags = setup.flags();
@@ -235,7 +251,7 @@ mod tests {
     #[test]
     fn a_note_keeps_its_stored_form() {
         let stored = r#"{"key":"k","hash":"ab","size":1,"attributes":{"hash":"cd","size":2},"paths":["a"],"content_bytes":3,"earlier_paths":[["b"]]}"#;
-        let note: Note = serde_json::from_str(stored).unwrap();
-        assert_eq!(serde_json::to_string(&note).unwrap(), stored);
+        let metadata: SaveMetadata = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&metadata).unwrap(), stored);
     }
 }

@@ -16,7 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{Method, StatusCode};
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     entry::Entry,
     error::{Error, Result},
     outage::as_fault,
@@ -28,51 +28,51 @@ pub(super) static TOOL: Tool = Tool {
     name: bbb_tool_wire::go::TOOL,
     title: "Go",
     setup,
-    serve: |call| Box::pin(serve(call)),
+    serve: |context| Box::pin(serve(context)),
     unavailable: as_fault,
 };
 
 const MAX_ID_BYTES: usize = 256;
 
-async fn serve(call: &mut Call<'_>) -> Result<Response> {
-    match (&call.head.method, call.key) {
-        (&Method::POST, "lookup") => look_up(call).await,
-        (&Method::POST, "store") => store(call).await,
-        (&Method::DELETE, action) => call.remove(action).await,
+async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
+    match (&context.head.method, context.key) {
+        (&Method::POST, "lookup") => look_up(context).await,
+        (&Method::POST, "store") => store(context).await,
+        (&Method::DELETE, action) => context.remove(action).await,
         _ => Err(Error::NoRoute),
     }
 }
 
-async fn look_up(call: &mut Call<'_>) -> Result<Response> {
-    let actions: Vec<String> = call.json().await?;
+async fn look_up(context: &mut RequestContext<'_>) -> Result<Response> {
+    let actions: Vec<String> = context.json().await?;
     check(actions.len(), &actions)?;
-    let lookups: Vec<_> = actions.iter().map(|action| call.find(action)).collect();
+    let lookups: Vec<_> = actions.iter().map(|action| context.find(action)).collect();
     let entries: Vec<_> = stream::iter(lookups).buffered(MAX_BATCH).try_collect().await?;
     let output = |(action, entry): (String, Option<Entry>)| {
-        call.counts.lookup(entry.as_ref().map(|entry| entry.made_in));
-        let Entry { digest, note, made_in, made_at_ns, .. } = entry?;
-        call.counts.read_bytes += digest.size_bytes();
-        let made_in_us = made_in.as_micros() as u64;
-        Some(Output { action, blob: BlobName::of(digest), id: note, made_in_us, made_at_ns })
+        context.counts.lookup(entry.as_ref().map(|entry| entry.build_time));
+        let Entry { digest, metadata, build_time, made_at_ns, .. } = entry?;
+        context.counts.read_bytes += digest.size_bytes();
+        let made_in_us = build_time.as_micros() as u64;
+        Some(Output { action, blob: BlobName::of(digest), id: metadata, made_in_us, made_at_ns })
     };
     Ok(Json(actions.into_iter().zip(entries).map(output).collect::<Vec<_>>()).into_response())
 }
 
-async fn store(call: &mut Call<'_>) -> Result<Response> {
-    call.require(Rights::UPLOAD)?;
-    let outputs: Vec<Output> = call.json().await?;
+async fn store(context: &mut RequestContext<'_>) -> Result<Response> {
+    context.require(Rights::UPLOAD)?;
+    let outputs: Vec<Output> = context.json().await?;
     check(outputs.len(), outputs.iter().flat_map(|output| [&output.action, &output.id]))?;
     let mut writes = Vec::new();
     let mut size_bytes = 0;
     for Output { action, blob, id, made_in_us, made_at_ns } in outputs {
         let digest = blob.digest().map_err(|error| Error::Invalid(error.to_string()))?;
         size_bytes += digest.size_bytes();
-        let made_in = Duration::from_micros(made_in_us);
-        let entry = Entry { note: id, made_at_ns, ..Entry::blob(digest, made_in) };
-        writes.push(call.write(&action, entry));
+        let build_time = Duration::from_micros(made_in_us);
+        let entry = Entry { metadata: id, made_at_ns, ..Entry::blob(digest, build_time) };
+        writes.push(context.write(&action, entry));
     }
-    call.counts.uploads += futures::future::try_join_all(writes).await?.len() as u64;
-    call.counts.written_bytes += size_bytes;
+    context.counts.uploads += futures::future::try_join_all(writes).await?.len() as u64;
+    context.counts.written_bytes += size_bytes;
     Ok(StatusCode::OK.into_response())
 }
 

@@ -1,13 +1,12 @@
 //! Gradle's HTTP build cache: GET and PUT of a key. An entry may be replaced.
 //!
-//! After any error, Gradle warns and builds on without the cache. With `Expect: 100-continue` it gets a 413 before it sends
-//! the body. Its timeouts cannot be set for the cache alone, so its lines first ask whether the node answers.
+//! After any error, Gradle warns and continues without the cache. With `Expect: 100-continue` it gets a 413 before it sends the body. Its timeouts cannot be set for the cache alone, so the setup snippet first checks that the node answers.
 
 use axum::response::Response;
 use http::Method;
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     error::{Error, Result},
     outage::as_fault,
     setup::Setup,
@@ -18,15 +17,15 @@ pub(super) static TOOL: Tool = Tool {
     name: "gradle",
     title: "Gradle",
     setup,
-    serve: |call| Box::pin(serve(call)),
+    serve: |context| Box::pin(serve(context)),
     unavailable: as_fault,
 };
 
-async fn serve(call: &mut Call<'_>) -> Result<Response> {
-    match call.head.method {
-        Method::GET | Method::HEAD => Ok(call.get(call.key).await?.0),
-        Method::PUT => call.put(call.key).await,
-        Method::DELETE => call.remove(call.key).await,
+async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
+    match context.head.method {
+        Method::GET | Method::HEAD => context.get(context.key).await.map(|(response, _)| response),
+        Method::PUT => context.put(context.key).await,
+        Method::DELETE => context.remove(context.key).await,
         _ => Err(Error::Method("GET, HEAD, PUT, DELETE")),
     }
 }

@@ -7,7 +7,7 @@ use bbb_access::Rights;
 use http::Method;
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     error::{Error, Result},
     outage::as_miss,
     setup::Setup,
@@ -18,37 +18,37 @@ pub(super) static TOOL: Tool = Tool {
     name: "nx",
     title: "Nx",
     setup,
-    serve: |call| Box::pin(serve(call)),
+    serve: |context| Box::pin(serve(context)),
     unavailable: as_miss,
 };
 
-async fn serve(call: &mut Call<'_>) -> Result<Response> {
-    let hash = call.key.strip_prefix("v1/cache/").ok_or(Error::NoRoute)?;
-    match call.head.method {
-        Method::GET | Method::HEAD => Ok(call.get(hash).await?.0),
-        Method::PUT => match put(call, hash).await {
+async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
+    let hash = context.key.strip_prefix("v1/cache/").ok_or(Error::NoRoute)?;
+    match context.head.method {
+        Method::GET | Method::HEAD => context.get(hash).await.map(|(response, _)| response),
+        Method::PUT => match put(context, hash).await {
             Err(error @ (Error::TooLarge(_) | Error::Full(_))) => {
-                call.counts.refused += 1;
+                context.counts.refused += 1;
                 Err(Error::Forbidden(error.to_string()))
             }
             answer => answer,
         },
-        Method::DELETE => call.remove(hash).await,
+        Method::DELETE => context.remove(hash).await,
         _ => Err(Error::Method("GET, HEAD, PUT, DELETE")),
     }
 }
 
-async fn put(call: &mut Call<'_>, hash: &str) -> Result<Response> {
-    call.require(Rights::UPLOAD)?;
-    if call.find(hash).await?.is_some() {
+async fn put(context: &mut RequestContext<'_>, hash: &str) -> Result<Response> {
+    context.require(Rights::UPLOAD)?;
+    if context.find(hash).await?.is_some() {
         return Err(Error::Exists);
     }
-    let entry = call.receive_entry(hash).await?;
+    let entry = context.receive_entry(hash).await?;
     // Another upload may have ended meanwhile.
-    if call.find(hash).await?.is_some() {
+    if context.find(hash).await?.is_some() {
         return Err(Error::Exists);
     }
-    call.store(hash, entry).await
+    context.store(hash, entry).await
 }
 
 fn setup(setup: &Setup) -> String {

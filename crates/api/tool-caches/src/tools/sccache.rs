@@ -6,19 +6,19 @@ use http::{StatusCode, header};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     error::{Error, Result},
     outage::as_miss,
     setup::Setup,
     tool::Tool,
-    usage::Counts,
+    usage::UsageCounts,
 };
 
 pub(super) static TOOL: Tool = Tool {
     name: "sccache",
     title: "sccache",
     setup,
-    serve: |call| Box::pin(serve(call)),
+    serve: |context| Box::pin(serve(context)),
     unavailable: as_miss,
 };
 
@@ -28,28 +28,28 @@ const PROBE: &str = ".sccache_check";
 
 const MARKUP: &AsciiSet = &CONTROLS.add(b'<').add(b'>').add(b'&');
 
-async fn serve(call: &mut Call<'_>) -> Result<Response> {
-    let key = call.key;
+async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
+    let key = context.key;
     let is_folder = key.is_empty() || key.ends_with('/');
     let is_probe = key.rsplit('/').next() == Some(PROBE);
-    match call.head.method.as_str() {
+    match context.head.method.as_str() {
         "GET" | "HEAD" if is_probe => Err(Error::Missing),
         "PUT" if is_probe => {
-            let allowed = call.require(Rights::UPLOAD);
-            call.counts = Counts::default();
+            let allowed = context.require(Rights::UPLOAD);
+            context.counts = UsageCounts::default();
             allowed.map(|()| StatusCode::CREATED.into_response())
         }
-        "GET" | "HEAD" => call.get(key).await.map(|(response, _)| response),
-        "PUT" => call.put(key).await.map(|_| StatusCode::CREATED.into_response()),
-        "DELETE" => call.delete(key).await,
+        "GET" | "HEAD" => context.get(key).await.map(|(response, _)| response),
+        "PUT" => context.put(key).await.map(|_| StatusCode::CREATED.into_response()),
+        "DELETE" => context.delete(key).await,
         "MKCOL" => Ok(StatusCode::CREATED.into_response()),
         "PROPFIND" if is_folder => {
-            Ok(properties(call, "<resourcetype><collection/></resourcetype>"))
+            Ok(properties(context, "<resourcetype><collection/></resourcetype>"))
         }
         "PROPFIND" => {
-            let size = call.find(key).await?.ok_or(Error::Missing)?.digest.size_bytes();
+            let size = context.find(key).await?.ok_or(Error::Missing)?.digest.size_bytes();
             Ok(properties(
-                call,
+                context,
                 &format!("<resourcetype/><getcontentlength>{size}</getcontentlength>"),
             ))
         }
@@ -57,8 +57,8 @@ async fn serve(call: &mut Call<'_>) -> Result<Response> {
     }
 }
 
-fn properties(call: &Call<'_>, properties: &str) -> Response {
-    let path = utf8_percent_encode(call.head.uri.path(), MARKUP);
+fn properties(context: &RequestContext<'_>, properties: &str) -> Response {
+    let path = utf8_percent_encode(context.head.uri.path(), MARKUP);
     // OpenDAL requires a time.
     let body = format!(
         "<?xml version=\"1.0\" encoding=\"utf-8\"?><multistatus xmlns=\"DAV:\"><response><href>{path}</href>\

@@ -1,7 +1,6 @@
 //! Turborepo's remote cache API, `v8/artifacts`. An artifact may be replaced.
 //!
-//! Each team has its own keys; teams are no boundary of rights. The client signs and verifies artifacts, and the node
-//! only keeps the signature.
+//! Each team has its own keys, but teams are not a permission boundary. The client signs and verifies artifacts, and the node only stores the signature.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,7 +13,7 @@ use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
 
 use crate::{
-    call::Call,
+    context::RequestContext,
     credential::NO_TOKEN,
     entry::Entry,
     error::{Error, Result},
@@ -27,7 +26,7 @@ pub(super) static TOOL: Tool = Tool {
     name: "turborepo",
     title: "Turborepo",
     setup,
-    serve: |call| Box::pin(serve(call)),
+    serve: |context| Box::pin(serve(context)),
     unavailable,
 };
 
@@ -52,21 +51,21 @@ struct Query {
     hashes: Vec<String>,
 }
 
-async fn serve(call: &mut Call<'_>) -> Result<Response> {
-    let route = call.key.strip_prefix("v8/artifacts").ok_or(Error::NoRoute)?;
-    let team: Team = serde_urlencoded::from_str(call.head.uri.query().unwrap_or_default())
+async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
+    let route = context.key.strip_prefix("v8/artifacts").ok_or(Error::NoRoute)?;
+    let team: Team = serde_urlencoded::from_str(context.head.uri.query().unwrap_or_default())
         .map_err(|error| Error::Invalid(format!("cannot read the query: {error}")))?;
     let team = team.id.or(team.slug).unwrap_or_default();
     let key = |hash: &str| format!("{team:?}/{hash}");
-    match (&call.head.method, route.trim_start_matches('/')) {
+    match (&context.head.method, route.trim_start_matches('/')) {
         (&Method::GET, "status") => Ok(Json(json!({"status": "enabled"})).into_response()),
         // The node has counted the remote hits and misses that these report.
         (&Method::POST, "events") => {
-            call.json::<Vec<IgnoredAny>>().await.map(|_| StatusCode::OK.into_response())
+            context.json::<Vec<IgnoredAny>>().await.map(|_| StatusCode::OK.into_response())
         }
-        (&Method::POST, "") => query(call, key).await,
+        (&Method::POST, "") => query(context, key).await,
         (&Method::GET | &Method::HEAD, hash) => {
-            let (mut response, entry) = call.get(&key(hash)).await?;
+            let (mut response, entry) = context.get(&key(hash)).await?;
             let stored = stored_headers(&entry);
             let value = |name| Some((name, HeaderValue::from_str(stored.get(name)?).ok()?));
             for (name, value) in STORED_HEADERS.into_iter().filter_map(value) {
@@ -74,11 +73,11 @@ async fn serve(call: &mut Call<'_>) -> Result<Response> {
             }
             Ok(response)
         }
-        (&Method::PUT, hash) => match put(call, &key(hash)).await {
+        (&Method::PUT, hash) => match put(context, &key(hash)).await {
             Err(Error::Forbidden(message)) => Ok(refusal(&message)),
             answer => answer,
         },
-        (&Method::DELETE, hash) if !hash.is_empty() => call.remove(&key(hash)).await,
+        (&Method::DELETE, hash) if !hash.is_empty() => context.remove(&key(hash)).await,
         _ => Err(Error::Method("GET, HEAD, PUT, DELETE")),
     }
 }
@@ -93,8 +92,8 @@ fn unavailable(method: &Method, reason: String) -> Response {
     if method == Method::PUT { refusal(&reason) } else { as_miss(method, reason) }
 }
 
-async fn put(call: &mut Call<'_>, key: &str) -> Result<Response> {
-    let sent = STORED_HEADERS.into_iter().filter_map(|name| Some((name, call.header(name)?)));
+async fn put(context: &mut RequestContext<'_>, key: &str) -> Result<Response> {
+    let sent = STORED_HEADERS.into_iter().filter_map(|name| Some((name, context.header(name)?)));
     let headers: BTreeMap<_, _> = sent.collect();
     if let Some((name, _)) = headers.iter().find(|(_, value)| value.len() > MAX_HEADER_BYTES) {
         return Err(Error::Invalid(format!("{name} is longer than {MAX_HEADER_BYTES} bytes")));
@@ -102,35 +101,35 @@ async fn put(call: &mut Call<'_>, key: &str) -> Result<Response> {
     let duration_ms = headers.get(DURATION).map(|text| text.parse()).transpose();
     let duration_ms =
         duration_ms.map_err(|_| Error::Invalid(format!("{DURATION} is no number")))?;
-    let entry = call.receive_entry(key).await?;
-    let made_in = duration_ms.map_or(entry.made_in, Duration::from_millis);
-    call.store(key, Entry { made_in, note: json!(headers).to_string(), ..entry }).await?;
+    let entry = context.receive_entry(key).await?;
+    let build_time = duration_ms.map_or(entry.build_time, Duration::from_millis);
+    context.store(key, Entry { build_time, metadata: json!(headers).to_string(), ..entry }).await?;
     Ok((StatusCode::ACCEPTED, Json(json!({"urls": []}))).into_response())
 }
 
 /// Describes several artifacts at once.
-async fn query(call: &mut Call<'_>, key: impl Fn(&str) -> String) -> Result<Response> {
-    let Query { hashes } = call.json().await?;
+async fn query(context: &mut RequestContext<'_>, key: impl Fn(&str) -> String) -> Result<Response> {
+    let Query { hashes } = context.json().await?;
     if hashes.len() > MAX_QUERIED {
         return Err(Error::Invalid(format!("a query may have {MAX_QUERIED} hashes")));
     }
     let describe = |entry: Entry| {
         json!({
             "size": entry.digest.size_bytes(),
-            "taskDurationMs": entry.made_in.as_millis() as u64,
+            "taskDurationMs": entry.build_time.as_millis() as u64,
             "tag": stored_headers(&entry).get(TAG),
         })
     };
     let mut artifacts = BTreeMap::new();
     for hash in hashes {
-        let entry = call.find(&key(&hash)).await?;
+        let entry = context.find(&key(&hash)).await?;
         artifacts.insert(hash, entry.map_or(Value::Null, describe));
     }
     Ok(Json(artifacts).into_response())
 }
 
 fn stored_headers(entry: &Entry) -> BTreeMap<String, String> {
-    serde_json::from_str(&entry.note).unwrap_or_default()
+    serde_json::from_str(&entry.metadata).unwrap_or_default()
 }
 
 fn setup(setup: &Setup) -> String {

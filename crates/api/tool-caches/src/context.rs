@@ -1,4 +1,4 @@
-//! One authenticated request, and its lookups and writes of entries. `download`, `upload` and `removal` build on this.
+//! The context of one authenticated HTTP request, which every tool's handler receives. This file has its cache lookups, writes and permission check; `methods`, `download`, `upload` and `removal` add further methods.
 
 use std::{
     sync::Arc,
@@ -18,42 +18,42 @@ use crate::{
     error::{Error, Result},
     outage::{Operation, OutageGuard},
     settings::Settings,
-    usage::Counts,
+    usage::UsageCounts,
 };
 
-/// An upload that comes later than this after a miss is not taken for its result.
+/// An upload later than this after a miss is unrelated to it, so the gap does not count as build time.
 const MAX_WORK_TIME: Duration = Duration::from_hours(2);
 
 /// A request of a caller who may read the instance, or a DELETE of its administrator.
-pub(crate) struct Call<'a> {
+pub(crate) struct RequestContext<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) outage: &'a OutageGuard,
     /// When each key was last missed on this node.
     pub(crate) misses: &'a Cache<Digest, Instant>,
-    /// Bounds the uploads that are on their way from a scratch file to the stores, whose buffers they fill.
-    pub(crate) storing: &'a Budget,
+    /// Limits the buffer memory of the uploads that are moving from a scratch file into the stores.
+    pub(crate) store_buffers: &'a Budget,
     /// The name of the tool.
     pub(crate) tool: &'static str,
     /// The path after the tool and the instance.
     pub(crate) key: &'a str,
     pub(crate) head: &'a Parts,
-    /// `None` once it is being read.
+    /// `None` once a handler has begun to read the body.
     pub(crate) body: &'a mut Option<Body>,
     pub(crate) caller: Caller,
     pub(crate) instance: InstanceName,
-    /// They keep the caller's entries in its scope.
+    /// The instance's stores, confined to the caller's scope.
     pub(crate) stores: Stores,
-    pub(crate) counts: Counts,
+    pub(crate) counts: UsageCounts,
 }
 
 // A method that waits takes `&mut self`, because a body cannot be shared between threads.
-impl<'a> Call<'a> {
+impl<'a> RequestContext<'a> {
     /// The value of a header, if it is text.
     pub(crate) fn header(&self, name: impl header::AsHeaderName) -> Option<&'a str> {
         self.head.headers.get(name)?.to_str().ok()
     }
 
-    /// Looks `key` up without counting that. The future does not borrow the call, so several can run at once.
+    /// Looks up `key` without counting a hit or miss. The future does not borrow the request, so several can run at once.
     pub(crate) fn find(&self, key: &str) -> impl Future<Output = Result<Option<Entry>>> + use<> {
         let lookup = self.find_result(record_name(self.tool, key).key());
         async move { Ok(lookup.await?.and_then(|result| Entry::of(&result))) }
@@ -69,7 +69,7 @@ impl<'a> Call<'a> {
         async move { outage.run(Operation::Lookup, results.get(key)).await }
     }
 
-    /// Stores an entry without counting that. Its content must be stored.
+    /// Stores an entry without counting an upload. Its content must already be in the CAS.
     pub(crate) fn write(
         &self,
         key: &str,
@@ -104,15 +104,15 @@ impl<'a> Call<'a> {
         allowed
     }
 
-    /// Counts a miss, and notes its time.
-    pub(crate) fn missed(&mut self, key: Digest) {
+    /// Counts a miss, and records its time for [`Self::time_since_miss`].
+    pub(crate) fn record_miss(&mut self, key: Digest) {
         self.counts.lookup(None);
         self.misses.insert(key, Instant::now());
     }
 
-    /// A tool works on a key between its miss and its upload. Zero if this node saw no miss.
+    /// Estimates an entry's build time, because a tool builds between its miss and its upload. Zero if this node saw no miss.
     pub(crate) fn time_since_miss(&self, key: Digest) -> Duration {
-        let time = self.misses.remove(&key).map(|(_, missed)| missed.elapsed());
+        let time = self.misses.remove(&key).map(|(_, missed_at)| missed_at.elapsed());
         time.filter(|time| *time < MAX_WORK_TIME).unwrap_or_default()
     }
 }
