@@ -1,7 +1,6 @@
-//! The messages of `cache save` and `cache restore`.
+//! The JSON messages with which `cache save` and `cache restore` store a CI job's folders on a node and find them again.
 //!
-//! Each side has its own type `P` for a set of paths. A node keeps any text, while the commands refuse a path that
-//! leaves their folder. A node also stores a [`Saved`] as JSON, so no field may be renamed.
+//! Each side has its own type `P` for a set of paths: a node accepts any text, while the commands refuse a path that leaves their folder. A node also stores a [`Saved`] as JSON, so no field may be renamed.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,8 +9,9 @@ use crate::BlobName;
 /// The name of these commands' cache in a node's routes and entries.
 pub const TOOL: &str = "files";
 
-/// One save, as `POST save` takes it.
+/// A saved tree: the request body of `POST save`.
 #[derive(Debug, Deserialize, Serialize)]
+// RENAME: SavedTree
 pub struct Saved<P> {
     /// The name that the user gave.
     pub key: String,
@@ -20,31 +20,33 @@ pub struct Saved<P> {
     pub root: BlobName,
     /// The files' times and modes, which only the commands read. Clients and nodes up to f8e1ca7f store none.
     pub attributes: Option<BlobName>,
-    /// What was saved of the tree.
+    /// The paths that the user saved.
     pub paths: P,
     /// The size of all files.
     pub content_bytes: u64,
 }
 
-/// What `POST restore` takes.
+/// The request body of `POST restore`.
 #[derive(Debug, Deserialize, Serialize)]
+// RENAME: RestoreRequest
 pub struct Wanted<P> {
     /// The name of the save.
     pub key: String,
     /// Prefixes of other keys, which are tried in this order.
     pub fallbacks: Vec<String>,
-    /// Empty for all that were saved under the key.
+    /// The paths to restore. Empty for all that were saved under the key.
     #[serde(default)]
     pub paths: P,
 }
 
 /// The saves of one key, as `POST restore` returns them. A miss is `null`.
 #[derive(Debug, Deserialize, Serialize)]
+// RENAME: RestoreResponse
 pub struct Found<P> {
-    /// The last one.
+    /// The latest save.
     #[serde(flatten)]
     pub latest: Saved<P>,
-    /// The others, oldest first.
+    /// The other saves, oldest first.
     #[serde(default = "Vec::new")]
     pub earlier: Vec<Saved<P>>,
 }

@@ -1,4 +1,4 @@
-//! The messages of `gocacheprog`. The command also stores an [`Output`] as JSON, so no field may be renamed.
+//! The JSON messages with which `gocacheprog` looks up and stores entries of Go's build cache on a node. The command also stores an [`Output`] as JSON, so no field may be renamed.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ pub struct Output {
     pub id: String,
     /// How long the action took.
     pub made_in_us: u64,
-    /// Since 1970. Go ignores the test results from before `go clean -testcache`, so an unknown time is zero.
+    /// When the output was built, in Unix nanoseconds. Go ignores test results from before `go clean -testcache`, so an unknown time is zero.
     #[serde(default)]
     pub made_at_ns: u64,
 }

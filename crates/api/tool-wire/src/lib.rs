@@ -1,4 +1,4 @@
-//! The JSON messages between a node and the commands that serve other tools' caches, one module for each cache.
+//! The JSON messages of the commands `cache save`, `cache restore` and `gocacheprog`. The client (`bbb-client`) and the node (`bbb-tool-caches`) share these definitions.
 
 pub mod files;
 pub mod go;
@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// A SHA-256 digest that has not been validated.
 #[derive(Debug, Deserialize, Serialize)]
+// RENAME: WireDigest
 pub struct BlobName {
     hash: String,
     /// In bytes.
@@ -15,13 +16,13 @@ pub struct BlobName {
 }
 
 impl BlobName {
-    /// The name of a SHA-256 digest.
+    /// The wire form of a SHA-256 digest.
     #[must_use]
     pub fn of(digest: Digest) -> Self {
         Self { hash: digest.hex().to_string(), size: digest.size_bytes().cast_signed() }
     }
 
-    /// Validates the name.
+    /// Validates the digest.
     ///
     /// # Errors
     /// If the hash is no SHA-256 hash, or the size is negative.
