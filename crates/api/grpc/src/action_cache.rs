@@ -21,7 +21,7 @@ use tonic::Status;
 
 use crate::{
     ServiceContext, caller,
-    context::{check_parts, instance, undecodable},
+    context::{check_decoded_size, instance, undecodable},
     inline::{InlineHints, Inlining},
     status::{IntoStatus as _, not_found, permission_denied},
     wire::{Message, Request, Response},
@@ -61,9 +61,9 @@ async fn look_up(
     client: Client,
     message: Bytes,
 ) -> Result<Message, Status> {
-    check_parts(parts::GET_ACTION_RESULT, &message)?;
+    check_decoded_size(parts::GET_ACTION_RESULT, &message)?;
     let request = GetActionResultRequest::decode(message).map_err(undecodable)?;
-    let action = action(request.digest_function, request.action_digest.as_ref())
+    let action = action_digest(request.digest_function, request.action_digest.as_ref())
         .map_err(|error| error.into_status())?;
     let instance = instance(&request.instance_name)?;
     let stores = context.stores(caller, &instance)?;
@@ -72,7 +72,7 @@ async fn look_up(
         context.tracker.request(instance, action, metadata, client).by(caller.name(), scope);
     let load =
         || async { stores.action_cache.get(action).await.map_err(|error| error.into_status()) };
-    let unknown = || not_found(format!("no cached result for action {action}"));
+    let cache_miss = || not_found(format!("no cached result for action {action}"));
     let hints = InlineHints {
         stdout: request.inline_stdout,
         stderr: request.inline_stderr,
@@ -81,16 +81,16 @@ async fn look_up(
     let inlining = Inlining::new(&stores.cas, action.function(), hints);
     let found = load().await?;
     context.tracker.looked_up(tracked, found.as_deref());
-    let mut result = found.ok_or_else(unknown)?;
+    let mut result = found.ok_or_else(cache_miss)?;
     let inlined_bytes = inlining.as_ref().map_or(0, |inlining| inlining.added_bytes(&result));
     let reply_bytes = result.encoded_len() as u64 + inlined_bytes;
     let memory = match context.replies.try_reserve_reply(reply_bytes) {
         Some(memory) => memory,
         None => {
-            // A waiting call must not hold the memory that it waits for.
+            // Free the result during the wait and load it again, because waiting calls must not hold unreserved memory.
             drop(result);
             let memory = context.replies.reserve(reply_bytes).await?;
-            result = load().await?.ok_or_else(unknown)?;
+            result = load().await?.ok_or_else(cache_miss)?;
             memory
         }
     };
@@ -103,7 +103,7 @@ async fn look_up(
     Ok(Message::encoded(memory.holding(result.encode_to_vec())))
 }
 
-fn action(code: i32, wire: Option<&reapi::Digest>) -> Result<Digest, Invalid> {
+fn action_digest(code: i32, wire: Option<&reapi::Digest>) -> Result<Digest, Invalid> {
     let function = requested_function(code, wire)?;
     required_digest(function, "action_digest", wire)
 }
@@ -132,9 +132,9 @@ async fn store(
     client: Client,
     message: Bytes,
 ) -> Result<Message, Status> {
-    check_parts(parts::UPDATE_ACTION_RESULT, &message)?;
+    check_decoded_size(parts::UPDATE_ACTION_RESULT, &message)?;
     let request = UpdateActionResultRequest::decode(message).map_err(undecodable)?;
-    let action = action(request.digest_function, request.action_digest.as_ref())
+    let action = action_digest(request.digest_function, request.action_digest.as_ref())
         .map_err(|error| error.into_status())?;
     let mut result = request
         .action_result

@@ -3,9 +3,9 @@
 //! Parses requests and passes them to `bbb-assets`. Failures outside the cluster are reported in the
 //! response, with the error of each URI. All other errors fail the call.
 
-mod answer;
-mod forms;
+mod directory_messages;
 mod parse;
+mod response;
 
 use std::{
     fmt,
@@ -27,7 +27,7 @@ use bbb_reapi::{
 };
 use tonic::{Request, Response, Status, async_trait};
 
-use self::answer::answer;
+use self::response::to_response;
 use crate::{
     caller,
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
@@ -53,6 +53,7 @@ pub trait AssetForwarder: Send + Sync + fmt::Debug + 'static {
 
 /// Both services of the API.
 #[derive(Clone, Debug)]
+// RENAME: AssetService
 pub struct Asset {
     gate: Gate,
     assets: Assets,
@@ -95,24 +96,23 @@ impl Asset {
         self.gate.authorize(caller, instance, needed).map_err(bbb_store::Error::into_status)
     }
 
-    /// Looks in the caller's scope and then among the shared assets, and stores a download in the scope. Only one that
-    /// a checksum pins may be shared.
+    /// Looks in the caller's scope and then among the shared assets. A download is stored in the scope, unless the scope may share and a checksum pins the content.
     async fn fetch_in_scope(
         &self,
         scope: &Scope,
         shared: bbb_assets::Fetch,
     ) -> Result<Found, FetchError> {
         let now = SystemTime::now();
-        let mut own = shared.clone();
-        own.qualifiers.confine_to(&scope.name);
-        own.oldest = own.oldest.max(now.checked_sub(scope.lifetime));
-        for fetch in [&own, &shared] {
+        let mut scoped = shared.clone();
+        scoped.qualifiers.confine_to(&scope.name);
+        scoped.oldest = scoped.oldest.max(now.checked_sub(scope.lifetime));
+        for fetch in [&scoped, &shared] {
             if let Some(found) = self.assets.find(fetch, now).await? {
                 return Ok(found);
             }
         }
         let is_shared = scope.shares && shared.qualifiers.integrity().is_some();
-        self.assets.fetch(if is_shared { shared } else { own }, now).await
+        self.assets.fetch(if is_shared { shared } else { scoped }, now).await
     }
 
     async fn fetch(
@@ -128,20 +128,20 @@ impl Asset {
         let function = fetch.function;
         // Not forwarded, because the owner would not know the scope.
         if let Some(scope) = caller.scope(&fetch.instance) {
-            return answer(uris, function, self.fetch_in_scope(scope, fetch).await);
+            return to_response(uris, function, self.fetch_in_scope(scope, fetch).await);
         }
         let found = self.assets.find(&fetch, SystemTime::now()).await;
         if let Some(found) = found.map_err(FetchError::into_status)? {
-            return answer(uris, function, Ok(found));
+            return to_response(uris, function, Ok(found));
         }
         if let Some(forwarder) = self.forwarder.as_ref().filter(|_| fetch.has_origin()) {
             let key = fetch.key();
             let timeout = fetch.effective_timeout();
-            if let Some(answer) = forwarder.fetch(kind, key, timeout, request).await {
-                return Ok(answer);
+            if let Some(response) = forwarder.fetch(kind, key, timeout, request).await {
+                return Ok(response);
             }
         }
-        answer(uris, function, self.assets.fetch(fetch, SystemTime::now()).await)
+        to_response(uris, function, self.assets.fetch(fetch, SystemTime::now()).await)
     }
 
     async fn push(
@@ -198,9 +198,9 @@ impl Fetch for Asset {
         request: Request<FetchDirectoryRequest>,
     ) -> Result<Response<FetchDirectoryResponse>, Status> {
         let caller = caller::of(request.extensions());
-        let request = forms::fetch_request(request.into_inner());
+        let request = directory_messages::fetch_request(request.into_inner());
         let response = self.fetch(&caller, AssetKind::Directory, request).await?;
-        Ok(Response::new(forms::fetch_response(response)))
+        Ok(Response::new(directory_messages::fetch_response(response)))
     }
 }
 
@@ -220,7 +220,12 @@ impl Push for Asset {
         request: Request<PushDirectoryRequest>,
     ) -> Result<Response<PushDirectoryResponse>, Status> {
         let caller = caller::of(request.extensions());
-        self.push(&caller, AssetKind::Directory, forms::push_request(request.into_inner())).await?;
+        self.push(
+            &caller,
+            AssetKind::Directory,
+            directory_messages::push_request(request.into_inner()),
+        )
+        .await?;
         Ok(Response::new(PushDirectoryResponse {}))
     }
 }

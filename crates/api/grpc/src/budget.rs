@@ -1,6 +1,6 @@
 //! The memory budgets from which calls reserve before they read a request or build a large reply.
 //!
-//! A budget also knows the spools: the scratch files that take the data of slow clients instead of memory.
+//! A budget also gives access to the [`SpoolSpace`], so that a call can buffer a slow client's data on disk.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const OVERHEAD_BYTES: u64 = 1 << 10;
 #[derive(Clone, Debug)]
 pub struct Budget {
     memory: bbb_sync::Budget,
-    /// Takes the data that would hold this memory at a slow client's pace.
+    /// Disk space for data that a slow client would otherwise keep in memory for long.
     spools: SpoolSpace,
 }
 
@@ -43,18 +43,18 @@ impl Budget {
         Self { spools: spools.clone(), ..self }
     }
 
-    /// The memory itself, for users that are no gRPC services.
+    /// The underlying budget, for protocols other than gRPC.
     pub(crate) fn memory(&self) -> bbb_sync::Budget {
         self.memory.clone()
     }
 
-    /// Where the data of slow clients goes.
+    /// The disk space for the data of slow clients.
     pub(crate) fn spools(&self) -> &SpoolSpace {
         &self.spools
     }
 
     /// Waits for memory without a time limit, for a caller that meanwhile holds only a spool.
-    pub(crate) async fn reserve_eventually(&self, bytes: u64) -> Reservation {
+    pub(crate) async fn reserve_without_timeout(&self, bytes: u64) -> Reservation {
         self.memory.reserve(bytes).await
     }
 

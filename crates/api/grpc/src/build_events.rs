@@ -1,4 +1,4 @@
-//! The Build Event Service, `PublishBuildEvent`: gRPC framing around [`Ingest`].
+//! The Build Event Service (`PublishBuildEvent`, Bazel's `--bes_backend`). Removes the gRPC framing, passes the event bytes to [`Ingest`], and streams the acknowledgements back.
 
 use axum::{Router, body::BodyDataStream, routing::post};
 use bbb_access::{Caller, Rights};
@@ -43,7 +43,7 @@ fn publish_stream(ingest: &Ingest, request: Request) -> Response {
     wire::streaming(acks.map_err(stream_status).map_ok(responses).try_flatten(), None)
 }
 
-/// `None` without a policy file.
+/// The identity and permissions under which the caller's events are stored. `None` without a policy file.
 fn sender(caller: &Caller) -> Option<Sender> {
     let identity = caller.identity()?;
     Some(Sender {
@@ -72,7 +72,7 @@ fn stream_status(error: StreamError) -> Status {
 
 fn pieces(request: Request) -> impl Stream<Item = Result<Piece, StreamError>> {
     let body = request.into_body().into_data_stream();
-    let pieces = Pieces { body, unread: Bytes::new(), message_left: 0 };
+    let pieces = PieceReader { body, unread: Bytes::new(), message_left: 0 };
     stream::try_unfold(pieces, |mut pieces| async {
         Ok(pieces.next().await?.map(|piece| (piece, pieces)))
     })
@@ -80,13 +80,13 @@ fn pieces(request: Request) -> impl Stream<Item = Result<Piece, StreamError>> {
 
 /// Splits a body at the ends of its messages. Unlike [`wire::Frames`] it never holds a whole
 /// message, so it needs no limit on their size.
-struct Pieces {
+struct PieceReader {
     body: BodyDataStream,
     unread: Bytes,
     message_left: usize,
 }
 
-impl Pieces {
+impl PieceReader {
     async fn next(&mut self) -> Result<Option<Piece>, StreamError> {
         if self.message_left == 0 {
             if !self.fill().await? {
@@ -105,12 +105,12 @@ impl Pieces {
         Ok(Some(Piece { bytes, ends_message: self.message_left == 0 }))
     }
 
-    /// Up to `most` bytes, and none only if `most` is 0.
-    async fn take(&mut self, most: usize) -> Result<Bytes, StreamError> {
-        if most > 0 && !self.fill().await? {
+    /// Up to `max_bytes` bytes, and none only if `max_bytes` is 0.
+    async fn take(&mut self, max_bytes: usize) -> Result<Bytes, StreamError> {
+        if max_bytes > 0 && !self.fill().await? {
             return Err(StreamError::Interrupted);
         }
-        Ok(self.unread.split_to(most.min(self.unread.len())))
+        Ok(self.unread.split_to(max_bytes.min(self.unread.len())))
     }
 
     /// Waits for unread bytes. Returns `false` at the end of the body.

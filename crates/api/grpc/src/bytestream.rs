@@ -30,8 +30,8 @@ mod decoder;
 mod logs;
 mod memory;
 mod message;
-mod pace;
 mod read;
+mod throughput;
 mod upload;
 mod uploads;
 mod write;
@@ -150,7 +150,7 @@ impl ByteStream {
         let stores = self.context.stores(caller, &upload.blob.instance)?;
         let missing = stores.cas.find_missing(&[upload.blob.digest]).await;
         if missing.map_err(|error| error.into_status())?.is_empty() {
-            let committed_size = write::committed_early(&upload);
+            let committed_size = write::committed_size_if_present(&upload);
             return Ok(QueryWriteStatusResponse { committed_size, complete: true });
         }
         let offset = match self.uploads.offer(&upload).await {

@@ -31,14 +31,14 @@ use crate::{
 pub const NAME: &str = "build.bazel.remote.execution.v2.Capabilities";
 
 /// The oldest supported API version. Bazel up to 6 requires exactly this one.
-const LOW: (i32, i32) = (2, 0);
+const LOW_API_VERSION: (i32, i32) = (2, 0);
 
 /// The newest supported API version, which introduced `GetChunkMapping`.
-const HIGH: (i32, i32) = (2, 13);
+const HIGH_API_VERSION: (i32, i32) = (2, 13);
 
 /// The routes of the service.
 pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
-    // Bazel then warns instead of failing at its first upload.
+    // If the response reflects the caller's permissions, Bazel warns instead of failing at its first upload.
     let response = |may_upload: bool, may_execute: bool| {
         let settings = Settings {
             client_results: settings.client_results && may_upload,
@@ -47,8 +47,8 @@ pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
         };
         Message::encoded(capabilities(&settings).encode_to_vec())
     };
-    let responses =
-        [false, true].map(|may_upload| [false, true].map(|it| response(may_upload, it)));
+    let responses = [false, true]
+        .map(|may_upload| [false, true].map(|may_execute| response(may_upload, may_execute)));
     let context = Arc::new(context);
     Router::new().route(
         &format!("/{NAME}/GetCapabilities"),
@@ -74,8 +74,8 @@ pub fn capabilities(settings: &Settings) -> ServerCapabilities {
         cache_capabilities: Some(cache(settings)),
         execution_capabilities: Some(execution(settings)),
         deprecated_api_version: None,
-        low_api_version: Some(version(LOW)),
-        high_api_version: Some(version(HIGH)),
+        low_api_version: Some(version(LOW_API_VERSION)),
+        high_api_version: Some(version(HIGH_API_VERSION)),
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) fn undecodable(error: impl fmt::Display) -> Status {
 }
 
 /// Refuses a message that would take many times its own memory once it is decoded.
-pub(crate) fn check_parts(shape: &parts::Shape, message: &[u8]) -> Result<(), Status> {
+pub(crate) fn check_decoded_size(shape: &parts::Shape, message: &[u8]) -> Result<(), Status> {
     parts::check_request(shape, message).map_err(|invalid| invalid.into_status())
 }
 
@@ -35,7 +35,7 @@ pub struct ServiceContext {
     pub wire: Wire,
     /// The budget that large replies hold until they are sent.
     pub replies: Budget,
-    /// The way to the stores.
+    /// Checks a caller's permissions and returns its stores.
     pub gate: Gate,
     /// The maximum blob size in bytes.
     pub max_blob_bytes: u64,
@@ -106,13 +106,13 @@ impl ServiceContext {
     pub(crate) async fn unary<F>(
         &self,
         request: Request,
-        answer: impl FnOnce(Bytes) -> F,
+        handler: impl FnOnce(Bytes) -> F,
     ) -> Response
     where
         F: Future<Output = Result<Message, Status>>,
     {
         let respond = async |bytes, _| {
-            let message = answer(bytes).await?;
+            let message = handler(bytes).await?;
             let is_large = message.payload_bytes() > SMALL_REPLY_BYTES;
             let response = unary(message);
             Ok(if is_large { spooled(response, &self.replies) } else { response })

@@ -1,7 +1,7 @@
 //! Authenticates each request of a client, and refuses it before its body is read if the caller lacks the right in
 //! every instance. The refusal says what to change in the client, and is logged.
 //!
-//! The services decide the rest once they know the instance, by asking the [`Gate`].
+//! The instance name is in the body, so each service checks the per-instance permission itself, through the [`Gate`].
 
 use axum::response::{IntoResponse as _, Response};
 use bbb_access::{Caller, Credential, Error, Gate, Identity, Rights, TOKEN_HEADER};
@@ -17,24 +17,27 @@ use crate::{
     wire::refuse,
 };
 
-/// What a request needs before its body is read.
+/// The permission that is checked before a request's body is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: RequiredRights
 pub enum Need {
     /// One of these rights in some instance. The handler must then ask the gate about the request's own instance.
+    // RENAME: InRequestInstance
     InItsInstance(Rights),
     /// One of these rights in all instances, because the request is about the whole cluster.
     Everywhere(Rights),
 }
 
-/// The method, the path and the need of an HTTP route for operators. `GET` includes `HEAD`.
+/// The method, the path and the required rights of an HTTP route for operators. `GET` includes `HEAD`.
 pub type RouteRule = (http::Method, &'static str, Need);
 
 /// The check in front of all routes for clients.
-pub(crate) struct EarlyRefusal {
+pub(crate) struct AuthCheck {
     gate: Gate,
     routes: &'static [RouteRule],
-    /// For callers without and with a credential, so that anonymous noise does not hide the attempts of the others.
-    log: [Throttle; 2],
+    /// Throttles the log lines of [`Refusal::Forbidden`] separately, so that anonymous noise does not hide them.
+    forbidden_log: Throttle,
+    other_log: Throttle,
 }
 
 /// How a refusal is reported.
@@ -45,9 +48,9 @@ enum Refusal {
     Unavailable,
 }
 
-impl EarlyRefusal {
+impl AuthCheck {
     pub(crate) fn new(gate: Gate, routes: &'static [RouteRule]) -> Self {
-        Self { gate, routes, log: Default::default() }
+        Self { gate, routes, forbidden_log: Throttle::default(), other_log: Throttle::default() }
     }
 
     /// Returns the refusal of a request, or adds its [`Caller`] to its extensions.
@@ -63,10 +66,10 @@ impl EarlyRefusal {
                         Need::InItsInstance(_) => policy.rights_anywhere(&caller),
                         Need::Everywhere(_) => policy.rights_everywhere(&caller),
                     };
-                    let is_leased = caller.has_ticket()
-                        && Method::at(request.uri.path()).is_some_and(Method::is_for_leases);
-                    // The service for workers words its refusals itself, before it reads a message.
-                    if rights.allow(needed) || is_leased || needed == Rights::WORK {
+                    let ticket_suffices = caller.has_ticket()
+                        && Method::at(request.uri.path()).is_some_and(Method::accepts_lease_ticket);
+                    // The worker gateway checks `WORK` itself, with its own error messages, before it reads a message.
+                    if rights.allow(needed) || ticket_suffices || needed == Rights::WORK {
                         request.extensions.insert(caller);
                         return None;
                     }
@@ -87,7 +90,8 @@ impl EarlyRefusal {
                 }
             };
         let path = request.uri.path();
-        if let Some(left_out) = self.log[usize::from(refusal == Refusal::Forbidden)].admit() {
+        let log = if refusal == Refusal::Forbidden { &self.forbidden_log } else { &self.other_log };
+        if let Some(left_out) = log.admit() {
             tracing::info!(%client, path, reason, left_out, "Refused a call");
         }
         self.gate.audit().refusal(&caller, needed, "", &format!("{path}: {reason}"));
@@ -113,7 +117,7 @@ impl EarlyRefusal {
         }
         let method =
             if request.method == http::Method::HEAD { &http::Method::GET } else { &request.method };
-        match self.routes.iter().find(|rule| rule.0 == method && rule.1 == path) {
+        match self.routes.iter().find(|(verb, route, _)| verb == method && *route == path) {
             Some((.., need)) => *need,
             None if path == health::PATH => Need::Everywhere(Rights::NONE),
             None if method.is_safe() && self.gate.authenticator().identities().is_none() => {
@@ -128,10 +132,10 @@ impl EarlyRefusal {
         let Some(name) = self.gate.authenticator().header_name().filter(|_| rights == Rights::NONE)
         else {
             let reason =
-                format!("this client may only read the cache; {}", advice_to_reader(request));
+                format!("this client may only read the cache; {}", read_only_advice(request));
             return (Refusal::Forbidden, reason);
         };
-        let advice = advice_to_send(name, "VALUE", request);
+        let advice = header_advice(name, "VALUE", request);
         (
             Refusal::Unauthenticated,
             format!("the required header {name} is missing or wrong; {advice}"),
@@ -151,7 +155,7 @@ fn missing_right(
         Need::Everywhere(needed) => format!("the right {} in all instances", needed.joined(" or ")),
     };
     if credential == Credential::None {
-        let advice = advice_to_send(TOKEN_HEADER, "TOKEN", request);
+        let advice = header_advice(TOKEN_HEADER, "TOKEN", request);
         return (
             Refusal::Unauthenticated,
             format!("this call needs a credential with {lack}; {advice}"),
@@ -161,7 +165,7 @@ fn missing_right(
         Need::InItsInstance(Rights::UPLOAD) => {
             "; with Bazel: --noremote_upload_local_results".to_owned()
         }
-        Need::InItsInstance(Rights::STORE_BLOBS) => format!("; {}", advice_to_reader(request)),
+        Need::InItsInstance(Rights::STORE_BLOBS) => format!("; {}", read_only_advice(request)),
         _ => String::new(),
     };
     let name = identity.name();
@@ -171,7 +175,7 @@ fn missing_right(
     )
 }
 
-fn advice_to_send(name: &str, value: &str, request: &Parts) -> String {
+fn header_advice(name: &str, value: &str, request: &Parts) -> String {
     if !is_grpc(&request.headers) {
         format!("with curl: -H '{name}: {value}'; with buildbuildbuild: --header={name}={value}")
     } else if request.uri.path().contains(build_events::NAME) {
@@ -183,7 +187,7 @@ fn advice_to_send(name: &str, value: &str, request: &Parts) -> String {
     }
 }
 
-fn advice_to_reader(request: &Parts) -> &'static str {
+fn read_only_advice(request: &Parts) -> &'static str {
     // Bazel uploads the files that build events name even with --noremote_upload_local_results.
     if request_metadata::of(&request.headers).action_id == "bes-upload" {
         "with Bazel: --experimental_build_event_upload_strategy=local keeps the files of build events on the client"

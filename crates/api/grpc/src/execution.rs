@@ -13,8 +13,8 @@ mod admission;
 mod cache_state;
 mod dependencies;
 mod loaded;
+mod locality;
 pub(crate) mod message;
-mod parts;
 mod platform_headers;
 mod reuse;
 mod secret_headers;
@@ -45,7 +45,7 @@ use tokio::time;
 use tonic::{Request, Response, Status};
 
 use self::{
-    admission::{Admission, Verdict},
+    admission::{Admission, AdmissionOutcome},
     dependencies::{ExpectedOutputs, RecentOutputs},
     message::OperationName,
     platform_headers::LoggedHeaders,
@@ -109,13 +109,13 @@ impl Execution {
         Self { tracker, ..self }
     }
 
-    /// Looks for the result of an earlier run that has read nothing which differs, after a cache miss.
+    /// Enables result reuse after a cache miss; see [`Reuse`].
     #[must_use]
     pub fn with_reuse(self, reuse: Option<Reuse>) -> Self {
         Self { reuse: reuse.map(Arc::new), ..self }
     }
 
-    /// Has actions run as the state of `cache` demands.
+    /// Applies the cluster-wide [`CacheState`] from `cache` to each submission.
     #[must_use]
     pub fn with_cache_state(self, cache: Arc<dyn CacheStateSource>) -> Self {
         Self { cache, ..self }
@@ -152,8 +152,8 @@ impl execution_server::Execution for Execution {
         };
         let operations = match admission.admit(&caller, request, metadata, client, &headers).await?
         {
-            Verdict::Answered(operation) => stream::iter([Ok(*operation)]).boxed(),
-            Verdict::Admitted(submission, inlining, pending, outputs) => {
+            AdmissionOutcome::Finished(operation) => stream::iter([Ok(*operation)]).boxed(),
+            AdmissionOutcome::Admitted(submission, inlining, pending, outputs) => {
                 let watch = self.dispatch.submit(*submission).await;
                 let mut watch = watch.map_err(|error| error.into_status())?;
                 let tracked = pending.map(|pending| pending.submitted(&watch.current()));
@@ -203,8 +203,9 @@ fn updates(
     outputs: Option<ExpectedOutputs>,
 ) -> Operations {
     watch.on_drop(Absence::Left);
-    let begin = OperationStream { watch, inlining, tracked, outputs, next: NextUpdate::Current };
-    stream::unfold(begin, |mut stream_state| async move {
+    let initial_state =
+        OperationStream { watch, inlining, tracked, outputs, next: NextUpdate::Current };
+    stream::unfold(initial_state, |mut stream_state| async move {
         let state = match stream_state.next {
             NextUpdate::Current => Some(stream_state.watch.current()),
             NextUpdate::Changed => stream_state.changed().await,
@@ -219,7 +220,7 @@ fn updates(
             tracked.observe(&state);
         }
         if let Some(outputs) = stream_state.outputs.take_if(|_| state.stage.is_completed()) {
-            outputs.ended();
+            outputs.record_finished();
         }
         stream_state.next =
             if state.stage.is_completed() { NextUpdate::End } else { NextUpdate::Changed };
@@ -256,7 +257,7 @@ impl OperationStream {
         match (&self.inlining, &state.stage) {
             (Some(inlining), Stage::Completed { end: End::Decided(response), .. }) => {
                 let response = inlining.fill_response(response.clone()).await;
-                message::decided(state, response)
+                message::with_response(state, response)
             }
             _ => message::operation(state),
         }

@@ -24,18 +24,18 @@ pub struct Budgets {
     pub(crate) compressed: CompressedBlobs,
 }
 
-/// Replies get one part in this many of the request memory.
-const REPLIES_PART: u64 = 4;
+/// Replies get the request memory divided by this.
+const REPLY_DIVISOR: u64 = 4;
 
-/// Compressed requests get this fraction of the memory of requests.
-const GZIP_PART: u64 = 8;
+/// Compressed requests get the request memory divided by this.
+const GZIP_DIVISOR: u64 = 8;
 
 impl Budgets {
     /// `request_bytes` covers requests and their replies. `upload_bytes` covers the memory that
     /// unfinished uploads hold while they wait for their next message.
     pub fn new(request_bytes: u64, upload_bytes: u64) -> Self {
-        let reply_bytes = request_bytes / REPLIES_PART;
-        let gzip_bytes = request_bytes / GZIP_PART;
+        let reply_bytes = request_bytes / REPLY_DIVISOR;
+        let gzip_bytes = request_bytes / GZIP_DIVISOR;
         Self {
             requests: Budget::new(request_bytes - reply_bytes - gzip_bytes),
             replies: Budget::new(reply_bytes),

@@ -1,4 +1,4 @@
-//! The gRPC methods that clients can call, with the rights that each needs and what ends a call of it.
+//! The table of gRPC methods that clients can call. Each has its required rights, for `early_refusal`, and its kind of call ([`Ends`]), by which the port counts and drains it.
 
 use bbb_access::Rights;
 use bbb_port::{
@@ -30,7 +30,7 @@ const EXECUTE: Rights = Rights::EXECUTE;
 const UPLOAD: Rights = Rights::UPLOAD;
 const STORE_BLOBS: Rights = Rights::STORE_BLOBS;
 const EVENTS: Rights = Rights::EVENTS;
-/// Those who execute may end their own operations, and administrators any.
+/// The rights to cancel or delete operations: `EXECUTE` for the caller's own, `ADMIN` for any.
 pub(crate) const END_OPERATIONS: Rights = EXECUTE.with(Rights::ADMIN);
 
 const SERVICES: &[Service] = &[
@@ -81,7 +81,7 @@ const SERVICES: &[Service] = &[
             ("DeleteOperation", END_OPERATIONS, Transfer),
         ],
     ),
-    // A fetch stores what an origin answers as blobs.
+    // A fetch stores the downloaded content as blobs.
     (
         "build.bazel.remote.asset.v1.Fetch",
         &[("FetchBlob", STORE_BLOBS, Transfer), ("FetchDirectory", STORE_BLOBS, Transfer)],
@@ -104,13 +104,13 @@ const SERVICES: &[Service] = &[
 ];
 
 /// The methods that an external worker may call with the ticket of a lease, in the place of the right that they need.
-const FOR_LEASES: [&str; 5] =
+const LEASE_TICKET_METHODS: [&str; 5] =
     ["Read", "Write", "FindMissingBlobs", "BatchReadBlobs", "BatchUpdateBlobs"];
 
 impl Method {
     /// Whether the ticket of a lease is enough to call it.
-    pub(crate) fn is_for_leases(self) -> bool {
-        FOR_LEASES.contains(&self.name)
+    pub(crate) fn accepts_lease_ticket(self) -> bool {
+        LEASE_TICKET_METHODS.contains(&self.name)
     }
 
     /// The method with this request path, if clients can call it.

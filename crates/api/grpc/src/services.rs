@@ -1,4 +1,4 @@
-//! Assembles gRPC services and HTTP pages into routers, which the node passes to a port.
+//! Assembles gRPC services, operator routes and the web UI into routers, which the node passes to a port.
 //!
 //! [`Services::new`] builds the router for clients and [`Services::for_nodes`] the one for other nodes.
 //! Neither can reach the other's services.
@@ -25,10 +25,10 @@ use crate::{
     bytestream::{self, Uploads},
     capabilities, cas,
     early_refusal::RouteRule,
-    entrance::{Callers, Entrance, OtherProtocol, unknown},
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
     methods, reflection, request_metadata,
+    router::{Callers, OtherProtocol, RequestRouter, unknown},
     wire::{Wire, counted},
 };
 
@@ -39,8 +39,8 @@ const SWEEP_EVERY: Duration = Duration::from_secs(10);
 pub struct Services {
     router: Router,
     replies: Budget,
-    /// Answers the HTTP requests that `router` has no route for.
-    site: Option<Router>,
+    /// The web UI, which gets the HTTP requests that `router` has no route for.
+    web_ui: Option<Router>,
     gzip: Budget,
     other_protocol: Option<Arc<dyn OtherProtocol>>,
     callers: Callers,
@@ -91,7 +91,7 @@ impl Services {
             router,
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
-            site: None,
+            web_ui: None,
             other_protocol: None,
             callers: Callers::Clients(gate, &[]),
             uploads: services.uploads,
@@ -133,7 +133,8 @@ impl Services {
         let replies = budgets.replies.clone();
         let context =
             ServiceContext { wire, replies, gate, max_blob_bytes, tracker: Tracker::default() };
-        services.router = services.router.merge(action_cache::routes(context, true));
+        let accepts_results = true;
+        services.router = services.router.merge(action_cache::routes(context, accepts_results));
         services
     }
 
@@ -171,7 +172,7 @@ impl Services {
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
             callers: Callers::Nodes,
-            site: None,
+            web_ui: None,
             other_protocol: None,
             uploads: vec![uploads],
             health: Health::default(),
@@ -219,7 +220,7 @@ impl Services {
         self
     }
 
-    /// Reports `health` instead of a state of their own.
+    /// Uses `health` as the state that health checks report.
     #[must_use]
     pub fn with_health(self, health: Health) -> Self {
         Self { health, ..self }
@@ -236,28 +237,29 @@ impl Services {
         self
     }
 
-    /// Lets `site`, the pages for browsers, answer every other HTTP request. The early refusal does not apply to it,
-    /// because browsers cannot send a header: `site` must authenticate its callers itself.
+    /// Lets the web UI answer every other HTTP request. `web_ui` must authenticate its callers itself, because browsers cannot send the header that the API requires.
     #[must_use]
-    pub fn with_site(self, site: Option<Router>) -> Self {
-        Self { site, ..self }
+    // RENAME: with_web_ui
+    pub fn with_site(self, web_ui: Option<Router>) -> Self {
+        Self { web_ui, ..self }
     }
 
-    /// Offers `protocol` each request that is no gRPC call, before the routes and the site get it.
+    /// Offers `protocol` each request that is no gRPC call, before the routes and the web UI get it.
     #[must_use]
     pub fn with_other_protocol(self, protocol: Arc<dyn OtherProtocol>) -> Self {
         Self { other_protocol: Some(protocol), ..self }
     }
 
-    /// The services of a port that serves nothing but `site`.
-    pub fn only_site(site: Router) -> Self {
+    /// The services of a port that serves nothing but `web_ui`.
+    // RENAME: only_web_ui
+    pub fn only_site(web_ui: Router) -> Self {
         Self {
             router: Router::new(),
-            site: Some(site),
+            web_ui: Some(web_ui),
             other_protocol: None,
             gzip: Budget::new(0),
             replies: Budget::new(0),
-            callers: Callers::Visitors,
+            callers: Callers::Browsers,
             uploads: Vec::new(),
             health: Health::default(),
             grpc_health: None,
@@ -276,18 +278,18 @@ impl Services {
     /// Builds the final router, and adds `/healthz` for clients. Uploads can be resumed only if a port starts the
     /// services instead.
     pub fn into_router(self, stop: Stop) -> Router {
-        let entrance = Arc::new(self.into_entrance(stop));
-        Router::new().fallback(move |request| entrance.answer(request))
+        let router = Arc::new(self.into_request_router(stop));
+        Router::new().fallback(move |request| router.answer(request))
     }
 
-    fn into_entrance(self, stop: Stop) -> Entrance {
+    fn into_request_router(self, stop: Stop) -> RequestRouter {
         let health = self.health;
         let page = async move |uri: Uri| health.page(&uri, stop.is_requested());
         let router = match self.grpc_health {
             Some(_) => self.router.route(health::PATH, get(page)),
             None => self.router,
         };
-        Entrance::new(router, self.callers, self.gzip, self.other_protocol, self.site)
+        RequestRouter::new(router, self.callers, self.gzip, self.other_protocol, self.web_ui)
     }
 }
 
@@ -302,9 +304,9 @@ impl Application for Services {
 
     fn start(self: Box<Self>, tasks: &TaskGroup) -> Routes {
         tasks.spawn("uploads", maintain_uploads(self.uploads.clone(), tasks.stop()));
-        let entrance = self.into_entrance(tasks.stop());
+        let router = self.into_request_router(tasks.stop());
         Routes {
-            answer: Arc::new(move |request| entrance.answer(request)),
+            answer: Arc::new(move |request| router.answer(request)),
             classify: methods::classify,
         }
     }

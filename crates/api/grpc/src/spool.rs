@@ -22,15 +22,15 @@ use flate2::Crc;
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use tokio::{runtime::Handle, time::Instant};
 
-/// All spools together take at most one part in this many of the disk store.
-const STORE_PART: u64 = 2;
+/// All spools together take at most the disk store's limit divided by this.
+const QUOTA_DIVISOR: u64 = 2;
 
-/// Spools older than `YOUNG_FOR` leave 1/`YOUNG_PART` of that space free, for calls that end soon.
-const YOUNG_FOR: Duration = Duration::from_secs(2);
-const YOUNG_PART: u64 = 4;
+/// Spools older than `NEW_SPOOL_AGE` leave 1/`HEADROOM_DIVISOR` of that space free, for calls that end soon.
+const NEW_SPOOL_AGE: Duration = Duration::from_secs(2);
+const HEADROOM_DIVISOR: u64 = 4;
 
 /// The unit in which a spool takes space. It also bounds the number of files.
-const STEP_BYTES: u64 = 64 << 10;
+const ALLOCATION_BYTES: u64 = 64 << 10;
 
 /// The space that all spools of a node share. The default has none, so every append fails.
 #[derive(Clone, Debug, Default)]
@@ -59,7 +59,7 @@ struct SpoolFile {
     charge: Mutex<Charge>,
 }
 
-/// The space of one file.
+/// The disk space that one file has reserved, in the spool quota and in the disk store.
 #[derive(Debug, Default)]
 struct Charge {
     quota: bbb_sync::Reservation,
@@ -69,7 +69,7 @@ struct Charge {
 impl SpoolSpace {
     /// Space in the scratch folder of `disk`.
     pub(crate) fn new(disk: Arc<Disk>) -> Self {
-        let quota = bbb_sync::Budget::new(disk.external_entries().limit_bytes() / STORE_PART);
+        let quota = bbb_sync::Budget::new(disk.external_entries().limit_bytes() / QUOTA_DIVISOR);
         Self(Some(Arc::new(SpoolDisk { disk, quota })))
     }
 
@@ -152,16 +152,16 @@ impl SpoolFile {
 
     async fn charge_up_to(&self, len_bytes: u64, spool_disk: &SpoolDisk) -> io::Result<()> {
         let charged = lock(&self.charge).store.as_ref().map_or(0, bbb_disk::Reservation::bytes);
-        let more = len_bytes.next_multiple_of(STEP_BYTES).saturating_sub(charged);
-        if more == 0 {
+        let extra_bytes = len_bytes.next_multiple_of(ALLOCATION_BYTES).saturating_sub(charged);
+        if extra_bytes == 0 {
             return Ok(());
         }
-        let is_young = self.created.elapsed() < YOUNG_FOR;
-        let left_free = if is_young { 0 } else { spool_disk.quota.total_bytes() / YOUNG_PART };
-        let fits = spool_disk.quota.free_bytes() >= more + left_free;
-        let quota = fits.then(|| spool_disk.quota.try_reserve(more)).flatten();
+        let is_new = self.created.elapsed() < NEW_SPOOL_AGE;
+        let headroom = if is_new { 0 } else { spool_disk.quota.total_bytes() / HEADROOM_DIVISOR };
+        let fits = spool_disk.quota.free_bytes() >= extra_bytes + headroom;
+        let quota = fits.then(|| spool_disk.quota.try_reserve(extra_bytes)).flatten();
         let quota = quota.ok_or(io::ErrorKind::QuotaExceeded)?;
-        let mut store = spool_disk.disk.reserve(more).await.map_err(io::Error::other)?;
+        let mut store = spool_disk.disk.reserve(extra_bytes).await.map_err(io::Error::other)?;
         let mut charge = lock(&self.charge);
         charge.quota.merge(quota);
         if let Some(earlier) = charge.store.take() {
@@ -245,7 +245,7 @@ mod tests {
         for _ in 0..3 {
             old.append(mebibyte()).await.unwrap();
         }
-        tokio::time::advance(YOUNG_FOR).await;
+        tokio::time::advance(NEW_SPOOL_AGE).await;
         assert!(old.append(vec!["x".into()]).await.is_err());
         let mut new = space.spool();
         new.append(mebibyte()).await.unwrap();

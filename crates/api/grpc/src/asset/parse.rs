@@ -16,9 +16,9 @@ use bbb_store::Provenance;
 const MAX_URIS: usize = 256;
 const MAX_REFERENCES: usize = 10_000;
 
-/// A request of Fetch for an asset of `kind`.
+/// Parses a `FetchBlob` or `FetchDirectory` request.
 pub(super) fn fetch(kind: AssetKind, request: &FetchBlobRequest) -> Result<Fetch, Invalid> {
-    let (uris, qualifiers) = named(kind, &request.uris, &request.qualifiers)?;
+    let (uris, qualifiers) = uris_and_qualifiers(kind, &request.uris, &request.qualifiers)?;
     let timeout = request.timeout.as_ref().map(duration).transpose();
     let oldest = request.oldest_content_accepted.as_ref().map(timestamp).transpose();
     Ok(Fetch {
@@ -27,15 +27,15 @@ pub(super) fn fetch(kind: AssetKind, request: &FetchBlobRequest) -> Result<Fetch
         function: requested_function(request.digest_function, None)?,
         uris,
         qualifiers,
-        timeout: timeout.map_err(|invalid| renamed(invalid, "timeout"))?,
-        oldest: oldest.map_err(|invalid| renamed(invalid, "oldest_content_accepted"))?,
+        timeout: timeout.map_err(|invalid| with_field_name(invalid, "timeout"))?,
+        oldest: oldest.map_err(|invalid| with_field_name(invalid, "oldest_content_accepted"))?,
         writer: Provenance::default(),
     })
 }
 
-/// A request of Push of an asset of `kind`.
+/// Parses a `PushBlob` or `PushDirectory` request.
 pub(super) fn push(kind: AssetKind, request: &PushBlobRequest) -> Result<Push, Invalid> {
-    let (uris, qualifiers) = named(kind, &request.uris, &request.qualifiers)?;
+    let (uris, qualifiers) = uris_and_qualifiers(kind, &request.uris, &request.qualifiers)?;
     let content = request.blob_digest.as_ref();
     let function = requested_function(request.digest_function, content)?;
     // Errors use the field name of the client's original message.
@@ -56,13 +56,13 @@ pub(super) fn push(kind: AssetKind, request: &PushBlobRequest) -> Result<Push, I
             "references_directories",
             &request.references_directories,
         )?,
-        expires: expires.map_err(|invalid| renamed(invalid, "expire_at"))?,
+        expires: expires.map_err(|invalid| with_field_name(invalid, "expire_at"))?,
         writer: Provenance::default(),
     })
 }
 
 /// Parses the URIs and qualifiers that identify an asset.
-fn named(
+fn uris_and_qualifiers(
     kind: AssetKind,
     uris: &[String],
     qualifiers: &[Qualifier],
@@ -95,6 +95,6 @@ fn instance(name: &str) -> Result<InstanceName, Invalid> {
     name.parse().map_err(|error: InstanceNameError| Invalid::new("instance_name", error))
 }
 
-fn renamed(invalid: Invalid, field: &str) -> Invalid {
+fn with_field_name(invalid: Invalid, field: &str) -> Invalid {
     Invalid { field: field.to_owned(), ..invalid }
 }

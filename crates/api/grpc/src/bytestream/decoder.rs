@@ -1,4 +1,4 @@
-//! Turns the data of one `Write` call into the bytes that the store receives.
+//! Decompresses the data of one `ByteStream.Write` call for the store, or passes it through unchanged.
 //!
 //! A client resumes a compressed upload at an offset into the *uncompressed* blob, with a new zstd frame. So each
 //! call has its own decoder, and the upload that outlives the call sees decoded bytes only.

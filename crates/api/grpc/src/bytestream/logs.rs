@@ -13,7 +13,7 @@ use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::message::{DATA, MAX_DATA_BYTES, WriteMessage, next};
+use super::message::{DATA_FIELD, MAX_DATA_BYTES, WriteMessage, next};
 use crate::{
     status::{self, IntoStatus},
     wire::{Message, Requests, Response, streaming},
@@ -37,25 +37,28 @@ pub(super) async fn read(
         .map_err(|_| status::out_of_range("read_offset is negative"))?;
     let limit = u64::try_from(request.read_limit)
         .map_err(|_| Invalid::new("read_limit", "is negative").into_status())?;
-    let left = if limit == 0 { u64::MAX } else { limit };
+    let remaining_bytes = if limit == 0 { u64::MAX } else { limit };
     let bytes = logs.read(log, offset).await.map_err(|error| error.into_status())?;
-    let begin = (bytes, Bytes::new(), left);
-    let messages = stream::try_unfold(begin, |(mut bytes, mut piece, mut left)| async move {
-        if left == 0 {
-            return Ok(None);
-        }
-        if piece.is_empty() {
-            piece = match timeout(HEARTBEAT_INTERVAL, bytes.next()).await {
-                Err(_) => Bytes::new(),
-                Ok(Some(piece)) => piece.map_err(|error| error.into_status())?,
-                Ok(None) => return Ok(None),
-            };
-        }
-        let fits = usize::try_from(left).unwrap_or(usize::MAX).min(MAX_DATA_BYTES);
-        let data = piece.split_to(piece.len().min(fits));
-        left -= data.len() as u64;
-        Ok(Some((Message::of_bytes(DATA, data), (bytes, piece, left))))
-    });
+    let initial_state = (bytes, Bytes::new(), remaining_bytes);
+    let messages = stream::try_unfold(
+        initial_state,
+        |(mut bytes, mut piece, mut remaining_bytes)| async move {
+            if remaining_bytes == 0 {
+                return Ok(None);
+            }
+            if piece.is_empty() {
+                piece = match timeout(HEARTBEAT_INTERVAL, bytes.next()).await {
+                    Err(_) => Bytes::new(),
+                    Ok(Some(piece)) => piece.map_err(|error| error.into_status())?,
+                    Ok(None) => return Ok(None),
+                };
+            }
+            let fits = usize::try_from(remaining_bytes).unwrap_or(usize::MAX).min(MAX_DATA_BYTES);
+            let data = piece.split_to(piece.len().min(fits));
+            remaining_bytes -= data.len() as u64;
+            Ok(Some((Message::of_bytes(DATA_FIELD, data), (bytes, piece, remaining_bytes))))
+        },
+    );
     Ok(streaming(messages, deadline))
 }
 

@@ -1,4 +1,4 @@
-//! The memory of uploads that feed the store: its write buffer and the zstd window.
+//! The memory budget for `ByteStream` uploads. While an upload streams into the store, it needs a reservation for the store's write buffer and the zstd window.
 
 use bbb_reapi::{BlobResource, Compressor};
 
@@ -13,12 +13,12 @@ const WINDOW_BYTES: u64 = 8 << 20;
 /// A complete blob up to this size, in bytes, is stored without a reservation.
 const SMALL_BLOB_BYTES: u64 = 64 << 10;
 
-/// A half of the memory. The two are separate, so that no client's pace can delay a complete upload.
+/// One of the two halves of the upload memory. They are separate, so that slow clients cannot delay a fully received upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MemoryPool {
     /// For uploads whose data still arrives.
     Streaming,
-    /// For uploads that wait for the store alone.
+    /// For fully received uploads, which wait only for the store.
     Storing,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct UploadMemory {
     storing: Budget,
 }
 
-/// Memory of one pool, until this is dropped.
+/// Reserved memory of one [`MemoryPool`], released on drop.
 pub(super) struct UploadReservation {
     pub(super) pool: MemoryPool,
     pub(super) _memory: Reservation,
@@ -37,11 +37,11 @@ pub(super) struct UploadReservation {
 
 /// The memory that an upload of `blob` needs while it feeds the store.
 pub(super) fn working_bytes(blob: &BlobResource) -> u64 {
-    let most = match blob.compressor {
+    let max_bytes = match blob.compressor {
         Compressor::Identity => BUFFERED_BYTES,
         Compressor::Zstd => BUFFERED_BYTES + WINDOW_BYTES,
     };
-    most.min(blob.digest.size_bytes())
+    max_bytes.min(blob.digest.size_bytes())
 }
 
 impl UploadMemory {
@@ -62,7 +62,7 @@ impl UploadMemory {
     }
 
     /// As [`Self::try_reserve`], of either pool, for work that does not depend on a client's pace.
-    pub(super) fn try_reserve_briefly(&self, bytes: u64) -> Option<UploadReservation> {
+    pub(super) fn try_reserve_from_either_pool(&self, bytes: u64) -> Option<UploadReservation> {
         if bytes <= SMALL_BLOB_BYTES {
             return Some(UploadReservation {
                 pool: MemoryPool::Storing,

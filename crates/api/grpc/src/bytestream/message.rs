@@ -16,8 +16,12 @@ use crate::{
 /// The maximum payload of a `ReadResponse`, well below the clients' 4 MiB message limit.
 pub(super) const MAX_DATA_BYTES: usize = 1 << 20;
 
-/// The field number of `ReadResponse.data`.
-pub(super) const DATA: u32 = 10;
+/// The field number of `data` in `ReadResponse` and `WriteRequest`.
+pub(super) const DATA_FIELD: u32 = 10;
+// The other fields of `WriteRequest`.
+const RESOURCE_NAME_FIELD: u32 = 1;
+const WRITE_OFFSET_FIELD: u32 = 2;
+const FINISH_WRITE_FIELD: u32 = 3;
 
 /// A `WriteRequest`.
 #[derive(Debug, Default)]
@@ -36,16 +40,20 @@ impl WriteMessage {
         while !rope.is_empty() {
             let (number, wire_type) = decode_key(&mut rope)?;
             match (number, wire_type) {
-                (1, WireType::LengthDelimited) => {
+                (RESOURCE_NAME_FIELD, WireType::LengthDelimited) => {
                     let name = take_delimited(&mut rope)?.into_bytes().to_vec();
                     message.resource_name =
                         String::from_utf8(name).map_err(|_| truncation_error())?;
                 }
-                (2, WireType::Varint) => {
+                (WRITE_OFFSET_FIELD, WireType::Varint) => {
                     message.write_offset = decode_varint(&mut rope)?.cast_signed();
                 }
-                (3, WireType::Varint) => message.finish_write = decode_varint(&mut rope)? != 0,
-                (10, WireType::LengthDelimited) => message.data = take_delimited(&mut rope)?,
+                (FINISH_WRITE_FIELD, WireType::Varint) => {
+                    message.finish_write = decode_varint(&mut rope)? != 0
+                }
+                (DATA_FIELD, WireType::LengthDelimited) => {
+                    message.data = take_delimited(&mut rope)?
+                }
                 _ => skip_field(wire_type, number, &mut rope, DecodeContext::default())?,
             }
         }

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::{
     CompressedBlobs, logs,
-    message::{DATA, MAX_DATA_BYTES},
+    message::{DATA_FIELD, MAX_DATA_BYTES},
 };
 use crate::{
     Budget, ServiceContext,
@@ -53,7 +53,7 @@ pub(super) async fn read(
             return invalid("is a log's write name; use its read name");
         }
     };
-    let wanted = wanted(&request, &resource)?;
+    let wanted = requested_range(&request, &resource)?;
     let stores = context.stores(caller, &resource.instance)?;
     let blob = stores.cas.get(resource.digest, wanted).await;
     let blob = blob.map_err(|error| error.into_status())?;
@@ -61,11 +61,13 @@ pub(super) async fn read(
     meter.count(resource.instance.as_str(), Transfer::Read, 1, range.end - range.start);
     let budget = context.wire.budget();
     if resource.compressor == Compressor::Identity {
-        return identity(blob, budget, deadline).await;
+        return send_uncompressed(blob, budget, deadline).await;
     }
     let memory =
         CompressedBlobs::needed_bytes(&blob).and_then(|bytes| budget.try_reserve_spare(bytes));
-    let Some(memory) = memory else { return Ok(stream_of(compressed(blob, budget), deadline)) };
+    let Some(memory) = memory else {
+        return Ok(streaming_response(compressed(blob, budget), deadline));
+    };
     let frame = cache.get((resource.instance, resource.digest), blob).await;
     // A slow reader holds the frame after its eviction, so it counts here too.
     Ok(send(memory.holding(frame.map_err(Error::into_status)?), deadline))
@@ -74,14 +76,14 @@ pub(super) async fn read(
 /// Sends bytes that are in memory, as a unary response if they fit into one message.
 fn send(bytes: Bytes, deadline: Option<Instant>) -> Response {
     if bytes.len() <= MAX_DATA_BYTES {
-        unary(Message::of_bytes(DATA, bytes))
+        unary(Message::of_bytes(DATA_FIELD, bytes))
     } else {
-        streaming(cut(bytes), deadline)
+        streaming(split_into_messages(bytes), deadline)
     }
 }
 
 /// Validates the requested range and encoding.
-fn wanted(request: &ReadRequest, resource: &BlobResource) -> Result<Wanted, Status> {
+fn requested_range(request: &ReadRequest, resource: &BlobResource) -> Result<Wanted, Status> {
     let size_bytes = resource.digest.size_bytes();
     let offset = u64::try_from(request.read_offset).ok().filter(|offset| *offset <= size_bytes);
     let offset = offset.ok_or_else(|| {
@@ -102,7 +104,7 @@ fn wanted(request: &ReadRequest, resource: &BlobResource) -> Result<Wanted, Stat
 }
 
 /// Sends the blob uncompressed; a small one without a stream.
-async fn identity(
+async fn send_uncompressed(
     mut blob: Blob,
     budget: &Budget,
     deadline: Option<Instant>,
@@ -113,13 +115,13 @@ async fn identity(
         (Content::File(file), Encoding::Identity) => {
             let piece = read_piece(file, budget).await.map_err(Error::into_status)?;
             if file.range.is_empty() {
-                return Ok(unary(Message::of_bytes(DATA, piece)));
+                return Ok(unary(Message::of_bytes(DATA_FIELD, piece)));
             }
             first = Some(Ok(piece));
         }
         _ => {}
     }
-    Ok(stream_of(stream::iter(first).chain(pieces(blob, budget)), deadline))
+    Ok(streaming_response(stream::iter(first).chain(pieces(blob, budget)), deadline))
 }
 
 /// As [`Blob::into_stream`], with files read by [`read_piece`].
@@ -190,20 +192,20 @@ fn encode(
     frames.try_flatten().boxed()
 }
 
-fn stream_of(
+fn streaming_response(
     pieces: impl Stream<Item = Result<Bytes, Error>> + Send + 'static,
     deadline: Option<Instant>,
 ) -> Response {
     let messages = pieces.flat_map(|piece| match piece {
-        Ok(piece) => cut(piece).left_stream(),
+        Ok(piece) => split_into_messages(piece).left_stream(),
         Err(error) => stream::once(async { Err(error.into_status()) }).right_stream(),
     });
     streaming(messages, deadline)
 }
 
-fn cut(mut piece: Bytes) -> impl Stream<Item = Result<Message, Status>> {
+fn split_into_messages(mut piece: Bytes) -> impl Stream<Item = Result<Message, Status>> {
     stream::iter(std::iter::from_fn(move || {
         let next = piece.split_to(piece.len().min(MAX_DATA_BYTES));
-        (!next.is_empty()).then(|| Ok(Message::of_bytes(DATA, next)))
+        (!next.is_empty()).then(|| Ok(Message::of_bytes(DATA_FIELD, next)))
     }))
 }

@@ -1,9 +1,6 @@
-//! The state of one upload, which outlives its calls: the `put` that it feeds, and data that waits in spools
-//! (scratch files).
+//! The state of one resumable upload, which can span several `Write` calls: its running `Cas::put`, and the data that is spooled on disk.
 //!
-//! Spools hold the data as it was sent, so a compressed upload needs no zstd window while it waits.
-//! They are dropped only when the `put` has all their data. A call may thus end at any time, and the
-//! next one reads them again and skips what the `put` has.
+//! Spools hold the data as it was sent, so a compressed upload needs no zstd window while it waits. They are dropped only when the `put` has all their data. A call may thus end at any time: the next call reads the spools again and skips the bytes that the `put` already has.
 
 use std::{io, sync::Arc};
 
@@ -31,7 +28,7 @@ pub(super) struct Upload {
     pub(super) committed: u64,
 }
 
-/// The data of one call, as it was sent.
+/// The spooled data of one `Write` call, as it was sent. A resumed upload can have several segments.
 #[derive(Clone)]
 pub(super) struct Segment {
     /// The offset in the blob at which the call began.
@@ -44,7 +41,7 @@ pub(super) struct Segment {
 pub(super) struct UploadProgress {
     /// The upload can be resumed at this offset.
     pub(super) received: u64,
-    /// Compressed data that may reach further.
+    /// The last segment, if it is compressed. Decoding it may give a later offset than `received`.
     pub(super) undecoded: Option<Segment>,
 }
 

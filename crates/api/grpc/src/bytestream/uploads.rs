@@ -1,4 +1,4 @@
-//! Uploads in progress, and interrupted uploads that a later call may resume. `ByteStream` shares one table.
+//! The table of active and interrupted uploads, by resource name. It lets a client resume a `ByteStream.Write` after asking `QueryWriteStatus` for the offset. Interrupted uploads expire, or are evicted when memory is short.
 
 use std::{
     collections::HashMap,
@@ -117,12 +117,12 @@ impl Uploads {
     pub(super) async fn reserve_for_spooled(&self, blob: &BlobResource) -> UploadReservation {
         let pool = MemoryPool::Storing;
         let bytes = working_bytes(blob);
-        let free = self.memory.try_reserve_briefly(bytes);
+        let free = self.memory.try_reserve_from_either_pool(bytes);
         match free.or_else(|| self.reserve_by_eviction(pool, blob)) {
             Some(reservation) => reservation,
             None => UploadReservation {
                 pool,
-                _memory: self.memory.budget(pool).reserve_eventually(bytes).await,
+                _memory: self.memory.budget(pool).reserve_without_timeout(bytes).await,
             },
         }
     }
@@ -143,7 +143,7 @@ impl Uploads {
     }
 
     /// The offset at which an upload can be resumed. It is 0 if its compressed data is unusable.
-    pub(super) async fn measure(&self, blob: &BlobResource, progress: UploadProgress) -> u64 {
+    pub(super) async fn resume_offset(&self, blob: &BlobResource, progress: UploadProgress) -> u64 {
         let Some(segment) = progress.undecoded else { return progress.received };
         let _memory = self.reserve_for_spooled(blob).await;
         segment.decoded_end(blob).await.map_or(0, |end| end.max(progress.received))
@@ -154,7 +154,7 @@ impl Uploads {
         self.sweep();
         let known = |entry: &UploadEntry| (entry.generation, entry.progress.clone());
         let (generation, progress) = self.table().entries.get(resource).map(known)?;
-        let received = self.measure(&resource.blob, progress).await;
+        let received = self.resume_offset(&resource.blob, progress).await;
         let mut table = self.table();
         let entry =
             table.entries.get_mut(resource).filter(|entry| entry.generation == generation)?;

@@ -1,11 +1,6 @@
 //! Handles `ByteStream.Write`: validates each message and streams its data into the CAS.
 //!
-//! An upload feeds the store directly if it is fast and memory is free. Any other collects in a
-//! spool (a scratch file), and is stored when it is complete or has become fast. It waits for memory only if the
-//! spool fails.
-//!
-//! The upload's `put` is its call of `Cas::put`. A *segment* is the spooled data of one `Write` call, so a resumed upload
-//! can have several.
+//! A fast upload streams directly into `Cas::put` if memory is free. Any other upload is spooled to disk, and its `put` starts when it is complete or has become fast. An incomplete upload waits for memory only if spooling fails.
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
@@ -28,7 +23,7 @@ use super::{
     memory::{MemoryPool, working_bytes},
     message::{WriteMessage, next},
     no_logs,
-    pace::{PROBE_BYTES, Pace, Received},
+    throughput::{BufferedMessages, PROBE_BYTES, ThroughputMeter},
     upload::{FeedResult, Segment},
     uploads::{ActiveUpload, Uploads},
     write_resource,
@@ -80,40 +75,40 @@ pub(super) async fn write(
             Compressor::Identity => 0,
             Compressor::Zstd => working_bytes(&blob),
         };
-        if let Some(_memory) = uploads.memory.try_reserve_briefly(needed_bytes) {
-            return write_whole(&cas, &upload, first, requests).await.inspect(count);
+        if let Some(_memory) = uploads.memory.try_reserve_from_either_pool(needed_bytes) {
+            return write_single_message(&cas, &upload, first, requests).await.inspect(count);
         }
     }
     let missing = cas.find_missing(&[upload.blob.digest]).await;
     if missing.map_err(|error| error.into_status())?.is_empty() {
-        return Ok(committed_early(&upload));
+        return Ok(committed_size_if_present(&upload));
     }
-    let mut writing = WriteCall {
+    let mut call = WriteCall {
         name: first.resource_name.clone(),
         active: uploads.begin(&upload, offset, &cas)?,
         upload,
         uploads,
         spools: context.wire.budget().spools(),
         decoder: None,
-        pace: Pace::new(),
+        throughput: ThroughputMeter::new(),
         has_segment: false,
         first_offset: offset,
         next_offset: offset,
         position: offset,
     };
-    let mut received = Received::new(first);
+    let mut received = BufferedMessages::new(first);
     // Boxed, so that the future of a single message stays small.
     Box::pin(async move {
-        if offset == 0 && writing.spools.exists() {
-            writing.probe(&mut received, &mut requests, waited).await;
+        if offset == 0 && call.spools.exists() {
+            call.probe(&mut received, &mut requests, waited).await;
         }
-        writing.run(received, requests).await.inspect(count)
+        call.run(received, requests).await.inspect(count)
     })
     .await
 }
 
 /// The `committed_size` to report if the blob exists before the upload ends.
-pub(super) fn committed_early(upload: &UploadResource) -> i64 {
+pub(super) fn committed_size_if_present(upload: &UploadResource) -> i64 {
     match upload.blob.compressor {
         // Sizes are at most 1 TiB.
         Compressor::Identity => i64::try_from(upload.blob.digest.size_bytes()).unwrap_or(i64::MAX),
@@ -122,14 +117,14 @@ pub(super) fn committed_early(upload: &UploadResource) -> i64 {
 }
 
 /// Fast path for the common upload of a single message.
-async fn write_whole(
+async fn write_single_message(
     cas: &Arc<dyn Cas>,
     upload: &UploadResource,
     message: WriteMessage,
     mut requests: Requests,
 ) -> Result<i64, Status> {
     let received = message.data.len() as u64;
-    check_received(upload, received, true)?;
+    check_received(upload, received, message.finish_write)?;
     let encoding = match upload.blob.compressor {
         Compressor::Identity => Encoding::Identity,
         Compressor::Zstd => Encoding::Zstd,
@@ -137,19 +132,19 @@ async fn write_whole(
     let content = SourceContent::Bytes(message.data.into_bytes());
     let put = cas.put(upload.blob.digest, Source { encoding, content });
     put.await.map_err(|error| error.into_status())?;
-    ended(&mut requests)?;
+    check_no_more_messages(&mut requests)?;
     Ok(received.cast_signed())
 }
 
 /// Fails if a message has already arrived after `finish_write`.
-fn ended(requests: &mut Requests) -> Result<(), Status> {
+fn check_no_more_messages(requests: &mut Requests) -> Result<(), Status> {
     match next(requests).now_or_never() {
-        Some(Ok(Some(_))) => Err(after_finish()),
+        Some(Ok(Some(_))) => Err(message_after_finish_error()),
         _ => Ok(()),
     }
 }
 
-fn after_finish() -> Status {
+fn message_after_finish_error() -> Status {
     Invalid::new("finish_write", "was set, but another message followed").into_status()
 }
 
@@ -176,7 +171,7 @@ struct WriteCall<'a> {
     active: ActiveUpload,
     /// Set once this call feeds the store.
     decoder: Option<Decoder>,
-    pace: Pace,
+    throughput: ThroughputMeter,
     /// Whether the upload's last segment is this call's.
     has_segment: bool,
     first_offset: u64,
@@ -195,14 +190,19 @@ enum AfterMessage {
 
 impl WriteCall<'_> {
     /// Starts the `put` of a new upload if it is short or fast, and memory is free.
-    async fn probe(&mut self, received: &mut Received, requests: &mut Requests, waited: Duration) {
+    async fn probe(
+        &mut self,
+        received: &mut BufferedMessages,
+        requests: &mut Requests,
+        waited: Duration,
+    ) {
         let memory = &self.uploads.memory;
         let needed_bytes = working_bytes(&self.upload.blob);
-        let buffer = memory.try_reserve_briefly(needed_bytes.min(PROBE_BYTES));
+        let buffer = memory.try_reserve_from_either_pool(needed_bytes.min(PROBE_BYTES));
         let is_fast = buffer.is_some() && received.probe(requests, waited).await;
         drop(buffer);
         let reservation = if received.is_complete() {
-            memory.try_reserve_briefly(needed_bytes)
+            memory.try_reserve_from_either_pool(needed_bytes)
         } else {
             is_fast.then(|| memory.try_reserve(MemoryPool::Streaming, needed_bytes)).flatten()
         };
@@ -211,7 +211,11 @@ impl WriteCall<'_> {
         }
     }
 
-    async fn run(mut self, mut received: Received, mut requests: Requests) -> Result<i64, Status> {
+    async fn run(
+        mut self,
+        mut received: BufferedMessages,
+        mut requests: Requests,
+    ) -> Result<i64, Status> {
         loop {
             let event = match received.messages.pop_front() {
                 Some(message) => WriteEvent::Message(message),
@@ -223,7 +227,7 @@ impl WriteCall<'_> {
             let message = match event {
                 WriteEvent::Message(message) => message,
                 WriteEvent::PutDone(put_result) => return self.finish_early(put_result),
-                WriteEvent::Ended(Ok(())) => return Ok(self.partial().await),
+                WriteEvent::Ended(Ok(())) => return Ok(self.partial_committed_size().await),
                 WriteEvent::Ended(Err(status)) => return Err(status),
             };
             // An invalid message discards the upload, whereas an interrupted call leaves it
@@ -288,7 +292,7 @@ impl WriteCall<'_> {
         message: &mut WriteMessage,
         requests: &mut Requests,
     ) -> Result<bool, Status> {
-        let is_fast = self.pace.count(message.data.len() as u64);
+        let is_fast = self.throughput.count(message.data.len() as u64);
         let is_spooled = self.spool(&message.data).await.is_ok();
         if is_spooled {
             message.data = Rope::default();
@@ -416,21 +420,21 @@ impl WriteCall<'_> {
             put.ok_or_else(|| internal("an upload ended before its start"))?.finish().await;
         self.active.end();
         put_result.map_err(|error| error.into_status())?;
-        ended(&mut requests)?;
+        check_no_more_messages(&mut requests)?;
         Ok(received.cast_signed())
     }
 
     /// Replies when the `put` has ended before the last message.
     fn finish_early(self, put_result: bbb_store::Result<()>) -> Result<i64, Status> {
-        let committed = committed_early(&self.upload);
+        let committed = committed_size_if_present(&self.upload);
         self.active.end();
         put_result.map(|()| committed).map_err(|error| error.into_status())
     }
 
     /// The `committed_size` of a stream that ended without `finish_write`.
-    async fn partial(mut self) -> i64 {
+    async fn partial_committed_size(mut self) -> i64 {
         let progress = self.active.upload.progress();
-        let committed = self.uploads.measure(&self.upload.blob, progress).await;
+        let committed = self.uploads.resume_offset(&self.upload.blob, progress).await;
         self.active.upload.committed = committed;
         committed.cast_signed()
     }

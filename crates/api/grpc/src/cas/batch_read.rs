@@ -1,4 +1,4 @@
-//! `BatchReadBlobs`: copies each blob once, into a response that is encoded by hand.
+//! Handles `BatchReadBlobs`. The response is encoded without the generated types, so that each blob is copied only once.
 
 use std::{io, sync::Arc};
 
@@ -24,7 +24,7 @@ use tonic::Status;
 use super::concurrent_blobs;
 use crate::{
     Reservation, ServiceContext, caller,
-    context::{check_batch, check_parts, instance, undecodable},
+    context::{check_batch, check_decoded_size, instance, undecodable},
     status::{IntoStatus as _, internal},
     wire::{Message, Request, Response, digest_field},
 };
@@ -37,10 +37,17 @@ const ENTRY_BYTES: u64 = 100;
 
 /// In larger batches, per-blob errors carry only a code, so that a response full of misses stays
 /// small enough.
-const MAX_EXPLAINED: usize = 5_000;
+const MAX_BLOBS_WITH_ERROR_TEXT: usize = 5_000;
 
 /// Blobs smaller than this, in bytes, are not worth a zstd frame.
 const MIN_COMPRESSED_BYTES: u64 = 256;
+
+// The field of `BatchReadBlobsResponse`, and the fields of each of its entries.
+const RESPONSES_FIELD: u32 = 1;
+const DIGEST_FIELD: u32 = 1;
+const DATA_FIELD: u32 = 2;
+const STATUS_FIELD: u32 = 3;
+const COMPRESSOR_FIELD: u32 = 4;
 
 /// Handles `BatchReadBlobs`.
 pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Response {
@@ -48,7 +55,7 @@ pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Re
     let meter = context.meter(&request);
     context
         .unary(request, async |message| {
-            check_parts(parts::BATCH, &message)?;
+            check_decoded_size(parts::BATCH, &message)?;
             let request = BatchReadBlobsRequest::decode(message).map_err(undecodable)?;
             let digests = parse(&request)?;
             let total = digests.iter().map(Digest::size_bytes).fold(0, u64::saturating_add);
@@ -142,19 +149,18 @@ fn encode(found: Vec<BlobLookup>, zstd: bool, total: u64) -> Vec<u8> {
     // An entry's fields before and after its data, which is copied only once.
     let mut head = Vec::new();
     let mut tail = Vec::new();
-    let is_brief = found.len() > MAX_EXPLAINED;
+    let is_brief = found.len() > MAX_BLOBS_WITH_ERROR_TEXT;
     for BlobLookup { digest, data } in found {
         head.clear();
         tail.clear();
-        // The fields of an entry: 1 `digest`, 2 `data`, 3 `status`, 4 `compressor`.
-        digest_field(1, &digest, &mut head);
-        let data = match data.and_then(|data| readable(digest, data, zstd)) {
+        digest_field(DIGEST_FIELD, &digest, &mut head);
+        let data = match data.and_then(|data| transcode(digest, data, zstd)) {
             Ok((data, encoding)) => {
-                encode_key(2, WireType::LengthDelimited, &mut head);
+                encode_key(DATA_FIELD, WireType::LengthDelimited, &mut head);
                 encode_varint(data.len() as u64, &mut head);
-                put_message(3, &rpc::Status::default(), &mut tail);
+                put_message(STATUS_FIELD, &rpc::Status::default(), &mut tail);
                 if encoding == Encoding::Zstd {
-                    encode_key(4, WireType::Varint, &mut tail);
+                    encode_key(COMPRESSOR_FIELD, WireType::Varint, &mut tail);
                     encode_varint(compressor::Value::Zstd as u64, &mut tail);
                 }
                 data
@@ -164,12 +170,11 @@ fn encode(found: Vec<BlobLookup>, zstd: bool, total: u64) -> Vec<u8> {
                 if is_brief {
                     status = rpc::Status { code: status.code, ..Default::default() };
                 }
-                put_message(3, &status, &mut tail);
+                put_message(STATUS_FIELD, &status, &mut tail);
                 Bytes::new()
             }
         };
-        // Field 1 of the response is `responses`.
-        encode_key(1, WireType::LengthDelimited, &mut response);
+        encode_key(RESPONSES_FIELD, WireType::LengthDelimited, &mut response);
         encode_varint((head.len() + data.len() + tail.len()) as u64, &mut response);
         for part in [&head[..], &data, &tail] {
             response.extend_from_slice(part);
@@ -183,7 +188,7 @@ fn put_message(field: u32, message: &rpc::Status, buffer: &mut Vec<u8>) {
 }
 
 /// Returns the data in an encoding that the client accepts.
-fn readable(digest: Digest, data: BlobData, zstd: bool) -> Result<(Bytes, Encoding), Error> {
+fn transcode(digest: Digest, data: BlobData, zstd: bool) -> Result<(Bytes, Encoding), Error> {
     let failed = |error: io::Error| Error::unavailable(format!("transcoding blob {digest}"), error);
     let bytes = match data {
         BlobData::Zstd(bytes) if zstd => return Ok((bytes, Encoding::Zstd)),

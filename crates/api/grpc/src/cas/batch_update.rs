@@ -1,4 +1,4 @@
-//! `BatchUpdateBlobs`: the data of each blob is a slice of the request.
+//! Handles `BatchUpdateBlobs`. The request messages are redeclared with `Bytes` fields, so that blob data reaches the store without a copy.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use prost::Message as _;
 use super::concurrent_blobs;
 use crate::{
     ServiceContext, caller,
-    context::{check_batch, check_parts, instance, undecodable},
+    context::{check_batch, check_decoded_size, instance, undecodable},
     limits::MAX_REPLY_BYTES,
     status::{IntoStatus as _, ok_message},
     wire::{Request, Response},
@@ -54,10 +54,10 @@ pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Re
     let meter = context.meter(&request);
     context
         .unary(request, async |message| {
-            check_parts(parts::BATCH, &message)?;
+            check_decoded_size(parts::BATCH, &message)?;
             let batch = BatchUpdate::decode(message).map_err(undecodable)?;
-            let example = batch.requests.first().and_then(|update| update.digest.as_ref());
-            let function = requested_function(batch.digest_function, example);
+            let first_digest = batch.requests.first().and_then(|update| update.digest.as_ref());
+            let function = requested_function(batch.digest_function, first_digest);
             let function = function.map_err(|error| error.into_status())?;
             let stores = context.writable_stores(&caller, &instance(&batch.instance_name)?)?;
             check_batch("requests", total_bytes(&batch))?;
@@ -72,7 +72,8 @@ pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Re
             // Clients reject an oversized reply. The details only repeat the status messages, so
             // drop them.
             if response.encoded_len() > MAX_REPLY_BYTES {
-                let statuses = response.responses.iter_mut().filter_map(|one| one.status.as_mut());
+                let statuses =
+                    response.responses.iter_mut().filter_map(|entry| entry.status.as_mut());
                 statuses.for_each(|status| status.details.clear());
             }
             context.reply(&response).await
@@ -85,8 +86,8 @@ fn stored(response: &reapi::BatchUpdateBlobsResponse) -> (usize, u64) {
     let accepted = response
         .responses
         .iter()
-        .filter(|one| one.status.as_ref().is_some_and(|status| status.code == 0));
-    let sizes = accepted.filter_map(|one| Some(one.digest.as_ref()?.size_bytes.unsigned_abs()));
+        .filter(|entry| entry.status.as_ref().is_some_and(|status| status.code == 0));
+    let sizes = accepted.filter_map(|entry| Some(entry.digest.as_ref()?.size_bytes.unsigned_abs()));
     (sizes.clone().count(), sizes.sum())
 }
 

@@ -1,7 +1,6 @@
-//! Blobs by chunks: `GetChunkMapping` and `RegisterChunkMapping`, and their deprecated unary forms
-//! `SplitBlob` and `SpliceBlob`.
+//! Handles the calls that transfer a large blob as chunks: `GetChunkMapping` and `RegisterChunkMapping`, and their deprecated unary forms `SplitBlob` and `SpliceBlob`.
 //!
-//! Where a blob is cut follows from its bytes, so every node and every client that uses FastCDC 2020 finds the same
+//! Chunk boundaries depend only on the content, so every node and every client that uses FastCDC 2020 finds the same
 //! chunks. A mapping that a client registers only serves to assemble the blob, which is verified and stored like an upload.
 
 use std::{io, sync::Arc};
@@ -20,7 +19,7 @@ use tonic::Status;
 use super::splitter::Splitter;
 use crate::{
     Reservation, ServiceContext, caller,
-    context::{check_parts, instance, undecodable},
+    context::{check_decoded_size, instance, undecodable},
     limits::MAX_REPLY_BYTES,
     status::{IntoStatus as _, not_found},
     wire::{Message, Request, Requests, Response, streaming, unary},
@@ -49,7 +48,7 @@ impl Splitting {
     }
 }
 
-/// Answers a call of `SplitBlob`.
+/// Handles `SplitBlob`.
 pub(super) async fn split(state: Arc<Splitting>, request: Request) -> Response {
     let caller = caller::of(request.extensions());
     let Splitting { context, splitter } = &*state;
@@ -61,7 +60,7 @@ pub(super) async fn split(state: Arc<Splitting>, request: Request) -> Response {
                     .map_err(|error| error.into_status())?;
             let cas = context.cas_for_splitting(&caller, &instance(&request.instance_name)?)?;
             let blob = blob_digest(function, request.blob_digest.as_ref())?;
-            let chunks = splitter.split(&*cas, blob, chunks_in_reply(blob)).await?;
+            let chunks = splitter.split(&*cas, blob, max_chunks_per_reply(blob)).await?;
             let response = reapi::SplitBlobResponse {
                 chunk_digests: chunks.iter().map(|chunk| chunk.to_proto()).collect(),
                 chunking_function: FAST_CDC_2020,
@@ -71,7 +70,7 @@ pub(super) async fn split(state: Arc<Splitting>, request: Request) -> Response {
         .await
 }
 
-/// Answers a call of `GetChunkMapping`.
+/// Handles `GetChunkMapping`.
 pub(super) async fn get_mapping(state: Arc<Splitting>, request: Request) -> Response {
     let caller = caller::of(request.extensions());
     let Splitting { context, splitter } = &*state;
@@ -79,7 +78,7 @@ pub(super) async fn get_mapping(state: Arc<Splitting>, request: Request) -> Resp
         .wire
         .one_message(request, async |message, deadline| {
             let request = reapi::GetChunkMappingRequest::decode(message).map_err(undecodable)?;
-            let function = named_function(request.digest_function)?;
+            let function = explicit_function(request.digest_function)?;
             let cas = context.cas_for_splitting(&caller, &instance(&request.instance_name)?)?;
             let blob = blob_digest(function, request.blob_digest.as_ref())?;
             let chunks = splitter.split(&*cas, blob, MAX_CHUNKS).await?;
@@ -107,12 +106,12 @@ fn mapping((index, chunks): (usize, &[Digest])) -> Result<Message, Status> {
     Ok(Message::encoded(response.encode_to_vec()))
 }
 
-/// Answers a call of `SpliceBlob`.
+/// Handles `SpliceBlob`.
 pub(super) async fn splice(context: Arc<ServiceContext>, request: Request) -> Response {
     let caller = caller::of(request.extensions());
     context
         .unary(request, async |message| {
-            check_parts(parts::SPLICE, &message)?;
+            check_decoded_size(parts::SPLICE, &message)?;
             let request = reapi::SpliceBlobRequest::decode(message).map_err(undecodable)?;
             let function =
                 requested_function(request.digest_function, request.blob_digest.as_ref())
@@ -127,7 +126,7 @@ pub(super) async fn splice(context: Arc<ServiceContext>, request: Request) -> Re
         .await
 }
 
-/// Answers a call of `RegisterChunkMapping`.
+/// Handles `RegisterChunkMapping`.
 pub(super) async fn register_mapping(context: Arc<ServiceContext>, request: Request) -> Response {
     let caller = caller::of(request.extensions());
     context
@@ -138,7 +137,7 @@ pub(super) async fn register_mapping(context: Arc<ServiceContext>, request: Requ
                     Invalid::new("message", "is missing: the stream is empty").into_status()
                 );
             };
-            let function = named_function(first.digest_function)?;
+            let function = explicit_function(first.digest_function)?;
             let stores = context.writable_stores(&caller, &instance(&first.instance_name)?)?;
             let mut splice = Splice::new(&context, function, first.blob_digest.as_ref())?;
             splice.extend(&context, &first.chunk_digests).await?;
@@ -157,12 +156,12 @@ async fn next(
 ) -> Result<Option<reapi::RegisterChunkMappingRequest>, Status> {
     let Some(message) = requests.next_message().await? else { return Ok(None) };
     let message = message.into_bytes();
-    check_parts(parts::SPLICE, &message)?;
+    check_decoded_size(parts::SPLICE, &message)?;
     reapi::RegisterChunkMappingRequest::decode(message).map(Some).map_err(undecodable)
 }
 
 /// Parses a digest function that the request must set explicitly.
-fn named_function(code: i32) -> Result<Function, Status> {
+fn explicit_function(code: i32) -> Result<Function, Status> {
     if code == digest_function::Value::Unknown as i32 {
         return Err(Invalid::new("digest_function", "must be set").into_status());
     }
@@ -174,10 +173,10 @@ fn blob_digest(function: Function, wire: Option<&reapi::Digest>) -> Result<Diges
 }
 
 /// How many chunks of a blob fit into one reply, whatever their sizes: none is larger than the blob.
-fn chunks_in_reply(blob: Digest) -> usize {
+fn max_chunks_per_reply(blob: Digest) -> usize {
     // The digest with its tag and length.
-    let each = blob.to_proto().encoded_len() + 3;
-    (MAX_REPLY_BYTES / each).min(MAX_CHUNKS)
+    let bytes_per_chunk = blob.to_proto().encoded_len() + 3;
+    (MAX_REPLY_BYTES / bytes_per_chunk).min(MAX_CHUNKS)
 }
 
 /// A blob to assemble from chunks.

@@ -73,13 +73,13 @@ fn parse(message: &Bytes) -> Result<(String, Vec<Digest>), Status> {
             _ => {}
         }
     }
-    let example = first.map(hash_and_size).transpose().map_err(undecodable)?;
-    let example = example.map(|(hash, _)| reapi::Digest {
+    let first_digest = first.map(hash_and_size).transpose().map_err(undecodable)?;
+    let first_digest = first_digest.map(|(hash, _)| reapi::Digest {
         hash: String::from_utf8_lossy(hash).into_owned(),
         size_bytes: 0,
     });
     let function =
-        requested_function(function, example.as_ref()).map_err(|error| error.into_status())?;
+        requested_function(function, first_digest.as_ref()).map_err(|error| error.into_status())?;
     let mut digests = Vec::with_capacity(count);
     let mut index = 0;
     for field in Fields::new(message) {

@@ -50,9 +50,9 @@ impl PageToken {
 
 /// The tokens of one call.
 pub(super) struct PageTokens {
-    /// For each directory that the tree names.
-    named: Vec<PageToken>,
-    /// For each directory that is sent.
+    /// A token for each directory that the tree references, stored or not, and one for the end.
+    referenced: Vec<PageToken>,
+    /// A token for each directory that is sent.
     sent: Vec<PageToken>,
 }
 
@@ -63,21 +63,21 @@ impl PageTokens {
         found: &[(Digest, Arc<Directory>)],
         missing: &HashSet<Digest>,
     ) -> Self {
-        let below = found.iter().flat_map(|(_, directory)| &directory.directories);
+        let children = found.iter().flat_map(|(_, directory)| &directory.directories);
         let mut seen = HashSet::new();
-        let mut tokens = Self { named: Vec::new(), sent: Vec::new() };
+        let mut tokens = Self { referenced: Vec::new(), sent: Vec::new() };
         let mut token = PageToken::default();
-        for digest in iter::once(&root).chain(below.map(|node| &node.digest)) {
+        for digest in iter::once(&root).chain(children.map(|node| &node.digest)) {
             if !seen.insert(digest) {
                 continue;
             }
-            tokens.named.push(token);
+            tokens.referenced.push(token);
             if !missing.contains(digest) {
                 tokens.sent.push(token);
             }
             token = token.after(digest);
         }
-        tokens.named.push(token);
+        tokens.referenced.push(token);
         tokens
     }
 
@@ -89,7 +89,7 @@ impl PageTokens {
 
     /// The index of the sent directory with which a call with `token` starts.
     pub(super) fn resume_at(&self, token: PageToken) -> usize {
-        if self.named.get(token.position) != Some(&token) {
+        if self.referenced.get(token.position) != Some(&token) {
             return 0;
         }
         self.sent.partition_point(|sent| sent.position < token.position)

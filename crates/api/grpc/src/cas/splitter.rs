@@ -1,4 +1,4 @@
-//! Cuts blobs into chunks and stores the chunks.
+//! Cuts a blob into content-defined chunks and stores them in the CAS, for `SplitBlob` and `GetChunkMapping`.
 //!
 //! The chunk list of a blob is remembered, also if the call ended midway. A later call reads the blob only from the
 //! first chunk that is unknown or no longer stored, so retries after a deadline make progress.

@@ -1,6 +1,6 @@
-//! `GetTree`: the directories of a tree, in pages.
+//! Handles `GetTree`: streams all directories below a root, in pages.
 //!
-//! The pages of a complete tree are cached. Its directories are still checked in every call.
+//! The encoded pages of a complete tree are cached. Every call still checks that the directories exist in the CAS.
 
 use std::{collections::HashSet, sync::Arc};
 

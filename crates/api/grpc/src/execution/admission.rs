@@ -21,17 +21,17 @@ use tonic::Status;
 use super::{
     CacheStateSource, ExecutionSettings,
     dependencies::{ExpectedOutputs, RecentOutputs},
-    loaded::{ActionLookup, LoadedAction, read, route},
+    loaded::{ActionLookup, LoadedAction, apply_routing_policy, load_action},
     message,
     platform_headers::{LoggedHeaders, PlatformHeaders},
-    reuse::{Missed, Reuse, ReuseMode, layer_use},
+    reuse::{CacheMiss, Reuse, ReuseMode, layer_use},
 };
 use crate::{
     inline::{InlineHints, Inlining},
     status::{self, IntoStatus as _},
 };
 
-/// What the checks need of the service.
+/// The parts of the `Execution` service that the checks use.
 pub(super) struct Admission<'a> {
     pub(super) gate: &'a Gate,
     pub(super) settings: ExecutionSettings,
@@ -42,15 +42,15 @@ pub(super) struct Admission<'a> {
     pub(super) cache: &'a dyn CacheStateSource,
 }
 
-pub(super) enum Verdict {
+pub(super) enum AdmissionOutcome {
     /// A cache hit or missing inputs: the finished operation to return.
-    Answered(Box<Operation>),
+    Finished(Box<Operation>),
     /// The action is to be submitted, and its outputs inlined when it completes.
     Admitted(Box<Submission>, Option<Inlining>, Option<PendingExecution>, Option<ExpectedOutputs>),
 }
 
 impl Admission<'_> {
-    /// Checks a request.
+    /// Answers a request from the action cache or by reuse, or else builds its submission for the scheduler.
     pub(super) async fn admit(
         &self,
         caller: &Caller,
@@ -58,7 +58,7 @@ impl Admission<'_> {
         metadata: RequestMetadata,
         client: Client,
         headers: &HeaderMap,
-    ) -> Result<Verdict, Status> {
+    ) -> Result<AdmissionOutcome, Status> {
         let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
         let stores =
             self.gate.stores_for(caller, &instance, Rights::EXECUTE).map_err(Error::into_status)?;
@@ -73,13 +73,16 @@ impl Admission<'_> {
                 stores.action_cache.get(digest).await.map_err(|error| error.into_status())?
         {
             self.tracker.looked_up(tracked, Some(&result));
-            return Ok(answer(instance, digest, result, String::new(), inlining).await);
+            return Ok(cached_outcome(instance, digest, result, String::new(), inlining).await);
         }
         self.check_enabled()?;
-        let (lookup, cache) = futures::join!(read(&stores, digest), self.cache.cache_state());
+        let (lookup, cache) =
+            futures::join!(load_action(&stores, digest), self.cache.cache_state());
         let loaded = match lookup? {
             ActionLookup::Loaded(loaded) => loaded,
-            ActionLookup::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
+            ActionLookup::Missing(missing) => {
+                return Ok(missing_inputs_outcome(instance, digest, &missing));
+            }
         };
         let options = self.options(&loaded, &headers)?;
         let restrictions = self.restrictions(caller, &instance, &options)?;
@@ -100,7 +103,7 @@ impl Admission<'_> {
         };
         cache.apply_to(&mut submission);
         let scope = caller.scope(&submission.key.instance);
-        route(self.gate.authenticator().identities(), scope, &mut submission);
+        apply_routing_policy(self.gate.authenticator().identities(), scope, &mut submission);
         let reusable = self.reusable(caller, &submission, &loaded, &options, &stores).await;
         if let Some((reuse, reusable)) = self.reuse.zip(reusable.as_ref().ok())
             && reuse.mode == ReuseMode::On
@@ -108,10 +111,13 @@ impl Admission<'_> {
             reuse.store(&submission, reusable).await;
             self.tracker.reused(tracked, &submission, reusable);
             let (result, message) = (Arc::clone(&reusable.result), reusable.message());
-            return Ok(answer(submission.key.instance, digest, result, message, inlining).await);
+            return Ok(
+                cached_outcome(submission.key.instance, digest, result, message, inlining).await
+            );
         }
         submission.layer_use = layer_use(digest, &reusable);
-        let outputs = self.recent_outputs.link(&mut submission, &loaded.command, &loaded.tree);
+        let outputs =
+            self.recent_outputs.infer_dependencies(&mut submission, &loaded.command, &loaded.tree);
         let admitted = Admitted {
             action: &loaded.action,
             command: &loaded.command,
@@ -121,7 +127,7 @@ impl Admission<'_> {
             reusable: reusable.as_ref().map(|reusable| (&submission, reusable)).map_err(|why| *why),
         };
         let pending = self.tracker.execute(tracked, admitted);
-        Ok(Verdict::Admitted(Box::new(submission), inlining, pending, outputs))
+        Ok(AdmissionOutcome::Admitted(Box::new(submission), inlining, pending, outputs))
     }
 
     fn check_enabled(&self) -> Result<(), Status> {
@@ -132,7 +138,7 @@ impl Admission<'_> {
         Ok(())
     }
 
-    /// The result of another action that suits this one, if the node looks for such and the client would take it.
+    /// Finds a reusable result of another action, if reuse is enabled and the request allows it.
     async fn reusable(
         &self,
         caller: &Caller,
@@ -151,10 +157,10 @@ impl Admission<'_> {
         }
         let removals = self.gate.removals(caller, &submission.key.instance);
         let removals = &removals.map_err(|_| NotReused::Unknown)?;
-        Box::pin(reuse.find(Missed { submission, loaded, stores, removals })).await
+        Box::pin(reuse.find(CacheMiss { submission, loaded, stores, removals })).await
     }
 
-    /// Parses the headers, and refuses them before the lookup of a cached result, which may lack what they ask for.
+    /// Parses the platform headers. They are validated before the action cache lookup, because a cached result may have been produced without the properties that they request.
     async fn platform_headers(
         &self,
         headers: &HeaderMap,
@@ -163,7 +169,7 @@ impl Admission<'_> {
     ) -> Result<PlatformHeaders, Status> {
         let headers = PlatformHeaders::parse(headers).map_err(|invalid| invalid.into_status())?;
         if headers.may_be_refused()
-            && let ActionLookup::Loaded(loaded) = read(stores, digest).await?
+            && let ActionLookup::Loaded(loaded) = load_action(stores, digest).await?
         {
             self.options(&loaded, &headers)?;
         }
@@ -171,8 +177,10 @@ impl Admission<'_> {
     }
 
     fn options(&self, loaded: &LoadedAction, headers: &PlatformHeaders) -> Result<Options, Status> {
-        let own = loaded.action.properties(&loaded.command);
-        headers.options(own, self.logged_headers).map_err(|invalid| invalid.into_status())
+        let action_properties = loaded.action.properties(&loaded.command);
+        headers
+            .options(action_properties, self.logged_headers)
+            .map_err(|invalid| invalid.into_status())
     }
 
     /// What the worker must enforce for `caller`. Refuses an action that asks for the network without the right.
@@ -189,7 +197,7 @@ impl Admission<'_> {
             scope: scope.map(|scope| Arc::clone(&scope.name)),
             shares: scope.is_some_and(|scope| scope.shares),
             no_network: !rights.allow(Rights::NETWORK),
-            // The worker refuses, because one that only declares the property needs no right.
+            // The worker enforces this, because an action needs no permission on a worker that only declares the property.
             may_run_containers: options.uses_docker && rights.allow(Rights::CONTAINERS),
         })
     }
@@ -208,21 +216,21 @@ fn take_hints(request: &mut ExecuteRequest) -> InlineHints {
 }
 
 /// Answers with a stored result.
-async fn answer(
+async fn cached_outcome(
     instance: InstanceName,
     action: Digest,
     mut result: Arc<ActionResult>,
     message: String,
     inlining: Option<Inlining>,
-) -> Verdict {
+) -> AdmissionOutcome {
     Provenance::remove(Arc::make_mut(&mut result));
     if let Some(inlining) = inlining {
         inlining.fill(Arc::make_mut(&mut result)).await;
     }
-    Verdict::Answered(Box::new(message::cached(instance, action, &result, message)))
+    AdmissionOutcome::Finished(Box::new(message::cached(instance, action, &result, message)))
 }
 
-/// Whose slots an action takes. A caller without a name of its own counts by its address.
+/// The fair-share account that an action's slots count against: the caller's identity, or its address if it has no credential.
 fn share(
     caller: &Caller,
     client: &Client,
@@ -245,7 +253,11 @@ fn parse(request: &ExecuteRequest) -> Result<(InstanceName, Digest), Invalid> {
 
 /// Names all missing blobs in the response of a finished operation. The status of the call would not do: trailers hold
 /// only a few, and Pants ignores their details.
-fn refuse(instance: InstanceName, action: Digest, missing: &[Digest]) -> Verdict {
+fn missing_inputs_outcome(
+    instance: InstanceName,
+    action: Digest,
+    missing: &[Digest],
+) -> AdmissionOutcome {
     let operation = message::refused(instance, action, status::missing_inputs_message(missing));
-    Verdict::Answered(Box::new(operation))
+    AdmissionOutcome::Finished(Box::new(operation))
 }

@@ -1,4 +1,4 @@
-//! What the state of the cache demands of every run that this node submits.
+//! Cluster-wide settings that every submitted action must carry: the path of the exec root, and the trust epoch. The node supplies them through a [`CacheStateSource`].
 
 use std::fmt;
 
@@ -14,10 +14,10 @@ pub struct CacheState {
     pub trust_epoch: u64,
 }
 
-/// Follows the [`CacheState`].
+/// Supplies the current [`CacheState`].
 #[tonic::async_trait]
 pub trait CacheStateSource: Send + Sync + fmt::Debug {
-    /// The state of a few seconds ago at most, unless the bucket fails.
+    /// The state, at most a few seconds old unless the bucket fails.
     async fn cache_state(&self) -> CacheState;
 }
 

@@ -1,7 +1,6 @@
-//! Finds the actions that an action has waited for, so that the scheduler learns the paths through a build.
+//! Infers dependencies between the actions of a build, so that the scheduler can learn its critical path.
 //!
-//! Clients send no graph. But an action is submitted soon after the last one that it depends on has ended, and has an
-//! output of that one among its inputs. Only this node's operations are seen.
+//! Clients send no action graph. But an action is submitted soon after its last dependency has finished, and has an output of that dependency among its inputs. Only this node's operations are seen.
 
 use std::{
     collections::VecDeque,
@@ -22,14 +21,20 @@ const MAX_ACTIONS: usize = 32;
 const MAX_PATHS: usize = 4;
 const MAX_PATH_BYTES: usize = 512;
 
-type Latest = Arc<Mutex<VecDeque<(Kind, Vec<String>)>>>;
+/// The recently finished actions of one build, newest first.
+type RecentActions = Arc<Mutex<VecDeque<FinishedAction>>>;
+
+struct FinishedAction {
+    kind: Kind,
+    output_paths: Vec<String>,
+}
 
 /// The outputs of the actions that have ended last, by invocation.
-pub(super) struct RecentOutputs(Cache<Arc<str>, Latest>);
+pub(super) struct RecentOutputs(Cache<Arc<str>, RecentActions>);
 
 /// The outputs of an action that has not ended yet.
 pub(super) struct ExpectedOutputs {
-    latest: Latest,
+    recent: RecentActions,
     kind: Kind,
     paths: Vec<String>,
 }
@@ -39,8 +44,8 @@ impl RecentOutputs {
         Self(Cache::new(MAX_BUILDS))
     }
 
-    /// Fills in [`Submission::after`]. Returns what to note when the action ends.
-    pub(super) fn link(
+    /// Fills in [`Submission::after`]. Returns the outputs to record when the action finishes.
+    pub(super) fn infer_dependencies(
         &self,
         submission: &mut Submission,
         command: &Command,
@@ -50,19 +55,21 @@ impl RecentOutputs {
         if submission.invocation.is_empty() {
             return None;
         }
-        let Ok(latest) = self
-            .0
-            .get_or_insert_with(&submission.invocation, || Ok::<_, Infallible>(Latest::default()));
-        let is_read =
-            |(_, paths): &&(Kind, Vec<String>)| paths.iter().any(|path| has(inputs, path));
-        submission.after = lock(&latest).iter().filter(is_read).map(|(kind, _)| *kind).collect();
+        let Ok(recent) = self.0.get_or_insert_with(&submission.invocation, || {
+            Ok::<_, Infallible>(RecentActions::default())
+        });
+        let is_dependency = |action: &&FinishedAction| {
+            action.output_paths.iter().any(|path| contains_path(inputs, path))
+        };
+        submission.after =
+            lock(&recent).iter().filter(is_dependency).map(|action| action.kind).collect();
         let paths = command
             .outputs
             .iter()
             .map(|output| &*output.declared)
             .filter(|path| path.len() <= MAX_PATH_BYTES);
         Some(ExpectedOutputs {
-            latest,
+            recent,
             kind,
             paths: paths.take(MAX_PATHS).map(str::to_owned).collect(),
         })
@@ -70,10 +77,10 @@ impl RecentOutputs {
 }
 
 impl ExpectedOutputs {
-    pub(super) fn ended(self) {
-        let mut latest = lock(&self.latest);
-        latest.truncate(MAX_ACTIONS - 1);
-        latest.push_front((self.kind, self.paths));
+    pub(super) fn record_finished(self) {
+        let mut recent = lock(&self.recent);
+        recent.truncate(MAX_ACTIONS - 1);
+        recent.push_front(FinishedAction { kind: self.kind, output_paths: self.paths });
     }
 }
 
@@ -84,9 +91,9 @@ impl fmt::Debug for RecentOutputs {
 }
 
 /// Whether the tree has a file or a folder at `path`. REAPI asks for sorted files.
-fn has(tree: &Subtree, path: &str) -> bool {
+fn contains_path(tree: &Subtree, path: &str) -> bool {
     match path.split_once('/') {
-        Some((folder, rest)) => tree.child(folder).is_some_and(|child| has(child, rest)),
+        Some((folder, rest)) => tree.child(folder).is_some_and(|child| contains_path(child, rest)),
         None => {
             tree.child(path).is_some()
                 || tree

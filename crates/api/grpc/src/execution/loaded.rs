@@ -1,4 +1,4 @@
-//! Reads an action from the store and turns it into a submission: for a client, or to check a cached result.
+//! Loads an action, its command and its input tree from the CAS, and builds the scheduler's [`Submission`]. Used by `Execute` and by rechecks of cached results.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::{
     CacheStateSource, ExecutionSettings,
-    parts::{parts, with_named},
+    locality::{largest_parts, with_named_part},
 };
 use crate::status::IntoStatus as _;
 
@@ -24,7 +24,7 @@ use crate::status::IntoStatus as _;
 /// long.
 const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 
-/// Makes the submissions with which the tracker checks cached results.
+/// Builds the submissions for rechecks, which execute a cached action again.
 #[derive(Debug)]
 pub struct Reruns {
     instances: Arc<Instances>,
@@ -48,7 +48,7 @@ impl Reruns {
 impl Rerun for Reruns {
     async fn submission(&self, key: ActionKey) -> Option<Submission> {
         let stores = self.instances.get(&key.instance);
-        let Ok(ActionLookup::Loaded(loaded)) = read(&stores, key.action).await else {
+        let Ok(ActionLookup::Loaded(loaded)) = load_action(&stores, key.action).await else {
             return None;
         };
         let options = loaded.options().ok()?;
@@ -58,12 +58,12 @@ impl Rerun for Reruns {
     }
 
     fn route_without_scope(&self, submission: &mut Submission) {
-        route(self.identities.as_ref(), None, submission);
+        apply_routing_policy(self.identities.as_ref(), None, submission);
     }
 }
 
 /// Keeps the action on the workers that the policy allows for `scope`.
-pub(super) fn route(
+pub(super) fn apply_routing_policy(
     identities: Option<&Arc<Identities>>,
     scope: Option<&Scope>,
     submission: &mut Submission,
@@ -110,7 +110,8 @@ impl LoadedAction {
         let Resources { millicpus, memory_bytes } = options.reservation();
         let required = bbb_platform::requirement(properties.iter(), options);
         let tool = properties.get(bbb_platform::names::PERSISTENT_WORKER_KEY);
-        let inputs = with_named(parts(&key.instance, &self.tree), tool, TOOL_PART_BYTES);
+        let inputs =
+            with_named_part(largest_parts(&key.instance, &self.tree), tool, TOOL_PART_BYTES);
         let runs_once = options.network == Some(true) || !options.devices.is_empty();
         Ok(Submission {
             mergeable: !self.action.do_not_cache,
@@ -119,9 +120,9 @@ impl LoadedAction {
                 .collect(),
             timeout: self.timeout(options, settings)?,
             demand: Demand { millicpus, memory_bytes },
-            inputs: with_named(inputs, options.image.as_deref(), IMAGE_PART_BYTES),
+            inputs: with_named_part(inputs, options.image.as_deref(), IMAGE_PART_BYTES),
             blobs: self.blobs.clone(),
-            // A probe would take a resource without being counted.
+            // If the scheduler repeated the action to probe a worker, its counted resources would not be accounted for.
             may_repeat: !runs_once
                 && !options.has_counted_resources
                 && !options.uses_docker_or_secrets(),
@@ -150,13 +151,13 @@ impl LoadedAction {
 }
 
 /// Loads an action and its command, and checks the inputs. Reports all missing blobs together.
-pub(super) async fn read(stores: &Stores, digest: Digest) -> Result<ActionLookup, Status> {
-    let Some(bytes) = message(stores, digest).await? else {
+pub(super) async fn load_action(stores: &Stores, digest: Digest) -> Result<ActionLookup, Status> {
+    let Some(bytes) = read_message(stores, digest).await? else {
         return Ok(ActionLookup::Missing(vec![digest]));
     };
     let action = Action::decode(digest.function(), &bytes).map_err(|error| error.into_status())?;
     let (command, tree) =
-        futures::join!(message(stores, action.command), stores.trees.find(action.input_root));
+        futures::join!(read_message(stores, action.command), stores.trees.find(action.input_root));
     let (tree, mut missing) = match tree.map_err(|error| error.into_status())? {
         Found::Whole(tree) => (Some(tree), Vec::new()),
         Found::Missing(missing) => (None, missing),
@@ -183,7 +184,7 @@ pub(super) async fn read(stores: &Stores, digest: Digest) -> Result<ActionLookup
 }
 
 /// Reads an encoded message from the CAS. Returns `None` if it is missing.
-async fn message(stores: &Stores, digest: Digest) -> Result<Option<Bytes>, Status> {
+async fn read_message(stores: &Stores, digest: Digest) -> Result<Option<Bytes>, Status> {
     if digest.is_empty() {
         return Ok(Some(Bytes::new()));
     }

@@ -27,10 +27,11 @@ use tonic::Status;
 
 use crate::status::{self, IntoStatus};
 
-const METADATA: &str =
+const METADATA_TYPE_URL: &str =
     "type.googleapis.com/build.bazel.remote.execution.v2.ExecuteOperationMetadata";
-const RESPONSE: &str = "type.googleapis.com/build.bazel.remote.execution.v2.ExecuteResponse";
-const STRING_VALUE: &str = "type.googleapis.com/google.protobuf.StringValue";
+const RESPONSE_TYPE_URL: &str =
+    "type.googleapis.com/build.bazel.remote.execution.v2.ExecuteResponse";
+const STRING_VALUE_TYPE_URL: &str = "type.googleapis.com/google.protobuf.StringValue";
 
 /// The segment before an operation's id.
 const SEGMENT: &str = "operations";
@@ -74,14 +75,16 @@ pub(crate) fn parse_parent(parent: &str) -> Option<InstanceName> {
 /// The message for an operation's current state.
 pub(crate) fn operation(state: &OperationState) -> Operation {
     match &state.stage {
-        Stage::Completed { end: End::Decided(response), .. } => decided(state, response.clone()),
+        Stage::Completed { end: End::Decided(response), .. } => {
+            with_response(state, response.clone())
+        }
         Stage::Completed { end: End::Failed(failure), .. } => {
             let response = ExecuteResponse {
                 status: Some(failure_message(failure)),
                 message: failure.to_string(),
                 ..Default::default()
             };
-            decided(state, response.encode_to_vec().into())
+            with_response(state, response.encode_to_vec().into())
         }
         Stage::Queued(_) | Stage::Executing { .. } => Operation {
             name: name(state),
@@ -93,13 +96,13 @@ pub(crate) fn operation(state: &OperationState) -> Operation {
 }
 
 /// An operation that has ended with this encoded `ExecuteResponse`.
-pub(crate) fn decided(state: &OperationState, response: Bytes) -> Operation {
-    let response = with_discarded_runs(state, &response).unwrap_or_else(|| response.into());
+pub(crate) fn with_response(state: &OperationState, response: Bytes) -> Operation {
+    let response = with_discarded_attempts(state, &response).unwrap_or_else(|| response.into());
     finished(name(state), metadata(state), response)
 }
 
-/// Adds a line for each discarded run to the message of an encoded response. `None` if there are none.
-fn with_discarded_runs(state: &OperationState, response: &[u8]) -> Option<Vec<u8>> {
+/// Adds a line for each discarded attempt to the message of an encoded response. `None` if there are none.
+fn with_discarded_attempts(state: &OperationState, response: &[u8]) -> Option<Vec<u8>> {
     if state.discarded_runs.is_empty() {
         return None;
     }
@@ -147,7 +150,7 @@ fn cached_response(result: &ActionResult) -> Vec<u8> {
 }
 
 fn finished(name: String, metadata: Any, response: Vec<u8>) -> Operation {
-    let response = Any { type_url: RESPONSE.into(), value: response };
+    let response = Any { type_url: RESPONSE_TYPE_URL.into(), value: response };
     Operation {
         name,
         metadata: Some(metadata),
@@ -202,7 +205,7 @@ fn encoded_metadata(
         stdout_stream_name,
         stderr_stream_name,
     };
-    Any { type_url: METADATA.into(), value: metadata.encode_to_vec() }
+    Any { type_url: METADATA_TYPE_URL.into(), value: metadata.encode_to_vec() }
 }
 
 /// A human-readable queue position.
@@ -219,7 +222,7 @@ fn queue_position_note(position: &QueuePosition, drains: u32) -> Any {
 }
 
 fn note(value: String) -> Any {
-    Any { type_url: STRING_VALUE.into(), value: StringValue { value }.encode_to_vec() }
+    Any { type_url: STRING_VALUE_TYPE_URL.into(), value: StringValue { value }.encode_to_vec() }
 }
 
 /// The status of an operation without a worker's result, with the codes that `Execute` specifies.

@@ -1,4 +1,4 @@
-//! Platform properties in the headers of a request, as BuildBuddy's clients send them: `x-buildbuddy-platform.NAME: VALUE`
+//! Parses platform properties in the headers of a request, as BuildBuddy's clients send them: `x-buildbuddy-platform.NAME: VALUE`
 //! or `x-buildbuddy-platform: NAME=VALUE`.
 //!
 //! Each is obeyed, refused, or logged as ignored; [`Override`] decides. No error or log line has a value, which may be secret.
@@ -22,7 +22,7 @@ use super::secret_headers::SentSecrets;
 
 const HEADER: &str = "x-buildbuddy-platform";
 
-/// The longest value. Nodes hold a login until the action ends. Tokens of cloud registries have about 2 KiB.
+/// The longest value. Nodes hold registry credentials until the action ends. Tokens of cloud registries have about 2 KiB.
 const MAX_VALUE_BYTES: usize = 8 << 10;
 
 /// How much of a name an error repeats.
@@ -40,10 +40,11 @@ pub(super) struct PlatformHeaders {
 #[derive(Debug, Default)]
 pub(super) struct LoggedHeaders(Mutex<BTreeSet<&'static str>>);
 
-/// The login for a registry in the headers of a request.
+/// The registry credentials in the headers of a request.
 ///
 /// # Errors
 /// If a header with a platform property is too long, no text, or malformed.
+// RENAME: registry_credentials
 pub fn registry_login(headers: &HeaderMap) -> Result<Option<Arc<RegistryLogin>>, Invalid> {
     Ok(PlatformHeaders::parse(headers)?.registry_login())
 }
@@ -82,27 +83,29 @@ impl PlatformHeaders {
         is_given.then(|| Arc::new(RegistryLogin { username, password }))
     }
 
-    /// Whether it depends on the action's own properties if a header is accepted.
+    /// Whether a header's validity depends on the action's own properties, so that the action must be loaded to check it.
     pub(super) fn may_be_refused(&self) -> bool {
-        let is_login = |name: &str| matches!(name, REGISTRY_USERNAME | REGISTRY_PASSWORD);
+        let is_credential = |name: &str| matches!(name, REGISTRY_USERNAME | REGISTRY_PASSWORD);
         self.properties.iter().any(|(name, value)| {
-            !is_login(name)
+            !is_credential(name)
                 && matches!(Override::of(name, value, &[]), Override::Refused | Override::Satisfied)
         })
     }
 
-    /// The options of an action with the properties `own` and these headers.
+    /// The options of an action with the properties `action_properties` and these headers.
     pub(super) fn options(
         &self,
-        own: &Properties,
+        action_properties: &Properties,
         logged: &LoggedHeaders,
     ) -> Result<Options, Invalid> {
-        let mut options = own.options()?;
+        let mut options = action_properties.options()?;
         if self.properties.is_empty() {
             return Ok(options);
         }
-        let mut properties: Vec<_> =
-            own.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let mut properties: Vec<_> = action_properties
+            .iter()
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect();
         for (name, value) in &self.properties {
             match Override::of(name, value, &properties) {
                 Override::Satisfied => {}

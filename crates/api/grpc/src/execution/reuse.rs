@@ -1,8 +1,6 @@
-//! Finds an earlier run whose result suits an action, because that run has read nothing which differs.
+//! Result reuse (`--reuse`): after a cache miss, finds an earlier execution of the same command whose read set is unchanged in the new input tree. Its result is then valid for the new action too.
 //!
-//! The history of the command only says where to look. The result comes from the caller's own action cache, so scopes,
-//! distrust and expiry apply to it as to any hit. It counts only if its provenance has the fingerprint that the recorded
-//! paths have in the new tree, and only a member's worker writes that. After any fault or delay the action runs.
+//! The command's history only supplies candidates. The result comes from the caller's own action cache, so scopes, distrust and expiry apply as to any hit. The result's provenance, which only a cluster member's worker writes, must carry the fingerprint that the read set has in the new tree. After any fault or timeout the action is executed normally.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -23,53 +21,55 @@ use tokio::{
 
 use super::loaded::LoadedAction;
 
-/// How long each of the search, the list of changes and the write of the result may delay an action.
+/// The timeout of each step: searching, listing the changed paths, and caching the result.
 const STEP_DEADLINE: Duration = Duration::from_secs(10);
 
 /// How many read sets are decoded at once. The largest takes about 15 MB.
-const CONCURRENT_SETS: usize = 16;
+const CONCURRENT_READ_SETS: usize = 16;
 
-/// How long the list of workers is used.
+/// How long the list of workers is cached.
 const OFFERS_TTL: Duration = Duration::from_secs(1);
 
-/// After this many runs in a row that looked at all their sources, a command is recorded only once
-/// in `RESAMPLE_EVERY` runs, to notice when that changes.
-const FUTILE_RUNS: usize = 3;
+/// After this many executions in a row that looked at all their sources, a command is recorded only once
+/// in `RESAMPLE_EVERY` executions, to notice when that changes.
+const MAX_FUTILE_EXECUTIONS: usize = 3;
 const RESAMPLE_EVERY: u8 = 16;
 
-/// The outcome of a search that the stores have answered.
-type Search<T> = std::result::Result<T, NotReused>;
+/// The outcome of a search that met no storage error.
+type SearchOutcome<T> = std::result::Result<T, NotReused>;
 
-/// What a node does with a result that suits an action.
+/// What a node does with a reusable result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReuseMode {
-    /// Runs the action, and compares.
+    /// Executes the action anyway, and compares the two results.
     Compare,
-    /// Answers with it.
+    /// Returns the reusable result to the client.
     On,
 }
 
-/// Knows the commands for which reuse has given a wrong result.
+/// The shortcut bans of commands for which reuse has given a wrong result.
 #[tonic::async_trait]
+// RENAME: ReuseBans
 pub trait StoppedCommands: Send + Sync + fmt::Debug {
-    /// Whether the command with this [id](CommandKey::id) is among them for `scope`, which is empty for none.
+    /// Whether reuse is banned for the command with this [id](CommandKey::id) in `scope`. An empty `scope` means no scope.
+    // RENAME: is_banned
     async fn contains(&self, command: &str, scope: &str) -> bool;
 }
 
-/// The reuse of one node.
+/// Finds and caches reusable results for one node.
 #[derive(Debug)]
 pub struct Reuse {
     pub(super) mode: ReuseMode,
     instances: Arc<Instances>,
     dispatch: Arc<dyn Dispatch>,
-    stopped: Arc<dyn StoppedCommands>,
-    sets: Semaphore,
+    bans: Arc<dyn StoppedCommands>,
+    decode_permits: Semaphore,
     offers: Mutex<Option<(Instant, Vec<WorkerOffer>)>>,
 }
 
 /// An action that has missed the cache.
 #[derive(Clone, Copy)]
-pub(super) struct Missed<'a> {
+pub(super) struct CacheMiss<'a> {
     pub(super) submission: &'a Submission,
     pub(super) loaded: &'a LoadedAction,
     /// The caller's stores.
@@ -83,25 +83,24 @@ impl Reuse {
         mode: ReuseMode,
         instances: Arc<Instances>,
         dispatch: Arc<dyn Dispatch>,
-        stopped: Arc<dyn StoppedCommands>,
+        bans: Arc<dyn StoppedCommands>,
     ) -> Self {
-        let sets = Semaphore::new(CONCURRENT_SETS);
-        Self { mode, instances, dispatch, stopped, sets, offers: Mutex::default() }
+        let decode_permits = Semaphore::new(CONCURRENT_READ_SETS);
+        Self { mode, instances, dispatch, bans, decode_permits, offers: Mutex::default() }
     }
 
-    /// The result that suits the action, or why there is none.
-    pub(super) async fn find(&self, missed: Missed<'_>) -> Search<Reusable> {
-        let action = missed.submission.key.action;
+    /// A reusable result for the action, or the reason why there is none.
+    pub(super) async fn find(&self, miss: CacheMiss<'_>) -> SearchOutcome<Reusable> {
+        let action = miss.submission.key.action;
         let (input_root, reusable) =
-            within(action, self.search(missed)).await.ok_or(NotReused::Unavailable)??;
-        let changes =
-            changed_paths(&*missed.stores.cas, input_root, missed.loaded.action.input_root);
+            with_deadline(action, self.search(miss)).await.ok_or(NotReused::Unavailable)??;
+        let changes = changed_paths(&*miss.stores.cas, input_root, miss.loaded.action.input_root);
         let changes = timeout(STEP_DEADLINE, changes).await.ok().and_then(|diff| diff.ok());
         let changes = changes.filter(|diff| !diff.is_opaque()).unwrap_or_default().changes;
         Ok(Reusable { changes, ..reusable })
     }
 
-    /// Caches the result for the action of `submission`, where no client finds it that could not find the original.
+    /// Caches the result under the new action's key. The submission's scope and network restriction apply, so that only clients that can see the original see the copy.
     pub(super) async fn store(&self, submission: &Submission, reusable: &Reusable) {
         let key = &submission.key;
         let restrictions = &key.restrictions;
@@ -109,83 +108,89 @@ impl Reuse {
             if restrictions.no_network { WithOffline::key(key.action) } else { key.action };
         let action = restrictions.scope.as_ref().map_or(action, |scope| Scoped::key(scope, action));
         let results = self.instances.get(&key.instance).action_cache;
-        within(key.action, results.put(action, (*reusable.result).clone())).await;
+        with_deadline(key.action, results.put(action, (*reusable.result).clone())).await;
     }
 
-    /// Returns the input root of the original run too.
-    async fn search(&self, missed: Missed<'_>) -> Result<Search<(Digest, Reusable)>> {
-        let key = &missed.submission.key;
+    /// Searches the command's history in the caller's scope, then the shared history. Also returns the input root of the original execution.
+    async fn search(&self, miss: CacheMiss<'_>) -> Result<SearchOutcome<(Digest, Reusable)>> {
+        let key = &miss.submission.key;
         let function = key.action.function();
-        let command = CommandKey::of(&key.instance, function, &missed.loaded.encoded_action);
+        let command = CommandKey::of(&key.instance, function, &miss.loaded.encoded_action);
         let stores = &self.instances.get(&key.instance);
-        let own = key.restrictions.scope.as_deref();
-        if self.stopped.contains(&command.id(), own.unwrap_or_default()).await {
+        let own_scope = key.restrictions.scope.as_deref();
+        if self.bans.contains(&command.id(), own_scope.unwrap_or_default()).await {
             return Ok(Err(NotReused::Stopped));
         }
-        let mut of_history = None;
-        let mut of_suitable_run = None;
-        for scope in own.map(Some).into_iter().chain([None]) {
+        let mut history_reason = None;
+        let mut candidate_reason = None;
+        for scope in own_scope.map(Some).into_iter().chain([None]) {
             let history = History { stores, command, function, scope };
-            let mut runs = history.runs().await?;
-            of_history = of_history.or(reason_in(&runs));
-            runs.retain(|run| !run.fingerprint.is_empty());
-            while let Some(first) = runs.first().cloned() {
-                let is_alike =
-                    |run: &mut RecordedRun| run.reads == first.reads && run.tools == first.tools;
-                let alike: Vec<_> = runs.extract_if(.., is_alike).collect();
-                let Some(facts) = self.fingerprint(history, &first, missed).await? else {
-                    of_history = Some(NotReused::Unavailable);
+            let mut executions = history.runs().await?;
+            history_reason = history_reason.or(miss_reason(&executions));
+            executions.retain(|execution| !execution.fingerprint.is_empty());
+            while let Some(first) = executions.first().cloned() {
+                let has_same_read_set = |execution: &mut RecordedRun| {
+                    execution.reads == first.reads && execution.tools == first.tools
+                };
+                let candidates: Vec<_> = executions.extract_if(.., has_same_read_set).collect();
+                let Some(fingerprint) = self.fingerprint(history, &first, miss).await? else {
+                    history_reason = Some(NotReused::Unavailable);
                     continue;
                 };
-                let Some(run) = alike.iter().find(|run| run.fingerprint == facts) else { continue };
-                match self.result_of(run, command, missed).await? {
-                    Ok(reusable) => return Ok(Ok((run.input_root, reusable))),
-                    Err(reason) => of_suitable_run = Some(reason),
+                let Some(execution) =
+                    candidates.iter().find(|execution| execution.fingerprint == fingerprint)
+                else {
+                    continue;
+                };
+                match self.result_of(execution, command, miss).await? {
+                    Ok(reusable) => return Ok(Ok((execution.input_root, reusable))),
+                    Err(reason) => candidate_reason = Some(reason),
                 }
             }
         }
-        Ok(Err(of_suitable_run.or(of_history).unwrap_or(NotReused::NoRecord)))
+        Ok(Err(candidate_reason.or(history_reason).unwrap_or(NotReused::NoRecord)))
     }
 
-    /// The fingerprint that the paths of `run` have in the new tree.
+    /// The fingerprint that the paths of `execution` have in the new tree.
     async fn fingerprint(
         &self,
         history: History<'_>,
-        run: &RecordedRun,
-        missed: Missed<'_>,
+        execution: &RecordedRun,
+        miss: CacheMiss<'_>,
     ) -> Result<Option<Vec<u8>>> {
-        let _permit = self.sets.acquire().await;
-        let Some(reads) = history.reads(run).await? else { return Ok(None) };
-        let tree = Arc::clone(&missed.loaded.tree);
-        let tools = run.tools.clone();
+        let _permit = self.decode_permits.acquire().await;
+        let Some(reads) = history.reads(execution).await? else { return Ok(None) };
+        let tree = Arc::clone(&miss.loaded.tree);
+        let tools = execution.tools.clone();
         let command = history.command;
         blocking("check reads", move || Ok(Some(reads.fingerprint(&tree, command, &tools)))).await
     }
 
-    /// The cached result of `run`, whose fingerprint holds in the new tree, if the caller may have it.
+    /// The cached result of `execution`, whose fingerprint holds in the new tree, if the caller may have it.
     async fn result_of(
         &self,
-        run: &RecordedRun,
+        execution: &RecordedRun,
         command: CommandKey,
-        Missed { submission, stores, removals, .. }: Missed<'_>,
-    ) -> Result<Search<Reusable>> {
-        let Some(mut result) = stores.action_cache.get(run.action).await? else {
+        CacheMiss { submission, stores, removals, .. }: CacheMiss<'_>,
+    ) -> Result<SearchOutcome<Reusable>> {
+        let Some(mut result) = stores.action_cache.get(execution.action).await? else {
             return Ok(Err(NotReused::ResultGone));
         };
-        let mut writer = Provenance::of(&result).unwrap_or_default();
+        let mut provenance = Provenance::of(&result).unwrap_or_default();
         let scope = submission.key.restrictions.scope.as_deref().unwrap_or_default();
         let command = command.id();
-        if !self.has_worker(&run.tools, submission).await {
+        if !self.has_worker(&execution.tools, submission).await {
             return Ok(Err(NotReused::OtherTools));
         }
-        let is_of_run = writer.read_facts == run.fingerprint && writer.reused.is_none();
-        if !is_of_run || removals.covers(submission.key.action, &result).await? {
+        let has_matching_provenance =
+            provenance.read_facts == execution.fingerprint && provenance.reused.is_none();
+        if !has_matching_provenance || removals.covers(submission.key.action, &result).await? {
             return Ok(Err(NotReused::ResultGone));
         }
-        let original = Some(run.action.to_proto());
-        writer.reused = Some(Reused { original, command, scope: scope.to_owned() });
-        writer.attach(Arc::make_mut(&mut result));
-        Ok(Ok(Reusable { original: run.action, result, changes: Vec::new() }))
+        let original = Some(execution.action.to_proto());
+        provenance.reused = Some(Reused { original, command, scope: scope.to_owned() });
+        provenance.attach(Arc::make_mut(&mut result));
+        Ok(Ok(Reusable { original: execution.action, result, changes: Vec::new() }))
     }
 
     /// Whether a worker with these [tools](RecordedRun::tools) could run `submission` now.
@@ -200,8 +205,9 @@ impl Reuse {
         }
         let offers = || offers.iter().flat_map(|(_, offers)| offers);
         // A hint, such as `resources:cpu`, restricts the choice only if some worker offers it.
-        let restricts = |pair: &(&str, &str)| {
-            routing(pair.0, pair.1) != Routing::IfOffered || offers().any(|it| it.satisfies(*pair))
+        let restricts = |&(name, value): &(&str, &str)| {
+            routing(name, value) != Routing::IfOffered
+                || offers().any(|offer| offer.satisfies((name, value)))
         };
         let required: Vec<_> = submission.requirement.iter().filter(restricts).collect();
         offers().any(|offer| {
@@ -212,8 +218,8 @@ impl Reuse {
     }
 }
 
-/// Whether an action that runs after this search gets the input layer.
-pub(super) fn layer_use(action: Digest, search: &Search<Reusable>) -> LayerUse {
+/// Whether an action gets the input layer when it is executed after this search.
+pub(super) fn layer_use(action: Digest, search: &SearchOutcome<Reusable>) -> LayerUse {
     let is_resampled = action.hash()[0].is_multiple_of(RESAMPLE_EVERY);
     match search {
         // The layer itself may be what makes a reused result wrong.
@@ -223,18 +229,19 @@ pub(super) fn layer_use(action: Digest, search: &Search<Reusable>) -> LayerUse {
     }
 }
 
-/// Why none of `runs`, the latest first, has the facts of a new tree. `None` if there are no runs.
-fn reason_in(runs: &[RecordedRun]) -> Option<NotReused> {
-    let futile_runs = runs.iter().take_while(|run| run.saw_all_sources).count();
-    Some(match runs.first()? {
-        _ if futile_runs >= FUTILE_RUNS => NotReused::ReadsAll,
+/// The reason to report if none of `executions` (latest first) matches the new tree. `None` if the list is empty.
+fn miss_reason(executions: &[RecordedRun]) -> Option<NotReused> {
+    let futile_executions =
+        executions.iter().take_while(|execution| execution.saw_all_sources).count();
+    Some(match executions.first()? {
+        _ if futile_executions >= MAX_FUTILE_EXECUTIONS => NotReused::ReadsAll,
         latest if latest.fingerprint.is_empty() => NotReused::NotHermetic,
         _ => NotReused::ReadsChanged,
     })
 }
 
-/// The value of a step, unless it fails or is late.
-async fn within<T>(action: Digest, step: impl Future<Output = Result<T>>) -> Option<T> {
+/// Awaits `step` for up to [`STEP_DEADLINE`]. A failure or timeout is logged and gives `None`.
+async fn with_deadline<T>(action: Digest, step: impl Future<Output = Result<T>>) -> Option<T> {
     let error = match timeout(STEP_DEADLINE, step).await {
         Ok(Ok(value)) => return Some(value),
         Ok(Err(error)) => with_causes(&error),

@@ -16,6 +16,7 @@ pub type Request = http::Request<Body>;
 
 /// Reads gRPC requests within a message size limit and a memory budget.
 #[derive(Clone, Debug)]
+// RENAME: RequestReader
 pub struct Wire {
     budget: Budget,
     max_message_bytes: usize,
@@ -32,26 +33,26 @@ impl Wire {
         &self.budget
     }
 
-    /// Handles a unary call. The request's memory stays reserved until `answer` returns.
-    pub async fn unary<F>(&self, request: Request, answer: impl FnOnce(Bytes) -> F) -> Response
+    /// Handles a unary call. The request's memory stays reserved until `handler` returns.
+    pub async fn unary<F>(&self, request: Request, handler: impl FnOnce(Bytes) -> F) -> Response
     where
         F: Future<Output = Result<Message, Status>>,
     {
-        self.one_message(request, async |bytes, _| answer(bytes).await.map(reply::unary)).await
+        self.one_message(request, async |bytes, _| handler(bytes).await.map(reply::unary)).await
     }
 
-    /// Handles a call with one request message. `answer` gets the message and the deadline, and may
+    /// Handles a call with one request message. `handler` gets the message and the deadline, and may
     /// stream its response.
     pub async fn one_message(
         &self,
         request: Request,
-        answer: impl AsyncFnOnce(Bytes, Option<Instant>) -> Result<Response, Status>,
+        handler: impl AsyncFnOnce(Bytes, Option<Instant>) -> Result<Response, Status>,
     ) -> Response {
         self.stream(request, async |mut requests, deadline| {
             let Some(message) = requests.only_message().await? else {
                 return Err(status::internal("request has no message"));
             };
-            answer(message.into_bytes(), deadline).await
+            handler(message.into_bytes(), deadline).await
         })
         .await
     }
@@ -60,9 +61,9 @@ impl Wire {
     pub async fn stream(
         &self,
         request: Request,
-        answer: impl AsyncFnOnce(Requests, Option<Instant>) -> Result<Response, Status>,
+        handler: impl AsyncFnOnce(Requests, Option<Instant>) -> Result<Response, Status>,
     ) -> Response {
-        if let Some(refusal) = not_grpc(&request) {
+        if let Some(refusal) = reject_non_grpc(&request) {
             return refusal;
         }
         let deadline = match self.deadline(request.headers()) {
@@ -73,14 +74,14 @@ impl Wire {
         let frames = Frames::new(self.max_message_bytes);
         let requests = Requests::new(&head.extensions, body, frames, self.budget.clone());
         drop(head);
-        let answered = answer(requests, deadline);
-        let answered = match deadline {
-            Some(deadline) => timeout_at(deadline, answered).await.unwrap_or_else(|_| {
+        let response = handler(requests, deadline);
+        let response = match deadline {
+            Some(deadline) => timeout_at(deadline, response).await.unwrap_or_else(|_| {
                 Err(status::deadline_exceeded("the call's deadline was exceeded"))
             }),
-            None => answered.await,
+            None => response.await,
         };
-        answered.unwrap_or_else(refuse)
+        response.unwrap_or_else(refuse)
     }
 
     /// Parses the call's deadline. Rejects unsupported encodings and malformed timeouts.
@@ -97,7 +98,7 @@ impl Wire {
 }
 
 /// Returns an HTTP error if the request is not a gRPC call.
-fn not_grpc(request: &Request) -> Option<Response> {
+fn reject_non_grpc(request: &Request) -> Option<Response> {
     let refusal = |code: StatusCode| {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = code;

@@ -1,4 +1,10 @@
-//! A zero-copy iterator over the fields of an encoded protobuf message.
+//! A zero-copy iterator over the fields of an encoded protobuf message. `FindMissingBlobs` uses it to avoid an allocation for each digest.
+
+// Protobuf's wire types.
+const VARINT: u64 = 0;
+const FIXED_64: u64 = 1;
+const LENGTH_DELIMITED: u64 = 2;
+const FIXED_32: u64 = 5;
 
 /// The value of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,16 +40,16 @@ impl<'a> Fields<'a> {
         let key = self.varint()?;
         // The low three bits of a key are the wire type, and the others the field number.
         let value = match key & 7 {
-            0 => Value::Varint(self.varint()?),
-            1 => {
+            VARINT => Value::Varint(self.varint()?),
+            FIXED_64 => {
                 self.take(8)?;
                 Value::Fixed
             }
-            2 => {
+            LENGTH_DELIMITED => {
                 let len = usize::try_from(self.varint()?).map_err(|_| WireError)?;
                 Value::Bytes(self.take(len)?)
             }
-            5 => {
+            FIXED_32 => {
                 self.take(4)?;
                 Value::Fixed
             }

@@ -72,6 +72,7 @@ impl Frames {
     ///
     /// # Errors
     /// If the prefix is rejected. All later calls return the same error.
+    // RENAME: next_message_len
     pub fn awaited(&mut self) -> Result<Option<usize>, FrameError> {
         if self.awaited == Ok(None) && self.rope.len() >= PREFIX_BYTES {
             let flag = self.rope.get_u8();
@@ -126,6 +127,7 @@ impl Frames {
     ///
     /// # Errors
     /// If a message is incomplete or was rejected.
+    // RENAME: check_end
     pub fn ended(&self) -> Result<(), FrameError> {
         if self.awaited?.is_none() && self.rope.is_empty() {
             Ok(())

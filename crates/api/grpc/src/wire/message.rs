@@ -1,4 +1,4 @@
-//! One outgoing gRPC message with its length prefix. A large payload is passed on as the buffer in which it lies.
+//! One outgoing gRPC message with its length prefix. A large payload is sent from its own buffer, without a copy.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::encoding::{WireType, encode_key, encode_varint};
@@ -49,13 +49,13 @@ impl Message {
         self.payload.len() as u64
     }
 
-    /// The message that begins with what `begin` writes and ends with `payload`.
-    fn new(payload: Bytes, begin: impl FnOnce(&mut BytesMut)) -> Self {
+    /// The message that begins with what `write_head` writes and ends with `payload`.
+    fn new(payload: Bytes, write_head: impl FnOnce(&mut BytesMut)) -> Self {
         let copied = payload.len() <= COPIED_BYTES;
         let mut head =
             BytesMut::with_capacity(MAX_HEAD_BYTES + if copied { payload.len() } else { 0 });
         head.put_bytes(0, PREFIX_BYTES);
-        begin(&mut head);
+        write_head(&mut head);
         // Fill in the gRPC length prefix. Message limits keep lengths far below 4 GiB.
         let len = head.len() - PREFIX_BYTES + payload.len();
         let len = u32::try_from(len).unwrap_or(u32::MAX);

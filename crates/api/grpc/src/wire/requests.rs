@@ -1,6 +1,6 @@
 //! Receives the messages of one call within a memory budget.
 //!
-//! A message that is still arriving holds memory for [`MAX_IN_MEMORY`] at most, and a large one only if
+//! A message that is still arriving holds memory for [`MAX_TIME_IN_MEMORY`] at most, and a large one only if
 //! the budget can spare it. Otherwise it arrives in a spool (a scratch file), and takes its memory when it is complete.
 //! So slow senders cannot use up the budget.
 
@@ -27,7 +27,7 @@ use crate::{
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// How long an incomplete message stays in memory.
-const MAX_IN_MEMORY: Duration = Duration::from_secs(1);
+const MAX_TIME_IN_MEMORY: Duration = Duration::from_secs(1);
 
 /// Messages up to this size, in bytes, wait for memory instead of starting in a spool.
 const SMALL_MESSAGE_BYTES: u64 = 64 << 10;
@@ -118,7 +118,7 @@ impl Requests {
                 self.budget.try_reserve_spare(len)
             };
             if self.reserved.is_some() && !self.frames.has_message() {
-                timeout(MAX_IN_MEMORY, self.read_rest()).await.unwrap_or(Ok(()))?;
+                timeout(MAX_TIME_IN_MEMORY, self.read_rest()).await.unwrap_or(Ok(()))?;
             }
         }
         if !self.frames.has_message() {

@@ -1,6 +1,6 @@
 //! Moves large replies to a spool (a scratch file) while the reply budget is short, so that slow readers cannot use it up.
 //!
-//! A connection does not say that its client is slow, so each reply is judged once, before it is sent.
+//! A response body cannot tell whether its client is slow, so the choice is made once per frame, before it is sent.
 
 use std::{
     io,

@@ -12,7 +12,7 @@ use crate::status::{
 
 /// Converts the outcome of a fetch. Failures at the origin go into the response's status; all other
 /// errors fail the call.
-pub(super) fn answer(
+pub(super) fn to_response(
     uris: Vec<String>,
     function: Function,
     outcome: Result<Found, FetchError>,

@@ -1,5 +1,4 @@
-//! Finds the largest subtrees of an action's inputs during admission. The scheduler uses them to
-//! prefer workers that already have those inputs. An image and a persistent worker count as parts too.
+//! Computes an action's locality hints ([`InputPart`]): its largest input subtrees, its container image and its persistent worker. The scheduler prefers workers that already have them.
 
 use std::{
     collections::{BinaryHeap, HashMap},
@@ -18,22 +17,22 @@ const MIN_PART_BYTES: u64 = 64 << 10;
 /// The root digest changes with every action, but large subtrees rarely do. So the largest part is
 /// repeatedly split into its subdirectories, up to `MAX_INPUT_PARTS`. The remainder of a split
 /// directory is a part too. A subtree that occurs several times is counted each time.
-pub(super) fn parts(instance: &InstanceName, tree: &Arc<Subtree>) -> Arc<[InputPart]> {
+pub(super) fn largest_parts(instance: &InstanceName, tree: &Arc<Subtree>) -> Arc<[InputPart]> {
     if tree.totals().bytes < MIN_PART_BYTES {
         return Arc::default();
     }
     let mut undivided = BinaryHeap::from_iter([(tree.totals().bytes, tree.digest())]);
-    let mut named = HashMap::from([(tree.digest(), tree)]);
+    let mut subtrees = HashMap::from([(tree.digest(), tree)]);
     let mut parts = Vec::new();
     while parts.len() + undivided.len() < MAX_INPUT_PARTS
         && let Some((bytes, digest)) = undivided.pop()
     {
         let mut rest = bytes;
-        for (_, below) in named[&digest].below() {
+        for (_, below) in subtrees[&digest].below() {
             let bytes = below.totals().bytes;
             let digest = below.digest();
             // Small and repeated subtrees count towards their parent.
-            if bytes >= MIN_PART_BYTES && named.insert(digest, below).is_none() {
+            if bytes >= MIN_PART_BYTES && subtrees.insert(digest, below).is_none() {
                 rest = rest.saturating_sub(bytes);
                 undivided.push((bytes, digest));
             }
@@ -49,8 +48,8 @@ pub(super) fn parts(instance: &InstanceName, tree: &Arc<Subtree>) -> Arc<[InputP
     parts.into_iter().map(part).collect()
 }
 
-/// Adds a part that stands for what is called `name`, if there is a name. The smallest of `parts` may make way.
-pub(super) fn with_named(
+/// Prepends a part for the image or persistent worker called `name`, if any. A full list loses its smallest part.
+pub(super) fn with_named_part(
     parts: Arc<[InputPart]>,
     name: Option<&str>,
     bytes: u64,
@@ -67,10 +66,10 @@ pub(super) fn with_named(
 
 /// A key for a directory that is the same on every node: FNV-1a of the instance name and the hash.
 fn key(instance: &InstanceName, digest: Digest) -> u64 {
+    const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
     let bytes = instance.as_str().bytes().chain(digest.hash().iter().copied());
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    })
+    bytes.fold(FNV_OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME))
 }
 
 #[cfg(test)]
@@ -139,7 +138,7 @@ mod tests {
                 .collect();
             let trees = Trees::new(instance.clone(), store, Arc::new(TreeCache::new(16 << 20)));
             let tree = trees.subtree(digest(&digests[root])).await.unwrap();
-            let parts = parts(&instance, &tree);
+            let parts = largest_parts(&instance, &tree);
             parts.iter().map(|part| (names[&part.key].to_owned(), part.bytes)).collect()
         }
     }

@@ -1,6 +1,6 @@
-//! Decides whether an upload arrives fast enough to feed the store directly.
+//! Measures an upload's throughput, so that `write` can choose between streaming the upload into the store and spooling it to disk first.
 //!
-//! A `put` holds memory here and in the store until its last byte, and cannot give it back halfway.
+//! `Cas::put` holds memory until its last byte and cannot release it halfway, so only fast uploads are streamed.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -16,25 +16,25 @@ const FAST_BYTES_PER_SECOND: u64 = 4 << 20;
 /// The rate is first measured over this many bytes, which stay in memory meanwhile.
 pub(super) const PROBE_BYTES: u64 = 1 << 20;
 
-/// The rate of a spooled upload is measured again over each stretch of this many bytes.
-const STRETCH_BYTES: u64 = 8 << 20;
+/// The rate of a spooled upload is measured again over each sample of this many bytes.
+const SAMPLE_BYTES: u64 = 8 << 20;
 
 /// A message counts as at least this many bytes of [`PROBE_BYTES`], which bounds their number.
 const MIN_MESSAGE_BYTES: u64 = 1 << 10;
 
 /// Messages that have been received and not yet processed.
-pub(super) struct Received {
+pub(super) struct BufferedMessages {
     pub(super) messages: VecDeque<WriteMessage>,
-    /// How the call's stream ended after them, if it did.
+    /// How the call's stream ended after `messages`, if it did.
     pub(super) end: Option<Result<(), Status>>,
 }
 
-impl Received {
+impl BufferedMessages {
     pub(super) fn new(first: WriteMessage) -> Self {
         Self { messages: [first].into(), end: None }
     }
 
-    /// Whether the last message of the upload is among them.
+    /// Whether the last message of the upload has arrived.
     pub(super) fn is_complete(&self) -> bool {
         self.messages.back().is_some_and(|message| message.finish_write)
     }
@@ -44,7 +44,7 @@ impl Received {
     pub(super) async fn probe(&mut self, requests: &mut Requests, waited: Duration) -> bool {
         let counted = |message: &WriteMessage| MIN_MESSAGE_BYTES.max(message.data.len() as u64);
         let began = Instant::now();
-        let deadline = began + fast_duration(PROBE_BYTES).saturating_sub(waited);
+        let deadline = began + max_fast_duration(PROBE_BYTES).saturating_sub(waited);
         let mut bytes: u64 = self.messages.iter().map(counted).sum();
         while bytes < PROBE_BYTES && !self.is_complete() {
             match timeout_at(deadline, next(requests)).await {
@@ -59,33 +59,33 @@ impl Received {
                 Err(_) => return false,
             }
         }
-        waited + began.elapsed() <= fast_duration(bytes)
+        waited + began.elapsed() <= max_fast_duration(bytes)
     }
 }
 
 /// Measures the rate of a spooled upload.
-pub(super) struct Pace {
+pub(super) struct ThroughputMeter {
     since: Instant,
     bytes: u64,
 }
 
-impl Pace {
+impl ThroughputMeter {
     pub(super) fn new() -> Self {
         Self { since: Instant::now(), bytes: 0 }
     }
 
-    /// Counts received bytes. Returns true if they complete a fast stretch.
+    /// Counts received bytes. Returns true if they complete a fast sample.
     pub(super) fn count(&mut self, bytes: u64) -> bool {
         self.bytes += bytes;
-        if self.bytes < STRETCH_BYTES {
+        if self.bytes < SAMPLE_BYTES {
             return false;
         }
-        let stretch = std::mem::replace(self, Self::new());
-        stretch.since.elapsed() <= fast_duration(stretch.bytes)
+        let sample = std::mem::replace(self, Self::new());
+        sample.since.elapsed() <= max_fast_duration(sample.bytes)
     }
 }
 
-/// The longest time in which `bytes` arrive fast.
-fn fast_duration(bytes: u64) -> Duration {
+/// The time that `bytes` take at [`FAST_BYTES_PER_SECOND`].
+fn max_fast_duration(bytes: u64) -> Duration {
     Duration::from_micros(bytes * 1_000_000 / FAST_BYTES_PER_SECOND)
 }

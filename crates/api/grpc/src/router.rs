@@ -1,6 +1,6 @@
-//! The first steps of a request: who sends it, and whether a service, another protocol or the site answers it.
+//! Routes each request to a gRPC service, an HTTP tool cache, an operator route or the web UI. Requests for the services and operator routes are first authenticated and gzip-decoded.
 //!
-//! gRPC calls take these steps as plain code. Each layer of a router would cost every call a clone and a boxed future.
+//! For gRPC calls these steps are plain function calls, because each axum layer would cost every call a clone and a boxed future.
 
 use std::sync::Arc;
 
@@ -18,17 +18,17 @@ use tower::ServiceExt as _;
 
 use crate::{
     Budget,
-    early_refusal::{EarlyRefusal, RouteRule},
+    early_refusal::{AuthCheck, RouteRule},
     status,
     wire::{inflated, refuse},
 };
 
-/// A protocol over HTTP that shares the port. It must authenticate its callers itself.
+/// A protocol over HTTP that shares the port, such as a tool cache. It must authenticate its callers itself.
 pub trait OtherProtocol: Send + Sync + 'static {
     /// Answers `request`, or returns it if it does not belong to the protocol.
     ///
     /// # Errors
-    /// The request, for the routes and the pages.
+    /// Returns the request, so that the operator routes and the web UI can handle it.
     fn answer(
         self: Arc<Self>,
         request: Request,
@@ -41,63 +41,65 @@ pub(crate) enum Callers {
     Clients(Gate, &'static [RouteRule]),
     /// Other nodes, whom the port has authenticated.
     Nodes,
-    /// Browsers only, whom the site authenticates.
-    Visitors,
+    /// Browsers only, whom the web UI authenticates.
+    Browsers,
 }
 
-/// Sends each request on its way.
-pub(crate) struct Entrance {
-    admission: Arc<Admission>,
+/// The top-level request handler of a port.
+pub(crate) struct RequestRouter {
+    api_middleware: Arc<ApiMiddleware>,
     /// For gRPC calls that have been admitted.
     services: Router,
     other_protocol: Option<Arc<dyn OtherProtocol>>,
-    /// For the remaining requests: the routes behind the admission, and then the site.
+    /// Serves the remaining requests: the API routes with [`ApiMiddleware`], and the web UI as the fallback.
     routes: Router,
 }
 
-/// What happens to a request before a route of the API gets it.
-struct Admission {
+/// Authenticates a request and decodes gzip before an API handler runs.
+struct ApiMiddleware {
     is_from_node: bool,
     /// `None` if callers need no credential.
-    early_refusal: Option<EarlyRefusal>,
+    auth_check: Option<AuthCheck>,
     gzip: Budget,
 }
 
-impl Entrance {
+impl RequestRouter {
     pub(crate) fn new(
         api: Router,
         callers: Callers,
         gzip: Budget,
         other_protocol: Option<Arc<dyn OtherProtocol>>,
-        site: Option<Router>,
+        web_ui: Option<Router>,
     ) -> Self {
         let is_from_node = matches!(callers, Callers::Nodes);
-        let early_refusal = match callers {
+        let auth_check = match callers {
             Callers::Clients(gate, rules) if !gate.policy().is_open() => {
-                Some(EarlyRefusal::new(gate, rules))
+                Some(AuthCheck::new(gate, rules))
             }
             _ => None,
         };
-        let admission = Arc::new(Admission { is_from_node, early_refusal, gzip });
+        let api_middleware = Arc::new(ApiMiddleware { is_from_node, auth_check, gzip });
         // Without a state, axum would build a route anew for each request.
         let services = api.fallback(unknown).with_state(());
-        let of_routes = Arc::clone(&admission);
+        let route_middleware = Arc::clone(&api_middleware);
         let mut routes = services.clone().layer(middleware::from_fn(move |request, next: Next| {
-            Arc::clone(&of_routes).admit(request, |request| next.run(request))
+            Arc::clone(&route_middleware).admit(request, |request| next.run(request))
         }));
-        if let Some(site) = site {
-            routes = routes.fallback_service(site.with_state(()));
+        if let Some(web_ui) = web_ui {
+            routes = routes.fallback_service(web_ui.with_state(()));
         }
-        Self { admission, services, other_protocol, routes }
+        Self { api_middleware, services, other_protocol, routes }
     }
 
     pub(crate) fn answer(&self, mut request: Request) -> BoxFuture<'static, Response> {
-        let by = |router: &Router| {
+        let handler_of = |router: &Router| {
             let router = router.clone();
             |request| router.oneshot(request).map(|Ok(response)| response)
         };
         if is_grpc(request.headers()) {
-            return Arc::clone(&self.admission).admit(request, by(&self.services)).boxed();
+            return Arc::clone(&self.api_middleware)
+                .admit(request, handler_of(&self.services))
+                .boxed();
         }
         if let Some(protocol) = &self.other_protocol {
             match Arc::clone(protocol).answer(request) {
@@ -105,11 +107,11 @@ impl Entrance {
                 Err(other) => request = *other,
             }
         }
-        by(&self.routes)(request).boxed()
+        handler_of(&self.routes)(request).boxed()
     }
 }
 
-impl Admission {
+impl ApiMiddleware {
     /// Refuses a request, or passes it to `next` with its [`Caller`].
     async fn admit<F: Future<Output = Response>>(
         self: Arc<Self>,
@@ -120,8 +122,8 @@ impl Admission {
         if self.is_from_node {
             head.extensions.insert(Caller::NODE);
         }
-        if let Some(early_refusal) = &self.early_refusal
-            && let Some(refusal) = early_refusal.check(&mut head).await
+        if let Some(auth_check) = &self.auth_check
+            && let Some(refusal) = auth_check.check(&mut head).await
         {
             return refusal;
         }
