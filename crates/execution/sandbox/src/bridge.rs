@@ -1,4 +1,4 @@
-//! The node's side of [`Network::Bridge`](crate::Network::Bridge): one `slirp4netns` for each run,
+//! The node's side of [`Network::Bridge`](crate::Network::Bridge): one `slirp4netns` for each execution,
 //! which turns the packets of the action's network namespace into connections of the host.
 //!
 //! The action's init sends its namespaces over a socket, and the node gives its own end of that
@@ -24,10 +24,10 @@ use crate::init_socket::InitSocket;
 /// private networks.
 const SUBNET: &str = "198.19.255.0/24";
 
-/// Stands for the host's loopback address.
+/// The address at which an action reaches the host's loopback interface.
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 2);
 
-/// Stands for the host's first name server.
+/// The address at which an action reaches the host's first name server.
 pub(crate) const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
 
 pub(crate) const INTERFACE: &str = "eth0";
@@ -35,17 +35,17 @@ pub(crate) const INTERFACE: &str = "eth0";
 const PROGRAM: &str = "slirp4netns";
 
 /// The node never forks, so only a shell can give the program descriptors above 2.
-const WITH_SOCKET: &str = r#"exec "$@" 3<&0 4<&0 </dev/null"#;
+const PASS_SOCKET_SCRIPT: &str = r#"exec "$@" 3<&0 4<&0 </dev/null"#;
 
 /// How much of the program's stderr is kept, and how long a failed program may take to close it.
 const MAX_MESSAGE_BYTES: u64 = 4096;
-const EXIT_WITHIN: Duration = Duration::from_secs(1);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running `slirp4netns`. Dropping it kills the program.
 pub(crate) struct Bridge {
     child: Child,
-    printed: Vec<u8>,
-    /// The program opens them through `/proc`.
+    stderr_output: Vec<u8>,
+    /// Kept open, because `slirp4netns` opens the namespaces through `/proc`.
     _namespaces: [OwnedFd; 2],
 }
 
@@ -53,14 +53,14 @@ impl Bridge {
     /// Waits for the init's namespaces and starts the program. `None` if the init ends before.
     pub(crate) async fn start(socket: InitSocket) -> io::Result<Option<Self>> {
         let Some(namespaces) = socket.receive::<2>().await? else { return Ok(None) };
-        let own = fs::canonicalize("/proc/self/fd")?;
+        let fd_folder = fs::canonicalize("/proc/self/fd")?;
         let [network, user] =
-            namespaces.each_ref().map(|fd| format!("{}/{}", own.display(), fd.as_raw_fd()));
+            namespaces.each_ref().map(|fd| format!("{}/{}", fd_folder.display(), fd.as_raw_fd()));
         // The program's own sandbox needs a root, which the user namespace of actions lacks.
         let is_privileged = rustix::process::geteuid().is_root()
             && rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN);
         let child = Command::new("/bin/sh")
-            .args(["-c", WITH_SOCKET, "sh"])
+            .args(["-c", PASS_SOCKET_SCRIPT, "sh"])
             .arg(find_program()?)
             .args(["--ready-fd=3", "--exit-fd=4", "--configure", "--mtu=65520", "--enable-ipv6"])
             .args(["--cidr", SUBNET, "--enable-seccomp", "--netns-type=path"])
@@ -78,23 +78,23 @@ impl Bridge {
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        Ok(Some(Self { child, printed: Vec::new(), _namespaces: namespaces }))
+        Ok(Some(Self { child, stderr_output: Vec::new(), _namespaces: namespaces }))
     }
 
     /// Reads the program's stderr to its end. The program would block on a full pipe.
     pub(crate) async fn read_stderr(&mut self) {
         let Some(stderr) = &mut self.child.stderr else { return };
-        let room = MAX_MESSAGE_BYTES.saturating_sub(self.printed.len() as u64);
-        let _ = stderr.take(room).read_to_end(&mut self.printed).await;
+        let free_bytes = MAX_MESSAGE_BYTES.saturating_sub(self.stderr_output.len() as u64);
+        let _ = stderr.take(free_bytes).read_to_end(&mut self.stderr_output).await;
         let _ = tokio::io::copy(stderr, &mut tokio::io::sink()).await;
     }
 
     /// The first error that the program has printed, after a failed start.
-    pub(crate) async fn complaint(mut self) -> Option<io::Error> {
-        let _ = timeout(EXIT_WITHIN, self.read_stderr()).await;
-        let printed = String::from_utf8_lossy(&self.printed);
+    pub(crate) async fn startup_error(mut self) -> Option<io::Error> {
+        let _ = timeout(EXIT_TIMEOUT, self.read_stderr()).await;
+        let stderr_output = String::from_utf8_lossy(&self.stderr_output);
         let is_routine = |line: &str| line.starts_with("WARNING") || line.contains(" tapfd=");
-        let line = printed.lines().find(|line| !is_routine(line))?;
+        let line = stderr_output.lines().find(|line| !is_routine(line))?;
         Some(io::Error::other(format!("{PROGRAM}: {line}")))
     }
 }

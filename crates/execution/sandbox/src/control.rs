@@ -1,4 +1,4 @@
-//! The node's socket to the init of a spawned command, by which it stops, continues and measures the command.
+//! The node's end of the control socket of a spawned command, such as a persistent worker. Implements [`Control`] by asking the sandbox's init process to suspend, resume or measure the command. `launcher::control` is the other end.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -50,7 +50,7 @@ impl Control for ControlSocket {
     }
 
     async fn switches_at_rest(&mut self) -> Result<Option<u64>, Error> {
-        self.call(&ControlCall::SwitchesAtRest).await
+        self.call(&ControlCall::IdleContextSwitches).await
     }
 
     async fn measure(&mut self) -> Result<Sample, Error> {

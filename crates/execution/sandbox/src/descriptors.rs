@@ -1,4 +1,4 @@
-//! Passes descriptors over a Unix socket, as `SCM_RIGHTS`.
+//! Passes file descriptors over a Unix socket (`SCM_RIGHTS`), between the node, the launcher and the init processes.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -11,12 +11,12 @@ use rustix::net::{
 };
 
 /// The most descriptors in one message.
-const MAX: usize = 3;
+const MAX_DESCRIPTORS: usize = 3;
 
 /// Sends `descriptors` and the start of `bytes`, which must not be empty. Returns the number of bytes sent.
 pub(crate) fn send(socket: impl AsFd, bytes: &[u8], descriptors: &[OwnedFd]) -> Result<usize> {
     let descriptors: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
     let bytes = [IoSlice::new(bytes)];
@@ -26,12 +26,12 @@ pub(crate) fn send(socket: impl AsFd, bytes: &[u8], descriptors: &[OwnedFd]) -> 
 
 /// Reads once, without blocking. Returns the number of bytes, and the descriptors if some were sent with them.
 ///
-/// One read returns those of at most one message (unix(7)). The kernel drops those that exceed the limit on open files.
+/// One read returns the descriptors of at most one message (unix(7)). The kernel drops those that exceed the limit on open files.
 pub(crate) fn receive(
     socket: impl AsFd,
     buffer: &mut [u8],
 ) -> Result<(usize, Option<Vec<OwnedFd>>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
     let mut slices = [IoSliceMut::new(buffer)];

@@ -1,8 +1,6 @@
-//! Finds where [`crate::Config::hidden`] paths would appear in a sandbox, and notices when that changes.
-//! `launcher::hiding` makes the mounts.
+//! Plans how to hide the node's secrets and own folders ([`crate::Config::hidden`]) where they lie inside host folders that actions see, such as `/etc`. Also detects when the host has changed so that the launcher must be restarted with a new plan. `launcher::hiding` makes the mounts.
 //!
-//! This runs in the node, which can resolve paths that the launcher's user cannot. The kernel detaches a mount when
-//! the file below it is replaced, so a file is hidden by a copy of its folder's listing that lacks it (ADR 52).
+//! Planning runs in the node, which can resolve paths that the launcher's user cannot. The kernel detaches a mount when the file below it is replaced, so a file is hidden by rebuilding its folder without the file (ADR 52).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +17,7 @@ const MAX_LINKS: usize = 40;
 
 /// A folder is listed again only after it has been unchanged for this long. Otherwise the listing could include the
 /// temporary file that is about to replace a secret.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
 /// What a launcher hides, by the paths that actions see.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,14 +34,14 @@ pub(crate) struct HiddenPaths {
 #[derive(Debug, Default)]
 pub(crate) struct HidingPlan {
     pub(crate) hidden_paths: HiddenPaths,
-    /// The hidden files that actions would see, now or once they exist, each with its `locations`.
+    /// The hidden files that actions would see, now or once they exist, each with its `symlink_chain`.
     secrets: Vec<(PathBuf, Vec<PathBuf>)>,
     /// The folders of `hidden_paths.files`. Actions see each as it was listed when the launcher started.
-    listed: Vec<(PathBuf, Option<FileVersion>)>,
+    rebuilt_folders: Vec<(PathBuf, Option<FileVersion>)>,
     /// Files below a mount of their own, which ends when they are replaced.
-    mounted_over: Vec<(PathBuf, Option<FileVersion>)>,
+    overmounted_files: Vec<(PathBuf, Option<FileVersion>)>,
     /// Folders that the launcher holds open. It does not see one that is deleted and made again.
-    opened: Vec<(PathBuf, Option<FileVersion>)>,
+    open_folders: Vec<(PathBuf, Option<FileVersion>)>,
 }
 
 /// Identifies a file and its last change.
@@ -63,24 +61,26 @@ impl HidingPlan {
             .filter_map(|folder| Some((fs::canonicalize(folder).ok()?, folder)))
             .collect();
         // The paths at which actions would see the real path `location`.
-        let views = |location: &Path| -> Vec<PathBuf> {
-            let view = |(real, folder): &(PathBuf, &PathBuf)| {
+        let sandbox_paths = |location: &Path| -> Vec<PathBuf> {
+            let sandbox_path = |(real, folder): &(PathBuf, &PathBuf)| {
                 Some(folder.join(location.strip_prefix(real).ok()?))
             };
-            shown.iter().filter_map(view).collect()
+            shown.iter().filter_map(sandbox_path).collect()
         };
         let mut plan = Self::default();
         let mut folders = BTreeSet::new();
         let mut files = BTreeSet::new();
         for path in hidden {
             match fs::canonicalize(path) {
-                Ok(real) if real.is_dir() => folders.extend(views(&real)),
+                Ok(real) if real.is_dir() => folders.extend(sandbox_paths(&real)),
                 _ => {
-                    let found = locations(path);
-                    let visible: Vec<_> = found.iter().flat_map(|at| views(at)).collect();
+                    let found = symlink_chain(path);
+                    let visible: Vec<_> = found.iter().flat_map(|at| sandbox_paths(at)).collect();
                     // A file that does not exist yet is watched if its nearest existing ancestor is visible.
                     let nearest = path.ancestors().find_map(|it| fs::canonicalize(it).ok());
-                    if !visible.is_empty() || nearest.is_some_and(|it| !views(&it).is_empty()) {
+                    if !visible.is_empty()
+                        || nearest.is_some_and(|it| !sandbox_paths(&it).is_empty())
+                    {
                         files.extend(visible);
                         plan.secrets.push((path.clone(), found));
                     }
@@ -90,7 +90,7 @@ impl HidingPlan {
         let has_folder = |file: &&PathBuf| file.parent().is_some_and(Path::is_dir);
         files.extend(previous.files.iter().filter(has_folder).cloned());
         let parents: BTreeSet<_> = files.iter().filter_map(|file| file.parent()).collect();
-        plan.listed = parents.into_iter().map(versioned).collect();
+        plan.rebuilt_folders = parents.into_iter().map(versioned).collect();
         plan.hidden_paths =
             HiddenPaths { folders: Vec::from_iter(folders), files: Vec::from_iter(files) };
         plan
@@ -98,32 +98,35 @@ impl HidingPlan {
 
     /// Makes the plan outdated as soon as one of the files `paths` changes.
     pub(crate) fn watch<'a>(&mut self, paths: impl Iterator<Item = &'a Path>) {
-        self.mounted_over.extend(paths.map(versioned));
+        self.overmounted_files.extend(paths.map(versioned));
     }
 
     /// Makes the plan outdated once another folder stands at one of these paths.
     pub(crate) fn watch_folders(&mut self, folders: &[PathBuf]) {
-        self.opened.extend(folders.iter().map(|folder| versioned(folder)));
+        self.open_folders.extend(folders.iter().map(|folder| versioned(folder)));
     }
 
     /// Stops watching the files `paths`.
     pub(crate) fn unwatch<'a>(&mut self, paths: impl Iterator<Item = &'a Path>) {
         for path in paths {
-            self.mounted_over.retain(|(watched, _)| watched != path);
+            self.overmounted_files.retain(|(watched, _)| watched != path);
         }
     }
 
     /// Whether a launcher with this plan would show a hidden file, or an old listing of a folder.
     pub(crate) fn is_outdated(&self) -> bool {
-        let is_replaced = |(path, then): &(PathBuf, Option<FileVersion>)| {
-            FileVersion::of(path).is_some_and(|now| Some(now.inode) != then.map(|it| it.inode))
+        let is_replaced = |(path, planned): &(PathBuf, Option<FileVersion>)| {
+            FileVersion::of(path).is_some_and(|now| Some(now.inode) != planned.map(|it| it.inode))
         };
-        self.mounted_over.iter().any(|(path, then)| FileVersion::of(path) != *then)
-            || self.opened.iter().any(is_replaced)
-            || self.listed.iter().any(|(path, then)| needs_listing(*then, FileVersion::of(path)))
-            || self.secrets.iter().any(|(path, then)| {
+        self.overmounted_files.iter().any(|(path, planned)| FileVersion::of(path) != *planned)
+            || self.open_folders.iter().any(is_replaced)
+            || self
+                .rebuilt_folders
+                .iter()
+                .any(|(path, planned)| needs_listing(*planned, FileVersion::of(path)))
+            || self.secrets.iter().any(|(path, planned)| {
                 // A secret may be absent for a moment while it is replaced.
-                locations(path).iter().any(|location| !then.contains(location))
+                symlink_chain(path).iter().any(|location| !planned.contains(location))
             })
     }
 }
@@ -142,20 +145,20 @@ fn versioned(path: &Path) -> (PathBuf, Option<FileVersion>) {
     (path.to_owned(), FileVersion::of(path))
 }
 
-/// Whether a folder that was listed at the version `then` must be listed again. `None` is an absent folder.
-fn needs_listing(then: Option<FileVersion>, now: Option<FileVersion>) -> bool {
-    match then.zip(now) {
-        Some((then, now)) if then.inode == now.inode => {
-            then != now && now.changed.elapsed().is_ok_and(|age| age >= SETTLE_TIME)
+/// Whether a folder that was listed at the version `planned` must be listed again. `None` is an absent folder.
+fn needs_listing(planned: Option<FileVersion>, now: Option<FileVersion>) -> bool {
+    match planned.zip(now) {
+        Some((planned, now)) if planned.inode == now.inode => {
+            planned != now && now.changed.elapsed().is_ok_and(|age| age >= QUIET_PERIOD)
         }
         // The folder was replaced, and the mount on it has gone with the old one.
-        _ => then != now,
+        _ => planned != now,
     }
 }
 
 /// The real path of the file `path`, and of each symlink that leads to it: a rename can put the next secret at any
 /// of them.
-fn locations(path: &Path) -> Vec<PathBuf> {
+fn symlink_chain(path: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut next = std::path::absolute(path).ok();
     while let Some(path) = next.take().filter(|_| found.len() < MAX_LINKS) {
@@ -209,14 +212,14 @@ mod tests {
     #[test]
     fn lists_a_changed_folder_again_only_after_it_has_settled() {
         let version = |inode, age| {
-            Some(FileVersion { inode: (1, inode), changed: SystemTime::now() - SETTLE_TIME * age })
+            Some(FileVersion { inode: (1, inode), changed: SystemTime::now() - QUIET_PERIOD * age })
         };
-        let then = version(1, 1000);
-        assert!(!needs_listing(then, then));
-        assert!(needs_listing(then, version(1, 2)));
-        let soon = SystemTime::now() + SETTLE_TIME * 1000;
-        assert!(!needs_listing(then, Some(FileVersion { inode: (1, 1), changed: soon })));
-        assert!(needs_listing(then, version(2, 0)));
-        assert!(needs_listing(then, None));
+        let planned = version(1, 1000);
+        assert!(!needs_listing(planned, planned));
+        assert!(needs_listing(planned, version(1, 2)));
+        let soon = SystemTime::now() + QUIET_PERIOD * 1000;
+        assert!(!needs_listing(planned, Some(FileVersion { inode: (1, 1), changed: soon })));
+        assert!(needs_listing(planned, version(2, 0)));
+        assert!(needs_listing(planned, None));
     }
 }

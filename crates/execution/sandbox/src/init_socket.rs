@@ -1,5 +1,4 @@
-//! A socket on which an action's init sends descriptors to the node: the device of its top layer,
-//! the namespaces for its bridge, or the listener on its loopback port.
+//! A socket on which a sandbox's init process sends the node descriptors that must be opened inside the sandbox: the `/dev/fuse` of its top layer, the namespaces for its bridge network, or the listener on its loopback port.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,7 +12,7 @@ use crate::descriptors;
 pub(crate) struct InitSocket(tokio::net::UnixStream);
 
 impl InitSocket {
-    /// Creates both ends, and adds the init's to those that are `passed` with an order.
+    /// Creates a socket pair, and adds the init's end to `passed`, the descriptors that accompany the launch request.
     pub(crate) fn open(passed: &mut Vec<OwnedFd>) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -21,7 +20,7 @@ impl InitSocket {
         tokio::net::UnixStream::from_std(ours).map(Self)
     }
 
-    /// Waits for the descriptors. `None` if the init ends before, which reports why.
+    /// Waits for the descriptors. `None` if the init exits first; its report then has the reason.
     pub(crate) async fn receive<const COUNT: usize>(&self) -> io::Result<Option<[OwnedFd; COUNT]>> {
         let receive = || Ok(descriptors::receive(&self.0, &mut [0])?);
         let (_, received) = self.0.async_io(Interest::READABLE, receive).await?;

@@ -12,22 +12,20 @@
 //! points for exec roots. `init` is the first process of each action. It uses `mounts`, `image`, `top_layer`, `devices`, `network`
 //! and `seccomp` for isolation, `command` to start the program, `streams` for output and `process_tree` for
 //! termination. For a spawned command, `control` answers the node.
-//!
-//! An *order* is the call to run one command. A *group* is a control group.
 
 mod affinity;
 mod bridge;
 mod calls;
+mod cgroup_helper;
+mod cgroup_mount;
 mod cgroupfs;
+mod cgroups;
 mod command;
 mod containers;
 mod control;
 mod delegation;
 mod devices;
 mod extra_mounts;
-mod group_helper;
-mod group_view;
-mod groups;
 mod hiding;
 mod identity;
 mod image;
@@ -50,7 +48,7 @@ mod template;
 mod top_layer;
 
 pub use oom::killed_together;
-pub(crate) use template::{RESOLVER, account_files, root_only_paths};
+pub(crate) use template::{RESOLV_CONF, account_files, root_only_paths};
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -63,23 +61,26 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions};
 
-use crate::fault::{During, Fault, Step};
-use crate::message::{Call, Features, Order, Report, Settings};
+use crate::message::{Call, Features, LaunchRequest, Report, Settings};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::sys::{self, Forked};
 use crate::wire;
 use affinity::Affinity;
-use calls::Calls;
+use calls::CallReader;
+use cgroup_mount::CgroupMount;
+use cgroups::{Cgroup, CgroupPool, Controllers};
 use containers::InnerNamespaces;
-use group_view::GroupView;
-use groups::{Controllers, Group, Groups};
 use mount_points::MountPoints;
-use network::Networks;
+use network::NetworkPool;
 use oom::SharedKillCounter;
 use pid_limit::PidLimit;
-use template::Template;
+use template::RootTemplate;
 
 /// The hidden first argument with which a binary becomes a launcher.
 pub(crate) const ARGUMENT: &str = "buildbuildbuild-launcher";
+
+/// The id in reports about the launcher itself. Request ids start at 1.
+const LAUNCHER_ID: u64 = 0;
 
 /// Bytes that are read from the node at a time.
 const READ_BYTES: usize = 64 << 10;
@@ -107,27 +108,27 @@ pub fn main() -> ! {
 /// The launcher state that every init inherits.
 pub(crate) struct SharedState {
     /// The shared root file system. `None` without namespaces.
-    pub(crate) template: Option<Template>,
+    pub(crate) template: Option<RootTemplate>,
     pub(crate) shared_memory_bytes: u64,
-    pub(crate) networks: Networks,
+    pub(crate) networks: NetworkPool,
     pub(crate) controllers: Controllers,
-    /// Detects out-of-memory kills if actions have no memory control groups.
+    /// Detects out-of-memory kills if actions have no memory cgroups.
     shared_kills: Option<SharedKillCounter>,
-    /// Shows an action the limits of its own control group.
-    group_view: GroupView,
+    /// Shows an action the limits of its own cgroup.
+    cgroup_mount: CgroupMount,
     /// The system call filter.
     filter: Vec<libc::sock_filter>,
     /// Present if a per-namespace `pid_max` can limit processes.
     pid_limit: Option<PidLimit>,
     /// A pipe that closes when the launcher dies. An init that is just starting would miss the
     /// parent-death signal.
-    alive: OwnedFd,
-    /// The write end of `alive`. Each init closes its copy, so that only the launcher holds it.
-    alive_writer: Option<OwnedFd>,
+    liveness_pipe: OwnedFd,
+    /// The write end of `liveness_pipe`. Each init closes its copy, so that only the launcher holds it.
+    liveness_writer: Option<OwnedFd>,
 }
 
 impl SharedState {
-    fn new(settings: &Settings, controllers: Controllers) -> Result<Self, Fault> {
+    fn new(settings: &Settings, controllers: Controllers) -> Result<Self, SetupError> {
         if settings.containers && !(controllers.memory && controllers.processes) {
             return Err(containers::unsupported(
                 "writable cgroups that limit memory and processes, and a cgroup v2 hierarchy",
@@ -136,61 +137,64 @@ impl SharedState {
         // Must run while the host's /proc is visible.
         let pid_limit = PidLimit::find().filter(|_| settings.namespaces && !settings.containers);
         let shared_kills = if controllers.memory { None } else { SharedKillCounter::open() };
-        let membership = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let group_view = GroupView::of(&membership);
-        // From inside a cgroup namespace, v2 may not move a command to a group beside the node's.
-        let may_move = group_view == GroupView::V2 && controllers != Controllers::default();
+        let proc_cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let cgroup_mount = CgroupMount::of(&proc_cgroup);
+        // From inside a cgroup namespace, v2 may not move a command to a cgroup beside the node's.
+        let may_move = cgroup_mount == CgroupMount::V2 && controllers != Controllers::default();
         let shares_limit = !controllers.memory && !may_move && oom::has_memory_limit();
         let template = if settings.namespaces {
-            let mut template = Template::enter(settings)?;
+            let mut template = RootTemplate::enter(settings)?;
             if shares_limit {
-                // All actions stay in the node's memory group. Without the view they run as on a machine without limits.
-                let _ = group_view.mount();
+                // All actions stay in the node's memory cgroup. If the mount fails, they run as on a machine without limits.
+                let _ = cgroup_mount.mount();
             }
             template.linked_root = Some(linked_root::LinkedRoot::derive()?);
             Some(template)
         } else {
             // Adopt the orphans of an init that is killed.
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
-                .during(Step::ChildSubreaper)?;
+                .during(SetupStep::ChildSubreaper)?;
             None
         };
-        let (alive, alive_writer) =
-            rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).during(Step::DeathSignal)?;
+        let (liveness_pipe, liveness_writer) =
+            rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
+                .during(SetupStep::DeathSignal)?;
         Ok(SharedState {
             template,
             shared_memory_bytes: settings.shared_memory_bytes,
-            networks: Networks::new()?,
+            networks: NetworkPool::new()?,
             controllers,
             shared_kills,
-            group_view,
+            cgroup_mount,
             filter: seccomp::filter(syscalls::Profile::of(settings)),
             pid_limit,
-            alive,
-            alive_writer: Some(alive_writer),
+            liveness_pipe,
+            liveness_writer: Some(liveness_writer),
         })
     }
 
-    /// The startup report for the node. `groups` is the cgroup version.
-    fn features(&self, groups: Option<u32>) -> Features {
+    /// The startup report for the node.
+    fn features(&self, cgroup_version: Option<u32>) -> Features {
         let Controllers { memory, processes, cpu } = self.controllers;
         let own = rustix::process::geteuid().as_raw();
         let (notes, user, input_owner) = match &self.template {
             Some(template) => (template.notes.clone(), template.host_user, template.input_owner),
             None => (Vec::new(), own, None),
         };
-        Features { notes, memory, processes, cpu, groups, user, input_owner }
+        Features { notes, memory, processes, cpu, cgroup_version, user, input_owner }
     }
 
     /// Fails if the launcher died before this init set its parent-death signal.
-    pub(crate) fn check_launcher(&self) -> Result<(), Fault> {
-        let mut events = [PollFd::new(&self.alive, PollFlags::IN)];
+    pub(crate) fn check_launcher_alive(&self) -> Result<(), SetupError> {
+        let mut events = [PollFd::new(&self.liveness_pipe, PollFlags::IN)];
         match rustix::event::poll(
             &mut events,
             Some(&rustix::time::Timespec { tv_sec: 0, tv_nsec: 0 }),
         ) {
             Ok(0) => Ok(()),
-            _ => Err(Fault::new(Step::DeathSignal, std::io::ErrorKind::BrokenPipe.into())),
+            _ => {
+                Err(SetupError::new(SetupStep::DeathSignal, std::io::ErrorKind::BrokenPipe.into()))
+            }
         }
     }
 }
@@ -199,44 +203,43 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
     let reports = PipeWriter::from(reports);
     let outcome = inherited::detach().and_then(|()| {
         inherited::raise_open_files();
-        // Commands inherit it, and it sets the modes of the shared root and of control groups.
+        // Commands inherit the umask, which also sets the modes of the shared root and of cgroups.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
         let mut calls = UnixStream::from(calls);
-        let body = wire::read_body(&mut calls).during(Step::ReadSocket)?;
+        let body = wire::read_body(&mut calls).during(SetupStep::ReadSocket)?;
         let settings = match body.map(|body| wire::from_body::<Call>(&body)) {
             Some(Ok(Call::Configure(settings))) => settings,
             _ => {
-                return Err(Fault::new(
-                    Step::ConfigurationMissing,
+                return Err(SetupError::new(
+                    SetupStep::ConfigurationMissing,
                     std::io::ErrorKind::InvalidData.into(),
                 ));
             }
         };
         if settings.containers {
-            inherited::raise_oom_score_revocably().during(Step::Containers)?;
+            inherited::raise_oom_score_revocably().during(SetupStep::Containers)?;
         } else {
             inherited::raise_oom_score();
         }
-        let groups = Groups::start(settings.containers);
-        let controllers = groups.as_ref().map(|groups| groups.controllers).unwrap_or_default();
+        let cgroups = CgroupPool::start(settings.containers);
+        let controllers = cgroups.as_ref().map(|cgroups| cgroups.controllers).unwrap_or_default();
         let shared = SharedState::new(&settings, controllers)?;
-        let calls = Calls::new(calls);
+        let calls = CallReader::new(calls);
         let signals = sys::signal_descriptor()?;
-        let features = shared.features(groups.as_ref().map(Groups::version));
+        let features = shared.features(cgroups.as_ref().map(CgroupPool::version));
         init::send(&Report::Ready(features), &reports);
         let mount_points = MountPoints::default();
         let running = HashMap::new();
-        Launcher { calls, reports: &reports, signals, shared, groups, mount_points, running }.run()
+        Launcher { calls, reports: &reports, signals, shared, cgroups, mount_points, running }.run()
     });
     match outcome {
         Ok(()) => 0,
-        Err(fault) => {
-            // The id 0 stands for the launcher itself.
-            let report = match (init::failed(0, &fault), fault.step()) {
+        Err(error) => {
+            let report = match (init::failure_report(LAUNCHER_ID, &error), error.step()) {
                 (
                     Report::Failed { what, code, .. },
-                    step @ (Step::Show | Step::ShowDevice | Step::Hide),
-                ) => Report::BadPath { is_required: step != Step::Hide, what, code },
+                    step @ (SetupStep::Show | SetupStep::ShowDevice | SetupStep::Hide),
+                ) => Report::BadPath { is_required: step != SetupStep::Hide, what, code },
                 (report, _) => report,
             };
             init::send(&report, &reports);
@@ -248,25 +251,25 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
 /// The id of a running action and the resources that it occupies.
 struct RunningAction {
     id: u64,
-    group: Option<Group>,
+    cgroup: Option<Cgroup>,
     affinity: Option<Affinity>,
     /// The mount point of its exec root.
-    point: PathBuf,
+    mount_point: PathBuf,
 }
 
 struct Launcher<'a> {
-    calls: Calls,
+    calls: CallReader,
     reports: &'a PipeWriter,
     signals: OwnedFd,
     shared: SharedState,
-    groups: Option<Groups>,
+    cgroups: Option<CgroupPool>,
     mount_points: MountPoints,
     /// Running actions by the pid of their init.
     running: HashMap<Pid, RunningAction>,
 }
 
 impl Launcher<'_> {
-    fn run(mut self) -> Result<(), Fault> {
+    fn run(mut self) -> Result<(), SetupError> {
         let mut buffer = vec![0; READ_BYTES];
         loop {
             let (has_calls, has_signals) = {
@@ -276,7 +279,7 @@ impl Launcher<'_> {
                 ];
                 match rustix::event::poll(&mut events, None) {
                     Err(Errno::INTR) => continue,
-                    polled => polled.during(Step::Poll)?,
+                    polled => polled.during(SetupStep::Poll)?,
                 };
                 (!events[0].revents().is_empty(), !events[1].revents().is_empty())
             };
@@ -296,17 +299,17 @@ impl Launcher<'_> {
                 }
             }
         }
-        self.end();
+        self.shut_down();
         Ok(())
     }
 
     fn handle_call(&mut self, call: Call) {
         match call {
             Call::Configure(_) => {}
-            Call::Run(order) => {
-                let id = order.id;
-                if let Err(fault) = self.launch(*order) {
-                    self.refuse(id, &fault);
+            Call::Run(launch) => {
+                let id = launch.id;
+                if let Err(error) = self.launch(*launch) {
+                    self.report_launch_failure(id, &error);
                 }
             }
             Call::Cancel(id) => {
@@ -320,96 +323,96 @@ impl Launcher<'_> {
         }
     }
 
-    fn launch(&mut self, mut order: Order) -> Result<(), Fault> {
-        let id = order.id;
-        let passed = self.calls.take_descriptors(&order)?;
-        let pid_max = (order.limits.processes.zip(self.shared.pid_limit))
-            .and_then(|(processes, pid_limit)| pid_limit.highest(processes));
+    fn launch(&mut self, mut launch: LaunchRequest) -> Result<(), SetupError> {
+        let id = launch.id;
+        let passed = self.calls.take_descriptors(&launch)?;
+        let pid_max = (launch.limits.processes.zip(self.shared.pid_limit))
+            .and_then(|(processes, pid_limit)| pid_limit.pid_max_for(processes));
         if pid_max.is_some() {
-            // `pid_max` enforces the limit, so neither a group nor `RLIMIT_NPROC` has to.
-            order.limits.processes = None;
+            // `pid_max` enforces the limit, so neither a cgroup nor `RLIMIT_NPROC` has to.
+            launch.limits.processes = None;
         }
         let namespaces = match &self.shared.template {
             None => 0,
             // The mount point is in another root.
-            Some(_) if order.image.is_some() || linked_root::is_wanted(&order) => {
+            Some(_) if launch.image.is_some() || linked_root::is_wanted(&launch) => {
                 libc::CLONE_NEWPID
             }
             Some(template) => {
-                let in_use = self.running.values().map(|running| running.point.as_path());
-                self.mount_points.make(template, &order.mount_point, in_use)?;
+                let in_use = self.running.values().map(|running| running.mount_point.as_path());
+                self.mount_points.make(template, &launch.mount_point, in_use)?;
                 libc::CLONE_NEWPID
             }
         };
         let has_containers = self.shared.template.as_ref().is_some_and(|it| it.has_containers);
         let inner = has_containers.then(InnerNamespaces::create).transpose()?;
-        let group = self.take_group(&order)?;
+        let cgroup = self.take_cgroup(&launch)?;
         let pinned = self.running.values().filter_map(|running| running.affinity.as_ref());
         let affinity =
-            order.limits.cpu_thousandths.and_then(|share| Affinity::choose(share, pinned));
+            launch.limits.cpu_thousandths.and_then(|share| Affinity::choose(share, pinned));
         self.shared.networks.collect();
         let has_own_network =
-            self.shared.template.is_some() && order.network == crate::Network::Loopback;
+            self.shared.template.is_some() && launch.network == crate::Network::Loopback;
         let network = if has_own_network { self.shared.networks.take() } else { None };
         match sys::fork(namespaces) {
             Ok(Forked::Child) => {
-                self.shared.alive_writer = None;
+                self.shared.liveness_writer = None;
                 self.calls.close_descriptors();
                 let cpus = affinity.as_ref().map(Affinity::mask);
                 init::run(
-                    order,
+                    launch,
                     &self.shared,
-                    init::Resources { group, cpus, network, inner, pid_max, passed },
+                    init::Resources { cgroup, cpus, network, inner, pid_max, passed },
                     self.reports,
                 )
             }
             Ok(Forked::Parent(pid)) => {
-                let point = order.mount_point;
-                self.running.insert(pid, RunningAction { id, group, affinity, point });
+                let mount_point = launch.mount_point;
+                self.running.insert(pid, RunningAction { id, cgroup, affinity, mount_point });
                 Ok(())
             }
-            Err(fault) => {
-                if let (Some(groups), Some(group)) = (&mut self.groups, group) {
-                    groups.put(group);
+            Err(error) => {
+                if let (Some(cgroups), Some(cgroup)) = (&mut self.cgroups, cgroup) {
+                    cgroups.put(cgroup);
                 }
-                Err(fault)
+                Err(error)
             }
         }
     }
 
-    fn take_group(&mut self, order: &Order) -> Result<Option<Group>, Fault> {
-        let groups = self.groups.as_mut().filter(|groups| groups.are_needed(&order.limits));
-        groups.map(|groups| groups.take(&order.limits)).transpose()
+    fn take_cgroup(&mut self, launch: &LaunchRequest) -> Result<Option<Cgroup>, SetupError> {
+        let cgroups = self.cgroups.as_mut().filter(|cgroups| cgroups.are_needed(&launch.limits));
+        cgroups.map(|cgroups| cgroups.take(&launch.limits)).transpose()
     }
 
-    fn refuse(&self, id: u64, fault: &Fault) {
-        init::send(&init::failed(id, fault), self.reports);
+    fn report_launch_failure(&self, id: u64, error: &SetupError) {
+        init::send(&init::failure_report(id, error), self.reports);
         init::send(&Report::Gone(id), self.reports);
     }
 
-    /// Reaps exited inits, reports them and releases their control groups.
+    /// Reaps exited inits, reports them and releases their cgroups.
     fn reap(&mut self) {
         let mut gone = Vec::new();
         while let Ok(Some((pid, _))) = rustix::process::wait(WaitOptions::NOHANG) {
             gone.extend(self.running.remove(&pid));
         }
         if self.shared.template.is_none() {
-            gone.iter().filter_map(|running| running.group.as_ref()).for_each(Group::kill);
-            self.kill_strays();
+            gone.iter().filter_map(|running| running.cgroup.as_ref()).for_each(Cgroup::kill);
+            self.kill_orphans();
         }
-        for RunningAction { id, group, .. } in gone {
+        for RunningAction { id, cgroup, .. } in gone {
             init::send(&Report::Gone(id), self.reports);
-            if let (Some(groups), Some(group)) = (&mut self.groups, group) {
-                groups.put(group);
+            if let (Some(cgroups), Some(cgroup)) = (&mut self.cgroups, cgroup) {
+                cgroups.put(cgroup);
             }
         }
     }
 
     /// Kills processes whose init has died. Without namespaces, an action can kill its own init.
-    fn kill_strays(&self) {
+    fn kill_orphans(&self) {
         for pid in process_tree::children(rustix::process::getpid()) {
             let is_known = self.running.contains_key(&pid)
-                || self.groups.as_ref().is_some_and(|groups| groups.is_helper(pid));
+                || self.cgroups.as_ref().is_some_and(|cgroups| cgroups.is_helper(pid));
             if !is_known {
                 process_tree::signal_descendants(pid, Signal::KILL);
                 let _ = rustix::process::kill_process(pid, Signal::KILL);
@@ -418,7 +421,7 @@ impl Launcher<'_> {
     }
 
     /// Ends all actions, since the node is gone.
-    fn end(&mut self) {
+    fn shut_down(&mut self) {
         let signal = if self.shared.template.is_some() { Signal::KILL } else { Signal::TERM };
         for pid in self.running.keys() {
             let _ = rustix::process::kill_process(*pid, signal);
@@ -426,7 +429,7 @@ impl Launcher<'_> {
         let has_others = |launcher: &Self| {
             !launcher.running.is_empty()
                 || process_tree::children(rustix::process::getpid()).into_iter().any(|pid| {
-                    !launcher.groups.as_ref().is_some_and(|groups| groups.is_helper(pid))
+                    !launcher.cgroups.as_ref().is_some_and(|cgroups| cgroups.is_helper(pid))
                 })
         };
         while has_others(self) {
@@ -435,12 +438,12 @@ impl Launcher<'_> {
                 _ => break,
             };
             if self.shared.template.is_none() {
-                self.kill_strays();
+                self.kill_orphans();
             }
         }
-        // Closing its socket stops the group helper. This comes last, so that all groups are empty and
+        // Closing its socket stops the cgroup helper. This comes last, so that all cgroups are empty and
         // removable.
-        self.groups = None;
+        self.cgroups = None;
         while rustix::process::wait(WaitOptions::empty()).is_ok() {}
     }
 }

@@ -24,24 +24,24 @@
 //! whole host. This mode is for machines that forbid namespaces.
 //!
 //! # Termination
-//! A run returns only after all processes of the action have exited, including daemons, orphans and
+//! [`Sandbox::run`] returns only after all processes of the action have exited, including daemons, orphans and
 //! those that ignore signals. A timeout sends SIGTERM to all of them, then SIGKILL. If the node
 //! dies, the launcher kills all actions.
 //!
 //! All `unsafe` code is in `sys`.
 
 mod bridge;
+mod conceal;
+mod connection;
 mod control;
 mod descriptors;
-mod fault;
 mod hidden;
 mod init_socket;
-mod launched;
 pub mod launcher;
-mod link;
+mod linux_sandbox;
 mod message;
-mod own_process;
 mod process;
+mod setup_error;
 mod sys;
 mod trial;
 mod validation;
@@ -50,9 +50,9 @@ mod wire;
 use std::path::PathBuf;
 
 pub use bbb_sandbox_api::*;
-pub use launched::{Launched, start};
+pub use conceal::conceal_secrets;
 pub use launcher::killed_together;
-pub use own_process::conceal_secrets;
+pub use linux_sandbox::{Launched, start};
 pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 
 /// Host folders that actions see, read-only, where they exist. Those that are links stay links.
@@ -76,9 +76,9 @@ pub struct Config {
     /// Host folders (or files) that actions see read-only, besides [`SYSTEM_FOLDERS`]. One that actions could not
     /// read is an error.
     pub extra_system_folders: Vec<PathBuf>,
-    /// Those of `extra_system_folders` that actions in images see too.
+    /// The subset of `extra_system_folders` that actions in images see too.
     pub image_folders: Vec<PathBuf>,
-    /// The points at which requests may have a [`CacheMount`].
+    /// The mount points at which requests may have a [`CacheMount`].
     pub cache_points: Vec<PathBuf>,
     /// Files and folders that actions must not see even inside the folders that they do see. A file stays hidden when
     /// it is replaced. `folders` are always hidden. Has no effect without namespaces.
@@ -94,7 +94,7 @@ pub struct Config {
     pub containers: bool,
     /// Whether overlays may be used. If not, exec roots are plain folders.
     pub overlays: bool,
-    /// Whether requests may have a [`TopLayer`]. Whether that works shows when one runs.
+    /// Whether requests may have a [`TopLayer`]. [`Sandbox::try_top_layer`] tests whether FUSE works.
     pub top_layers: bool,
     /// Size of an action's `/dev/shm` in bytes, unless [`Limits::shared_memory_bytes`] sets it.
     pub shared_memory_bytes: u64,

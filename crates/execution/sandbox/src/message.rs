@@ -1,7 +1,6 @@
 //! The messages between the node and its launcher, encoded with [`crate::wire`].
 //!
-//! The node sends [`Call`]s; an *order* is the call to run one command. The launcher answers with [`Report`]s, and so does
-//! the *init*, the process that it forks for each order.
+//! The node sends [`Call`]s. The launcher answers with [`Report`]s, and so does the init process that it forks for each [`LaunchRequest`].
 
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
@@ -28,33 +27,33 @@ pub(crate) struct Settings {
     /// Host folders that actions see, read-only.
     #[serde(with = "wire::paths")]
     pub(crate) system_folders: Vec<PathBuf>,
-    /// Those of `system_folders` that must exist and be readable.
+    /// The subset of `system_folders` that must exist and be readable.
     #[serde(with = "wire::paths")]
     pub(crate) required_folders: Vec<PathBuf>,
-    /// Those of `required_folders` that actions in images see too.
+    /// The subset of `required_folders` that actions in images see too.
     #[serde(with = "wire::paths")]
     pub(crate) image_folders: Vec<PathBuf>,
-    /// Where orders may mount caches.
+    /// Where requests may mount caches.
     #[serde(with = "wire::paths")]
     pub(crate) cache_points: Vec<PathBuf>,
     /// What is hidden inside `system_folders`.
     pub(crate) hidden_paths: HiddenPaths,
-    /// The devices that orders may name.
+    /// The devices that requests may name.
     #[serde(with = "wire::paths")]
     pub(crate) devices: Vec<PathBuf>,
     /// Whether actions may create namespaces.
     pub(crate) nested_namespaces: bool,
     /// Whether actions can run containers.
     pub(crate) containers: bool,
-    /// Whether orders may have a top layer.
+    /// Whether requests may have a top layer.
     pub(crate) top_layers: bool,
     /// Default size of an action's `/dev/shm`.
     pub(crate) shared_memory_bytes: u64,
 }
 
-/// One command to run. The fields are those of [`Request`], which documents them.
+/// The serializable form of a [`Request`], which documents the fields.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Order {
+pub(crate) struct LaunchRequest {
     pub(crate) id: u64,
     /// Set if the command's process performs a trial instead of executing `arguments`.
     pub(crate) trial: Option<Trial>,
@@ -62,7 +61,7 @@ pub(crate) struct Order {
     pub(crate) environment: Vec<(OsString, OsString)>,
     /// Where the action's files are on the machine.
     pub(crate) root: ExecRoot,
-    /// Where the action sees them.
+    /// Where the action sees its exec root.
     #[serde(with = "wire::path")]
     pub(crate) mount_point: PathBuf,
     pub(crate) image: Option<ImageRoot>,
@@ -85,7 +84,7 @@ pub(crate) struct Order {
     pub(crate) has_top_layer: bool,
     /// For a bridge, a further socket comes with the frame.
     pub(crate) network: Network,
-    /// For this too, a further socket comes with the frame.
+    /// If set, a further socket comes with the frame, on which the init sends the listener.
     pub(crate) loopback_port: Option<u16>,
     pub(crate) secrets: Vec<String>,
     pub(crate) caches: Vec<CacheMount>,
@@ -94,7 +93,7 @@ pub(crate) struct Order {
     pub(crate) limits: Limits,
 }
 
-impl Order {
+impl LaunchRequest {
     pub(crate) fn new(
         id: u64,
         mut request: Request,
@@ -133,7 +132,7 @@ impl Order {
 }
 
 /// The command's ends of two pipes to the node, and the init's end of a socket for [`ControlCall`]s. They are passed as
-/// `SCM_RIGHTS` with the first byte of an order's frame.
+/// `SCM_RIGHTS` with the first byte of a request's frame.
 #[derive(Debug)]
 pub(crate) struct Pipes {
     pub(crate) stdin: OwnedFd,
@@ -157,14 +156,14 @@ pub(crate) enum ControlCall {
     /// Answered with a [`crate::Sample`].
     Measure,
     /// Answered with an `Option<u64>`.
-    SwitchesAtRest,
+    IdleContextSwitches,
 }
 
 /// A message from the node to the launcher.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
     Configure(Settings),
-    Run(Box<Order>),
+    Run(Box<LaunchRequest>),
     /// Kills the action with this id, if it is running.
     Cancel(u64),
 }
@@ -174,7 +173,7 @@ pub(crate) enum Call {
 pub(crate) enum OomKill {
     /// The action exceeded its own limit.
     OwnLimit,
-    /// The action lost a process because the machine, or the node's control group, ran out of memory.
+    /// The action lost a process because the machine, or the node's cgroup, ran out of memory.
     Machine,
     /// The victim is unknown and may have belonged to the action.
     Unattributed,
@@ -182,14 +181,14 @@ pub(crate) enum OomKill {
 
 /// How a command ended, as its init saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Ending {
+pub(crate) struct ExitReport {
     /// As `wait(2)` gives it.
     pub(crate) wait_status: i32,
     pub(crate) timed_out: bool,
     pub(crate) oom_kill: Option<OomKill>,
     /// The error number with which storing stdout or stderr failed.
     pub(crate) stream_error: Option<i32>,
-    /// The error number with which the top layer answered after the command, if it had ended.
+    /// The errno of the FUSE top layer, if its server had gone when the command ended.
     pub(crate) top_layer_error: Option<i32>,
     pub(crate) has_lost_bridge: bool,
     /// Since 1970-01-01T00:00:00Z.
@@ -212,12 +211,11 @@ pub(crate) struct Ending {
 pub(crate) struct Features {
     /// Explanations of missing isolation features.
     pub(crate) notes: Vec<String>,
-    /// This and the next two fields say which limits control groups enforce; `groups` is their
-    /// version.
+    /// `memory`, `processes` and `cpu` say which limits cgroups enforce.
     pub(crate) memory: bool,
     pub(crate) processes: bool,
     pub(crate) cpu: bool,
-    pub(crate) groups: Option<u32>,
+    pub(crate) cgroup_version: Option<u32>,
     /// The host uid of actions.
     pub(crate) user: u32,
     /// The host uid of files that actions may read but do not own, if the folders are id-mapped.
@@ -228,12 +226,12 @@ pub(crate) struct Features {
 /// pipe.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Report {
-    /// The launcher can take orders.
+    /// The launcher can take requests.
     Ready(Features),
     /// A step failed before the command ran; id 0 is the launcher itself.
     Failed { id: u64, what: String, code: i32 },
     /// The command and all its descendants have exited.
-    Ended { id: u64, ending: Box<Ending> },
+    Ended { id: u64, exit_report: Box<ExitReport> },
     /// The init and its descendants have exited, with or without an earlier report.
     Gone(u64),
     /// The launcher cannot start, because it cannot mount a required folder (`is_required`), or cannot hide a path.

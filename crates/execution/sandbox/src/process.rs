@@ -14,42 +14,46 @@ use tokio::sync::oneshot;
 
 use crate::Error;
 use crate::Process;
+use crate::connection::{ExecutionOutcome, LauncherConnection};
 use crate::control::ControlSocket;
-use crate::link::{Link, RunOutcome};
-use crate::message::{Ending, OomKill, Pipes};
+use crate::message::{ExitReport, OomKill, Pipes};
 use crate::{Exit, Status, Usage};
 
-/// A command that a launcher has, and its descendants.
+/// A command that has been sent to a launcher. Dropping the handle kills the command and its descendants.
 pub(crate) struct Submitted {
     /// Keeps the launcher alive, even after a newer one has replaced it.
-    link: Arc<Link>,
+    connection: Arc<LauncherConnection>,
     id: u64,
-    receiver: oneshot::Receiver<RunOutcome>,
+    receiver: oneshot::Receiver<ExecutionOutcome>,
     /// The value from `receiver`, once it has arrived.
-    outcome: Option<RunOutcome>,
+    outcome: Option<ExecutionOutcome>,
 }
 
 impl Submitted {
-    pub(crate) fn new(link: Arc<Link>, id: u64, receiver: oneshot::Receiver<RunOutcome>) -> Self {
-        Self { link, id, receiver, outcome: None }
+    pub(crate) fn new(
+        connection: Arc<LauncherConnection>,
+        id: u64,
+        receiver: oneshot::Receiver<ExecutionOutcome>,
+    ) -> Self {
+        Self { connection, id, receiver, outcome: None }
     }
 
     /// Like [`Process::wait`], but ignores faults of the machine while the command ran.
     pub(crate) async fn wait_unchecked(&mut self) -> Result<Exit, Error> {
-        self.ending().await.map(|ending| exit(&ending))
+        self.exit_report().await.map(|exit_report| to_exit(&exit_report))
     }
 
-    async fn ending(&mut self) -> Result<Ending, Error> {
+    async fn exit_report(&mut self) -> Result<ExitReport, Error> {
         let outcome = match self.outcome.take() {
             Some(outcome) => outcome,
-            None => (&mut self.receiver).await.unwrap_or(RunOutcome::Lost),
+            None => (&mut self.receiver).await.unwrap_or(ExecutionOutcome::Lost),
         };
         match self.outcome.insert(outcome).clone() {
-            RunOutcome::Ended(ending) => Ok(ending),
-            RunOutcome::Failed { what, code } => {
+            ExecutionOutcome::Ended(exit_report) => Ok(exit_report),
+            ExecutionOutcome::Failed { what, code } => {
                 Err(Error::Setup { what, source: io::Error::from_raw_os_error(code) })
             }
-            RunOutcome::Lost => Err(Error::Lost),
+            ExecutionOutcome::Lost => Err(Error::Lost),
         }
     }
 }
@@ -57,16 +61,16 @@ impl Submitted {
 #[async_trait]
 impl Process for Submitted {
     async fn wait(&mut self) -> Result<Exit, Error> {
-        let ending = self.ending().await?;
-        check_machine(&ending)?;
-        Ok(exit(&ending))
+        let exit_report = self.exit_report().await?;
+        check_machine_faults(&exit_report)?;
+        Ok(to_exit(&exit_report))
     }
 }
 
 impl Drop for Submitted {
     fn drop(&mut self) {
         if self.outcome.is_none() {
-            self.link.cancel(self.id);
+            self.connection.cancel(self.id);
         }
     }
 }
@@ -93,45 +97,47 @@ pub(crate) fn open_pipes() -> io::Result<(pipe::Sender, pipe::Receiver, ControlS
 }
 
 /// Fails if a fault of the machine may have changed the result, whatever the exit code is.
-fn check_machine(ending: &Ending) -> Result<(), Error> {
-    if let Some(errno) = ending.stream_error {
+fn check_machine_faults(exit_report: &ExitReport) -> Result<(), Error> {
+    if let Some(errno) = exit_report.stream_error {
         return Err(Error::Stream(io::Error::from_raw_os_error(errno)));
     }
-    if let Some(errno) = ending.top_layer_error {
+    if let Some(errno) = exit_report.top_layer_error {
         return Err(Error::TopLayer(io::Error::from_raw_os_error(errno)));
     }
-    if ending.has_lost_bridge {
+    if exit_report.has_lost_bridge {
         return Err(Error::BridgeLost);
     }
-    match ending.oom_kill {
-        Some(OomKill::Machine) => Err(Error::OutOfMemory(Box::new(exit(ending)))),
-        Some(OomKill::Unattributed) => Err(Error::PossiblyOutOfMemory(Box::new(exit(ending)))),
+    match exit_report.oom_kill {
+        Some(OomKill::Machine) => Err(Error::OutOfMemory(Box::new(to_exit(exit_report)))),
+        Some(OomKill::Unattributed) => {
+            Err(Error::PossiblyOutOfMemory(Box::new(to_exit(exit_report))))
+        }
         Some(OomKill::OwnLimit) | None => Ok(()),
     }
 }
 
-fn exit(ending: &Ending) -> Exit {
-    let status = match ending.wait_status {
+fn to_exit(exit_report: &ExitReport) -> Exit {
+    let status = match exit_report.wait_status {
         status if libc::WIFSIGNALED(status) => Status::Signaled(libc::WTERMSIG(status)),
         status => Status::Exited(libc::WEXITSTATUS(status)),
     };
     Exit {
         status,
-        timed_out: ending.timed_out,
-        out_of_memory: ending.oom_kill == Some(OomKill::OwnLimit),
-        started: SystemTime::UNIX_EPOCH + ending.started,
+        timed_out: exit_report.timed_out,
+        out_of_memory: exit_report.oom_kill == Some(OomKill::OwnLimit),
+        started: SystemTime::UNIX_EPOCH + exit_report.started,
         usage: Usage {
-            wall: ending.wall,
-            user: ending.user,
-            system: ending.system,
-            max_rss_bytes: ending.max_rss_bytes,
-            peak_memory_bytes: ending.peak_memory_bytes,
-            read_bytes: ending.read_bytes,
-            written_bytes: ending.written_bytes,
-            minor_faults: ending.minor_faults,
-            major_faults: ending.major_faults,
-            voluntary_switches: ending.voluntary_switches,
-            involuntary_switches: ending.involuntary_switches,
+            wall: exit_report.wall,
+            user: exit_report.user,
+            system: exit_report.system,
+            max_rss_bytes: exit_report.max_rss_bytes,
+            peak_memory_bytes: exit_report.peak_memory_bytes,
+            read_bytes: exit_report.read_bytes,
+            written_bytes: exit_report.written_bytes,
+            minor_faults: exit_report.minor_faults,
+            major_faults: exit_report.major_faults,
+            voluntary_switches: exit_report.voluntary_switches,
+            involuntary_switches: exit_report.involuntary_switches,
         },
     }
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use rustix::process::Pid;
 
-use crate::fault::{Fault, Step};
+use crate::setup_error::{SetupError, SetupStep};
 
 /// Signals that the launcher and every init take with [`wait_signal`] or a signal descriptor.
-pub(crate) const WATCHED: [c_int; 2] = [libc::SIGCHLD, libc::SIGTERM];
+pub(crate) const WATCHED_SIGNALS: [c_int; 2] = [libc::SIGCHLD, libc::SIGTERM];
 
 /// The result of [`fork`].
 pub(crate) enum Forked {
@@ -25,7 +25,7 @@ pub(crate) enum Forked {
 /// Copies this process, into new `namespaces` (`CLONE_NEW*`) if any are named.
 ///
 /// Only for single-threaded processes: the launcher and its children.
-pub(crate) fn fork(namespaces: c_int) -> Result<Forked, Fault> {
+pub(crate) fn fork(namespaces: c_int) -> Result<Forked, SetupError> {
     let flags = libc::c_long::from(namespaces | libc::SIGCHLD);
     // SAFETY: a null stack with neither CLONE_VM nor CLONE_SETTLS is a plain fork, and the caller has one
     // thread, so no lock of another thread is inherited.
@@ -37,7 +37,7 @@ pub(crate) fn fork(namespaces: c_int) -> Result<Forked, Fault> {
             .and_then(|pid| if pid > 0 { Pid::from_raw(pid) } else { None })
         {
             Some(pid) => Ok(Forked::Parent(pid)),
-            None => Err(Fault::last(Step::Fork)),
+            None => Err(SetupError::last(SetupStep::Fork)),
         },
     }
 }
@@ -45,11 +45,11 @@ pub(crate) fn fork(namespaces: c_int) -> Result<Forked, Fault> {
 /// Runs `body` in a child that borrows this process's memory until it executes a program or exits.
 ///
 /// It costs no copy of the page table. `body` never returns: its type says so.
-pub(crate) fn fork_borrowing<T>(
+pub(crate) fn vfork<T>(
     stack: &mut [u8],
     argument: &T,
     body: fn(&T) -> !,
-) -> Result<Pid, Fault> {
+) -> Result<Pid, SetupError> {
     struct Call<'a, T> {
         argument: &'a T,
         body: fn(&T) -> !,
@@ -75,16 +75,16 @@ pub(crate) fn fork_borrowing<T>(
         )
     };
     if pid > 0 {
-        Pid::from_raw(pid).ok_or_else(|| Fault::last(Step::Spawn))
+        Pid::from_raw(pid).ok_or_else(|| SetupError::last(SetupStep::Spawn))
     } else {
-        Err(Fault::last(Step::Spawn))
+        Err(SetupError::last(SetupStep::Spawn))
     }
 }
 
 /// Replaces this process by `program`; comes back only with the error.
 ///
 /// `arguments` and `environment` end with a null pointer, as `execve(2)` has it.
-pub(crate) fn execute(
+pub(crate) fn execve(
     program: &CStr,
     arguments: &[*const c_char],
     environment: &[*const c_char],
@@ -111,11 +111,11 @@ fn signal_set(signals: &[c_int]) -> libc::sigset_t {
 }
 
 /// Sets the mask of blocked signals of this thread to exactly `signals`.
-pub(crate) fn block_signals(signals: &[c_int]) -> Result<(), Fault> {
+pub(crate) fn block_signals(signals: &[c_int]) -> Result<(), SetupError> {
     let set = signal_set(signals);
     // SAFETY: `set` is a valid set; the old mask is not asked for.
     let rc = unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const set, std::ptr::null_mut()) };
-    Fault::of(rc, Step::BlockSignals)
+    SetupError::check_return(rc, SetupStep::BlockSignals)
 }
 
 /// Gives every signal its default action.
@@ -126,9 +126,9 @@ pub(crate) fn default_signals() {
     }
 }
 
-/// Waits for one of [`WATCHED`] (they must be blocked), for at most `timeout`; `None` after that.
+/// Waits for one of [`WATCHED_SIGNALS`] (they must be blocked), for at most `timeout`; `None` after that.
 pub(crate) fn wait_signal(timeout: Option<Duration>) -> Option<c_int> {
-    let set = signal_set(&WATCHED);
+    let set = signal_set(&WATCHED_SIGNALS);
     let limit = libc::timespec {
         tv_sec: timeout.map_or(i64::MAX, |t| i64::try_from(t.as_secs()).unwrap_or(i64::MAX)),
         tv_nsec: timeout.map_or(0, |t| i64::from(t.subsec_nanos())),
@@ -140,7 +140,7 @@ pub(crate) fn wait_signal(timeout: Option<Duration>) -> Option<c_int> {
 }
 
 /// Sends `signal` to every process that this one may signal, but itself and pid 1.
-pub(crate) fn kill_everyone(signal: c_int) {
+pub(crate) fn signal_all_processes(signal: c_int) {
     // SAFETY: no memory is involved. Only called as pid 1 of a pid namespace, so it reaches nobody else.
     unsafe { libc::kill(-1, signal) };
 }
@@ -155,16 +155,16 @@ pub(crate) fn children_usage() -> libc::rusage {
 }
 
 /// Installs a seccomp filter on this thread; `no_new_privs` must be set.
-pub(crate) fn install_filter(filter: &[libc::sock_filter]) -> Result<(), Fault> {
+pub(crate) fn install_filter(filter: &[libc::sock_filter]) -> Result<(), SetupError> {
     let program = libc::sock_fprog {
         len: u16::try_from(filter.len())
-            .map_err(|_| Fault::new(Step::Seccomp, io::ErrorKind::InvalidInput.into()))?,
+            .map_err(|_| SetupError::new(SetupStep::Seccomp, io::ErrorKind::InvalidInput.into()))?,
         filter: filter.as_ptr().cast_mut(),
     };
     // SAFETY: `program` points to `filter`, which outlives the call; the kernel copies and checks it.
     let rc =
         unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) };
-    Fault::of(rc, Step::Seccomp)
+    SetupError::check_return(rc, SetupStep::Seccomp)
 }
 
 /// Changes the attributes (`MOUNT_ATTR_*`) of the mount at `tree`, and of all below it where `recursive`.
@@ -173,7 +173,7 @@ pub(crate) fn set_mount_attributes(
     recursive: bool,
     set: u64,
     id_map: Option<BorrowedFd<'_>>,
-) -> Result<(), Fault> {
+) -> Result<(), SetupError> {
     let attributes = libc::mount_attr {
         attr_set: set | if id_map.is_some() { libc::MOUNT_ATTR_IDMAP } else { 0 },
         attr_clr: 0,
@@ -192,23 +192,27 @@ pub(crate) fn set_mount_attributes(
             size_of::<libc::mount_attr>(),
         )
     };
-    Fault::of(if rc == 0 { 0 } else { -1 }, Step::MountAttributes)
+    SetupError::check_return(if rc == 0 { 0 } else { -1 }, SetupStep::MountAttributes)
 }
 
 /// Moves this process into new namespaces (`CLONE_NEW*`).
-pub(crate) fn unshare(namespaces: c_int, step: Step) -> Result<(), Fault> {
+pub(crate) fn unshare(namespaces: c_int, step: SetupStep) -> Result<(), SetupError> {
     // SAFETY: no memory is involved; the caller has one thread.
-    Fault::of(unsafe { libc::unshare(namespaces) }, step)
+    SetupError::check_return(unsafe { libc::unshare(namespaces) }, step)
 }
 
 /// Moves this process into the namespace of type `kind` (`CLONE_NEW*`) behind `namespace`.
-pub(crate) fn enter(namespace: BorrowedFd<'_>, kind: c_int, step: Step) -> Result<(), Fault> {
+pub(crate) fn setns(
+    namespace: BorrowedFd<'_>,
+    kind: c_int,
+    step: SetupStep,
+) -> Result<(), SetupError> {
     // SAFETY: no memory is involved; the descriptor is borrowed, hence open.
-    Fault::of(unsafe { libc::setns(namespace.as_raw_fd(), kind) }, step)
+    SetupError::check_return(unsafe { libc::setns(namespace.as_raw_fd(), kind) }, step)
 }
 
 /// Brings the loopback interface of this network namespace up.
-pub(crate) fn raise_loopback(socket: BorrowedFd<'_>) -> Result<(), Fault> {
+pub(crate) fn bring_up_loopback(socket: BorrowedFd<'_>) -> Result<(), SetupError> {
     // SAFETY: an ifreq is plain old data for which all zeroes is a value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(b"lo") {
@@ -216,22 +220,21 @@ pub(crate) fn raise_loopback(socket: BorrowedFd<'_>) -> Result<(), Fault> {
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING) as i16;
     // SAFETY: SIOCSIFFLAGS reads an ifreq, and `request` is one.
-    Fault::of(
+    SetupError::check_return(
         unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) },
-        Step::Loopback,
+        SetupStep::Loopback,
     )
 }
 
 /// Marks every descriptor from `first` on to be closed when a program is executed.
-pub(crate) fn close_from_on_exec(first: u32) -> Result<(), Fault> {
+pub(crate) fn close_from_on_exec(first: u32) -> Result<(), SetupError> {
     // SAFETY: only flags of descriptors change, none is closed.
     let rc =
         unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
-    match Fault::of(if rc == 0 { 0 } else { -1 }, Step::CloseDescriptors) {
+    match SetupError::check_return(if rc == 0 { 0 } else { -1 }, SetupStep::CloseDescriptors) {
         // Linux 5.10 has the call, but not the flag.
-        Err(fault) if fault.errno() == Some(libc::EINVAL) => {
-            close_each_on_exec(first).map_err(|error| Fault::new(Step::CloseDescriptors, error))
-        }
+        Err(error) if error.errno() == Some(libc::EINVAL) => close_each_on_exec(first)
+            .map_err(|error| SetupError::new(SetupStep::CloseDescriptors, error)),
         outcome => outcome,
     }
 }
@@ -251,13 +254,13 @@ fn close_each_on_exec(first: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a signalfd for [`WATCHED`]. Those signals must be blocked.
-pub(crate) fn signal_descriptor() -> Result<std::os::fd::OwnedFd, Fault> {
+/// Opens a signalfd for [`WATCHED_SIGNALS`]. Those signals must be blocked.
+pub(crate) fn signal_descriptor() -> Result<std::os::fd::OwnedFd, SetupError> {
     use std::os::fd::FromRawFd;
-    let set = signal_set(&WATCHED);
+    let set = signal_set(&WATCHED_SIGNALS);
     // SAFETY: `set` is a valid set; -1 asks for a new descriptor.
     let fd = unsafe { libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) };
-    Fault::of(fd, Step::SignalDescriptor)?;
+    SetupError::check_return(fd, SetupStep::SignalDescriptor)?;
     // SAFETY: the descriptor is new and nobody else has it.
     Ok(unsafe { std::os::fd::OwnedFd::from_raw_fd(fd) })
 }

@@ -1,4 +1,4 @@
-//! Startup trials: `launched` tests each kind of exec root by doing in it what actions do.
+//! Self-tests that find out which kinds of exec root and network work on this machine. `linux_sandbox` runs them in real sandboxes, where they execute, change, rename and remove inputs as actions do.
 //!
 //! A trial is set up like an action, but its process calls [`Trial::perform`] instead of executing a program, because
 //! the host may have none in the usual places. A trial's files are all in one folder, which the caller removes.
@@ -97,7 +97,7 @@ impl Trial {
 /// allowed its execution.
 fn execute_input() -> io::Result<()> {
     let name = CString::new(TRIAL_INPUT)?;
-    let error = sys::execute(&name, &[name.as_ptr(), std::ptr::null()], &[std::ptr::null()]);
+    let error = sys::execve(&name, &[name.as_ptr(), std::ptr::null()], &[std::ptr::null()]);
     if error.raw_os_error() == Some(libc::ENOEXEC) { Ok(()) } else { Err(error) }
 }
 

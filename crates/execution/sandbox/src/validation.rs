@@ -1,4 +1,4 @@
-//! Checks a request before it goes to the launcher.
+//! Validates a [`Request`] before it goes to the launcher: its paths must lie in the configured folders, and the sandbox must offer the features that it asks for.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -33,7 +33,7 @@ pub(crate) fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Re
         }
     }
     for path in paths {
-        if !is_plain(path, true)
+        if !is_plain(path, /* is_absolute */ true)
             || has_nul(path.as_os_str())
             || !folders.iter().any(|folder| path.starts_with(folder))
         {
@@ -89,7 +89,7 @@ pub(crate) fn validate_features(
 }
 
 /// Whether `point` would have to be created inside a read-only system folder.
-pub(crate) fn is_covered(point: &Path, system_folders: &[PathBuf]) -> bool {
+pub(crate) fn is_in_read_only_folder(point: &Path, system_folders: &[PathBuf]) -> bool {
     let mut folders = system_folders.iter().filter(|folder| point.starts_with(folder));
     folders.any(|folder| fs::symlink_metadata(folder).is_ok())
         && !fs::metadata(point).is_ok_and(|found| found.is_dir())

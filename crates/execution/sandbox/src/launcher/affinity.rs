@@ -9,7 +9,7 @@ use rustix::thread::CpuSet;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Affinity {
     cpus: Vec<usize>,
-    /// The action's share of each of them, in thousandths.
+    /// The action's share of each of `cpus`, in thousandths.
     load: u32,
 }
 
@@ -25,7 +25,7 @@ impl Affinity {
         // Ties go to the current CPU, so that several nodes on one machine do not all start at CPU 0.
         let current = rustix::thread::sched_getcpu();
         allowed.sort_by_key(|cpu| *cpu < current);
-        Some(Self::among(allowed, thousandths, running))
+        Some(Self::least_loaded(allowed, thousandths, running))
     }
 
     /// The mask for `sched_setaffinity(2)`.
@@ -35,7 +35,7 @@ impl Affinity {
         mask
     }
 
-    fn among<'a>(
+    fn least_loaded<'a>(
         mut cpus: Vec<usize>,
         thousandths: u32,
         running: impl Iterator<Item = &'a Self>,
@@ -62,7 +62,7 @@ mod tests {
         let steps: [(u32, &[usize]); 5] =
             [(1500, &[2, 3]), (1000, &[6]), (200, &[7]), (200, &[7]), (u32::MAX, &[7, 2, 3, 6])];
         for (thousandths, expected) in steps {
-            let chosen = Affinity::among(vec![2, 3, 6, 7], thousandths, running.iter());
+            let chosen = Affinity::least_loaded(vec![2, 3, 6, 7], thousandths, running.iter());
             assert_eq!(chosen.cpus, expected, "{thousandths}");
             running.push(chosen);
         }

@@ -1,4 +1,4 @@
-//! The init's side of a bridge network, which `crate::bridge` describes.
+//! Sets up a bridge network inside a sandbox's init process: creates the network namespace, waits until the node has attached `slirp4netns` (see `crate::bridge`), and adapts the DNS configuration.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -16,12 +16,12 @@ use super::containers::InnerNamespaces;
 use super::mount_paths::{mount_tmpfs, set_attributes};
 use super::netlink;
 use super::network;
-use super::template::RESOLVER;
+use super::template::RESOLV_CONF;
 use crate::bridge::{HOST, INTERFACE, NAME_SERVER};
 use crate::descriptors;
-use crate::fault::{During, Fault, Step};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `slirp4netns` has no option for its IPv6 network.
 const IPV6_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0x100);
@@ -33,15 +33,18 @@ pub(super) struct Connection(UnixStream);
 
 impl Connection {
     /// Moves this init into a new network namespace, and waits until the node has connected it.
-    pub(super) fn enter(inner: Option<&InnerNamespaces>, socket: OwnedFd) -> Result<Self, Fault> {
-        // Without an address for IPv6, programs do not try it first.
+    pub(super) fn enter(
+        inner: Option<&InnerNamespaces>,
+        socket: OwnedFd,
+    ) -> Result<Self, SetupError> {
+        // The action gets IPv6 only if the host has it, because programs would otherwise try IPv6 first and fail.
         let has_ipv6 =
             has_global_ipv6(&fs::read_to_string("/proc/net/if_inet6").unwrap_or_default());
         let network = network::enter_new(inner)?;
         // An address from a router's advertisement would appear while the command runs.
         let _ = fs::write("/proc/sys/net/ipv6/conf/default/accept_ra", "0");
         let mut socket = UnixStream::from(socket);
-        connect(&mut socket, network, has_ipv6).during(Step::Bridge)?;
+        connect(&mut socket, network, has_ipv6).during(SetupStep::Bridge)?;
         Ok(Self(socket))
     }
 
@@ -55,7 +58,7 @@ impl Connection {
 fn connect(socket: &mut UnixStream, network: OwnedFd, has_ipv6: bool) -> io::Result<()> {
     let user = fs::File::open("/proc/self/ns/user")?;
     descriptors::send(&*socket, b"!", &[network, user.into()])?;
-    socket.set_read_timeout(Some(READY_WITHIN))?;
+    socket.set_read_timeout(Some(READY_TIMEOUT))?;
     socket.read_exact(&mut [0])?;
     if has_ipv6 {
         netlink::add_address(interface_index()?, IPV6_ADDRESS.into(), 64)?;
@@ -74,22 +77,22 @@ fn has_global_ipv6(if_inet6: &str) -> bool {
     if_inet6.lines().any(|line| line.split_whitespace().nth(3) == Some("00"))
 }
 
-/// Mounts versions of the host's `resolv.conf` and `hosts` that hold behind the bridge.
-pub(super) fn mount_name_files() -> Result<(), Fault> {
-    mount_edited(RESOLVER, with_reachable_servers)?;
+/// Mounts versions of the host's `resolv.conf` and `hosts` whose addresses are reachable through the bridge.
+pub(super) fn mount_resolver_files() -> Result<(), SetupError> {
+    mount_edited(RESOLV_CONF, with_reachable_servers)?;
     mount_edited("/etc/hosts", |hosts| format!("{hosts}\n{HOST}\thost.docker.internal\n"))
 }
 
-fn mount_edited(file: &str, edit: impl Fn(&str) -> String) -> Result<(), Fault> {
+fn mount_edited(file: &str, edit: impl Fn(&str) -> String) -> Result<(), SetupError> {
     let Ok(original) = fs::read(file) else { return Ok(()) };
-    // The action's own folder is mounted there later.
+    // `/tmp` is free as scratch space, because the action's own is mounted later.
     let scratch = Path::new("/tmp");
     let edited = scratch.join("edited");
-    mount_tmpfs(scratch).during(Step::Bridge)?;
-    fs::write(&edited, edit(&String::from_utf8_lossy(&original))).during(Step::Bridge)?;
-    rustix::mount::mount_bind(edited, file).during(Step::Bridge)?;
-    rustix::mount::unmount(scratch, UnmountFlags::DETACH).during(Step::Bridge)?;
-    set_attributes(Path::new(file), false, libc::MOUNT_ATTR_RDONLY)
+    mount_tmpfs(scratch).during(SetupStep::Bridge)?;
+    fs::write(&edited, edit(&String::from_utf8_lossy(&original))).during(SetupStep::Bridge)?;
+    rustix::mount::mount_bind(edited, file).during(SetupStep::Bridge)?;
+    rustix::mount::unmount(scratch, UnmountFlags::DETACH).during(SetupStep::Bridge)?;
+    set_attributes(Path::new(file), libc::MOUNT_ATTR_RDONLY)
 }
 
 /// Replaces the name servers on the host's loopback, as those of systemd and Docker are.

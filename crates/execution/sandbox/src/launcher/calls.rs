@@ -1,5 +1,5 @@
 //! The launcher's end of the socket from the node: buffers bytes until a [`Call`] is complete, and queues the descriptors
-//! that arrive with them. An *order* is the call to run one command.
+//! that arrive with them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,13 +8,13 @@ use std::os::unix::net::UnixStream;
 
 use rustix::io::Errno;
 
-use crate::fault::{Fault, Step};
-use crate::message::{Call, Order, Pipes};
+use crate::message::{Call, LaunchRequest, Pipes};
+use crate::setup_error::{SetupError, SetupStep};
 use crate::{Network, descriptors, wire};
 
-/// The descriptors that have come with one order.
+/// The descriptors that have come with one request.
 #[derive(Default)]
-pub(crate) struct Passed {
+pub(crate) struct PassedDescriptors {
     /// The stdin and stdout of a spawned command.
     pub(super) pipes: Option<Pipes>,
     /// Where to send the device of the top layer.
@@ -26,16 +26,16 @@ pub(crate) struct Passed {
 }
 
 /// The socket, and what has been read from it but not yet handled.
-pub(super) struct Calls {
+pub(super) struct CallReader {
     socket: UnixStream,
     received: Vec<u8>,
-    /// One entry for each order with descriptors, oldest first. Some are missing if the launcher had too many open files.
+    /// One entry for each request with descriptors, oldest first. Some are missing if the launcher had too many open files.
     descriptors: VecDeque<Vec<OwnedFd>>,
 }
 
-impl Calls {
+impl CallReader {
     pub(super) fn new(socket: UnixStream) -> Self {
-        Calls { socket, received: Vec::new(), descriptors: VecDeque::new() }
+        CallReader { socket, received: Vec::new(), descriptors: VecDeque::new() }
     }
 
     /// Reads once, through `buffer`, without blocking. Returns false if the node has gone.
@@ -50,44 +50,52 @@ impl Calls {
     }
 
     /// Takes the next complete call.
-    pub(super) fn next_call(&mut self) -> Result<Option<Call>, Fault> {
+    pub(super) fn next_call(&mut self) -> Result<Option<Call>, SetupError> {
         let body = wire::next_body(&mut self.received);
         let call = body.and_then(|body| body.map(|body| wire::from_body(&body)).transpose());
         call.map_err(|error| {
-            Fault::new(Step::ReadSocket, io::Error::new(io::ErrorKind::InvalidData, error))
+            SetupError::new(
+                SetupStep::ReadSocket,
+                io::Error::new(io::ErrorKind::InvalidData, error),
+            )
         })
     }
 
-    /// Takes the descriptors of the order that [`Calls::next_call`] has just returned.
-    pub(super) fn take_descriptors(&mut self, order: &Order) -> Result<Passed, Fault> {
-        let has_bridge = order.network == Network::Bridge;
-        let has_port = order.loopback_port.is_some();
-        if !(order.has_pipes || order.has_top_layer || has_bridge || has_port) {
-            return Ok(Passed::default());
+    /// Takes the descriptors of the request that [`CallReader::next_call`] has just returned.
+    pub(super) fn take_descriptors(
+        &mut self,
+        launch: &LaunchRequest,
+    ) -> Result<PassedDescriptors, SetupError> {
+        let has_bridge = launch.network == Network::Bridge;
+        let has_port = launch.loopback_port.is_some();
+        if !(launch.has_pipes || launch.has_top_layer || has_bridge || has_port) {
+            return Ok(PassedDescriptors::default());
         }
         let mut received = self.descriptors.pop_front().unwrap_or_default().into_iter();
         let mut next = || {
-            received.next().ok_or_else(|| Fault::new(Step::ReceiveDescriptors, Errno::MFILE.into()))
+            received
+                .next()
+                .ok_or_else(|| SetupError::new(SetupStep::ReceiveDescriptors, Errno::MFILE.into()))
         };
-        if order.has_pipes {
+        if launch.has_pipes {
             let pipes = Pipes { stdin: next()?, stdout: next()?, control: next()? };
-            return Ok(Passed { pipes: Some(pipes), ..Passed::default() });
+            return Ok(PassedDescriptors { pipes: Some(pipes), ..PassedDescriptors::default() });
         }
-        Ok(Passed {
+        Ok(PassedDescriptors {
             pipes: None,
-            layer_socket: order.has_top_layer.then(&mut next).transpose()?,
+            layer_socket: launch.has_top_layer.then(&mut next).transpose()?,
             bridge_socket: has_bridge.then(&mut next).transpose()?,
             port_socket: has_port.then(&mut next).transpose()?,
         })
     }
 
-    /// Closes the descriptors of later orders. A new init calls this, because its copies would delay their end-of-file.
+    /// Closes the descriptors of later requests. A new init calls this, because its copies would delay their end-of-file.
     pub(super) fn close_descriptors(&mut self) {
         self.descriptors.clear();
     }
 }
 
-impl AsFd for Calls {
+impl AsFd for CallReader {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }

@@ -1,4 +1,4 @@
-//! The control group file system: this process's groups, their control files and counters.
+//! Helpers for `/sys/fs/cgroup` in cgroup v1 and v2: finds this process's cgroup, names the control files, enables controllers and reads counters.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 /// Where the hierarchies are mounted on every distribution.
 pub(super) const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// The maximum number of open control files per group, across all three v1 hierarchies.
+/// The maximum number of open control files per cgroup, across all three v1 hierarchies.
 pub(super) const MAX_FILES: usize = 12;
 
 /// The purpose of a control file, independent of its name in v1 and v2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum ControlFile {
-    /// Enters the v2 group, or the v1 memory group.
+    /// Enters the v2 cgroup, or the v1 memory cgroup.
     Enter,
-    /// Enters the v1 pids group.
+    /// Enters the v1 pids cgroup.
     EnterProcesses,
-    /// Enters the v1 cpu group.
+    /// Enters the v1 cpu cgroup.
     EnterCpu,
     Memory,
     Swap,
@@ -28,7 +28,7 @@ pub(super) enum ControlFile {
     Processes,
     Cpu,
     Kill,
-    /// Has the number of removed groups that the kernel has not freed yet.
+    /// Has the number of removed cgroups that the kernel has not freed yet.
     Dying,
 }
 
@@ -74,35 +74,35 @@ pub(super) const V2_FILES: [(ControlFile, &str); 9] = [
     (ControlFile::Processes, "pids.max"),
     (ControlFile::Cpu, "cpu.max"),
     (ControlFile::Kill, "cgroup.kill"),
-    // Belongs to the parent of all groups of this launcher.
+    // Belongs to the parent of all cgroups of this launcher.
     (ControlFile::Dying, "../cgroup.stat"),
 ];
 
-/// The directory of the v1 group for `controller`, given the content of `/proc/self/cgroup`.
-pub(super) fn v1_group(membership: &str, controller: &str) -> Option<PathBuf> {
-    membership.lines().find_map(|line| {
+/// The directory of the v1 cgroup for `controller`, given the content of `/proc/self/cgroup`.
+pub(super) fn v1_cgroup(proc_cgroup: &str, controller: &str) -> Option<PathBuf> {
+    proc_cgroup.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
         let matches = controllers.split(',').any(|name| name == controller);
         matches.then(|| Path::new(CGROUP_ROOT).join(controller).join(path))
     })
 }
 
-/// The directory of the v2 group, given the content of `/proc/self/cgroup`.
-pub(super) fn v2_group(membership: &str) -> Option<PathBuf> {
-    let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
+/// The directory of the v2 cgroup, given the content of `/proc/self/cgroup`.
+pub(super) fn v2_cgroup(proc_cgroup: &str) -> Option<PathBuf> {
+    let path = proc_cgroup.lines().find_map(|line| line.strip_prefix("0::/"))?;
     Some(Path::new(CGROUP_ROOT).join(path))
 }
 
 /// The v2 controllers to enable.
 const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
 
-/// Those of [`CONTROLLERS`] that a v2 group can give to its children.
+/// Those of [`CONTROLLERS`] that a v2 cgroup can give to its children.
 pub(super) fn available_controllers(folder: &Path) -> Vec<&'static str> {
     let listed = fs::read_to_string(folder.join("cgroup.controllers")).unwrap_or_default();
     CONTROLLERS.into_iter().filter(|name| listed.split_whitespace().any(|it| it == *name)).collect()
 }
 
-/// Enables the available controllers for the children of a v2 group, and returns for how many that worked.
+/// Enables the available controllers for the children of a v2 cgroup, and returns for how many that worked.
 pub(super) fn enable_controllers(folder: &Path) -> usize {
     let file = folder.join("cgroup.subtree_control");
     let enable = |name: &&str| fs::write(&file, format!("+{name}")).is_ok();
@@ -135,12 +135,12 @@ mod tests {
 
     #[test]
     fn finds_the_groups_of_both_versions() {
-        let membership = "5:cpuset:/\n4:memory:/a:b/c\n2:cpuacct,cpu:/d\n0::/e\n";
+        let proc_cgroup = "5:cpuset:/\n4:memory:/a:b/c\n2:cpuacct,cpu:/d\n0::/e\n";
         let below = |path| Some(Path::new(CGROUP_ROOT).join(path));
-        assert_eq!(v1_group(membership, "memory"), below("memory/a:b/c"));
-        assert_eq!(v1_group(membership, "cpu"), below("cpu/d"));
-        assert_eq!(v1_group(membership, "pids"), None);
-        assert_eq!(v2_group(membership), below("e"));
+        assert_eq!(v1_cgroup(proc_cgroup, "memory"), below("memory/a:b/c"));
+        assert_eq!(v1_cgroup(proc_cgroup, "cpu"), below("cpu/d"));
+        assert_eq!(v1_cgroup(proc_cgroup, "pids"), None);
+        assert_eq!(v2_cgroup(proc_cgroup), below("e"));
     }
 
     #[test]

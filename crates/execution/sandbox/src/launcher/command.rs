@@ -1,4 +1,4 @@
-//! Starts an action's command with `execve(2)`. Called by the *init*, the action's first process.
+//! Starts an action's command with `execve(2)`. Called by the init, the action's first process.
 //!
 //! The init prepares arguments and environment. The child shares the init's memory (no page table
 //! is copied), changes only its own process state, and executes the program.
@@ -18,12 +18,12 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions};
 use rustix::thread::{CapabilitySet, CapabilitySets, CpuSet};
 
+use super::cgroup_mount::CgroupMount;
+use super::cgroups::{Cgroup, Controllers};
 use super::containers::InnerNamespaces;
-use super::group_view::GroupView;
-use super::groups::{Controllers, Group};
 use super::identity;
-use crate::fault::{During, Fault, Step};
 use crate::program::{NOT_FOUND, NOT_RUN, candidates, is_text};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::streams::Stdio;
 use crate::sys;
 use crate::trial::Trial;
@@ -46,10 +46,10 @@ pub(crate) struct Command {
     candidates: Vec<CString>,
     /// The program as the first argument names it, for error messages.
     name: OsString,
-    arguments: Strings,
-    environment: Strings,
+    arguments: CStringArray,
+    environment: CStringArray,
     /// The working directory.
-    folder: PathBuf,
+    working_directory: PathBuf,
     stdin: OwnedFd,
     stdout: OwnedFd,
     stderr: OwnedFd,
@@ -62,11 +62,11 @@ pub(crate) struct Command {
 pub(crate) struct SandboxPolicy {
     pub(crate) limits: Limits,
     pub(crate) user: User,
-    /// The limits that the control group enforces.
+    /// The limits that the cgroup enforces.
     pub(crate) controllers: Controllers,
-    pub(crate) group: Option<Group>,
-    /// Present if the action is to see the limits of `group`.
-    pub(crate) group_view: Option<GroupView>,
+    pub(crate) cgroup: Option<Cgroup>,
+    /// Present if the action is to see the limits of `cgroup`.
+    pub(crate) cgroup_mount: Option<CgroupMount>,
     /// The affinity mask; `None` inherits the node's.
     pub(crate) cpus: Option<CpuSet>,
     /// Set if the command can run containers.
@@ -76,32 +76,32 @@ pub(crate) struct SandboxPolicy {
 }
 
 /// Strings and the null-terminated array of pointers to them.
-struct Strings {
+struct CStringArray {
     pointers: Vec<*const c_char>,
     _strings: Vec<CString>,
 }
 
-impl Strings {
+impl CStringArray {
     fn new(strings: impl Iterator<Item = OsString>) -> io::Result<Self> {
         let strings =
             strings.map(|s| Ok(CString::new(s.into_vec())?)).collect::<io::Result<Vec<_>>>()?;
         let pointers = strings.iter().map(|s| s.as_ptr()).chain([std::ptr::null()]).collect();
-        Ok(Strings { pointers, _strings: strings })
+        Ok(CStringArray { pointers, _strings: strings })
     }
 }
 
 impl Command {
-    /// Prepares `arguments` to be run in `folder`. NUL bytes have been refused before.
+    /// Prepares `arguments` to be run in `working_directory`. NUL bytes have been refused before.
     pub(crate) fn new(
         trial: Option<Trial>,
         arguments: Vec<OsString>,
         environment: Vec<(OsString, OsString)>,
-        folder: PathBuf,
+        working_directory: PathBuf,
         Stdio { stdin, stdout, stderr }: Stdio,
         policy: SandboxPolicy,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, SetupError> {
         let name = arguments.first().cloned().unwrap_or_default();
-        let candidates = candidates(&name, &environment).during(Step::Spawn)?;
+        let candidates = candidates(&name, &environment).during(SetupStep::Spawn)?;
         let environment = environment.into_iter().map(|(mut name, value)| {
             name.push("=");
             name.push(value);
@@ -109,15 +109,15 @@ impl Command {
         });
         let stdin = match stdin {
             Some(pipe) => pipe,
-            None => File::open("/dev/null").during(Step::Device)?.into(),
+            None => File::open("/dev/null").during(SetupStep::Device)?.into(),
         };
         Ok(Command {
             trial,
             candidates,
             name,
-            arguments: Strings::new(arguments.into_iter()).during(Step::Spawn)?,
-            environment: Strings::new(environment).during(Step::Spawn)?,
-            folder,
+            arguments: CStringArray::new(arguments.into_iter()).during(SetupStep::Spawn)?,
+            environment: CStringArray::new(environment).during(SetupStep::Spawn)?,
+            working_directory,
             stdin,
             stdout,
             stderr,
@@ -126,30 +126,30 @@ impl Command {
         })
     }
 
-    /// The command's control group.
-    pub(crate) fn group(&self) -> Option<&Group> {
-        self.policy.group.as_ref()
+    /// The command's cgroup.
+    pub(crate) fn cgroup(&self) -> Option<&Cgroup> {
+        self.policy.cgroup.as_ref()
     }
 
     /// Spawns the child. Returns once it has executed the program or failed to.
-    pub(crate) fn spawn(&self) -> Result<Pid, Fault> {
+    pub(crate) fn spawn(&self) -> Result<Pid, SetupError> {
         let mut stack = vec![0; STACK_BYTES];
-        let child = sys::fork_borrowing(&mut stack, self, |command| command.run_child())?;
+        let child = sys::vfork(&mut stack, self, |command| command.run_child())?;
         match self.setup_errno.load(Ordering::Relaxed) {
             0 => Ok(child),
             errno => {
                 // The child is exiting; reap it.
                 let _ = rustix::process::waitpid(Some(child), WaitOptions::empty());
-                Err(Fault::new(Step::Spawn, io::Error::from_raw_os_error(errno)))
+                Err(SetupError::new(SetupStep::Spawn, io::Error::from_raw_os_error(errno)))
             }
         }
     }
 
     fn run_child(&self) -> ! {
-        if let Err(fault) = self.apply_policy() {
-            self.fail_setup(&fault);
+        if let Err(error) = self.apply_policy() {
+            self.fail_setup(&error);
         }
-        if let Err(error) = rustix::process::chdir(&self.folder) {
+        if let Err(error) = rustix::process::chdir(&self.working_directory) {
             self.print_error(format_args!(
                 "cannot enter the working directory: {}",
                 io::Error::from(error)
@@ -157,9 +157,9 @@ impl Command {
             sys::exit(NOT_RUN);
         }
         if let Some(filter) = &self.policy.filter
-            && let Err(fault) = sys::install_filter(filter)
+            && let Err(error) = sys::install_filter(filter)
         {
-            self.fail_setup(&fault);
+            self.fail_setup(&error);
         }
         if let Some(trial) = self.trial {
             let Err(failure) = trial.perform() else { sys::exit(0) };
@@ -198,40 +198,40 @@ impl Command {
 
     /// Executes `program`, through the shell if it is text without `#!`, as `execvp(3)` does. Returns only on failure.
     fn execute(&self, program: &CStr) -> io::Error {
-        let error = sys::execute(program, &self.arguments.pointers, &self.environment.pointers);
+        let error = sys::execve(program, &self.arguments.pointers, &self.environment.pointers);
         if error.raw_os_error() != Some(libc::ENOEXEC) || !is_text(program) {
             return error;
         }
         let mut arguments = vec![SHELL.as_ptr(), c"--".as_ptr(), program.as_ptr()];
         arguments.extend(self.arguments.pointers.iter().skip(1));
-        sys::execute(SHELL, &arguments, &self.environment.pointers)
+        sys::execve(SHELL, &arguments, &self.environment.pointers)
     }
 
     /// Exits the child after a failed setup step, leaving the error number for the init.
-    fn fail_setup(&self, fault: &Fault) -> ! {
-        self.setup_errno.store(fault.errno().unwrap_or(libc::EIO), Ordering::Relaxed);
+    fn fail_setup(&self, error: &SetupError) -> ! {
+        self.setup_errno.store(error.errno().unwrap_or(libc::EIO), Ordering::Relaxed);
         sys::exit(NOT_RUN);
     }
 
     /// Sets the child's process group, streams and limits, and drops its privileges.
-    fn apply_policy(&self) -> Result<(), Fault> {
+    fn apply_policy(&self) -> Result<(), SetupError> {
         // Only the mask needs clearing: the launcher reset all signal dispositions at startup.
         sys::block_signals(&[])?;
         // The init leads the session: in a session leader, the program's own `setpgid(2)` would fail.
-        rustix::process::setpgid(None, None).during(Step::Spawn)?;
-        rustix::stdio::dup2_stdin(self.stdin.as_fd()).during(Step::Spawn)?;
-        rustix::stdio::dup2_stdout(self.stdout.as_fd()).during(Step::Spawn)?;
-        rustix::stdio::dup2_stderr(self.stderr.as_fd()).during(Step::Spawn)?;
+        rustix::process::setpgid(None, None).during(SetupStep::Spawn)?;
+        rustix::stdio::dup2_stdin(self.stdin.as_fd()).during(SetupStep::Spawn)?;
+        rustix::stdio::dup2_stdout(self.stdout.as_fd()).during(SetupStep::Spawn)?;
+        rustix::stdio::dup2_stderr(self.stderr.as_fd()).during(SetupStep::Spawn)?;
         sys::close_from_on_exec(3)?;
-        if let Some(group) = &self.policy.group {
-            group.enter()?;
-            if let Some(view) = &self.policy.group_view {
-                // The limits hold without the view, which needs a kernel with cgroup namespaces.
+        if let Some(cgroup) = &self.policy.cgroup {
+            cgroup.enter()?;
+            if let Some(view) = &self.policy.cgroup_mount {
+                // The limits hold without this mount, which needs a kernel with cgroup namespaces.
                 let _ = view.mount();
             }
         }
         if let Some(cpus) = &self.policy.cpus {
-            rustix::thread::sched_setaffinity(None, cpus).during(Step::Spawn)?;
+            rustix::thread::sched_setaffinity(None, cpus).during(SetupStep::Spawn)?;
         }
         let limit = |resource, value: Option<u64>| match value {
             // A lower hard limit inherited from the node still applies.
@@ -239,7 +239,7 @@ impl Command {
                 let maximum =
                     rustix::process::getrlimit(resource).maximum.unwrap_or(u64::MAX).min(value);
                 let both = Rlimit { current: Some(maximum), maximum: Some(maximum) };
-                rustix::process::setrlimit(resource, both).during(Step::Spawn)
+                rustix::process::setrlimit(resource, both).during(SetupStep::Spawn)
             }
             None => Ok(()),
         };
@@ -252,7 +252,7 @@ impl Command {
         if !self.policy.controllers.memory {
             limit(Resource::Data, self.policy.limits.memory_bytes)?;
         }
-        rustix::thread::set_no_new_privs(true).during(Step::ChangeIdentity)?;
+        rustix::thread::set_no_new_privs(true).during(SetupStep::ChangeIdentity)?;
         let has_namespaces = self.policy.filter.is_some();
         if let Some(inner) = &self.policy.inner {
             inner.enter_as_root()?;
@@ -263,10 +263,10 @@ impl Command {
                 identity::enter_own_namespace(self.policy.user)?;
                 limit(Resource::Nproc, processes.map(u64::from))?;
             }
-            // With `no_new_privs`, uid 0 does not regain them by executing a program.
+            // With `no_new_privs`, uid 0 does not regain capabilities by executing a program.
             let none = CapabilitySet::empty();
             let sets = CapabilitySets { effective: none, permitted: none, inheritable: none };
-            rustix::thread::set_capabilities(None, sets).during(Step::ChangeIdentity)?;
+            rustix::thread::set_capabilities(None, sets).during(SetupStep::ChangeIdentity)?;
         }
         Ok(())
     }

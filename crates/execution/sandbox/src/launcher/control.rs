@@ -1,4 +1,4 @@
-//! The init's end of the socket behind [`crate::Control`]: answers the node's calls about a spawned command.
+//! The init's end of the socket behind [`crate::Control`]. At the node's request it suspends or resumes a spawned command, such as a persistent worker, or reads its resource usage from `/proc`.
 
 use std::fs;
 use std::io::Write;
@@ -14,38 +14,39 @@ use crate::{sys, wire};
 
 /// The unit of times in `/proc/PID/stat` (`USER_HZ`).
 const TICK: Duration = Duration::from_millis(10);
+const INIT_PID: u32 = 1;
 
-/// The socket.
-pub(super) struct Control {
+/// Serves the node's [`ControlCall`]s.
+pub(super) struct ControlServer {
     pub(super) socket: UnixStream,
 }
 
-impl Control {
+impl ControlServer {
     /// Answers one call. Returns false if the node has closed the socket.
-    pub(super) fn answer(&mut self, has_lost_process: impl FnOnce() -> bool) -> bool {
+    pub(super) fn handle_call(&mut self, has_lost_process: impl FnOnce() -> bool) -> bool {
         let Ok(Some(body)) = wire::read_body(&mut self.socket) else { return false };
         let Ok(call) = wire::from_body(&body) else { return false };
         let reply = match call {
             ControlCall::Suspend => {
-                sys::kill_everyone(libc::SIGSTOP);
+                sys::signal_all_processes(libc::SIGSTOP);
                 let mut open = OpenFolders::default();
-                commands_processes().for_each(|process| open_folders::add(&mut open, &process));
+                command_processes().for_each(|process| open_folders::add(&mut open, &process));
                 wire::to_frame(&open)
             }
             ControlCall::Resume => {
-                sys::kill_everyone(libc::SIGCONT);
+                sys::signal_all_processes(libc::SIGCONT);
                 wire::to_frame(&())
             }
             ControlCall::Measure => {
                 wire::to_frame(&Sample { has_lost_process: has_lost_process(), ..measure() })
             }
-            ControlCall::SwitchesAtRest => wire::to_frame(&switches_at_rest()),
+            ControlCall::IdleContextSwitches => wire::to_frame(&idle_context_switches()),
         };
         reply.is_ok_and(|frame| self.socket.write_all(&frame).is_ok())
     }
 }
 
-impl AsFd for Control {
+impl AsFd for ControlServer {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -54,11 +55,11 @@ impl AsFd for Control {
 /// Sums up the processes of this pid namespace, without the init. One that exits meanwhile is left out.
 fn measure() -> Sample {
     let mut sum = Sample::default();
-    for (pid, process) in numbered(Path::new("/proc")) {
-        let [user, system, childrens_user, childrens_system] = times(&read(&process, "stat"));
+    for (pid, process) in pid_entries(Path::new("/proc")) {
+        let [user, system, childrens_user, childrens_system] = cpu_times(&read(&process, "stat"));
         sum.user += childrens_user;
         sum.system += childrens_system;
-        if pid != 1 {
+        if pid != INIT_PID {
             sum.user += user;
             sum.system += system;
             sum.resident_bytes += resident_bytes(&read(&process, "status")).unwrap_or(0);
@@ -67,25 +68,25 @@ fn measure() -> Sample {
     sum
 }
 
-fn switches_at_rest() -> Option<u64> {
-    let threads = commands_processes().flat_map(|process| numbered(&process.join("task")));
-    threads.map(|(_, thread)| switches_of_sleeper(&read(&thread, "status"))).sum()
+fn idle_context_switches() -> Option<u64> {
+    let threads = command_processes().flat_map(|process| pid_entries(&process.join("task")));
+    threads.map(|(_, thread)| context_switches_if_idle(&read(&thread, "status"))).sum()
 }
 
 /// The context switches in a thread's `status`. `None` unless that shows a thread that sleeps, is stopped or has exited.
-fn switches_of_sleeper(status: &str) -> Option<u64> {
+fn context_switches_if_idle(status: &str) -> Option<u64> {
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     field("State:").filter(|state| state.starts_with(['S', 'T', 'Z']))?;
     let counts = ["voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:"];
     counts.into_iter().map(|name| field(name)?.parse::<u64>().ok()).sum()
 }
 
-fn commands_processes() -> impl Iterator<Item = PathBuf> {
-    numbered(Path::new("/proc")).filter(|(pid, _)| *pid != 1).map(|(_, process)| process)
+fn command_processes() -> impl Iterator<Item = PathBuf> {
+    pid_entries(Path::new("/proc")).filter(|(pid, _)| *pid != INIT_PID).map(|(_, process)| process)
 }
 
 /// The processes or threads in a folder of `/proc`.
-fn numbered(folder: &Path) -> impl Iterator<Item = (u32, PathBuf)> + use<> {
+fn pid_entries(folder: &Path) -> impl Iterator<Item = (u32, PathBuf)> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
 }
@@ -95,7 +96,7 @@ fn read(process: &Path, name: &str) -> String {
 }
 
 /// The fields 14 to 17 of `/proc/PID/stat`. The second field is a name in parentheses, and may contain anything.
-fn times(stat: &str) -> [Duration; 4] {
+fn cpu_times(stat: &str) -> [Duration; 4] {
     let mut fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace().skip(11);
     [(); 4].map(|()| TICK * fields.next().and_then(|ticks| ticks.parse().ok()).unwrap_or(0))
 }
@@ -112,18 +113,19 @@ mod tests {
     #[test]
     fn a_name_does_not_shift_the_fields() {
         let stat = "7 (a) 1 (b) S 1 7 1 0 -1 4194304 90 0 0 0 11 12 13 14 20 0 1 0";
-        assert_eq!(times(stat), [110, 120, 130, 140].map(Duration::from_millis));
-        assert_eq!(times(""), [Duration::ZERO; 4]);
+        assert_eq!(cpu_times(stat), [110, 120, 130, 140].map(Duration::from_millis));
+        assert_eq!(cpu_times(""), [Duration::ZERO; 4]);
         assert_eq!(resident_bytes("Name:\tVmRSS: 1 kB\nVmRSS:\t    12 kB\n"), Some(12 << 10));
     }
 
     #[test]
     fn only_a_thread_that_is_seen_to_sleep_rests() {
         let counts = "voluntary_ctxt_switches:\t3\nnonvoluntary_ctxt_switches:\t4\n";
-        let of =
-            |state| switches_of_sleeper(&format!("Name:\tState: S\nState:\t{state}\n{counts}"));
+        let of = |state| {
+            context_switches_if_idle(&format!("Name:\tState: S\nState:\t{state}\n{counts}"))
+        };
         assert_eq!(["S (sleeping)", "T (stopped)", "Z (zombie)"].map(of), [Some(7); 3]);
         assert_eq!(["R (running)", "D (disk sleep)", "I (idle)"].map(of), [None; 3]);
-        assert_eq!(switches_of_sleeper(""), None);
+        assert_eq!(context_switches_if_idle(""), None);
     }
 }

@@ -20,8 +20,8 @@ const MAX_DESCENDANTS: &str = "1000";
 const MAX_DEPTH: &str = "12";
 
 /// This process's cgroup in the v2 hierarchy that systemd mounts beside those of v1.
-pub(super) fn own_hybrid_group() -> Option<PathBuf> {
-    let own = cgroupfs::v2_group(&fs::read_to_string("/proc/self/cgroup").ok()?)?;
+pub(super) fn own_hybrid_cgroup() -> Option<PathBuf> {
+    let own = cgroupfs::v2_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?)?;
     Some(Path::new(CGROUP_ROOT).join("unified").join(own.strip_prefix(CGROUP_ROOT).ok()?))
 }
 

@@ -12,12 +12,12 @@ use rustix::mount::MountFlags;
 use rustix::process::Gid;
 
 use super::mount_paths::{inside, set_attributes};
-use crate::fault::{During, Fault, Step};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 
 /// Where the template has the devices that an action may ask for, at their host paths.
 pub(super) const OPTIONAL: &str = "/.folders/devices";
 
-const STANDARD: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+const STANDARD_DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 
 const LINKS: [(&str, &str); 5] = [
     ("fd", "/proc/self/fd"),
@@ -34,36 +34,40 @@ pub(super) fn groups(devices: &[PathBuf]) -> Vec<Gid> {
     restricted.map(|device| Gid::from_raw(device.gid())).collect()
 }
 
-/// Fills the empty folder `dev` with what every action has.
-pub(super) fn populate(dev: &Path) -> Result<(), Fault> {
-    for name in STANDARD {
+/// Fills the empty folder `dev` with the standard devices and symlinks.
+pub(super) fn populate(dev: &Path) -> Result<(), SetupError> {
+    for name in STANDARD_DEVICES {
         bind(&Path::new("/dev").join(name), &dev.join(name))
-            .during(Step::Device)
-            .map_err(|fault| fault.about(name))?;
+            .during(SetupStep::Device)
+            .map_err(|error| error.about(name))?;
     }
     for (name, to) in LINKS {
-        symlink(to, dev.join(name)).during(Step::Device)?;
+        symlink(to, dev.join(name)).during(SetupStep::Device)?;
     }
-    ["shm", "pts"].iter().try_for_each(|name| fs::create_dir(dev.join(name))).during(Step::Device)
+    ["shm", "pts"]
+        .iter()
+        .try_for_each(|name| fs::create_dir(dev.join(name)))
+        .during(SetupStep::Device)
 }
 
 /// Mounts `devices` at [`OPTIONAL`] in the new root at `base`. Fails for one that actions could not open.
-pub(super) fn mount_optional(base: &Path, devices: &[PathBuf]) -> Result<(), Fault> {
+pub(super) fn mount_optional(base: &Path, devices: &[PathBuf]) -> Result<(), SetupError> {
     if devices.is_empty() {
         return Ok(());
     }
     let folder = inside(base, Path::new(OPTIONAL));
-    fs::create_dir(&folder).during(Step::Device)?;
+    fs::create_dir(&folder).during(SetupStep::Device)?;
     mount_empty(&folder)?;
     for device in devices {
-        let mounted = check(device).and_then(|()| bind(device, &inside(&folder, device)));
-        mounted.during(Step::ShowDevice).map_err(|fault| fault.about(device.display()))?;
+        let mounted =
+            check_accessible(device).and_then(|()| bind(device, &inside(&folder, device)));
+        mounted.during(SetupStep::ShowDevice).map_err(|error| error.about(device.display()))?;
     }
     Ok(())
 }
 
 /// Mounts a `/dev` with the standard devices and `devices` at `dev`.
-pub(super) fn mount_own(dev: &Path, devices: &[PathBuf]) -> Result<(), Fault> {
+pub(super) fn mount_own(dev: &Path, devices: &[PathBuf]) -> Result<(), SetupError> {
     // `dev` may be the `/dev` from which the standard devices come, so the new one is built elsewhere.
     let new = Path::new("/run");
     mount_empty(new)?;
@@ -71,14 +75,14 @@ pub(super) fn mount_own(dev: &Path, devices: &[PathBuf]) -> Result<(), Fault> {
     for device in devices {
         let name = device.strip_prefix("/dev").unwrap_or(device);
         bind(&inside(Path::new(OPTIONAL), device), &inside(new, name))
-            .during(Step::Device)
-            .map_err(|fault| fault.about(device.display()))?;
+            .during(SetupStep::Device)
+            .map_err(|error| error.about(device.display()))?;
     }
-    set_attributes(new, false, libc::MOUNT_ATTR_RDONLY)?;
-    rustix::mount::mount_move(new, dev).during(Step::Device)
+    set_attributes(new, libc::MOUNT_ATTR_RDONLY)?;
+    rustix::mount::mount_move(new, dev).during(SetupStep::Device)
 }
 
-fn check(device: &Path) -> io::Result<()> {
+fn check_accessible(device: &Path) -> io::Result<()> {
     if !fs::metadata(device)?.file_type().is_char_device() {
         return Err(rustix::io::Errno::NODEV.into());
     }
@@ -92,8 +96,8 @@ fn bind(source: &Path, target: &Path) -> io::Result<()> {
     Ok(rustix::mount::mount_bind(source, target)?)
 }
 
-fn mount_empty(folder: &Path) -> Result<(), Fault> {
+fn mount_empty(folder: &Path) -> Result<(), SetupError> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     rustix::mount::mount("tmpfs", folder, "tmpfs", flags, c"mode=0755,size=64k")
-        .during(Step::Device)
+        .during(SetupStep::Device)
 }

@@ -1,7 +1,6 @@
 //! Hides the node's own folders and secrets in the `template` (the root file system of all actions), as `crate::hidden` has planned.
 //!
-//! A hidden folder gets an empty file system. The folder of a hidden file gets one with a mount for each of its other
-//! entries, so the file stays hidden from running actions when it is replaced.
+//! A hidden folder is covered by an empty tmpfs. The folder of a hidden file is covered by a tmpfs with a bind mount for each other entry, so the file stays hidden from running actions when it is replaced.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -17,8 +16,8 @@ use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 
 use super::mount_paths::{inside, mount_tmpfs, set_attributes};
-use crate::fault::{During, Fault, Step};
 use crate::hidden::HiddenPaths;
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 
 /// The most entries of a folder with a hidden file. Each is a mount that every action copies.
 const MAX_ENTRIES: usize = 2000;
@@ -28,8 +27,9 @@ const COPY_SUFFIXES: [&str; 11] =
     ["", "~", ".bak", ".old", ".orig", ".save", ".new", ".tmp", ".swp", ".dpkg-old", ".dpkg-dist"];
 
 /// Hides `hidden_paths` in the new root at `base`.
-pub(super) fn mount(base: &Path, hidden_paths: &HiddenPaths) -> Result<(), Fault> {
-    let fault = |path: &Path, error| Fault::new(Step::Hide, error).about(path.display());
+pub(super) fn mount(base: &Path, hidden_paths: &HiddenPaths) -> Result<(), SetupError> {
+    let hide_error =
+        |path: &Path, error| SetupError::new(SetupStep::Hide, error).about(path.display());
     // Sorted, so parents come first.
     let mut by_folder = BTreeMap::<&Path, Vec<&OsStr>>::new();
     for file in &hidden_paths.files {
@@ -38,18 +38,18 @@ pub(super) fn mount(base: &Path, hidden_paths: &HiddenPaths) -> Result<(), Fault
         }
     }
     for (folder, names) in by_folder {
-        leave_out(&inside(base, folder), &names)
-            .map_err(|error| fault(&folder.join(names[0]), error))?;
+        rebuild_without(&inside(base, folder), &names)
+            .map_err(|error| hide_error(&folder.join(names[0]), error))?;
     }
     for folder in &hidden_paths.folders {
-        empty(&inside(base, folder)).map_err(|error| fault(folder, error))?;
+        cover_with_tmpfs(&inside(base, folder)).map_err(|error| hide_error(folder, error))?;
     }
     Ok(())
 }
 
 /// Makes `folder` appear empty. If this user cannot reach it, does so with the ancestor that it cannot enter,
 /// whose mode could change later.
-fn empty(folder: &Path) -> io::Result<()> {
+fn cover_with_tmpfs(folder: &Path) -> io::Result<()> {
     for path in folder.ancestors() {
         match rustix::fs::stat(path) {
             Ok(_) => return mount_tmpfs(path).and_then(|()| make_read_only(path)),
@@ -63,11 +63,11 @@ fn empty(folder: &Path) -> io::Result<()> {
 }
 
 /// Replaces `folder` by one with the same entries, except `hidden` and their copies.
-fn leave_out(folder: &Path, hidden: &[&OsStr]) -> io::Result<()> {
+fn rebuild_without(folder: &Path, hidden: &[&OsStr]) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     // Opening "." needs the rights to list the folder and to enter it.
     let original = match rustix::fs::open(folder.join("."), flags, Mode::empty()) {
-        Err(Errno::ACCESS | Errno::NOENT) => return empty(folder),
+        Err(Errno::ACCESS | Errno::NOENT) => return cover_with_tmpfs(folder),
         opened => opened?,
     };
     let entries: Vec<_> = Dir::read_from(&original)?.take(MAX_ENTRIES + 1).collect();
@@ -81,7 +81,7 @@ fn leave_out(folder: &Path, hidden: &[&OsStr]) -> io::Result<()> {
         if name == "." || name == ".." || hidden.iter().any(|hidden| is_copy_of(name, hidden)) {
             continue;
         }
-        match show(&original, name, &folder.join(name)) {
+        match bind_entry(&original, name, &folder.join(name)) {
             // The entry was removed after it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             shown => shown?,
@@ -91,7 +91,7 @@ fn leave_out(folder: &Path, hidden: &[&OsStr]) -> io::Result<()> {
 }
 
 /// Makes the entry `name` of `original` appear at `target`. A new mount is read-only like the one that it comes from.
-fn show(original: &OwnedFd, name: &OsStr, target: &Path) -> io::Result<()> {
+fn bind_entry(original: &OwnedFd, name: &OsStr, target: &Path) -> io::Result<()> {
     let found = rustix::fs::statat(original, name, AtFlags::SYMLINK_NOFOLLOW)?;
     match FileType::from_raw_mode(found.st_mode) {
         FileType::Symlink => {
@@ -120,14 +120,16 @@ fn is_copy_of(name: &OsStr, file: &OsStr) -> bool {
 }
 
 fn make_read_only(folder: &Path) -> io::Result<()> {
-    set_attributes(folder, false, libc::MOUNT_ATTR_RDONLY)
-        .map_err(|fault| io::Error::from_raw_os_error(fault.code()))
+    set_attributes(folder, libc::MOUNT_ATTR_RDONLY)
+        .map_err(|error| io::Error::from_raw_os_error(error.code()))
 }
 
 /// Fails unless an action can read `path`, and enter it if it is a folder.
-pub(super) fn check_shown(path: &Path) -> Result<(), Fault> {
+pub(super) fn check_shown(path: &Path) -> Result<(), SetupError> {
     let mut access = rustix::fs::Access::READ_OK;
     access.set(rustix::fs::Access::EXEC_OK, path.is_dir());
     // Unlike open(2), access(2) ignores the launcher's capabilities.
-    rustix::fs::access(path, access).during(Step::Show).map_err(|fault| fault.about(path.display()))
+    rustix::fs::access(path, access)
+        .during(SetupStep::Show)
+        .map_err(|error| error.about(path.display()))
 }

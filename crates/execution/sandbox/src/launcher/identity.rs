@@ -22,7 +22,7 @@ use rustix::process::{DumpableBehavior, Gid, Pid, Signal};
 
 use super::containers;
 use crate::User;
-use crate::fault::{During, Fault, Step};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::sys::{self, Forked};
 
 /// The uid and gid of an action inside its namespace.
@@ -51,7 +51,7 @@ pub(crate) enum Folder {
     Mapped(OwnedFd),
 }
 
-/// The outcome of [`assume`].
+/// The outcome of [`become_action_user`].
 pub(crate) struct Identity {
     pub(crate) folders: Vec<Folder>,
     /// Whether actions have uid 0 on the host, without capabilities.
@@ -66,56 +66,56 @@ pub(crate) struct Identity {
 
 /// Makes this process user [`ACTION_ID`] of a new user namespace, with all capabilities there, and
 /// moves it to a new mount namespace. If the node is root, `groups` become its supplementary groups on the host.
-pub(crate) fn assume(
+pub(crate) fn become_action_user(
     folders: &[PathBuf],
     groups: &[Gid],
     runs_containers: bool,
-) -> Result<Identity, Fault> {
+) -> Result<Identity, SetupError> {
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
     let mut notes = Vec::new();
     if uid != 0 {
-        sys::unshare(libc::CLONE_NEWUSER, Step::UserNamespace)?;
+        sys::unshare(libc::CLONE_NEWUSER, SetupStep::UserNamespace)?;
         write_map("self", "setgroups", "deny")?;
         write_map("self", "uid_map", &format!("{ACTION_ID} {uid} 1"))?;
         write_map("self", "gid_map", &format!("{ACTION_ID} {gid} 1"))?;
-        sys::unshare(libc::CLONE_NEWNS, Step::Namespaces)?;
+        sys::unshare(libc::CLONE_NEWNS, SetupStep::Namespaces)?;
         let folders = folders.iter().cloned().map(Folder::Path).collect();
         let input_owner = None;
         return Ok(Identity { folders, is_host_root: false, notes, host_user: uid, input_owner });
     }
     let (first, count) = (SUBORDINATE_IDS.start, SUBORDINATE_IDS.len());
-    let more_ids =
+    let extra_map_lines =
         if runs_containers { format!("\n{first} {first} {count}") } else { String::new() };
-    let mapped = map_folders(folders, &more_ids);
+    let mapped = map_folders(folders, &extra_map_lines);
     let is_host_root = mapped.is_err();
     if is_host_root && runs_containers {
         return Err(containers::unsupported("id-mapped mounts of the worker's folder"));
     }
-    let folders = mapped.unwrap_or_else(|fault| {
+    let folders = mapped.unwrap_or_else(|error| {
         notes.push(format!(
             "actions run as the host's root without capabilities, since the node could not {}",
-            fault.what()
+            error.what()
         ));
         folders.iter().cloned().map(Folder::Path).collect()
     });
-    let outer = if is_host_root { 0 } else { ACTION_HOST_ID };
-    let map = format!("{ACTION_ID} {outer} 1{more_ids}");
-    let [namespace] = create_namespaces([USER], &map, Step::UserNamespace)?;
+    let host_id = if is_host_root { 0 } else { ACTION_HOST_ID };
+    let map = format!("{ACTION_ID} {host_id} 1{extra_map_lines}");
+    let [namespace] = create_namespaces([USER], &map, SetupStep::UserNamespace)?;
     set_supplementary_groups(groups)?;
-    sys::enter(namespace.as_fd(), libc::CLONE_NEWUSER, Step::UserNamespace)?;
+    sys::setns(namespace.as_fd(), libc::CLONE_NEWUSER, SetupStep::UserNamespace)?;
     let gid = Gid::from_raw(ACTION_ID);
-    rustix::thread::set_thread_res_gid(gid, gid, gid).during(Step::ChangeIdentity)?;
+    rustix::thread::set_thread_res_gid(gid, gid, gid).during(SetupStep::ChangeIdentity)?;
     let uid = rustix::process::Uid::from_raw(ACTION_ID);
-    rustix::thread::set_thread_res_uid(uid, uid, uid).during(Step::ChangeIdentity)?;
-    sys::unshare(libc::CLONE_NEWNS, Step::Namespaces)?;
+    rustix::thread::set_thread_res_uid(uid, uid, uid).during(SetupStep::ChangeIdentity)?;
+    sys::unshare(libc::CLONE_NEWNS, SetupStep::Namespaces)?;
     let input_owner = (!is_host_root).then_some(INPUT_OWNER_ID);
-    Ok(Identity { folders, is_host_root, notes, host_user: outer, input_owner })
+    Ok(Identity { folders, is_host_root, notes, host_user: host_id, input_owner })
 }
 
 /// Replaces the supplementary groups, unless the user namespace denies `setgroups`. Root of such a
 /// namespace is an ordinary user outside it and keeps that user's groups, like a non-root node.
-fn set_supplementary_groups(groups: &[Gid]) -> Result<(), Fault> {
+fn set_supplementary_groups(groups: &[Gid]) -> Result<(), SetupError> {
     match rustix::thread::set_thread_groups(groups) {
         Err(rustix::io::Errno::PERM)
             if fs::read("/proc/self/setgroups")
@@ -123,24 +123,29 @@ fn set_supplementary_groups(groups: &[Gid]) -> Result<(), Fault> {
         {
             Ok(())
         }
-        outcome => outcome.during(Step::ChangeIdentity),
+        outcome => outcome.during(SetupStep::ChangeIdentity),
     }
 }
 
 /// Creates id-mapped mounts that map root to [`ACTION_HOST_ID`] and [`INPUT_OWNER_ID`] to itself.
-/// `more_ids` are further lines of the map.
-fn map_folders(folders: &[PathBuf], more_ids: &str) -> Result<Vec<Folder>, Fault> {
-    let map = format!("0 {ACTION_HOST_ID} 1\n{INPUT_OWNER_ID} {INPUT_OWNER_ID} 1{more_ids}");
-    let [namespace] = create_namespaces([USER], &map, Step::MountUserNamespace)?;
+/// `extra_map_lines` are further lines of the map.
+fn map_folders(folders: &[PathBuf], extra_map_lines: &str) -> Result<Vec<Folder>, SetupError> {
+    let map = format!("0 {ACTION_HOST_ID} 1\n{INPUT_OWNER_ID} {INPUT_OWNER_ID} 1{extra_map_lines}");
+    let [namespace] = create_namespaces([USER], &map, SetupStep::MountUserNamespace)?;
     let map = |folder: &PathBuf| {
         let flags = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_RECURSIVE;
         let tree = rustix::mount::open_tree(rustix::fs::CWD, folder, flags)
-            .during(Step::OpenFolder)
-            .map_err(|fault| fault.about(folder.display()))?;
-        sys::set_mount_attributes(tree.as_fd(), true, 0, Some(namespace.as_fd()))
-            .map_err(|fault| fault.about(format_args!("the ids of {}", folder.display())))?;
+            .during(SetupStep::OpenFolder)
+            .map_err(|error| error.about(folder.display()))?;
+        sys::set_mount_attributes(
+            tree.as_fd(),
+            /* recursive */ true,
+            0,
+            Some(namespace.as_fd()),
+        )
+        .map_err(|error| error.about(format_args!("the ids of {}", folder.display())))?;
         Ok(Folder::Mapped(tree))
     };
     folders.iter().map(map).collect()
@@ -151,8 +156,8 @@ fn map_folders(folders: &[PathBuf], more_ids: &str) -> Result<Vec<Folder>, Fault
 pub(super) fn create_namespaces<const COUNT: usize>(
     kinds: [NamespaceKind; COUNT],
     map: &str,
-    step: Step,
-) -> Result<[OwnedFd; COUNT], Fault> {
+    step: SetupStep,
+) -> Result<[OwnedFd; COUNT], SetupError> {
     let flags = kinds.iter().fold(0, |flags, (flag, _)| flags | flag);
     let (ready_reader, ready_writer) = std::io::pipe().during(step)?;
     let (done_reader, done_writer) = std::io::pipe().during(step)?;
@@ -172,7 +177,7 @@ pub(super) fn create_namespaces<const COUNT: usize>(
             drop(ready_writer);
             let namespace = match (&ready_reader).read(&mut [0]) {
                 Ok(1) => map_and_open(pid, kinds, map, step),
-                _ => Err(Fault::new(step, std::io::ErrorKind::PermissionDenied.into())),
+                _ => Err(SetupError::new(step, std::io::ErrorKind::PermissionDenied.into())),
             };
             drop(done_writer);
             let _ = rustix::process::kill_process(pid, Signal::KILL);
@@ -186,36 +191,36 @@ fn map_and_open<const COUNT: usize>(
     pid: Pid,
     kinds: [NamespaceKind; COUNT],
     map: &str,
-    step: Step,
-) -> Result<[OwnedFd; COUNT], Fault> {
+    step: SetupStep,
+) -> Result<[OwnedFd; COUNT], SetupError> {
     let pid = pid.as_raw_nonzero().to_string();
     write_map(&pid, "uid_map", map)?;
     write_map(&pid, "gid_map", map)?;
     let open = |(_, name)| fs::File::open(format!("/proc/{pid}/ns/{name}")).map(OwnedFd::from);
     let opened = kinds.into_iter().map(open).collect::<Result<Vec<_>, _>>().during(step)?;
-    opened.try_into().map_err(|_| Fault::new(step, std::io::ErrorKind::NotFound.into()))
+    opened.try_into().map_err(|_| SetupError::new(step, std::io::ErrorKind::NotFound.into()))
 }
 
 /// Moves this process into a nested user namespace, in which its ids are those of `user`.
 ///
 /// The kernel counts processes per user and namespace, so `RLIMIT_NPROC` then applies to this
 /// action alone.
-pub(crate) fn enter_own_namespace(user: User) -> Result<(), Fault> {
-    sys::unshare(libc::CLONE_NEWUSER, Step::UserNamespace)?;
+pub(crate) fn enter_own_namespace(user: User) -> Result<(), SetupError> {
+    sys::unshare(libc::CLONE_NEWUSER, SetupStep::UserNamespace)?;
     // A process must be dumpable to write its own id maps. The init shares this memory and becomes
     // dumpable too. The action cannot exploit that: it has no process yet, and never has the init's
     // capabilities.
     let dumpable = rustix::process::set_dumpable_behavior;
-    dumpable(DumpableBehavior::Dumpable).during(Step::IdMap)?;
+    dumpable(DumpableBehavior::Dumpable).during(SetupStep::IdMap)?;
     let map = |id| format!("{id} {ACTION_ID} 1");
     let mapped = write_map("self", "setgroups", "deny")
         .and_then(|()| write_map("self", "uid_map", &map(user.uid)))
         .and_then(|()| write_map("self", "gid_map", &map(user.gid)));
-    dumpable(DumpableBehavior::NotDumpable).during(Step::IdMap)?;
+    dumpable(DumpableBehavior::NotDumpable).during(SetupStep::IdMap)?;
     mapped
 }
 
-fn write_map(process: &str, file: &str, content: &str) -> Result<(), Fault> {
+fn write_map(process: &str, file: &str, content: &str) -> Result<(), SetupError> {
     let path = format!("/proc/{process}/{file}");
-    fs::write(&path, content).during(Step::IdMap).map_err(|fault| fault.about(path))
+    fs::write(&path, content).during(SetupStep::IdMap).map_err(|error| error.about(path))
 }

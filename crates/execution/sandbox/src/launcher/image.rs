@@ -1,4 +1,4 @@
-//! Prepares the overlay of a container image for mounts, before it becomes an action's root.
+//! Creates mount points in a container image's overlay, and mounts the host's DNS files there, before the overlay becomes an action's root.
 //!
 //! The node's folders are still mounted then, so no symlink of the image is followed: `/build -> /.folders/0` would
 //! show the node's store. No process of the action exists yet, so nothing changes between a check and a mount.
@@ -8,14 +8,14 @@ use std::io;
 use std::path::{Component, Path};
 
 use super::mount_paths::{inside, set_attributes};
-use super::template::RESOLVER;
-use crate::fault::{During, Fault, Step};
+use super::template::RESOLV_CONF;
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 
 /// The host's files that resolve names for an action on the host's network.
-const NAME_FILES: [&str; 2] = [RESOLVER, "/etc/hosts"];
+const RESOLVER_FILES: [&str; 2] = [RESOLV_CONF, "/etc/hosts"];
 
 /// Creates the absolute path `point` below `root` where it is missing.
-pub(super) fn make_mount_point(root: &Path, point: &Path) -> Result<(), Fault> {
+pub(super) fn make_mount_point(root: &Path, point: &Path) -> Result<(), SetupError> {
     let mut path = root.to_owned();
     for name in point.components().filter(|part| matches!(part, Component::Normal(_))) {
         path.push(name);
@@ -24,21 +24,21 @@ pub(super) fn make_mount_point(root: &Path, point: &Path) -> Result<(), Fault> {
             Ok(_) => Err(io::ErrorKind::NotADirectory.into()),
             Err(_) => fs::create_dir(&path),
         };
-        made.during(Step::MountPoint).map_err(|fault| fault.about(point.display()))?;
+        made.during(SetupStep::MountPoint).map_err(|error| error.about(point.display()))?;
     }
     Ok(())
 }
 
-/// Mounts the host's [`NAME_FILES`] over those of the image at `root`.
-pub(super) fn mount_name_files(root: &Path) -> Result<(), Fault> {
+/// Mounts the host's [`RESOLVER_FILES`] over those of the image at `root`.
+pub(super) fn mount_resolver_files(root: &Path) -> Result<(), SetupError> {
     if !fs::symlink_metadata(root.join("etc")).is_ok_and(|found| found.is_dir()) {
         return Ok(());
     }
-    for source in NAME_FILES.map(Path::new) {
+    for source in RESOLVER_FILES.map(Path::new) {
         let target = inside(root, source);
         if source.is_file() && fs::symlink_metadata(&target).is_ok_and(|found| found.is_file()) {
-            rustix::mount::mount_bind(source, &target).during(Step::SystemFolder)?;
-            set_attributes(&target, false, libc::MOUNT_ATTR_RDONLY)?;
+            rustix::mount::mount_bind(source, &target).during(SetupStep::SystemFolder)?;
+            set_attributes(&target, libc::MOUNT_ATTR_RDONLY)?;
         }
     }
     Ok(())

@@ -1,9 +1,9 @@
-//! Sets the state of the launcher's process that all actions inherit.
+//! Sets the launcher's process attributes, which all actions inherit: OOM score, open file limit, session, signals and standard streams.
 
 use rustix::process::Resource;
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
-use crate::fault::{During, Fault, Step};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::sys;
 
 /// The `oom_score_adj` of actions (proc(5)). They count as using an extra half of all memory.
@@ -33,7 +33,7 @@ pub(super) fn raise_oom_score_revocably() -> rustix::io::Result<()> {
 /// The highest soft limit on open files. Some containers allow 2^30, and some programs close every possible descriptor.
 const MAX_OPEN_FILES: u64 = 1 << 20;
 
-/// Raises the soft limit on open files: the launcher holds about ten for each control group. Actions inherit the
+/// Raises the soft limit on open files: the launcher holds about ten for each cgroup. Actions inherit the
 /// limit, as Bazel's local actions inherit the one that its JVM has raised.
 pub(super) fn raise_open_files() {
     let mut limit = rustix::process::getrlimit(Resource::Nofile);
@@ -43,16 +43,16 @@ pub(super) fn raise_open_files() {
 }
 
 /// Detaches this process from the node's terminal, signal settings and standard streams.
-pub(super) fn detach() -> Result<(), Fault> {
+pub(super) fn detach() -> Result<(), SetupError> {
     // Fails only if this process already leads a session.
     let _ = rustix::process::setsid();
     sys::default_signals();
-    sys::block_signals(&sys::WATCHED)?;
+    sys::block_signals(&sys::WATCHED_SIGNALS)?;
     // Replace stdin and stdout so that no action inherits the channels to the node. The duplicates
     // made in `main` are marked close-on-exec below.
     let null = rustix::fs::open("/dev/null", rustix::fs::OFlags::RDWR, rustix::fs::Mode::empty())
-        .during(Step::Device)?;
-    rustix::stdio::dup2_stdin(&null).during(Step::Device)?;
-    rustix::stdio::dup2_stdout(&null).during(Step::Device)?;
+        .during(SetupStep::Device)?;
+    rustix::stdio::dup2_stdin(&null).during(SetupStep::Device)?;
+    rustix::stdio::dup2_stdout(&null).during(SetupStep::Device)?;
     sys::close_from_on_exec(3)
 }

@@ -1,8 +1,6 @@
-//! Makes `/build` a symlink to an exec root at [`UNIQUE_MOUNT_POINT`].
+//! Provides a variant of the shared root in which `/build` is a symlink to the exec root at [`UNIQUE_MOUNT_POINT`], so that commands can use either path.
 //!
-//! A second mount would not do, because a file cannot be renamed from one mount to another. Other
-//! actions need a directory there, so the launcher keeps a second mount namespace, whose root has
-//! the symlink and the rest of the `template`.
+//! Mounting the exec root twice would break `rename` between the two paths. Actions whose exec root is `/build` need a directory there, so the launcher keeps the variant in a second mount namespace.
 
 use std::fs;
 use std::io;
@@ -12,48 +10,48 @@ use std::path::Path;
 
 use super::mount_paths::{inside, mount_tmpfs, set_attributes};
 use super::mounts::{NEW_ROOT, change_root};
-use crate::fault::{During, Fault, Step};
-use crate::message::Order;
+use crate::message::LaunchRequest;
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::{DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT, sys};
 
-/// The second mount namespace.
+/// The mount namespace whose root has the `/build` symlink.
 pub(crate) struct LinkedRoot(fs::File);
 
 impl LinkedRoot {
-    /// Builds it from this process's root, and returns to that.
-    pub(super) fn derive() -> Result<Self, Fault> {
-        let current = || fs::File::open("/proc/self/ns/mnt").during(Step::Namespaces);
+    /// Builds the namespace from this process's root, and then returns to the original namespace.
+    pub(super) fn derive() -> Result<Self, SetupError> {
+        let current = || fs::File::open("/proc/self/ns/mnt").during(SetupStep::Namespaces);
         let template = current()?;
-        sys::unshare(libc::CLONE_NEWNS, Step::Namespaces)?;
+        sys::unshare(libc::CLONE_NEWNS, SetupStep::Namespaces)?;
         let root = Path::new(NEW_ROOT);
-        mount_tmpfs(root).and_then(|()| copy_entries(root)).during(Step::MountRoot)?;
+        mount_tmpfs(root).and_then(|()| copy_entries(root)).during(SetupStep::MountRoot)?;
         add_link(root)?;
-        set_attributes(root, false, libc::MOUNT_ATTR_RDONLY)?;
+        set_attributes(root, libc::MOUNT_ATTR_RDONLY)?;
         change_root(root)?;
         let linked = Self(current()?);
-        sys::enter(template.as_fd(), libc::CLONE_NEWNS, Step::Namespaces)?;
+        sys::setns(template.as_fd(), libc::CLONE_NEWNS, SetupStep::Namespaces)?;
         Ok(linked)
     }
 
-    /// Moves this process there.
-    pub(super) fn enter(&self) -> Result<(), Fault> {
-        sys::enter(self.0.as_fd(), libc::CLONE_NEWNS, Step::Namespaces)
+    /// Moves this process into the namespace.
+    pub(super) fn enter(&self) -> Result<(), SetupError> {
+        sys::setns(self.0.as_fd(), libc::CLONE_NEWNS, SetupStep::Namespaces)
     }
 }
 
-/// Whether `order` gets the symlink.
-pub(super) fn is_wanted(order: &Order) -> bool {
-    order.mount_point == Path::new(UNIQUE_MOUNT_POINT)
+/// Whether `launch` gets the symlink.
+pub(super) fn is_wanted(launch: &LaunchRequest) -> bool {
+    launch.mount_point == Path::new(UNIQUE_MOUNT_POINT)
 }
 
 /// Creates the mount point and the symlink in `root`, which has neither.
-pub(super) fn add_link(root: &Path) -> Result<(), Fault> {
-    fs::create_dir(inside(root, Path::new(UNIQUE_MOUNT_POINT))).during(Step::MountPoint)?;
+pub(super) fn add_link(root: &Path) -> Result<(), SetupError> {
+    fs::create_dir(inside(root, Path::new(UNIQUE_MOUNT_POINT))).during(SetupStep::MountPoint)?;
     symlink(UNIQUE_MOUNT_POINT, inside(root, Path::new(DEFAULT_MOUNT_POINT)))
-        .during(Step::MountPoint)
+        .during(SetupStep::MountPoint)
 }
 
-/// Shows the entries of `/` in `root`, except `root` itself.
+/// Bind-mounts the entries of `/` into `root`, except `root` itself.
 fn copy_entries(root: &Path) -> io::Result<()> {
     for entry in fs::read_dir("/")? {
         let source = entry?.path();

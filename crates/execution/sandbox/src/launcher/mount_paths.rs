@@ -1,4 +1,4 @@
-//! Operations on the paths of mounts, shared by the modules that build a sandbox's file system.
+//! Helpers for mount flags, tmpfs and paths below a new root, shared by the modules that build a sandbox's file system.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -8,7 +8,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
 
 use super::remount;
-use crate::fault::{During, Fault, Step};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::sys;
 
 /// Where `path` is while the new root is at `base`.
@@ -16,26 +16,35 @@ pub(super) fn inside(base: &Path, path: &Path) -> PathBuf {
     base.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// Adds attributes to the mount at `path`, and to all below it where `recursive`.
-pub(super) fn set_attributes(path: &Path, recursive: bool, attributes: u64) -> Result<(), Fault> {
-    let fd = open_path(path, Step::MountAttributes)?;
+/// Adds `MOUNT_ATTR_*` flags to the mount at `path`.
+pub(super) fn set_attributes(path: &Path, attributes: u64) -> Result<(), SetupError> {
+    add_attributes(path, /* recursive */ false, attributes)
+}
+
+/// Adds `MOUNT_ATTR_*` flags to the mount at `path` and to all mounts below it.
+pub(super) fn set_attributes_recursively(path: &Path, attributes: u64) -> Result<(), SetupError> {
+    add_attributes(path, /* recursive */ true, attributes)
+}
+
+fn add_attributes(path: &Path, recursive: bool, attributes: u64) -> Result<(), SetupError> {
+    let fd = open_path(path, SetupStep::MountAttributes)?;
     let outcome = match sys::set_mount_attributes(fd.as_fd(), recursive, attributes, None) {
-        Err(fault) if fault.errno() == Some(libc::ENOSYS) => {
-            remount::add_attributes(path, recursive, attributes).during(Step::MountAttributes)
+        Err(error) if error.errno() == Some(libc::ENOSYS) => {
+            remount::add_attributes(path, recursive, attributes).during(SetupStep::MountAttributes)
         }
         outcome => outcome,
     };
-    outcome.map_err(|fault| fault.about(path.display()))
+    outcome.map_err(|error| error.about(path.display()))
 }
 
 /// Opens `path` with `O_PATH`, as part of `step`.
-pub(super) fn open_path(path: &Path, step: Step) -> Result<OwnedFd, Fault> {
+pub(super) fn open_path(path: &Path, step: SetupStep) -> Result<OwnedFd, SetupError> {
     rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         .during(step)
-        .map_err(|fault| fault.about(path.display()))
+        .map_err(|error| error.about(path.display()))
 }
 
-/// A path that leads to what `fd` refers to.
+/// The `/proc/self/fd` path of `fd`, for calls that take only paths.
 pub(super) fn descriptor_path(fd: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", fd.as_raw_fd())
 }

@@ -9,8 +9,8 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{AtFlags, Mode};
 
 use super::mounts::is_temporary;
-use super::template::Template;
-use crate::fault::{Fault, Step};
+use super::template::RootTemplate;
+use crate::setup_error::{SetupError, SetupStep};
 
 /// The number of directories at which unused ones are removed. One mount point's path may exceed
 /// it.
@@ -27,10 +27,10 @@ impl MountPoints {
     /// actions.
     pub(super) fn make<'a>(
         &mut self,
-        template: &Template,
+        template: &RootTemplate,
         point: &Path,
         in_use: impl Iterator<Item = &'a Path> + Clone,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), SetupError> {
         // The init creates mount points that are inside the action's private /tmp.
         if is_temporary(point) || fs::metadata(point).is_ok_and(|found| found.is_dir()) {
             return Ok(());
@@ -45,8 +45,8 @@ impl MountPoints {
                 Ok(()) => self.created.push(path.clone()),
                 Err(rustix::io::Errno::EXIST) => {}
                 Err(error) => {
-                    let fault = Fault::new(Step::MountPoint, error.into());
-                    return Err(fault.about(point.display()));
+                    let error = SetupError::new(SetupStep::MountPoint, error.into());
+                    return Err(error.about(point.display()));
                 }
             }
         }
@@ -55,7 +55,11 @@ impl MountPoints {
 
     /// Removes unused directories, but only those that `make` created: removing a directory also
     /// detaches the mounts on it in other namespaces.
-    fn sweep<'a>(&mut self, template: &Template, in_use: impl Iterator<Item = &'a Path> + Clone) {
+    fn sweep<'a>(
+        &mut self,
+        template: &RootTemplate,
+        in_use: impl Iterator<Item = &'a Path> + Clone,
+    ) {
         let mut remaining = Vec::new();
         for path in std::mem::take(&mut self.created).into_iter().rev() {
             let is_used = in_use.clone().any(|point| point.starts_with(&path));

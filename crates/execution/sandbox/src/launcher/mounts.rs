@@ -14,10 +14,10 @@ use rustix::mount::{MountFlags, UnmountFlags};
 
 use super::extra_mounts::ExtraMounts;
 use super::mount_paths::{inside, set_attributes};
-use super::template::Template;
+use super::template::RootTemplate;
 use super::{bridge, containers, devices, image, linked_root, pid_limit, top_layer};
-use crate::fault::{During, Fault, Step};
-use crate::message::Order;
+use crate::message::LaunchRequest;
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::{ExecRoot, Limits, Network, Uncovered};
 
 /// Parts of `/proc` that host uid 0 can write even without capabilities.
@@ -26,81 +26,86 @@ const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
 /// The temporary mount point of an image or an exec root that will be moved elsewhere.
 pub(super) const NEW_ROOT: &str = "/build";
 
-/// Creates the mounts for `order` in the current mount namespace. Returns whether `/sys` is the sandbox's
+/// Creates the mounts for `launch` in the current mount namespace. Returns whether `/sys` is the sandbox's
 /// rather than part of the exec root.
 pub(crate) fn add(
-    order: &Order,
-    template: &Template,
+    launch: &LaunchRequest,
+    template: &RootTemplate,
     shared_memory_bytes: u64,
     pid_max: Option<u32>,
-) -> Result<bool, Fault> {
-    let is_at_root = order.mount_point == Path::new("/");
-    let has_new_root = is_at_root || order.image.is_some();
+) -> Result<bool, SetupError> {
+    let is_at_root = launch.mount_point == Path::new("/");
+    let has_new_root = is_at_root || launch.image.is_some();
     let root = Path::new(if has_new_root { NEW_ROOT } else { "/" });
     // Names the directories that hold inputs or outputs, and so must not be mounted over.
-    let uncovered = if is_at_root { order.uncovered } else { Uncovered::default() };
-    let extra_mounts = ExtraMounts::copy(order, template)?;
-    if order.network == Network::Bridge {
-        bridge::mount_name_files()?;
+    let uncovered = if is_at_root { launch.uncovered } else { Uncovered::default() };
+    let extra_mounts = ExtraMounts::copy(launch, template)?;
+    if launch.network == Network::Bridge {
+        bridge::mount_resolver_files()?;
     }
-    if let Some(image) = &order.image {
-        if linked_root::is_wanted(order) {
+    if let Some(image) = &launch.image {
+        if linked_root::is_wanted(launch) {
             linked_root::add_link(&template.locate(&image.upper)?)?;
         }
         let lowers = [template.locate(&image.files)?];
-        mount_overlay(&lowers, [&image.upper, &image.work], template, root, Step::MountImage)?;
-        if order.network != Network::Loopback {
-            image::mount_name_files(root)?;
+        mount_overlay(&lowers, [&image.upper, &image.work], template, root, SetupStep::MountImage)?;
+        if launch.network != Network::Loopback {
+            image::mount_resolver_files(root)?;
         }
     } else if is_at_root {
-        mount_exec_root(order, template, root)?;
+        mount_exec_root(launch, template, root)?;
     }
     let has_sys = !has_new_root || prepare_as_root(root, uncovered)?;
-    if !order.devices.is_empty() {
-        devices::mount_own(&root.join("dev"), &order.devices)?;
+    if !launch.devices.is_empty() {
+        devices::mount_own(&root.join("dev"), &launch.devices)?;
     } else if has_new_root {
-        rustix::mount::mount_bind_recursive("/dev", root.join("dev")).during(Step::Device)?;
+        rustix::mount::mount_bind_recursive("/dev", root.join("dev")).during(SetupStep::Device)?;
     }
     if !uncovered.tmp {
         let tmp = root.join("tmp");
-        rustix::mount::mount_bind(template.locate(&order.temporary)?, &tmp)
-            .during(Step::MountTemporary)?;
-        set_attributes(&tmp, false, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)?;
+        rustix::mount::mount_bind(template.locate(&launch.temporary)?, &tmp)
+            .during(SetupStep::MountTemporary)?;
+        set_attributes(&tmp, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)?;
     }
     if !is_at_root {
-        if order.image.is_some() {
-            image::make_mount_point(root, &order.mount_point)?;
-        } else if is_temporary(&order.mount_point) {
-            fs::create_dir_all(&order.mount_point).during(Step::MountPoint)?;
+        if launch.image.is_some() {
+            image::make_mount_point(root, &launch.mount_point)?;
+        } else if is_temporary(&launch.mount_point) {
+            fs::create_dir_all(&launch.mount_point).during(SetupStep::MountPoint)?;
         }
-        mount_exec_root(order, template, &inside(root, &order.mount_point))?;
+        mount_exec_root(launch, template, &inside(root, &launch.mount_point))?;
     }
     if template.has_containers && has_sys {
         containers::mount_sysfs(root)?;
     }
     mount_proc(root, template, pid_max)?;
-    mount_shm_and_pts(root, shm_bytes(&order.limits, shared_memory_bytes))?;
+    mount_shm_and_pts(root, shm_bytes(&launch.limits, shared_memory_bytes))?;
     if has_new_root {
         change_root(root)?;
     } else {
         for folder in template.private_mounts() {
-            rustix::mount::unmount(&folder, UnmountFlags::DETACH).during(Step::UnmountFolders)?;
+            rustix::mount::unmount(&folder, UnmountFlags::DETACH)
+                .during(SetupStep::UnmountFolders)?;
         }
     }
     extra_mounts.attach()?;
     Ok(has_sys)
 }
 
-fn mount_proc(root: &Path, template: &Template, pid_max: Option<u32>) -> Result<(), Fault> {
+fn mount_proc(
+    root: &Path,
+    template: &RootTemplate,
+    pid_max: Option<u32>,
+) -> Result<(), SetupError> {
     let restricted = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     rustix::mount::mount("proc", root.join("proc"), "proc", restricted, None).map_err(|errno| {
-        let fault = Fault::new(Step::MountProc, errno.into());
+        let error = SetupError::new(SetupStep::MountProc, errno.into());
         // The kernel refuses a new procfs mount if parts of the existing one are masked, as in most
         // containers.
         if errno == Errno::PERM {
-            fault.about("parts of the node's /proc are masked or read-only")
+            error.about("parts of the node's /proc are masked or read-only")
         } else {
-            fault
+            error
         }
     })?;
     if let Some(pid_max) = pid_max {
@@ -112,11 +117,11 @@ fn mount_proc(root: &Path, template: &Template, pid_max: Option<u32>) -> Result<
     Ok(())
 }
 
-fn mount_shm_and_pts(root: &Path, shm_bytes: u64) -> Result<(), Fault> {
+fn mount_shm_and_pts(root: &Path, shm_bytes: u64) -> Result<(), SetupError> {
     let size = cstring(format!("mode=1777,size={shm_bytes}").into())?;
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     rustix::mount::mount("shm", root.join("dev/shm"), "tmpfs", flags, size.as_c_str())
-        .during(Step::MountShm)?;
+        .during(SetupStep::MountShm)?;
     let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
     rustix::mount::mount(
         "devpts",
@@ -125,7 +130,7 @@ fn mount_shm_and_pts(root: &Path, shm_bytes: u64) -> Result<(), Fault> {
         flags,
         c"newinstance,ptmxmode=0666,mode=0620",
     )
-    .during(Step::MountDevpts)
+    .during(SetupStep::MountDevpts)
 }
 
 /// The size of `/dev/shm`. tmpfs takes 0 for "unlimited", and so a size that overflows when it is rounded to pages.
@@ -137,34 +142,38 @@ fn shm_bytes(limits: &Limits, default: u64) -> u64 {
         .clamp(1, u64::MAX / 2)
 }
 
-fn mount_exec_root(order: &Order, template: &Template, point: &Path) -> Result<(), Fault> {
-    match &order.root {
+fn mount_exec_root(
+    launch: &LaunchRequest,
+    template: &RootTemplate,
+    point: &Path,
+) -> Result<(), SetupError> {
+    match &launch.root {
         ExecRoot::Plain(folder) => {
-            rustix::mount::mount_bind(template.locate(folder)?, point).during(Step::MountPlain)
+            rustix::mount::mount_bind(template.locate(folder)?, point).during(SetupStep::MountPlain)
         }
         ExecRoot::Overlay { lowers, upper, work } => {
-            let top = order.has_top_layer.then(|| Ok(top_layer::MOUNT_POINT.into()));
+            let top = launch.has_top_layer.then(|| Ok(top_layer::MOUNT_POINT.into()));
             let lowers = top.into_iter().chain(lowers.iter().map(|lower| template.locate(lower)));
             let lowers = lowers.collect::<Result<Vec<_>, _>>()?;
-            mount_overlay(&lowers, [upper, work], template, point, Step::MountOverlay)?;
-            if order.has_top_layer {
-                // The overlay has its own mount of it.
+            mount_overlay(&lowers, [upper, work], template, point, SetupStep::MountOverlay)?;
+            if launch.has_top_layer {
+                // The overlay keeps its own reference to the FUSE mount.
                 rustix::mount::unmount(top_layer::MOUNT_POINT, UnmountFlags::DETACH)
-                    .during(Step::UnmountFolders)?;
+                    .during(SetupStep::UnmountFolders)?;
             }
             Ok(())
         }
     }
 }
 
-/// `lowers` are paths of the template, the others are the node's.
+/// Mounts an overlay at `point`. `lowers` are paths in the root template; `upper` and `work` are host paths.
 fn mount_overlay(
     lowers: &[PathBuf],
     [upper, work]: [&Path; 2],
-    template: &Template,
+    template: &RootTemplate,
     point: &Path,
-    step: Step,
-) -> Result<(), Fault> {
+    step: SetupStep,
+) -> Result<(), SetupError> {
     // The top layer is another file system. Without `xino`, files would then have another device
     // than directories, and a directory a new inode number whenever the kernel has forgotten it.
     let has_top_layer = lowers.first().is_some_and(|top| top == Path::new(top_layer::MOUNT_POINT));
@@ -183,7 +192,7 @@ fn mount_overlay(
     push_escaped(&mut options, template.locate(work)?.as_os_str());
     // mount(2) reads one page of options.
     if options.len() >= 4096 {
-        return Err(Fault::new(Step::Layers, io::ErrorKind::ArgumentListTooLong.into()));
+        return Err(SetupError::new(SetupStep::Layers, io::ErrorKind::ArgumentListTooLong.into()));
     }
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     rustix::mount::mount("overlay", point, "overlay", flags, cstring(options)?.as_c_str())
@@ -192,44 +201,46 @@ fn mount_overlay(
 
 /// Prepares the image or exec root at `root` to become `/`: creates missing mount points, and mounts `/sys`.
 /// Returns whether it has mounted `/sys`.
-fn prepare_as_root(root: &Path, uncovered: Uncovered) -> Result<bool, Fault> {
+fn prepare_as_root(root: &Path, uncovered: Uncovered) -> Result<bool, SetupError> {
     for name in ["proc", "dev", "tmp"] {
         let folder = root.join(name);
         match fs::symlink_metadata(&folder) {
             // Never mount through a symlink of the inputs or the image: it could point anywhere.
             Ok(found) if found.is_dir() => {}
             Ok(_) => {
-                return Err(
-                    Fault::new(Step::MountPoint, io::ErrorKind::NotADirectory.into()).about(name)
-                );
+                return Err(SetupError::new(
+                    SetupStep::MountPoint,
+                    io::ErrorKind::NotADirectory.into(),
+                )
+                .about(name));
             }
             Err(_) => fs::create_dir(&folder)
-                .during(Step::MountPoint)
-                .map_err(|fault| fault.about(name))?,
+                .during(SetupStep::MountPoint)
+                .map_err(|error| error.about(name))?,
         }
     }
     // Not created if missing: it would appear in the outputs of actions that capture their root.
     let sys = root.join("sys");
     let has_sys = !uncovered.sys && fs::symlink_metadata(&sys).is_ok_and(|found| found.is_dir());
     if has_sys {
-        rustix::mount::mount_bind_recursive("/sys", sys).during(Step::SystemFolder)?;
+        rustix::mount::mount_bind_recursive("/sys", sys).during(SetupStep::SystemFolder)?;
     }
     Ok(has_sys)
 }
 
-pub(super) fn change_root(root: &Path) -> Result<(), Fault> {
-    rustix::process::chdir(root).during(Step::PivotRoot)?;
-    rustix::process::pivot_root(".", ".").during(Step::PivotRoot)?;
-    rustix::mount::unmount(".", UnmountFlags::DETACH).during(Step::PivotRoot)?;
-    rustix::process::chdir("/").during(Step::PivotRoot)
+pub(super) fn change_root(root: &Path) -> Result<(), SetupError> {
+    rustix::process::chdir(root).during(SetupStep::PivotRoot)?;
+    rustix::process::pivot_root(".", ".").during(SetupStep::PivotRoot)?;
+    rustix::mount::unmount(".", UnmountFlags::DETACH).during(SetupStep::PivotRoot)?;
+    rustix::process::chdir("/").during(SetupStep::PivotRoot)
 }
 
-fn protect_proc(proc: &Path) -> Result<(), Fault> {
+fn protect_proc(proc: &Path) -> Result<(), SetupError> {
     for name in WRITABLE_PROC {
         let path = proc.join(name);
         if fs::metadata(&path).is_ok() {
-            rustix::mount::mount_bind(&path, &path).during(Step::MountProc)?;
-            set_attributes(&path, false, libc::MOUNT_ATTR_RDONLY)?;
+            rustix::mount::mount_bind(&path, &path).during(SetupStep::MountProc)?;
+            set_attributes(&path, libc::MOUNT_ATTR_RDONLY)?;
         }
     }
     Ok(())
@@ -250,7 +261,7 @@ fn push_escaped(options: &mut OsString, path: &OsStr) {
     }
 }
 
-fn cstring(text: OsString) -> Result<CString, Fault> {
+fn cstring(text: OsString) -> Result<CString, SetupError> {
     CString::new(text.into_encoded_bytes())
-        .map_err(|_| Fault::new(Step::MountOverlay, io::ErrorKind::InvalidInput.into()))
+        .map_err(|_| SetupError::new(SetupStep::MountOverlay, io::ErrorKind::InvalidInput.into()))
 }

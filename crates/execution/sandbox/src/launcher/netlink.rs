@@ -1,12 +1,11 @@
-//! Adds addresses and routes to this process's network namespace, by rtnetlink(7).
+//! A minimal rtnetlink(7) client that adds addresses and routes to a sandbox's network namespace. Used by `network` and `bridge`.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use rustix::io::Result;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType};
 
-/// Adds an address that is usable at once to the interface with `index`. One of IPv4 is only for
-/// the namespace itself.
+/// Adds an address to the interface with `index`, without waiting for duplicate address detection. An IPv4 address gets host scope.
 pub(super) fn add_address(index: u32, address: IpAddr, prefix_bits: u8) -> Result<()> {
     let (family, octets) = match address {
         IpAddr::V4(address) => (libc::AF_INET, address.octets().to_vec()),

@@ -18,12 +18,12 @@ use rustix::net::{
 
 use super::containers::InnerNamespaces;
 use super::identity::ACTION_ID;
-use super::{groups, netlink};
-use crate::fault::{During, Fault, Step};
+use super::{cgroups, netlink};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::{descriptors, sys};
 
 /// The maximum number of idle network namespaces.
-const MAX_SPARE: usize = 256;
+const MAX_IDLE: usize = 256;
 
 const LOOPBACK_INDEX: u32 = 1;
 
@@ -33,45 +33,45 @@ const SECOND_IPV4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const SECOND_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 /// The idle network namespaces, and the socket pair over which inits return them.
-pub(crate) struct Networks {
-    spare: Vec<OwnedFd>,
+pub(crate) struct NetworkPool {
+    idle: Vec<OwnedFd>,
     from_inits: OwnedFd,
     to_launcher: OwnedFd,
 }
 
-impl Networks {
-    pub(crate) fn new() -> Result<Self, Fault> {
+impl NetworkPool {
+    pub(crate) fn new() -> Result<Self, SetupError> {
         let (from_inits, to_launcher) = rustix::net::socketpair(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
             SocketFlags::CLOEXEC,
             None,
         )
-        .during(Step::NetworkNamespace)?;
-        Ok(Networks { spare: Vec::new(), from_inits, to_launcher })
+        .during(SetupStep::NetworkNamespace)?;
+        Ok(NetworkPool { idle: Vec::new(), from_inits, to_launcher })
     }
 
     /// Receives the namespaces that inits have returned.
     pub(crate) fn collect(&mut self) {
-        while let Ok((_, networks)) = groups::receive(&self.from_inits, RecvFlags::DONTWAIT) {
+        while let Ok((_, networks)) = cgroups::receive(&self.from_inits, RecvFlags::DONTWAIT) {
             if networks.is_empty() {
                 return;
             }
-            self.spare.extend(networks);
+            self.idle.extend(networks);
         }
-        self.spare.truncate(MAX_SPARE);
+        self.idle.truncate(MAX_IDLE);
     }
 
     /// Takes an idle namespace, if there is one.
     pub(crate) fn take(&mut self) -> Option<OwnedFd> {
-        self.spare.pop()
+        self.idle.pop()
     }
 
     /// Moves this init into `network`, or into a new namespace. Returns the descriptor for
     /// `release`.
-    pub(crate) fn enter(&self, network: Option<OwnedFd>) -> Result<OwnedFd, Fault> {
+    pub(crate) fn enter(&self, network: Option<OwnedFd>) -> Result<OwnedFd, SetupError> {
         if let Some(network) = network {
-            sys::enter(network.as_fd(), libc::CLONE_NEWNET, Step::NetworkNamespace)?;
+            sys::setns(network.as_fd(), libc::CLONE_NEWNET, SetupStep::NetworkNamespace)?;
             return Ok(network);
         }
         enter_new(None)
@@ -79,7 +79,7 @@ impl Networks {
 
     /// Returns this init's namespace to the launcher if it has no sockets left.
     pub(crate) fn release(&self, network: &OwnedFd) {
-        if !is_clean() {
+        if !has_no_sockets() {
             return;
         }
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -94,12 +94,12 @@ impl Networks {
 }
 
 /// Moves this init into the network of `inner`, or else into a new one, and sets up its loopback.
-pub(super) fn enter_new(inner: Option<&InnerNamespaces>) -> Result<OwnedFd, Fault> {
+pub(super) fn enter_new(inner: Option<&InnerNamespaces>) -> Result<OwnedFd, SetupError> {
     match inner {
         Some(inner) => {
-            sys::enter(inner.network.as_fd(), libc::CLONE_NEWNET, Step::NetworkNamespace)?;
+            sys::setns(inner.network.as_fd(), libc::CLONE_NEWNET, SetupStep::NetworkNamespace)?;
         }
-        None => sys::unshare(libc::CLONE_NEWNET, Step::NetworkNamespace)?,
+        None => sys::unshare(libc::CLONE_NEWNET, SetupStep::NetworkNamespace)?,
     }
     let socket = rustix::net::socket_with(
         AddressFamily::INET,
@@ -107,16 +107,17 @@ pub(super) fn enter_new(inner: Option<&InnerNamespaces>) -> Result<OwnedFd, Faul
         SocketFlags::CLOEXEC,
         None,
     )
-    .during(Step::Loopback)?;
-    sys::raise_loopback(socket.as_fd())?;
+    .during(SetupStep::Loopback)?;
+    sys::bring_up_loopback(socket.as_fd())?;
     configure();
-    fs::File::open("/proc/self/ns/net").map(OwnedFd::from).during(Step::NetworkNamespace)
+    fs::File::open("/proc/self/ns/net").map(OwnedFd::from).during(SetupStep::NetworkNamespace)
 }
 
 /// Listens on a loopback port of this init's network, and sends the socket to `node`.
-pub(super) fn send_listener(port: u16, node: &OwnedFd) -> Result<(), Fault> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).during(Step::LoopbackPort)?;
-    descriptors::send(node, b"!", &[listener.into()]).map(drop).during(Step::LoopbackPort)
+pub(super) fn send_listener(port: u16, node: &OwnedFd) -> Result<(), SetupError> {
+    let listener =
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).during(SetupStep::LoopbackPort)?;
+    descriptors::send(node, b"!", &[listener.into()]).map(drop).during(SetupStep::LoopbackPort)
 }
 
 /// Makes ordinary calls work in a new namespace as they do in a container. Best effort: the kernel may lack IPv6, and
@@ -129,7 +130,7 @@ fn configure() {
 }
 
 /// Whether this process's network namespace has no sockets, including those in `TIME_WAIT`.
-fn is_clean() -> bool {
+fn has_no_sockets() -> bool {
     ["/proc/net/sockstat", "/proc/net/sockstat6"].into_iter().all(|path| {
         match fs::read_to_string(path) {
             Ok(text) => is_unused(&text),

@@ -1,4 +1,4 @@
-//! Reads the node's own memory control group, and detects out-of-memory kills where actions cannot have groups.
+//! Detects out-of-memory kills when actions have no memory cgroups of their own, and reads the memory settings of the node's cgroup.
 //!
 //! Only a process's parent learns that it was killed, and a shell script may carry on and exit 0. The kernel counts
 //! each kill before it sends the signal, so an unchanged counter proves that the action lost no process. A changed
@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use super::cgroupfs::{self, CGROUP_ROOT};
 
-/// The narrowest readable counter of kills that covers all actions: that of the node's group, else the machine's.
+/// The narrowest readable counter of kills that covers all actions: that of the node's cgroup, else the machine's.
 pub(crate) struct SharedKillCounter(File);
 
 impl SharedKillCounter {
     /// Opens the counter. The host's `/proc` and `/sys` must still be visible.
     pub(crate) fn open() -> Option<Self> {
-        Self::of_own_group().or_else(|| Self::at(Path::new("/proc/vmstat")))
+        Self::of_own_cgroup().or_else(|| Self::at(Path::new("/proc/vmstat")))
     }
 
     /// The number of kills so far.
@@ -23,16 +23,16 @@ impl SharedKillCounter {
         cgroupfs::read_number(&self.0, "oom_kill ")
     }
 
-    fn of_own_group() -> Option<Self> {
-        let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
-        let (group, name) = match cgroupfs::v1_group(&membership, "memory") {
-            Some(group) => (group, "memory.oom_control"),
-            None => (cgroupfs::v2_group(&membership)?, "memory.events.local"),
+    fn of_own_cgroup() -> Option<Self> {
+        let proc_cgroup = fs::read_to_string("/proc/self/cgroup").ok()?;
+        let (cgroup, name) = match cgroupfs::v1_cgroup(&proc_cgroup, "memory") {
+            Some(cgroup) => (cgroup, "memory.oom_control"),
+            None => (cgroupfs::v2_cgroup(&proc_cgroup)?, "memory.events.local"),
         };
-        // A v2 group without the memory controller is counted in the nearest ancestor that has it.
-        // A v1 container has its own group mounted at the top of the hierarchy.
+        // A v2 cgroup without the memory controller is counted in the nearest ancestor that has it.
+        // A v1 container has its own cgroup mounted at the top of the hierarchy.
         for directory in
-            group.ancestors().take_while(|directory| directory.starts_with(CGROUP_ROOT))
+            cgroup.ancestors().take_while(|directory| directory.starts_with(CGROUP_ROOT))
         {
             let path = directory.join(name);
             if path.try_exists().ok()? {
@@ -47,29 +47,33 @@ impl SharedKillCounter {
     }
 }
 
-/// The control file by which the kernel kills this whole process, and all actions, when its container or machine runs
-/// out of memory. Kubernetes sets it since 1.28, and systemd for `OOMPolicy=kill`.
+/// The `memory.oom.group` file, if any, that makes the kernel kill the node and all its actions together when the container or machine runs out of memory. Kubernetes sets it since 1.28, and systemd for `OOMPolicy=kill`.
 #[must_use]
+// RENAME: oom_group_file
 pub fn killed_together() -> Option<PathBuf> {
-    let group = cgroupfs::v2_group(&fs::read_to_string("/proc/self/cgroup").ok()?)?;
-    numbers_above(&group, "memory.oom.group").find(|(_, value)| *value == 1).map(|(file, _)| file)
+    let cgroup = cgroupfs::v2_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?)?;
+    values_in_ancestors(&cgroup, "memory.oom.group")
+        .find(|(_, value)| *value == 1)
+        .map(|(file, _)| file)
 }
 
-/// Whether this process's group, or one above it, limits memory.
+/// Whether this process's cgroup, or one above it, limits memory.
 pub(super) fn has_memory_limit() -> bool {
     /// v1 shows "unlimited" as a number near 2^63.
     const UNLIMITED: u64 = 1 << 62;
-    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let v1 = cgroupfs::v1_group(&membership, "memory").map(|it| (it, "memory.limit_in_bytes"));
-    let own = v1.or_else(|| Some((cgroupfs::v2_group(&membership)?, "memory.max")));
-    own.is_some_and(|(group, name)| numbers_above(&group, name).any(|(_, max)| max < UNLIMITED))
+    let proc_cgroup = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let v1 = cgroupfs::v1_cgroup(&proc_cgroup, "memory").map(|it| (it, "memory.limit_in_bytes"));
+    let own = v1.or_else(|| Some((cgroupfs::v2_cgroup(&proc_cgroup)?, "memory.max")));
+    own.is_some_and(|(cgroup, name)| {
+        values_in_ancestors(&cgroup, name).any(|(_, max)| max < UNLIMITED)
+    })
 }
 
-/// The files called `name` in `group` and its ancestors that hold a number.
-fn numbers_above(group: &Path, name: &str) -> impl Iterator<Item = (PathBuf, u64)> {
-    let groups = group.ancestors().take_while(|group| group.starts_with(CGROUP_ROOT));
-    groups.filter_map(move |group| {
-        let file = group.join(name);
+/// The files called `name` in `cgroup` and its ancestors that hold a number.
+fn values_in_ancestors(cgroup: &Path, name: &str) -> impl Iterator<Item = (PathBuf, u64)> {
+    let cgroups = cgroup.ancestors().take_while(|cgroup| cgroup.starts_with(CGROUP_ROOT));
+    cgroups.filter_map(move |cgroup| {
+        let file = cgroup.join(name);
         let number = fs::read_to_string(&file).ok()?.trim().parse().ok()?;
         Some((file, number))
     })

@@ -1,4 +1,4 @@
-//! Finds the folders that a spawned command is in, has open or watches. Runs in the command's init.
+//! Reads from `/proc` which directories a suspended persistent worker uses as working directory, has open, or watches with inotify. The process would lose these if staging deleted and recreated them. Runs in the sandbox's init.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
@@ -10,7 +10,7 @@ use crate::OpenFolders;
 /// The most inodes that are reported.
 const MAX_INODES: usize = 1 << 16;
 
-/// Adds those of the process whose folder in `/proc` is `process`.
+/// Adds the directories of one process. `process` is its `/proc/PID`.
 pub(super) fn add(open: &mut OpenFolders, process: &Path) {
     add_target(open, &process.join("cwd"));
     for descriptor in fs::read_dir(process.join("fd")).into_iter().flatten().flatten() {

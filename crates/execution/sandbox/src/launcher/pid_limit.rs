@@ -3,11 +3,11 @@
 //!
 //! `pid_max` is per namespace since Linux 6.14. After pids wrap around, the lowest ones are not
 //! reused, so the limit is only accurate to a few hundred. Limits below [`EXACT_BELOW`] use a
-//! control group or `RLIMIT_NPROC`, which cost up to a millisecond per action.
+//! cgroup or `RLIMIT_NPROC`, which cost up to a millisecond per action.
 
 use std::path::Path;
 
-use crate::fault::{During, Fault, Step};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 
 /// Low pids that the kernel skips after wrapping around (`RESERVED_PIDS`).
 const RESERVED: u32 = 300;
@@ -34,14 +34,15 @@ impl PidLimit {
     }
 
     /// The `pid_max` for a limit of `processes`, or `None` if the limit needs exact enforcement.
-    pub(crate) fn highest(self, processes: u32) -> Option<u32> {
+    pub(crate) fn pid_max_for(self, processes: u32) -> Option<u32> {
         (processes >= EXACT_BELOW).then(|| processes.saturating_add(RESERVED).min(self.machine))
     }
 }
 
 /// Sets `pid_max` of the current pid namespace, through the procfs mounted at `proc`.
-pub(crate) fn set_pid_max(pid_max: u32, proc: &Path) -> Result<(), Fault> {
-    std::fs::write(proc.join("sys/kernel/pid_max"), pid_max.to_string()).during(Step::Processes)
+pub(crate) fn set_pid_max(pid_max: u32, proc: &Path) -> Result<(), SetupError> {
+    std::fs::write(proc.join("sys/kernel/pid_max"), pid_max.to_string())
+        .during(SetupStep::Processes)
 }
 
 /// Whether this release of the kernel has a `pid_max` for each namespace.
@@ -75,8 +76,8 @@ mod tests {
     #[test]
     fn pid_max_skips_low_limits_and_is_capped_by_the_machine() {
         let pid_limit = PidLimit { machine: 32768 };
-        assert_eq!(pid_limit.highest(4096), Some(4396));
-        assert_eq!(pid_limit.highest(u32::MAX), Some(32768));
-        assert_eq!(pid_limit.highest(999), None);
+        assert_eq!(pid_limit.pid_max_for(4096), Some(4396));
+        assert_eq!(pid_limit.pid_max_for(u32::MAX), Some(32768));
+        assert_eq!(pid_limit.pid_max_for(999), None);
     }
 }

@@ -19,11 +19,11 @@ const KILL_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) struct ProcessTree {
     /// Whether this process is pid 1 of a namespace, so that `kill(-1)` reaches exactly its
     /// descendants.
-    pub(crate) is_namespace: bool,
+    pub(crate) has_pid_namespace: bool,
     /// The command's own process and, once it has ended, its wait status.
     pub(crate) main: Pid,
     pub(crate) main_status: Option<i32>,
-    /// Readable while one of [`sys::WATCHED`] is pending.
+    /// Readable while one of [`sys::WATCHED_SIGNALS`] is pending.
     pub(crate) signals: OwnedFd,
 }
 
@@ -46,8 +46,8 @@ impl ProcessTree {
 
     /// Sends `signal` to every process of the tree.
     pub(crate) fn signal(&self, signal: Signal) {
-        if self.is_namespace {
-            sys::kill_everyone(signal.as_raw());
+        if self.has_pid_namespace {
+            sys::signal_all_processes(signal.as_raw());
         } else {
             signal_descendants(rustix::process::getpid(), signal);
         }
@@ -79,17 +79,17 @@ impl ProcessTree {
             if remaining == Some(Duration::ZERO) {
                 return WaitOutcome::TimedOut;
             }
-            let (signal, is_called) = self.next_event(streams, control, remaining);
+            let (signal, has_control_call) = self.next_event(streams, control, remaining);
             // Inside a pid namespace the action itself can send SIGTERM, so the launcher cancels with SIGKILL there.
-            if signal == Some(libc::SIGTERM) && !self.is_namespace {
-                return WaitOutcome::Stopped;
+            if signal == Some(libc::SIGTERM) && !self.has_pid_namespace {
+                return WaitOutcome::Cancelled;
             }
             streams.copy();
             if streams.truncation().is_some() {
                 return WaitOutcome::Truncated;
             }
-            if is_called {
-                return WaitOutcome::Called;
+            if has_control_call {
+                return WaitOutcome::ControlCall;
             }
         }
     }
@@ -122,11 +122,11 @@ pub(crate) enum WaitOutcome {
     /// The deadline has passed.
     TimedOut,
     /// The launcher cancelled the action.
-    Stopped,
+    Cancelled,
     /// Output was lost, so running on is pointless.
     Truncated,
     /// The node has sent a call.
-    Called,
+    ControlCall,
 }
 
 /// Sends `signal` to all descendants of `ancestor`, parents first. Before a SIGKILL, stops each

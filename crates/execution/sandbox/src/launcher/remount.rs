@@ -1,4 +1,4 @@
-//! Restricts mounts one by one, for kernels before Linux 5.12, which lack `mount_setattr(2)`.
+//! Makes mounts read-only, `nosuid`, `nodev` or `noexec` by remounting them one by one. This is the fallback for kernels before Linux 5.12, which lack `mount_setattr(2)`.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;

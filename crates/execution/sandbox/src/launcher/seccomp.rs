@@ -69,7 +69,7 @@ pub(super) fn filter(profile: Profile) -> Vec<sock_filter> {
         // TIOCSTI types into a terminal, TIOCLINUX into the console.
         load(SECOND_ARGUMENT),
         jump(BPF_JEQ, libc::TIOCSTI as u32, 1, 0),
-        jump(BPF_JEQ, 0x541c, 0, 1),
+        jump(BPF_JEQ, libc::TIOCLINUX as u32, 0, 1),
         refuse(libc::EPERM),
         return_value(SECCOMP_RET_ALLOW),
         // Allow prlimit64 on all but pid 1 (the init), or as a query: both halves of the new-limit
@@ -101,7 +101,7 @@ fn segments(restricted: impl Iterator<Item = (u32, Verdict)>) -> Vec<Segment> {
     }
     segments.push(Segment { from: next, verdict: Verdict::Allow });
     if cfg!(target_arch = "x86_64") {
-        segments.push(Segment { from: X32, verdict: Verdict::Unknown });
+        segments.push(Segment { from: X32, verdict: Verdict::Enosys });
     }
     segments.dedup_by_key(|segment| segment.verdict);
     segments
@@ -205,7 +205,7 @@ mod tests {
             for call in 0..2000 {
                 let expected = match abi.restricted(profile).find(|(number, _)| *number == call) {
                     Some((_, Verdict::Refuse)) => refused,
-                    Some((_, Verdict::Unknown)) => unknown,
+                    Some((_, Verdict::Enosys)) => unknown,
                     _ => SECCOMP_RET_ALLOW,
                 };
                 assert_eq!(plain(call), expected, "{call} of {abi:?}");

@@ -2,7 +2,7 @@
 //!
 //! One table serves 64-bit and 32-bit programs, so a call cannot be refused for one and forgotten for the other.
 
-use Verdict::{Flags, Limits, Refuse, Request, Unknown};
+use Verdict::{CheckFlags, CheckIoctl, CheckPrlimit, Enosys, Refuse};
 
 use crate::message::Settings;
 
@@ -13,13 +13,13 @@ pub(super) enum Verdict {
     /// Fails with EPERM.
     Refuse = 1,
     /// Fails with ENOSYS.
-    Unknown = 2,
+    Enosys = 2,
     /// Refused if its flags create a namespace.
-    Flags = 3,
+    CheckFlags = 3,
     /// Refused if it injects input into a terminal.
-    Request = 8,
+    CheckIoctl = 8,
     /// Refused if it sets a limit of the init, which could not report without CPU time or files.
-    Limits = 13,
+    CheckPrlimit = 13,
 }
 
 /// Which calls the filter restricts.
@@ -45,7 +45,7 @@ impl Profile {
 pub(super) struct Abi {
     /// Its `AUDIT_ARCH_*` value.
     pub(super) arch: u32,
-    /// Its column in a [`Call`].
+    /// Its column in a [`Syscall`].
     column: usize,
 }
 
@@ -61,11 +61,11 @@ impl Abi {
     /// The numbers and verdicts of the restricted calls that this ABI has.
     pub(super) fn restricted(self, profile: Profile) -> impl Iterator<Item = (u32, Verdict)> {
         let calls =
-            RESTRICTED.iter().chain(if profile == Profile::Strict { FOR_NAMESPACES } else { &[] });
+            RESTRICTED.iter().chain(if profile == Profile::Strict { NAMESPACE_CALLS } else { &[] });
         let calls = calls.map(move |(name, verdict, numbers)| {
             // runc does without a keyring only if the kernel seems to have none.
             let seems_absent = profile == Profile::Containers && KEYRING_CALLS.contains(name);
-            (numbers[self.column], if seems_absent { Unknown } else { *verdict })
+            (numbers[self.column], if seems_absent { Enosys } else { *verdict })
         });
         calls.filter(|(number, _)| *number != NONE)
     }
@@ -77,72 +77,72 @@ const KEYRING_CALLS: [&str; 3] = ["keyctl", "add_key", "request_key"];
 const NONE: u32 = u32::MAX;
 
 /// Name, verdict, and the numbers on x86-64, i386, AArch64 and ARM EABI.
-type Call = (&'static str, Verdict, [u32; 4]);
+type Syscall = (&'static str, Verdict, [u32; 4]);
 
 /// The calls that create and use namespaces. The operator may allow them.
 #[rustfmt::skip]
-const FOR_NAMESPACES: &[Call] = &[
-    ("clone3",            Unknown, [ 435,  435,  435,  435]),
-    ("clone",             Flags,   [  56,  120,  220,  120]),
-    ("unshare",           Flags,   [ 272,  310,   97,  337]),
+const NAMESPACE_CALLS: &[Syscall] = &[
+    ("clone3",            Enosys,       [ 435,  435,  435,  435]),
+    ("clone",             CheckFlags,   [  56,  120,  220,  120]),
+    ("unshare",           CheckFlags,   [ 272,  310,   97,  337]),
     // Mounts, both interfaces, and changes of root.
-    ("mount",             Refuse,  [ 165,   21,   40,   21]),
-    ("umount",            Refuse,  [NONE,   22, NONE, NONE]),
-    ("umount2",           Refuse,  [ 166,   52,   39,   52]),
-    ("pivot_root",        Refuse,  [ 155,  217,   41,  218]),
-    ("open_tree",         Refuse,  [ 428,  428,  428,  428]),
-    ("move_mount",        Refuse,  [ 429,  429,  429,  429]),
-    ("fsopen",            Refuse,  [ 430,  430,  430,  430]),
-    ("fsconfig",          Refuse,  [ 431,  431,  431,  431]),
-    ("fsmount",           Refuse,  [ 432,  432,  432,  432]),
-    ("fspick",            Refuse,  [ 433,  433,  433,  433]),
-    ("mount_setattr",     Refuse,  [ 442,  442,  442,  442]),
-    ("open_tree_attr",    Refuse,  [ 467,  467,  467,  467]),
-    ("setns",             Refuse,  [ 308,  346,  268,  375]),
+    ("mount",             Refuse,       [ 165,   21,   40,   21]),
+    ("umount",            Refuse,       [NONE,   22, NONE, NONE]),
+    ("umount2",           Refuse,       [ 166,   52,   39,   52]),
+    ("pivot_root",        Refuse,       [ 155,  217,   41,  218]),
+    ("open_tree",         Refuse,       [ 428,  428,  428,  428]),
+    ("move_mount",        Refuse,       [ 429,  429,  429,  429]),
+    ("fsopen",            Refuse,       [ 430,  430,  430,  430]),
+    ("fsconfig",          Refuse,       [ 431,  431,  431,  431]),
+    ("fsmount",           Refuse,       [ 432,  432,  432,  432]),
+    ("fspick",            Refuse,       [ 433,  433,  433,  433]),
+    ("mount_setattr",     Refuse,       [ 442,  442,  442,  442]),
+    ("open_tree_attr",    Refuse,       [ 467,  467,  467,  467]),
+    ("setns",             Refuse,       [ 308,  346,  268,  375]),
 ];
 
 /// The calls that are always restricted.
 #[rustfmt::skip]
-const RESTRICTED: &[Call] = &[
+const RESTRICTED: &[Syscall] = &[
     // Kernel, modules and machine.
-    ("kexec_load",        Refuse,  [ 246,  283,  104,  347]),
-    ("kexec_file_load",   Refuse,  [ 320, NONE,  294,  401]),
-    ("init_module",       Refuse,  [ 175,  128,  105,  128]),
-    ("finit_module",      Refuse,  [ 313,  350,  273,  379]),
-    ("delete_module",     Refuse,  [ 176,  129,  106,  129]),
-    ("reboot",            Refuse,  [ 169,   88,  142,   88]),
-    ("swapon",            Refuse,  [ 167,   87,  224,   87]),
-    ("swapoff",           Refuse,  [ 168,  115,  225,  115]),
-    ("acct",              Refuse,  [ 163,   51,   89,   51]),
-    ("quotactl",          Refuse,  [ 179,  131,   60,  131]),
-    ("quotactl_fd",       Refuse,  [ 443,  443,  443,  443]),
-    ("syslog",            Refuse,  [ 103,  103,  116,  103]),
-    ("iopl",              Refuse,  [ 172,  110, NONE, NONE]),
-    ("ioperm",            Refuse,  [ 173,  101, NONE, NONE]),
+    ("kexec_load",        Refuse,       [ 246,  283,  104,  347]),
+    ("kexec_file_load",   Refuse,       [ 320, NONE,  294,  401]),
+    ("init_module",       Refuse,       [ 175,  128,  105,  128]),
+    ("finit_module",      Refuse,       [ 313,  350,  273,  379]),
+    ("delete_module",     Refuse,       [ 176,  129,  106,  129]),
+    ("reboot",            Refuse,       [ 169,   88,  142,   88]),
+    ("swapon",            Refuse,       [ 167,   87,  224,   87]),
+    ("swapoff",           Refuse,       [ 168,  115,  225,  115]),
+    ("acct",              Refuse,       [ 163,   51,   89,   51]),
+    ("quotactl",          Refuse,       [ 179,  131,   60,  131]),
+    ("quotactl_fd",       Refuse,       [ 443,  443,  443,  443]),
+    ("syslog",            Refuse,       [ 103,  103,  116,  103]),
+    ("iopl",              Refuse,       [ 172,  110, NONE, NONE]),
+    ("ioperm",            Refuse,       [ 173,  101, NONE, NONE]),
     // The clock. adjtimex and clock_adjtime also read it, and set it only with a capability.
-    ("stime",             Refuse,  [NONE,   25, NONE, NONE]),
-    ("settimeofday",      Refuse,  [ 164,   79,  170,   79]),
-    ("clock_settime",     Refuse,  [ 227,  264,  112,  262]),
-    ("clock_settime64",   Refuse,  [NONE,  404, NONE,  404]),
+    ("stime",             Refuse,       [NONE,   25, NONE, NONE]),
+    ("settimeofday",      Refuse,       [ 164,   79,  170,   79]),
+    ("clock_settime",     Refuse,       [ 227,  264,  112,  262]),
+    ("clock_settime64",   Refuse,       [NONE,  404, NONE,  404]),
     // Interfaces with a history of vulnerabilities.
-    ("bpf",               Refuse,  [ 321,  357,  280,  386]),
-    ("perf_event_open",   Refuse,  [ 298,  336,  241,  364]),
-    ("userfaultfd",       Refuse,  [ 323,  374,  282,  388]),
-    ("io_uring_setup",    Refuse,  [ 425,  425,  425,  425]),
-    ("io_uring_enter",    Refuse,  [ 426,  426,  426,  426]),
-    ("io_uring_register", Refuse,  [ 427,  427,  427,  427]),
-    ("keyctl",            Refuse,  [ 250,  288,  219,  311]),
-    ("add_key",           Refuse,  [ 248,  286,  217,  309]),
-    ("request_key",       Refuse,  [ 249,  287,  218,  310]),
-    ("open_by_handle_at", Refuse,  [ 304,  342,  265,  371]),
-    ("vhangup",           Refuse,  [ 153,  111,   58,  111]),
-    ("modify_ldt",        Refuse,  [ 154,  123, NONE, NONE]),
-    ("uselib",            Refuse,  [ 134,   86, NONE,   86]),
-    ("vm86",              Refuse,  [NONE,  166, NONE, NONE]),
-    ("vm86old",           Refuse,  [NONE,  113, NONE, NONE]),
+    ("bpf",               Refuse,       [ 321,  357,  280,  386]),
+    ("perf_event_open",   Refuse,       [ 298,  336,  241,  364]),
+    ("userfaultfd",       Refuse,       [ 323,  374,  282,  388]),
+    ("io_uring_setup",    Refuse,       [ 425,  425,  425,  425]),
+    ("io_uring_enter",    Refuse,       [ 426,  426,  426,  426]),
+    ("io_uring_register", Refuse,       [ 427,  427,  427,  427]),
+    ("keyctl",            Refuse,       [ 250,  288,  219,  311]),
+    ("add_key",           Refuse,       [ 248,  286,  217,  309]),
+    ("request_key",       Refuse,       [ 249,  287,  218,  310]),
+    ("open_by_handle_at", Refuse,       [ 304,  342,  265,  371]),
+    ("vhangup",           Refuse,       [ 153,  111,   58,  111]),
+    ("modify_ldt",        Refuse,       [ 154,  123, NONE, NONE]),
+    ("uselib",            Refuse,       [ 134,   86, NONE,   86]),
+    ("vm86",              Refuse,       [NONE,  166, NONE, NONE]),
+    ("vm86old",           Refuse,       [NONE,  113, NONE, NONE]),
     // Harmless with most arguments.
-    ("ioctl",             Request, [  16,   54,   29,   54]),
-    ("prlimit64",         Limits,  [ 302,  340,  261,  369]),
+    ("ioctl",             CheckIoctl,   [  16,   54,   29,   54]),
+    ("prlimit64",         CheckPrlimit, [ 302,  340,  261,  369]),
 ];
 
 #[cfg(all(test, target_arch = "x86_64"))]
@@ -157,7 +157,7 @@ mod tests {
             let arguments = ["-E", "-dM", "-include", header, "-xc", "/dev/null"];
             let output = std::process::Command::new("cc").args(arguments).output().unwrap();
             let macros = String::from_utf8(output.stdout).unwrap();
-            for (name, _, numbers) in RESTRICTED.iter().chain(FOR_NAMESPACES) {
+            for (name, _, numbers) in RESTRICTED.iter().chain(NAMESPACE_CALLS) {
                 let prefix = format!("#define __NR_{name} ");
                 match macros.lines().find_map(|line| line.strip_prefix(&prefix)) {
                     Some(number) => assert_eq!(numbers[abi.column].to_string(), number, "{name}"),

@@ -19,22 +19,24 @@ use rustix::mount::{
 use super::cgroupfs::CGROUP_ROOT;
 use super::identity::{self, Folder};
 use super::linked_root::LinkedRoot;
-use super::mount_paths::{descriptor_path, inside, open_path, set_attributes};
+use super::mount_paths::{
+    descriptor_path, inside, open_path, set_attributes, set_attributes_recursively,
+};
 use super::mounts::is_temporary;
 use super::top_layer::{self, FuseDevice, MountedLayer};
 use super::{containers, devices, hiding};
-use crate::fault::{During, Fault, Step};
 use crate::hidden::HiddenPaths;
 use crate::message::Settings;
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 
 /// Where the node's folders are while an action is set up: `/.folders/0` and so on.
 pub(crate) const FOLDERS: &str = "/.folders";
 
 /// Candidate mount points for building the new root. The chosen one's content is hidden meanwhile.
-const BASES: [&str; 6] = ["/tmp", "/mnt", "/media", "/srv", "/run", "/home"];
+const BUILD_MOUNT_POINTS: [&str; 6] = ["/tmp", "/mnt", "/media", "/srv", "/run", "/home"];
 
 /// Hidden if actions have uid 0 on the host and could read them.
-const SECRETS: [&str; 6] = [
+const ROOT_ONLY_PATHS: [&str; 6] = [
     "/etc/shadow",
     "/etc/shadow-",
     "/etc/gshadow",
@@ -44,10 +46,10 @@ const SECRETS: [&str; 6] = [
 ];
 
 /// The DNS resolver configuration.
-pub(crate) const RESOLVER: &str = "/etc/resolv.conf";
+pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// Replace the host's files, so that an action has the same user name on every node.
-const ACCOUNTS: [(&str, &str); 2] = [
+const ACCOUNT_FILES: [(&str, &str); 2] = [
     (
         "/etc/passwd",
         "root:x:0:0:root:/:/bin/sh\nbuild:x:1000:1000:build:/build:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n",
@@ -57,22 +59,22 @@ const ACCOUNTS: [(&str, &str); 2] = [
 
 /// The host's files that are always mounted over.
 pub(crate) fn account_files<'a>() -> impl Iterator<Item = &'a Path> {
-    ACCOUNTS.iter().map(|(path, _)| Path::new(*path))
+    ACCOUNT_FILES.iter().map(|(path, _)| Path::new(*path))
 }
 
 /// The host's files and folders that are mounted over if actions have uid 0 on the host.
 pub(crate) fn root_only_paths<'a>() -> impl Iterator<Item = &'a Path> {
-    SECRETS.iter().map(|path| Path::new(*path))
+    ROOT_ONLY_PATHS.iter().map(|path| Path::new(*path))
 }
 
-/// The finished file system.
-pub(crate) struct Template {
+/// The shared root file system, whose mount namespace each action copies.
+pub(crate) struct RootTemplate {
     folders: Vec<PathBuf>,
     /// Whether [`devices::OPTIONAL`] is mounted.
     has_devices: bool,
     /// Whether actions can run containers.
     pub(super) has_containers: bool,
-    /// Set if orders may have a top layer.
+    /// Set if requests may have a top layer.
     fuse: Option<FuseDevice>,
     /// The host folders that actions in images see too.
     pub(super) image_folders: Vec<PathBuf>,
@@ -91,12 +93,12 @@ pub(crate) struct Template {
     pub(crate) input_owner: Option<u32>,
 }
 
-impl Template {
+impl RootTemplate {
     /// Builds the file system and makes it this process's root.
-    pub(crate) fn enter(settings: &Settings) -> Result<Self, Fault> {
+    pub(crate) fn enter(settings: &Settings) -> Result<Self, SetupError> {
         let fuse = settings.top_layers.then(FuseDevice::find);
         // Enters new user and mount namespaces as the user that actions run as.
-        let identity = identity::assume(
+        let identity = identity::become_action_user(
             &settings.folders,
             &devices::groups(&settings.devices),
             settings.containers,
@@ -105,13 +107,13 @@ impl Template {
             "/",
             MountPropagationFlags::REC | MountPropagationFlags::PRIVATE,
         )
-        .during(Step::PrivateMounts)?;
+        .during(SetupStep::PrivateMounts)?;
         settings.required_folders.iter().try_for_each(|path| hiding::check_shown(path))?;
-        let sources = Sources::open(settings, identity.folders)?;
-        let base = BASES
+        let sources = MountSources::open(settings, identity.folders)?;
+        let base = BUILD_MOUNT_POINTS
             .iter()
             .find(|base| fs::symlink_metadata(base).is_ok_and(|found| found.is_dir()))
-            .ok_or_else(|| Fault::new(Step::MountRoot, io::ErrorKind::NotFound.into()))?;
+            .ok_or_else(|| SetupError::new(SetupStep::MountRoot, io::ErrorKind::NotFound.into()))?;
         rustix::mount::mount(
             "tmpfs",
             *base,
@@ -119,7 +121,7 @@ impl Template {
             MountFlags::NOSUID | MountFlags::NODEV,
             c"mode=0755,size=4m",
         )
-        .during(Step::MountRoot)?;
+        .during(SetupStep::MountRoot)?;
         let base = Path::new(base);
         populate_root(base, &sources, &settings.hidden_paths, identity.is_host_root)?;
         if settings.containers {
@@ -128,21 +130,22 @@ impl Template {
         if fuse.is_some() {
             make_folder(&inside(base, Path::new(top_layer::MOUNT_POINT)))?;
         }
-        rustix::process::chdir(base).during(Step::PivotRoot)?;
-        rustix::process::pivot_root(".", ".").during(Step::PivotRoot)?;
-        rustix::mount::unmount(".", UnmountFlags::DETACH).during(Step::PivotRoot)?;
-        rustix::process::chdir("/").during(Step::PivotRoot)?;
-        // A later mount may have hidden one.
+        rustix::process::chdir(base).during(SetupStep::PivotRoot)?;
+        rustix::process::pivot_root(".", ".").during(SetupStep::PivotRoot)?;
+        rustix::mount::unmount(".", UnmountFlags::DETACH).during(SetupStep::PivotRoot)?;
+        rustix::process::chdir("/").during(SetupStep::PivotRoot)?;
+        // A later mount may have hidden a required folder.
         settings.required_folders.iter().try_for_each(|path| hiding::check_shown(path))?;
         for point in settings.cache_points.iter().filter(|point| !is_temporary(point)) {
             fs::create_dir_all(point)
-                .during(Step::MountExtra)
-                .map_err(|fault| fault.about(point.display()))?;
+                .during(SetupStep::MountExtra)
+                .map_err(|error| error.about(point.display()))?;
         }
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-        let root = rustix::mount::open_tree(rustix::fs::CWD, "/", flags).during(Step::MountRoot)?;
-        set_attributes(Path::new("/"), false, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
-        Ok(Template {
+        let root =
+            rustix::mount::open_tree(rustix::fs::CWD, "/", flags).during(SetupStep::MountRoot)?;
+        set_attributes(Path::new("/"), libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
+        Ok(RootTemplate {
             folders: settings.folders.clone(),
             has_devices: !settings.devices.is_empty(),
             has_containers: settings.containers,
@@ -158,9 +161,11 @@ impl Template {
     }
 
     /// Translates a path of the node to its location under [`FOLDERS`].
-    pub(crate) fn locate(&self, path: &Path) -> Result<PathBuf, Fault> {
-        let outside =
-            || Fault::new(Step::PathOutside, io::ErrorKind::NotFound.into()).about(path.display());
+    pub(crate) fn locate(&self, path: &Path) -> Result<PathBuf, SetupError> {
+        let outside = || {
+            SetupError::new(SetupStep::PathOutside, io::ErrorKind::NotFound.into())
+                .about(path.display())
+        };
         // If the node's folders are nested, the innermost one is used.
         let (index, rest) = self
             .folders
@@ -176,8 +181,9 @@ impl Template {
     }
 
     /// Mounts a top layer in the current mount namespace, and sends its device to `node`.
-    pub(super) fn mount_top_layer(&self, node: &OwnedFd) -> Result<MountedLayer, Fault> {
-        let unsupported = || Fault::new(Step::OpenFuse, io::ErrorKind::Unsupported.into());
+    pub(super) fn mount_top_layer(&self, node: &OwnedFd) -> Result<MountedLayer, SetupError> {
+        let unsupported =
+            || SetupError::new(SetupStep::OpenFuse, io::ErrorKind::Unsupported.into());
         self.fuse.as_ref().ok_or_else(unsupported)?.mount(node)
     }
 
@@ -193,8 +199,8 @@ impl Template {
 }
 
 /// Mount sources, opened in advance because the new root may hide their paths.
-struct Sources {
-    system: Vec<(PathBuf, System)>,
+struct MountSources {
+    system: Vec<(PathBuf, SystemEntry)>,
     folders: Vec<Folder>,
     /// One for each of `folders`. `None` for a `Folder::Mapped`, which is already open.
     opened_folders: Vec<Option<OwnedFd>>,
@@ -202,54 +208,54 @@ struct Sources {
 }
 
 /// A system folder as the host has it. A `Link` holds its target.
-enum System {
+enum SystemEntry {
     Link(PathBuf),
     Folder(OwnedFd),
     File(OwnedFd),
 }
 
-impl Sources {
-    fn open(settings: &Settings, folders: Vec<Folder>) -> Result<Self, Fault> {
+impl MountSources {
+    fn open(settings: &Settings, folders: Vec<Folder>) -> Result<Self, SetupError> {
         let mut system = Vec::new();
         // resolv.conf often links outside the system folders. Actions with network need its target
         // for DNS.
-        let resolver = fs::canonicalize(RESOLVER)
+        let resolver = fs::canonicalize(RESOLV_CONF)
             .ok()
             .filter(|path| !settings.system_folders.iter().any(|folder| path.starts_with(folder)));
         for path in settings.system_folders.iter().chain(&resolver) {
             let Ok(found) = fs::symlink_metadata(path) else { continue };
             let source = if found.is_symlink() {
-                System::Link(fs::read_link(path).during(Step::SystemFolder)?)
+                SystemEntry::Link(fs::read_link(path).during(SetupStep::SystemFolder)?)
             } else if found.is_dir() {
-                System::Folder(open_path(path, Step::SystemFolder)?)
+                SystemEntry::Folder(open_path(path, SetupStep::SystemFolder)?)
             } else {
-                System::File(open_path(path, Step::SystemFolder)?)
+                SystemEntry::File(open_path(path, SetupStep::SystemFolder)?)
             };
             system.push((path.clone(), source));
         }
         let opened_folders = folders
             .iter()
             .map(|folder| match folder {
-                Folder::Path(path) => open_path(path, Step::OpenFolder).map(Some),
+                Folder::Path(path) => open_path(path, SetupStep::OpenFolder).map(Some),
                 Folder::Mapped(_) => Ok(None),
             })
             .collect::<Result<_, _>>()?;
-        Ok(Sources { system, folders, opened_folders, devices: settings.devices.clone() })
+        Ok(MountSources { system, folders, opened_folders, devices: settings.devices.clone() })
     }
 }
 
 /// Fills the new root at `base`.
 fn populate_root(
     base: &Path,
-    sources: &Sources,
+    sources: &MountSources,
     hidden: &HiddenPaths,
     is_host_root: bool,
-) -> Result<(), Fault> {
+) -> Result<(), SetupError> {
     for folder in ["dev", "proc", CGROUP_ROOT, "tmp", "build", "var", "run", FOLDERS] {
         make_folder(&inside(base, Path::new(folder)))?;
     }
     for (path, source) in &sources.system {
-        mount_system(&inside(base, path), source).map_err(|fault| fault.about(path.display()))?;
+        mount_system(&inside(base, path), source).map_err(|error| error.about(path.display()))?;
     }
     hiding::mount(base, hidden)?;
     // Absolute links are fine: they are followed in the finished root.
@@ -259,7 +265,7 @@ fn populate_root(
     mount_accounts(base)?;
     // The kernel lets an init mount its own `/proc` only while the mount namespace has one.
     let proc = base.join("proc");
-    rustix::mount::mount_bind_recursive("/proc", &proc).during(Step::MountProc)?;
+    rustix::mount::mount_bind_recursive("/proc", &proc).during(SetupStep::MountProc)?;
     if is_host_root {
         cover_secrets(base)?;
     }
@@ -272,33 +278,38 @@ fn populate_root(
     Ok(())
 }
 
-fn mount_system(target: &Path, source: &System) -> Result<(), Fault> {
+fn mount_system(target: &Path, source: &SystemEntry) -> Result<(), SetupError> {
     if let Some(parent) = target.parent() {
         make_folder(parent)?;
     }
     let fd = match source {
-        System::Link(to) => {
+        SystemEntry::Link(to) => {
             return match symlink(to, target) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                    Err(Fault::new(Step::SystemFolder, error))
+                    Err(SetupError::new(SetupStep::SystemFolder, error))
                 }
                 _ => Ok(()),
             };
         }
-        System::Folder(fd) => {
+        SystemEntry::Folder(fd) => {
             make_folder(target)?;
             fd
         }
-        System::File(fd) => {
-            fs::write(target, b"").during(Step::SystemFolder)?;
+        SystemEntry::File(fd) => {
+            fs::write(target, b"").during(SetupStep::SystemFolder)?;
             fd
         }
     };
-    rustix::mount::mount_bind_recursive(descriptor_path(fd), target).during(Step::SystemFolder)?;
-    set_attributes(target, true, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)
+    rustix::mount::mount_bind_recursive(descriptor_path(fd), target)
+        .during(SetupStep::SystemFolder)?;
+    set_attributes_recursively(target, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)
 }
 
-fn mount_folder(folder: &Folder, opened: Option<&OwnedFd>, target: &Path) -> Result<(), Fault> {
+fn mount_folder(
+    folder: &Folder,
+    opened: Option<&OwnedFd>,
+    target: &Path,
+) -> Result<(), SetupError> {
     match (folder, opened) {
         (Folder::Mapped(tree), _) => rustix::mount::move_mount(
             tree,
@@ -307,22 +318,21 @@ fn mount_folder(folder: &Folder, opened: Option<&OwnedFd>, target: &Path) -> Res
             target,
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
         )
-        .during(Step::BindFolder)?,
+        .during(SetupStep::BindFolder)?,
         (Folder::Path(_), Some(fd)) => {
             rustix::mount::mount_bind_recursive(descriptor_path(fd), target)
-                .during(Step::BindFolder)?;
+                .during(SetupStep::BindFolder)?;
         }
         (Folder::Path(path), None) => {
-            return Err(
-                Fault::new(Step::BindFolder, io::ErrorKind::NotFound.into()).about(path.display())
-            );
+            return Err(SetupError::new(SetupStep::BindFolder, io::ErrorKind::NotFound.into())
+                .about(path.display()));
         }
     }
-    set_attributes(target, true, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)
+    set_attributes_recursively(target, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)
 }
 
-fn mount_accounts(base: &Path) -> Result<(), Fault> {
-    for (path, content) in ACCOUNTS {
+fn mount_accounts(base: &Path) -> Result<(), SetupError> {
+    for (path, content) in ACCOUNT_FILES {
         let target = inside(base, Path::new(path));
         if fs::symlink_metadata(&target).is_ok_and(|found| found.is_file()) {
             mount_content(content, base, &target)?;
@@ -332,23 +342,24 @@ fn mount_accounts(base: &Path) -> Result<(), Fault> {
 }
 
 /// Puts a read-only file with `content` over the file at `target`.
-fn mount_content(content: &str, base: &Path, target: &Path) -> Result<(), Fault> {
+fn mount_content(content: &str, base: &Path, target: &Path) -> Result<(), SetupError> {
     let source = base.join("run/content");
-    fs::write(&source, content).during(Step::SystemFolder)?;
-    rustix::mount::mount_bind(&source, target).during(Step::SystemFolder)?;
-    set_attributes(target, false, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
+    fs::write(&source, content).during(SetupStep::SystemFolder)?;
+    rustix::mount::mount_bind(&source, target).during(SetupStep::SystemFolder)?;
+    set_attributes(target, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
     // The mount keeps the inode alive.
-    fs::remove_file(&source).during(Step::SystemFolder)
+    fs::remove_file(&source).during(SetupStep::SystemFolder)
 }
 
-fn cover_secrets(base: &Path) -> Result<(), Fault> {
-    for secret in SECRETS {
+fn cover_secrets(base: &Path) -> Result<(), SetupError> {
+    for secret in ROOT_ONLY_PATHS {
         let path = inside(base, Path::new(secret));
         match fs::metadata(&path) {
             Ok(found) if found.is_dir() => {
                 // The new root's `run` serves as a cover: it holds nothing that actions may not see.
-                rustix::mount::mount_bind(base.join("run"), &path).during(Step::SystemFolder)?;
-                set_attributes(&path, false, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
+                rustix::mount::mount_bind(base.join("run"), &path)
+                    .during(SetupStep::SystemFolder)?;
+                set_attributes(&path, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
             }
             Ok(_) => mount_content("", base, &path)?,
             Err(_) => {}
@@ -357,6 +368,8 @@ fn cover_secrets(base: &Path) -> Result<(), Fault> {
     Ok(())
 }
 
-fn make_folder(path: &Path) -> Result<(), Fault> {
-    fs::create_dir_all(path).during(Step::MountRoot).map_err(|fault| fault.about(path.display()))
+fn make_folder(path: &Path) -> Result<(), SetupError> {
+    fs::create_dir_all(path)
+        .during(SetupStep::MountRoot)
+        .map_err(|error| error.about(path.display()))
 }

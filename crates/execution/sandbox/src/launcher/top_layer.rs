@@ -14,7 +14,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags};
 use super::identity::ACTION_ID;
 use super::mount_paths::{descriptor_path, open_path};
 use crate::descriptors;
-use crate::fault::{During, Fault, Step};
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 
 /// Where the layer is until its overlay is mounted.
 pub(super) const MOUNT_POINT: &str = "/.folders/layer";
@@ -28,34 +28,34 @@ pub(super) struct FuseDevice(Result<OwnedFd>);
 pub(super) struct MountedLayer(OwnedFd);
 
 impl FuseDevice {
-    /// Call it while the launcher has the node's user and mounts.
+    /// Locates `/dev/fuse`. Must be called while the launcher still has the node's user and mounts.
     pub(super) fn find() -> Self {
         Self(rustix::fs::open("/dev/fuse", PATH_ONLY, Mode::empty()).map(|device| {
             // The launcher of root is about to become an unprivileged user.
             let is_root = rustix::process::geteuid().is_root();
-            is_root.then(|| private_node(&device).ok()).flatten().unwrap_or(device)
+            is_root.then(|| private_device_node(&device).ok()).flatten().unwrap_or(device)
         }))
     }
 
     /// Mounts a new connection at [`MOUNT_POINT`] and sends its only descriptor to `node`.
-    pub(super) fn mount(&self, node: &OwnedFd) -> std::result::Result<MountedLayer, Fault> {
+    pub(super) fn mount(&self, node: &OwnedFd) -> std::result::Result<MountedLayer, SetupError> {
         let open = |found| {
             rustix::fs::open(descriptor_path(found), OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
         };
         let device =
-            self.0.as_ref().map_err(|errno| *errno).and_then(open).during(Step::OpenFuse)?;
+            self.0.as_ref().map_err(|errno| *errno).and_then(open).during(SetupStep::OpenFuse)?;
         // The overlay checks permissions. With `default_permissions`, a lookup would look like a `stat`.
         let options = format!(
             "fd={},rootmode=40000,user_id={ACTION_ID},group_id={ACTION_ID},allow_other",
             device.as_raw_fd()
         );
         let options =
-            CString::new(options).map_err(|_| Errno::INVAL).during(Step::MountTopLayer)?;
+            CString::new(options).map_err(|_| Errno::INVAL).during(SetupStep::MountTopLayer)?;
         let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
         rustix::mount::mount("inputs", MOUNT_POINT, "fuse", flags, options.as_c_str())
-            .during(Step::MountTopLayer)?;
-        descriptors::send(node, b"!", &[device]).during(Step::MountTopLayer)?;
-        open_path(Path::new(MOUNT_POINT), Step::MountTopLayer).map(MountedLayer)
+            .during(SetupStep::MountTopLayer)?;
+        descriptors::send(node, b"!", &[device]).during(SetupStep::MountTopLayer)?;
+        open_path(Path::new(MOUNT_POINT), SetupStep::MountTopLayer).map(MountedLayer)
     }
 }
 
@@ -66,8 +66,8 @@ impl MountedLayer {
     }
 }
 
-/// Another node of `device` that any user may open, in a file system that only the returned descriptor reaches.
-fn private_node(device: &OwnedFd) -> Result<OwnedFd> {
+/// A second device node for `device` that any user may open, in a file system that only the returned descriptor reaches.
+fn private_device_node(device: &OwnedFd) -> Result<OwnedFd> {
     const NAME: &str = "fuse";
     let number = rustix::fs::fstat(device)?.st_rdev;
     let tmpfs = rustix::mount::fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;

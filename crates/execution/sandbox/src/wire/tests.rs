@@ -8,7 +8,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::message::{Call, Order, Report};
+use crate::message::{Call, LaunchRequest, Report};
 use crate::{ExecRoot, Limits, Uncovered};
 
 fn text() -> impl Strategy<Value = OsString> {
@@ -27,8 +27,8 @@ prop_compose! {
         environment in prop::collection::vec((text(), text()), 0..4),
         lowers in prop::collection::vec(path(), 0..3),
         paths in prop::collection::vec(path(), 7),
-    ) -> Order {
-        Order {
+    ) -> LaunchRequest {
+        LaunchRequest {
             id,
             arguments,
             environment,
@@ -61,9 +61,9 @@ loopback_port: None, secrets: Vec::new(),
 
 proptest! {
     #[test]
-    fn orders_round_trip(order in orders(), cut in any::<prop::sample::Index>()) {
-        let expected = format!("{order:?}");
-        let frame = to_frame(&Call::Run(Box::new(order))).unwrap();
+    fn orders_round_trip(launch in orders(), cut in any::<prop::sample::Index>()) {
+        let expected = format!("{launch:?}");
+        let frame = to_frame(&Call::Run(Box::new(launch))).unwrap();
         // The stream may be cut anywhere.
         let cut = cut.index(frame.len());
         let mut received = frame[..cut].to_vec();
@@ -71,8 +71,8 @@ proptest! {
         received.extend_from_slice(&frame[cut..]);
         let body = next_body(&mut received).unwrap().unwrap();
         prop_assert!(received.is_empty());
-        let Call::Run(order) = from_body::<Call>(&body).unwrap() else { panic!("another call") };
-        prop_assert_eq!(format!("{order:?}"), expected);
+        let Call::Run(launch) = from_body::<Call>(&body).unwrap() else { panic!("another call") };
+        prop_assert_eq!(format!("{launch:?}"), expected);
         // A truncated message is invalid.
         prop_assert!(from_body::<Call>(&body[..body.len() - 1]).is_err());
         // So is one with trailing bytes.

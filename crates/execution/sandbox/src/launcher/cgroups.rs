@@ -1,8 +1,8 @@
-//! Control groups, v2 or v1: they limit all processes of an action together and count its out-of-memory kills.
+//! The launcher's pool of cgroups (v2 or v1). A cgroup limits all processes of one action together, and records their peak memory and out-of-memory kills.
 //!
-//! The `group_helper` process creates and removes groups, because the launcher gives up the node's privileges. The launcher
-//! receives their open files and reuses each group, since creating and removing one is slow. Only the command enters
-//! the group: its init must survive when the memory limit is reached.
+//! The `cgroup_helper` process creates and removes cgroups, because the launcher gives up the node's privileges. The launcher
+//! receives their open files and reuses each cgroup, since creating and removing one is slow. Only the command enters
+//! the cgroup: its init must survive when the memory limit is reached.
 
 use std::fs::File;
 use std::io::{self, IoSliceMut, Write};
@@ -15,24 +15,24 @@ use rustix::net::{
 };
 use rustix::process::Pid;
 
+use super::cgroup_helper::CgroupParents;
 use super::cgroupfs::{self, CONTROL_FILES, ControlFile, MAX_FILES};
-use super::group_helper::GroupParents;
 use crate::Limits;
-use crate::fault::{During, Fault, Step};
 use crate::message::OomKill;
+use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::sys::{self, Forked};
 
 /// The CPU quota period, in microseconds.
 const PERIOD_US: u64 = 100_000;
 
-/// A removed group stays in kernel memory while pages are charged to it. With this many such
-/// groups, a group is reused even if its peak cannot be reset.
-const MAX_DYING_GROUPS: u64 = 1000;
+/// A removed cgroup stays in kernel memory while pages are charged to it. With this many such
+/// cgroups, a cgroup is reused even if its peak cannot be reset.
+const MAX_DYING_CGROUPS: u64 = 1000;
 
-/// A v1 group has reached its memory limit if its peak came this close: the kernel charges pages in batches.
+/// A v1 cgroup has reached its memory limit if its peak came this close: the kernel charges pages in batches.
 const LIMIT_SLACK_BYTES: u64 = 2 << 20;
 
-/// The limits that control groups can enforce on this machine.
+/// The limits that cgroups can enforce on this machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Controllers {
     pub(crate) memory: bool,
@@ -40,25 +40,25 @@ pub(crate) struct Controllers {
     pub(crate) cpu: bool,
 }
 
-/// The launcher's pool of idle groups and its connection to the group helper.
-pub(crate) struct Groups {
-    group_helper: OwnedFd,
+/// The launcher's pool of idle cgroups and its connection to the cgroup helper.
+pub(crate) struct CgroupPool {
+    cgroup_helper: OwnedFd,
     helper_pid: Pid,
     is_v2: bool,
-    /// Whether actions manage a child of their group, which therefore serves only one of them.
+    /// Whether actions manage a child of their cgroup, which therefore serves only one of them.
     delegates: bool,
     pub(crate) controllers: Controllers,
-    free: Vec<Group>,
-    /// The number of the next group to create.
-    next: u32,
+    idle: Vec<Cgroup>,
+    /// The number of the next cgroup to create.
+    next_number: u32,
 }
 
-/// One group, for one action at a time.
-pub(crate) struct Group {
+/// One cgroup, for one action at a time.
+pub(crate) struct Cgroup {
     number: u32,
     files: Vec<(ControlFile, File)>,
     is_v2: bool,
-    /// The limits that are in force; `None` in a new group and after a failed write.
+    /// The limits that are in force; `None` in a new cgroup and after a failed write.
     limits: Option<Limits>,
     /// The counters `oom_kill` and, in v2, `oom` when the action started.
     kills_before: u64,
@@ -66,24 +66,24 @@ pub(crate) struct Group {
     baseline: PeakBaseline,
 }
 
-/// A group's peak memory reading just before an action starts.
+/// A cgroup's peak memory reading just before an action starts.
 #[derive(Clone, Copy, Debug)]
 enum PeakBaseline {
     /// The peak was reset to the current usage: page cache left by earlier actions.
-    Present(u64),
-    /// The peak of earlier actions, which v2 cannot reset before Linux 6.12. Such a group is
-    /// removed after one action, subject to [`MAX_DYING_GROUPS`].
-    Past(u64),
+    AfterReset(u64),
+    /// The peak of earlier actions, which v2 cannot reset before Linux 6.12. Such a cgroup is
+    /// removed after one action, subject to [`MAX_DYING_CGROUPS`].
+    NotReset(u64),
 }
 
-impl Groups {
-    /// Forks the group helper. Must be called while this process has the node's privileges. Returns
-    /// `None` if groups cannot be created.
+impl CgroupPool {
+    /// Forks the cgroup helper. Must be called while this process has the node's privileges. Returns
+    /// `None` if cgroups cannot be created.
     pub(crate) fn start(delegates: bool) -> Option<Self> {
-        let base = GroupParents::find()?;
-        let base = if delegates { base.with_delegation()? } else { base };
-        let is_v2 = base.is_v2;
-        let (group_helper, theirs) = rustix::net::socketpair(
+        let parents = CgroupParents::find()?;
+        let parents = if delegates { parents.with_delegation()? } else { parents };
+        let is_v2 = parents.is_v2;
+        let (cgroup_helper, theirs) = rustix::net::socketpair(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
             SocketFlags::CLOEXEC,
@@ -92,114 +92,115 @@ impl Groups {
         .ok()?;
         let helper_pid = match sys::fork(0).ok()? {
             Forked::Child => {
-                drop(group_helper);
-                base.serve(&theirs);
+                drop(cgroup_helper);
+                parents.serve(&theirs);
                 sys::exit(0)
             }
             Forked::Parent(pid) => pid,
         };
         drop(theirs);
-        let mut groups = Groups {
-            group_helper,
+        let mut cgroups = CgroupPool {
+            cgroup_helper,
             helper_pid,
             is_v2,
             delegates,
             controllers: Controllers::default(),
-            free: Vec::new(),
-            next: 0,
+            idle: Vec::new(),
+            next_number: 0,
         };
-        let group = groups.create().ok()?;
-        let has = |wanted| group.files.iter().any(|(has, _)| *has == wanted);
-        groups.controllers = Controllers {
+        let cgroup = cgroups.create().ok()?;
+        let has = |wanted| cgroup.files.iter().any(|(has, _)| *has == wanted);
+        cgroups.controllers = Controllers {
             memory: has(ControlFile::Memory),
             processes: has(ControlFile::Processes),
             cpu: has(ControlFile::Cpu),
         };
-        groups.free.push(group);
-        Some(groups)
+        cgroups.idle.push(cgroup);
+        Some(cgroups)
     }
 
-    /// Which version of control groups these are.
+    /// Which version of cgroups these are.
     pub(crate) fn version(&self) -> u32 {
         if self.is_v2 { 2 } else { 1 }
     }
 
-    /// Whether an action with `limits` needs a group. With the memory controller all do, so that kills are noticed.
+    /// Whether an action with `limits` needs a cgroup. With the memory controller all do, so that kills are noticed.
     pub(crate) fn are_needed(&self, limits: &Limits) -> bool {
         self.controllers.memory
             || (limits.processes.is_some() && self.controllers.processes)
             || (limits.cpu_thousandths.is_some() && self.controllers.cpu)
     }
 
-    /// Whether `pid` is the group helper.
+    /// Whether `pid` is the cgroup helper.
     pub(crate) fn is_helper(&self, pid: Pid) -> bool {
         pid == self.helper_pid
     }
 
-    /// An idle group, prepared for an action with `limits`.
-    pub(crate) fn take(&mut self, limits: &Limits) -> Result<Group, Fault> {
-        // Groups of unlimited actions pile up page cache, which a memory limit would first have to evict.
-        let fits = |group: &Group| {
+    /// An idle cgroup, prepared for an action with `limits`.
+    pub(crate) fn take(&mut self, limits: &Limits) -> Result<Cgroup, SetupError> {
+        // Cgroups of unlimited actions pile up page cache, which a memory limit would first have to evict.
+        let fits = |cgroup: &Cgroup| {
             let is_limited = limits.memory_bytes.is_some();
-            group.limits.is_none_or(|last| last.memory_bytes.is_some() == is_limited)
+            cgroup.limits.is_none_or(|last| last.memory_bytes.is_some() == is_limited)
         };
-        let mut group = match self.free.iter().rposition(fits) {
-            Some(index) => self.free.remove(index),
+        let mut cgroup = match self.idle.iter().rposition(fits) {
+            Some(index) => self.idle.remove(index),
             None => self.create()?,
         };
-        if let Err(fault) = group.limit(limits) {
-            self.put(group);
-            return Err(fault);
+        if let Err(error) = cgroup.prepare(limits) {
+            self.put(cgroup);
+            return Err(error);
         }
-        Ok(group)
+        Ok(cgroup)
     }
 
-    fn create(&mut self) -> Result<Group, Fault> {
-        // `GroupParents::serve` describes the requests. The helper numbers groups in the same order as `next`.
-        rustix::net::send(&self.group_helper, b"+", SendFlags::NOSIGNAL).during(Step::Group)?;
+    fn create(&mut self) -> Result<Cgroup, SetupError> {
+        // `CgroupParents::serve` describes the requests. The helper numbers cgroups in the same order as `next_number`.
+        rustix::net::send(&self.cgroup_helper, b"+", SendFlags::NOSIGNAL)
+            .during(SetupStep::Cgroup)?;
         let (purposes, files) =
-            receive(&self.group_helper, RecvFlags::empty()).during(Step::Group)?;
-        let number = self.next;
-        self.next += 1;
+            receive(&self.cgroup_helper, RecvFlags::empty()).during(SetupStep::Cgroup)?;
+        let number = self.next_number;
+        self.next_number += 1;
         let files: Vec<_> = purposes
             .iter()
             .filter_map(|byte| CONTROL_FILES.into_iter().find(|purpose| *purpose as u8 == *byte))
             .zip(files.into_iter().map(File::from))
             .collect();
         if files.is_empty() {
-            return Err(Fault::new(Step::Group, io::ErrorKind::PermissionDenied.into()));
+            return Err(SetupError::new(SetupStep::Cgroup, io::ErrorKind::PermissionDenied.into()));
         }
-        Ok(Group {
+        Ok(Cgroup {
             number,
             files,
             is_v2: self.is_v2,
             limits: None,
             kills_before: 0,
             ooms_before: 0,
-            baseline: PeakBaseline::Present(0),
+            baseline: PeakBaseline::AfterReset(0),
         })
     }
 
-    /// Releases a group after all its processes have exited.
-    pub(crate) fn put(&mut self, group: Group) {
+    /// Releases a cgroup after all its processes have exited.
+    pub(crate) fn put(&mut self, cgroup: Cgroup) {
         if self.delegates
-            || matches!(group.baseline, PeakBaseline::Past(_))
-                && group.dying_groups() < MAX_DYING_GROUPS
+            || matches!(cgroup.baseline, PeakBaseline::NotReset(_))
+                && cgroup.dying_cgroups() < MAX_DYING_CGROUPS
         {
             let mut request = vec![b'-'];
-            request.extend(group.number.to_le_bytes());
-            drop(group);
-            // If the group helper has died, the next `create` reports the error.
-            let _ = rustix::net::send(&self.group_helper, &request, SendFlags::NOSIGNAL);
+            request.extend(cgroup.number.to_le_bytes());
+            drop(cgroup);
+            // If the cgroup helper has died, the next `create` reports the error.
+            let _ = rustix::net::send(&self.cgroup_helper, &request, SendFlags::NOSIGNAL);
         } else {
-            self.free.push(group);
+            self.idle.push(cgroup);
         }
     }
 }
 
-impl Group {
-    /// Prepares the group for an action: sets `limits`, resets the peak and notes the counters.
-    fn limit(&mut self, limits: &Limits) -> Result<(), Fault> {
+impl Cgroup {
+    /// Prepares the cgroup for an action: sets `limits`, resets the peak and notes the counters.
+    fn prepare(&mut self, limits: &Limits) -> Result<(), SetupError> {
         if self.limits.take() != Some(*limits) {
             self.write_limits(limits)?;
         }
@@ -207,7 +208,7 @@ impl Group {
         let was_reset = self.write(ControlFile::Peak, "0").is_ok();
         let peak = self.peak().unwrap_or(0);
         self.baseline =
-            if was_reset { PeakBaseline::Present(peak) } else { PeakBaseline::Past(peak) };
+            if was_reset { PeakBaseline::AfterReset(peak) } else { PeakBaseline::NotReset(peak) };
         self.kills_before = self.kills();
         if self.is_v2 {
             self.ooms_before = self.ooms();
@@ -215,7 +216,7 @@ impl Group {
         Ok(())
     }
 
-    fn write_limits(&self, limits: &Limits) -> Result<(), Fault> {
+    fn write_limits(&self, limits: &Limits) -> Result<(), SetupError> {
         let none = if self.is_v2 { "max" } else { "-1" };
         let or_none =
             |value: Option<u64>| value.map_or_else(|| none.to_owned(), |value| value.to_string());
@@ -239,8 +240,8 @@ impl Group {
         Ok(())
     }
 
-    /// Moves this single-threaded process, and its future children, into the group. The pid 0 means the writer.
-    pub(crate) fn enter(&self) -> Result<(), Fault> {
+    /// Moves this single-threaded process, and its future children, into the cgroup. The pid 0 means the writer.
+    pub(crate) fn enter(&self) -> Result<(), SetupError> {
         let limits = self.limits.unwrap_or_default();
         if limits.processes.is_some() {
             self.write(ControlFile::EnterProcesses, "0")?;
@@ -251,12 +252,12 @@ impl Group {
         self.write(ControlFile::Enter, "0")
     }
 
-    /// Peak memory in bytes since [`Group::limit`], excluding earlier usage. `None` if unknown.
+    /// Peak memory in bytes since [`Cgroup::prepare`], excluding earlier usage. `None` if unknown.
     pub(crate) fn peak_bytes(&self) -> Option<u64> {
         let peak = self.peak()?;
         match self.baseline {
-            PeakBaseline::Present(bytes) => Some(peak.saturating_sub(bytes)),
-            PeakBaseline::Past(bytes) => (peak > bytes).then_some(peak),
+            PeakBaseline::AfterReset(bytes) => Some(peak.saturating_sub(bytes)),
+            PeakBaseline::NotReset(bytes) => (peak > bytes).then_some(peak),
         }
     }
 
@@ -264,13 +265,13 @@ impl Group {
         self.read(ControlFile::Peak, "")
     }
 
-    /// Kills all processes in the group, including those being forked. Does nothing without
+    /// Kills all processes in the cgroup, including those being forked. Does nothing without
     /// `cgroup.kill` (v1, or Linux before 5.14).
     pub(crate) fn kill(&self) {
         let _ = self.write(ControlFile::Kill, "1");
     }
 
-    /// Why the kernel has killed a process of the group since [`Group::limit`], if it has.
+    /// Why the kernel has killed a process of the cgroup since [`Cgroup::prepare`], if it has.
     pub(crate) fn oom_kill(&self) -> Option<OomKill> {
         if self.kills() == self.kills_before {
             return None;
@@ -287,28 +288,28 @@ impl Group {
         limit.zip(self.peak()).is_some_and(|(limit, peak)| peak + LIMIT_SLACK_BYTES >= limit)
     }
 
-    /// Processes of the group that were killed for any lack of memory.
+    /// Processes of the cgroup that were killed for any lack of memory.
     fn kills(&self) -> u64 {
         self.read(ControlFile::Events, "oom_kill ").unwrap_or(0)
     }
 
-    /// How often the v2 group ran out of memory at its own limit.
+    /// How often the v2 cgroup ran out of memory at its own limit.
     fn ooms(&self) -> u64 {
         self.read(ControlFile::Events, "oom ").unwrap_or(0)
     }
 
-    /// Removed groups that the kernel has not freed yet.
-    fn dying_groups(&self) -> u64 {
+    /// Removed cgroups that the kernel has not freed yet.
+    fn dying_cgroups(&self) -> u64 {
         self.read(ControlFile::Dying, "nr_dying_descendants ").unwrap_or(0)
     }
 
-    /// Writes `text` to a control file. Succeeds without effect if the group has no such file.
-    fn write(&self, wanted: ControlFile, text: &str) -> Result<(), Fault> {
+    /// Writes `text` to a control file. Succeeds without effect if the cgroup has no such file.
+    fn write(&self, wanted: ControlFile, text: &str) -> Result<(), SetupError> {
         for (_, file) in self.files.iter().filter(|(purpose, _)| *purpose == wanted) {
             let mut file = file;
             file.write_all(text.as_bytes())
-                .during(Step::Group)
-                .map_err(|fault| fault.about(format_args!("{wanted:?} {text}")))?;
+                .during(SetupStep::Cgroup)
+                .map_err(|error| error.about(format_args!("{wanted:?} {text}")))?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Removes secrets from what `/proc` shows of this process to others.
+//! Scrubs secrets from the node's own `/proc/PID/environ` and `/proc/PID/cmdline` at startup, so that other processes cannot read them there.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

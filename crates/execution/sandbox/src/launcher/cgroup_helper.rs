@@ -1,9 +1,7 @@
-//! The group helper: a process that creates and removes control groups on behalf of `groups`.
+//! The cgroup helper: a process that keeps the node's privileges, and creates and removes the actions' cgroups for the unprivileged launcher. This file also finds where cgroups may be created. `cgroups` is the client.
 //!
-//! The groups are below the one in which the node was started, so that its limits include the actions. A v2 group has
-//! either processes or child groups, so the node moves into a leaf group, and the groups of actions are beside that leaf.
-//!
-//! A *base* is the folder that holds one launcher's groups in one hierarchy.
+//! The cgroups are below the one in which the node was started, so that its limits include the actions. A v2 cgroup has
+//! either processes or child cgroups, so the node moves into a leaf cgroup, and the cgroups of actions are beside that leaf.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -20,62 +18,70 @@ use super::cgroupfs::{
 };
 use super::delegation;
 
-/// The child group that receives the node and all other processes of its group.
+/// The child cgroup that receives the node and all other processes of its cgroup.
 const LEAF: &str = "buildbuildbuild-nodes";
 
-/// The maximum number of passes to empty a group in which new processes keep starting.
+/// The maximum number of passes to empty a cgroup in which new processes keep starting.
 const MAX_MOVE_PASSES: u32 = 100;
 
-/// The maximum number of attempts to remove a group whose processes are still exiting.
+/// The maximum number of attempts to remove a cgroup whose processes are still exiting.
 const MAX_REMOVAL_ATTEMPTS: u32 = 100;
 
-/// The folders under which groups are made, one for each hierarchy.
-pub(super) struct GroupParents {
-    /// Each base, with the control files to open in its groups.
+// The helper tells requests apart by their length.
+const CREATE_REQUEST_BYTES: usize = 1;
+const REMOVE_REQUEST_BYTES: usize = 5;
+
+/// The parent cgroups of one launcher's action cgroups, one for each hierarchy.
+pub(super) struct CgroupParents {
+    /// Each parent cgroup, with the control files to open in its cgroups.
     folders: Vec<(PathBuf, Vec<(ControlFile, &'static str)>)>,
     pub(super) is_v2: bool,
-    /// The base whose groups each get a child that the action manages.
+    /// The parent cgroup whose cgroups each get a child that the action manages.
     delegating: Option<PathBuf>,
 }
 
-impl GroupParents {
-    /// Finds where this process may make groups, and makes a folder for them there.
+impl CgroupParents {
+    /// Finds where this process may make cgroups, and makes a folder for them there.
     pub(super) fn find() -> Option<Self> {
-        let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
-        GroupParents::find_v2(&membership).or_else(|| GroupParents::find_v1(&membership))
+        let proc_cgroup = fs::read_to_string("/proc/self/cgroup").ok()?;
+        CgroupParents::find_v2(&proc_cgroup).or_else(|| CgroupParents::find_v1(&proc_cgroup))
     }
 
-    /// Makes commands enter a v2 group that they manage. `None` if there is no v2 hierarchy.
+    /// Makes commands enter a v2 cgroup that they manage. `None` if there is no v2 hierarchy.
     pub(super) fn with_delegation(mut self) -> Option<Self> {
         if !self.is_v2 {
-            let base = delegation::own_hybrid_group().map(|own| own.join(name()));
-            let Some(base) = base.filter(|base| fs::create_dir(base).is_ok()) else {
+            let parent_cgroup = delegation::own_hybrid_cgroup().map(|own| own.join(unique_name()));
+            let Some(parent_cgroup) =
+                parent_cgroup.filter(|parent_cgroup| fs::create_dir(parent_cgroup).is_ok())
+            else {
                 self.remove_all();
                 return None;
             };
-            self.folders.push((base, Vec::new()));
+            self.folders.push((parent_cgroup, Vec::new()));
         }
-        let (base, files) = self.folders.last_mut()?;
+        let (parent_cgroup, files) = self.folders.last_mut()?;
         files.retain(|(purpose, _)| *purpose != ControlFile::Enter);
         files.push((ControlFile::Enter, delegation::ENTER_FILE));
-        self.delegating = Some(base.clone());
+        self.delegating = Some(parent_cgroup.clone());
         Some(self)
     }
 
-    /// Creates the v2 base below the group in which the node was started, or beside a shell's scope that has no limits
+    /// Creates the v2 parent cgroup below the cgroup in which the node was started, or beside a shell's scope that has no limits
     /// (ADR 108).
-    fn find_v2(membership: &str) -> Option<Self> {
-        let mut own = cgroupfs::v2_group(membership)?;
+    fn find_v2(proc_cgroup: &str) -> Option<Self> {
+        let mut own = cgroupfs::v2_cgroup(proc_cgroup)?;
         if own.ends_with(LEAF) {
             // An earlier launcher has moved the node.
             own.pop();
         }
         if is_root(&own) {
-            return GroupParents::below(&own);
+            return CgroupParents::create_v2_below(&own);
         }
         // Below a unit that is not delegated, an action that exceeds its memory limit makes systemd stop the whole unit.
         match own.extension().and_then(|unit| unit.to_str()).filter(|_| !is_delegated(&own)) {
-            Some("scope") if !has_limits(&own) => return GroupParents::below(own.parent()?),
+            Some("scope") if !has_limits(&own) => {
+                return CgroupParents::create_v2_below(own.parent()?);
+            }
             Some("scope" | "service") => return None,
             _ => {}
         }
@@ -87,71 +93,71 @@ impl GroupParents {
             return None;
         }
         move_to_leaf(&own).ok()?;
-        GroupParents::below(&own)
+        CgroupParents::create_v2_below(&own)
     }
 
-    /// Creates the base in `folder`, with the controllers that are available there.
-    fn below(folder: &Path) -> Option<Self> {
-        let base = folder.join(name());
-        if enable_controllers(folder) == 0 || fs::create_dir(&base).is_err() {
+    /// Creates the parent cgroup in `folder`, with the controllers that are available there.
+    fn create_v2_below(folder: &Path) -> Option<Self> {
+        let parent_cgroup = folder.join(unique_name());
+        if enable_controllers(folder) == 0 || fs::create_dir(&parent_cgroup).is_err() {
             return None;
         }
         // If the parent has processes, some controllers can be enabled, but no process can enter
         // the child.
-        let kind = fs::read_to_string(base.join("cgroup.type")).unwrap_or_default();
+        let kind = fs::read_to_string(parent_cgroup.join("cgroup.type")).unwrap_or_default();
         if kind.trim() != "domain" {
-            remove(&base);
+            remove_with_retries(&parent_cgroup);
             return None;
         }
-        // A controller that fails here is absent from the groups; the startup probe reports it.
-        enable_controllers(&base);
-        Some(GroupParents {
-            folders: vec![(base, V2_FILES.to_vec())],
+        // A controller that fails here is absent from the cgroups; the startup probe reports it.
+        enable_controllers(&parent_cgroup);
+        Some(CgroupParents {
+            folders: vec![(parent_cgroup, V2_FILES.to_vec())],
             is_v2: true,
             delegating: None,
         })
     }
 
-    /// Creates a v1 base below this process's group in each hierarchy.
-    fn find_v1(membership: &str) -> Option<Self> {
-        let name = name();
+    /// Creates a v1 parent cgroup below this process's cgroup in each hierarchy.
+    fn find_v1(proc_cgroup: &str) -> Option<Self> {
+        let name = unique_name();
         let mut folders = Vec::new();
         for (controller, files) in V1_FILES {
-            let Some(group) = cgroupfs::v1_group(membership, controller) else { continue };
-            let base = group.join(&name);
+            let Some(cgroup) = cgroupfs::v1_cgroup(proc_cgroup, controller) else { continue };
+            let parent_cgroup = cgroup.join(&name);
             // The directory already exists if two controllers share a hierarchy.
-            if fs::create_dir(&base).is_ok() || base.is_dir() {
-                folders.push((base, files.to_vec()));
+            if fs::create_dir(&parent_cgroup).is_ok() || parent_cgroup.is_dir() {
+                folders.push((parent_cgroup, files.to_vec()));
             }
         }
         if folders.is_empty() {
             None
         } else {
-            Some(GroupParents { folders, is_v2: false, delegating: None })
+            Some(CgroupParents { folders, is_v2: false, delegating: None })
         }
     }
 
-    /// The group helper's main loop: creates and removes groups on request, and removes all when the
+    /// The cgroup helper's main loop: creates and removes cgroups on request, and removes all when the
     /// socket closes.
     ///
-    /// A request of one byte creates the next group. The reply passes the group's control files, with
+    /// A request of one byte creates the next cgroup. The reply passes the cgroup's control files, with
     /// one `ControlFile` byte for each, or is the single byte 255 if there are none. A request of five
-    /// bytes removes the group whose number is in the last four, and gets no reply.
+    /// bytes removes the cgroup whose number is in the last four, and gets no reply.
     pub(super) fn serve(&self, launcher: &OwnedFd) {
         let mut number = 0u32;
         loop {
-            let mut request = [0u8; 5];
+            let mut request = [0u8; REMOVE_REQUEST_BYTES];
             match rustix::net::recv(launcher, &mut request[..], RecvFlags::empty()) {
-                Ok((1, _)) => {}
-                Ok((5, _)) => {
+                Ok((CREATE_REQUEST_BYTES, _)) => {}
+                Ok((REMOVE_REQUEST_BYTES, _)) => {
                     let [_, number @ ..] = request;
-                    self.discard(u32::from_le_bytes(number));
+                    self.remove_cgroup(u32::from_le_bytes(number));
                     continue;
                 }
                 Err(rustix::io::Errno::INTR) => continue,
                 _ => break,
             }
-            let files = self.make(number);
+            let files = self.create_cgroup(number);
             number += 1;
             let purposes: Vec<u8> = files.iter().map(|(purpose, _)| *purpose as u8).collect();
             let fds: Vec<_> = files.iter().map(|(_, file)| file.as_fd()).collect();
@@ -176,22 +182,24 @@ impl GroupParents {
     }
 
     fn remove_all(&self) {
-        self.folders.iter().for_each(|(base, _)| remove(base));
+        self.folders.iter().for_each(|(parent_cgroup, _)| remove_with_retries(parent_cgroup));
     }
 
-    /// Removes a group. On failure, the cleanup at exit removes it.
-    fn discard(&self, number: u32) {
-        for (base, _) in &self.folders {
-            let _ = remove_tree(&base.join(number.to_string()));
+    /// Removes a cgroup. On failure, the cleanup at exit removes it.
+    fn remove_cgroup(&self, number: u32) {
+        for (parent_cgroup, _) in &self.folders {
+            let _ = remove_tree(&parent_cgroup.join(number.to_string()));
         }
     }
 
-    fn make(&self, number: u32) -> Vec<(ControlFile, File)> {
+    fn create_cgroup(&self, number: u32) -> Vec<(ControlFile, File)> {
         let mut files = Vec::new();
-        for (base, names) in &self.folders {
-            let folder = base.join(number.to_string());
+        for (parent_cgroup, names) in &self.folders {
+            let folder = parent_cgroup.join(number.to_string());
             let created = fs::create_dir(&folder);
-            if self.delegating.as_ref() == Some(base) && delegation::add_child(&folder).is_err() {
+            if self.delegating.as_ref() == Some(parent_cgroup)
+                && delegation::add_child(&folder).is_err()
+            {
                 // A command that cannot enter the child would run without limits.
                 return Vec::new();
             }
@@ -221,7 +229,7 @@ fn is_root(folder: &Path) -> bool {
     !folder.join("cgroup.type").exists()
 }
 
-/// Whether a v2 group limits memory, processors or I/O. `pids.max` does not count, because systemd sets it by default.
+/// Whether a v2 cgroup limits memory, processors or I/O. `pids.max` does not count, because systemd sets it by default.
 fn has_limits(folder: &Path) -> bool {
     let files =
         ["memory.max", "memory.high", "memory.swap.max", "cpu.max", "cpuset.cpus", "io.max"];
@@ -229,7 +237,7 @@ fn has_limits(folder: &Path) -> bool {
     values.any(|value| value.split_whitespace().next().is_some_and(|limit| limit != "max"))
 }
 
-/// True for a container's top group, a group that systemd marks (`Delegate=yes`), and the topmost group owned by a
+/// True for a container's top cgroup, a cgroup that systemd marks (`Delegate=yes`), and the topmost cgroup owned by a
 /// non-root node's user.
 fn is_delegated(folder: &Path) -> bool {
     let has_flag = |name| {
@@ -244,7 +252,7 @@ fn is_delegated(folder: &Path) -> bool {
         || (user != 0 && owned(folder) && !folder.parent().is_some_and(owned))
 }
 
-/// Moves all processes of a group into its child [`LEAF`], because v2 allows processes only in
+/// Moves all processes of a cgroup into its child [`LEAF`], because v2 allows processes only in
 /// leaves.
 fn move_to_leaf(folder: &Path) -> io::Result<()> {
     let leaf = folder.join(LEAF);
@@ -266,13 +274,13 @@ fn move_to_leaf(folder: &Path) -> io::Result<()> {
     Err(io::ErrorKind::ResourceBusy.into())
 }
 
-/// A unique name for this launcher's groups. Process ids alone repeat across pid namespaces.
-fn name() -> String {
+/// A unique name for this launcher's cgroups. Process ids alone repeat across pid namespaces.
+fn unique_name() -> String {
     let nanos = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos();
     format!("buildbuildbuild-{}-{nanos:x}", std::process::id())
 }
 
-/// Removes a group and as many of its descendants as have no processes.
+/// Removes a cgroup and as many of its descendants as have no processes.
 fn remove_tree(folder: &Path) -> io::Result<()> {
     if fs::remove_dir(folder).is_ok() {
         return Ok(());
@@ -285,7 +293,7 @@ fn remove_tree(folder: &Path) -> io::Result<()> {
     fs::remove_dir(folder)
 }
 
-fn remove(folder: &Path) {
+fn remove_with_retries(folder: &Path) {
     for _ in 0..MAX_REMOVAL_ATTEMPTS {
         match remove_tree(folder) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {

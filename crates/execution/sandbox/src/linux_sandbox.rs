@@ -1,7 +1,5 @@
 //! The node's side of the sandbox: probes the machine at startup, validates requests and sends them
 //! to the launcher process. The worker calls it through [`Sandbox`].
-//!
-//! An *order* is a request as it is sent to the launcher, and a `Link` is the connection to one launcher.
 
 use std::fs;
 use std::os::fd::OwnedFd;
@@ -13,14 +11,14 @@ use async_trait::async_trait;
 use tokio::sync::watch;
 
 use crate::bridge::Bridge;
+use crate::connection::LauncherConnection;
 use crate::hidden::{HiddenPaths, HidingPlan};
 use crate::init_socket::InitSocket;
 use crate::launcher;
-use crate::link::Link;
-use crate::message::{Call, Features, Order, Settings};
+use crate::message::{Call, Features, LaunchRequest, Settings};
 use crate::process::{self, Submitted};
 use crate::trial::Trial;
-use crate::validation::{is_covered, validate, validate_features};
+use crate::validation::{is_in_read_only_folder, validate, validate_features};
 use crate::wire;
 use crate::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
 use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_plain};
@@ -29,22 +27,22 @@ use crate::{Exit, Network, Request, Staging, Status, TopLayer};
 
 /// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
 /// are outdated.
+// RENAME: LinuxSandbox
 pub struct Launched {
     config: Config,
     settings: Settings,
     probe: Probe,
     namespace_error: Option<StartError>,
-    /// The outcome of the last trial of a bridge. After a success there is no other, so that a
-    /// passing fault cannot put an action on the host's ports.
+    /// The outcome of the last bridge network trial. A success is final, so that a transient fault cannot put an action on the host's network.
     bridge_trial: watch::Sender<Option<Result<(), String>>>,
-    /// The next order id. Ids are never reused, so a late report cannot match another order.
-    next: AtomicU64,
+    /// The next request id. Ids are never reused, so a late report cannot match another request.
+    next_id: AtomicU64,
     current: tokio::sync::Mutex<CurrentLauncher>,
 }
 
-/// The launcher that gets new orders. An earlier one exits when its last run has dropped its link.
+/// The launcher that gets new requests. An earlier one exits when its last execution has dropped the connection.
 struct CurrentLauncher {
-    link: Arc<Link>,
+    connection: Arc<LauncherConnection>,
     plan: HidingPlan,
 }
 
@@ -56,7 +54,7 @@ struct CurrentLauncher {
 /// If the configuration is invalid, the launcher cannot be executed, a path cannot be shown or hidden, actions cannot
 /// work in the first folder, or namespaces are required but do not work.
 pub async fn start(config: Config) -> Result<Launched, StartError> {
-    check(&config)?;
+    check_config(&config)?;
     match config.mode {
         Mode::None if config.containers => {
             Err(StartError::Config("containers require namespaces".into()))
@@ -73,23 +71,23 @@ pub async fn start(config: Config) -> Result<Launched, StartError> {
         Mode::Auto
             if config.containers || config.forbids_network || !config.cache_points.is_empty() =>
         {
-            Launched::with(config, true).await
+            Launched::start_in(config, Mode::Namespaces).await
         }
-        Mode::None => Launched::with(config, false).await,
-        Mode::Namespaces => Launched::with(config, true).await,
-        Mode::Auto => match Launched::with(config.clone(), true).await {
-            Ok(launched) => Ok(launched),
+        Mode::None => Launched::start_in(config, Mode::None).await,
+        Mode::Namespaces => Launched::start_in(config, Mode::Namespaces).await,
+        Mode::Auto => match Launched::start_in(config.clone(), Mode::Namespaces).await {
+            Ok(sandbox) => Ok(sandbox),
             // Namespaces work, and a wrong path is no reason to expose everything.
             Err(error @ (StartError::Show { .. } | StartError::Hide { .. })) => Err(error),
             Err(error) => {
-                let fallback = Launched::with(config, false).await?;
+                let fallback = Launched::start_in(config, Mode::None).await?;
                 Ok(Launched { namespace_error: Some(error), ..fallback })
             }
         },
     }
 }
 
-fn check(config: &Config) -> Result<(), StartError> {
+fn check_config(config: &Config) -> Result<(), StartError> {
     if config.folders.is_empty() {
         return Err(StartError::Config("no folder is configured".into()));
     }
@@ -99,7 +97,7 @@ fn check(config: &Config) -> Result<(), StartError> {
         .chain(&config.extra_system_folders)
         .chain(&config.cache_points)
         .chain(&config.devices)
-        .find(|folder| !is_plain(folder, true))
+        .find(|folder| !is_plain(folder, /* is_absolute */ true))
     {
         Some(folder) => Err(StartError::Config(format!(
             "{} is not an absolute path without '..'",
@@ -110,8 +108,9 @@ fn check(config: &Config) -> Result<(), StartError> {
 }
 
 impl Launched {
-    /// Starts a sandbox with or without `namespaces`.
-    async fn with(config: Config, namespaces: bool) -> Result<Self, StartError> {
+    /// Starts a sandbox in `mode`, which is not [`Mode::Auto`].
+    async fn start_in(config: Config, mode: Mode) -> Result<Self, StartError> {
+        let namespaces = mode == Mode::Namespaces;
         let settings = Settings {
             namespaces,
             folders: config.folders.clone(),
@@ -132,31 +131,31 @@ impl Launched {
             top_layers: config.top_layers,
             shared_memory_bytes: config.shared_memory_bytes,
         };
-        let current = start_link(&config, &settings, &HiddenPaths::default()).await?;
-        let features = current.link.features().clone();
+        let current = start_launcher(&config, &settings, &HiddenPaths::default()).await?;
+        let features = current.connection.features().clone();
         let forbids_network = config.forbids_network;
-        let mut launched = Launched {
+        let mut sandbox = Launched {
             config,
             settings,
             probe: Probe {
-                mode: if namespaces { Mode::Namespaces } else { Mode::None },
+                mode,
                 capabilities: if namespaces { Capabilities::ALL } else { Capabilities::NONE },
                 staging: Staging::Plain,
                 overlay_refused: Some("mounting them requires namespaces".into()),
                 input_owner: Err("actions run as the owner of the files".into()),
                 actor: actor(&features, namespaces),
                 limits: enforcement(&features, namespaces),
-                groups: features.groups,
+                groups: features.cgroup_version,
                 forbids_network,
                 notes: features.notes.clone(),
             },
             namespace_error: None,
             bridge_trial: watch::Sender::new(None),
-            next: AtomicU64::new(1),
+            next_id: AtomicU64::new(1),
             current: tokio::sync::Mutex::new(current),
         };
-        launched.probe_staging(features.input_owner).await?;
-        Ok(launched)
+        sandbox.probe_staging(features.input_owner).await?;
+        Ok(sandbox)
     }
 
     /// Tests the staging methods, and records the results.
@@ -167,7 +166,7 @@ impl Launched {
             return Ok(());
         }
         self.probe.overlay_refused = if self.config.overlays {
-            self.trial(Trial::Overlay, None).await.err().map(reason)
+            self.trial(Trial::Overlay, None).await.err().map(unavailable_reason)
         } else {
             Some("they are disabled".into())
         };
@@ -176,7 +175,7 @@ impl Launched {
             self.probe.input_owner = Err("not needed with overlays".into());
         } else if let Some(user) = input_owner {
             let outcome = self.trial(Trial::HardLink(user), None).await;
-            self.probe.input_owner = outcome.map(|()| user).map_err(reason);
+            self.probe.input_owner = outcome.map(|()| user).map_err(unavailable_reason);
         }
         Ok(())
     }
@@ -186,7 +185,7 @@ impl Launched {
         trial: Trial,
         top_layer: Option<Arc<dyn TopLayer>>,
     ) -> Result<(), StartError> {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_id.fetch_add(1, Ordering::Relaxed);
         let folder =
             self.config.folders[0].join(format!(".sandbox-trial-{}-{number}", std::process::id()));
         let outcome = async {
@@ -256,7 +255,7 @@ impl Launched {
         match (process.wait_unchecked().await, bridge) {
             (Ok(_), _) => Ok(process),
             (Err(error), Some(bridge)) => {
-                Err(bridge.complaint().await.map_or(error, bridge_failed))
+                Err(bridge.startup_error().await.map_or(error, bridge_failed))
             }
             (Err(error), None) => Err(error),
         }
@@ -279,30 +278,34 @@ impl Launched {
         validate_features(&request, &self.probe, &self.config)?;
         if self.settings.namespaces
             && request.image.is_none()
-            && is_covered(&request.mount_point, &self.settings.system_folders)
+            && is_in_read_only_folder(&request.mount_point, &self.settings.system_folders)
         {
             let point = request.mount_point.display();
-            let reason =
+            let unavailable_reason =
                 format!("exec root cannot be at {point}: the system's own folders are read-only");
-            return Err(Error::Invalid(reason));
+            return Err(Error::Invalid(unavailable_reason));
         }
         let guard = request.guard.take();
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let frame = wire::to_frame(&Call::Run(Box::new(Order::new(id, request, trial, has_pipes))))
-            .map_err(|_| Error::Invalid("arguments, environment and paths are too long".into()))?;
-        let link = self.link().await?;
-        // The launcher died after `link` checked it. Nothing ran, and the next run restarts it.
-        let receiver = link.send(id, frame, passed, guard).ok_or(StartError::Ended)?;
-        Ok(Submitted::new(link, id, receiver))
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let frame =
+            wire::to_frame(&Call::Run(Box::new(LaunchRequest::new(id, request, trial, has_pipes))))
+                .map_err(|_| {
+                    Error::Invalid("arguments, environment and paths are too long".into())
+                })?;
+        let connection = self.connection().await?;
+        // The launcher died after `connection` checked it. Nothing ran, and the next request restarts it.
+        let receiver = connection.send(id, frame, passed, guard).ok_or(StartError::Ended)?;
+        Ok(Submitted::new(connection, id, receiver))
     }
 
     /// The launcher, started again if it was lost or its mounts no longer fit the host's files.
-    async fn link(&self) -> Result<Arc<Link>, Error> {
+    async fn connection(&self) -> Result<Arc<LauncherConnection>, Error> {
         let mut current = self.current.lock().await;
-        if current.link.is_lost() || current.plan.is_outdated() {
-            *current = start_link(&self.config, &self.settings, &current.plan.hidden_paths).await?;
+        if current.connection.is_lost() || current.plan.is_outdated() {
+            *current =
+                start_launcher(&self.config, &self.settings, &current.plan.hidden_paths).await?;
         }
-        Ok(Arc::clone(&current.link))
+        Ok(Arc::clone(&current.connection))
     }
 
     /// Why [`Mode::Auto`] has fallen back to [`Mode::None`], if it has.
@@ -310,14 +313,14 @@ impl Launched {
         self.namespace_error.as_ref()
     }
 
-    /// Follows what [`Sandbox::bridge_refusal`] has last found. `None` until it is called.
+    /// Watches the outcome of the trials that [`Sandbox::bridge_refusal`] runs. `None` before the first trial.
     pub fn bridge_trials(&self) -> watch::Receiver<Option<Result<(), String>>> {
         self.bridge_trial.subscribe()
     }
 
     /// The launcher's process id, for tests and monitoring.
     pub async fn launcher_process(&self) -> u32 {
-        self.current.lock().await.link.process()
+        self.current.lock().await.connection.pid()
     }
 }
 
@@ -344,7 +347,7 @@ impl Sandbox for Launched {
         if *self.bridge_trial.borrow() != Some(Ok(())) {
             let outcome = match self.probe.mode {
                 Mode::None => Err("the worker runs actions without namespaces".into()),
-                _ => self.trial(Trial::Bridge, None).await.map_err(reason),
+                _ => self.trial(Trial::Bridge, None).await.map_err(unavailable_reason),
             };
             self.bridge_trial
                 .send_modify(|last| *last = last.take().filter(Result::is_ok).or(Some(outcome)));
@@ -353,7 +356,7 @@ impl Sandbox for Launched {
     }
 
     async fn try_top_layer(&self, layer: Arc<dyn TopLayer>) -> Result<(), String> {
-        self.trial(Trial::Overlay, Some(layer)).await.map_err(reason)
+        self.trial(Trial::Overlay, Some(layer)).await.map_err(unavailable_reason)
     }
 
     fn probe(&self) -> &Probe {
@@ -362,7 +365,7 @@ impl Sandbox for Launched {
 }
 
 /// Why the feature that a trial has tested is unavailable.
-fn reason(error: StartError) -> String {
+fn unavailable_reason(error: StartError) -> String {
     match error {
         StartError::Trial(why) => why,
         error => error.to_string(),
@@ -389,14 +392,14 @@ fn enforcement(features: &Features, namespaces: bool) -> Enforcement {
         |is_for_action: bool, other: Enforced| if is_for_action { Enforced::Action } else { other };
     Enforcement {
         memory: or(features.memory, Enforced::Process),
-        // Without a control group, processes are counted per user namespace.
+        // Without a cgroup, processes are counted per user namespace.
         processes: or(features.processes || namespaces, Enforced::Not),
         cpu: or(features.cpu, Enforced::Not),
     }
 }
 
-/// Starts a launcher that hides what `config` names now, and what the `previous` one hid.
-async fn start_link(
+/// Starts a launcher that hides the paths in `config`, and also the files that the `previous` launcher hid.
+async fn start_launcher(
     config: &Config,
     settings: &Settings,
     previous: &HiddenPaths,
@@ -413,16 +416,16 @@ async fn start_link(
             // Before the launcher starts, so that no replacement is missed.
             plan.watch(launcher::account_files().chain(launcher::root_only_paths()));
             // systemd replaces this file, and nothing can be mounted on the mount of a replaced file.
-            plan.watch(fs::canonicalize(launcher::RESOLVER).as_deref().into_iter());
+            plan.watch(fs::canonicalize(launcher::RESOLV_CONF).as_deref().into_iter());
             plan.watch_folders(&config.folders);
         }
         settings.hidden_paths = plan.hidden_paths.clone();
-        let link = Link::start(config.launcher.as_deref(), &settings)?;
+        let connection = LauncherConnection::start(config.launcher.as_deref(), &settings)?;
         // The launcher mounts over these paths only if actions have uid 0 on the host.
-        if link.features().user != 0 {
+        if connection.features().user != 0 {
             plan.unwatch(launcher::root_only_paths());
         }
-        Ok(CurrentLauncher { link: Arc::new(link), plan })
+        Ok(CurrentLauncher { connection: Arc::new(connection), plan })
     };
     tokio::task::spawn_blocking(start).await.unwrap_or(Err(StartError::Ended))
 }

@@ -1,6 +1,4 @@
-//! The node's connection to one launcher process: spawns it, sends calls and routes reports to the
-//! waiting runs. Used by `launched`. An *order* is the call to run one command; its *init* is the process that the
-//! launcher forks for it.
+//! The node's connection to one launcher process: spawns the launcher, sends it calls, and routes its reports to the waiting executions. Used by `linux_sandbox`.
 //!
 //! A writer thread and a reader thread keep blocking I/O off the async runtime. The reader ends
 //! when the launcher and all inits have closed the report pipe, so a lost launcher's actions are
@@ -20,14 +18,14 @@ use std::thread;
 use tokio::sync::oneshot;
 
 use crate::StartError;
-use crate::message::{Call, Ending, Features, Report, Settings};
+use crate::message::{Call, ExitReport, Features, Report, Settings};
 use crate::wire;
 use crate::{descriptors, launcher};
 
-/// How an order ended, by the first report about it.
+/// How an execution ended, according to the first report about it.
 #[derive(Clone, Debug)]
-pub(crate) enum RunOutcome {
-    Ended(Ending),
+pub(crate) enum ExecutionOutcome {
+    Ended(ExitReport),
     /// The step `what` failed with the error number `code`, before the command ran.
     Failed {
         what: String,
@@ -37,26 +35,26 @@ pub(crate) enum RunOutcome {
     Lost,
 }
 
-struct PendingRun {
+struct PendingExecution {
     /// `None` once the outcome has been sent.
-    outcome: Option<oneshot::Sender<RunOutcome>>,
+    outcome: Option<oneshot::Sender<ExecutionOutcome>>,
     _guard: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-/// Unfinished orders by id. `None` once the launcher has exited.
-type Pending = Mutex<Option<HashMap<u64, PendingRun>>>;
+/// Unfinished requests by id. `None` once the launcher has exited.
+type PendingExecutions = Mutex<Option<HashMap<u64, PendingExecution>>>;
 
 /// A running launcher. Dropping it ends the launcher and all its actions.
-pub(crate) struct Link {
-    /// Frames to be written. Unbounded, but no run puts more than two in: its order and its cancellation.
+pub(crate) struct LauncherConnection {
+    /// Frames to be written. Unbounded, but each execution adds at most two: its request and its cancellation.
     frames: Sender<(Vec<u8>, Vec<OwnedFd>)>,
-    pending: Arc<Pending>,
-    process: u32,
+    pending: Arc<PendingExecutions>,
+    pid: u32,
     features: Features,
 }
 
-impl Link {
-    /// Starts a launcher and waits until it can take orders.
+impl LauncherConnection {
+    /// Starts a launcher and waits until it can take requests.
     pub(crate) fn start(binary: Option<&Path>, settings: &Settings) -> Result<Self, StartError> {
         let (ours, theirs) = UnixStream::pair().map_err(StartError::Execute)?;
         let (mut reports, writer) = io::pipe().map_err(StartError::Execute)?;
@@ -94,21 +92,21 @@ impl Link {
         };
         let (frames, to_write) = channel();
         let pending = Arc::new(Mutex::new(Some(HashMap::new())));
-        let process = child.0.id();
+        let pid = child.0.id();
         let reader_pending = Arc::clone(&pending);
         thread::Builder::new()
             .name("sandbox-reports".into())
             .spawn(move || {
-                read(reports, &reader_pending);
+                read_reports(reports, &reader_pending);
                 child.wait();
                 fail_pending(&reader_pending);
             })
             .map_err(StartError::Execute)?;
         thread::Builder::new()
             .name("sandbox-calls".into())
-            .spawn(move || write(&ours, &to_write))
+            .spawn(move || write_frames(&ours, &to_write))
             .map_err(StartError::Execute)?;
-        Ok(Link { frames, pending, process, features })
+        Ok(LauncherConnection { frames, pending, pid, features })
     }
 
     /// The launcher's startup report.
@@ -117,8 +115,8 @@ impl Link {
     }
 
     /// The launcher's process id.
-    pub(crate) fn process(&self) -> u32 {
-        self.process
+    pub(crate) fn pid(&self) -> u32 {
+        self.pid
     }
 
     /// Whether the launcher has exited.
@@ -126,7 +124,7 @@ impl Link {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
-    /// Sends the encoded order `id` with its `descriptors`, and retains `guard` until all processes of the action have
+    /// Sends the encoded request `id` with its `descriptors`, and retains `guard` until all processes of the action have
     /// exited. Returns `None` without sending if the launcher has exited.
     pub(crate) fn send(
         &self,
@@ -134,13 +132,13 @@ impl Link {
         frame: Vec<u8>,
         descriptors: Vec<OwnedFd>,
         guard: Option<Arc<dyn Any + Send + Sync>>,
-    ) -> Option<oneshot::Receiver<RunOutcome>> {
+    ) -> Option<oneshot::Receiver<ExecutionOutcome>> {
         let (outcome, receiver) = oneshot::channel();
         self.pending
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .as_mut()?
-            .insert(id, PendingRun { outcome: Some(outcome), _guard: guard });
+            .insert(id, PendingExecution { outcome: Some(outcome), _guard: guard });
         // If the writer has exited, the reader will soon report the launcher as lost.
         let _ = self.frames.send((frame, descriptors));
         Some(receiver)
@@ -171,18 +169,18 @@ impl Drop for ReapedOnDrop {
     }
 }
 
-fn write(mut to: &UnixStream, frames: &Receiver<(Vec<u8>, Vec<OwnedFd>)>) {
+fn write_frames(mut to: &UnixStream, frames: &Receiver<(Vec<u8>, Vec<OwnedFd>)>) {
     while let Ok((frame, passed)) = frames.recv() {
         let sent = if passed.is_empty() { Ok(0) } else { descriptors::send(to, &frame, &passed) };
         drop(passed);
         if !sent.is_ok_and(|sent| to.write_all(&frame[sent..]).is_ok()) {
-            // The launcher exits at end-of-file, so that pending runs fail instead of waiting for ever.
+            // The launcher exits at end-of-file, so that pending executions fail instead of waiting for ever.
             return;
         }
     }
 }
 
-fn read(mut reports: PipeReader, pending: &Pending) {
+fn read_reports(mut reports: PipeReader, pending: &PendingExecutions) {
     while let Ok(Some(body)) = wire::read_body(&mut reports) {
         let Ok(report) = wire::from_body::<Report>(&body) else { return };
         let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
@@ -191,33 +189,33 @@ fn read(mut reports: PipeReader, pending: &Pending) {
             Report::Ready(_) | Report::BadPath { .. } => {}
             Report::Failed { id, what, code } => {
                 // The entry, and so its guard, stays until `Gone`.
-                if let Some(run) = pending.get_mut(&id) {
-                    run.notify(RunOutcome::Failed { what, code });
+                if let Some(execution) = pending.get_mut(&id) {
+                    execution.notify(ExecutionOutcome::Failed { what, code });
                 }
             }
-            Report::Ended { id, ending } => {
-                if let Some(mut run) = pending.remove(&id) {
-                    run.notify(RunOutcome::Ended(*ending));
+            Report::Ended { id, exit_report } => {
+                if let Some(mut execution) = pending.remove(&id) {
+                    execution.notify(ExecutionOutcome::Ended(*exit_report));
                 }
             }
             Report::Gone(id) => {
-                if let Some(mut run) = pending.remove(&id) {
-                    run.notify(RunOutcome::Lost);
+                if let Some(mut execution) = pending.remove(&id) {
+                    execution.notify(ExecutionOutcome::Lost);
                 }
             }
         }
     }
 }
 
-fn fail_pending(pending: &Pending) {
+fn fail_pending(pending: &PendingExecutions) {
     let lost = pending.lock().unwrap_or_else(PoisonError::into_inner).take();
-    for mut run in lost.unwrap_or_default().into_values() {
-        run.notify(RunOutcome::Lost);
+    for mut execution in lost.unwrap_or_default().into_values() {
+        execution.notify(ExecutionOutcome::Lost);
     }
 }
 
-impl PendingRun {
-    fn notify(&mut self, outcome: RunOutcome) {
+impl PendingExecution {
+    fn notify(&mut self, outcome: ExecutionOutcome) {
         if let Some(sender) = self.outcome.take() {
             let _ = sender.send(outcome);
         }
