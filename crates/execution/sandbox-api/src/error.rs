@@ -1,10 +1,10 @@
-//! The crate's public errors, grouped by how the caller can react.
+//! The errors of starting a sandbox and of running a command in it. Each says whether the command may have run.
 
 use std::io;
 
 use crate::request::Exit;
 
-/// A run that gave no [`crate::Exit`]. Never the action's own failure.
+/// An execution that gave no [`crate::Exit`]. Never the action's own failure.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The request can never be run as it is; nothing happened.
@@ -27,7 +27,7 @@ pub enum Error {
     /// The kernel killed a process of the action, and not for the action's own limit. The outputs cannot be trusted.
     #[error("the machine ran out of memory and killed a process of the action")]
     OutOfMemory(Box<Exit>),
-    /// Like [`Error::OutOfMemory`], but the victim is unknown because the action had no control group.
+    /// Like [`Error::OutOfMemory`], but the victim is unknown because the action had no cgroup.
     #[error(
         "the machine ran out of memory and killed a process, possibly of this action (the action has no control group, so the process is unknown)"
     )]

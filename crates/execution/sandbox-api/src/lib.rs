@@ -1,9 +1,9 @@
-//! What a worker asks of a sandbox, on any system. `bbb-sandbox` implements it with the namespaces of Linux, and
+//! The portable interface between a worker and its sandbox. `bbb-sandbox` implements it with the namespaces of Linux, and
 //! `bbb-process-sandbox` with plain processes.
 //!
 //! - [`Sandbox::run`] runs one [`Request`] and returns its [`Exit`]. Dropping the future kills the action.
 //! - [`Sandbox::spawn`] starts a command that answers many requests over its stdin and stdout.
-//! - [`Sandbox::probe`] has the [`Capabilities`], by which a worker decides what it may promise.
+//! - [`Sandbox::probe`] has the [`Capabilities`], by which a worker decides which actions it accepts.
 //! - [`View`] reads an exec root after the action, without following symlinks out of it, and [`removal`] removes it.
 //! - [`program`] and [`streams`] are for implementations, so that all start a command and keep its output alike.
 //!
@@ -64,15 +64,15 @@ pub trait Sandbox: Send + Sync {
     /// [`Capabilities::suspends_commands`]. [`Process::wait`] reports all later failures.
     async fn spawn(&self, request: Request) -> Result<Spawned, Error>;
 
-    /// Why commands cannot have [`Network::Bridge`], in lowercase words for people. `None` if they can.
+    /// Why commands cannot have [`Network::Bridge`], as a lowercase message. `None` if they can.
     async fn bridge_refusal(&self) -> Option<String> {
         Some("the worker runs actions without namespaces".into())
     }
 
-    /// Executes, changes, renames and removes inputs below `layer`, which may serve [`TRIAL_INPUT`] itself.
+    /// Tests whether FUSE top layers work here: executes, changes, renames and removes inputs below `layer`, which may serve [`TRIAL_INPUT`] itself.
     ///
     /// # Errors
-    /// Why that fails, in lowercase words for people.
+    /// Why the test failed, as a lowercase message.
     async fn try_top_layer(&self, _layer: Arc<dyn TopLayer>) -> Result<(), String> {
         Err("the worker runs actions without namespaces".into())
     }
@@ -81,7 +81,7 @@ pub trait Sandbox: Send + Sync {
     fn probe(&self) -> &Probe;
 }
 
-/// How actions are isolated, as operators choose and read it. A worker asks for [`Capabilities`] instead.
+/// How actions are isolated, for flags and status output. A worker decides by [`Capabilities`] instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Require namespaces; fail at startup without them.

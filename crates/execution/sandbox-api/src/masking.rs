@@ -1,4 +1,4 @@
-//! Replaces secrets in a stream, however its writes divide them.
+//! Replaces secrets in an action's stdout and stderr with `***`, even if a secret spans several writes. Used by `streams`.
 //!
 //! Only bytes that may begin a secret are held back, so live logs stay current.
 
@@ -14,10 +14,10 @@ const MIN_LINE_BYTES: usize = 8;
 pub(crate) struct Masker {
     patterns: Vec<Pattern>,
     /// The bytes from the position `released` on.
-    held: VecDeque<u8>,
+    buffered: VecDeque<u8>,
     released: usize,
     /// The occurrences that are not masked yet, in order. Overlapping ones are joined.
-    found: VecDeque<Range<usize>>,
+    occurrences: VecDeque<Range<usize>>,
 }
 
 impl Masker {
@@ -30,16 +30,16 @@ impl Masker {
         let patterns: Vec<_> = values.chain(lines).map(Pattern::new).collect();
         (!patterns.is_empty()).then(|| Self {
             patterns,
-            held: VecDeque::new(),
+            buffered: VecDeque::new(),
             released: 0,
-            found: VecDeque::new(),
+            occurrences: VecDeque::new(),
         })
     }
 
     /// Takes the next bytes of the stream, and returns those that can be shown now.
     pub(crate) fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
         for &byte in chunk {
-            self.held.push_back(byte);
+            self.buffered.push_back(byte);
             if let Some(length) = self.patterns.iter_mut().filter_map(|it| it.advance(byte)).max() {
                 self.add_occurrence(self.end() - length..self.end());
             }
@@ -54,37 +54,39 @@ impl Masker {
     }
 
     fn end(&self) -> usize {
-        self.released + self.held.len()
+        self.released + self.buffered.len()
     }
 
     fn add_occurrence(&mut self, mut new: Range<usize>) {
-        while let Some(overlapped) = self.found.back().filter(|last| last.end > new.start) {
+        while let Some(overlapped) = self.occurrences.back().filter(|last| last.end > new.start) {
             new.start = new.start.min(overlapped.start);
-            self.found.pop_back();
+            self.occurrences.pop_back();
         }
-        self.found.push_back(new);
+        self.occurrences.push_back(new);
     }
 
     /// Returns the masked bytes before `until`, where no later occurrence can begin.
     fn release(&mut self, until: usize) -> Vec<u8> {
-        let mut shown = Vec::new();
-        while let Some(secret) = self.found.front().filter(|first| first.start < until).cloned() {
-            self.found.pop_front();
+        let mut output = Vec::new();
+        while let Some(secret) =
+            self.occurrences.front().filter(|first| first.start < until).cloned()
+        {
+            self.occurrences.pop_front();
             // Otherwise it overlaps an occurrence whose mask is shown already.
             if secret.start >= self.released {
-                shown.extend(self.take_before(secret.start));
-                shown.extend(MASK);
+                output.extend(self.take_before(secret.start));
+                output.extend(MASK);
             }
             drop(self.take_before(secret.end));
         }
-        shown.extend(self.take_before(until));
-        shown
+        output.extend(self.take_before(until));
+        output
     }
 
     fn take_before(&mut self, position: usize) -> impl Iterator<Item = u8> {
         let count = position.saturating_sub(self.released);
         self.released += count;
-        self.held.drain(..count)
+        self.buffered.drain(..count)
     }
 }
 
@@ -159,9 +161,9 @@ mod tests {
                 hidden_until = hidden_until.max(at + length);
             }
             let mut masker = Masker::new(&secrets).unwrap();
-            let mut shown: Vec<_> = chunks.iter().flat_map(|it| masker.push(it.as_bytes())).collect();
-            shown.extend(masker.finish());
-            prop_assert_eq!(String::from_utf8(shown).unwrap(), expected);
+            let mut output: Vec<_> = chunks.iter().flat_map(|it| masker.push(it.as_bytes())).collect();
+            output.extend(masker.finish());
+            prop_assert_eq!(String::from_utf8(output).unwrap(), expected);
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::request::Staging;
 
 /// The features detected at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: SandboxFeatures
 pub struct Probe {
     /// The effective mode: [`Mode::Namespaces`] or [`Mode::None`].
     pub mode: Mode,
@@ -24,7 +25,8 @@ pub struct Probe {
     pub actor: Actor,
     /// How each limit of a request is enforced.
     pub limits: Enforcement,
-    /// The cgroup version, if control groups can be created.
+    /// The cgroup version, if cgroups can be created.
+    // RENAME: cgroup_version
     pub groups: Option<u32>,
     /// Whether requests for the host's network are refused.
     pub forbids_network: bool,
@@ -46,14 +48,14 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// Those of a sandbox with namespaces.
+    /// The capabilities of a sandbox with namespaces.
     pub const ALL: Self = Self {
         isolates_network: true,
         isolates_files: true,
         mounts_exec_root: true,
         suspends_commands: true,
     };
-    /// Those of plain processes.
+    /// The capabilities of plain processes.
     pub const NONE: Self = Self {
         isolates_network: false,
         isolates_files: false,
@@ -64,6 +66,7 @@ impl Capabilities {
 
 /// The host identity of an action's processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: HostUser
 pub enum Actor {
     /// The node's own uid.
     Node(u32),

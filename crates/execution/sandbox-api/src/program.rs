@@ -1,4 +1,4 @@
-//! How a sandbox finds the program of a command, as `execvp(3)` and a shell do.
+//! Resolves a command's program through `PATH`, as `execvp(3)` and a shell do. Both sandboxes use it, so that they find the same program and fail with the same exit codes.
 
 use std::ffi::{CStr, CString, OsStr, OsString};
 use std::fs::File;

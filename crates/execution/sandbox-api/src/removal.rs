@@ -66,9 +66,9 @@ impl From<Errno> for Incomplete {
 }
 
 impl From<Incomplete> for io::Error {
-    fn from(left: Incomplete) -> Self {
-        match left {
-            Incomplete::OverBudget => io::Error::other(left),
+    fn from(incomplete: Incomplete) -> Self {
+        match incomplete {
+            Incomplete::OverBudget => io::Error::other(incomplete),
             Incomplete::Failed(error) => error,
         }
     }
@@ -100,7 +100,7 @@ pub fn remove_tree_within(path: &Path, budget: &mut Budget) -> Result<(), Incomp
 /// Removes a directory and all below it; blocks.
 ///
 /// # Errors
-/// If something is left.
+/// If the removal is incomplete.
 pub fn remove_directory(
     at: BorrowedFd<'_>,
     name: &CStr,
@@ -115,14 +115,14 @@ pub fn remove_directory(
 /// Removes all below an open directory; blocks.
 ///
 /// # Errors
-/// If something is left.
+/// If the removal is incomplete.
 pub fn clear(top: &OwnedFd, budget: &mut Budget) -> Result<(), Incomplete> {
     // Counts the names tried for moved directories, and supplies the next one.
     let mut moved = 0;
     // Each pass moves directories that are too deep to the top, for the next pass.
     loop {
         let before = moved;
-        empty(top, &mut moved, budget)?;
+        empty_to_max_depth(top, &mut moved, budget)?;
         if moved == before {
             return Ok(());
         }
@@ -146,37 +146,41 @@ pub fn clear_immutable_flags(path: &Path) {
 }
 
 /// A directory that is being emptied.
-struct Level {
+struct OpenDirectory {
     directory: OwnedFd,
     /// Its name in the level above.
     name: CString,
     /// Subdirectories not yet removed.
-    below: Vec<CString>,
+    subdirectories: Vec<CString>,
 }
 
 /// Empties `top` down to [`MAX_DEPTH`], and moves deeper directories to `top` under new names.
-fn empty(top: &OwnedFd, moved: &mut u64, budget: &mut Budget) -> Result<(), Incomplete> {
-    let mut levels: Vec<Level> = Vec::new();
-    let mut below = empty_of_files(top.as_fd(), budget)?;
+fn empty_to_max_depth(
+    top: &OwnedFd,
+    moved: &mut u64,
+    budget: &mut Budget,
+) -> Result<(), Incomplete> {
+    let mut levels: Vec<OpenDirectory> = Vec::new();
+    let mut subdirectories = remove_files(top.as_fd(), budget)?;
     loop {
         let depth = levels.len();
-        let (directory, below) = match levels.last_mut() {
-            None => (top.as_fd(), &mut below),
-            Some(level) => (level.directory.as_fd(), &mut level.below),
+        let (directory, subdirectories) = match levels.last_mut() {
+            None => (top.as_fd(), &mut subdirectories),
+            Some(level) => (level.directory.as_fd(), &mut level.subdirectories),
         };
-        match below.pop() {
+        match subdirectories.pop() {
             // Fast path: most directories are empty. Any other error recurs in the arms below.
             Some(name) if rustix::fs::unlinkat(directory, &name, AtFlags::REMOVEDIR).is_ok() => {}
             Some(name) if depth >= MAX_DEPTH => move_up(directory, top, &name, moved)?,
             Some(name) => {
                 let directory = open_directory(directory, &name)?;
-                let below = empty_of_files(directory.as_fd(), budget)?;
-                levels.push(Level { directory, name, below });
+                let subdirectories = remove_files(directory.as_fd(), budget)?;
+                levels.push(OpenDirectory { directory, name, subdirectories });
             }
             None => {
                 let Some(done) = levels.pop() else { return Ok(()) };
-                let above = levels.last().map_or(top.as_fd(), |level| level.directory.as_fd());
-                match unlink(above, &done.name, AtFlags::REMOVEDIR) {
+                let parent = levels.last().map_or(top.as_fd(), |level| level.directory.as_fd());
+                match unlink(parent, &done.name, AtFlags::REMOVEDIR) {
                     // Something was moved into `top` meanwhile, or is left for the next pass.
                     Ok(()) | Err(Errno::NOTEMPTY) => {}
                     Err(error) => return Err(error.into()),
@@ -237,11 +241,11 @@ fn clear_immutable(directory: BorrowedFd<'_>, name: &CStr) -> bool {
 }
 
 /// Removes all entries except subdirectories, and returns the names of those.
-fn empty_of_files(
+fn remove_files(
     directory: BorrowedFd<'_>,
     budget: &mut Budget,
 ) -> Result<Vec<CString>, Incomplete> {
-    let mut below = Vec::new();
+    let mut subdirectories = Vec::new();
     for entry in Dir::read_from(directory)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -250,17 +254,17 @@ fn empty_of_files(
         }
         budget.spend()?;
         if entry.file_type() == FileType::Directory {
-            below.push(name.to_owned());
+            subdirectories.push(name.to_owned());
             continue;
         }
         match unlink(directory, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
             // The file system did not report the entry's type.
-            Err(Errno::ISDIR) => below.push(name.to_owned()),
+            Err(Errno::ISDIR) => subdirectories.push(name.to_owned()),
             Err(error) => return Err(error.into()),
         }
     }
-    Ok(below)
+    Ok(subdirectories)
 }
 
 /// Opens a directory, granting its owner `rwx` if needed.
@@ -270,12 +274,12 @@ fn empty_of_files(
 pub fn open_directory(at: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     // Without the right to write to or search a directory its entries cannot be removed either.
-    let lacks_rights = |directory: &OwnedFd| {
+    let lacks_permissions = |directory: &OwnedFd| {
         rustix::fs::fstat(directory).map(|stat| stat.st_mode & 0o700 != 0o700)
     };
     match rustix::fs::openat(at, name, flags, Mode::empty()) {
         Ok(directory) => {
-            if lacks_rights(&directory)? {
+            if lacks_permissions(&directory)? {
                 match rustix::fs::fchmod(&directory, Mode::RWXU) {
                     Err(Errno::PERM) if clear_immutable_fd(directory.as_fd()) => {
                         rustix::fs::fchmod(&directory, Mode::RWXU)?;

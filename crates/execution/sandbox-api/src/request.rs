@@ -45,18 +45,19 @@ pub struct Request {
     pub environment: Vec<(OsString, OsString)>,
     /// The action's exec root.
     pub root: ExecRoot,
-    /// Lies between the upper and the lower layers of `root`, which must be an overlay. Only for [`crate::Sandbox::run`].
+    /// A FUSE layer between the upper and the lower layers of `root`, which must be an overlay. Only for [`crate::Sandbox::run`].
     pub top_layer: Option<Arc<dyn TopLayer>>,
     /// The root file system, instead of the host's system folders. Requires overlays, and a `mount_point` other than `/`.
     pub image: Option<ImageRoot>,
     /// The ids that the command sees as its own. They give no privileges. Requires namespaces, unless it is the default.
     pub user: User,
-    /// Those of the sandbox's devices that the command sees. Without namespaces it sees all of the host's.
+    /// The configured devices that the command sees. Without namespaces it sees all of the host's.
     pub devices: Vec<PathBuf>,
     /// The absolute path of the exec root inside the sandbox, [`DEFAULT_MOUNT_POINT`] by default.
     /// With `/`, the exec root is the whole file system. Ignored without namespaces.
     pub mount_point: PathBuf,
     /// Applies only if `mount_point` is `/`.
+    // RENAME: skipped_mounts
     pub uncovered: Uncovered,
     /// Relative to the exec root; empty for the exec root itself. It must exist.
     pub working_directory: PathBuf,
@@ -68,7 +69,7 @@ pub struct Request {
     pub stderr: PathBuf,
     /// Texts that are masked before they reach those two files.
     pub secrets: Vec<String>,
-    /// What the command can reach.
+    /// The command's network access.
     pub network: Network,
     /// A port in the command's network that the caller serves. Only for [`crate::Sandbox::run`] with namespaces.
     pub loopback_port: Option<LoopbackPort>,
@@ -80,7 +81,7 @@ pub struct Request {
     pub grace: Duration,
     /// Resource limits.
     pub limits: Limits,
-    /// A guard that is dropped after all processes of the action have exited, even if the run is
+    /// A guard that is dropped after all processes of the action have exited, even if the execution is
     /// cancelled. Use it to keep the action's folders from being removed early.
     pub guard: Option<Arc<dyn Any + Send + Sync>>,
 }
@@ -139,7 +140,7 @@ impl Request {
                 return invalid(format!("environment variable {} is invalid", name.display()));
             }
         }
-        if !is_plain(&self.working_directory, false) {
+        if !is_plain(&self.working_directory, /* is_absolute */ false) {
             return invalid(format!(
                 "working directory {} leaves the exec root",
                 self.working_directory.display()
@@ -167,6 +168,7 @@ const MAX_NAME_LEN: usize = 255;
 
 /// Whether an exec root may be mounted at `point`: absolute, without `..`, not too long, and
 /// outside the directories that the sandbox reserves.
+// RENAME: is_valid_mount_point
 pub fn is_mount_point(point: &Path) -> bool {
     let mut parts = point.components();
     // `.folders` is `template::FOLDERS` in `bbb-sandbox`.
@@ -182,6 +184,7 @@ pub fn is_mount_point(point: &Path) -> bool {
 }
 
 /// Whether `path` is absolute or relative as requested, and has only normal components without NUL.
+// RENAME: is_normal_path
 pub fn is_plain(path: &Path, is_absolute: bool) -> bool {
     let mut parts = path.components();
     (!is_absolute || parts.next() == Some(Component::RootDir))
@@ -194,10 +197,9 @@ pub fn is_plain(path: &Path, is_absolute: bool) -> bool {
 pub enum Network {
     /// Only a loopback interface of its own.
     Loopback,
-    /// Ports of its own, and connections to whatever the host reaches. Only for
-    /// [`crate::Sandbox::run`], and unless there is a [`crate::Sandbox::bridge_refusal`].
+    /// A private network namespace with outbound access to whatever the host reaches. Only for [`crate::Sandbox::run`], and unless there is a [`crate::Sandbox::bridge_refusal`].
     Bridge,
-    /// The host's, with its ports.
+    /// The host's network namespace.
     Host,
 }
 
@@ -235,7 +237,7 @@ pub struct ImageRoot {
     pub work: PathBuf,
 }
 
-/// The user and group of a command. It owns the same files whatever they are, and cannot change to other ids.
+/// The uid and gid that a command sees. The command owns the same files under any ids, and cannot switch to others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct User {
     /// The user id.
@@ -251,6 +253,7 @@ impl User {
 
 /// Directories of an exec root at `/` that the sandbox must not mount over, because they hold inputs or outputs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME: SkippedMounts
 pub struct Uncovered {
     /// `/tmp` belongs to the exec root; [`Request::temporary`] is not used.
     pub tmp: bool,
@@ -307,7 +310,7 @@ pub struct Limits {
     pub memory_bytes: Option<u64>,
     /// Concurrent processes and threads. A limit of 1,000 or more may be off by a few hundred.
     pub processes: Option<u32>,
-    /// CPU time, in thousandths of a CPU. The affinity mask has that many CPUs, rounded up, even without control groups.
+    /// CPU time, in thousandths of a CPU. The affinity mask has that many CPUs, rounded up, even without cgroups.
     pub cpu_thousandths: Option<u32>,
     /// Open files per process.
     pub open_files: Option<u64>,
@@ -365,7 +368,7 @@ pub struct Usage {
     pub system: Duration,
     /// The largest resident set of any one process, in bytes.
     pub max_rss_bytes: u64,
-    /// The most memory that all processes had at one time (known with control groups only), in bytes.
+    /// The most memory that all processes had at one time (known with cgroups only), in bytes.
     pub peak_memory_bytes: Option<u64>,
     /// Bytes read from block devices.
     pub read_bytes: u64,

@@ -1,4 +1,4 @@
-//! The handles to a command that [`crate::Sandbox::spawn`] has started.
+//! The handles to a long-running command, such as a persistent worker, that [`crate::Sandbox::spawn`] has started.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -42,31 +42,32 @@ pub trait Control: fmt::Debug + Send + Sync {
     /// Stops the command's processes with SIGSTOP. A command can undo that by a timer that sends SIGCONT.
     ///
     /// # Errors
-    /// If it has ended.
+    /// If the command has ended.
     async fn suspend(&mut self) -> Result<OpenFolders, Error>;
 
     /// Lets the command's processes continue.
     ///
     /// # Errors
-    /// If it has ended.
+    /// If the command has ended.
     async fn resume(&mut self) -> Result<(), Error>;
 
-    /// How often the command's threads have left a processor, or `None` unless all of them sleep. Threads are looked at
-    /// one after the other, so only two equal answers show that all slept at the same time.
+    /// The total context switches of the command's threads, or `None` unless all of them sleep. Threads are read one by one, so only two equal results prove that the command is idle.
     ///
     /// # Errors
-    /// If it has ended.
+    /// If the command has ended.
+    // RENAME: idle_context_switches
     async fn switches_at_rest(&mut self) -> Result<Option<u64>, Error>;
 
     /// Measures the command.
     ///
     /// # Errors
-    /// If it has ended.
+    /// If the command has ended.
     async fn measure(&mut self) -> Result<Sample, Error>;
 }
 
-/// What a command has used since its start.
+/// A command's resource usage since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME: UsageSample
 pub struct Sample {
     /// Processor time in user mode, in steps of 10 ms.
     pub user: Duration,

@@ -35,6 +35,7 @@ pub struct Stdio {
 
 /// The file for stdout or stderr could not be opened, or no pipe to it created.
 #[derive(Debug)]
+// RENAME: OpenStreamError
 pub struct NoStream {
     /// The file.
     pub path: PathBuf,

@@ -26,6 +26,7 @@ use layer::{EntryStat, OriginalModes};
 const MAX_LINKS: u32 = 40;
 
 /// The merged state of an exec root.
+// RENAME: ExecRootView
 pub struct View {
     /// Host paths of the layers, uppermost first.
     layers: Vec<PathBuf>,
@@ -38,6 +39,7 @@ pub struct View {
 
 /// The metadata of one path in the exec root.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: ExecRootEntry
 pub struct ViewEntry {
     /// The file type.
     pub kind: FileKind,
@@ -97,7 +99,7 @@ pub struct ViewError {
     pub source: io::Error,
 }
 
-/// A merged folder: its descriptors on all layers that have a part in it, uppermost first.
+/// A merged folder: its descriptors in all layers that contain it, uppermost first.
 struct Folder {
     /// Each with its index in `View::layers`.
     parts: Vec<(usize, OwnedFd)>,
@@ -132,7 +134,9 @@ impl View {
     /// # Errors
     /// If the host's file system fails.
     pub fn look_up(&self, path: &Path) -> Result<Option<ViewEntry>, ViewError> {
-        self.walk_from_parent(path).map(|found| found.map(|(entry, _)| entry)).map_err(at(path))
+        self.walk_from_parent(path)
+            .map(|found| found.map(|(entry, _)| entry))
+            .map_err(error_at(path))
     }
 
     /// The entries of the folder at `path`, sorted by name; `None` if there is no folder.
@@ -140,12 +144,14 @@ impl View {
     /// # Errors
     /// If the host's file system fails.
     pub fn list(&self, path: &Path) -> Result<Option<Vec<(OsString, ViewEntry)>>, ViewError> {
-        let Some((_, Resolved::Folder(folder))) = self.walk(path).map_err(at(path))? else {
+        let Some((_, Resolved::Folder(folder))) = self.walk(path).map_err(error_at(path))? else {
             return Ok(None);
         };
         let mut entries = Vec::new();
-        for name in layer::names(&folder.parts).map_err(at(path))? {
-            if let Some((entry, _)) = self.step(&folder, &name).map_err(at(&path.join(&name)))? {
+        for name in layer::names(&folder.parts).map_err(error_at(path))? {
+            if let Some((entry, _)) =
+                self.look_up_child(&folder, &name).map_err(error_at(&path.join(&name)))?
+            {
                 entries.push((name, entry));
             }
         }
@@ -157,9 +163,9 @@ impl View {
     /// # Errors
     /// If the host's file system fails.
     pub fn open(&self, path: &Path) -> Result<Option<File>, ViewError> {
-        match self.walk(path).map_err(at(path))? {
+        match self.walk(path).map_err(error_at(path))? {
             Some((ViewEntry { kind: FileKind::File, .. }, Resolved::Leaf { folder, name })) => {
-                layer::open_file(&folder, &name, &self.original_modes).map_err(at(path))
+                layer::open_file(&folder, &name, &self.original_modes).map_err(error_at(path))
             }
             _ => Ok(None),
         }
@@ -178,7 +184,7 @@ impl View {
             };
         }
         match &*last {
-            Some((_, folder)) => self.step(folder, name),
+            Some((_, folder)) => self.look_up_child(folder, name),
             // The parent may be a symlink, which only `walk` follows.
             None => self.walk(path),
         }
@@ -198,7 +204,7 @@ impl View {
                 folders.pop();
                 continue;
             }
-            match self.step(folder, &name)? {
+            match self.look_up_child(folder, &name)? {
                 None => return Ok(None),
                 Some((_, Resolved::Folder(folder))) => folders.push(folder),
                 Some((ViewEntry { kind: FileKind::Link(target), .. }, _))
@@ -232,7 +238,7 @@ impl View {
             match layer::open_root(path, &self.original_modes) {
                 Ok(root) => parts.push((layer, root)),
                 // Without namespaces an action may have removed or replaced its own exec root.
-                Err(error) if !self.is_overlay && layer::is_no_folder(&error) => {}
+                Err(error) if !self.is_overlay && layer::is_missing_or_not_directory(&error) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -240,7 +246,11 @@ impl View {
     }
 
     /// Looks up one name in a merged folder, following the overlay rules.
-    fn step(&self, folder: &Folder, name: &OsStr) -> io::Result<Option<(ViewEntry, Resolved)>> {
+    fn look_up_child(
+        &self,
+        folder: &Folder,
+        name: &OsStr,
+    ) -> io::Result<Option<(ViewEntry, Resolved)>> {
         let path = folder.path.join(name);
         let mut merged: Option<(ViewEntry, Vec<(usize, OwnedFd)>)> = None;
         for (layer, parent) in &folder.parts {
@@ -290,7 +300,7 @@ enum Resolved {
     Leaf { folder: OwnedFd, name: OsString },
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> ViewError {
+fn error_at(path: &Path) -> impl FnOnce(io::Error) -> ViewError {
     move |source| ViewError { path: path.to_owned(), source }
 }
 

@@ -1,4 +1,4 @@
-//! With `O_PATH` descriptors and inode flags.
+//! The Linux file operations for reading and removing exec roots. `O_PATH` descriptors give race-free access to files that an action has made unreadable.
 
 use std::ffi::OsStr;
 use std::io;
@@ -7,21 +7,21 @@ use std::path::Path;
 
 use rustix::fs::{IFlags, Mode, OFlags, Stat};
 
-const UNREAD: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Opens an entry of an overlay's layer whatever its mode is, but not for reading.
-pub(crate) fn open_unread(parent: &OwnedFd, name: &OsStr) -> rustix::io::Result<OwnedFd> {
-    rustix::fs::openat(parent, name, UNREAD, Mode::empty())
+pub(crate) fn open_path_only(parent: &OwnedFd, name: &OsStr) -> rustix::io::Result<OwnedFd> {
+    rustix::fs::openat(parent, name, PATH_ONLY, Mode::empty())
 }
 
-/// A descriptor, and the name by which it leads to the folder `path`. Fails if that is a symlink or no folder.
-pub(crate) fn reach_folder(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
-    Ok((rustix::fs::open(path, UNREAD | OFlags::DIRECTORY, Mode::empty())?, OsStr::new(".")))
+/// A descriptor and a name that address the folder `path` in `*at` calls. Fails if `path` is a symlink or no folder.
+pub(crate) fn folder_as_fd_and_name(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
+    Ok((rustix::fs::open(path, PATH_ONLY | OFlags::DIRECTORY, Mode::empty())?, OsStr::new(".")))
 }
 
 /// Adds `bits` to the mode of `name`, never through a symlink. Returns the metadata from before.
 pub(crate) fn add_mode(parent: &OwnedFd, name: &OsStr, bits: Mode) -> io::Result<Stat> {
-    let file = open_unread(parent, name)?;
+    let file = open_path_only(parent, name)?;
     let stat = rustix::fs::fstat(&file)?;
     // Through /proc, because fchmod does not accept an O_PATH descriptor.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());

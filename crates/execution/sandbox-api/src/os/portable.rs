@@ -1,5 +1,6 @@
-//! With the calls of POSIX. A check and the next call are two steps here, so a process that has outlived its action could
-//! get between them. Without namespaces, such a process can do whatever the worker can in any case.
+//! The POSIX versions of the file operations in `linux.rs`, for reading and removing exec roots on macOS.
+//!
+//! Checking a path and using it are separate calls here, so a process that has outlived its action could race them. That is acceptable: without namespaces, such a process already has all of the worker's permissions.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -10,12 +11,12 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, Mode, Stat};
 use rustix::io::Errno;
 
-/// There are no overlays.
-pub(crate) fn open_unread(_: &OwnedFd, _: &OsStr) -> rustix::io::Result<OwnedFd> {
+/// Unsupported: only overlays need this call, and only Linux has them.
+pub(crate) fn open_path_only(_: &OwnedFd, _: &OsStr) -> rustix::io::Result<OwnedFd> {
     Err(Errno::NOTSUP)
 }
 
-pub(crate) fn reach_folder(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
+pub(crate) fn folder_as_fd_and_name(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
     match path.parent().zip(path.file_name()) {
         Some((parent, name)) if path.symlink_metadata()?.is_dir() => {
             Ok((File::open(parent)?.into(), name))
@@ -53,8 +54,8 @@ mod tests {
         fs::set_permissions(&folder, Permissions::from_mode(0o010)).unwrap();
         symlink("folder", &link).unwrap();
         let mode = || folder.metadata().unwrap().permissions().mode() & 0o777;
-        assert_eq!(reach_folder(&link).unwrap_err().kind(), io::ErrorKind::NotADirectory);
-        let (parent, name) = reach_folder(&folder).unwrap();
+        assert_eq!(folder_as_fd_and_name(&link).unwrap_err().kind(), io::ErrorKind::NotADirectory);
+        let (parent, name) = folder_as_fd_and_name(&folder).unwrap();
         assert!(add_mode(&parent, OsStr::new("link"), Mode::RWXU).is_err());
         assert_eq!(mode(), 0o010);
         assert_eq!(add_mode(&parent, name, Mode::RWXU).unwrap().st_mode & 0o777, 0o010);

@@ -1,5 +1,4 @@
-//! File operations on one layer of a [`super::View`]. Below the layer's root, each takes an open
-//! directory and a single name.
+//! File operations on one layer of an exec root, for [`super::View`]: stat, open, list, and the detection of overlay whiteouts. Below the layer's root, each takes an open directory and a single name, so no symlink is followed.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -28,7 +27,7 @@ pub(super) struct EntryStat {
     pub(super) modified: SystemTime,
     pub(super) links: u64,
     /// A character device 0/0, which stands for a removed name in upper layers.
-    is_null_device: bool,
+    is_whiteout_device: bool,
 }
 
 /// Stats `name` in `folder`, or `folder` itself if `name` is empty.
@@ -59,11 +58,11 @@ pub(super) fn stat_entry(
     let original_modes = original_modes.lock().unwrap_or_else(PoisonError::into_inner);
     Ok(Some(EntryStat {
         kind,
-        mode: original_modes.get(&key(&stat)).copied().unwrap_or(permissions(&stat)),
+        mode: original_modes.get(&device_and_inode(&stat)).copied().unwrap_or(permissions(&stat)),
         size_bytes: u64::try_from(stat.st_size).unwrap_or(0),
         modified: time(&stat),
         links: stat.st_nlink as u64,
-        is_null_device: file_type == FileType::CharacterDevice && stat.st_rdev == 0,
+        is_whiteout_device: file_type == FileType::CharacterDevice && stat.st_rdev == 0,
     }))
 }
 
@@ -73,14 +72,14 @@ pub(super) fn is_whiteout(
     name: &OsStr,
     entry_stat: &EntryStat,
 ) -> io::Result<bool> {
-    if entry_stat.is_null_device {
+    if entry_stat.is_whiteout_device {
         return Ok(true);
     }
     if entry_stat.kind != FileKind::File || entry_stat.size_bytes > 0 {
         return Ok(false);
     }
     // The other form: an empty file with an attribute (it can be made without privileges).
-    let file = match os::open_unread(folder, name) {
+    let file = match os::open_path_only(folder, name) {
         Err(Errno::NOENT) => return Ok(false),
         file => file?,
     };
@@ -107,9 +106,9 @@ fn has_attribute(
     name: &str,
     wanted: Option<u8>,
 ) -> io::Result<bool> {
-    for space in ["user", "trusted"] {
+    for namespace in ["user", "trusted"] {
         let mut value = [0; 8];
-        match get(&format!("{space}.overlay.{name}"), &mut value) {
+        match get(&format!("{namespace}.overlay.{name}"), &mut value) {
             Ok(length) if wanted.is_none_or(|wanted| length == 1 && value[0] == wanted) => {
                 return Ok(true);
             }
@@ -122,12 +121,12 @@ fn has_attribute(
 
 /// Opens the top of a layer, which the caller made, and which an action without namespaces may have replaced.
 pub(super) fn open_root(path: &Path, original_modes: &OriginalModes) -> io::Result<OwnedFd> {
-    let (parent, name) = os::reach_folder(path)?;
+    let (parent, name) = os::folder_as_fd_and_name(path)?;
     open_folder(&parent, name, original_modes)
 }
 
 /// Whether the error means that the layer's root is missing or not a directory.
-pub(super) fn is_no_folder(error: &io::Error) -> bool {
+pub(super) fn is_missing_or_not_directory(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
@@ -180,7 +179,11 @@ fn grant_access(
 ) -> io::Result<()> {
     let stat = os::add_mode(parent, name, Mode::from_raw_mode(bits))?;
     let mode = permissions(&stat);
-    original_modes.lock().unwrap_or_else(PoisonError::into_inner).entry(key(&stat)).or_insert(mode);
+    original_modes
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .entry(device_and_inode(&stat))
+        .or_insert(mode);
     Ok(())
 }
 
@@ -205,7 +208,7 @@ fn permissions(stat: &Stat) -> u32 {
     u32::from(stat.st_mode) & 0o7777
 }
 
-fn key(stat: &Stat) -> (u64, u64) {
+fn device_and_inode(stat: &Stat) -> (u64, u64) {
     (stat.st_dev as _, stat.st_ino)
 }
 
