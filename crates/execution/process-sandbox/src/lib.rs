@@ -5,7 +5,7 @@
 //! - `TMPDIR` is the action's own folder, and `DEVELOPER_DIR` and `SDKROOT` follow from Bazel's variables ([`Xcodes`]).
 //! - Of the limits, only that on stdout and stderr is enforced. Of the usage, only the wall time is measured.
 
-mod group;
+mod process_group;
 mod start;
 #[cfg(test)]
 mod tests;
@@ -64,14 +64,14 @@ impl Sandbox for ProcessSandbox {
             return Err(Error::Invalid("an image or another user requires namespaces".into()));
         }
         // Dropping this future closes the pipe, which the thread takes for a cancellation.
-        let (cancelled, _wanted) = start::pipe().map_err(setup("create a pipe"))?;
+        let (cancelled, _cancel_on_drop) = start::pipe().map_err(setup_error("create a pipe"))?;
         let (sender, receiver) = oneshot::channel();
         let xcodes = Arc::clone(&self.xcodes);
         // Not a blocking task of the runtime: those are limited in number, and a command may run for hours.
         thread::Builder::new()
             .name("action".into())
             .spawn(move || sender.send(run(request, &xcodes, &cancelled)).is_ok())
-            .map_err(setup("start a thread"))?;
+            .map_err(setup_error("start a thread"))?;
         receiver.await.unwrap_or(Err(Error::Lost))
     }
 
@@ -87,7 +87,7 @@ impl Sandbox for ProcessSandbox {
 /// Completes the environment and runs the command; blocks. The request's guard is dropped after the command's end.
 fn run(mut request: Request, xcodes: &Xcodes, cancelled: &PipeReader) -> Result<Exit, Error> {
     fs::set_permissions(&request.temporary, Permissions::from_mode(0o700))
-        .map_err(setup("make TMPDIR private"))?;
+        .map_err(setup_error("make TMPDIR private"))?;
     let derived = xcodes.variables(&request, cancelled)?;
     let has_path = variable(&request, "PATH").is_some();
     let environment = &mut request.environment;
@@ -97,7 +97,7 @@ fn run(mut request: Request, xcodes: &Xcodes, cancelled: &PipeReader) -> Result<
     if !has_path {
         environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
     }
-    group::run(&request, cancelled)
+    process_group::run(&request, cancelled)
 }
 
 fn variable<'a>(request: &'a Request, name: &str) -> Option<&'a OsString> {
@@ -105,6 +105,6 @@ fn variable<'a>(request: &'a Request, name: &str) -> Option<&'a OsString> {
 }
 
 /// Makes the error of a step that is worded to follow "cannot".
-fn setup(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
+fn setup_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
     |source| Error::Setup { what: what.into(), source }
 }

@@ -1,4 +1,4 @@
-//! Starts processes. A program that cannot be run fails its action as in a shell, unless the machine is at fault.
+//! Spawns an action's command, and the watchdog that kills it if the worker dies. A program that cannot be run fails its action as in a shell (exit code 126 or 127), unless the machine is at fault.
 
 use std::{
     ffi::{CStr, CString, OsStr},
@@ -23,49 +23,49 @@ const SHELL: &str = "/bin/sh";
 const MACHINE_FAULTS: [Errno; 6] =
     [Errno::IO, Errno::NOMEM, Errno::NFILE, Errno::MFILE, Errno::AGAIN, Errno::TXTBSY];
 
-/// What came of an attempt to start a command.
-pub(crate) enum Started {
-    /// It leads a new process group.
+/// The outcome of spawning a command.
+pub(crate) enum SpawnOutcome {
+    /// The command leads a new process group.
     Running(Child),
-    /// It fails with this exit code and this line on its stderr.
-    Refused(i32, String),
+    /// The action fails with this exit code and this line on its stderr.
+    CannotRun(i32, String),
 }
 
 /// Held while a process is started or a pipe is created. Until it executes its program, a child has all descriptors of
 /// the worker, among them inputs that are being written and could then not be executed. And macOS marks a new pipe as
 /// close-on-exec in a second step.
-pub(crate) fn exclusively() -> MutexGuard<'static, ()> {
+pub(crate) fn spawn_lock() -> MutexGuard<'static, ()> {
     static STARTING: Mutex<()> = Mutex::new(());
     lock(&STARTING)
 }
 
 /// A pipe that no command inherits.
 pub(crate) fn pipe() -> io::Result<(PipeReader, PipeWriter)> {
-    let _lock = exclusively();
+    let _lock = spawn_lock();
     io::pipe()
 }
 
 /// Starts the command of `request` in `folder`.
-pub(crate) fn command(request: &Request, folder: &Path, stdio: &Stdio) -> io::Result<Started> {
+pub(crate) fn command(request: &Request, folder: &Path, stdio: &Stdio) -> io::Result<SpawnOutcome> {
     if let Err(error) = folder.join(".").metadata() {
-        return refuse(error, "cannot enter the working directory");
+        return cannot_run(error, "cannot enter the working directory");
     }
     let name = request.arguments.first().cloned().unwrap_or_default();
     let what = format!("cannot run {}", name.display());
     let mut denied = None;
     for candidate in candidates(&name, &request.environment)? {
         match execute(&candidate, request, folder, stdio) {
-            Ok(child) => return Ok(Started::Running(child)),
+            Ok(child) => return Ok(SpawnOutcome::Running(child)),
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::NOENT | Errno::NOTDIR) => {}
                 Some(Errno::ACCESS) => denied = Some(error),
-                _ => return refuse(error, &what),
+                _ => return cannot_run(error, &what),
             },
         }
     }
     match denied {
-        Some(error) => refuse(error, &what),
-        None => Ok(Started::Refused(
+        Some(error) => cannot_run(error, &what),
+        None => Ok(SpawnOutcome::CannotRun(
             NOT_FOUND,
             format!("{what}: no such program, or no interpreter for it"),
         )),
@@ -81,7 +81,7 @@ pub(crate) fn watchdog(group: Pid) -> io::Result<Child> {
         .stdin(process::Stdio::piped())
         .stdout(process::Stdio::null())
         .stderr(process::Stdio::null());
-    let _lock = exclusively();
+    let _lock = spawn_lock();
     command.env_clear().process_group(0).spawn()
 }
 
@@ -93,7 +93,7 @@ fn execute(program: &CStr, request: &Request, folder: &Path, stdio: &Stdio) -> i
         command.env_clear().envs(request.environment.iter().map(|(name, value)| (name, value)));
         command.stdin(process::Stdio::null());
         command.stdout(stdio.stdout.try_clone()?).stderr(stdio.stderr.try_clone()?);
-        let _lock = exclusively();
+        let _lock = spawn_lock();
         command.spawn()
     };
     let path = folder.join(program);
@@ -110,10 +110,10 @@ fn execute(program: &CStr, request: &Request, folder: &Path, stdio: &Stdio) -> i
     }
 }
 
-fn refuse(error: io::Error, what: &str) -> io::Result<Started> {
+fn cannot_run(error: io::Error, what: &str) -> io::Result<SpawnOutcome> {
     match Errno::from_io_error(&error) {
         Some(errno) if !MACHINE_FAULTS.contains(&errno) => {
-            Ok(Started::Refused(NOT_RUN, format!("{what}: {error}")))
+            Ok(SpawnOutcome::CannotRun(NOT_RUN, format!("{what}: {error}")))
         }
         _ => Err(error),
     }

@@ -47,7 +47,7 @@ impl Rig {
 
     fn write(&self, name: &str, content: &str, mode: u32) {
         // A process that another test starts meanwhile would keep the file from being executed.
-        let _lock = start::exclusively();
+        let _lock = start::spawn_lock();
         fs::write(self.path(name), content).unwrap();
         fs::set_permissions(self.path(name), Permissions::from_mode(mode)).unwrap();
     }
@@ -144,7 +144,7 @@ async fn a_cancellation_kills_the_group_before_the_guard_is_dropped() {
 #[test]
 fn the_watchdog_kills_the_group_when_the_workers_descriptors_are_closed() {
     use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
-    let lock = start::exclusively();
+    let lock = start::spawn_lock();
     let mut leader =
         std::process::Command::new("sleep").arg("60").process_group(0).spawn().unwrap();
     drop(lock);

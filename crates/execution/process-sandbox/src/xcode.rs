@@ -19,7 +19,7 @@ use bbb_sandbox_api::{DEFAULT_SEARCH_PATH, Error, Request, Status};
 use bbb_sync::lock;
 use quick_xml::{Reader, events::Event};
 
-use crate::{group, setup, variable};
+use crate::{process_group, setup_error, variable};
 
 const DEVELOPER_DIR: &str = "DEVELOPER_DIR";
 const SDKROOT: &str = "SDKROOT";
@@ -36,7 +36,7 @@ const MAX_SDKS: usize = 256;
 pub struct Xcodes {
     folder: PathBuf,
     xcrun: PathBuf,
-    /// The answers of `xcrun`, by Xcode and name of the SDK.
+    /// The cached SDK paths from `xcrun`, by Xcode and SDK name.
     sdks: Mutex<HashMap<(Xcode, OsString), PathBuf>>,
 }
 
@@ -55,7 +55,7 @@ impl Xcodes {
         Self { folder, xcrun, sdks: Mutex::default() }
     }
 
-    /// All of them, oldest first. Blocks.
+    /// All installed Xcodes, oldest first. Blocks.
     pub fn list(&self) -> Vec<Xcode> {
         let applications = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let mut found: Vec<_> = applications.filter_map(|it| Xcode::at(&it.path())).collect();
@@ -78,7 +78,7 @@ impl Xcodes {
         let mut developer_dir = given(DEVELOPER_DIR).map(PathBuf::from);
         if let (None, Some(version)) = (&developer_dir, given("XCODE_VERSION_OVERRIDE")) {
             let what = format!("find Xcode {} (XCODE_VERSION_OVERRIDE)", version.display());
-            let found = self.find(version).map_err(setup(what))?;
+            let found = self.find(version).map_err(setup_error(what))?;
             variables.push((DEVELOPER_DIR.into(), found.clone().into()));
             developer_dir = Some(found);
         }
@@ -86,7 +86,7 @@ impl Xcodes {
             let what = format!("find the SDK {} (APPLE_SDK_PLATFORM)", platform.display());
             let name = platform.to_ascii_lowercase();
             let found = self.sdk(developer_dir.as_deref(), name, request, cancelled);
-            variables.push((SDKROOT.into(), found.map_err(setup(what))?.into()));
+            variables.push((SDKROOT.into(), found.map_err(setup_error(what))?.into()));
         }
         Ok(variables)
     }
@@ -119,7 +119,7 @@ impl Xcodes {
         request: &Request,
         cancelled: &PipeReader,
     ) -> io::Result<PathBuf> {
-        // An answer holds only as long as the same Xcode is in that folder.
+        // A cached path is valid only as long as the same Xcode is in that folder.
         let xcode = developer_dir.and_then(|dir| {
             Xcode::at(dir.parent()?.parent()?).filter(|xcode| xcode.developer_dir == dir)
         });
@@ -128,7 +128,7 @@ impl Xcodes {
         if let Some(sdk) = known.filter(|sdk| sdk.is_dir()) {
             return Ok(sdk);
         }
-        let sdk = self.ask_xcrun(developer_dir, name, request, cancelled)?;
+        let sdk = self.run_xcrun(developer_dir, name, request, cancelled)?;
         let mut sdks = lock(&self.sdks);
         if sdks.len() >= MAX_SDKS {
             sdks.clear();
@@ -138,7 +138,7 @@ impl Xcodes {
     }
 
     /// Runs `xcrun` like a command. Its output passes through the temporary folder of `action`.
-    fn ask_xcrun(
+    fn run_xcrun(
         &self,
         developer_dir: Option<&Path>,
         name: OsString,
@@ -156,7 +156,7 @@ impl Xcodes {
         request.environment.extend(developer_dir.map(|dir| (DEVELOPER_DIR.into(), dir.into())));
         request.timeout = Some(XCRUN_TIMEOUT);
         request.limits.file_bytes = Some(MAX_XCRUN_BYTES);
-        let exit = group::run(&request, cancelled).map_err(io::Error::other)?;
+        let exit = process_group::run(&request, cancelled).map_err(io::Error::other)?;
         let take = |path| fs::read(path).and_then(|bytes| fs::remove_file(path).map(|()| bytes));
         let sdk = PathBuf::from(OsStr::from_bytes(take(&request.stdout)?.trim_ascii()));
         let stderr = take(&request.stderr)?;
@@ -175,20 +175,21 @@ impl Xcodes {
 }
 
 impl Xcode {
-    /// `None` if `application` is something else.
+    /// Reads the version of the bundle `application`. `None` if it is not an Xcode.
     fn at(application: &Path) -> Option<Self> {
         let developer_dir =
             Some(application.join("Contents/Developer")).filter(|it| it.is_dir())?;
         let plist = fs::read_to_string(application.join("Contents/version.plist")).ok()?;
-        let mut parts: Vec<_> = value(&plist, "CFBundleShortVersionString")?.split('.').collect();
+        let mut parts: Vec<_> =
+            plist_string(&plist, "CFBundleShortVersionString")?.split('.').collect();
         parts.resize(parts.len().max(3), "0");
-        parts.extend(value(&plist, "ProductBuildVersion"));
+        parts.extend(plist_string(&plist, "ProductBuildVersion"));
         Some(Self { version: parts.join("."), developer_dir })
     }
 }
 
 /// The string for `key` in a property list in XML.
-fn value<'a>(plist: &'a str, key: &str) -> Option<&'a str> {
+fn plist_string<'a>(plist: &'a str, key: &str) -> Option<&'a str> {
     let mut reader = Reader::from_str(plist);
     let mut follows_key = false;
     loop {

@@ -19,18 +19,18 @@ use rustix::{
 };
 
 use crate::{
-    setup,
-    start::{self, Started},
+    setup_error,
+    start::{self, SpawnOutcome},
 };
 
-/// The interval at which a killed group is looked at.
+/// The interval at which a killed group is polled.
 const KILL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The interval at which a stopped command is looked at.
+/// The interval at which a stopped command is polled.
 const STOPPED_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long killed processes may take to go. It is less than the time that the worker waits for a sandbox.
-const KILL_LIMIT: Duration = Duration::from_secs(30);
+/// How long killed processes may take to exit. Shorter than the time that the worker waits for a sandbox.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest single wait. On macOS, `poll` takes no more than 24 days.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
@@ -40,11 +40,11 @@ const MAX_MESSAGE_BYTES: usize = 500;
 
 /// Why a wait has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Event {
+enum WaitOutcome {
     Exited,
-    Late,
+    TimedOut,
     /// The caller has gone, or output was lost.
-    Stopped,
+    Aborted,
 }
 
 /// Runs the command with exactly the environment of `request`. Kills it once `cancelled` is readable.
@@ -52,19 +52,20 @@ pub(crate) fn run(request: &Request, cancelled: &PipeReader) -> Result<Exit, Err
     let ExecRoot::Plain(root) = &request.root else {
         return Err(Error::Invalid("overlays require namespaces".into()));
     };
-    let lock = start::exclusively();
+    let lock = start::spawn_lock();
     let opened = Streams::open(&request.stdout, &request.stderr, request.limits.file_bytes);
     drop(lock);
-    let (mut streams, stdio) = opened
-        .map_err(|NoStream { path, source }| setup(format!("open {}", path.display()))(source))?;
+    let (mut streams, stdio) = opened.map_err(|NoStream { path, source }| {
+        setup_error(format!("open {}", path.display()))(source)
+    })?;
     streams.mask(&request.secrets);
     let started = SystemTime::now();
     let began = Instant::now();
     let command = start::command(request, &root.join(&request.working_directory), &stdio);
-    let (mut status, timed_out) = match command.map_err(setup("spawn the command"))? {
-        Started::Running(child) => supervise(child, request, &mut streams, cancelled)
-            .map_err(setup("supervise the command"))?,
-        Started::Refused(code, why) => {
+    let (mut status, timed_out) = match command.map_err(setup_error("spawn the command"))? {
+        SpawnOutcome::Running(child) => supervise(child, request, &mut streams, cancelled)
+            .map_err(setup_error("supervise the command"))?,
+        SpawnOutcome::CannotRun(code, why) => {
             let why = &why[..why.floor_char_boundary(MAX_MESSAGE_BYTES)];
             let _ = rustix::io::write(&stdio.stderr, format!("bbb: {why}\n").as_bytes());
             (Status::Exited(code), false)
@@ -99,16 +100,17 @@ fn supervise(
                 wait_for_exit(group);
                 drop(running);
             })?;
-            let is_late = wait(streams, &exited, cancelled, request.timeout)? == Event::Late;
-            if is_late {
+            let timed_out =
+                wait(streams, &exited, cancelled, request.timeout)? == WaitOutcome::TimedOut;
+            if timed_out {
                 let _ = rustix::process::kill_process_group(group, Signal::TERM);
                 wait(streams, &exited, cancelled, Some(request.grace))?;
             }
-            io::Result::Ok(is_late)
+            io::Result::Ok(timed_out)
         };
         let timed_out = watch();
         let _ = rustix::process::kill_process_group(group, Signal::KILL);
-        // It may have joined another group.
+        // The leader may have joined another group.
         let _ = leader.kill();
         timed_out
     });
@@ -142,14 +144,14 @@ fn wait(
     exited: &PipeReader,
     cancelled: &PipeReader,
     limit: Option<Duration>,
-) -> io::Result<Event> {
+) -> io::Result<WaitOutcome> {
     let began = Instant::now();
     loop {
-        let left = limit.map_or(MAX_WAIT, |limit| limit.saturating_sub(began.elapsed()));
+        let remaining = limit.map_or(MAX_WAIT, |limit| limit.saturating_sub(began.elapsed()));
         let mut events =
             vec![PollFd::new(exited, PollFlags::IN), PollFd::new(cancelled, PollFlags::IN)];
         events.extend(streams.events());
-        let timeout = left.min(MAX_WAIT).try_into().ok();
+        let timeout = remaining.min(MAX_WAIT).try_into().ok();
         match rustix::event::poll(&mut events, timeout.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
@@ -157,11 +159,11 @@ fn wait(
         let [has_exited, is_cancelled] = [0, 1].map(|index| !events[index].revents().is_empty());
         streams.copy();
         if has_exited {
-            return Ok(Event::Exited);
+            return Ok(WaitOutcome::Exited);
         } else if is_cancelled || streams.truncation().is_some() {
-            return Ok(Event::Stopped);
-        } else if left.is_zero() {
-            return Ok(Event::Late);
+            return Ok(WaitOutcome::Aborted);
+        } else if remaining.is_zero() {
+            return Ok(WaitOutcome::TimedOut);
         }
     }
 }
@@ -173,9 +175,9 @@ fn wait_until_gone(group: Pid) -> io::Result<()> {
     while rustix::process::kill_process_group(group, Signal::KILL).is_ok() {
         // As the first process of a container, the worker inherits the orphans.
         while let Ok(Some(_)) = rustix::process::waitpgid(group, WaitOptions::NOHANG) {}
-        if began.elapsed() > KILL_LIMIT {
+        if began.elapsed() > KILL_TIMEOUT {
             return Err(io::Error::other(format!(
-                "its processes remain {KILL_LIMIT:?} after SIGKILL; a container needs an init that reaps them"
+                "its processes remain {KILL_TIMEOUT:?} after SIGKILL; a container needs an init that reaps them"
             )));
         }
         thread::sleep(KILL_INTERVAL);
