@@ -1,6 +1,4 @@
-//! Accepts connections, identifies them, and gives each a slot or a refusal.
-//!
-//! A slot is the right to be served, and comes with a flow-control window; see `windows`.
+//! The port's accept loop. For each connection it detects the protocol, completes any TLS handshake, and waits for a connection slot (see `flow_control`). At the connection limit it evicts idle connections, or else answers with an error that names the limit.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -17,12 +15,12 @@ use crate::{
     connection::{Connection, MIN_IDLE},
     drain::Drain,
     failure_log::ConnectionLog,
-    handshake::{Identified, Io, Routers},
+    flow_control::{CallerKind, ConnectionPermit, ConnectionSlots, MIN_WINDOW_BYTES},
+    handshake::{IdentifiedConnection, Io, Routers},
     metrics::CallMetrics,
     pending::{PendingConnection, PendingConnections},
     sniff::Rewound,
     status::{self, is_grpc},
-    windows::{MIN_WINDOW_BYTES, Remote, Window, Windows},
 };
 
 /// How long a connection may take to identify its protocol, including the TLS handshake.
@@ -41,7 +39,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The accept loop of a port and the state that its connections share.
 pub(crate) struct Acceptor {
     routers: Routers,
-    windows: Windows,
+    slots: ConnectionSlots,
     log: ConnectionLog,
     drain: Drain,
     metrics: CallMetrics,
@@ -55,14 +53,14 @@ pub(crate) struct Acceptor {
 impl Acceptor {
     pub(crate) fn new(
         routers: Routers,
-        windows: Windows,
+        slots: ConnectionSlots,
         log: ConnectionLog,
         metrics: CallMetrics,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
         Arc::new(Self {
             routers,
-            windows,
+            slots,
             log,
             drain: Drain::default(),
             metrics,
@@ -105,15 +103,19 @@ impl Acceptor {
         // Each stage is boxed, so a connection holds only the memory of its current stage.
         let admission = pending.run(Box::pin(self.admit(stream, from)));
         // Each of three layers may give `None`: the port closes, the pending connection is evicted, or `admit` fails.
-        if let Some((identified, window)) =
+        if let Some((identified, permit)) =
             self.stop.until_requested(admission).await.flatten().flatten()
         {
-            self.serve(identified, from, window.bytes()).await;
+            self.serve(identified, from, permit.window_bytes()).await;
         }
     }
 
     /// Identifies a connection and gets it a slot. Returns `None` if the connection is to be closed.
-    async fn admit(&self, stream: TcpStream, from: SocketAddr) -> Option<(Identified, Window)> {
+    async fn admit(
+        &self,
+        stream: TcpStream,
+        from: SocketAddr,
+    ) -> Option<(IdentifiedConnection, ConnectionPermit)> {
         let Ok(identified) = timeout(IDENTIFY_TIMEOUT, self.routers.identify(stream)).await else {
             tracing::debug!(%from, "Closing a connection that did not identify its protocol in time");
             return None;
@@ -122,22 +124,22 @@ impl Acceptor {
         if identified.is_plain() && self.routers.requires_tls() {
             self.log.plain(from);
         }
-        if let Some(window) = self.window(identified.remote).await {
-            return Some((identified, window));
+        if let Some(permit) = self.acquire_slot(identified.caller_kind).await {
+            return Some((identified, permit));
         }
-        let limit = self.windows.client_limit();
+        let limit = self.slots.client_limit();
         self.log.too_many(from, limit);
         let _permit = self.refusing.try_acquire().ok()?;
-        let routes = identified.routes.answered_by(refusing_router(limit));
-        let refused = Identified { routes, ..identified };
+        let routes = identified.routes.with_router(refusing_router(limit));
+        let refused = IdentifiedConnection { routes, ..identified };
         let _ = timeout(REFUSAL_TIMEOUT, self.serve(refused, from, MIN_WINDOW_BYTES as u32)).await;
         None
     }
 
     /// Waits for a slot, asking idle connections to close meanwhile.
-    async fn window(&self, remote: Remote) -> Option<Window> {
-        if let Some(window) = self.windows.try_open(remote) {
-            return Some(window);
+    async fn acquire_slot(&self, caller_kind: CallerKind) -> Option<ConnectionPermit> {
+        if let Some(permit) = self.slots.try_open(caller_kind) {
+            return Some(permit);
         }
         let evicting = async {
             loop {
@@ -147,13 +149,13 @@ impl Acceptor {
         };
         tokio::select! {
             biased;
-            window = self.windows.open(remote) => window,
+            permit = self.slots.open(caller_kind) => permit,
             _ = timeout(SLOT_TIMEOUT, evicting) => None,
         }
     }
 
-    async fn serve(&self, identified: Identified, from: SocketAddr, window_bytes: u32) {
-        let is_client = identified.remote == Remote::Client;
+    async fn serve(&self, identified: IdentifiedConnection, from: SocketAddr, window_bytes: u32) {
+        let is_client = identified.caller_kind == CallerKind::Client;
         let connection = Connection {
             version: identified.version,
             from,

@@ -1,4 +1,4 @@
-//! What a port needs of the code that answers its requests: the answer to each, and the kind of each call.
+//! The interface between a port and the services that it serves: a request handler, and a function that classifies each call.
 //!
 //! The kind decides whether a drain waits for the call, where the call first runs, and its labels in the metrics.
 
@@ -29,6 +29,7 @@ pub trait Application: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct Routes {
     /// Answers every request.
+    // RENAME: handler
     pub answer: Answer,
     /// Runs on the connection's task before each request is routed.
     pub classify: Classify,
@@ -36,13 +37,14 @@ pub struct Routes {
 
 impl Routes {
     /// Routes that classify calls as these do, but answer with `router`, so that refusals are counted too.
-    pub(crate) fn answered_by(&self, router: Router) -> Self {
+    pub(crate) fn with_router(&self, router: Router) -> Self {
         let answer = move |request| router.clone().oneshot(request).map(|Ok(it)| it).boxed();
         Self { answer: Arc::new(answer), classify: self.classify }
     }
 }
 
-/// Begins to answer a request.
+/// Handles one HTTP request.
+// RENAME: RequestHandler
 pub type Answer = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// Finds the kind of a call from its path and headers. A call without a kind is an [`Ends::Transfer`] and is not measured.
@@ -51,25 +53,27 @@ pub type Classify = fn(&str, &HeaderMap) -> Option<CallKind>;
 /// How the port treats a call.
 #[derive(Clone, Copy, Debug)]
 pub struct CallKind {
-    /// The label of its service in the metrics.
+    /// The label of the call's service in the metrics.
     pub service: &'static str,
-    /// The label of its method in the metrics.
+    /// The label of the call's method in the metrics.
     pub method: &'static str,
-    /// What ends the call.
+    /// The type of the call.
+    // RENAME: call_type
     pub ends: Ends,
     /// Replaces UNAVAILABLE as the status of a stream that the port interrupts while no other node continues its work.
     pub status_if_lost: Option<fn() -> Status>,
 }
 
-/// What decides when a call ends.
+/// The types of calls, by how long they stay open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: CallType
 pub enum Ends {
-    /// It ends when an action has run.
+    /// Stays open until an action has finished, such as `Execute`.
     Operation,
-    /// It ends only when the client ends it.
+    /// Stays open until the client ends it, such as a health watch.
     Subscription,
-    /// It ends when its data has been moved.
+    /// Ends when its data has been transferred.
     Transfer,
-    /// Like a transfer, of one thing. It computes little before it answers or waits.
+    /// A transfer of a single item, which computes little before it responds or waits.
     Lookup,
 }

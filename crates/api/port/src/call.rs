@@ -1,6 +1,6 @@
-//! Tracks each call from its request to the end of its response, and ends open-ended streams when the port closes.
+//! Tracks each call from its request to the end of its response, for metrics, idle detection and the drain.
 //!
-//! An *open-ended* stream waits for an action or for its client to end it, not for data to be moved.
+//! When the port closes, this module also ends the open-ended streams (operations and subscriptions) with a status that makes the client retry.
 
 use std::{
     pin::Pin,
@@ -23,7 +23,7 @@ use tonic::Status;
 use crate::{
     application::{CallKind, Ends},
     drain::{CallGuard, Drain},
-    metrics::{CallMetrics, Measurement},
+    metrics::{CallMetrics, CallTimer},
     status,
 };
 
@@ -33,12 +33,12 @@ const STREAM_GRACE: Duration = Duration::from_millis(100);
 
 /// How many calls of one connection have started and ended.
 #[derive(Debug, Default)]
-pub(crate) struct Activity {
+pub(crate) struct CallCounts {
     started: AtomicU64,
     ended: AtomicU64,
 }
 
-impl Activity {
+impl CallCounts {
     pub(crate) fn started(&self) -> u64 {
         self.started.load(Ordering::Relaxed)
     }
@@ -54,9 +54,9 @@ impl Activity {
 
 /// A call that is open until this is dropped.
 pub(crate) struct OpenCall {
-    activity: Arc<Activity>,
+    call_counts: Arc<CallCounts>,
     _guard: Option<CallGuard>,
-    measurement: Option<Measurement>,
+    timer: Option<CallTimer>,
     /// Resolves when an open-ended stream must end.
     interrupt: Option<BoxFuture<'static, Status>>,
 }
@@ -65,13 +65,13 @@ impl OpenCall {
     /// Starts to track a call.
     pub(crate) fn start(
         kind: Option<CallKind>,
-        activity: &Arc<Activity>,
+        call_counts: &Arc<CallCounts>,
         drain: &Drain,
         metrics: Option<&CallMetrics>,
         stop: &Stop,
     ) -> Self {
-        activity.started.fetch_add(1, Ordering::Relaxed);
-        let measurement = metrics.zip(kind).map(|(metrics, kind)| metrics.start(kind));
+        call_counts.started.fetch_add(1, Ordering::Relaxed);
+        let timer = metrics.zip(kind).map(|(metrics, kind)| metrics.start(kind));
         let ends = kind.map_or(Ends::Transfer, |kind| kind.ends);
         let guard = match ends {
             Ends::Operation => drain.operations.register(),
@@ -82,25 +82,25 @@ impl OpenCall {
             let status_if_lost = kind.and_then(|kind| kind.status_if_lost);
             interruption(stop.clone(), drain.clone(), status_if_lost).boxed()
         });
-        Self { activity: Arc::clone(activity), _guard: guard, measurement, interrupt }
+        Self { call_counts: Arc::clone(call_counts), _guard: guard, timer, interrupt }
     }
 
     /// Keeps the call open for as long as the body of `response` is being sent.
     pub(crate) fn respond(mut self, response: Response<Body>) -> Response<TrackedBody> {
-        self.note_status(response.headers());
+        self.record_status(response.headers());
         response.map(|body| TrackedBody { body, call: self })
     }
 
-    fn note_status(&mut self, headers: &HeaderMap) {
-        if let Some(measurement) = &mut self.measurement {
-            measurement.note_status(headers);
+    fn record_status(&mut self, headers: &HeaderMap) {
+        if let Some(timer) = &mut self.timer {
+            timer.record_status(headers);
         }
     }
 }
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        self.activity.ended.fetch_add(1, Ordering::Relaxed);
+        self.call_counts.ended.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -131,7 +131,7 @@ impl http_body::Body for TrackedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             if let Some(trailers) = frame.iter().flatten().find_map(Frame::trailers_ref) {
-                self.call.note_status(trailers);
+                self.call.record_status(trailers);
             }
             return Poll::Ready(frame);
         }
@@ -141,7 +141,7 @@ impl http_body::Body for TrackedBody {
         self.body = Body::empty();
         let mut trailers = HeaderMap::new();
         let written = status.add_header(&mut trailers).map_err(axum::Error::new);
-        self.call.note_status(&trailers);
+        self.call.record_status(&trailers);
         Poll::Ready(Some(written.map(|()| Frame::trailers(trailers))))
     }
 

@@ -19,14 +19,14 @@ use tonic::transport::server::TcpConnectInfo;
 
 use crate::{
     application::Routes,
-    call::{Activity, OpenCall},
+    call::{CallCounts, OpenCall},
     client::{self, ClientCertificate},
     coalesce::coalesce,
     drain::Drain,
     executor::CallExecutor,
+    flow_control::{WaitBudget, stream_window_bytes},
     metrics::CallMetrics,
-    send_file::{FileSender, SocketOf, WithFiles},
-    windows::{WaitBudget, stream_window_bytes},
+    send_file::{FileSender, SendfileIo, SocketOf},
 };
 
 /// How many calls one connection may have open at once.
@@ -35,8 +35,8 @@ const MAX_CONCURRENT_STREAMS: u32 = 1_024;
 /// The maximum HTTP/2 frame size.
 const MAX_FRAME_BYTES: u32 = 256 << 10;
 
-/// A connection buffers its answers in one part in this many of its window's size, up to the maximum.
-const WRITE_BUFFER_PART: u32 = 4;
+/// A connection's write buffer is its flow-control window divided by this, up to the maximum.
+const WRITE_BUFFER_DIVISOR: u32 = 4;
 const MAX_WRITE_BUFFER_BYTES: u32 = 256 << 10;
 
 /// The most that a call's headers may take, in bytes.
@@ -97,7 +97,7 @@ impl Connection<'_> {
             evictions,
             stop,
         } = self;
-        let activity = Arc::new(Activity::default());
+        let call_counts = Arc::new(CallCounts::default());
         let mut redirects = drain.redirects.subscribe();
         let executor = CallExecutor::default();
         let builder = builder(version, window_bytes, executor.clone());
@@ -112,34 +112,34 @@ impl Connection<'_> {
                 certificate,
                 open: bbb_telemetry::OpenConnection::default(),
             };
-            let activity = Arc::clone(&activity);
+            let call_counts = Arc::clone(&call_counts);
             let stop = stop.clone();
             service_fn(move |mut request: http::Request<Incoming>| {
                 extensions.add_to(&mut request);
                 let kind = (routes.classify)(request.uri().path(), request.headers());
-                executor.announce(kind.map(|kind| kind.ends));
-                let call = OpenCall::start(kind, &activity, &drain, metrics.as_ref(), &stop);
+                executor.set_next_call_type(kind.map(|kind| kind.ends));
+                let call = OpenCall::start(kind, &call_counts, &drain, metrics.as_ref(), &stop);
                 let response = (routes.answer)(request.map(Body::new));
                 response.map(|response| Ok::<_, Infallible>(call.respond(response)))
             })
         };
-        let buffer_bytes = (window_bytes / WRITE_BUFFER_PART).min(MAX_WRITE_BUFFER_BYTES);
+        let buffer_bytes = (window_bytes / WRITE_BUFFER_DIVISOR).min(MAX_WRITE_BUFFER_BYTES);
         let (io, flusher) = coalesce(io, buffer_bytes as usize);
-        let has_many_calls = || activity.open() > 1;
-        let io = TokioIo::new(WithFiles { io, files });
+        let has_many_calls = || call_counts.open() > 1;
+        let io = TokioIo::new(SendfileIo { io, files });
         let mut connection = pin!(builder.serve_connection(io, service));
         let is_evicted = tokio::select! {
             ended = flusher.run(connection.as_mut(), has_many_calls) => return log_end(from, ended),
             () = stop.requested() => false,
             Ok(()) = redirects.changed() => false,
-            () = eviction(evictions, &activity) => true,
+            () = eviction(evictions, &call_counts) => true,
         };
         connection.as_mut().graceful_shutdown();
         tokio::select! {
             ended = flusher.run(connection, has_many_calls) => log_end(from, ended),
-            () = flushed(&activity), if is_evicted => {}
+            () = flushed(&call_counts), if is_evicted => {}
             () = async { stop.requested().await; sleep(CLOSE_GRACE).await } => {
-                let calls = activity.open();
+                let calls = call_counts.open();
                 if calls > 0 {
                     tracing::info!(%from, calls, "Interrupting open calls because the node stops");
                 }
@@ -148,7 +148,7 @@ impl Connection<'_> {
     }
 }
 
-/// What each request learns about its connection.
+/// The connection's properties, which are attached to each request.
 struct RequestExtensions {
     connect_info: TcpConnectInfo,
     wait_budget: WaitBudget,
@@ -176,14 +176,14 @@ impl RequestExtensions {
 }
 
 /// Resolves when a new connection needs a slot and this one is idle. A busy connection passes the request to the next one.
-async fn eviction(evictions: Option<&Notify>, activity: &Activity) {
+async fn eviction(evictions: Option<&Notify>, call_counts: &CallCounts) {
     let Some(evictions) = evictions else { return std::future::pending().await };
     loop {
-        let ended = activity.ended();
+        let ended = call_counts.ended();
         sleep(MIN_IDLE).await;
         evictions.notified().await;
         // No call was open before the sleep, and none has started since.
-        if activity.started() == ended {
+        if call_counts.started() == ended {
             return;
         }
         evictions.notify_one();
@@ -191,12 +191,12 @@ async fn eviction(evictions: Option<&Notify>, activity: &Activity) {
 }
 
 /// Resolves when an evicted connection can be dropped even though its client has not acknowledged GOAWAY.
-async fn flushed(activity: &Activity) {
+async fn flushed(call_counts: &CallCounts) {
     loop {
-        let ended = activity.ended();
+        let ended = call_counts.ended();
         // A connection that never had a call has no response to flush.
         sleep(if ended == 0 { MIN_IDLE } else { FLUSH_GRACE }).await;
-        if activity.started() == ended {
+        if call_counts.started() == ended {
             return;
         }
     }
@@ -231,7 +231,7 @@ fn builder(
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     // By default each connection that uploads would hold 400 KiB.
     builder.http1().max_buf_size(MAX_HEADER_BYTES as usize);
-    // Otherwise hyper might copy the placeholders of files.
+    // Otherwise hyper might copy the placeholders of `send_file`.
     builder.http1().writev(true);
     match version {
         HttpVersion::Http1 => builder.http1_only(),

@@ -1,4 +1,4 @@
-//! Starts the HTTP/2 calls of one connection. Used by `connection`.
+//! The hyper executor that starts the HTTP/2 calls of one connection. Used by `connection`.
 //!
 //! Each call is a task. For a lookup that is answered from memory, making that task and waking a thread for it is up to a
 //! quarter of the cost. So the connection polls a lookup once itself, and makes a task only if the lookup has to wait.
@@ -17,15 +17,15 @@ use hyper_util::rt::TokioExecutor;
 
 use crate::application::Ends;
 
-/// Runs the calls of a connection. They belong to it: it waits for them, and they end with it.
+/// Runs the calls of a connection. The connection waits for its calls, and they end with it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CallExecutor {
     next_is_lookup: Arc<AtomicBool>,
 }
 
 impl CallExecutor {
-    /// Says what ends the next call. hyper executes each call right after it has passed the request to the service.
-    pub(crate) fn announce(&self, ends: Option<Ends>) {
+    /// Sets the type of the next call. hyper executes each call right after it has passed the request to the service.
+    pub(crate) fn set_next_call_type(&self, ends: Option<Ends>) {
         self.next_is_lookup.store(ends == Some(Ends::Lookup), Ordering::Relaxed);
     }
 }
@@ -54,7 +54,7 @@ mod tests {
     fn start(ends: Option<Ends>, work: impl Future + Send + 'static) -> oneshot::Receiver<()> {
         let executor = CallExecutor::default();
         let (answer, answered) = oneshot::channel();
-        executor.announce(ends);
+        executor.set_next_call_type(ends);
         executor.execute(async move {
             work.await;
             answer.send(()).unwrap();

@@ -6,7 +6,7 @@ use std::{io, net::SocketAddr};
 
 use bbb_sync::{Throttle, with_causes};
 
-use crate::handshake::Refused;
+use crate::handshake::HandshakeError;
 
 /// Called with the address and error of each failed node handshake. A remote host can trigger it at
 /// any rate.
@@ -51,21 +51,21 @@ impl ConnectionLog {
     }
 
     /// Logs a connection whose handshake failed.
-    pub(crate) fn refused(&self, from: SocketAddr, refused: &Refused) {
+    pub(crate) fn refused(&self, from: SocketAddr, refused: &HandshakeError) {
         let error = with_causes(refused);
         match refused {
-            Refused::Broken(_) => {
+            HandshakeError::Broken(_) => {
                 tracing::debug!(%from, error, "Refused a connection");
             }
-            Refused::NoTls => {
+            HandshakeError::NoTls => {
                 let Some(left_out) = self.no_tls.admit() else { return };
                 tracing::info!(%from, left_out, "Refused a client that uses TLS, because there is no --tls_cert: it has to use grpc:// or http://");
             }
-            Refused::Client(_) => {
+            HandshakeError::Client(_) => {
                 let Some(left_out) = self.client.admit() else { return };
                 tracing::info!(%from, left_out, error, "Refused a client connection");
             }
-            Refused::Node(cause) => {
+            HandshakeError::Node(cause) => {
                 if let Some(callback) = &self.on_refused_node {
                     callback(from, cause);
                 } else if let Some(left_out) = self.node.admit() {

@@ -20,14 +20,14 @@ use crate::{
     application::Routes,
     client::ClientCertificate,
     connection::HttpVersion,
+    flow_control::CallerKind,
     sniff::{Protocol, Rewound, detect_protocol},
     status::{self, is_grpc},
     tls::ClientTls,
-    windows::Remote,
 };
 
 /// A fatal TLS alert that says that no protocol is agreed upon (RFC 8446, section 6: `handshake_failure`).
-const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
+const HANDSHAKE_FAILURE_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
 
 /// The routers and TLS configurations of a port.
 pub(crate) struct Routers {
@@ -41,8 +41,8 @@ pub(crate) struct Routers {
 }
 
 /// An identified connection.
-pub(crate) struct Identified {
-    pub(crate) remote: Remote,
+pub(crate) struct IdentifiedConnection {
+    pub(crate) caller_kind: CallerKind,
     pub(crate) version: HttpVersion,
     pub(crate) routes: Routes,
     pub(crate) certificate: Option<ClientCertificate>,
@@ -57,7 +57,7 @@ pub(crate) enum Io {
 
 /// Why a connection was refused.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refused {
+pub(crate) enum HandshakeError {
     /// The connection failed before it was identified.
     #[error("failed before its protocol was identified")]
     Broken(#[source] io::Error),
@@ -72,10 +72,10 @@ pub(crate) enum Refused {
     Node(#[source] io::Error),
 }
 
-impl Refused {
+impl HandshakeError {
     /// Classifies a handshake error. Only rustls errors count as failed handshakes; others are I/O
     /// failures.
-    fn by_tls(error: io::Error, failed: fn(io::Error) -> Self) -> Self {
+    fn classify(error: io::Error, failed: fn(io::Error) -> Self) -> Self {
         if error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>()) {
             failed(error)
         } else {
@@ -84,7 +84,7 @@ impl Refused {
     }
 }
 
-impl Identified {
+impl IdentifiedConnection {
     pub(crate) fn is_plain(&self) -> bool {
         matches!(self.io, Io::Plain(_))
     }
@@ -99,7 +99,7 @@ impl Routers {
         match client_tls {
             None => Self { plain: clients, clients: None, nodes },
             Some(tls) => Self {
-                plain: clients.answered_by(Router::new().fallback(use_tls)),
+                plain: clients.with_router(Router::new().fallback(tls_required_response)),
                 clients: Some((clients, tls)),
                 nodes,
             },
@@ -112,18 +112,21 @@ impl Routers {
     }
 
     /// Identifies a connection. The caller must apply a timeout.
-    pub(crate) async fn identify(&self, stream: TcpStream) -> Result<Identified, Refused> {
+    pub(crate) async fn identify(
+        &self,
+        stream: TcpStream,
+    ) -> Result<IdentifiedConnection, HandshakeError> {
         // Nagle's algorithm would delay small responses.
-        stream.set_nodelay(true).map_err(Refused::Broken)?;
-        let (protocol, stream) = detect_protocol(stream).await.map_err(Refused::Broken)?;
+        stream.set_nodelay(true).map_err(HandshakeError::Broken)?;
+        let (protocol, stream) = detect_protocol(stream).await.map_err(HandshakeError::Broken)?;
         let version = match protocol {
             Protocol::Tls => return self.identify_tls(stream).await,
             Protocol::Http1 => HttpVersion::Http1,
             Protocol::Http2 => HttpVersion::Http2,
         };
         let routes = self.plain.clone();
-        Ok(Identified {
-            remote: Remote::Client,
+        Ok(IdentifiedConnection {
+            caller_kind: CallerKind::Client,
             version,
             routes,
             certificate: None,
@@ -131,43 +134,49 @@ impl Routers {
         })
     }
 
-    async fn identify_tls(&self, stream: Rewound<TcpStream>) -> Result<Identified, Refused> {
+    async fn identify_tls(
+        &self,
+        stream: Rewound<TcpStream>,
+    ) -> Result<IdentifiedConnection, HandshakeError> {
         let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
-        let mut hello = hello.map_err(|error| Refused::by_tls(error, Refused::Client))?;
+        let mut hello =
+            hello.map_err(|error| HandshakeError::classify(error, HandshakeError::Client))?;
         let offered = hello.client_hello().alpn().map(|offered| offered.map(<[u8]>::to_vec));
         let offered: Vec<_> = offered.into_iter().flatten().collect();
         let offers_node_protocol = |(_, tls): &&(Routes, Arc<ServerConfig>)| {
             tls.alpn_protocols.iter().any(|protocol| offered.contains(protocol))
         };
-        type Failed = fn(io::Error) -> Refused;
-        let (remote, routes, tls, failed): (_, _, _, Failed) =
+        type Failed = fn(io::Error) -> HandshakeError;
+        let (caller_kind, routes, tls, failed): (_, _, _, Failed) =
             match (self.nodes.as_ref().filter(offers_node_protocol), &self.clients) {
-                (Some((routes, tls)), _) => (Remote::Node, routes, Arc::clone(tls), Refused::Node),
+                (Some((routes, tls)), _) => {
+                    (CallerKind::Node, routes, Arc::clone(tls), HandshakeError::Node)
+                }
                 (None, Some((routes, tls))) => {
-                    (Remote::Client, routes, tls.config(), Refused::Client)
+                    (CallerKind::Client, routes, tls.config(), HandshakeError::Client)
                 }
                 (None, None) => {
                     // Best effort: the client may be gone.
-                    let _ = hello.io.write_all(&ALERT).await;
-                    return Err(Refused::NoTls);
+                    let _ = hello.io.write_all(&HANDSHAKE_FAILURE_ALERT).await;
+                    return Err(HandshakeError::NoTls);
                 }
             };
         let stream = hello.into_stream(tls).await;
-        let stream = stream.map_err(|error| Refused::by_tls(error, failed))?;
+        let stream = stream.map_err(|error| HandshakeError::classify(error, failed))?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let certificate = certificate.map(|certificate| ClientCertificate::new(certificate));
-        let (protocol, stream) = detect_protocol(stream).await.map_err(Refused::Broken)?;
+        let (protocol, stream) = detect_protocol(stream).await.map_err(HandshakeError::Broken)?;
         let version = match protocol {
             Protocol::Http2 => HttpVersion::Http2,
             Protocol::Http1 | Protocol::Tls => HttpVersion::Http1,
         };
         let io = Io::Tls(Box::new(stream));
-        Ok(Identified { remote, version, routes: routes.clone(), certificate, io })
+        Ok(IdentifiedConnection { caller_kind, version, routes: routes.clone(), certificate, io })
     }
 }
 
 /// The response to a plaintext request when TLS is required.
-async fn use_tls(request: Request) -> Response {
+async fn tls_required_response(request: Request) -> Response {
     let what = "this port speaks TLS: use grpcs:// or https://";
     if is_grpc(request.headers()) {
         status::unauthenticated(what).into_http()

@@ -87,13 +87,15 @@ impl Health {
         *self.state.borrow()
     }
 
-    /// The current state, for an answer to an operator or a probe.
+    /// Returns the current state to an operator or a health check, and records the time of the query.
+    // RENAME: query
     pub fn ask(&self) -> HealthState {
         *lock(&self.last_asked) = Some(Instant::now());
         self.state()
     }
 
     /// When [`Health::ask`] was last called. Checks that cost money can pause while nobody asks.
+    // RENAME: last_queried
     pub fn last_asked(&self) -> Option<Instant> {
         *lock(&self.last_asked)
     }

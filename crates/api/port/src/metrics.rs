@@ -1,4 +1,4 @@
-//! Measures the gRPC calls of clients.
+//! The Prometheus histogram `bbb_rpc_seconds`: the latency of clients' gRPC calls by service, method and status code.
 
 use bbb_metrics::{Histograms, REQUEST_SECONDS, Scrape, histograms};
 use http::HeaderMap;
@@ -50,29 +50,29 @@ impl CallMetrics {
         scrape.add(&self.0);
     }
 
-    pub(crate) fn start(&self, kind: CallKind) -> Measurement {
-        Measurement { metrics: self.clone(), kind, began: Instant::now(), code: Code::Cancelled }
+    pub(crate) fn start(&self, kind: CallKind) -> CallTimer {
+        CallTimer { metrics: self.clone(), kind, began: Instant::now(), code: Code::Cancelled }
     }
 }
 
 /// One call. It is counted when this is dropped: as cancelled, unless a status was sent.
-pub(crate) struct Measurement {
+pub(crate) struct CallTimer {
     metrics: CallMetrics,
     kind: CallKind,
     began: Instant,
     code: Code,
 }
 
-impl Measurement {
-    /// Notes the status in the response's headers or trailers, if they have one.
-    pub(crate) fn note_status(&mut self, headers: &HeaderMap) {
+impl CallTimer {
+    /// Records the status in the response's headers or trailers, if they have one.
+    pub(crate) fn record_status(&mut self, headers: &HeaderMap) {
         if let Some(status) = headers.get("grpc-status") {
             self.code = Code::from_bytes(status.as_bytes());
         }
     }
 }
 
-impl Drop for Measurement {
+impl Drop for CallTimer {
     fn drop(&mut self) {
         let CallKind { service, method, .. } = self.kind;
         let labels = [service, service, method, CODES[self.code as usize]];

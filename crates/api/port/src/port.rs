@@ -13,11 +13,11 @@ use crate::{
     application::Application,
     drain::Drain,
     failure_log::{ConnectionLog, OnRefusedNode},
+    flow_control::ConnectionSlots,
     handshake::Routers,
     health::{Health, HealthState},
     metrics::CallMetrics,
     tls::ClientTls,
-    windows::Windows,
 };
 
 /// The most file descriptors that the limits on connections are derived from.
@@ -103,14 +103,15 @@ impl Port {
         }
         let health = self.health();
         let grpc_health = self.clients.grpc_health();
-        let windows = Windows::new(self.window_bytes, self.open_files / 2, self.nodes.is_some());
-        let max_pending = (PENDING_PER_SLOT * windows.client_limit()).max(MIN_PENDING);
+        let slots =
+            ConnectionSlots::new(self.window_bytes, self.open_files / 2, self.nodes.is_some());
+        let max_pending = (PENDING_PER_SLOT * slots.client_limit()).max(MIN_PENDING);
         let max_pending = max_pending.min(self.open_files as usize / 4);
         let nodes = self.nodes.map(|(nodes, tls)| (nodes.start(tasks), tls));
         let routers = Routers::new(self.clients.start(tasks), self.client_tls, nodes);
         let acceptor = Acceptor::new(
             routers,
-            windows,
+            slots,
             ConnectionLog::new(self.on_refused_node),
             self.metrics,
             tasks,

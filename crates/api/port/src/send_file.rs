@@ -1,8 +1,6 @@
-//! Sends parts of files by `sendfile`, on connections with HTTP/1 and without TLS. That takes a third of the processor
-//! time of reading and writing them.
+//! Sends file ranges with `sendfile(2)` on plaintext HTTP/1 connections, at a third of the CPU time of reading and writing them.
 //!
-//! hyper sends only bytes from memory. So a response's body gives it a *placeholder*: a slice of one constant buffer, as
-//! long as the part. hyper passes the slice on without a copy, and [`WithFiles`] knows it by its address.
+//! hyper sends only bytes from memory. So the response body yields a placeholder: a slice of one constant buffer, as long as the range. hyper passes the slice on without a copy, and [`SendfileIo`] recognises its address and sends the file range instead.
 
 use std::{
     collections::VecDeque,
@@ -27,21 +25,21 @@ use crate::coalesce::Coalescing;
 static PLACEHOLDERS: LazyLock<Bytes> =
     LazyLock::new(|| vec![0; FileSender::MAX_PART_BYTES as usize].into());
 
-/// An extension of the requests whose responses can have parts of files.
+/// An extension of the requests whose responses can have file ranges.
 #[derive(Clone, Debug, Default)]
 pub struct FileSender {
-    /// The parts whose placeholders hyper holds, in order. hyper takes no more while it has a buffer's worth.
-    parts: Arc<Mutex<VecDeque<Part>>>,
+    /// The ranges whose placeholders hyper holds, in order. hyper takes no more while it has a buffer's worth.
+    ranges: Arc<Mutex<VecDeque<FileRange>>>,
 }
 
 #[derive(Debug)]
-struct Part {
+struct FileRange {
     file: Arc<File>,
     unsent: Range<u64>,
 }
 
 impl FileSender {
-    /// The longest part.
+    /// The longest range for one placeholder.
     pub const MAX_PART_BYTES: u64 = 1 << 20;
 
     /// Returns the placeholder for the start of `range`, up to [`Self::MAX_PART_BYTES`]. It must be the next frame of
@@ -50,14 +48,14 @@ impl FileSender {
         let len = (range.end - range.start).min(Self::MAX_PART_BYTES);
         if len > 0 {
             let unsent = range.start..range.start + len;
-            lock(&self.parts).push_back(Part { file: Arc::clone(file), unsent });
+            lock(&self.ranges).push_back(FileRange { file: Arc::clone(file), unsent });
         }
         PLACEHOLDERS.slice(..len as usize)
     }
 
     fn poll_send(&self, socket: &TcpStream, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let mut parts = lock(&self.parts);
-        let Some(Part { file, unsent }) = parts.front_mut() else {
+        let mut ranges = lock(&self.ranges);
+        let Some(FileRange { file, unsent }) = ranges.front_mut() else {
             return Poll::Ready(Err(io::Error::other("a placeholder stands for no file")));
         };
         let len = (unsent.end - unsent.start) as usize;
@@ -70,22 +68,22 @@ impl FileSender {
                 sent => break sent?,
             }
         };
-        parts.pop_front_if(|part| part.unsent.is_empty());
+        ranges.pop_front_if(|range| range.unsent.is_empty());
         Poll::Ready(Ok(sent))
     }
 }
 
-/// Finds the socket of a connection that writes to it without a change.
+/// Returns the TCP socket below a plaintext connection.
 pub(crate) type SocketOf<I> = fn(&I) -> &TcpStream;
 
-/// A connection that sends the parts of files in the place of their placeholders.
-pub(crate) struct WithFiles<I> {
+/// A connection that sends the file ranges in the place of their placeholders.
+pub(crate) struct SendfileIo<I> {
     pub(crate) io: Coalescing<I>,
     /// `None` if the connection cannot send files.
     pub(crate) files: Option<(FileSender, SocketOf<I>)>,
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for WithFiles<I> {
+impl<I: AsyncWrite + Unpin> AsyncWrite for SendfileIo<I> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -126,7 +124,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for WithFiles<I> {
     }
 }
 
-impl<I: AsyncRead + Unpin> AsyncRead for WithFiles<I> {
+impl<I: AsyncRead + Unpin> AsyncRead for SendfileIo<I> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

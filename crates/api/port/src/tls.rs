@@ -31,7 +31,7 @@ mod diagnosis;
 /// The default of [`ClientTls::check_every`].
 const CHECK_EVERY: Duration = Duration::from_secs(15);
 
-/// The largest file that is read, in bytes. Bundles of all public authorities are a tenth of it.
+/// The largest file that is read, in bytes. Bundles of all public CAs are a tenth of it.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// The protocols that clients are offered (ALPN), the better one first.
@@ -44,7 +44,7 @@ pub struct TlsFiles {
     pub cert: PathBuf,
     /// The certificate's private key.
     pub key: PathBuf,
-    /// The CAs that client certificates must chain to. `None` disables client authentication.
+    /// The CAs that client certificates must chain to. `None` disables mTLS.
     pub client_ca: Option<PathBuf>,
 }
 
@@ -224,7 +224,7 @@ impl TlsFiles {
             .map_err(|error| TlsError::Unusable(self.cert_file(), error))?;
         let builder = match (self.client_ca_file(), &texts.client_ca) {
             (Some(file), Some(text)) => {
-                let roots = Arc::new(authorities(&file, text)?);
+                let roots = Arc::new(client_ca_roots(&file, text)?);
                 let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
                 builder.with_client_cert_verifier(
                     verifier.map_err(|error| TlsError::NoAuthority(file, error))?,
@@ -250,7 +250,7 @@ impl TlsFiles {
         let matches_key = |certificate: &CertificateDer<'static>| {
             CertifiedKey::new(vec![certificate.clone()], Arc::clone(&key)).keys_match()
         };
-        // TLS sends the node's own certificate first, but some bundles start with the authority.
+        // TLS sends the node's own certificate first, but some bundles start with the CA.
         let own = chain.iter().position(|certificate| matches_key(certificate).is_ok());
         chain[..=own.unwrap_or(0)].reverse();
         let leaf = &chain[0];
@@ -305,18 +305,15 @@ fn certificates(file: &TlsFile, text: &[u8]) -> Result<Vec<CertificateDer<'stati
     all.ok().filter(|all| !all.is_empty()).ok_or_else(|| TlsError::NoCertificate(file.clone()))
 }
 
-fn authorities(file: &TlsFile, text: &[u8]) -> Result<RootCertStore, TlsError> {
+fn client_ca_roots(file: &TlsFile, text: &[u8]) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file, text)? {
         roots.add(certificate).map_err(|error| TlsError::Unusable(file.clone(), error))?;
     }
-    // A bundle may hold some authorities that cannot be used; with only those, no client could connect.
-    // `faults` is `None` as soon as one authority can be used.
-    let faults: Option<Vec<_>> = roots
-        .roots
-        .iter()
-        .map(|root| diagnosis::authority(&root.subject_public_key_info))
-        .collect();
+    // A bundle may hold some CAs that cannot be used; with only those, no client could connect.
+    // `faults` is `None` as soon as one CA can be used.
+    let faults: Option<Vec<_>> =
+        roots.roots.iter().map(|root| diagnosis::ca_key(&root.subject_public_key_info)).collect();
     match faults.and_then(|mut faults| faults.pop()) {
         Some(found) => Err(TlsError::Unsupported(file.clone(), found)),
         None => Ok(roots),

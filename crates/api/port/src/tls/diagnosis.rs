@@ -1,4 +1,4 @@
-//! Says what a key or certificate is when rustls cannot use it, and what to do about it.
+//! Builds actionable error messages for TLS keys and certificates that rustls rejects: unsupported curves and RSA sizes, X.509 version 1, and DER instead of PEM.
 
 use x509_parser::asn1_rs::{FromDer as _, Integer, Sequence};
 
@@ -25,8 +25,8 @@ pub(super) fn private_key(der: &[u8]) -> String {
     format!("holds {found}, which is not supported; {SUPPORTED_KEYS}")
 }
 
-/// Describes an authority's public key if its signatures cannot be verified.
-pub(super) fn authority(public_key: &[u8]) -> Option<String> {
+/// Describes a CA's public key if its signatures cannot be verified.
+pub(super) fn ca_key(public_key: &[u8]) -> Option<String> {
     let curve = unsupported_curve(public_key)?;
     Some(format!(
         "holds an authority on the curve {curve}, which is not supported; {SUPPORTED_KEYS}"

@@ -1,5 +1,5 @@
 //! Assigns connection slots and HTTP/2 flow-control windows (RFC 9113, section 5.2) within a memory
-//! bound. A *slot* is the right of one connection to be served. Used by the acceptor.
+//! bound. Used by the acceptor.
 //!
 //! Up to half of the memory provides [`MIN_WINDOW_BYTES`] per slot, which bounds the number of
 //! connections. Each new connection also takes a fraction of the remaining memory, up to
@@ -23,25 +23,25 @@ pub(crate) const MAX_WINDOW_BYTES: u64 = 16 << 20;
 /// The largest window of one stream, in bytes. A connection with a small window gives its streams less.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
-/// A connection takes at most one part in this many of the spare memory.
-const SPARE_PART: u64 = 4;
+/// A connection takes at most the spare memory divided by this.
+const SPARE_DIVISOR: u64 = 4;
 
 /// The unit in which memory is counted, in bytes.
 const UNIT_BYTES: u64 = 1 << 10;
 
 /// In a cluster, one slot in this many is reserved for other nodes.
-const NODES_PART: u64 = 4;
+const NODE_SLOT_DIVISOR: u64 = 4;
 
 /// Who is at the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Remote {
+pub(crate) enum CallerKind {
     Client,
     Node,
 }
 
-/// The memory that all windows share.
+/// A port's connection limit, and the memory that all flow-control windows share.
 #[derive(Debug)]
-pub(crate) struct Windows {
+pub(crate) struct ConnectionSlots {
     client_limit: usize,
     /// All connection slots.
     slots: Arc<Semaphore>,
@@ -50,9 +50,9 @@ pub(crate) struct Windows {
     spare_units: Arc<Semaphore>,
 }
 
-/// The window of one connection, until this is dropped.
+/// The slot and flow-control window of one connection, released on drop.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct ConnectionPermit {
     bytes: u32,
     _slot: Slot,
     _spare: Option<OwnedSemaphorePermit>,
@@ -61,21 +61,21 @@ pub(crate) struct Window {
 /// The permits for one connection slot.
 #[derive(Debug)]
 struct Slot {
-    _of_all: OwnedSemaphorePermit,
-    _of_clients: Option<OwnedSemaphorePermit>,
+    _total_permit: OwnedSemaphorePermit,
+    _client_permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Window {
-    pub(crate) fn bytes(&self) -> u32 {
+impl ConnectionPermit {
+    pub(crate) fn window_bytes(&self) -> u32 {
         self.bytes
     }
 }
 
-impl Windows {
+impl ConnectionSlots {
     /// Shares `bytes` among at most `max_connections`. There is always a slot for one client, and one node if `has_nodes`.
     pub(crate) fn new(bytes: u64, max_connections: u64, has_nodes: bool) -> Self {
         let slots = (bytes / 2 / MIN_WINDOW_BYTES).min(max_connections).max(1);
-        let for_nodes = if has_nodes { slots.div_ceil(NODES_PART) } else { 0 };
+        let for_nodes = if has_nodes { slots.div_ceil(NODE_SLOT_DIVISOR) } else { 0 };
         let for_clients = (slots - for_nodes).max(1);
         let slots = for_clients + for_nodes;
         let spare = bytes.saturating_sub(slots * MIN_WINDOW_BYTES) / UNIT_BYTES;
@@ -94,25 +94,25 @@ impl Windows {
     }
 
     /// Waits for a slot and returns its window. `None` if a semaphore is closed.
-    pub(crate) async fn open(&self, remote: Remote) -> Option<Window> {
-        let of_clients = match remote {
-            Remote::Client => Some(Arc::clone(&self.client_slots).acquire_owned().await.ok()?),
-            Remote::Node => None,
+    pub(crate) async fn open(&self, caller_kind: CallerKind) -> Option<ConnectionPermit> {
+        let client_permit = match caller_kind {
+            CallerKind::Client => Some(Arc::clone(&self.client_slots).acquire_owned().await.ok()?),
+            CallerKind::Node => None,
         };
-        let of_all = Arc::clone(&self.slots).acquire_owned().await.ok()?;
-        Some(self.window(Slot { _of_all: of_all, _of_clients: of_clients }))
+        let total_permit = Arc::clone(&self.slots).acquire_owned().await.ok()?;
+        Some(self.window(Slot { _total_permit: total_permit, _client_permit: client_permit }))
     }
 
     /// Returns a window if a slot is free now.
-    pub(crate) fn try_open(&self, remote: Remote) -> Option<Window> {
-        self.open(remote).now_or_never().flatten()
+    pub(crate) fn try_open(&self, caller_kind: CallerKind) -> Option<ConnectionPermit> {
+        self.open(caller_kind).now_or_never().flatten()
     }
 
     /// Sizes the window of a connection that has a slot.
-    fn window(&self, slot: Slot) -> Window {
+    fn window(&self, slot: Slot) -> ConnectionPermit {
         let free_bytes = self.spare_units.available_permits() as u64 * UNIT_BYTES;
         let wanted =
-            (free_bytes / SPARE_PART).min(MAX_WINDOW_BYTES - MIN_WINDOW_BYTES) / UNIT_BYTES;
+            (free_bytes / SPARE_DIVISOR).min(MAX_WINDOW_BYTES - MIN_WINDOW_BYTES) / UNIT_BYTES;
         // If another connection took the spare memory meanwhile, this one gets the minimum.
         let spare = match u32::try_from(wanted) {
             Ok(0) | Err(_) => None,
@@ -121,7 +121,7 @@ impl Windows {
         let spare_bytes = spare.as_ref().map_or(0, |spare| spare.num_permits() as u64 * UNIT_BYTES);
         // At most `MAX_WINDOW_BYTES`.
         let bytes = (MIN_WINDOW_BYTES + spare_bytes) as u32;
-        Window { bytes, _slot: slot, _spare: spare }
+        ConnectionPermit { bytes, _slot: slot, _spare: spare }
     }
 }
 
@@ -138,8 +138,8 @@ pub(crate) fn stream_window_bytes(connection_window_bytes: u32) -> u32 {
 #[derive(Clone, Debug)]
 pub struct WaitBudget(Budget);
 
-/// Waiting calls may occupy one part in this many of their connection's window.
-const WAITING_PART: u64 = 2;
+/// Waiting calls may occupy their connection's window divided by this.
+const WAITING_DIVISOR: u64 = 2;
 
 /// A call that receives at most this many bytes may always wait.
 const NEGLIGIBLE_BYTES: u64 = 1 << 10;
@@ -147,7 +147,7 @@ const NEGLIGIBLE_BYTES: u64 = 1 << 10;
 impl WaitBudget {
     /// The budget for a connection with this flow-control window.
     pub(crate) fn of_window(window_bytes: u64) -> Self {
-        Self(Budget::new(window_bytes / WAITING_PART))
+        Self(Budget::new(window_bytes / WAITING_DIVISOR))
     }
 
     /// Admits a waiting call that may receive `bytes`, if the budget allows.
@@ -166,27 +166,29 @@ mod tests {
     use super::*;
 
     /// As many windows as are given without waiting.
-    fn open_all(windows: &Windows) -> Vec<Window> {
-        std::iter::from_fn(|| windows.try_open(Remote::Client)).collect()
+    fn open_all(windows: &ConnectionSlots) -> Vec<ConnectionPermit> {
+        std::iter::from_fn(|| windows.try_open(CallerKind::Client)).collect()
     }
 
-    fn sum(windows: &[Window]) -> u64 {
-        windows.iter().map(|window| u64::from(window.bytes())).sum()
+    fn sum(windows: &[ConnectionPermit]) -> u64 {
+        windows.iter().map(|window| u64::from(window.window_bytes())).sum()
     }
 
     #[test]
     fn few_connections_have_the_largest_window_and_thousands_still_have_one() {
-        let windows = Windows::new(1 << 30, 4096, false);
+        let windows = ConnectionSlots::new(1 << 30, 4096, false);
         let open = open_all(&windows);
         assert_eq!(open.len(), 4096);
-        assert!(open[..24].iter().all(|window| u64::from(window.bytes()) == MAX_WINDOW_BYTES));
-        assert!(open.iter().all(|window| u64::from(window.bytes()) >= MIN_WINDOW_BYTES));
+        assert!(
+            open[..24].iter().all(|window| u64::from(window.window_bytes()) == MAX_WINDOW_BYTES)
+        );
+        assert!(open.iter().all(|window| u64::from(window.window_bytes()) >= MIN_WINDOW_BYTES));
         assert!(sum(&open) <= 1 << 30);
     }
 
     #[test]
     fn closing_a_connection_frees_its_slot() {
-        let windows = Windows::new(2 * MIN_WINDOW_BYTES, 4096, false);
+        let windows = ConnectionSlots::new(2 * MIN_WINDOW_BYTES, 4096, false);
         let first = open_all(&windows);
         assert_eq!(first.len(), 1, "the next one waits");
         drop(first);
@@ -196,9 +198,9 @@ mod tests {
     #[test]
     fn clients_leave_a_part_to_other_nodes() {
         for bytes in [1, 2 * MIN_WINDOW_BYTES, 1 << 20, 1 << 30] {
-            let windows = Windows::new(bytes, 4096, true);
+            let windows = ConnectionSlots::new(bytes, 4096, true);
             let clients = open_all(&windows).len();
-            let open: Vec<_> = std::iter::from_fn(|| windows.try_open(Remote::Node)).collect();
+            let open: Vec<_> = std::iter::from_fn(|| windows.try_open(CallerKind::Node)).collect();
             assert!(open.len() >= 1.max(clients / 4), "{bytes}: {clients} and {}", open.len());
         }
     }
@@ -206,7 +208,7 @@ mod tests {
     proptest! {
         #[test]
         fn windows_stay_within_their_memory(bytes in 2 * MIN_WINDOW_BYTES..4 << 30, has_nodes: bool, ends: Vec<prop::sample::Index>) {
-            let windows = Windows::new(bytes, 4096, has_nodes);
+            let windows = ConnectionSlots::new(bytes, 4096, has_nodes);
             let mut open = open_all(&windows);
             prop_assert!(!open.is_empty());
             prop_assert!(sum(&open) <= bytes);
