@@ -235,10 +235,10 @@ fn outputs(
     directories: &[String],
 ) -> Result<Outputs, Invalid> {
     if !paths.is_empty() {
-        return Ok(Outputs::Paths(distinct("output_paths", base, paths)?));
+        return Ok(Outputs::Paths(resolve_outputs("output_paths", base, paths)?));
     }
-    let files = distinct("output_files", base, files)?;
-    let directories = distinct("output_directories", base, directories)?;
+    let files = resolve_outputs("output_files", base, files)?;
+    let directories = resolve_outputs("output_directories", base, directories)?;
     let file_paths: BTreeSet<_> = files.iter().map(|file| &file.path).collect();
     // Buck2's compatibility mode lists outputs in both fields, because it does not know their types.
     if directories.iter().any(|directory| file_paths.contains(&directory.path)) {
@@ -260,7 +260,11 @@ fn outputs(
 }
 
 /// Resolves, sorts and deduplicates the outputs of one field.
-fn distinct(field: &str, base: &OutputPath, paths: &[String]) -> Result<Vec<Output>, Invalid> {
+fn resolve_outputs(
+    field: &str,
+    base: &OutputPath,
+    paths: &[String],
+) -> Result<Vec<Output>, Invalid> {
     let output = |declared: &String| {
         let path = OutputPath::resolve(base, declared)
             .map_err(|invalid| Invalid::new(field, invalid.what))?;

@@ -94,7 +94,8 @@ impl ToProto for Digest {
 
 /// Truncates client input so that an error message cannot echo megabytes.
 fn shortened(text: &str) -> &str {
-    match text.char_indices().nth(140) {
+    const MAX_SHOWN_CHARS: usize = 140;
+    match text.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => &text[..end],
         None => text,
     }

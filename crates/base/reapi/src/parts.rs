@@ -1,4 +1,4 @@
-//! Counts the parts (repeated elements and nested messages) of a protobuf message before decoding.
+//! Guards against protobuf decoding bombs: counts the parts (repeated elements and nested messages) of an encoded message, and rejects a message with too many.
 //!
 //! prost cannot limit what it allocates, so this walks the fields with prost's own primitives,
 //! without decoding them.

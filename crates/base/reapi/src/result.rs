@@ -1,4 +1,4 @@
-//! Checks an `ActionResult` that a client uploads.
+//! Validates the paths and digests of an `ActionResult` that a client uploads, and repairs Bazel's empty symlink targets, before the result is cached.
 
 use bbb_digest::Function;
 
@@ -28,13 +28,13 @@ fn restore_dot_targets(result: &mut ActionResult) {
 fn check(function: Function, result: &ActionResult) -> Result<(), Invalid> {
     for (index, file) in result.output_files.iter().enumerate() {
         let at = format!("output_files[{index}]");
-        check_path(&file.path, false).map_err(|error| error.within(&at))?;
+        check_path(&file.path, /* may_be_empty */ false).map_err(|error| error.within(&at))?;
         required_digest(function, "digest", file.digest.as_ref())
             .map_err(|error| error.within(&at))?;
     }
     for (index, directory) in result.output_directories.iter().enumerate() {
         let at = format!("output_directories[{index}]");
-        check_path(&directory.path, true).map_err(|error| error.within(&at))?;
+        check_path(&directory.path, /* may_be_empty */ true).map_err(|error| error.within(&at))?;
         let tree = directory.tree_digest.as_ref();
         let root = directory.root_directory_digest.as_ref();
         if tree.is_some() || root.is_none() {
@@ -52,7 +52,7 @@ fn check(function: Function, result: &ActionResult) -> Result<(), Invalid> {
     ] {
         for (index, link) in links.iter().enumerate() {
             let at = format!("{field}[{index}]");
-            check_path(&link.path, false).map_err(|error| error.within(&at))?;
+            check_path(&link.path, /* may_be_empty */ false).map_err(|error| error.within(&at))?;
             if link.target.contains('\0') {
                 return Err(Invalid::new("target", "contains NUL").within(&at));
             }

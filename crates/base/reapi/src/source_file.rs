@@ -1,8 +1,8 @@
-//! Finds the source file of a command, after which pages name the action.
+//! Guesses which source file a command compiles, so that the web UI can name the action after it.
 
 use crate::Command;
 
-/// The endings of files that compilers read. Scripts are absent, because a generator is not the source of its output.
+/// The extensions of files that compilers read. Scripts are absent, because a generator is not the source of its output.
 const EXTENSIONS: [&str; 24] = [
     "c", "cc", "cpp", "cxx", "c++", "C", "cppm", "m", "mm", "s", "S", "asm", "cu", "f", "f90",
     "go", "rs", "java", "kt", "swift", "hs", "ml", "ts", "proto",
@@ -15,7 +15,7 @@ impl Command {
     /// The one source file that the command compiles, as its arguments spell it.
     ///
     /// The alphabetically first output must be named after the file, as `main.pic.d` is after `main.c`. The arguments
-    /// must name no other source file with that ending, or after which that output is named. Parameter files are not
+    /// must name no other source file with that extension, or after which that output is named. Parameter files are not
     /// read.
     pub fn source_file(&self) -> Option<&str> {
         let outputs = || self.outputs.iter().map(|output| &*output.declared);

@@ -24,7 +24,7 @@ pub fn to_timestamp(time: SystemTime) -> Timestamp {
 /// # Errors
 /// If it is before 1970 or after the year 9999, or its nanoseconds are out of range.
 pub fn timestamp(timestamp: &Timestamp) -> Result<SystemTime, Invalid> {
-    let since_epoch = parts("timestamp", timestamp.seconds, timestamp.nanos)?;
+    let since_epoch = checked_duration("timestamp", timestamp.seconds, timestamp.nanos)?;
     if since_epoch.as_secs() > LAST_SECOND {
         return Err(Invalid::new("timestamp", "is after the year 9999"));
     }
@@ -49,10 +49,10 @@ pub fn to_duration(duration: Duration) -> protobuf::Duration {
 /// # Errors
 /// If it is negative or its nanoseconds are out of range.
 pub fn duration(duration: &protobuf::Duration) -> Result<Duration, Invalid> {
-    parts("duration", duration.seconds, duration.nanos)
+    checked_duration("duration", duration.seconds, duration.nanos)
 }
 
-fn parts(field: &str, seconds: i64, nanos: i32) -> Result<Duration, Invalid> {
+fn checked_duration(field: &str, seconds: i64, nanos: i32) -> Result<Duration, Invalid> {
     let seconds = u64::try_from(seconds).ok();
     let nanos = u32::try_from(nanos).ok().filter(|nanos| *nanos < 1_000_000_000);
     match (seconds, nanos) {

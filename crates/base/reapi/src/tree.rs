@@ -120,7 +120,8 @@ impl TreeBuilder {
                 continue;
             };
             // Visit children from last to first, so that they are in order after the reversal.
-            let children = &entry.0.directories;
+            let (directory, _) = entry;
+            let children = &directory.directories;
             match children.len().checked_sub(*next + 1).and_then(|index| children.get(index)) {
                 Some(child) => {
                     *next += 1;
