@@ -1,4 +1,4 @@
-//! SHA-256 of several messages side by side, one in each lane of the vector registers.
+//! Multi-buffer SHA-256: hashes several messages at once, one in each SIMD lane. Used by [`Hasher`](crate::Hasher).
 //!
 //! Without the processor's SHA extensions this hashes two to four times as many bytes a second as
 //! one message at a time. Libraries hide the state that the lanes need, so padding is done here.

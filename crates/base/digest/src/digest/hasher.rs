@@ -1,6 +1,6 @@
 //! [`Hasher`]: computes a [`Digest`] as the bytes of a blob arrive.
 //!
-//! SHA-256 can also hash several blobs at once, one in each *lane* of the vector registers, which
+//! SHA-256 can also hash several blobs at once, one in each SIMD lane, which
 //! is faster on processors without SHA extensions.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -1,5 +1,4 @@
-//! The arithmetic of SHA-256 (FIPS 180-4, section 6.2.2) in 256-bit registers. Each register holds the
-//! same word of eight messages.
+//! The AVX2 and AVX-512 compression function of multi-buffer SHA-256 (FIPS 180-4, section 6.2.2). Each 256-bit register holds the same word of eight messages.
 //!
 //! Plain loops over arrays are vectorized only under some compiler settings, so this names AVX2's
 //! instructions. It is compiled a second time for AVX-512, where the compiler turns each rotation and
@@ -16,7 +15,7 @@ use pulp::{
 use super::{Block, LANES, State, constants::ROUND_CONSTANTS};
 
 /// Eight registers: the same words of each message, or eight words of one message each.
-type Square = [Words; LANES];
+type WordMatrix = [Words; LANES];
 
 macro_rules! rotate_right {
     ($avx2:ident, $x:ident, $bits:literal) => {
@@ -43,16 +42,16 @@ impl Instructions {
     /// Adds the blocks of each lane to its state. All lanes must have equally many.
     pub(super) fn compress(self, states: &mut [State; LANES], blocks: [&[Block]; LANES]) {
         match self {
-            Self::Avx512(simd) => simd.vectorize(Call(Lanes(*simd), states, blocks)),
-            Self::Avx2(simd) => simd.vectorize(Call(Lanes(simd), states, blocks)),
+            Self::Avx512(simd) => simd.vectorize(CompressCall(Lanes(*simd), states, blocks)),
+            Self::Avx2(simd) => simd.vectorize(CompressCall(Lanes(simd), states, blocks)),
         }
     }
 }
 
 /// A call of [`Lanes::compress`]. A closure would not be inlined when optimizing for size.
-struct Call<'a>(Lanes, &'a mut [State; LANES], [&'a [Block]; LANES]);
+struct CompressCall<'a>(Lanes, &'a mut [State; LANES], [&'a [Block]; LANES]);
 
-impl NullaryFnOnce for Call<'_> {
+impl NullaryFnOnce for CompressCall<'_> {
     type Output = ();
 
     #[inline(always)]
@@ -92,7 +91,7 @@ impl Lanes {
 
     /// Reads half a block of each message as big-endian words.
     #[inline(always)]
-    fn load(self, blocks: [&[Block]; LANES], index: usize, half: usize) -> Square {
+    fn load(self, blocks: [&[Block]; LANES], index: usize, half: usize) -> WordMatrix {
         // Byte indices that reverse each 32-bit word.
         let swap_bytes = cast([[0x0405_0607_0001_0203_u64, 0x0c0d_0e0f_0809_0a0b]; 2]);
         let mut rows = [swap_bytes; LANES];
@@ -104,7 +103,7 @@ impl Lanes {
     }
 
     #[inline(always)]
-    fn transpose(self, [r0, r1, r2, r3, r4, r5, r6, r7]: Square) -> Square {
+    fn transpose(self, [r0, r1, r2, r3, r4, r5, r6, r7]: WordMatrix) -> WordMatrix {
         let [a, b, c, d] = self.transpose_halves([r0, r1, r2, r3]);
         let [e, f, g, h] = self.transpose_halves([r4, r5, r6, r7]);
         let mut square = [a; LANES];
@@ -134,7 +133,7 @@ impl Lanes {
 
     /// Runs the 64 rounds. Each waits for the one before, so the rest of the schedule is computed meanwhile.
     #[inline(always)]
-    fn rounds(self, mut state: Square, schedule: &mut [Words; 64]) -> Square {
+    fn rounds(self, mut state: WordMatrix, schedule: &mut [Words; 64]) -> WordMatrix {
         for (first, constants) in (0..64).step_by(8).zip(ROUND_CONSTANTS.as_chunks::<8>().0) {
             // After eight rounds each word is back in its register, so unrolling by eight saves all moves.
             macro_rules! unrolled {
@@ -168,7 +167,7 @@ impl Lanes {
     }
 
     #[inline(always)]
-    fn round(self, [a, b, c, d, e, f, g, h]: Square, word: Words, constant: u32) -> Square {
+    fn round(self, [a, b, c, d, e, f, g, h]: WordMatrix, word: Words, constant: u32) -> WordMatrix {
         let avx2 = self.0.avx2;
         let input = self.add(word, self.0.avx._mm256_set1_epi32(constant.cast_signed()));
         let sigma1 = self.parity(
