@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::{Backoff, lock};
 
 /// How long the circuit stays open after a failure. Consecutive failures lengthen the time.
-const PAUSE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
+const OPEN_DURATION: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// The breaker of one server.
 #[derive(Debug, Default)]
@@ -83,7 +83,7 @@ impl Permit {
         if state.epoch == self.epoch {
             let failures = state.failures.saturating_add(1);
             let epoch = state.epoch + 1;
-            let open_until = Some(now + PAUSE.delay(state.failures));
+            let open_until = Some(now + OPEN_DURATION.delay(state.failures));
             *state = BreakerState { epoch, open_until, failures, trial_in_flight: false };
         }
     }
@@ -131,13 +131,13 @@ mod tests {
         let start = Instant::now();
         let before_failure = breaker.enter_long_running(start).unwrap();
         before_failure.failed(start);
-        assert!(breaker.enter_long_running(start + PAUSE.first / 2).is_none());
-        let slow = breaker.enter_long_running(start + PAUSE.first).unwrap();
-        let trial = breaker.enter(start + PAUSE.first).unwrap();
-        assert!(breaker.enter_long_running(start + PAUSE.first).is_some());
+        assert!(breaker.enter_long_running(start + OPEN_DURATION.first / 2).is_none());
+        let slow = breaker.enter_long_running(start + OPEN_DURATION.first).unwrap();
+        let trial = breaker.enter(start + OPEN_DURATION.first).unwrap();
+        assert!(breaker.enter_long_running(start + OPEN_DURATION.first).is_some());
         trial.answered();
-        slow.failed(start + PAUSE.first);
-        assert!(breaker.enter(start + PAUSE.first).is_some(), "a stale failure is ignored");
+        slow.failed(start + OPEN_DURATION.first);
+        assert!(breaker.enter(start + OPEN_DURATION.first).is_some(), "a stale failure is ignored");
     }
 
     #[tokio::test(start_paused = true)]
@@ -147,7 +147,7 @@ mod tests {
         for _ in 0..20 {
             breaker.enter_anyway().failed(start);
         }
-        assert!(breaker.enter(start + PAUSE.max - Duration::from_millis(1)).is_none());
+        assert!(breaker.enter(start + OPEN_DURATION.max - Duration::from_millis(1)).is_none());
         breaker.enter_anyway().answered();
         assert!(breaker.enter(start).is_some());
     }

@@ -1,4 +1,4 @@
-//! A memory budget. Callers choose how long to wait for it and which error to return.
+//! A memory budget: a semaphore of bytes that bounds the memory of concurrent tasks. Callers choose how long to wait and which error to return.
 
 use std::sync::Arc;
 

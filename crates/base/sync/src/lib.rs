@@ -5,9 +5,9 @@
 //! | bound the memory of concurrent work | [`Budget`] |
 //! | run equal concurrent requests once | [`SingleFlight`] |
 //! | space out retries | [`Backoff`] |
-//! | stop calling what does not answer | [`Breaker`] |
+//! | stop calling an unresponsive server | [`Breaker`] |
 //! | keep slow work off the async threads | [`spawn_blocking`] |
-//! | read the time of day or draw a number, also in a simulation | [`wall_clock`], [`random`] |
+//! | read the time of day or get a random number, also in a simulation | [`wall_clock`], [`random`] |
 //! | log a failure | [`Throttle`], [`with_causes`], [`OrBug`] |
 //!
 //! Nothing here spawns an async task or does I/O. Time is tokio's, so tests can pause it.

@@ -1,4 +1,4 @@
-//! The wall clock and chance, through a hook that lets a simulation replace them. A real node sets no hook.
+//! The wall clock and random numbers, behind a thread-local hook so that the simulation (`bbb-sim`) can make them deterministic. A real node sets no hook.
 
 use std::{cell::RefCell, fmt, sync::Arc, time::SystemTime};
 

@@ -1,4 +1,4 @@
-//! Limits a log line that a lasting failure or a remote host can trigger at any rate.
+//! Rate-limits a log line, so that a lasting failure or a remote host cannot flood the log.
 
 use std::{mem, sync::Mutex, time::Duration};
 
@@ -13,14 +13,14 @@ pub struct Throttle(Mutex<ThrottleState>);
 #[derive(Debug, Default)]
 struct ThrottleState {
     quiet_until: Option<Instant>,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl Throttle {
     /// The shortest time between two lines.
     pub const INTERVAL: Duration = Duration::from_mins(1);
 
-    /// If the line should be logged now, returns how many were left out since the last one.
+    /// If the line should be logged now, returns how many were suppressed since the last one.
     pub fn admit(&self) -> Option<u64> {
         self.admit_at(Instant::now())
     }
@@ -29,14 +29,14 @@ impl Throttle {
     pub fn admit_at(&self, now: Instant) -> Option<u64> {
         let mut state = lock(&self.0);
         if state.quiet_until.is_some_and(|until| now < until) {
-            state.left_out += 1;
+            state.suppressed += 1;
             return None;
         }
         state.quiet_until = Some(now + Self::INTERVAL);
-        Some(mem::take(&mut state.left_out))
+        Some(mem::take(&mut state.suppressed))
     }
 
-    /// Whether a line at `now` would be left out.
+    /// Whether a line at `now` would be suppressed.
     pub fn is_active(&self, now: Instant) -> bool {
         lock(&self.0).quiet_until.is_some_and(|until| now < until)
     }
@@ -57,7 +57,7 @@ mod tests {
         let start = Instant::now();
         let admit = |second| throttle.admit_at(start + Duration::from_secs(second));
         let lines: Vec<_> = (0..130).filter_map(|second| Some((second, admit(second)?))).collect();
-        // Each pair is the second of a line and the number left out before it.
+        // Each pair is the second of a line and the number suppressed before it.
         assert_eq!(lines, [(0, 0), (60, 59), (120, 59)]);
         assert!(throttle.clear());
         assert!(!throttle.clear());
