@@ -1,4 +1,4 @@
-//! The hook through which a simulation controls tasks. A real node sets no `TaskHost`.
+//! A thread-local hook through which the simulation (`bbb-sim`) wraps every task of a `TaskGroup`, to suspend or kill a simulated node. A real node sets no [`TaskHost`].
 
 use std::{cell::RefCell, pin::Pin, rc::Rc};
 
@@ -6,7 +6,7 @@ thread_local! {
     static HOST: RefCell<Option<Rc<dyn TaskHost>>> = const { RefCell::new(None) };
 }
 
-/// A task on its way to the runtime.
+/// A task that is about to be spawned.
 pub type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Intercepts the tasks that are spawned on a thread.
