@@ -1,7 +1,6 @@
-//! Lets concurrent questions to one peer share calls.
+//! Batches concurrent small requests to one peer into shared RPCs.
 //!
-//! A *lane* holds the questions that can share a call. No timer is involved: a question waits only for a free call, and
-//! a call takes the questions that have arrived by then. So a call always begins after its questions were asked.
+//! Requests with the same [`LaneKey`] wait in one queue. No timer is involved: a request waits only until the queue may start another call, and that call takes the requests that have arrived by then. So a call always starts after its requests were submitted.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -14,62 +13,67 @@ use bbb_sync::lock;
 use futures::future::BoxFuture;
 use tokio::{sync::oneshot, task::yield_now};
 
-/// How many callers of an idle lane make calls of their own.
+/// How many callers of an idle queue make calls of their own.
 const MAX_SINGLE_CALLS: usize = 4;
 
-/// The most questions that wait in one lane. Further callers make calls of their own.
+/// The most requests that wait in one queue. Further callers make calls of their own.
 const MAX_WAITING: usize = 16_384;
 
-/// The bounds of one lane's calls.
+/// The bounds of one queue's calls.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchLimits {
     /// Calls in flight.
     pub calls: usize,
-    /// Questions in one call.
+    /// Requests in one call.
+    // RENAME: requests
     pub questions: usize,
-    /// The total size of the answers to one call.
+    /// The total size of the responses to one call.
     pub bytes: u64,
 }
 
-/// Identifies a lane, and says what its calls carry.
+/// Identifies the requests that can share a call, and defines their types and limits.
+// RENAME: BatchKey
 pub trait LaneKey: Clone + Eq + Hash + Send + Sync + 'static {
-    /// What a caller asks.
+    /// One caller's request.
+    // RENAME: Request
     type Question: Send + 'static;
-    /// What it gets.
+    /// The response to one request.
+    // RENAME: Response
     type Answer: Send + 'static;
 
-    /// The bounds of this lane's calls.
+    /// The bounds of this queue's calls.
     fn limits(&self) -> BatchLimits;
 
-    /// The expected size of the answer to a question.
-    fn answer_bytes(question: &Self::Question) -> u64;
+    /// The expected size of the response to a request.
+    // RENAME: response_bytes
+    fn answer_bytes(request: &Self::Question) -> u64;
 }
 
-/// Makes one call, and returns the answers in the order of the questions. The last ones may be absent.
-type Call<K> = dyn Fn(K, Vec<<K as LaneKey>::Question>) -> BoxFuture<'static, Vec<<K as LaneKey>::Answer>>
+/// Makes one call, and returns the responses in the order of the requests. The last ones may be absent.
+type BatchCall<K> = dyn Fn(K, Vec<<K as LaneKey>::Question>) -> BoxFuture<'static, Vec<<K as LaneKey>::Answer>>
     + Send
     + Sync;
 
 type Waiter<K> = (<K as LaneKey>::Question, oneshot::Sender<<K as LaneKey>::Answer>);
 
-/// The lanes of one kind of question.
+/// The queues of one kind of request.
 pub struct Batcher<K: LaneKey> {
-    call: Box<Call<K>>,
+    call: Box<BatchCall<K>>,
     group: TaskGroup,
-    /// An entry exists while the lane has a task or a single call.
-    lanes: Mutex<HashMap<K, Lane<K>>>,
+    /// An entry exists while the queue has a task or a single call.
+    queues: Mutex<HashMap<K, BatchQueue<K>>>,
 }
 
-struct Lane<K: LaneKey> {
+struct BatchQueue<K: LaneKey> {
     waiting: VecDeque<Waiter<K>>,
     single_calls: usize,
-    /// The tasks that make this lane's shared calls, one at a time each.
+    /// The tasks that make this queue's shared calls, one at a time each.
     tasks: usize,
-    /// Whether a task is about to take its first questions.
+    /// Whether a task is about to take its first requests.
     is_task_starting: bool,
 }
 
-impl<K: LaneKey> Default for Lane<K> {
+impl<K: LaneKey> Default for BatchQueue<K> {
     fn default() -> Self {
         Self { waiting: VecDeque::new(), single_calls: 0, tasks: 0, is_task_starting: false }
     }
@@ -81,11 +85,11 @@ pub struct SingleCall<'a, K: LaneKey> {
     key: K,
 }
 
-/// One of the tasks of a lane.
-struct LaneTask<K: LaneKey> {
+/// One of the tasks of a queue.
+struct QueueTask<K: LaneKey> {
     batcher: Arc<Batcher<K>>,
     key: K,
-    /// Whether the lane still counts this task.
+    /// Whether the queue still counts this task.
     is_counted: bool,
 }
 
@@ -95,57 +99,58 @@ impl<K: LaneKey> Batcher<K> {
         group: &TaskGroup,
         call: impl Fn(K, Vec<K::Question>) -> BoxFuture<'static, Vec<K::Answer>> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        Arc::new(Self { call: Box::new(call), group: group.clone(), lanes: Mutex::default() })
+        Arc::new(Self { call: Box::new(call), group: group.clone(), queues: Mutex::default() })
     }
 
-    /// Lets the caller make a call of its own, which is faster for a lone question. Returns `None` if the lane is busy.
+    /// Lets the caller make a call of its own, which is faster for a lone request. Returns `None` if the queue is busy.
     pub fn try_single(&self, key: &K) -> Option<SingleCall<'_, K>> {
-        let mut lanes = lock(&self.lanes);
-        let lane = lanes.entry(key.clone()).or_default();
-        if lane.tasks > 0 || lane.single_calls >= MAX_SINGLE_CALLS {
+        let mut queues = lock(&self.queues);
+        let queue = queues.entry(key.clone()).or_default();
+        if queue.tasks > 0 || queue.single_calls >= MAX_SINGLE_CALLS {
             return None;
         }
-        lane.single_calls += 1;
+        queue.single_calls += 1;
         Some(SingleCall { batcher: self, key: key.clone() })
     }
 
-    /// Asks in a shared call. Returns `None` if the lane is full, the call has left out the answer, or the node stops.
-    pub async fn ask(self: &Arc<Self>, key: &K, question: K::Question) -> Option<K::Answer> {
-        let (answer, answered) = oneshot::channel();
+    /// Submits a request for a batched call. Returns `None` if the queue is full, the call has left out the response, or the node stops.
+    // RENAME: submit
+    pub async fn ask(self: &Arc<Self>, key: &K, request: K::Question) -> Option<K::Answer> {
+        let (sender, receiver) = oneshot::channel();
         let needs_task = {
-            let mut lanes = lock(&self.lanes);
-            let lane = lanes.entry(key.clone()).or_default();
-            if lane.waiting.len() >= MAX_WAITING {
+            let mut queues = lock(&self.queues);
+            let queue = queues.entry(key.clone()).or_default();
+            if queue.waiting.len() >= MAX_WAITING {
                 return None;
             }
-            lane.waiting.push_back((question, answer));
-            lane.count_new_task(key.limits())
+            queue.waiting.push_back((request, sender));
+            queue.count_new_task(key.limits())
         };
         if needs_task {
             self.spawn_task(key);
         }
-        answered.await.ok()
+        receiver.await.ok()
     }
 
     fn spawn_task(self: &Arc<Self>, key: &K) {
-        let task = LaneTask { batcher: Arc::clone(self), key: key.clone(), is_counted: true };
+        let task = QueueTask { batcher: Arc::clone(self), key: key.clone(), is_counted: true };
         self.group.spawn_until_stop("batched calls", async move { task.run().await });
     }
 
-    /// Changes a lane, and removes it if it is idle then.
-    fn update<T>(&self, key: &K, change: impl FnOnce(&mut Lane<K>) -> T) -> T {
-        let mut lanes = lock(&self.lanes);
-        let lane = lanes.entry(key.clone()).or_default();
-        let outcome = change(lane);
-        if lane.tasks == 0 && lane.single_calls == 0 {
-            lanes.remove(key);
+    /// Changes a queue, and removes it if it is idle then.
+    fn update<T>(&self, key: &K, change: impl FnOnce(&mut BatchQueue<K>) -> T) -> T {
+        let mut queues = lock(&self.queues);
+        let queue = queues.entry(key.clone()).or_default();
+        let outcome = change(queue);
+        if queue.tasks == 0 && queue.single_calls == 0 {
+            queues.remove(key);
         }
         outcome
     }
 }
 
-impl<K: LaneKey> Lane<K> {
-    /// Counts another task if the waiting questions need one. The caller must spawn it.
+impl<K: LaneKey> BatchQueue<K> {
+    /// Counts another task if the waiting requests need one. The caller must spawn it.
     fn count_new_task(&mut self, limits: BatchLimits) -> bool {
         let is_needed =
             !self.waiting.is_empty() && !self.is_task_starting && self.tasks < limits.calls;
@@ -156,37 +161,37 @@ impl<K: LaneKey> Lane<K> {
         is_needed
     }
 
-    /// Takes the questions for one call, without those whose callers have left.
+    /// Takes the requests for one call, without those whose callers have left.
     fn take_batch(&mut self, limits: BatchLimits) -> Vec<Waiter<K>> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while batch.len() < limits.questions
             && bytes < limits.bytes
-            && let Some((question, answer)) = self.waiting.pop_front()
+            && let Some((request, sender)) = self.waiting.pop_front()
         {
-            if !answer.is_closed() {
-                bytes += K::answer_bytes(&question);
-                batch.push((question, answer));
+            if !sender.is_closed() {
+                bytes += K::answer_bytes(&request);
+                batch.push((request, sender));
             }
         }
         batch
     }
 }
 
-impl<K: LaneKey> LaneTask<K> {
-    /// Makes calls until no question waits.
+impl<K: LaneKey> QueueTask<K> {
+    /// Makes calls until no request waits.
     async fn run(mut self) {
         let limits = self.key.limits();
         let mut is_first = true;
         loop {
-            // The callers that are ready to run add their questions first.
+            // The callers that are ready to run add their requests first.
             yield_now().await;
-            let (batch, needs_task) = self.batcher.update(&self.key, |lane| {
-                lane.is_task_starting &= !is_first;
-                let batch = lane.take_batch(limits);
-                // Under the same lock, so that no question is left without a task.
-                lane.tasks -= usize::from(batch.is_empty());
-                (batch, lane.count_new_task(limits))
+            let (batch, needs_task) = self.batcher.update(&self.key, |queue| {
+                queue.is_task_starting &= !is_first;
+                let batch = queue.take_batch(limits);
+                // Under the same lock, so that no request is left without a task.
+                queue.tasks -= usize::from(batch.is_empty());
+                (batch, queue.count_new_task(limits))
             });
             is_first = false;
             if batch.is_empty() {
@@ -196,24 +201,24 @@ impl<K: LaneKey> LaneTask<K> {
             if needs_task {
                 self.batcher.spawn_task(&self.key);
             }
-            let (questions, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-            let answers = (self.batcher.call)(self.key.clone(), questions).await;
-            for (caller, answer) in callers.into_iter().zip(answers) {
+            let (requests, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let responses = (self.batcher.call)(self.key.clone(), requests).await;
+            for (caller, response) in callers.into_iter().zip(responses) {
                 // The caller may have stopped waiting.
-                let _left = caller.send(answer);
+                let _left = caller.send(response);
             }
         }
     }
 }
 
-impl<K: LaneKey> Drop for LaneTask<K> {
+impl<K: LaneKey> Drop for QueueTask<K> {
     fn drop(&mut self) {
-        // The task was cancelled, because the node stops. The waiting callers get no answer.
+        // The task was cancelled, because the node stops. The waiting callers get no response.
         if self.is_counted {
-            self.batcher.update(&self.key, |lane| {
-                lane.tasks -= 1;
-                lane.is_task_starting = false;
-                lane.waiting.clear();
+            self.batcher.update(&self.key, |queue| {
+                queue.tasks -= 1;
+                queue.is_task_starting = false;
+                queue.waiting.clear();
             });
         }
     }
@@ -221,7 +226,7 @@ impl<K: LaneKey> Drop for LaneTask<K> {
 
 impl<K: LaneKey> Drop for SingleCall<'_, K> {
     fn drop(&mut self) {
-        self.batcher.update(&self.key, |lane| lane.single_calls -= 1);
+        self.batcher.update(&self.key, |queue| queue.single_calls -= 1);
     }
 }
 
@@ -241,15 +246,15 @@ mod tests {
 
     impl LaneKey for Sizes {
         type Question = u64;
-        /// The question, and how many shared its call.
+        /// The request, and how many shared its call.
         type Answer = (u64, usize);
 
         fn limits(&self) -> BatchLimits {
             BatchLimits { calls: 2, questions: 4, bytes: 100 }
         }
 
-        fn answer_bytes(question: &u64) -> u64 {
-            *question
+        fn answer_bytes(request: &u64) -> u64 {
+            *request
         }
     }
 
@@ -257,12 +262,12 @@ mod tests {
     async fn fills_calls_up_to_the_limits_and_forgets_idle_lanes() {
         let group = TaskGroup::new("test");
         let batcher = Batcher::new(&group, |_: Sizes, questions| {
-            ready(questions.iter().map(|question| (*question, questions.len())).collect()).boxed()
+            ready(questions.iter().map(|request| (*request, questions.len())).collect()).boxed()
         });
-        let answers = join_all([1, 2, 3, 4, 60, 70, 5].map(|it| batcher.ask(&Sizes, it))).await;
-        assert_eq!(answers, [(1, 4), (2, 4), (3, 4), (4, 4), (60, 2), (70, 2), (5, 1)].map(Some));
+        let responses = join_all([1, 2, 3, 4, 60, 70, 5].map(|it| batcher.ask(&Sizes, it))).await;
+        assert_eq!(responses, [(1, 4), (2, 4), (3, 4), (4, 4), (60, 2), (70, 2), (5, 1)].map(Some));
         assert_eq!(group.shut_down(Duration::from_secs(60)).await, 0);
-        assert!(lock(&batcher.lanes).is_empty());
+        assert!(lock(&batcher.queues).is_empty());
     }
 
     #[tokio::test]
@@ -272,7 +277,7 @@ mod tests {
         let singles: Vec<_> = (0..10).filter_map(|_| batcher.try_single(&Sizes)).collect();
         assert_eq!(singles.len(), MAX_SINGLE_CALLS);
         let asking = join_all((0..20).map(|it| batcher.ask(&Sizes, it)));
-        let (answers, _) = tokio::join!(asking, group.shut_down(Duration::from_secs(60)));
-        assert_eq!(answers, [None; 20]);
+        let (responses, _) = tokio::join!(asking, group.shut_down(Duration::from_secs(60)));
+        assert_eq!(responses, [None; 20]);
     }
 }
