@@ -16,7 +16,7 @@ use prometheus::{HistogramOpts, Opts};
 pub use prometheus::{HistogramVec as Histograms, IntCounterVec as Counters};
 pub use scrape::Scrape;
 
-/// The bounds of histograms of requests, in seconds.
+/// The bucket bounds of request latency histograms, in seconds.
 pub const REQUEST_SECONDS: [f64; 10] =
     [0.001, 0.005, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 60.0, 600.0];
 

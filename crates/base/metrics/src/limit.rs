@@ -1,4 +1,4 @@
-//! Bounds the number of series whose labels come from clients.
+//! Limits the cardinality of metrics whose label values come from clients. Series beyond the limit are merged into one called `other`.
 
 use std::{
     collections::HashSet,

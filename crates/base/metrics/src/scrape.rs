@@ -1,4 +1,4 @@
-//! Collects the answer to one request for `/metrics`.
+//! Builds the response to one Prometheus scrape of `/metrics`. Each component adds its own metrics.
 
 use std::fmt::{self, Write as _};
 
