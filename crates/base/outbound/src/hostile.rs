@@ -1,8 +1,8 @@
-//! A check of the parsers against arbitrary input, for the fuzz target `settings` and for a property test.
+//! Invariants of the proxy variable parsers that must hold for any input. The fuzz target `settings` and a property test check them.
 
 use crate::Proxies;
 
-/// Checks that no value of a proxy variable is bypassed, and that a host in `no_proxy` counts after any text.
+/// Checks that a non-blank proxy variable never yields a direct connection, and that a host in `no_proxy` is honoured whatever text precedes it.
 pub fn any_proxy_variable(text: &str) {
     let proxies = Proxies::for_downloads(|name| (name == "all_proxy").then(|| text.to_owned()));
     assert_eq!(matches!(proxies.choose("http", "node"), Ok(None)), text.trim().is_empty());

@@ -1,4 +1,4 @@
-//! Outbound connections: the one reader of the proxy variables, and HTTP clients that obey it.
+//! HTTP proxy support for outbound connections: parses `HTTPS_PROXY`, `NO_PROXY` and related variables, and builds HTTP clients that obey them.
 //!
 //! Code that opens its own sockets asks [`Proxies`]. Where `reqwest` chooses the proxy, [`NoProxy`] still decides which
 //! hosts are reached directly. The crate does not know what is requested.
@@ -38,6 +38,7 @@ pub fn http_client(
 }
 
 /// Encodes a URL's user and password for Basic authentication (RFC 7617).
+// RENAME: basic_auth_header
 pub fn basic_login(url: &Url) -> Option<HeaderValue> {
     if url.username().is_empty() && url.password().is_none() {
         return None;

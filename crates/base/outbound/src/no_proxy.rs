@@ -1,4 +1,4 @@
-//! The hosts that are reached without a proxy.
+//! Parses `NO_PROXY` and `no_proxy`, and decides whether a host is reached without a proxy.
 
 use hyper_util::client::proxy::matcher::Matcher;
 

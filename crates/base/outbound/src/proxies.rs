@@ -19,9 +19,10 @@ pub struct Proxies {
 /// An HTTP proxy.
 #[derive(Clone, Debug)]
 pub struct Proxy {
-    /// `http://HOST:PORT`, without the login.
+    /// `http://HOST:PORT`, without credentials.
     pub uri: Uri,
     /// The value of `Proxy-Authorization`.
+    // RENAME: authorization
     pub login: Option<HeaderValue>,
     /// The variable that names the proxy.
     pub variable: &'static str,
@@ -35,7 +36,7 @@ pub struct InvalidProxy {
     what: String,
 }
 
-/// All that differs between a node and the client commands. Both conventions are released.
+/// How the proxy variables are interpreted. A node and the client commands differ, and must stay so because both behaviours are released.
 struct Convention {
     /// The variables for each scheme. The first that is not empty counts.
     http: &'static [&'static str],
@@ -45,7 +46,7 @@ struct Convention {
 }
 
 /// As `reqwest` reads the variables for the node's other requests.
-const DOWNLOADS: Convention = Convention {
+const NODE_CONVENTION: Convention = Convention {
     http: &["HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"],
     https: &["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"],
     default_port: 80,
@@ -53,7 +54,7 @@ const DOWNLOADS: Convention = Convention {
 };
 
 /// As curl reads them, except for loopback: a proxy would take `localhost` for itself.
-const COMMANDS: Convention = Convention {
+const CLIENT_CONVENTION: Convention = Convention {
     http: &["http_proxy", "all_proxy", "ALL_PROXY"],
     https: &["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"],
     default_port: 1080,
@@ -63,7 +64,7 @@ const COMMANDS: Convention = Convention {
 impl Proxies {
     /// The proxies for a node's downloads, in the environment that `variable` looks up.
     pub fn for_downloads(variable: impl Fn(&str) -> Option<String>) -> Self {
-        Self::read(&DOWNLOADS, variable)
+        Self::read(&NODE_CONVENTION, variable)
     }
 
     fn read(convention: &Convention, variable: impl Fn(&str) -> Option<String>) -> Self {
@@ -104,7 +105,7 @@ impl Proxy {
     /// # Errors
     /// If the variable that applies is invalid.
     pub fn for_target(target: &Uri) -> Result<Option<Self>, InvalidProxy> {
-        let proxies = Proxies::read(&COMMANDS, |name| std::env::var(name).ok());
+        let proxies = Proxies::read(&CLIENT_CONVENTION, |name| std::env::var(name).ok());
         proxies.choose(target.scheme_str().unwrap_or_default(), target.host().unwrap_or_default())
     }
 
@@ -158,10 +159,12 @@ mod tests {
 
     /// The choices for a download and for a command.
     fn chosen(variables: &str, scheme: &str, host: &str) -> [String; 2] {
-        [DOWNLOADS, COMMANDS].map(|it| match read(&it, variables).choose(scheme, host) {
-            Ok(Some(proxy)) => format!("{}:{}", proxy.host(), proxy.port()),
-            Ok(None) => "direct".into(),
-            Err(error) => error.to_string(),
+        [NODE_CONVENTION, CLIENT_CONVENTION].map(|it| {
+            match read(&it, variables).choose(scheme, host) {
+                Ok(Some(proxy)) => format!("{}:{}", proxy.host(), proxy.port()),
+                Ok(None) => "direct".into(),
+                Err(error) => error.to_string(),
+            }
         })
     }
 
@@ -214,13 +217,13 @@ mod tests {
                 assert!(!error.contains("sec"), "{error}");
             }
             assert_eq!(chosen(&variables, "https", "listed"), ["direct"; 2]);
-            assert_eq!(read(&DOWNLOADS, &variables).errors().len(), 1);
+            assert_eq!(read(&NODE_CONVENTION, &variables).errors().len(), 1);
         }
     }
 
     #[test]
     fn user_and_password_are_for_the_proxy() {
-        let proxy = read(&DOWNLOADS, "HTTP_PROXY=http://me:p%40ss@a").choose("http", "node");
+        let proxy = read(&NODE_CONVENTION, "HTTP_PROXY=http://me:p%40ss@a").choose("http", "node");
         let login = proxy.unwrap().unwrap().login.unwrap();
         assert_eq!(login, "Basic bWU6cEBzcw==");
         assert!(login.is_sensitive());
