@@ -16,7 +16,6 @@
 
 mod error;
 mod format;
-mod layout;
 mod limits;
 mod links;
 mod meter;
@@ -26,6 +25,7 @@ mod source;
 mod tar;
 #[cfg(test)]
 mod tests;
+mod validator;
 mod zip;
 
 use std::io::{Read, SeekFrom};
@@ -42,8 +42,8 @@ pub use tar::{
 };
 
 use format::Format;
-use layout::Layout;
-use meter::Meter;
+use meter::SizeLimiter;
+use validator::TreeValidator;
 
 /// Unpacks an archive into `sink`.
 ///
@@ -55,13 +55,13 @@ pub fn unpack(
     sink: &mut dyn Sink,
 ) -> Result<(), UnpackError> {
     let archive_bytes = archive.seek(SeekFrom::End(0)).map_err(UnpackError::Unreadable)?;
-    let mut layout = Layout::new(limits, sink);
-    let meter = Meter::new(limits, Some(archive_bytes));
+    let mut validator = TreeValidator::new(limits, sink);
+    let meter = SizeLimiter::new(limits, Some(archive_bytes));
     match Format::of(&mut archive)? {
-        Format::Zip => zip::unpack(archive, archive_bytes, &meter, &mut layout)?,
-        format => tar::unpack(meter.bound(format.reader(archive)?), &mut layout)?,
+        Format::Zip => zip::unpack(archive, archive_bytes, &meter, &mut validator)?,
+        format => tar::unpack(meter.bound(format.reader(archive)?), &mut validator)?,
     }
-    layout.finish()
+    validator.finish()
 }
 
 /// Unpacks an uncompressed tar stream into `sink`.
@@ -73,8 +73,8 @@ pub fn unpack_tar(
     limits: &UnpackLimits,
     sink: &mut dyn Sink,
 ) -> Result<(), UnpackError> {
-    let stream = Meter::new(limits, None).bound(source::ArchiveReader(stream));
-    let mut layout = Layout::new(limits, sink);
-    tar::unpack(stream, &mut layout)?;
-    layout.finish()
+    let stream = SizeLimiter::new(limits, None).bound(source::ArchiveReader(stream));
+    let mut validator = TreeValidator::new(limits, sink);
+    tar::unpack(stream, &mut validator)?;
+    validator.finish()
 }

@@ -9,14 +9,14 @@ use std::{
 use super::{error::UnpackError, limits::UnpackLimits};
 
 /// Counts unpacked bytes across all readers of one archive.
-pub(super) struct Meter {
-    out_bytes: Rc<Cell<u64>>,
+pub(super) struct SizeLimiter {
+    unpacked_bytes: Rc<Cell<u64>>,
     max_bytes: u64,
     /// The end of the error message, which says which limit applied.
     message: &'static str,
 }
 
-impl Meter {
+impl SizeLimiter {
     /// The compression ratio is limited only if `archive_bytes` is known.
     pub(super) fn new(limits: &UnpackLimits, archive_bytes: Option<u64>) -> Self {
         let by_ratio = archive_bytes.map_or(u64::MAX, |archive_bytes| {
@@ -27,33 +27,38 @@ impl Meter {
         } else {
             "bytes when it is unpacked"
         };
-        Self { out_bytes: Rc::default(), max_bytes: by_ratio.min(limits.bytes), message }
+        Self { unpacked_bytes: Rc::default(), max_bytes: by_ratio.min(limits.bytes), message }
     }
 
     /// Wraps `reader` so that its output counts against the limit.
-    pub(super) fn bound<R>(&self, reader: R) -> Bounded<R> {
-        let Self { out_bytes, max_bytes, message } = self;
-        Bounded { reader, out_bytes: Rc::clone(out_bytes), max_bytes: *max_bytes, message }
+    pub(super) fn bound<R>(&self, reader: R) -> LimitedReader<R> {
+        let Self { unpacked_bytes, max_bytes, message } = self;
+        LimitedReader {
+            reader,
+            unpacked_bytes: Rc::clone(unpacked_bytes),
+            max_bytes: *max_bytes,
+            message,
+        }
     }
 }
 
 /// A counting reader. Its I/O errors wrap an [`UnpackError`].
-pub(super) struct Bounded<R> {
+pub(super) struct LimitedReader<R> {
     reader: R,
-    out_bytes: Rc<Cell<u64>>,
+    unpacked_bytes: Rc<Cell<u64>>,
     max_bytes: u64,
     message: &'static str,
 }
 
-impl<R: Read> Read for Bounded<R> {
+impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.reader.read(buffer).map_err(|error| match error.kind() {
             io::ErrorKind::Interrupted => error,
             _ => UnpackError::from_reader(error).into_io(),
         })?;
-        let out_bytes = self.out_bytes.get().saturating_add(count as u64);
-        self.out_bytes.set(out_bytes);
-        if out_bytes > self.max_bytes {
+        let unpacked_bytes = self.unpacked_bytes.get().saturating_add(count as u64);
+        self.unpacked_bytes.set(unpacked_bytes);
+        if unpacked_bytes > self.max_bytes {
             let what = format!("{} {}", self.max_bytes, self.message);
             return Err(UnpackError::LimitExceeded(what).into_io());
         }

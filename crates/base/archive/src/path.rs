@@ -1,4 +1,4 @@
-//! The validated path of an archive's entry, as `Layout` passes it to a `Sink`.
+//! The validated path of an archive's entry, as `TreeValidator` passes it to a `Sink`.
 
 use std::fmt;
 

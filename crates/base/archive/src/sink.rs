@@ -1,4 +1,4 @@
-//! The trait through which `unpack` delivers an archive's entries. `directory.rs` implements it for the CAS.
+//! The trait through which `unpack` delivers an archive's entries. `bbb-assets` implements it for the CAS.
 
 use std::io::{self, Read};
 

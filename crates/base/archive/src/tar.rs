@@ -1,4 +1,4 @@
-//! Tar archives: v7, ustar (POSIX.1-1988), pax (POSIX.1-2001) and GNU.
+//! Reads tar archives: v7, ustar (POSIX.1-1988), pax (POSIX.1-2001) and GNU.
 //!
 //! For [`unpack`], an archive without a final zero block is truncated. Data after that block is ignored, but still
 //! read so that the decompressor verifies its checksum. Sparse files, devices and multi-volume
@@ -12,7 +12,7 @@ use std::io::{self, Read};
 
 use super::{
     error::{UnpackError, bad_entry},
-    layout::Layout,
+    validator::TreeValidator,
 };
 use header::{Header, TypeFlag};
 
@@ -72,11 +72,14 @@ enum Dialect {
     Go,
 }
 
-/// Adds all entries to `layout`. Read errors are classified by [`UnpackError::from_reader`].
-pub(super) fn unpack(mut archive: impl Read, layout: &mut Layout<'_>) -> Result<(), UnpackError> {
+/// Adds all entries to `validator`. Read errors are classified by [`UnpackError::from_reader`].
+pub(super) fn unpack(
+    mut archive: impl Read,
+    validator: &mut TreeValidator<'_>,
+) -> Result<(), UnpackError> {
     let mut previous_path = Vec::new();
     while let Some(header) = next_header(&mut archive, &previous_path, Dialect::Strict)? {
-        entry(&mut archive, &header, layout)?;
+        entry(&mut archive, &header, validator)?;
         previous_path = header.path;
     }
     Ok(())
@@ -104,17 +107,17 @@ fn next_header(
             }
         })?;
         match header.kind {
-            TypeFlag::Path => {
+            TypeFlag::GnuLongPath => {
                 extensions.gnu_path = Some(until_nul(read_extension(archive, &header)?));
             }
-            TypeFlag::Target => {
+            TypeFlag::GnuLongTarget => {
                 extensions.gnu_target = Some(until_nul(read_extension(archive, &header)?));
             }
-            TypeFlag::Records => {
+            TypeFlag::PaxRecords => {
                 let records = read_extension(archive, &header)?;
                 extensions.pax.read(&records).map_err(|what| bad_entry(&header.path, what))?;
             }
-            TypeFlag::GlobalRecords => {
+            TypeFlag::GlobalPaxRecords => {
                 let mut records = pax::Records::default();
                 records
                     .read(&read_extension(archive, &header)?)
@@ -137,11 +140,11 @@ fn next_header(
     Ok(None)
 }
 
-/// Adds one entry to `layout`.
+/// Adds one entry to `validator`.
 fn entry(
     archive: &mut impl Read,
     header: &Header,
-    layout: &mut Layout<'_>,
+    validator: &mut TreeValidator<'_>,
 ) -> Result<(), UnpackError> {
     let Header { path, target, .. } = header;
     if header.kind != TypeFlag::File && header.size_bytes > 0 {
@@ -150,20 +153,20 @@ fn entry(
     match header.kind {
         TypeFlag::File => {
             let body = &mut Body::new(archive, header.size_bytes);
-            let added = layout.file(path, header.mode & OWNER_EXECUTES != 0, body);
+            let added = validator.file(path, header.mode & OWNER_EXECUTES != 0, body);
             added.and_then(|()| skip(body)).map_err(|error| within_entry(error, path))
         }
-        TypeFlag::Directory => layout.directory(path),
-        TypeFlag::Symlink => layout.symlink(path, target),
-        TypeFlag::Link => layout.link(path, target),
+        TypeFlag::Directory => validator.directory(path),
+        TypeFlag::Symlink => validator.symlink(path, target),
+        TypeFlag::HardLink => validator.link(path, target),
         TypeFlag::Device => Err(bad_entry(path, "is a device")),
         TypeFlag::Pipe => Err(bad_entry(path, "is a named pipe")),
-        TypeFlag::Refused(what) => Err(bad_entry(path, what)),
+        TypeFlag::Unsupported(what) => Err(bad_entry(path, what)),
         // `next_header` handles these metadata headers.
-        TypeFlag::Path
-        | TypeFlag::Target
-        | TypeFlag::Records
-        | TypeFlag::GlobalRecords
+        TypeFlag::GnuLongPath
+        | TypeFlag::GnuLongTarget
+        | TypeFlag::PaxRecords
+        | TypeFlag::GlobalPaxRecords
         | TypeFlag::VolumeLabel => Ok(()),
     }
 }
@@ -213,7 +216,7 @@ fn skip<R: Read>(body: &mut Body<'_, R>) -> Result<(), UnpackError> {
 /// Reads an entry's content. A premature end of the archive is an error.
 struct Body<'a, R> {
     archive: &'a mut R,
-    left_bytes: u64,
+    remaining_bytes: u64,
     padding_bytes: usize,
 }
 
@@ -221,13 +224,13 @@ impl<'a, R: Read> Body<'a, R> {
     fn new(archive: &'a mut R, size_bytes: u64) -> Self {
         let remainder = (size_bytes % BLOCK_BYTES as u64) as usize;
         let padding_bytes = if remainder == 0 { 0 } else { BLOCK_BYTES - remainder };
-        Self { archive, left_bytes: size_bytes, padding_bytes }
+        Self { archive, remaining_bytes: size_bytes, padding_bytes }
     }
 }
 
 impl<R: Read> Read for Body<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let wanted = self.left_bytes.min(buffer.len() as u64) as usize;
+        let wanted = self.remaining_bytes.min(buffer.len() as u64) as usize;
         if wanted == 0 {
             return Ok(0);
         }
@@ -235,7 +238,7 @@ impl<R: Read> Read for Body<'_, R> {
         if count == 0 {
             return Err(UnpackError::damaged("it is truncated").into_io());
         }
-        self.left_bytes -= count as u64;
+        self.remaining_bytes -= count as u64;
         Ok(count)
     }
 }

@@ -1,4 +1,4 @@
-//! Zip and zip64 archives (PKWARE, APPNOTE.TXT) with stored or deflated files.
+//! Unpacks zip and zip64 archives (PKWARE, APPNOTE.TXT) with stored or deflated files.
 //!
 //! The central directory defines the content. It is checked against the local headers before
 //! anything is unpacked: names must match, and entries must not overlap as they do in zip bombs.
@@ -12,26 +12,26 @@ use flate2::{Crc, bufread::DeflateDecoder};
 
 use super::{
     error::{UnpackError, bad_entry},
-    layout::{Layout, MAX_TARGET_BYTES},
-    meter::{Bounded, Meter},
+    meter::{LimitedReader, SizeLimiter},
     source::{Archive, ArchiveReader, seek},
+    validator::{MAX_TARGET_BYTES, TreeValidator},
 };
 use directory::{EntryKind, Method, ZipEntry};
 
 /// How many bytes are read from an archive at a time.
 const READ_BYTES: usize = 64 << 10;
 
-/// Adds all entries to `layout`.
+/// Adds all entries to `validator`.
 pub(super) fn unpack(
     archive: impl Archive,
     archive_bytes: u64,
-    meter: &Meter,
-    layout: &mut Layout<'_>,
+    meter: &SizeLimiter,
+    validator: &mut TreeValidator<'_>,
 ) -> Result<(), UnpackError> {
     let mut archive = BufReader::with_capacity(READ_BYTES, archive);
-    let directory = directory::read(&mut archive, archive_bytes, layout)?;
+    let directory = directory::read(&mut archive, archive_bytes, validator)?;
     for entry in directory {
-        unpack_entry(&mut archive, &entry, meter, layout)?;
+        unpack_entry(&mut archive, &entry, meter, validator)?;
     }
     Ok(())
 }
@@ -39,8 +39,8 @@ pub(super) fn unpack(
 fn unpack_entry<A: Archive>(
     archive: &mut BufReader<A>,
     entry: &ZipEntry,
-    meter: &Meter,
-    layout: &mut Layout<'_>,
+    meter: &SizeLimiter,
+    validator: &mut TreeValidator<'_>,
 ) -> Result<(), UnpackError> {
     let name = &entry.name;
     seek(archive, entry.data_offset)?;
@@ -53,17 +53,17 @@ fn unpack_entry<A: Archive>(
     };
     let mut content = CheckedEntry {
         content: meter.bound(content),
-        left_bytes: entry.size_bytes,
+        remaining_bytes: entry.size_bytes,
         crc: Crc::new(),
         expected_crc: entry.crc,
     };
     let added = match entry.kind {
-        EntryKind::Directory => layout.directory(name),
-        EntryKind::File { executable } => layout.file(name, executable, &mut content),
+        EntryKind::Directory => validator.directory(name),
+        EntryKind::File { executable } => validator.file(name, executable, &mut content),
         EntryKind::Symlink => {
             let mut target = Vec::new();
             let read = (&mut content).take(MAX_TARGET_BYTES as u64 + 1).read_to_end(&mut target);
-            read.map_err(UnpackError::from_reader).and_then(|_| layout.symlink(name, &target))
+            read.map_err(UnpackError::from_reader).and_then(|_| validator.symlink(name, &target))
         }
     };
     added.map_err(|error| match error {
@@ -74,8 +74,8 @@ fn unpack_entry<A: Archive>(
 
 /// Verifies an entry's length and CRC-32. Never yields more than the declared length.
 struct CheckedEntry<R> {
-    content: Bounded<R>,
-    left_bytes: u64,
+    content: LimitedReader<R>,
+    remaining_bytes: u64,
     crc: Crc,
     expected_crc: u32,
 }
@@ -86,12 +86,14 @@ impl<R: Read> Read for CheckedEntry<R> {
             return Ok(0);
         }
         let count = self.content.read(buffer)?;
-        let left_bytes = self.left_bytes.checked_sub(count as u64);
+        let remaining_bytes = self.remaining_bytes.checked_sub(count as u64);
         let damaged = |what: &str| Err(UnpackError::damaged(what).into_io());
-        let Some(left_bytes) = left_bytes else { return damaged("it is longer than declared") };
-        self.left_bytes = left_bytes;
+        let Some(remaining_bytes) = remaining_bytes else {
+            return damaged("it is longer than declared");
+        };
+        self.remaining_bytes = remaining_bytes;
         self.crc.update(&buffer[..count]);
-        if count == 0 && left_bytes > 0 {
+        if count == 0 && remaining_bytes > 0 {
             return damaged("it is shorter than declared");
         }
         if count == 0 && self.crc.sum() != self.expected_crc {

@@ -1,4 +1,4 @@
-//! The entries of a tar stream as they are, for the layers of container images.
+//! Iterates over the raw entries of a tar stream, for unpacking the layers of container images.
 //!
 //! Paths are not checked, may repeat, and need no parents. Like Go's `archive/tar`, which container runtimes use, the
 //! reader accepts a stream that ends right after an entry's content, and ignores the size of entries that are not
@@ -81,14 +81,14 @@ impl<R: BufRead> TarEntries<R> {
             }
             TypeFlag::Directory => TarEntryKind::Directory,
             TypeFlag::Symlink => TarEntryKind::Symlink(header.target),
-            TypeFlag::Link => TarEntryKind::HardLink(header.target),
+            TypeFlag::HardLink => TarEntryKind::HardLink(header.target),
             TypeFlag::Device => TarEntryKind::Device,
             TypeFlag::Pipe => TarEntryKind::Pipe,
-            TypeFlag::Refused(what) => return Err(bad_entry(&header.path, what)),
-            TypeFlag::Path
-            | TypeFlag::Target
-            | TypeFlag::Records
-            | TypeFlag::GlobalRecords
+            TypeFlag::Unsupported(what) => return Err(bad_entry(&header.path, what)),
+            TypeFlag::GnuLongPath
+            | TypeFlag::GnuLongTarget
+            | TypeFlag::PaxRecords
+            | TypeFlag::GlobalPaxRecords
             | TypeFlag::VolumeLabel => unreachable!("`next_header` handles metadata headers"),
         };
         self.path.clone_from(&header.path);

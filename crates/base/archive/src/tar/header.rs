@@ -1,9 +1,19 @@
-//! One header of a tar archive (POSIX.1-2017, pax, "ustar Interchange Format"; the GNU tar manual, "Basic Tar Format").
-//!
-//! The fields that are read, by byte offset: name 0..100, mode 100..108, size 124..136, mtime 136..148, checksum
-//! 148..156, type flag 156, link target 157..257, magic 257..263, prefix 345..500.
+//! Parses one header block of a tar archive (POSIX.1-2017, pax, "ustar Interchange Format"; the GNU tar manual, "Basic Tar Format").
+
+use std::ops::Range;
 
 pub(crate) const BLOCK_BYTES: usize = 512;
+
+// The byte offsets of the fields that are read.
+const NAME: Range<usize> = 0..100;
+const MODE: Range<usize> = 100..108;
+const SIZE: Range<usize> = 124..136;
+const MTIME: Range<usize> = 136..148;
+const CHECKSUM: Range<usize> = 148..156;
+const TYPE_FLAG: usize = 156;
+const LINK_TARGET: Range<usize> = 157..257;
+const MAGIC: Range<usize> = 257..263;
+const PREFIX: Range<usize> = 345..500;
 
 pub(super) struct Header {
     pub(super) kind: TypeFlag,
@@ -30,40 +40,39 @@ pub(super) enum TypeFlag {
     File,
     Directory,
     Symlink,
-    /// A hard link.
-    Link,
+    HardLink,
     Device,
     Pipe,
     /// GNU long path of the next entry.
-    Path,
+    GnuLongPath,
     /// GNU long link target of the next entry.
-    Target,
+    GnuLongTarget,
     /// pax records for the next entry.
-    Records,
+    PaxRecords,
     /// pax records for all entries.
-    GlobalRecords,
+    GlobalPaxRecords,
     VolumeLabel,
     /// An unsupported type, with the reason.
-    Refused(&'static str),
+    Unsupported(&'static str),
 }
 
 impl TypeFlag {
     fn of(flag: u8) -> Self {
         match flag {
             0 | b'0' | b'7' => Self::File,
-            b'1' => Self::Link,
+            b'1' => Self::HardLink,
             b'2' => Self::Symlink,
             b'3' | b'4' => Self::Device,
             b'5' => Self::Directory,
             b'6' => Self::Pipe,
-            b'L' => Self::Path,
-            b'K' => Self::Target,
-            b'x' | b'X' => Self::Records,
-            b'g' => Self::GlobalRecords,
+            b'L' => Self::GnuLongPath,
+            b'K' => Self::GnuLongTarget,
+            b'x' | b'X' => Self::PaxRecords,
+            b'g' => Self::GlobalPaxRecords,
             b'V' => Self::VolumeLabel,
-            b'S' => Self::Refused("is a sparse file"),
-            b'M' => Self::Refused("began in another volume"),
-            _ => Self::Refused("has an unknown type"),
+            b'S' => Self::Unsupported("is a sparse file"),
+            b'M' => Self::Unsupported("began in another volume"),
+            _ => Self::Unsupported("has an unknown type"),
         }
     }
 }
@@ -74,19 +83,19 @@ impl Header {
         if !has_valid_checksum(block) {
             return Err("a tar header has a wrong checksum");
         }
-        let mut path = field(&block[..100]).to_vec();
+        let mut path = field(&block[NAME]).to_vec();
         // GNU headers use the POSIX prefix field for other data.
-        let prefix = field(&block[345..500]);
-        if &block[257..263] == b"ustar\0" && !prefix.is_empty() {
+        let prefix = field(&block[PREFIX]);
+        if &block[MAGIC] == b"ustar\0" && !prefix.is_empty() {
             path = [prefix, b"/", &path].concat();
         }
         Ok(Self {
-            kind: TypeFlag::of(block[156]),
+            kind: TypeFlag::of(block[TYPE_FLAG]),
             path,
-            target: field(&block[157..257]).to_vec(),
-            size_bytes: number(&block[124..136]).ok_or("a tar header has an invalid size")?,
-            mode: (number(&block[100..108]).unwrap_or(0) & 0o7777) as u32,
-            mtime: Mtime { seconds: signed_number(&block[136..148]).unwrap_or(0), nanos: 0 },
+            target: field(&block[LINK_TARGET]).to_vec(),
+            size_bytes: number(&block[SIZE]).ok_or("a tar header has an invalid size")?,
+            mode: (number(&block[MODE]).unwrap_or(0) & 0o7777) as u32,
+            mtime: Mtime { seconds: signed_number(&block[MTIME]).unwrap_or(0), nanos: 0 },
         })
     }
 }
@@ -100,11 +109,11 @@ fn field(bytes: &[u8]) -> &[u8] {
 /// summed signed bytes.
 fn has_valid_checksum(block: &[u8; BLOCK_BYTES]) -> bool {
     let bytes = block.iter().enumerate();
-    let bytes = bytes.map(|(at, byte)| if (148..156).contains(&at) { b' ' } else { *byte });
+    let bytes = bytes.map(|(at, byte)| if CHECKSUM.contains(&at) { b' ' } else { *byte });
     let (unsigned, signed) = bytes.fold((0, 0), |(unsigned, signed), byte| {
         (unsigned + i64::from(byte), signed + i64::from(byte.cast_signed()))
     });
-    let declared = number(&block[148..156]).and_then(|sum| i64::try_from(sum).ok());
+    let declared = number(&block[CHECKSUM]).and_then(|sum| i64::try_from(sum).ok());
     declared.is_some_and(|declared| declared == unsigned || declared == signed)
 }
 

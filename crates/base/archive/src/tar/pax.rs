@@ -1,4 +1,4 @@
-//! Extended headers of pax (POSIX.1-2017, pax, "pax Extended Header").
+//! Parses the pax extended headers of a tar archive, which override an entry's path, link target, size or mtime (POSIX.1-2017, pax, "pax Extended Header").
 
 use super::header::Mtime;
 

@@ -7,8 +7,8 @@ use std::io::{BufReader, Read};
 
 use crate::{
     error::{UnpackError, bad_entry},
-    layout::Layout,
     source::{Archive, ArchiveReader, seek},
+    validator::TreeValidator,
 };
 
 /// Size limit of the central directory, whose names are kept in memory.
@@ -32,6 +32,12 @@ const ZIP64: u16 = 1;
 
 /// Creator systems whose external attributes hold a file mode: Unix and Darwin.
 const MODE_SYSTEMS: [u8; 2] = [3, 19];
+
+// The file type bits of a mode, as in inode(7).
+const S_IFMT: u32 = 0o170_000;
+const S_IFREG: u32 = 0o100_000;
+const S_IFDIR: u32 = 0o040_000;
+const S_IFLNK: u32 = 0o120_000;
 
 /// A file of an archive.
 pub(super) struct ZipEntry {
@@ -81,11 +87,11 @@ struct DirectoryLocation {
 pub(super) fn read<A: Archive>(
     archive: &mut BufReader<A>,
     archive_bytes: u64,
-    layout: &Layout<'_>,
+    validator: &TreeValidator<'_>,
 ) -> Result<Vec<ZipEntry>, UnpackError> {
     let location = find_end(archive, archive_bytes)?;
-    if location.entries > layout.max_entries() as u64 {
-        return Err(UnpackError::LimitExceeded(format!("{} entries", layout.max_entries())));
+    if location.entries > validator.max_entries() as u64 {
+        return Err(UnpackError::LimitExceeded(format!("{} entries", validator.max_entries())));
     }
     if location.bytes > MAX_DIRECTORY_BYTES {
         return Err(UnpackError::LimitExceeded(format!(
@@ -96,7 +102,7 @@ pub(super) fn read<A: Archive>(
     let mut directory = ArchiveReader(&mut *archive).take(location.bytes);
     let mut entries = Vec::new();
     for _ in 0..location.entries {
-        entries.push(CentralHeader::read(&mut directory, layout)?);
+        entries.push(CentralHeader::read(&mut directory, validator)?);
     }
     if directory.limit() > 0 {
         return Err(UnpackError::damaged("its central directory has data after the last entry"));
@@ -110,7 +116,7 @@ pub(super) fn read<A: Archive>(
         if *header_offset >= location.at {
             return Err(bad_entry(&entry.name, "has an offset outside the archive's data"));
         }
-        entry.data_offset = check_header(archive, *header_offset, *method, &entry.name)?;
+        entry.data_offset = check_local_header(archive, *header_offset, *method, &entry.name)?;
         previous_end = entry.data_offset.saturating_add(entry.compressed_bytes);
         if previous_end > location.at {
             return Err(bad_entry(&entry.name, "extends into the central directory"));
@@ -173,11 +179,11 @@ fn read_end_64<A: Archive>(
     if !end.starts_with(b"PK\x06\x06") {
         return Err(broken());
     }
-    Ok(end.end_64())
+    Ok(end.zip64_end_record())
 }
 
 impl CentralHeader {
-    fn read(directory: &mut impl Read, layout: &Layout<'_>) -> Result<Self, UnpackError> {
+    fn read(directory: &mut impl Read, validator: &TreeValidator<'_>) -> Result<Self, UnpackError> {
         let mut fixed = [0; CENTRAL_BYTES];
         directory.read_exact(&mut fixed).map_err(UnpackError::from_reader)?;
         let fixed = Fields(&fixed);
@@ -192,8 +198,8 @@ impl CentralHeader {
         let mut rest = vec![0; name_bytes + extra_bytes + comment_bytes];
         directory.read_exact(&mut rest).map_err(UnpackError::from_reader)?;
         let name = rest[..name_bytes].to_vec();
-        if name_bytes > layout.path_bytes() {
-            let what = format!("has a path of more than {} bytes", layout.path_bytes());
+        if name_bytes > validator.path_bytes() {
+            let what = format!("has a path of more than {} bytes", validator.path_bytes());
             return Err(bad_entry(&name, what));
         }
         let extra = &rest[name_bytes..name_bytes + extra_bytes];
@@ -207,9 +213,9 @@ impl CentralHeader {
             let flags = fixed.u16(8)?;
             let method = fixed.u16(10)?;
             let crc = fixed.u32(16)?;
-            let size_bytes = zip64.or(fixed.u32(24)?)?;
-            let compressed_bytes = zip64.or(fixed.u32(20)?)?;
-            let header_offset = zip64.or(fixed.u32(42)?)?;
+            let size_bytes = zip64.widen(fixed.u32(24)?)?;
+            let compressed_bytes = zip64.widen(fixed.u32(20)?)?;
+            let header_offset = zip64.widen(fixed.u32(42)?)?;
             Some((flags, method, crc, size_bytes, compressed_bytes, header_offset))
         })();
         let Some((flags, method, crc, size_bytes, compressed_bytes, header_offset)) = read else {
@@ -255,18 +261,18 @@ fn kind_of(fixed: &Fields<'_>, name: &[u8]) -> Result<EntryKind, UnpackError> {
     let has_mode = fixed.0.get(5).is_some_and(|system| MODE_SYSTEMS.contains(system));
     let mode = if has_mode { fixed.u32(38).unwrap_or(0) >> 16 } else { 0 };
     let is_directory = name.ends_with(b"/");
-    // The file type as in `stat(2)`: 0o100_000 is a regular file, and 0 means that none is given.
-    match mode & 0o170_000 {
-        0 | 0o100_000 if is_directory => Ok(EntryKind::Directory),
-        0o040_000 => Ok(EntryKind::Directory),
-        0 | 0o100_000 if !is_directory => Ok(EntryKind::File { executable: mode & 0o100 != 0 }),
-        0o120_000 if !is_directory => Ok(EntryKind::Symlink),
+    // The file type 0 means that the archive gives none.
+    match mode & S_IFMT {
+        0 | S_IFREG if is_directory => Ok(EntryKind::Directory),
+        S_IFDIR => Ok(EntryKind::Directory),
+        0 | S_IFREG if !is_directory => Ok(EntryKind::File { executable: mode & 0o100 != 0 }),
+        S_IFLNK if !is_directory => Ok(EntryKind::Symlink),
         _ => Err(bad_entry(name, "is neither file, directory nor symbolic link")),
     }
 }
 
 /// Checks a local header against the central directory and returns the offset of the data.
-fn check_header<A: Archive>(
+fn check_local_header<A: Archive>(
     archive: &mut BufReader<A>,
     at: u64,
     method: u16,
@@ -312,7 +318,7 @@ impl<'a> Zip64Values<'a> {
     }
 
     /// Returns `value`, or the next 64-bit value if it is the placeholder `u32::MAX`.
-    fn or(&mut self, value: u32) -> Option<u64> {
+    fn widen(&mut self, value: u32) -> Option<u64> {
         if value != u32::MAX {
             return Some(value.into());
         }
@@ -359,7 +365,7 @@ impl Fields<'_> {
     }
 
     /// Parses a zip64 end record. `None` for a split archive.
-    fn end_64(&self) -> Option<DirectoryLocation> {
+    fn zip64_end_record(&self) -> Option<DirectoryLocation> {
         let disk = self.u32(16)?;
         let start_disk = self.u32(20)?;
         let entries_on_disk = self.u64(24)?;

@@ -23,7 +23,7 @@ pub(super) const MAX_TARGET_BYTES: usize = 4095;
 const MAX_ALL_TARGETS_BYTES: usize = 32 << 20;
 
 /// The names and types of the entries unpacked so far.
-pub(super) struct Layout<'a> {
+pub(super) struct TreeValidator<'a> {
     limits: &'a UnpackLimits,
     sink: &'a mut dyn Sink,
     root: Children,
@@ -31,9 +31,9 @@ pub(super) struct Layout<'a> {
     targets_bytes: usize,
 }
 
-type Children = HashMap<FileName, LayoutNode>;
+type Children = HashMap<FileName, TreeNode>;
 
-enum LayoutNode {
+enum TreeNode {
     Directory(Children),
     File,
     Symlink(Box<str>),
@@ -41,11 +41,11 @@ enum LayoutNode {
 
 impl LinkTree for Children {
     fn directory(&self, name: &FileName) -> Option<&Self> {
-        if let LayoutNode::Directory(children) = self.get(name)? { Some(children) } else { None }
+        if let TreeNode::Directory(children) = self.get(name)? { Some(children) } else { None }
     }
 
     fn target(&self, name: &FileName) -> Option<&str> {
-        if let LayoutNode::Symlink(target) = self.get(name)? { Some(target) } else { None }
+        if let TreeNode::Symlink(target) = self.get(name)? { Some(target) } else { None }
     }
 
     fn names(&self) -> impl Iterator<Item = &FileName> {
@@ -53,7 +53,7 @@ impl LinkTree for Children {
     }
 }
 
-impl LayoutNode {
+impl TreeNode {
     fn kind(&self) -> &'static str {
         match self {
             Self::Directory(_) => "a directory",
@@ -63,7 +63,7 @@ impl LayoutNode {
     }
 }
 
-impl<'a> Layout<'a> {
+impl<'a> TreeValidator<'a> {
     pub(super) fn new(limits: &'a UnpackLimits, sink: &'a mut dyn Sink) -> Self {
         Self { limits, sink, root: Children::new(), entries: 0, targets_bytes: 0 }
     }
@@ -92,7 +92,7 @@ impl<'a> Layout<'a> {
         executable: bool,
         content: &mut dyn Read,
     ) -> Result<(), UnpackError> {
-        let path = self.insert(name, LayoutNode::File)?;
+        let path = self.insert(name, TreeNode::File)?;
         self.sink.file(&path, executable, content).map_err(from_sink)?;
         // Read to the end so that checksums are verified.
         io::copy(content, &mut io::sink()).map_err(UnpackError::from_reader)?;
@@ -111,7 +111,7 @@ impl<'a> Layout<'a> {
             let what = format!("{MAX_ALL_TARGETS_BYTES} bytes of targets of symbolic links");
             return Err(UnpackError::LimitExceeded(what));
         }
-        let path = self.insert(name, LayoutNode::Symlink(target.into()))?;
+        let path = self.insert(name, TreeNode::Symlink(target.into()))?;
         if !path.link_stays_inside(target) {
             let shown = &target[..target.floor_char_boundary(MAX_SHOWN_BYTES)];
             return Err(bad_entry(
@@ -127,13 +127,13 @@ impl<'a> Layout<'a> {
         let target = EntryPath::parse(to, self.limits.path_bytes, self.limits.depth)
             .map_err(|what| bad_entry(name, format!("is a hard link whose target {what}")))?;
         match self.find(&target) {
-            Some(LayoutNode::File) => {}
+            Some(TreeNode::File) => {}
             found => {
-                let found = found.map_or("no earlier entry", LayoutNode::kind);
+                let found = found.map_or("no earlier entry", TreeNode::kind);
                 return Err(bad_entry(name, format!("is a hard link to {found}")));
             }
         }
-        let path = self.insert(name, LayoutNode::File)?;
+        let path = self.insert(name, TreeNode::File)?;
         self.sink.link(&path, &target).map_err(from_sink)
     }
 
@@ -142,20 +142,20 @@ impl<'a> Layout<'a> {
             .map_err(|what| bad_entry(name, what))
     }
 
-    fn find(&self, path: &EntryPath) -> Option<&LayoutNode> {
+    fn find(&self, path: &EntryPath) -> Option<&TreeNode> {
         let (last, parents) = path.names().split_last()?;
         let mut names = &self.root;
         for parent in parents {
             match names.get(parent)? {
-                LayoutNode::Directory(children) => names = children,
-                LayoutNode::File | LayoutNode::Symlink(_) => return None,
+                TreeNode::Directory(children) => names = children,
+                TreeNode::File | TreeNode::Symlink(_) => return None,
             }
         }
         names.get(last)
     }
 
     /// Inserts a node. Fails if its path already exists.
-    fn insert(&mut self, name: &[u8], node: LayoutNode) -> Result<EntryPath, UnpackError> {
+    fn insert(&mut self, name: &[u8], node: TreeNode) -> Result<EntryPath, UnpackError> {
         let path = self.path(name)?;
         let Some((last, parents)) = path.names().split_last() else {
             return Err(bad_entry(
@@ -186,11 +186,10 @@ impl<'a> Layout<'a> {
                 check_count(self.entries, self.limits)?;
                 self.sink.directory(&path.prefix(index + 1)).map_err(from_sink)?;
             }
-            let node = names
-                .entry(parent.clone())
-                .or_insert_with(|| LayoutNode::Directory(Children::new()));
+            let node =
+                names.entry(parent.clone()).or_insert_with(|| TreeNode::Directory(Children::new()));
             match node {
-                LayoutNode::Directory(children) => names = children,
+                TreeNode::Directory(children) => names = children,
                 other => {
                     let kind = other.kind();
                     let what = if index + 1 == path.names().len() {
