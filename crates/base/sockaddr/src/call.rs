@@ -9,6 +9,7 @@ use crate::format;
 use crate::function::Function;
 use crate::interfaces::{InterfaceAddress, Interfaces};
 use crate::select;
+use crate::select::AddressClass::{Private, Public};
 use crate::value::{Value, attribute_of, length};
 
 /// Calls `function`. Error messages include its name.
@@ -26,22 +27,22 @@ fn evaluate(function: Function, args: Arguments<'_>, host: &Interfaces) -> Resul
     match function {
         Function::GetAllInterfaces => Ok(Value::InterfaceAddresses(host.addresses().into())),
         Function::GetDefaultInterfaces => Ok(Value::entries(select::default_interfaces(host))),
-        // In this and the next five, `true` selects private addresses and `false` public ones.
         Function::GetPrivateInterfaces => {
-            Ok(Value::entries(select::forwardable_interfaces(host, true)))
+            Ok(Value::entries(select::forwardable_interfaces(host, Private)))
         }
         Function::GetPublicInterfaces => {
-            Ok(Value::entries(select::forwardable_interfaces(host, false)))
+            Ok(Value::entries(select::forwardable_interfaces(host, Public)))
         }
-        Function::GetPrivateIp => Ok(first_ip(&select::forwardable_interfaces(host, true))),
-        Function::GetPublicIp => Ok(first_ip(&select::forwardable_interfaces(host, false))),
-        Function::GetPrivateIps => Ok(ips(&select::all_ips(host, true))),
-        Function::GetPublicIps => Ok(ips(&select::all_ips(host, false))),
-        // In these two, `true` leaves out the addresses that routers do not forward.
+        Function::GetPrivateIp => Ok(first_ip(&select::forwardable_interfaces(host, Private))),
+        Function::GetPublicIp => Ok(first_ip(&select::forwardable_interfaces(host, Public))),
+        Function::GetPrivateIps => Ok(ips(&select::all_ips(host, Private))),
+        Function::GetPublicIps => Ok(ips(&select::all_ips(host, Public))),
         Function::GetInterfaceIp => {
-            Ok(first_ip(&select::of_interface(host, args.string(0)?, true)?))
+            Ok(first_ip(&select::of_interface(host, args.string(0)?, /* forwardable */ true)?))
         }
-        Function::GetInterfaceIps => Ok(ips(&select::of_interface(host, args.string(0)?, false)?)),
+        Function::GetInterfaceIps => {
+            Ok(ips(&select::of_interface(host, args.string(0)?, /* forwardable */ false)?))
+        }
         Function::Include | Function::Exclude => {
             let include = function == Function::Include;
             select::filter(include, args.string(0)?, args.string(1)?, args.entries(2)?)

@@ -1,7 +1,7 @@
 //! Evaluates the syntax tree of a go-sockaddr template to text. As in Go's text/template, `dot` is
 //! the current value, written `.` in a template.
 //!
-//! The result depends only on the interface snapshot. [`BUDGET`] limits work and output, and
+//! The result depends only on the interface snapshot. [`MAX_STEPS`] limits work and output, and
 //! [`MAX_DEPTH`] limits recursion.
 
 use std::sync::Arc;
@@ -10,24 +10,26 @@ use crate::call::call;
 use crate::error::{ErrorCause, OffsetError};
 use crate::function::Function;
 use crate::interfaces::Interfaces;
-use crate::parse::Parsed;
-use crate::syntax::{Base, Branch, Command, Node, Operand, Pipeline};
+use crate::parse::ParsedTemplate;
+use crate::syntax::{Branch, Command, Node, Operand, Pipeline, Term};
 use crate::value::{ADDRESS_WEIGHT, Value, length};
 
 /// The step limit of an evaluation. A step is roughly one byte read or written.
-const BUDGET: u64 = 10_000_000;
+const MAX_STEPS: u64 = 10_000_000;
+/// The steps charged for compiling a regular expression.
+const REGEX_STEPS: u64 = 20_000;
 
 /// How deep templates, blocks and parentheses may nest while they are evaluated.
 const MAX_DEPTH: u32 = 150;
 
-pub(crate) fn evaluate(parsed: &Parsed, host: &Interfaces) -> Result<String, OffsetError> {
+pub(crate) fn evaluate(parsed: &ParsedTemplate, host: &Interfaces) -> Result<String, OffsetError> {
     let dot = Value::InterfaceAddresses(host.addresses().into());
     let mut evaluator = Evaluator {
         parsed,
         host,
         variables: vec![("$", dot.clone())],
         output: String::new(),
-        steps_left: BUDGET,
+        steps_left: MAX_STEPS,
         depth: 0,
         at: 0,
     };
@@ -44,11 +46,11 @@ enum Flow {
 }
 
 struct Evaluator<'t> {
-    parsed: &'t Parsed,
+    parsed: &'t ParsedTemplate,
     host: &'t Interfaces,
     variables: Vec<(&'t str, Value)>,
     output: String,
-    /// What is left of [`BUDGET`].
+    /// What is left of [`MAX_STEPS`].
     steps_left: u64,
     depth: u32,
     /// The current byte offset, for reporting exceeded limits.
@@ -89,8 +91,8 @@ impl<'t> Evaluator<'t> {
             flow = match node {
                 Node::Text(text) => self.print(text).map(|()| Flow::Next)?,
                 Node::Action(pipeline) => self.action(dot, pipeline).map(|()| Flow::Next)?,
-                Node::If(branch) => self.condition(dot, branch, false)?,
-                Node::With(branch) => self.condition(dot, branch, true)?,
+                Node::If(branch) => self.condition(dot, branch, /* is_with */ false)?,
+                Node::With(branch) => self.condition(dot, branch, /* is_with */ true)?,
                 Node::Range(branch) => self.range(dot, branch).map(|()| Flow::Next)?,
                 Node::Call { at, name, data } => {
                     self.template(dot, *at, name, data.as_ref()).map(|()| Flow::Next)?
@@ -119,17 +121,17 @@ impl<'t> Evaluator<'t> {
         }
     }
 
-    /// Evaluates an `if`, or a `with` if `with` is set, whose body gets the pipeline's value as `dot`.
+    /// Evaluates an `if`, or a `with` if `is_with` is set, whose body gets the pipeline's value as `dot`.
     fn condition(
         &mut self,
         dot: &Value,
         branch: &'t Branch,
-        with: bool,
+        is_with: bool,
     ) -> Result<Flow, OffsetError> {
         let scope = self.variables.len();
         let value = self.pipeline(dot, &branch.pipeline)?;
         let flow = if value.is_true() {
-            self.walk(if with { &value } else { dot }, &branch.body)?
+            self.walk(if is_with { &value } else { dot }, &branch.body)?
         } else {
             self.walk(dot, &branch.otherwise)?
         };
@@ -240,10 +242,10 @@ impl<'t> Evaluator<'t> {
         self.at = first.at;
         self.charge(1)?;
         match (&first.base, first.fields.split_last()) {
-            (Base::Function(function @ (Function::And | Function::Or)), None) => {
+            (Term::Function(function @ (Function::And | Function::Or)), None) => {
                 self.short_circuit(dot, *function, command, piped)
             }
-            (Base::Function(function), None) => {
+            (Term::Function(function), None) => {
                 let arguments = self.arguments(dot, command, piped)?;
                 self.function(first.at, *function, &arguments)
             }
@@ -316,23 +318,23 @@ impl<'t> Evaluator<'t> {
 
     fn base(&mut self, dot: &Value, operand: &'t Operand) -> Result<Value, OffsetError> {
         match &operand.base {
-            Base::Dot => Ok(dot.clone()),
-            Base::Nil => Ok(Value::Nil),
-            Base::Bool(value) => Ok(Value::Bool(*value)),
-            Base::Int(value) => Ok(Value::Int(*value)),
-            Base::Float(value) => Ok(Value::Float(*value)),
-            Base::Str(text) => {
+            Term::Dot => Ok(dot.clone()),
+            Term::Nil => Ok(Value::Nil),
+            Term::Bool(value) => Ok(Value::Bool(*value)),
+            Term::Int(value) => Ok(Value::Int(*value)),
+            Term::Float(value) => Ok(Value::Float(*value)),
+            Term::Str(text) => {
                 self.charge(text.len() as u64)?;
                 Ok(Value::Str(Arc::from(text.as_str())))
             }
-            Base::Variable(name) => {
+            Term::Variable(name) => {
                 let found = self.variables.iter().rev().find(|(known, _)| known == name);
                 let undefined =
                     || OffsetError::new(operand.at, format!("undefined variable {name:?}"));
                 found.map(|(_, value)| value.clone()).ok_or_else(undefined)
             }
-            Base::Function(function) => self.function(operand.at, *function, &[]),
-            Base::Pipeline(pipeline) => {
+            Term::Function(function) => self.function(operand.at, *function, &[]),
+            Term::Pipeline(pipeline) => {
                 let scope = self.variables.len();
                 let value = self.pipeline(dot, pipeline)?;
                 self.variables.truncate(scope);
@@ -354,10 +356,9 @@ fn cost(function: Function, arguments: &[Value], host: &Interfaces) -> u64 {
     match function {
         // Quadratic in the worst case.
         Function::Sort => argument_weight + (argument_weight / ADDRESS_WEIGHT).pow(2) / 2,
-        // The constant pays for compiling a regular expression.
-        Function::Include | Function::Exclude => argument_weight.saturating_mul(4) + 20_000,
+        Function::Include | Function::Exclude => argument_weight.saturating_mul(4) + REGEX_STEPS,
         Function::GetInterfaceIp | Function::GetInterfaceIps => {
-            argument_weight + 20_000 + addresses * ADDRESS_WEIGHT
+            argument_weight + REGEX_STEPS + addresses * ADDRESS_WEIGHT
         }
         // The separator is repeated.
         Function::Join => match arguments {

@@ -49,7 +49,7 @@ pub use interfaces::{Flags, HostError, Interface, InterfaceAddress, Interfaces};
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template {
     text: String,
-    parsed: parse::Parsed,
+    parsed: parse::ParsedTemplate,
 }
 
 impl Template {

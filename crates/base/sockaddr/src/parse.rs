@@ -1,4 +1,4 @@
-//! A recursive descent parser for the grammar of Go's text/template.
+//! A recursive descent parser for the grammar of Go's text/template, which go-sockaddr templates use.
 //!
 //! It bounds nesting, rejects unknown functions and variables, and collects the templates of
 //! `define` and `block` by name.
@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 use crate::error::OffsetError;
 use crate::function::{Function, similar_name};
 use crate::lex::{Token, TokenKind, Word};
-use crate::syntax::{Base, Branch, Command, Node, Operand, Pipeline};
+use crate::syntax::{Branch, Command, Node, Operand, Pipeline, Term};
 
 /// How deep blocks and parentheses may nest.
 const MAX_NESTING: usize = 50;
 
 /// A whole template: its body, and those that it defines.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Parsed {
+pub(crate) struct ParsedTemplate {
     pub(crate) body: Vec<Node>,
     pub(crate) defined: BTreeMap<String, Vec<Node>>,
 }
 
-pub(crate) fn parse(tokens: &[Token]) -> Result<Parsed, OffsetError> {
+pub(crate) fn parse(tokens: &[Token]) -> Result<ParsedTemplate, OffsetError> {
     let mut parser = Parser {
         tokens,
         next: 0,
@@ -31,7 +31,7 @@ pub(crate) fn parse(tokens: &[Token]) -> Result<Parsed, OffsetError> {
     };
     let (body, terminator) = parser.nodes()?;
     match terminator {
-        Terminator::EndOfText => Ok(Parsed { body, defined: parser.defined }),
+        Terminator::EndOfText => Ok(ParsedTemplate { body, defined: parser.defined }),
         Terminator::End => Err(parser.error("{{end}} without if, range, with, define or block")),
         Terminator::Else => Err(parser.error("{{else}} without if, range or with")),
     }
@@ -203,7 +203,7 @@ impl Parser<'_> {
             "define" => self.define(at).map(|()| None),
             "block" => {
                 let name = self.template_name(&keyword)?;
-                let data = self.pipeline(&keyword, false)?;
+                let data = self.pipeline(&keyword, /* range */ false)?;
                 self.close(&keyword)?;
                 self.definition(at, &name, &keyword)?;
                 Ok(Some(Node::Call { at, name, data: Some(data) }))
@@ -212,12 +212,16 @@ impl Parser<'_> {
                 let name = self.template_name(&keyword)?;
                 self.skip_space();
                 let empty = *self.peek() == TokenKind::Close;
-                let data = if empty { None } else { Some(self.pipeline(&keyword, false)?) };
+                let data = if empty {
+                    None
+                } else {
+                    Some(self.pipeline(&keyword, /* range */ false)?)
+                };
                 self.close(&keyword)?;
                 Ok(Some(Node::Call { at, name, data }))
             }
             _ => {
-                let pipeline = self.pipeline("action", false)?;
+                let pipeline = self.pipeline("action", /* range */ false)?;
                 self.close("action")?;
                 Ok(Some(Node::Action(pipeline)))
             }
@@ -383,7 +387,7 @@ impl Parser<'_> {
             let what = "only a function, field or method can take arguments";
             return Err(OffsetError::new(first.at, what));
         }
-        if first.base == Base::Nil {
+        if first.base == Term::Nil {
             return Err(OffsetError::new(first.at, "nil is not a command"));
         }
         Ok(Command { first, arguments })
@@ -394,15 +398,15 @@ impl Parser<'_> {
         let at = self.at();
         let mut fields = Vec::new();
         let base = match self.peek_word().cloned() {
-            Some(Word::Dot) => Base::Dot,
+            Some(Word::Dot) => Term::Dot,
             Some(Word::Field(name)) => {
                 fields.push(name);
-                Base::Dot
+                Term::Dot
             }
-            Some(Word::Str(text)) => Base::Str(text),
-            Some(Word::Int(value)) => Base::Int(value),
-            Some(Word::Float(value)) => Base::Float(value),
-            Some(Word::Variable(name)) if self.variables.contains(&name) => Base::Variable(name),
+            Some(Word::Str(text)) => Term::Str(text),
+            Some(Word::Int(value)) => Term::Int(value),
+            Some(Word::Float(value)) => Term::Float(value),
+            Some(Word::Variable(name)) if self.variables.contains(&name) => Term::Variable(name),
             Some(Word::Variable(name)) => {
                 return Err(OffsetError::new(at, format!("undefined variable {name:?}")));
             }
@@ -412,7 +416,7 @@ impl Parser<'_> {
         };
         self.next += 1;
         let takes_fields =
-            !fields.is_empty() || matches!(base, Base::Variable(_) | Base::Function(_));
+            !fields.is_empty() || matches!(base, Term::Variable(_) | Term::Function(_));
         if !takes_fields && matches!(self.peek_word(), Some(Word::Field(_) | Word::Dot)) {
             return Err(self.error_here(format!("unexpected {} after a value", self.describe())));
         }
@@ -423,14 +427,14 @@ impl Parser<'_> {
     fn parenthesized(&mut self, at: usize) -> Result<Operand, OffsetError> {
         self.next += 1;
         self.nest()?;
-        let pipeline = self.pipeline("parentheses", false)?;
+        let pipeline = self.pipeline("parentheses", /* range */ false)?;
         self.nesting -= 1;
         if !self.take(&Word::RightParen) {
             return Err(OffsetError::new(at, "\"(\" without \")\""));
         }
         let mut fields = Vec::new();
         self.fields(&mut fields);
-        Ok(Operand { at, base: Base::Pipeline(Box::new(pipeline)), fields })
+        Ok(Operand { at, base: Term::Pipeline(Box::new(pipeline)), fields })
     }
 
     fn fields(&mut self, fields: &mut Vec<String>) {
@@ -441,14 +445,14 @@ impl Parser<'_> {
     }
 }
 
-fn named(at: usize, name: &str) -> Result<Base, OffsetError> {
+fn named(at: usize, name: &str) -> Result<Term, OffsetError> {
     match name {
-        "true" => Ok(Base::Bool(true)),
-        "false" => Ok(Base::Bool(false)),
-        "nil" => Ok(Base::Nil),
+        "true" => Ok(Term::Bool(true)),
+        "false" => Ok(Term::Bool(false)),
+        "nil" => Ok(Term::Nil),
         "if" | "range" | "with" | "define" | "block" | "template" | "break" | "continue"
         | "end" | "else" => Err(OffsetError::new(at, format!("unexpected {{{{{name}}}}} here"))),
-        _ => Function::of_name(name).map(Base::Function).ok_or_else(|| {
+        _ => Function::of_name(name).map(Term::Function).ok_or_else(|| {
             let hint = similar_name(name)
                 .map_or(String::new(), |similar| format!(", did you mean {similar}?"));
             OffsetError::new(at, format!("unknown function {name:?}{hint}"))
@@ -459,6 +463,6 @@ fn named(at: usize, name: &str) -> Result<Base, OffsetError> {
 impl Operand {
     /// Whether the operand can take arguments or follow a `|`.
     fn can_take_value(&self) -> bool {
-        !self.fields.is_empty() || matches!(self.base, Base::Function(_))
+        !self.fields.is_empty() || matches!(self.base, Term::Function(_))
     }
 }

@@ -19,6 +19,13 @@ const MAX_REGEX_DEPTH: u32 = 32;
 
 type Addresses = Vec<InterfaceAddress>;
 
+/// Private addresses are the special-purpose ones of RFC 6890; all others are public.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AddressClass {
+    Private,
+    Public,
+}
+
 /// `GetDefaultInterfaces`
 pub(crate) fn default_interfaces(host: &Interfaces) -> Addresses {
     let of_default =
@@ -27,9 +34,9 @@ pub(crate) fn default_interfaces(host: &Interfaces) -> Addresses {
 }
 
 /// `GetPrivateInterfaces` and `GetPublicInterfaces`: forwardable addresses of interfaces that are
-/// up, those on the default route first, IPv4 before IPv6, larger networks first; private are those
-/// of RFC 6890.
-pub(crate) fn forwardable_interfaces(host: &Interfaces, private: bool) -> Addresses {
+/// up, those on the default route first, IPv4 before IPv6, larger networks first.
+pub(crate) fn forwardable_interfaces(host: &Interfaces, class: AddressClass) -> Addresses {
+    let private = class == AddressClass::Private;
     let mut found: Addresses = host
         .addresses()
         .iter()
@@ -49,7 +56,8 @@ pub(crate) fn forwardable_interfaces(host: &Interfaces, private: bool) -> Addres
 
 /// `GetPrivateIPs` and `GetPublicIPs`: whether or not the interface is up. Public addresses need
 /// not be forwardable.
-pub(crate) fn all_ips(host: &Interfaces, private: bool) -> Addresses {
+pub(crate) fn all_ips(host: &Interfaces, class: AddressClass) -> Addresses {
+    let private = class == AddressClass::Private;
     let mut found: Addresses = host
         .addresses()
         .iter()

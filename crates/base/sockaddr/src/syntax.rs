@@ -52,13 +52,13 @@ pub(crate) struct Command {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Operand {
     pub(crate) at: usize,
-    pub(crate) base: Base,
-    /// Fields after it: `.A.B` is [`Base::Dot`] with two.
+    pub(crate) base: Term,
+    /// The fields after `base`: `.A.B` is [`Term::Dot`] with two.
     pub(crate) fields: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Base {
+pub(crate) enum Term {
     Dot,
     Nil,
     Bool(bool),
