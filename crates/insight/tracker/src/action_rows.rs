@@ -1,11 +1,6 @@
-//! Completes action rows with a miss reason, and hands them to the recorder and to the telemetry. The `Tracker` calls
-//! it for lookups and uploads, and `execution.rs` for executions.
+//! Completes action rows with a miss reason, and passes them to the recorder and to telemetry. `Tracker` calls it for lookups and uploads, and `execution.rs` for executions.
 //!
-//! The *history* is this node's memory of recent actions. The *shape* of an action is a hash of its target, mnemonic
-//! and output paths, which stays the same when its sources change. If the history has only the digest of the previous
-//! action of a shape, the row waits until a background task has read and compared both actions. A *run* is a request
-//! whose action was executed, merged or uploaded. A *conflict* is two successful runs of one action with different
-//! outputs.
+//! The reason comes from the in-memory [`ActionHistory`]. If that has only the digest of the action's previous version, the row waits until a background task has read both versions from the CAS.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -23,7 +18,7 @@ use futures::{StreamExt as _, stream};
 use quick_cache::sync::Cache;
 use tokio::{sync::Notify, time};
 
-use crate::comparison::{PartHashes, compare_stored};
+use crate::comparison::{ActionFieldHashes, compare_stored};
 use crate::history::{ActionHistory, MissCause};
 use crate::request::{ActionRequest, digest_text};
 use crate::result;
@@ -36,9 +31,9 @@ const CONCURRENT_COMPARISONS: usize = 16;
 /// How long a batch of comparisons may delay its rows.
 const COMPARE_WITHIN: Duration = Duration::from_secs(10);
 /// The most actions whose cached result is yet to be read. Further ones are not compared with it.
-const MAX_UNSEEN: usize = 1024;
+const MAX_RESULTS_TO_READ: usize = 1024;
 const MAX_UNREADABLE_SHAPES: usize = 1024;
-/// The most invocations with new runs that are noted until `Tracker::take_active_invocations` takes them.
+/// The most invocations that wait for `Tracker::take_active_invocations`.
 const MAX_ACTIVE: usize = 1024;
 
 pub(crate) struct ActionRows {
@@ -49,11 +44,11 @@ pub(crate) struct ActionRows {
     /// The rows that wait for a comparison, each with its action and the previous action of its shape.
     unexplained: Mutex<Vec<(ActionKey, Digest, ActionRow)>>,
     /// Actions that skipped the cache, and whose earlier result this node has not seen.
-    unseen: Mutex<Vec<ActionKey>>,
-    has_unseen: Notify,
+    results_to_read: Mutex<Vec<ActionKey>>,
+    has_results_to_read: Notify,
     /// Shapes whose client does not upload its actions. Each attempt to read one would cost a bucket request.
     unreadable_shapes: Cache<u64, ()>,
-    /// The invocations with new runs.
+    /// The invocations with new cache misses, which `bbb-misses` has yet to explain.
     pub(crate) active: Mutex<HashSet<String>>,
 }
 
@@ -72,7 +67,7 @@ impl PendingUpload {
     /// Records the upload.
     pub fn stored(self) {
         self.rows.remember(&self.key, &self.row, None, self.outputs);
-        self.rows.record_run(self.key, self.row, &self.client, self.cause);
+        self.rows.record_uncached(self.key, self.row, &self.client, self.cause);
     }
 }
 
@@ -83,8 +78,8 @@ impl ActionRows {
             recorder,
             telemetry,
             unexplained: Mutex::default(),
-            unseen: Mutex::default(),
-            has_unseen: Notify::new(),
+            results_to_read: Mutex::default(),
+            has_results_to_read: Notify::new(),
             unreadable_shapes: Cache::new(MAX_UNREADABLE_SHAPES),
             active: Mutex::default(),
         }
@@ -132,8 +127,8 @@ impl ActionRows {
     ) -> PendingUpload {
         let (key, mut row, client) = request.into_row(Outcome::Uploaded);
         let outputs = fill(&key, &mut row, result);
-        // An upload has no `PartHashes`, because its action is not read, and is no lookup itself.
-        let cause = self.cause(&key, &row, None, false);
+        // An upload has no `ActionFieldHashes`, because its action is not read, and is no lookup itself.
+        let cause = self.cause(&key, &row, None, /* was_looked_up */ false);
         PendingUpload { rows: Arc::clone(self), key, row, client, outputs, cause }
     }
 
@@ -142,11 +137,11 @@ impl ActionRows {
         &self,
         key: &ActionKey,
         row: &ActionRow,
-        parts: Option<PartHashes>,
+        hashes: Option<ActionFieldHashes>,
         was_looked_up: bool,
     ) -> MissCause {
         match self.history() {
-            Some(mut history) => history.cause(key, row, parts, was_looked_up),
+            Some(mut history) => history.cause(key, row, hashes, was_looked_up),
             None => MissReason::Unknown.into(),
         }
     }
@@ -156,31 +151,31 @@ impl ActionRows {
         &self,
         key: &ActionKey,
         row: &ActionRow,
-        parts: Option<PartHashes>,
+        hashes: Option<ActionFieldHashes>,
         outputs: Vec<TreeEntry>,
     ) {
         let conflict =
-            self.history().and_then(|mut history| history.remember(key, row, parts, outputs));
+            self.history().and_then(|mut history| history.remember(key, row, hashes, outputs));
         if let Some(conflict) = conflict {
             self.recorder.record(conflict);
         }
     }
 
-    /// Queues a background read of an action's cached result, so that the run that is about to replace it can be
+    /// Queues a background read of an action's cached result, so that the execution that is about to replace it can be
     /// compared with it. Another node, or an earlier process, may have stored it.
-    pub(crate) fn will_replace(&self, key: &ActionKey) {
+    pub(crate) fn queue_replaced_result(&self, key: &ActionKey) {
         if self.history().is_some_and(|history| !history.knows(key)) {
-            let mut unseen = lock(&self.unseen);
-            if unseen.len() < MAX_UNSEEN {
-                unseen.push(key.clone());
-                self.has_unseen.notify_one();
+            let mut results_to_read = lock(&self.results_to_read);
+            if results_to_read.len() < MAX_RESULTS_TO_READ {
+                results_to_read.push(key.clone());
+                self.has_results_to_read.notify_one();
             }
         }
     }
 
-    /// Reads the results for [`Self::will_replace`]. Never returns. A read that comes too late finds the new result,
+    /// Reads the results for [`Self::queue_replaced_result`]. Never returns. A read that comes too late finds the new result,
     /// and only misses a conflict.
-    pub(crate) async fn read_unseen(&self, instances: &Instances) {
+    pub(crate) async fn read_replaced_results(&self, instances: &Instances) {
         let read = |key: ActionKey| async move {
             let results = instances.get(&key.instance).action_cache;
             if let Ok(Some(result)) = results.get(key.action).await {
@@ -190,14 +185,14 @@ impl ActionRows {
             }
         };
         loop {
-            self.has_unseen.notified().await;
-            let unseen = std::mem::take(&mut *lock(&self.unseen));
-            stream::iter(unseen).for_each_concurrent(CONCURRENT_COMPARISONS, read).await;
+            self.has_results_to_read.notified().await;
+            let results_to_read = std::mem::take(&mut *lock(&self.results_to_read));
+            stream::iter(results_to_read).for_each_concurrent(CONCURRENT_COMPARISONS, read).await;
         }
     }
 
     /// Records the row of an action that ran, at once or after a comparison.
-    pub(crate) fn record_run(
+    pub(crate) fn record_uncached(
         &self,
         key: ActionKey,
         mut row: ActionRow,
@@ -205,7 +200,7 @@ impl ActionRows {
         cause: MissCause,
     ) {
         self.telemetry.report(&row, client);
-        self.note_active(&row.invocation);
+        self.mark_active(&row.invocation);
         row.miss_reason = cause.reason;
         row.previous = cause.previous.map(digest_text).unwrap_or_default();
         // A client that names neither itself nor a target seldom uploads the action with its result.
@@ -222,7 +217,7 @@ impl ActionRows {
         self.recorder.record(row);
     }
 
-    fn note_active(&self, invocation: &str) {
+    fn mark_active(&self, invocation: &str) {
         let mut active = lock(&self.active);
         if active.len() < MAX_ACTIVE && !active.contains(invocation) {
             active.insert(invocation.to_owned());
@@ -230,7 +225,7 @@ impl ActionRows {
     }
 
     /// Records the rows that wait for a comparison. After `stop` it reads nothing.
-    pub(crate) async fn compare_waiting(&self, instances: &Instances, stop: &Stop) {
+    pub(crate) async fn explain_waiting_rows(&self, instances: &Instances, stop: &Stop) {
         let mut waiting = std::mem::take(&mut *lock(&self.unexplained));
         let all = stream::iter(&mut waiting)
             .for_each_concurrent(CONCURRENT_COMPARISONS, |(key, previous, row)| {

@@ -1,4 +1,4 @@
-//! Makes up invocation ids for build tools that send none, such as moon and Please, so that their builds get pages.
+//! Makes up invocation ids for build tools that send none, such as moon and Please, so that their builds appear in the web UI.
 //!
 //! The requests of one address and tool belong together until they pause. Please sends no metadata when it reads the cache,
 //! and names its build only when it executes. Its requests belong together while one of their connections is open.

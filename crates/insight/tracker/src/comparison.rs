@@ -11,14 +11,14 @@ use crate::shape::hash;
 
 /// Hashes of the parts of an action. They stay in memory, because they derive from secrets.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PartHashes {
+pub(crate) struct ActionFieldHashes {
     platform: u64,
     environment: u64,
     command: u64,
     inputs: u64,
 }
 
-impl PartHashes {
+impl ActionFieldHashes {
     pub(crate) fn of(action: &Action, command: &Command) -> Self {
         Self {
             platform: hash(action.properties(command)),
@@ -59,6 +59,6 @@ pub(crate) async fn compare_stored(
     if before != after && before == (Action { input_root: before.input_root, ..after.clone() }) {
         return Ok(MissReason::Input);
     }
-    let before = PartHashes::of(&before, &read_command(cas, before.command).await?);
-    Ok(PartHashes::of(&after, &read_command(cas, after.command).await?).change_from(before))
+    let before = ActionFieldHashes::of(&before, &read_command(cas, before.command).await?);
+    Ok(ActionFieldHashes::of(&after, &read_command(cas, after.command).await?).change_from(before))
 }

@@ -1,4 +1,4 @@
-//! Makes the rows of the runs whose outcome a client did not get.
+//! Makes a row of `discarded_runs` for each attempt whose result the scheduler did not give to the client, so that its logs can be found and retries hide no flaky test.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use bbb_scheduler::{DiscardedRun, RunState};
 
 use crate::{live::log_names, request::bounded};
 
-/// The row of a run that `request` has caused.
+/// The row of a discarded attempt of the action in `request`.
 pub(crate) fn row(
     instance: &InstanceName,
     request: &ActionRow,

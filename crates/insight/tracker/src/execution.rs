@@ -1,48 +1,48 @@
-//! Follows each `Execute` request to the end of its operation, and records one row for it, and one for each discarded run.
+//! Follows each `Execute` request to the end of its operation, and records one row for it, and one for each discarded attempt.
 //!
-//! The response stream reports the states. If the client leaves, the operation is polled instead, because a watch
+//! The response stream reports the states. If the client leaves, the execution is *detached* and its operation is polled instead, because a watch
 //! would keep the scheduler from cancelling it. `WaitExecution` therefore records nothing, on any node.
-//!
-//! A *detached* execution is one whose client has left. The *history* is this node's memory of recent actions. The
-//! *shape* of an action is a hash of its target, mnemonic and output paths, which stays the same when its sources
-//! change.
+
+mod outcome;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbb_build_events::Redaction;
-use bbb_reapi::{Action, Command, proto::reapi::ExecuteResponse, status::Code};
-use bbb_rows::{ActionRow, MissReason, NotReused, Outcome, Timestamp};
+use bbb_reapi::{Action, Command, status::Code};
+use bbb_rows::{ActionRow, MissReason, NotReused, Outcome, Reuse, Timestamp};
 use bbb_scheduler::{
-    ActionKey, Description, DiscardedRun, Dispatch, End, Failure, Filter, OperationId,
-    OperationState, Page, Progress, Stage, Submission,
+    ActionKey, Description, DiscardedRun, Dispatch, Filter, OperationId, OperationState, Page,
+    Progress, Stage, Submission,
 };
-use bbb_store::{ActionResult, Totals};
+use bbb_store::Totals;
 use bbb_sync::lock;
 use bbb_telemetry::Client;
-use prost::Message as _;
 use tokio::time::Instant;
 
+use self::outcome::OperationOutcome;
 use crate::action_rows::ActionRows;
-use crate::comparison::PartHashes;
+use crate::comparison::ActionFieldHashes;
 use crate::discarded_run;
 use crate::history::MissCause;
+use crate::observer::CacheObserver;
 use crate::queue_cause::{ActionCounts, QueueObserver};
-use crate::recheck::{Comparison, Rechecks};
 use crate::request::{ActionRequest, bounded};
 use crate::result;
+use crate::result_summary::ResultSummary;
 use crate::reuse::Reusable;
 use crate::shape::{hash, shape};
 
 /// The most executions that are followed without a client. Further ones are recorded as cancelled.
 const MAX_DETACHED: usize = 10_000;
 const POLLS_PER_ROUND: usize = 200;
-/// How long an operation may be unknown to the scheduler, which may be a new one.
-const MAX_UNKNOWN: Duration = Duration::from_secs(30);
+/// How long the scheduler may not know an operation, as after a failover, before it is recorded as cancelled.
+const MAX_TIME_UNKNOWN: Duration = Duration::from_secs(30);
 
 /// What `Execute` has learned about an action that it is about to submit.
 #[derive(Clone, Copy, Debug)]
+// RENAME: AdmittedAction
 pub struct Admitted<'a> {
     /// The parsed `Action` message.
     pub action: &'a Action,
@@ -74,14 +74,18 @@ pub struct TrackedExecution {
 
 pub(crate) struct Executions {
     rows: Arc<ActionRows>,
-    rechecks: Arc<Rechecks>,
+    observer: Arc<dyn CacheObserver>,
     /// For the messages of failures, which quote the action.
     redaction: Arc<Redaction>,
     unfinished: Mutex<UnfinishedExecutions>,
 }
 
-/// An operation and the hash of an invocation that asked for it.
-type RequestId = (OperationId, u64);
+/// Identifies an `Execute` request across reconnects.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RequestId {
+    operation: OperationId,
+    invocation_hash: u64,
+}
 
 #[derive(Default)]
 struct UnfinishedExecutions {
@@ -107,7 +111,7 @@ struct Execution {
     row: ActionRow,
     client: Client,
     /// `None` for an action that is marked `do_not_cache`.
-    parts: Option<PartHashes>,
+    hashes: Option<ActionFieldHashes>,
     cause: MissCause,
     queue: QueueObserver,
     /// The executions that had ended when this one started.
@@ -119,20 +123,21 @@ struct Execution {
     /// When the command was first seen running.
     attempt_started: Option<Timestamp>,
     discarded_runs: Vec<DiscardedRun>,
-    reusable: Option<Box<(Comparison, Reusable)>>,
+    reusable: Option<Box<(Submission, Reusable)>>,
 }
 
 impl PendingExecution {
     /// Starts to follow the operation whose first state this is.
     pub fn submitted(self, state: &OperationState) -> TrackedExecution {
         let Self { executions, mut execution } = self;
-        let id = (state.id, hash(&execution.row.invocation));
+        let id =
+            RequestId { operation: state.id, invocation_hash: hash(&execution.row.invocation) };
         let mut unfinished = lock(&executions.unfinished);
         if let Some((_, detached)) = unfinished.detached.remove(&id) {
             // The client repeats `Execute` after a broken connection.
             execution = detached;
         } else {
-            let own = unfinished.by_invocation.entry(id.1).or_default();
+            let own = unfinished.by_invocation.entry(id.invocation_hash).or_default();
             own.started += 1;
             execution.ended_before = ActionCounts { own: own.ended, all: unfinished.all.ended };
             unfinished.all.started += 1;
@@ -157,7 +162,12 @@ impl TrackedExecution {
         if let Stage::Completed { end, .. } = &state.stage
             && let Some(execution) = self.execution.take()
         {
-            self.executions.finish(self.id, *execution, Timestamp::now(), Ending::of(end));
+            self.executions.finish(
+                self.id,
+                *execution,
+                Timestamp::now(),
+                OperationOutcome::of(end),
+            );
         }
     }
 }
@@ -173,10 +183,10 @@ impl Drop for TrackedExecution {
 impl Executions {
     pub(crate) fn new(
         rows: Arc<ActionRows>,
-        rechecks: Arc<Rechecks>,
+        observer: Arc<dyn CacheObserver>,
         redaction: Arc<Redaction>,
     ) -> Self {
-        Self { rows, rechecks, redaction, unfinished: Mutex::default() }
+        Self { rows, observer, redaction, unfinished: Mutex::default() }
     }
 
     pub(crate) fn admit(
@@ -197,20 +207,20 @@ impl Executions {
         row.not_reused = reusable.err().unwrap_or_default();
         row.input_files = inputs.files;
         row.input_bytes = inputs.bytes;
-        let parts = (!action.do_not_cache).then(|| PartHashes::of(action, command));
-        let cause = match parts {
-            Some(_) => self.rows.cause(&key, &row, parts, !skip_cache_lookup),
+        let hashes = (!action.do_not_cache).then(|| ActionFieldHashes::of(action, command));
+        let cause = match hashes {
+            Some(_) => self.rows.cause(&key, &row, hashes, !skip_cache_lookup),
             None => MissReason::NotCacheable.into(),
         };
         if cause.reason == MissReason::Skipped {
-            self.rows.will_replace(&key);
+            self.rows.queue_replaced_result(&key);
         }
         row.miss_reason = cause.reason;
         let execution = Execution {
             key,
             row,
             client,
-            parts,
+            hashes,
             cause,
             queue: QueueObserver::default(),
             ended_before: ActionCounts::default(),
@@ -218,9 +228,15 @@ impl Executions {
             runs_as_other: false,
             attempt_started: None,
             discarded_runs: Vec::new(),
-            reusable: reusable
-                .ok()
-                .map(|(submission, it)| Box::new((Comparison::new(submission, it), it.clone()))),
+            reusable: reusable.ok().map(|(submission, reusable)| {
+                // A recheck loads the action anew, so this copy needs neither secrets nor blobs.
+                let submission = Submission {
+                    secrets: Default::default(),
+                    blobs: Default::default(),
+                    ..submission.clone()
+                };
+                Box::new((submission, reusable.clone()))
+            }),
         };
         PendingExecution { executions: Arc::clone(self), execution: Box::new(execution) }
     }
@@ -228,16 +244,20 @@ impl Executions {
     /// Asks the scheduler about the next executions without a client.
     pub(crate) async fn poll_detached(&self, dispatch: &dyn Dispatch) {
         for id in self.next_to_poll() {
-            let (OperationId(operation), _) = id;
+            let OperationId(operation) = id.operation;
             // A page of one, after the preceding id, holds this operation if the scheduler knows it.
             let page = Page { after: operation.checked_sub(1).map(OperationId), size: 1 };
             let Ok(listing) = dispatch.list(Filter { instance: None, stage: None }, page).await
             else {
                 return;
             };
-            self.polled(
+            self.handle_poll(
                 id,
-                listing.operations.first().map(Arc::as_ref).filter(|state| state.id == id.0),
+                listing
+                    .operations
+                    .first()
+                    .map(Arc::as_ref)
+                    .filter(|state| state.id == id.operation),
             );
         }
     }
@@ -247,7 +267,12 @@ impl Executions {
     pub(crate) fn abandon_detached(&self) {
         let detached = std::mem::take(&mut lock(&self.unfinished).detached);
         for (id, (_, execution)) in detached {
-            self.finish(id, *execution, Timestamp::now(), Ending::without_result(0));
+            self.finish(
+                id,
+                *execution,
+                Timestamp::now(),
+                OperationOutcome::without_result(Code::Ok as i32),
+            );
         }
     }
 
@@ -260,7 +285,7 @@ impl Executions {
     }
 
     /// Handles the answer to a poll. `state` is `None` if the scheduler does not know the operation.
-    fn polled(&self, id: RequestId, state: Option<&OperationState>) {
+    fn handle_poll(&self, id: RequestId, state: Option<&OperationState>) {
         let mut unfinished = lock(&self.unfinished);
         // The client may have come back meanwhile.
         let Some((seen, execution)) = unfinished.detached.get_mut(&id) else { return };
@@ -271,12 +296,17 @@ impl Executions {
                 let Stage::Completed { at, end } = &state.stage else { return };
                 (Timestamp::from(*at), Some(end))
             }
-            None if seen.elapsed() < MAX_UNKNOWN => return,
+            None if seen.elapsed() < MAX_TIME_UNKNOWN => return,
             None => (Timestamp::now(), None),
         };
         if let Some((_, execution)) = unfinished.detached.remove(&id) {
             drop(unfinished);
-            self.finish(id, *execution, at, ending.map_or_else(Ending::cancelled, Ending::of));
+            self.finish(
+                id,
+                *execution,
+                at,
+                ending.map_or_else(OperationOutcome::cancelled, OperationOutcome::of),
+            );
         }
     }
 
@@ -293,14 +323,20 @@ impl Executions {
         };
         drop(unfinished);
         if let Some(execution) = unfollowed {
-            self.finish(id, *execution, Timestamp::now(), Ending::cancelled());
+            self.finish(id, *execution, Timestamp::now(), OperationOutcome::cancelled());
         }
     }
 
-    fn finish(&self, id: RequestId, mut execution: Execution, at: Timestamp, ending: Ending) {
-        execution.compare_with_reuse(&ending, &self.rechecks);
+    fn finish(
+        &self,
+        id: RequestId,
+        mut execution: Execution,
+        at: Timestamp,
+        ending: OperationOutcome,
+    ) {
+        execution.compare_with_reuse(&ending, &*self.observer);
         let overlapping = lock(&self.unfinished).remove(id, &execution);
-        let Execution { key, mut row, client, parts, mut cause, queue, attempt_started, .. } =
+        let Execution { key, mut row, client, hashes, mut cause, queue, attempt_started, .. } =
             execution;
         for discarded in
             execution.discarded_runs.iter().filter(|_| row.outcome == Outcome::Executed)
@@ -326,7 +362,7 @@ impl Executions {
         }
         if row.outcome == Outcome::Merged {
             row.attempts = 0;
-            return self.rows.record_run(key, row, &client, MissReason::Concurrent.into());
+            return self.rows.record_uncached(key, row, &client, MissReason::Concurrent.into());
         }
         if outputs.is_none() {
             row.queue_us = attempt_started.unwrap_or(at).micros_since(arrived);
@@ -335,19 +371,19 @@ impl Executions {
         // A result proves one attempt, even if no executing state was seen.
         row.attempts = row.attempts.max(outputs.is_some().into());
         row.queue_cause = queue.cause(row.queue_us, row.attempts, overlapping);
-        if let Some(outputs) = outputs.filter(|_| parts.is_some()) {
+        if let Some(outputs) = outputs.filter(|_| hashes.is_some()) {
             if let (MissReason::New, Some(first)) = (cause.reason, outputs.first()) {
                 // A cache hit shows only the outputs that were written. Tests declare more than those.
                 let written = shape(&row, outputs.iter().map(|output| output.name.as_str()));
                 let output = bounded(&first.name);
                 let history = self.rows.history();
                 cause = history
-                    .and_then(|history| history.change(key.action, written, &output, parts))
+                    .and_then(|history| history.change(key.action, written, &output, hashes))
                     .unwrap_or(cause);
             }
-            self.rows.remember(&key, &row, parts, outputs);
+            self.rows.remember(&key, &row, hashes, outputs);
         }
-        self.rows.record_run(key, row, &client, cause);
+        self.rows.record_uncached(key, row, &client, cause);
     }
 }
 
@@ -355,13 +391,13 @@ impl UnfinishedExecutions {
     /// Ends an execution, and counts the others that overlapped with it.
     fn remove(
         &mut self,
-        (operation, invocation): RequestId,
+        RequestId { operation, invocation_hash }: RequestId,
         execution: &Execution,
     ) -> ActionCounts {
         if execution.created_operation {
             self.created.remove(&operation);
         }
-        let own = self.by_invocation.entry(invocation).or_default();
+        let own = self.by_invocation.entry(invocation_hash).or_default();
         own.ended += 1;
         self.all.ended += 1;
         let before = execution.ended_before;
@@ -371,22 +407,32 @@ impl UnfinishedExecutions {
             all: self.all.started - before.all - 1,
         };
         if own.ended == own.started {
-            self.by_invocation.remove(&invocation);
+            self.by_invocation.remove(&invocation_hash);
         }
         overlapping
     }
 }
 
 impl Execution {
-    /// Fills in whether reuse would have given what the action's own run has.
-    fn compare_with_reuse(&mut self, ending: &Ending, rechecks: &Rechecks) {
+    /// Fills in whether reuse would have served the result that the execution produced, and notifies the observer if not.
+    fn compare_with_reuse(&mut self, ending: &OperationOutcome, observer: &dyn CacheObserver) {
         let has_run =
             self.row.outcome == Outcome::Executed && ending.status == 0 && !ending.is_cached;
         if let Some((compared, result)) = self.reusable.take().zip(ending.result.as_ref())
             && has_run
         {
-            let (comparison, reusable) = *compared;
-            reusable.fill(&mut self.row, comparison.finish(result, rechecks));
+            let (submission, reusable) = *compared;
+            let summary = |result| {
+                ResultSummary::of(submission.key.action, &submission.description.mnemonic, result)
+            };
+            let executed = summary(result);
+            let reuse = if executed.agrees_with(&summary(&reusable.result)) {
+                Reuse::Same
+            } else {
+                observer.reuse_differed(&submission, &reusable, executed);
+                Reuse::Differed
+            };
+            reusable.fill(&mut self.row, reuse);
         }
     }
 
@@ -415,45 +461,5 @@ impl Execution {
             && !self.runs_as_other
             && *state.invocation == self.row.invocation;
         self.row.outcome = if is_own { Outcome::Executed } else { Outcome::Merged };
-    }
-}
-
-/// How an operation ended.
-struct Ending {
-    /// The gRPC status code.
-    status: i32,
-    /// The cause of a failure, for people.
-    message: String,
-    result: Option<ActionResult>,
-    /// A retry found the result of another operation in the action cache.
-    is_cached: bool,
-}
-
-impl Ending {
-    fn of(end: &End) -> Self {
-        let code = match end {
-            End::Decided(response) => match ExecuteResponse::decode(&**response) {
-                Ok(ExecuteResponse { status, result, cached_result, message, .. }) => {
-                    let status = status.unwrap_or_default();
-                    let message = result::explanation(status.message, message);
-                    return Self { status: status.code, message, result, is_cached: cached_result };
-                }
-                Err(_) => Code::Internal,
-            },
-            End::Failed(Failure::Unsatisfiable(_)) => Code::FailedPrecondition,
-            End::Failed(Failure::Attempts(_)) => Code::Internal,
-            End::Failed(Failure::Cancelled(_)) => Code::Cancelled,
-            End::Failed(Failure::Starved(_)) => Code::Unavailable,
-        };
-        let message = if let End::Failed(why) = end { why.to_string() } else { String::new() };
-        Self { message, ..Self::without_result(code as i32) }
-    }
-
-    fn cancelled() -> Self {
-        Self::without_result(Code::Cancelled as i32)
-    }
-
-    fn without_result(status: i32) -> Self {
-        Self { status, message: String::new(), result: None, is_cached: false }
     }
 }

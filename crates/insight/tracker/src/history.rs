@@ -1,10 +1,4 @@
-//! What this node has seen of recent actions: enough to give a miss its reason and to notice differing outputs.
-//!
-//! It is a bounded cache, and empty after a restart. Cache hits fill it as well as runs.
-//!
-//! The *shape* of an action is a hash of its target, mnemonic and output paths, which stays the same when its sources
-//! change. A *conflict* is two successful runs of one action with different outputs. `action_rows.rs` is the main
-//! user.
+//! A bounded in-memory cache of the actions that this node has recently served or executed. `action_rows.rs` uses it to guess the reason of a cache miss, and to detect nondeterminism: two successful executions of one action with different outputs. It is empty after a restart.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +8,7 @@ use bbb_rows::{ActionRow, ConflictRow, MissReason, Outcome};
 use bbb_scheduler::ActionKey;
 use quick_cache::{Weighter, unsync::Cache};
 
-use crate::comparison::PartHashes;
+use crate::comparison::ActionFieldHashes;
 use crate::request::{bounded, digest_text};
 use crate::result::is_test;
 use crate::shape::hash;
@@ -27,7 +21,7 @@ const MAX_CONFLICT_PATHS: usize = 20;
 pub(crate) struct ActionHistory {
     /// By action.
     results: Cache<u64, KnownResult, ResultWeight>,
-    /// By shape, and by shape and first output, which includes the configuration.
+    /// The latest version of each action, under two keys: its [shape](crate::shape), and a hash of shape and first output, whose path includes the configuration.
     latest: Cache<u64, PreviousAction>,
     /// By action and invocation: whether a result had been seen when the lookup failed.
     failed_lookups: Cache<u64, bool>,
@@ -39,7 +33,7 @@ pub(crate) struct ActionHistory {
 #[derive(Clone, Copy, Debug)]
 struct PreviousAction {
     action: Digest,
-    parts: Option<PartHashes>,
+    hashes: Option<ActionFieldHashes>,
 }
 
 /// Why an action runs. The reason is `Unknown` if the action and `previous` must be read to find it.
@@ -107,7 +101,7 @@ impl ActionHistory {
         &mut self,
         key: &ActionKey,
         row: &ActionRow,
-        parts: Option<PartHashes>,
+        hashes: Option<ActionFieldHashes>,
         looked_up: bool,
     ) -> MissCause {
         let id = hash(key);
@@ -124,7 +118,7 @@ impl ActionHistory {
             (Some(_), Some(false)) => MissReason::Concurrent.into(),
             (Some(_), None) => MissReason::Skipped.into(),
             (None, _) => {
-                self.change(key.action, row.shape, &row.output, parts).unwrap_or_else(|| {
+                self.change(key.action, row.shape, &row.output, hashes).unwrap_or_else(|| {
                     let skipped = was_known.is_none() && row.outcome == Outcome::Executed;
                     if skipped { MissReason::Skipped.into() } else { MissReason::New.into() }
                 })
@@ -138,11 +132,11 @@ impl ActionHistory {
         action: Digest,
         shape: u64,
         output: &str,
-        parts: Option<PartHashes>,
+        hashes: Option<ActionFieldHashes>,
     ) -> Option<MissCause> {
         let (reason, previous) = match self.latest.get(&hash((shape, output))) {
             Some(previous) => {
-                let both = parts.zip(previous.parts);
+                let both = hashes.zip(previous.hashes);
                 (
                     both.map_or(MissReason::Unknown, |(now, before)| now.change_from(before)),
                     previous,
@@ -154,12 +148,12 @@ impl ActionHistory {
         (previous.action != action).then_some(MissCause { reason, previous: Some(previous.action) })
     }
 
-    /// Notes the result of a hit or a run. Returns a conflict if a run gave other outputs than the known result.
+    /// Stores the result of a hit or an execution. Returns a conflict if an execution gave other outputs than the known result.
     pub(crate) fn remember(
         &mut self,
         key: &ActionKey,
         row: &ActionRow,
-        parts: Option<PartHashes>,
+        hashes: Option<ActionFieldHashes>,
         outputs: Vec<TreeEntry>,
     ) -> Option<ConflictRow> {
         let exact = hash((row.shape, &row.output));
@@ -167,7 +161,7 @@ impl ActionHistory {
             && self.latest.get(&exact).is_none_or(|latest| latest.action != key.action)
         {
             for shape in [row.shape, exact] {
-                self.latest.insert(shape, PreviousAction { action: key.action, parts });
+                self.latest.insert(shape, PreviousAction { action: key.action, hashes });
             }
         }
         let id = hash(key);
@@ -177,7 +171,8 @@ impl ActionHistory {
         }
         let must_match = !row.failed() && !is_test(&row.mnemonic);
         let first = first.filter(|first| must_match && first.outputs_hash != row.outputs_hash);
-        let conflict = first.map(|first| conflict(row, (&first.worker, &first.outputs), &outputs));
+        let conflict =
+            first.map(|first| conflict_row(row, (&first.worker, &first.outputs), &outputs));
         let result = KnownResult {
             failed: row.failed(),
             worker: row.worker.clone(),
@@ -189,8 +184,8 @@ impl ActionHistory {
     }
 }
 
-/// The conflict of an earlier run, given as its worker and outputs, with the run of `row`.
-pub(crate) fn conflict(
+/// Lists the outputs that differ between two executions of one action. `row` describes the second execution.
+pub fn conflict_row(
     row: &ActionRow,
     (first_worker, first): (&str, &[TreeEntry]),
     second: &[TreeEntry],

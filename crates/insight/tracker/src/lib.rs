@@ -1,6 +1,6 @@
 //! Makes rows from REAPI calls: one for each cache lookup, uploaded result and execution, and sums of transferred
 //! blobs. It hands them to the recorder of `bbb-rows` and to `bbb-telemetry`. It also lists the queued and running
-//! actions for pages, and has some cache hits run again to check them.
+//! actions for the web UI, and notifies a [`CacheObserver`] of cache hits and reuses.
 //!
 //! The gRPC services report to a [`Tracker`]. A report does no I/O and never waits; background tasks do the rest.
 //! The node that accepts a request records it, so a cluster needs no coordination to record it once.
@@ -12,10 +12,11 @@ mod discarded_run;
 mod execution;
 mod history;
 mod live;
+mod observer;
 mod queue_cause;
-mod recheck;
 mod request;
 mod result;
+mod result_summary;
 mod reuse;
 mod shape;
 mod tracker;
@@ -24,10 +25,12 @@ mod transfers;
 pub use action_rows::PendingUpload;
 pub use bbb_rows::NotReused;
 pub use execution::{Admitted, PendingExecution, TrackedExecution};
+pub use history::conflict_row;
 pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
-pub use recheck::{Rerun, WarmResult};
-pub use request::ActionRequest;
-pub use result::worker_text;
+pub use observer::CacheObserver;
+pub use request::{ActionRequest, digest_text};
+pub use result::{is_test, worker_text};
+pub use result_summary::ResultSummary;
 pub use reuse::Reusable;
 pub use tracker::Tracker;
 pub use transfers::{Meter, Transfer};

@@ -1,4 +1,4 @@
-//! Lists the queued and running ("live") actions of the cluster for pages, by asking the scheduler. Also derives the
+//! Lists the queued and running ("live") actions of the cluster for the web UI, by asking the scheduler. Also derives the
 //! description and the log names of an action, which `Execute` uses too.
 
 use bbb_digest::InstanceName;
@@ -85,7 +85,7 @@ pub struct LiveActions {
     pub complete: bool,
 }
 
-/// Names an action for people.
+/// The labels by which the scheduler and the web UI show an action.
 pub fn describe(request: &ActionRequest, action: &Action, command: &Command) -> Description {
     let metadata = &request.metadata;
     Description {

@@ -60,7 +60,8 @@ impl ActionRequest {
     }
 }
 
-pub(crate) fn digest_text(digest: Digest) -> String {
+/// A digest as rows hold it: `hash/size`.
+pub fn digest_text(digest: Digest) -> String {
     [digest.hex().as_str(), "/", &digest.size_bytes().to_string()].concat()
 }
 

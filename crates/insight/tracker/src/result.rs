@@ -55,7 +55,7 @@ pub(crate) fn fill_estimate(row: &mut ActionRow, estimate: Estimate) {
 }
 
 /// Whether the action is a test. The outputs of a test contain its run time, so no two runs give the same.
-pub(crate) fn is_test(mnemonic: &str) -> bool {
+pub fn is_test(mnemonic: &str) -> bool {
     mnemonic == "TestRunner"
 }
 

@@ -1,4 +1,4 @@
-//! [`Reusable`]: the result of another action that suits a request, and the columns that say so.
+//! With `--reuse`, an action can get the result of an earlier action whose command read none of the inputs that differ. This file describes such a result, for the action's row and for the message to the client.
 
 use std::sync::Arc;
 
@@ -12,8 +12,9 @@ use crate::request::{bounded, digest_text};
 /// How many changed inputs are named.
 const MAX_CHANGES: usize = 20;
 
-/// An earlier run that has read nothing which differs in the requested action.
+/// The result of an earlier execution whose read set is unchanged in the requested action.
 #[derive(Clone, Debug)]
+// RENAME: ReusableResult
 pub struct Reusable {
     /// The action that ran.
     pub original: Digest,
@@ -42,7 +43,7 @@ impl Reusable {
     }
 }
 
-/// Tells a new change of an input from one that an earlier action had already.
+/// A short hash of the input's new content, which distinguishes a new edit from one that an earlier action had already.
 fn version(change: &FileChange) -> String {
     let digest = match &change.after {
         Some(TreeNode::Symlink { target }) => Some(Digest::of(Function::Sha256, target.as_bytes())),

@@ -1,5 +1,4 @@
-//! Computes the column `shape`. The *shape* of an action is a hash of its target, mnemonic and output paths, which
-//! stays the same when its sources change. It finds the previous version of an action that missed the cache.
+//! Computes the column `shape`: a hash of an action's instance, target, mnemonic and output paths. Unlike the action digest it survives edits to the sources, so it finds the previous version of an action that missed the cache.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 

@@ -1,24 +1,23 @@
-//! [`Tracker`], the entry point for the gRPC services and the pages, and its background tasks.
+//! [`Tracker`], the entry point for the gRPC services and the web UI, and its background tasks.
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bbb_build_events::Redaction;
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_reapi::RequestMetadata;
-use bbb_rows::{RecheckRow, Recorder, Timestamp};
+use bbb_rows::{Recorder, Timestamp};
 use bbb_scheduler::{ActionKey, Dispatch, Submission};
-use bbb_store::{ActionResult, Instances, Provenance};
+use bbb_store::{ActionResult, Instances};
 use bbb_telemetry::{Client, Telemetry};
 
 use crate::action_rows::{ActionRows, PendingUpload};
 use crate::anonymous::{AnonymousInvocations, host_of_recc};
 use crate::execution::{Admitted, Executions, PendingExecution};
 use crate::live::{self, LiveAction};
-use crate::recheck::{Rechecks, Rerun, WarmResult};
+use crate::observer::CacheObserver;
 use crate::request::ActionRequest;
 use crate::reuse::Reusable;
 use crate::transfers::{Meter, MeteredInvocation, Transfer, Transfers};
@@ -39,7 +38,7 @@ struct TrackerState {
     executions: Arc<Executions>,
     transfers: Transfers,
     anonymous: AnonymousInvocations,
-    rechecks: Arc<Rechecks>,
+    observer: Arc<dyn CacheObserver>,
 }
 
 impl Tracker {
@@ -51,16 +50,16 @@ impl Tracker {
         dispatch: Arc<dyn Dispatch>,
         redaction: Arc<Redaction>,
         memory_bytes: usize,
+        observer: Arc<dyn CacheObserver>,
     ) -> Self {
         let rows = Arc::new(ActionRows::new(recorder, telemetry, memory_bytes));
-        let rechecks = Arc::new(Rechecks::new());
-        let executions = Executions::new(Arc::clone(&rows), Arc::clone(&rechecks), redaction);
+        let executions = Executions::new(Arc::clone(&rows), Arc::clone(&observer), redaction);
         let recording = TrackerState {
             executions: Arc::new(executions),
             rows,
             transfers: Transfers::default(),
             anonymous: AnonymousInvocations::default(),
-            rechecks,
+            observer,
         };
         Self { dispatch: Some(dispatch), recording: Some(Arc::new(recording)) }
     }
@@ -70,54 +69,15 @@ impl Tracker {
         if let (Some(recording), Some(dispatch)) = (&self.recording, &self.dispatch) {
             let rows = Arc::clone(&recording.rows);
             let stores = Arc::clone(&instances);
-            // Reads the cached results that runs are about to replace, to notice if the new ones differ.
-            tasks.spawn_until_stop(
-                "earlier results",
-                async move { rows.read_unseen(&stores).await },
-            );
+            // Reads the cached results that executions are about to replace, to notice if the new ones differ.
+            tasks.spawn_until_stop("earlier results", async move {
+                rows.read_replaced_results(&stores).await
+            });
             tasks.spawn(
                 "tracker",
                 Arc::clone(recording).run(instances, Arc::clone(dispatch), tasks.stop()),
             );
         }
-    }
-
-    /// Starts to run one of `every` cache hits, warm results and reuses again, unless that is 0. `withdraw` gets the writer
-    /// of each warm or reused result that is wrong. `tasks` is as above.
-    pub fn spawn_rechecks(
-        &self,
-        every: usize,
-        reruns: impl Rerun,
-        withdraw: impl Fn(&Provenance, &RecheckRow) + Send + Sync + 'static,
-        tasks: &TaskGroup,
-    ) {
-        if let (Some(recording), Some(dispatch)) = (self.recording.clone(), self.dispatch.clone())
-            && every > 0
-        {
-            recording.rechecks.every.store(every, Ordering::Relaxed);
-            let stop = tasks.stop();
-            tasks.spawn("rechecks", async move {
-                let checks = recording.rechecks.run(
-                    &reruns,
-                    &*dispatch,
-                    &recording.rows.recorder,
-                    &withdraw,
-                );
-                stop.until_requested(checks).await;
-            });
-        }
-    }
-
-    /// Offers the result of a persistent worker for such a check.
-    pub fn ran_warm(&self, warm: WarmResult<'_>) {
-        if let Some(recording) = &self.recording {
-            recording.rechecks.offer_warm(warm);
-        }
-    }
-
-    /// How many of those checks have ended, by the name of their ending.
-    pub fn rechecks(&self) -> Vec<(&'static str, u64)> {
-        self.recording.as_ref().map(|recording| recording.rechecks.counts()).unwrap_or_default()
     }
 
     /// Whether anything is recorded or reported.
@@ -151,7 +111,7 @@ impl Tracker {
         match result {
             Some(result) => {
                 if recording.rows.recorder.is_on() {
-                    recording.rechecks.offer(&request, result);
+                    recording.observer.cache_hit(&request.key, &request.metadata, result);
                 }
                 recording.rows.hit(request, result, None);
             }
@@ -159,10 +119,10 @@ impl Tracker {
         }
     }
 
-    /// Records that a client gets the result of another action, instead of a run of `submission`.
+    /// Records that a client gets the result of another action, instead of an execution of `submission`.
     pub fn reused(&self, request: ActionRequest, submission: &Submission, reusable: &Reusable) {
         let Some(recording) = &self.recording else { return };
-        recording.rechecks.offer_reuse(submission, reusable);
+        recording.observer.reuse_served(submission, reusable);
         recording.rows.hit(request, &reusable.result, Some(reusable));
     }
 
@@ -226,8 +186,7 @@ impl Tracker {
 }
 
 impl TrackerState {
-    /// Records what no call finishes: sums of transfers, the ends of executions whose clients have left (*detached*),
-    /// and results that wait to be compared with the ones that they replace.
+    /// Records the rows that no client call completes: transfer sums, executions whose clients have left, and rows that wait for their miss reason.
     async fn run(
         self: Arc<Self>,
         instances: Arc<Instances>,
@@ -237,13 +196,13 @@ impl TrackerState {
         while stop.until_requested(tokio::time::sleep(TICK)).await.is_some() {
             self.transfers.tick(&self.rows.recorder, /* is_last */ false);
             stop.until_requested(self.executions.poll_detached(&*dispatch)).await;
-            self.rows.compare_waiting(&instances, &stop).await;
+            self.rows.explain_waiting_rows(&instances, &stop).await;
         }
         self.transfers.tick(&self.rows.recorder, /* is_last */ true);
         let _ =
             tokio::time::timeout(LAST_POLL_WITHIN, self.executions.poll_detached(&*dispatch)).await;
         self.executions.abandon_detached();
-        self.rows.compare_waiting(&instances, &stop).await;
+        self.rows.explain_waiting_rows(&instances, &stop).await;
     }
 }
 

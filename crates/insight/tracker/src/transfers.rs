@@ -1,5 +1,5 @@
 //! Sums up the blobs that each invocation reads, writes and checks for existence, as rows of `transfers`. The CAS and
-//! ByteStream services count through a [`Meter`], and the tracker's task records the sums at a *tick* each second.
+//! ByteStream services count through a [`Meter`], and the tracker's task records the sums once the invocation pauses, or after a minute.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -36,6 +36,7 @@ pub enum Transfer {
 const OPS: [&str; 4] = ["read", "write", "present", "missing"];
 
 /// Counts the blobs of one call, under its invocation id. It holds `None` if the tracker is off.
+// RENAME: TransferMeter
 pub struct Meter<'a>(pub(crate) Option<(&'a Transfers, MeteredInvocation<'a>)>);
 
 pub(crate) enum MeteredInvocation<'a> {
@@ -49,8 +50,9 @@ impl MeteredInvocation<'_> {
         match self {
             Self::Named(id) => id.into(),
             Self::Recc(invocations, request) => {
-                let mut metadata = request.0.clone();
-                invocations.complete(instance, &mut metadata, &request.1, Instant::now());
+                let (metadata, client) = &**request;
+                let mut metadata = metadata.clone();
+                invocations.complete(instance, &mut metadata, client, Instant::now());
                 metadata.invocation.into()
             }
         }
@@ -68,9 +70,10 @@ impl Meter<'_> {
         if open.len() >= MAX_INVOCATIONS && !open.contains_key(&hash(names)) {
             names = ("", "");
         }
+        let (instance, invocation) = names;
         let sums = open.entry(hash(names)).or_insert_with(|| TransferSums {
-            instance: names.0.to_owned(),
-            invocation: names.1.to_owned(),
+            instance: instance.to_owned(),
+            invocation: invocation.to_owned(),
             ..TransferSums::default()
         });
         sums.is_active = true;

@@ -2,12 +2,22 @@
 
 use bbb_action_diff::TreeEntry;
 use bbb_action_diff::TreeNode;
-use bbb_digest::Function;
+use bbb_digest::{Digest, Function, InstanceName};
+use bbb_reapi::RequestMetadata;
+use bbb_rows::Verdict;
+use bbb_scheduler::{ActionKey, Submission};
+use bbb_store::{ActionResult, Provenance};
+use bbb_tracker::ResultSummary;
+use tokio::time::Instant;
 
-use super::*;
+use crate::{
+    candidate::Candidate,
+    reuse,
+    warm::{WarmCounts, WarmResult},
+};
 
 /// A run on `worker` whose only output has this content; without one it has failed.
-fn run(worker: &str, content: Option<&str>) -> Run {
+fn run(worker: &str, content: Option<&str>) -> ResultSummary {
     let output = |content: &str| TreeEntry {
         name: "out".into(),
         node: TreeNode::File {
@@ -15,7 +25,7 @@ fn run(worker: &str, content: Option<&str>) -> Run {
             executable: false,
         },
     };
-    Run {
+    ResultSummary {
         worker: worker.into(),
         has_passed: content.is_some(),
         outputs: content.map(output).into_iter().collect(),
@@ -56,12 +66,12 @@ fn the_odd_one_of_three_results_is_suspected() {
     ] {
         let hit = Candidate {
             routing: Default::default(),
-            at: Instant::now(),
+            queued_at: Instant::now(),
             key: ActionKey::new(InstanceName::default(), Digest::empty(Function::Sha256)),
             metadata: RequestMetadata { mnemonic: mnemonic.into(), ..RequestMetadata::default() },
             writer: Provenance::default(),
             cached: run("writer", Some("cached")),
-            first: None,
+            client_execution: None,
             registry_login: None,
         };
         assert_eq!(hit.verdict(&first, &second), expected, "{mnemonic} {:?}", second.outputs);

@@ -1,4 +1,4 @@
-//! Chooses the results of persistent workers (*warm* results) that are checked: many while a tool is new, then few.
+//! Samples the results of persistent workers for rechecks: many while a tool is new, then few.
 
 use bbb_scheduler::Submission;
 use bbb_store::ActionResult;
@@ -7,7 +7,7 @@ use quick_cache::unsync::Cache;
 /// How many counts of results are remembered. A forgotten tool is new again.
 const MAX_COUNTS: usize = 4096;
 
-/// What a persistent worker of this node has given.
+/// A result that a persistent worker of this node has produced.
 #[derive(Clone, Copy, Debug)]
 pub struct WarmResult<'a> {
     /// The action that it ran.
@@ -33,16 +33,27 @@ enum Situation {
 }
 
 /// How many warm results each tool has given, by scope and situation.
-pub(super) struct WarmCounts(Cache<(String, String, Situation), usize>);
+pub(crate) struct WarmCounts(Cache<CountKey, usize>);
+
+#[derive(PartialEq, Eq, Hash)]
+struct CountKey {
+    tool: String,
+    scope: String,
+    situation: Situation,
+}
 
 impl WarmCounts {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Cache::new(MAX_COUNTS))
     }
 
     /// Counts `warm`, and returns whether its check is due.
-    pub(super) fn count(&mut self, warm: WarmResult<'_>, every: usize) -> bool {
-        let key = (warm.tool.to_owned(), warm.scope().to_owned(), warm.situation());
+    pub(crate) fn count(&mut self, warm: WarmResult<'_>, every: usize) -> bool {
+        let key = CountKey {
+            tool: warm.tool.to_owned(),
+            scope: warm.scope().to_owned(),
+            situation: warm.situation(),
+        };
         let count = self.0.get(&key).map_or(1, |count| count + 1);
         self.0.insert(key, count);
         count.is_multiple_of(every) || (count < every && count.is_power_of_two())
@@ -50,7 +61,7 @@ impl WarmCounts {
 }
 
 impl WarmResult<'_> {
-    pub(super) fn scope(&self) -> &str {
+    pub(crate) fn scope(&self) -> &str {
         self.submission.key.restrictions.scope.as_deref().unwrap_or_default()
     }
 

@@ -1,0 +1,122 @@
+//! A result that was sampled for a recheck, with everything needed to submit its action again.
+
+use std::sync::Arc;
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_platform::{ADMITTED_BY, EXTERNAL, names::POOL};
+use bbb_reapi::RequestMetadata;
+use bbb_scheduler::{ActionKey, Description, Platform, RegistryLogin, Restrictions, Submission};
+use bbb_store::{ActionResult, Provenance, Scoped};
+use bbb_tracker::{ResultSummary, Reusable};
+use tokio::time::Instant;
+
+use crate::warm::WarmResult;
+
+pub(crate) struct Candidate {
+    pub(crate) queued_at: Instant,
+    pub(crate) key: ActionKey,
+    pub(crate) metadata: RequestMetadata,
+    pub(crate) writer: Provenance,
+    pub(crate) cached: ResultSummary,
+    /// A plain execution that a client has asked for. It saves the recheck its first execution.
+    pub(crate) client_execution: Option<ResultSummary>,
+    pub(crate) registry_login: Option<Arc<RegistryLogin>>,
+    /// The properties by which the policy has routed the action of a scope. `None` without a scope.
+    pub(crate) routing: Option<Platform>,
+}
+
+impl Candidate {
+    /// `None` for a cache hit that need not or must not be rechecked.
+    pub(crate) fn of_hit(
+        key: &ActionKey,
+        metadata: &RequestMetadata,
+        result: &ActionResult,
+    ) -> Option<Self> {
+        let ActionKey { action, restrictions, .. } = key;
+        let writer = Provenance::of(result).unwrap_or_default();
+        // A scope's own result can harm nobody else.
+        let is_own_scope = restrictions.scope.as_deref() == Some(&writer.scope)
+            || writer.reused.as_ref().is_some_and(|reused| !reused.scope.is_empty());
+        // The policy may keep the actions of a scope away from members, until a client without a scope has the same.
+        let is_between_scopes = restrictions.scope.is_some() && !writer.scope.is_empty();
+        if is_own_scope
+            || is_between_scopes && !writer.worker_identity.is_empty()
+            || writer.had_network
+        {
+            return None;
+        }
+        Some(Self {
+            queued_at: Instant::now(),
+            key: recheck_key(key),
+            metadata: metadata.clone(),
+            writer,
+            cached: ResultSummary::of(*action, &metadata.mnemonic, result),
+            client_execution: None,
+            registry_login: None,
+            routing: is_between_scopes.then(Platform::default),
+        })
+    }
+
+    pub(crate) fn of_warm(
+        warm @ WarmResult { submission, result, tool, .. }: WarmResult<'_>,
+    ) -> Self {
+        let writer = Provenance {
+            identity: submission.description.identity.clone(),
+            scope: warm.scope().to_owned(),
+            warm_tool: tool.to_owned(),
+            ..Provenance::default()
+        };
+        let mut candidate = Self::of_submission(submission, result, writer);
+        candidate.writer.node.clone_from(&candidate.cached.worker);
+        candidate
+    }
+
+    fn of_submission(submission: &Submission, result: &ActionResult, writer: Provenance) -> Self {
+        let Description { target, mnemonic, .. } = (*submission.description).clone();
+        let metadata = RequestMetadata { target, mnemonic, ..RequestMetadata::default() };
+        let cached = ResultSummary::of(submission.key.action, &metadata.mnemonic, result);
+        let key = recheck_key(&submission.key);
+        let registry_login = submission.registry_login.clone();
+        let routing = (submission.requirement.iter()).filter(|&(name, value)| {
+            (name, value) == EXTERNAL || [ADMITTED_BY, POOL].contains(&name)
+        });
+        let routing = Platform::default().with(routing);
+        let routing = (submission.key.restrictions.scope.is_some()).then_some(routing);
+        Self {
+            queued_at: Instant::now(),
+            key,
+            metadata,
+            writer,
+            cached,
+            client_execution: None,
+            registry_login,
+            routing,
+        }
+    }
+
+    pub(crate) fn id(&self) -> (InstanceName, Digest) {
+        (self.key.instance.clone(), self.key.action)
+    }
+
+    /// Whether the result was reused or came from a persistent worker. Such a shortcut keeps giving wrong results until it is banned.
+    pub(crate) fn is_urgent(&self) -> bool {
+        !self.writer.warm_tool.is_empty() || self.writer.reused.is_some()
+    }
+
+    pub(crate) fn of_reuse(submission: &Submission, Reusable { result, .. }: &Reusable) -> Self {
+        Self::of_submission(submission, result, Provenance::of(result).unwrap_or_default())
+    }
+
+    /// For a reused result, the action that produced it.
+    pub(crate) fn original(&self) -> Option<ActionKey> {
+        let original = self.writer.reused.as_ref()?.original.as_ref()?;
+        let action = bbb_reapi::digest(self.key.action.function(), original).ok()?;
+        Some(ActionKey { action, ..self.key.clone() })
+    }
+}
+
+/// The key under which the action of `key` runs again.
+fn recheck_key(key: &ActionKey) -> ActionKey {
+    let restrictions = Restrictions::of_check(Scoped::RECHECK);
+    ActionKey { restrictions, ..key.clone() }
+}

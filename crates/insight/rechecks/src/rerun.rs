@@ -1,0 +1,142 @@
+//! Executes the action of a recheck without delaying builds: it waits for a free slot, submits at the lowest priority, and cancels when other actions queue. Only an overdue urgent recheck competes with builds.
+
+use std::time::Duration;
+
+use bbb_reapi::{RequestMetadata, proto::reapi::ExecuteResponse};
+use bbb_scheduler::{
+    Absence, ActionKey, Description, Dispatch, End, LayerUse, PRIORITIES, Platform, Stage,
+    Submission, Watch,
+};
+use bbb_store::ActionResult;
+use bbb_tracker::{ResultSummary, worker_text};
+use prost::Message as _;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::candidate::Candidate;
+
+/// After this time a hit is not checked any more, so that checks keep no idle cluster from shrinking.
+const MAX_WAIT: Duration = Duration::from_mins(10);
+/// After this time the check of an urgent result queues like any action. A wrong tool does most harm on a busy cluster.
+const MAX_URGENT_WAIT: Duration = Duration::from_secs(30);
+/// How often the scheduler's load is read, before and during a run.
+const LOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Makes the submission of an action that has run before.
+pub trait Rerun: Send + Sync + 'static {
+    /// `None` if the action is invalid, asks for the network or a device, or if a part of it is not stored.
+    fn submission(&self, key: ActionKey) -> impl Future<Output = Option<Submission>> + Send;
+
+    /// Opens the action to the workers that the policy gives to clients without a scope.
+    fn route_without_scope(&self, submission: &mut Submission);
+}
+
+impl Candidate {
+    /// Runs the action plainly, or with [`LayerUse::Always`] the original of a reused result. `None`
+    /// if it cannot start within [`MAX_WAIT`] of `since`.
+    pub(crate) async fn run_again(
+        &self,
+        layer_use: LayerUse,
+        since: Instant,
+        reruns: &impl Rerun,
+        dispatch: &dyn Dispatch,
+        avoids: &[String],
+    ) -> Option<ResultSummary> {
+        let mut avoids = avoids.to_vec();
+        let (key, routing) = match layer_use {
+            LayerUse::Always => (self.original()?, Some(Platform::default())),
+            _ => (self.key.clone(), self.routing.clone()),
+        };
+        while since.elapsed() <= MAX_WAIT {
+            let is_overdue = self.is_urgent() && self.queued_at.elapsed() > MAX_URGENT_WAIT;
+            if free_slots(dispatch).await? <= 0 && !is_overdue {
+                sleep(LOAD_INTERVAL).await;
+                continue;
+            }
+            let RequestMetadata { target, mnemonic, .. } = self.metadata.clone();
+            let mut submission = reruns.submission(key.clone()).await?;
+            match &routing {
+                Some(routing) => {
+                    submission.requirement = submission.requirement.with(routing.iter());
+                }
+                None => reruns.route_without_scope(&mut submission),
+            }
+            let submission = Submission {
+                mergeable: false,
+                layer_use,
+                priority: if is_overdue { 0 } else { *PRIORITIES.end() },
+                description: Description { target, mnemonic, ..Description::default() }.into(),
+                avoids: avoids.clone(),
+                registry_login: self.registry_login.clone(),
+                ..submission
+            };
+            let limit = submission.timeout.saturating_add(MAX_WAIT);
+            let mut watch = dispatch.submit(submission).await.ok()?;
+            watch.on_drop(Absence::Left);
+            let id = watch.current().id;
+            let result = tokio::select! {
+                result = timeout(limit, result_of(&mut watch)) => result.ok()??,
+                () = until_slots_are_needed(dispatch), if !is_overdue => {
+                    dispatch.cancel(id).await.ok().filter(|_| self.is_urgent())?;
+                    continue;
+                }
+            };
+            let execution = ResultSummary::of(self.key.action, &self.metadata.mnemonic, &result);
+            // An action may need what an earlier one has left in a `--sandbox_cache`, as in Pants.
+            let may_have_had_cache = !self.writer.is_uploaded && !self.is_urgent();
+            if !execution.has_passed
+                && may_have_had_cache
+                && worker_field(&result, "sandbox_cache").is_some()
+            {
+                break;
+            }
+            if ran_as_requested(&result, layer_use) {
+                return Some(execution);
+            }
+            if avoids.contains(&execution.worker) {
+                break;
+            }
+            avoids.push(execution.worker);
+        }
+        None
+    }
+}
+
+/// The slots that no action has or waits for; negative if actions wait. `None` if no scheduler answers or no worker exists.
+async fn free_slots(dispatch: &dyn Dispatch) -> Option<i64> {
+    let snapshot = dispatch.snapshot().await.ok()?;
+    let workers = snapshot.workers.iter().filter(|worker| !worker.draining);
+    let slots: i64 = workers.map(|worker| i64::from(worker.offer.slots)).sum();
+    let free = if snapshot.queued > 0 { -1 } else { slots - snapshot.executing as i64 };
+    (slots > 0).then_some(free)
+}
+
+async fn until_slots_are_needed(dispatch: &dyn Dispatch) {
+    loop {
+        sleep(LOAD_INTERVAL).await;
+        if free_slots(dispatch).await.is_none_or(|free| free < 0) {
+            return;
+        }
+    }
+}
+
+/// `None` unless the command has run to its end.
+async fn result_of(watch: &mut Watch) -> Option<ActionResult> {
+    let mut state = watch.current();
+    while !state.stage.is_completed() {
+        state = watch.changed().await?;
+    }
+    let Stage::Completed { end: End::Decided(response), .. } = &state.stage else { return None };
+    let response = ExecuteResponse::decode(response.clone()).ok()?;
+    response.result.filter(|_| response.status.is_none_or(|status| status.code == 0))
+}
+
+fn worker_field(result: &ActionResult, name: &str) -> Option<String> {
+    worker_text(&result.execution_metadata.as_ref()?.auxiliary_metadata, name)
+}
+
+/// Workers of earlier releases give a check to a persistent worker too, and not all workers have an
+/// input layer. Such a run proves nothing.
+fn ran_as_requested(result: &ActionResult, layer_use: LayerUse) -> bool {
+    let has_used = |name| worker_field(result, name).is_some_and(|text| text.starts_with("used"));
+    !has_used("persistent_worker") && has_used("input_layer") == (layer_use == LayerUse::Always)
+}

@@ -1,0 +1,48 @@
+//! Decodes the end of a scheduler operation into the status, message and result for its action row.
+
+use bbb_reapi::{proto::reapi::ExecuteResponse, status::Code};
+use bbb_scheduler::{End, Failure};
+use bbb_store::ActionResult;
+use prost::Message as _;
+
+use crate::result;
+
+/// How an operation ended.
+pub(super) struct OperationOutcome {
+    /// The gRPC status code.
+    pub(super) status: i32,
+    /// The cause of a failure, for people.
+    pub(super) message: String,
+    pub(super) result: Option<ActionResult>,
+    /// A retry found the result of another operation in the action cache.
+    pub(super) is_cached: bool,
+}
+
+impl OperationOutcome {
+    pub(super) fn of(end: &End) -> Self {
+        let code = match end {
+            End::Decided(response) => match ExecuteResponse::decode(&**response) {
+                Ok(ExecuteResponse { status, result, cached_result, message, .. }) => {
+                    let status = status.unwrap_or_default();
+                    let message = result::explanation(status.message, message);
+                    return Self { status: status.code, message, result, is_cached: cached_result };
+                }
+                Err(_) => Code::Internal,
+            },
+            End::Failed(Failure::Unsatisfiable(_)) => Code::FailedPrecondition,
+            End::Failed(Failure::Attempts(_)) => Code::Internal,
+            End::Failed(Failure::Cancelled(_)) => Code::Cancelled,
+            End::Failed(Failure::Starved(_)) => Code::Unavailable,
+        };
+        let message = if let End::Failed(why) = end { why.to_string() } else { String::new() };
+        Self { message, ..Self::without_result(code as i32) }
+    }
+
+    pub(super) fn cancelled() -> Self {
+        Self::without_result(Code::Cancelled as i32)
+    }
+
+    pub(super) fn without_result(status: i32) -> Self {
+        Self { status, message: String::new(), result: None, is_cached: false }
+    }
+}
