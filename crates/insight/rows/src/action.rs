@@ -1,4 +1,4 @@
-//! The tables `actions` and `conflicts`, which `bbb-tracker` fills. The doc comments are also the manual's text.
+//! The schema of the tables `actions` (one row for each request) and `conflicts` (nondeterministic outputs). `bbb-tracker` fills both, and `bbb-rechecks` adds conflicts. The doc comments are also the manual's text.
 //!
 //! A fingerprint is a hash of 53 bits, so that JSON readers keep it exact; 0 means not known.
 

@@ -1,5 +1,4 @@
-//! Access to rows by column, for code that treats all tables alike: Parquet, SQL and the manual. A *word* is the
-//! stored text of one variant of an enumeration, such as `hit`.
+//! Access to rows by column, for code that treats all tables alike: Parquet, SQL and the manual.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -34,7 +33,7 @@ pub struct Column {
     pub nullable: bool,
     /// The column's description in the manual.
     pub doc: &'static str,
-    /// Each possible word and its meaning; empty unless the column is an enumeration.
+    /// The stored text and the meaning of each variant; empty unless the column is an enumeration.
     pub words: &'static [(&'static str, &'static str)],
 }
 

@@ -1,4 +1,4 @@
-//! The table `discarded_runs`, which `bbb-tracker` fills. The doc comments are also the manual's text.
+//! The schema of the table `discarded_runs`: attempts whose result the scheduler did not give to the client. `bbb-tracker` fills it. The doc comments are also the manual's text.
 
 use crate::declare::{table, text_enum};
 

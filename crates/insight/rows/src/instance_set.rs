@@ -1,4 +1,4 @@
-//! [`InstanceSet`]: the instances in which somebody has a right, in a form that can be stored and queried.
+//! [`InstanceSet`]: the REAPI instances for which a caller has a permission. The row index filters queries by it and build events store it, without depending on the policy file.
 
 use serde::{Deserialize, Serialize};
 

@@ -5,8 +5,8 @@
 //! stores them in the bucket, and `bbb-row-index` queries them.
 //!
 //! Each table is declared once. The declaration gives the struct, its JSON form, and through [`Row`] the
-//! columns for Parquet, SQL and the manual. Columns and words are only ever added: a reader skips columns
-//! that it does not know, and takes an absent one as empty. A *word* is the stored text of an enumeration's variant. No
+//! columns for Parquet, SQL and the manual. Columns and enumeration variants are only ever added: a reader skips columns
+//! that it does not know, and takes an absent one as empty. No
 //! row holds the value of an option or variable of an action.
 
 mod action;

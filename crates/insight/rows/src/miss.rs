@@ -1,5 +1,4 @@
-//! The table `misses`, which `bbb-misses` fills. A *root cause* is the changed source, option or variable that a
-//! cache miss goes back to. The doc comments of the table are also the manual's text.
+//! The schema of the table `misses`, in which `bbb-misses` says why each action missed the cache, and the stored and displayed forms of a root [`Cause`]. The doc comments of the table are also the manual's text.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The table `rechecks`, which `bbb-tracker` fills. The doc comments are also the manual's text.
+//! The schema of the table `rechecks`: results that `bbb-rechecks` could not reproduce, and what is to blame. The doc comments are also the manual's text.
 
 use crate::declare::{table, text_enum};
 

@@ -1,21 +1,20 @@
-//! Names the runs that share an invocation id, as when CI repeats a step with the same `--invocation_id`.
-//!
-//! A *run* is one start of a build tool; several can share an invocation id. The row index, the stored build events
-//! and the URLs of pages use these names.
+//! Identifies the invocation attempts that share an invocation id, as when CI repeats a step with the same `--invocation_id`. The row index, the stored build events and the web UI's URLs use these ids.
 
 use std::fmt;
 
-/// The most runs of one invocation id that are told apart. Older ones have no page.
+/// The most attempts of one invocation id that are told apart. Older ones have no page.
+// RENAME: MAX_INVOCATION_ATTEMPTS
 pub const MAX_RUNS: usize = 20;
 
-/// One run of a build tool. Its text is `INVOCATION` for the latest run, and `INVOCATION~START_MS` for any run.
+/// One start of a build tool. Its text is `INVOCATION` for the latest attempt, and `INVOCATION~START_MS` for any attempt.
 ///
-/// Stored rows hold only the invocation id, because a node that records an action cannot know of other runs.
+/// Stored rows hold only the invocation id, because a node that records an action cannot know of other attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: InvocationAttemptId
 pub struct RunId<'a> {
     /// The id that the client sent.
     pub invocation: &'a str,
-    /// When the run began, in Unix milliseconds by the client's clock. `None` means the latest run.
+    /// When the attempt began, in Unix milliseconds by the client's clock. `None` means the latest attempt.
     pub start_ms: Option<u64>,
 }
 

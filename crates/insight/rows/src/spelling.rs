@@ -1,4 +1,4 @@
-//! One spelling for each user, label, repository and branch, however a client wrote it.
+//! Normalises user names, labels, repository URLs and branches, so that filters and groupings match however a client wrote them.
 //!
 //! The functions are applied when a row is made, and again when one of an earlier release is read.
 
