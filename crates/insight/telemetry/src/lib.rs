@@ -1,7 +1,7 @@
 //! Reports each action to an operator's own monitoring: a log line, Prometheus metrics and, if configured, an
 //! OpenTelemetry trace. It stores nothing; `bbb-tracker` calls it.
 //!
-//! All three are made from the action's [`ActionRow`], so they agree with each other and with the pages. The node
+//! All three are made from the action's [`ActionRow`], so they agree with each other and with the web UI. The node
 //! that accepted the request reports it. A report never waits for the network.
 
 mod client;
@@ -16,6 +16,11 @@ use bbb_rows::{ActionRow, Outcome};
 pub use client::{Client, Connection, OpenConnection, TraceParent};
 pub use metrics::ActionMetrics;
 pub use otlp::{TraceExporter, TraceSettings};
+
+// The gRPC codes in `ActionRow::status`.
+const OK: u64 = 0;
+const CANCELLED: u64 = 1;
+const DEADLINE_EXCEEDED: u64 = 4;
 
 /// The receiver of finished requests. The default exports no traces.
 #[derive(Debug, Default)]
@@ -39,18 +44,17 @@ impl Telemetry {
 
 /// How a request ended, as one word for labels and log lines.
 fn outcome_label(row: &ActionRow) -> &'static str {
-    // `status` is a gRPC code: 0 is OK, 1 cancelled, 4 deadline exceeded.
     match (row.outcome, row.status, row.exit_code) {
         (Outcome::Miss, ..) => "miss",
         (Outcome::Hit, ..) => "hit",
         (Outcome::Uploaded, ..) => "uploaded",
         (Outcome::Merged, ..) => "merged",
-        (_, 0, Some(0)) => "succeeded",
-        (_, 0, Some(_)) => "failed",
+        (_, OK, Some(0)) => "succeeded",
+        (_, OK, Some(_)) => "failed",
         // The node stopped before the action ended; its client may have resumed it elsewhere.
-        (_, 0, None) => "unknown",
-        (_, 1, _) => "cancelled",
-        (_, 4, _) => "timed_out",
+        (_, OK, None) => "unknown",
+        (_, CANCELLED, _) => "cancelled",
+        (_, DEADLINE_EXCEEDED, _) => "timed_out",
         _ => "error",
     }
 }

@@ -26,7 +26,7 @@ pub struct ActionMetrics {
     phases: Histograms,
     hits: AtomicU64,
     failed_lookups: AtomicU64,
-    runs: AtomicU64,
+    uncached: AtomicU64,
     refusals: AtomicU64,
     saved_us: AtomicU64,
 }
@@ -54,7 +54,7 @@ impl Default for ActionMetrics {
             ),
             hits: AtomicU64::new(0),
             failed_lookups: AtomicU64::new(0),
-            runs: AtomicU64::new(0),
+            uncached: AtomicU64::new(0),
             refusals: AtomicU64::new(0),
             saved_us: AtomicU64::new(0),
         }
@@ -69,7 +69,7 @@ impl ActionMetrics {
 
     /// How many actions were not cached. Some clients look an action up before they execute it, and some do not.
     pub fn misses(&self) -> u64 {
-        bbb_rows::misses(self.failed_lookups.load(Relaxed), self.runs.load(Relaxed))
+        bbb_rows::misses(self.failed_lookups.load(Relaxed), self.uncached.load(Relaxed))
     }
 
     /// How many actions failed because no worker matched them.
@@ -104,7 +104,7 @@ impl ActionMetrics {
         let client = self.clients.admit([&row.tool, &row.instance, certificate]);
         self.by_client.with_label_values(&client).inc();
         self.saved_us.fetch_add(row.saved_us, Relaxed);
-        let count = if row.outcome.ran() { &self.runs } else { &self.hits };
+        let count = if row.outcome.ran() { &self.uncached } else { &self.hits };
         count.fetch_add(1, Relaxed);
         if row.outcome == Outcome::Executed
             && row.status == FAILED_PRECONDITION
@@ -113,11 +113,11 @@ impl ActionMetrics {
             self.refusals.fetch_add(1, Relaxed);
         }
         if row.outcome == Outcome::Executed && row.exit_code.is_some() {
-            self.time(pool, row);
+            self.observe_phases(pool, row);
         }
     }
 
-    fn time(&self, pool: &str, row: &ActionRow) {
+    fn observe_phases(&self, pool: &str, row: &ActionRow) {
         for (phase, us) in [
             ("queue", row.queue_us),
             ("fetch", row.fetch_us),

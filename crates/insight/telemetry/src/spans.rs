@@ -35,7 +35,7 @@ fn spans(row: &ActionRow, client: &Client) -> Vec<Value> {
     let trace = client.trace_parent.map_or_else(|| trace_id(row), |parent| parent.trace);
     let span = |name: &str, parent: Option<u64>, offset_us: u64, duration_us: u64| {
         let nanos = |us: u64| (i128::from(row.started().0) + i128::from(us)) * 1000;
-        let id = Uuid::new_v4().as_u64_pair().1;
+        let (_, id) = Uuid::new_v4().as_u64_pair();
         let span = json!({
             "traceId": format!("{trace:032x}"),
             "spanId": format!("{id:016x}"),
