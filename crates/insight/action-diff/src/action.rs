@@ -1,4 +1,4 @@
-//! An action and its command with secrets masked, as pages and `replay` show it.
+//! Loads an action and its command from the CAS with secrets masked, for display in the web UI and by `replay`.
 
 use std::sync::Arc;
 

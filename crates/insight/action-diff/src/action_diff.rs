@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::json;
 use crate::load::{Error, read_action, read_command};
 use crate::mask::{MASK, Masker};
-use crate::text_diff::{DiffLine, LineKind, diff_off_reactor, shortened};
+use crate::text_diff::{DiffLine, LineKind, diff_on_blocking_thread, shortened};
 use crate::tree_diff::{TreeDiff, diff_trees};
 
 /// The most changed variables, and the most changed properties, that are listed.
@@ -76,7 +76,7 @@ pub async fn diff_actions(
     let masker = Masker::new(&[&old.command, &new.command], rules);
     let variable = |name: &str, value: &str| masker.variable(name, value);
     let arguments = sides.map(|side| masker.arguments(&side.command.arguments).join("\n") + "\n");
-    let mut arguments = diff_off_reactor(arguments).await?;
+    let mut arguments = diff_on_blocking_thread(arguments).await?;
     // The arguments differ only in a masked secret.
     if arguments.is_empty() && old.command.arguments != new.command.arguments {
         arguments = [LineKind::Removed, LineKind::Added]
@@ -87,7 +87,7 @@ pub async fn diff_actions(
         before,
         after,
         arguments,
-        outputs: diff_off_reactor(sides.map(ActionSide::outputs)).await?,
+        outputs: diff_on_blocking_thread(sides.map(ActionSide::outputs)).await?,
         environment: changed(sides.map(|side| side.command.environment.clone()), variable),
         platform: changed(sides.map(ActionSide::platform), |name, value| {
             masker.property(name, value)

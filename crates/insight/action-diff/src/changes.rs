@@ -23,6 +23,7 @@ const MAX_OPTIONS: usize = 16;
 
 /// What differs between two actions.
 #[derive(Clone, Debug)]
+// RENAME: ChangeSummary
 pub struct Changes {
     /// The main difference.
     pub reason: MissReason,

@@ -1,6 +1,4 @@
-//! The segment of an output path that names its configuration: the second for Bazel, a hash for Buck2.
-//!
-//! Without it, the paths of one action are equal in all configurations.
+//! Finds the build configuration in an output path: `k8-opt` in `bazel-out/k8-opt/bin/a.o`, or a hash for Buck2. With that segment removed, an action can be recognised across configurations.
 
 /// The parts of a path before and after its configuration.
 pub fn around_configuration(path: &str) -> Option<(&str, &str)> {

@@ -91,22 +91,27 @@ impl ExecutionLog {
         &mut self,
         compressed: &[u8],
         function: Function,
-        max: usize,
+        max_bytes: usize,
     ) -> io::Result<()> {
         let mut decoder = zstd::Decoder::with_buffer(compressed)?;
         decoder.window_log_max(MAX_WINDOW_LOG)?;
         let mut stream = BufReader::new(decoder.take(MAX_LOG_BYTES));
         let mut message = Vec::new();
-        while self.memory_bytes < max && !stream.fill_buf()?.is_empty() {
+        while self.memory_bytes < max_bytes && !stream.fill_buf()?.is_empty() {
             read_delimited(&mut stream, &mut message)?;
             let entry = proto::ExecLogEntry::decode(&*message)?;
-            self.add(entry, function, max).ok_or(io::ErrorKind::InvalidData)?;
+            self.add(entry, function, max_bytes).ok_or(io::ErrorKind::InvalidData)?;
         }
         Ok(())
     }
 
-    /// `None` for an invalid digest, and for a directory whose paths alone would take more than `max` bytes.
-    fn add(&mut self, entry: proto::ExecLogEntry, function: Function, max: usize) -> Option<()> {
+    /// `None` for an invalid digest, and for a directory whose paths alone would take more than `max_bytes` bytes.
+    fn add(
+        &mut self,
+        entry: proto::ExecLogEntry,
+        function: Function,
+        max_bytes: usize,
+    ) -> Option<()> {
         let file = |path: String, digest: Option<proto::Digest>| {
             let digest = match digest {
                 Some(digest) => Digest::parse(function, &digest.hash, digest.size_bytes).ok()?,
@@ -128,7 +133,7 @@ impl ExecutionLog {
             }
             Some(proto::EntryKind::File(one)) => of_files(vec![file(one.path, one.digest)?]),
             Some(proto::EntryKind::Directory(proto::Directory { path, files })) => {
-                if path.len().saturating_mul(files.len()) > max {
+                if path.len().saturating_mul(files.len()) > max_bytes {
                     return None;
                 }
                 let files =

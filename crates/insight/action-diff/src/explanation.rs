@@ -1,4 +1,4 @@
-//! The answer to "why was this action not cached?": one sentence that sums up a diff, and the diff. Pages and `why`
+//! The answer to "why was this action not cached?": one sentence that sums up a diff, and the diff. The web UI and `why`
 //! show it.
 
 use std::sync::Arc;
@@ -92,7 +92,12 @@ fn other_configuration(diff: &ActionDiff) -> Option<(MissReason, String)> {
 fn summary(diff: &ActionDiff) -> (MissReason, String) {
     let values = |what: &str, changes: &[ValueChange]| {
         let first = changes.first()?;
-        Some(format!("{what} {} {}{}", first.name, first.verb(), more(changes.len(), false)))
+        Some(format!(
+            "{what} {} {}{}",
+            first.name,
+            first.verb(),
+            more(changes.len(), /* truncated */ false)
+        ))
     };
     let causes = [
         (MissReason::Platform, values("platform property", &diff.platform)),

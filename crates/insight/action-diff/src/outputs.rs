@@ -1,5 +1,4 @@
-//! Lists the outputs of an `ActionResult`, and compares those of a *conflict*: two successful runs of one action with
-//! different outputs.
+//! Lists the outputs of an `ActionResult`, and diffs the outputs of two executions of a nondeterministic action (a [`ConflictRow`]) for the web UI.
 
 use bbb_digest::Function;
 use bbb_reapi::proto::reapi;

@@ -80,17 +80,19 @@ pub(crate) async fn diff_blobs(
         }
     }
     let [before, after] = texts;
-    off_reactor(move || {
+    on_blocking_thread(move || {
         (TextDiff::Lines(diff_text(&before, &after)), invisible_change(&before, &after))
     })
     .await
 }
 
-pub(crate) async fn diff_off_reactor([before, after]: [String; 2]) -> Result<Vec<DiffLine>, Error> {
-    off_reactor(move || diff_text(&before, &after)).await
+pub(crate) async fn diff_on_blocking_thread(
+    [before, after]: [String; 2],
+) -> Result<Vec<DiffLine>, Error> {
+    on_blocking_thread(move || diff_text(&before, &after)).await
 }
 
-async fn off_reactor<T: Send + 'static>(
+async fn on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
     let done = bbb_sync::spawn_blocking(work).await;

@@ -1,4 +1,4 @@
-//! Compares two Merkle trees of inputs or outputs, descending only where digests differ.
+//! Finds the changed files between two Merkle trees of inputs or outputs, to explain a cache miss or nondeterminism. It descends only where digests differ, and stops at fixed limits.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -199,7 +199,8 @@ fn differing(
     let mut pairs: BTreeMap<_, _> =
         before.into_iter().map(|entry| (entry.name, (Some(entry.node), None))).collect();
     for entry in after {
-        pairs.entry(entry.name).or_default().1 = Some(entry.node);
+        let (_, after) = pairs.entry(entry.name).or_default();
+        *after = Some(entry.node);
     }
     let pairs = pairs.into_iter().filter(|(_, (before, after))| before != after);
     pairs.map(move |(name, (before, after))| {
