@@ -1,9 +1,4 @@
-//! Moves rows from segments into day files, deletes old days, and rewrites files to remove what a user asked to
-//! forget. Every node that records rows runs it in periodic *passes*.
-//!
-//! A *segment* is an object with one node's new rows, in the folder `journal`. A *day file* holds one table's rows of
-//! one day, as Parquet. A *tombstone* is a stored request to forget a build or a user's name. To *scrub* an object is
-//! to apply the tombstones to it.
+//! Compacts journal [`Segment`]s into Parquet [`DayFile`]s, deletes expired days, and rewrites objects to erase the subjects of [`Tombstone`]s. Every node that records rows runs it periodically.
 //!
 //! Any number of compactors may run, and each may stop at any request:
 //! - A new version of a file contains all segments of the version that it was made from.
@@ -41,7 +36,7 @@ const MARKER: &str = "compactor";
 
 const CONCURRENT_REQUESTS: usize = 8;
 
-/// S3 dates a multipart upload by its start, so writing a file must take much less than `settle_after`.
+/// S3 dates a multipart upload by its start, so writing a file must take much less than [`CompactionSchedule::settle_after`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// How long passes check that a tombstone was applied, in case its request failed or lost a race.
@@ -58,6 +53,7 @@ pub struct CompactionSchedule {
     /// A day is compacted once its oldest pending segment is this old.
     pub compact_after: Duration,
     /// How long a file stays unchanged before its segments are deleted.
+    // RENAME: delete_segments_after
     pub settle_after: Duration,
     /// A day is deleted once all of it is this old.
     pub keep: Duration,
@@ -224,7 +220,7 @@ impl<S: RowSummary> Compactor<S> {
         self.delete(keys).await
     }
 
-    /// Deletes the segments that the settled `files` contain, and adds the others if one was written before `due`.
+    /// Deletes the segments that the unchanged `files` contain, and adds the others if one was written before `due`.
     async fn compact_day(
         &self,
         day: Day,

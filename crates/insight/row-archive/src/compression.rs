@@ -1,4 +1,4 @@
-//! zstd with a checksum, for segments (objects of new rows) and for the blocks of day files.
+//! zstd for journal segments and for the index blocks of day files, with a checksum and a size limit so that a damaged object gives an error.
 
 use std::io::{self, Read as _};
 

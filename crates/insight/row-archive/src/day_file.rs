@@ -3,7 +3,7 @@
 //! Between the row groups lie [blocks](Block) with all that an index needs, which other Parquet readers never visit.
 //! The footer lists the blocks and the compacted segments. One write thus replaces rows, totals and that list together.
 //!
-//! A *segment* is an object with one node's new rows. The compactor writes day files, and `bbb-row-index` reads them.
+//! The compactor writes day files, and `bbb-row-index` reads them.
 
 mod columns;
 mod read;

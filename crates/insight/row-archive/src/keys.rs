@@ -1,7 +1,4 @@
-//! The values by which rows are looked up, and the filters that tell which parts may hold them.
-//!
-//! A *part* is the unit of reading: a row group of a day file, or one table's rows in a segment.
-//! A *segment* is an object of new rows; a *day file* is a table's compacted rows of one day.
+//! The keys by which rows are looked up, and the Bloom filters that let a query skip row batches without the key. A batch is a Parquet row group, or one table's rows in a journal segment.
 //!
 //! The compactor and `bbb-row-index` build the filters, and the index tests them.
 
@@ -13,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
 
-/// A filter is a sequence of *pages*: Bloom filters of at most this size. A lookup reads one page for each part.
+/// A filter is a sequence of *pages*: Bloom filters of at most this size. A lookup reads one page for each batch.
 pub const FILTER_PAGE_BYTES: usize = 960;
 
-/// Gives about one false match in 700 parts.
+/// Gives about one false match in 700 batches.
 const FILTER_BYTES_PER_KEY: usize = 2;
 
 /// The block size of Parquet's Bloom filter.
@@ -42,7 +39,7 @@ impl LookupKey {
         crc32fast::hash(&self.bytes())
     }
 
-    /// Whether a part may hold the key, judged by the page that `page_selector` selects. Not for invocations, which are
+    /// Whether a batch may hold the key, judged by the page that `page_selector` selects. Not for invocations, which are
     /// listed in `PartKeys::invocations` instead.
     pub fn may_be_in(&self, page: &[u8]) -> bool {
         page.len() >= FILTER_BLOCK_BYTES && Sbbf::new(page).check(&self.bytes())
@@ -83,8 +80,9 @@ impl LookupKey {
     }
 }
 
-/// What an index knows about a part. Day files store this with postcard, so the fields are fixed.
+/// What an index knows about a batch. Day files store this with postcard, so the fields are fixed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+// RENAME: BatchKeys
 pub struct PartKeys {
     /// The number of rows.
     pub rows: u32,
@@ -92,7 +90,7 @@ pub struct PartKeys {
     pub first_us: i64,
     /// The latest `ts`.
     pub last_us: i64,
-    /// All invocations with rows in the part.
+    /// All invocations with rows in the batch.
     pub invocations: Vec<String>,
     /// The pages of the filter for all other keys.
     pub filter: Vec<u8>,

@@ -1,5 +1,4 @@
-//! Names, lists, encodes and decodes segments. A *segment* is one object with a node's new rows of one day, as JSON
-//! lines compressed with zstd. The writer makes them; the compactor and `bbb-row-index` read them.
+//! Names, lists, encodes and decodes the segments of the journal, in which new rows wait for compaction. The writer makes them; the compactor and `bbb-row-index` read them.
 
 use std::fmt;
 
@@ -24,7 +23,7 @@ pub fn schema_version() -> u32 {
     columns.map(|column| 1 + column.words.len() as u32).sum()
 }
 
-/// The name of a segment. It tells readers whether they need the segment, and sorts by time.
+/// The name of an object with some of one node's rows of one day, as JSON lines compressed with zstd. The name tells readers whether they need the object, and sorts by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Segment {
     /// When the segment was closed.

@@ -19,6 +19,7 @@ const PLACEHOLDER: &str = "<forgotten>";
 
 /// What to forget. It holds only a hash of the id or name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+// RENAME: ForgetSubject
 pub enum Subject {
     /// All rows of an invocation.
     Build(blake3::Hash),
@@ -107,12 +108,14 @@ impl Tombstones {
 
     /// The earlier requests to forget `subject`.
     pub fn of(&self, subject: Subject) -> impl Iterator<Item = &Tombstone> {
-        self.all.iter().filter(move |one| one.subject == subject)
+        self.all.iter().filter(move |tombstone| tombstone.subject == subject)
     }
 
     /// Changes when a tombstone is added or removed; 0 without any.
     pub fn checksum(&self) -> u32 {
-        self.all.iter().fold(0, |sum, one| sum ^ crc32fast::hash(one.to_string().as_bytes()))
+        self.all
+            .iter()
+            .fold(0, |sum, tombstone| sum ^ crc32fast::hash(tombstone.to_string().as_bytes()))
     }
 
     /// Removes forgotten builds and names from `rows`. Returns whether there were any.
@@ -174,7 +177,11 @@ impl Tombstones {
 
     /// The names of the tombstones that a day file must have applied.
     pub(crate) fn affecting(&self, table: RowTable, day: Day) -> Vec<String> {
-        self.all.iter().filter(|one| one.affects(table, day)).map(Tombstone::to_string).collect()
+        self.all
+            .iter()
+            .filter(|tombstone| tombstone.affects(table, day))
+            .map(Tombstone::to_string)
+            .collect()
     }
 }
 

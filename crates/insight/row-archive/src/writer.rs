@@ -1,4 +1,4 @@
-//! Writes a node's recorded rows to the row archive. A *segment* is an object with one node's new rows.
+//! Batches a node's recorded rows into journal [`Segment`]s, and uploads them to the row archive.
 //!
 //! A node cannot know that a build has ended on another node, so it closes a segment when an invocation goes quiet.
 //! Closed segments wait in a bounded queue while the object store is unavailable; rows that do not fit are counted as

@@ -1,5 +1,4 @@
-//! Converts between rows and the column chunks of a Parquet row group, for the reader and the writer of day files. A
-//! *day file* holds one table's rows of one day, as Parquet. A *segment* is an object with one node's new rows.
+//! Encodes rows as the column chunks of a Parquet row group, and decodes them. A group can be decoded without the file's footer, so a lookup needs one range request for each group.
 
 use std::{ops::Range, sync::Arc};
 
@@ -212,18 +211,20 @@ fn read_column<T: DataType>(
     let mut values = Vec::new();
     let mut next_row = 0;
     let mut position = 0;
-    for run in selected.chunk_by(|row, next| row + 1 == *next) {
+    for consecutive in selected.chunk_by(|row, next| row + 1 == *next) {
         levels.clear();
         values.clear();
-        reader.skip_records(run[0] - next_row)?;
-        if reader.read_records(run.len(), Some(&mut levels), None, &mut values)?.0 < run.len() {
+        reader.skip_records(consecutive[0] - next_row)?;
+        if reader.read_records(consecutive.len(), Some(&mut levels), None, &mut values)?.0
+            < consecutive.len()
+        {
             return Err(Error::damaged("a column is too short"));
         }
         // A column that cannot be null has no levels.
-        let present = (0..run.len()).filter(|&row| levels.get(row) != Some(&0));
+        let present = (0..consecutive.len()).filter(|&row| levels.get(row) != Some(&0));
         present.zip(&values).for_each(|(row, value)| visit(position + row, value));
-        next_row = run[0] + run.len();
-        position += run.len();
+        next_row = consecutive[0] + consecutive.len();
+        position += consecutive.len();
     }
     Ok(())
 }
@@ -237,7 +238,10 @@ fn field(column: &Column) -> Result<Arc<Type>> {
         ColumnType::Bool => (Physical::BOOLEAN, None),
         ColumnType::Int => (Physical::INT64, None),
         ColumnType::Timestamp => {
-            (Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS)))
+            (
+                Physical::INT64,
+                Some(LogicalType::timestamp(/* is_adjusted_to_utc */ true, TimeUnit::MICROS)),
+            )
         }
         ColumnType::Text => (Physical::BYTE_ARRAY, Some(LogicalType::String)),
     };

@@ -1,8 +1,4 @@
-//! Lists day files and reads their footers and blocks, for the compactor and `bbb-row-index`.
-//!
-//! A *day file* holds one table's rows of one day, as Parquet. A *block* holds the lookup keys and the totals of some
-//! of its row groups. A *segment* is an object with one node's new rows. A *tombstone* is a stored request to forget
-//! a build or a user's name.
+//! Lists the archive's Parquet files, and reads their footers and index [`Block`]s with range requests, for the compactor and `bbb-row-index`.
 
 use std::ops::Range;
 
@@ -34,7 +30,7 @@ const TAIL_BYTES: u64 = 128 << 10;
 /// A Parquet file ends with the length of its footer and `PAR1`.
 const TRAILER_BYTES: usize = 8;
 
-/// One version of a day file.
+/// One version of the Parquet file with one table's rows of one day.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DayFile {
     /// The table that all its rows belong to.
@@ -76,8 +72,9 @@ pub struct Footer {
     pub(super) parquet: ParquetMetaData,
 }
 
-/// Describes consecutive row groups. Stored with postcard and zstd.
+/// The lookup keys and totals of consecutive row groups, which spare an index from reading the rows. Stored with postcard and zstd.
 #[derive(Debug, Serialize, Deserialize)]
+// RENAME: IndexBlock
 pub struct Block {
     /// The keys of each group.
     pub groups: Vec<PartKeys>,

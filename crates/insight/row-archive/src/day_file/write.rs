@@ -1,8 +1,4 @@
-//! Writes the next version of a day file, holding one row group, one block and one upload part in memory.
-//!
-//! The compactor is the only user. A *day file* holds one table's rows of one day, as Parquet. A *block* holds the
-//! lookup keys and the totals of some of its row groups. A *segment* is an object with one node's new rows. A
-//! *tombstone* is a stored request to forget a build or a user's name.
+//! Writes the next version of a [`DayFile`] for the compactor: the old version's row groups, copied without decoding if possible, then the new rows. It holds only one row group, one [`Block`] and one upload part in memory.
 
 use std::{
     mem::take,
