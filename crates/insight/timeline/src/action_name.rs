@@ -1,4 +1,4 @@
-//! Derives a short name for an action, such as `main.c`, for the pages. REAPI gives an action no name of its own.
+//! Derives a short name for an action, such as `main.c`, for the web UI. REAPI gives an action no name of its own.
 
 /// Endings of the files that `rules_java` writes beside `NAME.jar`. They sort before it, and so are the first output.
 const BESIDE_JAR: [&str; 2] = ["-gensrc.jar", "-native-header.jar"];

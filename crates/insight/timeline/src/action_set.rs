@@ -1,8 +1,6 @@
-//! The actions of one build, in a form small enough to keep hundreds of thousands in memory.
+//! The action rows of one build, in a form small enough to keep hundreds of thousands in memory. The web UI's action list and timeline are made from it.
 //!
-//! An [`Action`] is made from one row, the cluster's record of one request: a cache lookup, an execution, or the
-//! upload of a result that the client computed itself. A *run* is a request for which the command ran; a *failed
-//! lookup* is a cache miss.
+//! A cache miss and the execution that follows it are two rows, and are listed as one [`Action`].
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -102,7 +100,7 @@ impl Action {
         self.digest.hex().as_str()[..12].to_owned()
     }
 
-    /// The length of the action's bar: the run time, or the total of a local run that reports none.
+    /// The length of the action's bar: the run time, or the total of a local execution that reports none.
     pub fn busy_us(&self) -> u64 {
         if self.outcome == Outcome::Uploaded && self.exec_us == 0 {
             self.total_us
@@ -144,7 +142,7 @@ impl ActionConverter {
         let digest = |text: &str| bbb_action_diff::parse_digest(function.name(), text);
         let logs = [("stdout", &row.stdout), ("stderr", &row.stderr)].into_iter();
         let logs = logs.filter_map(|(name, text)| Some((name, digest(text)?)));
-        // The request for an uploaded result follows the run, which the client also waited for.
+        // The request for an uploaded result follows the execution, which the client also waited for.
         let uploaded = row.outcome == Outcome::Uploaded;
         let total_us = if uploaded { row.total_us.max(row.exec_us) } else { row.total_us };
         // `row.ts` is the end of the request, and an `exec_started` of 0 is unknown.
@@ -196,7 +194,7 @@ impl ActionConverter {
 /// The actions of a build, ordered by their end.
 #[derive(Debug, Default)]
 pub struct ActionSet {
-    /// One entry for each request, except the failed lookups that a run followed.
+    /// One entry for each request, except the failed lookups that an execution followed.
     pub all: Vec<Action>,
     /// The number of rows that the set was made from. It only grows while a build runs.
     pub rows: u64,
@@ -206,7 +204,7 @@ impl ActionSet {
     /// Drops each failed lookup whose action ran afterwards, so that an action is listed once.
     pub fn new(mut all: Vec<Action>) -> Self {
         let rows = all.len() as u64;
-        start_local_runs_at_their_lookup(&mut all);
+        start_uploads_at_their_lookup(&mut all);
         let ran = all.iter().filter(|action| action.outcome.ran());
         let ran: HashSet<_> = ran.map(|action| action.digest).collect();
         all.retain(|action| action.outcome != Outcome::Miss || !ran.contains(&action.digest));
@@ -235,18 +233,18 @@ impl ActionSet {
         Self { all, rows: self.rows }
     }
 
-    /// A copy in which each run has the miss reason that `reason` gives for its end and hash, if any.
+    /// A copy in which each execution has the miss reason that `reason` gives for its end and hash, if any.
     pub fn with_reasons(&self, reason: impl Fn(Timestamp, &str) -> Option<MissReason>) -> Self {
         let mut all = self.all.clone();
-        for run in all.iter_mut().filter(|action| action.outcome.ran()) {
-            let known = reason(Timestamp(run.end_us()), run.digest.hex().as_str());
-            run.miss_reason = known.unwrap_or(run.miss_reason);
+        for action in all.iter_mut().filter(|action| action.outcome.ran()) {
+            let known = reason(Timestamp(action.end_us()), action.digest.hex().as_str());
+            action.miss_reason = known.unwrap_or(action.miss_reason);
         }
         Self { all, rows: self.rows }
     }
 
     /// The actions that ran, on a worker or on the client, for a known time.
-    pub(crate) fn timed_runs(&self) -> impl Iterator<Item = &Action> {
+    pub(crate) fn timed_executions(&self) -> impl Iterator<Item = &Action> {
         self.all.iter().filter(|action| action.outcome.ran() && action.busy_us() > 0)
     }
 
@@ -264,8 +262,8 @@ impl ActionSet {
     }
 }
 
-/// Many clients upload a result without its times. The run lies between lookup and upload.
-fn start_local_runs_at_their_lookup(actions: &mut [Action]) {
+/// Many clients upload a result without its times. The execution lies between lookup and upload.
+fn start_uploads_at_their_lookup(actions: &mut [Action]) {
     let is_untimed = |action: &Action| action.outcome == Outcome::Uploaded && action.exec_us == 0;
     if !actions.iter().any(is_untimed) {
         return;

@@ -38,12 +38,13 @@ impl CriticalPath {
 /// Guesses the path without a profile: each action waited for the one that ended last before it.
 fn estimate(actions: &ActionSet) -> Vec<&Action> {
     // Lookups take next to no time, so all of them would seem to wait for each other.
-    let last_run = |end: usize| actions.all[..end].iter().rposition(|action| action.outcome.ran());
+    let last_execution =
+        |end: usize| actions.all[..end].iter().rposition(|action| action.outcome.ran());
     let predecessor = |&index: &usize| {
         let start_us = actions.all[index].start_us;
-        last_run(actions.all[..index].partition_point(|action| action.end_us() <= start_us))
+        last_execution(actions.all[..index].partition_point(|action| action.end_us() <= start_us))
     };
-    let backwards = std::iter::successors(last_run(actions.all.len()), predecessor);
+    let backwards = std::iter::successors(last_execution(actions.all.len()), predecessor);
     let mut path: Vec<_> =
         backwards.take(MAX_ESTIMATED_STEPS).map(|index| &actions.all[index]).collect();
     path.reverse();

@@ -1,8 +1,6 @@
-//! Matches a span of Bazel's profile with the action that the cluster recorded for it, so that a step can link to
-//! its action.
+//! Matches a span of Bazel's profile with the action that the cluster recorded for it, so that the critical path can link to action pages.
 //!
-//! A span has a description, such as `Compiling a/b.cc`, and times, but no action digest. The match is therefore a
-//! heuristic. A *step* is a span as the pages show it, and a *request* is an action as the cluster recorded it.
+//! A span has a description, such as `Compiling a/b.cc`, and times, but no action digest. The match is therefore a heuristic.
 
 use std::cmp::Reverse;
 
@@ -18,7 +16,7 @@ const MAX_CANDIDATES: usize = 2000;
 
 /// What the description of a step has in common with an action, the weakest evidence first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Mention {
+enum NameMatch {
     /// `Compiling Rust rlib cart (3 files)` for `//shop:cart`.
     TargetName,
     /// `Building j/liba.jar` for `liba-native-header.jar`.
@@ -61,10 +59,10 @@ pub(crate) fn action_of_span<'a>(
     within_span
         .chain(long_requests)
         .filter(|action| action.total_us <= span.duration_us && !contradicts(span, action))
-        .filter_map(|action| Some((mention(span, &words, action)?, action)))
+        .filter_map(|action| Some((name_match(span, &words, action)?, action)))
         // A request that fills half of the span is not a short neighbour with a more similar name.
-        .max_by_key(|(mention, action)| {
-            (fills_half_of_span(action), *mention, Reverse(distance(action)))
+        .max_by_key(|(name_match, action)| {
+            (fills_half_of_span(action), *name_match, Reverse(distance(action)))
         })
         .map(|(_, action)| action)
 }
@@ -81,22 +79,22 @@ fn contradicts(span: &Span, action: &Action) -> bool {
 }
 
 /// The strongest evidence that the span describes the action. `words` are those of the span's name.
-fn mention(span: &Span, words: &[&str], action: &Action) -> Option<Mention> {
+fn name_match(span: &Span, words: &[&str], action: &Action) -> Option<NameMatch> {
     let of_target =
-        (!span.target.is_empty() && !action.target.is_empty()).then_some(Mention::TargetName);
+        (!span.target.is_empty() && !action.target.is_empty()).then_some(NameMatch::TargetName);
     // The first word is a verb or a mnemonic.
-    words.iter().skip(1).filter_map(|word| mention_by_word(word, action)).chain(of_target).max()
+    words.iter().skip(1).filter_map(|word| match_word(word, action)).chain(of_target).max()
 }
 
-fn mention_by_word(word: &str, action: &Action) -> Option<Mention> {
+fn match_word(word: &str, action: &Action) -> Option<NameMatch> {
     if word.contains("//") {
-        return (label(word) == label(&action.target)).then_some(Mention::Exact);
+        return (label(word) == label(&action.target)).then_some(NameMatch::Exact);
     }
     if !word.contains(['/', '.']) && action.target.rsplit(':').next() == Some(word) {
-        return Some(Mention::TargetName).filter(|_| !word.is_empty());
+        return Some(NameMatch::TargetName).filter(|_| !word.is_empty());
     }
     if is_same_file(word, &action.source) || is_same_file(word, &action.output) {
-        return Some(Mention::Exact);
+        return Some(NameMatch::Exact);
     }
     // Two packages can each have a `util.cc`.
     if extension(word).is_some() && extension(word) == extension(&action.source) {
@@ -104,8 +102,8 @@ fn mention_by_word(word: &str, action: &Action) -> Option<Mention> {
     }
     let stem = file_name(word).split('.').next().filter(|stem| !stem.is_empty())?;
     match file_name(&action.output).strip_prefix(stem)?.chars().next() {
-        None | Some('.') => Some(Mention::OutputStem),
-        Some('-') if extension(word) == extension(&action.output) => Some(Mention::OutputPrefix),
+        None | Some('.') => Some(NameMatch::OutputStem),
+        Some('-') if extension(word) == extension(&action.output) => Some(NameMatch::OutputPrefix),
         _ => None,
     }
 }

@@ -1,7 +1,4 @@
-//! A named interval of a build. Phases, the critical path and the analysis of time all consist of steps.
-//!
-//! A step comes from a *span*, an interval in Bazel's profile, or from a *request*, an action as the cluster
-//! recorded it.
+//! A named interval of a build, made from a span of Bazel's profile or from an action that the cluster recorded. It puts both sources on one clock, for the phases and the critical path.
 
 use bbb_build_events::Span;
 use serde::Serialize;
@@ -12,6 +9,7 @@ use crate::span_match::action_of_span;
 
 /// One of Bazel's phases, or the time in which the client waited for one action.
 #[derive(Clone, Debug, Serialize)]
+// RENAME: TimelineStep
 pub struct Step {
     /// Bazel's description, such as `Compiling a/b.cc`, or else the action's [`title`](Action::title).
     pub name: String,

@@ -1,11 +1,8 @@
-//! Finds the main cause of a finished build's duration. The pages put it into a sentence.
+//! Finds the main cause of a finished build's duration. The web UI puts it into a sentence.
 //!
 //! A cause is named only if it accounts for more than half of the elapsed time. Sums over parallel actions prove
 //! nothing about elapsed time, so they only choose or rule out a candidate; the time of a cause is the length of a set
 //! of intervals.
-//!
-//! A *span* is an interval in Bazel's profile, and a *request* is an action as the cluster recorded it. A *task* is
-//! either of them, and a *step* is a task as the pages show it: the client's wait for one action, with its request.
 
 mod intervals;
 #[cfg(test)]
@@ -131,7 +128,7 @@ struct FinishedBuild<'a> {
 
 /// An action as Bazel's profile has it, or else as the cluster has.
 #[derive(Clone, Copy)]
-enum Task<'a> {
+enum Activity<'a> {
     Span(&'a Span),
     Request(&'a Action),
 }
@@ -145,16 +142,17 @@ impl<'a> FinishedBuild<'a> {
         if self.duration_us == 0 {
             return None;
         }
-        let tasks = self.tasks();
-        let requests = self.actions.all.iter().map(Task::Request);
-        let busy = Intervals::union(tasks.iter().copied().chain(requests).map(|it| self.range(it)));
+        let activities = self.activities();
+        let requests = self.actions.all.iter().map(Activity::Request);
+        let busy =
+            Intervals::union(activities.iter().copied().chain(requests).map(|it| self.range(it)));
         let idle_us = self.duration_us - busy.length_us();
         let (cause, part_us) = if self.is_over_half(idle_us) {
-            let knows_actions = self.profile.is_some() || !tasks.is_empty();
+            let knows_actions = self.profile.is_some() || !activities.is_empty();
             self.cause_before_actions(&busy, idle_us)
                 .or(knows_actions.then_some((TimeCause::Idle, idle_us)))?
         } else {
-            self.cause_among_actions(&tasks)?
+            self.cause_among_actions(&activities)?
         };
         Some(TimeSpent { cause, part_us, has_profile: self.profile.is_some() })
     }
@@ -164,7 +162,7 @@ impl<'a> FinishedBuild<'a> {
         let Some(profile) = self.profile else {
             return self.if_over_half(TimeCause::Analysis, self.analysis_us.min(idle_us));
         };
-        let range = |span: &Span| self.range(Task::Span(span));
+        let range = |span: &Span| self.range(Activity::Span(span));
         let phases = |names: [&'static str; 2]| {
             profile.phases.iter().filter(move |phase| names.contains(&&*phase.name)).map(range)
         };
@@ -186,35 +184,36 @@ impl<'a> FinishedBuild<'a> {
     }
 
     /// The cause for a build that had actions in progress for at least half of its time.
-    fn cause_among_actions(&self, tasks: &[Task<'a>]) -> Option<CauseAndTime> {
-        let (index, &task) = tasks.iter().enumerate().max_by_key(|(_, it)| self.length_us(**it))?;
-        let longest = self.step(task);
-        let longest_us = self.length_us(task);
+    fn cause_among_actions(&self, activities: &[Activity<'a>]) -> Option<CauseAndTime> {
+        let (index, &activity) =
+            activities.iter().enumerate().max_by_key(|(_, it)| self.length_us(**it))?;
+        let longest = self.step(activity);
+        let longest_us = self.length_us(activity);
         let own_delay = self.main_delay_of(&longest);
         let common_delay = self.common_delay();
         // A step that waited behind the build's own actions, as many did, is not the cause of that queue.
         let is_one_of_many = common_delay.is_some()
             && matches!(own_delay, Some((Delay::Queue(QueueCause::OwnActions), _)));
-        let others = tasks[..index].iter().chain(&tasks[index + 1..]);
-        if self.is_over_half(longest_us) && !is_one_of_many && self.ran_alone(&[task], others) {
+        let others = activities[..index].iter().chain(&activities[index + 1..]);
+        if self.is_over_half(longest_us) && !is_one_of_many && self.ran_alone(&[activity], others) {
             return Some((TimeCause::Step(longest, own_delay), longest_us));
         }
         // Parallel actions come first: one of them is always on the critical path, and so would pass for a chain.
         // They are no cause if they are long because of a delay that they share.
-        let parallel = self.parallel(tasks, &longest).filter(|_| common_delay.is_none());
+        let parallel = self.parallel(activities, &longest).filter(|_| common_delay.is_none());
         let found = parallel.or_else(|| self.chain()).or(common_delay);
-        let found = found.or_else(|| self.serial(tasks, &longest));
+        let found = found.or_else(|| self.serial(activities, &longest));
         Some(found.unwrap_or((TimeCause::Spread(longest), longest_us)))
     }
 
-    /// Whether the build had nothing but `tasks` in progress for a noticeable time.
+    /// Whether the build had nothing but `activities` in progress for a noticeable time.
     fn ran_alone<'t>(
         &self,
-        tasks: &[Task<'_>],
-        others: impl Iterator<Item = &'t Task<'t>>,
+        activities: &[Activity<'_>],
+        others: impl Iterator<Item = &'t Activity<'t>>,
     ) -> bool {
-        let others = Intervals::union(others.map(|task| self.range(*task)));
-        let alone_us = others.uncovered_us(tasks.iter().map(|task| self.range(*task)));
+        let others = Intervals::union(others.map(|activity| self.range(*activity)));
+        let alone_us = others.uncovered_us(activities.iter().map(|activity| self.range(*activity)));
         alone_us >= self.duration_us / MIN_ALONE_DIVISOR
     }
 
@@ -234,7 +233,7 @@ impl<'a> FinishedBuild<'a> {
             (Delay::Upload, action.upload_us),
             (Delay::Client, step.duration_us.saturating_sub(requested_us)),
         ];
-        delays.into_iter().max_by_key(|delay| delay.1).filter(|it| it.1 >= step.duration_us / 3)
+        delays.into_iter().max_by_key(|&(_, us)| us).filter(|&(_, us)| us >= step.duration_us / 3)
     }
 
     /// A critical path that spans two thirds of the build, and whose delays do not explain that.
@@ -255,8 +254,14 @@ impl<'a> FinishedBuild<'a> {
     fn common_delay(&self) -> Option<CauseAndTime> {
         let executed = || self.actions.all.iter().filter(|it| it.outcome == Outcome::Executed);
         let delays = [Delay::Queue(self.main_queue_cause()), Delay::Fetch, Delay::Upload];
-        let sums =
-            delays.map(|delay| (delay, sum(executed().map(|it| delay_interval(it, delay).1))));
+        let sums = delays.map(|delay| {
+            (
+                delay,
+                sum(executed()
+                    .map(|action| delay_interval(action, delay))
+                    .map(|(_, length_us)| length_us)),
+            )
+        });
         let (delay, delay_us) = sums.into_iter().max_by_key(|(_, us)| *us)?;
         if delay_us < sum(self.actions.all.iter().map(|action| action.total_us)) / 3 {
             return None;
@@ -276,21 +281,27 @@ impl<'a> FinishedBuild<'a> {
             *waited_us = waited_us.saturating_add(action.queue_us);
         }
         let total_us = sum(sums.values().copied());
-        sums.into_iter().find(|(_, us)| *us > total_us / 2).map(|it| it.0).unwrap_or_default()
+        sums.into_iter()
+            .find(|(_, us)| *us > total_us / 2)
+            .map(|(cause, _)| cause)
+            .unwrap_or_default()
     }
 
-    /// Several tasks that each lasted for most of the build.
-    fn parallel(&self, tasks: &[Task<'_>], longest: &Step) -> Option<CauseAndTime> {
-        let (long, short): (Vec<_>, Vec<_>) =
-            tasks.iter().copied().partition(|task| self.is_over_half(self.length_us(*task)));
-        let part_us = Intervals::union(long.iter().map(|task| self.range(*task))).length_us();
+    /// Several activities that each lasted for most of the build.
+    fn parallel(&self, activities: &[Activity<'_>], longest: &Step) -> Option<CauseAndTime> {
+        let (long, short): (Vec<_>, Vec<_>) = activities
+            .iter()
+            .copied()
+            .partition(|activity| self.is_over_half(self.length_us(*activity)));
+        let part_us =
+            Intervals::union(long.iter().map(|activity| self.range(*activity))).length_us();
         (long.len() > 1 && self.ran_alone(&long, short.iter()))
             .then(|| (TimeCause::Parallel(long.len(), longest.clone()), part_us))
     }
 
-    /// The time in which exactly one task was in progress, if that is most of the build.
-    fn serial(&self, tasks: &[Task<'_>], longest: &Step) -> Option<CauseAndTime> {
-        let ranges = || tasks.iter().map(|task| self.range(*task));
+    /// The time in which exactly one activity was in progress, if that is most of the build.
+    fn serial(&self, activities: &[Activity<'_>], longest: &Step) -> Option<CauseAndTime> {
+        let ranges = || activities.iter().map(|activity| self.range(*activity));
         self.if_over_half(
             TimeCause::Serial(longest.clone()),
             Intervals::overlaps(ranges()).uncovered_us(ranges()),
@@ -298,33 +309,37 @@ impl<'a> FinishedBuild<'a> {
     }
 
     /// The actions of the profile, which include the local ones, or else the cluster's requests.
-    fn tasks(&self) -> Vec<Task<'a>> {
+    fn activities(&self) -> Vec<Activity<'a>> {
         let spans = self.profile.iter().flat_map(|profile| &profile.spans);
         let spans: Vec<_> =
-            spans.filter(|span| *span.category == *ACTION_CATEGORY).map(Task::Span).collect();
-        if spans.is_empty() { self.actions.all.iter().map(Task::Request).collect() } else { spans }
-    }
-
-    fn step(&self, task: Task<'_>) -> Step {
-        match task {
-            Task::Span(span) => Step::of_span_with_action(span, self.actions, self.clocks),
-            Task::Request(action) => Step::of_request(action, self.clocks),
+            spans.filter(|span| *span.category == *ACTION_CATEGORY).map(Activity::Span).collect();
+        if spans.is_empty() {
+            self.actions.all.iter().map(Activity::Request).collect()
+        } else {
+            spans
         }
     }
 
-    /// The interval of a task, in microseconds since the start of the build.
-    fn range(&self, task: Task<'_>) -> Range<i64> {
-        match task {
-            Task::Span(span) => {
+    fn step(&self, activity: Activity<'_>) -> Step {
+        match activity {
+            Activity::Span(span) => Step::of_span_with_action(span, self.actions, self.clocks),
+            Activity::Request(action) => Step::of_request(action, self.clocks),
+        }
+    }
+
+    /// The interval of an activity, in microseconds since the start of the build.
+    fn range(&self, activity: Activity<'_>) -> Range<i64> {
+        match activity {
+            Activity::Span(span) => {
                 self.clip_to_build(self.clocks.profile_to_build_us(span.start_us), span.duration_us)
             }
-            Task::Request(action) => self
+            Activity::Request(action) => self
                 .clip_to_build(self.clocks.cluster_to_build_us(action.start_us), action.total_us),
         }
     }
 
-    fn length_us(&self, task: Task<'_>) -> u64 {
-        let range = self.range(task);
+    fn length_us(&self, activity: Activity<'_>) -> u64 {
+        let range = self.range(activity);
         range.end.abs_diff(range.start)
     }
 

@@ -11,7 +11,7 @@ use bbb_build_events::Profile;
 use bbb_html::format;
 use bytes::Bytes;
 
-use self::drawing::Drawing;
+use self::drawing::ChartBuilder;
 pub use self::palette::LegendEntry;
 use crate::action_set::ActionSet;
 use crate::clocks::Clocks;
@@ -62,7 +62,7 @@ impl Timeline {
             TimeSpent::find(build, actions, profile, analysis_ms, &critical_path, clocks);
 
         // The sections of the chart, from top to bottom.
-        let mut drawing = Drawing::new(actions, profile, clocks);
+        let mut drawing = ChartBuilder::new(actions, profile, clocks);
         drawing.add_phases(&phases);
         drawing.add_critical_path(&critical_path.steps);
         drawing.add_unfinished_actions();

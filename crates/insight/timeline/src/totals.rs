@@ -9,6 +9,7 @@ use crate::action_set::{Action, ActionSet};
 
 /// The actions that ran on one worker, or that have one mnemonic.
 #[derive(Serialize)]
+// RENAME: ExecutionTotals
 pub struct RunTotals {
     /// The name of the worker, or the mnemonic.
     pub name: String,
@@ -29,18 +30,19 @@ pub struct WorkerTotals {
 }
 
 impl RunTotals {
-    pub(crate) fn new(name: &str, runs: &[&Action]) -> Self {
-        let exec_us = runs.iter().map(|run| run.busy_us()).fold(0, u64::saturating_add);
-        Self { name: name.to_owned(), actions: runs.len() as u64, exec_us }
+    pub(crate) fn new(name: &str, executions: &[&Action]) -> Self {
+        let exec_us = executions.iter().map(|action| action.busy_us()).fold(0, u64::saturating_add);
+        Self { name: name.to_owned(), actions: executions.len() as u64, exec_us }
     }
 
     /// The totals of each mnemonic, the longest run time first.
     pub(crate) fn by_mnemonic(actions: &ActionSet) -> Vec<Self> {
-        let mut runs = BTreeMap::<&str, Vec<_>>::new();
-        for run in actions.timed_runs().filter(|run| !run.mnemonic.is_empty()) {
-            runs.entry(&run.mnemonic).or_default().push(run);
+        let mut executions = BTreeMap::<&str, Vec<_>>::new();
+        for action in actions.timed_executions().filter(|action| !action.mnemonic.is_empty()) {
+            executions.entry(&action.mnemonic).or_default().push(action);
         }
-        let mut totals: Vec<_> = runs.iter().map(|(name, runs)| Self::new(name, runs)).collect();
+        let mut totals: Vec<_> =
+            executions.iter().map(|(name, executions)| Self::new(name, executions)).collect();
         totals.sort_by_key(|totals| Reverse(totals.exec_us));
         totals
     }

@@ -1,8 +1,6 @@
-//! Packs the bars of a Gantt chart into lanes, and encodes them for the browser's `timeline.js`.
+//! Packs the bars of a Gantt chart into lanes (rows without overlaps), and encodes them for the browser's `timeline.js`.
 //!
-//! A *lane* is one row of the chart; its bars do not overlap in time.
-//!
-//! The encoding is private to the pages. Numbers are little-endian, and bars are ordered by lane,
+//! The encoding is private to the web UI. Numbers are little-endian, and bars are ordered by lane,
 //! then by start:
 //!
 //! | part | type |

@@ -1,7 +1,6 @@
 //! Decides which bars the Gantt chart of a [`Timeline`](super::Timeline) has, and their colours.
 //!
-//! Each `add_` method appends groups of bars to the bottom of the chart. A group has a name, such as that of a worker,
-//! and as many *lanes* (rows of the chart) as its bars overlap in time. A *span* is an interval in Bazel's profile.
+//! Each `add_` method appends named groups of bars, such as one for each worker, to the bottom of the chart.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -17,7 +16,7 @@ use crate::step::Step;
 use crate::totals::{RunTotals, WorkerTotals};
 
 /// A chart under construction, and the sources of its bars.
-pub(super) struct Drawing<'a> {
+pub(super) struct ChartBuilder<'a> {
     actions: &'a ActionSet,
     profile: &'a Profile,
     clocks: Clocks,
@@ -25,13 +24,13 @@ pub(super) struct Drawing<'a> {
     chart: Chart,
 }
 
-impl<'a> Drawing<'a> {
+impl<'a> ChartBuilder<'a> {
     /// An empty chart, with colours for the main mnemonics of both sources.
     pub(super) fn new(actions: &'a ActionSet, profile: &'a Profile, clocks: Clocks) -> Self {
-        let runs = actions.all.iter().filter(|action| action.outcome.ran());
-        let runs = runs.map(|action| (&*action.mnemonic, action.busy_us()));
+        let executions = actions.all.iter().filter(|action| action.outcome.ran());
+        let executions = executions.map(|action| (&*action.mnemonic, action.busy_us()));
         let spans = profile.spans.iter().map(|span| (&*span.mnemonic, span.duration_us));
-        let palette = Palette::new(runs.chain(spans));
+        let palette = Palette::new(executions.chain(spans));
         Self { actions, profile, clocks, palette, chart: Chart::default() }
     }
 
@@ -64,17 +63,19 @@ impl<'a> Drawing<'a> {
         let on_path = critical_path.iter().filter_map(|step| step.action.as_ref());
         let on_path: HashSet<_> = on_path.map(|action| (action.digest, action.start_us)).collect();
         // `None` stands for the client.
-        let by_worker = group_by(self.actions.timed_runs(), |run| {
-            (run.outcome != Outcome::Uploaded).then_some(&*run.worker)
+        let by_worker = group_by(self.actions.timed_executions(), |action| {
+            (action.outcome != Outcome::Uploaded).then_some(&*action.worker)
         });
         let mut workers = Vec::new();
-        for (worker, runs) in by_worker {
-            let bar =
-                |run: &&Action| self.run_bar(run, on_path.contains(&(run.digest, run.start_us)));
-            let bars = runs.iter().map(bar).collect();
+        for (worker, executions) in by_worker {
+            let bar = |action: &&Action| {
+                self.execution_bar(action, on_path.contains(&(action.digest, action.start_us)))
+            };
+            let bars = executions.iter().map(bar).collect();
             let lanes = self.chart.add_group(worker.unwrap_or("Client"), GroupRole::Worker, bars);
             if let Some(name) = worker {
-                workers.push(WorkerTotals { totals: RunTotals::new(name, &runs), slots: lanes });
+                workers
+                    .push(WorkerTotals { totals: RunTotals::new(name, &executions), slots: lanes });
             }
         }
         workers
@@ -103,14 +104,15 @@ impl<'a> Drawing<'a> {
     }
 
     /// The time in which the action's command ran.
-    fn run_bar(&self, run: &Action, is_on_critical_path: bool) -> Bar {
-        let colour = if run.failed { palette::FAILED } else { self.palette.colour(&run.mnemonic) };
+    fn execution_bar(&self, action: &Action, is_on_critical_path: bool) -> Bar {
+        let colour =
+            if action.failed { palette::FAILED } else { self.palette.colour(&action.mnemonic) };
         Bar {
-            start_us: self.clocks.cluster_to_build_us(run.exec_start_us),
-            duration_us: run.busy_us(),
+            start_us: self.clocks.cluster_to_build_us(action.exec_start_us),
+            duration_us: action.busy_us(),
             colour: if is_on_critical_path { colour | palette::ON_PATH_BIT } else { colour },
-            name: run.title(),
-            hash: run.short_hash(),
+            name: action.title(),
+            hash: action.short_hash(),
         }
     }
 
