@@ -1,12 +1,6 @@
-//! Gives each run of a build its miss reason and its root causes, for the `Explainer` and the recording of `misses`
-//! rows.
+//! Gives each cache miss of a build its reason and root causes, for the `Explainer` and the table `misses`.
 //!
-//! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
-//! target and outputs, and other inputs or another command. A *root cause* is the changed source, option or variable
-//! that a miss goes back to.
-//!
-//! The node that recorded a request guessed its reason from that node's own history (`Request::miss_reason`). This
-//! module revises the guess with the rows of all nodes. A `MissRow` has both: `first_reason` and `reason`.
+//! The node that recorded a request guessed the reason from its own memory (`Request::miss_reason`). This module revises the guess with the rows of all nodes. A `MissRow` has both: `first_reason` and `reason`.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -15,29 +9,29 @@ use bbb_row_index::Build;
 use bbb_rows::{ActionRow, InvocationRow, MissReason, MissRow, Outcome};
 use futures::future::try_join_all;
 
-use crate::comparer::{Compared, Comparer};
+use crate::comparer::{Comparer, VersionDiff};
 use crate::earlier::EarlierRequests;
 use crate::request::{Interner, Request, Requests};
-use crate::roots::{CauseTracer, Outputs};
+use crate::root_causes::{CauseTracer, Outputs};
 use crate::{Result, Sources};
 
-/// How many runs of a build are compared. The first ones usually cause the others.
+/// How many misses of a build are compared. The first ones usually cause the others.
 pub(crate) const MAX_COMPARED: usize = 10_000;
-/// After this time without a run, the row archive has the rows of all nodes.
-pub(crate) const SETTLED_AFTER: Duration = Duration::from_secs(12);
+/// After this time without a miss, the row archive has the rows of all nodes.
+pub(crate) const ROWS_ARRIVE_WITHIN: Duration = Duration::from_secs(12);
 /// A build with more rows is not analysed, because they must fit into memory.
 const MAX_ROWS: u64 = 500_000;
-const CONCURRENT_RUNS: usize = 16;
+const CONCURRENT_MISSES: usize = 16;
 /// How many requests for one action are read to find its lookup.
 const MAX_REQUESTS: usize = 200;
 
-/// The stored rows of a build, and new ones for the runs that have none yet.
+/// The stored rows of a build, and new ones for the misses that have none yet.
 pub(crate) async fn stored_and_new(
     sources: &Sources,
     build: &Build,
 ) -> Result<(Vec<MissRow>, Vec<MissRow>)> {
     let stored = sources.index.misses_of(&build.row.invocation).await?;
-    if stored.len() as u64 >= run_count(build).min(MAX_COMPARED as u64) {
+    if stored.len() as u64 >= miss_count(build).min(MAX_COMPARED as u64) {
         return Ok((stored, Vec::new()));
     }
     let mut new = of_build(sources, build).await?;
@@ -46,33 +40,33 @@ pub(crate) async fn stored_and_new(
     Ok((stored, new))
 }
 
-/// Explains the runs of a build by all that was recorded before them.
+/// Explains the misses of a build by all that was recorded before them.
 async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<MissRow>> {
     let all = load(sources, build).await?;
-    let runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
-    let earlier = EarlierRequests::in_history(&sources.index, &build.row, &runs).await?;
-    let mut rows = explain(sources, &earlier, &all, &runs).await?;
+    let misses: Vec<_> = all.misses().take(MAX_COMPARED).collect();
+    let earlier = EarlierRequests::in_history(&sources.index, &build.row, &misses).await?;
+    let mut rows = explain(sources, &earlier, &all, &misses).await?;
     let is_new = |reason| reason == MissReason::New;
     if rows.iter().any(|row| is_new(row.first_reason) && !is_new(row.reason)) {
-        // The recording node lacked history, so its reason `new` is unreliable for the other runs too.
-        let doubtful = all.runs().skip(MAX_COMPARED).filter(|run| is_new(run.miss_reason));
-        rows.extend(doubtful.map(|run| run.miss_row(MissReason::Unknown)));
+        // The recording node lacked history, so its reason `new` is unreliable for the other misses too.
+        let doubtful = all.misses().skip(MAX_COMPARED).filter(|miss| is_new(miss.miss_reason));
+        rows.extend(doubtful.map(|miss| miss.miss_row(MissReason::Unknown)));
     }
     Ok(rows)
 }
 
-/// Explains the runs of `after` that have a different counterpart in `before`.
+/// Explains the misses of `after` that have a different counterpart in `before`.
 pub(crate) async fn between(
     sources: &Sources,
     before: &Build,
     after: &Build,
 ) -> Result<Vec<MissRow>> {
     let all = load(sources, after).await?;
-    let mut runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
-    let earlier = EarlierRequests::in_build(&load(sources, before).await?, &runs);
-    runs.retain(|run| !earlier.versions(run).is_empty());
+    let mut misses: Vec<_> = all.misses().take(MAX_COMPARED).collect();
+    let earlier = EarlierRequests::in_build(&load(sources, before).await?, &misses);
+    misses.retain(|miss| !earlier.versions(miss).is_empty());
     let comparer = Comparer::new(sources);
-    compare(&comparer, &earlier, &all, &runs).await
+    compare(&comparer, &earlier, &all, &misses).await
 }
 
 /// Explains one request without the rest of its build, and so without following its inputs.
@@ -84,26 +78,26 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let Some(alone) = Request::of(row, &mut names) else { return Ok(None) };
     let requests = rows.iter().filter_map(|row| Request::of(row, &mut names));
     let all = Requests::new(requests.chain([alone.clone()]).collect());
-    let mut runs: Vec<_> = all.runs().collect();
-    // `Requests` keeps no lookup that missed the cache, so one that is to be explained is added as if it were a run.
-    runs.extend((!alone.outcome.ran()).then_some(&alone));
+    let mut misses: Vec<_> = all.misses().collect();
+    // `Requests` keeps no lookup that missed the cache, so one that is to be explained is added as if its action had run.
+    misses.extend((!alone.outcome.ran()).then_some(&alone));
     let build = index.build(&row.invocation).await?.map(|build| build.row);
     let build =
         build.unwrap_or(InvocationRow { invocation: row.invocation.clone(), ..Default::default() });
-    let earlier = EarlierRequests::in_history(index, &build, &runs).await?;
-    runs.retain(|run| run.ts == row.ts);
-    Ok(explain(sources, &earlier, &all, &runs).await?.pop())
+    let earlier = EarlierRequests::in_history(index, &build, &misses).await?;
+    misses.retain(|miss| miss.ts == row.ts);
+    Ok(explain(sources, &earlier, &all, &misses).await?.pop())
 }
 
 /// The number of rows of `build` that have a miss reason.
-pub(crate) fn run_count(build: &Build) -> u64 {
+pub(crate) fn miss_count(build: &Build) -> u64 {
     build.totals.executed + build.totals.merged + build.totals.uploaded
 }
 
 /// The requests of a build; none if it has more than `MAX_ROWS` rows.
 async fn load(sources: &Sources, build: &Build) -> Result<Requests> {
     let lookups = build.totals.hits + build.totals.miss_rows;
-    if run_count(build) + lookups > MAX_ROWS {
+    if miss_count(build) + lookups > MAX_ROWS {
         return Ok(Requests::default());
     }
     Requests::load(&sources.index, &build.row.invocation).await
@@ -113,18 +107,18 @@ async fn explain(
     sources: &Sources,
     earlier: &EarlierRequests,
     all: &Requests,
-    runs: &[&Request],
+    misses: &[&Request],
 ) -> Result<Vec<MissRow>> {
     let mut rows = Vec::new();
     let mut changed = Vec::new();
-    for &run in runs {
-        let same = earlier.same(run);
-        match reason_if_unchanged(run, same) {
-            Some(reason) => rows.push(miss_row(earlier, run, reason, same)),
-            None if earlier.versions(run).is_empty() => {
-                rows.push(run.miss_row(reason_without_history(run, earlier.is_partial)));
+    for &miss in misses {
+        let same = earlier.same(miss);
+        match reason_if_unchanged(miss, same) {
+            Some(reason) => rows.push(miss_row(earlier, miss, reason, same)),
+            None if earlier.versions(miss).is_empty() => {
+                rows.push(miss.miss_row(reason_without_history(miss, earlier.is_partial)));
             }
-            None => changed.push(run),
+            None => changed.push(miss),
         }
     }
     rows.extend(compare(&Comparer::new(sources), earlier, all, &changed).await?);
@@ -132,30 +126,30 @@ async fn explain(
 }
 
 /// The reason, if it is not a difference from an earlier version. `same` is the last result of the same action.
-fn reason_if_unchanged(run: &Request, same: Option<&Request>) -> Option<MissReason> {
+fn reason_if_unchanged(miss: &Request, same: Option<&Request>) -> Option<MissReason> {
     use MissReason::{Concurrent, Evicted, FailedBefore, Incomplete, NotCacheable, Skipped};
     // `Execute` can look an action up without leaving a row, but Bazel always calls `GetActionResult` first.
-    let always_looks_up = run.outcome == Outcome::Uploaded || &*run.tool == "bazel";
-    let was_skipped = !run.was_looked_up && (always_looks_up || run.miss_reason == Skipped);
-    match (run.miss_reason, same) {
+    let always_looks_up = miss.outcome == Outcome::Uploaded || &*miss.tool == "bazel";
+    let was_skipped = !miss.was_looked_up && (always_looks_up || miss.miss_reason == Skipped);
+    match (miss.miss_reason, same) {
         // The recording node saw the first three causes itself. The other two say that it knew an earlier result, and
         // stand if the rows have none to check them against.
         (NotCacheable | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
-            Some(run.miss_reason)
+            Some(miss.miss_reason)
         }
         (_, None) => None,
-        (_, Some(same)) if same.ts > run.started => Some(Concurrent),
+        (_, Some(same)) if same.ts > miss.started => Some(Concurrent),
         (_, Some(same)) if same.failed => Some(FailedBefore),
         _ if was_skipped => Some(Skipped),
         _ => Some(Evicted),
     }
 }
 
-/// The reason of a run that has no earlier version. `is_partial` says that the search did not reach the oldest rows.
-fn reason_without_history(run: &Request, is_partial: bool) -> MissReason {
-    match run.miss_reason {
+/// The reason of a miss that has no earlier version. `is_partial` says that the search did not reach the oldest rows.
+fn reason_without_history(miss: &Request, is_partial: bool) -> MissReason {
+    match miss.miss_reason {
         // The node guesses `Skipped` if it saw no lookup, but another node may have served one.
-        MissReason::Skipped if !run.was_looked_up => MissReason::Skipped,
+        MissReason::Skipped if !miss.was_looked_up => MissReason::Skipped,
         MissReason::New | MissReason::Skipped if is_partial => MissReason::Unknown,
         MissReason::Skipped => MissReason::New,
         // The node has seen an earlier version whose row is gone or was not found.
@@ -167,57 +161,58 @@ async fn compare(
     comparer: &Comparer<'_>,
     earlier: &EarlierRequests,
     all: &Requests,
-    runs: &[&Request],
+    misses: &[&Request],
 ) -> Result<Vec<MissRow>> {
     let mut tracer = CauseTracer::new(comparer, earlier, all);
     let mut rows = Vec::new();
-    for batch in runs.chunks(CONCURRENT_RUNS) {
-        let reads: Vec<_> = batch.iter().map(|run| read(comparer, earlier, run)).collect();
-        for (&run, read) in batch.iter().zip(try_join_all(reads).await?) {
-            let Some((compared, outputs)) = read else {
-                let version = earlier.versions(run).first().copied();
-                rows.push(miss_row(earlier, run, MissReason::Unknown, version));
+    for batch in misses.chunks(CONCURRENT_MISSES) {
+        let reads: Vec<_> =
+            batch.iter().map(|miss| read_closest_version(comparer, earlier, miss)).collect();
+        for (&miss, closest) in batch.iter().zip(try_join_all(reads).await?) {
+            let Some((compared, outputs)) = closest else {
+                let version = earlier.versions(miss).first().copied();
+                rows.push(miss_row(earlier, miss, MissReason::Unknown, version));
                 continue;
             };
-            let roots = tracer.trace(run, &compared, &outputs).await?;
+            let roots = tracer.trace(miss, &compared, &outputs).await?;
             let lines: Vec<_> = roots.causes.iter().map(ToString::to_string).collect();
-            let row = miss_row(earlier, run, compared.changes.reason, Some(compared.earlier));
+            let row = miss_row(earlier, miss, compared.changes.reason, Some(compared.earlier));
             rows.push(MissRow { causes: lines.join("\n"), more_causes: roots.has_more, ..row });
         }
-        // Reads from the disk cache may never wait.
+        // Reads from the disk cache may complete without yielding, which would starve other tasks.
         tokio::task::yield_now().await;
     }
     Ok(rows)
 }
 
-/// The closest earlier version of `run`, and the outputs of both. `None` if no version can be compared with it.
-async fn read<'a>(
+/// The closest earlier version of `miss`, and the outputs of both. `None` if no version can be compared with it.
+async fn read_closest_version<'a>(
     comparer: &Comparer<'_>,
     earlier: &'a EarlierRequests,
-    run: &Request,
-) -> Result<Option<(Compared<'a>, Outputs)>> {
-    let Some(compared) = comparer.closest(run, &earlier.versions(run)).await? else {
+    miss: &Request,
+) -> Result<Option<(VersionDiff<'a>, Outputs)>> {
+    let Some(compared) = comparer.closest(miss, &earlier.versions(miss)).await? else {
         return Ok(None);
     };
     let mut outputs = Outputs::default();
-    if !run.is_test() {
+    if !miss.is_test() {
         (outputs.before, outputs.after) =
-            tokio::try_join!(comparer.outputs(compared.earlier), comparer.outputs(run))?;
+            tokio::try_join!(comparer.outputs(compared.earlier), comparer.outputs(miss))?;
     }
     Ok(Some((compared, outputs)))
 }
 
 fn miss_row(
     earlier: &EarlierRequests,
-    run: &Request,
+    miss: &Request,
     reason: MissReason,
     previous: Option<&Request>,
 ) -> MissRow {
-    let mut row = run.miss_row(reason);
+    let mut row = miss.miss_row(reason);
     if let Some(previous) = previous {
         row.previous = previous.action();
         row.previous_ts = previous.ts;
-        row.baseline = earlier.baseline(run, previous);
+        row.baseline = earlier.baseline(miss, previous);
     }
     row
 }

@@ -1,8 +1,4 @@
-//! Compares actions for the analysis of a build, by their inputs in the CAS or else by the execution logs that Bazel
-//! uploaded.
-//!
-//! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
-//! target and outputs, and other inputs or another command.
+//! Diffs an action that missed the cache against its earlier versions, and picks the closest one. Input trees come from the CAS, or from Bazel's execution logs if the client did not upload them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -36,7 +32,7 @@ pub(crate) struct Comparer<'a> {
 }
 
 /// An earlier version of an action, and what has changed since.
-pub(crate) struct Compared<'a> {
+pub(crate) struct VersionDiff<'a> {
     pub(crate) earlier: &'a Request,
     pub(crate) changes: Changes,
 }
@@ -46,18 +42,18 @@ impl<'a> Comparer<'a> {
         Self { sources, logs: Mutex::default() }
     }
 
-    /// The first of `versions` that can be read, or a later one that has only a part of its differences.
+    /// The first of `versions` that can be read, unless a later one is closer by [`is_closer`].
     pub(crate) async fn closest<'r>(
         &self,
-        run: &Request,
+        miss: &Request,
         versions: &[&'r Request],
-    ) -> Result<Option<Compared<'r>>> {
-        let mut best: Option<Compared<'_>> = None;
+    ) -> Result<Option<VersionDiff<'r>>> {
+        let mut best: Option<VersionDiff<'_>> = None;
         for &earlier in versions {
-            if let Some(changes) = self.compare(earlier, run).await?
+            if let Some(changes) = self.compare(earlier, miss).await?
                 && best.as_ref().is_none_or(|best| is_closer(&changes, &best.changes))
             {
-                best = Some(Compared { earlier, changes });
+                best = Some(VersionDiff { earlier, changes });
             }
         }
         Ok(best)
@@ -83,15 +79,15 @@ impl<'a> Comparer<'a> {
             changes.inputs = inputs;
         }
         if changes.settings.is_empty()
-            && let Some(inputs) = self.read_inputs(before, after).await?
+            && let Some(inputs) = self.changes_in_read_set(before, after).await?
         {
             changes.inputs = inputs;
         }
         Ok(Some(changes))
     }
 
-    /// The changed inputs that the command looks at, if they are what kept `after` from being reused.
-    pub(crate) async fn read_inputs(
+    /// The changed inputs in the command's read set, if they prevented the reuse of a result for `after`.
+    pub(crate) async fn changes_in_read_set(
         &self,
         before: &Request,
         after: &Request,

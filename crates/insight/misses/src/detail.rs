@@ -1,4 +1,4 @@
-//! Explains one action row with the differences down to the lines, for the page of an action and for `why`.
+//! Explains why one action missed the cache, with a line-by-line diff against its earlier version, for the action page and the `why` command.
 
 use std::time::Duration;
 
@@ -80,12 +80,12 @@ async fn difference(
     let Some(stores) = comparer.stores(&after) else { return Ok(None) };
     let diff = diff_actions(&*stores.cas, &sources.redaction, before.digest, after.digest).await;
     let Some(mut diff) = if_readable(diff)? else { return Ok(None) };
-    let better = if diff.inputs.is_opaque() {
+    let refined_inputs = if diff.inputs.is_opaque() {
         comparer.logged_inputs(&before, &after).await?
     } else {
-        comparer.read_inputs(&before, &after).await?
+        comparer.changes_in_read_set(&before, &after).await?
     };
-    if let Some(mut inputs) = better {
+    if let Some(mut inputs) = refined_inputs {
         inputs.add_lines(&*stores.cas).await?;
         diff.inputs = inputs.redacted(&sources.redaction);
     }

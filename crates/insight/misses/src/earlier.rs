@@ -1,8 +1,6 @@
-//! Finds the earlier requests that a run can be compared with: the same action, or other versions of it.
+//! Searches the row index for the baselines of a build's cache misses: earlier requests for the same action digest, and earlier versions of the action ([`ActionIdentity`]).
 //!
-//! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
-//! target and outputs, and other inputs or another command. A *group* is a hash under which a search of the row index
-//! collects rows. A `Baseline` says how closely two builds are related by user and branch.
+//! Builds of the same user and branch are preferred, so that a diff shows the user's own edits and not someone else's.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,25 +10,25 @@ use bbb_rows::spelling::DEFAULT_BRANCHES;
 use bbb_rows::{ActionRow, Baseline, InvocationRow, Outcome, Timestamp};
 
 use crate::Result;
-use crate::request::{ActionIdentity, Interner, Request, Requests, hash};
+use crate::request::{ActionIdentity, Interner, MatchKey, Request, Requests, hash};
 
 /// How many of the latest builds of a user, and of a branch, are searched.
 const MAX_BUILDS: usize = 100;
 /// How many of its latest versions an action is compared with if no related build has one.
 const MAX_UNRELATED: usize = 8;
 
-/// The earlier requests for the runs of one build.
+/// The earlier requests for the misses of one build.
 #[derive(Default)]
 pub(crate) struct EarlierRequests {
-    /// The latest request with a result in another build, by [`action_group`].
-    same: HashMap<u64, Request>,
+    /// The latest request with a result in another build, by [`digest_key`].
+    same: HashMap<MatchKey, Request>,
     /// By [`ActionIdentity::exact`], in order of preference.
-    versions: HashMap<u64, Vec<Request>>,
-    /// The requests of the build itself, by [`action_group`] and by [`ActionIdentity::exact`].
-    own: HashMap<u64, Vec<Request>>,
+    versions: HashMap<MatchKey, Vec<Request>>,
+    /// The requests of the build itself, by [`digest_key`] and by [`ActionIdentity::exact`].
+    own: HashMap<MatchKey, Vec<Request>>,
     /// The builds that share the user or the branch, or are of the main branch.
     related: HashMap<String, RelatedBuild>,
-    /// Whether the build names its *origin*: its user or branch.
+    /// Whether the build names its user or branch.
     has_origin: bool,
     /// Whether a search stopped before the oldest row.
     pub(crate) is_partial: bool,
@@ -39,43 +37,46 @@ pub(crate) struct EarlierRequests {
 
 struct RelatedBuild {
     baseline: Baseline,
-    /// A hash of user and branch.
-    origin: u64,
+    origin: OriginHash,
 }
 
+/// A hash of a build's user and branch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct OriginHash(u64);
+
 impl EarlierRequests {
-    /// Searches all that was recorded before `runs`, which belong to `build`.
+    /// Searches all that was recorded before `misses`, which belong to `build`.
     pub(crate) async fn in_history(
         index: &Index,
         build: &InvocationRow,
-        runs: &[&Request],
+        misses: &[&Request],
     ) -> Result<Self> {
         let mut earlier = Self::default();
-        let Some(until) = runs.iter().map(|run| run.ts).max() else { return Ok(earlier) };
+        let Some(until) = misses.iter().map(|miss| miss.ts).max() else { return Ok(earlier) };
         earlier.has_origin = !build.user_name.is_empty() || !build.branch.is_empty();
         earlier.related = related_builds(index, build, until).await?;
         let search = SearchScope { index, own_id: build.invocation.as_str().into(), until };
-        earlier.find_same(&search, runs).await?;
+        earlier.find_same(&search, misses).await?;
         for &baseline in Baseline::ALL {
             let builds = earlier.related_ids(|related| related.baseline == baseline);
-            earlier.find_versions(&search, runs, Some(builds), ConfigurationMatch::Exact).await?;
+            earlier.find_versions(&search, misses, Some(builds), ConfigurationMatch::Exact).await?;
         }
         // Another configuration of one's own sources is a better baseline than the same configuration of another user's.
         for builds in [Some(earlier.related_ids(|_| true)), None] {
             let lacking =
-                runs.iter().copied().filter(|run| earlier.of_other_builds(run).is_empty());
+                misses.iter().copied().filter(|miss| earlier.of_other_builds(miss).is_empty());
             let lacking: Vec<_> = lacking.collect();
             earlier
                 .find_versions(&search, &lacking, builds, ConfigurationMatch::AnyConfiguration)
                 .await?;
         }
         earlier.is_partial |= index.status().days_to_load > 0;
-        earlier.note_repeats(runs);
+        earlier.index_repeats(misses);
         Ok(earlier)
     }
 
-    /// Pairs `runs` with their counterparts in one other build.
-    pub(crate) fn in_build(other: &Requests, runs: &[&Request]) -> Self {
+    /// Pairs `misses` with their counterparts in one other build.
+    pub(crate) fn in_build(other: &Requests, misses: &[&Request]) -> Self {
         let mut by_identity = HashMap::new();
         let mut earlier = Self::default();
         for request in other.0.iter().filter(|request| request.has_result) {
@@ -84,12 +85,12 @@ impl EarlierRequests {
                 .iter()
                 .flat_map(|identity| [identity.exact, identity.in_any_configuration]);
             by_identity.extend(
-                identities.chain([action_group(request)]).map(|identity| (identity, request)),
+                identities.chain([digest_key(request)]).map(|identity| (identity, request)),
             );
         }
-        for run in runs {
-            let Some(identity) = run.identity else { continue };
-            let groups = [action_group(run), identity.exact, identity.in_any_configuration];
+        for miss in misses {
+            let Some(identity) = miss.identity else { continue };
+            let groups = [digest_key(miss), identity.exact, identity.in_any_configuration];
             let counterpart = groups.iter().find_map(|group| by_identity.get(group));
             earlier
                 .versions
@@ -98,22 +99,23 @@ impl EarlierRequests {
         earlier
     }
 
-    /// The last request for the same action that had a result before `run` ended.
-    pub(crate) fn same(&self, run: &Request) -> Option<&Request> {
-        let group = action_group(run);
-        let own = self.own.get(&group).into_iter().flatten().filter(|own| own.ts < run.ts);
+    /// The last request for the same action that had a result before `miss` ended.
+    pub(crate) fn same(&self, miss: &Request) -> Option<&Request> {
+        let group = digest_key(miss);
+        let own = self.own.get(&group).into_iter().flatten().filter(|own| own.ts < miss.ts);
         own.chain(self.same.get(&group)).max_by_key(|request| request.ts)
     }
 
     /// The latest other versions of the action, the most closely related first.
-    pub(crate) fn versions(&self, run: &Request) -> Vec<&Request> {
+    pub(crate) fn versions(&self, miss: &Request) -> Vec<&Request> {
         // Clients without invocation ids have several builds under one id.
         let own =
-            run.identity.and_then(|identity| self.own.get(&identity.exact)).into_iter().flatten();
-        let own = own.filter(|own| own.ts < run.started).max_by_key(|own| own.ts);
+            miss.identity.and_then(|identity| self.own.get(&identity.exact)).into_iter().flatten();
+        let own = own.filter(|own| own.ts < miss.started).max_by_key(|own| own.ts);
         let mut versions: Vec<&Request> = Vec::new();
-        for version in own.into_iter().chain(self.of_other_builds(run)) {
-            if version.digest != run.digest && versions.iter().all(|it| it.digest != version.digest)
+        for version in own.into_iter().chain(self.of_other_builds(miss)) {
+            if version.digest != miss.digest
+                && versions.iter().all(|it| it.digest != version.digest)
             {
                 versions.push(version);
             }
@@ -121,12 +123,12 @@ impl EarlierRequests {
         versions
     }
 
-    /// How the build of `request` is related to that of `run`.
-    pub(crate) fn baseline(&self, run: &Request, request: &Request) -> Baseline {
+    /// How the build of `request` is related to that of `miss`.
+    pub(crate) fn baseline(&self, miss: &Request, request: &Request) -> Baseline {
         match self.related.get(&*request.invocation) {
             Some(related) => related.baseline,
             None if !self.has_origin => Baseline::Unknown,
-            None if run.invocation == request.invocation => Baseline::Own,
+            None if miss.invocation == request.invocation => Baseline::Own,
             None => Baseline::Other,
         }
     }
@@ -137,8 +139,8 @@ impl EarlierRequests {
         one == other || (origin(one).is_some() && origin(one) == origin(other))
     }
 
-    fn of_other_builds(&self, run: &Request) -> &[Request] {
-        run.identity
+    fn of_other_builds(&self, miss: &Request) -> &[Request] {
+        miss.identity
             .and_then(|identity| self.versions.get(&identity.exact))
             .map_or(&[], Vec::as_slice)
     }
@@ -148,33 +150,37 @@ impl EarlierRequests {
         wanted.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Remembers the runs whose action or identity occurs more than once in the build.
-    fn note_repeats(&mut self, runs: &[&Request]) {
+    /// Remembers the misses whose action or identity occurs more than once in the build.
+    fn index_repeats(&mut self, misses: &[&Request]) {
         let groups =
-            |run: &Request| [action_group(run)].into_iter().chain(run.identity.map(|it| it.exact));
-        let mut counts = HashMap::<u64, usize>::new();
-        runs.iter().flat_map(|run| groups(run)).for_each(|it| *counts.entry(it).or_default() += 1);
-        for &run in runs.iter().filter(|run| run.has_result && run.outcome != Outcome::Merged) {
-            for group in groups(run).filter(|group| counts[group] > 1) {
-                self.own.entry(group).or_default().push(run.clone());
+            |miss: &Request| [digest_key(miss)].into_iter().chain(miss.identity.map(|it| it.exact));
+        let mut counts = HashMap::<MatchKey, usize>::new();
+        misses
+            .iter()
+            .flat_map(|miss| groups(miss))
+            .for_each(|it| *counts.entry(it).or_default() += 1);
+        for &miss in misses.iter().filter(|miss| miss.has_result && miss.outcome != Outcome::Merged)
+        {
+            for group in groups(miss).filter(|group| counts[group] > 1) {
+                self.own.entry(group).or_default().push(miss.clone());
             }
         }
     }
 
-    async fn find_same(&mut self, search: &SearchScope<'_>, runs: &[&Request]) -> Result<()> {
+    async fn find_same(&mut self, search: &SearchScope<'_>, misses: &[&Request]) -> Result<()> {
         let mut keys = HashMap::new();
-        let mut spans = HashMap::new();
-        for run in runs {
-            keys.insert(action_group(run), LookupKey::Hash(run.digest.hex().to_string()));
-            spans.entry(action_group(run)).or_insert((run.started, run.ts));
+        let mut time_spans = HashMap::new();
+        for miss in misses {
+            keys.insert(digest_key(miss), LookupKey::Hash(miss.digest.hex().to_string()));
+            time_spans.entry(digest_key(miss)).or_insert((miss.started, miss.ts));
         }
         let group_of = move |row: &ActionRow| {
-            let group = hash((&*row.instance, &*row.action));
-            let &(started, ended) = spans.get(&group)?;
-            // A hit during the run was served by that run.
+            let group = MatchKey::of_digest(&row.instance, &row.action);
+            let &(started, ended) = time_spans.get(&group)?;
+            // A hit during the execution got that execution's result.
             (row.ts < if row.outcome == Outcome::Hit { started } else { ended }).then_some(group)
         };
-        for (group, rows) in self.search(search, keys, group_of, None, 1).await? {
+        for (group, rows) in self.search(search, keys, group_of, None, /* per_group */ 1).await? {
             self.same.extend(rows.into_iter().map(|request| (group, request)));
         }
         Ok(())
@@ -184,16 +190,16 @@ impl EarlierRequests {
     async fn find_versions(
         &mut self,
         search: &SearchScope<'_>,
-        runs: &[&Request],
+        misses: &[&Request],
         builds: Option<Vec<String>>,
         matching: ConfigurationMatch,
     ) -> Result<()> {
-        let identities = || runs.iter().filter_map(|run| Some((run, run.identity?)));
+        let identities = || misses.iter().filter_map(|miss| Some((miss, miss.identity?)));
         let mut keys = HashMap::new();
         let mut starts = HashMap::new();
-        for (run, identity) in identities() {
-            keys.insert(matching.group(identity), run.identity_key());
-            starts.entry(matching.group(identity)).or_insert(run.started);
+        for (miss, identity) in identities() {
+            keys.insert(matching.group(identity), miss.identity_key());
+            starts.entry(matching.group(identity)).or_insert(miss.started);
         }
         let group_of = move |row: &ActionRow| {
             let group = matching.group(ActionIdentity::of(row)?);
@@ -219,23 +225,25 @@ impl EarlierRequests {
     async fn search(
         &mut self,
         search: &SearchScope<'_>,
-        keys: HashMap<u64, LookupKey>,
-        group_of: impl Fn(&ActionRow) -> Option<u64> + Send + Sync + 'static,
+        keys: HashMap<MatchKey, LookupKey>,
+        group_of: impl Fn(&ActionRow) -> Option<MatchKey> + Send + Sync + 'static,
         builds: Option<Vec<String>>,
         per_group: usize,
-    ) -> Result<HashMap<u64, Vec<Request>>> {
+    ) -> Result<HashMap<MatchKey, Vec<Request>>> {
         let own_id = Arc::clone(&search.own_id);
         let group_of = Arc::new(move |row: &ActionRow| {
             let is_own = !own_id.is_empty() && row.invocation == *own_id;
-            // A merged request shares its run with another row.
+            // A merged request shares its execution with another row.
             let counts = !is_own && row.exit_code.is_some() && row.outcome != Outcome::Merged;
-            group_of(row).filter(|_| counts)
+            group_of(row).filter(|_| counts).map(MatchKey::group_id)
         });
+        let by_id: HashMap<_, _> = keys.keys().map(|&key| (key.group_id(), key)).collect();
+        let keys = keys.into_iter().map(|(key, lookup)| (key.group_id(), lookup)).collect();
         let query = ActionSearch { keys, group_of, builds, before: search.until, per_group };
         let found = search.index.search_actions(query).await?;
         self.is_partial |= found.gave_up;
-        let convert = |(group, rows): (u64, Vec<ActionRow>)| {
-            (group, rows.iter().filter_map(|row| Request::of(row, &mut self.names)).collect())
+        let convert = |(id, rows): (u64, Vec<ActionRow>)| {
+            (by_id[&id], rows.iter().filter_map(|row| Request::of(row, &mut self.names)).collect())
         };
         Ok(found.groups.into_iter().map(convert).collect())
     }
@@ -255,14 +263,13 @@ enum ConfigurationMatch {
 }
 
 impl ConfigurationMatch {
-    fn group(self, identity: ActionIdentity) -> u64 {
+    fn group(self, identity: ActionIdentity) -> MatchKey {
         if self == Self::Exact { identity.exact } else { identity.in_any_configuration }
     }
 }
 
-/// The group of all requests for the same action digest in one instance.
-fn action_group(request: &Request) -> u64 {
-    hash((&*request.instance, &*request.action()))
+fn digest_key(request: &Request) -> MatchKey {
+    MatchKey::of_digest(&request.instance, &request.action())
 }
 
 async fn related_builds(
@@ -272,18 +279,18 @@ async fn related_builds(
 ) -> Result<HashMap<String, RelatedBuild>> {
     let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     let (user, branch) = (non_empty(&build.user_name), non_empty(&build.branch));
-    let mut scopes = vec![(user.clone(), branch.clone()), (None, branch.clone()), (user, None)];
+    let mut origins = vec![(user.clone(), branch.clone()), (None, branch.clone()), (user, None)];
     if branch.is_some() {
-        scopes.extend(DEFAULT_BRANCHES.map(|main| (None, non_empty(main))));
+        origins.extend(DEFAULT_BRANCHES.map(|main| (None, non_empty(main))));
     }
     let mut related = HashMap::new();
-    for (user, branch) in scopes.into_iter().filter(|scope| *scope != (None, None)) {
+    for (user, branch) in origins.into_iter().filter(|scope| *scope != (None, None)) {
         let repo = non_empty(&build.repo);
         let filter =
             BuildFilter { user, branch, repo, until: Some(until), ..BuildFilter::default() };
         for other in index.builds(&filter, None, MAX_BUILDS).await?.builds {
             let baseline = relation(build, &other.row);
-            let origin = hash((&other.row.user_name, &other.row.branch));
+            let origin = OriginHash(hash((&other.row.user_name, &other.row.branch)));
             related.insert(other.row.invocation, RelatedBuild { baseline, origin });
         }
     }

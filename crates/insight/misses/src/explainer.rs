@@ -1,5 +1,4 @@
-//! [`Explainer`] analyses the cache misses of builds for pages. It works in the background and caches the results, so
-//! that a page decides how long it waits. A *run* is a request whose action was executed, merged or uploaded.
+//! [`Explainer`] analyses the cache misses of builds for the web UI. It works in the background and caches the results, so that each page decides how long it waits.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -13,7 +12,7 @@ use futures::{StreamExt as _, stream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::analysis::{self, MAX_COMPARED, SETTLED_AFTER, run_count, stored_and_new};
+use crate::analysis::{self, MAX_COMPARED, ROWS_ARRIVE_WITHIN, miss_count, stored_and_new};
 use crate::misses::Misses;
 use crate::request::hash;
 use crate::{Result, Sources};
@@ -111,7 +110,7 @@ impl Explainer {
     }
 
     async fn analyze(&self, request: AnalysisRequest) -> Option<Arc<Misses>> {
-        if run_count(&request.build) == 0 {
+        if miss_count(&request.build) == 0 {
             return Some(Arc::default());
         }
         let version = request.version(self.sources.index.status().days_to_load);
@@ -161,11 +160,11 @@ impl AnalysisRequest {
         hash((&self.build.row.invocation, self.against.as_ref().map(|it| &it.row.invocation)))
     }
 
-    /// Changes when the result may: with the builds' rows, and once the rows of other builds have surely arrived.
+    /// A hash that changes whenever the analysis may be outdated: with the builds' rows, and once the rows of other builds have surely arrived.
     fn version(&self, days_to_load: usize) -> u64 {
         let state = |build: &Build| {
             let age = Duration::from_micros(Timestamp::now().micros_since(build.row.ts));
-            (build.totals, build.row.ts, build.synthesised, age > 2 * SETTLED_AFTER)
+            (build.totals, build.row.ts, build.synthesised, age > 2 * ROWS_ARRIVE_WITHIN)
         };
         hash((state(&self.build), self.against.as_ref().map(state), days_to_load))
     }
@@ -182,7 +181,7 @@ impl AnalysisRequest {
                 stored.into_iter().chain(new).collect()
             }
         };
-        let is_partial = run_count(&self.build) > MAX_COMPARED as u64;
+        let is_partial = miss_count(&self.build) > MAX_COMPARED as u64;
         let misses = bbb_row_archive::blocking(move || {
             Ok::<_, bbb_row_index::Error>(Misses::new(rows, is_partial))
         });

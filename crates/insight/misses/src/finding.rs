@@ -1,5 +1,4 @@
-//! Puts the largest groups of a build's cache misses into the sentences that its page shows. A *group* is the actions
-//! that ran for the same causes.
+//! Words the most common causes of a build's cache misses for its page, as in "12 actions ran because a.c changed."
 
 use std::fmt::{self, Display};
 
@@ -15,6 +14,7 @@ const MAX_NAMED: usize = 3;
 
 /// One sentence about a group. `Display` gives its plain text.
 #[derive(Clone, Debug)]
+// RENAME: MissSentence
 pub struct Finding<'a> {
     /// The group; `None` for the last sentence, which counts the groups that have none of their own.
     pub group: Option<&'a Group>,
@@ -24,6 +24,7 @@ pub struct Finding<'a> {
 
 /// A part of a sentence.
 #[derive(Clone, Debug)]
+// RENAME: SentencePiece
 pub enum Piece {
     /// Fixed text of the sentence.
     Words(String),
@@ -31,8 +32,9 @@ pub enum Piece {
     Name(String),
 }
 
-/// What the runs were compared with.
+/// What the misses were compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: ComparedWith
 pub enum Wording {
     /// With their closest earlier versions.
     Build,
@@ -41,7 +43,7 @@ pub enum Wording {
 }
 
 impl Misses {
-    /// The answer to "why did actions run?" in a few sentences. It says nothing about runs without a known reason.
+    /// The answer to "why did actions run?" in a few sentences. It says nothing about misses without a known reason.
     pub fn findings(&self, wording: Wording) -> Vec<Finding<'_>> {
         let mut findings: Vec<_> = Vec::new();
         let mut left_out = 0;
@@ -49,7 +51,9 @@ impl Misses {
             if findings.len() < MAX_FINDINGS {
                 let pieces = sentence(group, wording);
                 findings.extend(pieces.map(|pieces| Finding { group: Some(group), pieces }));
-            } else if !group.causes.is_empty() || because(group.reason, true).is_some() {
+            } else if !group.causes.is_empty()
+                || reason_clause(group.reason, /* is_one */ true).is_some()
+            {
                 left_out += group.causes.len().max(1) as u64;
             }
         }
@@ -79,11 +83,11 @@ fn sentence(group: &Group, wording: Wording) -> Option<Vec<Piece>> {
         if wording == Wording::Build { "ran" } else { "could not reuse the first build's results" };
     let start = format!("{bound}{} {verb} because ", format::plural(group.actions, "action"));
     if group.causes.is_empty() {
-        let because = because(group.reason, group.actions == 1)?;
-        return Some(vec![Piece::Words(format!("{start}{because}."))]);
+        let reason_clause = reason_clause(group.reason, group.actions == 1)?;
+        return Some(vec![Piece::Words(format!("{start}{reason_clause}."))]);
     }
     let mut pieces = vec![Piece::Words(start)];
-    pieces.extend(clauses(&group.causes));
+    pieces.extend(cause_clauses(&group.causes));
     pieces.push(Piece::Words(format!("{}.{}", compared_with(group), other_causes(group))));
     if group.causes.iter().any(|cause| cause.kind == CauseKind::Inputs) {
         pieces.push(Piece::Words(
@@ -96,7 +100,7 @@ fn sentence(group: &Group, wording: Wording) -> Option<Vec<Piece>> {
 }
 
 /// `a.c changed, b.c was added and the variable TZ changed`.
-fn clauses(causes: &[Cause]) -> Vec<Piece> {
+fn cause_clauses(causes: &[Cause]) -> Vec<Piece> {
     let named = if causes.len() > MAX_NAMED { MAX_NAMED - 1 } else { causes.len() };
     let mut pieces = Vec::new();
     for (at, cause) in causes.iter().take(named).enumerate() {
@@ -141,7 +145,7 @@ fn other_causes(group: &Group) -> String {
 }
 
 /// The clause for a reason that needs no root cause, about one action or several. `None` for other reasons.
-fn because(reason: MissReason, is_one: bool) -> Option<&'static str> {
+fn reason_clause(reason: MissReason, is_one: bool) -> Option<&'static str> {
     let (one, many) = match reason {
         MissReason::New => {
             ("no earlier run of it is recorded", "no earlier run of them is recorded")

@@ -14,7 +14,7 @@ mod finding;
 mod misses;
 mod recording;
 mod request;
-mod roots;
+mod root_causes;
 #[cfg(test)]
 mod tests;
 

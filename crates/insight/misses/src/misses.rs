@@ -1,7 +1,4 @@
-//! The explained runs of one build, and their sums by root cause.
-//!
-//! Pages show this result of an analysis. A *run* is a request whose action was executed, merged or uploaded. A *root
-//! cause* is the changed source, option or variable that a miss goes back to.
+//! The result of analysing a build: one row for each cache miss, and the misses grouped by root cause, so that the web UI can say which change made how many actions run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +17,7 @@ pub struct Misses {
 /// The actions that ran for the same root causes, or without one for the same reason. An action with several causes
 /// can be in several groups.
 #[derive(Clone, Debug, Default, Serialize)]
+// RENAME: MissGroup
 pub struct Group {
     /// The causes that exactly these actions have.
     pub causes: Vec<Cause>,
@@ -41,14 +39,14 @@ pub struct Group {
 }
 
 impl Misses {
-    /// Sums up `rows`. `is_partial` says whether runs were left out for their number.
+    /// Sums up `rows`. `is_partial` says whether misses were left out because the build has too many.
     pub(crate) fn new(mut rows: Vec<MissRow>, is_partial: bool) -> Self {
         rows.sort_by(|a, b| (a.ts, &a.action).cmp(&(b.ts, &b.action)));
         rows.dedup_by(|a, b| (a.ts, &a.action) == (b.ts, &b.action));
         Self { groups: groups(&rows, is_partial), rows }
     }
 
-    /// One row for each explained run, earliest first.
+    /// One row for each explained miss, earliest first.
     pub fn rows(&self) -> &[MissRow] {
         &self.rows
     }
@@ -58,12 +56,12 @@ impl Misses {
         &self.groups
     }
 
-    /// The number of runs whose reason is not the one that the recording node gave.
+    /// The number of misses whose reason is not the one that the recording node gave.
     pub fn corrections(&self) -> u64 {
         self.rows.iter().filter(|row| row.reason != row.first_reason).count() as u64
     }
 
-    /// The row of the run that ended at `ts`, and whose digest begins with `hash`.
+    /// The row of the miss that ended at `ts`, and whose digest begins with `hash`.
     pub fn get(&self, ts: Timestamp, hash: &str) -> Option<&MissRow> {
         let later = &self.rows[self.rows.partition_point(|row| row.ts < ts)..];
         later.iter().take_while(|row| row.ts == ts).find(|row| row.action.starts_with(hash))

@@ -1,8 +1,6 @@
-//! Stores the rows of `misses` once a build has ended.
+//! The background task that analyses each build once it has ended, and stores the rows of `misses` for the analytics pages.
 //!
-//! Each node stores the rows for the runs that it recorded, so a cluster needs no coordination to store them once.
-//!
-//! A *run* is a request whose action was executed, merged or uploaded.
+//! Each node stores the rows of the requests that it recorded, so a cluster needs no coordination to store them once.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,18 +11,18 @@ use bbb_rows::{AnyRow, BuildStatus};
 use bbb_sync::with_causes;
 use tokio::time::{Instant, sleep};
 
-use crate::analysis::{SETTLED_AFTER, stored_and_new};
+use crate::analysis::{ROWS_ARRIVE_WITHIN, stored_and_new};
 use crate::explainer::Explainer;
 use crate::{Result, Sources};
 
 const TICK: Duration = Duration::from_secs(1);
 /// The most builds that wait. For further ones, the totals keep the reasons that the recording nodes gave.
 const MAX_WAITING: usize = 10_000;
-/// How long after its last run a build is given up, if it still runs or its sources are unavailable.
+/// How long after its last miss a build is given up, if it still runs or its sources are unavailable.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(6 * 3600);
 
 impl Explainer {
-    /// Stores the reasons of the runs that the node `node` recorded. `active` returns the invocations with new runs.
+    /// Stores the reasons of the misses that the node `node` recorded. `active` returns the invocations with new misses.
     pub fn spawn_recording(
         &self,
         node: String,
@@ -44,7 +42,7 @@ pub(crate) struct MissRecorder {
 }
 
 struct PendingBuild {
-    last_run: Instant,
+    last_miss: Instant,
     due: Instant,
 }
 
@@ -55,11 +53,14 @@ impl MissRecorder {
             let now = Instant::now();
             for id in active() {
                 if waiting.len() < MAX_WAITING || waiting.contains_key(&id) {
-                    waiting.insert(id, PendingBuild { last_run: now, due: now + SETTLED_AFTER });
+                    waiting
+                        .insert(id, PendingBuild { last_miss: now, due: now + ROWS_ARRIVE_WITHIN });
                 }
             }
-            let next =
-                waiting.iter_mut().filter(|(_, it)| it.due <= now).min_by_key(|(_, it)| it.due);
+            let next = waiting
+                .iter_mut()
+                .filter(|(_, build)| build.due <= now)
+                .min_by_key(|(_, build)| build.due);
             let Some((id, build)) = next else {
                 sleep(TICK).await;
                 continue;
@@ -73,8 +74,8 @@ impl MissRecorder {
                 false
             });
             // The longer a build has been quiet, the less often it is checked.
-            build.due = Instant::now() + SETTLED_AFTER.max(build.last_run.elapsed() / 4);
-            if is_done || build.last_run.elapsed() > GIVE_UP_AFTER {
+            build.due = Instant::now() + ROWS_ARRIVE_WITHIN.max(build.last_miss.elapsed() / 4);
+            if is_done || build.last_miss.elapsed() > GIVE_UP_AFTER {
                 let id = id.clone();
                 waiting.remove(&id);
             }

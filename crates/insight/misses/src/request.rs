@@ -1,7 +1,4 @@
-//! The action rows of a build, in a form small enough to keep hundreds of thousands in memory.
-//!
-//! The analysis of cache misses works on these. A *run* is a request whose action was executed, merged or uploaded.
-//! The *versions* of an action have the same target and outputs, and other inputs or another command.
+//! A compact form of a build's action rows, so that the miss analysis can keep hundreds of thousands in memory, and the keys that match them with earlier requests.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
@@ -19,7 +16,7 @@ use crate::Result;
 pub(crate) struct Request {
     pub(crate) digest: Digest,
     pub(crate) ts: Timestamp,
-    /// For a run that followed a failed lookup, the time of that lookup.
+    /// For a request that followed a failed lookup, the time of that lookup.
     pub(crate) started: Timestamp,
     /// Whether this is a failed lookup, or followed one for the same action.
     pub(crate) was_looked_up: bool,
@@ -43,12 +40,35 @@ pub(crate) struct Request {
     pub(crate) output: Box<str>,
 }
 
-/// Hashes that are equal for the versions of an action, which differ in their inputs or command.
+/// Identifies an action across its *versions*, which have the same target and outputs but other inputs or another command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActionIdentity {
-    pub(crate) in_any_configuration: u64,
+    pub(crate) in_any_configuration: MatchKey,
     /// Equal only within one configuration.
-    pub(crate) exact: u64,
+    pub(crate) exact: MatchKey,
+}
+
+/// A hash that matching requests share. The variant says how closely they match.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum MatchKey {
+    /// The same action digest in the same instance.
+    Digest(u64),
+    /// Versions of an action in one configuration.
+    SameConfiguration(u64),
+    /// Versions of an action in any configuration.
+    AnyConfiguration(u64),
+}
+
+impl MatchKey {
+    pub(crate) fn of_digest(instance: &str, action: &str) -> Self {
+        Self::Digest(hash((instance, action)))
+    }
+
+    /// The group number in an `ActionSearch`. One search uses only one variant.
+    pub(crate) fn group_id(self) -> u64 {
+        let (Self::Digest(id) | Self::SameConfiguration(id) | Self::AnyConfiguration(id)) = self;
+        id
+    }
 }
 
 impl ActionIdentity {
@@ -58,13 +78,19 @@ impl ActionIdentity {
         }
         if !is_test(&row.mnemonic, &row.target) {
             // The shape leaves out the configuration. The path of the first output contains it.
-            let exact = hash((row.shape, &row.output));
-            return Some(Self { in_any_configuration: row.shape, exact });
+            let exact = MatchKey::SameConfiguration(hash((row.shape, &row.output)));
+            return Some(Self {
+                in_any_configuration: MatchKey::AnyConfiguration(row.shape),
+                exact,
+            });
         }
         // A test writes only some of the outputs that it declares, and a cache hit shows only those.
         let test = hash((&row.instance, &row.target, writes_report(&row.output)));
         let folder = row.output.rsplit_once("/test.").map_or("", |(folder, _)| folder);
-        Some(Self { in_any_configuration: test, exact: hash((test, folder)) })
+        Some(Self {
+            in_any_configuration: MatchKey::AnyConfiguration(test),
+            exact: MatchKey::SameConfiguration(hash((test, folder))),
+        })
     }
 }
 
@@ -118,7 +144,7 @@ impl Request {
         format!("{}/{}", self.digest.hex(), self.digest.size_bytes())
     }
 
-    /// The row that gives this run a reason, so far without causes.
+    /// The row that gives this miss a reason, so far without causes.
     pub(crate) fn miss_row(&self, reason: MissReason) -> MissRow {
         MissRow {
             ts: self.ts,
@@ -151,7 +177,7 @@ impl Interner {
     }
 }
 
-/// The hits and runs of one build, ordered by their start.
+/// The hits and misses of one build, ordered by their start.
 #[derive(Default)]
 pub(crate) struct Requests(pub(crate) Vec<Request>);
 
@@ -162,7 +188,7 @@ impl Requests {
         Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(Self::new(all))).await?)
     }
 
-    /// Merges each failed lookup into the run that followed it.
+    /// Merges each failed lookup into the request that followed it.
     pub(crate) fn new(mut all: Vec<Request>) -> Self {
         all.sort_by_cached_key(|request| (request.ts, request.outcome.ran(), request.digest));
         let mut lookups = HashMap::new();
@@ -179,7 +205,8 @@ impl Requests {
         Self(all)
     }
 
-    pub(crate) fn runs(&self) -> impl Iterator<Item = &Request> {
+    /// The requests whose action was executed, merged or uploaded.
+    pub(crate) fn misses(&self) -> impl Iterator<Item = &Request> {
         self.0.iter().filter(|request| request.outcome.ran())
     }
 }

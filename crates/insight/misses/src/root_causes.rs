@@ -1,11 +1,7 @@
-//! Follows changed generated inputs back to the sources, options and variables that changed them.
+//! Follows changed generated inputs back to the sources, options and variables that changed them. A link action that missed the cache is thus blamed on the edited `a.c`, not on `a.o`.
 //!
 //! A step is taken only with proof: one version of the generating action wrote the earlier content of the input, and
 //! another wrote the later content. Without that proof the generated file itself is the cause.
-//!
-//! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
-//! target and outputs, and other inputs or another command. The *roots* of an action are its root causes: the changed
-//! sources, options and variables that its miss goes back to.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -17,7 +13,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
 use crate::Result;
-use crate::comparer::{Compared, Comparer};
+use crate::comparer::{Comparer, VersionDiff};
 use crate::earlier::EarlierRequests;
 use crate::request::{Interner, Request, Requests};
 
@@ -53,24 +49,24 @@ impl RootCauses {
     }
 }
 
-/// The outputs of a run, and of the version that it was compared with.
+/// The outputs of a miss, and of the version that it was compared with.
 #[derive(Default)]
 pub(crate) struct Outputs {
     pub(crate) before: Vec<TreeEntry>,
     pub(crate) after: Vec<TreeEntry>,
 }
 
-/// Tracks which action of a build wrote which file. It must see the runs in the order of their start.
+/// Tracks which action of a build wrote which file. It must see the misses in the order of their start.
 pub(crate) struct CauseTracer<'a> {
     comparer: &'a Comparer<'a>,
     earlier: &'a EarlierRequests,
-    /// The runs by the content of their output files.
+    /// The misses by the content of their output files.
     writers: HashMap<Digest, Vec<&'a Request>>,
-    /// The roots of each change of a file from one content to another; `None` if they are ambiguous or were not found.
+    /// The root causes of each change of a file from one content to another; `None` if they are ambiguous or were not found.
     changed_files: HashMap<(Digest, Digest), Option<RootCauses>>,
     /// For each changed output directory, the build that it was compared with, and its roots.
     changed_directories: HashMap<String, (&'a str, RootCauses)>,
-    /// The roots of each test, by its label.
+    /// The root causes of each test, by its label.
     tests: HashMap<&'a str, RootCauses>,
     /// The cache hits by the folder of their first output, and by the size of all their outputs.
     hits_by_folder: HashMap<&'a str, Vec<&'a Request>>,
@@ -103,26 +99,26 @@ impl<'a> CauseTracer<'a> {
         }
     }
 
-    /// The roots of `run`, which the later runs that read its `outputs` inherit.
+    /// The root causes of `miss`, which the later misses that read its `outputs` inherit.
     pub(crate) async fn trace(
         &mut self,
-        run: &'a Request,
-        compared: &Compared<'a>,
+        miss: &'a Request,
+        compared: &VersionDiff<'a>,
         outputs: &Outputs,
     ) -> Result<RootCauses> {
-        if run.is_test_report() {
-            // Its log and its arguments differ with each run of the test.
-            return Ok(self.tests.get(&*run.target).cloned().unwrap_or_default());
+        if miss.is_test_report() {
+            // Its log and its arguments differ with each test run.
+            return Ok(self.tests.get(&*miss.target).cloned().unwrap_or_default());
         }
-        let roots = self.roots(compared.earlier, run, &compared.changes, 0).await?;
-        if run.is_test() {
-            self.tests.insert(&run.target, roots.clone());
+        let roots = self.roots(compared.earlier, miss, &compared.changes, 0).await?;
+        if miss.is_test() {
+            self.tests.insert(&miss.target, roots.clone());
         }
         let before: HashMap<_, _> = outputs.before.iter().map(|it| (&it.name, &it.node)).collect();
         for TreeEntry { name, node } in &outputs.after {
             match (before.get(name), node) {
                 (Some(TreeNode::File { digest: old, .. }), TreeNode::File { digest, .. }) => {
-                    self.note_change(*old, *digest, &roots);
+                    self.record_file_change(*old, *digest, &roots);
                 }
                 (Some(&old), TreeNode::Tree { .. } | TreeNode::Directory { .. }) if old != node => {
                     let compared_with = &*compared.earlier.invocation;
@@ -131,14 +127,14 @@ impl<'a> CauseTracer<'a> {
                 _ => {}
             }
             if let TreeNode::File { digest, .. } = node {
-                self.writers.entry(*digest).or_default().push(run);
+                self.writers.entry(*digest).or_default().push(miss);
             }
         }
         Ok(roots)
     }
 
     /// Two actions can make the same change to their outputs. It is then not known whose output an input is.
-    fn note_change(&mut self, before: Digest, after: Digest, roots: &RootCauses) {
+    fn record_file_change(&mut self, before: Digest, after: Digest, roots: &RootCauses) {
         if before != after {
             let known = self.changed_files.entry((before, after));
             known
@@ -173,7 +169,7 @@ impl<'a> CauseTracer<'a> {
         roots.boxed()
     }
 
-    /// The roots of an input that an action of this build generated. `None` if the input itself counts as the cause.
+    /// The root causes of an input that an action of this build generated. `None` if the input itself counts as the cause.
     async fn follow(
         &mut self,
         before: &Request,
@@ -234,7 +230,7 @@ impl<'a> CauseTracer<'a> {
         Ok(Some(self.roots(version, writer, &changes, depth + 1).await?))
     }
 
-    /// Rows have only the first output of a cache hit, and the size of all.
+    /// Guesses which actions wrote the file. The row of a cache hit has only its first output and the total output size, so hits are matched by folder and by size.
     fn possible_writers(&self, path: &str, content: Digest) -> Vec<&'a Request> {
         let mut neighbours = self.hits_by_folder.get(folder(path)).cloned().unwrap_or_default();
         neighbours.sort_by_cached_key(|hit| {
