@@ -1,8 +1,4 @@
-//! Finds the latest earlier rows for many actions in one pass, so that no part is read twice.
-//!
-//! `bbb-misses` uses it to find what the actions of a build can be compared with. A *part* is the unit in which rows
-//! are read: a Parquet row group, or one table's rows in one object of new rows. A part's *filter* is a Bloom filter
-//! of its keys.
+//! Finds the latest earlier rows of many actions in one pass over the row batches, so that no batch is read twice. `bbb-misses` uses it to find the baselines of a build's cache misses.
 
 use std::{
     cmp::Reverse,
@@ -16,15 +12,15 @@ use bbb_rows::{ActionRow, AnyRow, RowTable, RunId, Timestamp};
 use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::{
+    batches::RowBatch,
     error::Result,
     index::{Index, Snapshot},
-    parts::Part,
     sqlite::to_json,
 };
 
-/// A search gives up after this many rows, parts, or tests of a key against a part's filter.
+/// A search gives up after this many rows, batches, or tests of a key against a batch's filter.
 const MAX_ROWS_READ: u64 = 500_000;
-const MAX_PARTS_READ: usize = 1000;
+const MAX_BATCHES_READ: usize = 1000;
 const MAX_FILTER_TESTS: usize = 1_000_000;
 
 type GroupOf = dyn Fn(&ActionRow) -> Option<u64> + Send + Sync;
@@ -54,7 +50,7 @@ pub struct FoundActions {
 }
 
 impl Index {
-    /// Reads parts, latest first, until each group is full or no further part can hold one of its rows.
+    /// Reads batches, latest first, until each group is full or no further batch can hold one of its rows.
     pub async fn search_actions(&self, search: ActionSearch) -> Result<FoundActions> {
         if search.keys.is_empty() || search.builds.as_ref().is_some_and(Vec::is_empty) {
             return Ok(FoundActions::default());
@@ -64,12 +60,12 @@ impl Index {
 }
 
 async fn run(snapshot: Snapshot, search: ActionSearch) -> Result<FoundActions> {
-    let mut scan = snapshot.session.run(|db| PartScan::start(db, search)).await?;
+    let mut scan = snapshot.session.run(|db| BatchScan::start(db, search)).await?;
     loop {
         let next;
-        (next, scan) = snapshot.session.run(|db| scan.next_part(db).map(|it| (it, scan))).await?;
-        let Some((part, key)) = next else { return Ok(scan.found) };
-        let rows = snapshot.rows(part, key).await?;
+        (next, scan) = snapshot.session.run(|db| scan.next_batch(db).map(|it| (it, scan))).await?;
+        let Some((batch, key)) = next else { return Ok(scan.found) };
+        let rows = snapshot.rows(batch, key).await?;
         scan = blocking(move || -> Result<_> {
             scan.add(rows);
             Ok(scan)
@@ -78,18 +74,18 @@ async fn run(snapshot: Snapshot, search: ActionSearch) -> Result<FoundActions> {
     }
 }
 
-struct PartScan {
+struct BatchScan {
     /// Its `keys` lose the groups that are full.
     search: ActionSearch,
-    /// Each with the number of pages of its filter.
-    parts: vec::IntoIter<(Part, u32)>,
+    /// The remaining batches, each with the page count of its Bloom filter.
+    batches: vec::IntoIter<(RowBatch, u32)>,
     found: FoundActions,
     rows_read: u64,
-    parts_read: usize,
+    batches_read: usize,
     filter_tests: usize,
 }
 
-impl PartScan {
+impl BatchScan {
     fn start(db: &Connection, mut search: ActionSearch) -> rusqlite::Result<Self> {
         search.builds.iter_mut().for_each(|builds| builds.sort_unstable());
         let source = if search.builds.is_some() {
@@ -102,52 +98,52 @@ impl PartScan {
              of_table = 'actions' AND first_us < ?1 AND filter_pages > 0 ORDER BY last_us DESC"
         ))?;
         let builds = search.builds.as_deref().map(invocations).transpose()?;
-        let parts = select.query_map((search.before.0, builds), |row| {
+        let batches = select.query_map((search.before.0, builds), |row| {
             let last = Timestamp(row.get(1)?);
-            Ok((Part { id: row.get(0)?, table: RowTable::Actions, last }, row.get(2)?))
+            Ok((RowBatch { id: row.get(0)?, table: RowTable::Actions, last }, row.get(2)?))
         })?;
-        let parts = parts.collect::<rusqlite::Result<Vec<_>>>()?.into_iter();
+        let batches = batches.collect::<rusqlite::Result<Vec<_>>>()?.into_iter();
         let found = FoundActions::default();
-        Ok(Self { search, parts, found, rows_read: 0, parts_read: 0, filter_tests: 0 })
+        Ok(Self { search, batches, found, rows_read: 0, batches_read: 0, filter_tests: 0 })
     }
 
-    /// The next part worth reading, and its key if only one can match.
-    fn next_part(
+    /// The next batch worth reading, and its key if only one can match.
+    fn next_batch(
         &mut self,
         db: &Connection,
-    ) -> rusqlite::Result<Option<(Part, Option<LookupKey>)>> {
-        while let Some((part, pages)) = self.parts.next() {
-            // A group is done once it is full and no row of this part, or of an older one, can displace its oldest.
+    ) -> rusqlite::Result<Option<(RowBatch, Option<LookupKey>)>> {
+        while let Some((batch, pages)) = self.batches.next() {
+            // A group is done once it is full and no row of this batch, or of an older one, can displace its oldest.
             let last_wanted = self.search.per_group.saturating_sub(1);
             self.search.keys.retain(|group, _| {
                 let oldest = self.found.groups.get(group).and_then(|rows| rows.get(last_wanted));
-                oldest.is_none_or(|oldest| oldest.ts < part.last)
+                oldest.is_none_or(|oldest| oldest.ts < batch.last)
             });
             if self.search.keys.is_empty() {
                 break;
             }
             self.filter_tests += self.search.keys.len();
             if self.rows_read > MAX_ROWS_READ
-                || self.parts_read >= MAX_PARTS_READ
+                || self.batches_read >= MAX_BATCHES_READ
                 || self.filter_tests > MAX_FILTER_TESTS
             {
                 self.found.gave_up = true;
                 break;
             }
-            let mut keys = self.two_keys_in(db, part, pages)?;
+            let mut keys = self.two_keys_in(db, batch, pages)?;
             if let Some(key) = keys.pop() {
-                self.parts_read += 1;
-                return Ok(Some((part, keys.is_empty().then_some(key))));
+                self.batches_read += 1;
+                return Ok(Some((batch, keys.is_empty().then_some(key))));
             }
         }
         Ok(None)
     }
 
-    /// Up to two of the keys that the part may hold: enough to tell none, one and several apart.
+    /// Up to two of the keys that the batch may hold: enough to tell none, one and several apart.
     fn two_keys_in(
         &self,
         db: &Connection,
-        part: Part,
+        batch: RowBatch,
         pages: u32,
     ) -> rusqlite::Result<Vec<LookupKey>> {
         let mut select =
@@ -158,7 +154,7 @@ impl PartScan {
             let page = match loaded.entry(key.page_selector() % pages) {
                 Entry::Occupied(page) => page.into_mut(),
                 Entry::Vacant(page) => {
-                    let bits = select.query_row((part.id, page.key()), |row| row.get(0));
+                    let bits = select.query_row((batch.id, page.key()), |row| row.get(0));
                     page.insert(bits.optional()?.unwrap_or_default())
                 }
             };
@@ -191,7 +187,7 @@ impl PartScan {
     }
 }
 
-/// The invocation ids of runs, as JSON.
-fn invocations(runs: &[String]) -> rusqlite::Result<String> {
-    to_json(&runs.iter().map(|id| RunId::parse(id).invocation).collect::<Vec<_>>())
+/// The invocation ids in these `RunId`s, as JSON.
+fn invocations(attempt_ids: &[String]) -> rusqlite::Result<String> {
+    to_json(&attempt_ids.iter().map(|id| RunId::parse(id).invocation).collect::<Vec<_>>())
 }

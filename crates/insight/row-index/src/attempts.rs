@@ -1,16 +1,14 @@
-//! Finds the other attempts of a build: runs with the same invocation id, and Bazel's own repetitions.
-//!
-//! Build pages link to them. A *run* is one start of a build tool; several can share an invocation id.
+//! Finds the other attempts of a build, to which its page links: invocations that were given the same id, and Bazel's automatic retries after a cache eviction.
 
 use bbb_row_archive::LookupKey;
 use bbb_rows::{AnyRow, MAX_RUNS, RowTable, RunId};
 use rusqlite::Connection;
 
 use crate::{
+    batches,
     build::{self, ActionTotals, Build, read_summary, retries, with_status},
     error::Result,
     index::{Index, Snapshot},
-    parts,
 };
 
 /// The most attempts that are returned.
@@ -21,13 +19,13 @@ const MAX_ATTEMPTS: usize = 2 * MAX_RUNS;
 pub struct Attempts {
     /// The earliest first. Nearly every command has one.
     pub builds: Vec<Build>,
-    /// If several runs have the invocation id that was asked for, the sums of the action rows of all of them.
+    /// If several attempts have the invocation id that was asked for, the sums of the action rows of all of them.
     /// [`Index::action_totals`] has those of one.
     pub shared_totals: Option<ActionTotals>,
 }
 
 impl Index {
-    /// All runs of the invocation in this [`RunId`], with the builds that repeat them or that they repeat.
+    /// All attempts of the invocation in this [`RunId`], with the builds that repeat them or that they repeat.
     pub async fn attempts(&self, id: &str) -> Result<Attempts> {
         let invocation = RunId::parse(id.trim()).invocation.to_owned();
         self.read(move |db| match attempts(db, &invocation)? {
@@ -37,7 +35,7 @@ impl Index {
         .await
     }
 
-    /// The sums of the action rows of one run. This reads the rows.
+    /// The sums of the action rows of one attempt. This reads the rows.
     pub async fn action_totals(&self, id: &str) -> Result<ActionTotals> {
         self.with_snapshot(|snapshot| action_totals(snapshot, LookupKey::Invocation(id.to_owned())))
             .await
@@ -47,8 +45,8 @@ impl Index {
 fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
     let Some(summary) = read_summary(db, invocation)? else { return Ok(Attempts::default()) };
     let totals = summary.totals;
-    let runs = summary.into_builds().into_iter().map(|build| with_status(db, build));
-    let mut builds = runs.collect::<rusqlite::Result<Vec<_>>>()?;
+    let same_id = summary.into_builds().into_iter().map(|build| with_status(db, build));
+    let mut builds = same_id.collect::<rusqlite::Result<Vec<_>>>()?;
     let shared_totals = (builds.len() > 1).then_some(totals);
     // Follows the links between repeated builds in both directions. `builds` is also the work list.
     let mut visited = 0;
@@ -67,10 +65,10 @@ fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
 
 async fn action_totals(snapshot: Snapshot, key: LookupKey) -> Result<ActionTotals> {
     let wanted = key.clone();
-    let find = move |db: &mut Connection| parts::find(db, RowTable::Actions, Some(&wanted), None);
+    let find = move |db: &mut Connection| batches::find(db, RowTable::Actions, Some(&wanted), None);
     let mut totals = ActionTotals::default();
-    for part in snapshot.session.run(find).await? {
-        for row in snapshot.rows(part, Some(key.clone())).await? {
+    for batch in snapshot.session.run(find).await? {
+        for row in snapshot.rows(batch, Some(key.clone())).await? {
             if let AnyRow::Action(row) = row {
                 totals.add(ActionTotals::of(&row));
             }

@@ -1,12 +1,10 @@
-//! Maintains the SQLite tables of builds: what the rows of an invocation add up to, with or without build events.
+//! Maintains the SQLite tables behind the build list, from invocation rows and action rows.
 //!
-//! `build_days` has a summary for each invocation id and day. `builds` is derived from those, and has a row for each
-//! run. A *run* is one start of a build tool; several can share an invocation id. A *synthesised* row is made from
-//! action rows, for a build without build events.
+//! `build_days` has a summary for each invocation id and day, so that days load and unload independently. `builds` is derived from it, with a row for each invocation attempt. A client that sends no build events gets a row that is synthesised from its actions.
 
 mod invocation_summary;
+pub(crate) mod repeated_ids;
 pub(crate) mod retries;
-pub(crate) mod runs;
 
 use bbb_row_archive::Day;
 use bbb_rows::{ActionRow, BuildStatus, Cell, InvocationRow, Outcome, Reuse, RunId, Value};
@@ -33,7 +31,7 @@ pub(crate) const TOTALS: [&str; 13] = [
     "reused",
 ];
 
-/// The instances of the runs whose invocation id has rows in several. `NULL` stands for those that are not listed.
+/// The instances of the attempts whose invocation id has rows in several. `NULL` stands for those that are not listed.
 const MIXED_SCHEMA: &str = "
     CREATE TABLE mixed_builds (run TEXT, instance TEXT);
     CREATE INDEX mixed_builds_by_run ON mixed_builds (run);";
@@ -41,14 +39,14 @@ const MIXED_SCHEMA: &str = "
 /// The gRPC status of an execution that its client gave up.
 const CANCELLED: u64 = 1;
 
-/// One run of a build tool. Its `row.invocation` is a [`RunId`].
+/// One invocation attempt. Its `row.invocation` is a [`RunId`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     /// The last row from its build events, or one made from its action rows.
     pub row: InvocationRow,
     /// Whether no build events are known. The status is then `Failed` if an action failed, otherwise `Unknown`.
     pub synthesised: bool,
-    /// The sums of its action rows. If other runs have the same invocation id, the counts that the client reported.
+    /// The sums of its action rows. If other attempts have the same invocation id, the counts that the client reported.
     pub totals: ActionTotals,
 }
 
@@ -156,7 +154,7 @@ impl Build {
 
 /// The tables that relate builds to each other.
 pub(crate) fn schema() -> String {
-    [runs::SCHEMA, retries::SCHEMA, MIXED_SCHEMA].concat()
+    [repeated_ids::SCHEMA, retries::SCHEMA, MIXED_SCHEMA].concat()
 }
 
 /// The build with this [`RunId`].
@@ -228,7 +226,7 @@ fn update_listing(db: &Connection, invocation: &str) -> rusqlite::Result<()> {
     let summary = read_summary(db, invocation)?;
     let instances = summary.as_ref().map(InvocationSummary::instances).unwrap_or_default();
     let builds = summary.map(InvocationSummary::into_builds).unwrap_or_default();
-    let former = runs::replace(db, invocation, &builds)?;
+    let former = repeated_ids::replace(db, invocation, &builds)?;
     for id in former.iter().map(String::as_str).chain([invocation]) {
         db.prepare_cached("DELETE FROM builds WHERE invocation = ?")?.execute([id])?;
         db.prepare_cached("DELETE FROM mixed_builds WHERE run = ?")?.execute([id])?;

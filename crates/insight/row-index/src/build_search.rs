@@ -1,5 +1,4 @@
-//! Finds one build, or a page of the builds that match a filter, for the pages and `bbb-misses`. A *part* is the unit
-//! in which rows are read: a Parquet row group, or one table's rows in one object of new rows.
+//! Finds one build by id, or a page of the builds that match a filter, for the web UI and `bbb-misses`.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,18 +8,18 @@ use rusqlite::{Connection, params_from_iter, types::Value};
 use serde::Serialize;
 
 use crate::{
+    batches,
     build::{self, Build},
     error::{Error, Result},
     index::{Index, Snapshot},
-    parts,
     sqlite::to_json,
 };
 
 const MAX_PAGE_BUILDS: usize = 1000;
 
-/// How many builds and parts one page of a search by target examines. The cursor continues from there.
+/// How many builds and batches one page of a search by target examines. The cursor continues from there.
 const MAX_CANDIDATES: usize = 5000;
-const MAX_PARTS_READ: usize = 64;
+const MAX_BATCHES_READ: usize = 64;
 
 /// Which builds to list. Values are trimmed, empty ones are ignored, and only `target` is case-sensitive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,7 +44,7 @@ pub struct BuildFilter {
     pub group: Option<String>,
     /// The name of the client.
     pub tool: Option<String>,
-    /// The start of the invocation id. Of several runs with one id, the latest matches.
+    /// The start of the invocation id. Of several attempts with one id, the latest matches.
     pub id_prefix: Option<String>,
     /// A part of the user, host, repository, branch, commit, command, pattern or tool.
     pub text: Option<String>,
@@ -84,7 +83,7 @@ impl Index {
         cursor: Option<&str>,
         limit: usize,
     ) -> Result<BuildPage> {
-        let conditions = Conditions::of(filter, cursor)?;
+        let conditions = WhereClause::of(filter, cursor)?;
         let limit = limit.clamp(1, MAX_PAGE_BUILDS);
         if let Some(label) = non_blank(filter.target.as_deref()) {
             let search = |snapshot| {
@@ -102,51 +101,53 @@ impl Index {
     }
 }
 
-/// Bloom filters only tell which parts may have the target, so the parts of each candidate are read to confirm it.
+/// Bloom filters only tell which batches may have the target, so the batches of each candidate are read to confirm it.
 async fn with_target(
     snapshot: Snapshot,
-    mut conditions: Conditions,
+    mut conditions: WhereClause,
     target: LookupKey,
     limit: usize,
 ) -> Result<BuildPage> {
     let key = target.clone();
     let select = move |db: &mut Connection| -> rusqlite::Result<_> {
-        let mut parts = HashMap::new();
+        let mut batches = HashMap::new();
         for table in [RowTable::Targets, RowTable::Actions] {
-            parts.extend(
-                parts::find(db, table, Some(&key), None)?.into_iter().map(|part| (part.id, part)),
+            batches.extend(
+                batches::find(db, table, Some(&key), None)?
+                    .into_iter()
+                    .map(|batch| (batch.id, batch)),
             );
         }
-        // An earlier run of a reused invocation id is listed as `ID~START_MS`: 14 characters more than its rows have.
+        // An earlier attempt of a reused invocation id is listed as `ID~START_MS`: 14 characters more than its rows have.
         // The `+` keeps SQLite from searching by `part`.
         conditions.add(
             "EXISTS (SELECT 1 FROM part_builds p WHERE p.invocation IN
                 (builds.invocation, substr(builds.invocation, 1, length(builds.invocation) - 14))
                 AND +part IN (SELECT value FROM json_each(?)))",
-            to_json(&parts.keys().collect::<Vec<_>>())?,
+            to_json(&batches.keys().collect::<Vec<_>>())?,
         );
-        let with_parts = |build: ListPosition| Ok((parts::of_build(db, &build.id)?, build));
-        let candidates = conditions.select(db, MAX_CANDIDATES + 1)?.into_iter().map(with_parts);
-        Ok((parts, candidates.collect::<rusqlite::Result<Vec<_>>>()?))
+        let with_batches = |build: ListPosition| Ok((batches::of_build(db, &build.id)?, build));
+        let candidates = conditions.select(db, MAX_CANDIDATES + 1)?.into_iter().map(with_batches);
+        Ok((batches, candidates.collect::<rusqlite::Result<Vec<_>>>()?))
     };
     let (mut unread, candidates) = snapshot.session.run(select).await?;
-    let part_count = unread.len();
+    let batch_count = unread.len();
     let mut confirmed = HashSet::new();
     let mut found = Vec::new();
     let mut next = None;
-    for (examined, (part_ids, build)) in candidates.into_iter().enumerate() {
+    for (examined, (batch_ids, build)) in candidates.into_iter().enumerate() {
         if found.len() == limit
             || examined == MAX_CANDIDATES
-            || part_count - unread.len() >= MAX_PARTS_READ
+            || batch_count - unread.len() >= MAX_BATCHES_READ
         {
             next = Some(build.cursor());
             break;
         }
-        for id in part_ids {
+        for id in batch_ids {
             if !confirmed.contains(&build.id)
-                && let Some(part) = unread.remove(&id)
+                && let Some(batch) = unread.remove(&id)
             {
-                let rows = snapshot.rows(part, Some(target.clone())).await?;
+                let rows = snapshot.rows(batch, Some(target.clone())).await?;
                 confirmed.extend(rows.iter().filter_map(invocation_of).map(str::to_owned));
             }
         }
@@ -185,12 +186,12 @@ impl ListPosition {
 
 /// A `WHERE` clause with its parameters.
 #[derive(Clone, Default)]
-struct Conditions {
+struct WhereClause {
     sql: String,
     values: Vec<Value>,
 }
 
-impl Conditions {
+impl WhereClause {
     fn of(filter: &BuildFilter, cursor: Option<&str>) -> Result<Self> {
         let mut conditions = Self::default();
         // `spelling::branch` gives an empty name for `HEAD`, which as a filter would be ignored.

@@ -16,8 +16,9 @@ use crate::{
     sqlite::column_definitions,
 };
 
+const MAIN_FILE: &str = "index.sqlite";
 /// The database and the two files that SQLite keeps beside it while it is open.
-const FILES: [&str; 3] = ["index.sqlite", "index.sqlite-wal", "index.sqlite-shm"];
+const FILES: [&str; 3] = [MAIN_FILE, "index.sqlite-wal", "index.sqlite-shm"];
 
 /// The folder of the index.
 #[derive(Clone, Debug)]
@@ -29,7 +30,7 @@ impl Database {
     }
 
     pub(crate) fn exists(&self) -> bool {
-        self.0.join(FILES[0]).exists()
+        self.0.join(MAIN_FILE).exists()
     }
 
     /// Whether no file was deleted under the open writer.
@@ -58,7 +59,7 @@ impl Database {
 
     pub(crate) fn reader(&self) -> rusqlite::Result<Connection> {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        Connection::open_with_flags(self.0.join(FILES[0]), flags)
+        Connection::open_with_flags(self.0.join(MAIN_FILE), flags)
     }
 
     /// Deletes the files. The writer must be closed.
@@ -74,7 +75,7 @@ impl Database {
     }
 
     fn connect(&self) -> rusqlite::Result<Connection> {
-        let db = Connection::open(self.0.join(FILES[0]))?;
+        let db = Connection::open(self.0.join(MAIN_FILE))?;
         db.pragma_update(None, "journal_mode", "wal")?;
         db.pragma_update(None, "synchronous", "normal")?;
         db.pragma_update(None, "journal_size_limit", 4 << 20)?;

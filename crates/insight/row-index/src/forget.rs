@@ -1,13 +1,12 @@
-//! Removes a build or a user's name from the row archive, for `buildbuildbuild forget`. The index knows which days
-//! must be rewritten. A *tombstone* is a stored request to forget a build or a user's name.
+//! Erases a build or a user's name from the row archive, for `buildbuildbuild forget`. The index finds the affected days, and the compactor stores a [`Tombstone`] and rewrites them.
 
 use bbb_row_archive::{Day, Subject, Tombstone, Tombstones};
 use bbb_rows::{RunId, Timestamp};
 
 use crate::{
+    batches,
     error::{Error, Result},
     index::Index,
-    parts,
     sqlite::to_json,
     summary::Compactor,
 };
@@ -57,7 +56,7 @@ impl Index {
         // A user's tombstone covers the builds that started up to `written`, by their clients' clocks.
         let written = Timestamp(last_start.clamp(now, now + MAX_CLOCK_LEAD_US));
         let spans =
-            self.read(move |db| builds.iter().map(|id| parts::days_of_build(db, id)).collect());
+            self.read(move |db| builds.iter().map(|id| batches::days_of_build(db, id)).collect());
         let spans: Vec<_> = spans.await?;
         let days = || spans.iter().flatten().flatten().copied();
         let new = days().min().zip(days().max());

@@ -1,8 +1,6 @@
-//! [`Index`], the handle through which pages query rows, and the snapshots (read transactions) on which queries run.
+//! [`Index`], the handle through which the web UI queries rows, and the snapshots (read transactions) on which queries run.
 //!
-//! A background task, the *updater*, loads the row archive into SQLite in *rounds*. A query requests a round and
-//! waits for it briefly. A *part* is the unit in which rows are read: a Parquet row group, or one table's rows in one
-//! object of new rows.
+//! The [`Updater`] loads the row archive into SQLite in the background. A query first requests an update and waits for it briefly, so that results are fresh without constant polling of the bucket.
 
 use std::{
     path::{Path, PathBuf},
@@ -22,13 +20,13 @@ use tokio::{
 };
 
 use crate::{
-    build::runs::{self, Runs},
+    batches::{BatchSource, RowBatch},
+    build::repeated_ids::{self, InvocationAttempts},
     database::Database,
     error::{Error, Result},
     load::LoadedDay,
-    parts::{Part, PartSource},
     restriction,
-    sqlite::Session,
+    sqlite::AsyncConnection,
     updater::{IndexStatus, UpdateProgress, Updater, UpdaterControl},
 };
 
@@ -54,6 +52,7 @@ pub struct IndexSettings {
 
 /// Answers questions about the rows in a row archive. Clones share one index.
 #[derive(Clone, Debug)]
+// RENAME: RowIndex
 pub struct Index {
     pub(crate) archive: RowArchive,
     database: Database,
@@ -79,7 +78,7 @@ pub struct TableCount {
 
 /// One state of the index: a read transaction, and the permit of its query.
 pub(crate) struct Snapshot {
-    pub(crate) session: Session,
+    pub(crate) session: AsyncConnection,
     pub(crate) instances: Option<Arc<InstanceSet>>,
     archive: RowArchive,
     _permit: OwnedSemaphorePermit,
@@ -135,8 +134,9 @@ impl Index {
     /// Waits until the index has all that the row archive holds now.
     pub async fn sync(&self) -> Result<()> {
         self.relist().await?;
-        let is_over =
-            |now: &UpdateProgress| now.status.days_to_load == 0 || now.status.error.is_some();
+        let is_over = |progress: &UpdateProgress| {
+            progress.status.days_to_load == 0 || progress.status.error.is_some()
+        };
         self.wait_for(is_over)
             .await?
             .status
@@ -164,7 +164,7 @@ impl Index {
         query: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T> {
         let snapshot = self.snapshot().await?;
-        snapshot.session.run(|db| query(db)).await.inspect_err(|error| self.note_corruption(error))
+        snapshot.session.run(|db| query(db)).await.inspect_err(|error| self.flag_if_corrupt(error))
     }
 
     /// The size of each table. A restricted index has none, because they are not known by instance.
@@ -197,7 +197,7 @@ impl Index {
     ) -> Result<T> {
         match query(self.snapshot().await?).await {
             Err(error @ (Error::RowArchive(_) | Error::Database(_))) => {
-                self.note_corruption(&error);
+                self.flag_if_corrupt(&error);
             }
             result => return result,
         }
@@ -214,7 +214,7 @@ impl Index {
         let session = match self.begin().await {
             Ok(session) => session,
             Err(error) => {
-                self.note_corruption(&error);
+                self.flag_if_corrupt(&error);
                 let _ = timeout(QUERY_TIMEOUT, self.relist()).await;
                 self.begin().await?
             }
@@ -223,7 +223,7 @@ impl Index {
         Ok(Snapshot { session, instances, archive: self.archive.clone(), _permit: permit })
     }
 
-    async fn begin(&self) -> Result<Session> {
+    async fn begin(&self) -> Result<AsyncConnection> {
         let database = self.database.clone();
         let instances = self.instances.clone();
         blocking(move || {
@@ -236,7 +236,7 @@ impl Index {
             // SQLite takes the snapshot at the first read, not at `BEGIN`.
             db.query_row("SELECT count(*) FROM tombstones", [], |_| Ok(()))?;
             instances.iter().try_for_each(|instances| restriction::restrict(&db, instances))?;
-            Ok(Session::new(db))
+            Ok(AsyncConnection::new(db))
         })
         .await
     }
@@ -244,8 +244,8 @@ impl Index {
     /// Waits for a recent round, unless days are still to be loaded or the row archive is slow.
     async fn wait_until_fresh(&self) {
         let requested_at = Instant::now();
-        let is_fresh = |now: &UpdateProgress| {
-            now.started.is_some_and(|started| started + MAX_STALENESS >= requested_at)
+        let is_fresh = |progress: &UpdateProgress| {
+            progress.started.is_some_and(|started| started + MAX_STALENESS >= requested_at)
         };
         let last = self.progress.borrow().clone();
         if is_fresh(&last) {
@@ -264,7 +264,7 @@ impl Index {
     pub(crate) async fn relist(&self) -> Result<UpdateProgress> {
         let earlier = self.control.relistings.fetch_add(1, Ordering::SeqCst);
         self.control.round_requested.notify_one();
-        self.wait_for(|now| now.relistings > earlier).await
+        self.wait_for(|progress| progress.relistings > earlier).await
     }
 
     async fn wait_for(
@@ -276,20 +276,25 @@ impl Index {
         met.map_err(|_| Error::Unavailable("the node is stopping".into()))
     }
 
-    fn note_corruption(&self, error: &Error) {
+    fn flag_if_corrupt(&self, error: &Error) {
         self.control.is_corrupt.fetch_or(error.is_corruption(), Ordering::SeqCst);
     }
 }
 
 impl Snapshot {
-    /// The rows of a part, or those that match `key`. The `invocation` of each is a `RunId`, which tells apart builds
+    /// The rows of a batch, or those that match `key`. The `invocation` of each is a `RunId`, which tells apart builds
     /// that were given the same id.
-    pub(crate) async fn rows(&self, part: Part, key: Option<LookupKey>) -> Result<Vec<AnyRow>> {
+    pub(crate) async fn rows(
+        &self,
+        batch: RowBatch,
+        key: Option<LookupKey>,
+    ) -> Result<Vec<AnyRow>> {
         let find = move |db: &mut Connection| -> rusqlite::Result<_> {
-            Ok((PartSource::of(db, part)?, Runs::in_part(db, part)?))
+            Ok((BatchSource::of(db, batch)?, InvocationAttempts::in_batch(db, batch)?))
         };
         let (source, runs) = self.session.run(find).await?;
-        let read = source.rows(&self.archive, part.table, key.as_ref().map(runs::stored_key));
+        let read =
+            source.rows(&self.archive, batch.table, key.as_ref().map(repeated_ids::stored_key));
         let rows = timeout(QUERY_TIMEOUT, read).await;
         let mut rows =
             rows.map_err(|_| Error::Unavailable("the bucket does not answer".into()))??;
@@ -299,7 +304,7 @@ impl Snapshot {
                 rows.retain(|row| restriction::is_visible(row, &instances));
             }
             runs.assign(&mut rows, key.as_ref());
-            runs::respell(&mut rows);
+            repeated_ids::normalize_test_rows(&mut rows);
             Ok(rows)
         })
         .await

@@ -1,4 +1,4 @@
-//! Answers queries about rows, for pages and subcommands, from a node's disposable SQLite index of the row archive
+//! Answers queries about rows, for the web UI and subcommands, from a node's disposable SQLite index of the row archive
 //! (`bbb-row-archive`). It holds nothing that the archive lacks.
 //!
 //! One SQLite file holds the builds, the [`rollup`]s, and which objects may hold which key. Other rows are
@@ -7,6 +7,7 @@
 
 mod action_search;
 mod attempts;
+mod batches;
 mod build;
 mod build_search;
 mod database;
@@ -16,7 +17,6 @@ mod index;
 mod literal;
 mod load;
 mod lookup;
-mod parts;
 mod restriction;
 pub mod rollup;
 mod sql;

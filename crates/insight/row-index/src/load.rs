@@ -1,9 +1,6 @@
-//! Loads one day into the index. The rows and the record of their sources change in one transaction, so each row is
-//! counted once.
+//! Loads one day of the row archive into the index, for the updater: first the summaries in its Parquet files, then the journal segments that are not compacted yet.
 //!
-//! The updater is the only user. A *segment* is an object with one node's new rows. A *day file* holds one table's
-//! rows of one day, as Parquet. A *block* holds the lookup keys and the totals of some of its row groups. A *part* is
-//! the unit in which rows are read: a Parquet row group, or one table's rows in one object of new rows.
+//! The rows and the list of their sources change in one transaction, so each row is counted once.
 
 use std::{collections::BTreeMap, mem::take, sync::Arc};
 
@@ -18,9 +15,9 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    batches::{self, BatchSource},
     error::Result,
-    parts::{self, PartSource},
-    sqlite::{Session, json_column, to_json},
+    sqlite::{AsyncConnection, json_column, to_json},
     summary::IndexSummary,
 };
 
@@ -52,7 +49,8 @@ impl LoadedDay {
     }
 
     pub(crate) fn is_current(&self, listed: &ListedDay) -> bool {
-        self.can_extend_to(listed) && listed.segments.iter().all(|&one| self.lacks(one).is_empty())
+        self.can_extend_to(listed)
+            && listed.segments.iter().all(|&segment| self.missing_tables(segment).is_empty())
     }
 
     /// Whether the row archive differs at most by new segments.
@@ -68,7 +66,7 @@ impl LoadedDay {
     }
 
     /// The tables whose rows in `segment` the index lacks.
-    fn lacks(&self, segment: Segment) -> Vec<RowTable> {
+    fn missing_tables(&self, segment: Segment) -> Vec<RowTable> {
         if self.segments.contains(segment) {
             return Vec::new();
         }
@@ -84,7 +82,7 @@ impl LoadedDay {
 
 /// The loading of one day.
 pub(crate) struct DayLoad<'a> {
-    pub(crate) session: &'a Session,
+    pub(crate) session: &'a AsyncConnection,
     pub(crate) archive: &'a RowArchive,
     pub(crate) tombstones: &'a Arc<Tombstones>,
     pub(crate) day: Day,
@@ -104,8 +102,11 @@ impl DayLoad<'_> {
 
     async fn transact(&self, mut loaded: LoadedDay, listed: &ListedDay) -> Result<LoadedDay> {
         let day = self.day;
-        let mut batch =
-            LoadBatch { day, tombstones: Arc::clone(self.tombstones), summary: Box::default() };
+        let mut pending = PendingSummary {
+            day,
+            tombstones: Arc::clone(self.tombstones),
+            summary: Box::default(),
+        };
         self.session.run(|db| db.execute_batch("BEGIN")).await?;
         if !loaded.can_extend_to(listed) {
             loaded = LoadedDay::default();
@@ -113,48 +114,56 @@ impl DayLoad<'_> {
             let footers: Vec<_> =
                 listed.files.iter().map(|file| file.clone().footer(self.archive)).collect();
             for footer in try_join_all(footers).await? {
-                batch = self.add_file(batch, &footer).await?;
+                pending = self.add_file(pending, &footer).await?;
                 loaded
                     .files
                     .insert(footer.file.table, (footer.file.clone(), footer.segments().clone()));
             }
         }
-        let new: Vec<_> =
-            listed.segments.iter().copied().filter(|&one| !loaded.lacks(one).is_empty()).collect();
+        let new: Vec<_> = listed
+            .segments
+            .iter()
+            .copied()
+            .filter(|&segment| !loaded.missing_tables(segment).is_empty())
+            .collect();
         let fetch = |segment: Segment| async move { (segment, segment.fetch(self.archive).await) };
         let mut fetched = stream::iter(new).map(fetch).buffered(CONCURRENT_SEGMENTS);
         while let Some((segment, content)) = fetched.next().await {
             let content = content?;
-            let tables = loaded.lacks(segment);
-            batch = self
+            let tables = loaded.missing_tables(segment);
+            pending = self
                 .session
-                .run(move |db| batch.add_segment(db, segment, &tables, &content))
+                .run(move |db| pending.add_segment(db, segment, &tables, &content))
                 .await?;
             loaded.segments.insert(segment);
         }
         let commit = move |db: &mut Connection| {
-            batch.summary.apply(db, day)?;
+            pending.summary.apply(db, day)?;
             db.execute("REPLACE INTO days VALUES (?, ?)", (day.0, to_json(&loaded)?))?;
             db.execute_batch("COMMIT").map(|()| loaded)
         };
         self.session.run(commit).await
     }
 
-    /// Loads the blocks of a file, or its rows if the blocks are of no use.
-    async fn add_file(&self, mut batch: LoadBatch, footer: &Footer) -> Result<LoadBatch> {
+    /// Loads the precomputed blocks of a file, or its rows if the blocks have another version or predate a tombstone.
+    async fn add_file(
+        &self,
+        mut pending: PendingSummary,
+        footer: &Footer,
+    ) -> Result<PendingSummary> {
         let DayFile { table, day, .. } = footer.file;
-        let source = |layout| PartSource::RowGroup(footer.file.clone(), layout);
+        let source = |layout| BatchSource::RowGroup(footer.file.clone(), layout);
         let Some(blocks) = footer.blocks(IndexSummary::VERSION, self.tombstones) else {
             for layout in &footer.groups {
                 let mut rows = source(layout.clone()).rows(self.archive, table, None).await?;
                 let source = source(layout.clone());
                 let add = move |db: &mut Connection| {
-                    batch.tombstones.scrub(&mut rows);
-                    batch.add_rows(db, table, &rows, &source)
+                    pending.tombstones.scrub(&mut rows);
+                    pending.add_rows(db, table, &rows, &source)
                 };
-                batch = self.session.run(add).await?;
+                pending = self.session.run(add).await?;
             }
-            return Ok(batch);
+            return Ok(pending);
         };
         let mut sources = footer.groups.iter().cloned().map(source).collect::<Vec<_>>().into_iter();
         for range in blocks {
@@ -162,25 +171,25 @@ impl DayLoad<'_> {
             let add = move |db: &mut Connection| -> Result<_> {
                 let block = Block::decode(&bytes)?;
                 for (keys, source) in block.groups.iter().zip(&mut sources) {
-                    parts::add(db, table, day, keys, &source)?;
+                    batches::add(db, table, day, keys, &source)?;
                 }
                 IndexSummary::decode(&block.summary)?.apply(db, day)?;
                 Ok(sources)
             };
             sources = self.session.run(add).await?;
         }
-        Ok(batch)
+        Ok(pending)
     }
 }
 
-/// Sums up the rows of many parts, because applying a summary costs the same for few rows as for many.
-struct LoadBatch {
+/// Sums up the rows of many batches, because applying a summary costs the same for few rows as for many.
+struct PendingSummary {
     day: Day,
     tombstones: Arc<Tombstones>,
     summary: Box<IndexSummary>,
 }
 
-impl LoadBatch {
+impl PendingSummary {
     fn add_segment(
         mut self,
         db: &Connection,
@@ -199,7 +208,7 @@ impl LoadBatch {
             // A segment of only one table (one bit set), with nothing to forget, is stored as it came.
             let is_whole = !self.tombstones.scrub(&mut rows) && segment.tables.is_power_of_two();
             let content = if is_whole { content.clone() } else { encode_rows(&rows)? };
-            self = self.add_rows(db, table, &rows, &PartSource::Segment(content))?;
+            self = self.add_rows(db, table, &rows, &BatchSource::Segment(content))?;
         }
         Ok(self)
     }
@@ -209,9 +218,9 @@ impl LoadBatch {
         db: &Connection,
         table: RowTable,
         rows: &[AnyRow],
-        source: &PartSource,
+        source: &BatchSource,
     ) -> Result<Self> {
-        parts::add(db, table, self.day, &PartKeys::of(table, rows)?, source)?;
+        batches::add(db, table, self.day, &PartKeys::of(table, rows)?, source)?;
         rows.iter().for_each(|row| self.summary.add(row));
         if self.summary.heap_bytes() >= MAX_SUMMARY_BYTES {
             take(&mut self.summary).apply(db, self.day)?;
@@ -223,6 +232,6 @@ impl LoadBatch {
 /// Removes all that the index knows about `day`. The caller holds a transaction.
 pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
     db.execute("DELETE FROM days WHERE day = ?", [day.0])?;
-    parts::delete_day(db, day)?;
+    batches::delete_day(db, day)?;
     IndexSummary::delete_day(db, day)
 }

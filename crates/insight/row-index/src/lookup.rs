@@ -1,9 +1,4 @@
-//! The queries by which pages read rows. Those with a `limit` return the latest rows from before the time `before`,
-//! latest first.
-//!
-//! A *part* is the unit in which rows are read: a Parquet row group, or one table's rows in one object of new rows.
-//! The *final* miss reason is the one that `bbb-misses` found after the build; it replaces that of the recording
-//! node.
+//! The typed queries by which the web UI reads rows: by invocation, digest or target. Those with a `limit` return the latest rows from before the time `before`, latest first.
 
 use std::{
     cmp::Reverse,
@@ -20,15 +15,15 @@ use bbb_sync::lock;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
+    batches,
     error::Result,
     index::{Index, Snapshot},
-    parts,
 };
 
 /// The most rows of one table that are returned for a build. A larger build loses its earliest rows.
 pub const MAX_ROWS_OF_BUILD: usize = 250_000;
 
-const CONCURRENT_PARTS: usize = 4;
+const CONCURRENT_BATCHES: usize = 4;
 
 /// A row type that can be looked up.
 trait StoredRow: Sized + Send {
@@ -65,7 +60,7 @@ impl Index {
         self.of_build(id).await
     }
 
-    /// What `map` keeps of all action rows of an invocation, in any order. Only a few parts are in memory at once.
+    /// What `map` keeps of all action rows of an invocation, in any order. Only a few batches are in memory at once.
     /// After a failed read, `map` sees the rows again and its earlier results are dropped.
     pub async fn map_actions_of<T: Send + 'static>(
         &self,
@@ -95,7 +90,8 @@ impl Index {
         self.of_build(id).await
     }
 
-    /// The requests for an action, given as `hash` or `hash/size`, in all instances, with their final miss reasons.
+    /// The requests for an action, given as `hash` or `hash/size`, in all instances, with the miss reasons that `bbb-misses` has found.
+    // RENAME: action_requests
     pub async fn runs(
         &self,
         digest: &str,
@@ -105,7 +101,7 @@ impl Index {
         self.with_final_reasons(hash_key(digest), before, limit).await
     }
 
-    /// The discarded runs of an action, in all instances.
+    /// The discarded attempts of an action, in all instances.
     pub async fn discarded_runs(
         &self,
         digest: &str,
@@ -125,7 +121,7 @@ impl Index {
         self.latest(Some(LookupKey::Shape(shape.cast_signed())), before, limit).await
     }
 
-    /// The actions of a target, with their final miss reasons.
+    /// The actions of a target, with the miss reasons that `bbb-misses` has found.
     pub async fn target_actions(
         &self,
         label: &str,
@@ -175,7 +171,7 @@ impl Index {
         self.latest(action.map(hash_key), before, limit).await
     }
 
-    /// The latest cached results that new runs did not reproduce.
+    /// The latest cached results that rechecks did not reproduce.
     pub async fn rechecks(&self, limit: usize) -> Result<Vec<RecheckRow>> {
         self.latest(None, None, limit).await
     }
@@ -222,7 +218,7 @@ impl Index {
     }
 }
 
-/// Reads parts, latest first, until no further one can hold one of the `limit` latest rows.
+/// Reads batches, latest first, until no further one can hold one of the `limit` latest rows.
 async fn latest(
     snapshot: Snapshot,
     table: RowTable,
@@ -231,18 +227,18 @@ async fn latest(
     limit: usize,
 ) -> Result<Vec<AnyRow>> {
     let wanted = key.clone();
-    let parts =
-        snapshot.session.run(move |db| parts::find(db, table, wanted.as_ref(), before)).await?;
-    // Without a key, each read yields a whole part, and the first is usually enough.
-    let concurrency = if key.is_some() { CONCURRENT_PARTS } else { 1 };
-    let mut reads = stream::iter(parts.clone())
-        .map(|part| snapshot.rows(part, key.clone()))
+    let batches =
+        snapshot.session.run(move |db| batches::find(db, table, wanted.as_ref(), before)).await?;
+    // Without a key, each read yields a whole batch, and the first is usually enough.
+    let concurrency = if key.is_some() { CONCURRENT_BATCHES } else { 1 };
+    let mut reads = stream::iter(batches.clone())
+        .map(|batch| snapshot.rows(batch, key.clone()))
         .buffered(concurrency);
     let mut rows = Vec::new();
-    for part in parts {
+    for batch in batches {
         if rows.len() >= limit {
             rows = keep_latest(rows, limit).await?;
-            if rows.last().is_none_or(|oldest| oldest.ts() >= part.last) {
+            if rows.last().is_none_or(|oldest| oldest.ts() >= batch.last) {
                 return Ok(rows);
             }
         }
@@ -260,9 +256,9 @@ async fn map_actions<T: Send + 'static>(
     map: Arc<Mutex<impl FnMut(ActionRow) -> Option<T> + Send + 'static>>,
 ) -> Result<Vec<T>> {
     let wanted = key.clone();
-    let parts =
-        snapshot.session.run(move |db| parts::find(db, RowTable::Actions, Some(&wanted), None));
-    let reads = stream::iter(parts.await?).map(|part| snapshot.rows(part, Some(key.clone())));
+    let batches =
+        snapshot.session.run(move |db| batches::find(db, RowTable::Actions, Some(&wanted), None));
+    let reads = stream::iter(batches.await?).map(|batch| snapshot.rows(batch, Some(key.clone())));
     let keep = |mut mapped: Vec<T>, rows: Vec<AnyRow>| {
         let map = Arc::clone(&map);
         blocking(move || {
@@ -270,7 +266,7 @@ async fn map_actions<T: Send + 'static>(
             Ok(mapped)
         })
     };
-    reads.buffered(CONCURRENT_PARTS).try_fold(Vec::new(), keep).await
+    reads.buffered(CONCURRENT_BATCHES).try_fold(Vec::new(), keep).await
 }
 
 async fn keep_latest(mut rows: Vec<AnyRow>, limit: usize) -> Result<Vec<AnyRow>> {

@@ -13,7 +13,7 @@ use crate::{literal::sql_literal, rollup};
 pub(crate) fn restrict(db: &Connection, instances: &InstanceSet) -> rusqlite::Result<()> {
     let is_visible = condition(instances);
     let series = rollup::BY_INSTANCE.map(sql_literal).join(", ");
-    // Clients choose invocation ids. A build with a part in a hidden instance is hidden, because its sums have that part.
+    // Clients choose invocation ids. A build with rows in a hidden instance is hidden, because its sums include them.
     db.execute_batch(&format!(
         "PRAGMA temp_store = memory;
          CREATE TEMP VIEW builds AS SELECT * FROM main.builds WHERE {is_visible} AND NOT EXISTS (

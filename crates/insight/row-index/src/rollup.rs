@@ -83,6 +83,9 @@ pub const CLIENT_BYTES: Series<u64> = Series::new("client_bytes", 1);
 /// Bytes exchanged between nodes, by `other_zone`.
 pub const NODE_BYTES: Series<u64> = Series::new("node_bytes", 1);
 
+/// The column `instance` of the sums that describe the whole cluster.
+const NO_INSTANCE: &str = "";
+
 /// The series of [`InstanceSums`].
 pub(crate) const BY_INSTANCE: [&str; 7] = [
     TARGETS.name,
@@ -126,18 +129,20 @@ impl Rollup {
             AnyRow::Action(row) => self.add_action(row),
             AnyRow::Transfer(row) => self.add_transfer(row),
             AnyRow::Test(row) => {
-                let sums = self.of(&row.instance);
+                let sums = self.instance_sums(&row.instance);
                 sums.tests.add(&row.target, &row.into());
                 sums.test_runs.add_result(row);
             }
             AnyRow::Conflict(row) => {
                 let target = target_or(&row.target, row.paths.lines().next().unwrap_or_default());
-                self.of(&row.instance).conflicts.add(target, &row.into());
+                self.instance_sums(&row.instance).conflicts.add(target, &row.into());
             }
-            AnyRow::DiscardedRun(row) => self.of(&row.instance).test_runs.add_discarded(row),
-            AnyRow::Miss(row) => self.of(&row.instance).add_miss(row),
+            AnyRow::DiscardedRun(row) => {
+                self.instance_sums(&row.instance).test_runs.add_discarded(row)
+            }
+            AnyRow::Miss(row) => self.instance_sums(&row.instance).add_miss(row),
             AnyRow::Recheck(row) if !row.reused_from.is_empty() => {
-                self.of(&row.instance)
+                self.instance_sums(&row.instance)
                     .mnemonics
                     .update(&row.mnemonic, |it| it.reuse.add_recheck(row));
             }
@@ -162,23 +167,23 @@ impl Rollup {
 
     /// Adds the sums to those of `day`, counted from 1970 in UTC. The caller holds a transaction.
     pub fn apply(&self, db: &Connection, day: i64) -> rusqlite::Result<()> {
-        WORKERS.add(db, day, "", &self.workers)?;
-        POOLS.add(db, day, "", &self.pools)?;
-        ARRIVALS.add(db, day, "", &self.arrivals)?;
-        EVICTIONS.add(db, day, "", &self.evictions)?;
-        BUCKET_REQUESTS.add(db, day, "", &self.bucket_requests)?;
-        NODE_BYTES.add(db, day, "", &self.node_bytes)?;
+        WORKERS.add(db, day, NO_INSTANCE, &self.workers)?;
+        POOLS.add(db, day, NO_INSTANCE, &self.pools)?;
+        ARRIVALS.add(db, day, NO_INSTANCE, &self.arrivals)?;
+        EVICTIONS.add(db, day, NO_INSTANCE, &self.evictions)?;
+        BUCKET_REQUESTS.add(db, day, NO_INSTANCE, &self.bucket_requests)?;
+        NODE_BYTES.add(db, day, NO_INSTANCE, &self.node_bytes)?;
         self.instances.iter().try_for_each(|(instance, sums)| sums.apply(db, day, instance))
     }
 
-    fn of(&mut self, instance: &str) -> &mut InstanceSums {
+    fn instance_sums(&mut self, instance: &str) -> &mut InstanceSums {
         self.instances.entry(instance.to_owned()).or_default()
     }
 
     fn add_action(&mut self, row: &ActionRow) {
         let target = target_or(&row.target, &row.output);
         let usage = Usage::from(row);
-        let sums = self.of(&row.instance);
+        let sums = self.instance_sums(&row.instance);
         sums.targets.add(target, &usage);
         sums.mnemonics.add(&row.mnemonic, &usage);
         sums.builds.update(&row.invocation, |build| build.add_action(row, target, &usage));
@@ -196,7 +201,7 @@ impl Rollup {
         match row.peer {
             Peer::Bucket => self.bucket_requests.add(&row.op, &row.requests),
             Peer::Client => {
-                let sums = self.of(&row.instance);
+                let sums = self.instance_sums(&row.instance);
                 sums.client_bytes.add(&row.op, &row.bytes);
                 if row.op == "read" {
                     sums.builds.update(&row.invocation, |it| it.downloaded_bytes.merge(&row.bytes));

@@ -26,12 +26,12 @@ use serde_json::Value;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
+    batches,
     database::build_columns,
     error::{Error, Result},
     index::{Index, Snapshot},
-    parts,
     restriction::is_by_instance,
-    sqlite::{Session, column_definitions, insert},
+    sqlite::{AsyncConnection, column_definitions, insert},
 };
 
 const TIME_LIMIT: Duration = Duration::from_secs(5);
@@ -45,8 +45,8 @@ const MAX_COPIED_BYTES: usize = 64 << 20;
 const MAX_STATEMENT_BYTES: usize = 16 << 10;
 const MAX_VALUE_BYTES: i32 = 128 << 10;
 const MAX_PATTERN_BYTES: i32 = 200;
-const MAX_ANSWER_ROWS: usize = 1000;
-const MAX_ANSWER_BYTES: usize = 4 << 20;
+const MAX_RESULT_ROWS: usize = 1000;
+const MAX_RESULT_BYTES: usize = 4 << 20;
 
 /// How many steps of SQLite's virtual machine lie between checks of the time limit.
 const STEPS_PER_CHECK: i32 = 50;
@@ -60,7 +60,7 @@ pub struct SqlResult {
     pub rows: Vec<Vec<Value>>,
     /// Whether there are more rows.
     pub truncated: bool,
-    /// A sentence for each table of which the statement saw only a part.
+    /// A sentence for each table of which the statement saw only some rows.
     pub notes: Vec<String>,
 }
 
@@ -94,39 +94,39 @@ async fn run(
     permit: Arc<OwnedSemaphorePermit>,
 ) -> Result<SqlResult> {
     let statement = text.clone();
-    let apart = snapshot.instances.as_ref().map(|_| empty_database()).transpose()?;
-    let session = apart.as_ref().unwrap_or(&snapshot.session);
-    let tables = session.run(move |db| check(db, &statement)).await?;
-    let needs_builds = apart.is_some() && text.to_ascii_lowercase().contains("builds");
+    let isolated_db = snapshot.instances.as_ref().map(|_| empty_database()).transpose()?;
+    let session = isolated_db.as_ref().unwrap_or(&snapshot.session);
+    let tables = session.run(move |db| prepare_tables(db, &statement)).await?;
+    let needs_builds = isolated_db.is_some() && text.to_ascii_lowercase().contains("builds");
     let max_bytes = MAX_COPIED_BYTES / (tables.len() + usize::from(needs_builds)).max(1);
     let mut notes = Vec::new();
     if needs_builds {
         notes.extend(copy_builds(&snapshot, session, max_bytes).await?);
     }
     for &table in &tables {
-        notes.extend(if apart.is_some() && !is_by_instance(table) {
+        notes.extend(if isolated_db.is_some() && !is_by_instance(table) {
             let name = table.name();
             Some(format!("The table {name} describes the whole cluster, so it is empty for you."))
         } else {
             copy_latest(&snapshot, session, table, max_bytes, limit).await?
         });
     }
-    let answer = session.run(move |db| {
+    let result = session.run(move |db| {
         // The statement keeps running if the client goes away.
         let _permit = permit;
         execute(db, &text, limit).map_err(query_error)
     });
-    Ok(SqlResult { notes, ..answer.await? })
+    Ok(SqlResult { notes, ..result.await? })
 }
 
-fn empty_database() -> rusqlite::Result<Session> {
+fn empty_database() -> rusqlite::Result<AsyncConnection> {
     let db = Connection::open_in_memory()?;
     db.execute_batch(&format!("CREATE TABLE builds ({})", build_columns()))?;
-    Ok(Session::new(db))
+    Ok(AsyncConnection::new(db))
 }
 
 /// Creates the temporary tables and compiles the statement. Returns the temporary tables that it reads.
-fn check(db: &mut Connection, text: &str) -> Result<BTreeSet<RowTable>> {
+fn prepare_tables(db: &mut Connection, text: &str) -> Result<BTreeSet<RowTable>> {
     db.pragma_update(None, "hard_heap_limit", HEAP_LIMIT_BYTES)?;
     db.pragma_update(None, "temp_store", "memory")?;
     for &table in RowTable::ALL {
@@ -171,7 +171,7 @@ fn allow_only_reads(context: AuthContext<'_>) -> Authorization {
 /// Fills the table `builds` of `target`. Returns a note if not all builds fit.
 async fn copy_builds(
     snapshot: &Snapshot,
-    target: &Session,
+    target: &AsyncConnection,
     max_bytes: usize,
 ) -> Result<Option<String>> {
     let read = move |db: &mut Connection| -> rusqlite::Result<_> {
@@ -209,7 +209,7 @@ async fn copy_builds(
 /// Fills a temporary table of `target`. Returns a note if not all rows fit.
 async fn copy_latest(
     snapshot: &Snapshot,
-    target: &Session,
+    target: &AsyncConnection,
     table: RowTable,
     max_bytes: usize,
     limit: Duration,
@@ -218,13 +218,13 @@ async fn copy_latest(
     let name = table.name();
     let mut bytes = 0;
     let mut count = 0;
-    for part in snapshot.session.run(move |db| parts::find(db, table, None, None)).await? {
+    for batch in snapshot.session.run(move |db| batches::find(db, table, None, None)).await? {
         if bytes >= max_bytes || started.elapsed() > limit {
             return Ok(Some(format!(
                 "The query saw only the latest {count} rows of {name}. Use DuckDB on the Parquet files for all of them."
             )));
         }
-        let rows = snapshot.rows(part, None).await?;
+        let rows = snapshot.rows(batch, None).await?;
         bytes += rows.iter().map(AnyRow::memory_bytes).sum::<usize>();
         count += rows.len();
         let copy = move |db: &mut Connection| {
@@ -245,22 +245,22 @@ fn execute(db: &mut Connection, text: &str, limit: Duration) -> rusqlite::Result
     db.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, MAX_PATTERN_BYTES)?;
     let mut statement = db.prepare(text)?;
     let columns = statement.column_names().map(str::to_owned).collect();
-    let mut answer = SqlResult { columns, ..SqlResult::default() };
+    let mut result = SqlResult { columns, ..SqlResult::default() };
     let mut rows = statement.query([])?;
     let mut bytes = 0;
     while let Some(row) = rows.next()? {
         let mut values = Vec::new();
-        for column in 0..answer.columns.len() {
+        for column in 0..result.columns.len() {
             let value = to_json(row.get_ref(column)?);
             bytes += size_of::<Value>() + value.as_str().map_or(0, str::len);
-            if bytes > MAX_ANSWER_BYTES || answer.rows.len() == MAX_ANSWER_ROWS {
-                return Ok(SqlResult { truncated: true, ..answer });
+            if bytes > MAX_RESULT_BYTES || result.rows.len() == MAX_RESULT_ROWS {
+                return Ok(SqlResult { truncated: true, ..result });
             }
             values.push(value);
         }
-        answer.rows.push(values);
+        result.rows.push(values);
     }
-    Ok(answer)
+    Ok(result)
 }
 
 fn to_json(value: ValueRef<'_>) -> Value {

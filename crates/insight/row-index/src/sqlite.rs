@@ -15,9 +15,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::error::{Error, Result};
 
 /// A connection for async code. A transaction on it can span requests to the row archive.
-pub(crate) struct Session(Arc<Mutex<Connection>>);
+pub(crate) struct AsyncConnection(Arc<Mutex<Connection>>);
 
-impl Session {
+impl AsyncConnection {
     pub(crate) fn new(db: Connection) -> Self {
         Self(Arc::new(Mutex::new(db)))
     }

@@ -1,4 +1,4 @@
-//! Suggestions for the search and filter fields of pages: the values of recent builds, and the labels that contain
+//! Suggestions for the search and filter fields of the web UI: the values of recent builds, and the labels that contain
 //! some text.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -32,7 +32,7 @@ impl FilterValues {
 /// The labels that contain some text, ignoring case, in alphabetical order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelMatches {
-    /// Those that end in it from a `:` or `/` on, as `//tests:cart_test` ends in `cart_test`.
+    /// The labels that end in the text after a `:` or `/`, as `//tests:cart_test` ends in `cart_test`.
     pub named: BTreeSet<String>,
     /// Those that contain the text anywhere else.
     pub partial: BTreeSet<String>,
@@ -114,6 +114,6 @@ fn is_label(pattern: &str) -> bool {
 
 fn commonest(counts: HashMap<String, usize>) -> Vec<String> {
     let mut values: Vec<_> = counts.into_iter().filter(|(value, _)| !value.is_empty()).collect();
-    values.sort_by(|one, other| other.1.cmp(&one.1).then_with(|| one.0.cmp(&other.0)));
+    values.sort_by(|(a, a_count), (b, b_count)| b_count.cmp(a_count).then_with(|| a.cmp(b)));
     values.into_iter().take(MAX_SUGGESTED).map(|(value, _)| value).collect()
 }

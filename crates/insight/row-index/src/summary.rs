@@ -1,5 +1,4 @@
-//! What the index keeps of rows apart from their lookup keys: daily sums (the rollup) and builds. The compactor of
-//! the row archive stores this summary in each Parquet file, so that an index loads a day without reading its rows.
+//! The aggregates that the index derives from rows: daily sums and build summaries. The compactor stores them in each Parquet file, so that an index loads a day without reading its rows.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,4 @@
-//! The task that keeps the index equal to the row archive. It works in *rounds*, which queries request and wait for:
-//! it lists the archive, then loads the days that have changed.
-//!
-//! A *segment* is an object with one node's new rows. A *day file* holds one table's rows of one day, as Parquet. A
-//! *tombstone* is a stored request to forget a build or a user's name.
+//! The background task that keeps the SQLite index in sync with the row archive. Each round lists the archive, loads the days that have changed, and drops the oldest days if the index is too large. Queries request rounds and wait for them.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +22,7 @@ use crate::{
     database::Database,
     error::{Error, Result},
     load::{DayLoad, ListedDay, LoadedDay, delete_day},
-    sqlite::Session,
+    sqlite::AsyncConnection,
 };
 
 /// The time between rounds without queries. It bounds how long an index keeps what was forgotten.
@@ -81,7 +77,7 @@ pub(crate) struct Updater {
     database: Database,
     max_bytes: u64,
     control: Arc<UpdaterControl>,
-    session: Option<Session>,
+    session: Option<AsyncConnection>,
     loaded: BTreeMap<Day, LoadedDay>,
     listed: BTreeMap<Day, ListedDay>,
     /// Days that are not tried again before the next full listing.
@@ -94,7 +90,7 @@ pub(crate) struct Updater {
     /// Earlier days do not fit on the disk. The default leaves none out.
     first_day: Day,
     /// When a day was last given up for lack of space.
-    shrunk: Instant,
+    last_shrunk_at: Instant,
 }
 
 impl Updater {
@@ -117,7 +113,7 @@ impl Updater {
             listing_expires: Instant::now(),
             tail_listed: Timestamp::default(),
             first_day: Day::default(),
-            shrunk: Instant::now(),
+            last_shrunk_at: Instant::now(),
         }
     }
 
@@ -178,7 +174,7 @@ impl Updater {
         let checksum = self.tombstones.checksum();
         // Only a new file is sure to keep no trace of forgotten rows.
         while !self.session()?.run(move |db| is_built_with(db, checksum)).await? {
-            self.open(true).await?;
+            self.open(/* recreate */ true).await?;
         }
         while let Some(&day) = self.loaded.keys().find(|day| !self.listed.contains_key(day)) {
             self.unload(day).await?;
@@ -197,17 +193,17 @@ impl Updater {
         Ok(())
     }
 
-    /// Opens the SQLite file. With `from_nothing`, deletes it first.
-    async fn open(&mut self, from_nothing: bool) -> Result<()> {
+    /// Opens the SQLite file. With `recreate`, deletes it first.
+    async fn open(&mut self, recreate: bool) -> Result<()> {
         let old = self.session.take();
         let database = self.database.clone();
         let opening = blocking(move || -> Result<_> {
             drop(old);
-            if from_nothing {
+            if recreate {
                 database.clear()?;
             }
             let db = database.writer()?;
-            Ok((LoadedDay::all(&db)?, Some(Session::new(db))))
+            Ok((LoadedDay::all(&db)?, Some(AsyncConnection::new(db))))
         });
         (self.loaded, self.session) = opening.await?;
         Ok(())
@@ -223,7 +219,7 @@ impl Updater {
         self.listing_expires =
             Instant::now() + IDLE_ROUND_EVERY.min(REUSE_LISTING_PER_PAGE * pages as u32);
         self.tombstones = Arc::new(tombstones);
-        if self.shrunk.elapsed() > RETRY_OLD_DAYS_EVERY {
+        if self.last_shrunk_at.elapsed() > RETRY_OLD_DAYS_EVERY {
             self.first_day = Day::default();
         }
         self.damaged.clear();
@@ -285,7 +281,7 @@ impl Updater {
         {
             self.unload(oldest).await?;
             self.first_day = Day(oldest.0 + 1);
-            self.shrunk = Instant::now();
+            self.last_shrunk_at = Instant::now();
         }
         Ok(())
     }
@@ -301,7 +297,7 @@ impl Updater {
         Ok(())
     }
 
-    fn session(&self) -> Result<&Session> {
+    fn session(&self) -> Result<&AsyncConnection> {
         self.session.as_ref().ok_or_else(|| Error::Unavailable("the local index is closed".into()))
     }
 }

@@ -1,8 +1,6 @@
-//! What some rows say about one invocation id, in a form that can be merged in any order.
+//! Aggregates the rows of one invocation id into its attempts and action totals, from which the build list is made. Summaries merge in any order, because rows come from many nodes and days.
 //!
-//! Day files of the row archive and the table `build_days` store it as JSON. A *run* is one start of a build tool;
-//! several can share an invocation id. A *synthesised* row is made from action rows, for a client that sends no build
-//! events.
+//! The Parquet files and the table `build_days` store them as JSON.
 
 use std::collections::BTreeSet;
 
@@ -14,15 +12,16 @@ use super::{ActionTotals, Build};
 /// The most instances that are known of the actions of one invocation id.
 const MAX_INSTANCES: usize = 16;
 
-/// The runs of one invocation id. Nearly every id has one.
+/// The attempts of one invocation id. Nearly every id has one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct InvocationSummary {
-    /// The latest run: the last row from its build events, or one made from its action rows.
+    /// The latest attempt: the last row from its build events, or one made from its action rows.
     pub(crate) row: InvocationRow,
+    /// Whether `row` is made from action rows, for lack of build events.
     synthesised: bool,
-    /// The sums of the action rows of all runs.
+    /// The sums of the action rows of all attempts.
     pub(crate) totals: ActionTotals,
-    /// The other runs, the earliest first.
+    /// The other attempts, the earliest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     earlier: Vec<InvocationRow>,
     /// The first instances of the action rows, in alphabetical order.
@@ -87,34 +86,35 @@ impl InvocationSummary {
             }
             (false, true) => {}
             (false, false) => {
-                other.earlier.into_iter().chain([other.row]).for_each(|row| self.add_run(row));
+                other.earlier.into_iter().chain([other.row]).for_each(|row| self.add_attempt(row));
             }
         }
     }
 
-    /// The instances of all runs and action rows, and `None` if there may be more.
+    /// The instances of all attempts and action rows, and `None` if there may be more.
     pub(super) fn instances(&self) -> BTreeSet<Option<String>> {
-        let of_runs = self.earlier.iter().chain([&self.row]).map(|row| &row.instance);
+        let of_attempts = self.earlier.iter().chain([&self.row]).map(|row| &row.instance);
         let more = (self.action_instances.len() == MAX_INSTANCES).then_some(None);
-        of_runs.chain(&self.action_instances).cloned().map(Some).chain(more).collect()
+        of_attempts.chain(&self.action_instances).cloned().map(Some).chain(more).collect()
     }
 
-    /// Whether rows of earlier days can add no run.
+    /// Whether rows of earlier days can add no attempt.
     pub(super) fn is_full(&self) -> bool {
         self.earlier.len() + 1 >= MAX_RUNS
     }
 
-    /// A build for each run, the earliest first, each under its [`RunId`].
+    /// A build for each attempt, the earliest first, each under its [`RunId`].
     pub(crate) fn into_builds(self) -> Vec<Build> {
         let Self { row, synthesised, totals, earlier, .. } = self;
         if earlier.is_empty() {
-            return vec![Build { row: respelled(row), synthesised, totals }.completed()];
+            return vec![Build { row: normalized(row), synthesised, totals }.completed()];
         }
         let renamed = earlier.into_iter().map(|row| {
-            let run = RunId { invocation: &row.invocation, start_ms: Some(start_ms(&row)) };
-            InvocationRow { invocation: run.to_string(), ..row }
+            let attempt = RunId { invocation: &row.invocation, start_ms: Some(start_ms(&row)) };
+            InvocationRow { invocation: attempt.to_string(), ..row }
         });
-        let build = |row| Build { totals: reported_totals(&row), row: respelled(row), synthesised };
+        let build =
+            |row| Build { totals: reported_totals(&row), row: normalized(row), synthesised };
         renamed.chain([row]).map(build).collect()
     }
 
@@ -127,49 +127,49 @@ impl InvocationSummary {
         }
     }
 
-    fn add_run(&mut self, new: InvocationRow) {
-        let mut runs = std::mem::take(&mut self.earlier);
-        runs.push(std::mem::take(&mut self.row));
-        match runs.iter_mut().rfind(|run| !are_different_runs(run, &new)) {
-            Some(run) if precedence(&new) >= precedence(run) => *run = new,
+    fn add_attempt(&mut self, new: InvocationRow) {
+        let mut attempts = std::mem::take(&mut self.earlier);
+        attempts.push(std::mem::take(&mut self.row));
+        match attempts.iter_mut().rfind(|attempt| !are_different_attempts(attempt, &new)) {
+            Some(attempt) if precedence(&new) >= precedence(attempt) => *attempt = new,
             Some(_) => {}
-            None => runs.push(new),
+            None => attempts.push(new),
         }
-        runs.sort_by_key(|run| (latest_possible_start(run), run.started));
-        runs.drain(..runs.len().saturating_sub(MAX_RUNS));
-        self.row = runs.pop().unwrap_or_default();
-        self.earlier = runs;
+        attempts.sort_by_key(|attempt| (latest_possible_start(attempt), attempt.started));
+        attempts.drain(..attempts.len().saturating_sub(MAX_RUNS));
+        self.row = attempts.pop().unwrap_or_default();
+        self.earlier = attempts;
     }
 }
 
-/// The start of a run in the form of a [`RunId`].
+/// The start of an attempt in the form of a [`RunId`].
 pub(super) fn start_ms(row: &InvocationRow) -> u64 {
     (row.started.0 / 1000).try_into().unwrap_or(0)
 }
 
-/// The start of a run by the nodes' clocks, late by the time that its last event took to arrive.
+/// The start of an attempt by the nodes' clocks, late by the time that its last event took to arrive.
 pub(super) fn latest_possible_start(row: &InvocationRow) -> Timestamp {
     Timestamp(row.ts.0.saturating_sub_unsigned(row.wall_us))
 }
 
-/// Whether the client reported the end of the run.
+/// Whether the client reported the end of the attempt.
 pub(super) fn has_ended(row: &InvocationRow) -> bool {
     !matches!(row.status, BuildStatus::Running | BuildStatus::Disconnected)
 }
 
 /// Whether both rows know their start, and the starts differ. A row that lacks the first build event, or the time in
 /// that event, has only an estimate for its start.
-fn are_different_runs(one: &InvocationRow, other: &InvocationRow) -> bool {
+fn are_different_attempts(one: &InvocationRow, other: &InvocationRow) -> bool {
     let knows_start = |row: &InvocationRow| !row.command.is_empty() && row.started != row.ts;
     knows_start(one) && knows_start(other) && one.started != other.started
 }
 
-/// Orders the rows of one run. An end that the client reported overrides any other row, whatever the clocks say.
+/// Orders the rows of one attempt. An end that the client reported overrides any other row, whatever the clocks say.
 fn precedence(row: &InvocationRow) -> impl Ord + use<> {
     (has_ended(row), row.ts, row.status)
 }
 
-/// The client's own counts. The sums of rows cannot be divided among runs without reading the rows.
+/// The client's own counts. The sums of rows cannot be divided among attempts without reading the rows.
 fn reported_totals(row: &InvocationRow) -> ActionTotals {
     ActionTotals {
         hits: row.remote_hits,
@@ -179,8 +179,8 @@ fn reported_totals(row: &InvocationRow) -> ActionTotals {
     }
 }
 
-/// Earlier releases stored these columns as the client sent them.
-fn respelled(mut row: InvocationRow) -> InvocationRow {
+/// Normalises the columns that earlier releases stored as the client sent them.
+fn normalized(mut row: InvocationRow) -> InvocationRow {
     let InvocationRow { user_name, host, repo, branch, pattern, flags, .. } = &mut row;
     [user_name, host, repo, branch, pattern, flags].into_iter().for_each(spelling::repair_encoding);
     row.repo = spelling::repository(&row.repo).into_owned();

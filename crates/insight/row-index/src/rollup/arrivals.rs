@@ -9,7 +9,7 @@ use super::pools::{HOUR_US, arrival_us};
 
 /// The most executions that are kept of one pool and hour.
 const MAX_ARRIVALS: usize = 1 << 15;
-/// Each *halving* drops about half of the sample. Equal arrivals stay or go together, so that may never be enough.
+/// How often the sample may be halved. Equal arrivals stay or go together, so halving alone may never reach the limit.
 const MAX_HALVINGS: u32 = 16;
 
 /// One execution.
@@ -55,11 +55,11 @@ impl Arrivals {
         };
         self.sample.push(arrival);
         if self.sample.len() > 2 * MAX_ARRIVALS {
-            self.thin();
+            self.downsample();
         }
     }
 
-    fn thin(&mut self) {
+    fn downsample(&mut self) {
         self.sample.retain(|arrival| arrival.survives(self.halvings));
         while self.sample.len() > MAX_ARRIVALS && self.halvings < MAX_HALVINGS {
             self.halvings += 1;
@@ -74,7 +74,7 @@ impl Merge for Arrivals {
     fn merge(&mut self, other: &Self) {
         self.sample.extend(&other.sample);
         self.halvings = self.halvings.max(other.halvings);
-        self.thin();
+        self.downsample();
     }
 }
 
@@ -91,12 +91,12 @@ mod tests {
             let mut whole = Arrivals::default();
             let mut row = ActionRow::default();
             for first in (0..COUNT).step_by(rows_per_part) {
-                let mut part = Arrivals::default();
+                let mut batch = Arrivals::default();
                 for number in first..first + rows_per_part {
                     row.ts = Timestamp(number as i64 * 30_000);
-                    part.add(&row);
+                    batch.add(&row);
                 }
-                whole.merge(&part);
+                whole.merge(&batch);
             }
             whole
         };

@@ -1,5 +1,4 @@
-//! The daily sum of what each root cause of cache misses cost, for `bbb-trends`. A *root cause* is the changed
-//! source, option or variable that a miss goes back to.
+//! Daily sums of the cache misses and execution time that each changed file, option or variable has caused. `bbb-trends` ranks the causes by them.
 
 use bbb_rows::MissRow;
 

@@ -25,19 +25,19 @@ impl Histogram {
 
     /// The number of values.
     pub fn count(&self) -> u64 {
-        self.buckets.0.iter().map(|(_, tally)| tally.count).sum()
+        self.buckets.iter().map(|(_, tally)| tally.count).sum()
     }
 
     /// The exact sum of the values.
     pub fn sum(&self) -> u64 {
-        self.buckets.0.iter().fold(0, |sum, (_, tally)| sum.saturating_add(tally.sum))
+        self.buckets.iter().fold(0, |sum, (_, tally)| sum.saturating_add(tally.sum))
     }
 
     /// The least value that `percent` of all values do not exceed; 0 without values.
     pub fn percentile(&self, percent: u64) -> u64 {
         let rank = (self.count() * percent).div_ceil(100);
         let mut seen = 0;
-        let bucket = self.buckets.0.iter().find(|(_, tally)| {
+        let bucket = self.buckets.iter().find(|(_, tally)| {
             seen += tally.count;
             seen >= rank
         });

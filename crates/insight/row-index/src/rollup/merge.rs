@@ -90,11 +90,20 @@ impl<K: Clone + Ord, V: Merge> Merge for BTreeMap<K, V> {
 
 /// Tallies under small numbers, sorted. Smaller than a map, and faster to decode.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Tallies(pub(super) Vec<(u16, Tally)>);
+pub(super) struct Tallies(Vec<(u16, Tally)>);
 
 impl Tallies {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u16, Tally)> {
+        self.0.iter().copied()
+    }
+
+    /// The tally under `wanted`; zero if there is none.
+    pub(super) fn get(&self, wanted: u16) -> Tally {
+        self.iter().find_map(|(key, tally)| (key == wanted).then_some(tally)).unwrap_or_default()
+    }
+
     pub(super) fn add(&mut self, key: u16, tally: Tally) {
-        match self.0.binary_search_by_key(&key, |entry| entry.0) {
+        match self.0.binary_search_by_key(&key, |&(key, _)| key) {
             Ok(index) => self.0[index].1.merge(&tally),
             Err(index) => self.0.insert(index, (key, tally)),
         }

@@ -13,9 +13,9 @@ mergeable! {
         pub compared: Tally,
         /// Those of `compared` that gave other outputs.
         pub differed: u64,
-        /// Differences that plain runs show too.
+        /// Differences that a recheck has blamed on the action's own nondeterminism.
         pub nondeterministic: u64,
-        /// Differences that plain runs do not show.
+        /// Differences that a recheck has blamed on reuse.
         pub wrong: u64,
     }
 }

@@ -1,9 +1,7 @@
-//! Daily sums by name, in memory and in SQLite.
+//! Stores one kind of daily sum, such as usage by target, in SQLite, and reads it back for `bbb-trends`.
 //!
 //! Names are hashed to shards, and one SQLite row holds one shard of one day and instance. A scan therefore
 //! reads few rows, and it needs memory for the names of only one shard at a time.
-//!
-//! A *rollup* holds the sums of some rows in memory and adds them to these series; `bbb-trends` reads them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::marker::PhantomData;

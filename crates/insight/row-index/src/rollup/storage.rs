@@ -1,5 +1,4 @@
-//! Daily sums of evictions and of conflicts, for `bbb-trends`. A *conflict* is two successful runs of one action with
-//! different outputs.
+//! Daily sums for the cache report of `bbb-trends`: what each storage tier evicted, and which targets gave different outputs for equal inputs.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +55,7 @@ impl Merge for LargestBlobs {
 }
 
 mergeable! {
-    /// The runs of one target that gave other outputs for equal inputs.
+    /// The executions of one target that gave other outputs for equal inputs.
     Conflicts {
         /// The number of conflicts.
         pub count: u64,

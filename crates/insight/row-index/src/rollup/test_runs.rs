@@ -82,6 +82,7 @@ pub struct Flake {
 
 /// What two runs on equal inputs have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: SameInputs
 pub enum Same {
     /// The digest of the action.
     Action,
@@ -119,16 +120,20 @@ pub fn flakes_of(
     while let Some(row) = rows.next()? {
         examined += 1;
         let day: i64 = row.get(3)?;
-        let key: InputsKey = (row.get(4)?, row.get(5)?);
+        let key = InputsKey { inputs: row.get(4)?, variant: row.get(5)? };
         for offset in PASS_DAYS {
-            if let Some(passed) = pass.query_row((day + offset, key.0, key.1), run_of).optional()? {
+            if let Some(passed) =
+                pass.query_row((day + offset, key.inputs, key.variant), run_of).optional()?
+            {
                 let number = |column: usize| row.get(column).map(i64::unsigned_abs);
                 let failures = Tally { count: number(7)?, sum: number(8)? };
                 let target: String = row.get(6)?;
                 let failed = run_of(row)?;
                 let same = match key {
-                    (_, NO_VARIANT) => Same::Action,
-                    (inputs, _) if inputs == fingerprint(&target, &failed.invocation) => {
+                    InputsKey { variant: NO_VARIANT, .. } => Same::Action,
+                    InputsKey { inputs, .. }
+                        if inputs == fingerprint(&target, &failed.invocation) =>
+                    {
                         Same::Invocation
                     }
                     _ => Same::InputsHash,
@@ -157,8 +162,14 @@ pub fn log_of(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Res
     Ok(log.optional()?.unwrap_or_default())
 }
 
-/// The columns `inputs` and `variant`: fingerprints of target and inputs, and of configuration and shard.
-type InputsKey = (i64, i64);
+/// Equal for test runs on the same inputs. Postcard stores the fields in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct InputsKey {
+    /// A fingerprint of target and inputs.
+    inputs: i64,
+    /// A fingerprint of configuration and shard.
+    variant: i64,
+}
 /// The variant of a key made from an action's digest, which covers configuration and shard already.
 const NO_VARIANT: i64 = 0;
 
@@ -185,9 +196,12 @@ impl TestRuns {
         let variant = fingerprint(&row.config, &row.shard.to_string());
         let known_inputs = (row.inputs_hash != 0).then(|| row.inputs_hash.to_string());
         for inputs in known_inputs.iter().chain([&row.invocation]) {
-            // Runs that were given the same invocation id can have different inputs.
+            // Builds that were given the same invocation id can have different inputs.
             let run_start = if *inputs == row.invocation { row.build_started.0 } else { 0 };
-            let key = (fingerprint(&row.target, inputs), variant ^ run_start);
+            let key = InputsKey {
+                inputs: fingerprint(&row.target, inputs),
+                variant: variant ^ run_start,
+            };
             self.add(key, &row.target, &run, passed, row.duration_us);
             if row.attempt > 1 {
                 let key = (key, row.invocation.clone(), row.target.clone());
@@ -200,7 +214,8 @@ impl TestRuns {
         if row.mnemonic == "TestRunner" && matches!(row.status, 0 | DEADLINE_EXCEEDED) {
             let log = log_name(&row.digest_function, &row.stdout, &row.instance);
             let run = Max(TestRun { ts: row.ts.0, invocation: row.invocation.clone(), log });
-            let key = (fingerprint(&row.target, &row.action), NO_VARIANT);
+            let key =
+                InputsKey { inputs: fingerprint(&row.target, &row.action), variant: NO_VARIANT };
             self.add(key, &row.target, &run, !row.failed(), row.exec_us);
         }
     }
@@ -218,7 +233,8 @@ impl TestRuns {
                 invocation: row.invocation.clone(),
                 log: String::new(),
             });
-            let key = (fingerprint(&row.target, &row.action), NO_VARIANT);
+            let key =
+                InputsKey { inputs: fingerprint(&row.target, &row.action), variant: NO_VARIANT };
             self.add(key, &row.target, &run, passed, row.total_us);
         }
     }
@@ -233,7 +249,15 @@ impl TestRuns {
              SET ts = ?4, invocation = ?5, log = ?6 WHERE (?4, ?5, ?6) > (ts, invocation, log)",
         )?;
         for (key, Max(run)) in &self.passes {
-            pass.execute((day, key.0, key.1, run.ts, &run.invocation, &run.log, instance))?;
+            pass.execute((
+                day,
+                key.inputs,
+                key.variant,
+                run.ts,
+                &run.invocation,
+                &run.log,
+                instance,
+            ))?;
         }
         let mut failure = db.prepare_cached(
             "INSERT INTO test_failures VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11) ON CONFLICT DO UPDATE
@@ -243,7 +267,17 @@ impl TestRuns {
         for ((key, id, target), Failures { latest: Max(run), runs, retries }) in &self.failures {
             let [runs, time, retries] = [runs.count, runs.sum, *retries].map(u64::cast_signed);
             failure.execute((
-                day, key.0, key.1, run.ts, id, &run.log, target, runs, time, retries, instance,
+                day,
+                key.inputs,
+                key.variant,
+                run.ts,
+                id,
+                &run.log,
+                target,
+                runs,
+                time,
+                retries,
+                instance,
             ))?;
         }
         Ok(())

@@ -37,9 +37,9 @@ mergeable! {
         pub written_entries: u64,
         /// The results of other actions that were reused, or would have been.
         pub reuse: ReuseUsage,
-        /// Run time by 1 + the position in `MissReason::ALL`; 0 is `Unknown`.
+        /// Actions and their run time, by [`encode_reason`].
         reasons: Tallies,
-        /// The part of `reasons` that rows of `misses` have moved to another reason.
+        /// The share of `reasons` that `bbb-misses` has moved to another reason. It is subtracted on reading, because a correction may be merged before the row that it corrects.
         retracted: Tallies,
     }
 }
@@ -62,22 +62,22 @@ impl Usage {
 
     /// The actions that ran and their run time in microseconds, by miss reason.
     pub fn reasons(&self) -> impl Iterator<Item = (MissReason, Tally)> {
-        self.reasons.0.iter().filter_map(|&(code, tally)| {
-            let retracted = self.retracted.0.iter().find(|it| it.0 == code);
-            let Tally { count, sum } = retracted.map(|it| it.1).unwrap_or_default();
+        self.reasons.iter().filter_map(|(code, tally)| {
+            let retracted = self.retracted.get(code);
             let tally = Tally {
-                count: tally.count.saturating_sub(count),
-                sum: tally.sum.saturating_sub(sum),
+                count: tally.count.saturating_sub(retracted.count),
+                sum: tally.sum.saturating_sub(retracted.sum),
             };
-            let known = usize::from(code).checked_sub(1).and_then(|at| MissReason::ALL.get(at));
-            (tally.count > 0).then_some((known.copied().unwrap_or_default(), tally))
+            (tally.count > 0).then_some((decode_reason(code), tally))
         })
     }
 
     /// The sum of [`Usage::reasons`] over some miss reasons.
-    pub fn missed_for(&self, causes: &[MissReason]) -> Tally {
+    pub fn missed_for(&self, reasons: &[MissReason]) -> Tally {
         let mut sum = Tally::default();
-        self.reasons().filter(|it| causes.contains(&it.0)).for_each(|it| sum.merge(&it.1));
+        self.reasons()
+            .filter(|(reason, _)| reasons.contains(reason))
+            .for_each(|(_, tally)| sum.merge(&tally));
         sum
     }
 }
@@ -106,7 +106,7 @@ impl From<&ActionRow> for Usage {
         }
         if row.outcome.ran() {
             usage.ran = 1;
-            usage.reasons.add(code(row.miss_reason), Tally::one(usage.exec_us));
+            usage.reasons.add(encode_reason(row.miss_reason), Tally::one(usage.exec_us));
         }
         usage
     }
@@ -117,13 +117,19 @@ impl From<&MissRow> for Usage {
     fn from(row: &MissRow) -> Self {
         let ran = Tally::one(row.exec_us.min(MAX_DURATION_US));
         let mut usage = Self::default();
-        usage.retracted.add(code(row.first_reason), ran);
-        usage.reasons.add(code(row.reason), ran);
+        usage.retracted.add(encode_reason(row.first_reason), ran);
+        usage.reasons.add(encode_reason(row.reason), ran);
         usage
     }
 }
 
-fn code(reason: MissReason) -> u16 {
+fn decode_reason(code: u16) -> MissReason {
+    let known = usize::from(code).checked_sub(1).and_then(|at| MissReason::ALL.get(at));
+    known.copied().unwrap_or_default()
+}
+
+/// The stored code of a reason: 1 + its position in `MissReason::ALL`, or 0 for `Unknown`.
+fn encode_reason(reason: MissReason) -> u16 {
     MissReason::ALL.iter().position(|known| *known == reason).map_or(0, |at| at as u16 + 1)
 }
 
@@ -145,7 +151,8 @@ mergeable! {
 impl BuildUsage {
     /// The time from the start of the first action that ran to the end of the last.
     pub fn span_us(&self) -> u64 {
-        self.first_start.0.map_or(0, |Reverse(start)| self.last_end.0.abs_diff(start))
+        let Self { first_start: Max(start), last_end: Max(end), .. } = self;
+        start.map_or(0, |Reverse(start)| end.abs_diff(start))
     }
 
     pub(super) fn add_action(&mut self, row: &ActionRow, target: &str, usage: &Usage) {

@@ -1,9 +1,4 @@
-//! The catalog of parts in SQLite: which parts may hold a key, and where their rows are. Loading fills it, and every
-//! query for rows reads it.
-//!
-//! A *part* is the unit in which rows are read: a Parquet row group, or one table's rows in one object of new rows. A
-//! *segment* is an object with one node's new rows. A part's *filter* is a Bloom filter of its keys, split into
-//! pages.
+//! The SQLite catalog of [`RowBatch`]es: where each is stored, and a Bloom filter of its keys. Queries use it to read only the batches that may hold their rows. The SQL tables call a batch a `part`.
 
 use bbb_row_archive::{
     Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, LookupKey, PartKeys, RowArchive, blocking,
@@ -15,9 +10,9 @@ use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::sqlite::{json_column, to_json};
 
-/// A part that may hold the rows of a query.
+/// The unit in which rows are read: a Parquet row group, or one table's rows in a journal segment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Part {
+pub(crate) struct RowBatch {
     /// Valid within the transaction that found it.
     pub(crate) id: i64,
     pub(crate) table: RowTable,
@@ -25,19 +20,19 @@ pub(crate) struct Part {
     pub(crate) last: Timestamp,
 }
 
-/// Where the rows of a part are.
-pub(crate) enum PartSource {
+/// Where the rows of a batch are.
+pub(crate) enum BatchSource {
     /// In the row archive.
     RowGroup(DayFile, GroupLayout),
     /// In the index, in the form of a segment: a build can span thousands of small ones.
     Segment(Bytes),
 }
 
-impl PartSource {
-    pub(crate) fn of(db: &Connection, part: Part) -> rusqlite::Result<Self> {
+impl BatchSource {
+    pub(crate) fn of(db: &Connection, batch: RowBatch) -> rusqlite::Result<Self> {
         let mut select =
             db.prepare_cached("SELECT row_group, segment FROM part_sources WHERE part = ?")?;
-        select.query_row([part.id], |row| match row.get::<_, Option<Vec<u8>>>(1)? {
+        select.query_row([batch.id], |row| match row.get::<_, Option<Vec<u8>>>(1)? {
             Some(content) => Ok(Self::Segment(content.into())),
             None => json_column(row, 0).map(|(file, layout)| Self::RowGroup(file, layout)),
         })
@@ -61,13 +56,13 @@ impl PartSource {
     }
 }
 
-/// The parts that may hold rows with `key` from before a time, latest first.
+/// The batches that may hold rows with `key` from before a time, latest first.
 pub(crate) fn find(
     db: &Connection,
     table: RowTable,
     key: Option<&LookupKey>,
     before: Option<Timestamp>,
-) -> rusqlite::Result<Vec<Part>> {
+) -> rusqlite::Result<Vec<RowBatch>> {
     // `source` begins with the third column: the filter page to test, or `NULL` if there is none to test.
     let (source, argument): (_, rusqlite::types::Value) = match key {
         None => ("NULL FROM parts WHERE ?3", 1.into()),
@@ -85,17 +80,17 @@ pub(crate) fn find(
     ))?;
     let mut rows =
         select.query((table.name(), before.map_or(i64::MAX, |time| time.0), argument))?;
-    let mut parts = Vec::new();
+    let mut batches = Vec::new();
     while let Some(row) = rows.next()? {
         let page: Option<Vec<u8>> = row.get(2)?;
         if key.zip(page).is_none_or(|(key, page)| key.may_be_in(&page)) {
-            parts.push(Part { id: row.get(0)?, table, last: Timestamp(row.get(1)?) });
+            batches.push(RowBatch { id: row.get(0)?, table, last: Timestamp(row.get(1)?) });
         }
     }
-    Ok(parts)
+    Ok(batches)
 }
 
-/// The ids of all parts with rows of an invocation.
+/// The ids of all batches with rows of an invocation.
 pub(crate) fn of_build(db: &Connection, id: &str) -> rusqlite::Result<Vec<i64>> {
     let mut select = db.prepare_cached("SELECT part FROM part_builds WHERE invocation = ?")?;
     select.query_map([RunId::parse(id).invocation], |row| row.get(0))?.collect()
@@ -114,7 +109,7 @@ pub(crate) fn add(
     table: RowTable,
     day: Day,
     keys: &PartKeys,
-    source: &PartSource,
+    source: &BatchSource,
 ) -> rusqlite::Result<()> {
     let pages = keys.filter.chunks(FILTER_PAGE_BYTES);
     let values = (day.0, table.name(), keys.rows, keys.first_us, keys.last_us, pages.len() as i64);
@@ -122,8 +117,8 @@ pub(crate) fn add(
         db.prepare_cached("INSERT INTO parts VALUES (NULL, ?, ?, ?, ?, ?, ?)")?.insert(values)?;
     let mut insert = db.prepare_cached("INSERT INTO part_sources VALUES (?, ?, ?)")?;
     insert.execute(match source {
-        PartSource::RowGroup(file, layout) => (id, Some(to_json(&(file, layout))?), None),
-        PartSource::Segment(content) => (id, None, Some(&content[..])),
+        BatchSource::RowGroup(file, layout) => (id, Some(to_json(&(file, layout))?), None),
+        BatchSource::Segment(content) => (id, None, Some(&content[..])),
     })?;
     let mut insert = db.prepare_cached("INSERT INTO part_builds VALUES (?, ?)")?;
     for invocation in &keys.invocations {

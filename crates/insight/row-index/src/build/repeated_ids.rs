@@ -1,9 +1,6 @@
-//! Divides the rows of an invocation id that was used again among its runs.
+//! Assigns rows to invocation attempts when a client has used one invocation id several times, as a retried CI job may.
 //!
-//! Every row that the index returns names its run by a [`RunId`], so no reader has to know that ids can be reused.
-//!
-//! A *run* is one start of a build tool; several can share an invocation id. A *part* is the unit in which rows are
-//! read: a Parquet row group, or one table's rows in one object of new rows.
+//! Each row that the index returns names its attempt by a [`RunId`], so no reader has to know that ids can repeat.
 
 use std::collections::HashMap;
 
@@ -15,55 +12,55 @@ use super::{
     Build,
     invocation_summary::{has_ended, latest_possible_start},
 };
-use crate::parts::Part;
+use crate::batches::RowBatch;
 
-/// The table `runs` lists only the invocation ids that have several runs.
+/// The table `runs` lists only the invocation ids that have several attempts.
 pub(super) const SCHEMA: &str = "
     CREATE TABLE runs (
         invocation TEXT, position INTEGER, id TEXT, build_id TEXT, since_us INTEGER, row_us INTEGER,
         PRIMARY KEY (invocation, position)) WITHOUT ROWID;";
 
-/// The runs of the reused ids in one part, the earliest first.
-pub(crate) struct Runs(HashMap<String, Vec<Run>>);
+/// The attempts of the reused ids in one batch, the earliest first.
+pub(crate) struct InvocationAttempts(HashMap<String, Vec<InvocationAttempt>>);
 
-struct Run {
+struct InvocationAttempt {
     /// Its [`RunId`].
     id: String,
     build_id: String,
-    /// Requests that began from then on are not those of the run before.
+    /// Requests that began from then on are not those of the attempt before.
     since: Timestamp,
     /// The time of its rows from build events.
     row_ts: Timestamp,
 }
 
-impl Runs {
-    pub(crate) fn in_part(db: &Connection, part: Part) -> rusqlite::Result<Self> {
+impl InvocationAttempts {
+    pub(crate) fn in_batch(db: &Connection, batch: RowBatch) -> rusqlite::Result<Self> {
         let mut select = db.prepare_cached(
             "SELECT invocation, id, build_id, since_us, row_us
              FROM part_builds CROSS JOIN runs USING (invocation) WHERE part = ? ORDER BY position",
         )?;
-        let mut rows = select.query([part.id])?;
-        let mut runs = HashMap::<_, Vec<_>>::new();
+        let mut rows = select.query([batch.id])?;
+        let mut attempts = HashMap::<_, Vec<_>>::new();
         while let Some(row) = rows.next()? {
-            runs.entry(row.get(0)?).or_default().push(Run {
+            attempts.entry(row.get(0)?).or_default().push(InvocationAttempt {
                 id: row.get(1)?,
                 build_id: row.get(2)?,
                 since: Timestamp(row.get(3)?),
                 row_ts: Timestamp(row.get(4)?),
             });
         }
-        Ok(Self(runs))
+        Ok(Self(attempts))
     }
 
-    /// Replaces the `invocation` of each row by the id of its run. If `key` names a run, keeps only the rows of that.
+    /// Replaces the `invocation` of each row by the id of its attempt. If `key` names an attempt, keeps only the rows of that.
     pub(crate) fn assign(&self, rows: &mut Vec<AnyRow>, key: Option<&LookupKey>) {
         for row in rows.iter_mut().filter(|_| !self.0.is_empty()) {
-            if let Some(runs) = invocation_of(row).and_then(|id| self.0.get(id))
+            if let Some(attempts) = invocation_of(row).and_then(|id| self.0.get(id))
                 && let Some(column) = row.table().column("invocation")
             {
-                let id = match run_of(runs, row) {
-                    Some(run) => run.id.clone(),
-                    None => untracked_run_id(row),
+                let id = match attempt_of(attempts, row) {
+                    Some(attempt) => attempt.id.clone(),
+                    None => untracked_attempt_id(row),
                 };
                 row.set(column, Value::Text(&id));
             }
@@ -82,10 +79,10 @@ pub(crate) fn stored_key(key: &LookupKey) -> LookupKey {
     }
 }
 
-/// Gives the test rows of earlier releases the spellings of their builds.
-pub(crate) fn respell(rows: &mut [AnyRow]) {
+/// Normalises branch and repository in the test rows of earlier releases, so that they match their builds.
+pub(crate) fn normalize_test_rows(rows: &mut [AnyRow]) {
     for row in rows {
-        // The rows are those of one part, and so all of one table.
+        // The rows are those of one batch, and so all of one table.
         let AnyRow::Test(row) = row else { return };
         spelling::repair_encoding(&mut row.branch);
         row.branch = spelling::branch(&row.branch).to_owned();
@@ -93,7 +90,7 @@ pub(crate) fn respell(rows: &mut [AnyRow]) {
     }
 }
 
-/// Replaces the runs of an invocation id, and returns the ids that they had.
+/// Replaces the attempts of an invocation id, and returns the ids that they had.
 pub(super) fn replace(
     db: &Connection,
     invocation: &str,
@@ -105,7 +102,7 @@ pub(super) fn replace(
     for (position, Build { row, .. }) in builds.iter().enumerate().filter(|_| builds.len() > 1) {
         let since = match position.checked_sub(1) {
             Some(before) => boundary(&builds[before].row, row),
-            // The first run takes all earlier rows, unless still earlier runs may have been left out.
+            // The first attempt takes all earlier rows, unless still earlier attempts may have been left out.
             None if builds.len() < MAX_RUNS => Timestamp(i64::MIN),
             None => row.started.min(latest_possible_start(row)),
         };
@@ -128,23 +125,26 @@ fn boundary(before: &InvocationRow, next: &InvocationRow) -> Timestamp {
     earliest.min(latest_possible_start(next))
 }
 
-/// `None` for a row from before the runs that are told apart.
-fn run_of<'a>(runs: &'a [Run], row: &AnyRow) -> Option<&'a Run> {
+/// `None` for a row from before the attempts that are told apart.
+fn attempt_of<'a>(
+    attempts: &'a [InvocationAttempt],
+    row: &AnyRow,
+) -> Option<&'a InvocationAttempt> {
     let time = if let AnyRow::Action(action) = row { action.started() } else { row.ts() };
-    let has_begun = |run: &&Run| run.since < time;
+    let has_begun = |attempt: &&InvocationAttempt| attempt.since < time;
     let certain = match row {
-        // The build id also separates runs that overlap.
+        // The build id also separates attempts that overlap.
         AnyRow::Action(action) => {
-            // The last run with this build id that has begun. Else the first, unless the row predates all runs.
-            let related = || runs.iter().filter(|run| run.build_id == action.build_id);
-            related().rfind(has_begun).or(related().next().filter(|_| runs[0].since < time))
+            // The last attempt with this build id that has begun. Else the first, unless the row predates all attempts.
+            let related = || attempts.iter().filter(|attempt| attempt.build_id == action.build_id);
+            related().rfind(has_begun).or(related().next().filter(|_| attempts[0].since < time))
         }
-        _ => runs.iter().find(|run| run.row_ts == time),
+        _ => attempts.iter().find(|attempt| attempt.row_ts == time),
     };
-    certain.or_else(|| runs.iter().rfind(has_begun))
+    certain.or_else(|| attempts.iter().rfind(has_begun))
 }
 
-/// The id for a row from before the runs that are told apart. No page has this id.
-fn untracked_run_id(row: &AnyRow) -> String {
+/// The id for a row from before the attempts that are told apart. No page has this id.
+fn untracked_attempt_id(row: &AnyRow) -> String {
     RunId { invocation: invocation_of(row).unwrap_or_default(), start_ms: Some(0) }.to_string()
 }
