@@ -36,6 +36,7 @@ pub enum Dimension {
 
 /// The builds that have all of these values, ignoring ASCII case.
 #[derive(Clone, Debug, Default)]
+// RENAME: BuildSelection
 pub struct Selection(pub Vec<(Dimension, String)>);
 
 impl Selection {
@@ -48,6 +49,7 @@ impl Selection {
 
 /// Wall time, split by what the user waited for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+// RENAME: WallTimeSplit
 pub struct Waits {
     /// Waiting in the queue for a free slot.
     pub queue_us: u64,
@@ -117,7 +119,7 @@ impl ScannedBuild<'_> {
         }
     }
 
-    /// A hash that is equal for builds whose times can be compared. Failed builds are apart, because they may end
+    /// A hash that is equal for builds whose times can be compared. These share repository, command, pattern and role. Failed builds are a separate kind, because they may end
     /// early.
     pub(crate) fn kind(&self) -> u64 {
         let failed = self.status == BuildStatus::Failed;

@@ -1,8 +1,6 @@
 //! The report behind `/cache`: how well the action cache works, and why it misses.
 //!
-//! A miss has a *reason*, such as a changed input, and may have *root causes*, the files or variables to which it
-//! was traced. A *rollup* is a daily sum that the row index maintains. A *step* of a series is a day, or a week in a
-//! long period.
+//! It sums the row index's rollups by miss reason (such as a changed input) and by root cause (the file or variable that changed).
 
 use std::cmp::Reverse;
 
@@ -107,7 +105,7 @@ pub struct StepLookups {
 pub struct Nondeterministic {
     /// The label, or an output path.
     pub target: String,
-    /// How often two runs of one of its actions gave different outputs.
+    /// How often two executions of one of its actions gave different outputs.
     pub count: u64,
     /// The latest case.
     pub latest: Conflict,

@@ -1,7 +1,6 @@
 //! The report behind `/capacity`: how long actions waited for a slot, and how many slots would have been enough.
 //!
-//! A *pool* is a named group of workers, and a *slot* runs one action at a time. The slots needed come from
-//! *replaying* the recorded executions on a simulated pool. Of a busy pool, only the busiest days are replayed.
+//! The slots that a worker pool needs are found by replaying its recorded executions in a queue simulation. Of a busy pool, only the busiest days are replayed.
 
 mod replay;
 
@@ -28,6 +27,7 @@ const MAX_REPLAYED: u64 = 100_000;
 
 /// An acceptable time in the queue, in microseconds. Parsed from `30`, `30s`, `1.5 min` and the like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+// RENAME: AcceptableWait
 pub struct Wait(pub u64);
 
 impl Default for Wait {
@@ -178,13 +178,19 @@ pub(crate) fn idle_slot_time_us(db: &Connection, period: Period) -> Result<u64> 
     Ok(hours.values().map(|[supply_us, peak]| supply_us.saturating_sub(peak * HOUR_US)).sum())
 }
 
+struct DayDemand {
+    day: i64,
+    actions: u64,
+    /// The hours since 1970 in which the actions arrived.
+    hours: Vec<u64>,
+}
+
 /// The executions that one pool received.
 #[derive(Default)]
 struct PoolDemand {
     name: String,
     load: PoolLoad,
-    /// For each day of rows: the number of executions, the day, and the hours since 1970 in which they arrived.
-    days: Vec<(u64, i64, Vec<u64>)>,
+    days: Vec<DayDemand>,
     /// The executions to replay, by hour since 1970.
     arrivals: BTreeMap<u64, Arrivals>,
 }
@@ -207,13 +213,13 @@ fn demands(db: &Connection, period: Period) -> Result<Vec<PoolDemand>> {
 impl PoolDemand {
     fn add_day(&mut self, day: i64, load: PoolLoad) {
         let counts = || load.hours.iter().map(|(number, hour)| (*number, hour.queue_ms.count()));
-        let hours = counts().filter(|it| it.1 > 0).map(|it| it.0).collect();
-        self.days.push((counts().map(|it| it.1).sum(), day, hours));
+        let hours = counts().filter(|&(_, count)| count > 0).map(|(hour, _)| hour).collect();
+        self.days.push(DayDemand { day, actions: counts().map(|(_, count)| count).sum(), hours });
         self.load.merge(&load);
     }
 
     fn actions(&self) -> u64 {
-        self.days.iter().map(|day| day.0).sum()
+        self.days.iter().map(|day| day.actions).sum()
     }
 
     fn hours(&self) -> impl Iterator<Item = u64> + Clone {
@@ -221,9 +227,9 @@ impl PoolDemand {
     }
 
     fn read_busiest_days(&mut self, db: &Connection, max_actions: u64) -> Result<()> {
-        self.days.sort_by_key(|(actions, day, _)| Reverse((*actions, *day)));
+        self.days.sort_by_key(|DayDemand { actions, day, .. }| Reverse((*actions, *day)));
         let mut read = 0;
-        for (actions, day, hours) in &self.days {
+        for DayDemand { actions, day, hours } in &self.days {
             if read > 0 && read + actions > max_actions {
                 break;
             }

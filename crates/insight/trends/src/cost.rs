@@ -1,7 +1,6 @@
 //! The report behind `/cost`: which resources builds used, by target, mnemonic, repository or user.
 //!
-//! Totals are measured. Bucket requests name no build and downloads no target, so they are divided in proportion. A
-//! *rollup* is a daily sum that the row index maintains. A *step* of a series is a day, or a week in a long period.
+//! Totals are measured. Bucket requests name no build and downloads no target, so they are divided in proportion.
 
 use std::ops::Range;
 
@@ -92,10 +91,10 @@ pub fn report(
     by: Grouping,
     target: Option<&str>,
 ) -> Result<Report> {
-    let whole = ClusterTotals::read(db, period.range())?;
+    let cluster = ClusterTotals::read(db, period.range())?;
     let spending = |days: Range<i64>| -> Result<Spending> {
         let used = match target {
-            Some(target) => whole.share_of(&rollup::TARGETS.get(db, days, target)?),
+            Some(target) => cluster.share_of(&rollup::TARGETS.get(db, days, target)?),
             None => ClusterTotals::read(db, days)?.used,
         };
         Ok(Spending::new(used, prices))
@@ -109,16 +108,16 @@ pub fn report(
             top.offer(spending, name, || GroupSpending { name: name.to_owned(), spending });
         }
     };
-    let offer_share = |name: String, usage| offer(&name, whole.share_of(&usage));
+    let offer_share = |name: String, usage| offer(&name, cluster.share_of(&usage));
     match by {
         _ if target.is_some() => {}
         Grouping::Target => rollup::TARGETS.by_name(db, period.range(), offer_share)?,
         Grouping::Mnemonic => rollup::MNEMONICS.by_name(db, period.range(), offer_share)?,
-        Grouping::Repo => by_build(db, period, &whole, Dimension::Repo, offer)?,
-        Grouping::User => by_build(db, period, &whole, Dimension::User, offer)?,
+        Grouping::Repo => by_build(db, period, &cluster, Dimension::Repo, offer)?,
+        Grouping::User => by_build(db, period, &cluster, Dimension::User, offer)?,
     }
     let supply_us = if target.is_some() { 0 } else { supply_us(db, period)? };
-    let slot_us = supply_us.saturating_sub(whole.used.slot_us);
+    let slot_us = supply_us.saturating_sub(cluster.used.slot_us);
     Ok(Report {
         period,
         recorded_days: recorded_days(db, period)?,
@@ -182,7 +181,7 @@ impl ClusterTotals {
 fn by_build(
     db: &Connection,
     period: Period,
-    whole: &ClusterTotals,
+    cluster: &ClusterTotals,
     by: Dimension,
     mut visit: impl FnMut(&str, Resources),
 ) -> Result<()> {
@@ -193,13 +192,13 @@ fn by_build(
     let mut named = rollup::BuildUsage::default();
     let resources = |group: &rollup::BuildUsage| Resources {
         downloaded_bytes: group.downloaded_bytes,
-        ..whole.share_of(&group.usage)
+        ..cluster.share_of(&group.usage)
     };
-    for (name, group) in groups.iter().filter(|group| !group.0.is_empty()) {
+    for (name, group) in groups.iter().filter(|(name, _)| !name.is_empty()) {
         named.merge(group);
         visit(name, resources(group));
     }
-    let rest = |of: fn(Resources) -> u64| of(whole.used).saturating_sub(of(resources(&named)));
+    let rest = |of: fn(Resources) -> u64| of(cluster.used).saturating_sub(of(resources(&named)));
     let unnamed = Resources {
         slot_us: rest(|it| it.slot_us),
         downloaded_bytes: rest(|it| it.downloaded_bytes),

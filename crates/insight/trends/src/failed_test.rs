@@ -1,8 +1,7 @@
 //! What earlier builds say about a failed test: whether it is flaky, or also fails without the user's change. A
 //! build's pages show these findings beside the failure.
 //!
-//! A [`Verdict`] is the test's result in one earlier build. The *baseline* is its state in CI on the default branch.
-//! Each [`Finding`] is a recorded fact; the commit graph is not known, so none says that a change is to blame.
+//! The baseline is the test's state in CI on the default branch. Each [`Finding`] is a recorded fact: the commit graph is not known, so none says that a change is to blame.
 
 mod evidence;
 #[cfg(test)]
@@ -39,6 +38,7 @@ pub struct FailedTest {
 
 /// One fact about a failed test.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: TestFinding
 pub enum Finding {
     /// It passed on the inputs on which it failed, in the build with this id.
     PassedOnSameInputs(String),
@@ -133,7 +133,7 @@ fn baseline(
     for commits in by_config(test, verdicts) {
         states.extend(branch_state(&commits, is_flaky).map(|branch_state| match branch_state {
             Finding::Fixed { failed, passed }
-                if !may_lack(&test.build, own_pass, &failed, &passed) =>
+                if !may_lack_fix(&test.build, own_pass, &failed, &passed) =>
             {
                 Finding::Passed(commits[commits.len() - 1].clone())
             }
@@ -152,7 +152,7 @@ fn baseline(
 
 /// Whether the sources of `build` may have a failure of the default branch without its fix. `own_pass` is the
 /// latest pass among the builds that `build` continues.
-fn may_lack(
+fn may_lack_fix(
     build: &BuildOrigin,
     own_pass: Option<&Verdict>,
     failed: &Verdict,
@@ -204,8 +204,8 @@ fn in_commit_order(mut verdicts: Vec<&Verdict>) -> Vec<&Verdict> {
 /// The latest state of one configuration, from its verdicts in the order of their commits.
 fn branch_state(commits: &[&Verdict], is_flaky: bool) -> Option<Finding> {
     let latest = *commits.last()?;
-    let alike = commits.iter().rev().take_while(|it| it.passed == latest.passed).count();
-    let (earlier, streak) = commits.split_at(commits.len() - alike);
+    let streak_len = commits.iter().rev().take_while(|it| it.passed == latest.passed).count();
+    let (earlier, streak) = commits.split_at(commits.len() - streak_len);
     let first = streak[0];
     // A change of the result within one commit, or of a flaky test, need not come from a commit.
     let changed = earlier.last().filter(|before| {
@@ -218,7 +218,7 @@ fn branch_state(commits: &[&Verdict], is_flaky: bool) -> Option<Finding> {
         None if latest.passed => Finding::Passed(latest.clone()),
         _ => {
             let since = changed.map(|_| first.build.commit.clone());
-            Finding::Failing { latest: latest.clone(), builds: alike, since }
+            Finding::Failing { latest: latest.clone(), builds: streak_len, since }
         }
     })
 }

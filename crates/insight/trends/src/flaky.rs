@@ -75,6 +75,7 @@ pub struct FlakyBuild {
 
 /// One run of a test.
 #[derive(Clone, Debug, Default, Serialize)]
+// RENAME: LoggedTestRun
 pub struct Run {
     /// Microseconds since 1970.
     pub ts: i64,
@@ -104,7 +105,8 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
     for (target, builds) in &by_test {
         let test = totals(target, builds);
         lost_us += test.lost_us;
-        broken.extend(builds.iter().filter(|it| it.1.broken_us.is_some()).map(|it| it.0));
+        broken
+            .extend(builds.iter().filter(|(_, build)| build.broken_us.is_some()).map(|(id, _)| id));
         top.offer((test.lost_us, test.flakes), target, || (test, builds));
     }
     let tests = top.into_vec().into_iter().map(|(test, builds)| with_example(db, test, builds));
@@ -125,7 +127,7 @@ pub fn flakes(db: &Connection, period: Period, label: &str) -> Result<Option<Fla
     let test = with_example(db, totals(label, &builds), &builds)?;
     let listed = |(invocation, build): (String, BuildFlakes)| FlakyBuild {
         invocation,
-        ts: build.example.1.ts,
+        ts: build.example.failed.ts,
         flakes: build.failures().count,
         broken: build.broken_us.is_some(),
     };
@@ -154,7 +156,9 @@ fn gather(
     let mut select = db.prepare_cached(
         "SELECT status, wall_us / max(tests_failed, 1) FROM builds WHERE invocation = ?1",
     )?;
-    for (invocation, build) in by_test.values_mut().flatten().filter(|it| it.1.ends_in_a_flake()) {
+    for (invocation, build) in
+        by_test.values_mut().flatten().filter(|(_, build)| build.ends_in_a_flake())
+    {
         let found: Option<(String, i64)> =
             select.query_row([invocation], |row| Ok((row.get(0)?, row.get(1)?))).optional()?;
         // With `--runs_per_test_detects_flakes`, a build passes although a run failed.
@@ -177,9 +181,11 @@ fn totals(target: &str, builds: &ByBuild) -> FlakyTest {
 }
 
 fn with_example(db: &Connection, mut test: FlakyTest, builds: &ByBuild) -> Result<FlakyTest> {
-    if let Some((_, failed, passed)) = builds.values().map(|build| &build.example).max() {
-        test.failed = run(db, &test.target, failed, false)?;
-        test.passed = run(db, &test.target, passed, true)?;
+    if let Some(FlakeExample { failed, passed, .. }) =
+        builds.values().map(|build| &build.example).max()
+    {
+        test.failed = with_log(db, &test.target, failed, /* passed */ false)?;
+        test.passed = with_log(db, &test.target, passed, /* passed */ true)?;
     }
     Ok(test)
 }
@@ -193,8 +199,15 @@ struct BuildFlakes {
     retries: [u64; 3],
     /// If the flakes broke the build, this test's share of its wall time.
     broken_us: Option<u64>,
-    /// Whether the log of the pass is known, the failure, and the pass. The greatest of these tuples is shown.
-    example: (bool, TestRun, TestRun),
+    example: FlakeExample,
+}
+
+/// The report shows the greatest example: the latest of those whose passing run has a log, if any has.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct FlakeExample {
+    has_pass_log: bool,
+    failed: TestRun,
+    passed: TestRun,
 }
 
 impl BuildFlakes {
@@ -205,7 +218,11 @@ impl BuildFlakes {
         self.retries[flake.same as usize] +=
             if is_retried_action { flake.failures.count } else { flake.retries };
         self.failures[flake.same as usize].merge(&flake.failures);
-        let example = (!flake.passed.log.is_empty(), flake.failed, flake.passed);
+        let example = FlakeExample {
+            has_pass_log: !flake.passed.log.is_empty(),
+            failed: flake.failed,
+            passed: flake.passed,
+        };
         if example > self.example {
             self.example = example;
         }
@@ -223,7 +240,7 @@ impl BuildFlakes {
     }
 }
 
-fn run(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Result<Run> {
+fn with_log(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Result<Run> {
     let name = rollup::log_of(db, target, run, passed)?;
     // The name is `FUNCTION/HASH/SIZE/INSTANCE`, or empty without a log.
     let parts = <[&str; 4]>::try_from(name.splitn(4, '/').collect::<Vec<_>>());

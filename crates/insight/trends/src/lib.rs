@@ -1,8 +1,7 @@
 //! Reports about weeks of builds, for the analytics pages of `bbb-web`: build times, tests, cache, cost and
 //! capacity.
 //!
-//! Most public modules have a function `report` that returns the JSON form of a page. It reads the *row index*, a
-//! node's SQLite database of the recorded rows, and mostly its *rollups*, the daily sums of those rows. Reports
+//! Most public modules have a function `report` that returns the JSON form of a page. It reads the row index, mostly its daily sums (`bbb_row_index::rollup`). Reports
 //! block and read no clock. The manual's page on analytics explains their methods.
 
 mod arithmetic;

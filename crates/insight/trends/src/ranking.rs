@@ -23,7 +23,9 @@ impl<S: Default + PartialOrd, T> TopN<S, T> {
     /// Adds the entry that `make` returns, unless its score is zero or too low.
     pub(crate) fn offer(&mut self, score: S, name: &str, make: impl FnOnce() -> T) {
         // The names are on the opposite sides, so that scores descend and names ascend.
-        let rank = self.entries.partition_point(|it| (&it.0, name) >= (&score, it.1.as_str()));
+        let rank = self.entries.partition_point(|(listed_score, listed_name, _)| {
+            (listed_score, name) >= (&score, listed_name.as_str())
+        });
         if rank < self.limit && score > S::default() {
             self.entries.insert(rank, (score, name.to_owned(), make()));
             self.entries.truncate(self.limit);
@@ -31,7 +33,7 @@ impl<S: Default + PartialOrd, T> TopN<S, T> {
     }
 
     pub(crate) fn into_vec(self) -> Vec<T> {
-        self.entries.into_iter().map(|entry| entry.2).collect()
+        self.entries.into_iter().map(|(_, _, entry)| entry).collect()
     }
 }
 

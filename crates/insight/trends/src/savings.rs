@@ -1,7 +1,6 @@
 //! The report behind `/cost/savings`: the changes to builds or to the cluster that would have saved the most.
 //!
-//! Each kind of change has its own estimate. Estimates can overlap, so they are never added up. *Slot time* is the
-//! time for which actions occupied a worker's slot.
+//! Each kind of change has its own estimate. Estimates can overlap, so they are never added up.
 
 mod downloads;
 
@@ -121,9 +120,9 @@ pub fn of_tests_and_cluster(
     prices: Option<&Prices>,
 ) -> Result<Vec<Saving>> {
     let mut ranking = SavingsRanking { prices, top: TopN::new(MAX_SAVINGS) };
-    let whole = ClusterTotals::read(db, period.range())?;
-    ranking.evictions(&whole);
-    ranking.downloads(db, period, &whole)?;
+    let cluster = ClusterTotals::read(db, period.range())?;
+    ranking.evictions(&cluster);
+    ranking.downloads(db, period, &cluster)?;
     ranking.tests(db, period)?;
     ranking.workers(db, period)?;
     Ok(ranking.top.into_vec())
@@ -155,25 +154,31 @@ impl SavingsRanking<'_> {
             self.offer(kind, target, slot_time(scaled(ran.sum, percent, 100)), || {
                 let method = format!(
                     "{} because {because}; assumes that {percent}% are avoided.",
-                    runs(ran)
+                    runs_text(ran)
                 );
                 (change, SavingSubject::Target(target.into()), method)
             });
         }
     }
 
-    fn evictions(&mut self, whole: &ClusterTotals) {
-        let ran = whole.usage.missed_for(EVICTED);
+    fn evictions(&mut self, cluster: &ClusterTotals) {
+        let ran = cluster.usage.missed_for(EVICTED);
         self.offer("evictions", "", slot_time(ran.sum), || {
-            let method = format!("{} because a result or an output had been removed.", runs(ran));
+            let method =
+                format!("{} because a result or an output had been removed.", runs_text(ran));
             ("Raise --cache_size or --expire_after", SavingSubject::Cluster, method)
         });
     }
 
-    fn downloads(&mut self, db: &Connection, period: Period, whole: &ClusterTotals) -> Result<()> {
+    fn downloads(
+        &mut self,
+        db: &Connection,
+        period: Period,
+        cluster: &ClusterTotals,
+    ) -> Result<()> {
         // Reading the flags of all builds is not worth it if clients fetch less than half of the outputs.
-        let downloaded_bytes = whole.used.downloaded_bytes;
-        if (downloaded_bytes as f64) < GIB || downloaded_bytes <= whole.usage.output_bytes / 2 {
+        let downloaded_bytes = cluster.used.downloaded_bytes;
+        if (downloaded_bytes as f64) < GIB || downloaded_bytes <= cluster.usage.output_bytes / 2 {
             return Ok(());
         }
         let (builds, bytes) = downloads::of_full_downloads(db, period)?;
@@ -198,7 +203,7 @@ impl SavingsRanking<'_> {
             flaky.push(test.target.clone());
             let failed = Tally { count: test.flakes, sum: test.failed_runs_us };
             self.offer("flaky_test", &test.target, slot_time(failed.sum), || {
-                let method = format!("{} failed on inputs that also passed.", runs(failed));
+                let method = format!("{} failed on inputs that also passed.", runs_text(failed));
                 ("Fix the flaky test", SavingSubject::Target(test.target.clone()), method)
             });
         }
@@ -210,7 +215,7 @@ impl SavingsRanking<'_> {
                 self.offer("stable_test", &target, slot_time(spared_us), || {
                     let method = format!(
                         "{} without a failure; assumes that one run a day remains.",
-                        runs(passed)
+                        runs_text(passed)
                     );
                     ("Run the test only once a day", SavingSubject::Target(target.clone()), method)
                 });
@@ -225,7 +230,7 @@ impl SavingsRanking<'_> {
             self.offer("slow_worker", &worker.name, slot_time(own.sum - usual.sum), || {
                 let method = format!(
                     "In the last seven days, {}, where other workers take {}.",
-                    runs(own),
+                    runs_text(own),
                     seconds(usual.mean())
                 );
                 (
@@ -267,7 +272,7 @@ fn slot_time(slot_us: u64) -> Resources {
     Resources { slot_us, ..Resources::default() }
 }
 
-fn runs(ran: Tally) -> String {
+fn runs_text(ran: Tally) -> String {
     format!("{} run{} × {}", ran.count, if ran.count == 1 { "" } else { "s" }, seconds(ran.mean()))
 }
 

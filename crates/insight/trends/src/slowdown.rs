@@ -1,9 +1,7 @@
 //! Finds when builds became slower, whether they still are, and what else changed then, for `/trends` and
 //! `/summary`.
 //!
-//! `fit` reduces the daily build times to a few levels and slopes. `detect` finds the *rises* among them: sudden
-//! *steps* and gradual changes. `evidence` reads the builds before and after a rise, and `cluster`, `inputs` and
-//! `commit` look for causes in those. Causes are correlations, ordered by how specific their evidence is.
+//! `fit` reduces the daily build times to a few levels and slopes. `detect` finds the regressions among them, sudden or gradual. `evidence` reads the builds before and after a regression, and `cluster`, `inputs` and `commit` look for causes in those. Causes are correlations, ordered by how specific their evidence is.
 
 mod cause;
 mod cluster;
@@ -28,8 +26,12 @@ pub(crate) use workers::slow_workers;
 
 use crate::builds::Selection;
 use crate::period::{Day, Period};
-use detect::{ComparedDays, Rise};
+use detect::{ComparedDays, Regression};
 use evidence::ComparedBuilds;
+
+/// Indices into the `[before, after]` pairs that describe the two sides of a slowdown.
+const BEFORE: usize = 0;
+const AFTER: usize = 1;
 
 /// The most slowdowns in a report.
 const MAX_CHANGES: usize = 3;
@@ -91,17 +93,20 @@ pub(crate) fn since(
     detector: &SlowdownDetector,
     earliest: Day,
 ) -> Result<Vec<TimeChange>> {
-    let mut rises = detector.rises();
-    rises.retain(|rise| match rise.shape {
-        ChangeShape::Gradual => rise.window[1].end > earliest.0,
-        _ => rise.day >= earliest.0,
+    let mut regressions = detector.regressions();
+    regressions.retain(|regression| match regression.shape {
+        ChangeShape::Gradual => regression.window[AFTER].end > earliest.0,
+        _ => regression.day >= earliest.0,
     });
     let mut changes: Vec<TimeChange> = Vec::new();
-    for rise in rises.iter().take(MAX_CHANGES) {
-        let mut change = TimeChange::of(rise, detector.times(&rise.window));
-        if rise.ended.is_none() || changes.is_empty() {
-            change.causes =
-                causes(db, rise, &ComparedBuilds::gather(db, selection, &rise.window)?)?;
+    for regression in regressions.iter().take(MAX_CHANGES) {
+        let mut change = TimeChange::of(regression, detector.times(&regression.window));
+        if regression.ended.is_none() || changes.is_empty() {
+            change.causes = causes(
+                db,
+                regression,
+                &ComparedBuilds::gather(db, selection, &regression.window)?,
+            )?;
         }
         changes.push(change);
     }
@@ -123,17 +128,17 @@ pub(crate) fn on_day(
     Day(day): Day,
 ) -> Result<TimeChange> {
     let step = detector
-        .rises()
+        .regressions()
         .into_iter()
-        .find(|rise| rise.shape == ChangeShape::Step && rise.day == day);
+        .find(|regression| regression.shape == ChangeShape::Step && regression.day == day);
     let window: ComparedDays =
         step.as_ref().map_or([day - 7..day, day..day + 1], |step| step.window.clone());
     let evidence = ComparedBuilds::gather(db, selection, &window)?;
-    let rise = step.unwrap_or_else(|| {
+    let regression = step.unwrap_or_else(|| {
         let adjusted = statistics::slowdown(evidence.adjusted);
         let size = adjusted.or(statistics::slowdown(evidence.overall)).unwrap_or(0.0);
         let like_for_like = adjusted.is_some() || size == 0.0;
-        Rise {
+        Regression {
             shape: ChangeShape::Day,
             day,
             possible_days: [day; 2],
@@ -143,24 +148,24 @@ pub(crate) fn on_day(
             ended: None,
         }
     });
-    let mut change = TimeChange::of(&rise, evidence.wall_us.clone());
+    let mut change = TimeChange::of(&regression, evidence.wall_us.clone());
     if change.slower {
-        change.causes = causes(db, &rise, &evidence)?;
+        change.causes = causes(db, &regression, &evidence)?;
     }
     Ok(change)
 }
 
 impl TimeChange {
-    fn of(rise: &Rise, wall_us: [Histogram; 2]) -> Self {
+    fn of(regression: &Regression, wall_us: [Histogram; 2]) -> Self {
         Self {
-            day: Day(rise.day),
-            possible_days: rise.possible_days.map(Day),
-            shape: rise.shape,
-            slower: rise.size > 0.0,
-            percent: (rise.size.exp_m1() * 100.0).round() as u64,
-            like_for_like: rise.like_for_like,
-            ended: rise.ended.map(Day),
-            days: rise.window.each_ref().map(|days| [Day(days.start), Day(days.end - 1)]),
+            day: Day(regression.day),
+            possible_days: regression.possible_days.map(Day),
+            shape: regression.shape,
+            slower: regression.size > 0.0,
+            percent: (regression.size.exp_m1() * 100.0).round() as u64,
+            like_for_like: regression.like_for_like,
+            ended: regression.ended.map(Day),
+            days: regression.window.each_ref().map(|days| [Day(days.start), Day(days.end - 1)]),
             builds: wall_us.each_ref().map(Histogram::count),
             p50_us: wall_us.each_ref().map(|times| times.percentile(50)),
             causes: Vec::new(),
@@ -168,16 +173,21 @@ impl TimeChange {
     }
 }
 
-/// The likely causes of a rise, the most specific first.
-fn causes(db: &Connection, rise: &Rise, evidence: &ComparedBuilds) -> Result<Vec<Cause>> {
-    if !rise.like_for_like {
+/// The likely causes of a regression, the most specific first.
+fn causes(
+    db: &Connection,
+    regression: &Regression,
+    evidence: &ComparedBuilds,
+) -> Result<Vec<Cause>> {
+    if !regression.like_for_like {
         return Ok(inputs::workload(evidence).into_iter().collect());
     }
-    let mut causes = cluster::causes(db, &rise.window, evidence)?;
+    let mut causes = cluster::causes(db, &regression.window, evidence)?;
     causes.extend(inputs::branch_or_user(evidence));
     // Between the ends of a gradual change, any new flag or commit separates fast from slow builds.
-    let is_sudden = rise.shape != ChangeShape::Gradual
-        && rise.possible_days[1] - rise.possible_days[0] < MAX_SUDDEN_DAYS;
+    let [first_day, last_day] = regression.possible_days;
+    let is_sudden =
+        regression.shape != ChangeShape::Gradual && last_day - first_day < MAX_SUDDEN_DAYS;
     if is_sudden {
         let is_explained = causes.iter().any(|cause| {
             cause.kind.is_infrastructure()
@@ -185,7 +195,7 @@ fn causes(db: &Connection, rise: &Rise, evidence: &ComparedBuilds) -> Result<Vec
         });
         causes.extend(inputs::settings(evidence, is_explained));
     }
-    if is_sudden && rise.shape == ChangeShape::Step && commit::can_explain(&causes) {
+    if is_sudden && regression.shape == ChangeShape::Step && commit::can_explain(&causes) {
         causes.extend(commit::first_slow(evidence));
     }
     causes.sort_by_key(|cause| cause.kind);

@@ -22,7 +22,7 @@ pub use movement::{Figure, Movement};
 /// The length of each list.
 const MAX_ITEMS: usize = 3;
 
-/// The summary of a week. Its two halves can be read side by side.
+/// The summary of a week. [`weeks`] and [`advice`] can run in parallel.
 #[derive(Debug, Serialize)]
 pub struct Report {
     /// The value of `--price`.

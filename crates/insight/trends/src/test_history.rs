@@ -132,6 +132,7 @@ impl Results {
 
 impl TestTimes {
     fn of(target: &str, totals: &TestTotals) -> Self {
+        let (_, timeout_us) = totals.latest_timeout.0;
         let mut runs = totals.passed;
         runs.merge(&totals.failed);
         Self {
@@ -140,8 +141,7 @@ impl TestTimes {
             total_us: runs.sum,
             mean_us: runs.mean(),
             longest_us: totals.longest_us.0,
-            // The pair is the time of the latest run and its timeout.
-            timeout_us: totals.latest_timeout.0.1,
+            timeout_us,
             timeouts: totals.timeouts,
         }
     }

@@ -1,5 +1,4 @@
-//! The report behind `/trends`: how long builds take, what they wait for, and when they became slower. A *step* of
-//! the series is a day, or a week in a long period.
+//! The report behind `/trends`: how long builds take, what they wait for, and when they became slower.
 
 use bbb_row_index::rollup::Histogram;
 use bbb_rows::BuildStatus;
@@ -91,7 +90,8 @@ pub fn report(
             detector.add(build);
             if build.day >= period.from.0 {
                 total.add(build);
-                steps[period.step_of(build.day)].1.add(build);
+                let (_, step) = &mut steps[period.step_of(build.day)];
+                step.add(build);
                 groups.update(build.get(by), |group| group.add(build));
             }
         }

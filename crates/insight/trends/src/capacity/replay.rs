@@ -64,10 +64,11 @@ impl Replay {
     fn is_enough(&self, slots: u64, Wait(wait_us): Wait) -> bool {
         let mut free_at = BinaryHeap::from(vec![Reverse(0); slots as usize]);
         let mut late = 0;
-        for &(arrival, run) in &self.actions {
+        for &(arrival, run_ms) in &self.actions {
             let Some(mut first_free) = free_at.peek_mut() else { return false };
-            let start = first_free.0.max(arrival);
-            first_free.0 = start + run;
+            let Reverse(free_ms) = *first_free;
+            let start = free_ms.max(arrival);
+            *first_free = Reverse(start + run_ms);
             late += usize::from(start - arrival > wait_us / 1000);
             if late * LATE_ONE_IN > self.actions.len() {
                 return false;

@@ -1,5 +1,4 @@
-//! Reads from the row index what `failed_test` judges by: a test's earlier results and its *flakes* (failures on
-//! inputs on which it also passed), within the repository of a build.
+//! Reads the history of a failed test from the row index: its results in earlier builds of the same repository, and how often it flaked. `failed_test` draws its findings from them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -34,6 +33,7 @@ pub struct BuildOrigin {
 
 /// The result of a test in one build, over all its runs, shards and attempts.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: TestVerdict
 pub struct Verdict {
     /// The build that ran the test, or took its result from a cache.
     pub build: BuildOrigin,
@@ -83,11 +83,11 @@ impl BuildOrigin {
 /// The verdicts of the builds that began before `this`, oldest first.
 pub(super) fn earlier_verdicts(
     db: &Connection,
-    this: &BuildOrigin,
+    failed_build: &BuildOrigin,
     rows: &[TestRow],
 ) -> Result<Vec<Verdict>> {
     let mut by_build: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for row in rows.iter().filter(|row| row.invocation != this.id) {
+    for row in rows.iter().filter(|row| row.invocation != failed_build.id) {
         by_build.entry((&row.invocation, &row.config)).or_default().push(row);
     }
     let mut verdicts = Vec::new();
@@ -96,8 +96,8 @@ pub(super) fn earlier_verdicts(
         if let Some(passed) = passed(&rows)
             && let Some((build, BuildStatus::Passed | BuildStatus::Failed)) =
                 BuildOrigin::read(db, id)?
-            && build.repo.eq_ignore_ascii_case(&this.repo)
-            && build.started < this.started
+            && build.repo.eq_ignore_ascii_case(&failed_build.repo)
+            && build.started < failed_build.started
         {
             let cached = rows.iter().all(|row| row.cached);
             verdicts.push(Verdict { build, config: config.clone(), passed, cached });
@@ -114,7 +114,7 @@ pub fn passed(rows: &[&TestRow]) -> Option<bool> {
         let attempt = last.entry((row.run, row.shard)).or_insert((row.attempt, row.status));
         *attempt = (row.attempt, row.status).max(*attempt);
     }
-    let statuses = || last.values().map(|attempt| attempt.1);
+    let statuses = || last.values().map(|&(_, status)| status);
     if statuses().any(|status| matches!(status, TestStatus::Failed | TestStatus::Timeout)) {
         return Some(false);
     }
@@ -125,30 +125,31 @@ pub fn passed(rows: &[&TestRow]) -> Option<bool> {
 
 /// The flakes before the build of `test`, and a build that passed on the inputs of its own failure.
 pub(super) fn flakes(db: &Connection, test: &FailedTest) -> Result<(RecentFlakes, Option<String>)> {
-    let this = &test.build;
-    let day = this.started.0.div_euclid(DAY_US);
+    let failed_build = &test.build;
+    let day = failed_build.started.0.div_euclid(DAY_US);
     // Failures by build and by the kind of proof for equal inputs (`rollup::Same`). Several kinds can cover one
     // failure, so the largest count is taken, not the sum.
     let mut by_build: HashMap<String, [u64; 3]> = HashMap::new();
     let mut same_inputs = None;
     // The build can end on the next day.
     rollup::flakes_of(db, day + 1 - FLAKY_DAYS..day + 2, Some(&test.label), |flake| {
-        if flake.failed.invocation != this.id {
+        if flake.failed.invocation != failed_build.id {
             by_build.entry(flake.failed.invocation).or_default()[flake.same as usize] +=
                 flake.failures.count;
-        } else if flake.passed.invocation != this.id {
+        } else if flake.passed.invocation != failed_build.id {
             same_inputs = Some(flake.passed.invocation);
         }
     })?;
-    let has_own_branch = !this.branch.is_empty() && !is_default_branch(&this.branch);
+    let has_own_branch =
+        !failed_build.branch.is_empty() && !is_default_branch(&failed_build.branch);
     let mut flakes = RecentFlakes { times: 0, only_on_branch: has_own_branch };
     for (id, counts) in by_build {
         if let Some((build, _)) = BuildOrigin::read(db, &id)?
-            && build.repo.eq_ignore_ascii_case(&this.repo)
-            && build.started < this.started
+            && build.repo.eq_ignore_ascii_case(&failed_build.repo)
+            && build.started < failed_build.started
         {
             flakes.times += counts.into_iter().max().unwrap_or(0);
-            flakes.only_on_branch &= build.branch == this.branch;
+            flakes.only_on_branch &= build.branch == failed_build.branch;
         }
     }
     Ok((flakes, same_inputs))

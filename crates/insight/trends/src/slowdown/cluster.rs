@@ -2,7 +2,7 @@
 //! phase such as fetching.
 //!
 //! Each is a cause if it accounts for much of the added time. Workers and pools are judged by all builds, because
-//! the selected builds share them with the others. Pairs are `[before, after]`, the two *sides* of the slowdown.
+//! the selected builds share them with the others.
 
 use bbb_row_index::rollup::{Histogram, MNEMONICS, Merge, POOLS, PoolLoad, TARGETS, Tally, Usage};
 use bbb_rows::MissReason;
@@ -13,19 +13,20 @@ use super::detect::ComparedDays;
 use super::evidence::ComparedBuilds;
 use super::statistics::{shift, slowdown};
 use super::workers::{SLOW_WORKER_PERCENT, SlowWorker, slow_workers};
+use super::{AFTER, BEFORE};
 use crate::arithmetic::scaled;
 use crate::ranking::TopN;
 
 /// The percentage of the added time that a phase or the cache must account for.
-const MIN_SHARE: u64 = 40;
+const MIN_SHARE_PERCENT: u64 = 40;
 /// Likewise for a worker or a target. These must also stand out from their peers.
-const MIN_OUTLIER_SHARE: u64 = 25;
+const MIN_OUTLIER_PERCENT: u64 = 25;
 /// A target stands out if it grew by this percentage of the factor by which the others grew.
 const MIN_RELATIVE_GROWTH_PERCENT: u64 = 150;
 /// The fewest runs by which a target is judged.
 const MIN_TARGET_RUNS: u64 = 5;
 /// The standard deviations by which the runs of a target must exceed their expected number.
-const MIN_Z: f64 = 5.0;
+const MIN_Z_SCORE: f64 = 5.0;
 
 pub(super) fn causes(
     db: &Connection,
@@ -41,7 +42,7 @@ pub(super) fn causes(
     };
     for (part, kind) in phases.into_iter().enumerate() {
         let waited_us = evidence.per_build(evidence.waits.map(|waits| waits.parts()[part]));
-        if accounts_for(waited_us, wall_us, MIN_SHARE) {
+        if accounts_for(waited_us, wall_us, MIN_SHARE_PERCENT) {
             let cause = kind.with_measurement("", "Wait per build", Unit::Us, waited_us);
             causes.push(if kind == CauseKind::Queue {
                 name_pool(db, window, cause)?
@@ -50,7 +51,8 @@ pub(super) fn causes(
             });
         }
     }
-    let all = [MNEMONICS.total(db, window[0].clone())?, MNEMONICS.total(db, window[1].clone())?];
+    let all =
+        [MNEMONICS.total(db, window[BEFORE].clone())?, MNEMONICS.total(db, window[AFTER].clone())?];
     causes.extend(workers(db, window, &all)?);
     causes.extend(match longest_target(db, window, &all, evidence, wall_us)? {
         // This reads all targets, which is not worth it if the cluster is at fault.
@@ -65,16 +67,19 @@ pub(super) fn causes(
 
 /// The workers that became slow, if together they account for enough of the added work.
 fn workers(db: &Connection, window: &ComparedDays, all: &[Usage; 2]) -> Result<Vec<Cause>> {
-    let slow_before = slow_workers(db, window[0].clone())?;
-    let slowness = |worker: &SlowWorker| scaled(100, worker.work_us[1], worker.work_us[0]);
-    let mut slow = slow_workers(db, window[1].clone())?;
+    let slow_before = slow_workers(db, window[BEFORE].clone())?;
+    let slowness = |worker: &SlowWorker| {
+        let [expected_us, own_us] = worker.work_us;
+        scaled(100, own_us, expected_us)
+    };
+    let mut slow = slow_workers(db, window[AFTER].clone())?;
     slow.retain(|worker| {
         let before = slow_before.iter().find(|it| it.name == worker.name).map_or(100, slowness);
         slowness(worker) >= scaled(before, SLOW_WORKER_PERCENT, 100)
     });
     let excess_us = slow.iter().map(|worker| growth(worker.work_us)).sum();
     let work_us = at_equal_load(all, all.each_ref().map(Usage::work_us));
-    if !accounts_for([0, excess_us], work_us, MIN_OUTLIER_SHARE) {
+    if !accounts_for([0, excess_us], work_us, MIN_OUTLIER_PERCENT) {
         return Ok(Vec::new());
     }
     let measure = "Mean action on other workers and on this one";
@@ -104,21 +109,21 @@ fn name_pool(db: &Connection, window: &ComparedDays, cause: Cause) -> Result<Cau
         }
     };
     let mut worst = TopN::new(1);
-    POOLS.fold(db, window[0].start..window[1].end, add, |name, sides| {
-        let waits = sides.map(|side| side[0]);
-        let added_ms = growth(waits.map(Tally::mean)) * waits[1].count;
-        worst.offer(added_ms, &name, || (name.clone(), sides.map(|side| side[1].mean())));
+    POOLS.fold(db, window[BEFORE].start..window[AFTER].end, add, |name, sides| {
+        let waits = sides.map(|[waits, _]| waits);
+        let added_ms = growth(waits.map(Tally::mean)) * waits[AFTER].count;
+        worst.offer(added_ms, &name, || (name.clone(), sides.map(|[_, slots]| slots.mean())));
     })?;
     let Some((name, slots)) = worst.into_vec().pop() else { return Ok(cause) };
     // The pool has lost more than a tenth of its slots.
-    if slots[1] > 0 && slots[1] * 10 < slots[0] * 9 {
+    if slots[AFTER] > 0 && slots[AFTER] * 10 < slots[BEFORE] * 9 {
         let cause = CauseKind::Slots.with_measurement(&name, "Slots", Unit::Count, slots);
         return Ok(Cause { names_pool: true, ..cause });
     }
     Ok(Cause { name, names_pool: true, ..cause })
 }
 
-/// One long action delays a build even if it is a small part of all work.
+/// The target that added most time as the longest action of its builds. One long action delays a build even if it is a small part of all work.
 fn longest_target(
     db: &Connection,
     window: &ComparedDays,
@@ -127,12 +132,12 @@ fn longest_target(
     wall_us: [u64; 2],
 ) -> Result<Option<Cause>> {
     let mut best = TopN::new(1);
-    for (name, sums) in evidence.longest_us.iter().filter(|it| !it.0.is_empty()) {
+    for (name, sums) in evidence.longest_us.iter().filter(|(name, _)| !name.is_empty()) {
         let own_us = evidence.per_build(*sums);
-        if accounts_for(own_us, wall_us, MIN_OUTLIER_SHARE) {
+        if accounts_for(own_us, wall_us, MIN_OUTLIER_PERCENT) {
             let usage = [
-                TARGETS.get(db, window[0].clone(), name)?,
-                TARGETS.get(db, window[1].clone(), name)?,
+                TARGETS.get(db, window[BEFORE].clone(), name)?,
+                TARGETS.get(db, window[AFTER].clone(), name)?,
             ];
             if stands_out(&usage, all) {
                 let measure = "Time per build as the longest action";
@@ -145,7 +150,7 @@ fn longest_target(
     Ok(best.into_vec().pop())
 }
 
-/// Many short actions of one target.
+/// The target whose total run time grew most, which finds many short actions too.
 fn busiest_target(
     db: &Connection,
     window: &ComparedDays,
@@ -154,7 +159,7 @@ fn busiest_target(
 ) -> Result<Option<Cause>> {
     let selected_us = evidence.per_build(evidence.usage.each_ref().map(|usage| usage.exec_us));
     // The run time of the selected builds must have grown by more than a tenth.
-    if growth(selected_us) * 10 <= selected_us[0] {
+    if growth(selected_us) * 10 <= selected_us[BEFORE] {
         return Ok(None);
     }
     let add = |sides: &mut [Usage; 2], day, usage: Usage| {
@@ -164,15 +169,15 @@ fn busiest_target(
     };
     let run_us = at_equal_load(all, all.each_ref().map(|usage| usage.exec_us));
     let mut best = TopN::new(1);
-    TARGETS.fold(db, window[0].start..window[1].end, add, |name, usage| {
+    TARGETS.fold(db, window[BEFORE].start..window[AFTER].end, add, |name, usage| {
         let sums = usage.each_ref().map(|side| side.exec_us);
         let own_us = at_equal_load(all, sums);
         if !name.is_empty()
-            && accounts_for(own_us, run_us, MIN_OUTLIER_SHARE)
+            && accounts_for(own_us, run_us, MIN_OUTLIER_PERCENT)
             && stands_out(&usage, all)
         {
-            let daily_us =
-                [0, 1].map(|side| sums[side] / window[side].end.abs_diff(window[side].start));
+            let daily_us = [BEFORE, AFTER]
+                .map(|side| sums[side] / window[side].end.abs_diff(window[side].start));
             best.offer(growth(own_us), &name, || {
                 CauseKind::Target.with_measurement(&name, "Run time per day", Unit::Us, daily_us)
             });
@@ -185,20 +190,23 @@ fn busiest_target(
 fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
     let runs = |usage: &Usage| Tally { count: usage.ran, sum: usage.exec_us };
     let own = own.each_ref().map(runs);
-    let rest = [0, 1].map(|side| Tally {
+    let rest = [BEFORE, AFTER].map(|side| Tally {
         count: all[side].ran.saturating_sub(own[side].count),
         sum: all[side].exec_us.saturating_sub(own[side].sum),
     });
     // The target's later value, had it grown by the same factor as the rest.
-    let expected = |of: fn(Tally) -> u64| scaled(of(own[0]), of(rest[1]), of(rest[0]));
-    let outgrows =
-        |of: fn(Tally) -> u64| of(own[1]) >= scaled(expected(of), MIN_RELATIVE_GROWTH_PERCENT, 100);
+    let expected =
+        |of: fn(Tally) -> u64| scaled(of(own[BEFORE]), of(rest[AFTER]), of(rest[BEFORE]));
+    let outgrows = |of: fn(Tally) -> u64| {
+        of(own[AFTER]) >= scaled(expected(of), MIN_RELATIVE_GROWTH_PERCENT, 100)
+    };
     let expected_runs = expected(|runs| runs.count) as f64;
     // The standard deviation of the difference, if the earlier and the later number of runs are Poisson counts.
-    let noise = (expected_runs + expected_runs * expected_runs / own[0].count.max(1) as f64).sqrt();
-    let runs_more =
-        outgrows(|runs| runs.count) && own[1].count as f64 >= expected_runs + MIN_Z * noise;
-    own[1].count >= MIN_TARGET_RUNS && (runs_more || outgrows(Tally::mean))
+    let noise =
+        (expected_runs + expected_runs * expected_runs / own[BEFORE].count.max(1) as f64).sqrt();
+    let runs_more = outgrows(|runs| runs.count)
+        && own[AFTER].count as f64 >= expected_runs + MIN_Z_SCORE * noise;
+    own[AFTER].count >= MIN_TARGET_RUNS && (runs_more || outgrows(Tally::mean))
 }
 
 /// The reason for misses that grew most, if the miss rate rose enough to account for the slowdown.
@@ -207,8 +215,8 @@ fn misses(evidence: &ComparedBuilds) -> Option<Cause> {
     let count = |of: &dyn Fn(&Usage) -> u64| at_equal_load(&evidence.usage, usage.map(of));
     let hit_rates = usage.map(|side| scaled(100, side.hits, side.actions()));
     let more_misses = slowdown(evidence.miss_rates)?;
-    if more_misses * 100.0 < shift(evidence.adjusted) * MIN_SHARE as f64
-        || hit_rates[1] >= hit_rates[0]
+    if more_misses * 100.0 < shift(evidence.adjusted) * MIN_SHARE_PERCENT as f64
+        || hit_rates[AFTER] >= hit_rates[BEFORE]
     {
         return None;
     }
@@ -230,7 +238,7 @@ fn side_of(window: &ComparedDays, day: i64) -> Option<usize> {
 
 /// Scales the earlier sum to the number of actions on the later days.
 fn at_equal_load(usage: &[Usage; 2], [before, after]: [u64; 2]) -> [u64; 2] {
-    [scaled(before, usage[1].actions(), usage[0].actions()), after]
+    [scaled(before, usage[AFTER].actions(), usage[BEFORE].actions()), after]
 }
 
 fn growth([before, after]: [u64; 2]) -> u64 {
@@ -239,5 +247,5 @@ fn growth([before, after]: [u64; 2]) -> u64 {
 
 /// Whether `whole` grew by more than a twentieth, and `part` by `percent` of that.
 fn accounts_for(part: [u64; 2], whole: [u64; 2], percent: u64) -> bool {
-    growth(whole) > whole[0] / 20 && growth(part) >= scaled(growth(whole), percent, 100)
+    growth(whole) > whole[BEFORE] / 20 && growth(part) >= scaled(growth(whole), percent, 100)
 }

@@ -1,18 +1,17 @@
 //! Finds the commit from which builds are slow, as a cause of a slowdown.
 //!
-//! Every slowdown has a first slow commit, so one is named only if nothing speaks against it. A *split* divides a
-//! branch's builds into those before a commit and the rest; its *fit* is the sum of squares that it explains. Pairs
-//! are `[before, after]`.
+//! Each commit splits a branch's builds into earlier and later ones, and the split that explains the most variance wins. Every slowdown has a first slow commit, so one is named only if no other evidence contradicts it.
 
 use super::cause::{Cause, CauseKind, Unit};
 use super::evidence::{BuildIndices, ComparedBuilds};
 use super::statistics::{Moments, separation, shift, shift_error};
+use super::{AFTER, BEFORE};
 use crate::ranking::{BoundedGroups, TopN};
 
 /// A commit is a candidate if its split explains at most so many variances less than the best split.
 const CANDIDATE_VARIANCES: f64 = 18.0;
 /// The standard errors by which other repositories must have slowed less.
-const MIN_Z: f64 = 2.5;
+const MIN_Z_SCORE: f64 = 2.5;
 
 /// Whether a change of the sources fits the other causes.
 pub(super) fn can_explain(causes: &[Cause]) -> bool {
@@ -29,9 +28,11 @@ pub(super) fn can_explain(causes: &[Cause]) -> bool {
 pub(super) fn first_slow(evidence: &ComparedBuilds) -> Option<Cause> {
     let mut best = TopN::new(1);
     for (repo, branches) in evidence.commits.iter() {
-        let in_repo: [Moments; 2] =
-            sum(branches.iter().flat_map(|it| it.1.iter()).map(|it| evidence.times_of(it.1)));
-        let elsewhere = [0, 1].map(|side| evidence.adjusted[side].without(in_repo[side]));
+        let in_repo: [Moments; 2] = sum(branches
+            .iter()
+            .flat_map(|(_, commits)| commits.iter())
+            .map(|(_, builds)| evidence.times_of(builds)));
+        let elsewhere = [BEFORE, AFTER].map(|side| evidence.adjusted[side].without(in_repo[side]));
         if is_confined(in_repo, elsewhere) {
             for (fit, cause) in branches.iter().filter_map(|(_, commits)| split(evidence, commits))
             {
@@ -45,34 +46,37 @@ pub(super) fn first_slow(evidence: &ComparedBuilds) -> Option<Cause> {
 /// A commit cannot slow the builds of other repositories.
 fn is_confined(in_repo: [Moments; 2], elsewhere: [Moments; 2]) -> bool {
     let Some(error) = shift_error(elsewhere) else { return true };
-    shift(elsewhere) < shift(in_repo) / 2.0 && shift(in_repo) - shift(elsewhere) >= MIN_Z * error
+    shift(elsewhere) < shift(in_repo) / 2.0
+        && shift(in_repo) - shift(elsewhere) >= MIN_Z_SCORE * error
 }
 
 /// The commit that best divides the builds of a branch, and how well. Commits are ordered by their first build.
 fn split(evidence: &ComparedBuilds, commits: &BoundedGroups<BuildIndices>) -> Option<(f64, Cause)> {
-    let mut commits: Vec<_> = commits.iter().filter(|commit| !commit.0.is_empty()).collect();
-    commits.sort_unstable_by_key(|commit| commit.1.first());
-    let times: Vec<_> = commits.iter().map(|commit| evidence.times_of(commit.1)).collect();
+    let mut commits: Vec<_> = commits.iter().filter(|(name, _)| !name.is_empty()).collect();
+    commits.sort_unstable_by_key(|(_, builds)| builds.first());
+    let times: Vec<_> = commits.iter().map(|(_, builds)| evidence.times_of(builds)).collect();
     let sides = sum(times.iter().copied());
     let by_date = separation(sides)?;
     let mut earlier = Moments::default();
     let mut splits = Vec::new();
     for ((name, _), [early, late]) in commits.into_iter().zip(times) {
-        let split = [earlier, sides[0].with(sides[1]).without(earlier)];
+        let split = [earlier, sides[BEFORE].with(sides[AFTER]).without(earlier)];
         splits.extend(separation(split).map(|fit| (fit, name, split)));
         earlier = earlier.with(early).with(late);
     }
-    let &(fit, name, split) = splits.iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let &(fit, name, split) = splits.iter().max_by(|(a, ..), (b, ..)| a.total_cmp(b))?;
     let variance = Moments::pooled_variance(split);
-    splits.retain(|other| other.0 >= fit - CANDIDATE_VARIANCES * variance);
-    let range = [splits.first()?.1, splits.last()?.1].map(str::to_owned);
+    splits.retain(|&(other_fit, ..)| other_fit >= fit - CANDIDATE_VARIANCES * variance);
+    let [first, last] = [splits.first()?, splits.last()?].map(|&(_, name, _)| name.to_owned());
     let measure = "Typical build of earlier and of later commits";
     let cause =
         CauseKind::Commit.with_measurement(name, measure, Unit::Us, split.map(Moments::typical_us));
-    let range = (range[0] != range[1]).then_some(range);
+    let range = (first != last).then_some([first, last]);
     super::inputs::fits_as_well(fit, by_date, variance).then_some((fit, Cause { range, ..cause }))
 }
 
 fn sum(times: impl Iterator<Item = [Moments; 2]>) -> [Moments; 2] {
-    times.fold([Moments::default(); 2], |sums, it| [0, 1].map(|side| sums[side].with(it[side])))
+    times.fold([Moments::default(); 2], |sums, it| {
+        [BEFORE, AFTER].map(|side| sums[side].with(it[side]))
+    })
 }

@@ -1,9 +1,6 @@
-//! Detects slowdowns (*rises*) in daily build times: sudden steps up and a gradual rise, and whether each has ended.
+//! Change-point detection on daily build times: finds sudden and gradual regressions in the curve from `fit`, tests their significance, and says whether each has ended.
 //!
-//! All times are logarithms of build durations. `fit` gives each day a *level*, its time without noise. A *position*
-//! is an index among the days that had builds. A *kind* of build is a set of builds with the same repository,
-//! command, targets and role (CI or local) that all failed or all did not. Times are adjusted for the kind, so that a
-//! rise is *like for like* and not a change in the mix of kinds.
+//! All times are logarithms of build durations. They are adjusted for the [kind of build](ScannedBuild::kind), so that a change in the mix of builds is told apart from builds that became slower.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -12,8 +9,9 @@ use bbb_row_index::rollup::{Histogram, Merge};
 
 use super::ChangeShape;
 use super::fit::{self, Level};
-use super::split::{Sample, Split, line_error};
+use super::split::{Sample, StepFit, line_error};
 use super::statistics::{KindOffsets, MIN_BUILDS, MIN_SHIFT, Moments, log_time, median};
+use super::{AFTER, BEFORE};
 use crate::builds::ScannedBuild;
 
 /// The most days with builds on each side of a comparison.
@@ -25,7 +23,7 @@ const ENOUGH_BUILDS: f64 = 200.0;
 /// The kinds of builds that one day tells apart. Further ones share the kind 0.
 const MAX_KINDS_PER_DAY: usize = 512;
 /// The standard errors by which the days after a rise must be slower than those before it.
-const MIN_Z: f64 = 3.5;
+const MIN_Z_SCORE: f64 = 3.5;
 /// How many variances more than one step a slope must explain, to be called gradual.
 const MIN_SLOPE_EVIDENCE: f64 = 4.0;
 /// How many variances more than a slope a step must explain, to be given its own day.
@@ -42,7 +40,7 @@ pub(super) type ComparedDays = [Range<i64>; 2];
 
 /// A slowdown, before its causes are known. Days are counted from 1970; see `TimeChange` for the fields.
 #[derive(Debug)]
-pub(super) struct Rise {
+pub(super) struct Regression {
     pub(super) shape: ChangeShape,
     pub(super) day: i64,
     pub(super) possible_days: [i64; 2],
@@ -83,28 +81,30 @@ impl SlowdownDetector {
     }
 
     /// The slowdowns: first those that still last, the largest first; then those that ended, the latest first.
-    pub(super) fn rises(&self) -> Vec<Rise> {
+    pub(super) fn regressions(&self) -> Vec<Regression> {
         let cells =
             self.days.values().map(|day| day.by_kind.iter().map(|(kind, times)| (*kind, *times)));
         let baseline = KindOffsets::of(cells);
         let adjusted = self.fit_series(|kind| baseline.offset(kind));
-        let mut rises = adjusted.rises();
+        let mut regressions = adjusted.regressions();
         // A rise of all builds together is a change of their mix, unless comparable builds account for it.
-        let mut of_mix = self.fit_series(|_| 0.0).rises();
+        let mut of_mix = self.fit_series(|_| 0.0).regressions();
         of_mix.retain(|mix| {
-            let overlaps = |rise: &Rise| {
-                rise.window[0].end <= mix.window[1].end
-                    && mix.window[0].start <= rise.window[1].start
+            let overlaps = |regression: &Regression| {
+                regression.window[BEFORE].end <= mix.window[AFTER].end
+                    && mix.window[BEFORE].start <= regression.window[AFTER].start
             };
             // The mix of builds also drifts by chance.
             mix.size >= 2.0 * MIN_SHIFT
                 && adjusted.shift(&mix.window) < MIN_SHIFT
-                && !rises.iter().any(overlaps)
+                && !regressions.iter().any(overlaps)
         });
-        rises.extend(of_mix.into_iter().map(|rise| Rise { like_for_like: false, ..rise }));
-        let ended = |rise: &Rise| rise.ended.unwrap_or(i64::MAX);
-        rises.sort_by(|a, b| ended(b).cmp(&ended(a)).then(b.size.total_cmp(&a.size)));
-        rises
+        regressions.extend(
+            of_mix.into_iter().map(|regression| Regression { like_for_like: false, ..regression }),
+        );
+        let ended = |regression: &Regression| regression.ended.unwrap_or(i64::MAX);
+        regressions.sort_by(|a, b| ended(b).cmp(&ended(a)).then(b.size.total_cmp(&a.size)));
+        regressions
     }
 
     pub(super) fn times(&self, window: &ComparedDays) -> [Histogram; 2] {
@@ -120,14 +120,18 @@ impl SlowdownDetector {
         let sum = |day: &DayTimes| {
             day.by_kind.iter().map(|(kind, times)| times.shifted(-offset(*kind))).sum()
         };
-        let days: Vec<_> = self.days.iter().map(|(number, day)| (*number, sum(day))).collect();
+        let days: Vec<_> = self
+            .days
+            .iter()
+            .map(|(number, day)| fit::DailyTimes { number: *number, times: sum(day) })
+            .collect();
         FittedSeries { levels: fit::levels(&days), days }
     }
 }
 
 /// The days with builds, and the level of each. Positions are indices into both.
 struct FittedSeries {
-    days: Vec<(i64, Moments)>,
+    days: Vec<fit::DailyTimes>,
     levels: Vec<Level>,
 }
 
@@ -139,7 +143,7 @@ struct Jump {
 }
 
 impl FittedSeries {
-    fn rises(&self) -> Vec<Rise> {
+    fn regressions(&self) -> Vec<Regression> {
         let jumps = self.jumps();
         let step = |at: usize| {
             let first = at.checked_sub(1).map_or(0, |earlier| jumps[earlier].to);
@@ -169,7 +173,7 @@ impl FittedSeries {
 
     /// The slowdown at a jump, if that goes up and is significant. `between` are the positions between the
     /// neighbouring jumps.
-    fn step(&self, Jump { from, to }: Jump, between: Range<usize>) -> Option<Rise> {
+    fn step(&self, Jump { from, to }: Jump, between: Range<usize>) -> Option<Regression> {
         let week = (from + 1).saturating_sub(MAX_SIDE_DAYS)..from + 1;
         // The return from a few fast days is no slowdown.
         let usual = median(week.clone().map(|at| self.value(at))).max(self.value(from));
@@ -187,8 +191,8 @@ impl FittedSeries {
         let is_clear = size >= MIN_SHIFT
             && week.len() >= MIN_SIDE_DAYS
             && self.builds(&after) >= MIN_BUILDS
-            && Split::at(&samples, before.len()).z >= MIN_Z;
-        let split = Split::best(&samples).filter(|_| is_clear)?;
+            && StepFit::at(&samples, before.len()).z >= MIN_Z_SCORE;
+        let split = StepFit::best(&samples).filter(|_| is_clear)?;
         let mut possible = [
             (surrounding.start + split.plausible.start()).min(from + 1),
             (surrounding.start + split.plausible.end()).max(to),
@@ -196,18 +200,18 @@ impl FittedSeries {
         if line_error(&samples) < split.error + MIN_STEP_EVIDENCE {
             possible = self.widened(possible, &surrounding);
         }
-        let rise = self.rise(
+        let regression = self.regression(
             ChangeShape::Step,
             from + 1,
             [before, after],
             size,
             self.end(to, usual, size),
         );
-        Some(Rise { possible_days: self.days_between(possible), ..rise })
+        Some(Regression { possible_days: self.days_between(possible), ..regression })
     }
 
     /// The largest rise that remains when the jumps are taken out.
-    fn gradual(&self, jumps: &[Jump]) -> Option<Rise> {
+    fn gradual(&self, jumps: &[Jump]) -> Option<Regression> {
         let mut smooth = vec![0.0];
         for at in 1..self.levels.len() {
             let in_jump = jumps.iter().any(|jump| jump.from < at && at <= jump.to);
@@ -217,28 +221,30 @@ impl FittedSeries {
         }
         let mut lowest = 0;
         // The largest rise so far: its size, and its first and last position.
-        let mut best = (0.0, 0, 0);
+        let (mut size, mut first, mut last) = (0.0, 0, 0);
         for (at, &level) in smooth.iter().enumerate() {
             if level <= smooth[lowest] + SAME_LEVEL {
                 lowest = at;
-            } else if level - smooth[lowest] > best.0 + SAME_LEVEL {
-                best = (level - smooth[lowest], lowest, at);
+            } else if level - smooth[lowest] > size + SAME_LEVEL {
+                (size, first, last) = (level - smooth[lowest], lowest, at);
             }
         }
-        let (size, first, last) = best;
         // Slopes on both sides of a jump down are no rise.
         if size < MIN_SHIFT || self.value(last) - self.value(first) < MIN_SHIFT {
             return None;
         }
         let span = first..last + 1;
-        let without_jumps = |at: usize| (smooth[at] + self.residual(at), self.levels[at].weight);
-        let split = Split::best(&span.clone().map(without_jumps).collect::<Vec<_>>())?;
+        let without_jumps = |at: usize| Sample {
+            value: smooth[at] + self.residual(at),
+            weight: self.levels[at].weight,
+        };
+        let split = StepFit::best(&span.clone().map(without_jumps).collect::<Vec<_>>())?;
         let error: f64 =
             span.clone().map(|at| self.levels[at].weight * self.residual(at).powi(2)).sum();
         // The start of a slope is its least certain point.
-        let usual = self.value(first) + split.levels[0] - smooth[first];
+        let usual = self.value(first) + split.levels[BEFORE] - smooth[first];
         let end = self.end(last, usual, self.value(last) - usual);
-        if split.z < MIN_Z {
+        if split.z < MIN_Z_SCORE {
             return None;
         }
         if split.error < error + MIN_SLOPE_EVIDENCE {
@@ -246,24 +252,25 @@ impl FittedSeries {
         }
         let side = (span.len() / 3).clamp(1, MAX_SIDE_DAYS);
         let sides = [first..first + side, span.end - side..span.end];
-        Some(self.rise(ChangeShape::Gradual, first, sides, size, end))
+        Some(self.regression(ChangeShape::Gradual, first, sides, size, end))
     }
 
     /// A rise within `span` that one step explains as well as a slope does.
     fn uncertain_step(
         &self,
-        split: &Split,
+        split: &StepFit,
         span: Range<usize>,
         end: Option<usize>,
-    ) -> Option<Rise> {
+    ) -> Option<Regression> {
         let [first, last] =
             [split.plausible.start(), split.plausible.end()].map(|at| span.start + at);
         let before = span.start.max(first.saturating_sub(MAX_SIDE_DAYS))..first;
         let after = last..span.end.min(last + MAX_SIDE_DAYS);
-        let size = split.levels[1] - split.levels[0];
-        let rise = self.rise(ChangeShape::Step, span.start + split.at, [before, after], size, end);
+        let size = split.levels[AFTER] - split.levels[BEFORE];
+        let regression =
+            self.regression(ChangeShape::Step, span.start + split.at, [before, after], size, end);
         let possible_days = self.days_between(self.widened([first, last], &span));
-        (size >= MIN_SHIFT).then_some(Rise { possible_days, ..rise })
+        (size >= MIN_SHIFT).then_some(Regression { possible_days, ..regression })
     }
 
     /// The first position after `slow` from which a rise by `size` above `usual` is gone.
@@ -272,19 +279,27 @@ impl FittedSeries {
         (slow..self.levels.len()).find(is_fast)
     }
 
-    fn rise(
+    fn regression(
         &self,
         shape: ChangeShape,
         first: usize,
         sides: [Range<usize>; 2],
         size: f64,
         end: Option<usize>,
-    ) -> Rise {
-        let day = |at: usize| self.days[at].0;
+    ) -> Regression {
+        let day = |at: usize| self.days[at].number;
         let window = sides.map(|side| day(side.start)..day(side.end - 1) + 1);
         let possible_days = [day(first); 2];
         let ended = end.map(day);
-        Rise { shape, day: day(first), possible_days, window, size, like_for_like: true, ended }
+        Regression {
+            shape,
+            day: day(first),
+            possible_days,
+            window,
+            size,
+            like_for_like: true,
+            ended,
+        }
     }
 
     /// The positions of a step that may as well be a slope.
@@ -298,15 +313,18 @@ impl FittedSeries {
 
     /// The days on which a step before one of these positions may have happened. Quiet days next to them cannot tell.
     fn days_between(&self, [mut first, last]: [usize; 2]) -> [i64; 2] {
-        let usual_builds = median(self.days.iter().map(|day| day.1.count));
-        while first > 1 && self.days[first - 1].1.count < usual_builds * QUIET_SHARE {
+        let usual_builds = median(self.days.iter().map(|day| day.times.count));
+        while first > 1 && self.days[first - 1].times.count < usual_builds * QUIET_SHARE {
             first -= 1;
         }
-        [self.days[first - 1].0 + 1, self.days[last].0]
+        [self.days[first - 1].number + 1, self.days[last].number]
     }
 
     fn samples(&self, positions: Range<usize>) -> Vec<Sample> {
-        self.levels[positions].iter().map(|level| (level.observed, level.weight)).collect()
+        self.levels[positions]
+            .iter()
+            .map(|level| Sample { value: level.observed, weight: level.weight })
+            .collect()
     }
 
     fn residual(&self, at: usize) -> f64 {
@@ -316,9 +334,13 @@ impl FittedSeries {
     /// How much slower the later builds of `window` are.
     fn shift(&self, window: &ComparedDays) -> f64 {
         let times = |days: &Range<i64>| {
-            self.days.iter().filter(|day| days.contains(&day.0)).map(|day| day.1).sum::<Moments>()
+            self.days
+                .iter()
+                .filter(|day| days.contains(&day.number))
+                .map(|day| day.times)
+                .sum::<Moments>()
         };
-        times(&window[1]).mean() - times(&window[0]).mean()
+        times(&window[AFTER]).mean() - times(&window[BEFORE]).mean()
     }
 
     fn value(&self, at: usize) -> f64 {
@@ -330,6 +352,6 @@ impl FittedSeries {
     }
 
     fn builds(&self, positions: &Range<usize>) -> f64 {
-        self.days[positions.clone()].iter().map(|day| day.1.count).sum()
+        self.days[positions.clone()].iter().map(|day| day.times.count).sum()
     }
 }

@@ -1,8 +1,7 @@
 //! Reads the builds before and after a slowdown, and groups them by flag, version, branch, user and commit. The
 //! other modules of `slowdown` look for causes in these groups.
 //!
-//! Pairs are `[before, after]`, the two *sides*. [`Moments`] hold logarithms of build durations. A *kind* of build
-//! is a set of builds whose times can be compared.
+//! Pairs are `[before, after]`. [`Moments`] hold logarithms of build durations.
 
 use std::collections::HashMap;
 
@@ -11,6 +10,7 @@ use rusqlite::{Connection, Result};
 
 use super::detect::ComparedDays;
 use super::statistics::{KindOffsets, Moments, log_time};
+use super::{AFTER, BEFORE};
 use crate::builds::{self, ScanPurpose, ScannedBuild, Selection, Waits};
 use crate::ranking::BoundedGroups;
 
@@ -92,7 +92,7 @@ impl ComparedBuilds {
 
     /// Divides each side's sum by its number of builds.
     pub(super) fn per_build(&self, sums: [u64; 2]) -> [u64; 2] {
-        [0, 1].map(|side| sums[side] / (self.overall[side].count as u64).max(1))
+        [BEFORE, AFTER].map(|side| sums[side] / (self.overall[side].count as u64).max(1))
     }
 
     fn add(&mut self, side: usize, build: &ScannedBuild<'_>) {

@@ -1,4 +1,4 @@
-//! Reduces daily build times to a few constant or linear pieces, without noise and the weekly rhythm. `detect`
+//! Reduces daily build times to a few constant or linear pieces, without noise and the weekly seasonality. `detect`
 //! looks for slowdowns in the result. All times are logarithms of build durations.
 //!
 //! The method is optimal partitioning: the pieces minimise the weighted squared error plus a penalty for each.
@@ -20,24 +20,31 @@ const MIN_WEEKDAY_EFFECT: f64 = 0.06;
 /// The differences between days that count as noise are within so many of their median.
 const MAX_NOISE_IN_MEDIANS: f64 = 4.5;
 
+/// The build times of one day.
+pub(super) struct DailyTimes {
+    /// Days since 1970.
+    pub(super) number: i64,
+    pub(super) times: Moments,
+}
+
 /// The fitted logarithm of the build time on one day.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Level {
     pub(super) value: f64,
     /// Whether the day is the first of a piece.
     pub(super) begins: bool,
-    /// The measured value, without the weekly rhythm.
+    /// The measured value, without the weekly seasonality.
     pub(super) observed: f64,
     /// The inverse of the variance of `observed`.
     pub(super) weight: f64,
 }
 
 /// A level for each of `days`, which are in order and have builds.
-pub(super) fn levels(days: &[(i64, Moments)]) -> Vec<Level> {
-    let means: Vec<_> = days.iter().map(|day| day.1.mean()).collect();
+pub(super) fn levels(days: &[DailyTimes]) -> Vec<Level> {
+    let means: Vec<_> = days.iter().map(|day| day.times.mean()).collect();
     let rough = |at| median(means[around(at, days.len())].iter().copied());
     let rough: Vec<_> = (0..days.len()).map(rough).collect();
-    // A step distorts the rough level around it, so the rhythm is estimated again from the first fit.
+    // A step distorts the rough level around it, so the seasonality is estimated again from the first fit.
     let first: Vec<_> = partition(&points(days, &rough)).iter().map(|level| level.value).collect();
     partition(&points(days, &first))
 }
@@ -54,18 +61,19 @@ struct DailyMean {
     weight: f64,
 }
 
-/// The daily means without the weekly rhythm that they have around `usual`.
-fn points(days: &[(i64, Moments)], usual: &[f64]) -> Vec<DailyMean> {
+/// The daily means without the weekly seasonality that they have around `usual`.
+fn points(days: &[DailyTimes], usual: &[f64]) -> Vec<DailyMean> {
     let weekly_effects = weekday_effects(days, usual);
     let values: Vec<_> =
-        days.iter().map(|(day, times)| times.mean() - weekly_effects[weekday(*day)]).collect();
+        days.iter().map(|day| day.times.mean() - weekly_effects[weekday(day.number)]).collect();
     // A fault that slows only some builds also spreads their times, so the variance is that of the days around.
-    let within =
-        |at: usize| Moments::pooled_variance(days[around(at, days.len())].iter().map(|day| day.1));
-    let sampling: Vec<_> = (0..days.len()).map(|at| within(at) / days[at].1.count).collect();
+    let within = |at: usize| {
+        Moments::pooled_variance(days[around(at, days.len())].iter().map(|day| day.times))
+    };
+    let sampling: Vec<_> = (0..days.len()).map(|at| within(at) / days[at].times.count).collect();
     let between = variance_between_days(&values, &sampling);
     let point = |at: usize| DailyMean {
-        day: days[at].0,
+        day: days[at].number,
         value: values[at],
         weight: 1.0 / (sampling[at] + between),
     };
@@ -73,10 +81,10 @@ fn points(days: &[(i64, Moments)], usual: &[f64]) -> Vec<DailyMean> {
 }
 
 /// For each weekday, the median distance from `usual`. A day that was slow only once has none.
-fn weekday_effects(days: &[(i64, Moments)], usual: &[f64]) -> [f64; 7] {
+fn weekday_effects(days: &[DailyTimes], usual: &[f64]) -> [f64; 7] {
     std::array::from_fn(|wanted| {
-        let same = days.iter().zip(usual).filter(|(day, _)| weekday(day.0) == wanted);
-        let mut distances: Vec<_> = same.map(|(day, usual)| day.1.mean() - usual).collect();
+        let same = days.iter().zip(usual).filter(|(day, _)| weekday(day.number) == wanted);
+        let mut distances: Vec<_> = same.map(|(day, usual)| day.times.mean() - usual).collect();
         if distances.len() < 2 {
             return 0.0;
         }
@@ -99,10 +107,10 @@ fn variance_between_days(values: &[f64], sampling: &[f64]) -> f64 {
         (1..values.len())
             .map(|at| ((values[at] - values[at - 1]).abs(), sampling[at] + sampling[at - 1]))
     };
-    let limit = MAX_NOISE_IN_MEDIANS * median(pairs().map(|pair| pair.0));
+    let limit = MAX_NOISE_IN_MEDIANS * median(pairs().map(|(difference, _)| difference));
     let mut excess = 0.0;
     let mut weights = f64::MIN_POSITIVE;
-    for (difference, sampled) in pairs().filter(|pair| pair.0 <= limit) {
+    for (difference, sampled) in pairs().filter(|&(difference, _)| difference <= limit) {
         let weight = 1.0 / (sampled + limit * limit / 10.0 + MIN_DAILY_NOISE.powi(2));
         excess += weight * (difference * difference - sampled);
         weights += weight;
@@ -111,18 +119,26 @@ fn variance_between_days(values: &[f64], sampling: &[f64]) -> f64 {
     (excess / weights / 2.0).max(MIN_DAILY_NOISE.powi(2))
 }
 
+/// The cheapest partition of some leading points, and its last piece.
+#[derive(Default)]
+struct Partition {
+    cost: f64,
+    piece: Range<usize>,
+    line: Line,
+}
+
 fn partition(points: &[DailyMean]) -> Vec<Level> {
-    // For each number of leading points: the least cost, and the last piece of that solution.
-    let mut best = vec![(0.0, 0..0, Line::default())];
+    // Indexed by the number of leading points.
+    let mut best = vec![Partition::default()];
     for end in 1..=points.len() {
         let mut sums = RegressionSums::default();
-        let mut least: (f64, Range<usize>, Line) = (f64::INFINITY, 0..end, Line::default());
+        let mut least = Partition { cost: f64::INFINITY, piece: 0..end, line: Line::default() };
         for start in (0..end).rev() {
             sums.add(points[start].day - points[end - 1].day, &points[start]);
             let (line, cost) = sums.best_line(end - start >= MIN_SLOPE_DAYS);
-            let cost = best[start].0 + PIECE_PENALTY + cost;
-            if cost < least.0 {
-                least = (cost, start..end, line);
+            let cost = best[start].cost + PIECE_PENALTY + cost;
+            if cost < least.cost {
+                least = Partition { cost, piece: start..end, line };
             }
         }
         best.push(least);
@@ -130,7 +146,7 @@ fn partition(points: &[DailyMean]) -> Vec<Level> {
     let mut levels = Vec::new();
     let mut end = points.len();
     while end > 0 {
-        let (_, piece, line) = &best[end];
+        let Partition { piece, line, .. } = &best[end];
         let value =
             |at: usize| line.last + line.slope * (points[at].day - points[end - 1].day) as f64;
         levels.extend(piece.clone().rev().map(|at| Level {

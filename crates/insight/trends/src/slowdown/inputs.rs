@@ -1,12 +1,12 @@
 //! Finds the causes of a slowdown in what was built and how: a flag, a client version, a branch, a user, or the mix
 //! of builds.
 //!
-//! A *setting* (a flag or a version) is a cause if it separates slow from fast builds at least as well as the date
-//! does. The *fit* of such a split is the sum of squares that it explains. Pairs are `[before, after]`.
+//! A flag or version is a cause if it separates slow from fast builds at least as well as the date does, measured by the explained sum of squares (`fit`).
 
 use super::cause::{Cause, CauseKind, Unit};
 use super::evidence::ComparedBuilds;
 use super::statistics::{Moments, separation, shift, shift_error, slowdown};
+use super::{AFTER, BEFORE};
 use crate::ranking::TopN;
 
 /// The part of the best separation that a setting must reach.
@@ -43,7 +43,7 @@ pub(super) fn settings(evidence: &ComparedBuilds, is_explained: bool) -> Vec<Cau
     let versions = evidence.versions.iter().map(|it| (CauseKind::ToolVersion, it));
     let flags = evidence.flags.iter().map(|it| (CauseKind::FlagAdded, it));
     let mut best = TopN::new(MAX_SETTINGS);
-    for (kind, (name, members)) in versions.chain(flags).filter(|(_, it)| !it.0.is_empty()) {
+    for (kind, (name, members)) in versions.chain(flags).filter(|(_, (name, _))| !name.is_empty()) {
         let [early, late] = evidence.times_of(members);
         let adoption = late.count / after.count - early.count / before.count;
         let with = early.with(late);
@@ -61,8 +61,11 @@ pub(super) fn settings(evidence: &ComparedBuilds, is_explained: bool) -> Vec<Cau
         }
     }
     let best = best.into_vec();
-    let best_fit = best.first().map_or(0.0, |first| first.0);
-    best.into_iter().filter(|it| fits_as_well(it.0, best_fit, variance)).map(|it| it.1).collect()
+    let best_fit = best.first().map_or(0.0, |&(fit, _)| fit);
+    best.into_iter()
+        .filter(|&(fit, _)| fits_as_well(fit, best_fit, variance))
+        .map(|(_, cause)| cause)
+        .collect()
 }
 
 /// The branch or user whose builds are slow while all others are as fast as before.
@@ -71,10 +74,10 @@ pub(super) fn branch_or_user(evidence: &ComparedBuilds) -> Option<Cause> {
     let branches = evidence.branches.iter().map(|it| (CauseKind::Branch, it));
     let users = evidence.users.iter().map(|it| (CauseKind::User, it));
     let mut best = TopN::new(1);
-    for (kind, (name, members)) in branches.chain(users).filter(|(_, it)| !it.0.is_empty()) {
+    for (kind, (name, members)) in branches.chain(users).filter(|(_, (name, _))| !name.is_empty()) {
         let own = evidence.times_of(members);
-        let rest = [0, 1].map(|side| evidence.adjusted[side].without(own[side]));
-        let split = [rest[1], own[1]];
+        let rest = [BEFORE, AFTER].map(|side| evidence.adjusted[side].without(own[side]));
+        let split = [rest[AFTER], own[AFTER]];
         let is_confined = shift_error(rest).is_some() && shift(rest) <= MAX_REMAINING * whole;
         if is_confined && slowdown(split).is_some() {
             let measure = "Typical build of the others and of this one";
@@ -92,10 +95,10 @@ pub(super) fn branch_or_user(evidence: &ComparedBuilds) -> Option<Cause> {
 pub(super) fn workload(evidence: &ComparedBuilds) -> Option<Cause> {
     let least = MIN_WORKLOAD_SHARE * shift(evidence.overall);
     let mut best = TopN::new(1);
-    for (name, times) in evidence.workloads.iter().filter(|it| !it.0.is_empty()) {
+    for (name, times) in evidence.workloads.iter().filter(|(name, _)| !name.is_empty()) {
         let shares = evidence.per_build(times.map(|side| side.count as u64 * 100));
-        let slowness = times[1].mean() - evidence.overall[0].mean();
-        let effect = shares[1].saturating_sub(shares[0]) as f64 / 100.0 * slowness;
+        let slowness = times[AFTER].mean() - evidence.overall[BEFORE].mean();
+        let effect = shares[AFTER].saturating_sub(shares[BEFORE]) as f64 / 100.0 * slowness;
         if effect >= least {
             best.offer(effect, name, || {
                 CauseKind::Workload.with_measurement(name, "Share of builds", Unit::Percent, shares)

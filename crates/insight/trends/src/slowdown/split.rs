@@ -3,14 +3,19 @@
 
 use std::ops::RangeInclusive;
 
+use super::{AFTER, BEFORE};
+
 /// A step on another day is plausible if its error is at most so many variances larger.
 const PLAUSIBLE_ERROR: f64 = 7.0;
 
-/// A value, and the inverse of its variance.
-pub(super) type Sample = (f64, f64);
+pub(super) struct Sample {
+    pub(super) value: f64,
+    /// The inverse of the variance of `value`.
+    pub(super) weight: f64,
+}
 
 /// A division of samples into an earlier and a later level.
-pub(super) struct Split {
+pub(super) struct StepFit {
     /// The position of the first later sample.
     pub(super) at: usize,
     /// The positions that fit about as well.
@@ -23,7 +28,7 @@ pub(super) struct Split {
     pub(super) z: f64,
 }
 
-impl Split {
+impl StepFit {
     /// `None` for fewer than two samples.
     pub(super) fn best(samples: &[Sample]) -> Option<Self> {
         let all: Vec<_> = (1..samples.len()).map(|at| Self::at(samples, at)).collect();
@@ -37,22 +42,28 @@ impl Split {
 
     pub(super) fn at(samples: &[Sample], at: usize) -> Self {
         let sides = <[_; 2]>::from(samples.split_at(at));
-        let weights = sides.map(|side| side.iter().map(|sample| sample.1).sum::<f64>());
-        let mean =
-            |side: usize| sides[side].iter().map(|it| it.0 * it.1).sum::<f64>() / weights[side];
-        let levels = [mean(0), mean(1)];
-        let error = |side: usize| {
-            sides[side].iter().map(|it| it.1 * (it.0 - levels[side]).powi(2)).sum::<f64>()
+        let weights = sides.map(|side| side.iter().map(|sample| sample.weight).sum::<f64>());
+        let mean = |side: usize| {
+            sides[side].iter().map(|it| it.value * it.weight).sum::<f64>() / weights[side]
         };
-        let z = (levels[1] - levels[0]) / (1.0 / weights[0] + 1.0 / weights[1]).sqrt();
-        Self { at, plausible: at..=at, levels, error: error(0) + error(1), z }
+        let levels = [mean(BEFORE), mean(AFTER)];
+        let error = |side: usize| {
+            sides[side].iter().map(|it| it.weight * (it.value - levels[side]).powi(2)).sum::<f64>()
+        };
+        let z = (levels[AFTER] - levels[BEFORE])
+            / (1.0 / weights[BEFORE] + 1.0 / weights[AFTER]).sqrt();
+        Self { at, plausible: at..=at, levels, error: error(BEFORE) + error(AFTER), z }
     }
 }
 
 /// The weighted squared error of the best straight line through samples at equal distances.
 pub(super) fn line_error(samples: &[Sample]) -> f64 {
     let sum = |of: &dyn Fn(f64, f64) -> f64| -> f64 {
-        samples.iter().zip(0_u32..).map(|(&(y, weight), x)| weight * of(x.into(), y)).sum()
+        samples
+            .iter()
+            .zip(0_u32..)
+            .map(|(&Sample { value: y, weight }, x)| weight * of(x.into(), y))
+            .sum()
     };
     let [mean_x, mean_y] = [sum(&|x, _| x), sum(&|_, y| y)].map(|total| total / sum(&|_, _| 1.0));
     let slope = sum(&|x, y| (x - mean_x) * (y - mean_y)) / sum(&|x, _| (x - mean_x).powi(2));

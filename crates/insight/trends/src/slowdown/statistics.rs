@@ -129,13 +129,16 @@ impl KindOffsets {
             .iter()
             .flatten()
             .for_each(|(kind, times)| *counts.entry(*kind).or_default() += times.count);
-        let frequent = counts.into_iter().filter(|it| it.1 >= MIN_BUILDS_OF_KIND).map(|it| it.0);
+        let frequent = counts
+            .into_iter()
+            .filter(|&(_, count)| count >= MIN_BUILDS_OF_KIND)
+            .map(|(kind, _)| kind);
         let positions: HashMap<_, _> = frequent.zip(1..).collect();
         let position =
             |(kind, times): &(u64, Moments)| (positions.get(kind).copied().unwrap_or(0), *times);
         let periods: Vec<Vec<_>> =
             periods.iter().map(|cells| cells.iter().map(position).collect()).collect();
-        let all: Moments = periods.iter().flatten().map(|cell| cell.1).sum();
+        let all: Moments = periods.iter().flatten().map(|&(_, times)| times).sum();
         let mut levels = vec![all.mean(); periods.len()];
         let mut offsets = Vec::new();
         for _ in 0..BASELINE_ROUNDS {

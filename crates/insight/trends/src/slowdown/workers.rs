@@ -16,7 +16,7 @@ const MIN_ACTIONS: u64 = 20;
 /// How much longer its typical action must take: ln 1.25. One long action is no evidence.
 const MIN_TYPICAL_SHIFT: f64 = 0.22;
 /// The standard errors of that difference, if the actions of a kind vary by a factor of e.
-const MIN_Z: f64 = 3.5;
+const MIN_Z_SCORE: f64 = 3.5;
 const MAX_SLOW_WORKERS: usize = 10;
 
 pub(crate) struct SlowWorker {
@@ -26,7 +26,7 @@ pub(crate) struct SlowWorker {
     pub(crate) work_us: [u64; 2],
 }
 
-/// The one that lost the most time first.
+/// The slow workers of `days`, ordered by the time that they lost, the most first.
 pub(crate) fn slow_workers(db: &Connection, days: Range<i64>) -> Result<Vec<SlowWorker>> {
     let all = WORKERS.total(db, days.clone())?;
     let mut slow = TopN::new(MAX_SLOW_WORKERS);
@@ -37,10 +37,10 @@ pub(crate) fn slow_workers(db: &Connection, days: Range<i64>) -> Result<Vec<Slow
         let shift = (own.log_sum as f64 - expected.log_sum as f64) / 1000.0 / actions as f64;
         if actions >= MIN_ACTIONS
             && own.time.sum >= scaled(expected.time.sum, SLOW_WORKER_PERCENT, 100)
-            && shift >= MIN_TYPICAL_SHIFT.max(MIN_Z / (actions as f64).sqrt())
+            && shift >= MIN_TYPICAL_SHIFT.max(MIN_Z_SCORE / (actions as f64).sqrt())
         {
             let work_us = [expected.time.sum, own.time.sum];
-            slow.offer(work_us[1] - work_us[0], &name, || SlowWorker {
+            slow.offer(own.time.sum - expected.time.sum, &name, || SlowWorker {
                 name: name.clone(),
                 actions,
                 work_us,
