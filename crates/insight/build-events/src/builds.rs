@@ -1,12 +1,6 @@
-//! [`Builds`] reads stored build events for the pages and for upkeep, and caches each build's *model*: the [`Build`]
-//! that its events fold into.
-//!
-//! A *chunk* is a batch of consecutive events; a stored object holds one chunk, or several once they are merged.
-//! Bazel may reuse an invocation id, and each use is a *run* with its own stream of events. A *heartbeat* is an empty
-//! object that a silent stream rewrites. A *marker* is an empty object that lists a build as open or as retained. The
-//! *spool* is a local folder that takes events while the bucket is unreachable.
+//! [`Builds`] loads the stored events of a build and folds them into a [`Build`], for the web UI and for maintenance. It caches the result and reads only new chunks afterwards, so any node can follow a running build cheaply.
 
-mod runs;
+mod attempts;
 
 use std::{
     fmt,
@@ -34,7 +28,9 @@ use crate::{
     chunk,
     error::Error,
     fold::Fold,
-    keys::{BuildKey, ChunkObject, Listing, OPEN_MARKERS, RETAINED_MARKERS, RunKey, StreamTag},
+    keys::{
+        AttemptKey, BuildKey, ChunkObject, OPEN_MARKERS, RETAINED_MARKERS, StreamListing, StreamTag,
+    },
     model::Build,
     proto::{Envelope, StoredEvent, event::Payload},
     store::{Backlog, CONCURRENT_REQUESTS, EventStore, Spool},
@@ -58,7 +54,7 @@ const MAX_RELISTS: u32 = 3;
 #[derive(Clone)]
 pub struct Builds {
     pub(crate) store: Arc<EventStore>,
-    cache: Arc<Mutex<Cache<RunKey, CachedModel, ByMemory>>>,
+    cache: Arc<Mutex<Cache<AttemptKey, CachedModel, ByMemory>>>,
     large_loads: Arc<Semaphore>,
     model_bytes: usize,
 }
@@ -66,7 +62,7 @@ pub struct Builds {
 /// A build as of one listing.
 pub(crate) struct BuildSnapshot {
     pub build: Arc<Build>,
-    pub listing: Listing,
+    pub listing: StreamListing,
     /// The time since the last chunk or heartbeat. Zero once all events are there.
     pub silence: Duration,
     /// When a node received the latest event.
@@ -78,8 +74,9 @@ struct CachedModel {
     bytes: u64,
 }
 
+/// A [`Build`] as far as its events are folded.
 struct Model {
-    /// The run whose events are folded.
+    /// The attempt whose events are folded.
     stream: StreamTag,
     fold: Fold,
     /// How many events the fold has skipped, because no listed object had them.
@@ -90,8 +87,8 @@ struct Model {
 
 struct ByMemory;
 
-impl Weighter<RunKey, CachedModel> for ByMemory {
-    fn weight(&self, _: &RunKey, cached: &CachedModel) -> u64 {
+impl Weighter<AttemptKey, CachedModel> for ByMemory {
+    fn weight(&self, _: &AttemptKey, cached: &CachedModel) -> u64 {
         ENTRY_BYTES + cached.bytes
     }
 }
@@ -123,7 +120,7 @@ impl Builds {
     /// # Errors
     /// If the store is unavailable and the build is not cached.
     pub async fn get(&self, id: &str) -> Result<Option<Arc<Build>>, Error> {
-        let Some(key) = self.find_run(id).await? else { return Ok(None) };
+        let Some(key) = self.find_attempt(id).await? else { return Ok(None) };
         let model = self.model(&key).await;
         let is_cached = model.checked.is_some();
         if model.checked.is_some_and(|checked| checked.elapsed() < FRESH_FOR) {
@@ -144,7 +141,7 @@ impl Builds {
         &self,
         id: &str,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        let Some(key) = self.find_run(id).await? else { return Ok(stream::empty().boxed()) };
+        let Some(key) = self.find_attempt(id).await? else { return Ok(stream::empty().boxed()) };
         let objects = self.fetch_after(&key, 0).await?;
         let cursor =
             LogCursor { builds: self.clone(), key, objects, object: Bytes::new(), last_event: 0 };
@@ -157,7 +154,7 @@ impl Builds {
         Ok(parts.boxed())
     }
 
-    /// Deletes the events of all runs of an invocation. Other nodes stop showing it within a second.
+    /// Deletes the events of all attempts of an invocation. Other nodes stop showing it within a second.
     ///
     /// # Errors
     /// If the store is unavailable. The call can be repeated.
@@ -179,13 +176,13 @@ impl Builds {
     }
 
     /// The build as the store has it now.
-    pub(crate) async fn load(&self, key: &RunKey) -> Result<Option<BuildSnapshot>, Error> {
+    pub(crate) async fn load(&self, key: &AttemptKey) -> Result<Option<BuildSnapshot>, Error> {
         self.refresh(key, self.model(key).await).await
     }
 
-    /// The runs of an invocation, the latest last.
-    pub(crate) async fn list(&self, key: &BuildKey) -> Result<Vec<Listing>, Error> {
-        Ok(Listing::all(key, self.store.list(&key.folder()).await?))
+    /// The attempts of an invocation, the latest last.
+    pub(crate) async fn list(&self, key: &BuildKey) -> Result<Vec<StreamListing>, Error> {
+        Ok(StreamListing::all(key, self.store.list(&key.folder()).await?))
     }
 
     /// The contents of `chunks`, in order.
@@ -204,7 +201,7 @@ impl Builds {
     /// The contents of the chunks that have events after `sequence`.
     async fn fetch_after(
         &self,
-        key: &RunKey,
+        key: &AttemptKey,
         sequence: u64,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
         let listing = key.select(self.list(&key.build).await?);
@@ -213,7 +210,7 @@ impl Builds {
     }
 
     /// Locks the model of a build, so that concurrent readers share one load.
-    async fn model(&self, key: &RunKey) -> OwnedMutexGuard<Model> {
+    async fn model(&self, key: &AttemptKey) -> OwnedMutexGuard<Model> {
         let model = {
             let mut cache = lock(&self.cache);
             cache.get(key).map(|cached| Arc::clone(&cached.model)).unwrap_or_else(|| {
@@ -231,10 +228,10 @@ impl Builds {
         Model { stream: stream.clone(), fold, unlisted_events: 0, checked: None }
     }
 
-    /// Brings the model up to date with the store. `None` if the store has no events of the run.
+    /// Brings the model up to date with the store. `None` if the store has no events of the attempt.
     async fn refresh(
         &self,
-        key: &RunKey,
+        key: &AttemptKey,
         mut model: OwnedMutexGuard<Model>,
     ) -> Result<Option<BuildSnapshot>, Error> {
         let shared = Arc::clone(OwnedMutexGuard::mutex(&model));
@@ -261,9 +258,9 @@ impl Builds {
     /// Folds the listed chunks that the model lacks.
     async fn catch_up(
         &self,
-        key: &RunKey,
+        key: &AttemptKey,
         mut model: OwnedMutexGuard<Model>,
-        listing: Listing,
+        listing: StreamListing,
     ) -> Result<BuildSnapshot, Error> {
         // Events from a spool can arrive after later ones.
         let unlisted = listing.missing_until(model.fold.build().last_event);
@@ -313,7 +310,7 @@ impl fmt::Debug for Builds {
 /// A position in the stored console output.
 struct LogCursor {
     builds: Builds,
-    key: RunKey,
+    key: AttemptKey,
     objects: BoxStream<'static, Result<Bytes, Error>>,
     /// The unread part of the current object.
     object: Bytes,

@@ -25,7 +25,7 @@ pub(crate) fn redact(requests: Vec<Filtered>, redactor: &mut Redactor) -> Vec<Ve
         let request = Request::decode(&*bytes).ok().filter(|_| !malformed);
         let mut envelope = request.and_then(|request| request.ordered?.envelope);
         if let Some(payload) = envelope.as_mut().and_then(Envelope::payload_mut) {
-            redactor.structure(payload);
+            redactor.redact_payload(payload);
         }
         StoredEvent { envelope, malformed, shortened }.encode_to_vec()
     });

@@ -26,6 +26,8 @@ const SHORT_TEXT_BYTES: usize = 4 << 10;
 const FIELD_BYTES: usize = 32;
 
 // Wire types. A field's key has its wire type in the low three bits, and its number above them.
+const WIRE_TYPE_BITS: u32 = 3;
+const WIRE_TYPE_MASK: u64 = 7;
 const VARINT: u64 = 0;
 const FIXED_64: u64 = 1;
 const DELIMITED: u64 = 2;
@@ -136,7 +138,8 @@ impl<'a> Filter<'a> {
     }
 
     fn is_between_fields(&self) -> bool {
-        self.state == FilterState::Key && self.varint.1 == 0
+        let (_, pending_bits) = self.varint;
+        self.state == FilterState::Key && pending_bits == 0
     }
 
     fn push_varint_byte(&mut self, byte: u8) {
@@ -147,7 +150,7 @@ impl<'a> Filter<'a> {
             self.output.malformed |= bits + 7 >= u64::BITS;
             return;
         }
-        match (self.state, value & 7) {
+        match (self.state, value & WIRE_TYPE_MASK) {
             (FilterState::Value { key }, _) => self.start_field(key, value),
             (_, VARINT | DELIMITED) => self.state = FilterState::Value { key: value },
             (_, FIXED_64) => self.expect_bytes(8, 0),
@@ -158,7 +161,7 @@ impl<'a> Filter<'a> {
 
     /// `value` is the value of a varint field, or the length of a delimited one.
     fn start_field(&mut self, key: u64, value: u64) {
-        let length = if key & 7 == DELIMITED { value } else { 0 };
+        let length = if key & WIRE_TYPE_MASK == DELIMITED { value } else { 0 };
         self.expect_bytes(length, 0);
         let Some(field) = self.admit(key) else { return };
         encode_varint(key, &mut self.output.bytes);
@@ -183,8 +186,8 @@ impl<'a> Filter<'a> {
             Some(Content::Message(schema)) => schema,
             _ => self.root,
         };
-        let field = schema.field(key >> 3)?;
-        if matches!(field.content, Content::Varint) != (key & 7 == VARINT) {
+        let field = schema.field(key >> WIRE_TYPE_BITS)?;
+        if matches!(field.content, Content::Varint) != (key & WIRE_TYPE_MASK == VARINT) {
             return None;
         }
         if self.kept_bytes >= MAX_KEPT_BYTES + if field.repeated { 0 } else { RESERVE_BYTES } {

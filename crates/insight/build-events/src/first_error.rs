@@ -1,4 +1,4 @@
-//! Finds the line that explains a failure in the output of a compiler, linker or test, so that pages can show an
+//! Finds the line that explains a failure in the output of a compiler, linker or test, so that the web UI can show an
 //! excerpt.
 //!
 //! Output also has errors that did no harm, such as an exception that a passing case logs. So the
@@ -21,7 +21,7 @@ const MAX_INTRODUCTION_LINES: usize = 4;
 struct EvidenceKind {
     rules: &'static [(&'static str, &'static str)],
     /// Whether the last match counts, because a program survived the earlier ones.
-    is_last: bool,
+    last_match_wins: bool,
 }
 
 const HERE: &str = "";
@@ -32,7 +32,7 @@ const EXCEPTION: &str = r"^[A-Za-z_][\w.]*(: |$)";
 const EVIDENCE_KINDS: [EvidenceKind; 5] = [
     // A test framework reports a failed case.
     EvidenceKind {
-        is_last: false,
+        last_match_wins: false,
         rules: &[
             (r"^(\S+:\d+|unknown file): (Failure|FAILED:|(FATAL )?ERROR:)$", HERE), // GoogleTest, Catch2
             (r"^ *--- FAIL: ", HERE),                                               // Go
@@ -48,7 +48,7 @@ const EVIDENCE_KINDS: [EvidenceKind; 5] = [
     },
     // A compiler or linker rejects its input.
     EvidenceKind {
-        is_last: false,
+        last_match_wins: false,
         rules: &[
             (r"^[^\s:]*[^\s:\d][^\s:]*(:\d+){1,2}: ((fatal )?error|Error|Fatal Error)\b", HERE), // GCC, Clang, javac
             (r"^\S+(\(\d+(,\d+)?\) ?:|:\d+:\d+ -) (fatal )?error\b", HERE), // tsc, MSVC, C#
@@ -61,7 +61,7 @@ const EVIDENCE_KINDS: [EvidenceKind; 5] = [
     },
     // A program crashes.
     EvidenceKind {
-        is_last: false,
+        last_match_wins: false,
         rules: &[
             (r"^(==\d+==)?(ERROR|WARNING): \w+Sanitizer: |^\S+: runtime error: ", HERE),
             (r"^thread .* panicked at |^panic: |^fatal error: ", HERE),
@@ -71,7 +71,7 @@ const EVIDENCE_KINDS: [EvidenceKind; 5] = [
     },
     // A script prints an exception.
     EvidenceKind {
-        is_last: true,
+        last_match_wins: true,
         rules: &[
             (r"^Traceback \(most recent call last\):$", EXCEPTION),
             (r"^(Syntax|Indentation|Tab)Error: |^\w*Error( \[\w+\])?: .*\n +at ", HERE),
@@ -79,7 +79,7 @@ const EVIDENCE_KINDS: [EvidenceKind; 5] = [
     },
     // Any tool reports a fatal error.
     EvidenceKind {
-        is_last: false,
+        last_match_wins: false,
         rules: &[
             (r"^([^\s:]+: )?(fatal|error|fatal error): |^FAIL(ED)?\b", HERE),
             (r"^[^\s:]+: .*: (command not found|unbound variable)$", HERE),
@@ -101,7 +101,7 @@ struct Patterns {
 
 static PATTERNS: LazyLock<Patterns> = LazyLock::new(|| {
     let of_kind = |kind: &EvidenceKind| {
-        let headings: Vec<_> = kind.rules.iter().map(|rule| rule.0).collect();
+        let headings: Vec<_> = kind.rules.iter().map(|&(heading, _)| heading).collect();
         let rules = kind.rules.iter().map(|&(heading, message)| {
             (compile(heading), (message != HERE).then(|| compile(message)))
         });
@@ -128,8 +128,11 @@ impl FirstError {
         let bytes = output.as_bytes();
         let (offset, rules) =
             EVIDENCE_KINDS.iter().zip(&PATTERNS.kinds).find_map(|(kind, (any, rules))| {
-                let found =
-                    if kind.is_last { any.find_iter(bytes).last() } else { any.find(bytes) };
+                let found = if kind.last_match_wins {
+                    any.find_iter(bytes).last()
+                } else {
+                    any.find(bytes)
+                };
                 Some((found?.start(), rules))
             })?;
         let heading = bytes[..offset].iter().filter(|&&byte| byte == b'\n').count();

@@ -1,5 +1,4 @@
-//! Folds stored events into a [`Build`], the *model* that pages show. `Builds` keeps one [`Fold`] for each cached
-//! build. A *chunk* is a stored object of consecutive events.
+//! Applies a build's stored events, in order, to the [`Build`] that the web UI shows. `Builds` keeps one [`Fold`] for each cached build, and continues it as events arrive.
 //!
 //! The fold is pure. Its result depends on the events and their numbers, not on how they were
 //! divided into chunks or how often they were sent.

@@ -1,4 +1,4 @@
-//! Links a commit to its page on the *forge*, the site that hosts its repository, for build pages.
+//! Builds the URL of a commit on GitHub, GitLab or another forge, so that a build's page can link to it. Clients supply repository and hash, so both are validated.
 
 use serde::Serialize;
 

@@ -1,5 +1,4 @@
-//! Receives the event streams of the Build Event Service, whose gRPC side calls [`Ingest::receive`]. A *chunk* is a
-//! stored object of consecutive events.
+//! Receives the event streams of the Build Event Service, and stores them in chunks. The gRPC service calls [`Ingest::receive`].
 //!
 //! Bazel sends again what was not acknowledged, to whichever node it reaches. So an event is
 //! acknowledged once it is durable, and a node needs to know nothing of a stream's past.
@@ -29,7 +28,7 @@ pub use self::{
     stats::{ACK_LAG_BOUNDS, IngestStats},
     writer::Acks,
 };
-use crate::{redact::Redaction, sender::Sender, upkeep::Upkeep};
+use crate::{maintenance::Upkeep, redact::Redaction, sender::Sender};
 
 /// How many chunks' acknowledgements wait for a client that does not read them.
 const MAX_UNREAD_ACKS: usize = 4096;
@@ -45,16 +44,16 @@ pub struct Ingest {
 }
 
 impl Ingest {
-    /// Stores events among the builds of `upkeep`. Busy streams share `memory_bytes`. Streams run in
+    /// Stores events among the builds of `maintenance`. Busy streams share `memory_bytes`. Streams run in
     /// `tasks`, and end with [`StreamError::Stopping`] when that group stops.
     pub fn new(
-        upkeep: Upkeep,
+        maintenance: Upkeep,
         redaction: Arc<Redaction>,
         memory_bytes: u64,
         tasks: &TaskGroup,
     ) -> Self {
         Self {
-            context: Arc::new(WriterContext::new(upkeep, redaction)),
+            context: Arc::new(WriterContext::new(maintenance, redaction)),
             memory: Budget::new(memory_bytes.max(2 * reader::BUSY_STREAM_BYTES)),
             tasks: tasks.clone(),
         }

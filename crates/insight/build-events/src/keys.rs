@@ -1,9 +1,8 @@
-//! The object keys of stored build events, and what a listing of them says about a build. A *chunk* is a stored
-//! object of consecutive events. A *run* is one start of a build tool; several can share an invocation id.
+//! The object keys of stored build events, and the parsing of a bucket listing into each invocation attempt's chunks.
 //!
 //! | key | content |
 //! |---|---|
-//! | `inv/ID/STREAM-FIRST-LAST.zst` | the events of one [run](StreamTag) with these sequence numbers; ranges may overlap |
+//! | `inv/ID/STREAM-FIRST-LAST.zst` | the events of one [attempt](StreamTag) with these sequence numbers; ranges may overlap |
 //! | `inv/ID/alive` | empty; rewritten while an open stream has nothing to store |
 //! | `inv/ID/summary.json` | which rows were recorded, and the blobs to renew |
 //! | `inv-open/ID` | empty; the build's rows are still to be recorded |
@@ -64,62 +63,62 @@ impl BuildKey {
     }
 }
 
-/// Tells apart the runs that were given the same `--invocation_id`: a hash of the build id, followed by `rN` if `N`
-/// runs came before.
+/// Tells apart the attempts that were given the same `--invocation_id`: a hash of the build id, followed by `rN` if `N`
+/// attempts came before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct StreamTag {
-    /// Earlier releases leave this 0 for every run.
-    pub earlier_runs: u32,
+    /// Earlier releases leave this 0 for every attempt.
+    pub earlier_attempts: u32,
     build_hash: String,
 }
 
 impl StreamTag {
-    /// The tag of the first run of an invocation id.
+    /// The tag of the first attempt of an invocation id.
     pub(crate) fn first(build_id: &str) -> Self {
-        Self { earlier_runs: 0, build_hash: hash(build_id, 8) }
+        Self { earlier_attempts: 0, build_hash: hash(build_id, 8) }
     }
 
-    /// The tag of a run with this build id that follows `latest`.
+    /// The tag of an attempt with this build id that follows `latest`.
     pub(crate) fn after(&self, latest: &Self) -> Self {
-        Self { earlier_runs: latest.earlier_runs.saturating_add(1), ..self.clone() }
+        Self { earlier_attempts: latest.earlier_attempts.saturating_add(1), ..self.clone() }
     }
 
-    /// Whether both runs have the same build id.
+    /// Whether both attempts have the same build id.
     pub(crate) fn is_related(&self, other: &Self) -> bool {
         self.build_hash == other.build_hash
     }
 
     fn parse(text: &str) -> Self {
         let numbered = text.split_once('r').and_then(|(hash, n)| Some((hash, n.parse().ok()?)));
-        let (build_hash, earlier_runs) = numbered.unwrap_or((text, 0));
-        Self { earlier_runs, build_hash: build_hash.to_owned() }
+        let (build_hash, earlier_attempts) = numbered.unwrap_or((text, 0));
+        Self { earlier_attempts, build_hash: build_hash.to_owned() }
     }
 }
 
 impl fmt::Display for StreamTag {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.earlier_runs {
+        match self.earlier_attempts {
             0 => formatter.write_str(&self.build_hash),
             runs => write!(formatter, "{}r{runs}", self.build_hash),
         }
     }
 }
 
-/// One run among the objects of an invocation id.
+/// One attempt among the objects of an invocation id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct RunKey {
+pub(crate) struct AttemptKey {
     pub build: BuildKey,
-    /// `None` for whichever run is the latest.
+    /// `None` for whichever attempt is the latest.
     pub stream: Option<StreamTag>,
 }
 
-impl RunKey {
+impl AttemptKey {
     pub(crate) fn latest(build: BuildKey) -> Self {
         Self { build, stream: None }
     }
 
     /// Its listing among [all](Listing::all).
-    pub(crate) fn select(&self, listings: Vec<Listing>) -> Option<Listing> {
+    pub(crate) fn select(&self, listings: Vec<StreamListing>) -> Option<StreamListing> {
         let is_wanted = |stream| self.stream.as_ref().is_none_or(|wanted| *wanted == stream);
         listings.into_iter().rfind(|listing| is_wanted(listing.stream.clone()))
     }
@@ -147,8 +146,8 @@ impl ChunkObject {
     }
 }
 
-/// The objects of one run.
-pub(crate) struct Listing {
+/// The objects of one attempt.
+pub(crate) struct StreamListing {
     pub stream: StreamTag,
     /// Ascending in `first` and in `last`.
     pub chunks: Vec<ChunkObject>,
@@ -156,8 +155,8 @@ pub(crate) struct Listing {
     pub written: SystemTime,
 }
 
-impl Listing {
-    /// The runs that have events among `objects`, the latest last.
+impl StreamListing {
+    /// The attempts that have events among `objects`, the latest last.
     pub(crate) fn all(key: &BuildKey, objects: Vec<ObjectMeta>) -> Vec<Self> {
         let heartbeat = key.heartbeat();
         let beat = objects.iter().filter(|meta| meta.location == heartbeat).map(written).max();
@@ -166,7 +165,7 @@ impl Listing {
             streams.entry(chunk.stream.clone()).or_default().push(chunk);
         }
         let mut all: Vec<_> = streams.into_iter().map(Self::new).collect();
-        all.sort_by_key(|listing| (listing.stream.earlier_runs, listing.written));
+        all.sort_by_key(|listing| (listing.stream.earlier_attempts, listing.written));
         if let (Some(latest), Some(beat)) = (all.last_mut(), beat) {
             latest.written = latest.written.max(beat);
         }

@@ -20,6 +20,7 @@ mod fold;
 mod forge;
 mod ingest;
 mod keys;
+mod maintenance;
 mod model;
 mod origin;
 mod profile;
@@ -32,7 +33,6 @@ mod store;
 mod test_report;
 #[cfg(test)]
 mod tests;
-mod upkeep;
 
 pub use bbb_rows::spelling::repair_encoding;
 pub use builds::Builds;
@@ -40,6 +40,7 @@ pub use error::Error;
 pub use first_error::FirstError;
 pub use forge::CommitLink;
 pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, Piece, StreamError};
+pub use maintenance::{Retention, Upkeep, UpkeepHost};
 pub use model::{
     Build, BuildOption, Configuration, Counts, FailedAction, File, FileSet, Log, Metrics,
     MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, REDACTED, RunnerCount, Target,
@@ -51,4 +52,3 @@ pub use redact::{Redaction, Redactor, SecretPattern};
 pub use sender::Sender;
 pub use store::{Backlog, Spool};
 pub use test_report::{CaseStatus, TestCase, TestReport};
-pub use upkeep::{Retention, Upkeep, UpkeepHost};

@@ -1,4 +1,4 @@
-//! The model of one build, as pages show it.
+//! [`Build`]: everything that the build events say about one invocation, as the web UI shows it.
 //!
 //! The JSON form of these types is public: keys are only ever added. Points in time are
 //! milliseconds since the Unix epoch, on the client's clock. All text comes from the client and is

@@ -1,5 +1,4 @@
-//! Finds out who built which sources, from the names that CI systems and other build event
-//! services use. Pages and rows show the result, and redaction leaves these variables visible.
+//! Derives a build's user, host, repository, branch and commit from its metadata, workspace status and CI variables. The web UI and the rows show them, so redaction leaves these variables visible.
 
 use bbb_rows::spelling;
 
@@ -85,14 +84,14 @@ fn find(build: &Build, names: &[&str]) -> String {
 }
 
 fn values<'a>(build: &'a Build, names: &'a [&str]) -> impl Iterator<Item = &'a str> {
-    let typed = [&build.metadata, &build.workspace_status].into_iter().flat_map(move |pairs| {
+    let explicit = [&build.metadata, &build.workspace_status].into_iter().flat_map(move |pairs| {
         names.iter().filter_map(move |name| {
             let is_name = |key: &str| key.trim_start_matches("STABLE_").eq_ignore_ascii_case(name);
             pairs.iter().find(|(key, _)| is_name(key)).map(|(_, value)| value)
         })
     });
     let inherited = names.iter().filter_map(|name| build.environment.get(*name));
-    typed.chain(inherited).map(|value| value.trim())
+    explicit.chain(inherited).map(|value| value.trim())
 }
 
 fn first<'a>(mut values: impl Iterator<Item = &'a str>) -> String {

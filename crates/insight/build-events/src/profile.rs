@@ -83,7 +83,7 @@ impl Profile {
 struct Collector {
     profile: Profile,
     /// The categories and mnemonics.
-    words: HashSet<Arc<str>>,
+    interned: HashSet<Arc<str>>,
     /// Shorter spans are left out.
     shortest_us: u64,
     /// The latest end of a span, which is taken as the end of the last phase.
@@ -118,10 +118,10 @@ impl Collector {
 
     fn intern(&mut self, word: &str) -> Arc<str> {
         let word = clipped(word);
-        if self.words.len() < MAX_LISTED && !self.words.contains(word) {
-            self.words.insert(word.into());
+        if self.interned.len() < MAX_LISTED && !self.interned.contains(word) {
+            self.interned.insert(word.into());
         }
-        self.words.get(word).cloned().unwrap_or_default()
+        self.interned.get(word).cloned().unwrap_or_default()
     }
 
     fn span(&mut self, event: &TraceEvent) -> Span {

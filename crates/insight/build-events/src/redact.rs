@@ -136,7 +136,7 @@ pub struct Redactor {
 impl Redactor {
     pub(crate) fn new(rules: &Arc<Redaction>) -> Self {
         let mut redactor = Self { rules: Arc::clone(rules), known: Vec::new() };
-        rules.secrets.iter().for_each(|secret| redactor.learn(secret));
+        rules.secrets.iter().for_each(|secret| redactor.remember_secret(secret));
         redactor
     }
 
@@ -148,7 +148,7 @@ impl Redactor {
         let mut redactor = Self::new(rules);
         for (name, value) in variables {
             if redactor.is_secret(&Assignment::of_variable(name, value)) {
-                redactor.learn(value);
+                redactor.remember_secret(value);
             }
         }
         redactor
@@ -170,7 +170,7 @@ impl Redactor {
     }
 
     /// Redacts the options, metadata or arguments in an event.
-    pub(crate) fn structure(&mut self, payload: &mut Payload) {
+    pub(crate) fn redact_payload(&mut self, payload: &mut Payload) {
         match payload {
             Payload::CommandLine(line) => self.command_line(line),
             Payload::OptionsParsed(options) => {
@@ -179,7 +179,7 @@ impl Redactor {
             }
             Payload::Metadata(list) | Payload::WorkspaceStatus(list) => {
                 for pair in list.pairs.iter_mut().filter(|pair| is_secret_name(&pair.key)) {
-                    self.learn(&pair.value);
+                    self.remember_secret(&pair.value);
                     pair.value = MASK.into();
                 }
             }
@@ -246,7 +246,7 @@ impl Redactor {
             if argument.starts_with("--") {
                 is_secret = !argument.contains('=') && is_secret_name(argument);
             } else if std::mem::take(&mut is_secret) {
-                self.learn(argument);
+                self.remember_secret(argument);
                 word.replace_range(prefix.len().., MASK);
             }
         }
@@ -255,31 +255,33 @@ impl Redactor {
     /// Redacts `--option=value`, where a secret reaches to the end.
     fn option(&mut self, option: &mut String) {
         let named = Assignment::in_option(option).into_iter();
-        let found = named.chain(Assignment::all(option)).find(|found| self.is_secret(found));
-        let Some(found) = found else { return };
-        let mask = if found.context == AssignmentContext::Environment && !is_secret_name(found.name)
+        let assignment =
+            named.chain(Assignment::all(option)).find(|assignment| self.is_secret(assignment));
+        let Some(assignment) = assignment else { return };
+        let mask = if assignment.context == AssignmentContext::Environment
+            && !is_secret_name(assignment.name)
         {
             // 16 bits tell values apart, and are too few to identify one.
-            let digest = Digest::of(Function::Blake3, found.rest.as_bytes());
+            let digest = Digest::of(Function::Blake3, assignment.rest.as_bytes());
             format!("{REDACTED}:{}>", &digest.hex().as_str()[..4])
         } else {
             // Other headers can hold a user or branch, which must stay readable elsewhere.
-            if is_secret_name(found.name) {
-                self.learn(found.rest);
+            if is_secret_name(assignment.name) {
+                self.remember_secret(assignment.rest);
             }
             MASK.to_owned()
         };
-        option.replace_range(option.len() - found.rest.len().., &mask);
+        option.replace_range(option.len() - assignment.rest.len().., &mask);
     }
 
     /// Where the values of secret assignments are in `text`, ascending. Those that are already masked are left out.
     fn secret_values(&self, text: &str) -> Vec<Range<usize>> {
         let mut ranges = Vec::new();
         let mut end = 0;
-        for found in Assignment::all(text) {
-            let start = text.len() - found.rest.len();
-            if start > end && self.is_secret(&found) {
-                end = start + found.value_bytes();
+        for assignment in Assignment::all(text) {
+            let start = text.len() - assignment.rest.len();
+            if start > end && self.is_secret(&assignment) {
+                end = start + assignment.value_bytes();
                 if end > start && !is_mask(&text[start..end]) {
                     ranges.push(start..end);
                 }
@@ -288,12 +290,14 @@ impl Redactor {
         ranges
     }
 
-    fn is_secret(&self, found: &Assignment<'_>) -> bool {
-        match found.context {
+    fn is_secret(&self, assignment: &Assignment<'_>) -> bool {
+        match assignment.context {
             AssignmentContext::Header => true,
-            AssignmentContext::Environment => !self.keeps(found.name),
+            AssignmentContext::Environment => !self.keeps(assignment.name),
             AssignmentContext::Other => {
-                is_secret_name(found.name) && !found.is_trivial() && !self.keeps(found.name)
+                is_secret_name(assignment.name)
+                    && !assignment.is_trivial()
+                    && !self.keeps(assignment.name)
             }
         }
     }
@@ -313,7 +317,7 @@ impl Redactor {
     }
 
     /// Remembers a secret, within the limits on number and length, so that `text` removes it from other text too.
-    fn learn(&mut self, secret: &str) {
+    fn remember_secret(&mut self, secret: &str) {
         let secret = secret.trim_start_matches("Bearer ").trim_start_matches("Basic ");
         if KNOWN_SECRET_BYTES.contains(&secret.len())
             && self.known.len() < MAX_KNOWN_SECRETS
@@ -323,7 +327,7 @@ impl Redactor {
             self.known.insert(position, secret.to_owned());
             // Options are encoded twice, and output is not.
             if let Some(printed) = decode_twice_encoded(secret) {
-                self.learn(&printed);
+                self.remember_secret(&printed);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! [`Sender`]: what the node has verified about the client of a stream. Each chunk stores it.
+//! The authenticated client of a build event stream. Each stored chunk names its [`Sender`], so that no client can add to another's build, or file a build under an instance for which it lacks permission.
 
 use bbb_rows::InstanceSet;
 

@@ -1,5 +1,4 @@
-//! The object store that holds build events for all nodes, with deadlines and retries. The *spool* is a local folder
-//! that takes events while the bucket is unreachable. Ingestion, readers and upkeep all go through [`EventStore`].
+//! All bucket access for build events, with deadlines and retries. While the bucket is unreachable, writes go to a local [`Spool`] and are uploaded later, so that an outage does not fail builds.
 
 mod clock;
 
@@ -46,7 +45,7 @@ pub struct Spool {
     pub max_bytes: u64,
 }
 
-/// Events that this node has acknowledged and the shared store does not have.
+/// Events that this node has acknowledged and the bucket does not have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Backlog {
     /// The size of the spool.
@@ -56,8 +55,7 @@ pub struct Backlog {
 }
 
 pub(crate) struct EventStore {
-    /// The bucket, called the *shared store* here.
-    shared: Arc<dyn ObjectStore>,
+    bucket: Arc<dyn ObjectStore>,
     spool: Option<Spool>,
     /// Set from a failed write until an upload from the spool succeeds.
     is_unreachable: AtomicBool,
@@ -70,9 +68,9 @@ pub(crate) struct EventStore {
 }
 
 impl EventStore {
-    pub(crate) fn new(shared: Arc<dyn ObjectStore>, spool: Option<Spool>) -> Self {
+    pub(crate) fn new(bucket: Arc<dyn ObjectStore>, spool: Option<Spool>) -> Self {
         Self {
-            shared,
+            bucket,
             spool,
             is_unreachable: AtomicBool::new(false),
             spooled_bytes: AtomicU64::new(0),
@@ -90,10 +88,10 @@ impl EventStore {
         }
     }
 
-    /// The time since `written`, which is a time of the shared store's clock.
+    /// The time since `written`, which is a time of the bucket's clock.
     pub(crate) async fn age(&self, written: SystemTime) -> Duration {
         if !self.is_unreachable.load(Relaxed) {
-            self.clock.check(&*self.shared).await;
+            self.clock.check(&*self.bucket).await;
         }
         self.clock.at(SystemTime::now()).duration_since(written).unwrap_or_default()
     }
@@ -108,12 +106,12 @@ impl EventStore {
         timeout(max_wait, reads).await.ok()?.ok()
     }
 
-    /// Writes to the shared store.
+    /// Writes to the bucket.
     pub(crate) async fn put(&self, path: &Path, bytes: Bytes) -> Result<(), Error> {
-        retried(|| self.shared.put(path, bytes.clone().into())).await.map(drop)
+        retried(|| self.bucket.put(path, bytes.clone().into())).await.map(drop)
     }
 
-    /// Writes to the shared store if it answers soon, or else to the spool.
+    /// Writes to the bucket if it answers soon, or else to the spool.
     pub(crate) async fn put_or_spool(&self, path: &Path, bytes: Bytes) -> Result<(), Error> {
         let Some(spool) = &self.spool else { return self.put(path, bytes).await };
         if !self.is_unreachable.load(Relaxed) {
@@ -142,10 +140,10 @@ impl EventStore {
         {
             return Ok(bytes);
         }
-        retried(|| read(&*self.shared, path)).await
+        retried(|| read(&*self.bucket, path)).await
     }
 
-    /// Lists both stores. While the shared store is unreachable, spooled events alone will do. A spooled heartbeat
+    /// Lists both stores. While the bucket is unreachable, spooled events alone will do. A spooled heartbeat
     /// will not: the build would seem to have no events.
     pub(crate) async fn list(&self, folder: &Path) -> Result<Vec<ObjectMeta>, Error> {
         let mut objects = Vec::new();
@@ -158,17 +156,17 @@ impl EventStore {
         // Only chunks of events have this extension.
         let has_events = objects.iter().any(|meta| meta.location.extension() == Some("zst"));
         if !has_events || !self.is_unreachable.load(Relaxed) {
-            objects.extend(list(&*self.shared, folder).await?);
+            objects.extend(list(&*self.bucket, folder).await?);
         }
         Ok(objects)
     }
 
-    /// Lists a folder of the shared store that can be large.
+    /// Lists a folder of the bucket that can be large.
     pub(crate) fn scan(
         &self,
         folder: &str,
     ) -> stream::BoxStream<'static, Result<ObjectMeta, Error>> {
-        let objects = self.shared.list(Some(&folder.into()));
+        let objects = self.bucket.list(Some(&folder.into()));
         stream::try_unfold(objects, |mut objects| async {
             let next = timeout(REQUEST_TIMEOUT, objects.try_next()).await??;
             Ok(next.map(|meta| (meta, objects)))
@@ -181,10 +179,10 @@ impl EventStore {
         if let Some(spool) = self.spool_in_use() {
             delete(spool, &paths).await?;
         }
-        delete(&*self.shared, &paths).await
+        delete(&*self.bucket, &paths).await
     }
 
-    /// Moves spooled objects to the shared store, those from before a restart too. Never returns if
+    /// Moves spooled objects to the bucket, those from before a restart too. Never returns if
     /// there is a spool.
     pub(crate) async fn run_uploader(&self) {
         let Some(spool) = &self.spool else { return };
@@ -206,7 +204,7 @@ impl EventStore {
         }
     }
 
-    /// Recounts the size of the spool, moves its objects to the shared store, and returns their number.
+    /// Recounts the size of the spool, moves its objects to the bucket, and returns their number.
     async fn upload_all(&self, spool: &dyn ObjectStore) -> Result<usize, Error> {
         let counting = self.counting.write().await;
         let listed = list(spool, &Path::default()).await;

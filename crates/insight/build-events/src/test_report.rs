@@ -260,8 +260,8 @@ fn clipped(text: String) -> String {
     let head = &text[..text.floor_char_boundary(MAX_TEXT_BYTES / 2)];
     let tail = &text[text.ceil_char_boundary(text.len() - MAX_TEXT_BYTES / 2)..];
     // Redaction would not recognize a part of a secret, so no word is cut.
-    let head = head.rsplit_once('\n').or(head.rsplit_once(' ')).map_or(head, |parts| parts.0);
-    let tail = tail.split_once('\n').or(tail.split_once(' ')).map_or(tail, |parts| parts.1);
+    let head = head.rsplit_once('\n').or(head.rsplit_once(' ')).map_or(head, |(kept, _)| kept);
+    let tail = tail.split_once('\n').or(tail.split_once(' ')).map_or(tail, |(_, kept)| kept);
     format!("{head}\n…\n{tail}")
 }
 

@@ -1,8 +1,8 @@
 //! Tests of whole streams, on nodes that share a store.
 
 mod clock;
+mod maintenance;
 mod rig;
 mod runs;
 mod streams;
 mod summary;
-mod upkeep;

@@ -1,4 +1,4 @@
-//! Converts single protobuf messages of build events to their counterparts in a `Build`, the model that pages show.
+//! Converts single Build Event Protocol messages to their counterparts in a `Build`, and evens out the differences between Bazel versions.
 
 use crate::{
     model::{

@@ -8,6 +8,12 @@ const ENTRY_BYTES: usize = 256;
 /// The same for each element of a list in the event.
 const ELEMENT_BYTES: usize = 128;
 
+// The share of the limit up to which each class of events is kept.
+const ANNOUNCEMENTS_PERCENT: usize = 35;
+const FILE_SETS_PERCENT: usize = 50;
+const SUCCESSES_PERCENT: usize = 85;
+const FAILED_TARGETS_PERCENT: usize = 92;
+
 /// The memory that a model may still take.
 pub(super) struct MemoryLimit {
     limit_bytes: usize,
@@ -47,13 +53,15 @@ fn admitted_until_percent(payload: &Payload) -> Option<usize> {
         | Payload::ToolLogs(_) => None,
         Payload::Action(action) if action.success => None,
         // Bazel announces all targets first. Their results need memory too.
-        Payload::Configured(_) => Some(35),
-        Payload::FileSet(_) => Some(50),
-        Payload::Aborted(aborted) if aborted.description.is_empty() => Some(85),
-        Payload::Completed(target) if target.success => Some(85),
-        Payload::TestResult(test) if test.status() == TestStatus::Passed => Some(85),
-        Payload::TestSummary(test) if test.status() == TestStatus::Passed => Some(85),
-        Payload::Aborted(_) | Payload::Completed(_) => Some(92),
+        Payload::Configured(_) => Some(ANNOUNCEMENTS_PERCENT),
+        Payload::FileSet(_) => Some(FILE_SETS_PERCENT),
+        Payload::Aborted(aborted) if aborted.description.is_empty() => Some(SUCCESSES_PERCENT),
+        Payload::Completed(target) if target.success => Some(SUCCESSES_PERCENT),
+        Payload::TestResult(test) if test.status() == TestStatus::Passed => Some(SUCCESSES_PERCENT),
+        Payload::TestSummary(test) if test.status() == TestStatus::Passed => {
+            Some(SUCCESSES_PERCENT)
+        }
+        Payload::Aborted(_) | Payload::Completed(_) => Some(FAILED_TARGETS_PERCENT),
         _ => Some(100),
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct TargetIndex {
 }
 
 impl TargetIndex {
-    /// Notes the build's command and options.
+    /// Derives from the build's command and options which targets run as tests.
     pub(super) fn select_tests(&mut self, build: &Build) {
         self.selection = TestSelection::of(build);
     }

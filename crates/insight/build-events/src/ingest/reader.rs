@@ -1,7 +1,6 @@
-//! Turns the bytes of a stream into filtered events, within a memory budget.
+//! Parses the incoming bytes of one build event stream into events, reduced to the fields of `proto/events.proto`.
 //!
-//! *Filtered* means reduced to the fields of `proto/events.proto`. A stream is *busy* while it buffers more than its
-//! free allowance, and must then reserve memory that all streams share.
+//! A stream that buffers more than [`FREE_BYTES`] is *busy*, and must reserve memory from a shared budget. This applies backpressure when many clients send large events.
 
 use std::{mem, time::Duration};
 
@@ -27,6 +26,7 @@ const EVENT_BYTES: usize = 64;
 
 /// A part of an encoded `PublishBuildToolEventStreamRequest`.
 #[derive(Clone, Debug)]
+// RENAME: MessagePiece
 pub struct Piece {
     /// The next bytes of the message.
     pub bytes: Bytes,

@@ -1,5 +1,4 @@
-//! The counters of the Build Event Service, which the node exports as metrics. A *chunk* is a stored object of
-//! consecutive events.
+//! The counters of the Build Event Service, which the node exports as metrics.
 
 use std::time::Duration;
 

@@ -1,9 +1,4 @@
-//! Collects the events of one stream into chunks, and stores them. A *chunk* is a stored object of consecutive
-//! events.
-//!
-//! A *marker* is an empty object that lists a build as open or as retained. To *settle* a build is to record its rows
-//! and merge its chunks once no more events will come. The *spool* is a local folder that takes events while the
-//! bucket is unreachable.
+//! Batches the events of one stream into chunks, to save bucket requests. It redacts and stores each chunk, and then returns the acknowledgements for Bazel. While the stream is silent it writes heartbeats, so that other nodes do not take the build for abandoned.
 
 use std::{
     io,
@@ -28,10 +23,10 @@ use crate::{
     error::Error,
     filter::Filtered,
     keys::{BuildKey, OPEN_MARKERS, StreamTag},
+    maintenance::Upkeep,
     proto::{Chunk, Response, StreamId},
     redact::{Redaction, Redactor},
     sender::Sender,
-    upkeep::Upkeep,
 };
 
 /// The size at which a chunk is stored at once.
@@ -66,15 +61,15 @@ impl Acks {
 
 /// What the writers of a node share.
 pub(super) struct WriterContext {
-    upkeep: Upkeep,
+    maintenance: Upkeep,
     redaction: Arc<Redaction>,
     warnings: Throttle,
     pub stats: Mutex<IngestStats>,
 }
 
 impl WriterContext {
-    pub(super) fn new(upkeep: Upkeep, redaction: Arc<Redaction>) -> Self {
-        Self { upkeep, redaction, warnings: Throttle::default(), stats: Mutex::default() }
+    pub(super) fn new(maintenance: Upkeep, redaction: Arc<Redaction>) -> Self {
+        Self { maintenance, redaction, warnings: Throttle::default(), stats: Mutex::default() }
     }
 }
 
@@ -91,7 +86,7 @@ pub(super) struct ChunkWriter<'a> {
     batch: Option<EventBatch>,
     /// An event that does not continue the batch, and starts the next one.
     out_of_order: Option<ReceivedEvent>,
-    /// Tells this run's chunks from those of other runs with the invocation id. Chosen with the first chunk.
+    /// Tells this attempt's chunks from those of other attempts with the invocation id. Chosen with the first chunk.
     tag: Option<StreamTag>,
     /// Whether the marker that lists the build as open was written.
     has_marker: bool,
@@ -145,7 +140,7 @@ impl<'a> ChunkWriter<'a> {
     /// Refuses a stream for the build of another sender.
     pub(super) async fn check_owner(&self) -> Result<(), StreamError> {
         let Some(sender) = &self.sender else { return Ok(()) };
-        let is_foreign = self.context.upkeep.builds().is_foreign(&self.key, sender).await;
+        let is_foreign = self.context.maintenance.builds().is_foreign(&self.key, sender).await;
         if is_foreign { Err(StreamError::Foreign) } else { Ok(()) }
     }
 
@@ -196,8 +191,8 @@ impl<'a> ChunkWriter<'a> {
     /// Stores the collected events, or else a heartbeat if one is due.
     /// The events are acknowledged even if they could not be stored.
     pub(super) async fn flush(&mut self) -> Option<Acks> {
-        let WriterContext { upkeep, warnings, stats, .. } = self.context;
-        let store = &upkeep.builds().store;
+        let WriterContext { maintenance, warnings, stats, .. } = self.context;
+        let store = &maintenance.builds().store;
         let Some(EventBatch { sequences, requests, started, ends_stream, .. }) = self.batch.take()
         else {
             if self.due() <= Instant::now() {
@@ -218,9 +213,9 @@ impl<'a> ChunkWriter<'a> {
         lock(stats).count_chunk(events, started.elapsed());
         if ends_stream {
             self.finished = true;
-            upkeep.settle_after(&self.key, Duration::ZERO);
+            maintenance.finalize_after(&self.key, Duration::ZERO);
         } else if sequences.start == 1 {
-            upkeep.record_start(&self.key);
+            maintenance.record_start(&self.key);
         }
         self.flushed = Some(Instant::now());
         if let Some(event) = self.out_of_order.take() {
@@ -232,7 +227,7 @@ impl<'a> ChunkWriter<'a> {
     /// Ends the stream. An unfinished build is abandoned unless the client resumes it.
     pub(super) fn close(self) {
         if !self.finished {
-            self.context.upkeep.settle_after(&self.key, ABANDONED_AFTER + LINGER.end);
+            self.context.maintenance.finalize_after(&self.key, ABANDONED_AFTER + LINGER.end);
         }
     }
 
@@ -255,17 +250,17 @@ impl<'a> ChunkWriter<'a> {
         let tag = self.open(&chunk).await.map_err(io::Error::other)?;
         drop(chunk);
         let path = self.key.chunk(&tag, sequences.start, sequences.end - 1);
-        let store = &self.context.upkeep.builds().store;
+        let store = &self.context.maintenance.builds().store;
         store.put_or_spool(&path, bytes?.into()).await.map_err(io::Error::other)
     }
 
-    /// Prepares for the first chunk of the connection, and returns the tag of its run.
+    /// Prepares for the first chunk of the connection, and returns the tag of its attempt.
     async fn open(&mut self, head: &Chunk) -> Result<StreamTag, Error> {
         if let (Some(tag), true) = (&self.tag, self.has_marker) {
             return Ok(tag.clone());
         }
-        let builds = self.context.upkeep.builds();
-        // Upkeep finds builds by their markers, so no chunk may precede the marker.
+        let builds = self.context.maintenance.builds();
+        // Maintenance finds builds by their markers, so no chunk may precede the marker.
         let marker = self.key.marker(OPEN_MARKERS);
         let (marked, tag) = tokio::join!(
             builds.store.put_or_spool(&marker, Bytes::new()),

@@ -1,4 +1,4 @@
-//! The targets, tests and failed actions of the `Build` that pages show.
+//! The targets, tests and failed actions of the `Build` that the web UI shows.
 
 use serde::Serialize;
 

@@ -1,6 +1,4 @@
-//! The clock of the shared store, which stamps its objects and may differ from the node's by any amount.
-//!
-//! The ages of stored builds are measured by it.
+//! Measures the clock skew between this node and the bucket, by writing an object and reading its modification time. Builds are abandoned and expired by the age of their objects, which a skewed clock would falsify.
 
 use std::{
     hash::{BuildHasher as _, RandomState},

@@ -6,8 +6,8 @@ use bbb_test_bucket::TestBucket;
 use tokio::time::sleep;
 
 use super::{
+    maintenance::{folder, set_age},
     rig::{HOUR, Node, encoded},
-    upkeep::{folder, set_age},
 };
 use crate::{Outcome, script};
 

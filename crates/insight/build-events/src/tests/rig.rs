@@ -60,8 +60,8 @@ impl Node {
         let builds = Builds::with_spool(Arc::clone(store) as _, spool, 0);
         let host = Arc::<RecordingHost>::default();
         let retention = Retention { keep: 24 * HOUR, renew_every: Some(HOUR) };
-        let upkeep = Upkeep::start(builds.clone(), host.clone(), retention, &tasks);
-        let ingest = Ingest::new(upkeep, Arc::default(), 0, &tasks);
+        let maintenance = Upkeep::start(builds.clone(), host.clone(), retention, &tasks);
+        let ingest = Ingest::new(maintenance, Arc::default(), 0, &tasks);
         Self { builds, ingest, host, tasks }
     }
 

@@ -9,8 +9,8 @@ use prost::Message as _;
 use tokio::time::sleep;
 
 use super::{
+    maintenance::{folder, set_age},
     rig::{HOUR, ID, Node},
-    upkeep::{folder, set_age},
 };
 use crate::{proto::event::Payload, script};
 

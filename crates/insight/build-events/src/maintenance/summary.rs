@@ -1,5 +1,4 @@
-//! A build's `summary.json`: which of its rows are recorded, so that none is recorded twice, and which blobs must be
-//! renewed while the build is retained. A *run* is one start of a build tool; several can share an invocation id.
+//! A build's `summary.json`: which of its rows are recorded, so that none is recorded twice, and which blobs must be renewed while the build is retained.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -15,22 +14,22 @@ use crate::{
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct UpkeepSummary {
-    /// The latest run. Earlier releases know no other.
+pub(super) struct RecordingState {
+    /// The latest attempt. Earlier releases know no other.
     #[serde(flatten)]
-    latest: RecordedRun,
-    /// The other runs with this invocation id.
+    latest: RecordedAttempt,
+    /// The other attempts with this invocation id.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    earlier: Vec<RecordedRun>,
+    earlier: Vec<RecordedAttempt>,
     /// The URIs of the blobs to renew.
     pub files: BTreeSet<String>,
 }
 
-/// Which rows of one run were recorded.
+/// Which rows of one attempt were recorded.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct RecordedRun {
-    /// The run's `StreamTag` as text; empty if nothing was recorded for the run.
+pub(super) struct RecordedAttempt {
+    /// The attempt's `StreamTag` as text; empty if nothing was recorded for the attempt.
     pub stream: String,
     /// The time of the recorded row of the invocation.
     pub row_us: i64,
@@ -40,19 +39,19 @@ pub(super) struct RecordedRun {
     pub closed: bool,
 }
 
-impl UpkeepSummary {
-    pub(super) fn of_run(&self, stream: &StreamTag) -> RecordedRun {
+impl RecordingState {
+    pub(super) fn of_attempt(&self, stream: &StreamTag) -> RecordedAttempt {
         let stream = stream.to_string();
-        let mut runs = self.earlier.iter().chain([&self.latest]);
-        runs.find(|run| run.stream == stream).cloned().unwrap_or_default()
+        let mut attempts = self.earlier.iter().chain([&self.latest]);
+        attempts.find(|attempt| attempt.stream == stream).cloned().unwrap_or_default()
     }
 
-    /// Replaces the entry of a run, and drops those of runs that are not among `runs`, which ascend.
-    pub(super) fn set(&mut self, new: RecordedRun, runs: &[StreamTag]) {
+    /// Replaces the entry of an attempt, and drops those of attempts that are not among `attempts`, which ascend.
+    pub(super) fn set(&mut self, new: RecordedAttempt, attempts: &[StreamTag]) {
         let entry = |stream: &StreamTag| {
-            if stream.to_string() == new.stream { new.clone() } else { self.of_run(stream) }
+            if stream.to_string() == new.stream { new.clone() } else { self.of_attempt(stream) }
         };
-        let mut entries: Vec<_> = runs.iter().map(entry).collect();
+        let mut entries: Vec<_> = attempts.iter().map(entry).collect();
         entries.retain(|entry| !entry.stream.is_empty());
         self.latest = entries.pop().unwrap_or(new);
         self.earlier = entries;

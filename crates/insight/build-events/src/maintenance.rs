@@ -1,14 +1,10 @@
-//! The background work on stored builds.
+//! Schedules the background maintenance of stored builds.
 //!
-//! The node that saw a stream end settles its build: it records the rows and merges the chunks.
-//! One node of the cluster also sweeps: it settles what a dead node left, deletes old builds and
-//! renews the blobs of the others. Every step can be repeated.
-//!
-//! A *chunk* is a stored object of consecutive events.
+//! The node that saw a stream end finalizes its build: it records the rows and merges the chunks. One node of the cluster also sweeps: it finalizes the builds of dead nodes, deletes old builds and renews the blobs of the others. Every step is idempotent.
 
+mod finalize;
 mod host;
 mod rows;
-mod settle;
 mod summary;
 mod sweep;
 
@@ -26,7 +22,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use self::settle::Settler;
+use self::finalize::Finalizer;
 pub use self::{host::UpkeepHost, sweep::Retention};
 use crate::{builds::Builds, keys::BuildKey};
 
@@ -41,23 +37,24 @@ const STOP_GRACE: Duration = Duration::from_secs(8);
 
 /// A handle to the background work.
 #[derive(Clone)]
-pub struct Upkeep(Arc<UpkeepState>);
+// RENAME: BuildMaintenance
+pub struct Upkeep(Arc<MaintenanceState>);
 
-struct UpkeepState {
-    settler: Settler,
+struct MaintenanceState {
+    finalizer: Finalizer,
     /// Ordered by when they are due.
-    jobs: Mutex<BTreeSet<(Instant, UpkeepJob, BuildKey)>>,
+    jobs: Mutex<BTreeSet<(Instant, MaintenanceJob, BuildKey)>>,
     job_added: Notify,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum UpkeepJob {
+enum MaintenanceJob {
     RecordStart,
-    Settle,
+    Finalize,
 }
 
 impl Upkeep {
-    /// Starts the work in `tasks`. It makes no request to the shared store in the first minutes,
+    /// Starts the work in `tasks`. It makes no request to the bucket in the first minutes,
     /// unless there are events.
     pub fn start(
         builds: Builds,
@@ -67,34 +64,37 @@ impl Upkeep {
     ) -> Self {
         let store = Arc::clone(&builds.store);
         tasks.spawn_until_stop("event spool", async move { store.run_uploader().await });
-        let settler = Settler::new(builds, host);
-        let shared =
-            Arc::new(UpkeepState { settler, jobs: Mutex::default(), job_added: Notify::new() });
-        tasks.spawn("ended builds", Arc::clone(&shared).run_jobs(tasks.stop()));
-        let upkeep = Self(Arc::clone(&shared));
-        tasks.spawn_until_stop("old builds", async move {
-            sweep::run(&shared.settler, retention).await;
+        let finalizer = Finalizer::new(builds, host);
+        let shared = Arc::new(MaintenanceState {
+            finalizer,
+            jobs: Mutex::default(),
+            job_added: Notify::new(),
         });
-        upkeep
+        tasks.spawn("ended builds", Arc::clone(&shared).run_jobs(tasks.stop()));
+        let maintenance = Self(Arc::clone(&shared));
+        tasks.spawn_until_stop("old builds", async move {
+            sweep::run(&shared.finalizer, retention).await;
+        });
+        maintenance
     }
 
     pub(crate) fn builds(&self) -> &Builds {
-        &self.0.settler.builds
+        &self.0.finalizer.builds
     }
 
     /// Schedules the row that lists a build which has just started as running.
     pub(crate) fn record_start(&self, key: &BuildKey) {
-        self.0.schedule(UpkeepJob::RecordStart, key.clone(), RECORD_START_AFTER);
+        self.0.schedule(MaintenanceJob::RecordStart, key.clone(), RECORD_START_AFTER);
     }
 
-    /// Schedules a job that settles a build after `delay`, if the build has ended by then.
-    pub(crate) fn settle_after(&self, key: &BuildKey, delay: Duration) {
-        self.0.schedule(UpkeepJob::Settle, key.clone(), delay);
+    /// Schedules a job that finalizes a build after `delay`, if the build has ended by then.
+    pub(crate) fn finalize_after(&self, key: &BuildKey, delay: Duration) {
+        self.0.schedule(MaintenanceJob::Finalize, key.clone(), delay);
     }
 }
 
-impl UpkeepState {
-    fn schedule(&self, job: UpkeepJob, key: BuildKey, delay: Duration) {
+impl MaintenanceState {
+    fn schedule(&self, job: MaintenanceJob, key: BuildKey, delay: Duration) {
         let mut jobs = lock(&self.jobs);
         if jobs.len() < MAX_JOBS {
             jobs.insert((Instant::now() + delay, job, key));
@@ -112,7 +112,7 @@ impl UpkeepState {
         }
     }
 
-    async fn next_job(&self) -> (UpkeepJob, BuildKey) {
+    async fn next_job(&self) -> (MaintenanceJob, BuildKey) {
         loop {
             let due = lock(&self.jobs).first().map(|(due, ..)| *due);
             match due {
@@ -127,14 +127,14 @@ impl UpkeepState {
         }
     }
 
-    async fn run_job(&self, job: UpkeepJob, key: BuildKey) {
+    async fn run_job(&self, job: MaintenanceJob, key: BuildKey) {
         // While events wait on this node's disk for the bucket, the bucket may lack some of this build.
-        if self.settler.builds.backlog().spooled_bytes > 0 {
+        if self.finalizer.builds.backlog().spooled_bytes > 0 {
             return self.schedule(job, key, RETRY_AFTER);
         }
         let result = match job {
-            UpkeepJob::RecordStart => self.settler.record_start(&key).await,
-            UpkeepJob::Settle => self.settler.settle(&key).await,
+            MaintenanceJob::RecordStart => self.finalizer.record_start(&key).await,
+            MaintenanceJob::Finalize => self.finalizer.finalize(&key).await,
         };
         if let Err(error) = result {
             tracing::debug!(

@@ -1,10 +1,6 @@
-//! Settles builds, for the upkeep's jobs and its sweep. To *settle* a build is to record its rows and merge its
-//! chunks once no more events will come.
+//! Finalizes a build once no more events will come: records its rows, merges its small chunks so that it loads faster, and moves it from the open to the retained builds.
 //!
-//! A *chunk* is a stored object of consecutive events. A *run* is one start of a build tool; several can share an
-//! invocation id. A run is *closed* once its rows of targets and tests are recorded. A *marker* is an empty object
-//! that lists a build as open or as retained. The *spool* is a local folder that takes events while the bucket is
-//! unreachable.
+//! Both the receiving node and the sweep may call this, so [`RecordingState`] keeps target and test rows from being recorded twice.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -20,12 +16,14 @@ use tokio::sync::Mutex;
 use super::{
     host::UpkeepHost,
     rows,
-    summary::{RecordedRun, UpkeepSummary},
+    summary::{RecordedAttempt, RecordingState},
 };
 use crate::{
     builds::{ABANDONED_AFTER, BuildSnapshot, Builds},
     error::Error,
-    keys::{BuildKey, ChunkObject, Listing, OPEN_MARKERS, RETAINED_MARKERS, RunKey, StreamTag},
+    keys::{
+        AttemptKey, BuildKey, ChunkObject, OPEN_MARKERS, RETAINED_MARKERS, StreamListing, StreamTag,
+    },
 };
 
 /// How long a build waits for events from a spool, or from a client that may come back. Rows of
@@ -38,73 +36,75 @@ const MIN_MERGED_CHUNKS: usize = 4;
 /// How many rows are recorded at once.
 const ROW_BATCH: usize = 2000;
 
-pub(super) struct Settler {
+pub(super) struct Finalizer {
     pub builds: Builds,
     pub host: Arc<dyn UpkeepHost>,
-    /// Keeps two tasks from settling one build. The key's hash picks the lock.
+    /// Keeps two tasks from finalizing one build. The key's hash picks the lock.
     locks: [Mutex<()>; 32],
     hasher: RandomState,
 }
 
-impl Settler {
+impl Finalizer {
     pub(super) fn new(builds: Builds, host: Arc<dyn UpkeepHost>) -> Self {
         Self { builds, host, locks: Default::default(), hasher: RandomState::new() }
     }
 
     /// Records the row of a build that is running.
     pub(super) async fn record_start(&self, key: &BuildKey) -> Result<(), Error> {
-        let snapshot = self.builds.load(&RunKey::latest(key.clone())).await?;
+        let snapshot = self.builds.load(&AttemptKey::latest(key.clone())).await?;
         if let Some(snapshot) = snapshot.filter(|found| !has_ended(found)) {
             self.host.record(vec![rows::running(&snapshot).into()]).await;
         }
         Ok(())
     }
 
-    /// Does what is left to do for the runs of an invocation that have ended.
-    pub(super) async fn settle(&self, key: &BuildKey) -> Result<(), Error> {
+    /// Does what is left to do for the attempts of an invocation that have ended.
+    pub(super) async fn finalize(&self, key: &BuildKey) -> Result<(), Error> {
         let _lock = self.locks[self.hasher.hash_one(key) as usize % self.locks.len()].lock().await;
         let store = &self.builds.store;
-        let runs = tracked_runs(self.builds.list(key).await?);
-        let mut summary = UpkeepSummary::read(store, key).await?.unwrap_or_default();
-        for (position, stream) in runs.iter().enumerate() {
-            let is_latest = position + 1 == runs.len();
-            if !is_latest && summary.of_run(stream).closed {
+        let attempts = tracked_attempts(self.builds.list(key).await?);
+        let mut summary = RecordingState::read(store, key).await?.unwrap_or_default();
+        for (position, stream) in attempts.iter().enumerate() {
+            let is_latest = position + 1 == attempts.len();
+            if !is_latest && summary.of_attempt(stream).closed {
                 continue;
             }
-            // Pages share the model of the latest run.
-            let run = RunKey { build: key.clone(), stream: (!is_latest).then(|| stream.clone()) };
-            let snapshot = self.builds.load(&run).await?;
+            // Pages share the model of the latest attempt.
+            let attempt =
+                AttemptKey { build: key.clone(), stream: (!is_latest).then(|| stream.clone()) };
+            let snapshot = self.builds.load(&attempt).await?;
             let is_due =
                 |found: &BuildSnapshot| found.listing.stream == *stream && has_ended(found);
             let Some(snapshot) = snapshot.filter(is_due) else { continue };
-            self.record(key, &snapshot, &mut summary, &runs).await?;
+            self.record(key, &snapshot, &mut summary, &attempts).await?;
             // A merged object is new, and would make an abandoned build look alive.
             if has_all_events(&snapshot) {
                 self.merge(key, &snapshot.listing).await?;
             }
         }
-        if !runs.is_empty() && runs.iter().all(|stream| summary.of_run(stream).closed) {
+        if !attempts.is_empty() && attempts.iter().all(|stream| summary.of_attempt(stream).closed) {
             store.put(&key.marker(RETAINED_MARKERS), Bytes::new()).await?;
             store.delete(vec![key.marker(OPEN_MARKERS)]).await?;
         }
         Ok(())
     }
 
-    /// Records the rows that an ended run lacks, and notes them in `summary`.
+    /// Records the rows that an ended attempt lacks, and notes them in `summary`.
     async fn record(
         &self,
         key: &BuildKey,
         snapshot: &BuildSnapshot,
-        summary: &mut UpkeepSummary,
-        runs: &[StreamTag],
+        summary: &mut RecordingState,
+        attempts: &[StreamTag],
     ) -> Result<(), Error> {
         let BuildSnapshot { build, listing, silence, .. } = snapshot;
-        let before = summary.of_run(&listing.stream);
+        let before = summary.of_attempt(&listing.stream);
         let row = rows::ended(snapshot);
         let ts = row.ts;
         let whole = has_all_events(snapshot);
         let closed = before.closed || whole || *silence >= CLOSE_AFTER;
-        let after = RecordedRun { stream: listing.stream.to_string(), row_us: ts.0, whole, closed };
+        let after =
+            RecordedAttempt { stream: listing.stream.to_string(), row_us: ts.0, whole, closed };
         // A client that missed the last acknowledgements sends those events again.
         if after == before || before.whole {
             return Ok(());
@@ -112,8 +112,8 @@ impl Settler {
         if whole || after.row_us != before.row_us {
             self.host.record(vec![row.into()]).await;
         }
-        summary.set(after, runs);
-        if runs.len() == MAX_RUNS {
+        summary.set(after, attempts);
+        if attempts.len() == MAX_RUNS {
             // The list would grow for as long as the id is in use.
             summary.files.clear();
         }
@@ -129,7 +129,7 @@ impl Settler {
     }
 
     /// Replaces series of small chunks with one object each. The listing has no gaps.
-    async fn merge(&self, key: &BuildKey, listing: &Listing) -> Result<(), Error> {
+    async fn merge(&self, key: &BuildKey, listing: &StreamListing) -> Result<(), Error> {
         let store = &self.builds.store;
         for chunks in mergeable(&listing.chunks) {
             let objects: Vec<_> = self.builds.fetch(chunks.to_vec()).try_collect().await?;
@@ -149,9 +149,9 @@ fn has_ended(snapshot: &BuildSnapshot) -> bool {
     snapshot.build.complete || snapshot.silence >= ABANDONED_AFTER
 }
 
-/// The runs that may lack rows, the latest last. An earlier release numbers no run, and remembers only its last.
-fn tracked_runs(listings: Vec<Listing>) -> Vec<StreamTag> {
-    let unnumbered = listings.iter().filter(|listing| listing.stream.earlier_runs == 0).count();
+/// The attempts that may lack rows, the latest last. An earlier release numbers no attempt, and remembers only its last.
+fn tracked_attempts(listings: Vec<StreamListing>) -> Vec<StreamTag> {
+    let unnumbered = listings.iter().filter(|listing| listing.stream.earlier_attempts == 0).count();
     let skipped = unnumbered.saturating_sub(1).max(listings.len().saturating_sub(MAX_RUNS));
     listings.into_iter().skip(skipped).map(|listing| listing.stream).collect()
 }

@@ -1,4 +1,4 @@
-//! Makes the rows of `invocations`, `targets` and `tests` from a build's events. `settle.rs` decides when they are
+//! Makes the rows of `invocations`, `targets` and `tests` from a build's events. `finalize.rs` decides when they are
 //! recorded.
 
 use bbb_digest::{Digest, Function};

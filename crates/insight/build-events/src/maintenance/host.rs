@@ -1,4 +1,4 @@
-//! What upkeep, the background work on stored builds, needs from the rest of the node. The binary implements it.
+//! The trait through which the maintenance of stored builds reaches the row writer, the CAS and the cluster, which this crate does not know. The binary implements it.
 
 use std::io;
 
@@ -6,8 +6,9 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_rows::AnyRow;
 
-/// The node that upkeep runs on.
+/// The node that maintenance runs on.
 #[async_trait]
+// RENAME: MaintenanceHost
 pub trait UpkeepHost: Send + Sync {
     /// Whether this node sweeps for the cluster. It does no harm if two do for a while.
     fn sweeps(&self) -> bool;

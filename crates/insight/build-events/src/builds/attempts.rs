@@ -1,7 +1,4 @@
-//! Keeps apart the runs that share an invocation id. Each has a stream of its own among the id's objects.
-//!
-//! A *run* is one start of a build tool; several can share an invocation id. A *chunk* is a stored object of
-//! consecutive events.
+//! Decides which stored event stream a connection or a page refers to. Bazel may resume a stream on another node, or start again with the same `--invocation_id`: the first continues a stream, the second gets a new one. Also keeps one identity from adding to another's build.
 
 use bbb_rows::{MAX_RUNS, RunId};
 
@@ -10,7 +7,7 @@ use crate::{
     chunk,
     error::Error,
     fold::Fold,
-    keys::{BuildKey, Listing, RunKey, StreamTag},
+    keys::{AttemptKey, BuildKey, StreamListing, StreamTag},
     proto::Chunk,
     sender::Sender,
 };
@@ -22,13 +19,16 @@ impl Builds {
         let build_id = head.stream.as_ref().map_or("", |stream| &stream.build_id);
         // Senders never share a stream, so none can replace another's chunks even if `is_foreign` could not tell.
         let first = match &head.sender {
-            Some(it) => StreamTag::first(&format!("{}\0{}\0{build_id}", it.identity, it.scope)),
+            Some(sender) => {
+                StreamTag::first(&format!("{}\0{}\0{build_id}", sender.identity, sender.scope))
+            }
             None => StreamTag::first(build_id),
         };
         let choose = async {
             let listings = self.list(key).await?;
-            if let Some(related) = listings.iter().rfind(|run| run.stream.is_related(&first))
-                && !self.begins_another_run(head, related).await?
+            if let Some(related) =
+                listings.iter().rfind(|attempt| attempt.stream.is_related(&first))
+                && !self.begins_another_attempt(head, related).await?
             {
                 return Ok(Some(related.stream.clone()));
             }
@@ -37,16 +37,15 @@ impl Builds {
         self.store.unless_slow(choose).await.flatten().unwrap_or(first)
     }
 
-    /// Whether the first run of an invocation id is closed to `sender`. If the store does not answer soon, the id is
-    /// assumed to be unused, because a refusal would fail every build during an outage.
+    /// Whether the invocation id belongs to a build to which `sender` may not add. If the store does not answer soon, the id is assumed to be unused, because a refusal would fail every build during an outage.
     pub(crate) async fn is_foreign(&self, key: &BuildKey, sender: &Sender) -> bool {
         let check = async {
             let listings = self.list(key).await?;
-            let Some(run) = listings.first() else { return Ok(false) };
+            let Some(attempt) = listings.first() else { return Ok(false) };
             // A merge of the chunks can remove the listed one, and then the build exists.
-            let owner = match self.first_chunk(run).await {
+            let owner = match self.first_chunk(attempt).await {
                 Err(error) if error.is_not_found() => match self.list(key).await?.first() {
-                    Some(run) => self.first_chunk(run).await?,
+                    Some(attempt) => self.first_chunk(attempt).await?,
                     None => return Ok(false),
                 },
                 chunk => chunk?,
@@ -56,34 +55,38 @@ impl Builds {
         self.store.unless_slow(check).await.unwrap_or(false)
     }
 
-    /// The key of the run with this [`RunId`]. `None` if no stored run has its start time.
-    pub(super) async fn find_run(&self, id: &str) -> Result<Option<RunKey>, Error> {
+    /// The key of the attempt with this [`RunId`]. `None` if no stored attempt has its start time.
+    pub(super) async fn find_attempt(&self, id: &str) -> Result<Option<AttemptKey>, Error> {
         let RunId { invocation, start_ms } = RunId::parse(id.trim());
         let build = BuildKey::new(invocation);
         if start_ms.is_none() {
-            return Ok(Some(RunKey::latest(build)));
+            return Ok(Some(AttemptKey::latest(build)));
         }
         for listing in self.list(&build).await?.into_iter().rev().take(MAX_RUNS) {
             if self.start_of(&listing).await? == start_ms {
-                return Ok(Some(RunKey { build, stream: Some(listing.stream) }));
+                return Ok(Some(AttemptKey { build, stream: Some(listing.stream) }));
             }
         }
         Ok(None)
     }
 
     /// Whether both start times are known and differ.
-    async fn begins_another_run(&self, head: &Chunk, stored: &Listing) -> Result<bool, Error> {
+    async fn begins_another_attempt(
+        &self,
+        head: &Chunk,
+        stored: &StreamListing,
+    ) -> Result<bool, Error> {
         let Some(start_ms) = start_ms(head) else { return Ok(false) };
         Ok(self.start_of(stored).await?.is_some_and(|stored_ms| stored_ms != start_ms))
     }
 
-    async fn first_chunk(&self, listing: &Listing) -> Result<Option<Chunk>, Error> {
+    async fn first_chunk(&self, listing: &StreamListing) -> Result<Option<Chunk>, Error> {
         let Some(head) = listing.chunks.first() else { return Ok(None) };
         let object = self.store.get(&head.meta.location).await?;
         Ok(bbb_sync::spawn_blocking(move || chunk::decode_next(&mut &*object)).await?)
     }
 
-    async fn start_of(&self, listing: &Listing) -> Result<Option<u64>, Error> {
+    async fn start_of(&self, listing: &StreamListing) -> Result<Option<u64>, Error> {
         let Some(head) = listing.chunks.first() else { return Ok(None) };
         let object = self.store.get(&head.meta.location).await?;
         let read = move || chunk::decode_next(&mut &*object).as_ref().and_then(start_ms);
@@ -91,7 +94,7 @@ impl Builds {
     }
 }
 
-/// When the run began, if the chunk has its first event.
+/// When the attempt began, if the chunk has its first event.
 fn start_ms(chunk: &Chunk) -> Option<u64> {
     let first = chunk.events.first().filter(|_| chunk.first_sequence == 1)?;
     let mut fold = Fold::new(0);

@@ -1,8 +1,4 @@
-//! The sweeps that one node makes over the stored builds of the whole cluster: it settles builds that a dead node
-//! left, deletes expired ones, and renews the blobs of the others.
-//!
-//! To *settle* a build is to record its rows and merge its chunks once no more events will come. A *marker* is an
-//! empty object that lists a build as open or as retained.
+//! The periodic scans that one node makes over the stored builds of the whole cluster. They finalize builds whose node has died, delete expired builds, and renew the blobs of the others so that their test logs stay in the CAS.
 
 use std::time::Duration;
 
@@ -12,8 +8,8 @@ use object_store::ObjectMeta;
 use tokio::time::sleep;
 
 use super::{
-    settle::{CLOSE_AFTER, Settler},
-    summary::UpkeepSummary,
+    finalize::{CLOSE_AFTER, Finalizer},
+    summary::RecordingState,
 };
 use crate::{
     builds::ABANDONED_AFTER,
@@ -42,6 +38,7 @@ pub struct Retention {
 
 #[derive(Clone, Copy, Debug)]
 enum Sweep {
+    /// Finalizes the open builds that have ended.
     Settle,
     Expire {
         keep: Duration,
@@ -51,38 +48,38 @@ enum Sweep {
     ClockProbes,
 }
 
-pub(super) async fn run(settler: &Settler, Retention { keep, renew_every }: Retention) {
+pub(super) async fn run(finalizer: &Finalizer, Retention { keep, renew_every }: Retention) {
     let expiry_interval = (keep / 4).clamp(Duration::from_secs(1), EXPIRY_INTERVAL);
     tokio::join!(
-        Sweep::Settle.repeat(settler, Some(SHORT_INTERVAL)),
-        Sweep::Expire { keep }.repeat(settler, Some(expiry_interval)),
-        Sweep::Renew.repeat(settler, renew_every),
-        Sweep::ClockProbes.repeat(settler, Some(PROBE_INTERVAL)),
+        Sweep::Settle.repeat(finalizer, Some(SHORT_INTERVAL)),
+        Sweep::Expire { keep }.repeat(finalizer, Some(expiry_interval)),
+        Sweep::Renew.repeat(finalizer, renew_every),
+        Sweep::ClockProbes.repeat(finalizer, Some(PROBE_INTERVAL)),
     );
 }
 
 impl Sweep {
-    async fn repeat(self, settler: &Settler, interval: Option<Duration>) {
+    async fn repeat(self, finalizer: &Finalizer, interval: Option<Duration>) {
         let Some(interval) = interval else { return };
         let mut succeeded = false;
         loop {
             let pause = if succeeded { interval } else { interval.min(SHORT_INTERVAL) };
             sleep(pause).await;
             // With a backlog the bucket was just unreachable, and running builds can look silent.
-            let is_due = settler.host.sweeps() && settler.builds.backlog().spooled_bytes == 0;
-            succeeded = is_due && self.visit_all(settler).await;
+            let is_due = finalizer.host.sweeps() && finalizer.builds.backlog().spooled_bytes == 0;
+            succeeded = is_due && self.visit_all(finalizer).await;
         }
     }
 
     /// Returns whether every build was visited. One that fails does not hold up the others.
-    async fn visit_all(self, settler: &Settler) -> bool {
+    async fn visit_all(self, finalizer: &Finalizer) -> bool {
         let folder = match self {
             Self::Settle => OPEN_MARKERS,
             Self::Expire { .. } | Self::Renew => RETAINED_MARKERS,
             Self::ClockProbes => CLOCK_PROBES,
         };
-        let markers = settler.builds.store.scan(folder);
-        let visits = markers.map(|marker| async move { self.visit(settler, marker?).await });
+        let markers = finalizer.builds.store.scan(folder);
+        let visits = markers.map(|marker| async move { self.visit(finalizer, marker?).await });
         let mut visits = visits.buffer_unordered(CONCURRENT_REQUESTS);
         let mut succeeded = true;
         while let Some(result) = visits.next().await {
@@ -95,14 +92,14 @@ impl Sweep {
         succeeded
     }
 
-    async fn visit(self, settler: &Settler, marker: ObjectMeta) -> Result<(), Error> {
-        let builds = &settler.builds;
+    async fn visit(self, finalizer: &Finalizer, marker: ObjectMeta) -> Result<(), Error> {
+        let builds = &finalizer.builds;
         let key = BuildKey::of_marker(&marker);
         let age = |time| builds.store.age(time);
         match self {
             Self::Settle => match builds.list(&key).await?.pop() {
                 Some(run) if age(run.written).await >= ABANDONED_AFTER => {
-                    settler.settle(&key).await
+                    finalizer.finalize(&key).await
                 }
                 // A marker that no events followed.
                 None if age(written(&marker)).await >= CLOSE_AFTER => builds.delete(&key).await,
@@ -116,10 +113,10 @@ impl Sweep {
             }
             Self::Expire { .. } | Self::ClockProbes => Ok(()),
             Self::Renew => {
-                let summary = UpkeepSummary::read(&builds.store, &key).await?.unwrap_or_default();
+                let summary = RecordingState::read(&builds.store, &key).await?.unwrap_or_default();
                 for (instance, digests) in summary.into_blobs() {
                     for digests in digests.chunks(RENEWAL_BATCH) {
-                        settler.host.renew(&instance, digests).await.map_err(Error::Renewal)?;
+                        finalizer.host.renew(&instance, digests).await.map_err(Error::Renewal)?;
                     }
                 }
                 Ok(())
