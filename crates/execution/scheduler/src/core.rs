@@ -3,64 +3,55 @@
 //! The core has no clock, randomness, channel or await, so it is deterministic. It guarantees:
 //! - Every accepted operation ends, because every phase has a deadline.
 //! - A command's own failure is replaced only if other actions show its worker to be at fault.
-//! - Every run that started gives the operation its result, or is published as discarded.
+//! - Every execution that started gives the operation its result, or is published as discarded.
 //! - A slot is granted to one task at a time.
 //! - Every collection is bounded; see [`Limits`].
 //! - A decision takes time logarithmic in queue length and worker count, and linear in the number
-//!   of pools that one worker serves.
+//!   of queues that one worker serves.
 //!
 //! `now` must never decrease. The driver must call [`Core::tick`] at [`Core::next_deadline`], and
 //! at least every second so that the core can distinguish a pause of this process from silent
 //! workers.
 //!
-//! # Terms
-//! - *Operation*: one action from submission to result. `Seq` numbers operations in order of admission.
-//! - *Task*: an operation as it is sent to a worker. A *lease*, or *grant*, assigns one task to one worker.
-//! - *Pool*: the operations with the same requirement (platform properties) and demand (CPUs and memory).
-//! - *Prefetched* task: one that a worker has beyond its slots. A *recall* asks the worker to return it.
-//! - *Holding*: a task that a worker still has from an earlier connection.
-//! - *Decided*: a worker produced a final result, successful or not, that a retry would not change.
-//! - *Parked* operation: one that is out of the queue because all its clients have left, or its share is at its limit.
-//! - *Share*: the operations of one identity.
-//! - *Run*: one start of an operation's command. *Probe*: a run of an earlier action that tests a worker.
+//! Each submodule adds one rule or one group of event handlers to [`Core`]. Start with `operation.rs`, `action_queue.rs` and `worker.rs` for the data, then `transitions.rs` and `placement.rs`.
 //!
 //! # Which lookups cannot fail
 //! These use `or_bug`, which panics on `None` in debug builds, so the property tests and the simulation check them.
 //! - An operation named by an id, queue, timer or valid grant exists. Only `drop_operation` removes
 //!   one, with its ids and timer, and only after `end` has dequeued it and revoked its grant.
-//! - The pool of an unfinished operation or of a worker exists. `drop_pool` takes only pools without
+//! - The queue of an unfinished operation or of a worker exists. `drop_queue` takes only queues without
 //!   unfinished operations, and removes them from all workers.
 //! - A worker named by a timer or reservation exists, because `lose_worker` clears both.
 //!
-//! Ids and leases in events, the pool of a revoked grant and the receiver of a recall may be gone.
+//! Ids and leases in events, the queue of a revoked grant and the receiver of a recall may be gone.
 
 mod abandoned;
+mod action_queue;
 mod claims;
 mod disk_full;
 mod estimates;
-mod examination;
 mod exclusion;
+mod executions;
 mod explain;
+mod fair_queue;
 mod health;
+mod health_check;
 mod health_record;
 mod hints;
 mod images;
 mod intake;
 mod known_good;
-mod lasting;
 mod limits;
 mod locality;
+mod non_preemptible;
 mod operation;
 mod operation_ids;
 mod out_of_memory;
 mod placement;
-mod pool;
 mod prefetched;
-mod queue;
 mod reservation;
 mod restarts;
 mod retry;
-mod runs;
 mod scale;
 mod shares;
 mod snapshot;
@@ -82,15 +73,15 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use examination::Examination;
+use action_queue::{ActionQueue, QueueKey};
+use fair_queue::OperationSeq;
+use health_check::HealthCheck;
 use hints::OfferedHints;
 use known_good::KnownGood;
 use limits::STALLED_AFTER;
 pub use limits::{Limits, MAX_ATTEMPTS};
 use locality::Locality;
 use operation::Operation;
-use pool::{Pool, PoolName};
-use queue::Seq;
 use restarts::Restarts;
 use shares::ShareState;
 use timers::{TimerOwner, Timers};
@@ -112,9 +103,9 @@ pub struct Now {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkerId(pub u64);
 
-/// Identifies a pool.
+/// Identifies an action queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct PoolId(pub(crate) u64);
+pub(crate) struct QueueId(pub(crate) u64);
 
 /// An instruction to the driver. Effects must be applied in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,32 +122,33 @@ pub enum Effect {
 
 /// A limit was reached and the request had no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: LimitReached
 pub struct Full(pub String);
 
 /// The complete state of a scheduler.
 #[derive(Debug)]
 pub struct Core {
     limits: Limits,
-    operations: BTreeMap<Seq, Box<Operation>>,
-    by_id: HashMap<OperationId, Seq>,
+    operations: BTreeMap<OperationSeq, Box<Operation>>,
+    by_id: HashMap<OperationId, OperationSeq>,
     /// Unfinished operations that identical submissions merge with. The core never iterates over a
     /// hash map, because the order is not deterministic.
-    mergeable: HashMap<Arc<ActionKey>, Seq>,
+    mergeable: HashMap<Arc<ActionKey>, OperationSeq>,
     /// Retained mergeable operations that have a result, with the worker that produced it.
-    decided: HashMap<Arc<ActionKey>, (Seq, Arc<str>)>,
+    decided: HashMap<Arc<ActionKey>, (OperationSeq, Arc<str>)>,
     /// Operations that wait for a worker to attach, by worker name.
-    awaited: BTreeSet<(Arc<str>, Seq)>,
+    awaited: BTreeSet<(Arc<str>, OperationSeq)>,
     /// Retained finished operations, ordered by the time of their end.
-    finished: BTreeSet<(Duration, Seq)>,
-    /// The total size of their results.
+    finished: BTreeSet<(Duration, OperationSeq)>,
+    /// The total size of the results in `finished`.
     finished_bytes: usize,
     /// How many operations are leased or await their worker.
     executing: usize,
     parked: usize,
-    pools: BTreeMap<PoolId, Pool>,
-    pool_names: HashMap<PoolName, PoolId>,
-    /// The pools without unfinished operations.
-    idle_pools: BTreeSet<PoolId>,
+    queues: BTreeMap<QueueId, ActionQueue>,
+    queue_ids: HashMap<QueueKey, QueueId>,
+    /// The queues without unfinished operations.
+    idle_queues: BTreeSet<QueueId>,
     workers: BTreeMap<WorkerId, Worker>,
     worker_names: HashMap<Arc<str>, WorkerId>,
     hints: OfferedHints,
@@ -167,8 +159,8 @@ pub struct Core {
     /// The shares with unfinished operations, by name.
     shares: HashMap<Arc<str>, ShareState>,
     known_good: KnownGood,
-    /// By the worker that is examined.
-    examinations: BTreeMap<WorkerId, Examination>,
+    /// The health checks in progress, by suspect worker.
+    health_checks: BTreeMap<WorkerId, HealthCheck>,
     /// How many of the workers are preemptible.
     preemptible: usize,
     timers: Timers,
@@ -179,9 +171,9 @@ pub struct Core {
     /// The total time that the operations counted in `granted` spent in the queue.
     waited: Duration,
     last_seq: u64,
-    last_pool: u64,
+    last_queue: u64,
     last_lease: u64,
-    /// Orders the times at which builds were served, across pools.
+    /// A logical clock that ticks whenever a task goes to a worker. It breaks ties in fair queuing.
     last_served: u64,
     last_event: Duration,
     /// When this process last resumed from a pause. Worker silence before that does not count.
@@ -202,9 +194,9 @@ impl Core {
             finished_bytes: 0,
             executing: 0,
             parked: 0,
-            pools: BTreeMap::new(),
-            pool_names: HashMap::new(),
-            idle_pools: BTreeSet::new(),
+            queues: BTreeMap::new(),
+            queue_ids: HashMap::new(),
+            idle_queues: BTreeSet::new(),
             workers: BTreeMap::new(),
             worker_names: HashMap::new(),
             hints: OfferedHints::default(),
@@ -214,7 +206,7 @@ impl Core {
             history: History::default(),
             shares: HashMap::new(),
             known_good: KnownGood::default(),
-            examinations: BTreeMap::new(),
+            health_checks: BTreeMap::new(),
             preemptible: 0,
             timers: Timers::default(),
             effects: Vec::new(),
@@ -222,7 +214,7 @@ impl Core {
             retries: crate::Retries::default(),
             waited: Duration::ZERO,
             last_seq: 0,
-            last_pool: 0,
+            last_queue: 0,
             last_lease: 0,
             last_served: 0,
             last_event: Duration::ZERO,
@@ -247,7 +239,7 @@ impl Core {
             match owner {
                 TimerOwner::Operation(seq) => self.on_operation_timer(now, seq),
                 TimerOwner::Worker(id) => self.on_worker_timer(now, id),
-                TimerOwner::Pool(id) => self.on_pool_timer(now, id),
+                TimerOwner::ActionQueue(id) => self.on_queue_timer(now, id),
             }
         }
     }

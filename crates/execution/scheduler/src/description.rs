@@ -1,8 +1,8 @@
-//! The description of an action, and the kinds by which the scheduler recognises it in later builds.
+//! Describes an action by target, mnemonic and output, and hashes these into the keys under which the history recognises the action in later builds.
 
 use bbb_digest::InstanceName;
 
-/// Names an action in lists. The scheduler only passes it on. Unknown parts are empty.
+/// Names an action in lists. The history's keys are derived from it. Unknown parts are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Description {
     /// The label of the target.
@@ -29,6 +29,7 @@ impl Description {
 
 /// Names the actions that do the same work in different builds. It is stored, so its derivation must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+// RENAME: ActionKind
 pub struct Kind(pub u64);
 
 impl Kind {
@@ -48,7 +49,7 @@ impl Kind {
         Self::of(&[instance.as_str(), &description.mnemonic])
     }
 
-    /// FNV-1a. No UTF-8 has the byte that ends each part.
+    /// FNV-1a. The separator 0xff never occurs in UTF-8.
     fn of(parts: &[&str]) -> Self {
         let bytes = parts.iter().flat_map(|part| part.bytes().chain([0xff]));
         Self(bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {

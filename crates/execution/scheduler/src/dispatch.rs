@@ -47,7 +47,7 @@ pub trait Dispatch: Send + Sync + fmt::Debug + 'static {
 
     /// Attaches a worker with the tasks that it still holds. For each of them the worker receives
     /// [`ToWorker::Keep`](crate::ToWorker::Keep) or
-    /// [`ToWorker::Abandon`](crate::ToWorker::Abandon). Dropping the link detaches the worker.
+    /// [`ToWorker::Abandon`](crate::ToWorker::Abandon). Dropping the connection detaches the worker.
     ///
     /// # Errors
     /// [`DispatchError::Full`] if there are too many workers, [`DispatchError::Stopped`] if the
@@ -64,7 +64,7 @@ pub trait Dispatch: Send + Sync + fmt::Debug + 'static {
     /// [`DispatchError::Stopped`] if the scheduler is gone.
     async fn snapshot(&self) -> Result<Snapshot, DispatchError>;
 
-    /// The same for an autoscaler of `pool`. While one keeps asking, actions wait for the workers that it will start.
+    /// Like [`Self::snapshot`], for an autoscaler of the worker pool `pool`. While one keeps asking, actions wait for the workers that it will start.
     ///
     /// # Errors
     /// [`DispatchError::Stopped`] if the scheduler is gone.
@@ -86,6 +86,7 @@ pub enum DispatchError {
 
 /// Which operations to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: OperationFilter
 pub struct Filter {
     /// If set, only operations of this instance.
     pub instance: Option<InstanceName>,
@@ -134,6 +135,7 @@ pub struct Snapshot {
     /// The workers, sorted by name.
     pub workers: Vec<WorkerState>,
     /// Unfinished operations, grouped by requirement and demand.
+    // RENAME: queues
     pub pools: Vec<PoolState>,
     /// How many tasks were given to workers since this scheduler began.
     pub granted: u64,
@@ -154,6 +156,7 @@ pub struct Retries {
 
 /// A summary of the operations with the same requirement and demand.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME: QueueState
 pub struct PoolState {
     /// The required platform properties.
     pub requirement: Platform,
@@ -186,8 +189,9 @@ pub struct WorkerState {
     pub busy: u32,
     /// Whether it takes no further tasks.
     pub draining: bool,
-    /// Why the scheduler has taken it out, until it has passed its trial.
+    /// Why the worker is quarantined, until it passes a health check.
+    // RENAME: quarantine_reason
     pub trouble: Option<String>,
-    /// What else is wrong with it.
+    /// The worker's other health findings.
     pub findings: crate::findings::WorkerFindings,
 }

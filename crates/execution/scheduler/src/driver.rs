@@ -22,12 +22,12 @@ use crate::{
     Dispatch, DispatchError, Filter, FromWorker, History, Holding, Ids, Listing, OperationId,
     OperationState, Page, Snapshot, Stage, StageKind, Submission, SystemIds, ToWorker, Watch,
     Watched, WorkerLink, WorkerOffer,
+    connection::HEARTBEAT_EVERY,
     core::{Core, Effect, Limits, Now, WorkerId},
-    link::HEARTBEAT_EVERY,
 };
 
 /// Capacity of the request channel. Senders wait while it is full.
-const INBOX: usize = 1024;
+const INBOX_CAPACITY: usize = 1024;
 
 /// How often the core is ticked when nothing else happens.
 const TICK_EVERY: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ const MAX_SCANNED: usize = 20_000;
 /// The scheduler of this process.
 pub struct Scheduler {
     inbox: mpsc::Sender<Request>,
-    /// What the scheduler had learned when it stopped.
+    /// The final history, once the scheduler has stopped.
     last_history: watch::Receiver<Option<History>>,
 }
 
@@ -55,7 +55,7 @@ enum Request {
     Cancel(OperationId, Reply<()>),
     Forget(OperationId, Reply<()>),
     Attach(WorkerOffer, Vec<Holding>, Reply<Result<WorkerLink, DispatchError>>),
-    /// With the pool of the autoscaler that asks.
+    /// Carries the worker pool if an autoscaler asks.
     Snapshot(Option<String>, Reply<Snapshot>),
     History(u64, Reply<Option<History>>),
     Restore(Box<History>, Reply<()>),
@@ -64,7 +64,7 @@ enum Request {
 type Reply<T> = oneshot::Sender<T>;
 
 impl Scheduler {
-    /// Starts a scheduler as a task of `group`. When the group stops, all links and watches end.
+    /// Starts a scheduler as a task of `group`. When the group stops, all worker connections and watches end.
     pub fn start(group: &TaskGroup, limits: Limits) -> Arc<Self> {
         Self::start_with(group, limits, Arc::new(SystemIds))
     }
@@ -72,7 +72,7 @@ impl Scheduler {
     /// Like [`Scheduler::start`], with ids and wall-clock time from `ids`. The scheduler is
     /// deterministic given the same `ids`, a paused clock and one thread.
     pub fn start_with(group: &TaskGroup, limits: Limits, ids: Arc<dyn Ids>) -> Arc<Self> {
-        let (inbox, requests) = mpsc::channel(INBOX);
+        let (inbox, requests) = mpsc::channel(INBOX_CAPACITY);
         let mut driver = Driver::new(limits, ids);
         let (ended, last_history) = watch::channel(None);
         let stop = group.stop();
@@ -83,7 +83,7 @@ impl Scheduler {
         Arc::new(Self { inbox, last_history })
     }
 
-    /// Adds what an earlier scheduler has learned.
+    /// Merges in the history of an earlier leader.
     ///
     /// # Errors
     /// [`DispatchError::Stopped`] if this one is gone.
@@ -91,7 +91,7 @@ impl Scheduler {
         self.call(|reply| Request::Restore(Box::new(history), reply)).await
     }
 
-    /// What the scheduler has learned, also after its end. `None` if that still has the version `known`.
+    /// The scheduler's history, also after it has stopped. `None` if the history still has the version `known`.
     pub async fn history_after(&self, known: u64) -> Option<History> {
         if let Ok(history) = self.call(|reply| Request::History(known, reply)).await {
             return history;
@@ -165,7 +165,7 @@ struct Driver {
     core: Core,
     ids: Arc<dyn Ids>,
     began: Instant,
-    ticked: Instant,
+    last_tick: Instant,
     /// When heartbeats were last sent to the workers.
     last_heartbeat: Instant,
     /// The latest published state of each operation id. Its receivers are the watches.
@@ -185,7 +185,7 @@ impl Driver {
             core: Core::new(limits),
             ids,
             began,
-            ticked: began,
+            last_tick: began,
             last_heartbeat: began,
             states: BTreeMap::new(),
             watched: Arc::default(),
@@ -206,17 +206,17 @@ impl Driver {
                 Some((id, report)) = self.reports.next(), if !self.reports.is_empty() => {
                     self.on_report(id, report);
                 }
-                () = self.watched.client_left() => self.note_dropped_watches(),
+                () = self.watched.client_left() => self.handle_dropped_watches(),
                 request = requests.recv() => match request {
                     Some(request) => self.serve(request),
                     None => return,
                 },
                 () = &mut alarm => {}
             }
-            self.apply();
+            self.apply_effects();
             if Instant::now() >= self.deadline() {
                 self.tick();
-                self.apply();
+                self.apply_effects();
             }
             self.reset_alarm(&mut alarm);
         }
@@ -224,7 +224,7 @@ impl Driver {
 
     /// When the core is to be ticked.
     fn deadline(&self) -> Instant {
-        let idle = (self.ticked + TICK_EVERY).min(self.last_heartbeat + HEARTBEAT_EVERY);
+        let idle = (self.last_tick + TICK_EVERY).min(self.last_heartbeat + HEARTBEAT_EVERY);
         match self.core.next_deadline() {
             Some(at) => idle.min(self.began + at),
             None => idle,
@@ -240,16 +240,16 @@ impl Driver {
     }
 
     fn tick(&mut self) {
-        self.ticked = Instant::now();
-        self.note_dropped_watches();
+        self.last_tick = Instant::now();
+        self.handle_dropped_watches();
         self.core.tick(self.now());
-        if self.last_heartbeat + HEARTBEAT_EVERY <= self.ticked {
-            self.last_heartbeat = self.ticked;
+        if self.last_heartbeat + HEARTBEAT_EVERY <= self.last_tick {
+            self.last_heartbeat = self.last_tick;
             self.send_heartbeats();
         }
     }
 
-    fn note_dropped_watches(&mut self) {
+    fn handle_dropped_watches(&mut self) {
         let now = self.now();
         for (id, absence) in self.watched.take_dropped() {
             if self.states.get(&id).is_some_and(|states| states.receiver_count() == 0) {
@@ -283,7 +283,7 @@ impl Driver {
         }
     }
 
-    /// Handles a request. If the caller is gone, the reply is dropped along with any watch or link
+    /// Handles a request. If the caller is gone, the reply is dropped along with any watch or connection
     /// in it.
     fn serve(&mut self, request: Request) {
         let now = self.now();
@@ -291,18 +291,18 @@ impl Driver {
             Request::Submit(submission, reply) => drop(reply.send(self.submit(now, submission))),
             Request::Find(id, reply) => {
                 self.core.watched(now, id);
-                self.apply();
+                self.apply_effects();
                 drop(reply.send(self.watch(id)));
             }
             Request::List(filter, page, reply) => drop(reply.send(self.list(&filter, page))),
             Request::Cancel(id, reply) => {
                 self.core.cancel(now, id, "a client requested it");
-                self.apply();
+                self.apply_effects();
                 let _ = reply.send(());
             }
             Request::Forget(id, reply) => {
                 self.core.forget(now, id);
-                self.apply();
+                self.apply_effects();
                 let _ = reply.send(());
             }
             Request::Attach(offer, holdings, reply) => {
@@ -329,7 +329,7 @@ impl Driver {
         let id = (submission.known.as_ref()).map_or_else(|| self.ids.operation(), |known| known.id);
         let id =
             (self.core.submit(now, id, submission)).map_err(|full| DispatchError::Full(full.0))?;
-        self.apply();
+        self.apply_effects();
         self.watch(id).ok_or(DispatchError::Stopped)
     }
 
@@ -387,7 +387,7 @@ impl Driver {
     }
 
     /// Applies the core's effects. A worker whose channel is full or closed counts as disconnected.
-    fn apply(&mut self) {
+    fn apply_effects(&mut self) {
         loop {
             let mut disconnected = Vec::new();
             for effect in self.core.take_effects() {

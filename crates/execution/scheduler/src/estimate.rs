@@ -1,24 +1,25 @@
-//! What is measured of a run, and what the scheduler expects of the next run of the same kind.
+//! The measured time and resources of one execution, and the estimates that the scheduler derives from them to order and place later actions.
 
 use std::time::Duration;
 
-/// What a worker has measured of one command.
+/// The resource usage of one execution, as its worker measured it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Measurement {
-    /// Whether it exited with 0 within its timeout.
+    /// Whether the command exited with 0 within its timeout.
     pub has_passed: bool,
-    /// From its start to its end.
+    /// The command's wall time.
+    // RENAME: run_time
     pub run: Duration,
     /// The processor time of all its processes.
     pub cpu: Duration,
-    /// The largest resident set of any one of them.
+    /// The largest resident set of any of its processes.
     pub memory_bytes: u64,
 }
 
-/// What earlier runs suggest about an action. It orders and places the action, and limits nothing.
+/// The expected time and resources of an action. It orders and places the action, and limits nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Estimate {
-    /// Which runs it comes from.
+    /// The executions that the estimate comes from.
     pub basis: Basis,
     /// The run time.
     pub run_ms: u32,
@@ -31,19 +32,20 @@ pub struct Estimate {
 }
 
 impl Estimate {
-    /// Whether it comes from runs of the action's own target. Any other only ranks the action.
+    /// Whether the estimate comes from executions of the action's own target. Any other only ranks the action.
     pub(crate) fn is_of_own_target(&self) -> bool {
         self.basis != Basis::Mnemonic
     }
 }
 
-/// The runs behind an [`Estimate`], the closest first.
+/// The executions behind an [`Estimate`], the closest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: EstimateBasis
 pub enum Basis {
-    /// Those with the same target, mnemonic and first output.
+    /// Executions with the same target, mnemonic and first output.
     Action,
-    /// Those with the same target and mnemonic.
+    /// Executions with the same target and mnemonic.
     Target,
-    /// Those with the same mnemonic.
+    /// Executions with the same mnemonic.
     Mnemonic,
 }

@@ -1,7 +1,6 @@
-//! [`History`]: what a scheduler has learned, and passes on to its successor. Pure.
+//! [`History`]: statistics of earlier executions, from which the scheduler estimates an action's run time, resources and critical path. It is stored, so that it survives a failover. This file does no I/O.
 //!
-//! Each kind of action has a record of its runs. It also names the kind that reads its outputs and begins the longest
-//! chain, so that following these links gives the path that remains of a build.
+//! Each [`Kind`] of action has one record of moving averages. The record also names the dependent kind with the longest chain, so following these links gives the remaining critical path of a build.
 
 use std::{
     collections::HashMap,
@@ -13,20 +12,20 @@ use prost::Message as _;
 
 use crate::{Basis, Demand, Description, Estimate, Kind, Measurement, Platform, WorkerOffer};
 
-/// The kinds of one generation. When the newer is full, the older is dropped with the kinds that have not run since.
+/// The number of records in one generation. When the newer is full, the older is dropped with the kinds that have not run since.
 const GENERATION: usize = 100_000;
 /// The most links of a path that are followed. It also ends a cycle.
 const MAX_PATH: usize = 64;
-/// The actions of one mnemonic differ much, so their longest time counts only after this many runs.
-const MIN_MNEMONIC_RUNS: u32 = 8;
+/// The actions of one mnemonic differ much, so their longest time counts only after this many executions.
+const MIN_MNEMONIC_EXECUTIONS: u32 = 8;
 const MAX_WORKER_SHAPES: usize = 64;
 const MAX_SCALED_POOLS: usize = 256;
 
-/// The records of earlier runs, and what is known about the workers that may come.
+/// The statistics of earlier executions, and the workers that autoscalers may start.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    newer: HashMap<Kind, Record>,
-    older: HashMap<Kind, Record>,
+    newer: HashMap<Kind, KindStats>,
+    older: HashMap<Kind, KindStats>,
     /// The distinct properties and capacities of the latest workers, the newest last.
     pub(crate) worker_shapes: Vec<(Platform, Demand)>,
     /// When an autoscaler last asked about each pool, the latest last.
@@ -35,16 +34,16 @@ pub struct History {
     changes: u64,
 }
 
-/// The runs of one kind. This message and those below are a stored format.
+/// The statistics of one kind. This message and those below are a stored format.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-struct Record {
+struct KindStats {
     #[prost(fixed64, tag = "1")]
     kind: u64,
     #[prost(uint32, tag = "2")]
-    runs: u32,
+    executions: u32,
     #[prost(uint32, tag = "3")]
     run_ms: u32,
-    /// How long the slowest of the latest runs had its slot, with transfers.
+    /// How long the slowest of the latest executions had its slot, with transfers.
     #[prost(uint32, tag = "4")]
     longest_ms: u32,
     #[prost(uint32, tag = "5")]
@@ -60,7 +59,7 @@ struct Record {
 struct StoredHistory {
     /// The oldest first.
     #[prost(message, repeated, tag = "1")]
-    records: Vec<Record>,
+    records: Vec<KindStats>,
     #[prost(message, repeated, tag = "2")]
     worker_shapes: Vec<StoredShape>,
     /// Unix seconds, by pool.
@@ -80,7 +79,7 @@ struct StoredShape {
     memory_bytes: u64,
 }
 
-/// An action, as far as its kinds go.
+/// The parts of an action from which its kinds are derived.
 pub(crate) type Action<'a> = (&'a InstanceName, &'a Description);
 
 impl History {
@@ -124,74 +123,81 @@ impl History {
             history.put(record);
         }
         for StoredShape { names, values, millicpus, memory_bytes } in stored.worker_shapes {
-            history.note_shape(
+            history.record_shape(
                 names.into_iter().zip(values).collect(),
                 Demand { millicpus, memory_bytes },
             );
         }
         for (pool, seconds) in stored.scaled_pools {
-            history.note_autoscaler(&pool, UNIX_EPOCH.checked_add(Duration::from_secs(seconds))?);
+            history.record_autoscaler_poll(
+                &pool,
+                UNIX_EPOCH.checked_add(Duration::from_secs(seconds))?,
+            );
         }
         Some(history)
     }
 
-    /// Adds what only `earlier` knows.
+    /// Merges in `earlier`. Where both have an entry, this history's wins.
     pub(crate) fn merge(&mut self, earlier: Self) {
         let own = std::mem::replace(self, earlier);
         for record in own.older.into_values().chain(own.newer.into_values()) {
             self.put(record);
         }
         for (platform, capacity) in own.worker_shapes {
-            self.note_shape(platform, capacity);
+            self.record_shape(platform, capacity);
         }
         for (pool, at) in own.scaled_pools {
-            self.note_autoscaler(&pool, at);
+            self.record_autoscaler_poll(&pool, at);
         }
         self.changes = own.changes;
     }
 
     pub(crate) fn estimate(&self, action: Action<'_>) -> Option<Estimate> {
         let (basis, record) = self.closest(action)?;
-        let Record { run_ms, millicpus, memory_mib, .. } = *record;
+        let KindStats { run_ms, millicpus, memory_mib, .. } = *record;
         Some(Estimate { basis, run_ms, path_ms: self.path_ms(record), millicpus, memory_mib })
     }
 
-    /// How long the slowest of the latest runs had its slot.
+    /// How long the slowest of the latest executions had its slot.
     pub(crate) fn longest(&self, action: Action<'_>) -> Option<Duration> {
         let (basis, record) = self.closest(action)?;
-        let is_reliable = basis != Basis::Mnemonic || record.runs >= MIN_MNEMONIC_RUNS;
+        let is_reliable = basis != Basis::Mnemonic || record.executions >= MIN_MNEMONIC_EXECUTIONS;
         is_reliable.then(|| Duration::from_millis(record.longest_ms.into()))
     }
 
-    /// Takes in a run that has passed, had its slot for `held`, and read the outputs of the kinds `after`.
+    /// Records an execution that has passed, had its slot for `slot_time`, and read the outputs of the kinds `after`.
     pub(crate) fn learn(
         &mut self,
         action: Action<'_>,
-        run: Measurement,
-        held: Duration,
+        measured: Measurement,
+        slot_time: Duration,
         after: &[Kind],
     ) {
-        let run_ms = millis(run.run);
-        let millicpus = (u64::from(millis(run.cpu)) * 1000 / u64::from(run_ms.max(1)))
+        let run_ms = millis(measured.run);
+        let millicpus = (u64::from(millis(measured.cpu)) * 1000 / u64::from(run_ms.max(1)))
             .min(u32::MAX.into()) as u32;
-        let memory_mib = u32::try_from(run.memory_bytes >> 20).unwrap_or(u32::MAX);
+        let memory_mib = u32::try_from(measured.memory_bytes >> 20).unwrap_or(u32::MAX);
         for (basis, kind) in kinds(action) {
-            let mut record =
-                self.get(kind).copied().unwrap_or(Record { kind: kind.0, ..Record::default() });
-            record.runs = record.runs.saturating_add(1);
-            // A run counts for a half, or among those of a mnemonic for a sixteenth.
-            let span = record.runs.min(if basis == Basis::Mnemonic { 16 } else { 2 });
-            record.run_ms = toward(record.run_ms, run_ms, span);
-            record.millicpus = toward(record.millicpus, millicpus, span);
+            let mut record = self
+                .get(kind)
+                .copied()
+                .unwrap_or(KindStats { kind: kind.0, ..KindStats::default() });
+            record.executions = record.executions.saturating_add(1);
+            // The new execution has a weight of 1/2, or 1/16 in the record of a mnemonic.
+            let span = record.executions.min(if basis == Basis::Mnemonic { 16 } else { 2 });
+            record.run_ms = moving_average(record.run_ms, run_ms, span);
+            record.millicpus = moving_average(record.millicpus, millicpus, span);
             record.longest_ms =
-                toward(record.longest_ms, millis(held), span * span * 2).max(millis(held));
-            record.memory_mib = toward(record.memory_mib, memory_mib, span);
+                moving_average(record.longest_ms, millis(slot_time), span * span * 2)
+                    .max(millis(slot_time));
+            record.memory_mib = moving_average(record.memory_mib, memory_mib, span);
             if basis != Basis::Mnemonic {
                 record.memory_mib = record.memory_mib.max(memory_mib);
             }
             self.put(record);
         }
-        if let Some(kind) = Kind::of_action(action.0, action.1) {
+        let (instance, description) = action;
+        if let Some(kind) = Kind::of_action(instance, description) {
             after
                 .iter()
                 .filter(|earlier| **earlier != kind)
@@ -199,21 +205,21 @@ impl History {
         }
     }
 
-    /// Notes that an action was killed for lack of memory although its own estimate was reserved.
+    /// Doubles the memory estimate of an action that was killed for lack of memory although its own estimate was reserved.
     pub(crate) fn raise_memory(&mut self, (instance, description): Action<'_>) {
         if let Some(&record) =
             Kind::of_action(instance, description).and_then(|kind| self.get(kind))
         {
-            // The next run halves the difference again.
-            self.put(Record { memory_mib: record.memory_mib.saturating_mul(2), ..record });
+            // The next execution halves the difference again.
+            self.put(KindStats { memory_mib: record.memory_mib.saturating_mul(2), ..record });
         }
     }
 
-    pub(crate) fn note_worker(&mut self, offer: &WorkerOffer) {
-        self.note_shape(offer.platform.clone(), offer.capacity);
+    pub(crate) fn record_worker(&mut self, offer: &WorkerOffer) {
+        self.record_shape(offer.platform.clone(), offer.capacity);
     }
 
-    pub(crate) fn note_autoscaler(&mut self, pool: &str, at: SystemTime) {
+    pub(crate) fn record_autoscaler_poll(&mut self, pool: &str, at: SystemTime) {
         let before = self.scaled_at(pool);
         // Only a new minute is worth a write.
         let minute =
@@ -232,7 +238,7 @@ impl History {
         self.scaled_pools.iter().find(|(other, _)| other == pool).map(|(_, at)| *at)
     }
 
-    fn note_shape(&mut self, platform: Platform, capacity: Demand) {
+    fn record_shape(&mut self, platform: Platform, capacity: Demand) {
         let shape = (platform, capacity);
         self.changes += u64::from(!self.worker_shapes.contains(&shape));
         self.worker_shapes.retain(|other| *other != shape);
@@ -243,24 +249,24 @@ impl History {
         let Some(&record) = self.get(earlier) else { return };
         let path_ms = |kind| self.get(kind).map_or(0, |record| self.path_ms(record));
         if record.next != later.0 && path_ms(later) >= path_ms(Kind(record.next)) {
-            self.put(Record { next: later.0, ..record });
+            self.put(KindStats { next: later.0, ..record });
         }
     }
 
-    fn path_ms(&self, first: &Record) -> u32 {
+    fn path_ms(&self, first: &KindStats) -> u32 {
         let path = std::iter::successors(Some(first), |record| self.get(Kind(record.next)));
         path.take(MAX_PATH).fold(0, |sum, record| sum.saturating_add(record.run_ms))
     }
 
-    fn closest(&self, action: Action<'_>) -> Option<(Basis, &Record)> {
+    fn closest(&self, action: Action<'_>) -> Option<(Basis, &KindStats)> {
         kinds(action).find_map(|(basis, kind)| Some((basis, self.get(kind)?)))
     }
 
-    fn get(&self, kind: Kind) -> Option<&Record> {
+    fn get(&self, kind: Kind) -> Option<&KindStats> {
         self.newer.get(&kind).or_else(|| self.older.get(&kind))
     }
 
-    fn put(&mut self, record: Record) {
+    fn put(&mut self, record: KindStats) {
         if self.newer.len() >= GENERATION {
             self.older = std::mem::take(&mut self.newer);
         }
@@ -283,7 +289,7 @@ fn kinds((instance, description): Action<'_>) -> impl Iterator<Item = (Basis, Ki
 }
 
 /// Moves `mean` by the `span`-th part of its distance from `new`.
-fn toward(mean: u32, new: u32, span: u32) -> u32 {
+fn moving_average(mean: u32, new: u32, span: u32) -> u32 {
     if new > mean { mean + (new - mean).div_ceil(span) } else { mean - (mean - new).div_ceil(span) }
 }
 

@@ -29,7 +29,7 @@ pub struct AttemptId(pub u128);
 const RANDOM_BITS: u32 = 88;
 
 impl AttemptId {
-    /// Builds the id from the grant time, 8 bits that tell the operation's runs apart, and 88 bits of the operation
+    /// Builds the id from the grant time, 8 bits that tell the operation's executions apart, and 88 bits of the operation
     /// id.
     pub fn granted(operation: OperationId, attempt: u32, at: SystemTime) -> Self {
         let seconds = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();

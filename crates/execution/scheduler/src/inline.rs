@@ -1,4 +1,4 @@
-//! Small blobs that travel with a submission and its lease.
+//! Small blobs (the action and its command) that travel with a submission and its lease, to save the worker its first CAS reads.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ impl InlineBlobs {
         Self(blobs.iter().take(MAX_BLOBS).filter_map(copy).collect())
     }
 
-    /// What a queue that has `unfinished` operations keeps for a further one. This bounds its blobs to 32 MiB.
+    /// Drops the blobs if the queue already has many `unfinished` operations. This bounds its blobs to 32 MiB.
     #[must_use]
     pub fn for_queue_length(self, unfinished: usize) -> Self {
         if unfinished < MAX_OPERATIONS { self } else { Self::default() }

@@ -5,24 +5,25 @@
 //!
 //! This crate does not depend on REAPI messages, files or commands. Results are opaque bytes.
 
+mod connection;
 pub mod core;
 mod description;
 mod dispatch;
 mod driver;
 mod estimate;
+mod execution;
 pub mod findings;
 mod history;
 mod ids;
 mod inline;
-mod link;
 mod operation;
 mod protocol;
-mod run;
 mod secrets;
 mod types;
 mod watch;
 
 pub use bbb_platform::names::EXCLUSIVE_DEVICE;
+pub use connection::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
 pub use description::{Description, Kind};
 pub use dispatch::{
     Dispatch, DispatchError, Filter, Listing, Page, PoolState, Retries, Snapshot, StageKind,
@@ -30,16 +31,15 @@ pub use dispatch::{
 };
 pub use driver::Scheduler;
 pub use estimate::{Basis, Estimate, Measurement};
+pub use execution::{DiscardedRun, MAX_DISCARDED_RUNS, Run, RunState};
 pub use history::History;
 pub use ids::{AttemptId, Ids, OperationId, SystemIds};
 pub use inline::InlineBlobs;
-pub use link::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
 pub use protocol::{
     FromWorker, Holding, HoldingState, Lease, MAX_AWAITING_IMAGE, MAX_SLOTS, MAX_WARM_TASKS,
     Outcome, ProbeResult, Progress, Staged, Task, ToWorker, WorkerOffer, is_external,
 };
-pub use run::{DiscardedRun, MAX_DISCARDED_RUNS, Run, RunState};
 pub use secrets::Secrets;
 pub use types::{
     ActionKey, Demand, IMAGE_PART_BYTES, InputPart, Known, LayerUse, MAX_INPUT_PARTS, PRIORITIES,

@@ -23,9 +23,10 @@ pub struct OperationState {
     pub queued_at: SystemTime,
     /// How often a draining worker stopped the command. A drain is not an attempt.
     pub drains: u32,
-    /// The runs that have started and whose outcome the client does not get, oldest first.
+    /// The executions that have started and whose outcome the client does not get, oldest first.
+    // RENAME: discarded_executions
     pub discarded_runs: Vec<DiscardedRun>,
-    /// What the scheduler expected when it admitted the action.
+    /// The scheduler's estimate when it admitted the action.
     pub estimate: Option<Estimate>,
     /// Where the operation is queued or runs, or how it ended.
     pub stage: Stage,

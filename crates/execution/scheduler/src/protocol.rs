@@ -1,4 +1,4 @@
-//! What a worker and a scheduler tell each other.
+//! The messages between a scheduler and its workers, as plain Rust types. `bbb-work-wire` encodes them for the network.
 
 use std::{
     sync::Arc,
@@ -109,9 +109,9 @@ pub enum ToWorker {
     Alive,
     /// Fetch the task's inputs and run it as soon as a slot is free.
     Run(Lease, Box<Task>),
-    /// Continue this holding under the new lease.
+    /// Continue this [`Holding`] under the new lease.
     Keep(Lease, OperationId),
-    /// Stop and forget this holding. It is no longer needed, or its outcome was received.
+    /// Stop and forget this [`Holding`]. It is no longer needed, or its outcome was received.
     Abandon(OperationId),
     /// Return the task with [`FromWorker::Returned`], unless its command has started.
     Recall(Lease),
@@ -154,7 +154,7 @@ pub enum FromWorker {
     Findings(WorkerFindings),
 }
 
-/// What became of a probe.
+/// The result of a probe: an action that has passed before, executed again to test a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
     /// The command passed, and its result was stored, this long after its start.
@@ -195,6 +195,7 @@ pub struct Task {
 /// A task that an attaching worker still holds from an earlier connection, to this scheduler or
 /// another.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: HeldTask
 pub struct Holding {
     /// The task as the earlier scheduler sent it.
     pub task: Task,
@@ -204,6 +205,7 @@ pub struct Holding {
 
 /// The state of a [`Holding`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: HeldTaskState
 pub enum HoldingState {
     /// The task is in progress.
     Held(Progress),

@@ -20,7 +20,7 @@ pub struct ActionKey {
     pub instance: InstanceName,
     /// The digest of the `Action` message.
     pub action: Digest,
-    /// What the client's credential denies it. Clients with different restrictions never share a run.
+    /// What the client's credential denies it. Clients with different restrictions never share an execution.
     pub restrictions: Restrictions,
 }
 
@@ -45,12 +45,12 @@ pub struct Restrictions {
 }
 
 impl Restrictions {
-    /// Those of a recheck or a probe, whose result goes to `scope`.
+    /// The restrictions of a recheck or a probe, whose result goes to `scope`.
     pub fn of_check(scope: &str) -> Self {
         Self { scope: Some(scope.into()), no_network: true, ..Self::default() }
     }
 
-    /// Whether the run is a recheck or a probe. These have scopes that no client can have.
+    /// Whether the execution is a recheck or a probe. These have scopes that no client can have.
     pub fn is_check(&self) -> bool {
         self.scope.as_deref().is_some_and(|scope| scope.starts_with(char::is_control))
     }
@@ -109,6 +109,7 @@ impl Platform {
     }
 
     /// Why a worker with these properties declines actions with `requirement`; see [`bbb_platform::objection`].
+    // RENAME: refusal_reason
     pub fn objection(&self, requirement: &Self) -> Option<&'static str> {
         bbb_platform::objection(self.iter(), requirement.iter())
     }
@@ -142,7 +143,7 @@ pub struct Submission {
     /// The build that the action belongs to; empty if unknown. Slots are shared fairly between
     /// builds.
     pub invocation: Arc<str>,
-    /// Whose slots the build takes.
+    /// The identity whose fair share of the slots the build uses.
     pub share: Share,
     /// What the action is, for people.
     pub description: Arc<Description>,
@@ -153,7 +154,8 @@ pub struct Submission {
     pub inputs: Arc<[InputPart]>,
     /// The encoded action and command, if they are small.
     pub blobs: InlineBlobs,
-    /// The login for the registry of the action's image, if the client sent one in headers.
+    /// The credentials for the registry of the action's image, if the client sent one in headers.
+    // RENAME: registry_credentials
     pub registry_login: Option<Arc<RegistryLogin>>,
     /// The values of the secrets that the action names.
     pub secrets: Secrets,
@@ -162,18 +164,20 @@ pub struct Submission {
     /// Whether a worker may have run the command already. The next worker then looks in the action cache first.
     pub is_retry: bool,
     /// The names of workers that get the action only if no other can start it as soon.
+    // RENAME: avoided_workers
     pub avoids: Vec<String>,
-    /// Whether a second run can do no harm: the action asks for no network, device, counted resource,
+    /// Whether a second execution can do no harm: the action asks for no network, device, counted resource,
     /// Docker or secret.
     pub may_repeat: bool,
     /// Whether the command must not run again once it has ended: the action asks for the network or a device.
     /// Nodes of 0.1.0 may set neither flag. Their actions are no probes, but are retried after a loss, as in that version.
     pub runs_once: bool,
-    /// For its worker; the scheduler only passes it on.
+    /// Whether the worker uses its FUSE input layer. The scheduler only passes this on.
     pub layer_use: LayerUse,
     /// Changes whenever results are distrusted. A worker keeps no files from actions with another value.
     pub trust_epoch: u64,
     /// The kinds of some actions of the same build whose outputs it reads.
+    // RENAME: predecessors
     pub after: Vec<Kind>,
     /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the scheduler.
     pub retry_memory_bytes: u64,
@@ -189,14 +193,14 @@ pub enum LayerUse {
     Auto,
     /// Recording its reads would gain nothing.
     OnlyIfLazy,
-    /// It is the plain run that a reused result is compared with.
+    /// The execution is the plain one that a reused result is compared with.
     Never,
-    /// It repeats a recorded run, for a recheck.
+    /// The execution repeats a recorded one, for a recheck.
     Always,
 }
 
 impl Submission {
-    /// Whether it shares a run with an identical action in flight. With secrets it does not, because
+    /// Whether it shares an execution with an identical action in flight. With secrets it does not, because
     /// one client's expired token would fail the others.
     pub fn may_merge(&self) -> bool {
         self.mergeable && self.secrets.is_empty()
@@ -251,6 +255,7 @@ impl Default for Share {
 
 /// A user name and password that the scheduler only passes on.
 #[derive(Clone, PartialEq, Eq)]
+// RENAME: RegistryCredentials
 pub struct RegistryLogin {
     /// The user name.
     pub username: String,
@@ -266,6 +271,7 @@ impl fmt::Debug for RegistryLogin {
 
 /// The submitter's record of an operation that it submits or resubmits.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: KnownOperation
 pub struct Known {
     /// Chosen by the submitter, and the same in every resubmission.
     pub id: OperationId,
@@ -273,12 +279,15 @@ pub struct Known {
     pub queued_at: SystemTime,
     /// The worker that last had the operation, if it may still be alive. The scheduler waits
     /// briefly for it, so that the action does not run twice.
+    // RENAME: assigned_worker
     pub held_by: Option<Arc<str>>,
     /// Why each earlier attempt failed.
     pub attempts: Vec<String>,
-    /// The run that the submitter last saw in progress.
+    /// The execution that the submitter last saw in progress.
+    // RENAME: execution
     pub run: Option<Run>,
     /// See [`crate::OperationState::discarded_runs`].
+    // RENAME: discarded_executions
     pub discarded_runs: Vec<DiscardedRun>,
 }
 
@@ -353,7 +362,7 @@ pub const IMAGE_PART_BYTES: u64 = 256 << 20;
 pub const TOOL_PART_BYTES: u64 = 128 << 20;
 
 impl InputPart {
-    /// Whether the part counts in a worker's [`Staged`]. A folder of just the size of an image or a tool is taken for one.
+    /// Whether the part counts in a worker's [`Staged`](crate::Staged). A folder of just the size of an image or a tool is taken for one.
     pub(crate) const fn is_staged(&self) -> bool {
         !matches!(self.bytes, IMAGE_PART_BYTES | TOOL_PART_BYTES)
     }

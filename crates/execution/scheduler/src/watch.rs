@@ -35,6 +35,7 @@ struct DropNotice {
 
 /// Collects the operation ids of dropped watches, one entry per watch.
 #[derive(Debug, Default)]
+// RENAME: DroppedWatches
 pub struct Watched {
     dropped: Mutex<Vec<(OperationId, Absence)>>,
     left: Notify,

@@ -1,4 +1,4 @@
-//! Operations whose clients have left, as after Ctrl-C.
+//! Frees the capacity of operations whose clients have left, as after Ctrl-C.
 //!
 //! A client that only lost its connection looks the same, so the operation is not cancelled at once. It is *parked*: it
 //! stays out of the queue, and returns to its old position when a client watches it again. A task that has a slot
@@ -10,9 +10,9 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Now,
+    fair_queue::OperationSeq,
     limits::{LEFT_GRACE, YIELD_CHECK_EVERY},
     operation::{Leased, Phase},
-    queue::Seq,
 };
 use crate::{Absence, OperationId, Progress};
 
@@ -22,14 +22,16 @@ impl Core {
         let Some(&seq) = self.by_id.get(&id) else { return };
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         operation.ids.set_absence(id, absence);
-        let since = operation.unwatched_since.unwrap_or(now.since_start);
-        operation.unwatched_since = (!operation.ids.are_watched()).then_some(since);
+        let since = operation.timer.unwatched_since.unwrap_or(now.since_start);
+        operation.timer.unwatched_since = (!operation.ids.are_watched()).then_some(since);
         let have_left = operation.ids.have_left();
-        let yields_at = operation.yields_at.unwrap_or(now.since_start + LEFT_GRACE);
-        operation.yields_at = have_left.then_some(yields_at);
-        // A prefetched task waits at its worker for a slot, so parking it loses no run.
+        let yields_at = operation.timer.yields_at.unwrap_or(now.since_start + LEFT_GRACE);
+        operation.timer.yields_at = have_left.then_some(yields_at);
+        // A prefetched task waits at its worker for a slot, so parking it loses no work.
         let is_prefetched = |leased: Leased| {
-            self.workers.get(&leased.worker).is_some_and(|worker| worker.waits(leased.lease))
+            self.workers
+                .get(&leased.worker)
+                .is_some_and(|worker| worker.is_prefetched(leased.lease))
         };
         match operation.phase {
             Phase::Queued { .. } if have_left => self.park(now, seq),
@@ -40,39 +42,40 @@ impl Core {
     }
 
     /// Parks a task whose clients have left if other work waits for its worker. A task that stores its outputs finishes.
-    pub(super) fn yield_slot_if_needed(&mut self, now: Now, seq: Seq, leased: Leased) {
+    pub(super) fn yield_slot_if_needed(&mut self, now: Now, seq: OperationSeq, leased: Leased) {
         let Some(worker) = self.workers.get(&leased.worker).or_bug() else { return };
         if leased.progress < Progress::Uploading
-            && self.pools_of(worker).any(|pool| pool.most_urgent().is_some())
+            && self.queues_of(worker).any(|queue| queue.most_urgent().is_some())
         {
             return self.park(now, seq);
         }
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        operation.yields_at = Some(now.since_start + YIELD_CHECK_EVERY);
+        operation.timer.yields_at = Some(now.since_start + YIELD_CHECK_EVERY);
         self.update_timer(seq);
     }
 
     /// Parks an operation that was detached from its previous phase.
-    pub(super) fn enter_parked(&mut self, now: Now, seq: Seq) {
+    pub(super) fn enter_parked(&mut self, now: Now, seq: OperationSeq) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        let Some(pool) = self.pools.get_mut(&operation.pool).or_bug() else { return };
+        let Some(queue) = self.queues.get_mut(&operation.queue).or_bug() else { return };
         operation.phase = Phase::Parked;
-        pool.parked += 1;
+        queue.parked += 1;
         self.parked += 1;
         let flow = Arc::clone(&operation.flow);
         self.update_timer(seq);
         self.publish(seq);
-        self.pass_on_place(now, seq, &flow.share);
+        self.admit_throttled(now, seq, &flow.share);
     }
 
     /// Takes an operation out of the queue, or from its worker.
-    fn park(&mut self, now: Now, seq: Seq) {
+    fn park(&mut self, now: Now, seq: OperationSeq) {
         let leased = self.detach(now, seq);
         if let Some(leased) = leased {
             self.revoke(now, leased);
             if let Some(operation) = self.operations.get_mut(&seq).or_bug() {
-                operation.is_retry |= leased.progress > Progress::Fetching;
-                operation.discard_run(now, "its client had left, and other work needed the slot");
+                operation.attempts.is_retry |= leased.progress > Progress::Fetching;
+                operation
+                    .discard_execution(now, "its client had left, and other work needed the slot");
             }
         }
         self.enter_parked(now, seq);

@@ -5,7 +5,7 @@
 
 use bbb_sync::OrBug as _;
 
-use super::{Core, Now, WorkerId, limits::BACKOFF, queue::Seq};
+use super::{Core, Now, WorkerId, fair_queue::OperationSeq, limits::BACKOFF};
 use crate::{AttemptHistory, End, Failure, Outcome};
 
 /// Marks the reason of a failed attempt. It is part of the protocol between nodes: a scheduler that does not know it
@@ -26,7 +26,7 @@ impl Core {
         &mut self,
         now: Now,
         id: WorkerId,
-        seq: Seq,
+        seq: OperationSeq,
         outcome: &Outcome,
     ) -> bool {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return false };
@@ -41,17 +41,17 @@ impl Core {
         };
         // The report expires, so that a worker that has recovered is tried again.
         worker.disk_full_until = Some(now.since_start + BACKOFF.max);
-        let Some(pool) = self.pool_name_of(seq).or_bug() else { return false };
-        let pool = pool.for_any_worker();
+        let Some(queue) = self.queue_key_of(seq).or_bug() else { return false };
+        let queue = queue.for_any_worker();
         let all_are_full = (self.workers.values())
-            .filter(|worker| !worker.draining && pool.suits(&worker.offer))
+            .filter(|worker| !worker.draining && queue.suits(&worker.offer))
             .all(|worker| worker.disk_full_until.is_some_and(|until| until > now.since_start));
         let restarting =
-            self.restarts.expected_until(now.since_start, &pool, self.workers.values());
+            self.restarts.expected_until(now.since_start, &queue, self.workers.values());
         let is_hopeless = all_are_full && restarting.is_none();
         if is_hopeless && let Some(operation) = self.operations.get_mut(&seq) {
-            operation.failed_attempts.push(attempt);
-            let failed_attempts = AttemptHistory(std::mem::take(&mut operation.failed_attempts));
+            operation.attempts.failures.push(attempt);
+            let failed_attempts = AttemptHistory(std::mem::take(&mut operation.attempts.failures));
             self.end(now, seq, End::Failed(Failure::Attempts(failed_attempts)));
         }
         is_hopeless

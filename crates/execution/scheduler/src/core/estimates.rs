@@ -1,57 +1,62 @@
-//! Turns the [`History`] into an operation's reservation, and feeds it with the runs that end.
+//! Connects the core to the [`History`]: records finished executions, and derives the CPUs and memory to reserve for an action that declares none.
 //!
-//! An estimate never keeps an operation from a worker that could run it: there it counts for at most the whole worker.
+//! An estimate never excludes a worker, because it is capped at the worker's capacity.
 
 use std::time::Duration;
 
 use bbb_sync::OrBug as _;
 
-use super::{Core, out_of_memory::round_down, queue::Seq};
+use super::{Core, fair_queue::OperationSeq, out_of_memory::round_down};
 use crate::{Basis, Demand, Estimate, History, Measurement};
 
-/// Less memory, and fewer processors, are not reserved. Most actions then share one pool.
+/// Estimates below these minimums reserve nothing, so that most actions share one action queue.
 const MIN_MEMORY_BYTES: u64 = 128 << 20;
 const MIN_CPUS: u32 = 2;
 
 impl Core {
-    /// What the scheduler has learned.
+    /// The statistics of earlier executions.
     pub const fn history(&self) -> &History {
         &self.history
     }
 
-    /// The same, when it ends.
+    /// Returns the history of a scheduler that stops.
     pub fn into_history(self) -> History {
         self.history
     }
 
-    /// Adds what an earlier scheduler has learned.
+    /// Merges in the history of an earlier leader.
     pub fn restore(&mut self, history: History) {
         self.history.merge(history);
     }
 
-    /// Takes in a run that had its slot for `held`. A failed one says little, because it may have ended early.
-    pub(super) fn learn(&mut self, seq: Seq, run: Measurement, held: Duration) {
+    /// Records an execution that occupied a slot for `slot_time`. Failed ones are ignored, because they may have ended early.
+    pub(super) fn learn(&mut self, seq: OperationSeq, measured: Measurement, slot_time: Duration) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
-        if run.has_passed {
-            self.history.learn(operation.action(), run, held, &operation.after);
+        if measured.has_passed {
+            self.history.learn(
+                operation.action(),
+                measured,
+                slot_time,
+                &operation.spec.predecessors,
+            );
         }
     }
 
-    /// Takes in that the machine had no memory left for an operation.
-    pub(super) fn learn_lack_of_memory(&mut self, seq: Seq) {
+    /// Raises an action's memory estimate if its first attempt ran out of memory in spite of that estimate.
+    pub(super) fn record_out_of_memory(&mut self, seq: OperationSeq) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let is_own = operation.estimate.is_some_and(|estimate| estimate.basis == Basis::Action);
-        if is_own && operation.failed_attempts.is_empty() {
+        if is_own && operation.attempts.failures.is_empty() {
             self.history.raise_memory(operation.action());
         }
     }
 }
 
-/// What to reserve of the resources for which the client has `declared` nothing.
+/// The estimated demand for each resource that the client has not `declared`.
 ///
 /// Memory is rounded down by up to a fifth, because peaks seldom coincide and the node seldom uses all of its own.
-/// Other targets say nothing about that: two genrules have only their mnemonic in common.
-pub(super) fn reservation(estimate: Option<Estimate>, declared: Demand) -> Demand {
+/// Estimates from other targets are ignored: two genrules have only their mnemonic in common.
+pub(super) fn estimated_demand(estimate: Option<Estimate>, declared: Demand) -> Demand {
     let Some(estimate) = estimate.filter(Estimate::is_of_own_target) else {
         return Demand::default();
     };

@@ -1,6 +1,6 @@
 //! Builds the client's error message for an operation that no worker can run.
 //!
-//! The message has a bounded length and hides secret values. `pool.rs` calls this module.
+//! The message has a bounded length and hides secret values. `action_queue.rs` calls this module.
 
 use std::fmt::{self, Write as _};
 
@@ -132,7 +132,12 @@ mod tests {
         let offers = [offer("near", &[("token", "hunter1")], 1)];
         let wanted = platform(&[("env-overrides", "A=hunter2"), ("token", "hunter3")]);
         let why = explain(&wanted, Demand::default(), offers.iter());
-        assert!(why.ends_with("; env-overrides changes the command; use --action_env, or env-secrets for a secret"), "{why}");
+        assert!(
+            why.ends_with(
+                "; env-overrides changes the command; use --action_env, or env-secrets for a secret"
+            ),
+            "{why}"
+        );
         let without_workers = explain(&wanted, Demand::default(), [].iter());
         assert!(!format!("{why} {without_workers} {wanted:?}").contains("hunter"));
     }

@@ -1,9 +1,6 @@
-//! Removes hints from an operation's requirement, unless a worker offers them.
+//! Handles routing hints: platform properties that restrict the choice of worker only if some worker offers them.
 //!
-//! This happens before the operation gets its *pool*, the queue for its requirement and demand, so a hint with many
-//! values (`persistentWorkerKey`) makes no pools.
-//!
-//! A *hint* is a platform property that restricts the choice of worker only if some worker offers it.
+//! Other hints are removed before an operation's action queue is chosen, so a hint with many values (`persistentWorkerKey`) does not create many queues.
 
 use std::collections::BTreeSet;
 

@@ -1,27 +1,24 @@
 //! Handles client requests, which the driver passes on: submit, watch, cancel and forget.
 //!
 //! Submitting a known id again is idempotent, and identical mergeable actions share one operation.
-//!
-//! `Seq` identifies an operation inside the core. Clients know it by an `OperationId`, of which a
-//! merged operation has several. A submission is *known* if its submitter chose the id.
-//! A *pool* is the operations with the same platform and demand; a *flow* is those of one build.
 
 use std::{sync::Arc, time::Duration};
 
 use bbb_sync::OrBug as _;
 
 use super::{
-    Core, Full, Now, PoolId,
-    estimates::reservation,
+    Core, Full, Now, QueueId,
+    action_queue::QueueKey,
+    estimates::estimated_demand,
+    fair_queue::{Flow, OperationSeq},
     limits::{
-        EXTERNAL_RECONNECT_GRACE, MAX_AFTER, MAX_ATTEMPTS, MAX_IDS, MAX_POOLS, MAX_QUEUED_FOR,
-        MAX_REASON_LEN, RESUBMIT_GRACE,
+        EXTERNAL_RECONNECT_GRACE, MAX_ATTEMPTS, MAX_IDS, MAX_PREDECESSORS, MAX_QUEUED_FOR,
+        MAX_QUEUES, MAX_REASON_LEN, RESUBMIT_GRACE,
     },
-    operation::{Awaiting, Operation, Phase},
+    operation::{
+        ActionSpec, Arrival, Attempts, Awaiting, Executions, Operation, OperationTimer, Phase,
+    },
     operation_ids::OperationIds,
-    pool::PoolName,
-    queue::{Flow, Seq},
-    timers::Deadline,
 };
 use crate::{
     Absence, ActionKey, End, Estimate, Failure, Known, MAX_INPUT_PARTS, OperationId, PRIORITIES,
@@ -31,7 +28,7 @@ use crate::{
 impl Core {
     /// Queues an action, or merges it with an identical one in flight.
     ///
-    /// Returns the id to watch: the submission's own id, or `fresh` if it has none. A merged
+    /// Returns the id to watch: the submission's own id, or `fresh_id` if it has none. A merged
     /// submission gets the existing operation's id if it has none or the operation has too many
     /// ids.
     ///
@@ -39,16 +36,16 @@ impl Core {
     /// keeps its age and attempts, and waits briefly for the worker that last had it.
     ///
     /// # Errors
-    /// [`Full`] if there are too many unfinished operations or pools.
+    /// [`Full`] if there are too many unfinished operations or queues.
     pub fn submit(
         &mut self,
         now: Now,
-        fresh: OperationId,
+        fresh_id: OperationId,
         mut submission: Submission,
     ) -> Result<OperationId, Full> {
         self.begin_event(now);
         let known = submission.known.as_mut();
-        let id = known.as_ref().map_or(fresh, |known| known.id);
+        let id = known.as_ref().map_or(fresh_id, |known| known.id);
         let held_by = known.and_then(|known| known.held_by.take());
         submission.is_retry |= held_by.is_some();
         // A submitter watches the id that it gets back.
@@ -142,7 +139,7 @@ impl Core {
         id: OperationId,
         submission: Submission,
         watched: bool,
-    ) -> Result<Seq, Full> {
+    ) -> Result<OperationSeq, Full> {
         let unfinished = self.operations.len() - self.finished.len();
         if unfinished >= self.limits.unfinished {
             return Err(Full(format!(
@@ -151,22 +148,22 @@ impl Core {
             )));
         }
         let estimate = self.history.estimate((&submission.key.instance, &submission.description));
-        let pool_id = self.pool_for(&submission, estimate)?;
+        let queue_id = self.queue_for(&submission, estimate)?;
         self.last_seq += 1;
-        let seq = Seq(self.last_seq);
+        let seq = OperationSeq(self.last_seq);
         self.entered_share(&submission.share);
         let flow = Flow {
             instance: submission.key.instance.clone(),
             invocation: Arc::clone(&submission.invocation),
             share: submission.share.clone(),
         };
-        let flow = self.entered_pool(pool_id, flow);
+        let flow = self.entered_queue(queue_id, flow);
         let blobs = submission.blobs.for_queue_length(unfinished);
         let submission = Submission { blobs, ..submission };
         let may_merge = submission.may_merge();
-        let operation = new_operation(now, id, watched, submission, pool_id, flow, estimate);
+        let operation = new_operation(now, id, watched, submission, queue_id, flow, estimate);
         if may_merge {
-            self.mergeable.entry(Arc::clone(&operation.key)).or_insert(seq);
+            self.mergeable.entry(Arc::clone(&operation.spec.key)).or_insert(seq);
         }
         self.operations.insert(seq, Box::new(operation));
         self.by_id.insert(id, seq);
@@ -180,29 +177,29 @@ impl Core {
         Some(operation.ids.first())
     }
 
-    /// The pool of a new operation. At the limit on pools, it does without its estimate.
-    fn pool_for(
+    /// The queue of a new operation. At the limit on queues, the estimate is ignored.
+    fn queue_for(
         &mut self,
         submission: &Submission,
         estimate: Option<Estimate>,
-    ) -> Result<PoolId, Full> {
-        let mut name = PoolName {
+    ) -> Result<QueueId, Full> {
+        let mut key = QueueKey {
             requirement: self.requirement(submission.requirement.clone(), submission.demand),
             demand: submission.demand,
             retry_memory_bytes: submission.retry_memory_bytes,
-            ..PoolName::default()
+            ..QueueKey::default()
         };
-        if self.pools.len() < MAX_POOLS / 2 {
-            name.estimated = reservation(estimate, submission.demand);
-            name.wants_lasting = self.wants_lasting(&name, estimate, submission.is_retry);
+        if self.queues.len() < MAX_QUEUES / 2 {
+            key.estimated = estimated_demand(estimate, submission.demand);
+            key.avoids_preemptible = self.avoids_preemptible(&key, estimate, submission.is_retry);
         }
-        self.pool(name)
+        self.find_or_create_queue(key)
     }
 
     /// Adds `own` as a further id of the operation, unless it has too many. Returns the id to use.
     pub(super) fn add_id(
         &mut self,
-        seq: Seq,
+        seq: OperationSeq,
         own: Option<OperationId>,
         watched: bool,
     ) -> Option<OperationId> {
@@ -215,35 +212,41 @@ impl Core {
     }
 
     /// Adds a submitter to an operation, which takes the more urgent (lower) of the two priorities.
-    fn add_submitter(&mut self, now: Now, seq: Seq, id: OperationId, submission: &Submission) {
+    fn add_submitter(
+        &mut self,
+        now: Now,
+        seq: OperationSeq,
+        id: OperationId,
+        submission: &Submission,
+    ) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
-        let standing = self.standing(&operation.flow.share);
+        let usage = self.usage(&operation.flow.share);
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let priority = clamped_priority(submission.priority);
-        operation.accepts_cached &= submission.accepts_cached;
+        operation.spec.accepts_cached &= submission.accepts_cached;
         operation.ids.set_forget(id, false);
         for discarded in submission.known.iter().flat_map(|known| &known.discarded_runs) {
             operation.add_discarded(discarded.clone());
         }
-        let before = operation.turn(seq);
+        let before = operation.sort_key(seq);
         if priority < before.priority
             && !operation.has_ended()
-            && let Some(pool) = self.pools.get_mut(&operation.pool)
+            && let Some(queue) = self.queues.get_mut(&operation.queue)
         {
-            let most_urgent_before = pool.most_urgent();
+            let most_urgent_before = queue.most_urgent();
             operation.priority = priority;
             if let Phase::Queued { .. } = operation.phase {
-                pool.queue.remove(before, &operation.flow);
-                pool.queue.push(operation.turn(seq), &operation.flow, standing);
+                queue.ready.remove(before, &operation.flow);
+                queue.ready.push(operation.sort_key(seq), &operation.flow, usage);
             } else if let Phase::Leased(leased) = operation.phase
-                && let Some(holder) = pool.prefetched.remove(leased.lease)
+                && let Some(assigned_worker) = queue.prefetched.remove(leased.lease)
             {
-                pool.prefetched.insert(leased.lease, priority, holder);
+                queue.prefetched.insert(leased.lease, priority, assigned_worker);
             }
-            let pool = operation.pool;
+            let queue = operation.queue;
             self.publish(seq);
-            self.review_reservations(now, pool);
-            self.displace_for(pool, most_urgent_before);
+            self.review_reservations(now, queue);
+            self.displace_for(queue, most_urgent_before);
         }
         self.watched(now, id);
     }
@@ -255,7 +258,7 @@ fn new_operation(
     id: OperationId,
     watched: bool,
     submission: Submission,
-    pool: PoolId,
+    queue: QueueId,
     flow: Arc<Flow>,
     estimate: Option<Estimate>,
 ) -> Operation {
@@ -263,45 +266,48 @@ fn new_operation(
     let waited_before = now.wall.duration_since(known.queued_at).unwrap_or_default();
     Operation {
         ids: OperationIds::new(id, watched),
-        key: Arc::new(submission.key),
-        mergeable: submission.mergeable,
-        timeout: submission.timeout,
         priority: clamped_priority(submission.priority),
         flow,
-        description: submission.description,
-        inputs: bounded_inputs(submission.inputs),
-        blobs: submission.blobs,
-        registry_login: submission.registry_login,
-        secrets: submission.secrets,
         activity: None,
-        pool,
-        queued_at: now.since_start,
-        waited_before: waited_before.min(MAX_QUEUED_FOR),
-        queued_wall: known.queued_at.min(now.wall),
+        queue,
         phase: Phase::Queued { since: now.since_start, position_at: Duration::ZERO },
-        failed_attempts: bounded_attempts(known.attempts),
-        accepts_cached: submission.accepts_cached,
-        is_retry: submission.is_retry,
-        failed_on: None,
-        refusals: 0,
-        excludes_until: None,
-        avoids: submission.avoids.into(),
         estimate,
-        after: submission.after.into_iter().take(MAX_AFTER).collect(),
-        may_repeat: submission.may_repeat,
-        runs_once: submission.runs_once,
-        layer_use: submission.layer_use,
-        trust_epoch: submission.trust_epoch,
-        review_at: None,
-        run: known.run.map(Box::new),
-        has_default_network: false,
-        discarded_runs: known.discarded_runs,
-        drains: 0,
-        recalls: 0,
-        displacements: 0,
-        unwatched_since: (!watched).then_some(now.since_start),
-        yields_at: None,
-        due: Deadline::default(),
+        spec: ActionSpec {
+            key: Arc::new(submission.key),
+            mergeable: submission.mergeable,
+            timeout: submission.timeout,
+            description: submission.description,
+            inputs: bounded_inputs(submission.inputs),
+            blobs: submission.blobs,
+            registry_credentials: submission.registry_login,
+            secrets: submission.secrets,
+            accepts_cached: submission.accepts_cached,
+            avoided_workers: submission.avoids.into(),
+            predecessors: submission.after.into_iter().take(MAX_PREDECESSORS).collect(),
+            may_repeat: submission.may_repeat,
+            runs_once: submission.runs_once,
+            layer_use: submission.layer_use,
+            trust_epoch: submission.trust_epoch,
+        },
+        arrival: Arrival {
+            admitted_at: now.since_start,
+            waited_before: waited_before.min(MAX_QUEUED_FOR),
+            first_queued_at: known.queued_at.min(now.wall),
+        },
+        attempts: Attempts {
+            failures: bounded_attempts(known.attempts),
+            is_retry: submission.is_retry,
+            ..Attempts::default()
+        },
+        executions: Executions {
+            current: known.run.map(Box::new),
+            has_default_network: false,
+            discarded: known.discarded_runs,
+        },
+        timer: OperationTimer {
+            unwatched_since: (!watched).then_some(now.since_start),
+            ..OperationTimer::default()
+        },
     }
 }
 

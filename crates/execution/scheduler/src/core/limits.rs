@@ -1,7 +1,4 @@
 //! All size limits and timeouts of the core.
-//!
-//! A *pool* queues the operations that have the same requirements of a worker. Within it, each build is a *flow*, and
-//! flows take turns. A *task* is an operation that a worker holds.
 
 use std::time::Duration;
 
@@ -22,7 +19,7 @@ pub struct Limits {
     pub workers: usize,
     /// How long an operation waits for a suitable worker, if that is longer than the built-in grace periods.
     pub worker_wait: Duration,
-    /// Within which time an autoscaler is asked to start the queued operations.
+    /// The target queue time, from which the slots that an autoscaler should provide are computed.
     pub slot_wait: Duration,
 }
 
@@ -42,7 +39,7 @@ impl Default for Limits {
 /// How many attempts an operation gets before it fails.
 pub const MAX_ATTEMPTS: usize = 4;
 
-/// How many refusals cost an operation no attempt. Without a limit, it would try every worker of a
+/// How many refusals (faults before the command starts) cost an operation no attempt. Without a limit, it would try every worker of a
 /// large cluster before its client learns that the bucket is down.
 pub(crate) const MAX_REFUSALS: u32 = 16;
 
@@ -52,11 +49,11 @@ pub(crate) const MAX_REASON_LEN: usize = 1024;
 /// Identical submissions share one operation, each under its own id. Beyond this many, they get an existing id.
 pub(crate) const MAX_IDS: usize = 32;
 
-/// How many of the kinds that an action follows are noted.
-pub(crate) const MAX_AFTER: usize = 32;
+/// Maximum number of predecessors recorded for an action; see [`Submission::after`](crate::Submission::after).
+pub(crate) const MAX_PREDECESSORS: usize = 32;
 
-/// Maximum number of pools. Every free slot causes a scan of all pools of its worker.
-pub(crate) const MAX_POOLS: usize = 1024;
+/// Maximum number of queues. Every free slot causes a scan of all queues of its worker.
+pub(crate) const MAX_QUEUES: usize = 1024;
 
 /// How long the tasks of a disconnected worker wait for it to reconnect.
 pub(crate) const RECONNECT_GRACE: Duration = Duration::from_secs(2);
@@ -64,7 +61,7 @@ pub(crate) const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 /// The minimum of that wait, for a worker that was already silent before it disconnected.
 pub(crate) const MIN_RECONNECT_GRACE: Duration = Duration::from_millis(500);
 
-/// How long the tasks of a disconnected or silent external worker wait. Its link crosses other networks and proxies.
+/// How long the tasks of a disconnected or silent external worker wait. Its connection crosses other networks and proxies.
 pub(crate) const EXTERNAL_RECONNECT_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a resubmitted operation waits for the worker that last had it. The worker first has to
@@ -81,8 +78,8 @@ pub(crate) const MAX_RECALLS: u8 = 4;
 /// How many times a prefetched operation is recalled to make way for more urgent work. After that it stays with its worker.
 pub(crate) const MAX_DISPLACEMENTS: u8 = 8;
 
-/// How many empty pools are retained for reuse.
-pub(crate) const MAX_IDLE_POOLS: usize = 64;
+/// How many empty queues are retained for reuse.
+pub(crate) const MAX_IDLE_QUEUES: usize = 64;
 
 /// A worker that is silent for this long is lost: three heartbeats and some leeway.
 pub(crate) const LOST_AFTER: Duration = Duration::from_secs(4);
@@ -110,7 +107,7 @@ pub(crate) const STARTUP_GRACE: Duration = Duration::from_secs(8);
 pub(crate) const QUEUED_ELSEWHERE: Duration = Duration::from_secs(2);
 
 /// How long an operation waits after the last suitable worker left, since nodes may be restarting.
-pub(crate) const LOST_POOL_GRACE: Duration = Duration::from_secs(30);
+pub(crate) const LAST_WORKER_GRACE: Duration = Duration::from_secs(30);
 
 /// The longest time that an operation may wait for a slot.
 pub(crate) const MAX_QUEUED_FOR: Duration = Duration::from_secs(24 * 3600);
@@ -125,7 +122,7 @@ pub(crate) const LEFT_GRACE: Duration = Duration::from_secs(3);
 /// How often such a task then checks whether other work waits for its slot.
 pub(crate) const YIELD_CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// How many flows without operations a pool remembers, to know when they were last served.
+/// How many flows without operations an action queue remembers, to know when they were last served.
 pub(crate) const MAX_IDLE_FLOWS: usize = 256;
 
 /// How long a finished operation is retained.
@@ -140,12 +137,12 @@ pub(crate) const AGED_EVERY: u64 = 4;
 
 /// How much more load than the least busy worker a worker may have and still be preferred for its
 /// cached inputs: a quarter of its capacity, in the unit of `Load::busy`.
-pub(crate) const LOCALITY_LOAD_MARGIN: u64 = 65_536 / 4;
+pub(crate) const LOCALITY_LOAD_MARGIN: u64 = super::worker::FULL_LOAD / 4;
 
 /// How often an operation's queue position is published while the queue is short.
 pub(crate) const POSITION_EVERY: Duration = Duration::from_secs(10);
 
-/// Maximum rate of periodic position updates per pool. A long queue stretches the interval.
+/// Maximum rate of periodic position updates per queue. A long queue stretches the interval.
 pub(crate) const POSITIONS_PER_SECOND: u64 = 1000;
 
 /// Positions within one build's operations are counted up to this number and estimated beyond it.

@@ -1,10 +1,8 @@
-//! Tracks which workers probably have which parts of input trees cached, for `placement.rs`.
+//! Tracks which workers probably have which large input subtrees ([`InputPart`]) cached, for `placement.rs`.
 //!
 //! Entries come from staging reports and are dropped when they prove wrong or are the oldest. Their
 //! number is bounded per part, per worker and in total. Each lookup or update of an entry takes
 //! logarithmic time.
-//!
-//! A *part* is a large subtree of an action's inputs, identified by its `InputPart::key`.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +26,7 @@ pub(super) struct Locality {
     /// The part keys of each worker, by sequence number of the latest report.
     by_worker: BTreeMap<WorkerId, BTreeMap<u64, u64>>,
     /// The latest sequence number.
-    last: u64,
+    last_report: u64,
 }
 
 impl Locality {
@@ -38,9 +36,9 @@ impl Locality {
             self.remove_entry(part.key, worker);
             self.evict_for(worker, part.key);
             if self.by_part.len() < MAX_ENTRIES {
-                self.last += 1;
-                self.by_part.insert((part.key, worker), self.last);
-                self.by_worker.entry(worker).or_default().insert(self.last, part.key);
+                self.last_report += 1;
+                self.by_part.insert((part.key, worker), self.last_report);
+                self.by_worker.entry(worker).or_default().insert(self.last_report, part.key);
             }
         }
     }
@@ -61,7 +59,7 @@ impl Locality {
         &'a self,
         parts: &'a [InputPart],
     ) -> impl Iterator<Item = WorkerId> + 'a {
-        parts.iter().flat_map(|part| self.holders(part.key)).map(|(worker, _)| worker)
+        parts.iter().flat_map(|part| self.locations(part.key)).map(|(worker, _)| worker)
     }
 
     /// Drops all entries of a worker, because it is gone or an entry proved wrong.
@@ -72,15 +70,15 @@ impl Locality {
     }
 
     /// The workers that have a part, each with the sequence number of its latest report.
-    fn holders(&self, key: u64) -> impl Iterator<Item = (WorkerId, u64)> {
+    fn locations(&self, key: u64) -> impl Iterator<Item = (WorkerId, u64)> {
         let range = (key, WorkerId(0))..=(key, WorkerId(u64::MAX));
         self.by_part.range(range).map(|((_, worker), reported)| (*worker, *reported))
     }
 
     /// Evicts the least recently reported entries so that a new one fits.
     fn evict_for(&mut self, worker: WorkerId, key: u64) {
-        if self.holders(key).count() >= WORKERS_PER_PART
-            && let Some((stale, _)) = self.holders(key).min_by_key(|(_, reported)| *reported)
+        if self.locations(key).count() >= WORKERS_PER_PART
+            && let Some((stale, _)) = self.locations(key).min_by_key(|(_, reported)| *reported)
         {
             self.remove_entry(key, stale);
         }

@@ -1,23 +1,22 @@
 //! Reserves memory for the retry of an action that was killed because its machine ran out of memory.
 //!
-//! The retry moves to a pool whose operations need that much. Most actions declare no memory, so a reservation alone
+//! The retry moves to an action queue whose operations need that much. Most actions declare no memory, so a reservation alone
 //! would protect it from nothing: beside such a retry, each of them counts as needing as much (see `worker.rs`). The last
 //! attempt gets a whole worker.
-//!
-//! A *reservation* here is an amount of memory, not the claim on a worker of `reservation.rs`. A *pool* is the
-//! operations with the same platform, demand and reservation. A *detached* operation is between two phases.
 
 use bbb_sync::OrBug as _;
 
-use super::{Core, Now, PoolId, limits::MAX_ATTEMPTS, pool::can_run, queue::Seq};
+use super::{
+    Core, Now, QueueId, action_queue::can_run, fair_queue::OperationSeq, limits::MAX_ATTEMPTS,
+};
 use crate::Outcome;
 
-/// Surround the peak in the reason of a failed attempt. They are part of the protocol between nodes: a scheduler that
+/// These strings surround the memory peak in the reason of a failed attempt. They are part of the protocol between nodes: a scheduler that
 /// does not know them sees an ordinary failure.
 const BEFORE_PEAK: &str = "; the action's memory had reached ";
 const AFTER_PEAK: &str = " MiB";
 
-/// Reservations have this many significant bits, which bounds the number of pools.
+/// Reservations have this many significant bits, which bounds the number of queues.
 const SIGNIFICANT_BITS: u32 = 3;
 
 impl Outcome {
@@ -35,11 +34,11 @@ pub(super) fn peak_bytes_in(reason: &str) -> Option<u64> {
 
 impl Core {
     /// Raises the reservation of a detached operation after a failed attempt, if any attempt ran out of memory.
-    pub(super) fn reserve_memory_for_retry(&mut self, seq: Seq, peak_bytes: Option<u64>) {
+    pub(super) fn reserve_memory_for_retry(&mut self, seq: OperationSeq, peak_bytes: Option<u64>) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
-        let Some(pool) = self.pools.get(&operation.pool).or_bug() else { return };
-        let before = pool.name.retry_memory_bytes;
-        let is_last = operation.failed_attempts.len() + 1 >= MAX_ATTEMPTS;
+        let Some(queue) = self.queues.get(&operation.queue).or_bug() else { return };
+        let before = queue.key.retry_memory_bytes;
+        let is_last = operation.attempts.failures.len() + 1 >= MAX_ATTEMPTS;
         let wanted = match peak_bytes {
             // This failure was not for lack of memory. Only the last attempt after one that was gets more.
             None if before == 0 || !is_last => return,
@@ -48,50 +47,51 @@ impl Core {
             // The last attempt gets all the memory of the largest suitable worker.
             _ => u64::MAX,
         };
-        let Some(most) = self.most_retry_memory(operation.pool) else { return };
+        let Some(most) = self.most_retry_memory(operation.queue) else { return };
         self.set_retry_memory(seq, round_up(wanted.max(1)).min(most));
     }
 
-    /// Lowers the reservations in a pool that has lost its workers to what the remaining workers have.
-    pub(super) fn lower_retry_memory(&mut self, now: Now, id: PoolId) {
-        let Some(pool) = self.pools.get(&id).filter(|pool| pool.name.retry_memory_bytes > 0) else {
+    /// Lowers the reservations in an action queue that has lost its workers to what the remaining workers have.
+    pub(super) fn lower_retry_memory(&mut self, now: Now, id: QueueId) {
+        let Some(queue) = self.queues.get(&id).filter(|queue| queue.key.retry_memory_bytes > 0)
+        else {
             return;
         };
         let Some(most) = self.most_retry_memory(id) else { return };
-        for seq in pool.queue.iter().collect::<Vec<_>>() {
+        for seq in queue.ready.iter().collect::<Vec<_>>() {
             self.detach(now, seq);
             self.set_retry_memory(seq, most);
             self.enqueue(now, seq);
         }
     }
 
-    /// The memory of the largest worker that offers what the pool's operations declare. It is rounded down, so that
+    /// The memory of the largest worker that offers what the queue's operations declare. It is rounded down, so that
     /// machines of nearly equal size all have it.
-    fn most_retry_memory(&self, id: PoolId) -> Option<u64> {
-        let pool = self.pools.get(&id).or_bug()?;
+    fn most_retry_memory(&self, id: QueueId) -> Option<u64> {
+        let queue = self.queues.get(&id).or_bug()?;
         let suitable = self.workers.values().filter(|worker| {
-            !worker.draining && can_run(&worker.offer, &pool.name.requirement, pool.name.demand)
+            !worker.draining && can_run(&worker.offer, &queue.key.requirement, queue.key.demand)
         });
         suitable.map(|worker| round_down(worker.offer.capacity.memory_bytes)).max()
     }
 
-    /// Moves a detached operation to the pool with this reservation.
-    fn set_retry_memory(&mut self, seq: Seq, bytes: u64) {
-        self.move_to_pool(seq, |name| name.retry_memory_bytes = bytes);
+    /// Moves a detached operation to the queue with this reservation.
+    fn set_retry_memory(&mut self, seq: OperationSeq, bytes: u64) {
+        self.move_to_queue(seq, |key| key.retry_memory_bytes = bytes);
     }
 }
 
 /// The distance between reservations of about this size.
-fn step(bytes: u64) -> u64 {
+fn granularity(bytes: u64) -> u64 {
     1 << (u64::BITS - bytes.leading_zeros()).saturating_sub(SIGNIFICANT_BITS)
 }
 
 pub(super) fn round_down(bytes: u64) -> u64 {
-    bytes - bytes % step(bytes)
+    bytes - bytes % granularity(bytes)
 }
 
 fn round_up(bytes: u64) -> u64 {
-    bytes.checked_next_multiple_of(step(bytes)).unwrap_or(u64::MAX)
+    bytes.checked_next_multiple_of(granularity(bytes)).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

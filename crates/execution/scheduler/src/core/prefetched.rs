@@ -1,6 +1,4 @@
-//! An index of the operations of one pool that wait for a slot at a worker.
-//!
-//! A *pool* is the operations with the same platform and demand. The *holder* of a lease is the worker that has it.
+//! Indexes the prefetched tasks of one action queue: those that wait for a slot at their assigned worker. `urgency.rs` uses the index to find the tasks to recall when more urgent work arrives.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,39 +8,42 @@ use crate::Lease;
 /// Leases that were granted ahead of a free slot, ordered by priority.
 #[derive(Debug, Default)]
 pub(crate) struct Prefetched {
-    holders: BTreeMap<(i32, Lease), WorkerId>,
+    assigned_workers: BTreeMap<(i32, Lease), WorkerId>,
     priorities: HashMap<Lease, i32>,
 }
 
 impl Prefetched {
-    pub(super) fn insert(&mut self, lease: Lease, priority: i32, holder: WorkerId) {
-        self.holders.insert((priority, lease), holder);
+    pub(super) fn insert(&mut self, lease: Lease, priority: i32, assigned_worker: WorkerId) {
+        self.assigned_workers.insert((priority, lease), assigned_worker);
         self.priorities.insert(lease, priority);
     }
 
-    /// Returns the holder, if the lease was in the index.
+    /// Returns the assigned worker, if the lease was in the index.
     pub(super) fn remove(&mut self, lease: Lease) -> Option<WorkerId> {
         let priority = self.priorities.remove(&lease)?;
-        self.holders.remove(&(priority, lease))
+        self.assigned_workers.remove(&(priority, lease))
     }
 
     pub(super) fn len(&self) -> usize {
-        self.holders.len()
+        self.assigned_workers.len()
     }
 
-    /// Each lease with its holder, the most urgent first.
+    /// Each lease with its assigned worker, the most urgent first.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (Lease, WorkerId)> {
-        self.holders.iter().map(|((_, lease), holder)| (*lease, *holder))
+        self.assigned_workers.iter().map(|((_, lease), assigned_worker)| (*lease, *assigned_worker))
     }
 
     /// The most and the least urgent priority; nothing if the index is empty.
     pub(super) fn priority_bounds(&self) -> impl Iterator<Item = i32> {
-        let ends = [self.holders.first_key_value(), self.holders.last_key_value()];
+        let ends =
+            [self.assigned_workers.first_key_value(), self.assigned_workers.last_key_value()];
         ends.into_iter().flatten().map(|((priority, _), _)| *priority)
     }
 
-    /// The holder of each lease that is less urgent than `priority`.
-    pub(super) fn holders_below(&self, priority: i32) -> impl Iterator<Item = WorkerId> {
-        self.holders.range((priority + 1, Lease(0))..).map(|(_, holder)| *holder)
+    /// The assigned worker of each lease that is less urgent than `priority`.
+    pub(super) fn workers_with_less_urgent(&self, priority: i32) -> impl Iterator<Item = WorkerId> {
+        self.assigned_workers
+            .range((priority + 1, Lease(0))..)
+            .map(|(_, assigned_worker)| *assigned_worker)
     }
 }

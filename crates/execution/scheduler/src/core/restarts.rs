@@ -2,12 +2,10 @@
 //!
 //! A worker that drains is usually about to be restarted, and one whose connection broke soon
 //! attaches again. Refusing their operations as unsatisfiable would fail builds.
-//!
-//! A *pool* is the operations with the same platform and demand.
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{limits::LOST_POOL_GRACE, pool::PoolName, worker::Worker};
+use super::{action_queue::QueueKey, limits::LAST_WORKER_GRACE, worker::Worker};
 use crate::WorkerOffer;
 
 /// How many detached workers are remembered.
@@ -15,31 +13,33 @@ const MAX_REMEMBERED: usize = 64;
 
 /// The workers that detached most recently, each with the time until which it is expected back.
 #[derive(Debug, Default)]
-pub(super) struct Restarts(VecDeque<(Duration, WorkerOffer)>);
+pub(super) struct Restarts {
+    detached: VecDeque<(Duration, WorkerOffer)>,
+}
 
 impl Restarts {
-    pub(super) fn note_detached(&mut self, now: Duration, worker: &Worker) {
+    pub(super) fn record_detached(&mut self, now: Duration, worker: &Worker) {
         if worker.offer.slots > 0 {
-            self.0.push_front((now + LOST_POOL_GRACE, worker.offer.clone()));
-            self.0.truncate(MAX_REMEMBERED);
+            self.detached.push_front((now + LAST_WORKER_GRACE, worker.offer.clone()));
+            self.detached.truncate(MAX_REMEMBERED);
         }
     }
 
-    pub(super) fn note_attached(&mut self, name: &str) {
-        self.0.retain(|(_, offer)| offer.name != name);
+    pub(super) fn record_attached(&mut self, name: &str) {
+        self.detached.retain(|(_, offer)| offer.name != name);
     }
 
-    /// Until when a worker that suits the pool is expected back, if one is.
+    /// Until when a worker that suits the queue is expected back, if one is.
     pub(super) fn expected_until<'a>(
         &self,
         now: Duration,
-        pool: &PoolName,
+        queue: &QueueKey,
         mut attached: impl Iterator<Item = &'a Worker>,
     ) -> Option<Duration> {
-        if attached.any(|worker| is_leaving(worker) && pool.suits(&worker.offer)) {
-            return Some(now + LOST_POOL_GRACE);
+        if attached.any(|worker| is_leaving(worker) && queue.suits(&worker.offer)) {
+            return Some(now + LAST_WORKER_GRACE);
         }
-        let (until, _) = self.0.iter().find(|(_, offer)| pool.suits(offer))?;
+        let (until, _) = self.detached.iter().find(|(_, offer)| queue.suits(offer))?;
         (*until > now).then_some(*until)
     }
 }

@@ -1,4 +1,4 @@
-//! What follows a task's outcome or loss: the operation ends, or runs again.
+//! Decides whether an operation ends or is retried after its task has ended or was lost.
 //!
 //! A fault or the loss of a worker uses up one of [`MAX_ATTEMPTS`]. Whatever happens at a draining worker uses up none,
 //! because a rolling restart can interrupt one action once for each worker. Nor does a *refusal*, which is a fault before
@@ -11,10 +11,10 @@ use bytes::Bytes;
 
 use super::{
     Core, Now, WorkerId,
+    fair_queue::OperationSeq,
     limits::{MAX_ATTEMPTS, MAX_REASON_LEN, MAX_REFUSALS},
     operation::{Operation, Phase},
     out_of_memory::peak_bytes_in,
-    queue::Seq,
     worker::Load,
 };
 use crate::{AttemptHistory, End, Failure, Outcome, Progress, RunState};
@@ -46,23 +46,30 @@ impl Outcome {
 
 impl Core {
     /// Ends or retries an operation according to its outcome, which may be a failure. The slot is already released.
-    pub(super) fn decided(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
+    pub(super) fn handle_outcome(
+        &mut self,
+        now: Now,
+        seq: OperationSeq,
+        outcome: Outcome,
+        worker: &Arc<str>,
+    ) {
         if matches!(&outcome, Outcome::Failed(reason) if reason == TERMINATED)
-            && let Some(run) = self.operations.get_mut(&seq).and_then(|it| it.run.as_mut())
+            && let Some(run) =
+                self.operations.get_mut(&seq).and_then(|it| it.executions.current.as_mut())
         {
             run.state = RunState::Running;
         }
         match outcome {
             Outcome::Decided(result) => self.deliver(now, seq, result, worker),
-            Outcome::Failed(_) if self.is_draining(worker) => self.drained(now, seq),
+            Outcome::Failed(_) if self.is_draining(worker) => self.requeue_drained(now, seq),
             Outcome::Failed(mut reason) => {
                 let peak_bytes = peak_bytes_in(&reason);
                 if peak_bytes.is_some() {
-                    self.learn_lack_of_memory(seq);
+                    self.record_out_of_memory(seq);
                 }
                 reason.truncate(reason.floor_char_boundary(MAX_REASON_LEN));
                 self.retries.worker_failed += 1;
-                if peak_bytes.is_none() && self.pass_on_refused(now, seq, worker) {
+                if peak_bytes.is_none() && self.requeue_refused(now, seq, worker) {
                     return;
                 }
                 if let Some(why) = reason.strip_prefix(UNSUITABLE) {
@@ -76,32 +83,39 @@ impl Core {
 
     /// Queues an operation for the other workers if `worker` has not started its command. Returns
     /// false if the failure has to count as an attempt.
-    fn pass_on_refused(&mut self, now: Now, seq: Seq, worker: &Arc<str>) -> bool {
+    fn requeue_refused(&mut self, now: Now, seq: OperationSeq, worker: &Arc<str>) -> bool {
         let has_other = self.has_untried_worker(now, seq, worker);
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
         // Without a lease, the report of the start may be lost.
-        let is_refusal = matches!(operation.phase, Phase::Leased(_)) && operation.run.is_none();
-        if !is_refusal || !has_other || operation.refusals == MAX_REFUSALS {
+        let is_refusal =
+            matches!(operation.phase, Phase::Leased(_)) && operation.executions.current.is_none();
+        if !is_refusal || !has_other || operation.attempts.refusals == MAX_REFUSALS {
             return false;
         }
-        operation.refusals += 1;
+        operation.attempts.refusals += 1;
         self.detach(now, seq);
         self.exclude(now, seq, worker);
         self.enqueue(now, seq);
         true
     }
 
-    /// Ends an operation with the result of its current run.
-    pub(super) fn deliver(&mut self, now: Now, seq: Seq, result: Bytes, worker: &Arc<str>) {
+    /// Ends an operation with the result of its current execution.
+    pub(super) fn deliver(
+        &mut self,
+        now: Now,
+        seq: OperationSeq,
+        result: Bytes,
+        worker: &Arc<str>,
+    ) {
         self.end(now, seq, End::Decided(result));
-        self.note_decided(seq, worker);
+        self.record_decided(seq, worker);
     }
 
     /// Records an attempt whose worker will report no outcome.
     pub(super) fn attempt_lost(
         &mut self,
         now: Now,
-        seq: Seq,
+        seq: OperationSeq,
         worker: &Arc<str>,
         description: String,
     ) {
@@ -110,7 +124,7 @@ impl Core {
     }
 
     /// Requeues a task that a draining worker did not finish.
-    pub(super) fn drained(&mut self, now: Now, seq: Seq) {
+    pub(super) fn requeue_drained(&mut self, now: Now, seq: OperationSeq) {
         if !self.discard_for_retry(now, seq, "its worker was drained") {
             return;
         }
@@ -119,18 +133,18 @@ impl Core {
             Phase::Leased(leased) => leased.progress > Progress::Fetching,
             Phase::Awaiting(awaiting) => {
                 // The reports about its start may be lost.
-                operation.is_retry = true;
+                operation.attempts.is_retry = true;
                 awaiting.progress > Progress::Fetching
             }
             Phase::Queued { .. } | Phase::Parked | Phase::Ended { .. } => false,
         };
         if has_begun {
-            operation.is_retry = true;
-            operation.drains = operation.drains.saturating_add(1);
+            operation.attempts.is_retry = true;
+            operation.attempts.drains = operation.attempts.drains.saturating_add(1);
         }
         self.detach(now, seq);
         if has_begun {
-            self.retry_on_lasting(seq);
+            self.retry_on_non_preemptible(seq);
         }
         self.enqueue(now, seq);
     }
@@ -150,7 +164,7 @@ impl Core {
     ) -> Option<WorkerId> {
         let ranked = candidates.filter_map(|load| {
             let worker = self.workers.get(&load.worker)?;
-            let has_failed = operation.failed_on.as_ref() == Some(&worker.name);
+            let has_failed = operation.attempts.failed_on.as_ref() == Some(&worker.name);
             Some((has_failed, std::cmp::Reverse(worker.started_ms), *load))
         });
         ranked.min().map(|(.., load)| load.worker)
@@ -161,7 +175,7 @@ impl Core {
     fn attempt_failed(
         &mut self,
         now: Now,
-        seq: Seq,
+        seq: OperationSeq,
         worker: &Arc<str>,
         description: String,
         peak_bytes: Option<u64>,
@@ -170,19 +184,19 @@ impl Core {
             return;
         }
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        operation.failed_attempts.push(description);
-        if operation.failed_attempts.len() >= MAX_ATTEMPTS {
-            let failed_attempts = AttemptHistory(std::mem::take(&mut operation.failed_attempts));
+        operation.attempts.failures.push(description);
+        if operation.attempts.failures.len() >= MAX_ATTEMPTS {
+            let failed_attempts = AttemptHistory(std::mem::take(&mut operation.attempts.failures));
             return self.end(now, seq, End::Failed(Failure::Attempts(failed_attempts)));
         }
-        operation.is_retry = true;
-        operation.failed_on = Some(Arc::clone(worker));
+        operation.attempts.is_retry = true;
+        operation.attempts.failed_on = Some(Arc::clone(worker));
         self.detach(now, seq);
         self.reserve_memory_for_retry(seq, peak_bytes);
         if peak_bytes.is_none() {
             self.exclude(now, seq, worker);
         }
-        self.retry_on_lasting(seq);
+        self.retry_on_non_preemptible(seq);
         self.enqueue(now, seq);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::{Core, Now, pool::PoolName};
+use super::{Core, Now, action_queue::QueueKey};
 use crate::{PoolState, Snapshot, WorkerState};
 
 impl Core {
@@ -13,7 +13,7 @@ impl Core {
         (self.operations.len() - finished - self.executing - self.parked, self.executing, finished)
     }
 
-    /// Summarizes operations, workers and pools.
+    /// Summarizes operations, workers and queues.
     pub fn snapshot(&self, now: Now) -> Snapshot {
         let (queued, executing, completed) = self.counts();
         let mut workers: Vec<_> = self
@@ -33,27 +33,27 @@ impl Core {
             executing,
             completed,
             workers,
-            pools: self.pool_states(now),
+            pools: self.queue_states(now),
             granted: self.granted,
             retries: self.retries,
             waited: self.waited,
         }
     }
 
-    /// Pools that differ only in what the scheduler has chosen are one for those who look.
-    fn pool_states(&self, now: Now) -> Vec<PoolState> {
+    /// One summary for each requirement and demand. Queues that differ only in the scheduler's own preferences are merged.
+    fn queue_states(&self, now: Now) -> Vec<PoolState> {
         let mut states = Vec::new();
-        let mut places = HashMap::new();
+        let mut indexes = HashMap::new();
         let mut awaiting_image = HashMap::<_, usize>::new();
         for worker in self.workers.values() {
             let grants = worker.awaiting_image.keys().filter_map(|lease| worker.grants.get(lease));
             for grant in grants.filter(|grant| grant.operation().is_some()) {
-                *awaiting_image.entry(grant.pool).or_default() += 1;
+                *awaiting_image.entry(grant.queue).or_default() += 1;
             }
         }
-        for (id, pool) in self.pools.iter().filter(|(_, pool)| pool.operations > pool.parked) {
-            let PoolName { requirement, demand, .. } = &pool.name;
-            let place = *places.entry((requirement, demand)).or_insert_with(|| {
+        for (id, queue) in self.queues.iter().filter(|(_, queue)| queue.operations > queue.parked) {
+            let QueueKey { requirement, demand, .. } = &queue.key;
+            let index = *indexes.entry((requirement, demand)).or_insert_with(|| {
                 states.push(PoolState {
                     requirement: requirement.clone(),
                     demand: *demand,
@@ -61,16 +61,16 @@ impl Core {
                 });
                 states.len() - 1
             });
-            let state = &mut states[place];
-            let oldest = pool.queue.oldest().and_then(|seq| self.operations.get(&seq));
-            state.queued += pool.queue.len();
-            state.executing += pool.operations - pool.parked - pool.queue.len();
-            state.without_slot += pool.prefetched.len() + awaiting_image.get(id).unwrap_or(&0);
+            let state = &mut states[index];
+            let oldest = queue.ready.oldest().and_then(|seq| self.operations.get(&seq));
+            state.queued += queue.ready.len();
+            state.executing += queue.operations - queue.parked - queue.ready.len();
+            state.without_slot += queue.prefetched.len() + awaiting_image.get(id).unwrap_or(&0);
             state.oldest_wait =
                 state.oldest_wait.max(oldest.map(|it| it.age(now.since_start)).unwrap_or_default());
-            state.slots = state.slots.max(pool.slots);
-            state.wanted_slots += self.wanted_slots(now, *id, pool);
-            state.is_asleep = state.slots == 0 && self.asleep_until(now, pool).is_some();
+            state.slots = state.slots.max(queue.slots);
+            state.wanted_slots += self.wanted_slots(now, *id, queue);
+            state.is_asleep = state.slots == 0 && self.asleep_until(now, queue).is_some();
         }
         states
     }

@@ -1,12 +1,8 @@
 //! Adopts running tasks after a reconnect or a scheduler failover, so that they do not run twice.
 //!
-//! A *holding* is a task, running or ended, that a worker still has from an earlier connection.
-//! When a worker attaches, `worker_events.rs` passes its holdings here. To *adopt* a holding is to
-//! give it a new lease. Until then its operation *awaits* the worker briefly instead of being queued.
+//! When a worker attaches, `worker_events.rs` passes on the tasks that it still has from an earlier connection ([`Holding`]). Adopting such a task gives it a new lease. Until then its operation briefly awaits the worker instead of being queued.
 //!
-//! A `WorkerId` identifies one connection, so an awaited worker is recognised by its name. `Seq`
-//! identifies an operation inside the core; clients and workers know it by an `OperationId`, of
-//! which a merged operation has several.
+//! A `WorkerId` identifies one connection, so an awaited worker is recognised by its name.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,9 +10,9 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Effect, Now, WorkerId,
+    fair_queue::OperationSeq,
     limits::phase_limit,
     operation::{Awaiting, Leased, Phase},
-    queue::Seq,
     worker::Worker,
 };
 use crate::{
@@ -58,9 +54,9 @@ impl Core {
     }
 
     /// The operations that await the worker of this name.
-    pub(super) fn awaiting(&self, name: &Arc<str>) -> Vec<Seq> {
-        // `awaited` is sorted by worker name, and `Seq(0)` precedes every operation.
-        let from_first = self.awaited.range((Arc::clone(name), Seq(0))..);
+    pub(super) fn awaiting(&self, name: &Arc<str>) -> Vec<OperationSeq> {
+        // `awaited` is sorted by worker name, and `OperationSeq(0)` precedes every operation.
+        let from_first = self.awaited.range((Arc::clone(name), OperationSeq(0))..);
         from_first.take_while(|(worker, _)| worker == name).map(|(_, seq)| *seq).collect()
     }
 
@@ -68,7 +64,7 @@ impl Core {
     pub(super) fn wait_for_reconnect(
         &mut self,
         now: Now,
-        seq: Seq,
+        seq: OperationSeq,
         worker: &Worker,
         until: Duration,
     ) {
@@ -88,7 +84,7 @@ impl Core {
     }
 
     /// Moves an operation to the `Awaiting` phase.
-    pub(super) fn wait_for_worker(&mut self, now: Now, seq: Seq, awaiting: Awaiting) {
+    pub(super) fn wait_for_worker(&mut self, now: Now, seq: OperationSeq, awaiting: Awaiting) {
         self.detach(now, seq);
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         self.awaited.insert((Arc::clone(&awaiting.worker), seq));
@@ -97,7 +93,7 @@ impl Core {
     }
 
     /// Retries an operation whose awaited worker did not attach, or attached without it.
-    pub(super) fn stop_awaiting(&mut self, now: Now, seq: Seq, why: &str) {
+    pub(super) fn stop_awaiting(&mut self, now: Now, seq: OperationSeq, why: &str) {
         if self.report_held_failure(now, seq) {
             return;
         }
@@ -106,7 +102,7 @@ impl Core {
         let worker = Arc::clone(&awaiting.worker);
         let reason = format!("worker {worker} was lost: {why}");
         if awaiting.was_draining || self.is_draining(&worker) {
-            self.drained(now, seq);
+            self.requeue_drained(now, seq);
         } else if awaiting.was_leased {
             self.attempt_lost(now, seq, &worker, reason);
         } else if self.discard_for_retry(now, seq, &reason) {
@@ -116,7 +112,12 @@ impl Core {
 
     /// Finds the operation of a holding: by its id, or else an identical action to merge with. An
     /// unknown operation is created as awaiting `worker`. Returns `None` if a limit prevents that.
-    fn operation_of_holding(&mut self, now: Now, worker: &Arc<str>, task: Task) -> Option<Seq> {
+    fn operation_of_holding(
+        &mut self,
+        now: Now,
+        worker: &Arc<str>,
+        task: Task,
+    ) -> Option<OperationSeq> {
         let id = task.operation;
         if let Some(&seq) = self.by_id.get(&id) {
             return Some(seq);
@@ -152,12 +153,12 @@ impl Core {
         Some(seq)
     }
 
-    /// Grants a new lease for a holding. Returns false if the operation has ended, is already leased, or awaits another run.
+    /// Grants a new lease for a holding. Returns false if the operation has ended, is already leased, or awaits another execution.
     fn adopt(
         &mut self,
         now: Now,
         worker_id: WorkerId,
-        seq: Seq,
+        seq: OperationSeq,
         (operation_id, attempt_id): (OperationId, AttemptId),
         progress: Progress,
     ) -> bool {
@@ -167,7 +168,9 @@ impl Core {
             Phase::Ended { .. } | Phase::Leased(_) => return false,
             Phase::Awaiting(_) if operation.has_held_failure() => return false,
             // The command has started again on the worker that is awaited.
-            Phase::Awaiting(_) if operation.run.as_ref().is_some_and(|run| run.worker != name) => {
+            Phase::Awaiting(_)
+                if operation.executions.current.as_ref().is_some_and(|run| run.worker != name) =>
+            {
                 return false;
             }
             Phase::Queued { .. } | Phase::Parked => now.wall,
@@ -176,7 +179,8 @@ impl Core {
         self.detach(now, seq);
         let lease = self.next_lease();
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
-        let deadline = now.since_start.saturating_add(phase_limit(progress, operation.timeout));
+        let deadline =
+            now.since_start.saturating_add(phase_limit(progress, operation.spec.timeout));
         operation.phase = Phase::Leased(Leased {
             worker: worker_id,
             lease,
@@ -187,7 +191,7 @@ impl Core {
         });
         self.count_executing(seq);
         self.add_grant(now, worker_id, lease, seq, progress);
-        self.note_progress_of_run(now, seq);
+        self.update_execution(now, seq);
         self.effects.push(Effect::Send(worker_id, ToWorker::Keep(lease, operation_id)));
         self.publish(seq);
         true
@@ -198,7 +202,7 @@ impl Core {
     fn apply_holding_outcome(
         &mut self,
         now: Now,
-        seq: Seq,
+        seq: OperationSeq,
         outcome: Outcome,
         worker: &Arc<str>,
         attempt_id: AttemptId,
@@ -215,19 +219,19 @@ impl Core {
             // A final result ends the operation, whichever worker has the lease now.
             Outcome::Decided(result) => {
                 let worker = Arc::clone(worker);
-                operation.follow_run(
+                operation.set_current_execution(
                     now,
                     Run { worker, attempt_id, started: now.wall, state: RunState::Ended },
                 );
                 self.end(now, seq, End::Decided(result));
             }
             Outcome::Failed(_) if !was_awaited => return,
-            // `Core::decided` handles any outcome. After a failure it retries the operation, or
+            // `Core::handle_outcome` handles any outcome. After a failure it retries the operation, or
             // fails it if no attempt is left.
-            failed @ Outcome::Failed(_) => self.decided(now, seq, failed, worker),
+            failed @ Outcome::Failed(_) => self.handle_outcome(now, seq, failed, worker),
         }
         // If the operation has ended, a later resubmission that names this worker gets its result.
-        self.note_decided(seq, worker);
+        self.record_decided(seq, worker);
     }
 }
 

@@ -341,7 +341,7 @@ proptest! {
         prop_assert!(world.core.operations.is_empty());
         prop_assert!(world.core.mergeable.is_empty() && world.core.decided.is_empty());
         prop_assert!(world.core.by_id.is_empty() && world.core.awaited.is_empty());
-        prop_assert!(world.core.shares.is_empty() && world.core.examinations.is_empty());
+        prop_assert!(world.core.shares.is_empty() && world.core.health_checks.is_empty());
     }
 
     /// Uses one worker, so that the next grant can be predicted from the queue alone.

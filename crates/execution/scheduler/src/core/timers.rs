@@ -1,16 +1,16 @@
-//! The core's timers: at most one per operation, worker or pool. A changed timer leaves no stale
+//! The core's timers: at most one per operation, worker or queue. A changed timer leaves no stale
 //! entry.
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{PoolId, WorkerId, queue::Seq};
+use super::{QueueId, WorkerId, fair_queue::OperationSeq};
 
 /// The owner of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TimerOwner {
-    Operation(Seq),
+    Operation(OperationSeq),
     Worker(WorkerId),
-    Pool(PoolId),
+    ActionQueue(QueueId),
 }
 
 /// All timers, earliest first. Each owner stores its [`Deadline`] and passes it to [`Timers::set`].

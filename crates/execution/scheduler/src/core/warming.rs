@@ -1,11 +1,10 @@
 //! Tells a new worker which inputs and images to load while it is idle.
 //!
-//! A *part* is a large subtree of an action's inputs, or its image. The core counts how often each is staged, and keeps
-//! one task that has it. A worker loads a part by staging that task.
+//! The core counts how often each large input subtree or image ([`InputPart`]) is staged, and keeps one task that uses it. A new worker warms its cache by staging the tasks with the hottest parts.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use super::{Core, Effect, WorkerId, pool::can_run};
+use super::{Core, Effect, WorkerId, action_queue::can_run};
 use crate::{InputPart, MAX_WARM_TASKS, Secrets, Task, ToWorker, WorkerOffer};
 
 /// Smaller parts are fetched as quickly as an action starts.
@@ -19,7 +18,9 @@ const NEW_FOR: Duration = Duration::from_secs(30);
 
 /// The parts that were staged most often, by key.
 #[derive(Debug, Default)]
-pub(super) struct HotParts(BTreeMap<u64, HotPart>);
+pub(super) struct HotParts {
+    by_key: BTreeMap<u64, HotPart>,
+}
 
 #[derive(Debug)]
 struct HotPart {
@@ -33,16 +34,16 @@ impl HotParts {
     /// Counts the parts of a staged task.
     pub(super) fn count(&mut self, parts: &[InputPart], task: impl Fn() -> Task) {
         for &InputPart { key, bytes } in parts.iter().filter(|part| part.bytes >= MIN_PART_BYTES) {
-            while self.0.len() >= MAX_PARTS && !self.0.contains_key(&key) {
-                self.0.values_mut().for_each(|part| part.uses /= 2);
-                self.0.retain(|_, part| part.uses > 0);
+            while self.by_key.len() >= MAX_PARTS && !self.by_key.contains_key(&key) {
+                self.by_key.values_mut().for_each(|part| part.uses /= 2);
+                self.by_key.retain(|_, part| part.uses > 0);
             }
-            let part = self.0.entry(key).or_insert(HotPart { uses: 0, bytes, task: None });
+            let part = self.by_key.entry(key).or_insert(HotPart { uses: 0, bytes, task: None });
             part.uses += 1;
             // A later task's other inputs are less likely to have expired.
             if part.uses > 1 && part.uses.is_power_of_two() {
                 let mut task = task();
-                // A client's login and secrets last only as long as its operation.
+                // A client's registry credentials and secrets last only as long as its operation.
                 task.submission.registry_login = None;
                 task.submission.secrets = Secrets::default();
                 part.task = Some(Box::new(task));
@@ -52,7 +53,7 @@ impl HotParts {
 
     /// Tasks that the worker could run and that have the hottest parts, hottest first.
     fn tasks_for(&self, offer: &WorkerOffer) -> Vec<Task> {
-        let mut parts = Vec::from_iter(&self.0);
+        let mut parts = Vec::from_iter(&self.by_key);
         parts.sort_by_key(|(_, part)| Reverse(part.uses.saturating_mul(part.bytes)));
         let mut tasks: Vec<Task> = Vec::new();
         for (key, task) in parts.iter().filter_map(|(key, part)| Some((**key, part.task.as_ref()?)))
@@ -69,7 +70,7 @@ impl HotParts {
 }
 
 impl Core {
-    /// Sends the tasks to a worker that has just attached.
+    /// Sends warm-up tasks to a worker that has just attached.
     pub(super) fn warm(&mut self, id: WorkerId) {
         let Some(offer) = self.workers.get(&id).map(|worker| &worker.offer) else { return };
         let is_new = offer.uptime.is_some_and(|uptime| uptime < NEW_FOR);

@@ -1,16 +1,13 @@
-//! The core's record of one worker: its grants and remaining capacity.
+//! The core's record of one worker: its leases ([`Grant`]) and remaining capacity.
 //!
 //! Tasks get slots in lease order. Tasks beyond the slot count are prefetched: the worker fetches
 //! their inputs while they wait for its next free slot. A task's demand counts only while it has a
 //! slot.
 //!
-//! A task that waits for its image is neither; see `images.rs`.
+//! A task that waits for its image neither has a slot nor counts as prefetched; see `images.rs`.
 //!
 //! While the retry of an action that ran out of memory has a slot, each task that declares no memory counts as needing as
 //! much as that retry, and nothing is prefetched.
-//!
-//! A *grant* is the record of one lease at its worker. A *pool* is the operations with the same platform and demand.
-//! A *recall* asks a worker to return a task that it has not started.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,8 +16,8 @@ use std::{
 };
 
 use super::{
-    Now, PoolId, WorkerId, claims::Claims, health_record::Health, pool::Pool, queue::Seq,
-    timers::Deadline, worker_findings::Observations,
+    Now, QueueId, WorkerId, action_queue::ActionQueue, claims::Claims, fair_queue::OperationSeq,
+    health_record::Health, timers::Deadline, worker_findings::Observations,
 };
 use crate::{Demand, Lease, Measurement, WorkerOffer};
 
@@ -28,13 +25,13 @@ use crate::{Demand, Lease, Measurement, WorkerOffer};
 pub(super) struct Worker {
     pub(super) offer: WorkerOffer,
     pub(super) name: Arc<str>,
-    /// The pools that it serves.
-    pub(super) pools: Vec<PoolId>,
+    /// The queues that it serves.
+    pub(super) queues: Vec<QueueId>,
     pub(super) grants: BTreeMap<Lease, Grant>,
     /// The prefetched grants, which wait for a slot.
     waiting: BTreeSet<Lease>,
-    /// The grants that are set aside until their image is ready, each with its pool.
-    pub(super) awaiting_image: BTreeMap<Lease, PoolId>,
+    /// The grants that are set aside until their image is ready, each with its queue.
+    pub(super) awaiting_image: BTreeMap<Lease, QueueId>,
     /// The total demand of the tasks that have a slot.
     used: Demand,
     pub(super) claims: Claims,
@@ -54,11 +51,11 @@ pub(super) struct Worker {
     pub(super) observations: Observations,
     /// How many tasks it was granted.
     pub(super) granted_count: u64,
-    /// If set, the worker takes no task that would keep this pool's next operation from fitting.
+    /// If set, the worker takes no task that would keep this queue's next operation from fitting.
     pub(super) reserved: Option<ReservedFor>,
-    /// The number of pending recalls on its behalf.
+    /// The number of pending recalls (requests to return a prefetched task) on its behalf.
     pub(super) recalls: u32,
-    /// The worker's current key in the `free` and `spare` sets of its pools.
+    /// The worker's current key in the `free` and `spare` sets of its queues.
     pub(super) indexed: Option<Load>,
     pub(super) due: Deadline,
 }
@@ -66,13 +63,13 @@ pub(super) struct Worker {
 /// The worker's side of a reservation.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReservedFor {
-    pub(super) pool: PoolId,
+    pub(super) queue: QueueId,
     pub(super) need: Need,
     /// The first lease that was granted during the reservation.
     pub(super) since: Lease,
 }
 
-/// What a task takes from its worker beside a slot.
+/// The resources that a task takes from its worker, besides a slot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
     pub(super) demand: Demand,
@@ -84,25 +81,25 @@ pub(super) struct Need {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Grant {
     pub(super) state: GrantState,
-    pub(super) pool: PoolId,
+    pub(super) queue: QueueId,
     pub(super) need: Need,
     /// How many bytes of its inputs the worker was believed to have.
     pub(super) expected_cached_bytes: u64,
-    /// It was prefetched for its age although more urgent work was waiting.
+    /// Whether the task was prefetched for its age although more urgent work was waiting.
     pub(super) is_out_of_order: bool,
-    /// A recall is pending, on behalf of this worker: one with a free slot, or the holder itself if it has to make way.
+    /// A recall is pending, on behalf of this worker: one with a free slot, or the assigned worker itself if it has to make way.
     pub(super) recalled_for: Option<WorkerId>,
-    /// When it got its slot, or until then when it was granted.
+    /// When the task got its slot, or until then when it was granted.
     pub(super) since: Duration,
     /// Set once its command has ended.
     pub(super) measured: Option<Measurement>,
 }
 
 impl Grant {
-    pub(super) const fn new(state: GrantState, pool: PoolId, need: Need, now: Now) -> Self {
+    pub(super) const fn new(state: GrantState, queue: QueueId, need: Need, now: Now) -> Self {
         Self {
             state,
-            pool,
+            queue,
             need,
             expected_cached_bytes: 0,
             is_out_of_order: false,
@@ -113,7 +110,7 @@ impl Grant {
     }
 
     /// The operation whose lease this is. `None` once the lease is revoked.
-    pub(super) const fn operation(&self) -> Option<Seq> {
+    pub(super) const fn operation(&self) -> Option<OperationSeq> {
         match self.state {
             GrantState::For(seq) => Some(seq),
             GrantState::Revoked { .. } => None,
@@ -124,16 +121,19 @@ impl Grant {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum GrantState {
     /// The lease is valid for this operation.
-    For(Seq),
+    For(OperationSeq),
     /// The lease was revoked, and the worker must stop the task by this time.
     Revoked { by: Duration },
 }
+
+/// The [`Load::busy`] of a fully used worker.
+pub(super) const FULL_LOAD: u64 = 65_536;
 
 /// Sort key of workers with capacity: fewest consecutive failures first, then least busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Load {
     pub(crate) failures: u32,
-    /// The highest utilization among slots, CPUs and memory, where 65,536 is full. Prefetched tasks
+    /// The highest utilization among slots, CPUs and memory, where [`FULL_LOAD`] is full. Prefetched tasks
     /// raise it above that.
     pub(crate) busy: u64,
     pub(crate) worker: WorkerId,
@@ -149,16 +149,16 @@ pub(super) enum Vacancy {
 }
 
 impl Worker {
-    pub(super) fn new(offer: WorkerOffer, pools: Vec<PoolId>, last_seen: Duration) -> Self {
+    pub(super) fn new(offer: WorkerOffer, queues: Vec<QueueId>, last_seen: Duration) -> Self {
         Self {
             name: offer.name.as_str().into(),
-            // Like a draining worker, a worker without slots belongs to no pool.
+            // Like a draining worker, a worker without slots belongs to no queue.
             draining: offer.slots == 0 || offer.is_draining,
             started_ms: (offer.uptime)
                 .map(|uptime| last_seen.as_millis() as i128 - uptime.as_millis() as i128),
             claims: Claims::new(&offer.platform),
             offer,
-            pools,
+            queues,
             grants: BTreeMap::new(),
             waiting: BTreeSet::new(),
             awaiting_image: BTreeMap::new(),
@@ -178,13 +178,13 @@ impl Worker {
         }
     }
 
-    /// Whether and how the worker can take a task of this pool.
-    pub(super) fn vacancy(&self, id: PoolId, pool: &Pool) -> Option<Vacancy> {
-        let reserved_by_other = self.reserved.filter(|reserved| reserved.pool != id);
-        let need = self.own(pool.need());
+    /// Whether and how the worker can take a task of this queue.
+    pub(super) fn vacancy(&self, id: QueueId, queue: &ActionQueue) -> Option<Vacancy> {
+        let reserved_by_other = self.reserved.filter(|reserved| reserved.queue != id);
+        let need = self.capped(queue.need());
         if !self.has_vacancy()
             || self.lacks_image_of(id)
-            || !self.claims.admits(&pool.name.requirement, reserved_by_other.map(|it| it.since))
+            || !self.claims.admits(&queue.key.requirement, reserved_by_other.map(|it| it.since))
             || reserved_by_other.is_some_and(|reserved| !self.fits_beside(reserved, need))
         {
             return None;
@@ -216,9 +216,9 @@ impl Worker {
         self.takes_tasks() && self.counted_grants() < max_grants
     }
 
-    /// Whether a task of this pool waits for its image here.
-    pub(super) fn lacks_image_of(&self, pool: PoolId) -> bool {
-        self.awaiting_image.values().any(|other| *other == pool)
+    /// Whether a task of this queue waits for its image here.
+    pub(super) fn lacks_image_of(&self, queue: QueueId) -> bool {
+        self.awaiting_image.values().any(|other| *other == queue)
     }
 
     /// How many tasks have a slot or are prefetched.
@@ -226,13 +226,13 @@ impl Worker {
         self.grants.len() - self.awaiting_image.len()
     }
 
-    /// Whether it can be examined, or be the control of another's examination. Only isolated commands are run again.
+    /// Whether the worker can be the suspect or the control of a health check. Only isolated commands are run again.
     pub(super) const fn takes_probes(&self) -> bool {
         self.offer.can_probe && self.offer.is_isolated && !self.draining
     }
 
-    /// What a task takes here. An estimate can exceed what the worker has.
-    pub(super) fn own(&self, need: Need) -> Need {
+    /// Caps `need` at this worker's capacity, which an estimate can exceed.
+    pub(super) fn capped(&self, need: Need) -> Need {
         Need { demand: need.demand.at_most(self.offer.capacity), ..need }
     }
 
@@ -254,7 +254,7 @@ impl Worker {
     }
 
     /// Whether the lease is prefetched.
-    pub(super) fn waits(&self, lease: Lease) -> bool {
+    pub(super) fn is_prefetched(&self, lease: Lease) -> bool {
         self.waiting.contains(&lease)
     }
 
@@ -265,17 +265,18 @@ impl Worker {
 
     /// The worker's sort key for placement.
     pub(super) fn load(&self, id: WorkerId) -> Load {
-        let part = |used: u64, of: u64| used.saturating_mul(65_536) / of.max(1);
-        let tasks = part(self.counted_grants() as u64, self.offer.slots.into());
-        let cpus = part(self.used.millicpus, self.offer.capacity.millicpus);
+        let utilization = |used: u64, of: u64| used.saturating_mul(FULL_LOAD) / of.max(1);
+        let tasks = utilization(self.counted_grants() as u64, self.offer.slots.into());
+        let cpus = utilization(self.used.millicpus, self.offer.capacity.millicpus);
         // In MiB, so that the multiplication does not saturate.
-        let memory = part(self.used.memory_bytes >> 20, self.offer.capacity.memory_bytes >> 20);
+        let memory =
+            utilization(self.used.memory_bytes >> 20, self.offer.capacity.memory_bytes >> 20);
         Load { failures: self.failures, busy: tasks.max(cpus).max(memory), worker: id }
     }
 
     /// Adds a grant. A started task counts as having a slot even if none appears to be free.
     pub(super) fn add_grant(&mut self, lease: Lease, mut grant: Grant, has_begun: bool) {
-        grant.need = self.own(grant.need);
+        grant.need = self.capped(grant.need);
         if has_begun || self.free_slots() > 0 {
             self.used = self.used.plus(grant.need.demand);
         } else {
@@ -299,7 +300,7 @@ impl Worker {
 
     /// Sets a grant aside until its image is ready. Returns the prefetched lease that gets its slot, if any.
     pub(super) fn set_aside(&mut self, lease: Lease, grant: Grant) -> Option<Lease> {
-        self.awaiting_image.insert(lease, grant.pool);
+        self.awaiting_image.insert(lease, grant.queue);
         self.vacate(lease, grant.need)
     }
 
@@ -348,7 +349,7 @@ impl Worker {
     }
 
     fn takes_tasks(&self) -> bool {
-        !self.draining && self.backoff_until.is_none() && !self.health.is_held_back()
+        !self.draining && self.backoff_until.is_none() && !self.health.is_suspended()
     }
 
     /// Whether the unused resources cover `demand`. A zero demand always fits.

@@ -1,10 +1,6 @@
 //! Handles worker events, which the driver passes on: attach, reports, drain and disconnect.
 //!
 //! The tasks of a lost worker are retried, after a grace period if the worker may reconnect.
-//!
-//! A *grant* is the record of one lease at its worker. A *recall* asks a worker to return a task that has not started.
-//! Its *receiver* is the worker whose capacity the recall is to fill. A *pool* is the operations with the same platform
-//! and demand.
 
 use std::sync::Arc;
 
@@ -12,12 +8,12 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Effect, Full, Now, WorkerId,
+    fair_queue::OperationSeq,
     limits::{
-        BACKOFF, EXTERNAL_RECONNECT_GRACE, LOST_AFTER, LOST_POOL_GRACE, MAX_PREFETCH,
+        BACKOFF, EXTERNAL_RECONNECT_GRACE, LAST_WORKER_GRACE, LOST_AFTER, MAX_PREFETCH,
         MIN_RECONNECT_GRACE, RECONNECT_GRACE, REVOKE_GRACE,
     },
     operation::Leased,
-    queue::Seq,
     timers::TimerOwner,
     worker::{Grant, GrantState, Worker},
 };
@@ -57,7 +53,7 @@ impl Core {
         if let Some(other) = before.and_then(|before| self.workers.get_mut(&before))
             && other.offer.process_id.zip(offer.process_id).is_some_and(|(old, new)| old != new)
         {
-            other.observations.note_duplicate(now);
+            other.observations.record_duplicate(now);
             return Err(Full(format!(
                 "another worker is attached as {name}; give each its own --node_name"
             )));
@@ -71,28 +67,28 @@ impl Core {
         offer.prefetch = offer.prefetch.min(MAX_PREFETCH);
         let slots = u64::from(offer.slots);
         let takes_tasks = slots > 0 && !offer.is_draining;
-        let mut pools = Vec::new();
-        for (pool_id, pool) in &mut self.pools {
-            if takes_tasks && pool.name.suits(&offer) {
-                pool.members += 1;
-                pool.slots += slots;
-                pool.refuses_at = None;
-                self.timers.set(TimerOwner::Pool(*pool_id), &mut pool.due, None);
-                pools.push(*pool_id);
+        let mut queues = Vec::new();
+        for (queue_id, queue) in &mut self.queues {
+            if takes_tasks && queue.key.suits(&offer) {
+                queue.worker_count += 1;
+                queue.slots += slots;
+                queue.refuses_at = None;
+                self.timers.set(TimerOwner::ActionQueue(*queue_id), &mut queue.due, None);
+                queues.push(*queue_id);
             }
         }
         if takes_tasks {
-            self.restarts.note_attached(&name);
+            self.restarts.record_attached(&name);
             self.hints.add(id, &offer.platform);
-            self.history.note_worker(&offer);
+            self.history.record_worker(&offer);
         }
         self.preemptible += usize::from(offer.is_preemptible);
-        let worker = Worker::new(offer, pools, now.since_start);
+        let worker = Worker::new(offer, queues, now.since_start);
         self.workers.insert(id, worker);
         self.worker_names.insert(name, id);
         self.update_worker_timer(id);
         self.take_over(now, id, holdings);
-        self.fill(now, id);
+        self.fill_worker(now, id);
         self.displace_after_takeover(id);
         self.warm(id);
         Ok(())
@@ -115,15 +111,15 @@ impl Core {
             FromWorker::Activity(lease, text) => self.handle_activity(id, lease, text),
             FromWorker::AwaitsImage(lease, true) => self.await_image(now, id, lease),
             FromWorker::AwaitsImage(lease, false) => self.stop_awaiting_image(now, id, lease),
-            FromWorker::Staged(lease, staged) => self.staged(id, lease, staged),
+            FromWorker::Staged(lease, staged) => self.handle_staged(id, lease, staged),
             FromWorker::Progress(lease, progress) => {
                 self.handle_progress(now, id, lease, progress);
             }
-            FromWorker::Ran(lease, run) => self.handle_ran(now, id, lease, run),
-            FromWorker::Probed(lease, result) => self.probed(now, lease, result),
+            FromWorker::Ran(lease, measured) => self.handle_ran(now, id, lease, measured),
+            FromWorker::Probed(lease, result) => self.handle_probe_result(now, lease, result),
             FromWorker::Slots(slots) => self.resize(now, id, slots),
-            FromWorker::Done(lease, outcome) => self.done(now, id, lease, outcome),
-            FromWorker::Returned(lease) => self.returned(now, id, lease),
+            FromWorker::Done(lease, outcome) => self.handle_done(now, id, lease, outcome),
+            FromWorker::Returned(lease) => self.handle_returned(now, id, lease),
             FromWorker::Draining => self.drain(now, id),
         }
     }
@@ -142,14 +138,14 @@ impl Core {
         self.publish(seq);
     }
 
-    fn handle_ran(&mut self, now: Now, id: WorkerId, lease: Lease, run: Measurement) {
+    fn handle_ran(&mut self, now: Now, id: WorkerId, lease: Lease, measured: Measurement) {
         self.handle_progress(now, id, lease, Progress::Uploading);
         let Some(grant) = self.workers.get_mut(&id).and_then(|it| it.grants.get_mut(&lease)) else {
             return;
         };
-        grant.measured = Some(run);
+        grant.measured = Some(measured);
         if let Some(operation) = grant.operation().and_then(|seq| self.operations.get_mut(&seq)) {
-            operation.set_run_state(if run.has_passed {
+            operation.set_execution_state(if measured.has_passed {
                 RunState::Passed
             } else {
                 RunState::Failed
@@ -162,13 +158,13 @@ impl Core {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let Some(grant) = worker.grants.get(&lease).copied() else { return };
         if progress > Progress::Fetching {
-            if worker.waits(lease) {
+            if worker.is_prefetched(lease) {
                 worker.grants.insert(lease, Grant { since: now.since_start, ..grant });
             }
             worker.begin(lease);
-            self.clear_prefetched(grant.pool, lease);
-            self.index(id);
-            self.unbind(grant.pool);
+            self.clear_prefetched(grant.queue, lease);
+            self.reindex_worker(id);
+            self.unbind(grant.queue);
         }
         if let GrantState::For(seq) = grant.state {
             self.progressed(now, seq, progress);
@@ -176,20 +172,20 @@ impl Core {
         if progress > Progress::Fetching
             && let Some(receiver) = self.recall_answered(id, lease)
         {
-            self.fill(now, receiver);
+            self.fill_worker(now, receiver);
         }
     }
 
     /// Marks a grant as revoked. Returns false if it is gone or already revoked.
-    pub(super) fn revoked(&mut self, now: Now, leased: Leased) -> bool {
+    pub(super) fn mark_revoked(&mut self, now: Now, leased: Leased) -> bool {
         let Some(worker) = self.workers.get_mut(&leased.worker) else { return false };
         let Some(grant) = worker.grants.get_mut(&leased.lease) else { return false };
         if let GrantState::Revoked { .. } = grant.state {
             return false;
         }
         grant.state = GrantState::Revoked { by: now.since_start + REVOKE_GRACE };
-        let pool = grant.pool;
-        self.clear_prefetched(pool, leased.lease);
+        let queue = grant.queue;
+        self.clear_prefetched(queue, leased.lease);
         self.update_worker_timer(leased.worker);
         true
     }
@@ -214,27 +210,34 @@ impl Core {
             return self.lose_worker(now, id, why);
         }
         if worker.backoff_until.take_if(|until| *until <= now_at).is_some() {
-            self.fill(now, id);
+            self.fill_worker(now, id);
         }
         self.review_health(now, id);
         self.update_worker_timer(id);
     }
 
-    fn done(&mut self, now: Now, id: WorkerId, lease: Lease, outcome: Outcome) {
+    fn handle_done(&mut self, now: Now, id: WorkerId, lease: Lease, outcome: Outcome) {
         let receiver = self.recall_answered(id, lease);
         let Some(grant) = self.release(now, id, lease) else { return };
         if let Some(seq) = grant.operation() {
             self.task_ended(now, id, seq, grant, outcome);
         }
         self.update_worker_timer(id);
-        self.fill(now, id);
+        self.fill_worker(now, id);
         if let Some(receiver) = receiver {
-            self.fill(now, receiver);
+            self.fill_worker(now, receiver);
         }
     }
 
     /// Acts on the outcome of a valid grant, which is released.
-    fn task_ended(&mut self, now: Now, id: WorkerId, seq: Seq, grant: Grant, outcome: Outcome) {
+    fn task_ended(
+        &mut self,
+        now: Now,
+        id: WorkerId,
+        seq: OperationSeq,
+        grant: Grant,
+        outcome: Outcome,
+    ) {
         if self.fail_if_all_disks_are_full(now, id, seq, &outcome) {
             return;
         }
@@ -247,20 +250,20 @@ impl Core {
             worker.observations.last_fault = Some((now.since_start, reason.to_owned()));
         }
         let name = Arc::clone(&worker.name);
-        self.index(id);
-        if let (Outcome::Decided(result), Some(run)) = (&outcome, grant.measured) {
-            self.learn(seq, run, now.since_start.saturating_sub(grant.since));
-            if run.has_passed {
-                self.note_pass(id, seq, run);
+        self.reindex_worker(id);
+        if let (Outcome::Decided(result), Some(measured)) = (&outcome, grant.measured) {
+            self.learn(seq, measured, now.since_start.saturating_sub(grant.since));
+            if measured.has_passed {
+                self.record_pass(id, seq, measured);
             } else if self.hold_failure(now, id, seq, result) {
                 return;
             }
         }
-        self.decided(now, seq, outcome, &name);
+        self.handle_outcome(now, seq, outcome, &name);
     }
 
     /// Requeues a task that a worker returned. The operation keeps its age and uses up no attempt.
-    fn returned(&mut self, now: Now, id: WorkerId, lease: Lease) {
+    fn handle_returned(&mut self, now: Now, id: WorkerId, lease: Lease) {
         let recalled_for = self.recall_answered(id, lease);
         let Some(grant) = self.release(now, id, lease) else { return };
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
@@ -270,35 +273,35 @@ impl Core {
                 // Without a backoff the worker would get the same task again at once.
                 worker.backoff_until = Some(now.since_start + BACKOFF.first);
             }
-            self.index(id);
+            self.reindex_worker(id);
             if is_draining {
-                self.drained(now, seq);
+                self.requeue_drained(now, seq);
             } else if self.discard_for_retry(now, seq, "its worker gave it back") {
                 self.requeue(now, seq);
             }
         }
         self.update_worker_timer(id);
-        self.fill(now, id);
+        self.fill_worker(now, id);
     }
 
     fn drain(&mut self, now: Now, id: WorkerId) {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         if !worker.draining {
             worker.draining = true;
-            self.leave_pools(now, id);
+            self.leave_queues(now, id);
         }
     }
 
     /// Removes a worker. Its tasks are retried or wait for it to reconnect, depending on `loss`.
     fn lose_worker(&mut self, now: Now, id: WorkerId, loss: Loss) {
-        self.leave_pools(now, id);
+        self.leave_queues(now, id);
         let Some(mut worker) = self.workers.remove(&id) else { return };
         self.timers.set(TimerOwner::Worker(id), &mut worker.due, None);
         self.worker_names.remove(&worker.name);
         self.preemptible -= usize::from(worker.offer.is_preemptible);
-        self.restarts.note_detached(now.since_start, &worker);
+        self.restarts.record_detached(now.since_start, &worker);
         self.locality.forget(id);
-        self.examinations.remove(&id);
+        self.health_checks.remove(&id);
         // Silence before the disconnect shortens the grace period.
         let lost_at = worker.last_seen.max(self.resumed_at) + LOST_AFTER;
         let returns_by = if is_external(&worker.name) {
@@ -307,7 +310,7 @@ impl Core {
             lost_at.clamp(now.since_start + MIN_RECONNECT_GRACE, now.since_start + RECONNECT_GRACE)
         };
         for (lease, grant) in &worker.grants {
-            self.clear_prefetched(grant.pool, *lease);
+            self.clear_prefetched(grant.queue, *lease);
             if let Some(receiver) = grant.recalled_for.and_then(|id| self.workers.get_mut(&id)) {
                 receiver.recalls -= 1;
             }
@@ -319,7 +322,9 @@ impl Core {
                 (GrantState::For(seq), Loss::MayReturn) => {
                     self.wait_for_reconnect(now, seq, &worker, returns_by);
                 }
-                (GrantState::For(seq), Loss::Gone(_)) if worker.draining => self.drained(now, seq),
+                (GrantState::For(seq), Loss::Gone(_)) if worker.draining => {
+                    self.requeue_drained(now, seq)
+                }
                 (GrantState::For(seq), Loss::Gone(why)) => {
                     let reason = format!("worker {} was lost: {why}", worker.name);
                     self.attempt_lost(now, seq, &worker.name, reason);
@@ -328,26 +333,30 @@ impl Core {
         }
     }
 
-    fn leave_pools(&mut self, now: Now, id: WorkerId) {
+    fn leave_queues(&mut self, now: Now, id: WorkerId) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         self.hints.remove(id);
         let indexed = worker.indexed.take();
         let reserved = worker.reserved.take();
-        for pool_id in std::mem::take(&mut worker.pools) {
-            let Some(pool) = self.pools.get_mut(&pool_id).or_bug() else { continue };
+        for queue_id in std::mem::take(&mut worker.queues) {
+            let Some(queue) = self.queues.get_mut(&queue_id).or_bug() else { continue };
             if let Some(load) = indexed {
-                pool.free.remove(&load);
-                pool.spare.remove(&load);
+                queue.free.remove(&load);
+                queue.spare.remove(&load);
             }
-            if reserved.is_some_and(|reserved| reserved.pool == pool_id) {
-                pool.reserved = None;
+            if reserved.is_some_and(|reserved| reserved.queue == queue_id) {
+                queue.reserved = None;
             }
-            pool.members -= 1;
-            pool.slots -= u64::from(worker.offer.slots);
-            if pool.members == 0 {
-                pool.refuses_at =
-                    Some(now.since_start + LOST_POOL_GRACE.max(self.limits.worker_wait));
-                self.timers.set(TimerOwner::Pool(pool_id), &mut pool.due, pool.refuses_at);
+            queue.worker_count -= 1;
+            queue.slots -= u64::from(worker.offer.slots);
+            if queue.worker_count == 0 {
+                queue.refuses_at =
+                    Some(now.since_start + LAST_WORKER_GRACE.max(self.limits.worker_wait));
+                self.timers.set(
+                    TimerOwner::ActionQueue(queue_id),
+                    &mut queue.due,
+                    queue.refuses_at,
+                );
             }
         }
     }
@@ -358,8 +367,8 @@ impl Core {
         let resumed_at = self.resumed_at;
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let lost_at = worker.last_seen.max(resumed_at) + LOST_AFTER;
-        let examined_at = self.examinations.get(&id).map(|examination| examination.due_at);
-        let at = [examined_at, worker.backoff_until, worker.revoked_by(), worker.health.due_at()]
+        let check_due_at = self.health_checks.get(&id).map(|check| check.due_at);
+        let at = [check_due_at, worker.backoff_until, worker.revoked_by(), worker.health.due_at()]
             .into_iter()
             .flatten()
             .fold(lost_at, Ord::min);

@@ -1,4 +1,4 @@
-//! The findings of one worker: those that it has reported, and those that only the scheduler sees.
+//! Builds one worker's health findings for status pages: those that it has reported, and those that only the scheduler sees (repeated faults, a duplicate name).
 
 use std::{ops::Range, time::Duration};
 
@@ -12,7 +12,7 @@ const FAULT_COUNTS_FOR: Duration = Duration::from_mins(5);
 /// A restarted worker is refused for a shorter time, until its old connection has timed out.
 const DUPLICATE_AFTER: Duration = Duration::from_secs(10);
 
-/// What the findings of a worker are made from.
+/// The evidence from which a worker's findings are built.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
     pub(super) reported: WorkerFindings,
@@ -23,7 +23,7 @@ pub(super) struct Observations {
 }
 
 impl Observations {
-    pub(super) fn note_duplicate(&mut self, now: Now) {
+    pub(super) fn record_duplicate(&mut self, now: Now) {
         let first = self.duplicate(now).map_or(now.since_start, |refused| refused.start);
         self.duplicate_refused = Some(first..now.since_start);
     }

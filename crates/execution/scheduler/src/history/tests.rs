@@ -55,7 +55,7 @@ fn the_path_follows_the_longest_chain_and_ends_in_a_cycle() {
 #[test]
 fn keeps_what_runs_again_and_no_more_than_two_generations() {
     let mut history = History::default();
-    let record = |kind| Record { kind, runs: 1, ..Record::default() };
+    let record = |kind| KindStats { kind, executions: 1, ..KindStats::default() };
     for kind in 2..4 * GENERATION as u64 {
         history.put(record(kind));
         if kind % 50_000 == 0 {
@@ -93,7 +93,7 @@ proptest! {
         let description = described("", "a", "");
         let kind = Kind::of_action(&InstanceName::default(), &description).unwrap().0;
         let mut history = History::default();
-        history.put(Record { kind, runs, run_ms, longest_ms, millicpus, memory_mib, next });
+        history.put(KindStats { kind, executions: runs, run_ms, longest_ms, millicpus, memory_mib, next });
         learn(&mut history, &description, next >> 24, &[]);
         prop_assert!(estimate(&history, &description).is_some());
     }

@@ -11,7 +11,7 @@
 //! attach a worker.
 
 use super::super::{
-    limits::{AGED_AFTER, LOST_POOL_GRACE, MAX_RECALLS},
+    limits::{AGED_AFTER, LAST_WORKER_GRACE, MAX_RECALLS},
     *,
 };
 use super::world::{World, decided, submission};
@@ -216,7 +216,7 @@ fn cancelling_an_operation_releases_its_reserved_worker() {
             world.done(one, lease, decided());
         }
     }
-    assert!(world.core.pools.values().any(|pool| pool.reserved.is_some()));
+    assert!(world.core.queues.values().any(|pool| pool.reserved.is_some()));
     assert_eq!(world.connected[&one].tasks.len(), 1, "it is kept free");
     world.core.cancel(world.now(), big, "test");
     world.settle();
@@ -341,15 +341,15 @@ fn operations_wait_for_a_restarting_worker_but_not_for_ever() {
     let early = world.submit(submission(0, 0, 0)).unwrap();
     let too_big =
         world.submit(Submission { demand: cpu_demand(2000), ..submission(1, 0, 0) }).unwrap();
-    while world.at < 2 * LOST_POOL_GRACE {
+    while world.at < 2 * LAST_WORKER_GRACE {
         world.wait(second);
         world.on_report(one, FromWorker::Alive);
     }
     world.kill(one);
     let late =
         world.submit(Submission { demand: cpu_demand(1000), ..submission(2, 0, 0) }).unwrap();
-    world.wait(LOST_POOL_GRACE - second);
-    // The drained worker is expected back for `LOST_POOL_GRACE`, but it could never run `too_big`.
+    world.wait(LAST_WORKER_GRACE - second);
+    // The drained worker is expected back for `LAST_WORKER_GRACE`, but it could never run `too_big`.
     assert_eq!([early, late, too_big].map(|id| world.end(id).is_some()), [false, false, true]);
     world.wait(second);
     assert!(world.end(early).is_some() && world.end(late).is_some());

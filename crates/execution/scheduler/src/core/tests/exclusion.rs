@@ -2,7 +2,7 @@
 
 use super::super::{
     exclusion::{EXCLUDED_FOR, EXCLUSION_CHECK_EVERY},
-    limits::{LOST_POOL_GRACE, MAX_REFUSALS},
+    limits::{LAST_WORKER_GRACE, MAX_REFUSALS},
     *,
 };
 use super::world::{World, decided, platform, submission};
@@ -91,7 +91,7 @@ fn an_operation_fails_with_the_cause_once_only_bad_workers_are_left() {
         }
         let id = world.submit(submission(1, 0, 0)).unwrap();
         world.kill(good);
-        let tries = fail_for(&mut world, 2 * LOST_POOL_GRACE, refuse);
+        let tries = fail_for(&mut world, 2 * LAST_WORKER_GRACE, refuse);
         assert!(tries <= MAX_ATTEMPTS + MAX_REFUSALS as usize, "{tries}");
         let Some(End::Failed(Failure::Attempts(attempts))) = world.end(id) else {
             panic!("{bad_workers}: {:?}", world.end(id))
@@ -123,8 +123,8 @@ fn an_action_with_new_properties_waits_for_a_worker_whose_connection_broke() {
     let [suited, unsuited] = [1, 2].map(|bits| {
         world.submit(Submission { requirement: platform(bits), ..submission(bits, 0, 0) }).unwrap()
     });
-    world.wait(LOST_POOL_GRACE / 2);
+    world.wait(LAST_WORKER_GRACE / 2);
     assert!(world.end(suited).is_none() && world.end(unsuited).is_some());
-    world.wait(LOST_POOL_GRACE);
+    world.wait(LAST_WORKER_GRACE);
     assert!(world.end(suited).is_some());
 }

@@ -33,7 +33,7 @@ fn hints_and_credentials_need_no_offer_and_make_no_pools() {
     {
         assert_eq!(route(&mut world, requested), Some(worker));
     }
-    assert_eq!(world.core.pools.len(), 1);
+    assert_eq!(world.core.queues.len(), 1);
 }
 
 #[test]

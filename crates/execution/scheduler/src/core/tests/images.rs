@@ -62,8 +62,11 @@ fn a_task_whose_image_is_ready_at_a_full_worker_stays_and_gets_the_next_slot() {
         world.submit(submission(key, 0, 1));
     }
     world.toggle_image(worker, lease);
-    assert!(world.core.workers[&worker].waits(lease) && !world.held_task(worker, lease).recalled);
+    assert!(
+        world.core.workers[&worker].is_prefetched(lease)
+            && !world.held_task(worker, lease).recalled
+    );
     let (_, running) = world.nth_held(1).unwrap();
     world.done(worker, running, decided());
-    assert!(!world.core.workers[&worker].waits(lease));
+    assert!(!world.core.workers[&worker].is_prefetched(lease));
 }

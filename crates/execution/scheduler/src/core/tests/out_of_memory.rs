@@ -8,7 +8,7 @@
 
 use proptest::prelude::*;
 
-use super::super::{limits::LOST_POOL_GRACE, *};
+use super::super::{limits::LAST_WORKER_GRACE, *};
 use super::world::{World, decided, submission};
 use crate::{Demand, End, Outcome, WorkerOffer};
 
@@ -76,7 +76,7 @@ fn a_retry_waits_for_a_larger_worker_but_does_not_fail_without_it() {
     kill_first(&mut world, 1000);
     assert_eq!(world.leases()[0].0, large);
     world.kill(large);
-    world.wait_alive(LOST_POOL_GRACE);
+    world.wait_alive(LAST_WORKER_GRACE);
     world.done(small, world.leases()[0].1, decided());
     assert!(matches!(world.end(id), Some(End::Decided(_))));
 }

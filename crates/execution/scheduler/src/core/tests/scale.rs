@@ -1,6 +1,6 @@
 //! Workers that come and go: the slots that an autoscaler is asked for, sleeping pools, and preemptible workers.
 
-use super::super::{lasting::LASTING_WAIT, limits::LOST_POOL_GRACE, *};
+use super::super::{limits::LAST_WORKER_GRACE, non_preemptible::NON_PREEMPTIBLE_WAIT, *};
 use super::world::{World, decided, submission};
 use crate::{
     Demand, Description, End, Failure, FromWorker, Measurement, Platform, Submission, WorkerOffer,
@@ -105,7 +105,7 @@ fn scaled_to_zero() -> World {
     world.join(1, 0);
     let worker = world.join_as(WorkerOffer { platform: gpu_pool("amd"), ..world.worker(1) });
     world.kill(worker);
-    world.wait_alive(2 * LOST_POOL_GRACE);
+    world.wait_alive(2 * LAST_WORKER_GRACE);
     world.core.note_autoscaler(world.now(), "gpu");
     world
 }
@@ -173,7 +173,7 @@ fn a_long_action_waits_a_little_for_a_lasting_worker() {
     let ids = [(0, "//:long"), (1, "//:long"), (2, "//:new")]
         .map(|(key, target)| world.submit(of_target(key, target)).unwrap());
     assert_eq!(world.granted, [(lasting, ids[0]), (spot, ids[2])]);
-    world.wait_alive(LASTING_WAIT);
+    world.wait_alive(NON_PREEMPTIBLE_WAIT);
     assert_eq!(world.granted[2..], [(spot, ids[1])]);
 }
 

@@ -50,7 +50,7 @@ pub(super) fn decided() -> Outcome {
 
 /// The worker's view of a task.
 #[derive(Clone, Debug)]
-pub(super) struct HeldTask {
+pub(super) struct ModelTask {
     pub(super) lease: Lease,
     pub(super) task: Task,
     pub(super) progress: Progress,
@@ -70,7 +70,7 @@ pub(super) struct HeldTask {
 #[derive(Clone, Debug)]
 pub(super) struct FakeWorker {
     pub(super) offer: WorkerOffer,
-    pub(super) tasks: Vec<HeldTask>,
+    pub(super) tasks: Vec<ModelTask>,
     last_report_at: Duration,
     left_at: Duration,
     /// Until when its tasks are not given to others.
@@ -269,7 +269,7 @@ impl World {
             self.disconnected.push(fake);
         } else {
             self.settle();
-            let answered = |held_task: &HeldTask| held_task.lease != Lease(0);
+            let answered = |held_task: &ModelTask| held_task.lease != Lease(0);
             let fake = &self.connected[&id];
             assert!(fake.tasks.iter().all(answered), "a holding was not answered: {fake:?}");
         }
@@ -365,7 +365,7 @@ impl World {
         }
     }
 
-    pub(super) fn held_task(&mut self, worker: WorkerId, lease: Lease) -> &mut HeldTask {
+    pub(super) fn held_task(&mut self, worker: WorkerId, lease: Lease) -> &mut ModelTask {
         let tasks = &mut self.connected.get_mut(&worker).unwrap().tasks;
         tasks.iter_mut().find(|held_task| held_task.lease == lease).unwrap()
     }
@@ -456,7 +456,7 @@ impl World {
                 self.check_wanted(task.operation);
                 self.granted.push((worker, task.operation));
                 let fake = self.connected.get_mut(&worker).expect("orders go to connected workers");
-                fake.tasks.push(HeldTask {
+                fake.tasks.push(ModelTask {
                     lease,
                     task: *task,
                     progress: Progress::Fetching,
@@ -552,21 +552,21 @@ impl World {
     /// Checks that a grant follows priority, fairness and age within its pool, unless the operation
     /// has waited too long. Uses the published states, which are in step with the grants.
     fn check_order(&self, granted: OperationId) {
-        let pool = |state: &OperationState| {
+        let queue = |state: &OperationState| {
             let seq = self.core.by_id.get(&state.id)?;
             let operation = self.core.operations.get(seq)?;
-            (!matches!(operation.phase, Phase::Parked)).then_some((*seq, operation.pool))
+            (!matches!(operation.phase, Phase::Parked)).then_some((*seq, operation.queue))
         };
         let Some(state) = self.known.get(&granted) else { panic!("granted, yet not shown") };
-        let Some((seq, own)) = pool(state) else { return };
+        let Some((seq, own)) = queue(state) else { return };
         let age = self.now().wall.duration_since(state.queued_at).unwrap_or_default();
         if age >= AGED_AFTER {
             return;
         }
-        let mut running: BTreeMap<&str, BTreeSet<Seq>> = BTreeMap::new();
+        let mut running: BTreeMap<&str, BTreeSet<OperationSeq>> = BTreeMap::new();
         let mut waiting = Vec::new();
         for other in self.known.values() {
-            let Some((other_seq, _)) = pool(other).filter(|(_, pool)| *pool == own) else {
+            let Some((other_seq, _)) = queue(other).filter(|(_, queue)| *queue == own) else {
                 continue;
             };
             match &other.stage {
@@ -588,7 +588,7 @@ impl World {
             let rank = |state: &OperationState| (state.priority, count(state));
             assert!(rank(state) <= rank(other), "{state:?} was granted before {other:?}");
             if rank(state) == rank(other) && state.invocation == other.invocation {
-                assert!(own.turn(seq) < others.turn(other_seq), "it was not its turn");
+                assert!(own.sort_key(seq) < others.sort_key(other_seq), "it was not its turn");
             }
         }
     }
@@ -604,20 +604,20 @@ impl World {
         );
         assert!(finished <= limits.finished);
         assert!(core.finished_bytes <= limits.finished_bytes || finished == 1);
-        assert!(core.idle_pools.len() <= limits::MAX_IDLE_POOLS);
+        assert!(core.idle_queues.len() <= limits::MAX_IDLE_QUEUES);
         let names: usize = core.operations.values().map(|operation| operation.ids.len()).sum();
         assert_eq!(core.by_id.len(), names);
         assert_eq!(self.known.len(), names);
         assert!(core.decided.len() <= finished);
-        let waiting: usize = core.pools.values().map(|pool| pool.queue.len()).sum();
+        let waiting: usize = core.queues.values().map(|queue| queue.ready.len()).sum();
         assert_eq!(waiting, queued);
-        let unfinished: usize = core.pools.values().map(|pool| pool.operations).sum();
+        let unfinished: usize = core.queues.values().map(|queue| queue.operations).sum();
         assert_eq!(unfinished, queued + executing + core.parked);
-        assert_eq!(core.pools.values().map(|pool| pool.parked).sum::<usize>(), core.parked);
+        assert_eq!(core.queues.values().map(|queue| queue.parked).sum::<usize>(), core.parked);
         for operation in core.operations.values() {
             let has_task = matches!(operation.phase, Phase::Leased(_) | Phase::Awaiting(_));
             assert!(
-                has_task || operation.run.is_none(),
+                has_task || operation.executions.current.is_none(),
                 "a run was left without a record: {operation:?}"
             );
             match operation.phase {
@@ -632,14 +632,14 @@ impl World {
             core.workers.keys().collect::<Vec<_>>(),
             self.connected.keys().collect::<Vec<_>>()
         );
-        for (id, pool) in &core.pools {
+        for (id, queue) in &core.queues {
             // With several priorities, a worker may decline to prefetch; see `core/urgency.rs`.
-            let idle = pool.queue.len() == 0
-                || pool.free.is_empty() && (pool.spare.is_empty() || self.priorities.len() > 1);
+            let idle = queue.ready.len() == 0
+                || queue.free.is_empty() && (queue.spare.is_empty() || self.priorities.len() > 1);
             assert!(idle, "a slot is idle, yet work waits");
-            assert!(pool.members > 0 || pool.queue.len() == 0 || pool.refuses_at.is_some());
-            let members = core.workers.values().filter(|worker| worker.pools.contains(id));
-            assert_eq!(members.count(), pool.members);
+            assert!(queue.worker_count > 0 || queue.ready.len() == 0 || queue.refuses_at.is_some());
+            let worker_count = core.workers.values().filter(|worker| worker.queues.contains(id));
+            assert_eq!(worker_count.count(), queue.worker_count);
         }
         self.check_workers();
         self.check_no_priority_inversion();
@@ -652,14 +652,14 @@ impl World {
     fn check_no_priority_inversion(&self) {
         let core = &self.core;
         for worker in core.workers.values() {
-            let heads = core.pools_of(worker).filter_map(|pool| pool.queue.head());
+            let heads = core.queues_of(worker).filter_map(|queue| queue.ready.head());
             let Some(head) = heads.min() else { continue };
             for (_, grant) in worker.prefetched() {
                 let worker::GrantState::For(seq) = grant.state else { continue };
                 let operation = &core.operations[&seq];
                 let may_stay = operation.priority <= head.priority
                     || operation.age(self.now().since_start) >= AGED_AFTER
-                    || operation.displacements == limits::MAX_DISPLACEMENTS;
+                    || operation.attempts.displacements == limits::MAX_DISPLACEMENTS;
                 assert!(may_stay || grant.recalled_for.is_some(), "{grant:?} is ahead of {head:?}");
             }
         }
@@ -674,24 +674,28 @@ impl World {
                 let is_set_aside = worker.awaiting_image.contains_key(&held_task.lease);
                 assert_eq!(held_task.awaits_image, is_set_aside, "{held_task:?}");
             }
-            assert!(worker.reserved.is_none_or(|reserved| !worker.lacks_image_of(reserved.pool)));
-            for pool_id in &worker.pools {
-                let pool = &core.pools[pool_id];
-                let vacancy = worker.vacancy(*pool_id, pool);
+            assert!(worker.reserved.is_none_or(|reserved| !worker.lacks_image_of(reserved.queue)));
+            for queue_id in &worker.queues {
+                let queue = &core.queues[queue_id];
+                let vacancy = worker.vacancy(*queue_id, queue);
                 let load = worker.load(*id);
-                assert_eq!(pool.free.contains(&load), vacancy == Some(Vacancy::Slot), "{worker:?}");
-                assert_eq!(pool.spare.contains(&load), vacancy == Some(Vacancy::Prefetch));
+                assert_eq!(
+                    queue.free.contains(&load),
+                    vacancy == Some(Vacancy::Slot),
+                    "{worker:?}"
+                );
+                assert_eq!(queue.spare.contains(&load), vacancy == Some(Vacancy::Prefetch));
             }
             let recalled = core.workers.values().flat_map(|other| other.grants.values());
             let recalled = recalled.filter(|grant| grant.recalled_for == Some(*id)).count();
             assert_eq!(worker.recalls as usize, recalled);
             let reserved = core
-                .pools
+                .queues
                 .iter()
-                .find(|(_, pool)| pool.reserved.is_some_and(|reserved| reserved.worker == *id));
+                .find(|(_, queue)| queue.reserved.is_some_and(|reserved| reserved.worker == *id));
             assert_eq!(
-                worker.reserved.map(|reserved| reserved.pool),
-                reserved.map(|(pool_id, _)| *pool_id)
+                worker.reserved.map(|reserved| reserved.queue),
+                reserved.map(|(queue_id, _)| *queue_id)
             );
             if !fake.has_holdings {
                 let slots = fake.offer.slots as usize;
@@ -709,13 +713,13 @@ impl World {
                 );
             }
         }
-        for pool in core.pools.values() {
-            for (lease, holder) in &pool.recallable {
-                assert!(core.workers[holder].waits(*lease), "{lease:?} has a slot");
+        for queue in core.queues.values() {
+            for (lease, holder) in &queue.recallable {
+                assert!(core.workers[holder].is_prefetched(*lease), "{lease:?} has a slot");
             }
-            if let Some(reserved) = pool.reserved {
+            if let Some(reserved) = queue.reserved {
                 assert!(
-                    pool.queue.iter().any(|other| other == reserved.seq),
+                    queue.ready.iter().any(|other| other == reserved.seq),
                     "reserved for nothing"
                 );
             }

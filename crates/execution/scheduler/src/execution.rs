@@ -1,14 +1,16 @@
-//! The runs of an operation's command, as far as the scheduler has seen them.
+//! The scheduler's record of one execution (start) of a command. Discarded executions are published with their operation, so that clients and the web UI see every retry.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
 use crate::AttemptId;
 
-/// The most discarded runs that one operation remembers. Only drains and returning clients can cause more than a few.
+/// The most discarded executions that one operation remembers. Only drains and returning clients can cause more than a few.
+// RENAME: MAX_DISCARDED_EXECUTIONS
 pub const MAX_DISCARDED_RUNS: usize = 32;
 
 /// One start of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: Execution
 pub struct Run {
     /// The name of its worker.
     pub worker: Arc<str>,
@@ -16,7 +18,7 @@ pub struct Run {
     pub attempt_id: AttemptId,
     /// When the scheduler learned of the start.
     pub started: SystemTime,
-    /// The last that is known of the command.
+    /// The command's last known state.
     pub state: RunState,
 }
 
@@ -29,16 +31,17 @@ impl Run {
 
 /// How far a command has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: ExecutionState
 pub enum RunState {
-    /// It has not ended.
+    /// The command has not ended.
     Running,
-    /// It has not ended, and has taken far longer than the earlier runs of its target.
+    /// The command has not ended, and has taken far longer than the earlier executions of its target.
     Overdue,
-    /// It has ended by itself, but how is not known.
+    /// The command has ended by itself, but how is not known.
     Ended,
-    /// It has exited with 0.
+    /// The command has exited with 0.
     Passed,
-    /// It has failed or timed out.
+    /// The command has failed or timed out.
     Failed,
 }
 
@@ -49,10 +52,12 @@ impl RunState {
     }
 }
 
-/// A run whose outcome the client does not get.
+/// An execution whose outcome the client does not get.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: DiscardedExecution
 pub struct DiscardedRun {
-    /// Its state when it was discarded.
+    /// The execution, in the state in which it was discarded.
+    // RENAME: execution
     pub run: Run,
     /// When the scheduler gave it up.
     pub at: SystemTime,

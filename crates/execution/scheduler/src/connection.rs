@@ -2,9 +2,7 @@
 //!
 //! Messages are plain data ([`ToWorker`], [`FromWorker`]), so the other end can be on another
 //! machine. Sending a report never blocks, because the channel is sized for the number of leases.
-//! The link holds no task state: tasks outlive connections.
-//!
-//! An *order* is a message to the worker, and a *report* is one from it.
+//! The connection holds no task state: tasks outlive connections.
 
 use std::time::Duration;
 
@@ -28,73 +26,82 @@ const REPORTS_PER_LEASE: usize = 8;
 /// Channel capacity for reports that concern no lease.
 const SPARE_REPORTS: usize = 8;
 
-/// Orders per lease: one of `Run`, `Keep` or `Abandon`, one `Recall` and one `Revoke`.
-const ORDERS_PER_LEASE: usize = 3;
+/// Messages to the worker per lease: one of `Run`, `Keep` or `Abandon`, one `Recall` and one `Revoke`.
+const MESSAGES_PER_LEASE: usize = 3;
 
-/// Maximum number of leases that a link is sized for, covering slots, prefetched tasks and
+/// Maximum number of leases that a connection is sized for, covering slots, prefetched tasks and
 /// holdings.
 const MAX_LEASES: u32 = 4 * MAX_SLOTS;
 
-/// Channel capacity for orders that concern no lease.
-const SPARE_ORDERS: usize = 8;
+/// Channel capacity for messages to the worker that concern no lease.
+const SPARE_MESSAGES: usize = 8;
 
-/// The worker's end of a link. Poll [`order`](Self::order) continuously, even while all slots are
+/// The worker's end of a connection. Poll [`order`](Self::order) continuously, even while all slots are
 /// busy: it sends the heartbeats and receives revocations.
 #[derive(Debug)]
+// RENAME: WorkerConnection
 pub struct WorkerLink {
     orders: mpsc::Receiver<ToWorker>,
     reports: mpsc::Sender<FromWorker>,
     /// An activity is sent only while fewer reports than this are queued.
-    activities: usize,
+    activity_backlog_limit: usize,
     heartbeat: Interval,
     /// Heartbeats since the last message from the scheduler.
-    silence: u32,
+    silent_heartbeats: u32,
 }
 
-/// The other end of a link, held by the scheduler or by a transport to it.
+/// The other end of a connection, held by the scheduler or by a transport to it.
 #[derive(Debug)]
 pub struct SchedulerEnd {
     /// Messages to the worker.
+    // RENAME: to_worker
     pub orders: mpsc::Sender<ToWorker>,
     /// Messages from the worker. Closes when the worker is gone.
     pub reports: mpsc::Receiver<FromWorker>,
 }
 
 impl WorkerLink {
-    /// Creates a link for up to `max_leases` concurrent leases: the sum of slots, prefetched tasks and
+    /// Creates a connection for up to `max_leases` concurrent leases: the sum of slots, prefetched tasks and
     /// holdings. Must be called within a runtime.
     pub fn pair(max_leases: u32) -> (Self, SchedulerEnd) {
         let max_leases = max_leases.min(MAX_LEASES) as usize;
-        let (order, orders) = mpsc::channel(ORDERS_PER_LEASE * max_leases + SPARE_ORDERS);
+        let (order, orders) = mpsc::channel(MESSAGES_PER_LEASE * max_leases + SPARE_MESSAGES);
         let (report, reports) = mpsc::channel(REPORTS_PER_LEASE * max_leases + SPARE_REPORTS);
         let mut heartbeat = time::interval(HEARTBEAT_EVERY);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let link = Self { orders, reports: report, activities: max_leases, heartbeat, silence: 0 };
+        let link = Self {
+            orders,
+            reports: report,
+            activity_backlog_limit: max_leases,
+            heartbeat,
+            silent_heartbeats: 0,
+        };
         (link, SchedulerEnd { orders: order, reports })
     }
 
-    /// Waits for the next order. Returns `None` if the scheduler is gone, was silent for
+    /// Waits for the scheduler's next message. Returns `None` if the scheduler is gone, was silent for
     /// [`LOST_AFTER_BEATS`] or has dismissed this worker. The caller then reattaches with its
     /// remaining tasks.
+    // RENAME: recv
     pub async fn order(&mut self) -> Option<ToWorker> {
         loop {
-            // Orders first, so that messages that arrived during a pause of this process reset the
+            // The channel is polled first, so that messages that arrived during a pause of this process reset the
             // silence counter.
             tokio::select! {
                 biased;
                 order = self.orders.recv() => {
-                    self.silence = 0;
+                    self.silent_heartbeats = 0;
                     match order? {
                         ToWorker::Alive => {}
                         order => return Some(order),
                     }
                 }
                 _ = self.heartbeat.tick() => {
-                    self.silence += 1;
-                    if self.silence > LOST_AFTER_BEATS {
+                    self.silent_heartbeats += 1;
+                    if self.silent_heartbeats > LOST_AFTER_BEATS {
                         return None;
                     }
-                    self.beat();
+                    self.send_heartbeat();
                 }
             }
         }
@@ -104,7 +111,7 @@ impl WorkerLink {
     pub fn report(&self, report: FromWorker) -> bool {
         // Activities repeat without bound, so they leave the channel's capacity to the reports that must arrive.
         let queued = self.reports.max_capacity() - self.reports.capacity();
-        if matches!(report, FromWorker::Activity(..)) && queued >= self.activities {
+        if matches!(report, FromWorker::Activity(..)) && queued >= self.activity_backlog_limit {
             return true;
         }
         match self.reports.try_send(report) {
@@ -123,7 +130,7 @@ impl WorkerLink {
     }
 
     /// Ends the reports, and waits until the scheduler has read them all and closed its side, or for as long as a
-    /// scheduler may be silent. Merely dropping the link can lose the last reports.
+    /// scheduler may be silent. Merely dropping the connection can lose the last reports.
     pub async fn close(self) {
         let Self { mut orders, reports, .. } = self;
         drop(reports);
@@ -140,7 +147,7 @@ impl WorkerLink {
 
     /// Sends a heartbeat unless there is a backlog. The remaining channel capacity is reserved for
     /// reports about leases.
-    fn beat(&self) {
+    fn send_heartbeat(&self) {
         let unread = self.reports.max_capacity() - self.reports.capacity();
         // One spare place is left for `FromWorker::Draining`, the only other report that concerns no lease.
         if unread < SPARE_REPORTS - 1 {

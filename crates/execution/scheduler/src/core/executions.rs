@@ -1,0 +1,110 @@
+//! Tracks each execution (start) of an operation's command. An execution whose outcome the client does not get, for example after the loss of a worker, is recorded as discarded, so that no retry is hidden.
+
+use std::sync::Arc;
+
+use bbb_sync::OrBug as _;
+
+use super::{
+    Core, Now,
+    fair_queue::OperationSeq,
+    limits::MAX_REASON_LEN,
+    operation::{Operation, Phase},
+};
+use crate::{
+    AttemptHistory, DiscardedRun, End, Failure, MAX_DISCARDED_RUNS, Progress, Run, RunState,
+};
+
+impl Operation {
+    /// Discards the current execution, if a command has started.
+    pub(super) fn discard_execution(&mut self, now: Now, reason: &str) {
+        if let Some(run) = self.executions.current.take() {
+            let reason = reason[..reason.floor_char_boundary(MAX_REASON_LEN)].to_owned();
+            self.add_discarded(DiscardedRun { run: *run, at: now.wall, reason });
+        }
+    }
+
+    /// Remembers a discarded execution, unless it is known already.
+    pub(super) fn add_discarded(&mut self, discarded: DiscardedRun) {
+        let mut known = self
+            .executions
+            .discarded
+            .iter()
+            .map(|it| &it.run)
+            .chain(self.executions.current.as_deref());
+        if !known.any(|run| run.is_same(&discarded.run))
+            && self.executions.discarded.len() < MAX_DISCARDED_RUNS
+        {
+            self.executions.discarded.push(discarded);
+        }
+    }
+
+    /// Makes `run` the current execution. It may be a discarded one whose worker has returned.
+    pub(super) fn set_current_execution(&mut self, now: Now, run: Run) {
+        if self.executions.current.as_ref().is_some_and(|current| current.is_same(&run)) {
+            return;
+        }
+        self.discard_execution(now, "an earlier run came back with its worker");
+        self.executions.discarded.retain(|discarded| !discarded.run.is_same(&run));
+        self.executions.current = Some(Box::new(run));
+    }
+
+    /// Updates the current execution. How a command has ended never changes.
+    pub(super) fn set_execution_state(&mut self, state: RunState) {
+        if let Some(run) = &mut self.executions.current
+            && !matches!(run.state, RunState::Passed | RunState::Failed)
+        {
+            run.state = state;
+        }
+    }
+}
+
+impl Core {
+    /// Brings the execution of a leased operation in line with the progress of its task.
+    pub(super) fn update_execution(&mut self, now: Now, seq: OperationSeq) {
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        let Phase::Leased(leased) = operation.phase else { return };
+        let Some(worker) = self.workers.get(&leased.worker).or_bug() else { return };
+        if leased.progress == Progress::Fetching {
+            return;
+        }
+        operation.executions.has_default_network =
+            worker.offer.gives_network && !operation.spec.key.restrictions.no_network;
+        let worker = Arc::clone(&worker.name);
+        let run = Run {
+            worker,
+            attempt_id: leased.attempt_id,
+            started: now.wall,
+            state: RunState::Running,
+        };
+        operation.set_current_execution(now, run);
+        if leased.progress == Progress::Uploading {
+            operation.set_execution_state(RunState::Ended);
+        }
+    }
+
+    /// Discards the current execution, and returns whether the command may run again. If not, the operation has ended: a
+    /// command with the network or a device that ended by itself has had its effects.
+    #[must_use]
+    pub(super) fn discard_for_retry(&mut self, now: Now, seq: OperationSeq, reason: &str) -> bool {
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
+        let has_ended =
+            operation.executions.current.as_ref().is_some_and(|run| run.state.has_ended());
+        operation.discard_execution(now, reason);
+        if !has_ended || !operation.spec.runs_once && !operation.executions.has_default_network {
+            return true;
+        }
+        let why = format!(
+            "the command has ended, but its result was lost ({reason}); it had the network or a device, \
+             so the cluster does not run it again"
+        );
+        // Clients retry after `Attempts`. That suits an action that had the network without asking for it.
+        let failure = if operation.spec.runs_once {
+            Failure::Unsatisfiable(why.into())
+        } else {
+            operation.attempts.failures.push(why);
+            Failure::Attempts(AttemptHistory(std::mem::take(&mut operation.attempts.failures)))
+        };
+        self.end(now, seq, End::Failed(failure));
+        false
+    }
+}
