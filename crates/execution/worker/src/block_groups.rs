@@ -1,4 +1,4 @@
-//! Spreads action folders over ext4 block groups.
+//! Spreads action folders over ext4 block groups, which keeps file creation fast on a worker that deletes many files.
 
 use std::path::Path;
 

@@ -78,7 +78,7 @@ pub(crate) struct Cleaner {
 /// The pool of emptied folders.
 #[derive(Debug)]
 struct SparePool {
-    /// The store's count of damage when the pool was last checked.
+    /// The store's `damage_count` when the spare folders were last checked.
     damage_count: AtomicU64,
     /// Each folder with the parts that exist in it.
     folders: Mutex<Vec<(PathBuf, FolderParts)>>,
@@ -151,12 +151,12 @@ impl Cleaner {
         Ok(Self { parent, next, queue, spare })
     }
 
-    /// Gives up the spare folders if the store's `damage_count` has changed: they are empty, so clean-up jobs delete them.
+    /// Discards the spare folders if the store's `damage_count` has changed, because other programs' clean-up jobs may have deleted them for being empty.
     pub(crate) fn check_spares(&self, damage_count: u64) {
         let mut spares = self.spare.folders.lock().unwrap_or_else(PoisonError::into_inner);
         if self.spare.damage_count.swap(damage_count, Ordering::Relaxed) != damage_count {
             for (path, _) in spares.drain(..) {
-                // What a full queue does not take, the next process removes.
+                // If the queue is full, the next process removes the folder.
                 let _ = self.queue.try_send(UsedFolder {
                     path,
                     is_reusable: false,
@@ -341,7 +341,7 @@ impl Emptier {
         }
         folders.close();
         let receive_all = async { while folders.recv_many(&mut batch, BATCH).await > 0 {} };
-        // The next process removes what comes later.
+        // The next process removes the folders that arrive later.
         let _ = tokio::time::timeout(LAST_FOLDERS_WAIT, receive_all).await;
         batch.iter_mut().for_each(|used| used.is_reusable = false);
         self.empty(batch).await;

@@ -69,7 +69,7 @@ pub(crate) struct OutputScan {
 /// A declared output that exists.
 #[derive(Debug)]
 pub(crate) struct FoundOutput {
-    /// As the command spells it.
+    /// The path as the command declares it.
     pub(crate) path: Box<str>,
     pub(crate) declared: DeclaredKind,
     /// Whether it is a directory, or a symlink to one inside the exec root.

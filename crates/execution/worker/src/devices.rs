@@ -1,6 +1,6 @@
-//! Chooses the devices of each task.
+//! Assigns specific devices, such as GPUs, to the tasks that claim counted resources.
 //!
-//! The scheduler counts them, so a task normally finds its devices free. It waits here only for a
+//! The scheduler counts these resources, so a task normally finds its devices free. It waits here only for a
 //! task that the scheduler does not count: one that is being killed after a failover, or any under
 //! a scheduler of 0.2.0.
 
@@ -10,14 +10,14 @@ use bbb_platform::counted::{Amounts, Inventory, Resource, UNIT};
 use bbb_scheduler::Platform;
 use tokio::sync::watch;
 
-/// The counted resources of a worker, and who has them.
+/// The counted resources of a worker, and their assignment to tasks.
 #[derive(Debug)]
 pub(crate) struct Devices {
     inventory: Inventory,
     assigned: watch::Sender<Vec<Arc<Assignment>>>,
 }
 
-/// What one task has.
+/// The resources assigned to one task.
 #[derive(Debug)]
 struct Assignment {
     claim: Amounts,
@@ -39,7 +39,7 @@ impl Devices {
         Self { inventory: Inventory::of(offered.iter()), assigned: watch::Sender::default() }
     }
 
-    /// What an action with `requirement` takes here.
+    /// The amounts that an action with `requirement` claims on this worker.
     pub(crate) fn claim<'a>(
         &self,
         requirement: impl Iterator<Item = (&'a str, &'a str)>,
@@ -47,6 +47,7 @@ impl Devices {
         self.inventory.claim(requirement)
     }
 
+    /// Waits until the claimed amounts are free, and assigns them.
     pub(crate) async fn take(&self, claim: Amounts) -> DeviceGrant {
         let mut changes = self.assigned.subscribe();
         loop {

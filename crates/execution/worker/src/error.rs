@@ -20,7 +20,7 @@ pub enum Error {
     /// No worker can run the action until something outside it changes, such as the registry of its image.
     #[error("{0}")]
     Refused(String),
-    /// The client lacks a right that the action needs on this worker.
+    /// The client lacks a permission that the action needs on this worker.
     #[error("{0}")]
     Denied(String),
     /// This worker's settings rule the action out. If all workers say so, it is refused.
@@ -34,7 +34,7 @@ pub enum Error {
         /// The error of the store, the sandbox or the OS.
         source: Box<dyn error::Error + Send + Sync>,
     },
-    /// This worker cannot do it, though another may.
+    /// This worker cannot run the action, though another may.
     #[error("{0}")]
     Unable(String),
     /// The disk filled up while the command ran, so its result cannot be trusted.
@@ -43,7 +43,7 @@ pub enum Error {
     /// The machine ran out of memory while the command ran. The retry gets memory reserved.
     #[error("cannot run the command: {reason}")]
     OutOfMemory {
-        /// What the sandbox found.
+        /// The sandbox's description of the kill.
         reason: String,
         /// The most memory that the action had.
         peak_bytes: u64,

@@ -1,7 +1,4 @@
-//! The interface between the worker loop (`slots`) and the code that runs one task.
-//!
-//! A *task* is one attempt at an action. A *slot* is the permit to run one command; a task fetches its inputs before
-//! it has one.
+//! The interface between the worker loop (`slots`) and the code that runs one task: the loop calls an [`Executor`], which reports progress and waits for its slot through a [`Report`].
 
 use std::{fmt, future, sync::Arc};
 
@@ -29,6 +26,7 @@ pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
 /// A task counts as ended only when all clones are dropped. Work that outlives the future of
 /// [`Executor::execute`], such as killing processes, must hold a clone.
 #[derive(Clone)]
+// RENAME: TaskReporter
 pub struct Report {
     notify: Arc<dyn Fn(TaskUpdate) + Send + Sync>,
     has_slot: Option<watch::Receiver<bool>>,
@@ -104,8 +102,8 @@ impl Report {
     }
 
     /// Reports that the command has ended, in the place of [`Progress::Uploading`].
-    pub fn ran(&self, run: Measurement) {
-        (self.notify)(TaskUpdate::Ran(run));
+    pub fn ran(&self, measured: Measurement) {
+        (self.notify)(TaskUpdate::Ran(measured));
     }
 
     /// Waits for a slot to run the command in. The slot is released when the executor reports

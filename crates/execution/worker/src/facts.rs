@@ -1,12 +1,12 @@
-//! Finds the [`RunFacts`] of a run.
+//! Derives the [`RunFacts`] of a finished command, such as whether it is cacheable and hermetic. The coordinator uses them to decide whether, and in which scope, to cache the result.
 
 use bbb_reapi::{proto::rpc, status::Code};
 use bbb_sandbox_api::Capabilities;
 
-use crate::{lease_holder::RunFacts, run::Ran, settings::Settings};
+use crate::{coordinator::RunFacts, run::Ran, settings::Settings};
 
 impl Ran {
-    /// The facts of this run, whose response has `status`.
+    /// The facts of this execution, whose response has `status`.
     pub(crate) fn facts(
         &self,
         status: &rpc::Status,
@@ -17,10 +17,10 @@ impl Ran {
         let options = &loaded.options;
         let has_succeeded = status.code == Code::Ok as i32 && self.exit.status.code() == 0;
         let had_network = !sandbox.isolates_network || loaded.gets_network(settings.network);
-        // The owner of a tag can move it.
+        // An image tag can move, so it does not identify the image.
         let has_tag = options.image.as_ref().is_some_and(|image| !image.contains("@sha256:"));
         RunFacts {
-            // A script can ignore that its memory limit killed a child, and another run may not lose that child.
+            // A script can ignore that its memory limit killed a child, and another execution may not lose that child.
             is_cacheable: has_succeeded && !self.exit.out_of_memory && !loaded.action.do_not_cache,
             had_network,
             was_denied_network: settings.network && !had_network && options.network.is_none(),

@@ -1,4 +1,4 @@
-//! The parts of an action's folder, and how `cleanup` resets a used folder for reuse.
+//! The top-level entries of an action's folder (exec root, overlay layers, `/tmp`, stdout and stderr), and how `cleanup` resets a used folder for reuse.
 //!
 //! Creating files and directories is an action's main file system cost, and most actions leave most
 //! parts unchanged.
@@ -116,7 +116,9 @@ pub(crate) fn reset(folder: &Path, budget: &mut Budget) -> Result<FolderParts, I
             continue;
         }
         match FolderPart::ALL.into_iter().find(|part| part.name().as_bytes() == name.to_bytes()) {
-            Some(part) if is_as_new(folder.as_fd(), part, name, &new, budget)? => parts.add(part),
+            Some(part) if clear_and_check(folder.as_fd(), part, name, &new, budget)? => {
+                parts.add(part)
+            }
             _ => remove_at(folder.as_fd(), name, budget)?,
         }
     }
@@ -132,7 +134,7 @@ pub(crate) fn reset(folder: &Path, budget: &mut Budget) -> Result<FolderParts, I
 }
 
 /// Empties a reusable directory, and returns whether the part is indistinguishable from a new one.
-fn is_as_new(
+fn clear_and_check(
     folder: BorrowedFd<'_>,
     part: FolderPart,
     name: &CStr,
@@ -149,7 +151,7 @@ fn is_as_new(
     if part.is_file() {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         return match rustix::fs::openat(folder, name, flags, Mode::empty()) {
-            Ok(file) => Ok(InodeState::of(&file)?.are_of_a_new_file(new)),
+            Ok(file) => Ok(InodeState::of(&file)?.is_pristine_file(new)),
             // A new file could be opened, so this one was changed.
             Err(_) => Ok(false),
         };
@@ -160,7 +162,7 @@ fn is_as_new(
         Err(error) => return Err(error.into()),
     };
     clear(&directory, budget)?;
-    if !InodeState::of(&directory)?.are_of_a_new_folder(new) {
+    if !InodeState::of(&directory)?.is_pristine_folder(new) {
         return Ok(false);
     }
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
@@ -196,14 +198,14 @@ impl InodeState {
     }
 
     /// `new` is a folder that was made by the same node and not changed since.
-    fn are_of_a_new_folder(&self, new: &Self) -> bool {
+    fn is_pristine_folder(&self, new: &Self) -> bool {
         self.has_owner_and_flags(new)
             && self.stat.st_mode
                 == FileType::Directory.as_raw_mode() | mode(DIRECTORY_MODE).as_raw_mode()
             && self.stat.st_size == new.stat.st_size
     }
 
-    fn are_of_a_new_file(&self, new: &Self) -> bool {
+    fn is_pristine_file(&self, new: &Self) -> bool {
         let mode = FileType::RegularFile.as_raw_mode() | new.stat.st_mode & 0o666;
         self.has_owner_and_flags(new)
             && self.stat.st_mode == mode

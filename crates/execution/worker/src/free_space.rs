@@ -1,4 +1,4 @@
-//! Free space and inodes on the file system of the worker's folder.
+//! Samples the free space and inodes of the worker's file system, and defines when it counts as full. `reclaim` evicts by these samples, and `scratch` kills actions by them.
 
 use std::{fmt, path::Path, time::Duration};
 

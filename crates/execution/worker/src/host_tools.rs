@@ -1,7 +1,7 @@
 //! A fingerprint of the programs, libraries and headers in the host's `/usr`.
 //!
-//! They are the tools of an action without an image, and are in no cache key. Machines with the same packages have the
-//! same fingerprint. It reads no content and enters no folders but those listed, so it takes milliseconds.
+//! An action without an image uses these tools, but they are in no cache key, so the fingerprint shows when workers differ. Machines with the same packages have the
+//! same fingerprint. Computing it reads no file contents and only the listed folders, so it takes milliseconds.
 
 use std::{
     fs,
@@ -21,7 +21,7 @@ const FOLDERS: [(&str, bool); 6] = [
     ("local/bin", false),
 ];
 
-/// These differ between the nodes during every upgrade.
+/// Our own binaries are left out, because they differ between nodes during every upgrade.
 const OWN_PROGRAMS: [&str; 2] = ["bbb", "buildbuildbuild"];
 
 /// The fingerprint of the tools below `usr`, as 12 hexadecimal digits. Blocks.
@@ -30,14 +30,15 @@ pub fn host_tools(usr: &Path) -> String {
     for (folder, is_packaged) in FOLDERS {
         for entry in fs::read_dir(usr.join(folder)).into_iter().flatten().flatten() {
             let name = entry.file_name();
-            let Ok(found) = entry.metadata() else { continue };
-            if found.is_dir() || OWN_PROGRAMS.iter().any(|own| name == *own) {
+            let Ok(metadata) = entry.metadata() else { continue };
+            if metadata.is_dir() || OWN_PROGRAMS.iter().any(|own| name == *own) {
                 continue;
             }
-            let version = if found.is_symlink() {
+            let version = if metadata.is_symlink() {
                 fs::read_link(entry.path()).unwrap_or_default().into_os_string()
             } else {
-                format!("{} {}", found.len(), if is_packaged { found.mtime() } else { 0 }).into()
+                format!("{} {}", metadata.len(), if is_packaged { metadata.mtime() } else { 0 })
+                    .into()
             };
             lines.push([folder.as_bytes(), name.as_bytes(), version.as_bytes(), b""].join(&0));
         }

@@ -1,4 +1,4 @@
-//! What a task knows of the container image that it runs in. A [`Stager`](crate::Stager) supplies it.
+//! [`StagedImage`]: the unpacked container image in which a task runs. The [`Stager`](crate::Stager) of `bbb-images` supplies it.
 
 use std::{any::Any, fmt, fs, io, path::PathBuf, sync::Arc};
 
@@ -17,7 +17,7 @@ pub struct StagedImage {
     pub files: PathBuf,
     /// Defaults for the command's environment.
     pub environment: Vec<(String, String)>,
-    /// What goes before the command's arguments: the image's entry point, if the action asks for it.
+    /// The prefix of the command's arguments: the image's entry point, if the action asks for it.
     pub entrypoint: Vec<String>,
     /// Keeps `files` in place until it is dropped.
     pub guard: Arc<dyn Any + Send + Sync>,

@@ -1,4 +1,4 @@
-//! Keeps a volume's settings out of actions.
+//! Stops the files of actions from inheriting a group or an ACL from the volume that holds the worker's folder.
 //!
 //! New files inherit the group and the set-group-ID bit of their folder, which Kubernetes sets for `fsGroup`, and its
 //! default ACL, which replaces the umask. Both would show in outputs such as archives.
@@ -10,7 +10,7 @@ use rustix::{fs::Mode, process::getegid};
 use crate::{cleanup::TREES, os};
 
 /// Makes files that are created below a worker's `folder` belong to the node's group and follow the umask. Call it
-/// before the sandbox starts, whose trials depend on it too.
+/// before the sandbox starts, whose self-tests depend on it too.
 ///
 /// # Errors
 /// If the folder has such a setting and the node may not change it.
@@ -24,12 +24,12 @@ pub fn stop_inheritance(folder: &Path) -> io::Result<()> {
 }
 
 fn reset(folder: &File) -> io::Result<()> {
-    let found = rustix::fs::fstat(folder)?;
+    let stat = rustix::fs::fstat(folder)?;
     // A file system that is mounted with `grpid` passes the group on without the bit.
-    if found.st_gid != getegid().as_raw() {
+    if stat.st_gid != getegid().as_raw() {
         rustix::fs::fchown(folder, None, Some(getegid()))?;
     }
-    let mode = Mode::from_raw_mode(found.st_mode);
+    let mode = Mode::from_raw_mode(stat.st_mode);
     if mode.contains(Mode::SGID) {
         rustix::fs::fchmod(folder, mode - Mode::SGID)?;
     }

@@ -1,5 +1,4 @@
-//! [`InputLayer`]: a file system above an action's staged inputs, which sees every lookup and may serve files that are
-//! not fetched yet. This module runs an action below one, and turns what it saw into a [`Recording`].
+//! Runs a command with an [`InputLayer`]: a FUSE file system above the staged inputs that sees every lookup (`--reuse`) and may fetch files on demand (`--lazy_inputs`). The read set becomes a [`Recording`]. `bbb-input-layer` implements the layer.
 
 use std::{fmt, fs, io, path::Path, sync::Arc, time::Duration};
 
@@ -17,21 +16,23 @@ use crate::{
 };
 
 /// A failure is the command's own if it has waited for its inputs no longer than this. Tests set
-/// deadlines for single steps, so the length of the whole run says nothing.
+/// deadlines for single steps, so the length of the whole execution says nothing.
 const NEGLIGIBLE_WAIT: Duration = Duration::from_millis(10);
 
-/// The top layer of one run.
+/// The top overlay layer of one execution.
 #[async_trait]
 pub trait InputLayer: TopLayer + fmt::Debug {
-    /// Answers reads of the files that it serves, while the command runs. Returns only if that fails.
+    /// Serves reads of lazy inputs while the command runs. Returns only if that fails.
+    // RENAME: serve_reads
     async fn answer_reads(&self, inputs: &Arc<Inputs>) -> bbb_staging::Error;
 
-    /// What the layer has seen. Called once, after all processes of the command have ended.
+    /// Returns the observed reads. Called once, after all processes of the command have ended.
     fn finish(&self) -> Observed;
 }
 
-/// What an [`InputLayer`] has seen.
+/// The reads that an [`InputLayer`] has observed.
 #[derive(Debug)]
+// RENAME: ObservedReads
 pub struct Observed {
     /// All paths that the command has looked at.
     pub reads: ReadSet,
@@ -48,7 +49,7 @@ impl LoadedAction {
         }
     }
 
-    /// Whether an output is a symlink, or lies below one, after a run that has written to `upper`. Collecting it then
+    /// Whether an output is a symlink, or lies below one, after an execution that has written to `upper`. Collecting it then
     /// looks at inputs that no declaration names. Blocks.
     fn has_linked_output(&self, upper: &Path) -> bool {
         let outputs = || self.command.outputs.iter().map(|output| &output.path);
@@ -73,7 +74,7 @@ pub(crate) async fn run(
     let Some(layer) = prepared.input_layer.clone() else { return runner.run(prepared).await };
     let loaded = Arc::clone(&prepared.loaded);
     let inputs = Arc::clone(&prepared.inputs);
-    // A command that could not read an input may still exit with 0. Dropping its run kills it.
+    // A command that could not read an input may still exit with 0. Dropping its future kills it.
     let mut ran = tokio::select! {
         biased;
         failure = layer.answer_reads(&inputs) => return Err(loaded.staging_error(failure).await),
@@ -83,7 +84,7 @@ pub(crate) async fn run(
     if (ran.exit.timed_out || ran.exit.status.code() != 0) && waited > NEGLIGIBLE_WAIT {
         let how = if ran.exit.timed_out { "timed out" } else { "failed" };
         let why = format!("the command {how} after it had waited {waited:.1?} for lazy inputs");
-        ran.blame_layer(why, settings)?;
+        ran.retry_without_layer(why, settings)?;
     }
     let (has_linked_output, recording) = ran.record(reads, settings).await?;
     ran.recording = recording.map(Arc::new);
@@ -97,9 +98,13 @@ pub(crate) async fn run(
 }
 
 impl Ran {
-    /// Gives up a failed run, so that the next attempt has no layer. A command that had the network
+    /// Turns a failed execution into a retryable error, so that the next attempt has no layer. A command that had the network
     /// must not run twice, and only gets `why` in its message.
-    pub(crate) fn blame_layer(&mut self, why: String, settings: &Settings) -> Result<(), Error> {
+    pub(crate) fn retry_without_layer(
+        &mut self,
+        why: String,
+        settings: &Settings,
+    ) -> Result<(), Error> {
         if !self.prepared.loaded.gets_network(settings.network) {
             return Err(Error::Unable(why));
         }

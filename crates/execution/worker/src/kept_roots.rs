@@ -1,4 +1,4 @@
-//! Exec roots kept for debugging.
+//! Keeps the exec roots of finished actions on the disk for debugging, as [`Settings::keep`](crate::Settings::keep) selects.
 //!
 //! Overlay layers are merged into the folder `root`, where a plain exec root is too.
 //!

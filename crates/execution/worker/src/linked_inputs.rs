@@ -1,7 +1,7 @@
-//! Finds a run whose command has made a hard link to an input in an overlay.
+//! Detects a command that has made a hard link to an input in an overlay.
 //!
 //! Without privileges, overlayfs shows the two names with different inode numbers, and reports no
-//! error. `tar`, `du` and `cp -a` then take them for two files, so such a run is repeated plainly.
+//! error. `tar`, `du` and `cp -a` then take them for two files, so the command runs again in a plain folder.
 
 use std::{collections::HashSet, fs, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc};
 
@@ -20,8 +20,8 @@ const NOT_REPEATED: &str = "made a hard link to an input, which has another inod
                             overlay; if that matters, give it the platform property staging=plain";
 
 impl Ran {
-    /// Whether the run must be repeated in a plain folder. One that cannot be gets a note.
-    pub(crate) async fn needs_plain_run(&mut self, settings: &Settings) -> Result<bool, Error> {
+    /// Whether the execution must be repeated in a plain folder. One that cannot be gets a note.
+    pub(crate) async fn needs_plain_rerun(&mut self, settings: &Settings) -> Result<bool, Error> {
         let ExecRoot::Overlay { upper, .. } = self.prepared.root.clone() else { return Ok(false) };
         let loaded = &self.prepared.loaded;
         let tree = Arc::clone(loaded.tree());
@@ -33,7 +33,7 @@ impl Ran {
         if self.excess.is_some() || !blocking("look for links to inputs", search).await? {
             return Ok(false);
         }
-        // The scheduler allows both runs together little more than one timeout.
+        // The scheduler allows both executions together little more than one timeout.
         let may_repeat = self.exit.usage.wall < loaded.task.submission.timeout / 2
             && !loaded.gets_network(settings.network)
             && !loaded.options.uses_equipment();
@@ -44,7 +44,7 @@ impl Ran {
     }
 }
 
-/// Linking an input copies it to the `upper` layer. Visits only directories that both have. Blocks.
+/// Whether an input has a second link in `upper`, to which linking copies it. Visits only directories that both have. Blocks.
 fn has_linked_input(upper: PathBuf, inputs: &Subtree) -> bool {
     let mut pending = vec![(upper, inputs)];
     while let Some((folder, tree)) = pending.pop() {

@@ -55,11 +55,11 @@ impl LoadedAction {
         offered: &Platform,
     ) -> Result<Self, Error> {
         let digest = task.submission.key.action;
-        let bytes = message(&task, &stores, digest).await;
+        let bytes = read_message(&task, &stores, digest).await;
         let bytes = bytes.map_err(|error| Error::storage("read the action", error))?;
         let action = Action::decode(digest.function(), &bytes)?;
         let (command, tree) = tokio::join!(
-            message(&task, &stores, action.command),
+            read_message(&task, &stores, action.command),
             stores.trees.subtree(action.input_root),
         );
         let (command, tree) = match (command, tree) {
@@ -124,7 +124,7 @@ impl LoadedAction {
         &self.inputs
     }
 
-    /// The earlier runs of the action's command in `scope`.
+    /// The recorded read sets of the action's command in `scope`.
     pub fn history<'a>(&'a self, scope: Option<&'a str>) -> History<'a> {
         let function = self.task.submission.key.action.function();
         History { stores: &self.stores, command: self.command_key(), function, scope }
@@ -161,7 +161,7 @@ impl LoadedAction {
 }
 
 /// An encoded message: from the task if it came with it, otherwise from the CAS.
-async fn message(task: &Task, stores: &Stores, digest: Digest) -> Result<Bytes, Storage> {
+async fn read_message(task: &Task, stores: &Stores, digest: Digest) -> Result<Bytes, Storage> {
     match task.submission.blobs.get(digest) {
         Some(bytes) => Ok(bytes),
         None => stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await,

@@ -16,22 +16,22 @@ use prost::Message as _;
 use crate::{
     block_groups::spread_subdirectories,
     cleanup::{KEPT, TREES},
-    confinement::{self, check_input_root},
+    coordinator::LeaseHolder,
     devices::{DeviceGrant, Devices},
     error::{Error, within},
     executor::{Executor, Report},
     free_space::DiskSample,
     input_layer,
     kept_roots::KeptRoots,
-    lease_holder::LeaseHolder,
     linked_inputs,
     load::LoadedAction,
-    outcome::Finisher,
+    outcome::FinishContext,
     persistent::{PersistentRunner, PersistentWorkers},
     prepared::Prepared,
     reclaim::Reclaimer,
     run::{Ran, Runner, SandboxRunner},
     sandbox_cache::SandboxCaches,
+    sandbox_config::{self, check_input_root},
     settings::Settings,
     stage::{InputStager, Stager},
     times::{Clock, Times},
@@ -45,9 +45,10 @@ const STAGED_PERCENT: u64 = 70;
 const STAGED_PERCENT_OF_ONLY_STORE: u64 = 45;
 
 /// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the outputs.
+// RENAME: LocalExecutor
 pub struct Local<S = InputStager, R = PersistentRunner> {
     settings: Settings,
-    holder: Arc<dyn LeaseHolder>,
+    coordinator: Arc<dyn LeaseHolder>,
     /// What the sandbox can do.
     capabilities: Capabilities,
     reclaimer: Arc<Reclaimer>,
@@ -66,7 +67,7 @@ impl Local {
     /// root.
     pub fn new(
         settings: Settings,
-        holder: Arc<dyn LeaseHolder>,
+        coordinator: Arc<dyn LeaseHolder>,
         sandbox: Arc<dyn Sandbox>,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
@@ -75,14 +76,16 @@ impl Local {
             check_input_root(point, capabilities)?;
         }
         let reclaimer = Arc::new(Reclaimer::new(settings.folder.clone()));
-        let stager = InputStager::start(&settings, Arc::clone(&holder), sandbox.probe(), tasks)?;
+        let stager =
+            InputStager::start(&settings, Arc::clone(&coordinator), sandbox.probe(), tasks)?;
         let plain = SandboxRunner::start(&settings, sandbox, Arc::clone(&reclaimer), tasks);
         let cleaner = Arc::clone(&stager.cleaner);
-        let runner = PersistentRunner::start(plain, &settings, Arc::clone(&holder), cleaner, tasks);
+        let runner =
+            PersistentRunner::start(plain, &settings, Arc::clone(&coordinator), cleaner, tasks);
         Ok(Self {
             devices: Devices::new(&settings.offered),
             settings,
-            holder,
+            coordinator,
             capabilities,
             reclaimer,
             stager,
@@ -167,7 +170,7 @@ impl Local {
     ) -> Local<S, R> {
         Local {
             settings: self.settings,
-            holder: self.holder,
+            coordinator: self.coordinator,
             capabilities: self.capabilities,
             reclaimer: self.reclaimer,
             devices: self.devices,
@@ -180,15 +183,14 @@ impl Local {
 }
 
 impl<S: Stager, R: Runner> Local<S, R> {
-    /// Runs a task unless an earlier run has cached its result. Needs disk space, and frees more for the next attempt if it
-    /// was not enough.
+    /// Runs a task unless an earlier attempt has cached its result. Ensures free disk space first, and frees more for the next attempt if that was not enough.
     async fn attempt(&self, task: Task, report: &Report) -> Result<Outcome, Error> {
-        if let Some(outcome) = self.holder.earlier_outcome(&task).await {
+        if let Some(outcome) = self.coordinator.earlier_outcome(&task).await {
             return Ok(outcome);
         }
         let attempt = task.attempt;
         let at_start = self.reclaimer.ensure_space().await?;
-        let outcome = self.stages(task, report).await;
+        let outcome = self.run_stages(task, report).await;
         if outcome.as_ref().is_err_and(Error::is_out_of_space) {
             self.reclaimer.prepare_retry(at_start, attempt).await?;
         }
@@ -197,7 +199,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
 
     async fn load(&self, task: Task) -> Result<LoadedAction, Error> {
         let Settings { fetch_deadline, offered, .. } = &self.settings;
-        let stores = self.holder.stores(&task);
+        let stores = self.coordinator.stores(&task);
         let reading = LoadedAction::read(task, stores, offered);
         within("reading the action", *fetch_deadline, reading).await
     }
@@ -208,7 +210,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
     }
 
     /// Runs the command of `first` again in the same slot, without an overlay.
-    async fn repeat_plainly(&self, first: Ran, report: &Report) -> Result<Ran, Error> {
+    async fn rerun_without_overlay(&self, first: Ran, report: &Report) -> Result<Ran, Error> {
         let mut loaded = self.load(first.prepared.loaded.task.clone()).await?;
         loaded.options.plain_staging = true;
         let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
@@ -217,13 +219,13 @@ impl<S: Stager, R: Runner> Local<S, R> {
     }
 
     /// Takes a task through all stages.
-    async fn stages(&self, task: Task, report: &Report) -> Result<Outcome, Error> {
+    async fn run_stages(&self, task: Task, report: &Report) -> Result<Outcome, Error> {
         let settings = &self.settings;
         let clock = Clock::start();
         report.progress(Progress::Fetching);
         let mut prepared = self.stage(task, report).await?;
         prepared.loaded.check_secrets()?;
-        confinement::check_capabilities(
+        sandbox_config::check_capabilities(
             &prepared,
             settings.input_root.as_deref(),
             self.capabilities,
@@ -236,14 +238,15 @@ impl<S: Stager, R: Runner> Local<S, R> {
         // The logs of a command that is stopped are read when they are dropped, so their files must outlive them.
         let _folder = Arc::clone(&prepared.folder);
         // Register the logs before reporting Running, because clients may read them immediately.
-        let mut live_logs =
-            self.holder.begin_logs(&prepared.loaded.task, [prepared.stdout(), prepared.stderr()]);
+        let mut live_logs = self
+            .coordinator
+            .begin_logs(&prepared.loaded.task, [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
         let mut ran = self.run_command(prepared).await?;
-        if ran.needs_plain_run(settings).await? {
-            // Their readers learn that this run was given up.
+        if ran.needs_plain_rerun(settings).await? {
+            // Dropping the logs tells their readers that this execution was discarded.
             live_logs = None;
-            ran = Box::pin(self.repeat_plainly(ran, report)).await?;
+            ran = Box::pin(self.rerun_without_overlay(ran, report)).await?;
         }
         ran.check_staging_limits(settings).await?;
         // The next task need not wait for the upload.
@@ -252,8 +255,11 @@ impl<S: Stager, R: Runner> Local<S, R> {
             .inspect_err(|_| ran.prepared.folder.report_command_ended())?;
         let times = Times { fetched, ran: clock.now() };
         report.ran(usage::measurement(&ran.exit));
-        let worker =
-            Finisher { settings, holder: &*self.holder, kept_roots: self.kept_roots.as_ref() };
+        let worker = FinishContext {
+            settings,
+            coordinator: &*self.coordinator,
+            kept_roots: self.kept_roots.as_ref(),
+        };
         let finishing = ran.finish(worker, self.capabilities, clock, times, live_logs);
         within("storing outputs", settings.upload_deadline, finishing).await
     }
@@ -266,7 +272,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
 
     /// Runs the command, with the worker's caches unless its inputs are its whole file system.
     async fn run_command(&self, mut prepared: Prepared) -> Result<Ran, Error> {
-        let mount_point = confinement::mount_point(
+        let mount_point = sandbox_config::mount_point(
             &prepared,
             self.settings.input_root.as_deref(),
             self.capabilities,

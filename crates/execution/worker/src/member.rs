@@ -1,4 +1,4 @@
-//! [`Member`]: a node's side of the leases that it holds, for its own worker and for external ones.
+//! [`Member`]: a node in its role as coordinator. It caches the results of its own worker and of external workers, and gives them its stores and live logs.
 
 mod destination;
 mod earlier_result;
@@ -15,11 +15,12 @@ use bbb_sync::with_causes;
 
 pub use self::{destination::ResultWriter, history::BackgroundHistory};
 use crate::{
+    coordinator::{FinishedRun, LeaseHolder, LiveLogs, Outputs, WarmRun},
     error::Error,
-    lease_holder::{FinishedRun, LeaseHolder, LiveLogs, Outputs, WarmRun},
 };
 
 /// A node with its stores. It is the [`LeaseHolder`] of its own worker.
+// RENAME: NodeCoordinator
 pub struct Member {
     /// The node's name.
     pub name: String,
@@ -33,20 +34,22 @@ pub struct Member {
     pub logs: Option<Arc<LocalLogs>>,
     /// Checks the results of persistent workers.
     pub tool_checks: Option<Arc<dyn ToolChecks>>,
-    /// Without it, a result waits until its recorded reads are stored too.
+    /// Writes read sets in the background. If `None`, a result waits until its read set is stored too.
     pub background_history: Option<BackgroundHistory>,
 }
 
 type FilesOf = dyn Fn(&InstanceName) -> Arc<dyn LocalFiles> + Send + Sync;
 
-/// Compares the results of persistent workers with those of plain runs, and knows the tools that have given wrong ones.
+/// Compares the results of persistent workers with those of plain executions, and knows the tools that have given wrong ones.
 #[async_trait]
 pub trait ToolChecks: Send + Sync + fmt::Debug {
     /// See [`LeaseHolder::is_cold`].
+    // RENAME: is_tool_banned
     async fn is_cold(&self, tool: &str, scope: &str) -> bool;
 
-    /// Takes note of a result, also of a failure. Must not block.
-    fn ran(&self, submission: &Submission, run: &WarmRun, result: &ActionResult);
+    /// Receives each result of a persistent worker, also a failure. Must not block.
+    // RENAME: record_result
+    fn ran(&self, submission: &Submission, execution: &WarmRun, result: &ActionResult);
 }
 
 impl Member {
@@ -71,12 +74,16 @@ impl Member {
     pub async fn record_of(
         &self,
         writer: ResultWriter<'_>,
-        run: FinishedRun<'_>,
+        execution: FinishedRun<'_>,
         outputs: Outputs,
     ) -> Result<(), Error> {
-        tokio::join!(self.cache(writer, run, outputs), self.add_to_history(writer, run)).0?;
-        if let Some((checks, warm)) = self.tool_checks.as_ref().zip(run.facts.warm.as_ref()) {
-            checks.ran(&run.task.submission, warm, run.result);
+        let (cached, ()) = tokio::join!(
+            self.cache(writer, execution, outputs),
+            self.add_to_history(writer, execution)
+        );
+        cached?;
+        if let Some((checks, warm)) = self.tool_checks.as_ref().zip(execution.facts.warm.as_ref()) {
+            checks.ran(&execution.task.submission, warm, execution.result);
         }
         Ok(())
     }
@@ -84,14 +91,14 @@ impl Member {
     async fn cache(
         &self,
         writer: ResultWriter<'_>,
-        run: FinishedRun<'_>,
+        execution: FinishedRun<'_>,
         outputs: Outputs,
     ) -> Result<(), Error> {
-        let submission = &run.task.submission;
-        if run.facts.is_cacheable {
+        let submission = &execution.task.submission;
+        if execution.facts.is_cacheable {
             let direct = self.direct_results.as_ref().filter(|_| outputs == Outputs::InFlight);
             let stores = direct.unwrap_or(&self.instances).get(&submission.key.instance);
-            match stores.action_cache.put(writer.key(run), writer.stored(run)).await {
+            match stores.action_cache.put(writer.key(execution), writer.stored(execution)).await {
                 Ok(()) => {}
                 // The client could not use the result either.
                 Err(error @ bbb_store::Error::Incomplete(_)) => {
@@ -124,9 +131,9 @@ impl LeaseHolder for Member {
         self.direct_results.is_some()
     }
 
-    async fn record(&self, run: FinishedRun<'_>, outputs: Outputs) -> Result<(), Error> {
+    async fn record(&self, execution: FinishedRun<'_>, outputs: Outputs) -> Result<(), Error> {
         let writer = ResultWriter { name: &self.name, identity: "", may_share: true };
-        self.record_of(writer, run, outputs).await
+        self.record_of(writer, execution, outputs).await
     }
 
     async fn is_cold(&self, tool: &str, scope: &str) -> bool {

@@ -1,4 +1,4 @@
-//! The last stage: stores the outputs, hands the result to the holder of the lease, and encodes the response.
+//! The last stage: stores the outputs, hands the result to the coordinator, and encodes the response.
 //!
 //! # Why the order in `finish` is safe
 //! Each step runs only if all before it have succeeded.
@@ -26,10 +26,10 @@ use rustix::fs::OFlags;
 use crate::{
     cleanup::ActionFolder,
     collect::{OutputContext, OutputFile, OutputScan},
+    coordinator::{FinishedRun, LeaseHolder, LiveLogs, Outputs, RunFacts},
     error::{Error, blocking},
     folder_parts::FolderPart,
     kept_roots::KeptRoots,
-    lease_holder::{FinishedRun, LeaseHolder, LiveLogs, Outputs, RunFacts},
     run::{Ran, is_too_large},
     settings::Settings,
     times::{Clock, Times},
@@ -46,11 +46,11 @@ struct HashedOutputs {
     upload: Upload,
 }
 
-/// What the last stage needs of the worker.
+/// The parts of the executor that the last stage uses.
 #[derive(Clone, Copy)]
-pub(crate) struct Finisher<'a> {
+pub(crate) struct FinishContext<'a> {
     pub(crate) settings: &'a Settings,
-    pub(crate) holder: &'a dyn LeaseHolder,
+    pub(crate) coordinator: &'a dyn LeaseHolder,
     pub(crate) kept_roots: Option<&'a Arc<KeptRoots>>,
 }
 
@@ -58,7 +58,7 @@ impl Ran {
     /// Stores the outputs and, if it is cacheable, the result.
     pub(crate) async fn finish(
         self,
-        Finisher { settings, holder, kept_roots }: Finisher<'_>,
+        FinishContext { settings, coordinator, kept_roots }: FinishContext<'_>,
         sandbox: Capabilities,
         clock: Clock,
         times: Times,
@@ -81,26 +81,26 @@ impl Ran {
         let describe = || Some(metadata(&ran, settings, clock, times, uploads_from));
         let loaded = &ran.prepared.loaded;
         let task = &loaded.task;
-        let is_direct = holder.records_with_outputs()
+        let is_direct = coordinator.records_with_outputs()
             && loaded.stores.index().is_some()
             && upload.is_one_step()
             && facts.is_cacheable;
         // If the store gets copies, the exec root retains its files, so no space moves to the store.
         let store = upload.store(&loaded.stores, (!keeps).then(|| &**ran.prepared.folder.claim()));
         if is_direct {
-            ran.prepared.lost_writes.check()?;
+            ran.prepared.damage_check.check()?;
             result.execution_metadata = describe();
             if refused_if_too_large(&result).is_some() {
                 store.await?;
             } else {
-                let run = FinishedRun { task, facts, result: &result };
-                futures::try_join!(store, holder.record(run, Outputs::InFlight))?;
+                let execution = FinishedRun { task, facts, result: &result };
+                futures::try_join!(store, coordinator.record(execution, Outputs::InFlight))?;
             }
         } else {
             store.await?;
             result.execution_metadata = describe();
         }
-        ran.prepared.lost_writes.check()?;
+        ran.prepared.damage_check.check()?;
         // A truncated log is dropped instead, so that readers see it as cut.
         if !is_truncated && let Some((live_logs, (stdout, stderr))) = live_logs.zip(streams) {
             live_logs.end(stdout, stderr);
@@ -110,7 +110,9 @@ impl Ran {
             return Ok(refused);
         }
         if !is_direct {
-            holder.record(FinishedRun { task, facts, result: &result }, Outputs::Stored).await?;
+            coordinator
+                .record(FinishedRun { task, facts, result: &result }, Outputs::Stored)
+                .await?;
         }
         let kept_path = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
         let message = ran.message(scan, facts, kept_path);

@@ -1,11 +1,9 @@
 //! Runs actions in *persistent workers*: tools that stay alive and answer one request after another, by Bazel's protocol.
 //!
-//! `job` decides whether an action can run so, and which processes may run it. `pool` holds the idle ones, and `process`
-//! talks to one by a `protocol`. Each process has its own `root`. Whenever anything is odd, the process is killed, and the
-//! action runs as a plain command in the exec root that was staged for it. `tool_checks` finds tools that are wrong unnoticed.
+//! `action` decides whether an action is eligible, and which processes may run it. `pool` holds the idle processes, and `process` talks to one in a `protocol`. Each process has its own exec `root`. On any irregularity the process is killed, and the action runs as a plain command in the exec root that was staged for it. [`ToolChecks`](crate::ToolChecks) finds tools that silently give wrong results.
 
+mod action;
 mod arguments;
-mod job;
 mod pool;
 mod process;
 mod protocol;
@@ -20,9 +18,9 @@ use bbb_sandbox_api::{Exit, Status};
 use tokio::time;
 
 use self::{
-    job::Job,
-    pool::{Idle, Pool},
-    process::{Answer, WorkerProcess},
+    action::PersistentAction,
+    pool::{IdleProcess, ProcessPool},
+    process::{MeasuredResponse, WorkerProcess},
 };
 pub use self::{
     pool::PersistentWorkers,
@@ -31,8 +29,8 @@ pub use self::{
 };
 use crate::{
     cleanup::Cleaner,
+    coordinator::{LeaseHolder, WarmRun},
     error::{Error, blocking},
-    lease_holder::{LeaseHolder, WarmRun},
     prepared::Prepared,
     run::{Ran, Runner, SandboxRunner, killed},
     settings::Settings,
@@ -42,9 +40,9 @@ use crate::{
 pub struct PersistentRunner {
     pub(crate) plain: SandboxRunner,
     /// `None` if persistent workers are off.
-    pool: Option<Arc<Pool>>,
+    pool: Option<Arc<ProcessPool>>,
     cleaner: Arc<Cleaner>,
-    holder: Arc<dyn LeaseHolder>,
+    coordinator: Arc<dyn LeaseHolder>,
 }
 
 /// Why a persistent worker gave no result.
@@ -53,7 +51,7 @@ enum Declined {
     /// The action can still run as a plain command. The reason is for its user.
     #[error("{0}")]
     Because(String),
-    /// It cannot.
+    /// The attempt has failed, so there is no fallback.
     #[error(transparent)]
     Failed(#[from] Error),
 }
@@ -72,8 +70,8 @@ fn decline<T>(reason: impl Into<String>) -> Result<T, Declined> {
 /// An action that a persistent worker has answered, or has not answered within the action's timeout.
 struct Served {
     exit: Exit,
-    /// For its user.
-    account: String,
+    /// A note for the response's message.
+    note: String,
     warm: WarmRun,
 }
 
@@ -90,25 +88,26 @@ impl Runner for PersistentRunner {
         if !has_tools {
             return self.plain.run(prepared).await;
         }
-        let confinement = self.plain.confinement(&prepared)?;
-        let mount_point = confinement.mount_point.clone();
+        let sandbox_config = self.plain.sandbox_config(&prepared)?;
+        let mount_point = sandbox_config.mount_point.clone();
         let sandbox = self.plain.sandbox.probe().capabilities;
-        let served =
-            async { self.serve(pool, &Job::of(&prepared, confinement, sandbox).await?).await };
+        let served = async {
+            self.serve(pool, &PersistentAction::of(&prepared, sandbox_config, sandbox).await?).await
+        };
         match served.await {
-            Ok((Served { exit, account, warm }, kept)) => {
+            Ok((Served { exit, note, warm }, kept)) => {
                 // The process now counts as idle, and no longer as the action's.
                 drop(memory);
                 pool.count_action(Some(&warm));
                 if let Some(kept) = kept {
                     pool.put(kept);
                 }
-                prepared.note_persistent_worker(format!("used: {account}"));
+                prepared.set_persistent_worker_note(format!("used: {note}"));
                 Ok(Ran { warm: Some(warm), ..Ran::new(prepared, mount_point, exit) })
             }
             Err(Declined::Because(reason)) => {
                 pool.count_action(None);
-                prepared.note_persistent_worker(format!("not used: {reason}"));
+                prepared.set_persistent_worker_note(format!("not used: {reason}"));
                 self.plain.run(prepared).await
             }
             Err(Declined::Failed(error)) => Err(error),
@@ -121,31 +120,40 @@ impl PersistentRunner {
     pub(crate) fn start(
         plain: SandboxRunner,
         settings: &Settings,
-        holder: Arc<dyn LeaseHolder>,
+        coordinator: Arc<dyn LeaseHolder>,
         cleaner: Arc<Cleaner>,
         tasks: &TaskGroup,
     ) -> Self {
-        let start = || Pool::start(settings.persistent_workers, settings.memory_bytes, tasks);
-        Self { plain, pool: (settings.persistent_workers > 0).then(start), cleaner, holder }
+        let start =
+            || ProcessPool::start(settings.persistent_workers, settings.memory_bytes, tasks);
+        Self { plain, pool: (settings.persistent_workers > 0).then(start), cleaner, coordinator }
     }
 
     pub(crate) fn workers(&self) -> PersistentWorkers {
         PersistentWorkers(self.pool.clone())
     }
 
-    /// Gives the job to an idle process, or else to a new one. A new one is tried with each protocol that it may speak.
-    /// Also returns the process if it can take another job.
-    async fn serve(&self, pool: &Pool, job: &Job<'_>) -> Result<(Served, Option<Idle>), Declined> {
-        let tool = job.key.tool();
-        if self.holder.is_cold(&tool, job.prepared.loaded.scope()).await {
+    /// Gives the action to an idle process, or else to a new one. A new one is tried with each protocol that it may speak.
+    /// Also returns the process if it can take another action.
+    async fn serve(
+        &self,
+        pool: &ProcessPool,
+        action: &PersistentAction<'_>,
+    ) -> Result<(Served, Option<IdleProcess>), Declined> {
+        let tool = action.key.tool();
+        if self.coordinator.is_cold(&tool, action.prepared.loaded.scope()).await {
             return decline(format!("the tool {tool} is cold: its warm results are not trusted"));
         }
-        let protocols = pool.protocols(&job.key, job.named_protocol)?;
-        let (seat, idle) = pool.take(&job.key)?;
+        let protocols = pool.protocols(&action.key, action.named_protocol)?;
+        let (permit, idle) = pool.take(&action.key)?;
         if let Some(mut process) = idle {
-            let Err(reason) = process.resume(job).await else {
-                let (served, process) = self.ask(process, job, false).await?;
-                return Ok((served, process.map(|process| Idle::new(seat, &job.key, process))));
+            let Err(reason) = process.resume(action).await else {
+                let (served, process) =
+                    self.call_or_kill(process, action, /* is_trial */ false).await?;
+                return Ok((
+                    served,
+                    process.map(|process| IdleProcess::new(permit, &action.key, process)),
+                ));
             };
             tracing::debug!(%reason, "Replacing a persistent worker");
             process.end().await?;
@@ -153,13 +161,17 @@ impl PersistentRunner {
         let is_trial = protocols.len() > 1;
         let mut reasons = Vec::new();
         for protocol in protocols {
-            let process = WorkerProcess::start(&self.plain, &self.cleaner, job, protocol).await?;
-            match self.ask(process, job, is_trial).await {
+            let process =
+                WorkerProcess::start(&self.plain, &self.cleaner, action, protocol).await?;
+            match self.call_or_kill(process, action, is_trial).await {
                 Ok((served, process)) => {
                     if !served.exit.timed_out {
-                        pool.note_protocol(&job.key, protocol);
+                        pool.record_protocol(&action.key, protocol);
                     }
-                    return Ok((served, process.map(|process| Idle::new(seat, &job.key, process))));
+                    return Ok((
+                        served,
+                        process.map(|process| IdleProcess::new(permit, &action.key, process)),
+                    ));
                 }
                 Err(Declined::Because(reason)) if is_trial => {
                     reasons.push(format!("with {protocol}, {reason}"));
@@ -168,18 +180,18 @@ impl PersistentRunner {
             }
         }
         let reason = reasons.join("; ");
-        pool.note_failed_trial(&job.key, &reason);
+        pool.record_failed_trial(&action.key, &reason);
         decline(reason)
     }
 
-    /// Sends the request to a process that has the job's inputs. Also returns the process if it can take another one.
-    async fn ask(
+    /// Sends the request to a process that has the action's inputs. Also returns the process if it can take another one.
+    async fn call_or_kill(
         &self,
         mut process: WorkerProcess,
-        job: &Job<'_>,
+        action: &PersistentAction<'_>,
         is_trial: bool,
     ) -> Result<(Served, Option<WorkerProcess>), Declined> {
-        match self.run_request(&mut process, job, is_trial).await {
+        match self.run_request(&mut process, action, is_trial).await {
             Ok(served) if !served.exit.timed_out => Ok((served, Some(process))),
             served => {
                 process.end().await?;
@@ -188,16 +200,16 @@ impl PersistentRunner {
         }
     }
 
-    /// Leaves the action's exec root as it was staged if it declines.
+    /// Sends the request and moves the outputs to the action's exec root, which stays as it was staged if this declines.
     async fn run_request(
         &self,
         process: &mut WorkerProcess,
-        job @ Job { prepared, .. }: &Job<'_>,
+        action @ PersistentAction { prepared, .. }: &PersistentAction<'_>,
         is_trial: bool,
     ) -> Result<Served, Declined> {
         const WHAT: &str = "store the outputs of a persistent worker";
         let warm = WarmRun {
-            tool: job.key.tool(),
+            tool: action.key.tool(),
             is_reused: process.answered > 0,
             follows_edit: process.changes.edited > 0,
         };
@@ -205,16 +217,16 @@ impl PersistentRunner {
         let monitored = self.plain.disk_monitor.begin(folder.path(), Arc::clone(folder.claim()));
         let started = SystemTime::now();
         let timeout = prepared.loaded.task.submission.timeout;
-        let answer = time::timeout(timeout, process.call(&job.request, is_trial)).await;
+        let reply = time::timeout(timeout, process.call(&action.request, is_trial)).await;
         if let Some(excess) = monitored.found_full().await? {
             return decline(excess.to_string());
         }
-        let Ok(answer) = answer else {
+        let Ok(reply) = reply else {
             let exit = Exit { timed_out: true, ..killed(started) };
-            return Ok(Served { exit, account: "it did not answer, and was killed".into(), warm });
+            return Ok(Served { exit, note: "it did not answer, and was killed".into(), warm });
         };
-        let Answer { response, usage, number } = answer.map_err(Declined::Because)?;
-        let outputs = process.suspend(job).await?;
+        let MeasuredResponse { response, usage, number } = reply.map_err(Declined::Because)?;
+        let outputs = process.suspend(action).await?;
         if let Some(path) = outputs.missing.as_ref().filter(|_| response.exit_code == 0) {
             return decline(format!("the tool reported success without the output {path}"));
         }
@@ -228,12 +240,12 @@ impl PersistentRunner {
         .await?;
         let status = Status::Exited(response.exit_code);
         let exit = Exit { status, timed_out: false, out_of_memory: false, started, usage };
-        Ok(Served { exit, account: format!("request {number} of its process"), warm })
+        Ok(Served { exit, note: format!("request {number} of its process"), warm })
     }
 }
 
 impl Prepared {
-    fn note_persistent_worker(&mut self, text: String) {
+    fn set_persistent_worker_note(&mut self, text: String) {
         self.notes.push(format!("persistent worker {text}"));
         self.persistent_worker = Some(text);
     }

@@ -1,4 +1,4 @@
-//! [`Prepared`]: what a [`Stager`](crate::Stager) hands to a [`Runner`](crate::Runner).
+//! [`Prepared`]: an action with its staged exec root, image and devices, which a [`Stager`](crate::Stager) hands to a [`Runner`](crate::Runner).
 
 use std::{
     fmt,
@@ -12,17 +12,18 @@ use bbb_staging::Inputs;
 
 use crate::{
     cleanup::{ActionFolder, SharedFolder},
+    damage_check::DiskDamageCheck,
     devices::DeviceGrant,
     error::{Error, blocking},
     folder_parts::FolderPart,
     image::StagedImage,
     input_layer::InputLayer,
     load::LoadedAction,
-    lost_writes::LostWrites,
-    sandbox_cache::CacheUse,
+    sandbox_cache::CacheGuard,
 };
 
 /// A task whose exec root is complete. Dropping it releases the action's folder.
+// RENAME: PreparedAction
 pub struct Prepared {
     /// The action that was staged.
     pub loaded: Arc<LoadedAction>,
@@ -45,9 +46,9 @@ pub struct Prepared {
     pub(crate) persistent_worker: Option<String>,
     /// Set while the command runs, if it takes counted resources.
     pub(crate) devices: Option<Arc<DeviceGrant>>,
-    pub(crate) cache: Option<Arc<CacheUse>>,
+    pub(crate) cache: Option<Arc<CacheGuard>>,
     pub(crate) folder: SharedFolder,
-    pub(crate) lost_writes: LostWrites,
+    pub(crate) damage_check: DiskDamageCheck,
 }
 
 impl Prepared {
@@ -57,7 +58,7 @@ impl Prepared {
         inputs: Arc<Inputs>,
         staged: Staged,
         folder: SharedFolder,
-        lost_writes: LostWrites,
+        damage_check: DiskDamageCheck,
     ) -> Self {
         Self {
             notes: ignored_note(&loaded).into_iter().collect(),
@@ -73,7 +74,7 @@ impl Prepared {
             devices: None,
             cache: None,
             folder,
-            lost_writes,
+            damage_check,
         }
     }
 

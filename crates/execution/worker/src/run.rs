@@ -21,21 +21,21 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 
 use crate::{
-    confinement::Confinement,
+    coordinator::WarmRun,
     devices::DeviceGrant,
     error::Error,
     folder_parts::FolderPart,
-    lease_holder::WarmRun,
     prepared::Prepared,
     reclaim::Reclaimer,
-    sandbox_cache::CacheUse,
+    sandbox_cache::CacheGuard,
+    sandbox_config::SandboxConfig,
     scratch::{DiskExcess, DiskMonitor, MonitoredAction},
     settings::Settings,
     whole_root,
 };
 
 /// Extra time for sandbox setup and teardown beyond the command's timeout.
-pub(crate) const SLACK: Duration = Duration::from_secs(60);
+pub(crate) const SANDBOX_GRACE: Duration = Duration::from_secs(60);
 
 /// Runs commands, either directly or by wrapping another runner to which it leaves some of them.
 #[async_trait]
@@ -53,6 +53,7 @@ pub trait Runner: Send + Sync + 'static {
 
 /// A finished command.
 #[derive(Debug)]
+// RENAME: FinishedCommand
 pub struct Ran {
     pub(crate) prepared: Prepared,
     /// The path at which the command saw the exec root.
@@ -65,7 +66,7 @@ pub struct Ran {
     pub(crate) memory_fault: Option<String>,
     /// Set if a persistent worker ran the command.
     pub(crate) warm: Option<WarmRun>,
-    /// Set if it has passed below an input layer.
+    /// The read set, if the command has passed with an input layer.
     pub(crate) recording: Option<Arc<Recording>>,
 }
 
@@ -136,15 +137,15 @@ impl Runner for SandboxRunner {
     async fn run(&self, mut prepared: Prepared) -> Result<Ran, Error> {
         let own_sandbox = prepared.sandbox.take();
         let sandbox = own_sandbox.as_ref().unwrap_or(&self.sandbox);
-        let mut confinement = self.confinement(&prepared)?;
-        prepared.notes.extend(confinement.fall_back_from_bridge(&**sandbox).await);
-        let mount_point = confinement.mount_point.clone();
-        // Through a Unix socket there, the action could pass open files to other processes.
-        let is_enclosed = confinement.network != Network::Host
-            && confinement.caches.is_empty()
+        let mut sandbox_config = self.sandbox_config(&prepared)?;
+        prepared.notes.extend(sandbox_config.fall_back_from_bridge(&**sandbox).await);
+        let mount_point = sandbox_config.mount_point.clone();
+        // Through a Unix socket on the host's network or in a shared cache, the action could pass open files to other processes.
+        let is_isolated = sandbox_config.network != Network::Host
+            && sandbox_config.caches.is_empty()
             && own_sandbox.is_none();
         let (alive, all_exited) = oneshot::channel();
-        let mut request = prepared.request(confinement, alive);
+        let mut request = prepared.request(sandbox_config, alive);
         request.grace = prepared.loaded.options.termination_grace.unwrap_or(request.grace);
         if mount_point == Path::new("/") {
             request.uncovered =
@@ -156,11 +157,11 @@ impl Runner for SandboxRunner {
             .submission
             .timeout
             .saturating_add(request.grace)
-            .saturating_add(SLACK);
+            .saturating_add(SANDBOX_GRACE);
         let mut monitored =
             self.disk_monitor.begin(prepared.folder.path(), Arc::clone(prepared.folder.claim()));
         let started = SystemTime::now();
-        // If the launcher dies, the processes of the action can briefly outlive the run.
+        // If the launcher dies, the processes of the action can briefly outlive this call.
         prepared.folder.set_reusable(false);
         let ran = tokio::select! {
             biased;
@@ -171,7 +172,7 @@ impl Runner for SandboxRunner {
         match ran {
             Err(_) => Err(Error::Late { phase: "running the command", limit }),
             Ok(Ok(exit)) => {
-                prepared.folder.set_reusable(is_enclosed);
+                prepared.folder.set_reusable(is_isolated);
                 let excess = check_disk_usage(&exit, &monitored).await;
                 let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
                 Ok(Ran { excess, ..Ran::new(prepared, mount_point, exit) })
@@ -204,7 +205,7 @@ impl Runner for SandboxRunner {
 impl Prepared {
     fn request(
         &self,
-        Confinement { mount_point, limits, network, caches }: Confinement,
+        SandboxConfig { mount_point, limits, network, caches }: SandboxConfig,
         alive: oneshot::Sender<()>,
     ) -> Request {
         let command = &self.loaded.command;
@@ -225,7 +226,7 @@ impl Prepared {
             network,
             timeout: Some(self.loaded.task.submission.timeout),
             limits,
-            guard: Some(Arc::new(RunGuard {
+            guard: Some(Arc::new(ExecutionGuard {
                 _inputs: Arc::clone(&self.inputs),
                 _image: self.image.as_ref().map(|image| Arc::clone(&image.guard)),
                 _devices: self.devices.clone(),
@@ -259,8 +260,8 @@ impl Prepared {
             });
         }
         // The sender is dropped once all processes of the action have exited.
-        if tokio::time::timeout(SLACK, all_exited).await.is_err() {
-            return Err(Error::Late { phase: "killing the command", limit: SLACK });
+        if tokio::time::timeout(SANDBOX_GRACE, all_exited).await.is_err() {
+            return Err(Error::Late { phase: "killing the command", limit: SANDBOX_GRACE });
         }
         Ok(Ran { excess: Some(excess), ..Ran::new(self, mount_point, killed(started)) })
     }
@@ -278,12 +279,12 @@ pub(crate) fn killed(started: SystemTime) -> Exit {
 }
 
 /// Held by the sandbox until all processes of the action have exited.
-struct RunGuard {
-    /// They hold the action's folder too.
+struct ExecutionGuard {
+    /// The inputs hold the action's folder too.
     _inputs: Arc<Inputs>,
     _image: Option<Arc<dyn Any + Send + Sync>>,
     _devices: Option<Arc<DeviceGrant>>,
-    _cache: Option<Arc<CacheUse>>,
+    _cache: Option<Arc<CacheGuard>>,
     _alive: oneshot::Sender<()>,
 }
 

@@ -1,6 +1,6 @@
 //! The folders of `--sandbox_cache`, in which tools keep files from one action to the next.
 //!
-//! Actions share a folder, also while they run, if they have the same [`Owner`]. Each folder is an
+//! Actions share a folder, also while they run, if they have the same [`SharingKey`]. Each folder is an
 //! entry of the store, which evicts it whole while no action has it. None outlives the process,
 //! because a crash may leave a tool's files half written.
 
@@ -44,21 +44,21 @@ pub(crate) struct SandboxCaches {
     /// Where commands see the subfolders.
     points: Vec<PathBuf>,
     parent: PathBuf,
-    /// Starts at the time, because the folders of the last process may still await their removal.
+    /// Numbers the folders. It starts at the current time, because the folders of the last process may still await their removal.
     next_number: AtomicU64,
     store: Arc<dyn ExternalEntries>,
     /// The folders that new actions get.
-    current: Mutex<HashMap<Owner, Arc<CacheFolder>>>,
-    /// Held while a folder is created, so that the first actions of an owner get the same one.
+    current: Mutex<HashMap<SharingKey, Arc<CacheFolder>>>,
+    /// Held while a folder is created, so that the first actions with one key get the same one.
     creating: tokio::sync::Mutex<()>,
     /// Each use until its folder has been measured after its end.
-    unmeasured: Mutex<Vec<Arc<CacheUse>>>,
+    unmeasured: Mutex<Vec<Arc<CacheGuard>>>,
     has_unmeasured: Notify,
 }
 
-/// What the actions that share a folder have in common.
+/// Actions share a cache folder only if this key is equal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Owner {
+struct SharingKey {
     instance: InstanceName,
     restrictions: Restrictions,
     trust_epoch: u64,
@@ -76,7 +76,7 @@ struct CacheFolder {
 
 /// Keeps a folder for one action, or for one persistent worker.
 #[derive(Debug)]
-pub(crate) struct CacheUse {
+pub(crate) struct CacheGuard {
     pub(crate) mounts: Vec<CacheMount>,
     /// False for an empty folder that only this action gets.
     pub(crate) is_shared: bool,
@@ -107,23 +107,23 @@ impl SandboxCaches {
     }
 
     /// The folder for `task`. Rechecks and probes get an empty one, so that they depend on no earlier action.
-    pub(crate) async fn open(self: &Arc<Self>, task: &Task) -> Result<Arc<CacheUse>, Error> {
+    pub(crate) async fn open(self: &Arc<Self>, task: &Task) -> Result<Arc<CacheGuard>, Error> {
         let key = &task.submission.key;
         let is_shared = !key.restrictions.is_check();
-        let owner = Owner {
+        let sharing_key = SharingKey {
             instance: key.instance.clone(),
             restrictions: key.restrictions.clone(),
             trust_epoch: task.submission.trust_epoch,
             damage_count: self.store.damage_count(),
         };
         let _creating = self.creating.lock().await;
-        let known = lock(&self.current).get(&owner).cloned();
+        let known = lock(&self.current).get(&sharing_key).cloned();
         let (pin, folder) = match known.and_then(|folder| Some((folder.entry.pin()?, folder))) {
             Some(pinned) => pinned,
-            None => self.create(is_shared.then_some(owner)).await?,
+            None => self.create(is_shared.then_some(sharing_key)).await?,
         };
         let mounts = self.mounts(&folder.path);
-        let cache = Arc::new(CacheUse { mounts, is_shared, _pin: pin, folder });
+        let cache = Arc::new(CacheGuard { mounts, is_shared, _pin: pin, folder });
         lock(&self.unmeasured).push(Arc::clone(&cache));
         self.has_unmeasured.notify_one();
         Ok(cache)
@@ -131,7 +131,7 @@ impl SandboxCaches {
 
     async fn create(
         self: &Arc<Self>,
-        owner: Option<Owner>,
+        sharing_key: Option<SharingKey>,
     ) -> Result<(ExternalPin, Arc<CacheFolder>), Error> {
         const WHAT: &str = "create a folder for --sandbox_cache";
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
@@ -155,7 +155,8 @@ impl SandboxCaches {
         }
         let folder =
             Arc::new(CacheFolder { path, entry, has_overflowed: watch::Sender::new(false) });
-        lock(&self.current).extend(owner.map(|owner| (owner, Arc::clone(&folder))));
+        lock(&self.current)
+            .extend(sharing_key.map(|sharing_key| (sharing_key, Arc::clone(&folder))));
         Ok((pin, folder))
     }
 
@@ -173,7 +174,7 @@ impl SandboxCaches {
     }
 
     /// Gives the folder of `cache` to no further action, because a write to it may have failed.
-    pub(crate) fn discard(&self, cache: &CacheUse) {
+    pub(crate) fn discard(&self, cache: &CacheGuard) {
         self.retire(&cache.folder.path);
     }
 
@@ -222,7 +223,7 @@ impl SandboxCaches {
     }
 }
 
-impl CacheUse {
+impl CacheGuard {
     /// Returns when the command must stop, because the folder does not fit into the store.
     pub(crate) async fn overflow(&self) -> Error {
         let _never_closed = self.folder.has_overflowed.subscribe().wait_for(|it| *it).await.is_ok();

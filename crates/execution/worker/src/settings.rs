@@ -62,6 +62,7 @@ pub struct Settings {
 
 /// Which exec roots are kept for debugging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: KeepExecRoots
 pub enum Keep {
     /// No exec root is kept.
     None,

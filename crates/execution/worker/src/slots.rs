@@ -29,20 +29,20 @@ use crate::{
         auto::AutoSlots,
         connection::{Connection, ConnectionEvent},
         probing::Probing,
-        task_table::{Effect, RunId, TaskTable},
+        task_table::{Effect, TaskId, TaskTable},
         warming::Warming,
     },
 };
 
 /// How long a finished task waits for its remaining work to stop. Longer than any kill takes; the
 /// scheduler drops a worker that needs this long to stop a revoked task.
-const LINGER: Duration = Duration::from_secs(30);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often the table checks its timeouts.
 const TICK_EVERY: Duration = Duration::from_secs(1);
 
 /// The default drain timeout.
-const DRAIN: Duration = Duration::from_secs(5 * 60);
+const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// The default number of tasks that a worker accepts beyond its `slots`.
 ///
@@ -73,13 +73,13 @@ impl Slots {
         Self::through(offer, Arc::new(dispatch), executor)
     }
 
-    /// The same for a worker that can do nothing with the scheduler but attach.
+    /// Like [`Self::new`], for an external worker, which has only [`Attach`] and no full [`Dispatch`].
     pub fn through(
         offer: WorkerOffer,
         dispatch: Arc<dyn Attach>,
         executor: Arc<dyn Executor>,
     ) -> Self {
-        Self { offer, dispatch, executor, drain: DRAIN }
+        Self { offer, dispatch, executor, drain: DEFAULT_DRAIN_TIMEOUT }
     }
 
     /// Sets how long running tasks may take to end when the worker stops.
@@ -101,7 +101,7 @@ impl Slots {
             connection: Connection::new(self.dispatch, self.offer),
             executor: self.executor,
             drain: self.drain,
-            controls: HashMap::new(),
+            handles: HashMap::new(),
             warming: Warming::default(),
             probing: Probing::default(),
             tasks: tasks.clone(),
@@ -117,30 +117,30 @@ impl fmt::Debug for Slots {
     }
 }
 
-/// A message from an execution to the worker loop.
+/// A message from a task to the worker loop.
 #[derive(Debug)]
-enum ExecutionEvent {
+enum TaskEvent {
     TaskUpdate(TaskUpdate),
     /// The task and its remaining work have ended.
     Ended(Outcome),
 }
 
-/// An execution's channels to the worker loop.
-struct Execution {
-    id: RunId,
-    events: mpsc::UnboundedSender<(RunId, ExecutionEvent)>,
+/// A task's channels to the worker loop.
+struct TaskChannels {
+    id: TaskId,
+    events: mpsc::UnboundedSender<(TaskId, TaskEvent)>,
     has_slot: watch::Receiver<bool>,
-    /// Resolves when the execution is to be stopped.
+    /// Resolves when the task is to be stopped.
     stopped: oneshot::Receiver<()>,
 }
 
-/// The worker loop's handle to an execution.
-struct Control {
+/// The worker loop's handle to a task.
+struct TaskHandle {
     slot_grant: watch::Sender<bool>,
     stop: Option<oneshot::Sender<()>>,
 }
 
-/// The owner of the table.
+/// The event loop that owns the [`TaskTable`] and applies its effects.
 struct WorkerLoop {
     table: TaskTable,
     /// `None` if the number of slots is fixed.
@@ -148,12 +148,12 @@ struct WorkerLoop {
     connection: Connection,
     executor: Arc<dyn Executor>,
     drain: Duration,
-    controls: HashMap<RunId, Control>,
+    handles: HashMap<TaskId, TaskHandle>,
     warming: Warming,
     probing: Probing,
     tasks: TaskGroup,
-    /// Bounded in practice: each execution sends a few events, and executions are limited.
-    events: mpsc::UnboundedSender<(RunId, ExecutionEvent)>,
+    /// Bounded in practice: each task sends a few events, and tasks are limited.
+    events: mpsc::UnboundedSender<(TaskId, TaskEvent)>,
 }
 
 /// The shutdown phase.
@@ -167,11 +167,7 @@ enum ShutdownPhase {
 }
 
 impl WorkerLoop {
-    async fn run(
-        mut self,
-        mut events: mpsc::UnboundedReceiver<(RunId, ExecutionEvent)>,
-        stop: Stop,
-    ) {
+    async fn run(mut self, mut events: mpsc::UnboundedReceiver<(TaskId, TaskEvent)>, stop: Stop) {
         let mut ticks = time::interval(TICK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut shutdown = ShutdownPhase::Serving;
@@ -186,18 +182,18 @@ impl WorkerLoop {
                 Some((id, event)) = events.recv() => self.on_task_event(id, event),
                 Some(()) = OptionFuture::from(self.auto.as_mut().map(|it| it.due(self.table.usage()))) => self.adjust_slots(),
                 () = self.warming.ended() => {}
-                answer = self.probing.answer() => self.report(answer),
+                result = self.probing.next_result() => self.report(result),
                 _ = ticks.tick() => self.table.tick(Instant::now()),
                 () = shutdown.deadline() => match shutdown {
                     ShutdownPhase::Killing(_) => break,
                     ShutdownPhase::Serving | ShutdownPhase::Draining(_) => {
                         self.table.return_all();
-                        shutdown = ShutdownPhase::Killing(Instant::now() + LINGER + TICK_EVERY);
+                        shutdown = ShutdownPhase::Killing(Instant::now() + RELEASE_TIMEOUT + TICK_EVERY);
                     }
                 },
             }
-            self.apply();
-            if self.controls.is_empty() && !self.table.is_draining() {
+            self.apply_effects();
+            if self.handles.is_empty() && !self.table.is_draining() {
                 self.warming.start_next(&self.executor, &self.tasks);
             }
             if self.table.is_drained() {
@@ -219,11 +215,11 @@ impl WorkerLoop {
                     self.table.resize(self.table.usage().slots);
                 }
             }
-            ConnectionEvent::Order(ToWorker::Warm(task)) => self.warming.add(*task),
-            ConnectionEvent::Order(ToWorker::Probe(lease, task)) => {
+            ConnectionEvent::Message(ToWorker::Warm(task)) => self.warming.add(*task),
+            ConnectionEvent::Message(ToWorker::Probe(lease, task)) => {
                 self.probing.start(lease, *task, &self.executor, &self.tasks);
             }
-            ConnectionEvent::Order(order) => self.table.order(Instant::now(), order),
+            ConnectionEvent::Message(message) => self.table.on_message(Instant::now(), message),
             ConnectionEvent::Lost => {
                 tracing::debug!("Lost the connection to the scheduler");
                 self.on_scheduler_lost();
@@ -240,31 +236,31 @@ impl WorkerLoop {
         }
     }
 
-    fn on_task_event(&mut self, id: RunId, event: ExecutionEvent) {
+    fn on_task_event(&mut self, id: TaskId, event: TaskEvent) {
         let now = Instant::now();
         match event {
-            ExecutionEvent::TaskUpdate(update) => self.table.on_update(now, id, update),
-            ExecutionEvent::Ended(outcome) => {
-                self.controls.remove(&id);
+            TaskEvent::TaskUpdate(update) => self.table.on_update(now, id, update),
+            TaskEvent::Ended(outcome) => {
+                self.handles.remove(&id);
                 self.table.ended(now, id, outcome);
             }
         }
     }
 
-    /// Does what the table decided.
-    fn apply(&mut self) {
+    /// Applies the task table's effects.
+    fn apply_effects(&mut self) {
         for effect in self.table.take_effects() {
             match effect {
                 Effect::Start(id, task) => self.execute(id, *task),
                 Effect::GrantSlot(id) => {
-                    if let Some(control) = self.controls.get(&id) {
-                        control.slot_grant.send_replace(true);
+                    if let Some(handle) = self.handles.get(&id) {
+                        handle.slot_grant.send_replace(true);
                     }
                 }
                 Effect::Stop(id) => {
-                    if let Some(control) = self.controls.get_mut(&id) {
+                    if let Some(handle) = self.handles.get_mut(&id) {
                         // Dropping the sender is the stop signal.
-                        control.stop = None;
+                        handle.stop = None;
                     }
                 }
                 Effect::Report(report) => self.report(report),
@@ -285,29 +281,29 @@ impl WorkerLoop {
         self.probing = Probing::default();
     }
 
-    fn execute(&mut self, id: RunId, task: Task) {
+    fn execute(&mut self, id: TaskId, task: Task) {
         let (slot_grant, has_slot) = watch::channel(false);
         let (stop, stopped) = oneshot::channel();
-        self.controls.insert(id, Control { slot_grant, stop: Some(stop) });
+        self.handles.insert(id, TaskHandle { slot_grant, stop: Some(stop) });
         let executor = Arc::clone(&self.executor);
         let events = self.events.clone();
         self.tasks.spawn("action", async move {
-            execute(&*executor, task, Execution { id, events, has_slot, stopped }).await;
+            execute(&*executor, task, TaskChannels { id, events, has_slot, stopped }).await;
         });
     }
 }
 
 /// Runs a task until it finishes or is stopped. Reports the end only after its remaining work has
 /// stopped, so that its slot is not reused early.
-async fn execute(executor: &dyn Executor, task: Task, execution: Execution) {
-    let Execution { id, events, has_slot, stopped } = execution;
+async fn execute(executor: &dyn Executor, task: Task, channels: TaskChannels) {
+    let TaskChannels { id, events, has_slot, stopped } = channels;
     let mut end = EndGuard { id, events: events.clone(), outcome: None };
     // Every clone of the report shares this sender, so the channel closes with the last clone.
     let (alive, mut released) = mpsc::channel::<()>(1);
     let notify = move |update| {
         let _alive = &alive;
         // If the worker loop has exited, all tasks are being stopped anyway.
-        let _ = events.send((id, ExecutionEvent::TaskUpdate(update)));
+        let _ = events.send((id, TaskEvent::TaskUpdate(update)));
     };
     tokio::select! {
         biased;
@@ -316,7 +312,7 @@ async fn execute(executor: &dyn Executor, task: Task, execution: Execution) {
         }
         _ = stopped => end.outcome = Some(Outcome::Failed("task was stopped".into())),
     }
-    if time::timeout(LINGER, released.recv()).await.is_err() {
+    if time::timeout(RELEASE_TIMEOUT, released.recv()).await.is_err() {
         tracing::warn!(
             ?id,
             "Timed out waiting for a finished task to release its resources; reporting its end anyway"
@@ -326,8 +322,8 @@ async fn execute(executor: &dyn Executor, task: Task, execution: Execution) {
 
 /// Reports the end of a task on drop, so that even a panic releases the lease.
 struct EndGuard {
-    id: RunId,
-    events: mpsc::UnboundedSender<(RunId, ExecutionEvent)>,
+    id: TaskId,
+    events: mpsc::UnboundedSender<(TaskId, TaskEvent)>,
     outcome: Option<Outcome>,
 }
 
@@ -337,7 +333,7 @@ impl Drop for EndGuard {
         let outcome = outcome.unwrap_or_else(|| {
             Outcome::Failed("the worker's task ended without an outcome".into())
         });
-        let _ = self.events.send((self.id, ExecutionEvent::Ended(outcome)));
+        let _ = self.events.send((self.id, TaskEvent::Ended(outcome)));
     }
 }
 

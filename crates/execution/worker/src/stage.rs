@@ -18,11 +18,11 @@ use bbb_staging::{Request, Sources, Staging, StagingChoice};
 
 use crate::{
     cleanup::Cleaner,
+    coordinator::LeaseHolder,
+    damage_check::DiskDamageCheck,
     error::{Error, within},
     executor::Report,
-    lease_holder::LeaseHolder,
     load::LoadedAction,
-    lost_writes::LostWrites,
     prepared::Prepared,
     settings::Settings,
 };
@@ -52,7 +52,7 @@ pub struct InputStager {
     /// See [`Settings::input_root`].
     input_root: Option<PathBuf>,
     has_persistent_workers: bool,
-    holder: Arc<dyn LeaseHolder>,
+    coordinator: Arc<dyn LeaseHolder>,
     /// The store on the file system of the exec root.
     pub(crate) store: Option<Arc<dyn ExternalEntries>>,
 }
@@ -72,7 +72,7 @@ impl InputStager {
     /// Takes over the worker's folder and probes the staging methods. Cleanup runs in `tasks`.
     pub(crate) fn start(
         settings: &Settings,
-        holder: Arc<dyn LeaseHolder>,
+        coordinator: Arc<dyn LeaseHolder>,
         probe: &Probe,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
@@ -89,7 +89,7 @@ impl InputStager {
             deadline: settings.fetch_deadline,
             input_root: settings.input_root.clone(),
             has_persistent_workers: settings.persistent_workers > 0,
-            holder,
+            coordinator,
             store: None,
         })
     }
@@ -104,12 +104,12 @@ impl InputStager {
         let is_plain_wanted = match submission.layer_use {
             LayerUse::Never => true,
             LayerUse::Always => false,
-            // Nodes of 0.2.0 ask for the plain run of a recheck only by its scope.
+            // Nodes of 0.2.0 ask for the plain execution of a recheck only by its scope.
             LayerUse::Auto | LayerUse::OnlyIfLazy => loaded.is_recheck(),
         };
         // A failure that the layer may have caused needs a second attempt, without it.
         let has_fallback = !submission.runs_once && loaded.task.attempt == 1;
-        // A layer can spare a run or a download as soon as one input may stay unread.
+        // A layer can spare an execution or a download as soon as one input may stay unread.
         let is_trivial = loaded.inputs.totals().files <= 1
             && Staging::is_as_small_as(&loaded.inputs, self.copied_files);
         self.staging.can_overlay(&loaded.inputs)
@@ -146,7 +146,7 @@ impl InputStager {
             let task = &loaded.task;
             let name = format!("{}-{}", task.operation, task.attempt);
             let folder = Arc::new(self.cleaner.folder(&name, report).await?);
-            let lost_writes = LostWrites::from_now(self.store.as_ref());
+            let damage_check = DiskDamageCheck::from_now(self.store.as_ref());
             let request = Request {
                 tree: loaded.inputs.clone(),
                 directories: loaded.directories.clone(),
@@ -156,7 +156,7 @@ impl InputStager {
                 sources: Sources {
                     instance: task.submission.key.instance.clone(),
                     stores: loaded.stores.clone(),
-                    files: self.holder.local_files(task),
+                    files: self.coordinator.local_files(task),
                     concurrency: self.concurrency,
                 },
                 space: Arc::clone(&folder) as _,
@@ -166,7 +166,7 @@ impl InputStager {
                 Err(error) => return Err(loaded.staging_error(error).await),
             };
             let staged = Staged { needed_bytes: needed_bytes(&loaded), fetched_bytes };
-            Ok(Prepared::new(Arc::new(loaded), inputs, staged, folder, lost_writes))
+            Ok(Prepared::new(Arc::new(loaded), inputs, staged, folder, damage_check))
         })
         .await
     }

@@ -1,6 +1,6 @@
-//! Recognizes a command that has failed because of how its inputs were staged.
+//! Recognizes a command that has failed because its inputs were staged as an overlay, as hard links or below the FUSE layer, and adds a hint or causes a retry.
 //!
-//! The kernel tells only the command of such an error. So this reads what the command has printed.
+//! The kernel reports errors such as `EXDEV` only to the command, so this searches the command's stdout and stderr.
 
 use std::{
     fs::File,
@@ -26,10 +26,10 @@ const EXDEV: &[&str] = &["cross-device", "crossesdevices", "exdev"];
 const EOVERFLOW: &[&str] = &["value too large for", "eoverflow"];
 
 /// What a write, `chmod`, `tar` and `gzip` say about a hard link into the store.
-const OF_HARD_LINKS: &[&str] =
+const HARD_LINK_ERRORS: &[&str] =
     &["permission denied", "not permitted", "changed as we read", "other link"];
 
-const OF_BAD_SECTORS: &[&str] = &["input/output error", "i/o error", "bus error"];
+const BAD_SECTOR_ERRORS: &[&str] = &["input/output error", "i/o error", "bus error"];
 
 const LINK_HINT: &str = "inputs are read-only hard links on this worker (--hard_link_inputs); if the \
                          command needs copies, give it the platform property staging=plain";
@@ -53,7 +53,7 @@ impl Ran {
                 let _folder = folder;
                 // A stream that cannot be read fails the action later, when it is hashed.
                 let text = streams.map(|path| tail(&path).unwrap_or_default()).concat();
-                Ok([EXDEV, EOVERFLOW, OF_HARD_LINKS, OF_BAD_SECTORS]
+                Ok([EXDEV, EOVERFLOW, HARD_LINK_ERRORS, BAD_SECTOR_ERRORS]
                     .map(|phrases| phrases.iter().any(|it| text.contains(it))))
             })
             .await?;
@@ -64,7 +64,7 @@ impl Ran {
         // The layer brings an overlay also to small trees, and inode numbers beyond 32 bits.
         if self.prepared.input_layer.is_some() && (is_rename || is_overflow) {
             let why = "the command failed with an error that the layer of --reuse and --lazy_inputs can cause";
-            return self.blame_layer(why.into(), settings);
+            return self.retry_without_layer(why.into(), settings);
         }
         let hint = if is_overlay {
             is_rename.then_some(RENAME_HINT)

@@ -12,7 +12,7 @@ use prost_types::{Struct, Value, value::Kind};
 /// decode and print it.
 const STRUCT: &str = "type.googleapis.com/google.protobuf.Struct";
 
-/// What the scheduler learns of a run. The peak of a control group is left out, because it counts cached files.
+/// The measurement from which the scheduler estimates later executions. The peak of a cgroup is left out, because it counts cached files.
 pub(crate) fn measurement(exit: &Exit) -> Measurement {
     let Usage { wall, user, system, max_rss_bytes, .. } = exit.usage;
     Measurement {
@@ -25,7 +25,7 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 
 /// The `auxiliary_metadata` of a result: a `google.protobuf.Struct` with the numbers `user_cpu_ms`,
 /// `system_cpu_ms`, `max_rss_bytes` (of the largest process), `peak_memory_bytes` (of all together, where
-/// control groups measure it), `read_bytes` and `written_bytes` (block devices).
+/// cgroups measure it), `read_bytes` and `written_bytes` (block devices).
 ///
 /// The `texts` that have a value are added:
 /// - `source` is the file that the command compiled: a cache lookup reads no command, and has no other way to learn it.

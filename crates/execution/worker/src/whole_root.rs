@@ -1,5 +1,4 @@
-//! An input root at `/` shares `tmp`, `sys`, `proc` and `dev` with the sandbox's own mounts. This module makes sure
-//! that no mount silently hides an input or an output. Pure.
+//! Checks an action whose input root is mounted at `/`. Its inputs then share `tmp`, `sys`, `proc` and `dev` with the sandbox's own mounts, and no mount may silently hide an input or an output.
 
 use bbb_platform::names::INPUT_ROOT;
 use bbb_reads::Entry;

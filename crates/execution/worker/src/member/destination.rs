@@ -1,18 +1,18 @@
-//! Decides where a result is cached, in the client's scope or for everybody, and records who made it.
+//! Decides where a result is cached, in the client's scope or for everybody, and attaches its provenance.
 
 use bbb_digest::Digest;
 use bbb_store::{ActionResult, Provenance, Scoped, WithOffline};
 
-use crate::lease_holder::FinishedRun;
+use crate::coordinator::FinishedRun;
 
-/// A worker, as the member that holds its lease knows it.
+/// The worker that produced a result, as its coordinator knows it.
 #[derive(Clone, Copy, Debug)]
 pub struct ResultWriter<'a> {
     /// Its name in the cluster.
     pub name: &'a str,
     /// The verified identity of an external worker; empty for a member.
     pub identity: &'a str,
-    /// Whether its word counts that a run was hermetic.
+    /// Whether the worker is trusted when it reports an execution as hermetic.
     pub may_share: bool,
 }
 
@@ -28,10 +28,11 @@ impl ResultWriter<'_> {
     }
 
     /// The key of the result in the action cache.
-    pub(super) fn key(self, run: FinishedRun<'_>) -> Digest {
-        let action = run.task.submission.key.action;
-        let action = if run.facts.was_denied_network { WithOffline::key(action) } else { action };
-        self.scope(run).map_or(action, |scope| Scoped::key(scope, action))
+    pub(super) fn key(self, execution: FinishedRun<'_>) -> Digest {
+        let action = execution.task.submission.key.action;
+        let action =
+            if execution.facts.was_denied_network { WithOffline::key(action) } else { action };
+        self.scope(execution).map_or(action, |scope| Scoped::key(scope, action))
     }
 
     /// The result as it is stored.
@@ -48,7 +49,7 @@ impl ResultWriter<'_> {
             had_network: facts.had_network,
             warm_tool: facts.warm.as_ref().map(|warm| warm.tool.clone()).unwrap_or_default(),
             worker_identity: self.identity.to_owned(),
-            read_facts: facts.read_facts().to_vec(),
+            read_facts: facts.reuse_fingerprint().to_vec(),
             has_unique_exec_root: submission.requirement.contains(bbb_platform::UNIQUE_EXEC_ROOT),
             ..Provenance::default()
         };

@@ -1,4 +1,4 @@
-//! Answers a retry from the action cache. An earlier run may have cached its result and then lost its report.
+//! Answers a retry from the action cache. An earlier attempt may have cached its result and then lost its report.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcom
     let action = submission.key.action;
     let mut cache = instances.get(&submission.key.instance).action_cache;
     if let Some(scope) = &submission.key.restrictions.scope {
-        // The worker does not know the scope's lifetime. An earlier run of this operation is not older than the operation.
+        // The worker does not know the scope's lifetime. An earlier attempt of this operation is not older than the operation.
         let lifetime = task.queued_at.elapsed().unwrap_or_default() + LOOKUP_DEADLINE;
         cache = Arc::new(Scoped::new(cache, Arc::clone(scope), lifetime));
     }
@@ -54,7 +54,7 @@ pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcom
     Some(Outcome::Decided(response.encode_to_vec().into()))
 }
 
-/// Whether a run of this very operation made the result. The time at which it was queued identifies it.
+/// Whether an attempt of this very operation made the result. The time at which it was queued identifies it.
 fn is_result_of(task: &Task, result: &ActionResult) -> bool {
     let queued =
         result.execution_metadata.as_ref().and_then(|times| times.queued_timestamp.as_ref());

@@ -1,4 +1,4 @@
-//! Adds a run to the history of its command, for reuse and for lazy inputs.
+//! Stores the read set of an execution in the history of its command. Later actions use it to reuse the result (`--reuse`) and to prefetch lazy inputs.
 
 use std::sync::Arc;
 
@@ -8,9 +8,9 @@ use bbb_sync::with_causes;
 use tokio::sync::Semaphore;
 
 use super::{Member, ResultWriter};
-use crate::lease_holder::FinishedRun;
+use crate::coordinator::FinishedRun;
 
-/// The most runs that are being written in the background. Further ones are left out.
+/// The most read sets that are being written in the background. Further ones are left out.
 const MAX_BACKGROUND_WRITES: usize = 256;
 
 /// Writes the history in the background, for a node whose results do not wait for the bucket.
@@ -28,14 +28,18 @@ impl BackgroundHistory {
 }
 
 impl Member {
-    /// Does nothing for a run without a recording. A failure only makes a later action run, or fetch more.
-    pub(super) async fn add_to_history(&self, writer: ResultWriter<'_>, run: FinishedRun<'_>) {
-        let Some(recording) = &run.facts.recording else { return };
-        let fingerprint = run.facts.read_facts().to_vec();
+    /// Does nothing for an execution without a recording. A failure only makes a later action run, or fetch more.
+    pub(super) async fn add_to_history(
+        &self,
+        writer: ResultWriter<'_>,
+        execution: FinishedRun<'_>,
+    ) {
+        let Some(recording) = &execution.facts.recording else { return };
+        let fingerprint = execution.facts.reuse_fingerprint().to_vec();
         let recording = Recording { fingerprint, ..Recording::clone(recording) };
-        let action = run.task.submission.key.action;
-        let stores = self.instances.get(&run.task.submission.key.instance);
-        let scope = writer.scope(run).map(str::to_owned);
+        let action = execution.task.submission.key.action;
+        let stores = self.instances.get(&execution.task.submission.key.instance);
+        let scope = writer.scope(execution).map(str::to_owned);
         let write = async move {
             let history = History {
                 stores: &stores,

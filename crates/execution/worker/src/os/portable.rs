@@ -1,4 +1,4 @@
-//! With the calls of POSIX.
+//! POSIX fallbacks for the calls in `linux.rs`, so that a worker also runs on macOS.
 
 use std::{ffi::CStr, fs::File, io, os::fd::OwnedFd, path::Path};
 
@@ -11,7 +11,7 @@ pub(crate) fn for_each_name(
     Dir::read_from(directory)?.try_for_each(|entry| visit(entry?.file_name()))
 }
 
-/// Only the reuse of folders needs them, and that needs a sandbox that isolates files.
+/// Only the reuse of folders needs inode flags, and that needs a sandbox that isolates files.
 pub(crate) fn inode_flags(_: &OwnedFd) -> Option<u32> {
     None
 }

@@ -34,11 +34,11 @@ fn file_to_expand(argument: &str) -> Option<&str> {
     (!path.is_empty() && !path.starts_with('@') && !path.contains("//")).then_some(path)
 }
 
-/// What is left to do in [`expand`].
-enum Step {
+/// An item on the stack of [`expand`].
+enum Pending {
     Argument(String),
     /// All lines of this file are expanded.
-    Close(OutputPath),
+    EndOfFile(OutputPath),
 }
 
 /// Replaces each `@file` by the lines of that input, and so on within these.
@@ -49,15 +49,15 @@ pub(super) async fn expand(
     loaded: &LoadedAction,
     flag_files: Vec<String>,
 ) -> Result<Vec<String>, Declined> {
-    let mut steps: Vec<_> = flag_files.into_iter().rev().map(Step::Argument).collect();
+    let mut stack: Vec<_> = flag_files.into_iter().rev().map(Pending::Argument).collect();
     let mut expanded = Vec::new();
     let mut open = HashSet::new();
     let mut files = 0;
     let mut left_bytes = MAX_FLAG_FILE_BYTES;
-    while let Some(step) = steps.pop() {
-        let argument = match step {
-            Step::Argument(argument) => argument,
-            Step::Close(path) => {
+    while let Some(pending) = stack.pop() {
+        let argument = match pending {
+            Pending::Argument(argument) => argument,
+            Pending::EndOfFile(path) => {
                 open.remove(&path);
                 continue;
             }
@@ -75,8 +75,8 @@ pub(super) async fn expand(
             let what = format!("the flag file {path} includes itself");
             return Err(Error::from(Invalid::new("command.arguments", what)).into());
         }
-        steps.push(Step::Close(path));
-        steps.extend(text.lines().rev().map(|line| Step::Argument(line.to_owned())));
+        stack.push(Pending::EndOfFile(path));
+        stack.extend(text.lines().rev().map(|line| Pending::Argument(line.to_owned())));
     }
     Ok(expanded)
 }

@@ -1,4 +1,4 @@
-//! The idle persistent workers of a node, within its limits on their number and memory, and what is known of their tools.
+//! The pool of idle persistent worker processes, bounded in number and memory. It also remembers which protocol each tool speaks, and which tools do not work.
 
 use std::{
     collections::VecDeque,
@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{
-    Declined, PersistentStats, WarmRun, decline, job::Key, process::WorkerProcess,
+    Declined, PersistentStats, WarmRun, action::WorkerKey, decline, process::WorkerProcess,
     protocol::Protocol,
 };
 
@@ -36,22 +36,22 @@ const MAX_TOOLS: usize = 256;
 
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// The right to have one process.
-pub(super) type Seat = OwnedSemaphorePermit;
+/// A permit for one process, busy or idle.
+pub(super) type ProcessPermit = OwnedSemaphorePermit;
 
-pub(super) struct Pool {
-    seats: Arc<Semaphore>,
+pub(super) struct ProcessPool {
+    permits: Arc<Semaphore>,
     limit: usize,
     memory_bytes: u64,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     /// The longest idle first.
-    idle: VecDeque<Idle>,
-    /// The last changed last.
-    tools: VecDeque<(Arc<Key>, Known)>,
+    idle: VecDeque<IdleProcess>,
+    /// The protocol status of each tool, the most recently updated last.
+    tools: VecDeque<(Arc<WorkerKey>, ProtocolStatus)>,
     /// The memory that running actions have asked for.
     reserved_bytes: u64,
     is_closed: bool,
@@ -60,58 +60,58 @@ struct State {
 }
 
 /// A suspended process.
-pub(super) struct Idle {
-    key: Arc<Key>,
+pub(super) struct IdleProcess {
+    key: Arc<WorkerKey>,
     process: WorkerProcess,
-    seat: Seat,
+    permit: ProcessPermit,
     since: Instant,
 }
 
-enum Known {
+enum ProtocolStatus {
     Speaks(Protocol),
     Failed { trials: u32, at: Instant, reason: String },
 }
 
 /// The memory of a running action. Dropping it gives the memory back.
-pub(super) struct Reserved<'a> {
-    pool: &'a Pool,
+pub(super) struct MemoryReservation<'a> {
+    pool: &'a ProcessPool,
     bytes: u64,
 }
 
-impl Pool {
+impl ProcessPool {
     /// A pool of at most `limit` processes, on a worker with `memory_bytes`. They end when `tasks` stops.
     pub(super) fn start(limit: usize, memory_bytes: u64, tasks: &TaskGroup) -> Arc<Self> {
-        let seats = Arc::new(Semaphore::new(limit));
-        let pool = Arc::new(Self { seats, limit, memory_bytes, state: Mutex::default() });
+        let permits = Arc::new(Semaphore::new(limit));
+        let pool = Arc::new(Self { permits, limit, memory_bytes, state: Mutex::default() });
         let swept = Arc::clone(&pool);
         let stop = tasks.stop();
         tasks.spawn("idle persistent workers", async move {
             while stop.until_requested(time::sleep(SWEEP_EVERY)).await.is_some() {
                 lock(&swept.state).sweep();
             }
-            *lock(&swept.state) = State { is_closed: true, ..State::default() };
+            *lock(&swept.state) = PoolState { is_closed: true, ..PoolState::default() };
         });
         pool
     }
 
     /// Ends as many idle processes as an action needs to have `bytes` of memory.
-    pub(super) fn reserve(&self, bytes: u64) -> Reserved<'_> {
+    pub(super) fn reserve(&self, bytes: u64) -> MemoryReservation<'_> {
         let mut state = lock(&self.state);
         state.reserved_bytes = state.reserved_bytes.saturating_add(bytes);
         state.trim(self.memory_bytes);
-        Reserved { pool: self, bytes }
+        MemoryReservation { pool: self, bytes }
     }
 
     /// The protocols to try with a new process, the likeliest first.
     pub(super) fn protocols(
         &self,
-        key: &Key,
+        key: &WorkerKey,
         named: Option<Protocol>,
     ) -> Result<Vec<Protocol>, Declined> {
         let state = lock(&self.state);
         match state.tools.iter().find(|(known, _)| **known == *key).map(|(_, known)| known) {
-            Some(Known::Speaks(protocol)) => Ok(vec![*protocol]),
-            Some(Known::Failed { trials: MAX_FAILED_TRIALS.., at, reason })
+            Some(ProtocolStatus::Speaks(protocol)) => Ok(vec![*protocol]),
+            Some(ProtocolStatus::Failed { trials: MAX_FAILED_TRIALS.., at, reason })
                 if at.elapsed() < IDLE_TIMEOUT =>
             {
                 decline(format!("the tool failed for earlier actions: {reason}"))
@@ -122,32 +122,38 @@ impl Pool {
     }
 
     /// Remembers that a tool has answered in `protocol`.
-    pub(super) fn note_protocol(&self, key: &Arc<Key>, protocol: Protocol) {
-        lock(&self.state).learn(key, |_| Known::Speaks(protocol));
+    pub(super) fn record_protocol(&self, key: &Arc<WorkerKey>, protocol: Protocol) {
+        lock(&self.state).learn(key, |_| ProtocolStatus::Speaks(protocol));
     }
 
     /// Remembers that a tool has answered in no protocol.
-    pub(super) fn note_failed_trial(&self, key: &Arc<Key>, reason: &str) {
-        let failed =
-            |trials| Known::Failed { trials, at: Instant::now(), reason: reason.to_owned() };
+    pub(super) fn record_failed_trial(&self, key: &Arc<WorkerKey>, reason: &str) {
+        let failed = |trials| ProtocolStatus::Failed {
+            trials,
+            at: Instant::now(),
+            reason: reason.to_owned(),
+        };
         lock(&self.state).learn(key, |before| match before {
-            Some(Known::Failed { trials, .. }) => failed(trials.saturating_add(1)),
+            Some(ProtocolStatus::Failed { trials, .. }) => failed(trials.saturating_add(1)),
             Some(speaks) => speaks,
             None => failed(1),
         });
     }
 
-    /// Takes the warmest idle process for `key`, or else a seat for a new one. For that, another idle one may end.
-    pub(super) fn take(&self, key: &Key) -> Result<(Seat, Option<WorkerProcess>), Declined> {
+    /// Takes the most recently used idle process for `key`, or else a permit for a new one. For that, another idle one may end.
+    pub(super) fn take(
+        &self,
+        key: &WorkerKey,
+    ) -> Result<(ProcessPermit, Option<WorkerProcess>), Declined> {
         let mut state = lock(&self.state);
         state.sweep();
         let warmest = state.idle.iter().rposition(|idle| *idle.key == *key);
         if let Some(idle) = warmest.and_then(|index| state.idle.remove(index)) {
-            return Ok((idle.seat, Some(idle.process)));
+            return Ok((idle.permit, Some(idle.process)));
         }
-        let vacant = Arc::clone(&self.seats).try_acquire_owned().ok();
-        match vacant.or_else(|| Some(state.idle.pop_front()?.seat)) {
-            Some(seat) => Ok((seat, None)),
+        let vacant = Arc::clone(&self.permits).try_acquire_owned().ok();
+        match vacant.or_else(|| Some(state.idle.pop_front()?.permit)) {
+            Some(permit) => Ok((permit, None)),
             None => decline(format!("all were busy (--persistent_workers={})", self.limit)),
         }
     }
@@ -166,7 +172,7 @@ impl Pool {
         let state = lock(&self.state);
         let idle = state.idle.len();
         PersistentStats {
-            busy: self.limit.saturating_sub(self.seats.available_permits() + idle),
+            busy: self.limit.saturating_sub(self.permits.available_permits() + idle),
             idle,
             idle_bytes: state.idle.iter().map(|idle| idle.process.sample.resident_bytes).sum(),
             ..state.counts
@@ -174,7 +180,7 @@ impl Pool {
     }
 
     /// Keeps a suspended process for later requests, if the limits allow it.
-    pub(super) fn put(&self, idle: Idle) {
+    pub(super) fn put(&self, idle: IdleProcess) {
         let mut state = lock(&self.state);
         let fits = idle.process.sample.resident_bytes <= self.memory_bytes / IDLE_SHARE;
         if fits && idle.process.answered < MAX_REQUESTS && !state.is_closed {
@@ -184,16 +190,16 @@ impl Pool {
     }
 }
 
-impl Idle {
-    pub(super) fn new(seat: Seat, key: &Arc<Key>, process: WorkerProcess) -> Self {
-        Self { key: Arc::clone(key), process, seat, since: Instant::now() }
+impl IdleProcess {
+    pub(super) fn new(permit: ProcessPermit, key: &Arc<WorkerKey>, process: WorkerProcess) -> Self {
+        Self { key: Arc::clone(key), process, permit, since: Instant::now() }
     }
 }
 
-impl State {
+impl PoolState {
     fn sweep(&mut self) {
         self.idle
-            .retain_mut(|idle| idle.since.elapsed() < IDLE_TIMEOUT && !idle.process.is_spoiled());
+            .retain_mut(|idle| idle.since.elapsed() < IDLE_TIMEOUT && !idle.process.is_unusable());
     }
 
     /// Ends the longest idle processes until the others fit beside the running actions.
@@ -208,7 +214,11 @@ impl State {
         }
     }
 
-    fn learn(&mut self, key: &Arc<Key>, update: impl FnOnce(Option<Known>) -> Known) {
+    fn learn(
+        &mut self,
+        key: &Arc<WorkerKey>,
+        update: impl FnOnce(Option<ProtocolStatus>) -> ProtocolStatus,
+    ) {
         let index = self.tools.iter().position(|(known, _)| known == key);
         let before = index.and_then(|index| self.tools.remove(index)).map(|(_, known)| known);
         self.tools.push_back((Arc::clone(key), update(before)));
@@ -218,7 +228,7 @@ impl State {
     }
 }
 
-impl Drop for Reserved<'_> {
+impl Drop for MemoryReservation<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.pool.state);
         state.reserved_bytes = state.reserved_bytes.saturating_sub(self.bytes);
@@ -227,7 +237,7 @@ impl Drop for Reserved<'_> {
 
 /// A handle on the persistent workers of a node. The default stands for none.
 #[derive(Clone, Default)]
-pub struct PersistentWorkers(pub(super) Option<Arc<Pool>>);
+pub struct PersistentWorkers(pub(super) Option<Arc<ProcessPool>>);
 
 impl PersistentWorkers {
     /// All zero if persistent workers are off.

@@ -1,4 +1,4 @@
-//! One persistent worker in its sandbox. Between requests it is stopped.
+//! One persistent worker process in its sandbox: starts it, exchanges requests and responses over stdin and stdout, and suspends it between requests.
 
 use std::{
     any::Any,
@@ -17,18 +17,19 @@ use tokio::{
 };
 
 use super::{
-    Declined, decline,
-    job::Job,
+    Declined,
+    action::PersistentAction,
+    decline,
     protocol::{Protocol, WorkRequest, WorkResponse},
-    root::{Changes, CopiedOutputs, LastingRoot},
+    root::{Changes, CopiedOutputs, PersistentRoot},
 };
 use crate::{
     cleanup::{Cleaner, SharedFolder},
+    damage_check::DiskDamageCheck,
     error::{Error, blocking},
     executor::Report,
     folder_parts::FolderPart,
-    lost_writes::LostWrites,
-    run::{SLACK, SandboxRunner},
+    run::{SANDBOX_GRACE, SandboxRunner},
     scratch::MonitoredAction,
 };
 
@@ -37,16 +38,16 @@ use crate::{
 const STALL: Duration = Duration::from_secs(5);
 const STALL_CPU: Duration = Duration::from_millis(50);
 
-/// A tool with watches is replaced after more changes than this. The kernel drops events beyond 16,384 by default, and
+/// A tool with inotify watches is replaced after more changes than this. The kernel drops events beyond 16,384 by default, and
 /// one change makes several.
 const MAX_WATCHED_CHANGES: usize = 1024;
 
-/// How long a tool with watches gets to notice new and removed files. TypeScript waits 1 s before it reads a changed folder.
+/// How long a tool with inotify watches gets to notice new and removed files. TypeScript waits 1 s before it reads a changed folder.
 const RESCAN_DELAY: Duration = Duration::from_millis(1250);
 
-/// A tool has handled its events once none of its threads has run for this many looks in a row. After [`MAX_BUSY`] it is replaced.
-const RESTING_LOOKS: u32 = 3;
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+/// A tool has handled its events once none of its threads has run for this many polls in a row. After [`MAX_BUSY`] it is replaced.
+const IDLE_POLLS: u32 = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_BUSY: Duration = Duration::from_secs(5);
 
 const READ_BYTES: usize = 64 << 10;
@@ -56,13 +57,13 @@ pub(super) struct WorkerProcess {
     spawned: Spawned,
     protocol: Protocol,
     /// Shared with blocking work, which may outlive a cancelled action.
-    root: Arc<Mutex<LastingRoot>>,
-    /// As of its last suspension.
+    root: Arc<Mutex<PersistentRoot>>,
+    /// The folders that the tool had open at its last suspension.
     open: Arc<OpenFolders>,
-    /// What has changed since the request before the current one.
+    /// The changes to the inputs since the previous request.
     pub(super) changes: Changes,
-    /// Counts from its start, because its copies of inputs are as old.
-    lost_writes: LostWrites,
+    /// Covers the whole life of the process, because its copies of inputs are as old.
+    damage_check: DiskDamageCheck,
     /// Counts its folder against the store's limit.
     monitored: MonitoredAction,
     all_exited: oneshot::Receiver<()>,
@@ -72,8 +73,8 @@ pub(super) struct WorkerProcess {
     pub(super) sample: Sample,
 }
 
-/// A response, and what it took.
-pub(super) struct Answer {
+/// A response with the resource usage of its request.
+pub(super) struct MeasuredResponse {
     pub(super) response: WorkResponse,
     pub(super) usage: Usage,
     /// 1 for the first request of a process.
@@ -82,50 +83,51 @@ pub(super) struct Answer {
 
 /// Held by the sandbox until all processes of the tool have exited.
 struct Guard {
-    _own: SharedFolder,
+    _folder: SharedFolder,
     _image: Option<Arc<dyn Any + Send + Sync>>,
-    _cache: Option<Arc<crate::sandbox_cache::CacheUse>>,
+    _cache: Option<Arc<crate::sandbox_cache::CacheGuard>>,
     _alive: oneshot::Sender<()>,
 }
 
 impl WorkerProcess {
-    /// Starts the tool of `job` in a new exec root with the job's inputs.
+    /// Starts the tool of `action` in a new exec root with the action's inputs.
     pub(super) async fn start(
         plain: &SandboxRunner,
         cleaner: &Cleaner,
-        job @ Job { prepared, key, .. }: &Job<'_>,
+        action @ PersistentAction { prepared, key, .. }: &PersistentAction<'_>,
         protocol: Protocol,
     ) -> Result<Self, Declined> {
-        let own = make_folder(cleaner, prepared.image.is_some()).await?;
-        let monitored = plain.disk_monitor.begin(own.path(), Arc::clone(own.claim()));
-        let root = Arc::new(Mutex::new(LastingRoot::new(Arc::clone(&own))));
-        update(&root, job, Arc::default()).await?;
+        let process_folder = make_folder(cleaner, prepared.image.is_some()).await?;
+        let monitored =
+            plain.disk_monitor.begin(process_folder.path(), Arc::clone(process_folder.claim()));
+        let root = Arc::new(Mutex::new(PersistentRoot::new(Arc::clone(&process_folder))));
+        update(&root, action, Arc::default()).await?;
         let (alive, all_exited) = oneshot::channel();
         let guard = Guard {
-            _own: Arc::clone(&own),
+            _folder: Arc::clone(&process_folder),
             _image: prepared.image.as_ref().map(|image| Arc::clone(&image.guard)),
             _cache: prepared.cache.clone(),
             _alive: alive,
         };
-        let log = own.part(FolderPart::Stderr);
+        let log = process_folder.part(FolderPart::Stderr);
         let request = Request {
             environment: key
                 .environment
                 .iter()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
-            image: prepared.image_root(&own),
+            image: prepared.image_root(&process_folder),
             user: key.user,
-            mount_point: key.confinement.mount_point.clone(),
+            mount_point: key.sandbox_config.mount_point.clone(),
             working_directory: key.working_directory.as_str().into(),
-            network: key.confinement.network,
-            caches: key.confinement.caches.clone(),
-            limits: key.confinement.limits,
+            network: key.sandbox_config.network,
+            caches: key.sandbox_config.caches.clone(),
+            limits: key.sandbox_config.limits,
             guard: Some(Arc::new(guard)),
             ..Request::new(
                 key.arguments.iter().map(Into::into).collect(),
-                ExecRoot::Plain(own.part(FolderPart::Root)),
-                own.part(FolderPart::Temporary),
+                ExecRoot::Plain(process_folder.part(FolderPart::Root)),
+                process_folder.part(FolderPart::Temporary),
                 log.clone(),
                 log,
             )
@@ -137,7 +139,7 @@ impl WorkerProcess {
             root,
             open: Arc::default(),
             changes: Changes::default(),
-            lost_writes: prepared.lost_writes.clone(),
+            damage_check: prepared.damage_check.clone(),
             monitored,
             all_exited,
             answered: 0,
@@ -145,9 +147,9 @@ impl WorkerProcess {
         })
     }
 
-    /// Gives a suspended process the inputs of `job`, and lets it continue.
-    pub(super) async fn resume(&mut self, job: &Job<'_>) -> Result<(), Declined> {
-        self.changes = update(&self.root, job, Arc::clone(&self.open)).await?;
+    /// Gives a suspended process the inputs of `action`, and lets it continue.
+    pub(super) async fn resume(&mut self, action: &PersistentAction<'_>) -> Result<(), Declined> {
+        self.changes = update(&self.root, action, Arc::clone(&self.open)).await?;
         self.spawned.control.resume().await?;
         if !self.open.has_watches {
             return Ok(());
@@ -157,25 +159,25 @@ impl WorkerProcess {
         if edited + added_or_removed > MAX_WATCHED_CHANGES {
             return decline("the tool's watches may have lost events");
         }
-        self.until_resting().await?;
+        self.wait_until_idle().await?;
         if added_or_removed > 0 {
             time::sleep(RESCAN_DELAY).await;
-            self.until_resting().await?;
+            self.wait_until_idle().await?;
         }
         Ok(())
     }
 
-    async fn until_resting(&mut self) -> Result<(), Declined> {
+    async fn wait_until_idle(&mut self) -> Result<(), Declined> {
         let began = Instant::now();
-        let mut looks = 0;
+        let mut idle_polls = 0;
         let mut before = None;
-        while looks < RESTING_LOOKS {
+        while idle_polls < IDLE_POLLS {
             if began.elapsed() > MAX_BUSY {
                 return decline("the tool stays busy without a request");
             }
-            time::sleep(LOOK_EVERY).await;
+            time::sleep(POLL_INTERVAL).await;
             let switches = self.spawned.control.switches_at_rest().await?;
-            looks = if switches.is_some() && switches == before { looks + 1 } else { 0 };
+            idle_polls = if switches.is_some() && switches == before { idle_polls + 1 } else { 0 };
             before = switches;
         }
         Ok(())
@@ -184,12 +186,12 @@ impl WorkerProcess {
     /// Sends a request and waits for its response. In a trial of the protocol, does not wait for an idle process.
     ///
     /// # Errors
-    /// What was odd, for the action's user.
+    /// A description of the tool's misbehaviour, for the action's user.
     pub(super) async fn call(
         &mut self,
         request: &WorkRequest,
         is_trial: bool,
-    ) -> Result<Answer, String> {
+    ) -> Result<MeasuredResponse, String> {
         let began = Instant::now();
         let response = self.exchange(&self.protocol.encode(request), is_trial).await?;
         let wall = began.elapsed();
@@ -209,7 +211,7 @@ impl WorkerProcess {
             ..Usage::default()
         };
         self.answered += 1;
-        Ok(Answer { response, usage, number: self.answered })
+        Ok(MeasuredResponse { response, usage, number: self.answered })
     }
 
     async fn exchange(&mut self, request: &[u8], is_trial: bool) -> Result<WorkResponse, String> {
@@ -249,17 +251,21 @@ impl WorkerProcess {
         }
     }
 
-    /// Stops the process, and takes the outputs of `job` from its exec root.
-    pub(super) async fn suspend(&mut self, job: &Job<'_>) -> Result<CopiedOutputs, Declined> {
-        let Ok(Ok(open)) = time::timeout(SLACK, self.spawned.control.suspend()).await else {
+    /// Stops the process, and takes the outputs of `action` from its exec root.
+    pub(super) async fn suspend(
+        &mut self,
+        action: &PersistentAction<'_>,
+    ) -> Result<CopiedOutputs, Declined> {
+        let Ok(Ok(open)) = time::timeout(SANDBOX_GRACE, self.spawned.control.suspend()).await
+        else {
             return decline("the tool exited after its response");
         };
         self.open = Arc::new(open);
         let open = Arc::clone(&self.open);
-        let loaded = Arc::clone(&job.prepared.loaded);
-        let folder = Arc::clone(&job.prepared.folder);
-        let max_bytes = job.key.confinement.limits.file_bytes.unwrap_or(u64::MAX);
-        change(&self.root, "take the tool's outputs", move |root| {
+        let loaded = Arc::clone(&action.prepared.loaded);
+        let folder = Arc::clone(&action.prepared.folder);
+        let max_bytes = action.key.sandbox_config.limits.file_bytes.unwrap_or(u64::MAX);
+        with_root(&self.root, "take the tool's outputs", move |root| {
             root.take_outputs(&loaded, folder, &open, max_bytes)
         })
         .await
@@ -267,7 +273,7 @@ impl WorkerProcess {
 
     /// Whether a suspended process has died, has written too much, has printed something after its response, or may have
     /// damaged files.
-    pub(super) fn is_spoiled(&mut self) -> bool {
+    pub(super) fn is_unusable(&mut self) -> bool {
         let mut rest = [0; 16];
         let is_silent = match self.spawned.stdout.try_read(&mut rest) {
             Ok(read @ 1..) => {
@@ -277,30 +283,32 @@ impl WorkerProcess {
             Err(_) => true,
         };
         !is_silent
-            || self.lost_writes.check().is_err()
+            || self.damage_check.check().is_err()
             || self.monitored.exceeded().now_or_never().is_some()
     }
 
     /// Kills the process and waits until none of its descendants is left.
     pub(super) async fn end(self) -> Result<(), Error> {
         drop(self.spawned);
-        match time::timeout(SLACK, self.all_exited).await {
+        match time::timeout(SANDBOX_GRACE, self.all_exited).await {
             Ok(_) => Ok(()),
-            Err(_) => Err(Error::Late { phase: "killing a persistent worker", limit: SLACK }),
+            Err(_) => {
+                Err(Error::Late { phase: "killing a persistent worker", limit: SANDBOX_GRACE })
+            }
         }
     }
 }
 
-/// Makes the inputs in `root` those of `job`.
+/// Makes the inputs in `root` those of `action`.
 async fn update(
-    root: &Arc<Mutex<LastingRoot>>,
-    Job { prepared, key, .. }: &Job<'_>,
+    root: &Arc<Mutex<PersistentRoot>>,
+    PersistentAction { prepared, key, .. }: &PersistentAction<'_>,
     open: Arc<OpenFolders>,
 ) -> Result<Changes, Declined> {
     let loaded = Arc::clone(&prepared.loaded);
-    let staged = View::new(&prepared.root, &key.confinement.mount_point);
+    let staged = View::new(&prepared.root, &key.sandbox_config.mount_point);
     let folder = Arc::clone(&prepared.folder);
-    change(root, "give the tool its inputs", move |root| {
+    with_root(root, "give the tool its inputs", move |root| {
         let _guard = folder;
         root.update(&loaded, &staged, &open)
     })
@@ -308,10 +316,10 @@ async fn update(
 }
 
 /// Runs `work` on a blocking thread. The tool can cause its errors, so they are no faults of the machine.
-async fn change<T: Send + 'static>(
-    root: &Arc<Mutex<LastingRoot>>,
+async fn with_root<T: Send + 'static>(
+    root: &Arc<Mutex<PersistentRoot>>,
     what: &'static str,
-    work: impl FnOnce(&mut LastingRoot) -> io::Result<T> + Send + 'static,
+    work: impl FnOnce(&mut PersistentRoot) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Declined> {
     let root = Arc::clone(root);
     let done = blocking(what, move || Ok(work(&mut lock(&root)))).await?;

@@ -1,4 +1,4 @@
-//! Bazel's worker protocol (`worker_protocol.proto`), without multiplexing and cancellation. Pure.
+//! Encodes requests and decodes responses of Bazel's persistent worker protocol (`worker_protocol.proto`), without multiplexing and cancellation.
 //!
 //! A protobuf message follows its length as a varint. JSON objects follow each other, in protobuf's mapping.
 
@@ -45,10 +45,10 @@ pub(super) struct Input {
 /// A tool's answer to a request.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct WorkResponse {
-    /// What the tool would have exited with.
+    /// The exit code of the request.
     #[prost(int32, tag = "1")]
     pub exit_code: i32,
-    /// What it would have printed.
+    /// The tool's messages, which become the action's stderr.
     #[prost(bytes = "vec", tag = "2")]
     pub output: Vec<u8>,
     // Bazel does not look at the `request_id`, tag 3, without multiplexing.
@@ -58,6 +58,7 @@ pub struct WorkResponse {
 
 /// Bytes that are not exactly one response, whatever follows them.
 #[derive(Debug, PartialEq, Eq)]
+// RENAME: MalformedResponse
 pub struct NoResponse;
 
 impl Protocol {
@@ -86,7 +87,7 @@ impl Protocol {
     /// Decodes all that a tool has written since a request. `None` if more may complete it.
     ///
     /// # Errors
-    /// As early as possible, so that nobody waits for the rest of what only looks like a length.
+    /// If the bytes cannot become a response. This is detected early, so that the caller does not wait for the rest of text that only looks like a length.
     pub fn decode(self, received: &[u8]) -> Result<Option<WorkResponse>, NoResponse> {
         let response = match self {
             _ if received.len() > MAX_RESPONSE_BYTES => return Err(NoResponse),

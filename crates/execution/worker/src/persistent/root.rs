@@ -25,7 +25,7 @@ use rustix::{
     io::Errno,
 };
 
-use self::inputs::{PlacedFolder, Update};
+use self::inputs::{InputSync, PlacedFolder};
 pub(super) use self::{inputs::Changes, outputs::CopiedOutputs};
 use crate::{cleanup::SharedFolder, folder_parts::FolderPart, load::LoadedAction};
 
@@ -36,7 +36,7 @@ const MAX_DEPTH: usize = 128;
 const TIME_STEP: Duration = Duration::from_secs(1);
 
 /// The exec root of one process.
-pub(super) struct LastingRoot {
+pub(super) struct PersistentRoot {
     /// The process's folder, of which the exec root is a part.
     folder: SharedFolder,
     placed: PlacedFolder,
@@ -44,7 +44,7 @@ pub(super) struct LastingRoot {
     modified: Option<SystemTime>,
 }
 
-impl LastingRoot {
+impl PersistentRoot {
     /// The empty exec root in `folder`.
     pub(super) fn new(folder: SharedFolder) -> Self {
         Self { folder, placed: PlacedFolder::default(), modified: None }
@@ -57,13 +57,13 @@ impl LastingRoot {
         staged: &View,
         open: &OpenFolders,
     ) -> io::Result<Changes> {
-        // A new process sees the times of a plain run.
+        // A new process sees the times of a plain execution.
         let modified = (self.modified)
             .map_or_else(bbb_disk::input_mtime, |last| SystemTime::now().max(last + TIME_STEP));
         self.modified = Some(modified);
         let root = self.open()?;
         remove_outputs(&root, loaded, open)?;
-        Update::new(loaded, staged, open, modified).run(&root, &mut self.placed)
+        InputSync::new(loaded, staged, open, modified).run(&root, &mut self.placed)
     }
 
     /// Moves the outputs of `loaded`, at most `max_bytes`, into the action's `folder`.

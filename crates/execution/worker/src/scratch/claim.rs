@@ -54,12 +54,12 @@ impl SpaceClaim {
         Ok(())
     }
 
-    /// A command begins in the folder, maybe after another one has ended there.
+    /// Accepts measurements again when a command starts, possibly after another has ended in the same folder.
     pub(crate) fn open(&self) {
         self.state().is_closed = false;
     }
 
-    /// The action has ended.
+    /// Ignores further measurements, because the command has ended.
     pub(crate) fn close(&self) {
         self.state().is_closed = true;
     }

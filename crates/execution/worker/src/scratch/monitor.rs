@@ -1,4 +1,4 @@
-//! The background tasks that monitor disk usage, and the handle that `run` holds for each action.
+//! Background tasks that measure how much running actions write, and signal the largest writer to stop when the store or the disk is full. `run` registers each command and does the killing.
 
 use std::{
     collections::HashMap,
@@ -25,7 +25,7 @@ use crate::{
 use super::{
     DiskExcess, MonitorId, SpaceClaim,
     measure::{FolderUsage, measure},
-    pace::{MeasurementDue, Pace, choose_victim},
+    pace::{MeasurementDue, MeasurementSchedule, choose_victim},
 };
 
 /// The sampling interval while actions run.
@@ -96,7 +96,11 @@ impl DiskMonitor {
             running: Mutex::default(),
             action_started: Notify::new(),
         });
-        let sampler = Sampler { shared: Arc::clone(&shared), pace: Pace::default(), ending: None };
+        let sampler = Sampler {
+            shared: Arc::clone(&shared),
+            pace: MeasurementSchedule::default(),
+            last_kill: None,
+        };
         tasks.spawn("scratch", sampler.run(tasks.stop()));
         let detector = Arc::clone(&shared);
         tasks.spawn_until_stop(
@@ -142,7 +146,7 @@ impl MonitoredAction {
         }
     }
 
-    /// Returns a finished command's usage if the file system is full or was full during the run.
+    /// Returns a finished command's usage if the file system is full or was full while it ran.
     ///
     /// # Errors
     /// If the folder cannot be read.
@@ -203,14 +207,14 @@ impl MonitorState {
             }
             let disk = DiskSample::of(&self.folder).ok();
             if let Some(full) = disk.filter(DiskSample::is_full) {
-                self.note_full(full);
+                self.mark_all_full(full);
             }
             let pause = disk.map_or(SAMPLE_EVERY, |disk| disk.time_to_fill());
             time::sleep(pause.clamp(MIN_SAMPLE_PAUSE, SAMPLE_EVERY)).await;
         }
     }
 
-    fn note_full(&self, disk: DiskSample) {
+    fn mark_all_full(&self, disk: DiskSample) {
         self.running().all.values_mut().for_each(|entry| entry.full = Some(disk));
     }
 
@@ -246,9 +250,9 @@ impl MonitorState {
 /// The state of the monitoring task.
 struct Sampler {
     shared: Arc<MonitorState>,
-    pace: Pace,
+    pace: MeasurementSchedule,
     /// The last killed action and the time of the kill.
-    ending: Option<(Weak<SpaceClaim>, Instant)>,
+    last_kill: Option<(Weak<SpaceClaim>, Instant)>,
 }
 
 impl Sampler {
@@ -280,7 +284,7 @@ impl Sampler {
     async fn sample(&mut self) -> Result<(), Error> {
         let disk = DiskSample::of(&self.shared.folder)?;
         if disk.is_full() {
-            self.shared.note_full(disk);
+            self.shared.mark_all_full(disk);
         }
         let expected_bytes = self.pace.sample(disk).saturating_mul(SAMPLES_AHEAD);
         let disk = self.shared.reclaimer.reclaim(disk, expected_bytes).await?;
@@ -330,13 +334,13 @@ impl Sampler {
         let is_ending = |(claim, since): &(Weak<SpaceClaim>, Instant)| {
             claim.strong_count() > 0 && since.elapsed() < KILL_TIMEOUT
         };
-        if self.ending.as_ref().is_some_and(is_ending) {
+        if self.last_kill.as_ref().is_some_and(is_ending) {
             return;
         }
         let mut running = self.shared.running();
         let Some(entry) = running.all.get_mut(&id) else { return };
         let Some(end) = entry.end.take() else { return };
-        self.ending = Some((Arc::downgrade(&entry.claim), Instant::now()));
+        self.last_kill = Some((Arc::downgrade(&entry.claim), Instant::now()));
         // The action may have ended meanwhile.
         let _ = end.send(excess);
     }

@@ -1,4 +1,4 @@
-//! Decides for `monitor` when to measure actions and which one to kill. Pure.
+//! The policy of `monitor`, without I/O: when to measure the disk usage of running actions, which costs CPU, and which action to kill when the disk is full.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +38,7 @@ pub(crate) enum MeasurementDue {
 
 /// The history that decides when to measure next.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct MeasurementSchedule {
     /// The latest sample.
     last_sample: Option<DiskSample>,
     /// The sample that later ones are compared with, and whether actions were measured when it was taken.
@@ -47,7 +47,7 @@ pub(crate) struct Pace {
     measured: Option<(Instant, Duration)>,
 }
 
-impl Pace {
+impl MeasurementSchedule {
     /// Records a sample and returns the bytes written since the previous one.
     pub(crate) fn sample(&mut self, disk: DiskSample) -> u64 {
         self.baseline.get_or_insert((disk, false));
@@ -138,14 +138,19 @@ mod tests {
     }
 
     /// Records the sample `disk` and asks what is due. `oldest` is the age of the oldest running action.
-    fn due(pace: &mut Pace, now: Instant, oldest: Duration, disk: DiskSample) -> MeasurementDue {
+    fn due(
+        pace: &mut MeasurementSchedule,
+        now: Instant,
+        oldest: Duration,
+        disk: DiskSample,
+    ) -> MeasurementDue {
         let written = pace.sample(disk);
         pace.due(now, oldest, 1000 * GIB, disk.shortfall(written))
     }
 
     #[test]
     fn short_actions_are_not_measured() {
-        let mut pace = Pace::default();
+        let mut pace = MeasurementSchedule::default();
         let now = Instant::now();
         assert_eq!(due(&mut pace, now, SECOND / 2, disk(GIB)), MeasurementDue::Nothing);
         assert_eq!(due(&mut pace, now, SECOND, disk(GIB)), MeasurementDue::Measure(MIN_AGE));
@@ -153,7 +158,7 @@ mod tests {
 
     #[test]
     fn measuring_takes_a_small_part_of_a_core() {
-        let mut pace = Pace::default();
+        let mut pace = MeasurementSchedule::default();
         let now = Instant::now();
         pace.sample(disk(0));
         pace.measured(now, SECOND);
@@ -171,7 +176,7 @@ mod tests {
 
     #[test]
     fn unchanged_file_system_is_measured_rarely() {
-        let mut pace = Pace::default();
+        let mut pace = MeasurementSchedule::default();
         let now = Instant::now();
         pace.sample(disk(GIB));
         pace.measured(now, Duration::ZERO);
@@ -185,7 +190,7 @@ mod tests {
 
     #[test]
     fn filling_disk_triggers_early_measurement_of_all_actions() {
-        let mut pace = Pace::default();
+        let mut pace = MeasurementSchedule::default();
         let now = Instant::now();
         pace.sample(disk(GIB));
         pace.measured(now, SECOND);
@@ -202,7 +207,7 @@ mod tests {
 
     #[test]
     fn inode_usage_triggers_early_measurement() {
-        let mut pace = Pace::default();
+        let mut pace = MeasurementSchedule::default();
         let now = Instant::now();
         // Measuring is urgent once the new files exceed an eighth of the free inodes: 1001 > 7999 / 8.
         let with = |free_files| DiskSample { all_files: Some(9000), free_files, ..disk(GIB) };
@@ -216,7 +221,7 @@ mod tests {
 
     #[test]
     fn ignores_writes_made_while_idle() {
-        let mut pace = Pace::default();
+        let mut pace = MeasurementSchedule::default();
         let now = Instant::now();
         pace.sample(disk(GIB));
         pace.measured(now, Duration::ZERO);
@@ -232,7 +237,7 @@ mod tests {
 
     #[test]
     fn reserve_grows_with_write_rate() {
-        let mut pace = Pace::default();
+        let mut pace = MeasurementSchedule::default();
         assert_eq!(pace.sample(disk(90 * GIB)), 0);
         let later = disk(95 * GIB);
         let written = pace.sample(later);

@@ -1,4 +1,4 @@
-//! Chooses the number of a worker's slots from what its machine measures, for `--worker_slots=auto`.
+//! Chooses the number of a worker's slots from the machine's CPU and memory load, for `--worker_slots=auto`.
 //!
 //! There is one slot for each core. More open while processors are idle and tasks wait, as with tests that sleep. Slots
 //! close while threads queue for the processors, as with compilers that use all cores, or while memory is short.
@@ -11,8 +11,8 @@ use tokio::time::{self, Instant};
 pub const MAX_SLOTS_PER_CORE: u32 = 8;
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
-/// The machine is crowded above this many runnable threads for each processor.
-const CROWDED: f64 = 2.0;
+/// The machine is overloaded above this many runnable threads for each processor.
+const MAX_RUNNABLE_PER_CPU: f64 = 2.0;
 /// Memory is short below this share of it.
 const MIN_FREE_MEMORY: f64 = 0.1;
 
@@ -25,28 +25,28 @@ pub(super) struct SlotUse {
     pub(super) has_waiting: bool,
 }
 
-/// What the machine has left.
+/// The machine's spare capacity.
 #[derive(Clone, Copy, Debug)]
-struct Room {
+struct Headroom {
     idle_cores: f64,
     is_under_pressure: bool,
 }
 
-/// Follows the machine.
+/// Samples the machine's load, and chooses the number of slots.
 #[derive(Debug)]
 pub(super) struct AutoSlots {
     cores: usize,
     max_slots: usize,
     last: Option<(Instant, Counters)>,
     /// Runnable threads for each processor, smoothed.
-    crowding: f64,
+    runnable_per_cpu: f64,
 }
 
 /// The kernel's counters at one time.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Counters {
     processors: f64,
-    /// Of all processors, in the kernel's ticks.
+    /// The idle time of all processors, in the kernel's ticks.
     idle_ticks: f64,
     all_ticks: f64,
     runnable: f64,
@@ -57,14 +57,19 @@ struct Counters {
 
 impl AutoSlots {
     pub(super) const fn new(cores: u32, max_slots: u32) -> Self {
-        Self { cores: cores as usize, max_slots: max_slots as usize, last: None, crowding: 0.0 }
+        Self {
+            cores: cores as usize,
+            max_slots: max_slots as usize,
+            last: None,
+            runnable_per_cpu: 0.0,
+        }
     }
 
     /// Waits for the next sample. Never returns for an idle worker, which thus costs nothing. Cancel-safe.
     pub(super) async fn due(&mut self, now: SlotUse) {
         if now.busy == 0 && now.slots == self.cores {
             self.last = None;
-            self.crowding = 0.0;
+            self.runnable_per_cpu = 0.0;
             return std::future::pending().await;
         }
         if let Some((at, _)) = self.last {
@@ -87,22 +92,29 @@ impl AutoSlots {
             .zip(before.used_seconds)
             .map_or(0.0, |(now, before)| now - before);
         let own_idle = self.cores as f64 - used / at.elapsed().as_secs_f64();
-        self.crowding += (counters.runnable / counters.processors - self.crowding) / 4.0;
-        let room = Room {
+        self.runnable_per_cpu +=
+            (counters.runnable / counters.processors - self.runnable_per_cpu) / 4.0;
+        let headroom = Headroom {
             idle_cores: own_idle.min(idle_share * counters.processors),
-            is_under_pressure: self.crowding > CROWDED || counters.free_memory < MIN_FREE_MEMORY,
+            is_under_pressure: self.runnable_per_cpu > MAX_RUNNABLE_PER_CPU
+                || counters.free_memory < MIN_FREE_MEMORY,
         };
-        self.slots_for(now, room)
+        self.slots_for(now, headroom)
     }
 
-    fn slots_for(&self, SlotUse { slots, busy, has_waiting }: SlotUse, room: Room) -> usize {
+    fn slots_for(
+        &self,
+        SlotUse { slots, busy, has_waiting }: SlotUse,
+        headroom: Headroom,
+    ) -> usize {
         let wanted = if busy == 0 {
             self.cores
-        } else if room.is_under_pressure {
+        } else if headroom.is_under_pressure {
             slots.min(busy - 1)
-        } else if room.idle_cores >= 0.5 && busy >= slots && has_waiting {
-            slots + room.idle_cores.round() as usize
-        } else if slots > self.cores && (room.idle_cores < 0.1 * self.cores as f64 || busy < slots)
+        } else if headroom.idle_cores >= 0.5 && busy >= slots && has_waiting {
+            slots + headroom.idle_cores.round() as usize
+        } else if slots > self.cores
+            && (headroom.idle_cores < 0.1 * self.cores as f64 || busy < slots)
         {
             // The next actions may be of another kind.
             (slots - 1).min(busy).max(self.cores)
@@ -131,7 +143,7 @@ impl Counters {
                 as f64,
             idle_ticks: ticks.get(3).copied().unwrap_or(0.0),
             all_ticks: ticks.iter().sum(),
-            // Without this thread.
+            // The sampling thread itself does not count.
             runnable: first(&stat, "procs_running").map_or(0.0, |count| count - 1.0),
             free_memory: first(&memory, "MemAvailable:")
                 .zip(first(&memory, "MemTotal:"))
@@ -171,7 +183,7 @@ mod tests {
         ] {
             let now = SlotUse { slots, busy, has_waiting };
             assert_eq!(
-                auto.slots_for(now, Room { idle_cores, is_under_pressure }),
+                auto.slots_for(now, Headroom { idle_cores, is_under_pressure }),
                 expected,
                 "{now:?} {idle_cores}"
             );

@@ -19,13 +19,13 @@ const ATTACH_WITHIN: Duration = Duration::from_secs(5);
 /// A connection that lasted this long is re-established without backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// A worker's way to the scheduler.
+/// Connects a worker to the scheduler.
 #[async_trait]
 pub trait Attach: Send + Sync + 'static {
     /// See [`Dispatch::attach`].
     ///
     /// # Errors
-    /// The worker tries again.
+    /// If the scheduler is full or cannot be reached. The worker then retries.
     async fn attach(
         &self,
         offer: WorkerOffer,
@@ -44,7 +44,7 @@ impl Attach for Arc<dyn Dispatch> {
     }
 }
 
-/// A reconnecting link to the scheduler.
+/// A reconnecting connection to the scheduler.
 pub(super) struct Connection {
     dispatch: Arc<dyn Attach>,
     offer: WorkerOffer,
@@ -69,7 +69,7 @@ pub(super) enum ConnectionEvent {
     /// The scheduler accepted the worker.
     Attached,
     /// A message from the scheduler.
-    Order(ToWorker),
+    Message(ToWorker),
     /// The scheduler is gone.
     Lost,
 }
@@ -91,14 +91,14 @@ impl Connection {
                     return ConnectionEvent::Due;
                 }
                 ConnectionState::Attaching(attempt) => match attempt.await {
-                    Some(link) => {
-                        self.state = ConnectionState::Attached(link, Instant::now());
+                    Some(connection) => {
+                        self.state = ConnectionState::Attached(connection, Instant::now());
                         return ConnectionEvent::Attached;
                     }
                     None => self.backoff(),
                 },
-                ConnectionState::Attached(link, since) => match link.order().await {
-                    Some(order) => return ConnectionEvent::Order(order),
+                ConnectionState::Attached(connection, since) => match connection.order().await {
+                    Some(message) => return ConnectionEvent::Message(message),
                     None => {
                         let was_stable = since.elapsed() >= STABLE_AFTER;
                         self.lose(was_stable);
@@ -116,7 +116,7 @@ impl Connection {
         let offer = WorkerOffer { uptime, is_draining, ..self.offer.clone() };
         self.state = ConnectionState::Attaching(Box::pin(async move {
             match time::timeout(ATTACH_WITHIN, dispatch.attach(offer, holdings)).await {
-                Ok(Ok(link)) => Some(link),
+                Ok(Ok(connection)) => Some(connection),
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "Failed to attach to the scheduler");
                     None
@@ -132,21 +132,21 @@ impl Connection {
     /// Sends a report. Returns false if it could not be sent.
     pub(super) fn report(&self, report: FromWorker) -> bool {
         match &self.state {
-            ConnectionState::Attached(link, _) => link.report(report),
+            ConnectionState::Attached(connection, _) => connection.report(report),
             ConnectionState::BackingOff(_) | ConnectionState::Attaching(_) => false,
         }
     }
 
     /// Ends the connection once the scheduler has read all reports.
     pub(super) async fn close(self) {
-        if let ConnectionState::Attached(link, _) = self.state {
-            link.close().await;
+        if let ConnectionState::Attached(connection, _) = self.state {
+            connection.close().await;
         }
     }
 
     /// Drops the connection and backs off.
     pub(super) fn disconnect(&mut self) {
-        self.lose(false);
+        self.lose(/* was_stable */ false);
     }
 
     fn lose(&mut self, was_stable: bool) {

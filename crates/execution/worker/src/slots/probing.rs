@@ -1,4 +1,4 @@
-//! Runs the probes with which the scheduler tests this worker, or compares another with it.
+//! Runs the scheduler's probes: actions that have passed before, executed again as a health check of this worker or as the control for another's.
 //!
 //! A probe takes no slot, because all slots of a bad worker may hang.
 
@@ -19,7 +19,7 @@ const MAX_PROBES: usize = 4;
 /// No scheduler waits this long for a probe to start.
 const START_WITHIN: Duration = Duration::from_secs(30);
 
-/// The answers to the probes in progress. Dropping this stops them.
+/// The pending results of the probes in progress. Dropping this stops them.
 #[derive(Default)]
 pub(super) struct Probing(FuturesUnordered<BoxFuture<'static, FromWorker>>);
 
@@ -41,15 +41,15 @@ impl Probing {
                 }
             });
         }
-        let answer =
+        let report =
             result.map(move |it| FromWorker::Probed(lease, it.unwrap_or(ProbeResult::NotRun)));
-        self.0.push(answer.boxed());
+        self.0.push(report.boxed());
     }
 
-    /// The next answer; never without a probe.
-    pub(super) async fn answer(&mut self) -> FromWorker {
+    /// Waits for the next probe result. Never resolves while no probe runs.
+    pub(super) async fn next_result(&mut self) -> FromWorker {
         match self.0.next().await {
-            Some(answer) => answer,
+            Some(report) => report,
             None => future::pending().await,
         }
     }

@@ -1,9 +1,7 @@
 //! The state machine for a worker's tasks, driven by the worker loop. Pure: events and time in,
 //! effects out.
 //!
-//! A *lease* is a scheduler's grant of one task to this worker. A task is *unclaimed* while it has none, after that
-//! scheduler was lost. Unclaimed tasks and possibly undelivered outcomes are reported to the next scheduler.
-//! Each of them is called a *holding*.
+//! When the scheduler is lost, all leases are void and the tasks become unclaimed. They keep running, and are reported to the next scheduler together with the outcomes that may not have been delivered.
 //!
 //! Guarantees:
 //! - A command starts only within the worker's slots and capacity.
@@ -11,7 +9,7 @@
 //! - A task that no scheduler claims for [`ORPHANED_AFTER`] is stopped.
 //! - Each lease ends with one report, sent after the task has fully stopped.
 //!
-//! This file follows a task from its start to its end. `leases` handles the scheduler's orders, and `slot_grants`
+//! This file follows a task from its start to its end. `leases` handles the scheduler's messages, and `slot_grants`
 //! decides which task runs next.
 
 mod leases;
@@ -39,19 +37,19 @@ pub(super) const ORPHANED_AFTER: Duration = Duration::from_secs(60);
 /// fetch deadline; also bounds how long unused inputs stay pinned.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(10 * 60);
 
-/// Names one execution of a task; later ones are greater.
+/// Identifies a task at this worker. Later tasks have greater ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct RunId(u64);
+pub(super) struct TaskId(u64);
 
 /// An instruction for the worker loop. Effects must be applied in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     /// Start the task on the executor.
-    Start(RunId, Box<Task>),
+    Start(TaskId, Box<Task>),
     /// Grant the task a slot.
-    GrantSlot(RunId),
+    GrantSlot(TaskId),
     /// Cancel the task.
-    Stop(RunId),
+    Stop(TaskId),
     /// Send a report to the attached scheduler.
     Report(FromWorker),
 }
@@ -62,23 +60,23 @@ pub(super) struct TaskTable {
     slots: usize,
     max_tasks: usize,
     capacity: Demand,
-    runs: BTreeMap<RunId, Run>,
-    leases: HashMap<Lease, RunId>,
+    entries: BTreeMap<TaskId, TaskEntry>,
+    leases: HashMap<Lease, TaskId>,
     /// Active tasks without a lease.
-    unclaimed: BTreeMap<OperationId, RunId>,
+    unclaimed: BTreeMap<OperationId, TaskId>,
     /// Tasks waiting for a slot.
-    waiting: BTreeSet<RunId>,
+    waiting: BTreeSet<TaskId>,
     in_slots: usize,
     in_use: Demand,
     retained: RetainedOutcomes,
     is_attached: bool,
     is_draining: bool,
     effects: Vec<Effect>,
-    last_run: u64,
+    last_task_id: u64,
 }
 
 #[derive(Debug)]
-struct Run {
+struct TaskEntry {
     task: Task,
     claim: LeaseState,
     progress: Progress,
@@ -128,7 +126,7 @@ impl TaskTable {
             slots: offer.slots as usize,
             max_tasks: offer.slots.max(offer.max_slots).saturating_add(offer.prefetch) as usize,
             capacity: offer.capacity,
-            runs: BTreeMap::new(),
+            entries: BTreeMap::new(),
             leases: HashMap::new(),
             unclaimed: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -138,7 +136,7 @@ impl TaskTable {
             is_attached: false,
             is_draining: false,
             effects: Vec::new(),
-            last_run: 0,
+            last_task_id: 0,
         }
     }
 
@@ -154,35 +152,35 @@ impl TaskTable {
 
     /// Whether draining is complete and the worker can exit.
     pub(super) fn is_drained(&self) -> bool {
-        self.is_draining && self.runs.is_empty() && !self.retained.has_unsent()
+        self.is_draining && self.entries.is_empty() && !self.retained.has_unsent()
     }
 
     /// Handles an update from an executor.
-    pub(super) fn on_update(&mut self, now: Instant, id: RunId, update: TaskUpdate) {
-        let Some(run) = self.runs.get_mut(&id) else { return };
+    pub(super) fn on_update(&mut self, now: Instant, id: TaskId, update: TaskUpdate) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
         match update {
             TaskUpdate::Progress(progress) => self.progressed(id, progress, None),
-            TaskUpdate::Ran(run) => self.progressed(id, Progress::Uploading, Some(run)),
+            TaskUpdate::Ran(measured) => self.progressed(id, Progress::Uploading, Some(measured)),
             TaskUpdate::Activity(text) => {
-                run.is_delayed = !text.is_empty();
-                if let LeaseState::Leased(lease) = run.claim {
+                entry.is_delayed = !text.is_empty();
+                if let LeaseState::Leased(lease) = entry.claim {
                     self.report(FromWorker::Activity(lease, text));
                 }
                 self.grant_slots();
             }
             TaskUpdate::AwaitsImage(is_waiting) => {
-                run.awaits_image = is_waiting;
-                if let LeaseState::Leased(lease) = run.claim {
+                entry.awaits_image = is_waiting;
+                if let LeaseState::Leased(lease) = entry.claim {
                     self.report(FromWorker::AwaitsImage(lease, is_waiting));
                 }
                 self.grant_slots();
             }
             TaskUpdate::Staged(staged) => {
-                run.staged = Some(staged);
+                entry.staged = Some(staged);
                 self.report_staged(id);
             }
-            TaskUpdate::Ready if run.stage == SlotState::Staging && run.fate == Fate::Open => {
-                run.stage = SlotState::Waiting { since: now };
+            TaskUpdate::Ready if entry.stage == SlotState::Staging && entry.fate == Fate::Open => {
+                entry.stage = SlotState::Waiting { since: now };
                 self.waiting.insert(id);
                 self.grant_slots();
             }
@@ -191,13 +189,13 @@ impl TaskTable {
     }
 
     /// Handles a task that has fully stopped.
-    pub(super) fn ended(&mut self, now: Instant, id: RunId, outcome: Outcome) {
+    pub(super) fn ended(&mut self, now: Instant, id: TaskId, outcome: Outcome) {
         self.leave_slot(id, SlotState::Released);
-        let Some(run) = self.runs.remove(&id) else { return };
-        if self.unclaimed.get(&run.task.operation) == Some(&id) {
-            self.unclaimed.remove(&run.task.operation);
+        let Some(entry) = self.entries.remove(&id) else { return };
+        if self.unclaimed.get(&entry.task.operation) == Some(&id) {
+            self.unclaimed.remove(&entry.task.operation);
         }
-        match (run.claim, run.fate) {
+        match (entry.claim, entry.fate) {
             (LeaseState::Leased(lease), fate) => {
                 self.leases.remove(&lease);
                 if fate == Fate::Returned {
@@ -206,11 +204,11 @@ impl TaskTable {
                     self.report(FromWorker::Done(lease, outcome.clone()));
                 }
                 if fate == Fate::Open {
-                    self.retained.sent(now, run.task, outcome);
+                    self.retained.sent(now, entry.task, outcome);
                 }
             }
             (LeaseState::Unclaimed { .. }, Fate::Open) => {
-                self.retained.unsent(now, run.task, outcome);
+                self.retained.unsent(now, entry.task, outcome);
             }
             (LeaseState::Unclaimed { .. }, Fate::Returned | Fate::Stopped) => {}
         }
@@ -224,13 +222,14 @@ impl TaskTable {
         if self.is_attached {
             self.report(FromWorker::Draining);
         }
-        self.return_tasks(|run| !run.has_begun());
+        self.return_tasks(|entry| !entry.has_begun());
     }
 
     /// Returns all tasks to the scheduler, killing those that run.
     pub(super) fn return_all(&mut self) {
         self.drain();
-        for Run { task, .. } in self.runs.values().filter(|run| run.fate == Fate::Open) {
+        for TaskEntry { task, .. } in self.entries.values().filter(|entry| entry.fate == Fate::Open)
+        {
             tracing::warn!(
                 operation = %task.operation,
                 action = %task.submission.key.action,
@@ -244,8 +243,8 @@ impl TaskTable {
     pub(super) fn tick(&mut self, now: Instant) {
         self.retained.tick(now);
         let mut late = Vec::new();
-        for (id, run) in self.runs.iter().filter(|(_, run)| run.fate == Fate::Open) {
-            match (run.claim, run.stage) {
+        for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.fate == Fate::Open) {
+            match (entry.claim, entry.stage) {
                 (LeaseState::Unclaimed { since }, _) if since + ORPHANED_AFTER <= now => {
                     late.push((*id, Fate::Stopped));
                 }
@@ -256,20 +255,20 @@ impl TaskTable {
             }
         }
         for (id, fate) in late {
-            tracing::warn!(operation = %self.runs[&id].task.operation, ?fate, "Stopping a task that waited too long for a scheduler or a slot");
+            tracing::warn!(operation = %self.entries[&id].task.operation, ?fate, "Stopping a task that waited too long for a scheduler or a slot");
             self.stop(id, fate);
         }
     }
 
-    fn progressed(&mut self, id: RunId, progress: Progress, measured: Option<Measurement>) {
-        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
+    fn progressed(&mut self, id: TaskId, progress: Progress, measured: Option<Measurement>) {
+        let Some(entry) = self.entries.get_mut(&id).or_bug() else { return };
         // Only forward progress is reported.
-        if run.progress > progress {
+        if entry.progress > progress {
             return;
         }
-        let is_new = run.progress < progress;
-        run.progress = progress;
-        if is_new && let LeaseState::Leased(lease) = run.claim {
+        let is_new = entry.progress < progress;
+        entry.progress = progress;
+        if is_new && let LeaseState::Leased(lease) = entry.claim {
             self.report(
                 measured
                     .map_or(FromWorker::Progress(lease, progress), |it| FromWorker::Ran(lease, it)),
@@ -283,34 +282,38 @@ impl TaskTable {
         }
     }
 
-    fn report_staged(&mut self, id: RunId) {
-        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
-        if let (LeaseState::Leased(lease), Some(staged)) = (run.claim, run.staged) {
-            run.staged = None;
+    fn report_staged(&mut self, id: TaskId) {
+        let Some(entry) = self.entries.get_mut(&id).or_bug() else { return };
+        if let (LeaseState::Leased(lease), Some(staged)) = (entry.claim, entry.staged) {
+            entry.staged = None;
             self.report(FromWorker::Staged(lease, staged));
         }
     }
 
-    fn return_tasks(&mut self, should_return: impl Fn(&Run) -> bool) {
-        let chosen: Vec<_> =
-            self.runs.iter().filter(|(_, run)| should_return(run)).map(|(id, _)| *id).collect();
+    fn return_tasks(&mut self, should_return: impl Fn(&TaskEntry) -> bool) {
+        let chosen: Vec<_> = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| should_return(entry))
+            .map(|(id, _)| *id)
+            .collect();
         for id in chosen {
             self.stop(id, Fate::Returned);
         }
     }
 
     /// Stops a task. It holds its slot until it has fully ended.
-    fn stop(&mut self, id: RunId, fate: Fate) {
-        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
-        if run.fate == Fate::Open {
+    fn stop(&mut self, id: TaskId, fate: Fate) {
+        let Some(entry) = self.entries.get_mut(&id).or_bug() else { return };
+        if entry.fate == Fate::Open {
             self.effects.push(Effect::Stop(id));
         }
         // A task whose result is no longer wanted must not be scheduled again.
-        if run.fate != Fate::Stopped {
-            run.fate = fate;
+        if entry.fate != Fate::Stopped {
+            entry.fate = fate;
         }
-        if self.unclaimed.get(&run.task.operation) == Some(&id) {
-            self.unclaimed.remove(&run.task.operation);
+        if self.unclaimed.get(&entry.task.operation) == Some(&id) {
+            self.unclaimed.remove(&entry.task.operation);
         }
         self.waiting.remove(&id);
         self.grant_slots();
@@ -321,7 +324,7 @@ impl TaskTable {
     }
 }
 
-impl Run {
+impl TaskEntry {
     fn has_begun(&self) -> bool {
         matches!(self.stage, SlotState::InSlot | SlotState::Released)
     }

@@ -1,4 +1,4 @@
-//! The earlier tasks whose inputs a new worker fetches, one at a time, while it has nothing to run.
+//! Warms a new worker's cache: while it is idle, fetches the inputs of the earlier tasks that the scheduler has suggested, one at a time.
 
 use std::{collections::VecDeque, sync::Arc};
 

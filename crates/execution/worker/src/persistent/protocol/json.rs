@@ -1,4 +1,4 @@
-//! Reads a response in the lenient JSON that Bazel accepts (`JsonWorkerProtocol`, with Gson's lenient reader). Pure.
+//! Parses a persistent worker's response in the lenient JSON that Bazel accepts (`JsonWorkerProtocol`, with Gson's lenient reader).
 //!
 //! Unknown fields are skipped, and numbers and strings stand for each other. Strings may have single quotes or none,
 //! and may contain any bytes. There may be comments, `=` or `=>` for `:`, and `;` for `,`.
@@ -18,25 +18,27 @@ pub(super) fn decode(received: &[u8]) -> Result<Option<WorkResponse>, NoResponse
     if BYTE_ORDER_MARK.starts_with(received) {
         return Ok(None);
     }
-    let mut reader = Reader(received.strip_prefix(BYTE_ORDER_MARK).unwrap_or(received));
+    let mut reader = Reader { rest: received.strip_prefix(BYTE_ORDER_MARK).unwrap_or(received) };
     match reader.response() {
-        Ok(response) if reader.peek() == Err(Unread::Incomplete) => Ok(Some(response)),
-        Err(Unread::Incomplete) => Ok(None),
+        Ok(response) if reader.peek() == Err(ParseError::Incomplete) => Ok(Some(response)),
+        Err(ParseError::Incomplete) => Ok(None),
         _ => Err(NoResponse),
     }
 }
 
 #[derive(PartialEq, Eq)]
-enum Unread {
+enum ParseError {
     Incomplete,
     Malformed,
 }
 
-/// The bytes that are left.
-struct Reader<'a>(&'a [u8]);
+/// A cursor over the bytes that are not parsed yet.
+struct Reader<'a> {
+    rest: &'a [u8],
+}
 
 impl Reader<'_> {
-    fn response(&mut self) -> Result<WorkResponse, Unread> {
+    fn response(&mut self) -> Result<WorkResponse, ParseError> {
         let mut exit_code = None;
         let mut output = None;
         let mut was_cancelled = None;
@@ -48,10 +50,13 @@ impl Reader<'_> {
                 b"wasCancelled" | b"was_cancelled" => &mut was_cancelled,
                 _ => return reader.skip_value(0),
             };
-            std::mem::replace(field, reader.scalar()?).map_or(Ok(()), |_| Err(Unread::Malformed))
+            std::mem::replace(field, reader.scalar()?)
+                .map_or(Ok(()), |_| Err(ParseError::Malformed))
         })?;
         Ok(WorkResponse {
-            exit_code: exit_code.map_or(Some(0), |text| integer(&text)).ok_or(Unread::Malformed)?,
+            exit_code: exit_code
+                .map_or(Some(0), |text| integer(&text))
+                .ok_or(ParseError::Malformed)?,
             output: output.unwrap_or_default(),
             was_cancelled: was_cancelled.is_some_and(|text| text.eq_ignore_ascii_case(b"true")),
         })
@@ -60,8 +65,8 @@ impl Reader<'_> {
     /// Reads an object. `field` gets each name, and reads its value.
     fn object(
         &mut self,
-        mut field: impl FnMut(&mut Self, &[u8]) -> Result<(), Unread>,
-    ) -> Result<(), Unread> {
+        mut field: impl FnMut(&mut Self, &[u8]) -> Result<(), ParseError>,
+    ) -> Result<(), ParseError> {
         self.require(b"{")?;
         while !self.accept(b"}")? {
             let name = self.scalar()?.unwrap_or_default();
@@ -78,9 +83,9 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn skip_value(&mut self, depth: usize) -> Result<(), Unread> {
+    fn skip_value(&mut self, depth: usize) -> Result<(), ParseError> {
         if depth == MAX_DEPTH {
-            return Err(Unread::Malformed);
+            return Err(ParseError::Malformed);
         }
         if self.peek()? == b'{' {
             return self.object(|reader, _| reader.skip_value(depth + 1));
@@ -97,26 +102,26 @@ impl Reader<'_> {
     }
 
     /// The text of a string, a number or a word; `None` for `null`.
-    fn scalar(&mut self) -> Result<Option<Vec<u8>>, Unread> {
+    fn scalar(&mut self) -> Result<Option<Vec<u8>>, ParseError> {
         let first = self.peek()?;
         if self.accept(b"\"'")? {
             return self.quoted(first).map(Some);
         }
-        let len = self.0.iter().position(|byte| DELIMITERS.contains(byte));
-        match self.take(len.ok_or(Unread::Incomplete)?)? {
-            [] => Err(Unread::Malformed),
+        let len = self.rest.iter().position(|byte| DELIMITERS.contains(byte));
+        match self.take(len.ok_or(ParseError::Incomplete)?)? {
+            [] => Err(ParseError::Malformed),
             word => Ok((!word.eq_ignore_ascii_case(b"null")).then(|| word.to_vec())),
         }
     }
 
-    fn quoted(&mut self, quote: u8) -> Result<Vec<u8>, Unread> {
+    fn quoted(&mut self, quote: u8) -> Result<Vec<u8>, ParseError> {
         let mut text = Vec::new();
         loop {
             // Escapes that follow each other are decoded together, because two may be one character.
             let mut units = Vec::new();
-            while self.0.starts_with(b"\\u") {
+            while self.rest.starts_with(b"\\u") {
                 let hex = String::from_utf8_lossy(&self.take(6)?[2..]);
-                units.push(u16::from_str_radix(&hex, 16).map_err(|_| Unread::Malformed)?);
+                units.push(u16::from_str_radix(&hex, 16).map_err(|_| ParseError::Malformed)?);
             }
             text.extend_from_slice(String::from_utf16_lossy(&units).as_bytes());
             text.push(match self.take(1)?[0] {
@@ -135,34 +140,34 @@ impl Reader<'_> {
         Ok(text)
     }
 
-    fn require(&mut self, any_of: &[u8]) -> Result<(), Unread> {
-        self.accept(any_of)?.then_some(()).ok_or(Unread::Malformed)
+    fn require(&mut self, any_of: &[u8]) -> Result<(), ParseError> {
+        self.accept(any_of)?.then_some(()).ok_or(ParseError::Malformed)
     }
 
     /// Reads the next byte if it is one of these.
-    fn accept(&mut self, any_of: &[u8]) -> Result<bool, Unread> {
+    fn accept(&mut self, any_of: &[u8]) -> Result<bool, ParseError> {
         let is_next = any_of.contains(&self.peek()?);
         self.take(is_next.into())?;
         Ok(is_next)
     }
 
     /// Skips spaces and comments, and returns the next byte.
-    fn peek(&mut self) -> Result<u8, Unread> {
+    fn peek(&mut self) -> Result<u8, ParseError> {
         loop {
-            self.0 = self.0.trim_ascii_start();
-            let (comment, end): (_, &[u8]) = match self.0 {
-                [] | [b'/'] => return Err(Unread::Incomplete),
+            self.rest = self.rest.trim_ascii_start();
+            let (comment, end): (_, &[u8]) = match self.rest {
+                [] | [b'/'] => return Err(ParseError::Incomplete),
                 [b'#', rest @ ..] | [b'/', b'/', rest @ ..] => (rest, b"\n"),
                 [b'/', b'*', rest @ ..] => (rest, b"*/"),
                 [next, ..] => return Ok(*next),
             };
             let len = comment.windows(end.len()).position(|bytes| bytes == end);
-            self.0 = &comment[len.ok_or(Unread::Incomplete)? + end.len()..];
+            self.rest = &comment[len.ok_or(ParseError::Incomplete)? + end.len()..];
         }
     }
 
-    fn take(&mut self, len: usize) -> Result<&[u8], Unread> {
-        self.0.split_off(..len).ok_or(Unread::Incomplete)
+    fn take(&mut self, len: usize) -> Result<&[u8], ParseError> {
+        self.rest.split_off(..len).ok_or(ParseError::Incomplete)
     }
 }
 

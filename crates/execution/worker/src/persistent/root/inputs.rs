@@ -1,6 +1,6 @@
-//! Changes the inputs in a lasting exec root to those of the next action, and touches nothing that is right already.
+//! Syncs the inputs in a persistent worker's exec root to those of the next action. Files that are already correct stay untouched.
 //!
-//! Every input is looked at, because the tool may have changed it.
+//! Every input is checked, because the tool may have changed it.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -25,13 +25,13 @@ use crate::load::LoadedAction;
 /// How many files and symlinks an update has changed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::persistent) struct Changes {
-    /// Those that were written in place.
+    /// Entries that were written in place.
     pub(in crate::persistent) edited: usize,
-    /// Those that were added, replaced or removed.
+    /// Entries that were added, replaced or removed.
     pub(in crate::persistent) added_or_removed: usize,
 }
 
-/// What the node has put into a folder.
+/// The entries that the node has put into a folder, as opposed to the tool's own.
 #[derive(Default)]
 pub(super) struct PlacedFolder {
     /// `None` for a symlink.
@@ -45,13 +45,13 @@ struct PlacedFile {
     digest: Digest,
     mode: u32,
     modified: SystemTime,
-    /// As the node left the file.
-    stamp: Stamp,
+    /// The metadata after the node wrote the file.
+    stamp: FileStamp,
 }
 
 /// The metadata that shows whether a file was touched. No tool can set the `ctime`.
 #[derive(PartialEq, Eq)]
-struct Stamp {
+struct FileStamp {
     inode: u64,
     mode: RawMode,
     size_bytes: i64,
@@ -60,7 +60,7 @@ struct Stamp {
 }
 
 /// One pass over the exec root.
-pub(super) struct Update<'a> {
+pub(super) struct InputSync<'a> {
     inputs: &'a Subtree,
     /// The names of the folders that the command needs, by their parent.
     needed: HashMap<&'a Path, Vec<&'a str>>,
@@ -71,7 +71,7 @@ pub(super) struct Update<'a> {
     changes: Changes,
 }
 
-impl<'a> Update<'a> {
+impl<'a> InputSync<'a> {
     pub(super) fn new(
         loaded: &'a LoadedAction,
         staged: &'a View,
@@ -188,7 +188,7 @@ impl<'a> Update<'a> {
         if let Some(earlier) = earlier
             && let Ok(stat) = rustix::fs::statat(at, name, AtFlags::SYMLINK_NOFOLLOW)
         {
-            let found = Stamp::of(&stat);
+            let found = FileStamp::of(&stat);
             if earlier.digest == digest && earlier.mode == mode {
                 if found == earlier.stamp {
                     return Ok(earlier);
@@ -214,7 +214,7 @@ impl<'a> Update<'a> {
         io::copy(&mut source, &mut file)?;
         rustix::fs::fchmod(&file, bbb_staging::mode(mode))?;
         file.set_modified(modified)?;
-        Ok(PlacedFile { digest, mode, modified, stamp: Stamp::of(&rustix::fs::fstat(&file)?) })
+        Ok(PlacedFile { digest, mode, modified, stamp: FileStamp::of(&rustix::fs::fstat(&file)?) })
     }
 
     fn symlink(&mut self, at: &File, name: &CStr, node: &SymlinkNode) -> io::Result<()> {
@@ -228,7 +228,7 @@ impl<'a> Update<'a> {
     }
 }
 
-impl Stamp {
+impl FileStamp {
     fn of(stat: &Stat) -> Self {
         Self {
             inode: stat.st_ino,

@@ -1,6 +1,6 @@
-//! Copies outputs from a lasting exec root to the action's own, where they are collected like those of a plain run.
+//! Copies outputs from a persistent worker's exec root to the action's own, where they are collected like those of a plain execution.
 //!
-//! The copies first lie beside the action's exec root, which stays fit for a plain run until they are accepted.
+//! The copies wait beside the action's exec root until they are accepted, so that the action can still fall back to a plain execution.
 
 use std::{
     collections::BTreeSet,
@@ -65,7 +65,7 @@ impl CopiedOutputs {
         Ok(copied)
     }
 
-    /// Moves the copies into `root`, which no command has had.
+    /// Moves the copies into `root`, in which no command has run.
     pub(in crate::persistent) fn accept(self, root: &ExecRoot) -> io::Result<()> {
         let (ExecRoot::Plain(root) | ExecRoot::Overlay { upper: root, .. }) = root;
         for (path, copy) in &self.copies {
@@ -116,7 +116,7 @@ fn copy(at: &File, name: &CStr, to: &Path, left_bytes: &mut u64, depth: usize) -
     created.set_permissions(fs::Permissions::from_mode(metadata.mode() & 0o777))
 }
 
-/// Copies of sparse files and of hard links can take far more space than the tool was seen to use.
+/// Deducts `bytes` from the budget. Copies of sparse files and of hard links can take far more space than the tool was seen to use.
 fn spend(left_bytes: &mut u64, bytes: u64) -> io::Result<()> {
     *left_bytes = left_bytes.checked_sub(bytes).ok_or(io::ErrorKind::FileTooLarge)?;
     Ok(())

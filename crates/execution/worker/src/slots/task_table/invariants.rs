@@ -69,7 +69,7 @@ struct World {
     last: u64,
     /// Leases that have not ended.
     leases: BTreeMap<Lease, u128>,
-    executions: BTreeMap<RunId, Execution>,
+    executions: BTreeMap<TaskId, Execution>,
 }
 
 impl World {
@@ -90,14 +90,14 @@ impl World {
         self.leases.keys().nth(which % count).copied()
     }
 
-    fn run(&self, which: usize) -> Option<RunId> {
+    fn run(&self, which: usize) -> Option<TaskId> {
         let count = self.executions.len().max(1);
         self.executions.keys().nth(which % count).copied()
     }
 
     fn order(&mut self, order: ToWorker) {
         if self.is_attached {
-            self.table.order(self.now, order);
+            self.table.on_message(self.now, order);
             self.check();
         }
     }

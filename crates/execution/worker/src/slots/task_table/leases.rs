@@ -1,4 +1,4 @@
-//! Follows the scheduler's orders, and keeps the tasks while the worker changes from one scheduler to the next.
+//! Applies the scheduler's messages (run, keep, abandon, recall, revoke) to the task table, and keeps the tasks across a reconnect or a failover.
 
 use bbb_scheduler::{
     FromWorker, Holding, HoldingState, Lease, MAX_AWAITING_IMAGE, OperationId, Progress, Task,
@@ -7,12 +7,12 @@ use bbb_scheduler::{
 use bbb_sync::OrBug as _;
 use tokio::time::Instant;
 
-use super::{Effect, Fate, LeaseState, Run, RunId, SlotState, TaskTable};
+use super::{Effect, Fate, LeaseState, SlotState, TaskEntry, TaskId, TaskTable};
 
 impl TaskTable {
     /// Handles a message from the scheduler.
-    pub(in crate::slots) fn order(&mut self, now: Instant, order: ToWorker) {
-        match order {
+    pub(in crate::slots) fn on_message(&mut self, now: Instant, message: ToWorker) {
+        match message {
             ToWorker::Alive | ToWorker::Warm(_) | ToWorker::Probe(..) => {}
             ToWorker::Run(lease, task) => self.accept(lease, *task),
             ToWorker::Keep(lease, operation) => self.keep(now, lease, operation),
@@ -24,7 +24,7 @@ impl TaskTable {
             }
             ToWorker::Recall(lease) => {
                 let Some(&id) = self.leases.get(&lease) else { return };
-                if self.runs.get(&id).is_some_and(|run| !run.has_begun()) {
+                if self.entries.get(&id).is_some_and(|entry| !entry.has_begun()) {
                     self.stop(id, Fate::Returned);
                 }
             }
@@ -48,11 +48,11 @@ impl TaskTable {
         self.is_attached = false;
         self.retained.mark_all_unsent();
         self.leases.clear();
-        for (id, run) in &mut self.runs {
-            if let LeaseState::Leased(_) = run.claim {
-                run.claim = LeaseState::Unclaimed { since: now };
-                if run.fate == Fate::Open {
-                    self.unclaimed.insert(run.task.operation, *id);
+        for (id, entry) in &mut self.entries {
+            if let LeaseState::Leased(_) = entry.claim {
+                entry.claim = LeaseState::Unclaimed { since: now };
+                if entry.fate == Fate::Open {
+                    self.unclaimed.insert(entry.task.operation, *id);
                 }
             }
         }
@@ -60,11 +60,11 @@ impl TaskTable {
 
     /// The unclaimed tasks in arrival order, then the retained outcomes. Sent when attaching.
     pub(in crate::slots) fn holdings(&self) -> Vec<Holding> {
-        let unclaimed_tasks = (self.runs.iter())
-            .filter(|(id, run)| self.unclaimed.get(&run.task.operation) == Some(*id))
-            .map(|(_, run)| Holding {
-                task: run.task.clone(),
-                state: HoldingState::Held(run.progress),
+        let unclaimed_tasks = (self.entries.iter())
+            .filter(|(id, entry)| self.unclaimed.get(&entry.task.operation) == Some(*id))
+            .map(|(_, entry)| Holding {
+                task: entry.task.clone(),
+                state: HoldingState::Held(entry.progress),
             });
         unclaimed_tasks.chain(self.retained.holdings()).collect()
     }
@@ -74,14 +74,15 @@ impl TaskTable {
         if let Some(id) = self.unclaimed.remove(&task.operation) {
             return self.claim(id, lease);
         }
-        let active = || self.runs.values().filter(|run| run.fate == Fate::Open);
-        let set_aside = active().filter(|run| run.awaits_image).take(MAX_AWAITING_IMAGE as usize);
+        let active = || self.entries.values().filter(|entry| entry.fate == Fate::Open);
+        let set_aside =
+            active().filter(|entry| entry.awaits_image).take(MAX_AWAITING_IMAGE as usize);
         if self.is_draining || active().count() - set_aside.count() >= self.max_tasks {
             return self.report(FromWorker::Returned(lease));
         }
-        self.last_run += 1;
-        let id = RunId(self.last_run);
-        let run = Run {
+        self.last_task_id += 1;
+        let id = TaskId(self.last_task_id);
+        let entry = TaskEntry {
             task: task.clone(),
             claim: LeaseState::Leased(lease),
             progress: Progress::Fetching,
@@ -91,7 +92,7 @@ impl TaskTable {
             awaits_image: false,
             fate: Fate::Open,
         };
-        self.runs.insert(id, run);
+        self.entries.insert(id, entry);
         self.leases.insert(lease, id);
         self.effects.push(Effect::Start(id, Box::new(task)));
     }
@@ -108,12 +109,12 @@ impl TaskTable {
         }
     }
 
-    fn claim(&mut self, id: RunId, lease: Lease) {
-        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
-        run.claim = LeaseState::Leased(lease);
+    fn claim(&mut self, id: TaskId, lease: Lease) {
+        let Some(entry) = self.entries.get_mut(&id).or_bug() else { return };
+        entry.claim = LeaseState::Leased(lease);
         self.leases.insert(lease, id);
-        let progress = run.progress;
-        if run.awaits_image {
+        let progress = entry.progress;
+        if entry.awaits_image {
             self.report(FromWorker::AwaitsImage(lease, true));
         }
         if progress > Progress::Fetching {

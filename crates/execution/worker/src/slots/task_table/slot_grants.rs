@@ -1,9 +1,9 @@
-//! Gives slots to the tasks that are ready, and counts what the tasks in slots demand.
+//! Decides which staged task starts next: grants the worker's slots in arrival order, within its CPUs and memory.
 
 use bbb_scheduler::{Demand, FromWorker};
 use bbb_sync::OrBug as _;
 
-use super::{Effect, Fate, Run, RunId, SlotState, TaskTable};
+use super::{Effect, Fate, SlotState, TaskEntry, TaskId, TaskTable};
 use crate::slots::auto::SlotUse;
 
 impl TaskTable {
@@ -26,9 +26,9 @@ impl TaskTable {
     pub(super) fn grant_slots(&mut self) {
         while self.in_slots < self.slots
             && let Some(&id) = self.waiting.first()
-            && let Some(run) = self.runs.get(&id)
-            && self.in_slots + self.urgent_ahead_of(id, run) < self.slots
-            && (self.in_slots == 0 || self.fits(run.task.submission.demand))
+            && let Some(entry) = self.entries.get(&id)
+            && self.in_slots + self.urgent_ahead_of(id, entry) < self.slots
+            && (self.in_slots == 0 || self.fits(entry.task.submission.demand))
         {
             self.enter_slot(id);
             self.effects.push(Effect::GrantSlot(id));
@@ -36,14 +36,14 @@ impl TaskTable {
     }
 
     /// How many more urgent tasks came before a task and are about to need a slot.
-    fn urgent_ahead_of(&self, id: RunId, run: &Run) -> usize {
-        let is_ahead = |other: &&Run| {
-            other.task.submission.priority < run.task.submission.priority
+    fn urgent_ahead_of(&self, id: TaskId, entry: &TaskEntry) -> usize {
+        let is_ahead = |other: &&TaskEntry| {
+            other.task.submission.priority < entry.task.submission.priority
                 && (other.stage, other.fate) == (SlotState::Staging, Fate::Open)
                 && !other.is_delayed
                 && !other.awaits_image
         };
-        self.runs.range(..id).map(|(_, other)| other).filter(is_ahead).count()
+        self.entries.range(..id).map(|(_, other)| other).filter(is_ahead).count()
     }
 
     /// Whether the worker has the processors and the memory for `demand` beside the tasks in slots.
@@ -57,12 +57,12 @@ impl TaskTable {
             && fits(used.memory_bytes, demand.memory_bytes, all.memory_bytes)
     }
 
-    pub(super) fn enter_slot(&mut self, id: RunId) {
-        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
+    pub(super) fn enter_slot(&mut self, id: TaskId) {
+        let Some(entry) = self.entries.get_mut(&id).or_bug() else { return };
         self.waiting.remove(&id);
-        if matches!(run.stage, SlotState::Staging | SlotState::Waiting { .. }) {
-            run.stage = SlotState::InSlot;
-            let demand = run.task.submission.demand;
+        if matches!(entry.stage, SlotState::Staging | SlotState::Waiting { .. }) {
+            entry.stage = SlotState::InSlot;
+            let demand = entry.task.submission.demand;
             self.in_slots += 1;
             self.in_use.millicpus = self.in_use.millicpus.saturating_add(demand.millicpus);
             self.in_use.memory_bytes = self.in_use.memory_bytes.saturating_add(demand.memory_bytes);
@@ -70,11 +70,11 @@ impl TaskTable {
     }
 
     /// Moves a task to `stage`, and passes its slot on if it had one.
-    pub(super) fn leave_slot(&mut self, id: RunId, stage: SlotState) {
-        let Some(run) = self.runs.get_mut(&id) else { return };
+    pub(super) fn leave_slot(&mut self, id: TaskId, stage: SlotState) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
         self.waiting.remove(&id);
-        if std::mem::replace(&mut run.stage, stage) == SlotState::InSlot {
-            let demand = run.task.submission.demand;
+        if std::mem::replace(&mut entry.stage, stage) == SlotState::InSlot {
+            let demand = entry.task.submission.demand;
             self.in_slots -= 1;
             self.in_use.millicpus = self.in_use.millicpus.saturating_sub(demand.millicpus);
             self.in_use.memory_bytes = self.in_use.memory_bytes.saturating_sub(demand.memory_bytes);

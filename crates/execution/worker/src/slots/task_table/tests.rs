@@ -54,12 +54,12 @@ impl Script {
 
     /// Applies an order and returns its effects.
     fn order(&mut self, order: ToWorker) -> Vec<Effect> {
-        self.table.order(self.now, order);
+        self.table.on_message(self.now, order);
         self.table.take_effects()
     }
 
     /// Grants a task and returns the execution that it starts.
-    fn run(&mut self, lease: u64, task: Task) -> RunId {
+    fn run(&mut self, lease: u64, task: Task) -> TaskId {
         let effects = self.order(ToWorker::Run(Lease(lease), Box::new(task)));
         match &effects[..] {
             [Effect::Start(id, _)] => *id,
@@ -67,17 +67,17 @@ impl Script {
         }
     }
 
-    fn ready(&mut self, id: RunId) -> Vec<Effect> {
+    fn ready(&mut self, id: TaskId) -> Vec<Effect> {
         self.table.on_update(self.now, id, TaskUpdate::Ready);
         self.table.take_effects()
     }
 
-    fn progress(&mut self, id: RunId, progress: Progress) -> Vec<Effect> {
+    fn progress(&mut self, id: TaskId, progress: Progress) -> Vec<Effect> {
         self.table.on_update(self.now, id, TaskUpdate::Progress(progress));
         self.table.take_effects()
     }
 
-    fn end(&mut self, id: RunId, outcome: Outcome) -> Vec<Effect> {
+    fn end(&mut self, id: TaskId, outcome: Outcome) -> Vec<Effect> {
         self.table.ended(self.now, id, outcome);
         self.table.take_effects()
     }
@@ -341,7 +341,7 @@ fn retained_outcomes_are_bounded() {
 
 #[test]
 fn a_task_leaves_the_slot_to_a_more_urgent_one_unless_that_waits_for_a_device_or_image() {
-    let [urgent, lazy] = [RunId(1), RunId(2)];
+    let [urgent, lazy] = [TaskId(1), TaskId(2)];
     let delayed = TaskUpdate::Activity("waiting for a device".into());
     for (update, first) in [(TaskUpdate::Ready, urgent), (delayed, lazy)] {
         let mut script = Script::new(1, 1);

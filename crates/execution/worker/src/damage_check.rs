@@ -10,9 +10,9 @@ use crate::error::Error;
 
 /// The store's count of lost writes before an action was staged.
 #[derive(Clone, Debug)]
-pub(crate) struct LostWrites(Option<(Arc<dyn ExternalEntries>, u64)>);
+pub(crate) struct DiskDamageCheck(Option<(Arc<dyn ExternalEntries>, u64)>);
 
-impl LostWrites {
+impl DiskDamageCheck {
     /// Starts counting on the file system of `store`.
     pub(crate) fn from_now(store: Option<&Arc<dyn ExternalEntries>>) -> Self {
         Self(store.map(|store| (Arc::clone(store), store.damage_count())))

@@ -1,4 +1,4 @@
-//! Decides on the sandbox of an action, from its properties and the worker's settings.
+//! Derives an action's sandbox configuration (mount point, resource limits, network and cache mounts) from its platform properties and the worker's settings. Refuses actions whose needs the sandbox cannot meet.
 
 use std::{
     io,
@@ -13,16 +13,16 @@ use bbb_sandbox_api::{
 
 use crate::{error::Error, prepared::Prepared, run::SandboxRunner};
 
-/// What the worker's settings and an action's properties together say about its sandbox.
+/// The sandbox configuration of one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Confinement {
+pub(crate) struct SandboxConfig {
     pub(crate) mount_point: PathBuf,
     pub(crate) limits: Limits,
     pub(crate) network: Network,
     pub(crate) caches: Vec<CacheMount>,
 }
 
-impl Confinement {
+impl SandboxConfig {
     /// Replaces a bridge that `sandbox` cannot give by the host's network, and returns a note on that.
     pub(crate) async fn fall_back_from_bridge(&mut self, sandbox: &dyn Sandbox) -> Option<String> {
         if self.network != Network::Bridge {
@@ -36,14 +36,14 @@ impl Confinement {
 
 impl SandboxRunner {
     /// Fails if this worker cannot give the action the sandbox that it asks for.
-    pub(crate) fn confinement(&self, prepared: &Prepared) -> Result<Confinement, Error> {
+    pub(crate) fn sandbox_config(&self, prepared: &Prepared) -> Result<SandboxConfig, Error> {
         let probe = self.sandbox.probe();
         let options = &prepared.loaded.options;
         if prepared.loaded.is_recheck() && !probe.capabilities.isolates_network {
             let why = "a recheck must not have the network, and the worker has no namespaces";
             return Err(Error::Refused(why.into()));
         }
-        Ok(Confinement {
+        Ok(SandboxConfig {
             mount_point: mount_point(prepared, self.input_root.as_deref(), probe.capabilities)?,
             caches: prepared.cache.iter().flat_map(|cache| cache.mounts.clone()).collect(),
             limits: action_limits(self.limits, options, probe.limits),
@@ -104,7 +104,7 @@ pub(crate) fn mount_point(
     default: Option<&Path>,
     sandbox: Capabilities,
 ) -> Result<PathBuf, Error> {
-    // An image is the root, so the worker's default for inputs cannot be.
+    // With an image at `/`, the worker's default cannot put the inputs there too.
     let default = default.filter(|point| image.is_none() || *point != Path::new("/"));
     match loaded.options.input_root.as_deref().map(Path::new).or(default) {
         None if loaded.task.submission.requirement.contains(UNIQUE_EXEC_ROOT) => {

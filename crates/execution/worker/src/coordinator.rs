@@ -1,5 +1,4 @@
-//! [`LeaseHolder`]: what a worker needs of the member that holds its leases. That is its own node, or a node that it has
-//! dialled. The worker reports facts, and the member decides where a result goes.
+//! [`LeaseHolder`]: a worker's interface to the node through which it gets leases and stores blobs, results and logs. That is the worker's own node, or the node that an external worker has dialled. The worker reports facts about an execution, and the coordinator decides where the result is cached.
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
@@ -11,8 +10,9 @@ use bbb_store::{ActionResult, LocalFiles, Stores};
 
 use crate::error::Error;
 
-/// The member that holds a worker's leases.
+/// The node through which a worker gets its leases and stores its results.
 #[async_trait]
+// RENAME: Coordinator
 pub trait LeaseHolder: Send + Sync + fmt::Debug + 'static {
     /// The stores in which `task` finds its inputs and puts its outputs. A worker uses only their blobs and trees.
     fn stores(&self, task: &Task) -> Stores;
@@ -20,19 +20,20 @@ pub trait LeaseHolder: Send + Sync + fmt::Debug + 'static {
     /// The files of those blobs, if inputs may be links to them. They must be on the file system of the worker's folder.
     fn local_files(&self, task: &Task) -> Option<Arc<dyn LocalFiles>>;
 
-    /// The outcome of a retry that need not run. `None` is always right.
+    /// The cached outcome of an earlier attempt, which spares a retry its execution. `None` is always correct.
     async fn earlier_outcome(&self, task: &Task) -> Option<Outcome>;
 
     /// Whether a result may be recorded while a few small outputs are written, to share their request to the bucket.
     fn records_with_outputs(&self) -> bool;
 
-    /// Takes the result of every run, before the worker reports it. If only caching fails, the client still gets it.
+    /// Takes the result of every execution, before the worker reports it. If only caching fails, the client still gets it.
     ///
     /// # Errors
     /// If the outputs are lost.
-    async fn record(&self, run: FinishedRun<'_>, outputs: Outputs) -> Result<(), Error>;
+    async fn record(&self, execution: FinishedRun<'_>, outputs: Outputs) -> Result<(), Error>;
 
-    /// Whether `tool` must run as a plain command for clients with `scope`, which is empty for none.
+    /// Whether `tool` is banned as a persistent worker for clients with `scope`, which is empty for none.
+    // RENAME: is_tool_banned
     async fn is_cold(&self, tool: &str, scope: &str) -> bool;
 
     /// Lets clients read these files, stdout and stderr, while they grow.
@@ -45,46 +46,49 @@ pub trait LiveLogs: Send {
     fn end(self: Box<Self>, stdout: Digest, stderr: Digest);
 }
 
-/// A run with its result.
+/// An execution with its result.
 #[derive(Clone, Copy, Debug)]
+// RENAME: FinishedExecution
 pub struct FinishedRun<'a> {
-    /// What was run.
+    /// The executed task.
     pub task: &'a Task,
-    /// How it ran.
+    /// The conditions of the execution.
     pub facts: &'a RunFacts,
-    /// What it gave.
+    /// The result.
     pub result: &'a ActionResult,
 }
 
-/// How far the outputs of a result are.
+/// The upload state of a result's outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: UploadState
 pub enum Outputs {
-    /// They are durable.
+    /// The outputs are durable.
     Stored,
-    /// They are being written; see [`LeaseHolder::records_with_outputs`].
+    /// The outputs are being written; see [`LeaseHolder::records_with_outputs`].
     InFlight,
 }
 
-/// What a worker knows of a run, beyond its result.
+/// The conditions of an execution that decide whether and where its result is cached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME: ExecutionFacts
 pub struct RunFacts {
     /// Whether the command passed undisturbed, and its action allows caching.
     pub is_cacheable: bool,
     /// Whether the command could reach the host's network.
     pub had_network: bool,
-    /// Whether it would have had the network, if its client had the right.
+    /// Whether it would have had the network, if its client had the permission.
     pub was_denied_network: bool,
-    /// Whether the action's digest covers all that determined the run, as far as a client has a say.
+    /// Whether the action's digest covers every influence that a client has on the execution.
     pub is_hermetic: bool,
     /// Set if a persistent worker ran the action.
     pub warm: Option<WarmRun>,
-    /// What the command has looked at, if a member's sandbox has seen that.
+    /// The command's read set, if a member's sandbox has recorded it.
     pub recording: Option<Arc<Recording>>,
 }
 
 impl RunFacts {
     /// The fingerprint by which other actions may reuse the result; empty if they may not.
-    pub(crate) fn read_facts(&self) -> &[u8] {
+    pub(crate) fn reuse_fingerprint(&self) -> &[u8] {
         let recording = self.recording.as_ref().filter(|_| self.is_cacheable && self.is_hermetic);
         recording.map_or(&[], |recording| &recording.fingerprint)
     }
@@ -92,11 +96,12 @@ impl RunFacts {
 
 /// How a persistent worker ran an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME: PersistentExecution
 pub struct WarmRun {
     /// Names the tool on all nodes: a hash of its instance, files, start arguments and image.
     pub tool: String,
     /// Whether the process had answered a request before.
     pub is_reused: bool,
-    /// Whether an input of that request has changed its content.
+    /// Whether an input was edited in place since the process's previous request.
     pub follows_edit: bool,
 }

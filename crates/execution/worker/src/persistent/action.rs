@@ -1,4 +1,4 @@
-//! Decides whether a persistent worker can run an action, and makes its request and the key of the processes that may.
+//! Decides whether a persistent worker can run an action. If so, builds its `WorkRequest` and the [`WorkerKey`] that selects a matching process.
 
 use std::{path::Path, sync::Arc};
 
@@ -15,7 +15,9 @@ use super::{
     Declined, arguments, decline,
     protocol::{Input, Protocol, WorkRequest},
 };
-use crate::{confinement::Confinement, error::blocking, load::LoadedAction, prepared::Prepared};
+use crate::{
+    error::blocking, load::LoadedAction, prepared::Prepared, sandbox_config::SandboxConfig,
+};
 
 /// The most bytes of paths and hashes in a request, which lists every input.
 const MAX_INPUT_LIST_BYTES: usize = 64 << 20;
@@ -23,9 +25,9 @@ const MAX_INPUT_LIST_BYTES: usize = 64 << 20;
 const TOOL_ID_DIGITS: usize = 32;
 
 /// An action for a persistent worker.
-pub(super) struct Job<'a> {
+pub(super) struct PersistentAction<'a> {
     pub(super) prepared: &'a Prepared,
-    pub(super) key: Arc<Key>,
+    pub(super) key: Arc<WorkerKey>,
     pub(super) request: WorkRequest,
     /// The protocol that the client names.
     pub(super) named_protocol: Option<Protocol>,
@@ -33,8 +35,8 @@ pub(super) struct Job<'a> {
 
 /// All that is fixed when a process starts and could change a result. Actions share a process only if it is equal.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Key {
-    /// Of the paths and contents of the marked files.
+pub(super) struct WorkerKey {
+    /// The digest of the paths and contents of the files that are marked as tools.
     tools: Digest,
     instance: InstanceName,
     /// Scopes share no process, in which one could leave something for another.
@@ -46,11 +48,11 @@ pub(super) struct Key {
     /// The digest of the image's manifest.
     image: Option<Digest>,
     pub(super) user: User,
-    pub(super) confinement: Confinement,
+    pub(super) sandbox_config: SandboxConfig,
 }
 
-impl Key {
-    /// See [`crate::WarmRun::tool`]. Stored with results and with cold tools, so the hashed bytes must not change.
+impl WorkerKey {
+    /// See [`crate::WarmRun::tool`]. Stored with results and with shortcut bans, so the hashed bytes must not change.
     pub(super) fn tool(&self) -> String {
         let image = self.image.map(|image| image.hex().as_str().to_owned()).unwrap_or_default();
         let files = self.tools.hex();
@@ -60,11 +62,11 @@ impl Key {
     }
 }
 
-impl<'a> Job<'a> {
-    /// The job for an action that has marked tools.
+impl<'a> PersistentAction<'a> {
+    /// Checks an action that has marked tools, and builds its request and key.
     pub(super) async fn of(
         prepared: &'a Prepared,
-        confinement: Confinement,
+        sandbox_config: SandboxConfig,
         sandbox: Capabilities,
     ) -> Result<Self, Declined> {
         let loaded = &*prepared.loaded;
@@ -73,13 +75,13 @@ impl<'a> Job<'a> {
         if flag_files.is_empty() {
             return decline("the command names no flag file");
         }
-        check_sandbox(prepared, &confinement, sandbox)?;
+        check_sandbox(prepared, &sandbox_config, sandbox)?;
         check_outputs(loaded)?;
         let arguments = arguments::expand(loaded, flag_files).await?;
         let tree = loaded.inputs.clone();
         let working_directory = command.working_directory.clone();
         let listed =
-            blocking("list the inputs", move || Ok(list(&tree, &working_directory))).await?;
+            blocking("list the inputs", move || Ok(list_inputs(&tree, &working_directory))).await?;
         let Some((inputs, tools)) = listed else {
             return decline(format!(
                 "the list of its inputs has over {} MiB",
@@ -87,7 +89,7 @@ impl<'a> Job<'a> {
             ));
         };
         let properties = loaded.properties();
-        let key = Key {
+        let key = WorkerKey {
             tools,
             instance: loaded.task.submission.key.instance.clone(),
             restrictions: loaded.task.submission.key.restrictions.clone(),
@@ -97,7 +99,7 @@ impl<'a> Job<'a> {
             working_directory: command.working_directory.clone(),
             image: prepared.image.as_ref().map(|image| image.manifest),
             user: prepared.user,
-            confinement,
+            sandbox_config,
         };
         Ok(Self {
             prepared,
@@ -110,17 +112,17 @@ impl<'a> Job<'a> {
 
 fn check_sandbox(
     prepared: &Prepared,
-    confinement: &Confinement,
+    sandbox_config: &SandboxConfig,
     sandbox: Capabilities,
 ) -> Result<(), Declined> {
     if !(sandbox.suspends_commands && sandbox.mounts_exec_root && sandbox.isolates_network) {
         decline("the worker has no namespaces")
     } else if prepared.loaded.is_recheck() {
         decline("it is a recheck")
-    } else if confinement.network != Network::Loopback {
-        // It may run only once, so neither a plain run after a fault nor a recheck could follow.
+    } else if sandbox_config.network != Network::Loopback {
+        // Such an action may run only once, so neither a plain execution after a fault nor a recheck could follow.
         decline("it has the network")
-    } else if confinement.mount_point == Path::new("/") {
+    } else if sandbox_config.mount_point == Path::new("/") {
         decline("its inputs are the root file system")
     } else if prepared.loaded.options.uses_equipment() {
         decline("it asks for a device or a counted resource")
@@ -148,7 +150,7 @@ fn check_outputs(loaded: &LoadedAction) -> Result<(), Declined> {
 }
 
 /// Lists all files by their paths from the working directory, and digests the marked ones. `None` if the list is too long.
-fn list(tree: &InputTree, working_directory: &OutputPath) -> Option<(Vec<Input>, Digest)> {
+fn list_inputs(tree: &InputTree, working_directory: &OutputPath) -> Option<(Vec<Input>, Digest)> {
     let mut inputs = Vec::new();
     let mut tools = Vec::new();
     let mut bytes = 0;
