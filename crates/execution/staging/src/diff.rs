@@ -1,4 +1,4 @@
-//! Compares an input tree with a base. Directories with equal digests are not entered. Pure.
+//! Compares an input tree with a base layer (a tree that is already staged), to find the entries and whiteouts that a delta layer above it needs. Directories with equal digests are not entered.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -11,52 +11,55 @@ use bbb_reapi::FileName;
 use bbb_store::Subtree;
 
 use crate::{
-    node::{FileState, Node, PartKey},
-    size::Size,
+    node::{ContentKey, FileState, StagedDirectory},
+    size::StagingCost,
 };
 
 /// Whiteouts are hard links to one inode, so this many cost as much as a file.
 const WHITEOUTS_PER_WEIGHT: u64 = 4;
 
-/// What the base has under the name of an input.
+/// The base's entry with the same name as an input.
 #[derive(Clone, Copy)]
-pub(crate) enum InBase<'a> {
+pub(crate) enum BaseEntry<'a> {
     SameFile(&'a Arc<FileState>),
     SameSymlink,
-    SameDirectory(&'a Arc<Node>),
-    /// The overlay merges it with the delta's directory.
-    OtherDirectory(&'a Node),
+    SameDirectory(&'a Arc<StagedDirectory>),
+    /// A directory with other contents, which the overlay merges with the delta's.
+    OtherDirectory(&'a StagedDirectory),
     /// Nothing, or something that the delta's entry covers.
-    NothingOfUse,
+    Unusable,
 }
 
 /// How one directory differs from the base's directory at its path.
 #[derive(Default)]
 pub(crate) struct DirectoryDiff<'a> {
     /// In the order of [`Entry::all_of`].
-    pub(crate) entries: Vec<InBase<'a>>,
+    pub(crate) entries: Vec<BaseEntry<'a>>,
     /// The names that only the base has.
     pub(crate) whiteouts: Vec<FileName>,
     pub(crate) has_other_names: bool,
 }
 
 impl<'a> DirectoryDiff<'a> {
-    pub(crate) fn between(base: &'a Node, tree: &Subtree) -> Self {
+    pub(crate) fn between(base: &'a StagedDirectory, tree: &Subtree) -> Self {
         let old = &*base.directory;
         let new = &**tree.directory();
-        let files = pair(&old.files, &new.files, |file| &file.name).map(|(file, at)| {
-            let at = at.filter(|at| PartKey::of_file(&old.files[*at]) == PartKey::of_file(file))?;
-            Some(InBase::SameFile(&base.files[at]))
+        let files = pair_by_name(&old.files, &new.files, |file| &file.name).map(|(file, at)| {
+            let at =
+                at.filter(|at| ContentKey::of_file(&old.files[*at]) == ContentKey::of_file(file))?;
+            Some(BaseEntry::SameFile(&base.files[at]))
         });
-        let symlinks = pair(&old.symlinks, &new.symlinks, |link| &link.name)
-            .map(|(link, at)| (old.symlinks[at?] == *link).then_some(InBase::SameSymlink));
-        let directories = pair(&old.directories, &new.directories, |directory| &directory.name)
-            .map(|(directory, at)| match &base.below[at?] {
-                node if node.digest == directory.digest => Some(InBase::SameDirectory(node)),
-                node => Some(InBase::OtherDirectory(node)),
-            });
+        let symlinks = pair_by_name(&old.symlinks, &new.symlinks, |link| &link.name)
+            .map(|(link, at)| (old.symlinks[at?] == *link).then_some(BaseEntry::SameSymlink));
+        let directories =
+            pair_by_name(&old.directories, &new.directories, |directory| &directory.name).map(
+                |(directory, at)| match &base.below[at?] {
+                    node if node.digest == directory.digest => Some(BaseEntry::SameDirectory(node)),
+                    node => Some(BaseEntry::OtherDirectory(node)),
+                },
+            );
         let entries = files.chain(symlinks).chain(directories);
-        let entries = entries.map(|found| found.unwrap_or(InBase::NothingOfUse)).collect();
+        let entries = entries.map(|found| found.unwrap_or(BaseEntry::Unusable)).collect();
 
         let has_other_names = !old.names().eq(new.names());
         let mut whiteouts = Vec::new();
@@ -69,17 +72,21 @@ impl<'a> DirectoryDiff<'a> {
 }
 
 /// The size of the delta that shows `tree` above `base`; `None` if it exceeds `max_weight`.
-pub(crate) fn delta_size(base: &Node, tree: &Subtree, max_weight: u64) -> Option<Size> {
-    let mut size = Size::default();
+pub(crate) fn delta_size(
+    base: &StagedDirectory,
+    tree: &Subtree,
+    max_weight: u64,
+) -> Option<StagingCost> {
+    let mut size = StagingCost::default();
     let mut pending = vec![(base, tree)];
     while let Some((base, tree)) = pending.pop() {
         let diff = DirectoryDiff::between(base, tree);
-        size += Size::ONE_ENTRY;
+        size += StagingCost::ONE_ENTRY;
         size.weight += diff.whiteouts.len() as u64 / WHITEOUTS_PER_WEIGHT;
         for ((_, entry), in_base) in Entry::all_of(tree).zip(diff.entries) {
             match (in_base, entry) {
-                (InBase::NothingOfUse, _) => size += Size::of_entry(entry),
-                (InBase::OtherDirectory(base), Entry::Directory(tree)) => {
+                (BaseEntry::Unusable, _) => size += StagingCost::of_entry(entry),
+                (BaseEntry::OtherDirectory(base), Entry::Directory(tree)) => {
                     pending.push((base, tree));
                 }
                 _ => {}
@@ -92,8 +99,8 @@ pub(crate) fn delta_size(base: &Node, tree: &Subtree, max_weight: u64) -> Option
     Some(size)
 }
 
-/// Each of `new`, with the index of the one of `old` that has its name. Neither need be sorted.
-fn pair<'a, T>(
+/// Pairs each entry of `new` with the index of the entry of `old` that has its name. Neither need be sorted.
+fn pair_by_name<'a, T>(
     old: &'a [T],
     new: &'a [T],
     name: fn(&T) -> &FileName,

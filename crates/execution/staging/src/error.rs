@@ -1,10 +1,10 @@
-//! Why inputs could not be staged.
+//! The errors of staging, classified by whether the client, another worker or a retry can help.
 
 use std::error;
 
 use bbb_digest::Digest;
 
-/// A failure of staging, by what can help.
+/// Why inputs could not be staged.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The client must upload this blob, and perhaps others.

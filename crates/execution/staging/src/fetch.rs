@@ -1,4 +1,4 @@
-//! Gets the content of single inputs from the store.
+//! Gets the blob of one input file from the CAS for `fill`: as bytes, as a pinned file of the local store, or as a temporary download.
 
 use std::{
     path::{Path, PathBuf},
@@ -18,17 +18,18 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::{error::Error, tree_writer::FileContent};
 
-/// Names downloads. The digest cannot, because lazy reads may fetch one blob twice at once.
+/// Numbers the temporary files of downloads. The digest is no unique name, because lazy reads may fetch one blob twice at once.
 static NEXT_DOWNLOAD: AtomicU64 = AtomicU64::new(0);
 
 /// Where the inputs of an action come from.
 #[derive(Clone, Debug)]
+// RENAME: BlobSources
 pub struct Sources {
-    /// Instances share nothing that is staged.
+    /// The action's instance. Instances share no staged files.
     pub instance: InstanceName,
     /// The stores of that instance.
     pub stores: Stores,
-    /// Its blobs as files on this machine, if there are such.
+    /// The instance's blobs as local files, if this machine has a disk store.
     pub files: Option<Arc<dyn LocalFiles>>,
     /// How many large blobs are transferred at once.
     pub concurrency: usize,

@@ -1,4 +1,4 @@
-//! Writes the content of staged files, as their blobs arrive.
+//! The last step of staging: fetches blobs and writes them into the files that `layout` has planned.
 //!
 //! Each action writes the files that it needs and that nobody has written, also in a shared base.
 //! So it does not matter to others if one action fails or is cancelled halfway.
@@ -29,21 +29,21 @@ const CONCURRENT_BATCHES: usize = 2;
 
 /// The files that an action has to write.
 #[derive(Default)]
-pub(crate) struct Unwritten {
+pub(crate) struct UnwrittenFiles {
     /// Each blob once, with all its files.
     blobs: Vec<(Digest, Vec<InputFile>)>,
     /// The directories that are complete afterwards. Empty if only some files were selected.
     directories: Vec<InputDirectory>,
 }
 
-impl Unwritten {
+impl UnwrittenFiles {
     pub(crate) fn files(&self) -> impl Iterator<Item = &InputFile> {
         self.blobs.iter().flat_map(|(_, files)| files)
     }
 }
 
 /// A blob that is ready to be written.
-struct Fetched {
+struct FetchedBlob {
     files: Vec<InputFile>,
     /// `None` if `pin` is expected to be enough.
     content: Option<FileContent>,
@@ -63,9 +63,9 @@ impl Inputs {
     }
 
     /// The unwritten files among those that `ahead` selects, or else among all.
-    pub(crate) fn unwritten(self: &Arc<Self>, ahead: Option<&ReadSet>) -> Unwritten {
+    pub(crate) fn unwritten(self: &Arc<Self>, ahead: Option<&ReadSet>) -> UnwrittenFiles {
         let select = |parent, name: &str| ahead.map_or(parent, |ahead| ahead.select(parent, name));
-        let mut unwritten = Unwritten::default();
+        let mut unwritten = UnwrittenFiles::default();
         let mut blob_indices = HashMap::new();
         let mut pending = vec![(self.root(), ahead.map_or(Selection::Whole, ReadSet::select_root))];
         while let Some((directory, selection)) = pending.pop() {
@@ -78,7 +78,8 @@ impl Inputs {
                         unwritten.blobs.push((file.digest, Vec::with_capacity(1)));
                         unwritten.blobs.len() - 1
                     });
-                    unwritten.blobs[blob].1.push(directory.file(index));
+                    let (_, files) = &mut unwritten.blobs[blob];
+                    files.push(directory.file(index));
                 }
             }
             for (index, below) in node.directory.directories.iter().enumerate() {
@@ -94,13 +95,13 @@ impl Inputs {
     }
 
     /// Writes the files, and returns how many of their bytes were not on this machine.
-    pub(crate) async fn fill(&self, unwritten: Unwritten) -> Result<u64, Error> {
-        let Unwritten { mut blobs, directories } = unwritten;
+    pub(crate) async fn fill(&self, unwritten: UnwrittenFiles) -> Result<u64, Error> {
+        let UnwrittenFiles { mut blobs, directories } = unwritten;
         let is_for_base =
             |(_, files): &(Digest, Vec<InputFile>)| files.iter().any(InputFile::is_in_base);
-        // Actions that arrive together would all fetch the whole base. A lazy one must not wait.
+        // The lock keeps concurrent actions from each fetching the whole base. An action with lazy inputs must not wait for it.
         let is_bulk = !directories.is_empty() && blobs.iter().any(is_for_base);
-        let mut turn = match self.base.as_ref().filter(|_| is_bulk) {
+        let mut fill_lock = match self.base.as_ref().filter(|_| is_bulk) {
             Some(base) => Some(base.layer.filling.lock().await),
             None => None,
         };
@@ -109,12 +110,12 @@ impl Inputs {
             !files.is_empty()
         };
         blobs.retain_mut(drop_written);
-        turn.take_if(|_| !blobs.iter().any(is_for_base));
+        fill_lock.take_if(|_| !blobs.iter().any(is_for_base));
 
         let fetched_bytes = self.write_blobs(&blobs, self.link_owner).await?;
-        // What could not be linked, as on another file system, is copied.
+        // Files that could not be linked, as on another file system, are copied.
         blobs.retain_mut(drop_written);
-        self.write_blobs(&blobs, None).await?;
+        self.write_blobs(&blobs, /* link_owner */ None).await?;
         for directory in directories {
             directory.node.is_complete.store(true, Ordering::Release);
         }
@@ -133,7 +134,7 @@ impl Inputs {
         let digests = blobs.iter().map(|(digest, _)| *digest).collect();
         let transfers = Transfers::of_inputs(stores, instance, digests, *concurrency).await;
         let fetched = transfers.run(|index| self.fetch(&blobs[index].1, link_owner.is_some()));
-        let write = move |batch: Vec<Result<Fetched, Error>>| {
+        let write = move |batch: Vec<Result<FetchedBlob, Error>>| {
             blocking(move || {
                 let mut layers = HashMap::new();
                 batch.into_iter().map(|blob| blob?.write(&mut layers, link_owner)).sum()
@@ -145,7 +146,7 @@ impl Inputs {
     }
 
     /// Fetches the blob that all of `files` have.
-    async fn fetch(&self, files: &[InputFile], may_link: bool) -> Result<Fetched, Error> {
+    async fn fetch(&self, files: &[InputFile], may_link: bool) -> Result<FetchedBlob, Error> {
         let first = files[0].declared();
         // A link cannot have its own mode or time.
         let is_linked = may_link && first.properties == NodeProperties::default();
@@ -157,7 +158,7 @@ impl Inputs {
             was_downloaded |= matches!(fetched, FileContent::Downloaded(_));
             content = Some(fetched);
         }
-        Ok(Fetched { files: files.to_vec(), content, pin, was_downloaded })
+        Ok(FetchedBlob { files: files.to_vec(), content, pin, was_downloaded })
     }
 }
 
@@ -168,10 +169,10 @@ impl InputFile {
     /// As [`Staging::stage`](crate::Staging::stage).
     pub async fn fetch(&self) -> Result<(), Error> {
         let blobs = vec![(self.declared().digest, vec![self.clone()])];
-        self.parent.inputs.fill(Unwritten { blobs, directories: Vec::new() }).await.map(drop)
+        self.parent.inputs.fill(UnwrittenFiles { blobs, directories: Vec::new() }).await.map(drop)
     }
 
-    /// Calls `write` with the file's layer, unless the file is written. `layers` are the open ones.
+    /// Calls `write` with the file's layer, unless the file is written. `layers` caches the open layers, keyed by whether the layer is the base.
     fn write_with(
         &self,
         layers: &mut HashMap<bool, TreeWriter>,
@@ -191,7 +192,7 @@ impl InputFile {
     }
 }
 
-impl Fetched {
+impl FetchedBlob {
     /// Returns how many bytes of its files were downloaded. Blocks.
     fn write(
         self,

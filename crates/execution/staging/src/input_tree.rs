@@ -1,4 +1,4 @@
-//! Path lookup and validation for an action's input tree. Pure.
+//! [`InputTree`]: an action's parsed input tree, checked against the limits of staging. It also looks up paths, and finds the directories to create for the outputs.
 
 use std::{
     collections::{BTreeSet, HashSet},

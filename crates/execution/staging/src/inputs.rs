@@ -17,9 +17,9 @@ use crate::{
     error::{Error, blocking},
     fetch::Sources,
     layout::FileCreation,
-    node::{FileState, Node, join},
+    node::{FileState, StagedDirectory, join},
     overlay::OverlayFolders,
-    pool::Lease,
+    pool::LayerLease,
     tree_writer::TreeWriter,
 };
 
@@ -43,14 +43,15 @@ pub trait ActionSpace: Send + Sync + 'static {
 
 /// The staged inputs of one action. They stay in place while this value lives, so it must outlive
 /// all processes of the action.
+// RENAME: StagedInputs
 pub struct Inputs {
     pub(crate) exec_root: ExecRoot,
-    /// Declared before the leases, to be dropped before them; see [`Node::watch`].
-    pub(crate) root: Arc<Node>,
+    /// Declared before the leases, to be dropped before them; see [`StagedDirectory::watch`].
+    pub(crate) root: Arc<StagedDirectory>,
     /// The plain folder or the layer that has `root`.
     pub(crate) top: Arc<Path>,
-    pub(crate) delta: Option<Lease>,
-    pub(crate) base: Option<Lease>,
+    pub(crate) delta: Option<LayerLease>,
+    pub(crate) base: Option<LayerLease>,
     pub(crate) file_creation: FileCreation,
     /// Set if files are hard links into the store: the user that must own them.
     pub(crate) link_owner: Option<u32>,
@@ -61,7 +62,7 @@ pub struct Inputs {
 /// A directory among [`Inputs`].
 #[derive(Clone)]
 pub struct InputDirectory {
-    pub(crate) node: Arc<Node>,
+    pub(crate) node: Arc<StagedDirectory>,
     pub(crate) path: Arc<str>,
     is_in_base: bool,
     pub(crate) inputs: Arc<Inputs>,
@@ -75,7 +76,7 @@ pub struct InputFile {
 }
 
 impl Inputs {
-    /// What the sandbox mounts.
+    /// The folder or overlay that the sandbox mounts.
     pub fn exec_root(&self) -> &ExecRoot {
         &self.exec_root
     }
@@ -87,10 +88,10 @@ impl Inputs {
 
     /// Keeps further actions away from these files, because they may be damaged.
     pub fn retire(&self) {
-        self.leases().for_each(Lease::retire);
+        self.leases().for_each(LayerLease::retire);
     }
 
-    pub(crate) fn leases(&self) -> impl Iterator<Item = &Lease> {
+    pub(crate) fn leases(&self) -> impl Iterator<Item = &LayerLease> {
         self.base.iter().chain(&self.delta)
     }
 
@@ -108,7 +109,7 @@ impl Inputs {
 }
 
 impl InputDirectory {
-    /// The subdirectory at `index` among those of its message.
+    /// The subdirectory at `index` among those of its `Directory` message.
     #[must_use]
     pub fn directory(&self, index: usize) -> Self {
         let name = &self.node.directory.directories[index].name;
@@ -120,7 +121,7 @@ impl InputDirectory {
         }
     }
 
-    /// The file at `index` among those of its message.
+    /// The file at `index` among those of its `Directory` message.
     pub fn file(&self, index: usize) -> InputFile {
         InputFile { parent: self.clone(), index }
     }
@@ -137,7 +138,7 @@ impl InputDirectory {
 }
 
 impl InputFile {
-    /// What the input tree says about it.
+    /// The file's entry in the input tree.
     pub fn declared(&self) -> &FileNode {
         &self.parent.node.directory.files[self.index]
     }

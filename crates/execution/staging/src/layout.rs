@@ -1,6 +1,6 @@
-//! Creates the entries of a [`Plan`]. Files stay empty until `fill` writes them. All functions block.
+//! The second step of staging: creates the directories, symlinks, whiteouts and empty files of a [`Plan`]. `fill` writes the contents later. All functions block.
 //!
-//! Entries are created in the order of their message, whenever their content arrives, because XFS
+//! Entries are created in the order of their `Directory` message, whenever their content arrives, because XFS
 //! and Btrfs list a directory in the order of creation.
 
 use std::io;
@@ -15,7 +15,7 @@ use crate::{
     tree_writer::TreeWriter,
 };
 
-/// When the files of a plan get their names.
+/// When the files of a plan are created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileCreation {
     WithDirectories,
@@ -30,13 +30,13 @@ impl Plan {
         writer: &mut TreeWriter,
         files: FileCreation,
     ) -> Result<(), Error> {
-        self.0.iter().try_for_each(|planned| planned.lay_out(writer, files))
+        self.directories.iter().try_for_each(|planned| planned.lay_out(writer, files))
     }
 
     /// Sets the modes and times of the directories. Call it last: a new entry changes the time.
     pub(crate) fn finish_directories(&self, writer: &mut TreeWriter) -> Result<(), Error> {
         // A mode may forbid entering the directory, so children come first.
-        let set = self.0.iter().rev().try_for_each(|planned| {
+        let set = self.directories.iter().rev().try_for_each(|planned| {
             writer.set_properties(&planned.path, planned.node.directory.properties)
         });
         set.map_err(|error| Error::fault("set the properties of a directory", error))

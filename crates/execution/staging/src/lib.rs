@@ -8,13 +8,13 @@
 //! | upper | the parents of outputs, and all that the command writes | the action |
 //! | delta | the entries in which the tree differs from the base | the action, then the `pool` |
 //! | base | a whole tree | all actions with similar trees |
-//! | order | the names of directories that both delta and base have a part in | the action |
+//! | order | the entry names of merged directories, to fix their listing order | the action |
 //!
 //! Layers own their files, and nothing that an action can see changes while it runs. Once a layer
 //! is idle, new layers take its directories and large files by renaming them.
 //!
 //! Both ways have the same steps: `plan` decides where each entry comes from, `layout` creates the
-//! entries, and `fill` writes the content of the files. Lazy inputs leave out a part of the last.
+//! entries, and `fill` writes the content of the files. Lazy inputs defer a part of `fill` until the command reads them.
 //!
 //! This crate knows nothing of tasks, commands or results.
 

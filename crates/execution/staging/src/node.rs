@@ -1,5 +1,4 @@
-//! The record in memory of what is staged. It has no paths, so it stays true when a directory or a
-//! file moves to another layer.
+//! The in-memory mirror of a staged tree: its directories, and which files are written. It holds no paths, so it stays valid when a directory or a file is moved to another layer.
 
 use std::sync::{
     Arc, Mutex, OnceLock,
@@ -12,17 +11,17 @@ use bbb_reads::Entry;
 use bbb_reapi::{Directory, FileNode, NodeProperties};
 use bbb_sync::lock;
 
-use crate::size::Size;
+use crate::size::StagingCost;
 
 /// A staged directory.
-pub(crate) struct Node {
+pub(crate) struct StagedDirectory {
     pub(crate) digest: Digest,
     pub(crate) directory: Arc<Directory>,
-    pub(crate) size: Size,
+    pub(crate) size: StagingCost,
     /// In the order of `directory.files`.
     pub(crate) files: Vec<Arc<FileState>>,
     /// In the order of `directory.directories`.
-    pub(crate) below: Vec<Arc<Node>>,
+    pub(crate) below: Vec<Arc<StagedDirectory>>,
     /// For a directory that a delta merges with the base: whether the base provides each entry, in
     /// the order of [`Entry::all_of`].
     pub(crate) from_base: Option<Vec<bool>>,
@@ -42,19 +41,19 @@ pub(crate) struct FileState {
 
 /// A staged file or directory, which can move to another layer.
 #[derive(Clone)]
-pub(crate) enum Part {
+pub(crate) enum MovableEntry {
     File(FileNode, Arc<FileState>),
-    Directory(Arc<Node>),
+    Directory(Arc<StagedDirectory>),
 }
 
-/// Parts with equal keys can replace each other.
+/// Entries with equal keys can replace each other.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum PartKey {
+pub(crate) enum ContentKey {
     File { digest: Digest, is_executable: bool, properties: NodeProperties },
     Directory(Digest),
 }
 
-impl Node {
+impl StagedDirectory {
     /// Whether the base provides `files[index]`.
     pub(crate) fn is_file_in_base(&self, index: usize) -> bool {
         self.from_base.as_ref().is_some_and(|entries| entries[index])
@@ -93,23 +92,23 @@ impl FileState {
     }
 }
 
-impl Part {
-    pub(crate) fn key(&self) -> PartKey {
+impl MovableEntry {
+    pub(crate) fn key(&self) -> ContentKey {
         match self {
-            Self::File(file, _) => PartKey::of_file(file),
-            Self::Directory(node) => PartKey::Directory(node.digest),
+            Self::File(file, _) => ContentKey::of_file(file),
+            Self::Directory(node) => ContentKey::Directory(node.digest),
         }
     }
 
-    pub(crate) fn size(&self) -> Size {
+    pub(crate) fn size(&self) -> StagingCost {
         match self {
-            Self::File(file, _) => Size::of_file(file),
+            Self::File(file, _) => StagingCost::of_file(file),
             Self::Directory(node) => node.size,
         }
     }
 }
 
-impl PartKey {
+impl ContentKey {
     pub(crate) fn of_file(&FileNode { digest, is_executable, properties, .. }: &FileNode) -> Self {
         Self::File { digest, is_executable, properties }
     }

@@ -1,4 +1,4 @@
-//! Prepares an action's upper and order layers, so that merged directories look like plain ones.
+//! Prepares the topmost (`upper`) and the lowest (`order`) layer of an action's overlay, so that its directories have the same listing order and size as in a plain folder.
 //!
 //! Overlayfs lists a merged directory in the order of its lowest layer, and gives it the size of
 //! its topmost one. Left alone, both would show in archives and to `du`, and would depend on which
@@ -25,7 +25,7 @@ use crate::{
 /// The empty folders that one action's overlay needs.
 #[derive(Debug)]
 pub struct OverlayFolders {
-    /// Takes what the command writes.
+    /// Receives the command's writes.
     pub upper: PathBuf,
     /// For the kernel's own use.
     pub work: PathBuf,
@@ -33,12 +33,12 @@ pub struct OverlayFolders {
     pub order: PathBuf,
 }
 
-/// What an overlay is to show.
+/// The contents of one action's overlay.
 pub(crate) struct Overlay<'a> {
     pub(crate) tree: &'a Arc<Subtree>,
     /// The delta, if there is one, and the base.
     pub(crate) layers: Vec<PathBuf>,
-    /// The directories that both have a part in, parents first.
+    /// The directories that exist in both delta and base, parents first.
     pub(crate) merged: Vec<&'a PlannedDirectory>,
     /// See [`Request`](crate::Request).
     pub(crate) directories: &'a [OutputPath],
@@ -56,7 +56,7 @@ impl Overlay<'_> {
         Ok(ExecRoot::Overlay { lowers: self.layers, upper, work })
     }
 
-    /// Repeats the names of each directory that has others than in the base. They are whiteouts
+    /// Fixes the listing order of each directory whose names differ from the base's, by repeating the names in the lowest layer. They are whiteouts
     /// only because those are cheap: in the lowest layer, they hide nothing.
     fn write_order(&self, order: &Path) -> io::Result<()> {
         let mut writer = TreeWriter::open(order)?;

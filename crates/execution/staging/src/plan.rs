@@ -1,4 +1,4 @@
-//! Decides where each entry of a new layer or plain folder comes from. Pure.
+//! The first step of staging, without I/O: decides for each entry of a new layer or plain folder whether it is created, left to the base layer, or moved from an idle layer.
 
 use std::{
     collections::VecDeque,
@@ -12,18 +12,20 @@ use bbb_reapi::FileName;
 use bbb_store::Subtree;
 
 use crate::{
-    diff::{DirectoryDiff, InBase},
-    node::{FileState, Node, Part, join},
-    size::Size,
+    diff::{BaseEntry, DirectoryDiff},
+    node::{FileState, MovableEntry, StagedDirectory, join},
+    size::StagingCost,
 };
 
 /// The directories to create: the root first, and parents before their children.
-pub(crate) struct Plan(pub(crate) Vec<PlannedDirectory>);
+pub(crate) struct Plan {
+    pub(crate) directories: Vec<PlannedDirectory>,
+}
 
 pub(crate) struct PlannedDirectory {
     pub(crate) path: String,
     pub(crate) tree: Arc<Subtree>,
-    pub(crate) node: Arc<Node>,
+    pub(crate) node: Arc<StagedDirectory>,
     /// In the order of [`Entry::all_of`].
     pub(crate) origins: Vec<Origin>,
     pub(crate) whiteouts: Vec<FileName>,
@@ -45,7 +47,7 @@ pub(crate) struct Location {
 }
 
 /// Takes a staged copy of an entry from an idle layer, if one has it.
-pub(crate) type TakeSpare<'a> = &'a mut dyn FnMut(Entry<'_>) -> Option<(Part, Location)>;
+pub(crate) type TakeSpare<'a> = &'a mut dyn FnMut(Entry<'_>) -> Option<(MovableEntry, Location)>;
 
 /// A planned directory whose subdirectories have no nodes yet.
 struct Draft<'a> {
@@ -55,12 +57,16 @@ struct Draft<'a> {
     origins: Vec<Origin>,
     files: Vec<Arc<FileState>>,
     /// `None` for one that has a draft of its own.
-    below: Vec<Option<Arc<Node>>>,
+    below: Vec<Option<Arc<StagedDirectory>>>,
 }
 
 impl Plan {
     /// Plans all of `tree`, or with a `base` what differs from that.
-    pub(crate) fn new(tree: &Arc<Subtree>, base: Option<&Node>, take_spare: TakeSpare<'_>) -> Self {
+    pub(crate) fn new(
+        tree: &Arc<Subtree>,
+        base: Option<&StagedDirectory>,
+        take_spare: TakeSpare<'_>,
+    ) -> Self {
         // Trees can be too deep for recursion.
         let mut pending = VecDeque::from([Draft::new(String::new(), tree, base)]);
         let mut drafts = Vec::new();
@@ -68,7 +74,7 @@ impl Plan {
             pending.extend(draft.choose_origins(take_spare));
             drafts.push(draft);
         }
-        // Drafts were queued breadth first, so backwards their nodes are needed in the order made.
+        // Drafts were queued breadth first, so in reverse order each parent finds its children at the front of `finished`.
         let mut finished = VecDeque::new();
         let mut directories = Vec::new();
         for draft in drafts.into_iter().rev() {
@@ -77,16 +83,16 @@ impl Plan {
             directories.push(planned);
         }
         directories.reverse();
-        Self(directories)
+        Self { directories }
     }
 
-    pub(crate) fn root(&self) -> &Arc<Node> {
-        &self.0[0].node
+    pub(crate) fn root(&self) -> &Arc<StagedDirectory> {
+        &self.directories[0].node
     }
 }
 
 impl<'a> Draft<'a> {
-    fn new(path: String, tree: &'a Arc<Subtree>, base: Option<&'a Node>) -> Self {
+    fn new(path: String, tree: &'a Arc<Subtree>, base: Option<&'a StagedDirectory>) -> Self {
         let diff = base.map(|base| DirectoryDiff::between(base, tree));
         Self { path, tree, diff, origins: Vec::new(), files: Vec::new(), below: Vec::new() }
     }
@@ -95,14 +101,14 @@ impl<'a> Draft<'a> {
     fn choose_origins(&mut self, take_spare: TakeSpare<'_>) -> Vec<Self> {
         let mut drafts = Vec::new();
         let compared = self.diff.iter().flat_map(|diff| diff.entries.iter().copied());
-        let compared = compared.chain(iter::repeat(InBase::NothingOfUse));
+        let compared = compared.chain(iter::repeat(BaseEntry::Unusable));
         for ((name, entry), in_base) in Entry::all_of(self.tree).zip(compared) {
             let mut origin = match in_base {
-                InBase::NothingOfUse | InBase::OtherDirectory(_) => Origin::Created,
+                BaseEntry::Unusable | BaseEntry::OtherDirectory(_) => Origin::Created,
                 _ => Origin::Base,
             };
             let mut spare = None;
-            if let InBase::NothingOfUse = in_base
+            if let BaseEntry::Unusable = in_base
                 && let Some((part, location)) = take_spare(entry)
             {
                 origin = Origin::Moved(Box::new(location));
@@ -110,15 +116,18 @@ impl<'a> Draft<'a> {
             }
             self.origins.push(origin);
             match (entry, in_base, spare) {
-                (_, _, Some(Part::File(_, state))) => self.files.push(state),
-                (_, _, Some(Part::Directory(node))) => self.below.push(Some(node)),
-                (_, InBase::SameFile(state), _) => self.files.push(Arc::clone(state)),
-                (_, InBase::SameDirectory(node), _) => self.below.push(Some(Arc::clone(node))),
+                (_, _, Some(MovableEntry::File(_, state))) => self.files.push(state),
+                (_, _, Some(MovableEntry::Directory(node))) => self.below.push(Some(node)),
+                (_, BaseEntry::SameFile(state), _) => self.files.push(Arc::clone(state)),
+                (_, BaseEntry::SameDirectory(node), _) => self.below.push(Some(Arc::clone(node))),
                 (Entry::File(_), ..) => self.files.push(Arc::default()),
                 (Entry::Symlink(_), ..) => {}
                 (Entry::Directory(tree), ..) => {
-                    let base =
-                        if let InBase::OtherDirectory(base) = in_base { Some(base) } else { None };
+                    let base = if let BaseEntry::OtherDirectory(base) = in_base {
+                        Some(base)
+                    } else {
+                        None
+                    };
                     drafts.push(Self::new(join(&self.path, name), tree, base));
                     self.below.push(None);
                 }
@@ -128,16 +137,16 @@ impl<'a> Draft<'a> {
     }
 
     /// `finished` begins with the nodes of its drafted subdirectories, the last one first.
-    fn finish(mut self, finished: &mut VecDeque<Arc<Node>>) -> PlannedDirectory {
+    fn finish(mut self, finished: &mut VecDeque<Arc<StagedDirectory>>) -> PlannedDirectory {
         for drafted in self.below.iter_mut().rev().filter(|node| node.is_none()) {
             *drafted = finished.pop_front();
         }
         let Self { path, tree, diff, origins, files, below } = self;
         let from_base = || origins.iter().map(|origin| matches!(origin, Origin::Base)).collect();
-        let node = Arc::new(Node {
+        let node = Arc::new(StagedDirectory {
             digest: tree.digest(),
             directory: Arc::clone(tree.directory()),
-            size: Size::of_tree(tree.totals()),
+            size: StagingCost::of_tree(tree.totals()),
             files,
             below: below.into_iter().flatten().collect(),
             from_base: diff.is_some().then(from_base),

@@ -1,5 +1,4 @@
-//! [`Pool`]: the bases and deltas of one worker. It lends them to actions, and counts them in the
-//! disk store, which evicts idle ones along with its blobs.
+//! [`LayerPool`]: a worker's cache of staged overlay layers, both bases (whole trees) and deltas (differences from a base). It lends them to actions, and counts them in the disk store, which evicts idle ones along with its blobs.
 
 mod spares;
 mod table;
@@ -21,9 +20,9 @@ use bbb_sandbox_api::remove_tree;
 use bbb_sync::{lock, spawn_blocking};
 use tokio::{sync::Notify, time::Instant};
 
-use self::table::{Choice, Layer, Record, Table};
+use self::table::{Layer, LayerChoice, LayerRecord, LayerTable};
 use crate::{
-    error::Error, input_tree::InputTree, layout::FileCreation, node::Node, plan::Plan,
+    error::Error, input_tree::InputTree, layout::FileCreation, node::StagedDirectory, plan::Plan,
     tree_writer::TreeWriter,
 };
 
@@ -35,22 +34,23 @@ const MAX_GARBAGE: usize = 256;
 
 /// The limits of one worker's layers.
 #[derive(Clone, Copy, Debug)]
+// RENAME: LayerBudget
 pub struct Budget {
-    /// For all layers together.
+    /// The disk space of all layers together.
     pub disk_bytes: u64,
-    /// For the records of idle layers. The largest is not counted, so that any one tree can stay.
+    /// The memory for the records of idle layers. The largest is not counted, so that any one tree can stay.
     pub memory_bytes: u64,
 }
 
-pub(crate) struct Pool {
+pub(crate) struct LayerPool {
     folder: PathBuf,
     next_name: AtomicU64,
     store: Arc<dyn ExternalEntries>,
     started: Instant,
     /// Grows with each incident of the store and each [`MAX_AGE`], and then retires all layers.
     generation: AtomicU64,
-    table: Mutex<Table>,
-    garbage: Mutex<Vec<Record>>,
+    table: Mutex<LayerTable>,
+    garbage: Mutex<Vec<LayerRecord>>,
     has_garbage: Notify,
     /// Notified whenever a lease ends.
     pub(crate) released: Notify,
@@ -64,32 +64,32 @@ pub(crate) enum WhenFull {
     Exceed,
 }
 
-/// The layers of one action. Nodes are declared before leases; see [`Node::watch`].
-pub(crate) struct Claim {
-    /// That of the delta, or of a new base.
+/// The layers of one action. Nodes are declared before leases; see [`StagedDirectory::watch`].
+pub(crate) struct ActionLayers {
+    /// The plan of the delta, or of a new base.
     pub(crate) plan: Option<Plan>,
-    pub(crate) root: Arc<Node>,
-    pub(crate) delta: Option<Lease>,
-    pub(crate) base: Lease,
-    /// The layers from which the plan moves parts.
-    donors: Vec<Lease>,
+    pub(crate) root: Arc<StagedDirectory>,
+    pub(crate) delta: Option<LayerLease>,
+    pub(crate) base: LayerLease,
+    /// The layers from which the plan moves entries.
+    donors: Vec<LayerLease>,
 }
 
 /// Keeps a layer from being removed. Dropping it locks the table.
-pub(crate) struct Lease {
+pub(crate) struct LayerLease {
     pub(crate) layer: Arc<Layer>,
     purpose: Purpose,
-    pool: Arc<Pool>,
+    pool: Arc<LayerPool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// Nothing may leave the layer.
+    /// The layer is mounted, so no entry may be moved out of it.
     Mount,
-    TakeParts,
+    Donate,
 }
 
-impl Pool {
+impl LayerPool {
     /// Takes over `folder`, and removes what an earlier process has left there.
     pub(crate) fn start(
         folder: PathBuf,
@@ -108,7 +108,7 @@ impl Pool {
             started: Instant::now(),
             generation: store.incident_count().into(),
             store,
-            table: Mutex::new(Table { records: Vec::new(), disk_bytes, memory_bytes }),
+            table: Mutex::new(LayerTable { records: Vec::new(), disk_bytes, memory_bytes }),
             garbage: Mutex::default(),
             has_garbage: Notify::new(),
             released: Notify::new(),
@@ -132,7 +132,7 @@ impl Pool {
         instance: &InstanceName,
         tree: &InputTree,
         when_full: WhenFull,
-    ) -> Result<Option<Claim>, Error> {
+    ) -> Result<Option<ActionLayers>, Error> {
         let limit_bytes = self.store.limit_bytes();
         if tree.totals().bytes > limit_bytes && tree.repeated_bytes() > limit_bytes {
             let why = "the inputs repeat files so often that their copies exceed the worker's --cache_size";
@@ -145,8 +145,8 @@ impl Pool {
                 let new = claim.delta.as_ref().unwrap_or(&claim.base);
                 let laid_out = self.lay_out(plan, &new.layer.path);
                 if laid_out.is_err() {
-                    claim.donors.iter().chain([new]).for_each(Lease::retire);
-                    // Parts that were not moved are removed with their donors.
+                    claim.donors.iter().chain([new]).for_each(LayerLease::retire);
+                    // Entries that were not moved are removed with their donors.
                     plan.root().end_watches();
                 }
                 new.layer.is_laid_out.get_or_init(|| laid_out.is_ok());
@@ -160,13 +160,13 @@ impl Pool {
         }
     }
 
-    /// The part of a claim that needs the table, and no file.
+    /// Chooses and leases the layers under the table's lock, without I/O.
     fn reserve(
         self: &Arc<Self>,
         instance: &InstanceName,
         tree: &InputTree,
         when_full: WhenFull,
-    ) -> Option<Claim> {
+    ) -> Option<ActionLayers> {
         let table = &mut *lock(&self.table);
         let generation =
             self.store.incident_count() + self.started.elapsed().as_secs() / MAX_AGE.as_secs();
@@ -174,10 +174,16 @@ impl Pool {
             table.records.iter_mut().for_each(|record| record.is_retired = true);
         }
         let (size, base) = match table.choose(instance, tree) {
-            Choice::NewLayer { size, base } => (size, base),
-            Choice::SameBase(index, root) => {
+            LayerChoice::NewLayer { size, base } => (size, base),
+            LayerChoice::SameBase(index, root) => {
                 let base = self.lease(&mut table.records[index], Purpose::Mount);
-                return Some(Claim { plan: None, root, delta: None, base, donors: Vec::new() });
+                return Some(ActionLayers {
+                    plan: None,
+                    root,
+                    delta: None,
+                    base,
+                    donors: Vec::new(),
+                });
             }
         };
         let base_index = base.as_ref().map(|(index, _)| *index);
@@ -196,19 +202,19 @@ impl Pool {
         let new = table.add(self.folder.join(name).into(), instance, &root, size);
         let mut lease = |index: usize, purpose| self.lease(&mut table.records[index], purpose);
         let new = lease(new, Purpose::Mount);
-        let donors = donors.into_iter().map(|index| lease(index, Purpose::TakeParts)).collect();
+        let donors = donors.into_iter().map(|index| lease(index, Purpose::Donate)).collect();
         let (delta, base) = match shared {
             Some(base) => (Some(new), base),
             None => (None, new),
         };
-        Some(Claim { plan: Some(plan), root, delta, base, donors })
+        Some(ActionLayers { plan: Some(plan), root, delta, base, donors })
     }
 
-    fn lease(self: &Arc<Self>, record: &mut Record, purpose: Purpose) -> Lease {
+    fn lease(self: &Arc<Self>, record: &mut LayerRecord, purpose: Purpose) -> LayerLease {
         record.leases += 1;
         record.mounts += usize::from(purpose == Purpose::Mount);
         record.pin = record.space.as_ref().and_then(ExternalEntry::pin);
-        Lease { layer: Arc::clone(&record.layer), purpose, pool: Arc::clone(self) }
+        LayerLease { layer: Arc::clone(&record.layer), purpose, pool: Arc::clone(self) }
     }
 
     /// Removes the layers that a new one displaces, before the store would evict blobs for it.
@@ -229,13 +235,13 @@ impl Pool {
             &mut writer.map_err(|error| Error::fault("create a layer of inputs", error))?;
         plan.lay_out(writer, FileCreation::WithDirectories)?;
         // A merged directory serves only one action.
-        for planned in plan.0.iter().filter(|planned| planned.node.from_base.is_none()) {
+        for planned in plan.directories.iter().filter(|planned| planned.node.from_base.is_none()) {
             planned.node.watch.get_or_init(|| self.store.watch_folder(&folder.join(&planned.path)));
         }
         plan.finish_directories(writer)
     }
 
-    /// Called by the store. Blocks.
+    /// Retires a layer that the store evicts. Blocks.
     fn on_eviction(&self, layer: &Arc<Layer>) {
         let mut table = lock(&self.table);
         let Some(index) = table.index_of(layer) else { return };
@@ -247,10 +253,11 @@ impl Pool {
     }
 }
 
-impl Lease {
+impl LayerLease {
     /// Counts a new layer in the store. If the store is full, the layer goes when it is idle.
     pub(crate) async fn charge(&self) {
-        let due = |record: &mut Record| mem::take(&mut record.awaits_charge).then_some(record.size);
+        let due =
+            |record: &mut LayerRecord| mem::take(&mut record.awaits_charge).then_some(record.size);
         let Some(size) = self.with_record(due).flatten() else { return };
         let (pool, layer) = (Arc::downgrade(&self.pool), Arc::clone(&self.layer));
         let on_eviction = move || pool.upgrade().iter().for_each(|pool| pool.on_eviction(&layer));
@@ -264,13 +271,13 @@ impl Lease {
         self.with_record(|record| record.is_retired = true);
     }
 
-    fn with_record<T>(&self, change: impl FnOnce(&mut Record) -> T) -> Option<T> {
+    fn with_record<T>(&self, change: impl FnOnce(&mut LayerRecord) -> T) -> Option<T> {
         let mut table = lock(&self.pool.table);
         table.index_of(&self.layer).map(|index| change(&mut table.records[index]))
     }
 }
 
-impl Drop for Lease {
+impl Drop for LayerLease {
     fn drop(&mut self) {
         let mut table = lock(&self.pool.table);
         let Some(index) = table.index_of(&self.layer) else { return };
@@ -293,7 +300,7 @@ impl Drop for Lease {
 }
 
 /// Removes a layer, and then frees its space in the store. Blocks.
-fn remove(record: Record) {
+fn remove(record: LayerRecord) {
     // This ends the watches on its directories.
     drop(record.spares);
     remove_folder(&record.layer.path);

@@ -1,4 +1,4 @@
-//! [`Size`]: what it costs to stage something and to keep it.
+//! [`StagingCost`]: the estimated time, disk space and memory for staging a part of a tree. Staging compares these costs to choose between a copy, a delta and a new base.
 
 use std::ops::{AddAssign, SubAssign};
 
@@ -12,19 +12,19 @@ const BYTES_PER_WEIGHT: u64 = 32 << 10;
 /// Each entry is charged one block, for a directory or for the unused end of a file.
 const ENTRY_DISK_BYTES: u64 = 4096;
 
-/// What this crate keeps for an entry beside its message, on average.
+/// The average memory for an entry, besides its `Directory` message.
 const ENTRY_MEMORY_BYTES: u64 = 80;
 
 /// The costs of some entries of a tree. Sums saturate, because clients declare the sizes of files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Size {
+pub(crate) struct StagingCost {
     /// The time to stage them, in units of one small file.
     pub(crate) weight: u64,
     pub(crate) disk_bytes: u64,
     pub(crate) memory_bytes: u64,
 }
 
-impl Size {
+impl StagingCost {
     /// A symlink, or a directory without its entries.
     pub(crate) const ONE_ENTRY: Self = Self::new(1, 0, 0);
 
@@ -60,13 +60,13 @@ impl Size {
     }
 }
 
-impl AddAssign for Size {
+impl AddAssign for StagingCost {
     fn add_assign(&mut self, other: Self) {
         self.combine(other, u64::saturating_add);
     }
 }
 
-impl SubAssign for Size {
+impl SubAssign for StagingCost {
     fn sub_assign(&mut self, other: Self) {
         self.combine(other, u64::saturating_sub);
     }

@@ -1,4 +1,4 @@
-//! [`Staging`]: chooses between a plain folder and an overlay, and takes a tree through the steps.
+//! [`Staging`], the crate's entry point: chooses between a plain folder and an overlay, and runs the steps `plan`, `layout` and `fill`.
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     error::{Error, blocking},
     fetch::Sources,
-    fill::Unwritten,
+    fill::UnwrittenFiles,
     input_tree::InputTree,
     inputs::{ActionSpace, Inputs},
     layout::FileCreation,
@@ -21,9 +21,9 @@ use crate::{
     os,
     overlay::Overlay,
     plan::Plan,
-    pool::{Budget, Claim, Pool, WhenFull},
-    size::Size,
-    tools::Tools,
+    pool::{ActionLayers, Budget, LayerPool, WhenFull},
+    size::StagingCost,
+    tools::ToolInodeCache,
     tree_writer::TreeWriter,
 };
 
@@ -33,11 +33,12 @@ const MAX_WAIT_FOR_SPACE: Duration = Duration::from_secs(30);
 /// Stages the inputs of one worker's actions.
 pub struct Staging {
     choice: StagingChoice,
-    pool: Option<Arc<Pool>>,
-    tools: Option<Arc<Tools>>,
+    pool: Option<Arc<LayerPool>>,
+    tools: Option<Arc<ToolInodeCache>>,
 }
 
-/// What one action needs.
+/// A request to stage one action's inputs.
+// RENAME: StagingRequest
 pub struct Request {
     /// The inputs.
     pub tree: InputTree,
@@ -48,6 +49,7 @@ pub struct Request {
     /// Whether it may share files with other actions, through an overlay or else hard links.
     pub may_share: bool,
     /// For lazy inputs in an overlay: selects the files to write before the command starts.
+    // RENAME: prefetch
     pub ahead: Option<ReadSet>,
     /// Where the content comes from.
     pub sources: Sources,
@@ -73,7 +75,7 @@ impl Staging {
         budget: Budget,
         tasks: &TaskGroup,
     ) -> io::Result<()> {
-        self.pool = Some(Pool::start(folder, store, budget, tasks)?);
+        self.pool = Some(LayerPool::start(folder, store, budget, tasks)?);
         Ok(())
     }
 
@@ -86,7 +88,7 @@ impl Staging {
         folder: PathBuf,
         store: Arc<dyn ExternalEntries>,
     ) -> io::Result<()> {
-        self.tools = Some(Tools::start(folder, store)?);
+        self.tools = Some(ToolInodeCache::start(folder, store)?);
         Ok(())
     }
 
@@ -105,7 +107,8 @@ impl Staging {
 
     /// Whether copying `tree` takes no longer than copying so many small `files`.
     pub fn is_as_small_as(tree: &InputTree, files: u64) -> bool {
-        Size::of_tree(tree.totals()).weight <= files.saturating_add(Size::ONE_ENTRY.weight)
+        StagingCost::of_tree(tree.totals()).weight
+            <= files.saturating_add(StagingCost::ONE_ENTRY.weight)
     }
 
     /// Returns the staged inputs, and how many of their bytes were not on this machine.
@@ -130,7 +133,7 @@ impl Staging {
 async fn stage_plain(
     request: Request,
     link_owner: Option<u32>,
-    tools: Option<&Arc<Tools>>,
+    tools: Option<&Arc<ToolInodeCache>>,
 ) -> Result<(Arc<Inputs>, u64), Error> {
     let Request { tree, directories, mut sources, space, .. } = request;
     sources.files.take_if(|_| link_owner.is_none());
@@ -143,7 +146,7 @@ async fn stage_plain(
     let (inputs, unwritten, plan, mut writer) = blocking(move || {
         let folder = space.make_plain().map_err(root_error)?;
         let mut writer = TreeWriter::open(&folder).map_err(root_error)?;
-        let plan = Plan::new(&tree, None, &mut |_| None);
+        let plan = Plan::new(&tree, /* base */ None, /* take_spare */ &mut |_| None);
         plan.lay_out(&mut writer, file_creation)?;
         make_directories(&mut writer, &tree, &directories).map_err(root_error)?;
         if !is_finished_late {
@@ -191,7 +194,7 @@ fn make_directories(
 }
 
 async fn stage_overlay(
-    pool: &Arc<Pool>,
+    pool: &Arc<LayerPool>,
     request: Arc<Request>,
 ) -> Result<(Arc<Inputs>, u64), Error> {
     let deadline = Instant::now() + MAX_WAIT_FOR_SPACE;
@@ -215,9 +218,12 @@ async fn stage_overlay(
     Ok((inputs, fetched_bytes))
 }
 
-fn prepare_overlay(claim: Claim, request: &Request) -> Result<(Arc<Inputs>, Unwritten), Error> {
+fn prepare_overlay(
+    claim: ActionLayers,
+    request: &Request,
+) -> Result<(Arc<Inputs>, UnwrittenFiles), Error> {
     let folders = request.space.make_overlay().map_err(root_error)?;
-    let planned = claim.plan.iter().flat_map(|plan| &plan.0);
+    let planned = claim.plan.iter().flat_map(|plan| &plan.directories);
     let layers = claim.delta.iter().chain([&claim.base]);
     let overlay = Overlay {
         tree: &request.tree,

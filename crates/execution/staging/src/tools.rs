@@ -1,8 +1,6 @@
-//! Lends the inodes of programs and libraries to one plain exec root after another, because macOS scans each new inode
-//! before it runs it.
+//! Reuses the inodes of executable inputs across plain exec roots, because macOS scans each new inode before it runs it.
 //!
-//! A *spare* is a second hard link to an input of an earlier action; it is never the store's file. That action may have
-//! changed it, so it is hashed before each use.
+//! The cache keeps a spare hard link to an input of an earlier action, never to the store's file. That action may have changed the file, so it is hashed before each use.
 
 use std::{
     collections::HashMap,
@@ -23,7 +21,7 @@ use bbb_sync::lock;
 
 use crate::{
     error::{Error, blocking},
-    fill::Unwritten,
+    fill::UnwrittenFiles,
     inputs::{InputFile, Inputs},
 };
 
@@ -34,7 +32,7 @@ const READ_BYTES: usize = 256 << 10;
 type ToolKey = (InstanceName, Digest);
 
 /// The spares of one worker. The store counts and evicts them.
-pub(crate) struct Tools {
+pub(crate) struct ToolInodeCache {
     folder: PathBuf,
     store: Arc<dyn ExternalEntries>,
     next_name: AtomicU64,
@@ -48,7 +46,7 @@ struct Spare {
     space: ExternalEntry,
 }
 
-impl Tools {
+impl ToolInodeCache {
     /// Creates `folder`, which must not exist.
     pub(crate) fn start(folder: PathBuf, store: Arc<dyn ExternalEntries>) -> io::Result<Arc<Self>> {
         fs::create_dir(&folder)?;
@@ -59,7 +57,7 @@ impl Tools {
     pub(crate) async fn fill(
         self: &Arc<Self>,
         inputs: &Inputs,
-        unwritten: Unwritten,
+        unwritten: UnwrittenFiles,
     ) -> Result<u64, Error> {
         let tools = Arc::clone(self);
         let (unwritten, mut new) = blocking(move || {
@@ -89,14 +87,14 @@ impl Tools {
             spare.borrower = Arc::downgrade(&file.parent.inputs);
             (spare.path.clone(), spare.space.pin())
         };
-        if !is_intact(&path, key.1).unwrap_or(false) {
+        if !is_intact(&path, file.declared().digest).unwrap_or(false) {
             self.remove(&key, &path);
             return None;
         }
         file.state().write_once(|| fs::hard_link(&path, staged_path(file))).ok()
     }
 
-    /// Without space, or if the link fails, the next action writes the file again.
+    /// Keeps a hard link to a newly written tool. Without space, or if the link fails, the next action writes the file again.
     async fn add_spare(self: &Arc<Self>, file: InputFile) -> Result<(), Error> {
         let key = key_of(&file);
         let path = self.folder.join(self.next_name.fetch_add(1, Ordering::Relaxed).to_string());
@@ -104,7 +102,9 @@ impl Tools {
             let (tools, key, path) = (Arc::downgrade(self), key.clone(), path.clone());
             move || tools.upgrade().iter().for_each(|tools| tools.remove(&key, &path))
         };
-        let Ok(space) = self.store.take(key.1.size_bytes(), Box::new(on_eviction)).await else {
+        let Ok(space) =
+            self.store.take(file.declared().digest.size_bytes(), Box::new(on_eviction)).await
+        else {
             return Ok(());
         };
         let tools = Arc::clone(self);
@@ -120,7 +120,7 @@ impl Tools {
         .await
     }
 
-    /// An action that has the spare keeps its own link. Blocks.
+    /// Deletes a spare. An action that uses it keeps its own link. Blocks.
     fn remove(&self, key: &ToolKey, path: &Path) {
         // A leftover is removed at the next start.
         let _ = fs::remove_file(path);
@@ -171,7 +171,9 @@ fn is_tool(path: &Path) -> bool {
 
 fn is_intact(path: &Path, digest: Digest) -> io::Result<bool> {
     let found = fs::metadata(path)?;
-    if found.mode() & 0o7777 != input_mode(true) || found.modified()? != input_mtime() {
+    if found.mode() & 0o7777 != input_mode(/* is_executable */ true)
+        || found.modified()? != input_mtime()
+    {
         return Ok(false);
     }
     let mut file = BufReader::with_capacity(READ_BYTES, File::open(path)?);

@@ -1,4 +1,4 @@
-//! With the calls of Linux.
+//! The Linux-only calls of staging: `openat2`, reflinks and overlayfs whiteouts. `portable.rs` has the fallbacks.
 
 use std::{
     fs::File,
@@ -33,12 +33,12 @@ pub(crate) fn reflink(from: &File, to: &File) -> io::Result<()> {
     Ok(rustix::fs::ioctl_ficlone(to, from)?)
 }
 
-/// Creates a file that shares the blocks of `from`.
+/// Unsupported: only macOS clones a file to a new name.
 pub(crate) fn clone_at(_from: &File, _at: BorrowedFd<'_>, _name: &Path) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Creates the device 0:0, which needs no privileges since Linux 5.8.
+/// Creates an overlayfs whiteout, the character device 0:0, which needs no privileges since Linux 5.8.
 pub(crate) fn make_whiteout(at: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
     Ok(rustix::fs::mknodat(at, name, FileType::CharacterDevice, Mode::empty(), 0)?)
 }

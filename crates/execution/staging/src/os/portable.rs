@@ -1,4 +1,4 @@
-//! With the calls of POSIX, and `clonefile` on macOS.
+//! Fallbacks for the calls in `linux.rs`, with POSIX and macOS's `clonefile`, so that a Mac can stage plain folders.
 
 use std::{
     fs::File,
@@ -18,7 +18,7 @@ pub(crate) const CLONES_BY_NAME: bool = true;
 /// Only Linux can read without changing the time of last access.
 pub const NOATIME: OFlags = OFlags::empty();
 
-/// Opens one name after the other. Refuses every `..`, also one that would stay below `at`.
+/// Opens `path` below `at` one component at a time, without following symlinks. Refuses every `..`, also one that would stay below `at`.
 ///
 /// # Errors
 /// As `open(2)`.
@@ -52,7 +52,7 @@ pub(crate) fn clone_at(_: &File, _: BorrowedFd<'_>, _: &Path) -> io::Result<()> 
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// There are no overlays.
+/// Unsupported: only Linux has overlayfs.
 pub(crate) fn make_whiteout(_: BorrowedFd<'_>, _: &[u8]) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }

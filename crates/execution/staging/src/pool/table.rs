@@ -1,4 +1,4 @@
-//! The list of a worker's layers, and the rules by which they are shared, taken apart and evicted.
+//! The policy of the layer pool: which base layer an input tree gets, when a new base is better than a delta, which idle layers donate their entries, and which are evicted.
 
 use std::{
     path::Path,
@@ -10,12 +10,12 @@ use bbb_disk::{ExternalEntry, ExternalPin};
 use bbb_reads::Entry;
 use bbb_store::Subtree;
 
-use super::spares::{MIN_PART_WEIGHT, Spares};
+use super::spares::{MIN_MOVABLE_WEIGHT, SpareEntries};
 use crate::{
     diff::delta_size,
-    node::{Node, PartKey},
+    node::{ContentKey, StagedDirectory},
     plan::{Location, Plan},
-    size::Size,
+    size::StagingCost,
 };
 
 /// A layer of at most this weight is neither worth keeping nor worth avoiding.
@@ -24,10 +24,10 @@ const NEGLIGIBLE_WEIGHT: u64 = 16;
 /// Less than this part of the disk budget neither waits for space nor is waited for.
 const NEGLIGIBLE_SHARE: u64 = 256;
 
-/// Each idle layer is searched for each part that a new one needs.
+/// Bounds the search of all idle layers for each entry that a new layer needs.
 const MAX_IDLE_LAYERS: usize = 256;
 
-/// What the users of a layer share.
+/// A staged layer, shared by the actions that use it.
 pub(crate) struct Layer {
     pub(crate) path: Arc<Path>,
     /// Whether all its entries could be created.
@@ -36,14 +36,15 @@ pub(crate) struct Layer {
     pub(crate) filling: tokio::sync::Mutex<()>,
 }
 
-pub(super) struct Record {
+/// The pool's bookkeeping for one layer.
+pub(super) struct LayerRecord {
     pub(super) layer: Arc<Layer>,
     instance: InstanceName,
-    pub(super) spares: Spares,
-    pub(super) size: Size,
-    /// The actions that have it in their overlay.
+    pub(super) spares: SpareEntries,
+    pub(super) size: StagingCost,
+    /// How many actions have the layer in their overlay.
     pub(super) mounts: usize,
-    /// Those, and the actions that are moving parts out of it.
+    /// `mounts`, plus the actions that are moving entries out of the layer.
     pub(super) leases: usize,
     /// The weight that deltas above this base have cost, and that a closer base might have saved.
     delta_cost: u64,
@@ -56,32 +57,32 @@ pub(super) struct Record {
     pub(super) pin: Option<ExternalPin>,
 }
 
-pub(super) struct Table {
+pub(super) struct LayerTable {
     /// The least recently used first.
-    pub(super) records: Vec<Record>,
+    pub(super) records: Vec<LayerRecord>,
     /// See [`Budget`](crate::Budget).
     pub(super) disk_bytes: u64,
     pub(super) memory_bytes: u64,
 }
 
 /// The layers that an action is to get. Bases are named by their index in the table.
-pub(super) enum Choice {
-    SameBase(usize, Arc<Node>),
+pub(super) enum LayerChoice {
+    SameBase(usize, Arc<StagedDirectory>),
     /// A delta of this size, or else a new base.
     NewLayer {
-        size: Size,
-        base: Option<(usize, Arc<Node>)>,
+        size: StagingCost,
+        base: Option<(usize, Arc<StagedDirectory>)>,
     },
 }
 
-impl Table {
-    pub(super) fn choose(&mut self, instance: &InstanceName, tree: &Subtree) -> Choice {
-        let size = Size::of_tree(tree.totals());
+impl LayerTable {
+    pub(super) fn choose(&mut self, instance: &InstanceName, tree: &Subtree) -> LayerChoice {
+        let size = StagingCost::of_tree(tree.totals());
         let bases = self.records.iter().enumerate().rev().filter_map(|(index, record)| {
             Some((index, record.spares.root().filter(|_| record.serves(instance))?))
         });
         if let Some((index, root)) = bases.clone().find(|(_, root)| root.digest == tree.digest()) {
-            return Choice::SameBase(index, Arc::clone(root));
+            return LayerChoice::SameBase(index, Arc::clone(root));
         }
         // A tree that differs in more than half becomes a base, which may suit later trees.
         let mut max_weight = size.weight / 2;
@@ -96,20 +97,20 @@ impl Table {
             }
         }
         let Some((index, root, delta)) = closest else {
-            return Choice::NewLayer { size, base: None };
+            return LayerChoice::NewLayer { size, base: None };
         };
         // Making a new base once deltas have cost as much at most doubles the least possible cost.
         let has_drifted =
             delta.weight > NEGLIGIBLE_WEIGHT && self.records[index].delta_cost > size.weight;
         if has_drifted && self.fits(size) {
             self.records[index].delta_cost = 0;
-            return Choice::NewLayer { size, base: None };
+            return LayerChoice::NewLayer { size, base: None };
         }
-        Choice::NewLayer { size: delta, base: Some((index, root)) }
+        LayerChoice::NewLayer { size: delta, base: Some((index, root)) }
     }
 
     /// Whether a new layer stays within the budget, if idle ones make way.
-    pub(super) fn fits(&self, size: Size) -> bool {
+    pub(super) fn fits(&self, size: StagingCost) -> bool {
         size.disk_bytes <= self.disk_bytes / NEGLIGIBLE_SHARE
             || self.mounted_bytes().saturating_add(size.disk_bytes) <= self.disk_bytes
     }
@@ -121,19 +122,19 @@ impl Table {
         self.mounted_bytes() - own_bytes > self.disk_bytes / NEGLIGIBLE_SHARE
     }
 
-    /// Plans a layer of `size`. Also returns the indices of the layers that it takes parts from.
+    /// Plans a layer of `size`. Also returns the indices of the layers that it takes entries from.
     pub(super) fn plan(
         &mut self,
         instance: &InstanceName,
         tree: &Arc<Subtree>,
-        size: Size,
-        base: Option<&(usize, Arc<Node>)>,
+        size: StagingCost,
+        base: Option<&(usize, Arc<StagedDirectory>)>,
     ) -> (Plan, Vec<usize>) {
         let mut donors = Vec::new();
         let mut created = size;
         let mut take_spare = |entry: Entry<'_>| {
-            let is_heavy = Size::of_entry(entry).weight >= MIN_PART_WEIGHT;
-            let key = PartKey::of_entry(entry).filter(|_| is_heavy)?;
+            let is_heavy = StagingCost::of_entry(entry).weight >= MIN_MOVABLE_WEIGHT;
+            let key = ContentKey::of_entry(entry).filter(|_| is_heavy)?;
             let records = self.records.iter_mut().enumerate().rev();
             let mut idle = records.filter(|(_, it)| it.mounts == 0 && it.serves(instance));
             idle.find_map(|(index, donor)| {
@@ -160,14 +161,14 @@ impl Table {
         &mut self,
         path: Arc<Path>,
         instance: &InstanceName,
-        root: &Arc<Node>,
-        size: Size,
+        root: &Arc<StagedDirectory>,
+        size: StagingCost,
     ) -> usize {
         let layer = Layer { path, is_laid_out: OnceLock::new(), filling: Default::default() };
-        self.records.push(Record {
+        self.records.push(LayerRecord {
             layer: Arc::new(layer),
             instance: instance.clone(),
-            spares: Spares::of(root),
+            spares: SpareEntries::of(root),
             size,
             mounts: 0,
             leases: 0,
@@ -185,8 +186,8 @@ impl Table {
     }
 
     /// Takes out the idle layers that are retired or exceed a budget.
-    pub(super) fn evict(&mut self) -> Vec<Record> {
-        let is_garbage = |record: &mut Record| record.leases == 0 && record.is_retired;
+    pub(super) fn evict(&mut self) -> Vec<LayerRecord> {
+        let is_garbage = |record: &mut LayerRecord| record.leases == 0 && record.is_retired;
         let mut evicted: Vec<_> = self.records.extract_if(.., is_garbage).collect();
         while let Some(index) = self.next_to_evict() {
             evicted.push(self.records.remove(index));
@@ -216,7 +217,7 @@ impl Table {
     }
 }
 
-impl Record {
+impl LayerRecord {
     /// Whether it should stay after its last lease.
     pub(super) fn is_worth_keeping(&self) -> bool {
         self.space.is_some()
@@ -228,6 +229,6 @@ impl Record {
     }
 }
 
-fn disk_bytes_of<'a>(records: impl Iterator<Item = &'a Record>) -> u64 {
+fn disk_bytes_of<'a>(records: impl Iterator<Item = &'a LayerRecord>) -> u64 {
     records.map(|record| record.size.disk_bytes).fold(0, u64::saturating_add)
 }
