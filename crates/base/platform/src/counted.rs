@@ -1,4 +1,4 @@
-//! Counted resources, such as GPUs and licences: what a worker has of them, and what an action takes.
+//! Counted resources, such as GPUs and licences: parses the amounts that a worker offers and an action claims, and checks whether claims fit. The scheduler and the worker share this accounting.
 //!
 //! A worker offers `resources:NAME=N`, or a list of devices in the place of `N`. An action asks for
 //! `resources:NAME=N`. A `--sandbox_device` is counted too: an exclusive action takes all of it.
@@ -56,7 +56,7 @@ impl Inventory {
         inventory
     }
 
-    /// What an action with the [`requirement`](crate::requirement) takes of this worker.
+    /// The amounts that an action with this [`requirement`](crate::requirement) claims on this worker.
     pub fn claim<'a>(&self, requirement: impl Iterator<Item = (&'a str, &'a str)>) -> Amounts {
         let mut claim = Amounts::new();
         if self.totals.is_empty() {
@@ -100,7 +100,7 @@ impl Inventory {
     }
 }
 
-/// Whether a property asks for more than nothing of a named resource.
+/// Whether a property asks for a positive amount of a named resource.
 pub(crate) fn is_request(property: (&str, &str)) -> bool {
     requested_amount(property).is_some_and(|amount| amount > 0)
 }
@@ -110,10 +110,13 @@ pub(crate) fn requested_amount((name, value): (&str, &str)) -> Option<u64> {
     named(name).and_then(|_| amount(value))
 }
 
-/// Whether `offered` is enough of the named resource that `required` asks for.
-pub(crate) fn covers(offered: (&str, &str), required: (&str, &str)) -> bool {
+/// Whether an offered property is enough of the named resource that `required` asks for.
+pub(crate) fn covers(
+    (offered_name, offered_value): (&str, &str),
+    required @ (required_name, _): (&str, &str),
+) -> bool {
     requested_amount(required).is_some_and(|amount| {
-        named(offered.0) == named(required.0) && offered_amount(offered.1) >= Some(amount)
+        named(offered_name) == named(required_name) && offered_amount(offered_value) >= Some(amount)
     })
 }
 

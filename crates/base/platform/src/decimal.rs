@@ -1,5 +1,4 @@
-//! Decimal numbers, sizes and durations as people write them: in platform properties, and by the same rules in flags. Exact, without
-//! floating point.
+//! Parses decimal numbers, sizes (`1.5GiB`) and durations (`1h30m`) for platform properties and flags. It uses no floating point, so results are exact.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The properties by which BUILD files for BuildBuddy and EngFlow ask for Docker.
+//! Recognises the platform properties with which BUILD files written for BuildBuddy or EngFlow ask for a Docker daemon, so that they work here unchanged.
 
 use crate::table::{FALSE, Rule, Setting, is_one_of, rule};
 

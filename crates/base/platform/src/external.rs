@@ -18,6 +18,7 @@ pub const WRONG_DEFAULT_IMAGE: (&str, &str) = ("bbb-default-image", "wrong");
 
 /// Why a worker with the properties `offered` declines an action although it may satisfy all that is `required`: a clause
 /// whose subject is "it".
+// RENAME: refusal_reason
 pub fn objection<'a>(
     offered: impl Iterator<Item = (&'a str, &'a str)> + Clone,
     required: impl Iterator<Item = (&'a str, &'a str)> + Clone,

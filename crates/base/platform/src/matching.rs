@@ -1,5 +1,4 @@
-//! Which workers may run an action that has a given platform property. A worker *offers*
-//! properties by `--platform`; the scheduler compares them with those that an action requires.
+//! Matches the platform properties that an action requires against those that a worker offers with `--platform`. The scheduler uses this to choose workers, and to explain why none fits.
 
 use crate::{
     counted,
@@ -7,7 +6,7 @@ use crate::{
     external::ADMITTED_BY,
     names::{ANY_IMAGE, DEVICE, EXCLUSIVE_DEVICE, IMAGE, IMAGE_SCHEME, NETWORK, is_own_property},
     network::{self, forbids_network},
-    offer::{UNIQUE_EXEC_ROOT, is_internal, settles_exec_root},
+    offer::{UNIQUE_EXEC_ROOT, is_internal, satisfies_unique_exec_root},
     options::{Options, Sharing},
     secrets::TAKES_SECRETS,
     table::{EDITS_COMMAND, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rule, rules},
@@ -123,6 +122,7 @@ pub fn offered_or_obeyed(name: &str, value: &str) -> (String, String) {
 }
 
 /// The property of the action that a requirement stands for.
+// RENAME: original_property
 pub fn as_asked<'a>(required: (&'a str, &'a str)) -> (&'a str, &'a str) {
     match required {
         (OFFERED_OR_OBEYED, pair) => pair.split_once('=').unwrap_or(required),
@@ -145,17 +145,18 @@ pub fn is_satisfied<'a>(
     mut offered: impl Iterator<Item = (&'a str, &'a str)>,
     required: (&str, &str),
 ) -> bool {
+    let (required_name, _) = required;
     // An exclusive device is required as a device too.
-    if [ADMITTED_BY, EXCLUSIVE_DEVICE].contains(&required.0) {
+    if [ADMITTED_BY, EXCLUSIVE_DEVICE].contains(&required_name) {
         return true;
     }
     if required == UNIQUE_EXEC_ROOT {
-        return offered.any(settles_exec_root);
+        return offered.any(satisfies_unique_exec_root);
     }
     if required == network::REQUIRED {
         return !offered.any(|(name, value)| forbids_network(name, value) == Ok(true));
     }
-    let may_be_obeyed = required.0 == OFFERED_OR_OBEYED;
+    let may_be_obeyed = required_name == OFFERED_OR_OBEYED;
     let asked = as_asked(required);
     offered.any(|offered| {
         satisfies(offered, asked) || (may_be_obeyed && offered == (IMAGE, ANY_IMAGE))
@@ -169,20 +170,22 @@ pub fn satisfies(offered: (&str, &str), required: (&str, &str)) -> bool {
     {
         return true;
     }
-    if !offered.0.eq_ignore_ascii_case(required.0) {
+    let (offered_name, offered_value) = offered;
+    let (required_name, required_value) = required;
+    if !offered_name.eq_ignore_ascii_case(required_name) {
         return false;
     }
-    match rule(required.0) {
+    match rule(required_name) {
         None => offered == required,
-        Some(Rule::MatchHost) => is_same_host(offered.1, required.1),
+        Some(Rule::MatchHost) => is_same_host(offered_value, required_value),
         Some(Rule::Obey(Setting::Entrypoint)) => {
-            is_one_of(offered.1, TRUE) == is_one_of(required.1, TRUE)
+            is_one_of(offered_value, TRUE) == is_one_of(required_value, TRUE)
         }
-        Some(_) => offered.1 == required.1,
+        Some(_) => offered_value == required_value,
     }
 }
 
-/// What to tell the user when no worker offers `name=value`: the rest of a sentence that starts with the name.
+/// Advice for the user when no worker offers `name=value`: the rest of a sentence that starts with the name.
 pub fn advice(name: &str, value: &str) -> Option<&'static str> {
     match routing(name, value) {
         Routing::Required => {}

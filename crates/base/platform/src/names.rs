@@ -1,4 +1,4 @@
-//! The properties that this server defines. They control how an action runs; workers need not offer them.
+//! The names and special values of the platform properties that other crates refer to. `table.rs` says how each is handled.
 
 /// Whether the action sees the host's network: `on` or `off`.
 pub const NETWORK: &str = "network";
@@ -75,7 +75,7 @@ pub fn is_own_property(name: &str) -> bool {
 /// Bazel's digest of a tool that can run as a persistent worker.
 pub const PERSISTENT_WORKER_KEY: &str = "persistentWorkerKey";
 
-/// `json` or `proto`: what such a tool speaks. Most versions of Bazel do not send it.
+/// `json` or `proto`: the protocol of such a tool. Most versions of Bazel do not send it.
 pub const PERSISTENT_WORKER_PROTOCOL: &str = "persistentWorkerProtocol";
 
 /// The environment variables that the action gets from its client's secrets, separated by commas.

@@ -1,5 +1,4 @@
-//! The properties that a worker offers without being told, and those by which the cluster steers
-//! its actions to some workers.
+//! The properties that a worker offers implicitly, besides its `--platform`, and the internal ones with which the cluster routes actions by worker pool and exec root.
 
 use crate::{
     external::{ADMITTED_BY, WRONG_DEFAULT_IMAGE},
@@ -23,7 +22,7 @@ pub fn is_internal(name: &str) -> bool {
 
 /// Whether a worker that offers this pair never runs an action of a cache with
 /// [`UNIQUE_EXEC_ROOT`] at `/build`, unless its operator has said so.
-pub(crate) fn settles_exec_root(offered @ (name, _): (&str, &str)) -> bool {
+pub(crate) fn satisfies_unique_exec_root(offered @ (name, _): (&str, &str)) -> bool {
     offered == UNIQUE_EXEC_ROOT || name == INPUT_ROOT || satisfies(offered, (OS_FAMILY, "macos"))
 }
 

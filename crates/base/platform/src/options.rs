@@ -26,7 +26,7 @@ const MAX_QUOTED_BYTES: usize = 100;
 const MAX_MILLICPUS: u64 = 1_000_000_000;
 const MAX_MEMORY_BYTES: u64 = 1 << 50;
 
-/// A longer time between SIGTERM and SIGKILL is cut to this. The scheduler gives up a run a minute after its timeout.
+/// A longer time between SIGTERM and SIGKILL is cut to this. The scheduler gives up an attempt a minute after its timeout.
 const MAX_TERMINATION_GRACE: Duration = Duration::from_secs(30);
 
 /// BuildBuddy defines a compute unit as 1 CPU and 2.5 GB.
@@ -34,6 +34,7 @@ const COMPUTE_UNIT_BYTES_PER_MILLICPU: u64 = 2_500_000;
 
 /// How an action asks to be run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME: ActionOptions
 pub struct Options {
     /// Whether the action sees the host's network. `None` leaves it to the worker.
     pub network: Option<bool>,
@@ -47,7 +48,7 @@ pub struct Options {
     pub forbids_reuse: bool,
     /// The most that the action may use.
     pub limit: Resources,
-    /// What the action expects to use. It may use more, up to `limit`.
+    /// The action's expected usage. It may use more, up to `limit`.
     pub estimate: Resources,
     /// The size of `/dev/shm`; at most the memory limit.
     pub shared_memory_bytes: Option<u64>,
@@ -141,17 +142,18 @@ impl Options {
     }
 
     /// Whether the action uses Docker or secrets. No digest covers its pulls or their values, so
-    /// its result says nothing about any other run.
+    /// its result says nothing about any other execution.
     pub fn uses_docker_or_secrets(&self) -> bool {
         self.uses_docker || !self.secret_names.is_empty()
     }
 
     /// Whether the action uses a device or a counted resource, so that more than its inputs can decide its result.
+    // RENAME: uses_devices_or_resources
     pub fn uses_equipment(&self) -> bool {
         !self.devices.is_empty() || self.has_counted_resources
     }
 
-    /// What the scheduler reserves on the worker: the estimate, and at most the limit. Files in
+    /// The resources that the scheduler reserves on the worker: the estimate, and at most the limit. Files in
     /// `/dev/shm` occupy memory, so at least its size is reserved.
     pub fn reservation(&self) -> Resources {
         let within = |limit: u64, estimate| if limit > 0 { limit.min(estimate) } else { estimate };

@@ -1,7 +1,6 @@
-//! Properties that come beside an action, as in BuildBuddy's headers, to replace the action's own.
+//! Decides whether a platform property from a request header, as BuildBuddy's clients send them, may override the action's own.
 //!
-//! They are not in the action's digest, under which its result is cached. So they may change when and where it runs, and
-//! nothing that its command sees.
+//! Headers are not in the action's digest, under which its result is cached. So an override may change when and where the action runs, but nothing that its command sees.
 
 use crate::{
     matching::{Routing, ignored, routing, satisfies},
@@ -9,21 +8,21 @@ use crate::{
     table::{Rule, Setting, rules},
 };
 
-/// What becomes of a property that comes beside an action.
+/// How a property from a header is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Override {
-    /// It changes only the reservation or the timeout. Parse the [`Options`] with it.
+    /// The override changes only the reservation or the timeout. Parse the [`Options`] with it.
     Obeyed,
-    /// The action gets the same without it, or it is a registry login, which the caller passes on.
+    /// The override changes nothing, or holds registry credentials, which the caller passes on.
     Satisfied,
-    /// It has no effect. Holds its name in the table.
+    /// The property has no effect here. Holds its name in the table.
     Ignored(&'static str),
-    /// It could change the result.
+    /// The override could change the result.
     Refused,
 }
 
 impl Override {
-    /// Decides about `name=value` beside an action with the properties `own`. Names are compared without case, because
+    /// Classifies the header property `name=value` for an action with the properties `own`. Names are compared without case, because
     /// the name of a header has none.
     pub fn of(name: &str, value: &str, own: &[(String, String)]) -> Self {
         let replaced = own.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
@@ -32,7 +31,7 @@ impl Override {
             return if replaced == Some(value) { Self::Satisfied } else { Self::Refused };
         };
         let asks_nothing = |value: &str| match rule {
-            // Another system gets only the actions that name it, its pool or its worker.
+            // A worker with another OS gets only the actions that name it, its pool or its worker.
             Rule::MatchHost if satisfies(("OSFamily", "linux"), (name, value)) => true,
             _ => matches!(routing(name, value), Routing::IfOffered | Routing::Never),
         };

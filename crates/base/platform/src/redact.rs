@@ -1,4 +1,4 @@
-//! Keeps secrets in property values out of errors, logs, pages and metrics.
+//! Keeps secrets in property values out of errors, logs, the web UI and metrics.
 
 use crate::table::{Rule, Setting, rule};
 
@@ -21,7 +21,7 @@ pub(crate) const SECRET_WORDS: [&str; 11] = [
 
 /// The value as it may be printed: itself, or a placeholder if it may hold a secret.
 pub fn redacted<'a>(name: &str, value: &'a str) -> &'a str {
-    if is_secret(name) || has_login(value) { REDACTED } else { value }
+    if is_secret(name) || has_credentials(value) { REDACTED } else { value }
 }
 
 fn is_secret(name: &str) -> bool {
@@ -36,8 +36,8 @@ fn is_secret(name: &str) -> bool {
     SECRET_WORDS.iter().any(|word| name.contains(word))
 }
 
-/// Recognises `user:password@host` and URLs with a query. The `@` of `image:tag@sha256:…` is not a login.
-fn has_login(value: &str) -> bool {
+/// Recognises `user:password@host` and URLs with a query. The `@` of `image:tag@sha256:…` marks no credentials.
+fn has_credentials(value: &str) -> bool {
     let value = value.rsplit_once("@sha256:").map_or(value, |(image, _)| image);
     let has_user = value.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'));
     has_user || (value.contains("://") && value.contains('?'))

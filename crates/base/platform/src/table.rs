@@ -26,7 +26,7 @@ pub(crate) enum Rule {
     Ignore,
     /// Works outside the [`Options`](crate::Options): by being in the action's digest, or for persistent workers.
     Accept,
-    /// A registry login. It is not passed to the scheduler and is never printed.
+    /// Registry credentials. They are not passed to the scheduler and are never printed.
     Credential,
     /// Asks for a feature that workers lack, unless the value is one of `except`.
     Refuse { except: &'static [&'static str], reason: &'static str },
