@@ -1,4 +1,4 @@
-//! The messages of estimates, measurements and shares, in both directions. No value of them is malformed.
+//! Converts the scheduler's estimates, measurements and fair shares to and from protobuf. Every value is valid, so these conversions cannot fail.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Converts the findings of a worker.
+//! Converts a worker's health findings to and from protobuf, for its reports and the scheduler's snapshots.
 
 use bbb_scheduler::findings::WorkerFindings;
 

@@ -4,11 +4,11 @@
 //! Members and external workers share the messages about tasks.
 
 mod estimates;
+mod executions;
 mod findings;
 mod operations;
 pub mod proto;
 mod read;
-mod runs;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -20,10 +20,12 @@ pub use write::{Write, digest, id, outcome_bytes};
 /// The value of [`proto::Hello::protocol`].
 pub const EXTERNAL_PROTOCOL: u32 = 1;
 
-/// How many outputs a worker may enclose in the report of its outcome. That saves a round trip and a write to the bucket.
+/// How many outputs a worker may send inline in the report of its outcome. That saves a round trip and a write to the bucket.
+// RENAME: MAX_INLINE_OUTPUTS
 pub const MAX_ENCLOSED: usize = 16;
 
 /// The limit on the sum of their sizes.
+// RENAME: MAX_INLINE_OUTPUT_BYTES
 pub const MAX_ENCLOSED_BYTES: u64 = 256 << 10;
 
 /// How much of stdout, and of stderr, an external worker sends before the command ends.

@@ -1,4 +1,4 @@
-//! What a node that has accepted an operation and the scheduler tell each other.
+//! The messages between the leader's scheduler and an accepting node (the one that a client called), by which that node submits, watches and cancels operations.
 
 use std::sync::Arc;
 

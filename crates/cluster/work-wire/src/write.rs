@@ -14,6 +14,9 @@ use bytes::Bytes;
 
 use crate::{FoundOperation, FromScheduler, ToScheduler, proto};
 
+/// The `lease` field of a message that concerns no lease. Leases start at 1.
+const NO_LEASE: u64 = 0;
+
 /// Encodes an operation id as 16 big-endian bytes.
 pub fn id(id: OperationId) -> Bytes {
     Bytes::copy_from_slice(&id.0.to_be_bytes())
@@ -319,11 +322,11 @@ impl Write<proto::Report> for FromWorker {
             }
             Self::Findings(findings) => {
                 message.findings = Some(findings.into());
-                (0, Report::Progress(proto::Progress::Fetching.into()))
+                (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
             }
             Self::Slots(slots) => {
                 message.slots = Some(slots);
-                (0, Report::Progress(proto::Progress::Fetching.into()))
+                (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
             }
             Self::Ran(lease, run) => {
                 message.measurement = Some(run.into());
@@ -340,7 +343,7 @@ impl Write<proto::Report> for FromWorker {
             Self::Done(lease, outcome) => (lease.0, Report::Done(outcome.into())),
             Self::Returned(lease) => (lease.0, Report::Returned(proto::Returned {})),
             Self::Probed(lease, result) => (lease.0, Report::Probed(result.into())),
-            Self::Draining => (0, Report::Draining(proto::Draining {})),
+            Self::Draining => (NO_LEASE, Report::Draining(proto::Draining {})),
         };
         Some(proto::Report { lease, report: Some(report), ..message })
     }
@@ -353,11 +356,11 @@ impl Write<proto::Order> for ToWorker {
             Self::Alive => return None,
             Self::Run(lease, task) => (lease.0, Order::Run((*task).into())),
             Self::Keep(lease, operation) => (lease.0, Order::Keep(id(operation))),
-            Self::Abandon(operation) => (0, Order::Abandon(id(operation))),
+            Self::Abandon(operation) => (NO_LEASE, Order::Abandon(id(operation))),
             Self::Recall(lease) => (lease.0, Order::Recall(proto::Recall {})),
             Self::Revoke(lease) => (lease.0, Order::Revoke(proto::Revoke {})),
             Self::Probe(lease, task) => (lease.0, Order::Probe((*task).into())),
-            Self::Warm(task) => (0, Order::Warm((*task).into())),
+            Self::Warm(task) => (NO_LEASE, Order::Warm((*task).into())),
         };
         Some(proto::Order { lease, order: Some(order) })
     }

@@ -1,4 +1,4 @@
-//! The messages of runs and probes, in both directions.
+//! Converts the scheduler's records of executions, and the results of health probes, to and from protobuf.
 
 use std::time::Duration;
 
