@@ -1,4 +1,4 @@
-//! Who a worker is, and what it may offer.
+//! Authenticates an external worker, and applies its policy rule: rewrites the name, pools and properties of its offer, and checks which tasks it may get.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,9 +14,9 @@ const MAX_NAME_BYTES: usize = 128;
 const MAX_OFFER_BYTES: usize = 16 << 10;
 const MAX_PREFETCH: u32 = 64;
 
-/// A caller with the right `work`.
+/// A caller with the permission `work`.
 #[derive(Clone)]
-pub(crate) struct Worker {
+pub(crate) struct AuthenticatedWorker {
     pub(crate) identities: Arc<Identities>,
     pub(crate) identity: Identity,
     pub(crate) rule: Arc<WorkRule>,
@@ -25,7 +25,7 @@ pub(crate) struct Worker {
     headers: HeaderMap,
 }
 
-impl Worker {
+impl AuthenticatedWorker {
     pub(crate) async fn authenticate(
         gate: &Gate,
         headers: HeaderMap,
@@ -49,7 +49,7 @@ impl Worker {
     ///
     /// # Errors
     /// UNAVAILABLE if only the rule or the identity has changed, so that the worker attaches anew.
-    pub(crate) async fn confirm(&self, gate: &Gate) -> Result<(), Status> {
+    pub(crate) async fn reauthenticate(&self, gate: &Gate) -> Result<(), Status> {
         match gate.authenticator().authenticate(&self.headers, &self.client).await {
             Ok(caller) if *work_rule(&caller)?.1 != self.rule => {
                 Err(Status::unavailable("the worker's rule has changed"))
@@ -62,7 +62,7 @@ impl Worker {
         }
     }
 
-    /// The same worker with a renewed login. `None` unless that has been verified, so that a token
+    /// The same worker with renewed credentials. `None` unless they have been verified, so that a token
     /// which cannot be checked never replaces a revoked one.
     pub(crate) async fn renewed(&self, gate: &Gate, authorization: &str) -> Option<Self> {
         let mut headers = self.headers.clone();
@@ -77,22 +77,24 @@ impl Worker {
     }
 
     /// The offer as the scheduler gets it. The name ends in the identity, so no worker can displace that of another.
-    pub(crate) fn offer(&self, asked: WorkerOffer) -> Result<WorkerOffer, Status> {
+    pub(crate) fn offer(&self, requested: WorkerOffer) -> Result<WorkerOffer, Status> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if !(1..=MAX_NAME_BYTES).contains(&asked.name.len()) || !asked.name.bytes().all(is_plain) {
+        if !(1..=MAX_NAME_BYTES).contains(&requested.name.len())
+            || !requested.name.bytes().all(is_plain)
+        {
             return Err(Status::invalid_argument(format!(
                 "--node_name must have 1 to {MAX_NAME_BYTES} letters, digits, -, _ and ."
             )));
         }
         let bytes: usize =
-            asked.platform.iter().map(|(name, value)| 8 + name.len() + value.len()).sum();
-        if bytes + asked.tools.len() > MAX_OFFER_BYTES {
+            requested.platform.iter().map(|(name, value)| 8 + name.len() + value.len()).sum();
+        if bytes + requested.tools.len() > MAX_OFFER_BYTES {
             return Err(Status::invalid_argument(format!(
                 "--platform has more than {MAX_OFFER_BYTES} bytes"
             )));
         }
         let identity = self.identity.name();
-        let pools = self.rule.pools(asked.platform.pools().collect()).map_err(|pool| {
+        let pools = self.rule.pools(requested.platform.pools().collect()).map_err(|pool| {
             Status::permission_denied(format!(
                 "the rule for {identity} does not list the pool {pool:?} of --pool or --platform"
             ))
@@ -100,21 +102,25 @@ impl Worker {
         let is_own = |name: &str| {
             !["Pool", WORKER, ADMITTED_BY].iter().any(|it| name.eq_ignore_ascii_case(it))
         };
-        let platform = (asked.platform.iter().filter(|(name, _)| is_own(name)))
+        let platform = (requested.platform.iter().filter(|(name, _)| is_own(name)))
             .filter(|pair| self.rule.gets_secrets || *pair != TAKES_SECRETS)
             .chain(pools.into_iter().map(|pool| ("Pool", pool)))
             .chain(self.rule.restriction().map(|id| (ADMITTED_BY, id)))
             .chain((!self.rule.admits_default_pool()).then_some(DEDICATED))
             .chain([EXTERNAL]);
         Ok(WorkerOffer {
-            name: format!("{}@{}", asked.name, identity.strip_prefix("token:").unwrap_or(identity)),
+            name: format!(
+                "{}@{}",
+                requested.name,
+                identity.strip_prefix("token:").unwrap_or(identity)
+            ),
             platform: Platform::default().with(platform),
-            slots: asked.slots.min(MAX_SLOTS),
-            max_slots: asked.max_slots.min(MAX_SLOTS),
-            prefetch: asked.prefetch.min(MAX_PREFETCH),
-            // It would read the inputs of actions for which it has no lease.
+            slots: requested.slots.min(MAX_SLOTS),
+            max_slots: requested.max_slots.min(MAX_SLOTS),
+            prefetch: requested.prefetch.min(MAX_PREFETCH),
+            // Warming would read the inputs of actions for which the worker has no lease.
             can_warm: false,
-            ..asked
+            ..requested
         })
     }
 

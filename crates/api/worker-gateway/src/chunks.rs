@@ -1,4 +1,4 @@
-//! Tells a worker the chunks of a large blob, so that it reads only the parts that it lacks.
+//! Looks up the chunk digests of a large blob for an external worker, so that it downloads only the chunks that it lacks.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use bbb_worker::LeaseHolder as _;
 
 use crate::Gateway;
 
-/// A peer may have the blob while the bucket is down.
+/// The lookup's timeout. It is short, because a peer may serve the whole blob while the bucket is down.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
-/// So many fit into a message.
+/// The most chunk digests that fit into a message.
 const MAX_CHUNKS: usize = 200_000;
 
 impl Gateway {

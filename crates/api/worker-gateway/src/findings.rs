@@ -1,4 +1,4 @@
-//! The health findings of a worker: those that it reports, and those that only its node can make.
+//! Collects an external worker's health findings for the scheduler: those that it reports, and those that only its node can detect (an expiring token, a wrong default image).
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use bbb_scheduler::{
     findings::{DEFAULT_IMAGE_DIFFERS, TOKEN_EXPIRING, WorkerFindings},
 };
 
-use crate::{Gateway, admission::Worker};
+use crate::{Gateway, admission::AuthenticatedWorker};
 
 /// The limits on what a worker reports, which every snapshot of the scheduler repeats.
 const MAX_REPORTED: usize = 16;
@@ -21,7 +21,7 @@ const MAX_TEXT_BYTES: usize = 512;
 #[derive(Default)]
 pub(crate) struct RelayedFindings {
     of_worker: WorkerFindings,
-    /// What the scheduler has.
+    /// The findings last sent to the scheduler.
     relayed: WorkerFindings,
 }
 
@@ -40,7 +40,11 @@ impl RelayedFindings {
 }
 
 impl Gateway {
-    pub(crate) fn findings(&self, worker: &Worker, offer: &WorkerOffer) -> WorkerFindings {
+    pub(crate) fn findings(
+        &self,
+        worker: &AuthenticatedWorker,
+        offer: &WorkerOffer,
+    ) -> WorkerFindings {
         let token = worker
             .expiring_in()
             .map(|left| (TOKEN_EXPIRING, format!("its token expires within {}", rounded_up(left))));

@@ -1,4 +1,4 @@
-//! Gets a worker the image of its action. Only this node asks the registry, so only it sees a login.
+//! Resolves and pulls container images on behalf of an external worker. Only this node calls the registry, so the worker never sees the operator's or a header's credentials.
 
 use bbb_reapi::{Action, Command, Properties};
 use bbb_registry::{Pull, PullError};
@@ -20,7 +20,7 @@ impl Gateway {
             }
             let mut image = bbb_node_rpc::write_image(&image);
             if !task.submission.key.restrictions.may_run_containers {
-                // Only Docker reads them, and every action asks.
+                // Only Docker needs the manifests and the configuration, so other actions are spared their size.
                 image.documents.clear();
             }
             Ok(image)
@@ -33,7 +33,7 @@ impl Gateway {
         }
     }
 
-    /// Refuses any image but the action's and the default, because the operator's logins may open others.
+    /// Refuses any image but the action's and the default, because the operator's credentials may give access to others.
     /// An action with Docker may pull whatever its client could name as an action's image.
     async fn pull(&self, task: &Task, question: &ImageQuestion) -> Result<Pull, PullError> {
         let ImageQuestion { reference, architecture, .. } = question.clone();

@@ -1,4 +1,6 @@
-//! The tasks that a worker has under this node, and the tickets and seals with which it proves that.
+//! The tasks that this node has leased to an external worker, with two proofs that the worker carries for each.
+//!
+//! A short-lived ticket lets the worker read the task's inputs from any node. A sealed (encrypted) copy of the task lets any node adopt it after a reconnect.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,9 +10,9 @@ use bbb_scheduler::{Holding, HoldingState, InlineBlobs, Task};
 use bbb_work_wire::{id, proto, read};
 use prost::Message as _;
 
-use crate::admission::Worker;
+use crate::admission::AuthenticatedWorker;
 
-/// How long a ticket is valid, and so how long an ended lease still opens its inputs. Other nodes add the allowed clock skew.
+/// How long a ticket is valid, and so how long an ended lease still gives access to its inputs. Other nodes add the allowed clock skew.
 const TICKET_LIFETIME: Duration = Duration::from_secs(15);
 
 /// How often tickets are renewed. The rest of their lifetime allows for a break.
@@ -20,7 +22,7 @@ pub(crate) const RENEW_EVERY: Duration = Duration::from_secs(3);
 const ADOPTABLE_FOR: Duration = Duration::from_secs(120);
 
 /// A ticket with this many layers still fits the 8 KiB that nginx allows a header.
-const MAX_OPEN_LAYERS: usize = 256;
+const MAX_ALLOWED_LAYERS: usize = 256;
 
 /// A task that a worker has.
 pub(crate) struct LeasedTask {
@@ -48,10 +50,10 @@ impl LeasedTask {
 
     /// The task that `worker` has got from any node, with its progress. `None` if it is forged or too old.
     pub(crate) fn of_holding(
-        worker: &Worker,
+        worker: &AuthenticatedWorker,
         holding: &proto::SealedHolding,
     ) -> Option<(Self, Holding)> {
-        let Worker { identities, identity, .. } = worker;
+        let AuthenticatedWorker { identities, identity, .. } = worker;
         let ticket = Ticket::verify(identities, identity, holding.ticket.as_bytes())?;
         let plain = identities.unseal(Sealed::Task, identity, &holding.sealed_task)?;
         let task: Task = read(proto::Task::decode(&*plain).ok()?).ok()?;
@@ -64,15 +66,15 @@ impl LeasedTask {
 
     /// Adds the layers of an image to later tickets. Earlier ones stay as far as they fit, because
     /// Docker pulls several images at once.
-    pub(crate) fn open_layers(&mut self, layers: impl Iterator<Item = BlobKey>) {
+    pub(crate) fn allow_layers(&mut self, layers: impl Iterator<Item = BlobKey>) {
         let mut earlier = std::mem::replace(&mut self.layers, layers.collect());
         earlier.retain(|layer| !self.layers.contains(layer));
-        earlier.truncate(MAX_OPEN_LAYERS.saturating_sub(self.layers.len()));
+        earlier.truncate(MAX_ALLOWED_LAYERS.saturating_sub(self.layers.len()));
         self.layers.extend(earlier);
     }
 
     /// A fresh ticket. `None` while the cluster's secret is missing.
-    pub(crate) fn ticket(&self, worker: &Worker) -> Option<proto::LeaseTicket> {
+    pub(crate) fn ticket(&self, worker: &AuthenticatedWorker) -> Option<proto::LeaseTicket> {
         let key = &self.task.submission.key;
         let ticket = Ticket {
             operation: self.task.operation.0,
@@ -89,8 +91,8 @@ impl LeasedTask {
         })
     }
 
-    /// A fresh ticket with the sealed task, which includes the client's login for a registry.
-    pub(crate) fn first_ticket(&self, worker: &Worker) -> Option<proto::LeaseTicket> {
+    /// A fresh ticket with the sealed task, which includes the client's registry credentials.
+    pub(crate) fn first_ticket(&self, worker: &AuthenticatedWorker) -> Option<proto::LeaseTicket> {
         let mut task = Task::clone(&self.task);
         task.submission.blobs = InlineBlobs::default();
         let plain = proto::Task::from(task).encode_to_vec();
@@ -98,8 +100,8 @@ impl LeasedTask {
         Some(proto::LeaseTicket { sealed_task, ..self.ticket(worker)? })
     }
 
-    /// The task as the worker sees it.
-    pub(crate) fn shown(&self) -> Box<Task> {
+    /// The task as the worker gets it, without registry credentials.
+    pub(crate) fn redacted_task(&self) -> Box<Task> {
         let mut task = Box::new(Task::clone(&self.task));
         task.submission.registry_login = None;
         task

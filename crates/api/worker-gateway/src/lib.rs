@@ -1,11 +1,11 @@
 //! A node's side of external workers: the service `ExternalWorkers` (docs/adr/0096-external-workers-show-tickets.md).
 //!
-//! A worker is not trusted. This node attaches to the scheduler in its place, and so holds its leases:
+//! A worker is not trusted. This node attaches to the scheduler in its place, and so is its coordinator:
 //! - It gives the worker's offer the name and the pools that the policy allows (`admission`).
 //! - It passes on only the tasks that the worker's rule admits, without secrets, and issues their tickets (`leases`).
 //! - It takes a result only for a lease that is in force, and decides where it is cached (`results`).
 //!
-//! Blobs do not pass through this crate. The CAS services serve them on any node, to the holder of a ticket.
+//! Blobs do not pass through this crate. The CAS services serve them on any node, to a worker with a ticket.
 
 mod admission;
 mod chunks;
@@ -34,20 +34,20 @@ use futures::{StreamExt as _, stream, stream::BoxStream};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{admission::Worker, session::Session};
+use crate::{admission::AuthenticatedWorker, session::Session};
 
-/// How long a worker may take to send its offer and holdings.
+/// How long a worker may take to send its offer and held tasks.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the service needs of the node.
+/// The service's dependencies.
 pub struct Gateway {
     /// Knows the workers' credentials and rules.
     pub gate: Gate,
-    /// The way to the scheduler.
+    /// The scheduler.
     pub dispatch: Arc<dyn Dispatch>,
     /// Caches results and serves logs.
     pub member: Arc<Member>,
-    /// Pulls images, with the logins that workers never see.
+    /// Pulls images, with the registry credentials that workers never see.
     pub images: Arc<dyn ImageSource>,
     /// The image that any worker may ask for.
     pub default_image: Option<String>,
@@ -78,7 +78,8 @@ impl ExternalWorkers for GatewayService {
         let gateway = &self.0;
         let (headers, extensions, mut incoming) = request.into_parts();
         let worker =
-            Worker::authenticate(&gateway.gate, headers.into_headers(), &extensions).await?;
+            AuthenticatedWorker::authenticate(&gateway.gate, headers.into_headers(), &extensions)
+                .await?;
         let first = timeout(HELLO_TIMEOUT, incoming.message()).await;
         let first = first.map_err(|_| {
             Status::deadline_exceeded(

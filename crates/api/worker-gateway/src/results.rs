@@ -1,4 +1,4 @@
-//! Turns what a worker reports of a task into the outcome that the scheduler gets, and caches its result.
+//! Validates the outcome that an untrusted external worker reports, stores its inline outputs, caches its result, and returns the outcome for the scheduler.
 
 use bbb_digest::Digest;
 use bbb_logs::RelayedLogs;
@@ -22,7 +22,7 @@ use prost::Message as _;
 const MAX_TEXT_BYTES: usize = 4 << 10;
 
 /// A task's end, as its worker reports it.
-pub(crate) struct Reported {
+pub(crate) struct ReportedOutcome {
     pub(crate) outcome: Outcome,
     pub(crate) facts: proto::RunFacts,
     /// The contents of outputs that are not stored yet.
@@ -30,12 +30,12 @@ pub(crate) struct Reported {
     pub(crate) logs: Option<RelayedLogs>,
 }
 
-pub(crate) fn bounded(text: &str) -> &str {
+pub(crate) fn truncated(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }
 
-impl Reported {
-    /// The outcome, without what only a node may say in it.
+impl ReportedOutcome {
+    /// Stores the result, and returns the outcome without the claims that only a node may make: provenance, worker name and `cached_result`.
     pub(crate) async fn accept(
         self,
         member: &Member,
@@ -43,7 +43,7 @@ impl Reported {
         task: &Task,
     ) -> Outcome {
         let mut response = match self.outcome {
-            Outcome::Failed(reason) => return Outcome::Failed(bounded(&reason).to_owned()),
+            Outcome::Failed(reason) => return Outcome::Failed(truncated(&reason).to_owned()),
             Outcome::Decided(bytes) => match ExecuteResponse::decode(bytes) {
                 Ok(response) => ExecuteResponse { cached_result: false, ..response },
                 Err(error) => {
@@ -56,8 +56,8 @@ impl Reported {
             Provenance::remove(result);
             writer.name.clone_into(&mut result.execution_metadata.get_or_insert_default().worker);
             let facts = &facts(self.facts, task, !has_status && result.exit_code == 0);
-            let run = FinishedRun { task, facts, result };
-            if let Err(why) = store(member, writer, run, self.enclosed).await {
+            let execution = FinishedRun { task, facts, result };
+            if let Err(why) = store(member, writer, execution, self.enclosed).await {
                 return Outcome::Failed(why);
             }
             if let Some(logs) = self.logs {
@@ -72,32 +72,34 @@ impl Reported {
     }
 }
 
-/// Stores the enclosed outputs and the result. Like those of a member, they share one write if there are no others.
+/// Stores the inline outputs and the result. Like those of a member, they share one write if there are no others.
 async fn store(
     member: &Member,
     writer: ResultWriter<'_>,
-    run: FinishedRun<'_>,
+    execution: FinishedRun<'_>,
     enclosed: Vec<Bytes>,
 ) -> Result<(), String> {
     let bytes: u64 = enclosed.iter().map(|it| it.len() as u64).sum();
     if enclosed.len() > MAX_ENCLOSED || bytes > MAX_ENCLOSED_BYTES {
         return Err("the worker has enclosed too many outputs".into());
     }
-    let function = run.task.submission.key.action.function();
+    let function = execution.task.submission.key.action.function();
     let digests: Vec<_> = enclosed.iter().map(|it| Digest::of(function, it)).collect();
-    let result = run.result;
+    let result = execution.result;
     let mut outputs = (result.output_files.iter().map(|file| &file.digest))
         .chain([&result.stdout_digest, &result.stderr_digest].into_iter().filter(|it| it.is_some()))
         .map(|it| required_digest(function, "output", it.as_ref()));
-    let stores = member.stores(run.task);
+    let stores = member.stores(execution.task);
     let is_one_write = member.records_with_outputs()
         && stores.index().is_some()
         && result.output_directories.is_empty()
-        && outputs.all(|it| it.is_ok_and(|it| it.size_bytes() == 0 || digests.contains(&it)));
+        && outputs
+            .all(|it| it.is_ok_and(|digest| digest.size_bytes() == 0 || digests.contains(&digest)));
     let puts = digests.iter().zip(enclosed).map(|(it, bytes)| stores.cas.put(*it, bytes.into()));
     let storing =
         try_join_all(puts).map_err(|it| format!("cannot store an output: {}", with_causes(&it)));
-    let recording = |outputs| member.record_of(writer, run, outputs).map_err(|it| with_causes(&it));
+    let recording =
+        |outputs| member.record_of(writer, execution, outputs).map_err(|it| with_causes(&it));
     if is_one_write {
         return try_join(storing, recording(Outputs::InFlight)).await.map(drop);
     }
@@ -105,11 +107,11 @@ async fn store(
     recording(Outputs::Stored).await
 }
 
-/// What the worker claims, as far as this node cannot see that it is wrong.
+/// The facts that the worker claims, corrected where the task or the result contradicts them.
 fn facts(claimed: proto::RunFacts, task: &Task, has_passed: bool) -> RunFacts {
     let submission = &task.submission;
     let warm = claimed.warm.map(|proto::WarmRun { tool, is_reused, follows_edit }| WarmRun {
-        tool: bounded(&tool).to_owned(),
+        tool: truncated(&tool).to_owned(),
         is_reused,
         follows_edit,
     });

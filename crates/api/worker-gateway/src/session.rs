@@ -1,4 +1,4 @@
-//! One worker's stream: relays orders and reports between it and the scheduler, and checks each of them.
+//! The gRPC stream of one external worker: checks and relays messages between it and the scheduler, renews its tickets, and answers its requests for images, chunk lists and shortcut bans.
 //!
 //! Leases end with the stream. The worker then attaches again, to any node, and shows the sealed tasks that it still has.
 
@@ -23,13 +23,13 @@ use tonic::{Code, Status, Streaming};
 
 use crate::{
     Gateway,
-    admission::Worker,
+    admission::AuthenticatedWorker,
     findings::RelayedFindings,
     leases::{LeasedTask, RENEW_EVERY},
-    results::{Reported, bounded},
+    results::{ReportedOutcome, truncated},
 };
 
-/// A worker that is silent for this many heartbeats is lost. One large message may take some on a slow link.
+/// A worker that is silent for this many heartbeats is lost. One large message may take some on a slow connection.
 const LOST_AFTER_BEATS: u32 = 5;
 
 /// The same while a result is on its way, which may have megabytes.
@@ -48,28 +48,28 @@ type Outgoing = Result<ToExternal, Status>;
 
 pub(crate) struct Session {
     gateway: Arc<Gateway>,
-    worker: Arc<Worker>,
+    worker: Arc<AuthenticatedWorker>,
     offer: WorkerOffer,
-    link: WorkerLink,
+    scheduler: WorkerLink,
     outgoing: mpsc::Sender<Outgoing>,
     leases: HashMap<Lease, LeasedTask>,
-    /// The holdings that the scheduler has not answered yet.
+    /// The tasks from an earlier connection that the scheduler has not answered yet.
     unclaimed: HashMap<OperationId, LeasedTask>,
     /// Results that are being cached, and questions that are being answered.
-    pending: FuturesUnordered<BoxFuture<'static, Finished>>,
+    pending: FuturesUnordered<BoxFuture<'static, Completion>>,
     /// How many of those are questions.
-    questions: usize,
+    open_questions: usize,
     /// Heartbeats since the worker's last message.
-    silence: u32,
+    silent_heartbeats: u32,
     renewed_at: time::Instant,
     findings: RelayedFindings,
-    /// A renewed login that the next heartbeat verifies.
+    /// Renewed credentials that the next heartbeat verifies.
     authorization: Option<String>,
 }
 
-enum Finished {
+enum Completion {
     Result(Lease, Outcome),
-    /// With the lease of a question about an image.
+    /// A question's id, its lease if it is about an image, and its answer.
     Question(u64, Option<Lease>, answer::Answer),
 }
 
@@ -77,7 +77,7 @@ impl Session {
     /// Attaches to the scheduler in the worker's place. Also returns the messages for the worker.
     pub(crate) async fn attach(
         gateway: Arc<Gateway>,
-        worker: Worker,
+        worker: AuthenticatedWorker,
         hello: proto::Hello,
     ) -> Result<(Self, mpsc::Receiver<Outgoing>), Status> {
         if hello.protocol != EXTERNAL_PROTOCOL {
@@ -107,14 +107,14 @@ impl Session {
             .unzip();
         let max_leases = offer.max_leases() as usize + holdings.len();
         let (outgoing, receiver) = mpsc::channel(MESSAGES_PER_LEASE * max_leases + SPARE_MESSAGES);
-        let link = gateway.dispatch.attach(offer.clone(), holdings).await;
+        let scheduler = gateway.dispatch.attach(offer.clone(), holdings).await;
         let welcome = proto::Welcome {
             name: offer.name.clone(),
             known: unclaimed.keys().copied().map(bbb_work_wire::id).collect(),
             findings: Some(gateway.findings(&worker, &offer).into()),
         };
         let session = Self {
-            link: link.map_err(|error| match error {
+            scheduler: scheduler.map_err(|error| match error {
                 DispatchError::Full(why) => Status::unavailable(why),
                 DispatchError::Stopped => Status::unavailable(error.to_string()),
             })?,
@@ -125,8 +125,8 @@ impl Session {
             leases: HashMap::new(),
             unclaimed,
             pending: FuturesUnordered::new(),
-            questions: 0,
-            silence: 0,
+            open_questions: 0,
+            silent_heartbeats: 0,
             renewed_at: time::Instant::now(),
             findings: RelayedFindings::default(),
             authorization: None,
@@ -149,14 +149,14 @@ impl Session {
             let _ = self.outgoing.try_send(Err(status));
         }
         let last_results = async {
-            while self.pending.len() > self.questions
+            while self.pending.len() > self.open_questions
                 && let Some(finished) = self.pending.next().await
             {
                 let _ = self.finish(finished);
             }
         };
         let _ = time::timeout(LAST_RESULTS_TIMEOUT, last_results).await;
-        self.link.close().await;
+        self.scheduler.close().await;
     }
 
     async fn relay(&mut self, incoming: &mut Streaming<FromExternal>) -> Result<(), Status> {
@@ -164,37 +164,39 @@ impl Session {
         beats.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                order = self.link.order() => {
-                    self.order(order.ok_or_else(|| Status::unavailable("the scheduler has changed"))?)?;
+                order = self.scheduler.order() => {
+                    self.forward_to_worker(order.ok_or_else(|| Status::unavailable("the scheduler has changed"))?)?;
                 }
                 message = incoming.message() => {
                     // An error of the stream is no verdict on the worker's credential.
                     let message = message.map_err(|error| Status::unavailable(error.message()))?;
                     let Some(message) = message else { return Ok(()) };
-                    self.silence = 0;
+                    self.silent_heartbeats = 0;
                     self.receive(message).await?;
                 }
                 Some(finished) = self.pending.next() => self.finish(finished)?,
-                _ = beats.tick() => self.beat().await?,
+                _ = beats.tick() => self.on_heartbeat().await?,
             }
         }
     }
 
-    async fn beat(&mut self) -> Result<(), Status> {
-        self.silence += 1;
+    async fn on_heartbeat(&mut self) -> Result<(), Status> {
+        self.silent_heartbeats += 1;
         let is_uploading = self.leases.values().any(|leased| leased.is_uploading);
-        if self.silence > if is_uploading { LOST_AFTER_BEATS_OF_UPLOAD } else { LOST_AFTER_BEATS } {
+        if self.silent_heartbeats
+            > if is_uploading { LOST_AFTER_BEATS_OF_UPLOAD } else { LOST_AFTER_BEATS }
+        {
             return Err(Status::unavailable("the worker's heartbeats have stopped"));
         }
         // A slow bucket or issuer must not stop the heartbeats.
         let gate = &self.gateway.gate;
-        if let Some(login) = self.authorization.take()
+        if let Some(authorization) = self.authorization.take()
             && let Ok(Some(renewed)) =
-                time::timeout(HEARTBEAT_EVERY, self.worker.renewed(gate, &login)).await
+                time::timeout(HEARTBEAT_EVERY, self.worker.renewed(gate, &authorization)).await
         {
             self.worker = Arc::new(renewed);
         }
-        time::timeout(HEARTBEAT_EVERY, self.worker.confirm(gate)).await.unwrap_or(Ok(()))?;
+        time::timeout(HEARTBEAT_EVERY, self.worker.reauthenticate(gate)).await.unwrap_or(Ok(()))?;
         if let Some(all) = self.findings.changed(self.gateway.findings(&self.worker, &self.offer)) {
             self.report(FromWorker::Findings(all))?;
         }
@@ -207,17 +209,17 @@ impl Session {
         self.send(None, tickets)
     }
 
-    /// Ends the work of a worker that has lost its right, so that its actions need not wait for it.
+    /// Ends the work of a worker that has lost its permission, so that its actions need not wait for it.
     fn return_all(&mut self) {
-        self.link.report(FromWorker::Draining);
+        self.scheduler.report(FromWorker::Draining);
         for lease in std::mem::take(&mut self.leases).into_keys() {
-            self.link.report(FromWorker::Returned(lease));
+            self.scheduler.report(FromWorker::Returned(lease));
             let _ = self
                 .send(ToWorker::Revoke(lease).write().map(to_external::Message::Order), Vec::new());
         }
     }
 
-    fn order(&mut self, order: ToWorker) -> Result<(), Status> {
+    fn forward_to_worker(&mut self, order: ToWorker) -> Result<(), Status> {
         let (order, ticket) = match order {
             ToWorker::Run(lease, task) => match self.grant(lease, *task) {
                 Ok((task, ticket)) => (ToWorker::Run(lease, task), Some(ticket)),
@@ -263,9 +265,9 @@ impl Session {
         }
         let leased = LeasedTask::new(task);
         let ticket = leased.first_ticket(&self.worker).ok_or("the cluster's secret is missing")?;
-        let shown = leased.shown();
+        let redacted_task = leased.redacted_task();
         self.leases.insert(lease, leased);
-        Ok((shown, ticket))
+        Ok((redacted_task, ticket))
     }
 
     async fn receive(&mut self, message: FromExternal) -> Result<(), Status> {
@@ -291,7 +293,7 @@ impl Session {
                 }
                 Ok(())
             }
-            Some(from_external::Message::Question(question)) => self.ask(question),
+            Some(from_external::Message::Question(question)) => self.handle_question(question),
         }
     }
 
@@ -324,12 +326,12 @@ impl Session {
                 return self.report(FromWorker::Returned(lease));
             }
             FromWorker::Done(_, outcome) => {
-                let reported = Reported { outcome, facts, enclosed, logs: leased.logs };
+                let reported = ReportedOutcome { outcome, facts, enclosed, logs: leased.logs };
                 self.accept(lease, leased.task, reported);
                 return Ok(());
             }
             FromWorker::Returned(_) | FromWorker::Probed(..) => return self.report(report),
-            FromWorker::Activity(_, text) => FromWorker::Activity(lease, bounded(&text).into()),
+            FromWorker::Activity(_, text) => FromWorker::Activity(lease, truncated(&text).into()),
             report => report,
         };
         leased.is_uploading |=
@@ -348,7 +350,7 @@ impl Session {
         self.report(report)
     }
 
-    fn accept(&self, lease: Lease, task: Arc<Task>, reported: Reported) {
+    fn accept(&self, lease: Lease, task: Arc<Task>, reported: ReportedOutcome) {
         let member = Arc::clone(&self.gateway.member);
         let worker = Arc::clone(&self.worker);
         let name = self.offer.name.clone();
@@ -358,27 +360,30 @@ impl Session {
                 identity: worker.identity.name(),
                 may_share: worker.rule.shares,
             };
-            Finished::Result(lease, reported.accept(&member, writer, &task).await)
+            Completion::Result(lease, reported.accept(&member, writer, &task).await)
         };
         self.pending.push(accepting.boxed());
     }
 
-    fn ask(&mut self, proto::Question { id, question }: proto::Question) -> Result<(), Status> {
-        if self.questions >= self.outgoing.max_capacity() {
+    fn handle_question(
+        &mut self,
+        proto::Question { id, question }: proto::Question,
+    ) -> Result<(), Status> {
+        if self.open_questions >= self.outgoing.max_capacity() {
             return Err(Status::resource_exhausted("the worker has too many open questions"));
         }
         let gateway = Arc::clone(&self.gateway);
         let answering = match question.ok_or_else(|| malformed(Malformed("question")))? {
             question::Question::IsCold(proto::ToolQuestion { tool, scope }) => async move {
                 let is_cold = gateway.member.is_cold(&tool, &scope).await;
-                Finished::Question(id, None, answer::Answer::IsCold(is_cold))
+                Completion::Question(id, None, answer::Answer::IsCold(is_cold))
             }
             .boxed(),
             question::Question::Image(question) => {
                 let leased = self.task_of(question.operation.clone())?;
                 async move {
                     let Some((lease, task)) = leased else { return ended(id) };
-                    Finished::Question(id, Some(lease), gateway.image(&task, question).await)
+                    Completion::Question(id, Some(lease), gateway.image(&task, question).await)
                 }
                 .boxed()
             }
@@ -387,29 +392,29 @@ impl Session {
                 async move {
                     let Some((_, task)) = leased else { return ended(id) };
                     let chunks = gateway.chunks(&task, blob).await.unwrap_or_default();
-                    Finished::Question(id, None, answer::Answer::Chunks(chunks))
+                    Completion::Question(id, None, answer::Answer::Chunks(chunks))
                 }
                 .boxed()
             }
         };
-        self.questions += 1;
+        self.open_questions += 1;
         self.pending.push(answering);
         Ok(())
     }
 
-    fn finish(&mut self, finished: Finished) -> Result<(), Status> {
+    fn finish(&mut self, finished: Completion) -> Result<(), Status> {
         let (id, lease, answer) = match finished {
-            Finished::Result(lease, outcome) => {
+            Completion::Result(lease, outcome) => {
                 return self.report(FromWorker::Done(lease, outcome));
             }
-            Finished::Question(id, lease, answer) => (id, lease, answer),
+            Completion::Question(id, lease, answer) => (id, lease, answer),
         };
-        self.questions -= 1;
+        self.open_questions -= 1;
         let mut tickets = Vec::new();
         if let (answer::Answer::Image(image), Some(leased)) =
             (&answer, lease.and_then(|it| self.leases.get_mut(&it)))
         {
-            leased.open_layers(image.layers.iter().filter_map(read_digest).map(BlobKey::from));
+            leased.allow_layers(image.layers.iter().filter_map(read_digest).map(BlobKey::from));
             tickets.extend(leased.ticket(&self.worker));
         }
         self.send(
@@ -430,7 +435,7 @@ impl Session {
     }
 
     fn report(&self, report: FromWorker) -> Result<(), Status> {
-        self.link
+        self.scheduler
             .report(report)
             .then_some(())
             .ok_or_else(|| Status::unavailable("the scheduler has changed"))
@@ -447,8 +452,8 @@ impl Session {
 }
 
 /// The answer to a question about a task that the worker does not have.
-fn ended(id: u64) -> Finished {
-    Finished::Question(id, None, answer::Answer::Failed("the lease has ended".into()))
+fn ended(id: u64) -> Completion {
+    Completion::Question(id, None, answer::Answer::Failed("the lease has ended".into()))
 }
 
 fn malformed(malformed: Malformed) -> Status {
