@@ -1,6 +1,6 @@
-//! [`LeasedBlobs`]: the local cache in front of the cluster's CAS, for one lease.
+//! [`LeasedBlobs`]: the CAS as one task of an external worker sees it. Reads go through the local cache, and calls to the cluster carry the lease's ticket.
 //!
-//! All leases share the cache, and a fetch that several need. Only the cluster's CAS decides what is stored.
+//! All leases share the cache and its in-flight downloads. Only the cluster's CAS decides what is stored.
 
 use std::{fmt, io, path::Path, sync::Arc};
 
@@ -18,8 +18,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::{
-    link::{KnownTask, Link},
-    transfers::{LeaseName, Transfers, read_small},
+    client::{ClusterClient, TaskState},
+    transfers::{LeaseKey, Transfers, read_small},
 };
 
 /// The downloads into the local cache.
@@ -27,8 +27,8 @@ pub(crate) type Fetches = SingleFlight<(InstanceName, Digest), Result<(), Arc<Er
 
 #[derive(Clone)]
 pub(crate) struct LeasedBlobs {
-    pub(crate) lease: LeaseName,
-    pub(crate) link: Arc<Link>,
+    pub(crate) lease: LeaseKey,
+    pub(crate) cluster: Arc<ClusterClient>,
     pub(crate) local: Arc<dyn Cas>,
     pub(crate) files: Arc<dyn LocalFiles>,
     pub(crate) transfers: Arc<Transfers>,
@@ -67,9 +67,9 @@ impl LeasedBlobs {
 
     /// Leaves an output for the report of the outcome, or else uploads it.
     async fn put_small(&self, digest: Digest, bytes: Bytes) -> Result<()> {
-        let enclose = |task: &mut KnownTask| task.enclosed.add(digest, &bytes, &self.local);
+        let enclose = |task: &mut TaskState| task.enclosed.add(digest, &bytes, &self.local);
         if self.local.put(digest, bytes.clone().into()).await.is_ok()
-            && self.link.with_task(self.lease.operation, enclose) == Some(true)
+            && self.cluster.with_task(self.lease.operation, enclose) == Some(true)
         {
             return Ok(());
         }
@@ -131,7 +131,7 @@ impl Cas for LeasedBlobs {
     }
 }
 
-/// A ticket opens no chunk by its digest, so a chunk is read as a part of its blob.
+/// A ticket gives access to no chunk by its digest, so a chunk is read as a part of its blob.
 #[async_trait]
 impl ChunkSource for LeasedBlobs {
     async fn chunks(&self, blob: Digest) -> Option<Vec<Digest>> {

@@ -8,7 +8,7 @@ use tokio::{sync::watch, time::sleep};
 
 const CHECK_DISK_EVERY: Duration = Duration::from_secs(1);
 
-/// Clones share their state.
+/// The current findings. Clones share their state.
 #[derive(Clone, Default)]
 pub(crate) struct Findings(watch::Sender<WorkerFindings>);
 
@@ -29,7 +29,7 @@ impl Findings {
         });
     }
 
-    /// The current findings count as a change, because each stream begins without any.
+    /// Subscribes to changes. The current findings count as one, because each stream begins without any.
     pub(crate) fn changes(&self) -> watch::Receiver<WorkerFindings> {
         let mut changes = self.0.subscribe();
         changes.mark_changed();

@@ -1,14 +1,14 @@
-//! An external worker's side of its link to the cluster (docs/adr/0096-external-workers-show-tickets.md).
+//! An external worker's side of its connection to the cluster (docs/adr/0096-external-workers-show-tickets.md).
 //!
 //! The worker is that of `bbb-worker`. This crate gives it another way to connect: an [`Attach`](bbb_worker::Attach)
 //! whose stream goes to any node's client port (`stream`), and a [`LeaseHolder`] that fills the local cache through that
 //! port (`blobs`). It listens nowhere, and compiles for macOS too.
 
 mod blobs;
-mod enclosed;
+mod client;
+mod coordinator;
 mod findings;
-mod holder;
-mod link;
+mod inline_outputs;
 mod logs;
 mod stream;
 mod transfers;
@@ -23,7 +23,7 @@ use bbb_scheduler::{Outcome, Task, WorkerOffer, findings::DEFAULT_IMAGE_DIFFERS}
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer, question::Question};
 use bbb_worker::{Executor, LeaseHolder, Report, Settings, Slots};
 
-use crate::{holder::DialledNode, link::Link, stream::Dialler};
+use crate::{client::ClusterClient, coordinator::RemoteCoordinator, stream::Dialler};
 
 /// Small blobs share calls, so this many are asked for at once. `transfers` bounds the large ones.
 const CONCURRENT_BLOBS: usize = 1024;
@@ -37,25 +37,26 @@ const UNASKED_UPLOAD_BYTES: u64 = 256 << 10;
 /// How long killed actions, and the last reports, may take.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
-/// The link of one worker. Cheap to clone.
+/// One external worker's connection to the cluster. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ExternalWorker {
-    link: Arc<Link>,
+    cluster: Arc<ClusterClient>,
     /// Streams and batched calls.
     tasks: TaskGroup,
 }
 
 impl ExternalWorker {
-    /// Connects to nothing yet.
+    /// Prepares the connection, without dialling yet.
     ///
     /// # Errors
     /// If a certificate or a proxy's variable cannot be used.
     pub fn new(server: WorkerServer) -> anyhow::Result<Self> {
-        Ok(Self { link: Arc::new(Link::new(server)?), tasks: TaskGroup::new("link") })
+        Ok(Self { cluster: Arc::new(ClusterClient::new(server)?), tasks: TaskGroup::new("link") })
     }
 
-    /// The holder for a worker with `settings`, whose transfers it adapts to the link. `disk` is the local cache, and
+    /// The coordinator for a worker with `settings`, whose transfers it adapts to a remote cluster. `disk` is the local cache, and
     /// `trees_bytes` the memory for parsed trees.
+    // RENAME: coordinator
     pub fn holder(
         &self,
         settings: &mut Settings,
@@ -66,19 +67,25 @@ impl ExternalWorker {
         settings.upload_concurrency = CONCURRENT_OUTPUTS;
         settings.unasked_upload_bytes = UNASKED_UPLOAD_BYTES;
         settings.can_refetch = true;
-        let watching = self.link.findings.clone().watch_disk(Arc::clone(&disk));
+        let watching = self.cluster.findings.clone().watch_disk(Arc::clone(&disk));
         self.tasks.spawn_until_stop("disk health", watching);
-        Arc::new(DialledNode::new(Arc::clone(&self.link), disk, trees_bytes, streams, &self.tasks))
+        Arc::new(RemoteCoordinator::new(
+            Arc::clone(&self.cluster),
+            disk,
+            trees_bytes,
+            streams,
+            &self.tasks,
+        ))
     }
 
-    /// Sets the health finding with the id `kind`, or clears it. Those of the disk need no call.
+    /// Sets the health finding with the id `kind`, or clears it. Findings about the disk are reported automatically.
     pub fn report(&self, kind: &str, cause: Option<&String>) {
-        self.link.findings.report(kind, cause);
+        self.cluster.findings.report(kind, cause);
     }
 
     /// Asks the node that holds the lease for an image.
     pub async fn image(&self, question: ImageQuestion) -> Answer {
-        self.link.ask(Question::Image(question)).await
+        self.cluster.request(Question::Image(question)).await
     }
 
     /// Attaches once without slots, and leaves. Returns the name that the node gives the worker.
@@ -90,12 +97,12 @@ impl ExternalWorker {
         // Under the worker's own name, this would displace it.
         let name = format!("{}{SUFFIX}", offer.name);
         let offer = WorkerOffer { name, slots: 0, max_slots: 0, is_draining: true, ..offer };
-        let (link, welcome) = self
+        let (connection, welcome) = self
             .dialler()
             .open(offer, Vec::new())
             .await
             .map_err(|it| anyhow::anyhow!(it.message))?;
-        link.close().await;
+        connection.close().await;
         if let Some(cause) = welcome.findings.unwrap_or_default().causes.get(DEFAULT_IMAGE_DIFFERS)
         {
             anyhow::bail!("{cause}");
@@ -116,7 +123,8 @@ impl ExternalWorker {
     ) -> anyhow::Result<()> {
         let mut signals = Signals::listen()?;
         let offer = WorkerOffer { process_id: Some(rand::random()), ..offer };
-        self.tasks.spawn_until_stop("login", Arc::clone(&self.link).keep_login());
+        self.tasks
+            .spawn_until_stop("login", Arc::clone(&self.cluster).renew_credentials_periodically());
         let killed = TaskGroup::new("killed");
         let executor = Killable { executor, stop: killed.stop() };
         Slots::through(offer, Arc::new(self.dialler()), Arc::new(executor))
@@ -131,7 +139,7 @@ impl ExternalWorker {
                 }
                 Ok(())
             }
-            refusal = self.link.refused() => Err(anyhow::anyhow!(refusal)),
+            refusal = self.cluster.refused() => Err(anyhow::anyhow!(refusal)),
             failure = tasks.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
             failure = self.tasks.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
         };
@@ -151,7 +159,7 @@ impl ExternalWorker {
     }
 
     fn dialler(&self) -> Dialler {
-        Dialler::new(Arc::clone(&self.link), self.tasks.clone())
+        Dialler::new(Arc::clone(&self.cluster), self.tasks.clone())
     }
 }
 

@@ -8,14 +8,16 @@ use bbb_scheduler::OperationId;
 use bbb_work_wire::{MAX_LIVE_LOG_BYTES, id, proto::LogPiece};
 use rustix::fs::{Mode, OFlags};
 
-use crate::link::Link;
+use crate::client::ClusterClient;
 
 pub(crate) const POLL_EVERY: Duration = Duration::from_millis(250);
 const PIECE_BYTES: usize = 64 << 10;
 
 /// How much of each log one stream has carried. The log that has waited longest comes first.
 #[derive(Default)]
-pub(crate) struct SentLogs(VecDeque<SentLog>);
+pub(crate) struct SentLogs {
+    logs: VecDeque<SentLog>,
+}
 
 #[derive(Clone, Copy)]
 struct SentLog {
@@ -26,25 +28,29 @@ struct SentLog {
 
 impl SentLogs {
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.logs.is_empty()
     }
 
     pub(crate) fn begin(&mut self, operation: OperationId) {
-        self.0.extend([false, true].map(|is_stderr| SentLog { operation, is_stderr, bytes: 0 }));
+        self.logs.extend([false, true].map(|is_stderr| SentLog { operation, is_stderr, bytes: 0 }));
     }
 
     pub(crate) fn end(&mut self, operation: OperationId) {
-        self.0.retain(|log| log.operation != operation);
+        self.logs.retain(|log| log.operation != operation);
     }
 
     /// What the commands have printed since the last call, in at most `limit` pieces.
-    pub(crate) async fn new_pieces(&mut self, link: &Link, limit: usize) -> Vec<LogPiece> {
+    pub(crate) async fn new_pieces(
+        &mut self,
+        cluster: &ClusterClient,
+        limit: usize,
+    ) -> Vec<LogPiece> {
         let path = |log: &SentLog| {
-            link.with_task(log.operation, |task| {
+            cluster.with_task(log.operation, |task| {
                 Some(task.logs.as_ref()?[usize::from(log.is_stderr)].clone())
             })?
         };
-        let open = self.0.iter().filter(|log| log.bytes < MAX_LIVE_LOG_BYTES);
+        let open = self.logs.iter().filter(|log| log.bytes < MAX_LIVE_LOG_BYTES);
         let files: Vec<_> = open.filter_map(|log| Some((*log, path(log)?))).collect();
         let reading = bbb_sync::spawn_blocking(move || {
             let grown =
@@ -57,8 +63,9 @@ impl SentLogs {
         {
             // Once a command has ended, another may reuse its files.
             if path(&log).is_some() {
-                self.0.retain(|other| (other.operation, other.is_stderr) != (operation, is_stderr));
-                self.0.push_back(SentLog { bytes: bytes + data.len() as u64, ..log });
+                self.logs
+                    .retain(|other| (other.operation, other.is_stderr) != (operation, is_stderr));
+                self.logs.push_back(SentLog { bytes: bytes + data.len() as u64, ..log });
                 pieces.push(LogPiece {
                     operation: id(operation),
                     is_stderr,

@@ -1,4 +1,4 @@
-//! Opens the stream `ExternalWorkers.Attach`, and relays between it and the worker's slots.
+//! Opens the gRPC stream `ExternalWorkers.Attach` to a node, and relays between it and the worker loop: tasks come in, and reports, live logs and questions go out.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -31,7 +31,7 @@ use tonic::{Code, Extensions, Request, Status, Streaming, client::Grpc, metadata
 use tonic_prost::ProstCodec;
 
 use crate::{
-    link::{KnownTask, Link},
+    client::{ClusterClient, TaskState},
     logs::{POLL_EVERY, SentLogs},
 };
 
@@ -45,20 +45,20 @@ const MAX_QUEUED: usize = 16;
 
 /// Opens the streams of one worker.
 pub(crate) struct Dialler {
-    link: Arc<Link>,
+    cluster: Arc<ClusterClient>,
     tasks: TaskGroup,
-    history: Mutex<History>,
+    history: Mutex<AttachHistory>,
 }
 
 #[derive(Default)]
-struct History {
+struct AttachHistory {
     was_attached: bool,
     /// The reason that was logged last, since the last stream.
     logged: Option<String>,
 }
 
 /// Why a stream could not be opened.
-pub(crate) struct Failure {
+pub(crate) struct AttachFailure {
     pub(crate) message: String,
     kind: FailureKind,
 }
@@ -81,20 +81,20 @@ impl Attach for Dialler {
     ) -> Result<WorkerLink, DispatchError> {
         let opened = self.open(offer, holdings).await;
         let history = &mut *lock(&self.history);
-        let Failure { message, kind } = match opened {
-            Ok((link, proto::Welcome { name, findings, .. })) => {
-                tracing::info!(name, server = self.link.server.url(), "Attached to the cluster");
+        let AttachFailure { message, kind } = match opened {
+            Ok((connection, proto::Welcome { name, findings, .. })) => {
+                tracing::info!(name, server = self.cluster.server.url(), "Attached to the cluster");
                 for (finding, cause) in findings.unwrap_or_default().causes {
                     tracing::warn!(finding, cause, "New health finding");
                 }
-                *history = History { was_attached: true, logged: None };
-                return Ok(link);
+                *history = AttachHistory { was_attached: true, logged: None };
+                return Ok(connection);
             }
             Err(failure) => failure,
         };
         if kind == FailureKind::Refused || (kind == FailureKind::Mismatch && !history.was_attached)
         {
-            self.link.refuse(message);
+            self.cluster.refuse(message);
         } else if history.logged.as_ref() != Some(&message) {
             tracing::warn!(reason = message, "Failed to attach to the cluster; retrying");
             history.logged = Some(message);
@@ -104,15 +104,15 @@ impl Attach for Dialler {
 }
 
 impl Dialler {
-    pub(crate) fn new(link: Arc<Link>, tasks: TaskGroup) -> Self {
-        Self { link, tasks, history: Mutex::default() }
+    pub(crate) fn new(cluster: Arc<ClusterClient>, tasks: TaskGroup) -> Self {
+        Self { cluster, tasks, history: Mutex::default() }
     }
 
     pub(crate) async fn open(
         &self,
         offer: WorkerOffer,
         holdings: Vec<Holding>,
-    ) -> Result<(WorkerLink, proto::Welcome), Failure> {
+    ) -> Result<(WorkerLink, proto::Welcome), AttachFailure> {
         let max_leases = offer.max_leases().saturating_add(holdings.len() as u32);
         let hello = proto::Hello {
             protocol: EXTERNAL_PROTOCOL,
@@ -127,20 +127,20 @@ impl Dialler {
             )))
         });
         let (welcome, incoming) = opened.map_err(|status| self.failure(&status))?;
-        let (link, end) = WorkerLink::pair(max_leases);
+        let (connection, end) = WorkerLink::pair(max_leases);
         let known: HashSet<OperationId> =
             welcome.known.iter().cloned().filter_map(|id| read(id).ok()).collect();
         for holding in holdings.iter().filter(|it| !known.contains(&it.task.operation)) {
-            // The channel has room for an order about each holding.
+            // The channel has room for a message about each held task.
             let _ = end.orders.try_send(ToWorker::Abandon(holding.task.operation));
         }
         let relay = Relay {
-            link: Arc::clone(&self.link),
+            cluster: Arc::clone(&self.cluster),
             leases: Mutex::default(),
-            asked: Mutex::default(),
+            open_questions: Mutex::default(),
         };
         self.tasks.spawn_until_stop("stream", relay.run(end, outgoing, incoming));
-        Ok((link, welcome))
+        Ok((connection, welcome))
     }
 
     async fn call(
@@ -149,8 +149,9 @@ impl Dialler {
         mut queued: mpsc::Receiver<FromExternal>,
     ) -> Result<(proto::Welcome, Streaming<ToExternal>), Status> {
         let unusable = |error: anyhow::Error| Status::failed_precondition(format!("{error:#}"));
-        let headers = MetadataMap::from_headers(self.link.renew_headers().await.map_err(unusable)?);
-        let mut client = Grpc::new(self.link.server.connect().map_err(unusable)?.into_channel())
+        let headers =
+            MetadataMap::from_headers(self.cluster.renew_headers().await.map_err(unusable)?);
+        let mut client = Grpc::new(self.cluster.server.connect().map_err(unusable)?.into_channel())
             .max_decoding_message_size(MAX_EXTERNAL_MESSAGE_BYTES);
         client.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let messages = stream::iter([envelope(from_external::Message::Hello(hello))])
@@ -170,16 +171,16 @@ impl Dialler {
             HoldingState::Held(progress) => *progress,
             HoldingState::Ended(_) => Progress::Uploading,
         };
-        self.link.with_task(task.operation, |known| proto::SealedHolding {
+        self.cluster.with_task(task.operation, |known| proto::SealedHolding {
             ticket: known.ticket.clone(),
             sealed_task: known.sealed.clone(),
             progress: proto::Progress::from(progress).into(),
         })
     }
 
-    fn failure(&self, status: &Status) -> Failure {
+    fn failure(&self, status: &Status) -> AttachFailure {
         if let Some(NoAnswer { message, is_of_certificate }) = NoAnswer::of(status) {
-            return Failure {
+            return AttachFailure {
                 message,
                 kind: if is_of_certificate {
                     FailureKind::Mismatch
@@ -188,7 +189,7 @@ impl Dialler {
                 },
             };
         }
-        let (url, why) = (self.link.server.url(), status.message());
+        let (url, why) = (self.cluster.server.url(), status.message());
         let (message, kind) = match status.code() {
             Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => {
                 (format!("{url} refuses this worker: {why}"), FailureKind::Refused)
@@ -204,16 +205,16 @@ impl Dialler {
             ),
             _ => (format!("{url}: {why}"), FailureKind::Transient),
         };
-        Failure { message, kind }
+        AttachFailure { message, kind }
     }
 }
 
-/// The state of one stream. Each direction has its own loop, so that a slow upload delays no order.
+/// The state of one stream. Each direction has its own loop, so that a slow upload delays no message from the scheduler.
 struct Relay {
-    link: Arc<Link>,
+    cluster: Arc<ClusterClient>,
     leases: Mutex<HashMap<Lease, OperationId>>,
     /// The questions without an answer, by id.
-    asked: Mutex<HashMap<u64, oneshot::Sender<Answer>>>,
+    open_questions: Mutex<HashMap<u64, oneshot::Sender<Answer>>>,
 }
 
 impl Relay {
@@ -248,19 +249,21 @@ impl Relay {
         orders: &mpsc::Sender<ToWorker>,
     ) -> Result<(), Status> {
         while let Some(ToExternal { message, tickets }) = incoming.message().await? {
-            self.link.add_tickets(tickets);
+            self.cluster.add_tickets(tickets);
             let order = match message {
                 Some(to_external::Message::Order(order)) => {
                     read(order).map_err(|malformed| Status::internal(malformed.to_string()))?
                 }
                 Some(to_external::Message::Answer(proto::Answer { id, answer })) => {
-                    if let Some((reply, answer)) = lock(&self.asked).remove(&id).zip(answer) {
+                    if let Some((reply, answer)) =
+                        lock(&self.open_questions).remove(&id).zip(answer)
+                    {
                         let _left = reply.send(answer);
                     }
                     continue;
                 }
                 Some(to_external::Message::Welcome(_)) | None => {
-                    self.link.forget_old_tasks();
+                    self.cluster.forget_old_tasks();
                     ToWorker::Alive
                 }
             };
@@ -282,9 +285,9 @@ impl Relay {
         mut reports: mpsc::Receiver<FromWorker>,
         outgoing: mpsc::Sender<FromExternal>,
     ) -> Option<()> {
-        let mut questions = self.link.take_questions();
-        let mut login = self.link.headers.subscribe();
-        let mut findings = self.link.findings.changes();
+        let mut questions = self.cluster.take_questions();
+        let mut credentials = self.cluster.headers.subscribe();
+        let mut findings = self.cluster.findings.changes();
         let mut last_id = 0;
         let mut logs = SentLogs::default();
         let mut polls = time::interval(POLL_EVERY);
@@ -295,12 +298,12 @@ impl Relay {
                 report = reports.recv() => outgoing.send(self.message(report?, &mut logs).await).await.ok()?,
                 Some((question, reply)) = questions.recv() => {
                     last_id += 1;
-                    lock(&self.asked).insert(last_id, reply);
+                    lock(&self.open_questions).insert(last_id, reply);
                     let question = proto::Question { id: last_id, question: Some(question) };
                     outgoing.send(envelope(from_external::Message::Question(question))).await.ok()?;
                 }
-                Ok(()) = login.changed() => {
-                    let header = login.borrow().get(AUTHORIZATION).cloned();
+                Ok(()) = credentials.changed() => {
+                    let header = credentials.borrow().get(AUTHORIZATION).cloned();
                     let text = header.as_ref().and_then(|it| it.to_str().ok());
                     let authorization = text.unwrap_or_default().to_owned();
                     outgoing.send(FromExternal { authorization, ..Default::default() }).await.ok()?;
@@ -309,9 +312,9 @@ impl Relay {
                     let report = FromWorker::Findings(findings.borrow().clone());
                     outgoing.send(self.message(report, &mut logs).await).await.ok()?;
                 }
-                // Logs wait while the link is slow, so that reports do not.
+                // Logs wait while the connection is slow, so that reports do not.
                 _ = polls.tick(), if !logs.is_empty() => {
-                    for piece in logs.new_pieces(&self.link, outgoing.capacity() / 2).await {
+                    for piece in logs.new_pieces(&self.cluster, outgoing.capacity() / 2).await {
                         outgoing.send(envelope(from_external::Message::Log(piece))).await.ok()?;
                     }
                 }
@@ -336,8 +339,8 @@ impl Relay {
         }
         let mut message = FromExternal::default();
         if let FromWorker::Done(_, outcome @ Outcome::Decided(_)) = &mut report {
-            let parts = |task: &mut KnownTask| (task.facts.clone(), task.enclosed.contents());
-            match ended.and_then(|operation| self.link.with_task(operation, parts)) {
+            let parts = |task: &mut TaskState| (task.facts.clone(), task.enclosed.contents());
+            match ended.and_then(|operation| self.cluster.with_task(operation, parts)) {
                 Some((facts, contents)) => match contents.await {
                     Ok(enclosed) => (message.facts, message.enclosed) = (facts, enclosed),
                     Err(error) => {

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::{sync::Semaphore, time::timeout};
 
-use self::batches::{Reads, Writes};
-use crate::link::Link;
+use self::batches::{ReadBatchKey, WriteBatchKey};
+use crate::client::ClusterClient;
 
 /// A larger blob is streamed.
 const MAX_BATCHED_BYTES: u64 = 256 << 10;
@@ -28,21 +28,21 @@ const CHUNKS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Names the lease whose ticket a call carries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct LeaseName {
+pub(crate) struct LeaseKey {
     pub(crate) operation: OperationId,
     pub(crate) instance: InstanceName,
 }
 
-impl LeaseName {
-    fn cas(&self, link: &Arc<Link>) -> RemoteCas {
-        link.cas(self.operation, self.instance.clone())
+impl LeaseKey {
+    fn cas(&self, cluster: &Arc<ClusterClient>) -> RemoteCas {
+        cluster.cas(self.operation, self.instance.clone())
     }
 }
 
 pub(crate) struct Transfers {
-    link: Arc<Link>,
-    reads: Arc<Batcher<Reads>>,
-    writes: Arc<Batcher<Writes>>,
+    cluster: Arc<ClusterClient>,
+    reads: Arc<Batcher<ReadBatchKey>>,
+    writes: Arc<Batcher<WriteBatchKey>>,
     downloads: Arc<Semaphore>,
     uploads: Semaphore,
     questions: Semaphore,
@@ -50,14 +50,14 @@ pub(crate) struct Transfers {
 
 impl Transfers {
     /// At most `streams` large blobs move at once in each direction.
-    pub(crate) fn new(link: &Arc<Link>, streams: usize, tasks: &TaskGroup) -> Self {
-        let (for_reads, for_writes) = (Arc::clone(link), Arc::clone(link));
+    pub(crate) fn new(cluster: &Arc<ClusterClient>, streams: usize, tasks: &TaskGroup) -> Self {
+        let (for_reads, for_writes) = (Arc::clone(cluster), Arc::clone(cluster));
         Self {
-            link: Arc::clone(link),
-            reads: Batcher::new(tasks, move |Reads(lease, _), digests| {
+            cluster: Arc::clone(cluster),
+            reads: Batcher::new(tasks, move |ReadBatchKey(lease, _), digests| {
                 batches::read(lease.cas(&for_reads), digests).boxed()
             }),
-            writes: Batcher::new(tasks, move |Writes(lease, _), blobs| {
+            writes: Batcher::new(tasks, move |WriteBatchKey(lease, _), blobs| {
                 batches::write(lease.cas(&for_writes), blobs).boxed()
             }),
             downloads: Arc::new(Semaphore::new(streams)),
@@ -67,36 +67,42 @@ impl Transfers {
     }
 
     /// A whole blob, not verified.
-    pub(crate) async fn download(&self, lease: &LeaseName, digest: Digest) -> Result<Content> {
+    pub(crate) async fn download(&self, lease: &LeaseKey, digest: Digest) -> Result<Content> {
         if digest.size_bytes() <= MAX_BATCHED_BYTES {
-            let lane = Reads(lease.clone(), digest.function());
-            return self.reads.ask(&lane, digest).await.ok_or_else(unanswered)?.map(Content::Bytes);
+            let batch_key = ReadBatchKey(lease.clone(), digest.function());
+            return self
+                .reads
+                .ask(&batch_key, digest)
+                .await
+                .ok_or_else(unanswered)?
+                .map(Content::Bytes);
         }
         self.download_part(lease, digest, 0..digest.size_bytes()).await
     }
 
     pub(crate) async fn download_part(
         &self,
-        lease: &LeaseName,
+        lease: &LeaseKey,
         digest: Digest,
         range: Range<u64>,
     ) -> Result<Content> {
         let permit = Arc::clone(&self.downloads).acquire_owned().await.map_err(|_| unanswered())?;
-        let pieces = lease.cas(&self.link).read_range(digest, range).await?.into_stream();
+        let pieces = lease.cas(&self.cluster).read_range(digest, range).await?.into_stream();
         let holding_permit = pieces.inspect(move |_| {
             let _held = &permit;
         });
         Ok(Content::Stream(holding_permit.boxed()))
     }
 
-    /// How the bucket has cut a blob. `None` if the node does not know, or does not say soon.
-    pub(crate) async fn chunks(&self, lease: &LeaseName, blob: Digest) -> Option<Vec<Digest>> {
+    /// The digests of a blob's chunks in the bucket. `None` if the node does not know, or does not say soon.
+    pub(crate) async fn chunks(&self, lease: &LeaseKey, blob: Digest) -> Option<Vec<Digest>> {
         let _permit = self.questions.acquire().await;
         let question = Question::Chunks(ChunksQuestion {
             operation: bbb_work_wire::id(lease.operation),
             blob: Some(bbb_work_wire::digest(blob)),
         });
-        let Ok(Answer::Chunks(chunks)) = timeout(CHUNKS_TIMEOUT, self.link.ask(question)).await
+        let Ok(Answer::Chunks(chunks)) =
+            timeout(CHUNKS_TIMEOUT, self.cluster.request(question)).await
         else {
             return None;
         };
@@ -107,26 +113,30 @@ impl Transfers {
 
     pub(crate) async fn upload(
         &self,
-        lease: &LeaseName,
+        lease: &LeaseKey,
         digest: Digest,
         output: LocalBlob,
     ) -> Result<()> {
         if digest.size_bytes() <= MAX_BATCHED_BYTES {
             let bytes = read_small(&output, digest).await?;
-            let lane = Writes(lease.clone(), digest.function());
-            return self.writes.ask(&lane, (digest, bytes)).await.ok_or_else(unanswered)?;
+            let batch_key = WriteBatchKey(lease.clone(), digest.function());
+            return self.writes.ask(&batch_key, (digest, bytes)).await.ok_or_else(unanswered)?;
         }
         let _permit = self.uploads.acquire().await;
-        lease.cas(&self.link).write(digest, &output).await.map_err(|it| unavailable(STORING, &it))
+        lease
+            .cas(&self.cluster)
+            .write(digest, &output)
+            .await
+            .map_err(|it| unavailable(STORING, &it))
     }
 
     /// All `digests` have one function.
     pub(crate) async fn find_missing(
         &self,
-        lease: &LeaseName,
+        lease: &LeaseKey,
         digests: &[Digest],
     ) -> Result<Vec<Digest>> {
-        let missing = lease.cas(&self.link).missing(digests).await;
+        let missing = lease.cas(&self.cluster).missing(digests).await;
         missing.map_err(|error| unavailable("looking for blobs in the cluster", &error))
     }
 }

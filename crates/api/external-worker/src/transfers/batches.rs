@@ -1,4 +1,4 @@
-//! The calls that the small blobs of one lease share.
+//! Batches the small blobs of one lease into `BatchReadBlobs` and `BatchUpdateBlobs` calls, to save round trips. Leases share no batch, because a call carries one ticket.
 
 use bbb_batcher::{BatchLimits, LaneKey};
 use bbb_client::RemoteCas;
@@ -6,18 +6,18 @@ use bbb_digest::{Digest, Function};
 use bbb_store::{Error, Result};
 use bytes::Bytes;
 
-use super::{LeaseName, STORING, unavailable};
+use super::{LeaseKey, STORING, unavailable};
 
 /// With its last blob, a batch stays below the 1 MiB that nginx allows a request by default.
 const LIMITS: BatchLimits = BatchLimits { calls: 8, questions: 256, bytes: 640 << 10 };
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct Reads(pub(super) LeaseName, pub(super) Function);
+pub(super) struct ReadBatchKey(pub(super) LeaseKey, pub(super) Function);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct Writes(pub(super) LeaseName, pub(super) Function);
+pub(super) struct WriteBatchKey(pub(super) LeaseKey, pub(super) Function);
 
-impl LaneKey for Reads {
+impl LaneKey for ReadBatchKey {
     type Question = Digest;
     type Answer = Result<Bytes>;
 
@@ -30,7 +30,7 @@ impl LaneKey for Reads {
     }
 }
 
-impl LaneKey for Writes {
+impl LaneKey for WriteBatchKey {
     type Question = (Digest, Bytes);
     type Answer = Result<()>;
 

@@ -1,4 +1,4 @@
-//! [`Enclosed`]: the small outputs of a task, which travel with the report of its outcome.
+//! [`InlineOutputs`]: the small outputs of a task, which are sent inline with the report of its outcome. That saves a round trip and a write to the bucket.
 
 use std::sync::Arc;
 
@@ -8,23 +8,25 @@ use bbb_work_wire::{MAX_ENCLOSED, MAX_ENCLOSED_BYTES};
 use bytes::Bytes;
 
 #[derive(Default)]
-pub(crate) struct Enclosed(Vec<EnclosedBlob>);
+pub(crate) struct InlineOutputs {
+    blobs: Vec<InlineOutput>,
+}
 
-struct EnclosedBlob {
+struct InlineOutput {
     digest: Digest,
-    /// Until it is sent. If the outcome must be sent again on another stream, it comes from `local`.
+    /// The content, until it is first sent. If the outcome must be sent again on another stream, it comes from `local`.
     bytes: Option<Bytes>,
     local: Arc<dyn Cas>,
 }
 
-impl Enclosed {
+impl InlineOutputs {
     /// Adds an output that `local` has too. Returns false if there is no room.
     pub(crate) fn add(&mut self, digest: Digest, bytes: &Bytes, local: &Arc<dyn Cas>) -> bool {
-        let taken_bytes: u64 = self.0.iter().map(|it| it.digest.size_bytes()).sum();
-        let fits =
-            self.0.len() < MAX_ENCLOSED && taken_bytes + digest.size_bytes() <= MAX_ENCLOSED_BYTES;
+        let taken_bytes: u64 = self.blobs.iter().map(|it| it.digest.size_bytes()).sum();
+        let fits = self.blobs.len() < MAX_ENCLOSED
+            && taken_bytes + digest.size_bytes() <= MAX_ENCLOSED_BYTES;
         if fits {
-            self.0.push(EnclosedBlob {
+            self.blobs.push(InlineOutput {
                 digest,
                 bytes: Some(bytes.clone()),
                 local: Arc::clone(local),
@@ -34,7 +36,7 @@ impl Enclosed {
     }
 
     pub(crate) fn contents(&mut self) -> impl Future<Output = Result<Vec<Bytes>>> + use<> {
-        let reads = self.0.iter_mut().map(|blob| {
+        let reads = self.blobs.iter_mut().map(|blob| {
             let (digest, bytes, local) = (blob.digest, blob.bytes.take(), Arc::clone(&blob.local));
             async move {
                 match bytes {
@@ -63,7 +65,7 @@ mod tests {
         let local = disk.cas(&InstanceName::default());
         let blobs = [200 << 10, 100 << 10, 5].map(|len| Bytes::from(vec![7; len]));
         let digests = blobs.each_ref().map(|it| Digest::of(Function::Sha256, it));
-        let mut enclosed = Enclosed::default();
+        let mut enclosed = InlineOutputs::default();
         let fits = [0, 1, 2].map(|at| enclosed.add(digests[at], &blobs[at], &local));
         assert_eq!(fits, [true, false, true]);
         let expected = [&blobs[0], &blobs[2]];

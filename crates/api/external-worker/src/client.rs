@@ -1,4 +1,4 @@
-//! [`Link`]: what outlives a stream. It has the credential, the tickets of the worker's tasks, and the connection for blobs.
+//! [`ClusterClient`]: the state of an external worker that survives reconnects: its credentials, the tickets of its tasks, and the connection for blobs. It also routes requests to the current stream.
 
 use std::{
     collections::HashMap,
@@ -24,51 +24,51 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{enclosed::Enclosed, findings::Findings};
+use crate::{findings::Findings, inline_outputs::InlineOutputs};
 
 /// How long a question is repeated. By then the scheduler has given the task to another worker.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_FOR: Duration = Duration::from_secs(60);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// A task whose ticket has not been renewed for this long cannot be adopted any more.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(150);
 
 /// Nodes accept an issuer's token for 30 s after its end, so this is in time for the shortest.
-const RENEW_LOGIN_EVERY: Duration = Duration::from_secs(15);
+const RENEW_CREDENTIALS_EVERY: Duration = Duration::from_secs(15);
 
 /// How many questions may wait for a stream.
 const MAX_QUEUED_QUESTIONS: usize = 64;
 
 /// A question, and where its answer goes.
-pub(crate) type Asked = (Question, oneshot::Sender<Answer>);
+pub(crate) type PendingQuestion = (Question, oneshot::Sender<Answer>);
 
-pub(crate) struct Link {
+pub(crate) struct ClusterClient {
     pub(crate) server: WorkerServer,
-    /// For blobs. A stream has its own connection, so that its heartbeats do not wait behind them.
+    /// The connection for blobs. A stream has its own connection, so that its heartbeats do not wait behind them.
     connection: Connection,
     /// The credential, as of its last renewal.
     pub(crate) headers: watch::Sender<HeaderMap>,
     pub(crate) findings: Findings,
-    tasks: Mutex<HashMap<OperationId, KnownTask>>,
-    /// Leads to the current stream.
-    questions: Mutex<Option<mpsc::Sender<Asked>>>,
+    tasks: Mutex<HashMap<OperationId, TaskState>>,
+    /// Sends questions to the current stream.
+    questions: Mutex<Option<mpsc::Sender<PendingQuestion>>>,
     /// Why the cluster has refused the worker for good.
     refusal: watch::Sender<Option<String>>,
 }
 
-/// What the worker has of a task beside what the scheduler has sent.
-pub(crate) struct KnownTask {
+/// The state that an external worker keeps for a task, besides the task itself.
+pub(crate) struct TaskState {
     pub(crate) ticket: String,
     pub(crate) sealed: Bytes,
     /// Set when its command has run.
     pub(crate) facts: Option<proto::RunFacts>,
-    pub(crate) enclosed: Enclosed,
+    pub(crate) enclosed: InlineOutputs,
     /// Its stdout and stderr, while they grow.
     pub(crate) logs: Option<[PathBuf; 2]>,
     renewed_at: Instant,
 }
 
-impl Link {
+impl ClusterClient {
     pub(crate) fn new(server: WorkerServer) -> anyhow::Result<Self> {
         Ok(Self {
             connection: server.connect()?,
@@ -81,7 +81,7 @@ impl Link {
         })
     }
 
-    /// Reads the credential again, because a login is renewed.
+    /// Reads the credential again, because tokens are renewed.
     pub(crate) async fn renew_headers(&self) -> anyhow::Result<HeaderMap> {
         let headers = self.server.headers().await?;
         self.headers.send_replace(headers.clone());
@@ -89,9 +89,9 @@ impl Link {
     }
 
     /// Renews the credential until the future is dropped.
-    pub(crate) async fn keep_login(self: Arc<Self>) {
+    pub(crate) async fn renew_credentials_periodically(self: Arc<Self>) {
         loop {
-            sleep(RENEW_LOGIN_EVERY).await;
+            sleep(RENEW_CREDENTIALS_EVERY).await;
             if let Err(error) = self.renew_headers().await {
                 let error = format!("{error:#}");
                 tracing::warn!(error, "Failed to renew the worker's login; keeping its last token");
@@ -115,7 +115,7 @@ impl Link {
             let renewed_at = Instant::now();
             let task = tasks.entry(operation).or_insert_with(|| {
                 let (ticket, sealed, facts, enclosed, logs) = Default::default();
-                KnownTask { ticket, sealed, facts, enclosed, logs, renewed_at }
+                TaskState { ticket, sealed, facts, enclosed, logs, renewed_at }
             });
             (task.ticket, task.renewed_at) = (ticket, renewed_at);
             if !sealed_task.is_empty() {
@@ -132,20 +132,20 @@ impl Link {
     pub(crate) fn with_task<T>(
         &self,
         operation: OperationId,
-        access: impl FnOnce(&mut KnownTask) -> T,
+        access: impl FnOnce(&mut TaskState) -> T,
     ) -> Option<T> {
         lock(&self.tasks).get_mut(&operation).map(access)
     }
 
     /// Sends later questions to the returned receiver.
-    pub(crate) fn take_questions(&self) -> mpsc::Receiver<Asked> {
+    pub(crate) fn take_questions(&self) -> mpsc::Receiver<PendingQuestion> {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_QUESTIONS);
         *lock(&self.questions) = Some(sender);
         receiver
     }
 
-    /// Asks again on the next stream if this one ends first.
-    pub(crate) async fn ask(&self, question: Question) -> Answer {
+    /// Sends a request to the node and waits for its answer. Retries on the next stream if this one ends first.
+    pub(crate) async fn request(&self, question: Question) -> Answer {
         let mut failing_since = None;
         let mut failures = 0;
         loop {
@@ -153,7 +153,7 @@ impl Link {
             let (reply, answer) = oneshot::channel();
             if let Some(stream) = stream {
                 // If that fails, `reply` is dropped.
-                let _ = timeout(PATIENCE, stream.send((question.clone(), reply))).await;
+                let _ = timeout(RETRY_FOR, stream.send((question.clone(), reply))).await;
             } else {
                 drop(reply);
             }
@@ -161,7 +161,7 @@ impl Link {
                 .await
                 .unwrap_or_else(|_| Answer::Failed("the link to the cluster is lost".into()));
             if !matches!(answer, Answer::Failed(_))
-                || failing_since.get_or_insert_with(Instant::now).elapsed() > PATIENCE
+                || failing_since.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR
             {
                 return answer;
             }
@@ -170,13 +170,13 @@ impl Link {
         }
     }
 
-    /// The cluster's blobs, as the lease of `operation` opens them.
+    /// A client of the cluster's CAS that sends the ticket of `operation`.
     pub(crate) fn cas(
         self: &Arc<Self>,
         operation: OperationId,
         instance: InstanceName,
     ) -> RemoteCas {
-        let credential = LeaseCredential { link: Arc::clone(self), operation };
+        let credential = LeaseCredential { cluster: Arc::clone(self), operation };
         RemoteCas::new(self.connection.clone(), Arc::new(credential), instance)
     }
 }
@@ -184,14 +184,15 @@ impl Link {
 /// The worker's current token, with the current ticket of one lease.
 #[derive(Debug)]
 struct LeaseCredential {
-    link: Arc<Link>,
+    cluster: Arc<ClusterClient>,
     operation: OperationId,
 }
 
 impl RenewedCredential for LeaseCredential {
     fn headers(&self) -> HeaderMap {
-        let mut headers = self.link.headers.borrow().clone();
-        if let Some(Ok(ticket)) = self.link.with_task(self.operation, |task| task.ticket.parse()) {
+        let mut headers = self.cluster.headers.borrow().clone();
+        if let Some(Ok(ticket)) = self.cluster.with_task(self.operation, |task| task.ticket.parse())
+        {
             headers.insert(TICKET_HEADER, ticket);
         }
         headers
@@ -199,7 +200,7 @@ impl RenewedCredential for LeaseCredential {
 }
 
 /// Leaves out the credential.
-impl fmt::Debug for Link {
+impl fmt::Debug for ClusterClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Link").field("server", &self.server.url()).finish_non_exhaustive()
     }

@@ -1,4 +1,4 @@
-//! [`DialledNode`]: the holder of an external worker's leases, as that worker sees it.
+//! [`RemoteCoordinator`]: implements [`LeaseHolder`] for an external worker. Blobs go through the local cache to the cluster's CAS; results and logs go over the stream to the node that the worker has dialled.
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
@@ -14,12 +14,12 @@ use bbb_worker::{Error, FinishedRun, LeaseHolder, LiveLogs, Outputs, RunFacts, W
 
 use crate::{
     blobs::{Fetches, LeasedBlobs},
-    link::Link,
-    transfers::{LeaseName, Transfers},
+    client::ClusterClient,
+    transfers::{LeaseKey, Transfers},
 };
 
-pub(crate) struct DialledNode {
-    link: Arc<Link>,
+pub(crate) struct RemoteCoordinator {
+    cluster: Arc<ClusterClient>,
     disk: Arc<Disk>,
     transfers: Arc<Transfers>,
     fetches: Arc<Fetches>,
@@ -27,18 +27,18 @@ pub(crate) struct DialledNode {
     trees: Arc<TreeCache>,
 }
 
-impl DialledNode {
+impl RemoteCoordinator {
     /// At most `streams` large blobs move at once in each direction.
     pub(crate) fn new(
-        link: Arc<Link>,
+        cluster: Arc<ClusterClient>,
         disk: Arc<Disk>,
         trees_bytes: u64,
         streams: usize,
         tasks: &TaskGroup,
     ) -> Self {
-        let transfers = Arc::new(Transfers::new(&link, streams, tasks));
+        let transfers = Arc::new(Transfers::new(&cluster, streams, tasks));
         Self {
-            link,
+            cluster,
             disk,
             transfers,
             fetches: Arc::default(),
@@ -50,10 +50,10 @@ impl DialledNode {
     fn blobs(&self, task: &Task) -> Arc<LeasedBlobs> {
         let instance = task.submission.key.instance.clone();
         Arc::new(LeasedBlobs {
-            link: Arc::clone(&self.link),
+            cluster: Arc::clone(&self.cluster),
             local: self.disk.cas(&instance),
             files: self.disk.local_files(&instance),
-            lease: LeaseName { operation: task.operation, instance },
+            lease: LeaseKey { operation: task.operation, instance },
             transfers: Arc::clone(&self.transfers),
             fetches: Arc::clone(&self.fetches),
             origins: Arc::clone(&self.origins),
@@ -62,7 +62,7 @@ impl DialledNode {
 }
 
 #[async_trait]
-impl LeaseHolder for DialledNode {
+impl LeaseHolder for RemoteCoordinator {
     fn stores(&self, task: &Task) -> Stores {
         let cas = self.blobs(task);
         let trees =
@@ -89,9 +89,9 @@ impl LeaseHolder for DialledNode {
     }
 
     /// The facts travel with the report of the outcome, which has the result.
-    async fn record(&self, run: FinishedRun<'_>, _: Outputs) -> Result<(), Error> {
+    async fn record(&self, execution: FinishedRun<'_>, _: Outputs) -> Result<(), Error> {
         let RunFacts { is_cacheable, had_network, was_denied_network, is_hermetic, warm, .. } =
-            run.facts.clone();
+            execution.facts.clone();
         let warm = warm.map(|WarmRun { tool, is_reused, follows_edit }| proto::WarmRun {
             tool,
             is_reused,
@@ -99,38 +99,44 @@ impl LeaseHolder for DialledNode {
         });
         let facts =
             proto::RunFacts { is_cacheable, had_network, was_denied_network, is_hermetic, warm };
-        self.link.with_task(run.task.operation, |task| task.facts = Some(facts));
+        self.cluster.with_task(execution.task.operation, |task| task.facts = Some(facts));
         Ok(())
     }
 
-    /// Without an answer the tool is cold, because a plain run is always right.
+    /// Without an answer the tool counts as banned, because a plain execution is always correct.
     async fn is_cold(&self, tool: &str, scope: &str) -> bool {
         let question = proto::ToolQuestion { tool: tool.to_owned(), scope: scope.to_owned() };
-        self.link.ask(Question::IsCold(question)).await != Answer::IsCold(false)
+        self.cluster.request(Question::IsCold(question)).await != Answer::IsCold(false)
     }
 
     fn begin_logs(&self, task: &Task, files: [PathBuf; 2]) -> Option<Box<dyn LiveLogs>> {
-        self.link.with_task(task.operation, |task| task.logs = Some(files))?;
-        Some(Box::new(GrowingLogs(Arc::clone(&self.link), task.operation)))
+        self.cluster.with_task(task.operation, |task| task.logs = Some(files))?;
+        Some(Box::new(GrowingLogs {
+            cluster: Arc::clone(&self.cluster),
+            operation: task.operation,
+        }))
     }
 }
 
 /// The stream reads a task's logs until this is dropped.
-struct GrowingLogs(Arc<Link>, OperationId);
+struct GrowingLogs {
+    cluster: Arc<ClusterClient>,
+    operation: OperationId,
+}
 
 impl LiveLogs for GrowingLogs {
-    /// The node ends them with the digests in the result.
+    /// The node ends the logs with the digests in the result.
     fn end(self: Box<Self>, _: Digest, _: Digest) {}
 }
 
 impl Drop for GrowingLogs {
     fn drop(&mut self) {
-        self.0.with_task(self.1, |task| task.logs = None);
+        self.cluster.with_task(self.operation, |task| task.logs = None);
     }
 }
 
-impl fmt::Debug for DialledNode {
+impl fmt::Debug for RemoteCoordinator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DialledNode").field("link", &self.link).finish_non_exhaustive()
+        f.debug_struct("DialledNode").field("link", &self.cluster).finish_non_exhaustive()
     }
 }
