@@ -1,4 +1,4 @@
-//! The users and groups of an image, from its `/etc/passwd` and `/etc/group` (passwd(5), group(5)).
+//! Parses an image's `/etc/passwd` and `/etc/group`, to resolve the property `dockerUser` to ids and a `HOME`, and to add the default accounts that the image lacks.
 //!
 //! Malformed lines are skipped, and the first of several matching lines counts, as in the C library.
 
@@ -42,7 +42,8 @@ impl Accounts {
         if group.is_empty() {
             return Ok((uid, listed.and_then(|user| user.group).unwrap_or(0)));
         }
-        Ok((uid, find(&self.groups, group, "group", "/etc/group")?.0))
+        let (gid, _) = find(&self.groups, group, "group", "/etc/group")?;
+        Ok((uid, gid))
     }
 
     /// The image's variables for the user `uid`. As in Docker, `HOME` is the user's home, or `/`, unless the image sets it.

@@ -1,4 +1,4 @@
-//! The unpacked images of a node.
+//! A worker's cache of unpacked container images: pins an image for a task, and pulls and unpacks it first if needed.
 //!
 //! Guarantees:
 //! - An image is unpacked once for any number of waiters, and to the end even if they leave.
@@ -33,7 +33,7 @@ use tokio::{
 
 use crate::{ImageError, ImageStats};
 pub use image::PinnedImage;
-use image::Unpacked;
+use image::UnpackedImage;
 use unpacking::Unpacking;
 
 /// The most images that are pulled and unpacked at once. Others wait.
@@ -48,7 +48,7 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(10);
 /// The most failures that are remembered.
 const MAX_FAILURES: usize = 256;
 
-/// How often a request waits for an unpacking that another login or instance started, and that fails for its own
+/// How often a request waits for an unpacking that was started with other credentials or for another instance, and that fails for its own
 /// reasons.
 const MAX_ATTEMPTS: usize = 4;
 
@@ -58,7 +58,7 @@ pub struct UnpackedImages {
     entries: Arc<dyn ExternalEntries>,
     /// The next process removes the files that stopped tasks leave.
     tasks: TaskGroup,
-    table: Mutex<Table>,
+    table: Mutex<ImageTable>,
     /// Whether the images of the previous process are in the table.
     is_restored: watch::Sender<bool>,
     unpackings: Semaphore,
@@ -87,18 +87,18 @@ pub enum ImageProgress {
 }
 
 #[derive(Default)]
-struct Table {
-    ready: HashMap<Digest, Arc<Unpacked>>,
+struct ImageTable {
+    ready: HashMap<Digest, Arc<UnpackedImage>>,
     /// Each receiver is a waiter.
-    in_flight: HashMap<Digest, watch::Sender<Stage>>,
+    in_flight: HashMap<Digest, watch::Sender<UnpackingState>>,
     failures: HashMap<Digest, Arc<Failure>>,
     /// Only the counts are kept up to date.
     counts: ImageStats,
 }
 
-/// What the waiters of an unpacking see.
+/// The state of an unpacking, as its waiters see it.
 #[derive(Clone)]
-enum Stage {
+enum UnpackingState {
     Running(ImageProgress),
     /// The pin keeps the image until the last waiter has its own.
     Ready(PinnedImage),
@@ -140,7 +140,7 @@ impl UnpackedImages {
     /// Pins an image, after pulling and unpacking it if needed. `cas` is that of the pull's instance. `on_progress` is
     /// called for each percent of each stage, and not at all if the image is ready.
     ///
-    /// The caller must have resolved `pull` to `image`: no further right is checked for an image that is ready.
+    /// The caller must have resolved `pull` to `image`: no further permission is checked for an image that is ready.
     ///
     /// # Errors
     /// See [`ImageError`].
@@ -209,9 +209,9 @@ impl UnpackedImages {
 
     fn start_unpacking(
         self: &Arc<Self>,
-        table: &mut Table,
+        table: &mut ImageTable,
         unpacking: Unpacking,
-    ) -> watch::Receiver<Stage> {
+    ) -> watch::Receiver<UnpackingState> {
         let stages = unpacking.stage.subscribe();
         table.in_flight.insert(unpacking.image.manifest, unpacking.stage.clone());
         self.tasks.spawn_until_stop("image unpacking", Arc::clone(self).unpack(unpacking));
@@ -234,9 +234,10 @@ impl UnpackedImages {
                 table.counts.unpacked += 1;
                 table.failures.remove(&manifest);
                 self.insert(&mut table, Arc::clone(pinned.unpacked()));
-                let confirming = Arc::clone(&self).confirm(Arc::clone(pinned.unpacked()), sync_fd);
+                let confirming =
+                    Arc::clone(&self).sync_and_mark(Arc::clone(pinned.unpacked()), sync_fd);
                 self.tasks.spawn_until_stop("image sync", confirming);
-                Stage::Ready(pinned)
+                UnpackingState::Ready(pinned)
             }
             Err(error) => {
                 tracing::warn!(image, error = with_causes(&error), "Failed to provide an image");
@@ -247,7 +248,7 @@ impl UnpackedImages {
                 if table.failures.len() < MAX_FAILURES {
                     table.failures.insert(manifest, Arc::clone(&failure));
                 }
-                Stage::Failed(failure)
+                UnpackingState::Failed(failure)
             }
         };
         unpacking.stage.send_replace(stage);
@@ -283,15 +284,15 @@ impl Failure {
 
 /// Reports the progress of an unpacking until it ends. Returns `None` if it was dropped.
 async fn outcome(
-    mut stages: watch::Receiver<Stage>,
+    mut stages: watch::Receiver<UnpackingState>,
     on_progress: &(dyn Fn(ImageProgress) + Send + Sync),
 ) -> Option<Result<PinnedImage, Arc<Failure>>> {
     loop {
         let stage = stages.borrow_and_update().clone();
         match stage {
-            Stage::Running(progress) => on_progress(progress),
-            Stage::Ready(pinned) => return Some(Ok(pinned)),
-            Stage::Failed(failure) => return Some(Err(failure)),
+            UnpackingState::Running(progress) => on_progress(progress),
+            UnpackingState::Ready(pinned) => return Some(Ok(pinned)),
+            UnpackingState::Failed(failure) => return Some(Err(failure)),
         }
         stages.changed().await.ok()?;
     }

@@ -1,4 +1,4 @@
-//! Unpacks an image for one use, outside any node's cache.
+//! Unpacks an image into a folder for one use, without a node's cache, as `replay` needs it.
 
 use std::{
     fs::File,
@@ -9,7 +9,7 @@ use bbb_sandbox::User;
 
 use crate::{FlatTree, TreeError, TreeLimits, stager::user, tree::read_accounts};
 
-/// Applies the packed `layers` to the new folder `root`, and resolves `dockerUser` there. Only the disk limits it. Blocks.
+/// Applies the packed `layers` to the new folder `root`, and resolves `dockerUser` there. Only the disk limits the image's size. Blocks.
 /// Returns the user, and the image's `environment` with that user's `HOME`.
 ///
 /// # Errors

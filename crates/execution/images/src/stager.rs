@@ -45,7 +45,7 @@ pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else
 pub struct Images {
     /// Where the image of a task comes from.
     pub source_of: Arc<SourceOf>,
-    /// Those that are on this machine.
+    /// The images that are unpacked on this machine.
     pub unpacked: Arc<UnpackedImages>,
     /// The image of actions that name none.
     pub default: Option<String>,
@@ -62,7 +62,7 @@ pub struct ImageStager<S> {
 }
 
 /// An image that is ready.
-struct Ready {
+struct ReadyImage {
     image: Arc<Image>,
     files: PinnedImage,
     /// Whether the task had to wait for it.
@@ -124,7 +124,7 @@ impl Images {
                 return Err(Invalid::new("platform", what).into());
             }
             (Some(named), _) => (named, login(&loaded.task.submission, loaded.properties())),
-            // The client's login is meant for another registry.
+            // The client's credentials are meant for another registry.
             (None, Some(default)) if !are_inputs_the_root && !loaded.is_image_provided => {
                 (default, None)
             }
@@ -143,7 +143,7 @@ impl Images {
         pull: &Pull,
         loaded: &LoadedAction,
         report: &Report,
-    ) -> Result<Ready, Error> {
+    ) -> Result<ReadyImage, Error> {
         let name = redacted(IMAGE, &pull.reference);
         let advanced_at = Mutex::new(Instant::now());
         let reported_at = Mutex::new(None);
@@ -162,7 +162,7 @@ impl Images {
                 self.unpacked.get(&source, pull, &image, &loaded.stores.cas, &on_progress).await?;
             Ok((image, files))
         };
-        let got = wait_aside(getting, &advanced_at, report).await?;
+        let got = await_image(getting, &advanced_at, report).await?;
         let (image, files) = got.map_err(|error| match error {
             ImageError::Pull(error) => pull_error(error),
             ImageError::Broken(why) => Error::Refused(format!("cannot use {name}: {why}")),
@@ -173,12 +173,12 @@ impl Images {
         if was_awaited {
             report.activity("");
         }
-        Ok(Ready { image, files, was_awaited })
+        Ok(ReadyImage { image, files, was_awaited })
     }
 }
 
 /// Waits for an image while it advances. Unless that is over at once, the worker takes other tasks meanwhile.
-async fn wait_aside<T, E>(
+async fn await_image<T, E>(
     getting: impl Future<Output = Result<T, E>>,
     advanced_at: &Mutex<Instant>,
     report: &Report,
@@ -187,7 +187,7 @@ async fn wait_aside<T, E>(
     if let Ok(got) = time::timeout(SET_ASIDE_AFTER, &mut getting).await {
         return Ok(got);
     }
-    report.awaits_image(true);
+    report.awaits_image(/* is_waiting */ true);
     loop {
         let deadline = *lock(advanced_at) + STALLED_AFTER;
         if deadline <= Instant::now() {
@@ -195,12 +195,12 @@ async fn wait_aside<T, E>(
         }
         if let Ok(got) = time::timeout_at(deadline, &mut getting).await {
             // A task without its image ends, and needs no place at the worker.
-            return Ok(got.inspect(|_| report.awaits_image(false)));
+            return Ok(got.inspect(|_| report.awaits_image(/* is_waiting */ false)));
         }
     }
 }
 
-impl Ready {
+impl ReadyImage {
     async fn add_to(self, prepared: &mut Prepared, pull: &Pull) -> Result<(), Error> {
         let Self { image, files, was_awaited } = self;
         let options = &prepared.loaded.options;
@@ -215,8 +215,9 @@ impl Ready {
             prepared.staged.fetched_bytes += if was_awaited { IMAGE_PART_BYTES } else { 0 };
         }
         prepared.notes.push(format!("ran in {}", image.pinned));
-        let doubt = |why| format!("{} may have moved to another image: {why}", pull.reference);
-        prepared.notes.extend(image.unconfirmed.as_ref().map(doubt));
+        let stale_tag_note =
+            |why| format!("{} may have moved to another image: {why}", pull.reference);
+        prepared.notes.extend(image.unconfirmed.as_ref().map(stale_tag_note));
         let staged = StagedImage {
             manifest: image.manifest,
             pinned: image.pinned.clone(),
@@ -239,7 +240,8 @@ fn entrypoint(image: &Image) -> Result<Vec<String>, Error> {
     })
 }
 
-/// The client's login: from its headers, or else from the action's properties.
+/// The client's registry credentials: from its headers, or else from the action's properties.
+// RENAME: registry_credentials
 pub fn login(submission: &Submission, properties: &Properties) -> Option<Login> {
     if let Some(login) = &submission.registry_login {
         return Some(Login { username: login.username.clone(), password: login.password.clone() });
@@ -253,8 +255,8 @@ pub fn login(submission: &Submission, properties: &Properties) -> Option<Login> 
     (!login.username.is_empty() || !login.password.is_empty()).then_some(login)
 }
 
-/// The client's login for an image that the action's Docker pulls. No registry gets the login but
-/// that of the action's own image.
+/// The client's registry credentials for an image that the action's Docker pulls. Only the registry of the action's own image gets them.
+// RENAME: registry_credentials_for
 pub fn login_for(
     reference: &str,
     submission: &Submission,
@@ -275,7 +277,7 @@ pub(crate) fn user(
     Ok(ids.map_or(User::DEFAULT, |(uid, gid)| User { uid, gid }))
 }
 
-/// The sandbox follows no symlink of an image, and would fail on every worker.
+/// Rejects a mount point below a symlink or file of the image, on which the sandbox of every worker would fail.
 fn check_mount_point(image: &Path, point: &Path) -> Result<(), Invalid> {
     let mut path = image.to_owned();
     for name in point.iter().skip(1) {
@@ -292,7 +294,7 @@ fn check_mount_point(image: &Path, point: &Path) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// A registry that is down is so for every worker, and a retry would pause each worker that it reaches.
+/// An unreachable registry fails the action, because it is down for every worker, and a retry would pause each worker that it reaches.
 fn pull_error(error: PullError) -> Error {
     match error {
         PullError::Invalid(what) => Invalid::new(format!("platform.{IMAGE}"), what).into(),
@@ -331,7 +333,7 @@ mod tests {
             }
             Ok::<_, ()>(())
         };
-        let error = wait_aside(getting, &advanced_at, &report).await.err();
+        let error = await_image(getting, &advanced_at, &report).await.err();
         (error.map(|error| error.to_string()), lock(&updates).clone())
     }
 

@@ -1,4 +1,4 @@
-//! The files of the image cache. All functions block.
+//! The on-disk layout of the image cache, with the marker that tells a complete image from one that a crash has interrupted. All functions block.
 //!
 //! ```text
 //! <hash>-<size>-<random>/root/       the tree; the name begins with the digest of the manifest
@@ -27,7 +27,7 @@ const MARKER: &str = "complete";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ImageFolder(PathBuf);
 
-/// What the name and the marker of a complete image say.
+/// The data in the folder name and the marker of a complete image.
 pub(super) struct Marker {
     pub(super) manifest: Digest,
     pub(super) bytes: u64,

@@ -1,4 +1,4 @@
-//! An unpacked image, and the pin that keeps it.
+//! The record of one unpacked image, and [`PinnedImage`], the guard that keeps it from eviction while a task uses it.
 
 use std::{
     fmt,
@@ -25,11 +25,11 @@ struct Pin {
     // Dropped before the receiver, so that a removal that waited for the pin frees the space at once.
     _space: ExternalPin,
     _user: watch::Receiver<()>,
-    unpacked: Arc<Unpacked>,
+    unpacked: Arc<UnpackedImage>,
 }
 
 /// A complete tree and its space in the store. Dropping it leaves the files.
-pub(super) struct Unpacked {
+pub(super) struct UnpackedImage {
     pub(super) tree: FinishedTree,
     root: PathBuf,
     pub(super) space: ExternalEntry,
@@ -49,7 +49,7 @@ pub(super) struct FinishedTree {
     /// The store's count of lost writes before the tree's first byte was written.
     pub(super) damage_count: u64,
     /// Whether the tree is known to be on the device, where later lost writes do not affect it.
-    pub(super) is_confirmed: AtomicBool,
+    pub(super) is_synced: AtomicBool,
 }
 
 impl PinnedImage {
@@ -81,12 +81,12 @@ impl PinnedImage {
         self.0.unpacked.tree.accounts.environment(uid, image)
     }
 
-    pub(super) fn unpacked(&self) -> &Arc<Unpacked> {
+    pub(super) fn unpacked(&self) -> &Arc<UnpackedImage> {
         &self.0.unpacked
     }
 }
 
-impl Unpacked {
+impl UnpackedImage {
     pub(super) fn new(tree: FinishedTree, space: ExternalEntry) -> Arc<Self> {
         Arc::new(Self {
             root: tree.folder.root(),
@@ -108,7 +108,7 @@ impl Unpacked {
     /// Whether the tree may have lost files or read back wrong, given the store's current count of lost writes.
     pub(super) fn is_suspect(&self, damage_count: u64) -> bool {
         self.tree.watch.is_suspect()
-            || !self.tree.is_confirmed.load(Ordering::Relaxed)
+            || !self.tree.is_synced.load(Ordering::Relaxed)
                 && self.tree.damage_count != damage_count
     }
 

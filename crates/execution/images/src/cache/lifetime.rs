@@ -1,5 +1,4 @@
-//! What happens to an image after it is unpacked: it gets space in the store, is synced to the device, survives
-//! restarts, and is removed.
+//! The life cycle of an unpacked image: it is counted in the disk store, synced to the device, restored after a restart, and removed when it is evicted or may be damaged.
 
 use std::{
     fs::File,
@@ -13,9 +12,9 @@ use bbb_disk::ExternalEntries;
 use bbb_sync::lock;
 
 use super::{
-    Table, UnpackedImages, blocking,
+    ImageTable, UnpackedImages, blocking,
     folder::ImageFolder,
-    image::{FinishedTree, PinnedImage, Unpacked},
+    image::{FinishedTree, PinnedImage, UnpackedImage},
 };
 use crate::{ImageError, tree::read_accounts};
 
@@ -33,7 +32,7 @@ impl UnpackedImages {
     }
 
     /// Pins an image, unless it is absent, is being evicted, or may be damaged.
-    pub(super) fn pin(&self, table: &mut Table, manifest: Digest) -> Option<PinnedImage> {
+    pub(super) fn pin(&self, table: &mut ImageTable, manifest: Digest) -> Option<PinnedImage> {
         let unpacked = Arc::clone(table.ready.get(&manifest)?);
         if unpacked.is_suspect(self.entries.damage_count()) {
             self.retire(table, &unpacked);
@@ -60,11 +59,11 @@ impl UnpackedImages {
         };
         let space = self.entries.take(tree.bytes, Box::new(on_evict)).await?;
         let evicted = || io::Error::other("the local cache evicted it at once").into();
-        Unpacked::new(tree, space).pin().ok_or_else(evicted)
+        UnpackedImage::new(tree, space).pin().ok_or_else(evicted)
     }
 
     /// Adds a pinned image to the table, in place of the least recently used one if the table is full.
-    pub(super) fn insert(&self, table: &mut Table, unpacked: Arc<Unpacked>) {
+    pub(super) fn insert(&self, table: &mut ImageTable, unpacked: Arc<UnpackedImage>) {
         let mut surplus = table.ready.get(&unpacked.tree.manifest);
         if surplus.is_none() && table.ready.len() >= MAX_IMAGES {
             surplus = table.ready.values().min_by_key(|image| image.last_used());
@@ -76,7 +75,7 @@ impl UnpackedImages {
     }
 
     /// Takes an image out of the table, and removes its files when its last pin is gone.
-    fn retire(&self, table: &mut Table, unpacked: &Arc<Unpacked>) {
+    fn retire(&self, table: &mut ImageTable, unpacked: &Arc<UnpackedImage>) {
         if !table.forget(unpacked.tree.manifest, &unpacked.tree.folder) {
             return;
         }
@@ -93,7 +92,11 @@ impl UnpackedImages {
 
     /// Writes a new image to the device and then its marker, or retires it if writes were lost. `sync_fd` was opened
     /// before the first write.
-    pub(super) async fn confirm(self: Arc<Self>, unpacked: Arc<Unpacked>, sync_fd: File) {
+    pub(super) async fn sync_and_mark(
+        self: Arc<Self>,
+        unpacked: Arc<UnpackedImage>,
+        sync_fd: File,
+    ) {
         let synced = {
             let _one_at_a_time = self.syncing.lock().await;
             blocking(move || Ok(rustix::fs::syncfs(sync_fd)?)).await.flatten()
@@ -109,7 +112,7 @@ impl UnpackedImages {
         let Some(pinned) = pinned.filter(|pinned| Arc::ptr_eq(pinned.unpacked(), &unpacked)) else {
             return;
         };
-        unpacked.tree.is_confirmed.store(true, Ordering::Relaxed);
+        unpacked.tree.is_synced.store(true, Ordering::Relaxed);
         let entries = unpacked.tree.watch.entries();
         let write = move || pinned.unpacked().tree.folder.write_marker(pinned.bytes(), entries);
         if let Err(error) = blocking(write).await.flatten() {
@@ -125,7 +128,9 @@ impl UnpackedImages {
             let read = folder.clone();
             let entries = Arc::clone(&self.entries);
             match blocking(move || read_complete(read, &*entries)).await {
-                Ok(Some(image)) if image.1.bytes <= self.max_image_bytes() => complete.push(image),
+                Ok(Some((written, tree))) if tree.bytes <= self.max_image_bytes() => {
+                    complete.push((written, tree));
+                }
                 _ => leftovers.push(folder),
             }
         }
@@ -144,7 +149,7 @@ impl UnpackedImages {
     }
 }
 
-impl Table {
+impl ImageTable {
     /// Removes an image if it is the one in `folder`, and not a later copy. Returns whether it was.
     fn forget(&mut self, manifest: Digest, folder: &ImageFolder) -> bool {
         let is_listed = self.ready.get(&manifest).is_some_and(|image| image.tree.folder == *folder);
@@ -174,7 +179,7 @@ fn read_complete(
         accounts: read_accounts(&folder.root()).ok()?,
         folder,
         damage_count: 0,
-        is_confirmed: true.into(),
+        is_synced: true.into(),
     };
     Some((marker.written, tree))
 }

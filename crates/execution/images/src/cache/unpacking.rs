@@ -20,7 +20,7 @@ use futures::{TryStreamExt as _, stream::BoxStream};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
 use super::{
-    ImageProgress, Stage, UnpackedImages, blocking,
+    ImageProgress, UnpackedImages, UnpackingState, blocking,
     folder::ImageFolder,
     image::{FinishedTree, PinnedImage},
     lifetime::remove,
@@ -43,7 +43,7 @@ pub(super) struct Unpacking {
     cas: Arc<dyn Cas>,
     pub(super) pull: Pull,
     pub(super) image: Arc<Image>,
-    pub(super) stage: watch::Sender<Stage>,
+    pub(super) stage: watch::Sender<UnpackingState>,
     /// The size of the packed layers.
     total_bytes: u64,
     pulled: watch::Sender<Pulled>,
@@ -73,7 +73,7 @@ impl Unpacking {
             cas: Arc::clone(cas),
             pull: pull.clone(),
             image: Arc::clone(image),
-            stage: watch::Sender::new(Stage::Running(progress)),
+            stage: watch::Sender::new(UnpackingState::Running(progress)),
             total_bytes,
             pulled: watch::Sender::default(),
             unpacked_bytes: watch::Sender::default(),
@@ -142,7 +142,7 @@ impl Unpacking {
             accounts,
             watch,
             damage_count,
-            is_confirmed: false.into(),
+            is_synced: false.into(),
         };
         Ok((tree, sync_fd))
     }
@@ -232,7 +232,7 @@ impl Unpacking {
             let bytes = if is_pulling { bytes } else { *unpacked_bytes.borrow() };
             let step = (is_pulling, percent(bytes));
             if std::mem::replace(&mut published, step) != step {
-                self.stage.send_replace(Stage::Running(if is_pulling {
+                self.stage.send_replace(UnpackingState::Running(if is_pulling {
                     ImageProgress::Pulling { bytes, total_bytes }
                 } else {
                     ImageProgress::Unpacking { bytes, total_bytes }

@@ -1,4 +1,4 @@
-//! Applies one entry of a layer.
+//! Applies one tar entry of an image layer (folder, file, link, device or whiteout) to the unpacked tree, replacing whatever lower layers put at its path.
 
 use std::{fs::File, hash::BuildHasher as _, io::BufRead};
 

@@ -1,4 +1,4 @@
-//! Adds what images leave to the container runtime: mount points, `localhost`, and the default user.
+//! Completes an unpacked image with the files that a container runtime normally adds: mount points, `localhost` in `/etc/hosts`, and the default user.
 
 use std::{
     io::{Read as _, Write as _},

@@ -1,4 +1,4 @@
-//! Counts what a tree uses, and fails at its limits.
+//! Counts the disk space, entries and decompressed bytes of an image while it is unpacked. Its limits stop decompression bombs, and space is reserved before it is written.
 
 use std::io;
 
@@ -7,6 +7,8 @@ use super::TreeError;
 /// The unit in which files take space.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 
+/// ext4 keeps a shorter symlink target in the inode.
+const INLINE_SYMLINK_BYTES: u64 = 60;
 /// The estimated space of a name and its inode.
 const ENTRY_BYTES: u64 = 256;
 
@@ -94,7 +96,7 @@ impl Usage {
 
 /// The content of a symlink, for counting. File systems keep a short target in the inode.
 pub(super) const fn symlink_bytes(target_bytes: u64) -> u64 {
-    if target_bytes < 60 { 0 } else { target_bytes }
+    if target_bytes < INLINE_SYMLINK_BYTES { 0 } else { target_bytes }
 }
 
 const fn charge(content_bytes: u64) -> u64 {
