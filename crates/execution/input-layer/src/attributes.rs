@@ -1,4 +1,4 @@
-//! The attributes that the layer gives to inputs: those that they have without it.
+//! Builds the `stat` attributes that the FUSE layer reports for inputs. They match those of staged inputs, so that a command sees no difference.
 
 use std::{
     fs::Metadata,

@@ -1,6 +1,6 @@
-//! [`Layer`]: the state of one run, which the thread of its FUSE session and the task of its action share.
+//! [`Layer`]: the FUSE layer of one execution. The sandbox mounts it ([`TopLayer`]), and the worker serves its reads and collects its read set ([`InputLayer`]).
 //!
-//! A layer is never used for a second run: the kernel caches lookups, and would not repeat them.
+//! A layer is never used for a second execution: the kernel caches lookups, and would not repeat them.
 
 use std::{
     fmt, io,
@@ -15,20 +15,20 @@ use bbb_sync::lock;
 use bbb_worker::{InputLayer, Observed, Prepared};
 
 use crate::{
-    fetching::Fetching,
-    nodes::Nodes,
-    requests::{Requests, spawn_session},
+    inodes::InodeTable,
+    read_queue::ReadQueue,
+    requests::{FuseHandler, spawn_session},
 };
 
 pub(crate) struct Layer {
-    pub(crate) nodes: Mutex<Nodes>,
-    pub(crate) fetching: Fetching,
+    pub(crate) inodes: Mutex<InodeTable>,
+    pub(crate) read_queue: ReadQueue,
 }
 
 impl Layer {
     pub(crate) fn above(prepared: &Prepared) -> Self {
-        let nodes = Mutex::new(Nodes::new(prepared.loaded.tree(), prepared.inputs.root()));
-        Self { nodes, fetching: Fetching::new() }
+        let inodes = Mutex::new(InodeTable::new(prepared.loaded.tree(), prepared.inputs.root()));
+        Self { inodes, read_queue: ReadQueue::new() }
     }
 }
 
@@ -40,17 +40,17 @@ impl fmt::Debug for Layer {
 
 impl TopLayer for Layer {
     fn serve(self: Arc<Self>, device: OwnedFd) -> io::Result<()> {
-        spawn_session(Requests(self), device)
+        spawn_session(FuseHandler { layer: self }, device)
     }
 }
 
 #[async_trait]
 impl InputLayer for Layer {
     async fn answer_reads(&self, inputs: &Arc<Inputs>) -> Error {
-        self.fetching.run(inputs).await
+        self.read_queue.run(inputs).await
     }
 
     fn finish(&self) -> Observed {
-        Observed { reads: lock(&self.nodes).take_reads(), waited: self.fetching.waited() }
+        Observed { reads: lock(&self.inodes).take_reads(), waited: self.read_queue.waited() }
     }
 }

@@ -7,16 +7,16 @@
 //! |---|---|---|
 //! | a directory | an empty directory | all layers |
 //! | a file that is not written yet | its attributes | this layer, which fetches it at its first read |
-//! | a small file in a directory that was listed | its attributes | this layer; `nodes` says why |
+//! | a small file in a directory that was listed | its attributes | this layer; `inodes` says why |
 //! | anything else | "no such entry" | the layers below, at their own speed |
 //!
 //! [`LayerStager`] decides which actions get a layer, and what is fetched ahead. [`trial`] tells whether layers work
 //! on this machine. The crate knows nothing of who reuses a result.
 
 mod attributes;
-mod fetching;
+mod inodes;
 mod layer;
-mod nodes;
+mod read_queue;
 mod requests;
 mod stager;
 mod trial;

@@ -1,4 +1,4 @@
-//! Answers the kernel's requests to one layer, on a thread of its own. No handler waits for a download.
+//! Handles the kernel's FUSE requests for one action's input layer, on a thread of its own. No handler waits for a download.
 //!
 //! A request that is refused with `ENOSYS` is not sent again. That saves round trips for opening, closing and extended
 //! attributes.
@@ -12,9 +12,9 @@ use fuser::{
     ReplyOpen, ReplyXattr, Request, Session, SessionACL,
 };
 
-use crate::{fetching::Read, layer::Layer, nodes::Found};
+use crate::{inodes::LookupResult, layer::Layer, read_queue::ReadRequest};
 
-/// Inputs never change.
+/// How long the kernel may cache an entry. Inputs never change.
 pub(crate) const FOREVER: Duration = Duration::from_secs(1 << 30);
 
 /// Serves `device` until it is unmounted. The sandbox notices a session that ends earlier.
@@ -28,9 +28,11 @@ pub(crate) fn spawn_session(files: impl Filesystem, device: OwnedFd) -> io::Resu
     thread::Builder::new().name("input-layer".into()).spawn(serve).map(drop)
 }
 
-pub(crate) struct Requests(pub(crate) Arc<Layer>);
+pub(crate) struct FuseHandler {
+    pub(crate) layer: Arc<Layer>,
+}
 
-impl Filesystem for Requests {
+impl Filesystem for FuseHandler {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         // Without it, lookups in one directory wait for each other.
         let _is_offered = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
@@ -39,22 +41,24 @@ impl Filesystem for Requests {
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         // No tree has a name that is not UTF-8, so its absence needs no record.
-        let found = name.to_str().map(|name| lock(&self.0.nodes).look_up(parent.0, name));
-        match found.unwrap_or(Ok(Found::NotHere)) {
-            Ok(Found::NotHere) => reply.error(Errno::ENOENT),
-            Ok(Found::Recorded(attributes)) => reply.entry(&FOREVER, &attributes, Generation(0)),
-            Ok(Found::Excused(attributes)) => {
+        let found = name.to_str().map(|name| lock(&self.layer.inodes).look_up(parent.0, name));
+        match found.unwrap_or(Ok(LookupResult::NotHere)) {
+            Ok(LookupResult::NotHere) => reply.error(Errno::ENOENT),
+            Ok(LookupResult::Recorded(attributes)) => {
+                reply.entry(&FOREVER, &attributes, Generation(0))
+            }
+            Ok(LookupResult::Unrecorded(attributes)) => {
                 reply.entry(&Duration::ZERO, &attributes, Generation(0));
             }
             Err(error) => {
-                self.0.fetching.queue(Err(error));
+                self.layer.read_queue.queue(Err(error));
                 reply.error(Errno::EIO);
             }
         }
     }
 
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match lock(&self.0.nodes).attributes(inode.0) {
+        match lock(&self.layer.inodes).attributes(inode.0) {
             Some(attributes) => reply.attr(&FOREVER, &attributes),
             None => reply.error(Errno::ESTALE),
         }
@@ -62,7 +66,7 @@ impl Filesystem for Requests {
 
     /// The layers below list all entries, `.` and `..` too.
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, _: u64, reply: ReplyDirectory) {
-        match lock(&self.0.nodes).list(inode.0) {
+        match lock(&self.layer.inodes).list(inode.0) {
             Some(()) => reply.ok(),
             None => reply.error(Errno::ESTALE),
         }
@@ -79,7 +83,7 @@ impl Filesystem for Requests {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let Some(file) = lock(&self.0.nodes).read(inode.0) else {
+        let Some(file) = lock(&self.layer.inodes).read(inode.0) else {
             return reply.error(Errno::ESTALE);
         };
         let range =
@@ -87,7 +91,7 @@ impl Filesystem for Requests {
         if range.is_empty() {
             return reply.data(&[]);
         }
-        self.0.fetching.queue(Ok(Read { file, range, reply }));
+        self.layer.read_queue.queue(Ok(ReadRequest { file, range, reply }));
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {

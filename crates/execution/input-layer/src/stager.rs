@@ -1,4 +1,4 @@
-//! The [`Stager`] that puts a layer above an action's inputs, and chooses what is fetched before the command starts.
+//! The [`Stager`] that decides whether an action gets the FUSE layer. With lazy inputs, it prefetches the files that the command read last time.
 
 use std::{
     collections::HashSet,
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::layer::Layer;
 
-/// A tree of which this machine lacks no more is fetched whole. A file counts as a block at least.
+/// A tree is fetched whole if this machine lacks at most this much of it. A file counts as a block at least.
 const SMALL_BYTES: u64 = 4 << 20;
 const BLOCK_BYTES: u64 = 4096;
 
@@ -47,9 +47,9 @@ pub struct LayerSettings {
 /// How many actions have got a layer.
 #[derive(Debug, Default)]
 pub struct LayerCounts {
-    /// Those whose inputs were all fetched ahead.
+    /// Actions whose inputs were all prefetched.
     pub whole: AtomicU64,
-    /// The others.
+    /// Actions with lazy inputs.
     pub lazy: AtomicU64,
 }
 
@@ -67,20 +67,20 @@ impl LayerStager {
         Self { inputs, settings, fetched: Cache::new(MAX_FETCHED) }
     }
 
-    /// What to fetch ahead; `None` for everything.
-    async fn ahead(&self, loaded: &LoadedAction) -> Option<ReadSet> {
+    /// The paths to prefetch; `None` for all.
+    async fn prefetch(&self, loaded: &LoadedAction) -> Option<ReadSet> {
         let store = self.settings.lazy.as_ref()?;
-        if self.lacks_little(store, loaded).await {
+        if self.is_mostly_cached(store, loaded).await {
             return None;
         }
         let last = timeout(HISTORY_DEADLINE, last_reads(loaded)).await;
-        let mut ahead = last.ok()?.ok()?.unwrap_or_default();
-        loaded.add_own_reads(&mut ahead);
-        (!ahead.has_overflowed()).then_some(ahead)
+        let mut prefetch = last.ok()?.ok()?.unwrap_or_default();
+        loaded.add_own_reads(&mut prefetch);
+        (!prefetch.has_overflowed()).then_some(prefetch)
     }
 
-    /// Whether fetching the whole tree costs little. The time that this takes follows what is new in the tree.
-    async fn lacks_little(&self, store: &Arc<dyn LocalStore>, loaded: &LoadedAction) -> bool {
+    /// Whether fetching the whole tree costs little. Only directories that were not fetched before are checked.
+    async fn is_mostly_cached(&self, store: &Arc<dyn LocalStore>, loaded: &LoadedAction) -> bool {
         let instance = &loaded.task.submission.key.instance;
         let cache = Arc::clone(store).local_cache(instance);
         let mut pending = vec![loaded.tree()];
@@ -119,25 +119,25 @@ impl Stager for LayerStager {
         if !is_useful || !self.inputs.allows_layer(&loaded) {
             return self.inputs.stage(loaded, report).await;
         }
-        let ahead = self.ahead(&loaded).await;
-        if ahead.is_none() && layer_use == LayerUse::OnlyIfLazy {
+        let prefetch = self.prefetch(&loaded).await;
+        if prefetch.is_none() && layer_use == LayerUse::OnlyIfLazy {
             return self.inputs.stage(loaded, report).await;
         }
         let LayerCounts { whole, lazy } = &*self.settings.counts;
-        if ahead.is_some() { lazy } else { whole }.fetch_add(1, Ordering::Relaxed);
-        let mut prepared = self.inputs.stage_for_layer(loaded, ahead, report).await?;
+        if prefetch.is_some() { lazy } else { whole }.fetch_add(1, Ordering::Relaxed);
+        let mut prepared = self.inputs.stage_for_layer(loaded, prefetch, report).await?;
         prepared.input_layer = Some(Arc::new(Layer::above(&prepared)));
         Ok(prepared)
     }
 }
 
-/// What the latest run of the command has read, in the client's scope or else in none.
+/// The command's latest read set, from the client's scope or else from the shared results.
 async fn last_reads(loaded: &LoadedAction) -> bbb_store::Result<Option<ReadSet>> {
     let own = loaded.task.submission.key.restrictions.scope.as_deref();
     for scope in own.map(Some).into_iter().chain([None]) {
         let history = loaded.history(scope);
-        if let Some(run) = history.runs().await?.first() {
-            return history.reads(run).await;
+        if let Some(latest) = history.runs().await?.first() {
+            return history.reads(latest).await;
         }
     }
     Ok(None)

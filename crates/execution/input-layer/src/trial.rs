@@ -1,4 +1,4 @@
-//! Finds out at startup whether actions can run below a layer.
+//! A self-test at startup: runs a command in an overlay with a minimal FUSE layer, to find out whether `--reuse` and `--lazy_inputs` work on this machine.
 
 use std::{
     ffi::OsStr,
@@ -55,14 +55,14 @@ struct TrialLayer {
 
 impl TopLayer for TrialLayer {
     fn serve(self: Arc<Self>, device: OwnedFd) -> io::Result<()> {
-        spawn_session(TrialRequests(self), device)
+        spawn_session(TrialHandler(self), device)
     }
 }
 
-/// Answers as `Requests` does for a tree with one lazy input.
-struct TrialRequests(Arc<TrialLayer>);
+/// Answers as `FuseHandler` does for a tree with one lazy input.
+struct TrialHandler(Arc<TrialLayer>);
 
-impl Filesystem for TrialRequests {
+impl Filesystem for TrialHandler {
     fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
         if name == TRIAL_INPUT {
             reply.entry(&FOREVER, &INPUT, Generation(0));

@@ -1,9 +1,8 @@
-//! [`Nodes`]: the inodes that one layer has given to the kernel, and the reads that it has recorded.
+//! [`InodeTable`]: resolves the FUSE layer's lookups in the input tree, and records them in the command's read set.
 //!
 //! An overlay with `xino` looks up every entry of a directory that is listed. If that counted as a
 //! read, Python, which lists each package that it imports from, would read all its modules. So the
-//! layer serves such files itself and forbids the kernel to cache them, and each listing excuses one
-//! lookup of each. Any further request for the file counts.
+//! layer serves such files itself and forbids the kernel to cache them, and after each listing one lookup of each file goes unrecorded. Any further request for the file counts.
 
 use std::{collections::HashMap, mem, sync::Arc};
 
@@ -14,11 +13,13 @@ use fuser::FileAttr;
 
 use crate::attributes;
 
+/// The `last_listing` of a file that is in the read set, so that no later listing hides a lookup.
+const RECORDED: u64 = u64::MAX;
 /// A larger file in a listed directory counts as read, because serving it would cost too much.
 const MAX_SERVED_BYTES: u64 = 1 << 20;
 
 /// No inode is forgotten, so there is at most one for each entry of the tree.
-pub(crate) struct Nodes {
+pub(crate) struct InodeTable {
     reads: ReadSet,
     directories: HashMap<u64, Directory>,
     files: HashMap<u64, ServedFile>,
@@ -28,7 +29,7 @@ struct Directory {
     tree: Arc<Subtree>,
     staged: InputDirectory,
     attributes: FileAttr,
-    /// In `reads`; `None` once that has overflowed.
+    /// The directory's id in the read set; `None` once that has overflowed.
     path: Option<PathId>,
     /// How often it was listed.
     listings: u64,
@@ -43,20 +44,20 @@ struct ServedFile {
     staged: InputFile,
     attributes: FileAttr,
     parent: Option<PathId>,
-    /// The last listing of its directory that has excused a lookup; `u64::MAX` once it is recorded.
-    excused_by: u64,
+    /// The last listing of its directory to which a lookup was attributed, or [`RECORDED`].
+    last_listing: u64,
 }
 
 /// The answer to a lookup.
-pub(crate) enum Found {
+pub(crate) enum LookupResult {
     /// The layers below have the entry, or none has.
     NotHere,
     Recorded(FileAttr),
-    /// The kernel must ask again whenever the command uses the entry.
-    Excused(FileAttr),
+    /// The lookup is attributed to a listing. The kernel must ask again whenever the command uses the entry.
+    Unrecorded(FileAttr),
 }
 
-impl Nodes {
+impl InodeTable {
     pub(crate) fn new(tree: &Arc<Subtree>, staged: InputDirectory) -> Self {
         let root = Directory::new(tree, staged, attributes::ROOT, Some(PathId::ROOT));
         let directories = HashMap::from([(attributes::ROOT.ino.0, root)]);
@@ -64,34 +65,36 @@ impl Nodes {
     }
 
     /// Records a lookup. Blocks briefly.
-    pub(crate) fn look_up(&mut self, parent: u64, name: &str) -> Result<Found, Error> {
-        let Some(parent) = self.directories.get_mut(&parent) else { return Ok(Found::NotHere) };
+    pub(crate) fn look_up(&mut self, parent: u64, name: &str) -> Result<LookupResult, Error> {
+        let Some(parent) = self.directories.get_mut(&parent) else {
+            return Ok(LookupResult::NotHere);
+        };
         let index = parent.index_of(name);
         let message = Arc::clone(parent.tree.directory());
         if let Some(index) = index.filter(|index| *index < message.files.len())
             && let Some(file) = parent.served_file(index, &mut self.files)?
         {
-            if file.excused_by >= parent.listings {
+            if file.last_listing >= parent.listings {
                 file.record(&mut self.reads);
-                return Ok(Found::Recorded(file.attributes));
+                return Ok(LookupResult::Recorded(file.attributes));
             }
-            file.excused_by = parent.listings;
+            file.last_listing = parent.listings;
             // If the command has left the listing early, this lookup may be its own. The overlay
             // can then refuse `access(2)` by the mode alone, without a further request.
             parent.path.into_iter().for_each(|path| self.reads.mark(path, Marks::MODES));
-            return Ok(Found::Excused(file.attributes));
+            return Ok(LookupResult::Unrecorded(file.attributes));
         }
         let path = parent.path.and_then(|parent| self.reads.look_up(parent, name, Marks::NONE));
         let index =
             index.and_then(|it| it.checked_sub(message.files.len() + message.symlinks.len()));
         let Some((index, (_, tree))) = index.and_then(|it| Some((it, parent.tree.below_at(it)?)))
         else {
-            return Ok(Found::NotHere);
+            return Ok(LookupResult::NotHere);
         };
         let staged = parent.staged.directory(index);
         let attributes = attributes::of_directory(tree.directory().properties, &staged.metadata()?);
         let directory = Directory::new(tree, staged, attributes, path);
-        Ok(Found::Recorded(
+        Ok(LookupResult::Recorded(
             self.directories.entry(attributes.ino.0).or_insert(directory).attributes,
         ))
     }
@@ -175,14 +178,14 @@ impl Directory {
         }
         let attributes = attributes::of_file(staged.declared(), &staged.metadata()?);
         self.files.insert(index, Some(attributes.ino.0));
-        let file = ServedFile { staged, attributes, parent: self.path, excused_by: 0 };
+        let file = ServedFile { staged, attributes, parent: self.path, last_listing: 0 };
         Ok(Some(served.entry(attributes.ino.0).or_insert(file)))
     }
 }
 
 impl ServedFile {
     fn record(&mut self, reads: &mut ReadSet) -> Option<PathId> {
-        self.excused_by = u64::MAX;
+        self.last_listing = RECORDED;
         reads.look_up(self.parent?, self.staged.declared().name.as_str(), Marks::UNREAD)
     }
 }
