@@ -5,10 +5,10 @@
 //! action's image before the command.
 //!
 //! The daemon reaches registries through `proxy`, which poses as each of them with a certificate
-//! from `authority`. `registry_api` answers its requests from the cluster's images, which `pulls`
+//! from `ca`. `registry_api` answers its requests from the cluster's images, which `pulls`
 //! resolves for the action.
 
-mod authority;
+mod ca;
 mod daemon;
 mod proxy;
 mod pulls;

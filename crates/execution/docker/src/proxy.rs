@@ -1,5 +1,4 @@
-//! The HTTPS proxy of an action's Docker daemon. It connects to nothing: it ends each tunnel
-//! itself, and answers as the registry that the daemon has asked for.
+//! The HTTPS proxy of an action's Docker daemon. It connects to nothing: it terminates the TLS of each `CONNECT` tunnel itself, and answers as the registry that the daemon has asked for.
 
 use std::{
     convert::Infallible,
@@ -18,7 +17,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use crate::{authority::Authority, pulls::Pulls, registry_api};
+use crate::{ca::ProxyCa, pulls::Pulls, registry_api};
 
 /// The limit for one action. Further connections wait in the listener's queue.
 const MAX_CONNECTIONS: usize = 64;
@@ -26,7 +25,7 @@ const MAX_CONNECTIONS: usize = 64;
 /// Serves the listener that the sandbox sends, until the future is dropped.
 pub(crate) async fn serve(
     mut listeners: mpsc::Receiver<std::net::TcpListener>,
-    authority: &Authority,
+    ca: &ProxyCa,
     pulls: &Arc<Pulls>,
 ) -> io::Result<()> {
     let Some(listener) = listeners.recv().await else { return Ok(()) };
@@ -36,7 +35,7 @@ pub(crate) async fn serve(
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                Ok((stream, _)) => connections.push(serve_connection(stream, authority, pulls)),
+                Ok((stream, _)) => connections.push(serve_connection(stream, ca, pulls)),
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 // The action has destroyed the socket, which is no fault of the worker.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Ok(()),
@@ -51,12 +50,12 @@ pub(crate) async fn serve(
 
 async fn serve_connection(
     stream: TcpStream,
-    authority: &Authority,
+    ca: &ProxyCa,
     pulls: &Arc<Pulls>,
 ) -> Result<(), BoxError> {
     stream.set_nodelay(true)?;
     let (target, tunnel) = accept_tunnel(stream).await?;
-    let tls = authority.acceptor(target.host())?.accept(TokioIo::new(tunnel)).await?;
+    let tls = ca.acceptor(target.host())?.accept(TokioIo::new(tunnel)).await?;
     let registry = target.as_str().strip_suffix(":443").unwrap_or(target.as_str());
     let answer = |request: Request<Incoming>| async move {
         let (method, path) = (request.method(), request.uri().path());

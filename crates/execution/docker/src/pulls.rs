@@ -1,5 +1,5 @@
 //! The images that the Docker daemon of one action pulls. They come from the cluster's
-//! [`ImageSource`], so its cache, its logins and the operator's rules apply.
+//! [`ImageSource`], so its cache, its registry credentials and the operator's rules apply.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -31,22 +31,22 @@ pub(crate) struct Pulls {
     source: Arc<dyn ImageSource>,
     action: Arc<LoadedAction>,
     calls: Semaphore,
-    state: Mutex<State>,
+    state: Mutex<PullState>,
     storage_fault: SetOnce<String>,
 }
 
 #[derive(Default)]
-struct State {
+struct PullState {
     /// By reference, so that a tag means one image for the whole action.
     images: BTreeMap<String, Arc<Image>>,
     /// The parts of those images by [`oci_digest`]. The action can read no other blob of the CAS.
-    contents: HashMap<String, Content>,
+    contents: HashMap<String, ImageBlob>,
     refusals: BTreeSet<String>,
 }
 
 /// A part of an image.
 #[derive(Clone)]
-pub(crate) enum Content {
+pub(crate) enum ImageBlob {
     /// An index, a manifest or a configuration.
     Document(Bytes),
     Layer(Layer),
@@ -88,21 +88,21 @@ impl Pulls {
             return Err(PullError::Refused(format!("an action may pull {MAX_IMAGES} images")));
         }
         let image = self.source.resolve(&self.pull_of(&reference)).await?;
-        let State { images, contents, .. } = &mut *lock(&self.state);
+        let PullState { images, contents, .. } = &mut *lock(&self.state);
         let image = images.entry(reference).or_insert(image);
         for &digest in &image.layers {
             let layer = Layer { digest, image: Arc::clone(image) };
-            contents.insert(oci_digest(digest), Content::Layer(layer));
+            contents.insert(oci_digest(digest), ImageBlob::Layer(layer));
         }
         for body in &image.documents {
             let digest = Digest::of(Function::Sha256, body);
-            contents.insert(oci_digest(digest), Content::Document(body.clone()));
+            contents.insert(oci_digest(digest), ImageBlob::Document(body.clone()));
         }
         Ok(Arc::clone(image))
     }
 
     /// The part of a resolved image that has this digest.
-    pub(crate) fn content(&self, digest: &str) -> Option<Content> {
+    pub(crate) fn content(&self, digest: &str) -> Option<ImageBlob> {
         lock(&self.state).contents.get(digest).cloned()
     }
 

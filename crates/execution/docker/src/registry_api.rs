@@ -1,4 +1,4 @@
-//! The routes of the OCI distribution specification that a pull needs.
+//! A read-only OCI registry: the manifest and blob routes of the distribution specification, with which `proxy` answers the pulls of an action's Docker daemon.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use futures::TryFutureExt as _;
 use http::{Method, StatusCode, header::CONTENT_LENGTH};
 use serde_json::{Value, json};
 
-use crate::pulls::{Content, Pulls, oci_digest};
+use crate::pulls::{ImageBlob, Pulls, oci_digest};
 
 const ONLY_PULLS: &str = "the Docker daemon of an action can only pull images";
 
@@ -62,7 +62,7 @@ pub(crate) async fn answer(
         }
         Some(Route::Manifest { repository, version }) => {
             // The digest of a manifest in an index that was served needs no lookup.
-            if let Some(Content::Document(body)) = pulls.content(version) {
+            if let Some(ImageBlob::Document(body)) = pulls.content(version) {
                 return manifest(body);
             }
             let separator = if version.contains(':') { '@' } else { ':' };
@@ -76,8 +76,8 @@ pub(crate) async fn answer(
             }
         }
         Some(Route::Blob { digest }) => match pulls.content(digest) {
-            Some(Content::Document(body)) => body.into_response(),
-            Some(Content::Layer(layer)) => {
+            Some(ImageBlob::Document(body)) => body.into_response(),
+            Some(ImageBlob::Layer(layer)) => {
                 let length = [(CONTENT_LENGTH, layer.digest.size_bytes())];
                 // The headers go first, because the cluster may take minutes to pull the image.
                 let bytes = Arc::clone(pulls).read(layer).try_flatten_stream();

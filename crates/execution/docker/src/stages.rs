@@ -1,4 +1,4 @@
-//! The wrappers around a worker's stager and runner. Actions without Docker pass through them.
+//! [`WithDocker`] wraps a worker's stager and runner. For an action that asks for Docker, it checks the permission, runs the command as root beside a daemon, and serves the registry proxy meanwhile. Other actions pass through.
 
 use std::{io, sync::Arc};
 
@@ -8,7 +8,7 @@ use bbb_sandbox_api::Sandbox;
 use bbb_worker::{Error, LoadedAction, Prepared, Ran, Report, Runner, Stager};
 use tokio::sync::mpsc;
 
-use crate::{authority::Authority, daemon::DaemonSandbox, proxy, pulls::Pulls};
+use crate::{ca::ProxyCa, daemon::DaemonSandbox, proxy, pulls::Pulls};
 
 const ROOT: &str = "0:0";
 
@@ -16,7 +16,7 @@ const ROOT: &str = "0:0";
 pub struct Docker {
     sandbox: Arc<dyn Sandbox>,
     source_of: Arc<SourceOf>,
-    authority: Authority,
+    ca: ProxyCa,
     has_default_network: bool,
 }
 
@@ -31,8 +31,8 @@ impl Docker {
         source_of: Arc<SourceOf>,
         has_default_network: bool,
     ) -> io::Result<Self> {
-        let authority = Authority::generate().map_err(io::Error::other)?;
-        Ok(Self { sandbox, source_of, authority, has_default_network })
+        let ca = ProxyCa::generate().map_err(io::Error::other)?;
+        Ok(Self { sandbox, source_of, ca, has_default_network })
     }
 
     async fn admit(&self, loaded: &LoadedAction) -> Result<(), Error> {
@@ -58,15 +58,15 @@ impl Docker {
             inner: Arc::clone(&self.sandbox),
             data_root: prepared.folder().join("docker"),
             listens_on_tcp: loaded.options.uses_docker_tcp,
-            proxy_certificate: self.authority.certificate_pem(),
+            proxy_certificate: self.ca.certificate_pem(),
             proxy_listener,
         }));
         let pulls = Arc::new(Pulls::new((self.source_of)(&loaded.task), loaded));
-        // A test can pass without an image, so a fault of ours must end the run.
+        // A test can pass without an image, so a fault of the cluster must end the attempt.
         let mut ran = tokio::select! {
             biased;
             fault = pulls.storage_fault() => return Err(Error::fault("get an image for Docker", fault)),
-            Err(error) = proxy::serve(listeners, &self.authority, &pulls) => {
+            Err(error) = proxy::serve(listeners, &self.ca, &pulls) => {
                 return Err(Error::fault("serve images to Docker", error));
             }
             ran = runner.run(prepared) => ran?,

@@ -1,4 +1,4 @@
-//! The certificate authority by which the proxy poses as any registry.
+//! The private CA that lets the registry proxy terminate TLS for any registry that an action's Docker daemon pulls from.
 //!
 //! Its key never leaves the worker's memory, and only the daemons of actions trust it.
 
@@ -10,12 +10,12 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use rustls::{ServerConfig, crypto::ring, pki_types::PrivatePkcs8KeyDer};
 use tokio_rustls::TlsAcceptor;
 
-pub(crate) struct Authority {
+pub(crate) struct ProxyCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
     server_key: KeyPair,
 }
 
-impl Authority {
+impl ProxyCa {
     pub(crate) fn generate() -> Result<Self, rcgen::Error> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "buildbuildbuild registry proxy");
