@@ -1,4 +1,4 @@
-//! Turns a failed request into the error that names the setting to check.
+//! Turns a request that failed while opening a bucket into a [`BucketError`] that tells the operator which flag, variable or permission to check.
 
 use crate::{
     BucketError, BucketLocation, BucketSettings, aws::AwsEnvironment, cloud::CloudEnvironment,
@@ -18,13 +18,13 @@ impl BucketError {
         }
     }
 
-    /// Gives the errors of other clouds their own advice, and those of an S3 bucket without configured credentials.
+    /// Adapts the advice for Google or Azure, and for an S3 bucket without configured credentials.
     pub fn explained_by(self, settings: &BucketSettings) -> Self {
         if let Some(cloud) = settings.location.cloud() {
             return cloud.explain(&CloudEnvironment::of_process(), self);
         }
         let lacks_keys = matches!(settings.location, BucketLocation::S3 { .. })
-            && !AwsEnvironment::of_process().names_keys();
+            && !AwsEnvironment::of_process().has_configured_credentials();
         if lacks_keys { self.without_configured_keys() } else { self }
     }
 

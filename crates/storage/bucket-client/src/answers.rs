@@ -1,14 +1,14 @@
-//! The one table from a server's error responses to their meanings. Does no I/O.
+//! Parses the error responses of object stores (S3, Google, Azure, Ceph, MinIO and others), and classifies them in one table: missing, full, refused, or worth a retry. Does no I/O.
 //!
-//! A node deletes or forgets data after [`Verdict::Missing`] and [`Verdict::Full`]. Both therefore need the store's own
+//! A node deletes or forgets data after [`ErrorClass::Missing`] and [`ErrorClass::Full`]. Both therefore need the store's own
 //! error code, because a proxy in front of the store can send any status.
 
 /// The class of an object store error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants of `Failure` have the same meaning")]
-pub enum Verdict {
+pub enum ErrorClass {
     Missing,
-    Condition,
+    Conflict,
     Full,
     NoBucket,
     WrongRegion,
@@ -53,56 +53,58 @@ impl ServerFault {
         }
     }
 
-    /// What the response means. The first matching row counts.
-    pub(crate) fn verdict(&self) -> Verdict {
+    /// Classifies the response. The first matching row counts.
+    pub(crate) fn class(&self) -> ErrorClass {
         let says = |text| self.message.contains(text);
         match (self.status, self.code.as_str()) {
-            // A limit on the rate, even if its code speaks of a quota. The answer to a HEAD has no body for a code.
-            (429, _) | (503, "") => Verdict::Throttled,
+            // A rate limit, even if its code mentions a quota. A response to a HEAD has no body for a code.
+            (429, _) | (503, "") => ErrorClass::Throttled,
             // Traefik answers 404 while the store's container restarts.
-            (200..=299 | 404 | 507, "") => Verdict::Fault,
+            (200..=299 | 404 | 507, "") => ErrorClass::Fault,
 
             // S3 and Google, then Azure.
             (404, "NoSuchKey" | "NoSuchVersion" | "NoSuchUpload" | "BlobNotFound") => {
-                Verdict::Missing
+                ErrorClass::Missing
             }
             (_, "NoSuchBucket" | "ContainerNotFound" | "ContainerBeingDeleted") => {
-                Verdict::NoBucket
+                ErrorClass::NoBucket
             }
 
             // Ceph (`rgw_common.cc`), and any store that explains a 507.
-            (_, "QuotaExceeded") | (507, _) => Verdict::Full,
+            (_, "QuotaExceeded") | (507, _) => ErrorClass::Full,
             // MinIO (`api-errors.go`): its drives, with 500 in old releases, and its quota, with 400.
-            (_, "XMinioStorageFull" | "XMinioAdminBucketQuotaExceeded") => Verdict::Full,
+            (_, "XMinioStorageFull" | "XMinioAdminBucketQuotaExceeded") => ErrorClass::Full,
             // Garage has no code for its quotas of bytes and objects, nor has Backblaze B2 for its cap.
             (403, "AccessDenied") if says("quota is reached") || says("storage cap exceeded") => {
-                Verdict::Full
+                ErrorClass::Full
             }
 
             // Azure: another program has a lease on the blob.
-            (412, code) if code.starts_with("Lease") => Verdict::Refused,
+            (412, code) if code.starts_with("Lease") => ErrorClass::Refused,
             // Amazon answers 409 to the loser of two concurrent conditional writes.
-            (412, _) | (409, "ConditionalRequestConflict") => Verdict::Condition,
+            (412, _) | (409, "ConditionalRequestConflict") => ErrorClass::Conflict,
             // Azure's `BlobAlreadyExists`, and Ceph's `BucketAlreadyExists` for any `EEXIST`.
-            (409, code) if code.ends_with("AlreadyExists") => Verdict::Condition,
-            // The conflicts of Azure that last.
-            (409, "ContainerDisabled" | "BlobArchived" | "InvalidBlobType") => Verdict::Refused,
-            (409, code) if code.starts_with("BlobImmutable") => Verdict::Refused,
+            (409, code) if code.ends_with("AlreadyExists") => ErrorClass::Conflict,
+            // Azure's permanent conflicts.
+            (409, "ContainerDisabled" | "BlobArchived" | "InvalidBlobType") => ErrorClass::Refused,
+            (409, code) if code.starts_with("BlobImmutable") => ErrorClass::Refused,
 
             // S3, MinIO and Azure; then the other services of Amazon, and R2.
-            (_, "SlowDown" | "SlowDownRead" | "SlowDownWrite" | "ServerBusy") => Verdict::Throttled,
-            (_, "Throttling" | "ThrottlingException" | "TooManyRequests") => Verdict::Throttled,
-            (501, _) | (_, "NotImplemented") => Verdict::Refused,
+            (_, "SlowDown" | "SlowDownRead" | "SlowDownWrite" | "ServerBusy") => {
+                ErrorClass::Throttled
+            }
+            (_, "Throttling" | "ThrottlingException" | "TooManyRequests") => ErrorClass::Throttled,
+            (501, _) | (_, "NotImplemented") => ErrorClass::Refused,
             // The request was damaged or cut short on its way. The last code is R2's.
             (_, "RequestTimeout" | "BadDigest" | "IncompleteBody" | "ClientDisconnect") => {
-                Verdict::Fault
+                ErrorClass::Fault
             }
             // Request Timeout, Conflict and Too Early.
-            (408 | 409 | 425, _) => Verdict::Fault,
+            (408 | 409 | 425, _) => ErrorClass::Fault,
             // Copies, bulk deletes and completions of uploads can fail under status 200.
-            (200, "InternalError" | "ServiceUnavailable" | "OperationAborted") => Verdict::Fault,
-            (200..=499, _) => Verdict::Refused,
-            _ => Verdict::Fault,
+            (200, "InternalError" | "ServiceUnavailable" | "OperationAborted") => ErrorClass::Fault,
+            (200..=499, _) => ErrorClass::Refused,
+            _ => ErrorClass::Fault,
         }
     }
 
@@ -131,28 +133,28 @@ mod tests {
     #[test]
     fn answers_of_stores_have_their_meanings() {
         for (status, code, message, expected) in [
-            (404, "NoSuchKey", "", Verdict::Missing),
-            (404, "NoSuchUpload", "", Verdict::Missing),
-            (403, "QuotaExceeded", "", Verdict::Full),
-            (429, "QuotaExceeded", "", Verdict::Throttled),
-            (507, "XMinioStorageFull", "", Verdict::Full),
-            (400, "XMinioAdminBucketQuotaExceeded", "", Verdict::Full),
-            (403, "AccessDenied", "Forbidden: Bucket size quota is reached", Verdict::Full),
-            (403, "AccessDenied", "Forbidden: Object quota is reached", Verdict::Full),
-            (403, "AccessDenied", "storage cap exceeded", Verdict::Full),
-            (403, "AccessDenied", "transaction cap exceeded", Verdict::Refused),
-            (409, "ConditionalRequestConflict", "", Verdict::Condition),
-            (409, "BlobAlreadyExists", "", Verdict::Condition),
-            (409, "OperationAborted", "", Verdict::Fault),
-            (503, "SlowDown", "", Verdict::Throttled),
-            (503, "", "", Verdict::Throttled),
-            (429, "", "", Verdict::Throttled),
-            (500, "InternalError", "", Verdict::Fault),
-            (400, "RequestTimeout", "", Verdict::Fault),
+            (404, "NoSuchKey", "", ErrorClass::Missing),
+            (404, "NoSuchUpload", "", ErrorClass::Missing),
+            (403, "QuotaExceeded", "", ErrorClass::Full),
+            (429, "QuotaExceeded", "", ErrorClass::Throttled),
+            (507, "XMinioStorageFull", "", ErrorClass::Full),
+            (400, "XMinioAdminBucketQuotaExceeded", "", ErrorClass::Full),
+            (403, "AccessDenied", "Forbidden: Bucket size quota is reached", ErrorClass::Full),
+            (403, "AccessDenied", "Forbidden: Object quota is reached", ErrorClass::Full),
+            (403, "AccessDenied", "storage cap exceeded", ErrorClass::Full),
+            (403, "AccessDenied", "transaction cap exceeded", ErrorClass::Refused),
+            (409, "ConditionalRequestConflict", "", ErrorClass::Conflict),
+            (409, "BlobAlreadyExists", "", ErrorClass::Conflict),
+            (409, "OperationAborted", "", ErrorClass::Fault),
+            (503, "SlowDown", "", ErrorClass::Throttled),
+            (503, "", "", ErrorClass::Throttled),
+            (429, "", "", ErrorClass::Throttled),
+            (500, "InternalError", "", ErrorClass::Fault),
+            (400, "RequestTimeout", "", ErrorClass::Fault),
         ] {
             let body = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
             assert_eq!(
-                ServerFault::parse(status, body.as_bytes()).verdict(),
+                ServerFault::parse(status, body.as_bytes()).class(),
                 expected,
                 "{status} {body}"
             );

@@ -1,4 +1,4 @@
-//! Records how the attempts of bucket requests end and how long they take, for metrics and the health check.
+//! Records the outcome and latency of every request to the bucket, including retries. That feeds the metrics, the health check, and the detection of a full bucket.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -19,11 +19,11 @@ const WRITES_FAIL_FOR: Duration = Duration::from_secs(10);
 
 /// How an attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum AttemptOutcome {
     Ok,
-    /// The bucket gave an ordinary negative answer, with this label.
+    /// The bucket gave an ordinary negative response. The string is the metric's `code` label.
     Declined(&'static str),
-    /// The bucket did not work, with this label.
+    /// The request failed. The string is the metric's `code` label.
     Failed(&'static str),
     /// The bucket has no space for a write of this size.
     Full {
@@ -31,14 +31,14 @@ pub(super) enum Ending {
     },
 }
 
-/// What the latest attempts say about the bucket.
+/// A summary of the latest requests, for the health check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecentAttempts {
     /// When a request last succeeded.
     pub succeeded: Option<Instant>,
     /// When a request last failed or was refused.
     pub failed: Option<Instant>,
-    /// Their mean duration.
+    /// The moving average of request latency.
     pub latency: Option<Duration>,
     /// When a write last succeeded, and when one was last refused for lack of space.
     written: Option<Instant>,
@@ -87,27 +87,27 @@ impl Default for Attempts {
 }
 
 impl Attempts {
-    pub(super) fn record(&self, op: &'static str, began: Instant, ending: Ending) {
+    pub(super) fn record(&self, op: &'static str, began: Instant, outcome: AttemptOutcome) {
         let now = Instant::now();
         let took = now - began;
-        let code = match ending {
-            Ending::Ok => "ok",
-            Ending::Full { .. } => "full",
-            Ending::Declined(code) | Ending::Failed(code) => code,
+        let code = match outcome {
+            AttemptOutcome::Ok => "ok",
+            AttemptOutcome::Full { .. } => "full",
+            AttemptOutcome::Declined(code) | AttemptOutcome::Failed(code) => code,
         };
         self.by_code.with_label_values(&[op, code]).inc();
         self.seconds.with_label_values(&[op]).observe(took.as_secs_f64());
         let mut recent = lock(&self.recent);
         let mean = recent.latency.unwrap_or(took);
         recent.latency = Some((mean * (RECENT_ATTEMPTS - 1) + took) / RECENT_ATTEMPTS);
-        match ending {
-            Ending::Ok => recent.succeeded = Some(now),
-            Ending::Declined(_) => {}
-            Ending::Failed(_) | Ending::Full { .. } => recent.failed = Some(now),
+        match outcome {
+            AttemptOutcome::Ok => recent.succeeded = Some(now),
+            AttemptOutcome::Declined(_) => {}
+            AttemptOutcome::Failed(_) | AttemptOutcome::Full { .. } => recent.failed = Some(now),
         }
-        match ending {
-            Ending::Ok if op == "put" => recent.written = Some(now),
-            Ending::Full { body_bytes } => {
+        match outcome {
+            AttemptOutcome::Ok if op == "put" => recent.written = Some(now),
+            AttemptOutcome::Full { body_bytes } => {
                 recent.full = Some(now);
                 self.refused_bytes.send_modify(|bytes| *bytes = (*bytes).max(Some(body_bytes)));
             }
@@ -115,7 +115,8 @@ impl Attempts {
         }
         if matches!(op, "put" | "part") {
             let first = recent.failed_writes.map_or(now, |(first, _)| first);
-            recent.failed_writes = matches!(ending, Ending::Failed(_)).then_some((first, now));
+            recent.failed_writes =
+                matches!(outcome, AttemptOutcome::Failed(_)).then_some((first, now));
         }
     }
 
@@ -131,12 +132,12 @@ impl Attempts {
         let _never_closed = refused_bytes.wait_for(Option::is_some).await;
     }
 
-    /// The size of the largest such write, or 0.
+    /// The size of the largest write that was refused for lack of space, or 0.
     pub fn refused_bytes(&self) -> u64 {
         self.refused_bytes.borrow().unwrap_or(0)
     }
 
-    /// Forgets those writes.
+    /// Resets [`Self::refused_bytes`], so that [`Self::wait_for_refusal`] waits again.
     pub fn forget_refusals(&self) {
         self.refused_bytes.send_replace(None);
     }

@@ -1,8 +1,6 @@
-//! Region, endpoint and credentials from environment variables and profiles, as the AWS tools read them.
+//! Resolves the S3 region, endpoint and credentials from environment variables and profiles, as the AWS CLI does.
 //!
-//! Flags take precedence over variables, and variables over the profile. `docs/reference/aws.md` has the full order.
-//! `connect.rs` builds the S3 clients from the result. "Keys" are AWS credentials: a key id, a secret key and
-//! perhaps a session token.
+//! Flags take precedence over variables, and variables over the profile. `docs/reference/aws.md` has the full order. `connect.rs` builds the S3 clients from the result.
 
 mod chain;
 mod container;
@@ -28,14 +26,14 @@ use object_store::{
 
 use crate::{
     BucketError,
-    credentials::{RenewedKeys, library::ExpiryObserver},
+    credentials::{RenewingProvider, library::ExpiryObserver},
     http_options::with_base_options,
-    wire::Wire,
+    wire::BucketConnector,
 };
-use chain::{Chain, ChainKeys, FirstKeys};
-use container::ContainerKeys;
+use chain::{RoleChain, RoleChainSource, SourceCredentials};
+use container::ContainerSource;
 use ini::ProfileFile;
-use profile::{Profile, ProfileKeys};
+use profile::{Profile, ProfileProvider};
 use services::{AwsService, AwsServices};
 
 /// The region that `AWS_REGION`, `AWS_DEFAULT_REGION` or the AWS profile names. Reads the profile's files.
@@ -49,16 +47,18 @@ pub fn aws_endpoint() -> Option<String> {
 }
 
 /// Environment variables, trimmed and without the empty ones.
-pub struct AwsEnvironment(HashMap<String, String>);
+pub struct AwsEnvironment {
+    variables: HashMap<String, String>,
+}
 
 /// Where the credentials come from.
-enum KeySource {
+enum CredentialSource {
     /// `AWS_ACCESS_KEY_ID` and its companions.
     Variables,
-    /// Keys that stand in the profile's files.
-    Profile(ProfileKeys),
+    /// Static credentials in the profile's files.
+    Profile(ProfileProvider),
     /// A profile whose keys come from a role, SSO or a program.
-    Chain(Profile),
+    RoleChain(Profile),
     WebIdentity {
         token_file: String,
         role: String,
@@ -72,17 +72,17 @@ enum KeySource {
     MetadataService,
 }
 
-impl KeySource {
+impl CredentialSource {
     /// The simplest source that gives the keys of `profile`, whose chain is `chain`.
-    fn of(chain: Chain, profile: Profile) -> Self {
+    fn of(chain: RoleChain, profile: Profile) -> Self {
         match chain.first {
-            FirstKeys::Static(keys) if chain.roles.is_empty() => {
-                Self::Profile(ProfileKeys::new(profile, keys))
+            SourceCredentials::Static(keys) if chain.roles.is_empty() => {
+                Self::Profile(ProfileProvider::new(profile, keys))
             }
-            FirstKeys::WebIdentity { token_file, role } if chain.roles.is_empty() => {
+            SourceCredentials::WebIdentity { token_file, role } if chain.roles.is_empty() => {
                 Self::WebIdentity { token_file, role: role.arn, session: role.session_name }
             }
-            _ => Self::Chain(profile),
+            _ => Self::RoleChain(profile),
         }
     }
 }
@@ -99,35 +99,39 @@ impl AwsEnvironment {
     pub fn new(variables: impl Iterator<Item = (String, String)>) -> Self {
         // Environment files with CRLF and secrets made by `echo` leave a line ending in the value.
         let trimmed = variables.map(|(name, value)| (name, value.trim().to_owned()));
-        Self(trimmed.filter(|(_, value)| !value.is_empty()).collect())
+        Self { variables: trimmed.filter(|(_, value)| !value.is_empty()).collect() }
     }
 
     /// A builder with the credentials and the other `AWS_` variables, but without an endpoint. Roles are
     /// assumed in `region`. Sends no request and starts no program.
     pub(crate) fn builder(&self, region: &str) -> Result<AmazonS3Builder, BucketError> {
         let mut builder = AmazonS3Builder::new();
-        for (name, value) in self.0.iter().filter(|(name, _)| name.starts_with("AWS_")) {
+        for (name, value) in self.variables.iter().filter(|(name, _)| name.starts_with("AWS_")) {
             match name.to_ascii_lowercase().parse() {
                 Ok(AmazonS3ConfigKey::Endpoint | AmazonS3ConfigKey::S3Endpoint) | Err(_) => {}
                 Ok(key) => builder = builder.with_config(key, value),
             }
         }
-        Ok(match self.key_source()? {
-            KeySource::Variables => builder,
-            KeySource::MetadataService => self.renewing("EC2 metadata service", builder, region)?,
-            KeySource::ContainerAgent => self.renewing("container credentials", builder, region)?,
-            KeySource::Profile(keys) => builder.with_credentials(Arc::new(keys)),
-            KeySource::Chain(profile) => {
-                let keys = ChainKeys { profile, services: self.services(region)? };
-                builder.with_credentials(Arc::new(RenewedKeys::new("AWS profile", keys)))
+        Ok(match self.credential_source()? {
+            CredentialSource::Variables => builder,
+            CredentialSource::MetadataService => {
+                self.renewing("EC2 metadata service", builder, region)?
             }
-            KeySource::Container(uri) => {
+            CredentialSource::ContainerAgent => {
+                self.renewing("container credentials", builder, region)?
+            }
+            CredentialSource::Profile(keys) => builder.with_credentials(Arc::new(keys)),
+            CredentialSource::RoleChain(profile) => {
+                let keys = RoleChainSource { profile, services: self.services(region)? };
+                builder.with_credentials(Arc::new(RenewingProvider::new("AWS profile", keys)))
+            }
+            CredentialSource::Container(uri) => {
                 let token = self.first(&["AWS_CONTAINER_AUTHORIZATION_TOKEN"]);
-                let keys = ContainerKeys::new(&uri, token.as_deref(), &self.wire()?)?;
-                let keys = RenewedKeys::new("AWS_CONTAINER_CREDENTIALS_FULL_URI", keys);
+                let keys = ContainerSource::new(&uri, token.as_deref(), &self.connector()?)?;
+                let keys = RenewingProvider::new("AWS_CONTAINER_CREDENTIALS_FULL_URI", keys);
                 builder.with_credentials(Arc::new(keys))
             }
-            KeySource::WebIdentity { token_file, role, session } => {
+            CredentialSource::WebIdentity { token_file, role, session } => {
                 let session = session.as_deref().unwrap_or(sts::DEFAULT_SESSION_NAME);
                 let builder = builder
                     .with_config(AmazonS3ConfigKey::WebIdentityTokenFile, token_file)
@@ -138,14 +142,14 @@ impl AwsEnvironment {
         })
     }
 
-    /// Puts [`RenewedKeys`] in front of the source that `object_store` chooses for `builder`.
+    /// Puts [`RenewingProvider`] in front of the source that `object_store` chooses for `builder`.
     fn renewing(
         &self,
         name: &'static str,
         builder: AmazonS3Builder,
         region: &str,
     ) -> Result<AmazonS3Builder, BucketError> {
-        let observer = ExpiryObserver::new(self.wire()?);
+        let observer = ExpiryObserver::new(self.connector()?);
         // Only the credential provider of this client is used.
         let client = with_base_options(builder.clone())
             .with_bucket_name("unused")
@@ -157,9 +161,11 @@ impl AwsEnvironment {
         Ok(builder.with_credentials(observer.renewing(name, client.credentials())))
     }
 
-    /// The HTTP connector, which trusts the authorities of `AWS_CA_BUNDLE` or the profile's `ca_bundle`.
-    pub(crate) fn wire(&self) -> Result<Wire, BucketError> {
-        Ok(Wire { authorities: self.authorities(|pem| Certificate::from_pem_bundle(pem).ok())? })
+    /// The HTTP connector, which trusts the CAs of `AWS_CA_BUNDLE` or the profile's `ca_bundle`.
+    pub(crate) fn connector(&self) -> Result<BucketConnector, BucketError> {
+        Ok(BucketConnector {
+            ca_certificates: self.ca_certificates(|pem| Certificate::from_pem_bundle(pem).ok())?,
+        })
     }
 
     /// The server to use without `--endpoint`; none means Amazon S3.
@@ -169,17 +175,17 @@ impl AwsEnvironment {
     }
 
     /// Whether a variable or a profile says where the credentials come from.
-    pub(crate) fn names_keys(&self) -> bool {
-        !matches!(self.key_source(), Ok(KeySource::MetadataService) | Err(_))
+    pub(crate) fn has_configured_credentials(&self) -> bool {
+        !matches!(self.credential_source(), Ok(CredentialSource::MetadataService) | Err(_))
     }
 
     fn services(&self, region: &str) -> Result<AwsServices, BucketError> {
-        let authorities =
-            self.authorities(|pem| reqwest::Certificate::from_pem_bundle(pem).ok())?;
+        let ca_certificates =
+            self.ca_certificates(|pem| reqwest::Certificate::from_pem_bundle(pem).ok())?;
         let used = |endpoint: Option<String>| endpoint.filter(|_| self.uses_configured_endpoints());
         let sts = self.setting(&[AwsService::Sts.variable(), "AWS_ENDPOINT_URL"], "endpoint_url");
         Ok(AwsServices {
-            authorities,
+            ca_certificates,
             region: region.to_owned(),
             sts: used(sts),
             // The general endpoint is an S3 server, which must not get the token of a user's login.
@@ -189,7 +195,7 @@ impl AwsEnvironment {
     }
 
     /// The certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`, parsed from PEM.
-    fn authorities<T>(
+    fn ca_certificates<T>(
         &self,
         parse: impl Fn(&[u8]) -> Option<Vec<T>>,
     ) -> Result<Vec<T>, BucketError> {
@@ -200,7 +206,7 @@ impl AwsEnvironment {
         let path = self.expand_home(&bundle).unwrap_or_else(|| bundle.clone().into());
         let pem = fs::read(path).map_err(|error| unusable(error.to_string()))?;
         parse(&pem)
-            .filter(|authorities| !authorities.is_empty())
+            .filter(|ca_certificates| !ca_certificates.is_empty())
             .ok_or_else(|| unusable("it is not a list of certificates in PEM".to_owned()))
     }
 
@@ -212,10 +218,10 @@ impl AwsEnvironment {
         self.setting(&["AWS_REGION", "AWS_DEFAULT_REGION"], "region")
     }
 
-    fn key_source(&self) -> Result<KeySource, BucketError> {
+    fn credential_source(&self) -> Result<CredentialSource, BucketError> {
         let is_chosen = self.chosen_profile().is_some();
-        if self.0.contains_key("AWS_ACCESS_KEY_ID") {
-            return Ok(KeySource::Variables);
+        if self.variables.contains_key("AWS_ACCESS_KEY_ID") {
+            return Ok(CredentialSource::Variables);
         }
         if let Some(token_file) = self.first(&["AWS_WEB_IDENTITY_TOKEN_FILE"])
             && !is_chosen
@@ -227,13 +233,13 @@ impl AwsEnvironment {
             let session = self.setting(&["AWS_ROLE_SESSION_NAME"], "role_session_name");
             // The default is that of `object_store`; policies may name it.
             let session = session.or_else(|| Some("WebIdentitySession".to_owned()));
-            return Ok(KeySource::WebIdentity { token_file, role, session });
+            return Ok(CredentialSource::WebIdentity { token_file, role, session });
         }
         let profile = self.profile();
         let unusable = |what| BucketError::Profile { name: profile.name.clone(), what };
         let settings = profile.read().map_err(|error| unusable(error.to_string()))?;
-        let why = match Chain::of(&profile) {
-            Ok(Some(chain)) => return Ok(KeySource::of(chain, profile)),
+        let why = match RoleChain::of(&profile) {
+            Ok(Some(chain)) => return Ok(CredentialSource::of(chain, profile)),
             Ok(None) => settings.why_no_keys(),
             Err(wrong_settings) => wrong_settings,
         };
@@ -241,15 +247,16 @@ impl AwsEnvironment {
         if is_chosen {
             return Err(unusable(why));
         }
-        if self.0.contains_key("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
-            return Ok(KeySource::ContainerAgent);
+        if self.variables.contains_key("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
+            return Ok(CredentialSource::ContainerAgent);
         }
         if let Some(uri) = self.first(&["AWS_CONTAINER_CREDENTIALS_FULL_URI"]) {
-            let has_token_file = self.0.contains_key("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
+            let has_token_file =
+                self.variables.contains_key("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
             return Ok(if has_token_file {
-                KeySource::ContainerAgent
+                CredentialSource::ContainerAgent
             } else {
-                KeySource::Container(uri)
+                CredentialSource::Container(uri)
             });
         }
         if self.is_true("AWS_EC2_METADATA_DISABLED") {
@@ -257,7 +264,7 @@ impl AwsEnvironment {
                 format!("AWS_EC2_METADATA_DISABLED is set, and for the profile 'default', {why}");
             return Err(BucketError::NoKeys { what });
         }
-        Ok(KeySource::MetadataService)
+        Ok(CredentialSource::MetadataService)
     }
 
     fn chosen_profile(&self) -> Option<String> {
@@ -270,7 +277,7 @@ impl AwsEnvironment {
             (ProfileFile::Config, "AWS_CONFIG_FILE", "~/.aws/config"),
         ];
         let files = files.into_iter().filter_map(|(kind, variable, default)| {
-            let path = self.0.get(variable).map_or(default, String::as_str);
+            let path = self.variables.get(variable).map_or(default, String::as_str);
             Some((kind, self.expand_home(path)?))
         });
         let name = self.chosen_profile().unwrap_or_else(|| "default".to_owned());
@@ -279,7 +286,7 @@ impl AwsEnvironment {
 
     fn expand_home(&self, path: &str) -> Option<PathBuf> {
         match path.strip_prefix("~/") {
-            Some(below) => Some(Path::new(self.0.get("HOME")?).join(below)),
+            Some(below) => Some(Path::new(self.variables.get("HOME")?).join(below)),
             None => Some(path.into()),
         }
     }
@@ -293,11 +300,11 @@ impl AwsEnvironment {
 
     /// The value of the first of `variables` that is set.
     fn first(&self, variables: &[&str]) -> Option<String> {
-        variables.iter().find_map(|&name| self.0.get(name).cloned())
+        variables.iter().find_map(|&name| self.variables.get(name).cloned())
     }
 
     fn is_true(&self, variable: &str) -> bool {
-        self.0.get(variable).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        self.variables.get(variable).is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 }
 

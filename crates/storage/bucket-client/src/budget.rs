@@ -19,39 +19,39 @@ const MIN_BYTES: u64 = 32 << 20;
 
 /// The four shares of the budget.
 #[derive(Debug)]
-pub struct Budget {
+pub struct BufferBudget {
     /// For objects that are read in one request.
-    pub reads: Share,
+    pub reads: BudgetShare,
     /// For range reads of big blobs.
-    pub ranges: Share,
+    pub ranges: BudgetShare,
     /// For blobs that are written in one piece.
-    pub writes: Share,
+    pub writes: BudgetShare,
     /// For the parts of multipart uploads.
-    pub parts: Share,
+    pub parts: BudgetShare,
 }
 
 /// One share of the memory.
 #[derive(Debug)]
-pub struct Share {
+pub struct BudgetShare {
     what: &'static str,
     memory: bbb_sync::Budget,
     max_wait: Duration,
 }
 
-impl Budget {
+impl BufferBudget {
     /// Splits `total_bytes` into shares. A reservation fails after waiting for `max_wait`.
     pub fn new(total_bytes: u64, max_wait: Duration) -> Self {
         let total_bytes = total_bytes.max(MIN_BYTES);
         Self {
-            reads: Share::new("reading from the bucket", total_bytes / 4, max_wait),
-            ranges: Share::new("reading ranges from the bucket", total_bytes / 4, max_wait),
-            writes: Share::new("writing to the bucket", total_bytes / 4, max_wait),
-            parts: Share::new("writing parts to the bucket", total_bytes / 4, max_wait),
+            reads: BudgetShare::new("reading from the bucket", total_bytes / 4, max_wait),
+            ranges: BudgetShare::new("reading ranges from the bucket", total_bytes / 4, max_wait),
+            writes: BudgetShare::new("writing to the bucket", total_bytes / 4, max_wait),
+            parts: BudgetShare::new("writing parts to the bucket", total_bytes / 4, max_wait),
         }
     }
 }
 
-impl Share {
+impl BudgetShare {
     fn new(what: &'static str, bytes: u64, max_wait: Duration) -> Self {
         Self { what, memory: bbb_sync::Budget::new(bytes), max_wait }
     }
@@ -86,7 +86,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn shares_are_independent_and_waiting_times_out() {
-        let budget = Budget::new(0, Duration::from_secs(50));
+        let budget = BufferBudget::new(0, Duration::from_secs(50));
         assert_eq!(budget.ranges.bytes(), MIN_BYTES / 4);
         let all = budget.parts.take(u64::MAX).await.unwrap();
         assert!(budget.parts.try_take_ahead(1).is_none());

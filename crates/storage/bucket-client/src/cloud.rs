@@ -1,6 +1,6 @@
-//! Google Cloud Storage and Azure Blob Storage, through their own APIs.
+//! Connects to Google Cloud Storage and Azure Blob Storage, through their own APIs.
 //!
-//! This module lists the environment variables that a node reads for them, and words their errors. `google` and `azure`
+//! This module lists the environment variables that a node reads for them, and adapts error messages to them. `google` and `azure`
 //! build the clients. `docs/reference/google-and-azure.md` has the order of credentials.
 
 mod azure;
@@ -65,8 +65,10 @@ impl Cloud {
     /// Replaces the advice for S3 in the error of a request by that for this cloud.
     pub fn explain(self, environment: &CloudEnvironment, error: BucketError) -> BucketError {
         let (source, address) = match self {
-            Self::Google => (google::key_source(environment), "--endpoint"),
-            Self::Azure => (azure::key_source(environment), "AZURE_STORAGE_ACCOUNT, --endpoint"),
+            Self::Google => (google::credential_source(environment), "--endpoint"),
+            Self::Azure => {
+                (azure::credential_source(environment), "AZURE_STORAGE_ACCOUNT, --endpoint")
+            }
         };
         let credentials = source.unwrap_or_else(|| {
             let variable = self.key_variable();

@@ -1,4 +1,4 @@
-//! Repeats a HEAD as a GET if it gets a 404 that may be a proxy's. Only the answer to a GET has a body with an error code.
+//! An `ObjectStore` wrapper that keeps a proxy's 404 from counting as a missing object. If a HEAD gets a 404 of unknown origin, the wrapper repeats it as a GET, whose response has a body with the store's error code.
 
 use std::{fmt, sync::Arc};
 
@@ -13,18 +13,20 @@ use crate::{answers::ServerFault, retry::cause};
 
 /// This layer is above the library, because the second request needs its own signature.
 #[derive(Debug)]
-pub(crate) struct ConfirmedHeads(pub(crate) Arc<dyn ObjectStore>);
+pub(crate) struct ConfirmedHeads {
+    pub(crate) inner: Arc<dyn ObjectStore>,
+}
 
 #[async_trait]
 impl ObjectStore for ConfirmedHeads {
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
         let as_get = options.head.then(|| GetOptions { head: false, ..options.clone() });
-        match (self.0.get_opts(key, options).await, as_get) {
+        match (self.inner.get_opts(key, options).await, as_get) {
             (Err(error), Some(as_get))
                 if cause(&error).is_some_and(ServerFault::is_bare_not_found) =>
             {
                 // If the object exists, the caller drops its body unread.
-                self.0.get_opts(key, as_get).await
+                self.inner.get_opts(key, as_get).await
             }
             (answer, _) => answer,
         }
@@ -36,7 +38,7 @@ impl ObjectStore for ConfirmedHeads {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        self.0.put_opts(key, payload, options).await
+        self.inner.put_opts(key, payload, options).await
     }
 
     async fn put_multipart_opts(
@@ -44,18 +46,18 @@ impl ObjectStore for ConfirmedHeads {
         key: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.0.put_multipart_opts(key, options).await
+        self.inner.put_multipart_opts(key, options).await
     }
 
     fn delete_stream(
         &self,
         keys: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        self.0.delete_stream(keys)
+        self.inner.delete_stream(keys)
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.0.list(prefix)
+        self.inner.list(prefix)
     }
 
     fn list_with_offset(
@@ -63,20 +65,20 @@ impl ObjectStore for ConfirmedHeads {
         prefix: Option<&Path>,
         offset: &Path,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.0.list_with_offset(prefix, offset)
+        self.inner.list_with_offset(prefix, offset)
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.0.list_with_delimiter(prefix).await
+        self.inner.list_with_delimiter(prefix).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.0.copy_opts(from, to, options).await
+        self.inner.copy_opts(from, to, options).await
     }
 }
 
 impl fmt::Display for ConfirmedHeads {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        self.inner.fmt(f)
     }
 }

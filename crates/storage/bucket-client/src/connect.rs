@@ -53,12 +53,12 @@ pub fn s3(
 ) -> Result<Objects, BucketError> {
     let bucket_url = bucket_url(environment, bucket, settings)?;
     let uses_tls = bucket_url.starts_with("https://");
-    let wire = environment.wire()?;
+    let connector = environment.connector()?;
     let mut builder = with_base_options(environment.builder(&settings.region)?)
         .with_bucket_name(bucket)
         .with_region(&settings.region)
         .with_virtual_hosted_style_request(settings.virtual_hosted_style)
-        .with_http_connector(wire.clone());
+        .with_http_connector(connector.clone());
     if settings.endpoint.is_some() || environment.endpoint().is_some() {
         // In this mode `object_store` adds nothing to the URL, which has the bucket's name in either style.
         builder = builder
@@ -72,7 +72,7 @@ pub fn s3(
     let failed = |error: object_store::Error| BucketError::Settings { what: with_causes(&error) };
     let copier = copier(builder.clone()).build().map_err(failed)?;
     let bulk = builder.clone().build().map_err(failed)?;
-    let http = wire.connect(&client_options(&builder)).map_err(failed)?;
+    let http = connector.connect(&client_options(&builder)).map_err(failed)?;
     // Every server has the plain DELETE; the library would send even one key in bulk.
     let store = builder.with_disable_bulk_delete(true).build().map_err(failed)?;
     let credentials = Arc::clone(store.credentials());

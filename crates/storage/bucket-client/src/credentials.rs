@@ -1,7 +1,6 @@
-//! Caches the temporary keys or tokens of any cloud, and renews them before they expire.
+//! Caches the temporary credentials or tokens of any cloud, and renews them before they expire.
 //!
-//! A request in the last minutes of the keys starts a fetch in the background, and requests go on
-//! with the old keys meanwhile. `aws` has sources of its own, and `library` adapts those of `object_store`.
+//! A request shortly before the expiry starts a fetch in the background, and requests keep using the old credentials meanwhile. `aws` has sources of its own, and `library` adapts those of `object_store`.
 
 pub(crate) mod library;
 
@@ -20,39 +19,42 @@ use http::HeaderValue;
 use object_store::{CredentialProvider, aws::AwsCredential};
 use tokio::time::{self, Instant};
 
-/// How long before their expiry keys are renewed.
+/// How long before their expiry credentials are renewed.
 pub(crate) const RENEW_BEFORE: Duration = Duration::from_secs(5 * 60);
 
-/// The least time between two fetches while the keys are valid.
+/// The least time between two fetches while the credentials are valid.
 pub(crate) const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long the outcome of a fetch is reused while there are no valid keys, so that a burst of
+/// How long the outcome of a fetch is reused while there are no valid credentials, so that a burst of
 /// requests does not start one process or call each.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keys with less time than this may have expired by the server's clock, so a request waits up to
+/// Credentials with less time than this may have expired by the server's clock, so a request waits up to
 /// [`LAST_MINUTE_WAIT`] for a renewal that is in flight.
 const LAST_MINUTE: Duration = Duration::from_secs(60);
 const LAST_MINUTE_WAIT: Duration = Duration::from_secs(1);
 
-/// Why keys could not be fetched. Its message has no secret.
-pub(crate) type KeysError = Box<dyn Error + Send + Sync>;
+/// Why credentials could not be fetched. Its message has no secret.
+pub(crate) type CredentialsError = Box<dyn Error + Send + Sync>;
 
 /// A failure that lasts until the operator acts. `retry.rs` does not retry this kind of error.
-pub(crate) fn permanent(message: impl Into<String>) -> KeysError {
+pub(crate) fn permanent(message: impl Into<String>) -> CredentialsError {
     io::Error::new(io::ErrorKind::PermissionDenied, message.into()).into()
 }
 
-/// Keys and the time at which they expire.
-pub(crate) struct ExpiringKeys<C = AwsCredential> {
+/// Credentials and the time at which they expire.
+pub(crate) struct ExpiringCredentials<C = AwsCredential> {
     pub(crate) keys: Arc<C>,
-    /// `None` for keys that do not expire.
+    /// `None` for credentials that do not expire.
     expires: Option<SystemTime>,
 }
 
-impl ExpiringKeys {
-    /// Fails for keys that cannot be sent in headers, on which the signer would panic.
-    pub(crate) fn new(keys: AwsCredential, expires: Option<SystemTime>) -> Result<Self, KeysError> {
+impl ExpiringCredentials {
+    /// Fails for credentials that cannot be sent in headers, on which the signer would panic.
+    pub(crate) fn new(
+        keys: AwsCredential,
+        expires: Option<SystemTime>,
+    ) -> Result<Self, CredentialsError> {
         if keys.token.iter().chain([&keys.key_id]).any(|it| HeaderValue::from_str(it).is_err()) {
             return Err(permanent("the key id or the session token has a control character"));
         }
@@ -60,14 +62,14 @@ impl ExpiringKeys {
     }
 }
 
-impl<C> ExpiringKeys<C> {
-    /// Whether the keys are still valid after `time`.
-    pub(crate) fn outlast(&self, time: Duration) -> bool {
+impl<C> ExpiringCredentials<C> {
+    /// Whether the credentials are still valid after `time`.
+    pub(crate) fn are_valid_for(&self, time: Duration) -> bool {
         self.expires.is_none_or(|expires| SystemTime::now() + time < expires)
     }
 }
 
-impl<C> Clone for ExpiringKeys<C> {
+impl<C> Clone for ExpiringCredentials<C> {
     fn clone(&self) -> Self {
         Self { keys: Arc::clone(&self.keys), expires: self.expires }
     }
@@ -78,39 +80,39 @@ pub(crate) fn parse_time(text: &str) -> Option<SystemTime> {
     DateTime::parse_from_rfc3339(&text.replace("UTC", "Z")).ok().map(SystemTime::from)
 }
 
-/// A source of temporary keys.
+/// A source of temporary credentials.
 #[async_trait]
-pub(crate) trait FetchKeys<C = AwsCredential>: Send + Sync {
-    /// Fetches new keys, within a bounded time.
-    async fn fetch(&self) -> Result<ExpiringKeys<C>, KeysError>;
+pub(crate) trait FetchCredentials<C = AwsCredential>: Send + Sync {
+    /// Fetches new credentials, within a bounded time.
+    async fn fetch(&self) -> Result<ExpiringCredentials<C>, CredentialsError>;
 }
 
-/// The credential provider for a source of temporary keys.
-pub(crate) struct RenewedKeys<C = AwsCredential> {
-    cache: Arc<KeyCache<C>>,
+/// The credential provider for a source of temporary credentials.
+pub(crate) struct RenewingProvider<C = AwsCredential> {
+    cache: Arc<CredentialCache<C>>,
     in_flight: SingleFlight<(), FetchOutcome<C>>,
-    /// Has at most one task. It is never shut down, because the last writes of a stopping node need keys too.
+    /// Has at most one task. It is never shut down, because the last writes of a stopping node need credentials too.
     tasks: TaskGroup,
 }
 
-struct KeyCache<C> {
+struct CredentialCache<C> {
     /// Names the source in errors and logs.
     name: &'static str,
-    source: Box<dyn FetchKeys<C>>,
-    current: Mutex<Option<ExpiringKeys<C>>>,
+    source: Box<dyn FetchCredentials<C>>,
+    current: Mutex<Option<ExpiringCredentials<C>>>,
     /// When the last fetch ended, and how.
     last_fetch: Mutex<Option<(Instant, FetchOutcome<C>)>>,
 }
 
 type FetchOutcome<C> = Result<Arc<C>, SharedError>;
 
-/// A [`KeysError`] for several requests. The types in its chain decide whether they are retried.
+/// A [`CredentialsError`] for several requests. The types in its chain decide whether they are retried.
 #[derive(Clone, Debug)]
 struct SharedError(Arc<dyn Error + Send + Sync>);
 
-impl<C: Send + Sync + 'static> RenewedKeys<C> {
-    pub(crate) fn new(name: &'static str, source: impl FetchKeys<C> + 'static) -> Self {
-        let cache = KeyCache {
+impl<C: Send + Sync + 'static> RenewingProvider<C> {
+    pub(crate) fn new(name: &'static str, source: impl FetchCredentials<C> + 'static) -> Self {
+        let cache = CredentialCache {
             name,
             source: Box::new(source),
             current: Mutex::default(),
@@ -130,16 +132,18 @@ impl<C: Send + Sync + 'static> RenewedKeys<C> {
                 None => self.join_or_start_fetch().await,
             };
         };
-        if old.outlast(RENEW_BEFORE) || self.cache.outcome_within(MIN_RENEWAL_INTERVAL).is_some() {
+        if old.are_valid_for(RENEW_BEFORE)
+            || self.cache.outcome_within(MIN_RENEWAL_INTERVAL).is_some()
+        {
             return Ok(old.keys);
         }
         let fetch = self.join_or_start_fetch();
-        if old.outlast(LAST_MINUTE) {
+        if old.are_valid_for(LAST_MINUTE) {
             return Ok(old.keys);
         }
         match time::timeout(LAST_MINUTE_WAIT, fetch.clone()).await {
             Ok(Ok(renewed)) => Ok(renewed),
-            _ if old.outlast(Duration::ZERO) => Ok(old.keys),
+            _ if old.are_valid_for(Duration::ZERO) => Ok(old.keys),
             _ => fetch.await,
         }
     }
@@ -155,14 +159,14 @@ impl<C: Send + Sync + 'static> RenewedKeys<C> {
     }
 }
 
-impl<C> KeyCache<C> {
+impl<C> CredentialCache<C> {
     async fn fetch(self: Arc<Self>) -> FetchOutcome<C> {
         let outcome = match self.source.fetch().await {
             Ok(fetched) => Ok(Arc::clone(&lock(&self.current).insert(fetched).keys)),
             Err(error) => Err(SharedError(error.into())),
         };
         *lock(&self.last_fetch) = Some((Instant::now(), outcome.clone()));
-        // Without valid keys, the requests report the error.
+        // Without valid credentials, the requests report the error.
         if let Err(error) = &outcome
             && self.valid_keys().is_some()
         {
@@ -175,8 +179,8 @@ impl<C> KeyCache<C> {
         outcome
     }
 
-    fn valid_keys(&self) -> Option<ExpiringKeys<C>> {
-        lock(&self.current).clone().filter(|keys| keys.outlast(Duration::ZERO))
+    fn valid_keys(&self) -> Option<ExpiringCredentials<C>> {
+        lock(&self.current).clone().filter(|keys| keys.are_valid_for(Duration::ZERO))
     }
 
     /// The outcome of the last fetch, if it ended less than `age` ago.
@@ -187,7 +191,7 @@ impl<C> KeyCache<C> {
 }
 
 #[async_trait]
-impl<C: Send + Sync + 'static> CredentialProvider for RenewedKeys<C> {
+impl<C: Send + Sync + 'static> CredentialProvider for RenewingProvider<C> {
     type Credential = C;
 
     async fn get_credential(&self) -> object_store::Result<Arc<C>> {
@@ -198,7 +202,7 @@ impl<C: Send + Sync + 'static> CredentialProvider for RenewedKeys<C> {
     }
 }
 
-impl<C> fmt::Debug for RenewedKeys<C> {
+impl<C> fmt::Debug for RenewingProvider<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RenewedKeys").field("name", &self.cache.name).finish_non_exhaustive()
     }
@@ -229,30 +233,30 @@ mod tests {
     struct Scripted(AtomicUsize, &'static [Option<u64>]);
 
     #[async_trait]
-    impl FetchKeys for Scripted {
-        async fn fetch(&self) -> Result<ExpiringKeys, KeysError> {
+    impl FetchCredentials for Scripted {
+        async fn fetch(&self) -> Result<ExpiringCredentials, CredentialsError> {
             let number = self.0.fetch_add(1, Ordering::Relaxed);
             time::sleep(Duration::from_secs(2)).await;
             let lifetime = Duration::from_secs(self.1[number].ok_or("the source is down")?);
             let keys =
                 AwsCredential { key_id: number.to_string(), secret_key: "s".into(), token: None };
-            ExpiringKeys::new(keys, Some(SystemTime::now() + lifetime))
+            ExpiringCredentials::new(keys, Some(SystemTime::now() + lifetime))
         }
     }
 
-    fn provider(lifetimes: &'static [Option<u64>]) -> RenewedKeys {
-        RenewedKeys::new("test", Scripted(AtomicUsize::new(0), lifetimes))
+    fn provider(lifetimes: &'static [Option<u64>]) -> RenewingProvider {
+        RenewingProvider::new("test", Scripted(AtomicUsize::new(0), lifetimes))
     }
 
     /// The key ids that three concurrent requests get.
-    async fn key_ids(provider: &RenewedKeys) -> Vec<String> {
+    async fn key_ids(provider: &RenewingProvider) -> Vec<String> {
         let outcomes = join_all((0..3).map(|_| provider.get_credential())).await.into_iter();
         outcomes.map(|keys| keys.map_or("error".into(), |keys| keys.key_id.clone())).collect()
     }
 
     #[tokio::test(start_paused = true)]
     async fn no_request_waits_for_the_renewal_of_valid_keys() {
-        // 240 seconds are within `RENEW_BEFORE`, so the first keys are due for renewal at once.
+        // 240 seconds are within `RENEW_BEFORE`, so the first credentials are due for renewal at once.
         let provider = provider(&[Some(240), None, Some(3600)]);
         assert_eq!(key_ids(&provider).await, ["0"; 3]);
         let at_once = || key_ids(&provider).now_or_never().unwrap();

@@ -1,4 +1,4 @@
-//! Deletes many objects: in bulk where the server allows it, otherwise one by one.
+//! Deletes many objects, as garbage collection does: in bulk where the server allows it, otherwise one by one.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -8,9 +8,9 @@ use tokio::time;
 
 use crate::{
     answers::ServerFault,
-    retry::{Failure, Verdict, cause},
+    retry::{ErrorClass, Failure, cause},
     stats::Request,
-    store::{Backend, LIST_PAGE, Store},
+    store::{Backend, BucketClient, LIST_PAGE},
 };
 
 /// How many single deletes run at once.
@@ -19,7 +19,7 @@ const CONCURRENCY: usize = 32;
 /// How long the server may take to delete one page of keys.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// The outcome of [`Store::delete_all`].
+/// The outcome of [`BucketClient::delete_all`].
 #[derive(Debug, Default)]
 pub struct Deleted {
     /// How many of the objects are known to be gone.
@@ -30,7 +30,7 @@ pub struct Deleted {
     pub is_unconfirmed: bool,
 }
 
-impl Store {
+impl BucketClient {
     /// Deletes objects without retries: a repeated delete could hit an object that was written meanwhile.
     pub async fn delete_all(&self, keys: &[Path]) -> Deleted {
         let mut deleted = Deleted::default();
@@ -63,7 +63,7 @@ impl Store {
                     );
                 }
             }
-            Err(error) => self.note_failure(error, deleted),
+            Err(error) => self.record_failure(error, deleted),
         }
     }
 
@@ -76,23 +76,23 @@ impl Store {
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok(()) | Err(object_store::Error::NotFound { .. }) => deleted.count += 1,
-                Err(error) => self.note_failure(error, deleted),
+                Err(error) => self.record_failure(error, deleted),
             }
         }
     }
 
-    fn note_failure(&self, error: object_store::Error, deleted: &mut Deleted) {
+    fn record_failure(&self, error: object_store::Error, deleted: &mut Deleted) {
         // Only a timeout, a broken connection or a proxy's error leaves open whether a server still deletes.
         deleted.is_unconfirmed |= match cause::<ServerFault>(&error) {
             Some(fault) => fault.may_still_run(),
             None if matches!(self.objects.backend, Backend::Files) => false,
-            None => Verdict::of(&error) == Verdict::Fault,
+            None => ErrorClass::of(&error) == ErrorClass::Fault,
         };
         deleted.failure.get_or_insert_with(|| Failure::of(error));
     }
 }
 
 fn is_refusal(error: &object_store::Error) -> bool {
-    matches!(Verdict::of(error), Verdict::Refused | Verdict::Missing)
+    matches!(ErrorClass::of(error), ErrorClass::Refused | ErrorClass::Missing)
         || cause(error).is_some_and(ServerFault::is_bare_not_found)
 }

@@ -149,6 +149,7 @@ pub enum BucketError {
         "--bucket={location}: a test object read back differently than it was written; check the \
          server and any proxy"
     )]
+    // RENAME: ReadBackMismatch
     Forgetful {
         /// Which bucket.
         location: String,

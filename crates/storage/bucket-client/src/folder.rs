@@ -1,7 +1,7 @@
-//! A folder as bucket (`file://`), usually on a network share.
+//! An `ObjectStore` on a folder (`--bucket=file://`), usually on a network share.
 //!
 //! An unmounted share looks like an empty folder, and a write would recreate the bucket on the disk below the mount
-//! point. So every operation checks the bucket's [`Identity`]; writes check it before and after.
+//! point. So every operation checks the bucket's [`FolderIdentity`]; writes check it before and after.
 
 mod identity;
 mod leftovers;
@@ -22,7 +22,7 @@ use object_store::{
 };
 
 pub(crate) use self::identity::FolderGone;
-use self::identity::Identity;
+use self::identity::FolderIdentity;
 
 /// Warns about unsafe mount options and calls [`remove_leftovers`].
 pub fn maintain(root: &std::path::Path, folders: &[&str], group: &TaskGroup) {
@@ -40,13 +40,13 @@ pub fn remove_leftovers(root: &std::path::Path, folders: &[&str], group: &TaskGr
 #[derive(Clone, Debug)]
 pub struct Folder {
     files: LocalFileSystem,
-    identity: Arc<Identity>,
+    identity: Arc<FolderIdentity>,
 }
 
 impl Folder {
     /// Opens or creates the bucket in `root`. Blocks.
     pub fn open(root: &std::path::Path) -> io::Result<Self> {
-        let identity = Arc::new(Identity::open(root)?);
+        let identity = Arc::new(FolderIdentity::open(root)?);
         let files = LocalFileSystem::new_with_prefix(root).map_err(io::Error::other)?;
         Ok(Self { files: files.with_fsync(true), identity })
     }
@@ -122,7 +122,7 @@ impl fmt::Display for Folder {
 #[derive(Debug)]
 struct CheckedUpload {
     upload: Box<dyn MultipartUpload>,
-    identity: Arc<Identity>,
+    identity: Arc<FolderIdentity>,
 }
 
 #[async_trait]

@@ -1,7 +1,7 @@
 //! Checks of the parsers against arbitrary input, for the fuzz target `object` and for property tests.
 
 use crate::{
-    answers::{ServerFault, Verdict},
+    answers::{ErrorClass, ServerFault},
     aws::ini::{self, ProfileFile},
     folder::mount::nfs_options,
 };
@@ -22,7 +22,7 @@ pub fn any_mount_table(above: &[u8]) {
 /// Checks that only a response with an error code counts as a missing object or a full bucket.
 pub fn any_error_response(status: u16, body: &[u8]) {
     let fault = ServerFault::parse(status, body);
-    if matches!(fault.verdict(), Verdict::Missing | Verdict::Full) {
+    if matches!(fault.class(), ErrorClass::Missing | ErrorClass::Full) {
         assert!(!fault.code.is_empty(), "{fault}");
     }
 }

@@ -1,4 +1,4 @@
-//! Lists objects page by page, by the server's continuation tokens. Not every server sorts its listings.
+//! Lists objects page by page, with retries. An interrupted listing resumes after its last key, but only if it was sorted so far, because not every server sorts.
 
 use std::{
     future::ready,
@@ -15,23 +15,23 @@ use object_store::{ObjectMeta, path::Path};
 use crate::{
     retry::Failure,
     stats::Request,
-    store::{Backend, LIST_PAGE, Store},
+    store::{Backend, BucketClient, LIST_PAGE},
 };
 
-type Listed = BoxStream<'static, object_store::Result<ObjectMeta>>;
+type ObjectStream = BoxStream<'static, object_store::Result<ObjectMeta>>;
 
 /// A listing in progress.
 struct Cursor {
-    store: Arc<Store>,
+    store: Arc<BucketClient>,
     prefix: Path,
     /// The last key. A listing that breaks begins again after it, if it was sorted so far.
     after: Option<Path>,
     is_sorted: bool,
     /// `None` before the first page and after a failure.
-    rest: Mutex<Option<Listed>>,
+    rest: Mutex<Option<ObjectStream>>,
 }
 
-impl Store {
+impl BucketClient {
     /// Lists the objects under a prefix.
     pub fn list(
         self: &Arc<Self>,
@@ -59,7 +59,10 @@ impl Store {
         };
         let pages = stream::try_unfold(Some(cursor), move |cursor| async move {
             let Some(mut cursor) = cursor else { return Ok(None) };
-            let page = cursor.store.run(Request::List, 0, || cursor.read_page(page_len)).await?;
+            let page = cursor
+                .store
+                .run(Request::List, /* body_bytes */ 0, || cursor.read_page(page_len))
+                .await?;
             let page =
                 page.ok_or_else(|| Failure::unknown("an unsorted listing was interrupted"))?;
             cursor.is_sorted &=
@@ -89,7 +92,7 @@ impl Cursor {
         Ok(Some(page))
     }
 
-    fn open(&self) -> Listed {
+    fn open(&self) -> ObjectStream {
         let objects = &self.store.objects.store;
         let Some(after) = self.after.clone() else { return objects.list(Some(&self.prefix)) };
         let listed = objects.list_with_offset(Some(&self.prefix), &after);

@@ -1,5 +1,4 @@
-//! Multipart uploads, for big writes and for renewals. The object is invisible until the upload
-//! completes, and a dropped upload is aborted.
+//! Multipart uploads, by which format 1 writes big blobs and rewrites them to delay their expiry. The object is invisible until the upload completes, and a dropped upload is aborted.
 
 use std::{mem, sync::Arc};
 
@@ -14,27 +13,27 @@ use object_store::{
 use tokio::runtime::Handle;
 
 use super::{
-    retry::{Failure, Verdict},
+    retry::{ErrorClass, Failure},
     stats::{Request, add},
-    store::Store,
+    store::BucketClient,
 };
 
-/// A part in flight. It yields the part's number, from 0, and its id if the upload is `Open::Parts`.
-pub type Sending = BoxFuture<'static, Result<(usize, Option<PartId>), Failure>>;
+/// A part in flight. It yields the part's number, from 0, and its id if the upload is `UploadState::Retryable`.
+pub type PartInFlight = BoxFuture<'static, Result<(usize, Option<PartId>), Failure>>;
 
 /// A multipart upload.
 pub struct Upload {
-    store: Arc<Store>,
+    store: Arc<BucketClient>,
     key: Path,
     group: TaskGroup,
-    open: Open,
+    state: UploadState,
     /// The number of the next part.
-    next: usize,
+    next_part: usize,
 }
 
-enum Open {
+enum UploadState {
     /// Parts can be retried.
-    Parts(Arc<dyn MultipartStore>, MultipartId),
+    Retryable(Arc<dyn MultipartStore>, MultipartId),
     /// Parts cannot be retried.
     Plain(Box<dyn MultipartUpload>),
     /// Completed or aborted.
@@ -43,53 +42,61 @@ enum Open {
 
 impl Upload {
     /// Begins an upload. `group` runs the task that aborts it on drop.
-    pub async fn begin(store: &Arc<Store>, key: &Path, group: &TaskGroup) -> Result<Self, Failure> {
+    pub async fn begin(
+        store: &Arc<BucketClient>,
+        key: &Path,
+        group: &TaskGroup,
+    ) -> Result<Self, Failure> {
         let objects = &store.objects;
-        let open = match &objects.parts {
+        let state = match &objects.parts {
             Some(parts) => {
                 let begin = || parts.create_multipart(key);
-                Open::Parts(Arc::clone(parts), store.run(Request::Multipart, 0, begin).await?)
+                UploadState::Retryable(
+                    Arc::clone(parts),
+                    store.run(Request::Multipart, /* body_bytes */ 0, begin).await?,
+                )
             }
             None => {
                 let begin = || objects.store.put_multipart(key);
-                Open::Plain(store.run(Request::Multipart, 0, begin).await?)
+                UploadState::Plain(store.run(Request::Multipart, /* body_bytes */ 0, begin).await?)
             }
         };
         let store = Arc::clone(store);
         let key = key.clone();
         let group = group.clone();
-        Ok(Self { store, key, group, open, next: 0 })
+        Ok(Self { store, key, group, state, next_part: 0 })
     }
 
     /// Sends the next part.
-    pub fn send(&mut self, part: Bytes) -> Sending {
-        let at = self.next;
-        self.next += 1;
+    pub fn send(&mut self, part: Bytes) -> PartInFlight {
+        let part_number = self.next_part;
+        self.next_part += 1;
         let store = Arc::clone(&self.store);
         let key = self.key.clone();
         let len = part.len() as u64;
-        match &mut self.open {
-            Open::Parts(parts, id) => {
+        match &mut self.state {
+            UploadState::Retryable(parts, id) => {
                 let parts = Arc::clone(parts);
                 let id = id.clone();
                 async move {
-                    let send = || parts.put_part(&key, &id, at, PutPayload::from(part.clone()));
-                    Ok((at, Some(store.upload(Request::Part, len, send).await?)))
+                    let send =
+                        || parts.put_part(&key, &id, part_number, PutPayload::from(part.clone()));
+                    Ok((part_number, Some(store.upload(Request::Part, len, send).await?)))
                 }
                 .boxed()
             }
-            Open::Plain(upload) => {
+            UploadState::Plain(upload) => {
                 store.counters.request(Request::Part);
                 add(&store.counters.bytes_out, len);
                 // Outside the future, because the order of these calls numbers the parts.
                 let sending = upload.put_part(PutPayload::from(part));
                 async move {
                     sending.await.map_err(Failure::of)?;
-                    Ok((at, None))
+                    Ok((part_number, None))
                 }
                 .boxed()
             }
-            Open::Closed => async { Err(Failure::Condition) }.boxed(),
+            UploadState::Closed => async { Err(Failure::Conflict) }.boxed(),
         }
     }
 
@@ -101,8 +108,8 @@ impl Upload {
         object_bytes: u64,
         is_new: impl Fn(&ObjectMeta) -> bool,
     ) -> Result<(), Failure> {
-        match &mut self.open {
-            Open::Parts(multipart, id) => {
+        match &mut self.state {
+            UploadState::Retryable(multipart, id) => {
                 let parts: Vec<PartId> = parts.into_iter().flatten().collect();
                 let complete = || async {
                     match multipart.complete_multipart(&self.key, id, parts.clone()).await {
@@ -119,34 +126,34 @@ impl Upload {
                         },
                     }
                 };
-                self.store.run(Request::Multipart, 0, complete).await?;
+                self.store.run(Request::Multipart, /* body_bytes */ 0, complete).await?;
             }
-            Open::Plain(upload) => {
+            UploadState::Plain(upload) => {
                 self.store.counters.request(Request::Multipart);
                 upload.complete().await.map_err(Failure::of)?;
             }
-            Open::Closed => {}
+            UploadState::Closed => {}
         }
-        self.open = Open::Closed;
+        self.state = UploadState::Closed;
         Ok(())
     }
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        let open = mem::replace(&mut self.open, Open::Closed);
-        if matches!(open, Open::Closed) || Handle::try_current().is_err() {
+        let state = mem::replace(&mut self.state, UploadState::Closed);
+        if matches!(state, UploadState::Closed) || Handle::try_current().is_err() {
             return;
         }
         let store = Arc::clone(&self.store);
         let key = self.key.clone();
         self.group.spawn("abort upload", async move {
-            let aborted = match open {
-                Open::Parts(parts, id) => {
-                    store.run(Request::Multipart, 0, || parts.abort_multipart(&key, &id)).await
+            let aborted = match state {
+                UploadState::Retryable(parts, id) => {
+                    store.run(Request::Multipart, /* body_bytes */ 0, || parts.abort_multipart(&key, &id)).await
                 }
-                Open::Plain(mut upload) => upload.abort().await.map_err(Failure::of),
-                Open::Closed => Ok(()),
+                UploadState::Plain(mut upload) => upload.abort().await.map_err(Failure::of),
+                UploadState::Closed => Ok(()),
             };
             if let Err(error) = aborted
                 && !matches!(error, Failure::Missing)
@@ -158,5 +165,5 @@ impl Drop for Upload {
 }
 
 fn is_retried(error: &object_store::Error) -> bool {
-    matches!(Verdict::of(error), Verdict::Fault | Verdict::Throttled)
+    matches!(ErrorClass::of(error), ErrorClass::Fault | ErrorClass::Throttled)
 }

@@ -11,10 +11,10 @@ use bbb_store::Error;
 use bbb_sync::{Backoff, with_causes};
 use tokio::time::{self, Instant};
 
-pub use super::answers::Verdict;
+pub use super::answers::ErrorClass;
 use super::{
     answers::ServerFault,
-    attempts::Ending,
+    attempts::AttemptOutcome,
     folder::FolderGone,
     stats::{Counters, Request, add},
     wire::WrongRegion,
@@ -23,7 +23,7 @@ use super::{
 /// The timeout of one attempt, excluding the time for its body.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The transfer rate assumed for timeouts. It is low, because all transfers may share a slow link.
+/// The transfer rate assumed for timeouts. It is low, because all transfers may share a slow network.
 const SLOWEST_BYTES_PER_S: u64 = 256 << 10;
 
 /// The pause after a fault.
@@ -38,9 +38,9 @@ pub enum Failure {
     /// There is no such object.
     #[error("there is no such object")]
     Missing,
-    /// The precondition failed: the object exists or has changed, or another node got in the way of upkeep.
+    /// The precondition failed: the object exists or has changed, or a maintenance job conflicts with another node's.
     #[error("the object already exists, or has changed")]
-    Condition,
+    Conflict,
     /// The bucket is full.
     #[error("the bucket is full: {0}")]
     Full(String),
@@ -74,7 +74,7 @@ pub enum Failure {
 impl Failure {
     /// Converts the error of a request that is not retried.
     pub fn of(error: object_store::Error) -> Self {
-        Self::new(Verdict::of(&error), describe(&error))
+        Self::new(ErrorClass::of(&error), describe(&error))
     }
 
     /// An unknown outcome whose cause is not an error from the bucket.
@@ -82,16 +82,16 @@ impl Failure {
         Self::Unavailable { tries: 1, last: what.into() }
     }
 
-    fn new(verdict: Verdict, last: String) -> Self {
-        match verdict {
-            Verdict::Missing => Self::Missing,
-            Verdict::Condition => Self::Condition,
-            Verdict::Full => Self::Full(last),
-            Verdict::NoBucket => Self::NoBucket(last),
-            Verdict::WrongRegion => Self::WrongRegion(last),
-            Verdict::Gone => Self::Gone(last),
-            Verdict::Refused => Self::Refused(last),
-            Verdict::Throttled | Verdict::Fault => Self::Unavailable { tries: 1, last },
+    fn new(class: ErrorClass, last: String) -> Self {
+        match class {
+            ErrorClass::Missing => Self::Missing,
+            ErrorClass::Conflict => Self::Conflict,
+            ErrorClass::Full => Self::Full(last),
+            ErrorClass::NoBucket => Self::NoBucket(last),
+            ErrorClass::WrongRegion => Self::WrongRegion(last),
+            ErrorClass::Gone => Self::Gone(last),
+            ErrorClass::Refused => Self::Refused(last),
+            ErrorClass::Throttled | ErrorClass::Fault => Self::Unavailable { tries: 1, last },
         }
     }
 
@@ -109,7 +109,7 @@ impl Failure {
     }
 }
 
-/// `None` if the bucket is full, for work that goes on without its write.
+/// Turns [`Failure::Full`] into `Ok(None)`, for callers that can continue without their write.
 pub fn unless_full<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Failure> {
     match outcome {
         Err(Failure::Full(_)) => Ok(None),
@@ -117,13 +117,13 @@ pub fn unless_full<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Failure>
     }
 }
 
-impl Verdict {
+impl ErrorClass {
     /// Classifies an error by the types in its chain.
     pub fn of(error: &object_store::Error) -> Self {
         let mut source: Option<&(dyn StdError + 'static)> = Some(error);
         while let Some(cause) = source {
             if let Some(fault) = cause.downcast_ref::<ServerFault>() {
-                return fault.verdict();
+                return fault.class();
             }
             if cause.is::<WrongRegion>() {
                 return Self::WrongRegion;
@@ -144,7 +144,7 @@ impl Verdict {
             object_store::Error::NotFound { .. } => Self::Missing,
             object_store::Error::AlreadyExists { .. }
             | object_store::Error::Precondition { .. }
-            | object_store::Error::NotModified { .. } => Self::Condition,
+            | object_store::Error::NotModified { .. } => Self::Conflict,
             object_store::Error::PermissionDenied { .. }
             | object_store::Error::Unauthenticated { .. }
             | object_store::Error::NotSupported { .. }
@@ -155,15 +155,15 @@ impl Verdict {
         }
     }
 
-    const fn ending(self, body_bytes: u64) -> Ending {
+    const fn outcome(self, body_bytes: u64) -> AttemptOutcome {
         match self {
-            Self::Missing => Ending::Declined("missing"),
-            Self::Condition => Ending::Declined("precondition_failed"),
-            Self::Full => Ending::Full { body_bytes },
-            Self::NoBucket | Self::Gone => Ending::Failed("no_bucket"),
-            Self::Refused | Self::WrongRegion => Ending::Failed("refused"),
-            Self::Throttled => Ending::Failed("throttled"),
-            Self::Fault => Ending::Failed("fault"),
+            Self::Missing => AttemptOutcome::Declined("missing"),
+            Self::Conflict => AttemptOutcome::Declined("precondition_failed"),
+            Self::Full => AttemptOutcome::Full { body_bytes },
+            Self::NoBucket | Self::Gone => AttemptOutcome::Failed("no_bucket"),
+            Self::Refused | Self::WrongRegion => AttemptOutcome::Failed("refused"),
+            Self::Throttled => AttemptOutcome::Failed("throttled"),
+            Self::Fault => AttemptOutcome::Failed("fault"),
         }
     }
 }
@@ -188,20 +188,20 @@ where
         counters.request(request);
         let began = Instant::now();
         let time = longest.min(ends - began);
-        let (last, verdict) = match time::timeout(time, attempt()).await {
+        let (last, class) = match time::timeout(time, attempt()).await {
             Ok(Ok(done)) => {
-                counters.attempts.record(request.name(), began, Ending::Ok);
+                counters.attempts.record(request.name(), began, AttemptOutcome::Ok);
                 return Ok(done);
             }
-            Ok(Err(error)) => (describe(&error), Verdict::of(&error)),
-            Err(_) => (format!("no answer within {time:?}"), Verdict::Fault),
+            Ok(Err(error)) => (describe(&error), ErrorClass::of(&error)),
+            Err(_) => (format!("no answer within {time:?}"), ErrorClass::Fault),
         };
-        counters.attempts.record(request.name(), began, verdict.ending(body_bytes));
-        match verdict {
-            Verdict::Throttled | Verdict::Fault => add(&counters.faults, 1),
+        counters.attempts.record(request.name(), began, class.outcome(body_bytes));
+        match class {
+            ErrorClass::Throttled | ErrorClass::Fault => add(&counters.faults, 1),
             other => return Err(Failure::new(other, last)),
         }
-        let backoff = if verdict == Verdict::Throttled { THROTTLED_BACKOFF } else { BACKOFF };
+        let backoff = if class == ErrorClass::Throttled { THROTTLED_BACKOFF } else { BACKOFF };
         let pause = backoff.jittered(tries - 1);
         if Instant::now() + pause >= ends {
             return Err(Failure::Unavailable { tries, last });
@@ -241,35 +241,41 @@ mod tests {
     fn classifies_errors() {
         let missing =
             object_store::Error::NotFound { path: String::new(), source: "absent".into() };
-        assert_eq!(Verdict::of(&missing), Verdict::Missing);
-        assert_eq!(Verdict::of(&server(404, "NoSuchBucket")), Verdict::NoBucket);
+        assert_eq!(ErrorClass::of(&missing), ErrorClass::Missing);
+        assert_eq!(ErrorClass::of(&server(404, "NoSuchBucket")), ErrorClass::NoBucket);
         let full = io::Error::from(io::ErrorKind::StorageFull);
-        assert_eq!(Verdict::of(&generic(full)), Verdict::Full);
+        assert_eq!(ErrorClass::of(&generic(full)), ErrorClass::Full);
         let reset = io::Error::from(io::ErrorKind::ConnectionReset);
-        assert_eq!(Verdict::of(&generic(reset)), Verdict::Fault);
+        assert_eq!(ErrorClass::of(&generic(reset)), ErrorClass::Fault);
     }
 
     #[tokio::test(start_paused = true)]
     async fn retries_faults_until_the_deadline() {
         let counters = Counters::default();
         let tries = Cell::new(0);
-        let third_succeeds = run(Duration::from_secs(50), &counters, Request::Get, 0, || {
-            tries.set(tries.get() + 1);
-            let tries = tries.get();
-            async move { if tries < 3 { Err(server(500, "InternalError")) } else { Ok(tries) } }
-        });
+        let third_succeeds =
+            run(Duration::from_secs(50), &counters, Request::Get, /* body_bytes */ 0, || {
+                tries.set(tries.get() + 1);
+                let tries = tries.get();
+                async move { if tries < 3 { Err(server(500, "InternalError")) } else { Ok(tries) } }
+            });
         assert_eq!(third_succeeds.await.unwrap(), 3);
         let began = Instant::now();
-        let never = run(Duration::from_secs(50), &counters, Request::Get, 0, || async {
-            Err::<(), _>(server(503, "SlowDown"))
-        });
+        let never = run(
+            Duration::from_secs(50),
+            &counters,
+            Request::Get,
+            /* body_bytes */ 0,
+            || async { Err::<(), _>(server(503, "SlowDown")) },
+        );
         let failure = never.await.unwrap_err();
         assert!(matches!(failure, Failure::Unavailable { tries, .. } if tries > 8), "{failure}");
         assert!(began.elapsed() <= Duration::from_secs(50));
         // A server that never answers does not use up the deadline at once.
-        let silent = run(Duration::from_secs(50), &counters, Request::Get, 0, || {
-            std::future::pending::<object_store::Result<()>>()
-        });
+        let silent =
+            run(Duration::from_secs(50), &counters, Request::Get, /* body_bytes */ 0, || {
+                std::future::pending::<object_store::Result<()>>()
+            });
         let failure = silent.await.unwrap_err();
         // Two attempts of 20 seconds, and one in the rest of the 50.
         assert!(matches!(failure, Failure::Unavailable { tries: 3, .. }), "{failure}");
@@ -279,9 +285,13 @@ mod tests {
     async fn permanent_errors_are_not_retried() {
         for (error, expected_text) in [(403, "refuses"), (507, "full")] {
             let counters = Counters::default();
-            let refused = run(Duration::from_secs(50), &counters, Request::Put, 0, || async move {
-                Err::<(), _>(server(error, "AccessDenied"))
-            });
+            let refused = run(
+                Duration::from_secs(50),
+                &counters,
+                Request::Put,
+                /* body_bytes */ 0,
+                || async move { Err::<(), _>(server(error, "AccessDenied")) },
+            );
             let failure = refused.await.unwrap_err();
             assert!(failure.to_string().contains(expected_text), "{failure}");
             assert_eq!(counters.stats().put, 1);

@@ -1,4 +1,4 @@
-//! Sends GetBucketLifecycleConfiguration and GetBucketVersioning, which `object_store` lacks.
+//! Reads an S3 bucket's lifecycle rules and versioning state, so that a node can warn about settings that harm the cache. `object_store` lacks both requests (GetBucketLifecycleConfiguration and GetBucketVersioning).
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub struct SettingsClient {
 
 /// Why a setting could not be read.
 #[derive(Debug, thiserror::Error)]
-pub enum Unread {
+pub enum SettingReadError {
     /// The permission is missing, or the server lacks the request.
     #[error("{0}")]
     Refused(String),
@@ -43,18 +43,29 @@ pub enum Unread {
 
 impl SettingsClient {
     /// The XML of a setting, such as `lifecycle`. It is empty if the bucket has no such setting.
-    pub async fn get(&self, setting: &str) -> Result<String, Unread> {
+    pub async fn get(&self, setting: &str) -> Result<String, SettingReadError> {
         // A refusal here is no fault of the bucket, so it stays out of the bucket's counters and health.
         let counters = Counters::default();
-        match retry::run(DEADLINE, &counters, Request::Get, 0, || self.get_once(setting)).await {
+        match retry::run(
+            DEADLINE,
+            &counters,
+            Request::Get,
+            /* body_bytes */ 0,
+            || self.get_once(setting),
+        )
+        .await
+        {
             Ok(answer) => answer,
-            Err(Failure::Refused(why)) => Err(Unread::Refused(why)),
-            Err(failure) => Err(Unread::NoAnswer(failure.to_string())),
+            Err(Failure::Refused(why)) => Err(SettingReadError::Refused(why)),
+            Err(failure) => Err(SettingReadError::NoAnswer(failure.to_string())),
         }
     }
 
     /// One attempt. `retry::run` classifies the outer error; the inner one is final.
-    async fn get_once(&self, setting: &str) -> object_store::Result<Result<String, Unread>> {
+    async fn get_once(
+        &self,
+        setting: &str,
+    ) -> object_store::Result<Result<String, SettingReadError>> {
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.uri_mut() = format!("{}?{setting}=", self.bucket_url).parse().map_err(failed)?;
         let credential = self.credentials.get_credential().await?;
@@ -67,17 +78,20 @@ impl SettingsClient {
                         Ok(Ok(String::new()))
                     }
                     Some(fault)
-                        if fault.verdict() == retry::Verdict::Refused
+                        if fault.class() == retry::ErrorClass::Refused
                             || fault.is_bare_not_found() =>
                     {
-                        Ok(Err(Unread::Refused(with_causes(fault))))
+                        Ok(Err(SettingReadError::Refused(with_causes(fault))))
                     }
                     _ => Err(error),
                 };
             }
         };
         if !response.status().is_success() {
-            return Ok(Err(Unread::Refused(format!("the server answers {}", response.status()))));
+            return Ok(Err(SettingReadError::Refused(format!(
+                "the server answers {}",
+                response.status()
+            ))));
         }
         let body = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await;
         Ok(Ok(String::from_utf8_lossy(&body.map_err(failed)?.to_bytes()).into_owned()))

@@ -1,4 +1,4 @@
-//! Writes of one key by several nodes, which Cloudflare R2 and Google Cloud Storage limit to one a second.
+//! Writes a key that several nodes may write at once. Cloudflare R2 and Google Cloud Storage allow one write a second per key, so a throttled write counts as done once another node's write has landed.
 
 use std::sync::OnceLock;
 
@@ -8,17 +8,16 @@ use crate::{
     answers::ServerFault,
     retry::{Failure, cause},
     stats::Request,
-    store::Store,
+    store::BucketClient,
 };
 
-impl Store {
+impl BucketClient {
     /// Writes an object that other nodes may be writing too, with equivalent content.
     ///
-    /// After the answer 429, it looks at the object before each retry. If the object has been written since the first
-    /// look, it is as new as this write would have made it.
+    /// After each 429, a HEAD reads the object's modification time. If the time has advanced since the first HEAD, the object is as new as this write would have made it.
     pub async fn put_shared(&self, key: &Path, object: PutPayload) -> Result<(), Failure> {
         let objects = &self.objects.store;
-        let first_look = OnceLock::new();
+        let first_modified = OnceLock::new();
         let attempt = || async {
             let Err(error) = objects.put(key, object.clone()).await else { return Ok(()) };
             if cause::<ServerFault>(&error).is_none_or(|fault| fault.status != 429) {
@@ -31,7 +30,7 @@ impl Store {
                 Err(_) => return Err(error),
             };
             // `None`, no object, is less than any time.
-            if modified > *first_look.get_or_init(|| modified) { Ok(()) } else { Err(error) }
+            if modified > *first_modified.get_or_init(|| modified) { Ok(()) } else { Err(error) }
         };
         self.upload(Request::Put, object.content_length() as u64, attempt).await
     }

@@ -1,4 +1,4 @@
-//! Counters of requests and of their outcomes.
+//! Counts a node's requests to the bucket, their bytes and faults, and its garbage collection work, for metrics and logs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -35,9 +35,9 @@ pub struct BucketStats {
     pub damaged: u64,
     /// Objects that were renewed, so that they do not expire.
     pub renewed: u64,
-    /// Objects that this node listed as the collector.
+    /// Objects that this node listed during garbage collection.
     pub listed: u64,
-    /// Objects that this node deleted as the collector.
+    /// Objects that this node deleted during garbage collection.
     pub expired: u64,
     /// Deletion candidates that the final check found in use.
     pub spared: u64,

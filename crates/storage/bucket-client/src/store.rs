@@ -1,5 +1,4 @@
-//! Sends object requests, with retries, counters and a concurrency limit. It does not
-//! interpret the contents of objects.
+//! [`BucketClient`], through which both bucket formats send their requests. It wraps `object_store` with retries, a deadline, counters and a concurrency limit, and does not interpret the contents of objects.
 
 use std::{
     fmt,
@@ -48,6 +47,7 @@ pub enum Backend {
 
 /// The object store clients for one bucket.
 #[derive(Clone)]
+// RENAME: ObjectClients
 pub struct Objects {
     /// The client for all other requests, without retries.
     pub store: Arc<dyn ObjectStore>,
@@ -70,7 +70,7 @@ impl Objects {
 
     /// Uses a store through the basic `ObjectStore` interface only.
     pub fn plain(store: Arc<dyn ObjectStore>) -> Self {
-        let store: Arc<dyn ObjectStore> = Arc::new(ConfirmedHeads(store));
+        let store: Arc<dyn ObjectStore> = Arc::new(ConfirmedHeads { inner: store });
         let backend = Backend::Server { copier: Arc::clone(&store) };
         Self { store, parts: None, bulk: None, backend, settings_client: None }
     }
@@ -106,7 +106,7 @@ impl fmt::Debug for Objects {
 
 /// The part of an object to read.
 #[derive(Clone, Debug)]
-pub enum Part {
+pub enum ReadRange {
     /// The whole object.
     All,
     /// Exactly this range.
@@ -126,8 +126,8 @@ pub struct Fetched {
     pub meta: ObjectMeta,
 }
 
-/// A bucket with retries.
-pub struct Store {
+/// Sends requests to one bucket, with retries.
+pub struct BucketClient {
     /// The clients.
     pub objects: Objects,
     /// The counts of requests and their outcomes.
@@ -141,8 +141,8 @@ pub struct Store {
     space_probe: Option<Path>,
 }
 
-impl Store {
-    /// Sends no request.
+impl BucketClient {
+    /// Wraps the clients. Sends no request.
     pub fn new(objects: Objects, deadline: Duration) -> Self {
         let permits = Semaphore::new(MAX_REQUESTS);
         Self {
@@ -170,7 +170,7 @@ impl Store {
     pub async fn get(
         &self,
         key: &Path,
-        part: Part,
+        part: ReadRange,
         limit_bytes: u64,
         e_tag: Option<&str>,
     ) -> Result<Fetched, Failure> {
@@ -184,14 +184,16 @@ impl Store {
     async fn get_once(
         &self,
         key: &Path,
-        part: &Part,
+        part: &ReadRange,
         limit_bytes: u64,
         e_tag: Option<&str>,
     ) -> object_store::Result<Fetched> {
         let range = match part {
-            Part::All => None,
-            Part::Range(range) | Part::Within(range) => Some(GetRange::Bounded(range.clone())),
-            Part::End(len) => Some(GetRange::Suffix(*len)),
+            ReadRange::All => None,
+            ReadRange::Range(range) | ReadRange::Within(range) => {
+                Some(GetRange::Bounded(range.clone()))
+            }
+            ReadRange::End(len) => Some(GetRange::Suffix(*len)),
         };
         let options =
             GetOptions { range, if_match: e_tag.map(str::to_owned), ..GetOptions::default() };
@@ -199,9 +201,9 @@ impl Store {
         let meta = result.meta.clone();
         let len = result.range.end - result.range.start;
         let expected = match part {
-            Part::Range(range) => Some(range.clone()),
-            Part::Within(range) => Some(range.start..range.end.min(meta.size)),
-            Part::All | Part::End(_) => None,
+            ReadRange::Range(range) => Some(range.clone()),
+            ReadRange::Within(range) => Some(range.start..range.end.min(meta.size)),
+            ReadRange::All | ReadRange::End(_) => None,
         };
         if let Some(range) = expected.filter(|range| *range != result.range) {
             return Err(broken(format!(
@@ -214,14 +216,14 @@ impl Store {
         let bytes = match result.payload {
             // One trip to a blocking thread, where a stream would take one for every few kilobytes.
             GetResultPayload::File(..) if len <= limit_bytes => result.bytes().await?,
-            _ => gather(result.into_stream(), len as usize).await?,
+            _ => read_exact(result.into_stream(), len as usize).await?,
         };
         Ok(Fetched { bytes, meta })
     }
 
     /// Reads an object's metadata.
     pub async fn head(&self, key: &Path) -> Result<ObjectMeta, Failure> {
-        self.run(Request::Head, 0, || self.objects.store.head(key)).await
+        self.run(Request::Head, /* body_bytes */ 0, || self.objects.store.head(key)).await
     }
 
     /// Writes an object, replacing any existing one.
@@ -229,12 +231,12 @@ impl Store {
         self.put_in_mode(key, payload, PutMode::Overwrite).await
     }
 
-    /// Writes an object only if there is none; [`Failure::Condition`] if there is.
+    /// Writes an object only if there is none; [`Failure::Conflict`] if there is.
     pub async fn create(&self, key: &Path, payload: PutPayload) -> Result<(), Failure> {
         self.put_in_mode(key, payload, PutMode::Create).await
     }
 
-    /// Replaces the given version of an object; [`Failure::Condition`] if the version differs.
+    /// Replaces the given version of an object; [`Failure::Conflict`] if the version differs.
     pub async fn replace(
         &self,
         key: &Path,
@@ -289,7 +291,8 @@ impl Store {
 
     /// Deletes an object. A missing object is not an error.
     pub async fn delete(&self, key: &Path) -> Result<(), Failure> {
-        match self.run(Request::Delete, 0, || self.objects.store.delete(key)).await {
+        match self.run(Request::Delete, /* body_bytes */ 0, || self.objects.store.delete(key)).await
+        {
             Ok(()) | Err(Failure::Missing) => Ok(()),
             Err(failure) => Err(failure),
         }
@@ -333,7 +336,7 @@ impl Store {
 }
 
 /// Reads the first `len` bytes of a body. Fails if the body is shorter.
-async fn gather(
+async fn read_exact(
     mut body: BoxStream<'static, object_store::Result<Bytes>>,
     len: usize,
 ) -> object_store::Result<Bytes> {
@@ -362,7 +365,7 @@ fn broken(what: String) -> object_store::Error {
     object_store::Error::Generic { store: "bucket", source: what.into() }
 }
 
-impl fmt::Debug for Store {
+impl fmt::Debug for BucketClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.objects.fmt(f)
     }
@@ -380,10 +383,10 @@ mod tests {
             let pieces: Vec<_> = pieces.iter().map(|piece| Ok(Bytes::from(*piece))).collect();
             stream::iter(pieces).boxed()
         };
-        assert_eq!(gather(body(&["whole"]), 5).await.unwrap(), "whole");
-        assert_eq!(gather(body(&["in", "", " two"]), 6).await.unwrap(), "in two");
-        assert_eq!(gather(body(&["far ", "too long"]), 5).await.unwrap(), "far t");
-        assert_eq!(gather(body(&[]), 0).await.unwrap(), "");
-        assert!(gather(body(&["cut", " off"]), 8).await.is_err());
+        assert_eq!(read_exact(body(&["whole"]), 5).await.unwrap(), "whole");
+        assert_eq!(read_exact(body(&["in", "", " two"]), 6).await.unwrap(), "in two");
+        assert_eq!(read_exact(body(&["far ", "too long"]), 5).await.unwrap(), "far t");
+        assert_eq!(read_exact(body(&[]), 0).await.unwrap(), "");
+        assert!(read_exact(body(&["cut", " off"]), 8).await.is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! The HTTP clients below `wire.rs`. They obey [`NoProxy`], and need CA certificates only for `https://`.
+//! Sends the HTTP requests to the bucket, through the environment's proxy or directly as [`NoProxy`] says. An `http://` endpoint works even on a machine without CA certificates.
 
 use std::sync::Arc;
 

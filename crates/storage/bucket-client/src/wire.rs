@@ -1,4 +1,4 @@
-//! An HTTP layer below `object_store` that applies `answers.rs` to every response.
+//! An HTTP middleware below `object_store` that turns error responses into typed errors, by the table in `answers.rs`.
 //!
 //! `object_store` classifies errors by HTTP status alone and does not always expose even that. But
 //! a proxy's 404 must not look like a missing object, nor a full bucket like a server fault.
@@ -16,7 +16,7 @@ use object_store::{
 };
 
 use crate::{
-    answers::{ServerFault, Verdict, element},
+    answers::{ErrorClass, ServerFault, element},
     transport::Transport,
 };
 
@@ -98,24 +98,24 @@ impl WrongRegion {
 
 /// The HTTP connector for all stores and their token services.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Wire {
+pub(super) struct BucketConnector {
     /// Certificate authorities to trust besides the system's.
-    pub(super) authorities: Vec<Certificate>,
+    pub(super) ca_certificates: Vec<Certificate>,
 }
 
-impl HttpConnector for Wire {
+impl HttpConnector for BucketConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let authorities = self.authorities.iter().cloned();
-        let options = authorities.fold(options.clone(), ClientOptions::with_root_certificate);
-        Ok(HttpClient::new(Service(Transport::new(options)?)))
+        let ca_certificates = self.ca_certificates.iter().cloned();
+        let options = ca_certificates.fold(options.clone(), ClientOptions::with_root_certificate);
+        Ok(HttpClient::new(ClassifyingService(Transport::new(options)?)))
     }
 }
 
 #[derive(Debug)]
-struct Service(Transport);
+struct ClassifyingService(Transport);
 
 #[async_trait]
-impl HttpService for Service {
+impl HttpService for ClassifyingService {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         // The HTTP client leaves out the length of an empty body, as in a copy. Google Cloud Storage then answers 411.
         // Not `is_empty`: `object_store` 0.14 has it inverted for the body of an upload.
@@ -144,7 +144,7 @@ impl HttpService for Service {
         let error = &error[..error.len().min(MAX_ERROR_BYTES)];
         let fault = with_headers(ServerFault::parse(status, error), &parts.headers, is_head);
         // For these two, the library makes the errors that its callers match on, except in a multipart upload.
-        if matches!(fault.verdict(), Verdict::Missing | Verdict::Condition)
+        if matches!(fault.class(), ErrorClass::Missing | ErrorClass::Conflict)
             && fault.code != "NoSuchUpload"
         {
             return Ok(HttpResponse::from_parts(parts, body.into()));
@@ -172,7 +172,7 @@ fn body_check(request: &HttpRequest) -> Option<fn(&[u8]) -> bool> {
     }
 }
 
-/// Adds what the headers of the response say.
+/// Completes the error's code, message and date from the response headers.
 fn with_headers(mut fault: ServerFault, headers: &HeaderMap, is_head: bool) -> ServerFault {
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
     // Garage sends no request ID, but gives the type of the error that a HEAD omits.

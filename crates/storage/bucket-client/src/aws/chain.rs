@@ -1,8 +1,6 @@
-//! Follows `source_profile` from an AWS profile to its first keys, and fetches the profile's keys.
+//! Resolves an AWS profile to credentials, including role chaining by `source_profile`.
 //!
-//! A chain is a source of first keys and the roles that are assumed with them, each with the keys
-//! of the one before. The rules are those of "Assume role credential provider" in the reference of
-//! the AWS SDKs.
+//! A chain starts with source credentials (static, web identity, SSO or a program), and then assumes each role with the credentials of the step before. The rules are those of "Assume role credential provider" in the reference of the AWS SDKs.
 
 use async_trait::async_trait;
 use object_store::aws::AwsCredential;
@@ -14,25 +12,25 @@ use super::{
     sso::SsoRole,
     sts::Role,
 };
-use crate::credentials::{ExpiringKeys, FetchKeys, KeysError, permanent};
+use crate::credentials::{CredentialsError, ExpiringCredentials, FetchCredentials, permanent};
 
-/// How a profile gets its keys.
-pub(super) struct Chain {
-    pub(super) first: FirstKeys,
+/// How a profile gets its credentials.
+pub(super) struct RoleChain {
+    pub(super) first: SourceCredentials,
     /// In the order in which they are assumed.
     pub(super) roles: Vec<Role>,
 }
 
 /// The source at the start of a chain.
-pub(super) enum FirstKeys {
+pub(super) enum SourceCredentials {
     Static(AwsCredential),
     WebIdentity { token_file: String, role: Role },
     Sso(SsoRole),
     Process(CredentialProcess),
 }
 
-impl Chain {
-    /// Reads the profile's files. `None` if the profile names no source of keys. An error says what
+impl RoleChain {
+    /// Reads the profile's files. `None` if the profile names no source of credentials. An error says what
     /// is wrong with the settings.
     pub(super) fn of(profile: &Profile) -> Result<Option<Self>, String> {
         let mut profile = profile.clone();
@@ -46,7 +44,7 @@ impl Chain {
             let settings = profile.read().map_err(|error| error.to_string())?;
             if let Some((arn, source)) = role_and_source(&settings, is_source) {
                 roles.insert(0, Role::of(arn, &settings).checked().map_err(located)?);
-                // A profile that names itself assumes its role with its own keys.
+                // A profile that names itself assumes its role with its own credentials.
                 if source != profile.name {
                     let is_cycle = names.contains(&source);
                     names.push(source.clone());
@@ -60,7 +58,7 @@ impl Chain {
                     continue;
                 }
             }
-            return match FirstKeys::of(&profile, &settings).map_err(located)? {
+            return match SourceCredentials::of(&profile, &settings).map_err(located)? {
                 Some(first) => Ok(Some(Self { first, roles })),
                 None if roles.is_empty() => Ok(None),
                 None => Err(located(settings.why_no_keys())),
@@ -68,14 +66,14 @@ impl Chain {
         }
     }
 
-    async fn fetch(self, services: &AwsServices) -> Result<ExpiringKeys, KeysError> {
+    async fn fetch(self, services: &AwsServices) -> Result<ExpiringCredentials, CredentialsError> {
         let mut keys = match self.first {
-            FirstKeys::Static(keys) => ExpiringKeys::new(keys, None)?,
-            FirstKeys::WebIdentity { token_file, role } => {
+            SourceCredentials::Static(keys) => ExpiringCredentials::new(keys, None)?,
+            SourceCredentials::WebIdentity { token_file, role } => {
                 role.assume_with_web_identity(services, &token_file).await?
             }
-            FirstKeys::Sso(role) => role.fetch(services).await?,
-            FirstKeys::Process(process) => process.run().await?,
+            SourceCredentials::Sso(role) => role.fetch(services).await?,
+            SourceCredentials::Process(process) => process.run().await?,
         };
         for role in self.roles {
             keys = role.assume(services, &keys.keys).await?;
@@ -84,7 +82,7 @@ impl Chain {
     }
 }
 
-/// The `role_arn` and `source_profile` to follow. A source profile's own keys end the chain.
+/// The `role_arn` and `source_profile` to follow. A source profile's own credentials end the chain.
 fn role_and_source(settings: &ProfileSettings, is_source: bool) -> Option<(String, String)> {
     if is_source && settings.keys().is_some() || settings.has("web_identity_token_file") {
         return None;
@@ -92,7 +90,7 @@ fn role_and_source(settings: &ProfileSettings, is_source: bool) -> Option<(Strin
     settings.get("role_arn").zip(settings.get("source_profile"))
 }
 
-impl FirstKeys {
+impl SourceCredentials {
     fn of(profile: &Profile, settings: &ProfileSettings) -> Result<Option<Self>, String> {
         if let Some(keys) = settings.keys() {
             return Ok(Some(Self::Static(keys)));
@@ -101,7 +99,7 @@ impl FirstKeys {
             if let Some(token_file) = settings.get("web_identity_token_file") {
                 return Ok(Some(Self::WebIdentity { token_file, role: Role::of(arn, settings) }));
             }
-            // The keys of the sources below would not be those of the role.
+            // The credentials of the sources below would not be those of the role.
             if !settings.has("source_profile") {
                 return Ok(None);
             }
@@ -114,19 +112,19 @@ impl FirstKeys {
     }
 }
 
-/// Fetches the keys of a profile. Each fetch reads the files again, so source keys can be rotated.
-pub(super) struct ChainKeys {
+/// Fetches the credentials of a profile. Each fetch reads the files again, so source credentials can be rotated.
+pub(super) struct RoleChainSource {
     pub(super) profile: Profile,
     pub(super) services: AwsServices,
 }
 
 #[async_trait]
-impl FetchKeys for ChainKeys {
-    async fn fetch(&self) -> Result<ExpiringKeys, KeysError> {
+impl FetchCredentials for RoleChainSource {
+    async fn fetch(&self) -> Result<ExpiringCredentials, CredentialsError> {
         let unusable =
             |what: &str| permanent(format!("'{}' cannot be used: {what}", self.profile.name));
-        // Blocks for small local files, once in the lifetime of the keys.
-        let chain = Chain::of(&self.profile).map_err(|what| unusable(&what))?;
+        // Blocks for small local files, once in the lifetime of the credentials.
+        let chain = RoleChain::of(&self.profile).map_err(|what| unusable(&what))?;
         let chain = chain.ok_or_else(|| unusable("it no longer names a source of keys"))?;
         chain.fetch(&self.services).await
     }

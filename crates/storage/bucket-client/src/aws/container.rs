@@ -18,8 +18,8 @@ use serde::Deserialize;
 use super::services::{CALL_TIMEOUT, MAX_RESPONSE_BYTES};
 use crate::{
     BucketError,
-    credentials::{ExpiringKeys, FetchKeys, KeysError, parse_time},
-    wire::Wire,
+    credentials::{CredentialsError, ExpiringCredentials, FetchCredentials, parse_time},
+    wire::BucketConnector,
 };
 
 /// The agents of ECS and EKS. Besides loopback, only they may be called without TLS.
@@ -29,8 +29,8 @@ const AGENTS: [IpAddr; 3] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
 ];
 
-/// Fetches the keys of a container.
-pub(super) struct ContainerKeys {
+/// Fetches the credentials of a container.
+pub(super) struct ContainerSource {
     uri: Uri,
     token: Option<HeaderValue>,
     client: HttpClient,
@@ -45,9 +45,13 @@ struct ContainerResponse {
     expiration: Option<String>,
 }
 
-impl ContainerKeys {
+impl ContainerSource {
     /// Checks the values of the variables. Sends no request.
-    pub(super) fn new(uri: &str, token: Option<&str>, wire: &Wire) -> Result<Self, BucketError> {
+    pub(super) fn new(
+        uri: &str,
+        token: Option<&str>,
+        connector: &BucketConnector,
+    ) -> Result<Self, BucketError> {
         let invalid = |what: &str| BucketError::Settings { what: what.to_owned() };
         let uri = uri.parse().ok().filter(is_allowed).ok_or_else(|| {
             invalid(
@@ -59,14 +63,14 @@ impl ContainerKeys {
         let token = token
             .map_err(|_| invalid("AWS_CONTAINER_AUTHORIZATION_TOKEN has a control character"))?;
         let options = ClientOptions::new().with_allow_http(true).with_timeout(CALL_TIMEOUT);
-        let client = wire.connect(&options).map_err(|error| invalid(&error.to_string()))?;
+        let client = connector.connect(&options).map_err(|error| invalid(&error.to_string()))?;
         Ok(Self { uri, token, client })
     }
 }
 
 #[async_trait]
-impl FetchKeys for ContainerKeys {
-    async fn fetch(&self) -> Result<ExpiringKeys, KeysError> {
+impl FetchCredentials for ContainerSource {
+    async fn fetch(&self) -> Result<ExpiringCredentials, CredentialsError> {
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.uri_mut() = self.uri.clone();
         request.headers_mut().extend(self.token.clone().map(|token| (AUTHORIZATION, token)));
@@ -86,7 +90,7 @@ impl FetchKeys for ContainerKeys {
             secret_key: issued.secret_access_key,
             token: issued.token,
         };
-        ExpiringKeys::new(keys, expires.transpose()?)
+        ExpiringCredentials::new(keys, expires.transpose()?)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Gets the keys of an AWS profile from the program that its `credential_process` names.
+//! Gets the credentials of an AWS profile from the program that its `credential_process` names.
 //!
 //! The format is that of "Process credential provider" in the reference of the AWS SDKs. Errors
 //! quote neither the program's arguments nor its output, because any of them may be a secret.
@@ -18,7 +18,7 @@ use rustix::{
 use serde::Deserialize;
 use tokio::time;
 
-use crate::credentials::{ExpiringKeys, KeysError, parse_time, permanent};
+use crate::credentials::{CredentialsError, ExpiringCredentials, parse_time, permanent};
 
 /// Shorter than the probe of the bucket at start, so that its error names the program.
 const TIMEOUT: Duration = Duration::from_secs(8);
@@ -28,7 +28,7 @@ const MAX_OUTPUT_BYTES: usize = 64 << 10;
 /// How often the program's output is read, and its exit checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A command that prints keys.
+/// A command that prints credentials.
 pub(super) struct CredentialProcess {
     program: String,
     arguments: Vec<String>,
@@ -54,7 +54,7 @@ impl CredentialProcess {
     }
 
     /// Runs the program. Dropping the future kills its process group.
-    pub(super) async fn run(&self) -> Result<ExpiringKeys, KeysError> {
+    pub(super) async fn run(&self) -> Result<ExpiringCredentials, CredentialsError> {
         let failed = |what: &str| {
             permanent(format!(
                 "the credential_process {} {what}; run it as the node's user to see its output",
@@ -80,8 +80,8 @@ impl CredentialProcess {
             secret_key: printed.secret_access_key,
             token: printed.session_token.filter(|token| !token.is_empty()),
         };
-        let keys = ExpiringKeys::new(keys, expires.transpose()?)?;
-        if !keys.outlast(Duration::ZERO) {
+        let keys = ExpiringCredentials::new(keys, expires.transpose()?)?;
+        if !keys.are_valid_for(Duration::ZERO) {
             return Err(failed("printed keys that have expired"));
         }
         Ok(keys)

@@ -1,4 +1,4 @@
-//! A profile of the AWS tools, and a credential provider that follows changes of its keys.
+//! Reads an AWS profile from `~/.aws/credentials` and `~/.aws/config`. Its static credentials are read again every minute, so that they can be rotated without a restart.
 
 use std::{
     collections::HashMap,
@@ -27,7 +27,9 @@ pub(super) struct Profile {
 
 /// The settings of a profile, one map for each file that defines it.
 #[derive(Default)]
-pub(super) struct ProfileSettings(Vec<HashMap<String, String>>);
+pub(super) struct ProfileSettings {
+    sections: Vec<HashMap<String, String>>,
+}
 
 impl Profile {
     /// Reads the files. A missing file is not an error.
@@ -55,22 +57,22 @@ impl Profile {
                 Err(error) => return Err(io::Error::other(format!("{}: {error}", path.display()))),
             }
         }
-        Ok(ProfileSettings(sections))
+        Ok(ProfileSettings { sections })
     }
 }
 
 impl ProfileSettings {
     pub(super) fn get(&self, name: &str) -> Option<String> {
-        self.0.iter().find_map(|section| section.get(name).cloned())
+        self.sections.iter().find_map(|section| section.get(name).cloned())
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|section| section.contains_key(name))
+        self.sections.iter().any(|section| section.contains_key(name))
     }
 
     /// The keys of the first file that has both. Keys of different files are never mixed.
     pub(super) fn keys(&self) -> Option<AwsCredential> {
-        self.0.iter().find_map(|section| {
+        self.sections.iter().find_map(|section| {
             Some(AwsCredential {
                 key_id: section.get("aws_access_key_id")?.clone(),
                 secret_key: section.get("aws_secret_access_key")?.clone(),
@@ -81,7 +83,7 @@ impl ProfileSettings {
 
     /// Why the settings name no complete source of keys.
     pub(super) fn why_no_keys(&self) -> String {
-        if self.0.is_empty() {
+        if self.sections.is_empty() {
             return "there is neither [NAME] in the credentials file nor [profile NAME] in the config file".to_owned();
         }
         let needs_source = if self.has("source_profile") {
@@ -104,19 +106,19 @@ impl ProfileSettings {
 
 /// Provides the keys of a profile and follows changes of its files.
 #[derive(Debug)]
-pub(super) struct ProfileKeys {
+pub(super) struct ProfileProvider {
     profile: Profile,
     last_read: Mutex<(Instant, Arc<AwsCredential>)>,
 }
 
-impl ProfileKeys {
+impl ProfileProvider {
     pub(super) fn new(profile: Profile, keys: AwsCredential) -> Self {
         Self { profile, last_read: Mutex::new((Instant::now(), Arc::new(keys))) }
     }
 }
 
 #[async_trait]
-impl CredentialProvider for ProfileKeys {
+impl CredentialProvider for ProfileProvider {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {

@@ -1,4 +1,4 @@
-//! The HTTP client for the AWS services that issue keys: STS and IAM Identity Center (SSO).
+//! The HTTP client for the AWS services that issue credentials: STS and IAM Identity Center (SSO).
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use http::StatusCode;
 use http_body_util::{BodyExt as _, Limited};
 use reqwest::{Certificate, Client, Request, Url, redirect};
 
-use crate::credentials::{KeysError, permanent};
+use crate::credentials::{CredentialsError, permanent};
 
-/// The limits on one call to a service that issues keys.
+/// The limits on one call to a service that issues credentials.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// A service that issues keys or tokens.
+/// A service that issues credentials or tokens.
 #[derive(Clone, Copy)]
 pub(super) enum AwsService {
     Sts,
-    /// Exchanges the token of `aws sso login` for keys.
+    /// Exchanges the token of `aws sso login` for credentials.
     SsoPortal,
     /// Renews that token.
     SsoOidc,
@@ -46,10 +46,10 @@ impl AwsService {
     }
 }
 
-/// The trusted authorities, and the endpoints that the environment sets in place of Amazon's.
+/// The trusted CAs, and the endpoints that the environment sets in place of Amazon's.
 pub(super) struct AwsServices {
-    /// Those besides the system's.
-    pub(super) authorities: Vec<Certificate>,
+    /// The CAs to trust besides the system's.
+    pub(super) ca_certificates: Vec<Certificate>,
     /// The bucket's region, in which roles are assumed.
     pub(super) region: String,
     pub(super) sts: Option<String>,
@@ -64,7 +64,7 @@ impl AwsServices {
         service: AwsService,
         region: &str,
         path: &str,
-    ) -> Result<Url, KeysError> {
+    ) -> Result<Url, CredentialsError> {
         let configured = match service {
             AwsService::Sts => &self.sts,
             AwsService::SsoPortal => &self.sso_portal,
@@ -85,7 +85,7 @@ impl AwsServices {
         &self,
         service: AwsService,
         request: Request,
-    ) -> Result<(StatusCode, Bytes), KeysError> {
+    ) -> Result<(StatusCode, Bytes), CredentialsError> {
         let server = request.url().origin().ascii_serialization();
         let called = async {
             let response = self.client(request.url())?.execute(request).await?;
@@ -93,7 +93,7 @@ impl AwsServices {
             let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
             Ok((head.status, body.to_bytes()))
         };
-        called.await.map_err(|error: KeysError| {
+        called.await.map_err(|error: CredentialsError| {
             let cause = with_causes(&*error);
             let variable = service.variable();
             format!("the call to {server} failed: {cause}; check the network and {variable}").into()
@@ -104,7 +104,7 @@ impl AwsServices {
     fn client(&self, url: &Url) -> reqwest::Result<Client> {
         bbb_outbound::http_client(url, |builder| {
             builder
-                .tls_certs_merge(self.authorities.clone())
+                .tls_certs_merge(self.ca_certificates.clone())
                 .redirect(redirect::Policy::none())
                 .timeout(CALL_TIMEOUT)
                 .user_agent(concat!("buildbuildbuild/", env!("CARGO_PKG_VERSION")))
@@ -113,7 +113,7 @@ impl AwsServices {
 }
 
 /// The error for an unsuccessful status. `remedy` is added unless the service is failing or busy.
-pub(super) fn status_error(status: StatusCode, message: &str, remedy: &str) -> KeysError {
+pub(super) fn status_error(status: StatusCode, message: &str, remedy: &str) -> CredentialsError {
     if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
         format!("{message}; try again later").into()
     } else {

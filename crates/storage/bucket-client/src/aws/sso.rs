@@ -1,7 +1,7 @@
-//! Gets the keys of an AWS profile from IAM Identity Center (SSO).
+//! Gets the credentials of an AWS profile from IAM Identity Center (SSO).
 //!
 //! `aws sso login` writes an access token to `~/.aws/sso/cache`, which the call GetRoleCredentials
-//! exchanges for keys. The token of an `sso_session` comes with a refresh token, with which the call
+//! exchanges for credentials. The token of an `sso_session` comes with a refresh token, with which the call
 //! CreateToken renews it until the login ends.
 
 use std::{
@@ -23,7 +23,9 @@ use super::{
     profile::{Profile, ProfileSettings},
     services::{AwsService, AwsServices, status_error},
 };
-use crate::credentials::{ExpiringKeys, KeysError, RENEW_BEFORE, parse_time, permanent};
+use crate::credentials::{
+    CredentialsError, ExpiringCredentials, RENEW_BEFORE, parse_time, permanent,
+};
 
 /// A role in an account, and the login that grants it.
 pub(super) struct SsoRole {
@@ -99,8 +101,11 @@ impl SsoRole {
         }))
     }
 
-    /// Gets the role's keys with the cached token.
-    pub(super) async fn fetch(&self, services: &AwsServices) -> Result<ExpiringKeys, KeysError> {
+    /// Gets the role's credentials with the cached token.
+    pub(super) async fn fetch(
+        &self,
+        services: &AwsServices,
+    ) -> Result<ExpiringCredentials, CredentialsError> {
         let Self { account_id, role_name, .. } = self;
         let mut url =
             services.url(AwsService::SsoPortal, &self.region, "/federation/credentials")?;
@@ -127,11 +132,14 @@ impl SsoRole {
             secret_key: issued.secret_access_key,
             token: Some(issued.session_token),
         };
-        ExpiringKeys::new(keys, UNIX_EPOCH.checked_add(Duration::from_millis(issued.expiration)))
+        ExpiringCredentials::new(
+            keys,
+            UNIX_EPOCH.checked_add(Duration::from_millis(issued.expiration)),
+        )
     }
 
     /// Reads the token, and renews it if it expires soon.
-    async fn access_token(&self, services: &AwsServices) -> Result<HeaderValue, KeysError> {
+    async fn access_token(&self, services: &AwsServices) -> Result<HeaderValue, CredentialsError> {
         let unusable = |what: &str| {
             let file = self.token_file.display();
             permanent(format!("the SSO token in {file} {what}; {}", self.login_remedy))
@@ -164,7 +172,7 @@ impl SsoRole {
         services: &AwsServices,
         request: &Value,
         token: &mut CachedToken,
-    ) -> Result<(), KeysError> {
+    ) -> Result<(), CredentialsError> {
         let url = services.url(AwsService::SsoOidc, &self.region, "/token")?;
         let post = http::Request::post(url.as_str()).header(CONTENT_TYPE, "application/json");
         let post = post.body(request.to_string())?.try_into()?;

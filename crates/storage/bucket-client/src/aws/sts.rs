@@ -15,7 +15,7 @@ use super::{
     profile::ProfileSettings,
     services::{AwsService, AwsServices, status_error},
 };
-use crate::credentials::{ExpiringKeys, KeysError, parse_time, permanent};
+use crate::credentials::{CredentialsError, ExpiringCredentials, parse_time, permanent};
 
 /// The session name of a profile without `role_session_name`.
 pub(super) const DEFAULT_SESSION_NAME: &str = "buildbuildbuild";
@@ -96,24 +96,24 @@ impl Role {
         Ok(self)
     }
 
-    /// Gets the role's keys by a call that is signed with `keys`.
+    /// Gets the role's credentials by a call that is signed with `keys`.
     pub(super) async fn assume(
         &self,
         services: &AwsServices,
         keys: &AwsCredential,
-    ) -> Result<ExpiringKeys, KeysError> {
+    ) -> Result<ExpiringCredentials, CredentialsError> {
         let external_id = ("ExternalId", self.external_id.as_deref());
         let mut request = self.request(services, "AssumeRole", external_id)?;
         AwsAuthorizer::new(keys, "sts", &services.region).try_authorize(&mut request, None)?;
         self.send(services, request, keys.token.as_deref()).await
     }
 
-    /// Gets the role's keys for the OpenID Connect token in `token_file`.
+    /// Gets the role's credentials for the OpenID Connect token in `token_file`.
     pub(super) async fn assume_with_web_identity(
         &self,
         services: &AwsServices,
         token_file: &str,
-    ) -> Result<ExpiringKeys, KeysError> {
+    ) -> Result<ExpiringCredentials, CredentialsError> {
         let token = fs::read_to_string(token_file).map_err(|error| {
             permanent(format!("cannot read {token_file}: {error}; check web_identity_token_file"))
         })?;
@@ -129,7 +129,7 @@ impl Role {
         services: &AwsServices,
         action: &str,
         parameter: (&str, Option<&str>),
-    ) -> Result<http::Request<HttpRequestBody>, KeysError> {
+    ) -> Result<http::Request<HttpRequestBody>, CredentialsError> {
         // Parameters without a value are left out.
         let form = serde_urlencoded::to_string([
             ("Action", Some(action)),
@@ -150,7 +150,7 @@ impl Role {
         services: &AwsServices,
         request: http::Request<HttpRequestBody>,
         token: Option<&str>,
-    ) -> Result<ExpiringKeys, KeysError> {
+    ) -> Result<ExpiringCredentials, CredentialsError> {
         let request = request.map(|body| body.as_bytes().cloned().unwrap_or_else(Bytes::new));
         let (status, body) = services.call(AwsService::Sts, request.try_into()?).await?;
         if !status.is_success() {
@@ -173,10 +173,10 @@ impl Role {
             secret_key: issued.secret_access_key,
             token: Some(issued.session_token),
         };
-        ExpiringKeys::new(keys, Some(expires))
+        ExpiringCredentials::new(keys, Some(expires))
     }
 
-    fn refusal(&self, status: StatusCode, body: &[u8], token: Option<&str>) -> KeysError {
+    fn refusal(&self, status: StatusCode, body: &[u8], token: Option<&str>) -> CredentialsError {
         let response: ErrorResponse = quick_xml::de::from_reader(body).unwrap_or_default();
         let ErrorDetails { code, message } = response.error;
         // After a wrong signature, the later lines repeat the request's headers.

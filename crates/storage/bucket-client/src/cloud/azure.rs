@@ -16,7 +16,7 @@ use crate::{
     Objects,
     credentials::library::{ExpiryObserver, renewing_blocking},
     http_options::{base_options, no_retries},
-    wire::Wire,
+    wire::BucketConnector,
 };
 use container::Container;
 
@@ -51,7 +51,7 @@ pub(super) const VARIABLES: [(&str, CloudVariable); 13] = [
 
 /// A value, and the variable that it comes from.
 #[derive(Clone, Copy)]
-struct Found<'a> {
+struct SourcedValue<'a> {
     variable: &'static str,
     value: &'a str,
 }
@@ -61,19 +61,20 @@ fn find<'a>(
     environment: &'a CloudEnvironment,
     variables: &[&'static str],
     field: Option<&str>,
-) -> Option<Found<'a>> {
-    let of_variable = |&variable| Some(Found { variable, value: environment.get(variable)? });
+) -> Option<SourcedValue<'a>> {
+    let of_variable =
+        |&variable| Some(SourcedValue { variable, value: environment.get(variable)? });
     variables.iter().find_map(of_variable).or_else(|| {
         let field = field?;
         let mut fields =
             environment.get(CONNECTION)?.split(';').filter_map(|it| it.split_once('='));
         let (_, value) = fields.find(|(name, _)| name.trim().eq_ignore_ascii_case(field))?;
-        Some(Found { variable: CONNECTION, value: value.trim() })
+        Some(SourcedValue { variable: CONNECTION, value: value.trim() })
     })
 }
 
 /// The configured credentials. Without any, `object_store` asks for the machine's managed identity.
-fn credentials(environment: &CloudEnvironment) -> Option<(AzureConfigKey, Found<'_>)> {
+fn credentials(environment: &CloudEnvironment) -> Option<(AzureConfigKey, SourcedValue<'_>)> {
     let uses_cli =
         find(environment, &[USE_CLI], None).filter(|it| it.value.eq_ignore_ascii_case("true"));
     let sources = [
@@ -87,7 +88,7 @@ fn credentials(environment: &CloudEnvironment) -> Option<(AzureConfigKey, Found<
 }
 
 /// The variable that the credentials come from. `None` means the machine's identity.
-pub(super) fn key_source(environment: &CloudEnvironment) -> Option<String> {
+pub(super) fn credential_source(environment: &CloudEnvironment) -> Option<String> {
     credentials(environment).map(|(_, found)| found.variable.to_owned())
 }
 
@@ -99,14 +100,14 @@ pub(super) fn connect(
 ) -> Result<Objects, String> {
     let (account, account_url) = account(environment, endpoint)?;
     let options = base_options().with_allow_http(account_url.starts_with("http://"));
-    let wire = Wire::default();
+    let connector = BucketConnector::default();
     let mut builder = MicrosoftAzureBuilder::new()
         .with_account(&account)
         .with_container_name(container)
         .with_endpoint(account_url.clone())
         .with_retry(no_retries())
         .with_client_options(options.clone())
-        .with_http_connector(wire.clone());
+        .with_http_connector(connector.clone());
     for (key, variable) in [
         (AzureConfigKey::ClientId, CLIENT),
         (AzureConfigKey::AuthorityId, TENANT),
@@ -119,7 +120,7 @@ pub(super) fn connect(
         }
     }
     let credentials = credentials(environment);
-    if let Some((key, Found { variable, value })) = credentials {
+    if let Some((key, SourcedValue { variable, value })) = credentials {
         // Without both, `object_store` would go on to the machine's identity.
         let names_application = environment.get(CLIENT).and(environment.get(TENANT)).is_some();
         if [TOKEN_FILE, CLIENT_SECRET].contains(&variable) && !names_application {
@@ -133,7 +134,7 @@ pub(super) fn connect(
     };
     let kind = credentials.map(|(key, _)| key);
     if !matches!(kind, Some(AzureConfigKey::AccessKey | AzureConfigKey::SasKey)) {
-        let observer = ExpiryObserver::new(wire.clone());
+        let observer = ExpiryObserver::new(connector.clone());
         let client = builder.clone().with_http_connector(observer.clone()).build();
         let client = client.map_err(unusable)?;
         builder = builder.with_credentials(if kind == Some(AzureConfigKey::UseAzureCli) {
@@ -143,7 +144,7 @@ pub(super) fn connect(
         });
     }
     let store = builder.build().map_err(unusable)?;
-    let http = wire.connect(&options).map_err(|error| with_causes(&error))?;
+    let http = connector.connect(&options).map_err(|error| with_causes(&error))?;
     let url = format!("{account_url}/{container}").parse();
     let url = url.map_err(|error| format!("the endpoint is not a URL: {error}"))?;
     Ok(Objects::plain(Arc::new(Container { store, http, account, url })))
@@ -233,9 +234,9 @@ mod tests {
             (USE_CLI, "True"),
         ];
         for first in 0..all.len() {
-            assert_eq!(key_source(&variables(&all[first..])).unwrap(), all[first].0);
+            assert_eq!(credential_source(&variables(&all[first..])).unwrap(), all[first].0);
         }
         assert_eq!(credentials(&variables(&all[1..])).unwrap().1.value, "sv=1&sig=b");
-        assert_eq!(key_source(&variables(&[(USE_CLI, "false"), (CLIENT, "a")])), None);
+        assert_eq!(credential_source(&variables(&[(USE_CLI, "false"), (CLIENT, "a")])), None);
     }
 }

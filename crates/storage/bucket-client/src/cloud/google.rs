@@ -11,7 +11,7 @@ use crate::{
     Objects,
     credentials::library::ExpiryObserver,
     http_options::{base_options, no_retries},
-    wire::Wire,
+    wire::BucketConnector,
 };
 
 const TOKEN: &str = "GOOGLE_BEARER_TOKEN";
@@ -30,7 +30,7 @@ pub(super) const VARIABLES: [(&str, CloudVariable); 4] = [
 const LOGIN_FILE: &str = "application_default_credentials.json";
 
 /// Configured credentials. Without any, `object_store` asks the machine's metadata service.
-enum KeySource<'a> {
+enum CredentialSource<'a> {
     Token(&'a str),
     /// The JSON of a service account's key.
     Key(&'a str),
@@ -39,7 +39,7 @@ enum KeySource<'a> {
     Login(String),
 }
 
-impl<'a> KeySource<'a> {
+impl<'a> CredentialSource<'a> {
     fn of(environment: &'a CloudEnvironment) -> Option<Self> {
         let login = || {
             let chosen = environment.get(GCLOUD_FOLDER).map(str::to_owned);
@@ -65,8 +65,8 @@ impl<'a> KeySource<'a> {
 }
 
 /// The variable or file that the credentials come from. `None` means the machine's identity.
-pub(super) fn key_source(environment: &CloudEnvironment) -> Option<String> {
-    KeySource::of(environment).map(|source| source.name().to_owned())
+pub(super) fn credential_source(environment: &CloudEnvironment) -> Option<String> {
+    CredentialSource::of(environment).map(|source| source.name().to_owned())
 }
 
 /// Builds the client. An error names the setting that is wrong.
@@ -80,26 +80,30 @@ pub(super) fn connect(
         .with_retry(no_retries())
         // The scheme of the endpoint decides.
         .with_client_options(base_options().with_allow_http(true))
-        .with_http_connector(Wire::default());
+        .with_http_connector(BucketConnector::default());
     if let Some(endpoint) = endpoint {
         builder = builder.with_base_url(endpoint.to_string().trim_end_matches('/'));
     }
-    let source = KeySource::of(environment);
+    let source = CredentialSource::of(environment);
     // The errors of `object_store` would quote the secret in the cases that are refused here.
     builder = match &source {
-        Some(KeySource::Token(token)) if token.bytes().all(|byte| byte.is_ascii_graphic()) => {
+        Some(CredentialSource::Token(token))
+            if token.bytes().all(|byte| byte.is_ascii_graphic()) =>
+        {
             builder.with_bearer_token(*token)
         }
-        Some(KeySource::Token(_)) => return Err(format!("{TOKEN} is not an access token")),
-        Some(KeySource::Key(key)) if key.starts_with('{') => builder.with_service_account_key(*key),
-        Some(KeySource::Key(_)) => {
+        Some(CredentialSource::Token(_)) => return Err(format!("{TOKEN} is not an access token")),
+        Some(CredentialSource::Key(key)) if key.starts_with('{') => {
+            builder.with_service_account_key(*key)
+        }
+        Some(CredentialSource::Key(_)) => {
             return Err(format!("{KEY} is not a key in JSON; a path belongs in {FILE}"));
         }
-        Some(KeySource::File(file)) if file.contains("private_key") => {
+        Some(CredentialSource::File(file)) if file.contains("private_key") => {
             return Err(format!("{FILE} is not a path; a key in JSON belongs in {KEY}"));
         }
-        Some(KeySource::File(file)) => builder.with_application_credentials(*file),
-        Some(KeySource::Login(file)) => builder.with_application_credentials(file),
+        Some(CredentialSource::File(file)) => builder.with_application_credentials(*file),
+        Some(CredentialSource::Login(file)) => builder.with_application_credentials(file),
         None => builder,
     };
     let unusable = |error: object_store::Error| match &source {
@@ -110,8 +114,8 @@ pub(super) fn connect(
         ),
         None => with_causes(&error),
     };
-    if !matches!(source, Some(KeySource::Token(_))) {
-        let observer = ExpiryObserver::new(Wire::default());
+    if !matches!(source, Some(CredentialSource::Token(_))) {
+        let observer = ExpiryObserver::new(BucketConnector::default());
         let client = builder.clone().with_http_connector(observer.clone()).build();
         let keys = observer.renewing("Google credentials", client.map_err(unusable)?.credentials());
         builder = builder.with_credentials(keys);

@@ -1,7 +1,6 @@
-//! Adapts the credential providers of `object_store` to [`RenewedKeys`].
+//! Adds background renewal ([`RenewingProvider`]) to the credential providers of `object_store`.
 //!
-//! In the last minutes of its keys, such a provider makes every request wait for new ones, and fails it if none come.
-//! It does not tell when keys expire, so [`ExpiryObserver`] reads that from the answers that the provider receives.
+//! Shortly before its credentials expire, such a provider blocks every request on the renewal, and fails the request if the renewal fails. It does not expose the expiry time, so [`ExpiryObserver`] reads that from the HTTP responses that the provider receives.
 
 use std::{
     sync::{Arc, Mutex},
@@ -17,20 +16,22 @@ use object_store::{
 use serde_json::Value;
 use tokio::{runtime::Handle, time};
 
-use super::{ExpiringKeys, FetchKeys, KeysError, RenewedKeys, parse_time};
+use super::{
+    CredentialsError, ExpiringCredentials, FetchCredentials, RenewingProvider, parse_time,
+};
 use crate::answers::element;
 
 /// The time for one fetch, which may be several calls. It is below the timeout of an attempt, so that a request gets
 /// this error.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long keys count as valid if no HTTP answer brought them, as with a token that the library signs itself or gets
+/// How long credentials count as valid if no HTTP answer brought them, as with a token that the library signs itself or gets
 /// from `az`. Neither gives out a token with less than five minutes left.
 const ASSUMED_LIFETIME: Duration = Duration::from_secs(4 * 60);
 
 type Provider<C> = Arc<dyn CredentialProvider<Credential = C>>;
 
-/// An HTTP connector that notes when the keys in the latest answer expire.
+/// An HTTP connector that notes when the credentials in the latest answer expire.
 #[derive(Clone, Debug)]
 pub(crate) struct ExpiryObserver {
     connector: Arc<dyn HttpConnector>,
@@ -42,49 +43,49 @@ impl ExpiryObserver {
         Self { connector: Arc::new(connector), expires: Arc::default() }
     }
 
-    /// Renews the keys of a provider that was built with this connector. `name` appears in errors and logs.
+    /// Renews the credentials of a provider that was built with this connector. `name` appears in errors and logs.
     pub(crate) fn renewing<C: Send + Sync + 'static>(
         self,
         name: &'static str,
         provider: &Provider<C>,
     ) -> Provider<C> {
-        let source = ObservedKeys { provider: Arc::clone(provider), expires: self.expires };
-        Arc::new(RenewedKeys::new(name, source))
+        let source = ObservedSource { provider: Arc::clone(provider), expires: self.expires };
+        Arc::new(RenewingProvider::new(name, source))
     }
 }
 
-/// Renews the keys of a provider that blocks its thread while it runs a program. Only that program bounds the time.
+/// Renews the credentials of a provider that blocks its thread while it runs a program. Only that program bounds the time.
 pub(crate) fn renewing_blocking<C: Send + Sync + 'static>(
     name: &'static str,
     provider: &Provider<C>,
 ) -> Provider<C> {
-    Arc::new(RenewedKeys::new(name, BlockingKeys(Arc::clone(provider))))
+    Arc::new(RenewingProvider::new(name, BlockingSource(Arc::clone(provider))))
 }
 
-struct ObservedKeys<C> {
+struct ObservedSource<C> {
     provider: Provider<C>,
     expires: Arc<Mutex<Option<SystemTime>>>,
 }
 
 #[async_trait]
-impl<C: Send + Sync + 'static> FetchKeys<C> for ObservedKeys<C> {
-    async fn fetch(&self) -> Result<ExpiringKeys<C>, KeysError> {
+impl<C: Send + Sync + 'static> FetchCredentials<C> for ObservedSource<C> {
+    async fn fetch(&self) -> Result<ExpiringCredentials<C>, CredentialsError> {
         let fetched = time::timeout(FETCH_TIMEOUT, self.provider.get_credential()).await;
         let keys = fetched.map_err(|_| format!("no credentials within {FETCH_TIMEOUT:?}"))??;
         let expires = lock(&self.expires).unwrap_or_else(|| SystemTime::now() + ASSUMED_LIFETIME);
-        Ok(ExpiringKeys { keys, expires: Some(expires) })
+        Ok(ExpiringCredentials { keys, expires: Some(expires) })
     }
 }
 
-struct BlockingKeys<C>(Provider<C>);
+struct BlockingSource<C>(Provider<C>);
 
 #[async_trait]
-impl<C: Send + Sync + 'static> FetchKeys<C> for BlockingKeys<C> {
-    async fn fetch(&self) -> Result<ExpiringKeys<C>, KeysError> {
+impl<C: Send + Sync + 'static> FetchCredentials<C> for BlockingSource<C> {
+    async fn fetch(&self) -> Result<ExpiringCredentials<C>, CredentialsError> {
         let provider = Arc::clone(&self.0);
         let runtime = Handle::current();
         let keys = spawn_blocking(move || runtime.block_on(provider.get_credential())).await??;
-        Ok(ExpiringKeys { keys, expires: Some(SystemTime::now() + ASSUMED_LIFETIME) })
+        Ok(ExpiringCredentials { keys, expires: Some(SystemTime::now() + ASSUMED_LIFETIME) })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Recognizes a bucket folder by an empty file with a random name in `v1/meta/id`.
+//! Detects that the folder of a `file://` bucket was unmounted or replaced, so that this is an error and not an empty cache. The folder is recognised by an empty marker file with a random name in `v1/meta/id`.
 //!
 //! The name distinguishes the bucket from another one at the same path, such as one that a node created below the mount
 //! point while the network file system was not mounted. Device and inode numbers cannot do that,
@@ -28,25 +28,30 @@ use uuid::Uuid;
 )]
 pub(crate) struct FolderGone(PathBuf);
 
-/// The device, number and time of creation of a folder.
-type Inode = (u64, u64, SystemTime);
+/// Identifies a folder for as long as it stays mounted.
+#[derive(Debug, PartialEq, Eq)]
+struct Inode {
+    device: u64,
+    number: u64,
+    created: SystemTime,
+}
 
 /// `None` on a file system without times of creation, where the numbers alone could be another folder's.
 fn inode(folder: &Path) -> Option<Inode> {
     let found = fs::metadata(folder).ok()?;
-    Some((found.dev(), found.ino(), found.created().ok()?))
+    Some(Inode { device: found.dev(), number: found.ino(), created: found.created().ok()? })
 }
 
 /// The marker file that was found or created at startup.
 #[derive(Debug)]
-pub(super) struct Identity {
+pub(super) struct FolderIdentity {
     root: PathBuf,
     inode: Option<Inode>,
     marker: PathBuf,
     was_missing: AtomicBool,
 }
 
-impl Identity {
+impl FolderIdentity {
     /// Adopts the folder's marker or creates one. Nodes that start together may each create one; all are valid.
     pub(super) fn open(root: &Path) -> io::Result<Self> {
         let folder = root.join("v1/meta/id");

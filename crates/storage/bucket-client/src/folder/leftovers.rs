@@ -1,4 +1,4 @@
-//! Removes the files that killed nodes left in the middle of an upload, and the folders of deleted objects.
+//! A background task for `file://` buckets: removes the partial uploads of killed nodes, and empty folders.
 //!
 //! `object_store` writes to `KEY#NUMBER` and renames that file at the end. Its listings hide such files, and
 //! empty folders too, of which each build and each node leaves one.

@@ -9,15 +9,15 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use hyper::http::request::Parts;
 
 use super::*;
-use crate::{retry::Failure, store::Store};
+use crate::{retry::Failure, store::BucketClient};
 
-async fn open(dialect: Dialect) -> Arc<Store> {
+async fn open(dialect: Dialect) -> Arc<BucketClient> {
     let settings = BucketSettings { endpoint: Some(serve(dialect, None).await), ..settings() };
     let objects = connect::s3(&environment(&KEYS), "builds", &settings).unwrap();
-    Arc::new(Store::new(objects, settings.deadline).with_space_probe(Path::from("space")))
+    Arc::new(BucketClient::new(objects, settings.deadline).with_space_probe(Path::from("space")))
 }
 
-async fn three_objects(store: &Store) -> [Path; 3] {
+async fn three_objects(store: &BucketClient) -> [Path; 3] {
     let keys = ["a", "locked", "z"].map(Path::from);
     for key in &keys {
         store.put(key, "x".into()).await.unwrap();
@@ -125,9 +125,9 @@ async fn recognizes_errors_without_a_body_and_under_status_200() {
     });
     let objects = opened.await.objects();
     let head = objects.head(&Path::from("busy")).await.unwrap_err();
-    assert_eq!(retry::Verdict::of(&head), retry::Verdict::Throttled);
+    assert_eq!(retry::ErrorClass::of(&head), retry::ErrorClass::Throttled);
     let copy = objects.copy(&Path::from("a"), &Path::from("copy")).await.unwrap_err();
-    assert_eq!(retry::Verdict::of(&copy), retry::Verdict::Fault);
+    assert_eq!(retry::ErrorClass::of(&copy), retry::ErrorClass::Fault);
 }
 
 #[tokio::test]
@@ -186,7 +186,7 @@ async fn answers_of_a_proxy_are_faults() {
             objects.delete(&key).await.unwrap_err(),
             objects.list(None).try_next().await.unwrap_err(),
         ] {
-            assert_eq!(retry::Verdict::of(&error), retry::Verdict::Fault, "{error}");
+            assert_eq!(retry::ErrorClass::of(&error), retry::ErrorClass::Fault, "{error}");
         }
         assert_eq!(store.delete_all(&[key]).await.count, 0);
     }
@@ -196,7 +196,7 @@ async fn answers_of_a_proxy_are_faults() {
 async fn maintenance_page_is_no_empty_listing() {
     let store = open(|_| Some((200, "<html><body>Back soon</body></html>".into()))).await;
     let error = store.objects().list(None).try_next().await.unwrap_err();
-    assert_eq!(retry::Verdict::of(&error), retry::Verdict::Fault, "{error}");
+    assert_eq!(retry::ErrorClass::of(&error), retry::ErrorClass::Fault, "{error}");
 }
 
 #[tokio::test]

@@ -112,7 +112,11 @@ async fn valid_keys_of_aws_outlast_their_service() {
     write_later(&objects).await.unwrap();
     let error = write_later(&objects).await.unwrap_err();
     assert!(bbb_sync::with_causes(&error).contains("503"), "{error}");
-    assert_eq!(retry::Verdict::of(&error), retry::Verdict::Throttled, "the request is retried");
+    assert_eq!(
+        retry::ErrorClass::of(&error),
+        retry::ErrorClass::Throttled,
+        "the request is retried"
+    );
 }
 
 #[tokio::test]

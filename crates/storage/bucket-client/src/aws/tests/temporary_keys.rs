@@ -100,7 +100,7 @@ impl Fixture {
         let builder = environment(&self.home, &variables).builder("eu-west-1");
         let builder = builder
             .map_err(|error| error.to_string())?
-            .with_http_connector(Wire::default())
+            .with_http_connector(BucketConnector::default())
             .with_bucket_name("builds");
         Ok(builder.with_endpoint(&self.url).with_allow_http(true).build().unwrap())
     }
@@ -118,7 +118,7 @@ impl Fixture {
         let message = with_causes(&error);
         assert!(expected.iter().all(|part| message.contains(part)), "{expected:?}: {message}");
         assert!(!format!("{message} {error:?}").contains(SECRET), "{error:?}");
-        crate::retry::Verdict::of(&error) == crate::retry::Verdict::Refused
+        crate::retry::ErrorClass::of(&error) == crate::retry::ErrorClass::Refused
     }
 }
 
@@ -244,8 +244,8 @@ async fn invalid_settings_are_refused_before_any_request() {
 async fn unsupported_default_profile_leaves_the_choice_to_later_sources() {
     let default = "[default]\nrole_arn = r\nsource_profile = base\nmfa_serial = m";
     let fixture = Fixture::new(&format!("{BASE}{default}")).await;
-    let source = |variables| environment(&fixture.home, variables).key_source();
-    assert!(matches!(source(&[]), Ok(KeySource::MetadataService)));
+    let source = |variables| environment(&fixture.home, variables).credential_source();
+    assert!(matches!(source(&[]), Ok(CredentialSource::MetadataService)));
     let Err(error) = source(&[("AWS_EC2_METADATA_DISABLED", "true")]) else { panic!("has keys") };
     assert!(error.to_string().contains("mfa_serial needs a code"), "{error}");
 }

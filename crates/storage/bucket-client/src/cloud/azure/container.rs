@@ -1,4 +1,4 @@
-//! The Azure client of `object_store`, with plain deletes and a checked offset in listings.
+//! Wraps the Azure client of `object_store` to work around two problems, with deletes and with listings from an offset.
 //!
 //! The library sends every delete as a batch, and reports the failure of its entries only as text. Its listings rely on
 //! the parameter `startFrom`, which emulators may ignore.
