@@ -1,4 +1,4 @@
-//! Estimates the server's clock, by which all object ages are measured.
+//! Estimates the object store's clock, by which all object ages are measured.
 //!
 //! That clock sets `Last-Modified` and is the only one that all nodes share. `object_store` does
 //! not expose it, so the node periodically writes a small object and reads its timestamp.
@@ -10,9 +10,9 @@ use std::{
 
 use bbb_bucket_client::{
     answers::ServerFault,
-    retry::{Failure, Verdict, cause, unless_full},
+    retry::{ErrorClass, Failure, cause, unless_full},
     stats::Request,
-    store::Store,
+    store::BucketClient,
 };
 use bbb_lifecycle::Stop;
 use object_store::{ObjectStoreExt as _, path::Path};
@@ -21,10 +21,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{clock_jump::ClockPair, keys::Keys};
+use crate::{clock_jump::ClockPair, keys::ObjectKeys};
 
-/// The content of the object.
-const QUESTION: &str = "what time is it?";
+/// The content of the object that is written to get a timestamp.
+const PROBE_CONTENT: &str = "what time is it?";
 
 /// How long a reading is used.
 const READING_TTL: Duration = Duration::from_secs(10 * 60);
@@ -38,8 +38,8 @@ const MAX_READINGS: usize = 3;
 /// The server's clock.
 #[derive(Debug)]
 pub struct ServerClock {
-    store: Arc<Store>,
-    keys: Keys,
+    store: Arc<BucketClient>,
+    keys: ObjectKeys,
     reading: Mutex<Option<Reading>>,
     /// Lets concurrent calls of [`Self::check`] share one measurement.
     measuring: Semaphore,
@@ -55,7 +55,7 @@ struct Reading {
 
 impl ServerClock {
     /// A clock that shows the machine's own time until it is first measured.
-    pub fn new(store: Arc<Store>, keys: &Keys) -> Self {
+    pub fn new(store: Arc<BucketClient>, keys: &ObjectKeys) -> Self {
         Self { store, keys: keys.clone(), reading: Mutex::default(), measuring: Semaphore::new(1) }
     }
 
@@ -129,13 +129,13 @@ impl ServerClock {
     async fn server_time(&self, key: &Path) -> Result<SystemTime, Failure> {
         let refused_at = OnceLock::new();
         let put = || async {
-            self.store.objects.store.put(key, QUESTION.into()).await.inspect_err(|error| {
-                if Verdict::of(error) == Verdict::Full {
+            self.store.objects.store.put(key, PROBE_CONTENT.into()).await.inspect_err(|error| {
+                if ErrorClass::of(error) == ErrorClass::Full {
                     refused_at.get_or_init(|| cause::<ServerFault>(error).and_then(|it| it.date));
                 }
             })
         };
-        match unless_full(self.store.upload(Request::Put, QUESTION.len() as u64, put).await)? {
+        match unless_full(self.store.upload(Request::Put, PROBE_CONTENT.len() as u64, put).await)? {
             Some(_) => Ok(self.store.head(key).await?.last_modified.into()),
             None => Ok(refused_at.into_inner().flatten().unwrap_or_else(|| self.now())),
         }

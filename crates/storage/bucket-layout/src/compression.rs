@@ -1,4 +1,4 @@
-//! Decides whether a blob is stored compressed.
+//! Decides whether a blob is stored compressed in the bucket. A sample is tried first, so that incompressible data costs little CPU.
 
 use std::io;
 
@@ -12,15 +12,16 @@ const MIN_SAVING_DIVISOR: usize = 32;
 const SAMPLE_BYTES: usize = 128 << 10;
 
 /// Compresses a blob's first chunk, or returns `None` if that saves too little.
-pub fn first_frame(chunk: &[u8]) -> io::Result<Option<Bytes>> {
-    let pays = |from: &[u8], to: &[u8]| to.len() + to.len() / MIN_SAVING_DIVISOR < from.len();
+pub fn compress_if_worthwhile(chunk: &[u8]) -> io::Result<Option<Bytes>> {
+    let saves_enough =
+        |from: &[u8], to: &[u8]| to.len() + to.len() / MIN_SAVING_DIVISOR < from.len();
     if let Some((sample, _)) = chunk.split_at_checked(SAMPLE_BYTES)
-        && !pays(sample, &codec::encode_bytes(sample)?)
+        && !saves_enough(sample, &codec::encode_bytes(sample)?)
     {
         return Ok(None);
     }
     let frame = codec::encode_bytes(chunk)?;
-    Ok(pays(chunk, &frame).then_some(frame))
+    Ok(saves_enough(chunk, &frame).then_some(frame))
 }
 
 /// The size limit for storing a blob's zstd frames as received. Normal encoders stay below it.

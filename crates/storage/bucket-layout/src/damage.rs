@@ -1,4 +1,4 @@
-//! Tells a damaged object from bytes that were corrupted in transit, by reading again.
+//! Distinguishes a damaged object in the bucket from corruption in transit, so that a network fault never gets a good object removed. Only the same wrong bytes in two reads in a row count as damage.
 
 use bbb_bucket_client::retry::Failure;
 use bytes::Bytes;
@@ -46,7 +46,7 @@ pub enum DamageAction {
 
 impl DamageHistory {
     /// Records a failed verification and decides what to do.
-    pub fn note(&mut self, damage: &Damage) -> DamageAction {
+    pub fn record(&mut self, damage: &Damage) -> DamageAction {
         self.reads += 1;
         let is_same = self.last.as_ref() == Some(damage);
         self.last = Some(damage.clone());
@@ -86,7 +86,7 @@ where
 
 /// Notes a failed verification. Returns `false` if the bytes should be read again.
 pub fn is_damaged(history: &mut DamageHistory, damage: &Damage) -> Result<bool, Failure> {
-    match history.note(damage) {
+    match history.record(damage) {
         DamageAction::ReadAgain => Ok(false),
         DamageAction::Quarantine => Ok(true),
         DamageAction::GiveUp => Err(Failure::Broken(
@@ -103,13 +103,13 @@ mod tests {
     fn quarantines_only_after_the_same_damage_twice() {
         let damage = |what: &str| Damage::new(what);
         let mut damage_history = DamageHistory::default();
-        assert_eq!(damage_history.note(&damage("a")), DamageAction::ReadAgain);
-        assert_eq!(damage_history.note(&damage("b")), DamageAction::ReadAgain);
-        assert_eq!(damage_history.note(&damage("b")), DamageAction::Quarantine);
+        assert_eq!(damage_history.record(&damage("a")), DamageAction::ReadAgain);
+        assert_eq!(damage_history.record(&damage("b")), DamageAction::ReadAgain);
+        assert_eq!(damage_history.record(&damage("b")), DamageAction::Quarantine);
         let mut damage_history = DamageHistory::default();
         for what in ["a", "b", "a"] {
-            assert_eq!(damage_history.note(&damage(what)), DamageAction::ReadAgain);
+            assert_eq!(damage_history.record(&damage(what)), DamageAction::ReadAgain);
         }
-        assert_eq!(damage_history.note(&damage("c")), DamageAction::GiveUp);
+        assert_eq!(damage_history.record(&damage("c")), DamageAction::GiveUp);
     }
 }

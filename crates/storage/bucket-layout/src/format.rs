@@ -11,20 +11,22 @@ use std::{
 
 use bbb_bucket_client::{
     retry::Failure,
-    store::{Part, Store},
+    store::{BucketClient, ReadRange},
 };
 use bbb_store::Error;
 use bbb_sync::{SingleFlight, lock};
 use object_store::path::Path;
 
-use crate::{clock_jump::ClockPair, keys::Keys};
+use crate::{clock_jump::ClockPair, keys::ObjectKeys};
 
 /// The name of the version object, below `meta`.
 pub const VERSION_NAME: &str = "version";
 
-/// How long a node relies on what it has read.
+/// How long a node relies on its last read of the version object.
 pub const LEASE: Duration = Duration::from_secs(10);
 
+/// The read limit for the version object.
+const MAX_VERSION_BYTES: u64 = 256;
 /// The most reads of the version object before unknown content is reported.
 const MAX_READS: usize = 4;
 
@@ -63,10 +65,10 @@ pub enum Version {
 
 impl Version {
     /// Reads the version object at `key`.
-    pub async fn read(store: &Store, key: &Path) -> Result<Self, Failure> {
+    pub async fn read(store: &BucketClient, key: &Path) -> Result<Self, Failure> {
         let mut before = None;
         for _ in 0..MAX_READS {
-            let found = match store.get(key, Part::All, 256, None).await {
+            let found = match store.get(key, ReadRange::All, MAX_VERSION_BYTES, None).await {
                 Err(Failure::Missing) => return Ok(Self::Absent),
                 found => found?.bytes,
             };
@@ -86,33 +88,39 @@ impl Version {
 /// A node's knowledge of its bucket's format.
 #[derive(Debug)]
 pub struct FormatWatch {
-    store: Arc<Store>,
+    store: Arc<BucketClient>,
     /// `None` if the bucket was not probed, so that it may have no version object.
     key: Option<Path>,
-    /// The format, and when the last read began that found the object.
-    state: Mutex<(Format, Option<ClockPair>)>,
+    state: Mutex<KnownFormat>,
     reads: SingleFlight<(), Result<bool, Failure>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct KnownFormat {
+    format: Format,
+    /// The start of the last read that found the version object.
+    seen: Option<ClockPair>,
 }
 
 impl FormatWatch {
     /// Follows the version object below `keys`. Without them, the format stays as it is.
-    pub fn new(store: &Arc<Store>, keys: Option<&Keys>, format: Format) -> Arc<Self> {
+    pub fn new(store: &Arc<BucketClient>, keys: Option<&ObjectKeys>, format: Format) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(store),
             key: keys.map(|keys| keys.meta(VERSION_NAME)),
-            state: Mutex::new((format, None)),
+            state: Mutex::new(KnownFormat { format, seen: None }),
             reads: SingleFlight::default(),
         })
     }
 
     /// The format at the last read.
     pub fn known(&self) -> Format {
-        lock(&self.state).0
+        lock(&self.state).format
     }
 
     /// Reads the version object if the lease has run out. Returns whether the object exists.
     pub async fn confirm(self: &Arc<Self>) -> Result<bool, Failure> {
-        let (format, seen) = *lock(&self.state);
+        let KnownFormat { format, seen } = *lock(&self.state);
         if format == Format::Upgrading {
             return self.read().await;
         }
@@ -142,10 +150,10 @@ impl FormatWatch {
             }
         };
         let mut state = lock(&self.state);
-        if found > state.0 {
+        if found > state.format {
             tracing::info!(format = found.text().trim(), "The bucket's format has changed");
         }
-        *state = (found.max(state.0), Some(began));
+        *state = KnownFormat { format: found.max(state.format), seen: Some(began) };
         Ok(true)
     }
 }

@@ -1,4 +1,4 @@
-//! The keys of format 1, and of the metadata that both formats have.
+//! Builds and parses the object keys of format 1, and those of the metadata that both formats have.
 //!
 //! ```text
 //! <prefix>/v1/<hh>/cas/<instance>/<function>/<hash>-<size>   blobs
@@ -83,12 +83,12 @@ impl From<Section> for ObjectKind {
 
 /// Builds and parses the keys below one prefix.
 #[derive(Clone, Debug)]
-pub struct Keys {
+pub struct ObjectKeys {
     /// Without a trailing slash.
     root: String,
 }
 
-impl Keys {
+impl ObjectKeys {
     /// The keys below a prefix, which may be empty.
     pub fn new(prefix: &Path) -> Self {
         let root = prefix.clone().join(VERSION);
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn keys_look_as_documented() {
-        let keys = Keys::new(&Path::from("team/cache"));
+        let keys = ObjectKeys::new(&Path::from("team/cache"));
         let hex = digest().hex();
         let key = |kind, name: &str| keys.entry(kind, &name.parse().unwrap(), digest()).to_string();
         assert_eq!(
@@ -193,13 +193,13 @@ mod tests {
         let entry = keys.entry(ObjectKind::Blob, &InstanceName::default(), digest());
         let quarantine_key = format!("team/cache/v1/meta/quarantine/2c/cas/!/sha256/{hex}-5");
         assert_eq!(keys.quarantine_key(&entry).to_string(), quarantine_key);
-        assert_eq!(Keys::new(&Path::default()).meta("a/b").to_string(), "v1/meta/a/b");
+        assert_eq!(ObjectKeys::new(&Path::default()).meta("a/b").to_string(), "v1/meta/a/b");
     }
 
     #[test]
     fn keys_round_trip() {
         for prefix in ["", "a", "a b/ü%20"] {
-            let keys = Keys::new(&Path::from(prefix));
+            let keys = ObjectKeys::new(&Path::from(prefix));
             for function in Function::ALL {
                 for (kind, instance) in
                     ObjectKind::ALL.into_iter().zip(["", "ü/%20 x~#?", "a", "b"])
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn foreign_keys_do_not_parse() {
-        let keys = Keys::new(&Path::from("p"));
+        let keys = ObjectKeys::new(&Path::from("p"));
         let good = keys.entry(ObjectKind::Blob, &InstanceName::default(), digest()).to_string();
         assert!(keys.parse(&Path::from(good.as_str())).is_some());
         let bad = [

@@ -1,16 +1,16 @@
-//! Deletes the objects below `meta` that crashed nodes have left, or that were only kept for a while. Both formats need that.
+//! Deletes old temporary objects below `meta`: probes, deletion lists, temporary copies, quarantined objects and log journals. The garbage collection of both formats calls it.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
-use bbb_bucket_client::store::{LIST_PAGE, Store};
+use bbb_bucket_client::store::{BucketClient, LIST_PAGE};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::{
     clock::ServerClock,
     keys::{ANNOUNCED, IN_FLIGHT, TEMPORARY_COPIES},
-    policy::{NEVER, Policy},
+    policy::{ExpiryPolicy, NEVER},
 };
-use crate::keys::{JOURNAL, Keys, ObjectKind};
+use crate::keys::{JOURNAL, ObjectKeys, ObjectKind};
 
 /// The most objects deleted per folder and call.
 const MAX_DROPPED: usize = 32 * LIST_PAGE;
@@ -18,15 +18,15 @@ const MAX_DROPPED: usize = 32 * LIST_PAGE;
 /// The age at which a temporary object counts as abandoned.
 const TEMPORARY_TTL: Duration = Duration::from_secs(3600);
 
-/// The age at which the journals of dead nodes and stopped commands go without `--expire_after`. No size limit counts them.
+/// Without `--expire_after`, the age at which the log journals of dead nodes and stopped commands are deleted. No size limit counts them.
 const JOURNAL_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The next call finds what a failure leaves.
+/// Deletes the objects that are older than their folder's TTL. Failures are left to the next call.
 pub async fn delete_leftovers(
-    store: &Arc<Store>,
-    keys: &Keys,
+    store: &Arc<BucketClient>,
+    keys: &ObjectKeys,
     clock: &ServerClock,
-    policy: Policy,
+    policy: ExpiryPolicy,
 ) {
     let expires = policy.longest() < NEVER;
     let folders = [

@@ -1,7 +1,6 @@
-//! Maps ages to stages of expiry. Pure: reads no clock and sends no request.
+//! Derives from `--expire_after` the ages at which an object needs renewal, counts as missing, and may be deleted. Reads no clock and sends no request.
 //!
-//! To *promise* an object is to report it as present, after which it must stay readable. `lifetime.rs` of format 1 and
-//! `ages.rs` of packs derive the limits.
+//! An object that is reported present must stay readable for a guaranteed lifetime. `lifetime.rs` in `bbb-bucket-format1` and `ages.rs` in `bbb-bucket-packs` show why these ages ensure that.
 
 use std::time::Duration;
 
@@ -39,12 +38,12 @@ pub const MAX_DELETE_DELAY: Duration = Duration::from_secs(15 * 60);
 const MIN_ROUND: Duration = Duration::from_secs(3600);
 const MAX_ROUND: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// What an object's age allows.
+/// How close an object is to expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// May be promised without renewal.
+    /// May be reported present without renewal.
     Fresh,
-    /// May be read, but must be renewed before it is promised.
+    /// May be read, but must be renewed before it is reported present.
     Aging,
     /// Counts as missing and is never renewed. A new upload makes it fresh.
     Dead,
@@ -54,7 +53,7 @@ pub enum Stage {
 
 /// The time limits that follow from `--expire_after`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub struct ExpiryPolicy {
     /// This node's value, which decides when it renews objects.
     expire_after: Duration,
     /// The longest value among the bucket's nodes, which decides when objects die.
@@ -66,7 +65,7 @@ pub struct Policy {
 #[error("objects cannot expire after {0:?}: the minimum is {MIN_EXPIRE_AFTER:?}")]
 pub struct TooShort(Duration);
 
-impl Policy {
+impl ExpiryPolicy {
     /// The policy of a node without `--expire_after`.
     pub const KEEP_ALL: Self = Self { expire_after: NEVER, longest: NEVER };
 
@@ -117,7 +116,7 @@ impl Policy {
         }
     }
 
-    /// How long a promised object stays readable, counted from the answer.
+    /// How long an object stays readable after it was reported present.
     pub fn guaranteed_lifetime(&self) -> Duration {
         self.expire_after / 2
     }
@@ -161,7 +160,7 @@ mod tests {
     #[test]
     fn stages_and_intervals_for_a_one_week_lifetime() {
         let day = 24 * HOUR;
-        let policy = Policy::new(7 * day).unwrap();
+        let policy = ExpiryPolicy::new(7 * day).unwrap();
         // With 168 hours, objects age from 84. Results die at 168 and blobs at 252, and are deletable 21 hours later.
         let stages = |kind| {
             [0, 83, 84, 167, 168, 188, 189, 251, 252, 272, 273]
@@ -179,15 +178,15 @@ mod tests {
 
     #[test]
     fn rejects_a_lifetime_below_the_minimum() {
-        assert!(Policy::new(Duration::from_secs(59)).is_err());
-        assert!(Policy::new(MIN_EXPIRE_AFTER).is_ok());
+        assert!(ExpiryPolicy::new(Duration::from_secs(59)).is_err());
+        assert!(ExpiryPolicy::new(MIN_EXPIRE_AFTER).is_ok());
     }
 
     proptest! {
         /// Checks the derivation in the docs of `lifetime`.
         #[test]
         fn promise_ends_before_the_blob_expires(secs in 60_u64..100_000_000, part in 0.0..1.0_f64) {
-            let policy = Policy::new(Duration::from_secs(secs)).unwrap();
+            let policy = ExpiryPolicy::new(Duration::from_secs(secs)).unwrap();
             // The oldest fresh blob, seen by a clock that is behind, answered from memory at the last moment.
             let seen = policy.aging() + CLOCK_ERROR;
             let answered = seen + policy.existence_ttl();

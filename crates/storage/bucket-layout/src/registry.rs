@@ -1,4 +1,4 @@
-//! The values of `--expire_after` that the nodes of a bucket use.
+//! Registers each node's `--expire_after` in the bucket, so that a node with a short value does not delete objects that a node with a longer value relies on.
 //!
 //! Each value is one object, `meta/expiry/SECONDS` or `meta/expiry/never`, which every node with that value
 //! rewrites as a heartbeat. Objects expire by the longest value that still counts. A value keeps counting after its
@@ -14,15 +14,15 @@ use std::{
 
 use bbb_bucket_client::{
     retry::{Failure, unless_full},
-    store::Store,
+    store::BucketClient,
 };
 use bbb_lifecycle::Stop;
 use futures::TryStreamExt as _;
 use object_store::path::Path;
 use tokio::{sync::Semaphore, time};
 
-use super::policy::{MAX_DELETE_DELAY, NEVER, Policy};
-use crate::keys::Keys;
+use super::policy::{ExpiryPolicy, MAX_DELETE_DELAY, NEVER};
+use crate::keys::ObjectKeys;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2 * 60);
 
@@ -31,11 +31,11 @@ const HEARTBEAT_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// One node's entry in the registry, and its view of the others.
 #[derive(Debug)]
-pub struct Registry {
-    store: Arc<Store>,
+pub struct ExpiryRegistry {
+    store: Arc<BucketClient>,
     folder: Path,
     own_key: Path,
-    policy: Mutex<Policy>,
+    policy: Mutex<ExpiryPolicy>,
     /// One listing runs at a time. Listings are numbered, so that callers who waited can share the next one.
     listing: Semaphore,
     last_begun: AtomicU64,
@@ -48,9 +48,9 @@ struct Registered {
     silent_for: Duration,
 }
 
-impl Registry {
-    /// Sends no request.
-    pub fn new(store: &Arc<Store>, keys: &Keys, policy: Policy) -> Self {
+impl ExpiryRegistry {
+    /// Creates the handle with this node's own `policy`. Sends no request.
+    pub fn new(store: &Arc<BucketClient>, keys: &ObjectKeys, policy: ExpiryPolicy) -> Self {
         let folder = keys.meta("expiry");
         Self {
             store: Arc::clone(store),
@@ -64,7 +64,7 @@ impl Registry {
     }
 
     /// The policy in force at the last [`Self::refresh`].
-    pub fn policy(&self) -> Policy {
+    pub fn policy(&self) -> ExpiryPolicy {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -90,7 +90,7 @@ impl Registry {
     }
 
     /// Returns the policy in force according to a listing that began after this call.
-    pub async fn refresh(&self) -> Result<Policy, Failure> {
+    pub async fn refresh(&self) -> Result<ExpiryPolicy, Failure> {
         let begun_before = self.last_begun.load(SeqCst);
         let _permit = self.listing.acquire().await;
         let before = self.policy();
@@ -116,7 +116,7 @@ impl Registry {
         Ok(policy)
     }
 
-    /// The value that was registered last, or zero. It stands for the nodes' value in a command, which has none.
+    /// The value that was registered last, or zero. `bucket check` and `bucket upgrade` use it, because they have no value of their own.
     pub async fn latest(&self) -> Result<Duration, Failure> {
         let listed: Vec<_> = self.store.list(self.folder.clone()).try_collect().await?;
         let latest = listed.iter().max_by_key(|meta| meta.last_modified);
@@ -141,7 +141,7 @@ impl Registry {
     }
 }
 
-/// Any name but a number keeps everything.
+/// Parses the value from its key. Any name but a number means that nothing expires.
 fn value_of(key: &Path) -> Duration {
     let seconds = key.filename().and_then(|name| name.parse().ok());
     seconds.map_or(NEVER, Duration::from_secs).min(NEVER)

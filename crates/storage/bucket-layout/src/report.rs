@@ -1,16 +1,17 @@
-//! What the commands `bucket check` and `bucket upgrade` show.
+//! The progress updates and the final report that both bucket formats produce for the commands `bucket check` and `bucket upgrade`.
 
 /// The most problems that a report lists.
 const MAX_PROBLEMS: usize = 1000;
 
 /// How far a command has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: MaintenanceProgress
 pub enum Progress {
     /// A check reads packs, or objects of format 1.
     Reading {
-        /// The size of those that are verified.
+        /// The bytes verified so far.
         done_bytes: u64,
-        /// The size of all.
+        /// The bytes to verify in total.
         total_bytes: u64,
     },
     /// An upgrade waits until all nodes have noticed it, and their deletes have ended.
@@ -24,6 +25,7 @@ pub enum Progress {
 
 /// The outcome of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME: CheckReport
 pub struct Report {
     /// How many packs and objects of format 1 were read.
     pub objects: u64,
@@ -41,6 +43,7 @@ pub struct Report {
 
 impl Report {
     /// Adds a problem.
+    // RENAME: add_problem
     pub fn note(&mut self, problem: String) {
         self.problem_count += 1;
         if self.problems.len() < MAX_PROBLEMS {
