@@ -1,8 +1,8 @@
-//! The parts of the commands `bucket check` and `bucket upgrade` that know format 1.
+//! Format 1's part of two commands: `bucket check` reads and verifies every object, and `bucket upgrade` waits for the garbage collector's deletes in flight.
 
 use std::{future::ready, sync::Arc};
 
-use bbb_bucket_client::{retry::Failure, store::Part};
+use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_bucket_layout::{
     clock::ServerClock,
     damage::read_verified,
@@ -42,10 +42,10 @@ impl Format1 {
         let checks =
             list().map_ok(|meta| async move { Ok((self.check_object(&meta).await?, meta)) });
         let mut checks = Box::pin(checks.try_buffer_unordered(CONCURRENT_OBJECTS));
-        while let Some((is_whole, meta)) = checks.try_next().await? {
+        while let Some((is_intact, meta)) = checks.try_next().await? {
             report.objects += 1;
             report.bytes += meta.size;
-            if !is_whole {
+            if !is_intact {
                 report.note(format!("{} is damaged", meta.location));
             }
             progress(Progress::Reading { done_bytes: report.bytes.min(total_bytes), total_bytes });
@@ -53,12 +53,12 @@ impl Format1 {
         Ok(())
     }
 
-    /// Whether an object is whole, or has been deleted since the listing.
+    /// Whether an object is intact, or has been deleted since the listing.
     async fn check_object(self: &Arc<Self>, meta: &ObjectMeta) -> Result<bool, Failure> {
         let key = &meta.location;
         let Some((ObjectKind::Blob, digest)) = self.keys.parse(key) else {
             let read = || async {
-                Ok(self.store.get(key, Part::All, MAX_RESULT_BYTES, None).await?.bytes)
+                Ok(self.store.get(key, ReadRange::All, MAX_RESULT_BYTES, None).await?.bytes)
             };
             return match read_verified(read, |object| decode_result(key, object)).await {
                 Err(Failure::Missing) => Ok(true),

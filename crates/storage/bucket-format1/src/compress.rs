@@ -3,12 +3,11 @@
 //!
 //! CPU work only. `write.rs` runs it on a blocking thread for all but small blobs.
 //!
-//! A *chunk* is the fixed-size range of the decoded blob that one hash covers. A *segment* is a run of whole zstd
-//! frames, at which a range read can start. `object.rs` has the format.
+//! `object.rs` describes the format, with its chunks and segments.
 
 use std::{io, mem};
 
-use bbb_bucket_layout::compression::{first_frame, max_encoded_bytes};
+use bbb_bucket_layout::compression::{compress_if_worthwhile, max_encoded_bytes};
 use bbb_digest::{Digest, Hasher};
 use bbb_store::{
     Encoding, Error, Result,
@@ -17,7 +16,7 @@ use bbb_store::{
 };
 use zstd::stream::raw::{Decoder, InBuffer, Operation as _, OutBuffer};
 
-use super::object::{self, ChunkHash, Index, SMALL_BYTES, Segment, chunk_hash, chunk_log};
+use super::object::{self, ChunkHash, ObjectIndex, SMALL_BYTES, Segment, chunk_hash, chunk_log};
 
 /// How many bytes are decoded at a time.
 const PIECE_BYTES: usize = 128 << 10;
@@ -35,10 +34,10 @@ pub(super) struct ObjectEncoder {
     segments: Vec<Segment>,
     /// How many bytes of the body have been emitted.
     body_bytes: u64,
-    form: Form,
+    mode: EncodeMode,
 }
 
-enum Form {
+enum EncodeMode {
     /// Uncompressed input. The first chunk decides whether to compress it.
     Undecided,
     /// Uncompressed input, stored unchanged.
@@ -53,7 +52,7 @@ enum Form {
 struct Frames {
     decoder: Decoder<'static>,
     /// Whether the decoder is at a frame boundary, where the stream may end.
-    between: bool,
+    is_between_frames: bool,
     buffer: Vec<u8>,
 }
 
@@ -66,10 +65,10 @@ impl ObjectEncoder {
         compress: bool,
         hashing: Hashing,
     ) -> Result<Self> {
-        let form = match (encoding, compress) {
-            (Encoding::Identity, true) => Form::Undecided,
-            (Encoding::Identity, false) => Form::Identity,
-            (Encoding::Zstd, _) => Form::Frames(Frames::new(digest)?),
+        let mode = match (encoding, compress) {
+            (Encoding::Identity, true) => EncodeMode::Undecided,
+            (Encoding::Identity, false) => EncodeMode::Identity,
+            (Encoding::Zstd, _) => EncodeMode::Frames(Frames::new(digest)?),
         };
         let chunk_bytes = match digest.size_bytes() {
             0..=SMALL_BYTES => SMALL_BYTES,
@@ -85,13 +84,13 @@ impl ObjectEncoder {
             chunks: Vec::new(),
             segments: Vec::new(),
             body_bytes: 0,
-            form,
+            mode,
         })
     }
 
     /// Consumes the next input and appends the bytes to store to `out`.
     pub(super) fn feed(&mut self, piece: &[u8], out: &mut Vec<u8>) -> Result<()> {
-        if let Form::Frames(_) = self.form {
+        if let EncodeMode::Frames(_) = self.mode {
             return self.feed_frames(piece, out);
         }
         self.count_and_hash(piece)?;
@@ -101,13 +100,13 @@ impl ObjectEncoder {
     /// Appends the last chunk and the index. Fails if the blob does not match its digest.
     pub(super) fn finish(mut self, out: &mut Vec<u8>) -> Result<()> {
         let digest = self.digest;
-        if let Form::Frames(Frames { between: false, .. }) = self.form {
+        if let EncodeMode::Frames(Frames { is_between_frames: false, .. }) = self.mode {
             let what = "ends within a zstd frame".to_owned();
             return Err(Error::Unreadable { digest, what });
         }
         if self.is_small() && self.body_bytes > max_encoded_bytes(digest.size_bytes()) {
             // The frames are larger than their content, so treat the blob as uncompressed input.
-            self.form = Form::Undecided;
+            self.mode = EncodeMode::Undecided;
             self.body_bytes = 0;
             out.clear();
         }
@@ -129,10 +128,10 @@ impl ObjectEncoder {
         self.digest.size_bytes() <= SMALL_BYTES
     }
 
-    fn index(self) -> Index {
-        let encoding = match self.form {
-            Form::Undecided | Form::Identity => Encoding::Identity,
-            Form::Compressed | Form::Frames(_) => Encoding::Zstd,
+    fn index(self) -> ObjectIndex {
+        let encoding = match self.mode {
+            EncodeMode::Undecided | EncodeMode::Identity => Encoding::Identity,
+            EncodeMode::Compressed | EncodeMode::Frames(_) => Encoding::Zstd,
         };
         let mut segments = self.segments;
         // Trailing frames that decode to nothing, such as a foreign index, belong to the last
@@ -141,7 +140,7 @@ impl ObjectEncoder {
             last.encoded_end = self.body_bytes;
             last.decoded_end = self.digest.size_bytes();
         }
-        Index {
+        ObjectIndex {
             encoding,
             size_bytes: self.digest.size_bytes(),
             chunk_log: self.chunk_bytes.trailing_zeros(),
@@ -166,7 +165,7 @@ impl ObjectEncoder {
 
     /// Hashes the current chunk and emits it, unless the client's frames are stored instead.
     fn store_chunk(&mut self, out: &mut Vec<u8>) -> Result<()> {
-        if self.is_small() && matches!(self.form, Form::Frames(_)) {
+        if self.is_small() && matches!(self.mode, EncodeMode::Frames(_)) {
             // The chunk is the whole blob. `finish` needs it if the frames turn out oversized.
             return Ok(());
         }
@@ -174,20 +173,20 @@ impl ObjectEncoder {
             self.chunks.push(chunk_hash(&self.chunk));
         }
         let broken = |error| Error::unavailable("compressing a blob", error);
-        match self.form {
-            Form::Frames(_) => {}
-            Form::Identity => self.store_identity(out),
-            Form::Compressed => {
+        match self.mode {
+            EncodeMode::Frames(_) => {}
+            EncodeMode::Identity => self.store_identity(out),
+            EncodeMode::Compressed => {
                 let frame = codec::encode_bytes(&self.chunk).map_err(broken)?;
                 self.store_frame(&frame, out);
             }
-            Form::Undecided => match first_frame(&self.chunk).map_err(broken)? {
+            EncodeMode::Undecided => match compress_if_worthwhile(&self.chunk).map_err(broken)? {
                 Some(frame) => {
-                    self.form = Form::Compressed;
+                    self.mode = EncodeMode::Compressed;
                     self.store_frame(&frame, out);
                 }
                 None => {
-                    self.form = Form::Identity;
+                    self.mode = EncodeMode::Identity;
                     self.store_identity(out);
                 }
             },
@@ -223,13 +222,13 @@ impl ObjectEncoder {
             self.emit_head_once(Encoding::Zstd, out);
         }
         // Whether the decoder filled the buffer, and so may have more output without more input.
-        let mut output_waits = false;
-        while !piece.is_empty() || output_waits {
-            let Form::Frames(frames) = &mut self.form else { return Ok(()) };
+        let mut has_pending_output = false;
+        while !piece.is_empty() || has_pending_output {
+            let EncodeMode::Frames(frames) = &mut self.mode else { return Ok(()) };
             let mut buffer = mem::take(&mut frames.buffer);
             let step = frames.step(piece, &mut buffer);
             let (taken, decoded) = step.map_err(|error| unreadable(self.digest, &error))?;
-            output_waits = decoded == buffer.len() && !frames.between;
+            has_pending_output = decoded == buffer.len() && !frames.is_between_frames;
             out.extend_from_slice(&piece[..taken]);
             piece = &piece[taken..];
             self.body_bytes += taken as u64;
@@ -257,13 +256,13 @@ impl ObjectEncoder {
     /// Ends a segment at a frame boundary, if the segment is at least a chunk long or the last one.
     /// Also puts back the decoder's `buffer`, which the caller took.
     fn end_frame(&mut self, buffer: Vec<u8>) -> Result<()> {
-        let Form::Frames(frames) = &mut self.form else { return Ok(()) };
+        let EncodeMode::Frames(frames) = &mut self.mode else { return Ok(()) };
         frames.buffer = buffer;
         let decoded_end = self.decoded_bytes;
         let before = self.segments.last().map_or(0, |segment| segment.decoded_end);
         let is_long = decoded_end - before >= self.chunk_bytes as u64;
         let is_last = decoded_end == self.digest.size_bytes() && decoded_end > before;
-        if frames.between && (is_long || is_last) {
+        if frames.is_between_frames && (is_long || is_last) {
             self.segments.push(Segment { encoded_end: self.body_bytes, decoded_end });
         }
         // Without a limit, a client could send empty frames for ever.
@@ -279,14 +278,14 @@ impl ObjectEncoder {
 impl Frames {
     fn new(digest: Digest) -> Result<Self> {
         let decoder = codec::decoder().map_err(|error| unreadable(digest, &error))?;
-        Ok(Self { decoder, between: true, buffer: vec![0; PIECE_BYTES] })
+        Ok(Self { decoder, is_between_frames: true, buffer: vec![0; PIECE_BYTES] })
     }
 
     /// Runs the decoder once. Returns the numbers of bytes consumed and produced.
     fn step(&mut self, piece: &[u8], buffer: &mut [u8]) -> io::Result<(usize, usize)> {
         let mut input = InBuffer::around(&piece[..piece.len().min(PIECE_BYTES)]);
         let mut out = OutBuffer::around(buffer);
-        self.between = self.decoder.run(&mut input, &mut out)? == 0;
+        self.is_between_frames = self.decoder.run(&mut input, &mut out)? == 0;
         Ok((input.pos(), out.pos()))
     }
 }

@@ -1,10 +1,8 @@
-//! Decodes and verifies the body of a big object, chunk by chunk.
+//! Decodes and verifies a big blob of format 1 as it is downloaded, chunk by chunk (`object.rs` has the format).
 //!
 //! No byte is returned before its chunk's hash is verified. When the whole blob is read, the last
 //! piece is held back until the digest matches. CPU work only; `read.rs` runs it on a blocking
 //! thread.
-//!
-//! A *chunk* is the fixed-size range of the decoded blob that one hash of the object's index covers (see `object.rs`).
 
 use std::{collections::VecDeque, io, mem, sync::Arc};
 
@@ -15,8 +13,8 @@ use bytes::Bytes;
 use zstd::stream::raw::{Decoder, InBuffer, Operation as _, OutBuffer};
 
 use super::{
-    fetch::Fetch,
-    object::{Index, chunk_hash},
+    fetch::FetchedRange,
+    object::{ObjectIndex, chunk_hash},
 };
 
 /// How much is decoded at a time.
@@ -28,7 +26,7 @@ const MAX_BLOCK_BYTES: u64 = 128 << 10;
 
 /// The result of [`ObjectDecoder::pull`].
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Pulled {
+pub(super) enum DecoderOutput {
     /// More of the body is needed.
     NeedsInput,
     /// Verified bytes, in the requested encoding.
@@ -40,16 +38,16 @@ pub(super) enum Pulled {
 /// Decodes and verifies a range of a big object's body.
 pub(super) struct ObjectDecoder {
     digest: Digest,
-    index: Arc<Index>,
+    index: Arc<ObjectIndex>,
     /// The encoding of the output. `index.encoding` is that of the input.
-    form: Encoding,
-    input: VecDeque<Fetch>,
+    output_encoding: Encoding,
+    input: VecDeque<FetchedRange>,
     input_ended: bool,
     /// `None` if the body is uncompressed.
     decoder: Option<Decoder<'static>>,
     between_frames: bool,
     /// Whether zstd filled its last output buffer, and so may have more output without more input.
-    output_waits: bool,
+    has_pending_output: bool,
     /// How many decoded bytes are yet to be skipped before the first chunk begins.
     skip: u64,
     /// The decoded offset of the next chunk to verify.
@@ -59,28 +57,28 @@ pub(super) struct ObjectDecoder {
     /// The decoded bytes of the next chunk, so far.
     chunk: Vec<u8>,
     /// The hash of the whole blob, if all of it is asked for.
-    whole: Option<Hasher>,
+    blob_hasher: Option<Hasher>,
     /// For zstd output: the stored frames that were decoded, and wait to be passed on unchanged.
-    passing: VecDeque<UnverifiedFrames>,
+    pending_frames: VecDeque<UnverifiedFrames>,
     has_digest_mismatch: bool,
 }
 
-/// Encoded bytes that may be returned once the blob is verified up to `covers`.
+/// Encoded bytes that may be returned once the blob is verified up to `decoded_end`.
 struct UnverifiedFrames {
     bytes: Bytes,
-    covers: u64,
+    decoded_end: u64,
 }
 
 impl ObjectDecoder {
     /// Decodes the range from `at` to `end`. Both must be chunk boundaries or the end of
-    /// the blob. Feed the body from the offset given by [`Index::segment_before`]. If `form` is
+    /// the blob. Feed the body from the offset given by [`ObjectIndex::segment_before`]. If `output_encoding` is
     /// zstd, which requires the whole blob, the stored frames are returned unchanged.
     pub(super) fn new(
         digest: Digest,
-        index: Arc<Index>,
+        index: Arc<ObjectIndex>,
         at: u64,
         end: u64,
-        form: Encoding,
+        output_encoding: Encoding,
     ) -> io::Result<Self> {
         let (decoder, skip) = match index.encoding {
             Encoding::Identity => (None, 0),
@@ -88,26 +86,26 @@ impl ObjectDecoder {
         };
         let is_whole = at == 0 && end == index.size_bytes;
         Ok(Self {
-            whole: is_whole.then(|| Hasher::new(digest.function(), index.size_bytes)),
+            blob_hasher: is_whole.then(|| Hasher::new(digest.function(), index.size_bytes)),
             digest,
             index,
-            form,
+            output_encoding,
             input: VecDeque::new(),
             input_ended: false,
             decoder,
             between_frames: true,
-            output_waits: false,
+            has_pending_output: false,
             skip,
             at,
             end,
             chunk: Vec::new(),
-            passing: VecDeque::new(),
+            pending_frames: VecDeque::new(),
             has_digest_mismatch: false,
         })
     }
 
     /// The decoded offset up to which the blob is verified.
-    pub(super) const fn checked(&self) -> u64 {
+    pub(super) const fn verified_end(&self) -> u64 {
         self.at
     }
 
@@ -119,12 +117,12 @@ impl ObjectDecoder {
 
     /// Continues the hash of the whole blob where `earlier` stopped. Returns `false` if this decoder begins elsewhere.
     pub(super) fn continue_hash(&mut self, earlier: &mut Self) -> bool {
-        self.whole = earlier.whole.take();
-        self.whole.as_ref().is_none_or(|whole| whole.size_bytes() == self.at)
+        self.blob_hasher = earlier.blob_hasher.take();
+        self.blob_hasher.as_ref().is_none_or(|blob_hasher| blob_hasher.size_bytes() == self.at)
     }
 
     /// Queues the next bytes of the body.
-    pub(super) fn feed(&mut self, fetch: Fetch) {
+    pub(super) fn feed(&mut self, fetch: FetchedRange) {
         self.input.push_back(fetch);
     }
 
@@ -135,57 +133,59 @@ impl ObjectDecoder {
 
     /// Whether progress needs more input. Cheap, unlike [`ObjectDecoder::pull`].
     pub(super) fn needs_input(&self) -> bool {
-        self.input.is_empty() && !self.input_ended && !self.output_waits && !self.is_checked()
+        self.input.is_empty()
+            && !self.input_ended
+            && !self.has_pending_output
+            && !self.is_verified()
     }
 
-    fn is_checked(&self) -> bool {
+    fn is_verified(&self) -> bool {
         self.at == self.end
     }
 
     /// Decodes until there is output or the input runs out.
-    pub(super) fn pull(&mut self) -> Result<Pulled, Damage> {
+    pub(super) fn pull(&mut self) -> Result<DecoderOutput, Damage> {
         loop {
-            if let Some(piece) = self.passed() {
-                return Ok(Pulled::Piece(piece));
+            if let Some(piece) = self.next_verified_frames() {
+                return Ok(DecoderOutput::Piece(piece));
             }
-            if self.is_checked() {
+            if self.is_verified() {
                 return self.finish();
             }
             let Some(chunk) = self.next_chunk()? else {
                 return if self.input_ended {
                     Err(Damage::new("ends before the blob does"))
                 } else {
-                    Ok(Pulled::NeedsInput)
+                    Ok(DecoderOutput::NeedsInput)
                 };
             };
             if let Some(piece) = self.check(chunk)? {
-                return Ok(Pulled::Piece(piece));
+                return Ok(DecoderOutput::Piece(piece));
             }
         }
     }
 
     /// Verifies a chunk, and returns it if decoded output was requested.
     fn check(&mut self, chunk: Bytes) -> Result<Option<Bytes>, Damage> {
-        let which = (self.at >> self.index.chunk_log) as usize;
-        if self.index.chunks.get(which) != Some(&chunk_hash(&chunk)) {
-            return Err(
-                Damage::new(format!("has a checksum mismatch in chunk {which}")).of_bytes(&chunk)
-            );
+        let chunk_number = (self.at >> self.index.chunk_log) as usize;
+        if self.index.chunks.get(chunk_number) != Some(&chunk_hash(&chunk)) {
+            return Err(Damage::new(format!("has a checksum mismatch in chunk {chunk_number}"))
+                .of_bytes(&chunk));
         }
         self.at += chunk.len() as u64;
-        if let Some(whole) = &mut self.whole {
-            whole.update(&chunk);
+        if let Some(blob_hasher) = &mut self.blob_hasher {
+            blob_hasher.update(&chunk);
         }
-        if self.is_checked()
-            && let Some(whole) = self.whole.take()
+        if self.is_verified()
+            && let Some(blob_hasher) = self.blob_hasher.take()
         {
-            let found = whole.finish();
+            let found = blob_hasher.finish();
             if found != self.digest {
                 self.has_digest_mismatch = true;
                 return Err(Damage::new(format!("contains {found}")));
             }
         }
-        Ok((self.form == Encoding::Identity).then_some(chunk))
+        Ok((self.output_encoding == Encoding::Identity).then_some(chunk))
     }
 
     /// The next chunk, if there is enough input.
@@ -224,7 +224,7 @@ impl ObjectDecoder {
     }
 
     fn decode_chunk(&mut self, want: usize) -> Result<Option<Bytes>, Damage> {
-        while !self.input.is_empty() || self.output_waits {
+        while !self.input.is_empty() || self.has_pending_output {
             self.decode_some(want)?;
             if self.chunk.len() == want {
                 return Ok(Some(mem::take(&mut self.chunk).into()));
@@ -253,7 +253,7 @@ impl ObjectDecoder {
         let taken = input.pos();
         let decoded = out.pos();
         self.between_frames = hint == 0;
-        self.output_waits = decoded == output_bytes && !self.between_frames;
+        self.has_pending_output = decoded == output_bytes && !self.between_frames;
         match self.skip {
             0 => self.chunk.truncate(filled + decoded),
             _ => {
@@ -263,10 +263,10 @@ impl ObjectDecoder {
         }
         if taken > 0 {
             let bytes = self.take_front(taken);
-            if self.form == Encoding::Zstd {
+            if self.output_encoding == Encoding::Zstd {
                 let decoded = self.at + self.chunk.len() as u64;
-                let covers = (decoded + MAX_BLOCK_BYTES).min(self.end);
-                self.passing.push_back(UnverifiedFrames { bytes, covers });
+                let decoded_end = (decoded + MAX_BLOCK_BYTES).min(self.end);
+                self.pending_frames.push_back(UnverifiedFrames { bytes, decoded_end });
             }
         }
         Ok(())
@@ -274,19 +274,19 @@ impl ObjectDecoder {
 
     /// Returns the next verified piece of the stored frames. The last piece is held back until the
     /// end.
-    pub(super) fn passed(&mut self) -> Option<Bytes> {
-        let may_go = self.passing.front().is_some_and(|front| front.covers <= self.at);
-        let is_last = self.is_checked() && self.passing.len() == 1;
+    pub(super) fn next_verified_frames(&mut self) -> Option<Bytes> {
+        let may_go = self.pending_frames.front().is_some_and(|front| front.decoded_end <= self.at);
+        let is_last = self.is_verified() && self.pending_frames.len() == 1;
         if !may_go || is_last {
             return None;
         }
-        self.passing.pop_front().map(|passing| passing.bytes)
+        self.pending_frames.pop_front().map(|pending_frames| pending_frames.bytes)
     }
 
     /// After the last chunk, returns the rest of the stored frames, which must decode to nothing.
-    fn finish(&mut self) -> Result<Pulled, Damage> {
-        if self.form == Encoding::Identity {
-            return Ok(Pulled::End);
+    fn finish(&mut self) -> Result<DecoderOutput, Damage> {
+        if self.output_encoding == Encoding::Identity {
+            return Ok(DecoderOutput::End);
         }
         while !self.input.is_empty() {
             let Some(decoder) = &mut self.decoder else { break };
@@ -305,19 +305,19 @@ impl ObjectDecoder {
                 return Err(Damage::new("is longer than the blob"));
             }
             let bytes = self.take_front(taken);
-            self.passing.push_back(UnverifiedFrames { bytes, covers: self.at });
-            if self.passing.len() > 1
-                && let Some(piece) = self.passed()
+            self.pending_frames.push_back(UnverifiedFrames { bytes, decoded_end: self.at });
+            if self.pending_frames.len() > 1
+                && let Some(piece) = self.next_verified_frames()
             {
-                return Ok(Pulled::Piece(piece));
+                return Ok(DecoderOutput::Piece(piece));
             }
         }
         match (self.input_ended, self.between_frames) {
-            (false, _) => Ok(Pulled::NeedsInput),
+            (false, _) => Ok(DecoderOutput::NeedsInput),
             (true, false) => Err(Damage::new("ends within a zstd frame")),
-            (true, true) => match self.passing.pop_front() {
-                Some(next) => Ok(Pulled::Piece(next.bytes)),
-                None => Ok(Pulled::End),
+            (true, true) => match self.pending_frames.pop_front() {
+                Some(next) => Ok(DecoderOutput::Piece(next.bytes)),
+                None => Ok(DecoderOutput::End),
             },
         }
     }

@@ -1,5 +1,4 @@
-//! Which blobs exist in a bucket of format 1: a HEAD request finds a blob, and a renewal (see `lifetime`) records its
-//! use. `existence_cache` saves most of these requests.
+//! Existence checks (`FindMissingBlobs`) for bucket format 1: one HEAD request per blob, plus a renewal if the blob is close to expiry (see `lifetime`). `existence_cache` saves most of these requests.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -11,7 +10,7 @@ use bbb_store::{Error, Existence, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectMeta, path::Path};
 
-use super::{existence_cache::ObjectId, format1::Format1, lifetime::Used};
+use super::{existence_cache::ObjectId, format1::Format1, lifetime::ReadVerdict};
 
 /// Concurrent HEAD requests per transfer that an operation is allowed. HEADs cost much less than
 /// transfers.
@@ -25,7 +24,7 @@ pub struct HeadExistence {
 }
 
 impl HeadExistence {
-    /// Sends no request.
+    /// Creates the handle for one instance. Sends no request.
     pub fn new(bucket: &Arc<Format1>, instance: &InstanceName) -> Self {
         Self { bucket: Arc::clone(bucket), instance: instance.clone() }
     }
@@ -65,12 +64,12 @@ impl Existence for HeadExistence {
 
     fn note_written(&self, digests: &[Digest]) {
         for digest in digests {
-            self.bucket.existence.saw(ObjectId::of(&self.key(*digest)));
+            self.bucket.existence.record_seen(ObjectId::of(&self.key(*digest)));
         }
     }
 
     fn note_missing(&self, digest: Digest) {
-        self.bucket.existence.gone(ObjectId::of(&self.key(digest)));
+        self.bucket.existence.record_missing(ObjectId::of(&self.key(digest)));
     }
 }
 
@@ -96,15 +95,20 @@ impl Format1 {
     }
 
     /// Records a read of an object. Returns `false` if the object has expired.
-    pub(super) async fn used(&self, kind: ObjectKind, id: ObjectId, meta: &ObjectMeta) -> bool {
+    pub(super) async fn record_read(
+        &self,
+        kind: ObjectKind,
+        id: ObjectId,
+        meta: &ObjectMeta,
+    ) -> bool {
         let used = match self.lifetime() {
-            Some(lifetime) => lifetime.used(kind, meta).await,
-            None => Used::Alive,
+            Some(lifetime) => lifetime.record_read(kind, meta).await,
+            None => ReadVerdict::Alive,
         };
-        if used == Used::Alive {
-            self.existence.saw(id);
+        if used == ReadVerdict::Alive {
+            self.existence.record_seen(id);
         }
-        used != Used::Dead
+        used != ReadVerdict::Dead
     }
 
     /// Whether an object exists, according to the existence cache or else a HEAD request.
@@ -112,17 +116,18 @@ impl Format1 {
         if self.existence.is_known(id) {
             return Ok(true);
         }
-        let (is_there, has_joined) = self.existence.look(id, self.look(key.clone(), id)).await?;
-        if is_there || !has_joined {
-            return Ok(is_there);
+        let (exists, has_joined) =
+            self.existence.look_up(id, self.head_blob(key.clone(), id)).await?;
+        if exists || !has_joined {
+            return Ok(exists);
         }
         // The shared lookup began before this call and may have missed a write that was
         // acknowledged in between. Any further lookup begins after this call.
-        self.existence.look(id, self.look(key, id)).await.map(|(is_there, _)| is_there)
+        self.existence.look_up(id, self.head_blob(key, id)).await.map(|(exists, _)| exists)
     }
 
     /// Sends a HEAD request for a blob and updates the existence cache.
-    fn look(
+    fn head_blob(
         self: &Arc<Self>,
         key: Path,
         id: ObjectId,
@@ -133,12 +138,12 @@ impl Format1 {
                 Ok(meta) => {
                     let is_alive = bucket.ensure_alive(ObjectKind::Blob, &meta).await?;
                     if is_alive {
-                        bucket.existence.saw(id);
+                        bucket.existence.record_seen(id);
                     }
                     Ok(is_alive)
                 }
                 Err(Failure::Missing) => {
-                    bucket.existence.gone(id);
+                    bucket.existence.record_missing(id);
                     bucket.confirm_miss().await.map(|()| false)
                 }
                 Err(failure) => {

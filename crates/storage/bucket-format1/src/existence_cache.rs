@@ -7,13 +7,13 @@
 //!
 //! # Why the order of forgetting is safe
 //! 1. Forgetting early costs one request, so only an entry that stays too long can do harm.
-//! 2. Only `saw` and `wrote` set an expiry. A move between generations keeps it, so use does not
-//!    prolong an entry. `gone` clears both generations under one lock, so no old copy resurfaces.
-//! 3. `bar_damaged` bars first and forgets second, and `saw` holds the lock of the bars while it
-//!    inserts. An earlier `saw` is therefore forgotten and a later one is ignored.
+//! 2. Only `record_seen` and `record_written` set an expiry. A move between generations keeps it, so use does not
+//!    prolong an entry. `record_missing` clears both generations under one lock, so no old copy resurfaces.
+//! 3. `bar_damaged` bars first and forgets second, and `record_seen` holds the lock of the bars while it
+//!    inserts. An earlier `record_seen` is therefore forgotten and a later one is ignored.
 //!
 //! If something else deletes an object, its entry stays until it expires or a read misses. A delayed
-//! `saw` can restore the entry after that, and the next read removes it again.
+//! `record_seen` can restore the entry after that, and the next read removes it again.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -39,8 +39,8 @@ const BARRED_FOR: Duration = Duration::from_secs(180);
 /// How many objects can be barred at once. Beyond that, the oldest bar is lifted.
 const MAX_BARRED: usize = 4096;
 
-/// The number of slices of the cache, each with its own lock.
-const SLICES: usize = 16;
+/// The number of shards of the cache, each with its own lock.
+const SHARDS: usize = 16;
 
 /// Identifies an object by the hash of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -65,8 +65,8 @@ impl ObjectId {
         self.0
     }
 
-    fn slice(self) -> usize {
-        usize::from(self.0[0]) % SLICES
+    fn shard(self) -> usize {
+        usize::from(self.0[0]) % SHARDS
     }
 }
 
@@ -76,16 +76,16 @@ pub(super) struct ExistenceCache {
     /// How long an entry is valid.
     lifetime: Duration,
     max_per_generation: usize,
-    slices: [Mutex<Slice>; SLICES],
-    looks: SingleFlight<ObjectId, Result<bool, Fault>>,
+    shards: [Mutex<Shard>; SHARDS],
+    lookups: SingleFlight<ObjectId, Result<bool, SharedError>>,
     /// Damaged objects that must not be cached, each with the end of its bar.
     barred: Mutex<VecDeque<(ObjectId, Instant)>>,
 }
 
-/// A slice has two generations. When the young one is full it replaces the old one, which evicts
+/// A shard has two generations. When the young one is full it replaces the old one, which evicts
 /// the entries that were not used since the last rotation. Both map an object to its entry's expiry.
 #[derive(Debug, Default)]
-struct Slice {
+struct Shard {
     young: HashMap<ObjectId, Instant>,
     old: HashMap<ObjectId, Instant>,
     created: ClockPair,
@@ -93,7 +93,7 @@ struct Slice {
 
 /// A cloneable error, for all waiters of one lookup.
 #[derive(Clone, Debug)]
-struct Fault {
+struct SharedError {
     kind: io::ErrorKind,
     what: Arc<str>,
 }
@@ -105,23 +105,23 @@ impl ExistenceCache {
     }
 
     fn with_bound(lifetime: Duration, max_known: usize) -> Self {
-        let max_per_generation = max_known / SLICES / 2;
-        let slices = Default::default();
-        let looks = SingleFlight::default();
+        let max_per_generation = max_known / SHARDS / 2;
+        let shards = Default::default();
+        let lookups = SingleFlight::default();
         let barred = Mutex::default();
-        Self { lifetime, max_per_generation, slices, looks, barred }
+        Self { lifetime, max_per_generation, shards, lookups, barred }
     }
 
     /// Whether the object is known to be there.
     pub(super) fn is_known(&self, id: ObjectId) -> bool {
         let now = Instant::now();
-        let mut slice = self.slice(id);
-        if let Some(until) = slice.young.get(&id) {
+        let mut shard = self.shard(id);
+        if let Some(until) = shard.young.get(&id) {
             return *until > now;
         }
-        match slice.old.remove(&id).filter(|until| *until > now) {
+        match shard.old.remove(&id).filter(|until| *until > now) {
             Some(until) => {
-                slice.insert(id, until, self.max_per_generation);
+                shard.insert(id, until, self.max_per_generation);
                 true
             }
             None => false,
@@ -129,7 +129,7 @@ impl ExistenceCache {
     }
 
     /// Records that the object was seen in the bucket.
-    pub(super) fn saw(&self, id: ObjectId) {
+    pub(super) fn record_seen(&self, id: ObjectId) {
         let now = Instant::now();
         // Keep the lock until the entry is in, or `bar_damaged` could run in between.
         let mut barred = lock(&self.barred);
@@ -137,14 +137,14 @@ impl ExistenceCache {
             barred.pop_front();
         }
         if barred.iter().all(|(barred, _)| *barred != id) {
-            self.know(id);
+            self.insert(id);
         }
     }
 
     /// Records an acknowledged write of the object.
-    pub(super) fn wrote(&self, id: ObjectId) {
+    pub(super) fn record_written(&self, id: ObjectId) {
         lock(&self.barred).retain(|(barred, _)| *barred != id);
-        self.know(id);
+        self.insert(id);
     }
 
     /// Removes a damaged object and bars it from the cache until it is rewritten, because lookups
@@ -157,55 +157,55 @@ impl ExistenceCache {
             }
             barred.push_back((id, Instant::now() + BARRED_FOR));
         }
-        self.gone(id);
+        self.record_missing(id);
     }
 
     /// Records that the object is missing.
-    pub(super) fn gone(&self, id: ObjectId) {
-        let mut slice = self.slice(id);
-        slice.young.remove(&id);
-        slice.old.remove(&id);
+    pub(super) fn record_missing(&self, id: ObjectId) {
+        let mut shard = self.shard(id);
+        shard.young.remove(&id);
+        shard.old.remove(&id);
     }
 
     /// Empties the table.
     pub(super) fn forget_all(&self) {
-        for slice in &self.slices {
-            *lock(slice) = Slice::default();
+        for shard in &self.shards {
+            *lock(shard) = Shard::default();
         }
     }
 
-    /// Runs `look`, or joins a lookup of the same object that is in flight. Returns whether the
+    /// Runs `look_up`, or joins a lookup of the same object that is in flight. Returns whether the
     /// object exists and whether the call joined. A joined lookup can miss a write that ended
     /// before this call.
     ///
     /// # Errors
     /// The lookup's error, which all waiters receive.
-    pub(super) async fn look(
+    pub(super) async fn look_up(
         &self,
         id: ObjectId,
-        look: impl Future<Output = Result<bool>> + Send + 'static,
+        look_up: impl Future<Output = Result<bool>> + Send + 'static,
     ) -> Result<(bool, bool)> {
-        let look = look.map(|found| found.map_err(|error| Fault::of(&error)));
-        let (shared, has_joined) = self.looks.join_or_start(id, look);
-        Ok((shared.await.map_err(Fault::into_error)?, has_joined))
+        let look_up = look_up.map(|found| found.map_err(|error| SharedError::of(&error)));
+        let (shared, has_joined) = self.lookups.join_or_start(id, look_up);
+        Ok((shared.await.map_err(SharedError::into_error)?, has_joined))
     }
 
-    fn know(&self, id: ObjectId) {
+    fn insert(&self, id: ObjectId) {
         let until = Instant::now() + self.lifetime;
-        self.slice(id).insert(id, until, self.max_per_generation);
+        self.shard(id).insert(id, until, self.max_per_generation);
     }
 
-    fn slice(&self, id: ObjectId) -> MutexGuard<'_, Slice> {
-        let mut slice = lock(&self.slices[id.slice()]);
+    fn shard(&self, id: ObjectId) -> MutexGuard<'_, Shard> {
+        let mut shard = lock(&self.shards[id.shard()]);
         // Entries expire by the monotonic clock, which does not count a suspend.
-        if slice.created.has_jumped() {
-            *slice = Slice::default();
+        if shard.created.has_jumped() {
+            *shard = Shard::default();
         }
-        slice
+        shard
     }
 }
 
-impl Slice {
+impl Shard {
     fn insert(&mut self, id: ObjectId, until: Instant, max_per_generation: usize) {
         if self.young.len() >= max_per_generation {
             self.old = mem::take(&mut self.young);
@@ -214,7 +214,7 @@ impl Slice {
     }
 }
 
-impl Fault {
+impl SharedError {
     fn of(error: &Error) -> Self {
         let kind = match error {
             Error::Unavailable { source, .. } => source.kind(),
@@ -247,14 +247,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn entries_expire_and_can_be_removed() {
         let existence = ExistenceCache::new(Duration::from_secs(60));
-        existence.wrote(id("a"));
-        existence.wrote(id("b"));
+        existence.record_written(id("a"));
+        existence.record_written(id("b"));
         assert!(existence.is_known(id("a")) && !existence.is_known(id("c")));
-        existence.gone(id("b"));
+        existence.record_missing(id("b"));
         assert!(!existence.is_known(id("b")));
         tokio::time::advance(Duration::from_secs(61)).await;
         assert!(!existence.is_known(id("a")));
-        existence.wrote(id("a"));
+        existence.record_written(id("a"));
         existence.forget_all();
         assert!(!existence.is_known(id("a")));
     }
@@ -262,17 +262,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn damaged_object_is_not_cached_until_rewritten() {
         let existence = ExistenceCache::new(Duration::from_secs(3600));
-        existence.wrote(id("a"));
+        existence.record_written(id("a"));
         existence.bar_damaged(id("a"));
-        existence.saw(id("a"));
+        existence.record_seen(id("a"));
         assert!(!existence.is_known(id("a")));
-        existence.saw(id("b"));
+        existence.record_seen(id("b"));
         assert!(existence.is_known(id("b")));
-        existence.wrote(id("a"));
+        existence.record_written(id("a"));
         assert!(existence.is_known(id("a")), "written anew");
         existence.bar_damaged(id("a"));
         tokio::time::advance(BARRED_FOR).await;
-        existence.saw(id("a"));
+        existence.record_seen(id("a"));
         assert!(existence.is_known(id("a")));
         for count in 0..2 * MAX_BARRED {
             existence.bar_damaged(id(&count.to_string()));
@@ -284,18 +284,18 @@ mod tests {
     async fn stays_bounded_and_keeps_recently_used_entries() {
         let max_known = 16 << 10;
         let existence = ExistenceCache::with_bound(Duration::from_secs(60), max_known);
-        existence.wrote(id("asked for"));
+        existence.record_written(id("asked for"));
         for count in 0..3 * max_known {
-            existence.wrote(id(&count.to_string()));
+            existence.record_written(id(&count.to_string()));
             if count % 100 == 0 {
                 assert!(existence.is_known(id("asked for")), "after {count}");
             }
         }
-        let entry_count = |slice: &Mutex<Slice>| {
-            let slice = lock(slice);
-            slice.young.len() + slice.old.len()
+        let entry_count = |shard: &Mutex<Shard>| {
+            let shard = lock(shard);
+            shard.young.len() + shard.old.len()
         };
-        assert!(existence.slices.iter().map(entry_count).sum::<usize>() <= max_known);
+        assert!(existence.shards.iter().map(entry_count).sum::<usize>() <= max_known);
     }
 
     #[tokio::test]
@@ -307,7 +307,7 @@ mod tests {
         let mut look_up = || {
             let looks = Arc::clone(&looks);
             let answered = answered.take();
-            existence.look(id("a"), async move {
+            existence.look_up(id("a"), async move {
                 looks.fetch_add(1, Ordering::Relaxed);
                 Ok(answered.expect("only the first looks").await.unwrap())
             })
@@ -323,17 +323,17 @@ mod tests {
         let found = future::join_all(lookups).await;
         assert!(found.into_iter().all(|found| found.unwrap() == (true, true)));
         assert_eq!(looks.load(Ordering::Relaxed), 1);
-        let anew = existence.look(id("a"), async { Ok(false) }).await.unwrap();
+        let anew = existence.look_up(id("a"), async { Ok(false) }).await.unwrap();
         assert_eq!(anew, (false, false), "a new look");
-        assert!(existence.looks.is_empty());
+        assert!(existence.lookups.is_empty());
     }
 
     #[tokio::test]
     async fn lookup_without_waiters_is_removed() {
         let existence = ExistenceCache::new(Duration::from_secs(60));
-        let mut pending = Box::pin(existence.look(id("a"), future::pending()));
+        let mut pending = Box::pin(existence.look_up(id("a"), future::pending()));
         assert!((&mut pending).now_or_never().is_none());
         drop(pending);
-        assert!(existence.looks.is_empty());
+        assert!(existence.lookups.is_empty());
     }
 }

@@ -4,9 +4,9 @@
 use std::{collections::VecDeque, future::Future, ops::Range, pin::pin, sync::Arc};
 
 use bbb_bucket_client::{
-    budget::Budget,
+    budget::BufferBudget,
     retry::Failure,
-    store::{Part, Store},
+    store::{BucketClient, ReadRange},
 };
 use bbb_sync::Reservation;
 use bytes::Bytes;
@@ -30,30 +30,30 @@ pub(super) enum RangeError {
 
 /// Downloaded bytes and their memory reservation.
 #[derive(Debug)]
-pub(super) struct Fetch {
+pub(super) struct FetchedRange {
     pub(super) bytes: Bytes,
-    pub(super) _taken: Option<Reservation>,
+    pub(super) _memory: Option<Reservation>,
 }
 
-type Arrived = Result<Fetch, RangeError>;
+type RangeResult = Result<FetchedRange, RangeError>;
 
 /// A download in progress.
-pub(super) struct Ranges {
-    store: Arc<Store>,
-    budget: Arc<Budget>,
+pub(super) struct RangeDownload {
+    store: Arc<BucketClient>,
+    budget: Arc<BufferBudget>,
     key: Path,
     e_tag: Option<String>,
     /// The bytes that are not requested yet.
     rest: Range<u64>,
-    in_flight: FuturesOrdered<BoxFuture<'static, Arrived>>,
-    received: VecDeque<Arrived>,
+    in_flight: FuturesOrdered<BoxFuture<'static, RangeResult>>,
+    received: VecDeque<RangeResult>,
 }
 
-impl Ranges {
+impl RangeDownload {
     /// Prepares to read `range`. Requests fail if the object no longer has `e_tag`.
     pub(super) fn new(
-        store: &Arc<Store>,
-        budget: &Arc<Budget>,
+        store: &Arc<BucketClient>,
+        budget: &Arc<BufferBudget>,
         key: &Path,
         e_tag: Option<String>,
         range: Range<u64>,
@@ -70,7 +70,7 @@ impl Ranges {
     }
 
     /// Returns the next bytes, or `None` at the end.
-    pub(super) async fn next(&mut self) -> Option<Arrived> {
+    pub(super) async fn next(&mut self) -> Option<RangeResult> {
         self.read_ahead();
         match self.received.pop_front() {
             Some(range) => Some(range),
@@ -102,30 +102,34 @@ impl Ranges {
             let end = self.rest.end.min(self.rest.start + len);
             let range = self.rest.start..end;
             let is_next = self.in_flight.is_empty() && self.received.is_empty();
-            let taken = self.budget.ranges.try_take_ahead(end - range.start);
-            if taken.is_none() && !is_next {
+            let memory = self.budget.ranges.try_take_ahead(end - range.start);
+            if memory.is_none() && !is_next {
                 return;
             }
             self.rest.start = end;
-            self.in_flight.push_back(self.fetch(range, taken));
+            self.in_flight.push_back(self.fetch(range, memory));
         }
     }
 
-    /// Requests a range. Without memory in `taken`, it first waits for some.
-    fn fetch(&self, range: Range<u64>, taken: Option<Reservation>) -> BoxFuture<'static, Arrived> {
+    /// Requests a range. Without memory in `memory`, it first waits for some.
+    fn fetch(
+        &self,
+        range: Range<u64>,
+        memory: Option<Reservation>,
+    ) -> BoxFuture<'static, RangeResult> {
         let store = Arc::clone(&self.store);
         let budget = Arc::clone(&self.budget);
         let key = self.key.clone();
         let e_tag = self.e_tag.clone();
         async move {
             let len = range.end - range.start;
-            let taken = match taken {
-                Some(taken) => taken,
+            let memory = match memory {
+                Some(memory) => memory,
                 None => budget.ranges.take(len).await.map_err(RangeError::Memory)?,
             };
-            let fetched = store.get(&key, Part::Range(range), len, e_tag.as_deref()).await;
+            let fetched = store.get(&key, ReadRange::Range(range), len, e_tag.as_deref()).await;
             let bytes = fetched.map_err(RangeError::Bucket)?.bytes;
-            Ok(Fetch { bytes, _taken: Some(taken) })
+            Ok(FetchedRange { bytes, _memory: Some(memory) })
         }
         .boxed()
     }

@@ -1,50 +1,50 @@
-//! The state that all reads and writes of a node share.
+//! [`Format1`], one node's handle on a bucket that stores each blob or record as one object. It holds the client, the existence cache and the expiry tasks. The other modules add its operations.
 
 use std::sync::{Arc, OnceLock};
 
 use bbb_bucket_client::{
-    BucketSettings, BucketStats, budget::Budget, retry::Failure, store::Store,
+    BucketSettings, BucketStats, budget::BufferBudget, retry::Failure, store::BucketClient,
 };
 use bbb_bucket_layout::{
     format::{Format, FormatWatch},
-    keys::Keys,
-    registry::Registry,
+    keys::ObjectKeys,
+    registry::ExpiryRegistry,
 };
 use bbb_lifecycle::TaskGroup;
 
 use crate::{existence_cache::ExistenceCache, lifetime::Lifetime, same_key::MergedWrites};
 
-/// One node's use of the objects of format 1.
+/// The state that all of a node's reads and writes of format 1 share.
 #[derive(Debug)]
 pub struct Format1 {
     pub(crate) settings: BucketSettings,
-    pub(crate) keys: Keys,
-    pub(crate) store: Arc<Store>,
+    pub(crate) keys: ObjectKeys,
+    pub(crate) store: Arc<BucketClient>,
     pub(crate) existence: ExistenceCache,
     pub(crate) writes: MergedWrites,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Arc<BufferBudget>,
     pub(crate) honours_conditions: bool,
     pub(crate) format: Arc<FormatWatch>,
     pub(crate) group: TaskGroup,
-    registry: Arc<Registry>,
+    registry: Arc<ExpiryRegistry>,
     /// Empty if no node can delete an object that this node reports as present.
     lifetime: OnceLock<Arc<Lifetime>>,
 }
 
 impl Format1 {
-    /// Sends no request.
+    /// Creates the handle. Sends no request and starts no task.
     pub fn new(
-        store: &Arc<Store>,
+        store: &Arc<BucketClient>,
         settings: &BucketSettings,
-        registry: &Arc<Registry>,
-        budget: &Arc<Budget>,
+        registry: &Arc<ExpiryRegistry>,
+        budget: &Arc<BufferBudget>,
         format: &Arc<FormatWatch>,
         honours_conditions: bool,
         group: &TaskGroup,
     ) -> Arc<Self> {
         Arc::new(Self {
             settings: settings.clone(),
-            keys: Keys::new(&settings.location.prefix()),
+            keys: ObjectKeys::new(&settings.location.prefix()),
             store: Arc::clone(store),
             existence: ExistenceCache::new(registry.policy().existence_ttl()),
             writes: MergedWrites::default(),

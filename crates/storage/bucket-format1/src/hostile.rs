@@ -9,9 +9,9 @@ use bytes::Bytes;
 use object_store::path::Path;
 
 use super::{
-    decompress::{ObjectDecoder, Pulled},
-    fetch::Fetch,
-    object::{Index, SMALL_BYTES, chunk_hash, decode_result, parse_head},
+    decompress::{DecoderOutput, ObjectDecoder},
+    fetch::FetchedRange,
+    object::{ObjectIndex, SMALL_BYTES, chunk_hash, decode_result, parse_head},
     read::check_small,
 };
 
@@ -29,7 +29,7 @@ pub fn any_object(blob: &[u8], object: &[u8]) {
             Err(_) => {}
         }
     }
-    let _ = Index::parse(digest, &object, object.len() as u64);
+    let _ = ObjectIndex::parse(digest, &object, object.len() as u64);
     let _ = decode_result(&Path::from("v1/00/ac/!/sha256/00-0"), &object);
 }
 
@@ -39,30 +39,31 @@ pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], piece_len: usize) {
     let size_bytes = SMALL_BYTES + size_bytes % SMALL_BYTES;
     // The first 8 bytes stand for the trailer's segment count, chunk size, encoding and zeros.
     let Some((rest, payload)) = index.split_at_checked(8) else { return };
-    let Some(index) = Index::from_payload(size_bytes, payload, rest) else { return };
+    let Some(index) = ObjectIndex::from_payload(size_bytes, payload, rest) else { return };
     let index = Arc::new(index);
     let digest = Digest::of(Function::Sha256, body);
-    for form in [Encoding::Identity, index.encoding] {
-        let Ok(mut decoder) = ObjectDecoder::new(digest, Arc::clone(&index), 0, size_bytes, form)
+    for output_encoding in [Encoding::Identity, index.encoding] {
+        let Ok(mut decoder) =
+            ObjectDecoder::new(digest, Arc::clone(&index), 0, size_bytes, output_encoding)
         else {
             return;
         };
         for piece in body.chunks(piece_len.max(1)) {
-            decoder.feed(Fetch { bytes: Bytes::copy_from_slice(piece), _taken: None });
+            decoder.feed(FetchedRange { bytes: Bytes::copy_from_slice(piece), _memory: None });
         }
         decoder.end_input();
         let mut decoded_bytes = 0;
         // A damage error ends the loop.
         while let Ok(pulled) = decoder.pull() {
             match pulled {
-                Pulled::Piece(piece) if form == Encoding::Identity => {
+                DecoderOutput::Piece(piece) if output_encoding == Encoding::Identity => {
                     let chunk_number = (decoded_bytes / index.chunk_bytes()) as usize;
                     assert_eq!(index.chunks.get(chunk_number), Some(&chunk_hash(&piece)));
                     decoded_bytes += piece.len() as u64;
                 }
-                Pulled::Piece(_) => {}
-                Pulled::NeedsInput => panic!("the decoder wants input after the end"),
-                Pulled::End => break,
+                DecoderOutput::Piece(_) => {}
+                DecoderOutput::NeedsInput => panic!("the decoder wants input after the end"),
+                DecoderOutput::End => break,
             }
         }
     }

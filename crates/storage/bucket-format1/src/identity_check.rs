@@ -1,5 +1,4 @@
-//! Reports a miss only if the version object was seen recently, because an unmounted folder or a deleted bucket looks
-//! like an empty one. Only a starting node writes that object again.
+//! Keeps an unmounted folder or a deleted bucket from looking like an empty cache. A miss is reported only if the object `meta/version` was seen recently; otherwise the call fails as unavailable. In format 1, only a starting node rewrites that object.
 
 use std::io;
 
@@ -14,11 +13,11 @@ impl Format1 {
         if self.format.has_version().await? || self.format.known() == Format::Two {
             return Ok(());
         }
-        Err(self.note_lost_version())
+        Err(self.on_lost_version())
     }
 
-    /// Notes that the version object is gone, and returns the error that replaces a miss.
-    pub fn note_lost_version(&self) -> Error {
+    /// Clears the existence cache, logs the loss, and returns the error that replaces a miss.
+    pub fn on_lost_version(&self) -> Error {
         // Otherwise uploads of blobs that went with the bucket would be skipped as duplicates.
         self.existence.forget_all();
         let bucket = format!("bucket({})", self.settings.location);

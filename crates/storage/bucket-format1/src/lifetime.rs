@@ -6,22 +6,22 @@
 //!
 //! | age | results | blobs |
 //! |---|---|---|
-//! | below E/2 | fresh: may be promised without renewal | the same |
-//! | from E/2 | aging: renewed before they are promised | the same |
+//! | below E/2 | fresh: may be reported present without renewal | the same |
+//! | from E/2 | aging: renewed before they are reported present | the same |
 //! | from E | dead: count as missing, are never renewed | aging |
 //! | from 3E/2 | | dead |
 //! | dead for E/8, at least 5 minutes | deletable: a collector may delete them | the same |
 //!
-//! # The promise
-//! A node *promises* a blob when it reports it as present: in an answer to `FindMissingBlobs`, as
+//! # The guaranteed lifetime
+//! A node reports a blob as present in an answer to `FindMissingBlobs`, as
 //! part of a served result, or by acknowledging a write, even one skipped as a duplicate. The blob
 //! then stays readable on every node for E/2.
 //!
 //! This holds because the node first renews any blob older than E/2, and caches its check for at
 //! most E/4. A blob is therefore at most 3E/4 old in any answer, and dies at 3E/2. That leaves E/2
-//! for the promise and E/4 for the error of two clocks and the latency of the answer.
+//! for the guarantee and E/4 for the error of two clocks and the latency of the answer.
 //!
-//! A result is served only if its blobs are promised with it. When a result is written or renewed,
+//! A result is served only if its blobs are reported present with it. When a result is written or renewed,
 //! its blobs are younger than 3E/4 and live for at least another 3E/4. Results die at E, blobs at
 //! 3E/2, and each use of a result also renews its blobs. So results normally expire first, and a
 //! result that outlives a blob is a cache miss.
@@ -31,11 +31,11 @@
 //! renewal could land between the collector's last check and its delete. A collector therefore
 //! announces its keys, checks them only during a short window, and keeps them listed until the
 //! server has answered the delete ([`deletions`]). For a listed key, nodes delay acknowledgements
-//! and promises until the delete has settled, then check the object. This holds for any number of
+//! and existence checks until the delete has ended, then check the object. This holds for any number of
 //! collectors; the lease only saves requests.
 //!
 //! # Nodes with different values of E
-//! Each node renews by its own E, and objects die by the longest E in the [`Registry`].
+//! Each node renews by its own E, and objects die by the longest E in the [`ExpiryRegistry`].
 //!
 //! Each file imports only files before it: `window`, `deletions`, `context`, `renewal`, `lease`, `collector`, this one.
 //! None knows the contents of objects.
@@ -51,19 +51,21 @@ mod window;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use bbb_bucket_client::{budget::Budget, retry::Failure, stats::BucketStats, store::Store};
+use bbb_bucket_client::{
+    budget::BufferBudget, retry::Failure, stats::BucketStats, store::BucketClient,
+};
 use bbb_bucket_layout::{
     format::FormatWatch,
-    keys::{Keys, ObjectKind},
-    policy::{Policy, Stage},
-    registry::Registry,
+    keys::{ObjectKeys, ObjectKind},
+    policy::{ExpiryPolicy, Stage},
+    registry::ExpiryRegistry,
 };
 use bbb_lifecycle::TaskGroup;
 use futures::StreamExt as _;
 use object_store::{ObjectMeta, path::Path};
 use tokio::{sync::mpsc, time};
 
-use self::{collector::Collector, context::Context, deletions::Schedule, renewal::Renewer};
+use self::{collector::Collector, context::Context, deletions::DeletionSchedule, renewal::Renewer};
 
 /// How long a read that has its bytes waits to learn whether the object has expired.
 const READ_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,7 +86,7 @@ pub(crate) struct Lifetime {
 
 /// How to treat an object that was just read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Used {
+pub(crate) enum ReadVerdict {
     /// Serve it and add it to the existence cache.
     Alive,
     /// Serve it, but do not add it to the existence cache.
@@ -96,17 +98,17 @@ pub(crate) enum Used {
 /// A write in progress, with the deletion schedule at its start.
 #[derive(Debug)]
 #[must_use = "a write must finish before it is acknowledged"]
-pub(crate) struct Write {
-    schedule: Arc<Schedule>,
+pub(crate) struct PendingWrite {
+    schedule: Arc<DeletionSchedule>,
 }
 
 impl Lifetime {
     /// Starts the background tasks. The collector's lease uses conditional writes if the bucket honours them.
     pub(crate) fn start(
-        store: &Arc<Store>,
-        keys: &Keys,
-        registry: &Arc<Registry>,
-        budget: &Arc<Budget>,
+        store: &Arc<BucketClient>,
+        keys: &ObjectKeys,
+        registry: &Arc<ExpiryRegistry>,
+        budget: &Arc<BufferBudget>,
         format: &Arc<FormatWatch>,
         honours_conditions: bool,
         group: &TaskGroup,
@@ -114,7 +116,7 @@ impl Lifetime {
         let (renewals, queue) = mpsc::channel(MAX_QUEUED_RENEWALS);
         let renewer = Arc::new(Renewer::new(Arc::clone(store), keys, Arc::clone(budget), group));
         let context = Arc::new(Context::new(store, keys, registry, format));
-        if registry.policy() != Policy::KEEP_ALL {
+        if registry.policy() != ExpiryPolicy::KEEP_ALL {
             let collector = Collector::new(Arc::clone(&context), honours_conditions, group);
             let stop = group.stop();
             group.spawn("bucket collector", async move { collector.run(&stop).await });
@@ -145,27 +147,27 @@ impl Lifetime {
         stats.renewed += self.renewer.renewed();
     }
 
-    /// Whether an object is young enough to promise without renewal.
+    /// Whether an object is young enough to report as present without renewal.
     pub(crate) fn is_fresh(&self, kind: ObjectKind, meta: &ObjectMeta) -> bool {
         self.context.stage(kind, meta) == Stage::Fresh
     }
 
-    /// Whether an object is renewed before it is promised.
+    /// Whether an object is renewed before it is reported present.
     pub(crate) fn is_aging(&self, kind: ObjectKind, meta: &ObjectMeta) -> bool {
         self.context.stage(kind, meta) == Stage::Aging
     }
 
-    /// Makes an object that was just seen safe to promise. Returns `false` if it counts as missing.
+    /// Makes an object that was just seen safe to report as present. Returns `false` if it counts as missing.
     ///
     /// # Errors
-    /// If the bucket fails, or this takes longer than `patience`.
+    /// If the bucket fails, or this takes longer than `timeout`.
     pub(crate) async fn ensure_alive(
         &self,
         kind: ObjectKind,
         meta: &ObjectMeta,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<bool, Failure> {
-        let outcome = time::timeout(patience, self.ensure_alive_without_timeout(kind, meta)).await;
+        let outcome = time::timeout(timeout, self.ensure_alive_without_timeout(kind, meta)).await;
         outcome.unwrap_or_else(|_| {
             Err(Failure::unknown("a renewal or deletion of the object is still running"))
         })
@@ -183,7 +185,7 @@ impl Lifetime {
     ) -> Result<bool, Failure> {
         match self.context.checked_stage(kind, meta).await? {
             Stage::Dead | Stage::Deletable => Ok(false),
-            Stage::Fresh if self.context.deletions.endangers(meta) => {
+            Stage::Fresh if self.context.deletions.may_delete(meta) => {
                 self.survives(kind, &meta.location).await
             }
             Stage::Fresh => Ok(true),
@@ -193,31 +195,31 @@ impl Lifetime {
                     Ok(()) => self.end_write(kind, &meta.location, write).await,
                     Err(Failure::Missing) => Ok(false),
                     // Another node has rewritten or renewed the object.
-                    Err(Failure::Condition) => self.survives(kind, &meta.location).await,
+                    Err(Failure::Conflict) => self.survives(kind, &meta.location).await,
                     Err(failure) => Err(failure),
                 }
             }
         }
     }
 
-    /// Notes that an object is being read. A read promises nothing, so renewal happens in the background.
-    pub(crate) async fn used(&self, kind: ObjectKind, meta: &ObjectMeta) -> Used {
+    /// Notes that an object is being read. A read guarantees no lifetime, so renewal happens in the background.
+    pub(crate) async fn record_read(&self, kind: ObjectKind, meta: &ObjectMeta) -> ReadVerdict {
         match time::timeout(READ_CHECK_TIMEOUT, self.context.checked_stage(kind, meta)).await {
-            Ok(Ok(Stage::Fresh)) if !self.context.deletions.endangers(meta) => Used::Alive,
-            Ok(Ok(Stage::Dead | Stage::Deletable)) => Used::Dead,
+            Ok(Ok(Stage::Fresh)) if !self.context.deletions.may_delete(meta) => ReadVerdict::Alive,
+            Ok(Ok(Stage::Dead | Stage::Deletable)) => ReadVerdict::Dead,
             Ok(Ok(Stage::Aging)) => {
                 // If the queue is full, the next use tries again.
                 let _ = self.renewals.try_send((kind, meta.clone()));
-                Used::Aging
+                ReadVerdict::Aging
             }
             // The bytes are right even if the object's future is uncertain.
-            Ok(Ok(Stage::Fresh) | Err(_)) | Err(_) => Used::Aging,
+            Ok(Ok(Stage::Fresh) | Err(_)) | Err(_) => ReadVerdict::Aging,
         }
     }
 
     /// Call before making an object visible by a put or by completing a multipart upload.
-    pub(crate) fn begin_write(&self) -> Write {
-        Write { schedule: self.context.deletions.schedule() }
+    pub(crate) fn begin_write(&self) -> PendingWrite {
+        PendingWrite { schedule: self.context.deletions.schedule() }
     }
 
     /// Ends a write that the bucket acknowledged. Returns `false` if the object must be written again.
@@ -228,12 +230,13 @@ impl Lifetime {
         &self,
         kind: ObjectKind,
         key: &Path,
-        write: Write,
+        write: PendingWrite,
     ) -> Result<bool, Failure> {
         let Context { store, clock, deletions, .. } = &*self.context;
         let stays = async {
             clock.check().await?;
-            Ok(!deletions.endangers_write(&write.schedule, key) || self.survives(kind, key).await?)
+            Ok(!deletions.may_delete_write(&write.schedule, key)
+                || self.survives(kind, key).await?)
         };
         time::timeout(store.deadline, stays).await.unwrap_or_else(|_| {
             Err(Failure::unknown(
@@ -244,7 +247,7 @@ impl Lifetime {
 
     /// Waits for pending deletes of a key, and returns whether a fresh object is left.
     async fn survives(&self, kind: ObjectKind, key: &Path) -> Result<bool, Failure> {
-        self.context.deletions.settled(key).await;
+        self.context.deletions.wait_for_deletes(key).await;
         let meta = match self.context.store.head(key).await {
             Ok(meta) => meta,
             Err(Failure::Missing) => return Ok(false),

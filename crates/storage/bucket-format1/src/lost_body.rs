@@ -8,7 +8,7 @@ use std::time::Duration;
 use bbb_bucket_client::{
     retry::{self, Failure},
     stats::Request,
-    store::{Fetched, Part},
+    store::{Fetched, ReadRange},
 };
 use bbb_bucket_layout::damage::Damage;
 use bbb_store::Result;
@@ -21,7 +21,11 @@ const END_CHECK_DEADLINE: Duration = Duration::from_secs(1);
 
 impl BlobObject {
     /// Reads a part of the object. [`Failure::Missing`] includes a lost body.
-    pub(super) async fn get_part(&self, part: Part, limit_bytes: u64) -> Result<Fetched, Failure> {
+    pub(super) async fn get_part(
+        &self,
+        part: ReadRange,
+        limit_bytes: u64,
+    ) -> Result<Fetched, Failure> {
         let store = &self.bucket.store;
         match store.get(&self.key, part.clone(), limit_bytes, None).await {
             Err(Failure::Missing) => {}
@@ -48,13 +52,20 @@ impl BlobObject {
     }
 
     /// Whether the server says that the last byte of the object is missing.
-    pub(super) async fn lacks_its_end(&self) -> bool {
+    pub(super) async fn is_last_byte_missing(&self) -> bool {
         let store = &self.bucket.store;
         let get = || async {
             let options = GetOptions { range: Some(GetRange::Suffix(1)), ..GetOptions::default() };
             store.objects.store.get_opts(&self.key, options).await?.bytes().await
         };
-        let end = retry::run(END_CHECK_DEADLINE, &store.counters, Request::Get, 0, get).await;
+        let end = retry::run(
+            END_CHECK_DEADLINE,
+            &store.counters,
+            Request::Get,
+            /* body_bytes */ 0,
+            get,
+        )
+        .await;
         matches!(end, Err(Failure::Missing))
     }
 }

@@ -1,4 +1,4 @@
-//! The format of stored objects. It is self-describing, because servers may drop object metadata.
+//! The byte layout of blobs and results in bucket format 1. It is self-describing, because servers may drop object metadata.
 //!
 //! ```text
 //! blob   = head body [index]
@@ -105,7 +105,7 @@ const fn encoding_of(letter: u8) -> Option<Encoding> {
 
 /// The seek table and chunk hashes of a big object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Index {
+pub(super) struct ObjectIndex {
     /// How the body is encoded.
     pub(super) encoding: Encoding,
     /// The size of the blob, decoded.
@@ -125,7 +125,7 @@ pub(super) struct Segment {
     pub(super) decoded_end: u64,
 }
 
-impl Index {
+impl ObjectIndex {
     /// The size of a chunk.
     pub(super) const fn chunk_bytes(&self) -> u64 {
         1 << self.chunk_log
@@ -184,7 +184,7 @@ impl Index {
         let bad = || Damage::new("does not end in an index");
         let trailer = end.len().checked_sub(TRAILER_LEN).map(|at| &end[at..]).ok_or_else(bad)?;
         // The length is the four bytes before the magic that ends the trailer.
-        let len = u64::from(number(&trailer[40..44]));
+        let len = u64::from(read_u32_le(&trailer[40..44]));
         let is_plausible = (TRAILER_LEN as u64..=MAX_INDEX_BYTES).contains(&len);
         if trailer.ends_with(INDEX_MAGIC) && is_plausible { Ok(len) } else { Err(bad()) }
     }
@@ -216,7 +216,7 @@ impl Index {
     /// Parses the payload and the trailer after the checksum, or returns `None` if they are
     /// inconsistent. The caller verifies the checksum.
     pub(super) fn from_payload(size_bytes: u64, payload: &[u8], rest: &[u8]) -> Option<Self> {
-        let segments = number(&rest[..4]) as usize;
+        let segments = read_u32_le(&rest[..4]) as usize;
         let chunk_log = u32::from(rest[4]);
         let encoding = encoding_of(rest[5])?;
         if !(16..=24).contains(&chunk_log) {
@@ -270,7 +270,7 @@ fn update_with_digest(hasher: &mut blake3::Hasher, digest: Digest) {
 }
 
 /// Decodes a little-endian `u32`.
-fn number(bytes: &[u8]) -> u32 {
+fn read_u32_le(bytes: &[u8]) -> u32 {
     bytes.iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
 }
 
@@ -303,7 +303,7 @@ pub(super) fn decode_result(key: &Path, object: &[u8]) -> Result<ActionResult, D
         return Err(bad("its checksum is wrong"));
     }
     let (len, payload) = rest.split_at_checked(4).ok_or_else(|| bad("it is too short"))?;
-    let len = number(len);
+    let len = read_u32_le(len);
     let decoded = match encoding_of(*letter) {
         Some(Encoding::Identity) => Bytes::copy_from_slice(payload),
         Some(Encoding::Zstd) if u64::from(len) <= MAX_RESULT_BYTES => {
@@ -338,10 +338,10 @@ mod tests {
 
     use super::*;
 
-    fn index() -> (Digest, Index, u64) {
+    fn index() -> (Digest, ObjectIndex, u64) {
         let digest = Digest::from_raw(Function::Sha256, &[7; 32], (5 << 20) + 1).unwrap();
         let segment = |encoded_end, decoded_end| Segment { encoded_end, decoded_end };
-        let index = Index {
+        let index = ObjectIndex {
             encoding: Encoding::Zstd,
             size_bytes: digest.size_bytes(),
             chunk_log: 20,
@@ -357,17 +357,17 @@ mod tests {
         let (digest, index, object_bytes) = index();
         let frame = index.encode(digest);
         let end = [&[1; 99][..], &frame].concat();
-        assert_eq!(Index::len_by_end(&end).unwrap(), frame.len() as u64);
-        assert_eq!(Index::parse(digest, &end, object_bytes).unwrap(), index);
-        assert!(Index::parse(digest, &end, object_bytes + 1).is_err());
+        assert_eq!(ObjectIndex::len_by_end(&end).unwrap(), frame.len() as u64);
+        assert_eq!(ObjectIndex::parse(digest, &end, object_bytes).unwrap(), index);
+        assert!(ObjectIndex::parse(digest, &end, object_bytes + 1).is_err());
         let other = Digest::from_raw(Function::Sha256, &[8; 32], digest.size_bytes()).unwrap();
-        assert!(Index::parse(other, &end, object_bytes).is_err());
+        assert!(ObjectIndex::parse(other, &end, object_bytes).is_err());
         for at in FRAME_HEADER_LEN..frame.len() {
             let mut damaged = frame.clone();
             damaged[at] ^= 1;
-            assert!(Index::parse(digest, &damaged, object_bytes).is_err(), "byte {at}");
+            assert!(ObjectIndex::parse(digest, &damaged, object_bytes).is_err(), "byte {at}");
         }
-        assert!(Index::parse(digest, &frame[1..], object_bytes).is_err());
+        assert!(ObjectIndex::parse(digest, &frame[1..], object_bytes).is_err());
     }
 
     #[test]
@@ -428,7 +428,7 @@ mod tests {
             let _ = decode_result(&Path::from("a"), &bytes);
             bytes.extend_from_slice(&len.to_le_bytes());
             bytes.extend_from_slice(INDEX_MAGIC);
-            let _ = Index::parse(digest, &bytes, object_bytes);
+            let _ = ObjectIndex::parse(digest, &bytes, object_bytes);
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Writes objects so that expiry cannot undo the write: a delete meant for an object's expired predecessor may be in
-//! flight (see `lifetime`).
+//! Writes an object of format 1 so that garbage collection cannot undo the write. A delete of an expired object under the same key may be in flight (see `lifetime`), so the write is confirmed afterwards, and repeated if needed.
 
 use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::keys::ObjectKind;

@@ -47,6 +47,6 @@ impl Format1 {
             }
             Ok(())
         };
-        self.store.run(Request::Head, 0, delete_if_unchanged).await
+        self.store.run(Request::Head, /* body_bytes */ 0, delete_if_unchanged).await
     }
 }

@@ -13,7 +13,7 @@ use std::{
 
 use bbb_bucket_client::{
     retry::Failure,
-    store::{Fetched, Part},
+    store::{Fetched, ReadRange},
 };
 use bbb_bucket_layout::{
     compression::max_encoded_bytes,
@@ -27,11 +27,11 @@ use futures::{StreamExt as _, stream, stream::BoxStream};
 use object_store::{ObjectMeta, path::Path};
 
 use super::{
-    decompress::{ObjectDecoder, Pulled},
+    decompress::{DecoderOutput, ObjectDecoder},
     existence_cache::ObjectId,
-    fetch::{RangeError, Ranges},
+    fetch::{RangeDownload, RangeError},
     format1::Format1,
-    object::{self, HEAD_LEN, INDEX_GUESS_BYTES, Index, MAX_INDEX_BYTES, SMALL_BYTES},
+    object::{self, HEAD_LEN, INDEX_GUESS_BYTES, MAX_INDEX_BYTES, ObjectIndex, SMALL_BYTES},
 };
 
 /// Blobs up to this size are verified on the async thread, which takes at most half a millisecond.
@@ -50,7 +50,7 @@ pub struct BlobObject {
 }
 
 impl BlobObject {
-    /// Sends no request.
+    /// Derives the blob's key. Sends no request.
     pub fn new(bucket: &Arc<Format1>, instance: &InstanceName, digest: Digest) -> Self {
         let key = bucket.keys.entry(ObjectKind::Blob, instance, digest);
         Self { bucket: Arc::clone(bucket), digest, id: ObjectId::of(&key), key }
@@ -67,10 +67,10 @@ impl BlobObject {
     async fn read_small(&self, wanted: Wanted) -> Result<Blob> {
         let size_bytes = self.digest.size_bytes();
         let limit_bytes = HEAD_LEN + max_encoded_bytes(size_bytes);
-        let _taken = self.bucket.budget.reads.take(limit_bytes + size_bytes).await?;
+        let _memory = self.bucket.budget.reads.take(limit_bytes + size_bytes).await?;
         let mut damage_history = DamageHistory::default();
         loop {
-            let fetched = self.fetch(Part::All, limit_bytes).await?;
+            let fetched = self.fetch(ReadRange::All, limit_bytes).await?;
             let digest = self.digest;
             let bytes = fetched.bytes.clone();
             let wants_frames = wanted.is_all() && wanted.prefer == Encoding::Zstd;
@@ -81,7 +81,7 @@ impl BlobObject {
             };
             match checked {
                 Ok((encoding, bytes)) => {
-                    if !self.bucket.used(ObjectKind::Blob, self.id, &fetched.meta).await {
+                    if !self.bucket.record_read(ObjectKind::Blob, self.id, &fetched.meta).await {
                         return Err(Error::Missing(self.digest));
                     }
                     let within = wanted.within(size_bytes);
@@ -95,7 +95,7 @@ impl BlobObject {
                 }
                 Err(damage) => {
                     let damage = damage.of_bytes(&fetched.bytes);
-                    self.handle_damage(damage_history.note(&damage), &damage, &fetched.meta)
+                    self.handle_damage(damage_history.record(&damage), &damage, &fetched.meta)
                         .await?;
                 }
             }
@@ -114,46 +114,48 @@ impl BlobObject {
             }
             (index, meta) = self.index().await?;
         }
-        if !self.bucket.used(ObjectKind::Blob, self.id, &meta).await {
+        if !self.bucket.record_read(ObjectKind::Blob, self.id, &meta).await {
             return Err(Error::Missing(self.digest));
         }
         let is_frames =
             wanted.is_all() && wanted.prefer == Encoding::Zstd && index.encoding == Encoding::Zstd;
-        let form = if is_frames { Encoding::Zstd } else { Encoding::Identity };
+        let output_encoding = if is_frames { Encoding::Zstd } else { Encoding::Identity };
         let content = if within.is_empty() {
             Content::Bytes(Bytes::new())
         } else {
-            Content::Stream(Reader::new(self, &index, meta, within, form)?.into_stream())
+            Content::Stream(
+                BigBlobReader::new(self, &index, meta, within, output_encoding)?.into_stream(),
+            )
         };
-        Ok(Blob { size_bytes, encoding: form, content })
+        Ok(Blob { size_bytes, encoding: output_encoding, content })
     }
 
     /// Reads the index of a big blob's object.
-    async fn index(&self) -> Result<(Arc<Index>, ObjectMeta)> {
+    async fn index(&self) -> Result<(Arc<ObjectIndex>, ObjectMeta)> {
         let mut damage_history = DamageHistory::default();
         let mut guess = INDEX_GUESS_BYTES;
         loop {
-            let _taken = self.bucket.budget.reads.take(guess).await?;
-            let Fetched { bytes, meta } = self.fetch(Part::End(guess), guess).await?;
-            let parsed = match Index::len_by_end(&bytes) {
+            let _memory = self.bucket.budget.reads.take(guess).await?;
+            let Fetched { bytes, meta } = self.fetch(ReadRange::End(guess), guess).await?;
+            let parsed = match ObjectIndex::len_by_end(&bytes) {
                 Ok(len) if len > bytes.len() as u64 && guess < MAX_INDEX_BYTES => {
                     guess = MAX_INDEX_BYTES;
                     continue;
                 }
-                Ok(_) => Index::parse(self.digest, &bytes, meta.size),
+                Ok(_) => ObjectIndex::parse(self.digest, &bytes, meta.size),
                 Err(damage) => Err(damage),
             };
             match parsed {
                 Ok(index) => return Ok((Arc::new(index), meta)),
                 Err(damage) => {
                     let damage = damage.of_bytes(&bytes);
-                    self.handle_damage(damage_history.note(&damage), &damage, &meta).await?;
+                    self.handle_damage(damage_history.record(&damage), &damage, &meta).await?;
                 }
             }
         }
     }
 
-    async fn fetch(&self, part: Part, limit_bytes: u64) -> Result<Fetched> {
+    async fn fetch(&self, part: ReadRange, limit_bytes: u64) -> Result<Fetched> {
         match self.get_part(part, limit_bytes).await {
             Ok(fetched) => Ok(fetched),
             Err(failure) => Err(self.error(failure).await),
@@ -163,7 +165,7 @@ impl BlobObject {
     async fn error(&self, failure: Failure) -> Error {
         match failure {
             Failure::Missing => {
-                self.bucket.existence.gone(self.id);
+                self.bucket.existence.record_missing(self.id);
                 match self.bucket.confirm_miss().await {
                     Ok(()) => Error::Missing(self.digest),
                     Err(error) => error,
@@ -227,13 +229,13 @@ pub(super) fn check_small(
 }
 
 /// A streaming read of a big blob or a range of it.
-struct Reader {
+struct BigBlobReader {
     blob_object: BlobObject,
     meta: ObjectMeta,
     wanted: Range<u64>,
     /// The encoding of the output.
-    form: Encoding,
-    ranges: Ranges,
+    output_encoding: Encoding,
+    ranges: RangeDownload,
     /// Shared with the blocking thread that decodes for this reader.
     decoder: Arc<Mutex<ObjectDecoder>>,
     /// The failed verifications of the chunk at `damaged_at`.
@@ -243,15 +245,15 @@ struct Reader {
     changes: u32,
 }
 
-impl Reader {
+impl BigBlobReader {
     fn new(
         blob_object: BlobObject,
-        index: &Arc<Index>,
+        index: &Arc<ObjectIndex>,
         meta: ObjectMeta,
         wanted: Range<u64>,
-        form: Encoding,
+        output_encoding: Encoding,
     ) -> Result<Self> {
-        let (ranges, decoder) = plan(&blob_object, index, &meta, &wanted, form)?;
+        let (ranges, decoder) = plan(&blob_object, index, &meta, &wanted, output_encoding)?;
         let decoder = Arc::new(Mutex::new(decoder));
         let damage_history = DamageHistory::default();
         let damaged_at = 0;
@@ -260,7 +262,7 @@ impl Reader {
             blob_object,
             meta,
             wanted,
-            form,
+            output_encoding,
             ranges,
             decoder,
             damage_history,
@@ -278,26 +280,25 @@ impl Reader {
 
     async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
-            // `passed` is a piece of the stored zstd frames that has been verified and can be returned as it is.
-            let (passed, needs_input) = {
+            let (frames, needs_input) = {
                 let mut decoder = self.decoder();
-                (decoder.passed(), decoder.needs_input())
+                (decoder.next_verified_frames(), decoder.needs_input())
             };
-            if passed.is_some() {
-                return Ok(passed);
+            if frames.is_some() {
+                return Ok(frames);
             }
             if needs_input {
                 self.feed().await?;
                 continue;
             }
             match self.pull().await? {
-                Ok(Pulled::Piece(piece)) => {
+                Ok(DecoderOutput::Piece(piece)) => {
                     if let Some(piece) = self.trim(piece) {
                         return Ok(Some(piece));
                     }
                 }
-                Ok(Pulled::End) => return Ok(None),
-                Ok(Pulled::NeedsInput) => self.feed().await?,
+                Ok(DecoderOutput::End) => return Ok(None),
+                Ok(DecoderOutput::NeedsInput) => self.feed().await?,
                 Err(damage) => self.handle_damage(damage).await?,
             }
         }
@@ -309,7 +310,7 @@ impl Reader {
             Some(Ok(fetch)) => self.decoder().feed(fetch),
             None => self.decoder().end_input(),
             // Another node rewrote the blob, perhaps in another encoding.
-            Some(Err(RangeError::Bucket(Failure::Condition))) => self.follow_change().await?,
+            Some(Err(RangeError::Bucket(Failure::Conflict))) => self.resume_after_rewrite().await?,
             Some(Err(RangeError::Bucket(failure))) => {
                 if matches!(failure, Failure::Missing) {
                     self.blob_object.quarantine_if_unchanged(&self.meta).await;
@@ -322,7 +323,7 @@ impl Reader {
     }
 
     /// Decodes and verifies on a blocking thread while the download continues.
-    async fn pull(&mut self) -> Result<Result<Pulled, Damage>> {
+    async fn pull(&mut self) -> Result<Result<DecoderOutput, Damage>> {
         let decoder = Arc::clone(&self.decoder);
         let work = blocking("checking a blob", move || {
             Ok(decoder.lock().unwrap_or_else(PoisonError::into_inner).pull())
@@ -332,11 +333,11 @@ impl Reader {
 
     /// Trims a chunk to the requested range.
     fn trim(&self, piece: Bytes) -> Option<Bytes> {
-        if self.form == Encoding::Zstd {
+        if self.output_encoding == Encoding::Zstd {
             return Some(piece);
         }
         let len = piece.len() as u64;
-        let begins = self.decoder().checked() - len;
+        let begins = self.decoder().verified_end() - len;
         let from = self.wanted.start.saturating_sub(begins).min(len);
         let to = self.wanted.end.saturating_sub(begins).min(len);
         (from < to).then(|| piece.slice(from as usize..to as usize))
@@ -346,10 +347,10 @@ impl Reader {
     async fn handle_damage(&mut self, damage: Damage) -> Result<()> {
         let (at, has_digest_mismatch) = {
             let decoder = self.decoder();
-            (decoder.checked(), decoder.has_digest_mismatch())
+            (decoder.verified_end(), decoder.has_digest_mismatch())
         };
-        if self.form == Encoding::Zstd && !has_digest_mismatch {
-            self.examine(at).await?;
+        if self.output_encoding == Encoding::Zstd && !has_digest_mismatch {
+            self.recheck_chunk(at).await?;
             return Err(damaged(self.blob_object.digest, &damage));
         }
         if self.damaged_at != at {
@@ -358,7 +359,7 @@ impl Reader {
         let action = if has_digest_mismatch {
             DamageAction::Quarantine
         } else {
-            self.damage_history.note(&damage)
+            self.damage_history.record(&damage)
         };
         self.blob_object.handle_damage(action, &damage, &self.meta).await?;
         self.resume_at(at).await
@@ -366,7 +367,7 @@ impl Reader {
 
     /// Reads one chunk separately, which quarantines the object if it is damaged. Needed because a
     /// read of zstd frames cannot resume in the middle.
-    async fn examine(&mut self, at: u64) -> Result<()> {
+    async fn recheck_chunk(&mut self, at: u64) -> Result<()> {
         let (index, meta) = self.blob_object.index().await?;
         let chunk = at..(at + 1).min(index.size_bytes);
         if !chunk.is_empty() {
@@ -377,12 +378,12 @@ impl Reader {
         Ok(())
     }
 
-    async fn follow_change(&mut self) -> Result<()> {
+    async fn resume_after_rewrite(&mut self) -> Result<()> {
         self.changes += 1;
-        if self.changes > MAX_CHANGES || self.form == Encoding::Zstd {
+        if self.changes > MAX_CHANGES || self.output_encoding == Encoding::Zstd {
             return Err(self.changed());
         }
-        let at = self.decoder().checked();
+        let at = self.decoder().verified_end();
         self.resume_at(at).await
     }
 
@@ -390,7 +391,8 @@ impl Reader {
     async fn resume_at(&mut self, at: u64) -> Result<()> {
         let (index, meta) = self.blob_object.index().await?;
         let wanted = at.max(self.wanted.start)..self.wanted.end;
-        let (ranges, mut decoder) = plan(&self.blob_object, &index, &meta, &wanted, self.form)?;
+        let (ranges, mut decoder) =
+            plan(&self.blob_object, &index, &meta, &wanted, self.output_encoding)?;
         if !decoder.continue_hash(&mut self.decoder()) {
             return Err(self.changed());
         }
@@ -401,7 +403,7 @@ impl Reader {
 
     /// The error of a read that cannot follow a change of the object.
     fn changed(&self) -> Error {
-        let source = io::Error::other(Failure::Condition);
+        let source = io::Error::other(Failure::Conflict);
         Error::unavailable(format!("reading {}", self.blob_object.digest), source)
     }
 
@@ -413,11 +415,11 @@ impl Reader {
 /// Sets up the download and the decoder for a range of the blob.
 fn plan(
     blob_object: &BlobObject,
-    index: &Arc<Index>,
+    index: &Arc<ObjectIndex>,
     meta: &ObjectMeta,
     wanted: &Range<u64>,
-    form: Encoding,
-) -> Result<(Ranges, ObjectDecoder)> {
+    output_encoding: Encoding,
+) -> Result<(RangeDownload, ObjectDecoder)> {
     let chunk_bytes = index.chunk_bytes();
     let from = wanted.start - wanted.start % chunk_bytes;
     let to = wanted.end.next_multiple_of(chunk_bytes).min(index.size_bytes);
@@ -426,9 +428,10 @@ fn plan(
         Encoding::Zstd => index.segment_before(from).encoded_end,
     };
     let body = HEAD_LEN + begin..HEAD_LEN + index.encoded_end(to);
-    let decoder = ObjectDecoder::new(blob_object.digest, Arc::clone(index), from, to, form)
-        .map_err(|error| Error::unavailable("creating a decoder", error))?;
+    let decoder =
+        ObjectDecoder::new(blob_object.digest, Arc::clone(index), from, to, output_encoding)
+            .map_err(|error| Error::unavailable("creating a decoder", error))?;
     let Format1 { store, budget, .. } = &*blob_object.bucket;
-    let ranges = Ranges::new(store, budget, &blob_object.key, meta.e_tag.clone(), body);
+    let ranges = RangeDownload::new(store, budget, &blob_object.key, meta.e_tag.clone(), body);
     Ok((ranges, decoder))
 }

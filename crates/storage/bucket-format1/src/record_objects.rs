@@ -1,8 +1,8 @@
-//! The records of one instance in format 1, where each is one object.
+//! Reads, writes and deletes the records (action results, log pages, asset records) of one instance in format 1, where each is one checksummed object.
 
 use std::{io, sync::Arc};
 
-use bbb_bucket_client::{retry::Failure, store::Part};
+use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_bucket_layout::{
     damage::{DamageAction, DamageHistory},
     keys::ObjectKind,
@@ -47,7 +47,7 @@ impl RecordObjects {
         deleted.map_err(|failure| failure.into_error("deleting the record", digest))
     }
 
-    /// Sends no request.
+    /// Creates the handle for one instance. Sends no request.
     pub fn new(bucket: &Arc<Format1>, instance: &InstanceName) -> Self {
         Self { bucket: Arc::clone(bucket), instance: instance.clone() }
     }
@@ -66,14 +66,14 @@ impl RecordObjects {
         let _memory = self.bucket.budget.reads.take(EXPECTED_BYTES).await?;
         let mut damage_history = DamageHistory::default();
         loop {
-            let fetched = match self.bucket.store.get(&key, Part::All, MAX_RESULT_BYTES, None).await
-            {
-                Ok(fetched) => fetched,
-                Err(Failure::Missing) => {
-                    return self.bucket.confirm_miss().await.map(|()| None);
-                }
-                Err(failure) => return Err(failure.into_error("reading the result of", action)),
-            };
+            let fetched =
+                match self.bucket.store.get(&key, ReadRange::All, MAX_RESULT_BYTES, None).await {
+                    Ok(fetched) => fetched,
+                    Err(Failure::Missing) => {
+                        return self.bucket.confirm_miss().await.map(|()| None);
+                    }
+                    Err(failure) => return Err(failure.into_error("reading the result of", action)),
+                };
             let damage = match decode_result(&key, &fetched.bytes) {
                 Ok(result) => {
                     let is_alive = self.bucket.ensure_alive(kind, &fetched.meta).await?;
@@ -81,7 +81,7 @@ impl RecordObjects {
                 }
                 Err(damage) => damage.of_bytes(&fetched.bytes),
             };
-            match damage_history.note(&damage) {
+            match damage_history.record(&damage) {
                 DamageAction::ReadAgain => continue,
                 DamageAction::GiveUp => {}
                 DamageAction::Quarantine => {

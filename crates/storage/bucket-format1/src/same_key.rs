@@ -1,7 +1,7 @@
-//! Concurrent writes to one key, which Cloudflare R2 and Google Cloud Storage limit to one a second.
+//! Coalesces concurrent writes to one key, because Cloudflare R2 and Google Cloud Storage allow only one a second.
 //!
 //! Within a node, [`MergedWrites`] sends one write of a key at a time, for all callers that wait. Between nodes,
-//! `Store::put_shared` lets another node's write stand for a write that the server turned away.
+//! `BucketClient::put_shared` lets another node's write stand for a write that the server turned away.
 
 use std::{
     collections::HashMap,
@@ -25,11 +25,11 @@ pub(super) struct MergedWrites(Mutex<HashMap<ObjectId, Arc<KeyWrites>>>);
 #[derive(Debug)]
 struct KeyWrites {
     sending: Semaphore,
-    state: Mutex<State>,
+    state: Mutex<KeyState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct KeyState {
     callers: usize,
     last_number: u64,
     last_object: PutPayload,

@@ -60,22 +60,23 @@ impl BlobObject {
             self.bucket.existence.is_known(self.id)
         } else {
             // For a big blob, two small requests are cheaper than a duplicate upload.
-            self.bucket.exists(self.key.clone(), self.id).await? && !self.lacks_its_end().await
+            self.bucket.exists(self.key.clone(), self.id).await?
+                && !self.is_last_byte_missing().await
         };
         if is_stored {
             return Ok(());
         }
-        let feed = self.feed_of(source, hashing).await?;
+        let input = self.input_of(source, hashing).await?;
         if is_small {
-            self.write_small(feed).await?;
+            self.write_small(input).await?;
         } else {
-            self.write_big(feed).await?;
+            self.write_big(input).await?;
         }
-        self.bucket.existence.wrote(self.id);
+        self.bucket.existence.record_written(self.id);
         Ok(())
     }
 
-    async fn feed_of(&self, source: Source, hashing: Hashing) -> Result<Feed> {
+    async fn input_of(&self, source: Source, hashing: Hashing) -> Result<EncodingInput> {
         let encoder = ObjectEncoder::new(
             self.digest,
             source.encoding,
@@ -96,34 +97,40 @@ impl BlobObject {
             Encoding::Zstd => 2 * max_encoded_bytes(self.digest.size_bytes()) + 1,
         };
         let encoder = Arc::new(Mutex::new(Some(encoder)));
-        Ok(Feed { blob: self.clone(), pieces, buffered: Bytes::new(), encoder, rest: limit_bytes })
+        Ok(EncodingInput {
+            blob: self.clone(),
+            pieces,
+            buffered: Bytes::new(),
+            encoder,
+            rest: limit_bytes,
+        })
     }
 
-    async fn write_small(&self, mut feed: Feed) -> Result<()> {
+    async fn write_small(&self, mut input: EncodingInput) -> Result<()> {
         let size_bytes = self.digest.size_bytes();
         let longest = HEAD_LEN + max_encoded_bytes(size_bytes);
-        let _taken = self.bucket.budget.writes.take(size_bytes + longest).await?;
+        let _memory = self.bucket.budget.writes.take(size_bytes + longest).await?;
         let mut object = Vec::new();
-        while let Some(step) = feed.gather().await? {
-            object = feed.encode(step, object).await?;
+        while let Some(step) = input.read_batch().await? {
+            object = input.encode(step, object).await?;
         }
-        object = feed.finish(object).await?;
+        object = input.finish(object).await?;
         let put = self.bucket.put(ObjectKind::Blob, &self.key, PutPayload::from(object)).await;
         put.map_err(|failure| self.write_error(failure))
     }
 
-    async fn write_big(&self, mut feed: Feed) -> Result<()> {
+    async fn write_big(&self, mut input: EncodingInput) -> Result<()> {
         let size_bytes = self.digest.size_bytes();
         let part_bytes = PART_BYTES.max(size_bytes.div_ceil(MAX_PARTS).next_multiple_of(1 << 20));
-        let mut parts = Parts::new(self.clone(), part_bytes);
+        let mut parts = PartUploader::new(self.clone(), part_bytes);
         let mut part = parts.next_part().await?;
         loop {
-            let gathered = parts.while_sending(feed.gather()).await?;
+            let gathered = parts.while_sending(input.read_batch()).await?;
             let Some(step) = gathered else { break };
-            part.bytes = parts.while_sending(feed.encode(step, part.bytes)).await?;
+            part.bytes = parts.while_sending(input.encode(step, part.bytes)).await?;
             part = parts.send_full(part).await?;
         }
-        part.bytes = parts.while_sending(feed.finish(part.bytes)).await?;
+        part.bytes = parts.while_sending(input.finish(part.bytes)).await?;
         part = parts.send_full(part).await?;
         parts.finish(part).await
     }
@@ -134,7 +141,7 @@ impl BlobObject {
 }
 
 /// The input of a write and its encoder.
-struct Feed {
+struct EncodingInput {
     blob: BlobObject,
     pieces: BoxStream<'static, io::Result<Bytes>>,
     /// Received bytes that are not encoded yet.
@@ -145,9 +152,9 @@ struct Feed {
     rest: u64,
 }
 
-impl Feed {
+impl EncodingInput {
     /// Reads up to [`STEP_BYTES`] of input. Returns `None` at the end.
-    async fn gather(&mut self) -> Result<Option<Vec<Bytes>>> {
+    async fn read_batch(&mut self) -> Result<Option<Vec<Bytes>>> {
         let mut pieces = Vec::new();
         let mut gathered = 0;
         while gathered < STEP_BYTES && self.rest > 0 {
@@ -208,12 +215,12 @@ impl Feed {
 }
 
 /// The parts of a big blob.
-struct Parts {
+struct PartUploader {
     blob: BlobObject,
     part_bytes: u64,
     /// Declared before `upload`, so that parts in flight are cancelled before the upload is
     /// aborted.
-    sending: FuturesUnordered<BoxFuture<'static, Sent>>,
+    sending: FuturesUnordered<BoxFuture<'static, SentPart>>,
     /// Started when the first part is full. A smaller object is sent in one PUT.
     upload: Option<Upload>,
     sent: Vec<(usize, Option<PartId>)>,
@@ -221,15 +228,15 @@ struct Parts {
 }
 
 /// The number of an uploaded part, and its id if the store gives one.
-type Sent = Result<(usize, Option<PartId>), Failure>;
+type SentPart = Result<(usize, Option<PartId>), Failure>;
 
 /// A part being filled, and its memory reservation.
-struct Part {
+struct PartBuffer {
     bytes: Vec<u8>,
-    taken: Reservation,
+    memory: Reservation,
 }
 
-impl Parts {
+impl PartUploader {
     fn new(blob: BlobObject, part_bytes: u64) -> Self {
         let sending = FuturesUnordered::new();
         let upload = None;
@@ -247,26 +254,26 @@ impl Parts {
             tokio::select! {
                 biased;
                 done = &mut work => return done,
-                Some(sent) = self.sending.next() => self.note(sent)?,
+                Some(sent) = self.sending.next() => self.record_sent(sent)?,
             }
         }
     }
 
-    fn note(&mut self, sent: Sent) -> Result<()> {
+    fn record_sent(&mut self, sent: SentPart) -> Result<()> {
         self.sent.push(sent.map_err(|failure| self.blob.write_error(failure))?);
         Ok(())
     }
 
     /// Reserves memory for a part. To avoid deadlock, the caller must hold no unsent part.
-    async fn next_part(&mut self) -> Result<Part> {
+    async fn next_part(&mut self) -> Result<PartBuffer> {
         let bucket = Arc::clone(&self.blob.bucket);
         let part_bytes = self.part_bytes;
-        let taken = self.while_sending(bucket.budget.parts.take(part_bytes)).await?;
-        Ok(Part { bytes: Vec::with_capacity(part_bytes as usize + STEP_BYTES), taken })
+        let memory = self.while_sending(bucket.budget.parts.take(part_bytes)).await?;
+        Ok(PartBuffer { bytes: Vec::with_capacity(part_bytes as usize + STEP_BYTES), memory })
     }
 
     /// Sends all full parts and returns the remainder.
-    async fn send_full(&mut self, mut part: Part) -> Result<Part> {
+    async fn send_full(&mut self, mut part: PartBuffer) -> Result<PartBuffer> {
         while part.bytes.len() as u64 >= self.part_bytes {
             let rest = part.bytes.split_off(self.part_bytes as usize);
             self.send(part).await?;
@@ -276,13 +283,13 @@ impl Parts {
         Ok(part)
     }
 
-    async fn send(&mut self, part: Part) -> Result<()> {
+    async fn send(&mut self, part: PartBuffer) -> Result<()> {
         while self.sending.len() >= MAX_PARTS_SENDING
             && let Some(sent) = self.sending.next().await
         {
-            self.note(sent)?;
+            self.record_sent(sent)?;
         }
-        let Part { bytes, taken } = part;
+        let PartBuffer { bytes, memory } = part;
         self.object_bytes += bytes.len() as u64;
         let BlobObject { bucket, key, .. } = &self.blob;
         let upload = match &mut self.upload {
@@ -295,7 +302,7 @@ impl Parts {
         let sending = upload.send(bytes.into());
         let sending = async move {
             let sent = sending.await;
-            drop(taken);
+            drop(memory);
             sent
         };
         self.sending.push(sending.boxed());
@@ -303,9 +310,9 @@ impl Parts {
     }
 
     /// Sends the last part and completes the object.
-    async fn finish(mut self, part: Part) -> Result<()> {
+    async fn finish(mut self, part: PartBuffer) -> Result<()> {
         if self.upload.is_none() {
-            let Part { bytes, taken: _taken } = part;
+            let PartBuffer { bytes, memory: _memory } = part;
             let BlobObject { bucket, key, .. } = &self.blob;
             let put = bucket.put(ObjectKind::Blob, key, PutPayload::from(bytes)).await;
             return put.map_err(|failure| self.blob.write_error(failure));
@@ -314,7 +321,7 @@ impl Parts {
             self.send(part).await?;
         }
         while let Some(sent) = self.sending.next().await {
-            self.note(sent)?;
+            self.record_sent(sent)?;
         }
         self.sent.sort_by_key(|(at, _)| *at);
         let parts = self.sent.drain(..).map(|(_, id)| id).collect();

@@ -1,11 +1,6 @@
-//! The garbage collector: a background task that deletes expired objects.
+//! The garbage collector of format 1: a background task that deletes expired objects.
 //!
-//! One node at a time sweeps the shards, in rounds whose length follows from `--expire_after`. Live
-//! objects cost only the listing, at a thousand per request. Expired objects are checked again
-//! right before their deletion, within a deletion window (see the parent module). Progress is
-//! stored in the bucket, so that another node can resume the round.
-//!
-//! A *shard* holds the objects whose hashes begin with the same byte. A *round* sweeps all shards, one group at a time.
+//! One node at a time lists the bucket, in rounds whose length follows from `--expire_after`. A round visits the 256 shards (by the first byte of the hash) in groups. Live objects cost only the listing, at a thousand per request. Expired objects are checked again right before their deletion, within a deletion window (see the parent module). Progress is stored in the bucket, so that another node can resume the round.
 //!
 //! `object_store` cannot list incomplete multipart uploads. A lifecycle rule on the bucket has to
 //! remove them.
@@ -19,7 +14,7 @@ use bbb_bucket_client::{
     delete::Deleted,
     retry::Failure,
     stats::{BucketStats, add},
-    store::{LIST_PAGE, Part},
+    store::{LIST_PAGE, ReadRange},
 };
 use bbb_bucket_layout::{
     format::Format,
@@ -37,16 +32,16 @@ use super::{
     context::Context,
     deletions::MAX_LISTED,
     lease::{LEASE_INTERVAL, Lease},
-    window::Window,
+    window::DeletionWindow,
 };
 
 /// How many shards there are.
 const SHARDS: u16 = 256;
 
 /// How many shards share one announcement of expired keys and one deletion window.
-const GROUP: u16 = 16;
+const SHARDS_PER_GROUP: u16 = 16;
 
-const GROUPS: u16 = SHARDS / GROUP;
+const GROUPS: u16 = SHARDS / SHARDS_PER_GROUP;
 
 /// How many candidates are rechecked concurrently.
 const CONCURRENT_CHECKS: usize = 64;
@@ -68,14 +63,14 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The position in the current round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Progress {
+struct RoundProgress {
     /// When the round began, by the server's clock.
     begun: SystemTime,
     /// The group that comes next.
     group: u16,
 }
 
-impl Progress {
+impl RoundProgress {
     /// When the next group is due, if a whole round takes `round`.
     fn due(&self, round: Duration) -> SystemTime {
         self.begun + round * u32::from(self.group) / u32::from(GROUPS)
@@ -153,7 +148,7 @@ impl Collector {
         }
         let now = self.context.clock.now();
         let round = policy.round();
-        let mut progress = self.progress().await?.unwrap_or(Progress { begun: now, group: 0 });
+        let mut progress = self.progress().await?.unwrap_or(RoundProgress { begun: now, group: 0 });
         progress = progress.caught_up(now, round);
         if let Ok(wait) = progress.due(round).duration_since(now)
             && !wait.is_zero()
@@ -167,16 +162,20 @@ impl Collector {
         progress.group += 1;
         if progress.group == GROUPS {
             self.end_round().await;
-            progress = Progress { begun: progress.begun + round, group: 0 };
+            progress = RoundProgress { begun: progress.begun + round, group: 0 };
         }
         self.context.store.put(&self.progress_key, progress.encode().into()).await?;
         Ok(Duration::ZERO)
     }
 
-    async fn progress(&self) -> Result<Option<Progress>, Failure> {
-        match self.context.store.get(&self.progress_key, Part::All, MAX_PROGRESS_BYTES, None).await
+    async fn progress(&self) -> Result<Option<RoundProgress>, Failure> {
+        match self
+            .context
+            .store
+            .get(&self.progress_key, ReadRange::All, MAX_PROGRESS_BYTES, None)
+            .await
         {
-            Ok(found) => Ok(Progress::decode(&found.bytes)),
+            Ok(found) => Ok(RoundProgress::decode(&found.bytes)),
             Err(Failure::Missing) => Ok(None),
             Err(failure) => Err(failure),
         }
@@ -209,16 +208,16 @@ impl Collector {
     }
 
     /// Announces the candidates for the next possible window. Returns the window and the announcement's key.
-    async fn announce(&self, candidates: &[Candidate]) -> Result<(Window, Path), Failure> {
+    async fn announce(&self, candidates: &[Candidate]) -> Result<(DeletionWindow, Path), Failure> {
         let Context { clock, deletions, store, .. } = &*self.context;
         let keys: Vec<_> = candidates.iter().map(|(_, key)| key.clone()).collect();
         for _ in 0..MAX_PUBLISHES {
             clock.measure().await?;
-            let window = Window::open_to_lists(clock.now());
+            let window = DeletionWindow::next_announceable(clock.now());
             let list = deletions.list_key(ANNOUNCED, window, self.lease.holder());
             deletions.publish(&list, &keys).await?;
             clock.check().await?;
-            if clock.now() <= window.published_by() {
+            if clock.now() <= window.announce_deadline() {
                 return Ok((window, list));
             }
             let _ = store.delete(&list).await;
@@ -230,7 +229,7 @@ impl Collector {
     async fn delete_within(
         &self,
         candidates: &[Candidate],
-        window: Window,
+        window: DeletionWindow,
     ) -> Result<usize, Failure> {
         let clock = &self.context.clock;
         clock.sleep_until(window.opens).await;
@@ -285,7 +284,7 @@ impl Collector {
 async fn delete_page(
     context: Arc<Context>,
     keys: Vec<Path>,
-    window: Window,
+    window: DeletionWindow,
 ) -> Result<(), Failure> {
     if keys.is_empty() {
         return Ok(());
@@ -332,7 +331,7 @@ fn list_group(
     context: &Arc<Context>,
     group: u16,
 ) -> impl Stream<Item = Result<Candidate, Failure>> + use<> {
-    let shards = group * GROUP..(group + 1) * GROUP;
+    let shards = group * SHARDS_PER_GROUP..(group + 1) * SHARDS_PER_GROUP;
     let of_kind = move |kind| shards.clone().map(move |shard| (kind, shard as u8));
     let context = Arc::clone(context);
     stream::iter(DELETION_ORDER.into_iter().flat_map(of_kind)).flat_map(move |(kind, shard)| {

@@ -1,14 +1,14 @@
-//! The state that the request path and the collector share.
+//! The expiry state that format 1's request path and its garbage collector share, and the calculation of an object's expiry stage from its `Last-Modified`.
 
 use std::sync::Arc;
 
-use bbb_bucket_client::{retry::Failure, store::Store};
+use bbb_bucket_client::{retry::Failure, store::BucketClient};
 use bbb_bucket_layout::{
     clock::ServerClock,
     format::FormatWatch,
-    keys::{Keys, ObjectKind},
+    keys::{ObjectKeys, ObjectKind},
     policy::Stage,
-    registry::Registry,
+    registry::ExpiryRegistry,
 };
 use object_store::ObjectMeta;
 
@@ -17,19 +17,19 @@ use super::deletions::Deletions;
 /// A bucket with its clock, its expiry policy and its pending deletions.
 #[derive(Debug)]
 pub(super) struct Context {
-    pub(super) store: Arc<Store>,
-    pub(super) keys: Keys,
+    pub(super) store: Arc<BucketClient>,
+    pub(super) keys: ObjectKeys,
     pub(super) clock: Arc<ServerClock>,
-    pub(super) registry: Arc<Registry>,
+    pub(super) registry: Arc<ExpiryRegistry>,
     pub(super) deletions: Deletions,
     pub(super) format: Arc<FormatWatch>,
 }
 
 impl Context {
     pub(super) fn new(
-        store: &Arc<Store>,
-        keys: &Keys,
-        registry: &Arc<Registry>,
+        store: &Arc<BucketClient>,
+        keys: &ObjectKeys,
+        registry: &Arc<ExpiryRegistry>,
         format: &Arc<FormatWatch>,
     ) -> Self {
         let clock = Arc::new(ServerClock::new(Arc::clone(store), keys));

@@ -1,4 +1,4 @@
-//! Tells every node which keys a collector may be deleting.
+//! Tells every node which keys the garbage collector may be deleting, so that no node acknowledges a write that a delete then removes. Most S3 servers have no conditional delete to prevent that race.
 //!
 //! Collectors delete only in *windows*, ten seconds every five minutes. A collector publishes two kinds of lists of key
 //! hashes:
@@ -8,7 +8,7 @@
 //!   deletes are sent, and removed when the server has answered them. Without an answer it counts for
 //!   [`MAX_DELETE_DELAY`].
 //!
-//! Nodes read both into a [`Schedule`] before and after each window. Where a node's schedule says nothing about a
+//! Nodes read both into a [`DeletionSchedule`] before and after each window. Where a node's schedule says nothing about a
 //! window, every key is at risk.
 
 use std::{
@@ -19,11 +19,11 @@ use std::{
 
 use bbb_bucket_client::{
     retry::Failure,
-    store::{Part, Store},
+    store::{BucketClient, ReadRange},
 };
 use bbb_bucket_layout::{
     clock::ServerClock,
-    keys::{ANNOUNCED, IN_FLIGHT, Keys},
+    keys::{ANNOUNCED, IN_FLIGHT, ObjectKeys},
     policy::{CLOCK_ERROR, MAX_DELETE_DELAY},
 };
 use bbb_lifecycle::Stop;
@@ -34,7 +34,7 @@ use tokio::{
     time,
 };
 
-use super::window::Window;
+use super::window::DeletionWindow;
 use crate::existence_cache::ObjectId;
 
 /// How many keys a list holds.
@@ -48,30 +48,30 @@ const RETAINED_FOR: Duration = Duration::from_secs(60);
 
 /// The lists as they were at one moment.
 #[derive(Debug)]
-pub(super) struct Schedule {
+pub(super) struct DeletionSchedule {
     /// The first window that was not over.
-    window: Window,
+    window: DeletionWindow,
     /// The keys announced for that window; `None` while announcements could still arrive.
     announced: Option<HashSet<ObjectId>>,
     in_flight: HashSet<ObjectId>,
 }
 
-impl Schedule {
+impl DeletionSchedule {
     /// Whether a delete may hit an object that was written at `written`, judged at `now`.
-    fn endangers(&self, id: ObjectId, written: SystemTime, now: SystemTime) -> bool {
+    fn may_delete(&self, id: ObjectId, written: SystemTime, now: SystemTime) -> bool {
         let is_announced = self.announced.as_ref().is_some_and(|ids| ids.contains(&id));
         // The first window whose announcements this schedule lacks.
         let first_unknown = if self.announced.is_some() { self.window.next() } else { self.window };
         self.in_flight.contains(&id)
-            || is_announced && self.window.begins() <= now
+            || is_announced && self.window.earliest_delete() <= now
             // The collector's last check sees every write that ended before the window.
-            || first_unknown.begins() <= written
+            || first_unknown.earliest_delete() <= written
             || self.is_from_the_future(now)
     }
 
     /// Whether the server's clock was set back after the lists were read.
     fn is_from_the_future(&self, now: SystemTime) -> bool {
-        Window::ending_after(now + CLOCK_ERROR) < self.window
+        DeletionWindow::ending_after(now + CLOCK_ERROR) < self.window
     }
 
     /// The time until the lists must be read again.
@@ -79,8 +79,11 @@ impl Schedule {
         if !self.in_flight.is_empty() || self.is_from_the_future(now) {
             return Duration::ZERO;
         }
-        let due =
-            if self.announced.is_some() { self.window.over() } else { self.window.read_from() };
+        let due = if self.announced.is_some() {
+            self.window.latest_delete()
+        } else {
+            self.window.read_from()
+        };
         due.duration_since(now).unwrap_or_default()
     }
 }
@@ -88,66 +91,74 @@ impl Schedule {
 /// Publishes and follows the lists.
 #[derive(Debug)]
 pub(super) struct Deletions {
-    store: Arc<Store>,
-    keys: Keys,
+    store: Arc<BucketClient>,
+    keys: ObjectKeys,
     clock: Arc<ServerClock>,
-    schedule: watch::Sender<Arc<Schedule>>,
+    schedule: watch::Sender<Arc<DeletionSchedule>>,
     /// Recent schedules, each with the time at which it was replaced.
-    replaced: Mutex<VecDeque<(Arc<Schedule>, SystemTime)>>,
+    replaced: Mutex<VecDeque<(Arc<DeletionSchedule>, SystemTime)>>,
     /// Wakes the reader, whose timer is late after a suspend.
-    wanted: Notify,
+    wake_reader: Notify,
 }
 
 impl Deletions {
-    pub(super) fn new(store: &Arc<Store>, keys: &Keys, clock: &Arc<ServerClock>) -> Self {
-        let unread = Schedule { window: Window::FIRST, announced: None, in_flight: HashSet::new() };
+    pub(super) fn new(
+        store: &Arc<BucketClient>,
+        keys: &ObjectKeys,
+        clock: &Arc<ServerClock>,
+    ) -> Self {
+        let unread = DeletionSchedule {
+            window: DeletionWindow::FIRST,
+            announced: None,
+            in_flight: HashSet::new(),
+        };
         Self {
             store: Arc::clone(store),
             keys: keys.clone(),
             clock: Arc::clone(clock),
             schedule: watch::Sender::new(Arc::new(unread)),
             replaced: Mutex::default(),
-            wanted: Notify::new(),
+            wake_reader: Notify::new(),
         }
     }
 
-    /// The current schedule. Take it before a write, for [`Self::endangers_write`].
-    pub(super) fn schedule(&self) -> Arc<Schedule> {
+    /// The current schedule. Take it before a write, for [`Self::may_delete_write`].
+    pub(super) fn schedule(&self) -> Arc<DeletionSchedule> {
         Arc::clone(&self.schedule.borrow())
     }
 
     /// Whether a delete may hit, or have hit, a write that began under `schedule` and has just ended.
-    pub(super) fn endangers_write(&self, schedule: &Schedule, key: &Path) -> bool {
+    pub(super) fn may_delete_write(&self, schedule: &DeletionSchedule, key: &Path) -> bool {
         let now = self.clock.now();
-        schedule.endangers(ObjectId::of(key), now, now)
+        schedule.may_delete(ObjectId::of(key), now, now)
     }
 
     /// Whether a delete may hit, or have hit, an object that a read has just returned.
-    pub(super) fn endangers(&self, meta: &ObjectMeta) -> bool {
+    pub(super) fn may_delete(&self, meta: &ObjectMeta) -> bool {
         let id = ObjectId::of(&meta.location);
         let now = self.clock.now();
         // Last-Modified is rounded down to seconds.
         let written = SystemTime::from(meta.last_modified) + Duration::from_secs(1);
         // The server may have answered the read under a schedule that has been replaced since.
-        self.schedule().endangers(id, written.min(now), now)
+        self.schedule().may_delete(id, written.min(now), now)
             || self
                 .replaced()
                 .iter()
-                .any(|(old, until)| old.endangers(id, written.min(*until), *until))
+                .any(|(old, until)| old.may_delete(id, written.min(*until), *until))
     }
 
     /// Waits until no delete of the key is in flight. An object that is alive after that is safe.
-    pub(super) async fn settled(&self, key: &Path) {
-        self.wanted.notify_one();
+    pub(super) async fn wait_for_deletes(&self, key: &Path) {
+        self.wake_reader.notify_one();
         let mut schedules = self.schedule.subscribe();
         // `self` holds the sender.
-        let _ = schedules.wait_for(|schedule| !self.endangers_write(schedule, key)).await;
+        let _ = schedules.wait_for(|schedule| !self.may_delete_write(schedule, key)).await;
     }
 
     /// Waits until the lists have been read once.
     pub(super) async fn loaded(&self) {
         let mut schedules = self.schedule.subscribe();
-        let _ = schedules.wait_for(|schedule| schedule.window != Window::FIRST).await;
+        let _ = schedules.wait_for(|schedule| schedule.window != DeletionWindow::FIRST).await;
     }
 
     /// Keeps the schedule up to date.
@@ -156,7 +167,7 @@ impl Deletions {
             loop {
                 let valid_for = self.schedule().valid_for(self.clock.now());
                 if !valid_for.is_zero() {
-                    let _ = time::timeout(valid_for, self.wanted.notified()).await;
+                    let _ = time::timeout(valid_for, self.wake_reader.notified()).await;
                     continue;
                 }
                 if let Err(error) = self.refresh().await {
@@ -169,7 +180,7 @@ impl Deletions {
     }
 
     /// The key of a list in the folder [`ANNOUNCED`] or [`IN_FLIGHT`].
-    pub(super) fn list_key(&self, folder: &str, window: Window, name: &str) -> Path {
+    pub(super) fn list_key(&self, folder: &str, window: DeletionWindow, name: &str) -> Path {
         self.window_folder(folder, window).join(name)
     }
 
@@ -182,7 +193,7 @@ impl Deletions {
     async fn refresh(&self) -> Result<(), Failure> {
         self.clock.check().await?;
         let now = self.clock.now();
-        let window = Window::ending_after(now);
+        let window = DeletionWindow::ending_after(now);
         let mut announced = None;
         if window.read_from() <= now {
             announced = Some(self.read(self.window_folder(ANNOUNCED, window)).await?);
@@ -190,10 +201,10 @@ impl Deletions {
         // In this order: a collector removes its announcement even while its deletes are unanswered.
         let in_flight = self.read(self.keys.meta(IN_FLIGHT)).await?;
         let old = self.schedule();
-        if old.window != Window::FIRST {
+        if old.window != DeletionWindow::FIRST {
             self.replaced().push_back((old, self.clock.now()));
         }
-        self.schedule.send_replace(Arc::new(Schedule { window, announced, in_flight }));
+        self.schedule.send_replace(Arc::new(DeletionSchedule { window, announced, in_flight }));
         Ok(())
     }
 
@@ -204,7 +215,7 @@ impl Deletions {
         let limit_bytes = (MAX_LISTED * ObjectId::LEN) as u64;
         let mut ids = HashSet::new();
         for list in lists {
-            match self.store.get(&list.location, Part::All, limit_bytes, None).await {
+            match self.store.get(&list.location, ReadRange::All, limit_bytes, None).await {
                 Ok(read) => {
                     ids.extend(read.bytes.as_chunks().0.iter().copied().map(ObjectId::from_bytes));
                 }
@@ -215,13 +226,13 @@ impl Deletions {
         Ok(ids)
     }
 
-    fn replaced(&self) -> MutexGuard<'_, VecDeque<(Arc<Schedule>, SystemTime)>> {
+    fn replaced(&self) -> MutexGuard<'_, VecDeque<(Arc<DeletionSchedule>, SystemTime)>> {
         let mut replaced = self.replaced.lock().unwrap_or_else(PoisonError::into_inner);
         replaced.retain(|(_, until)| self.clock.age(*until) < RETAINED_FOR);
         replaced
     }
 
-    fn window_folder(&self, folder: &str, window: Window) -> Path {
+    fn window_folder(&self, folder: &str, window: DeletionWindow) -> Path {
         let opens = window.opens.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.keys.meta(&format!("{folder}/{}", opens.as_secs()))
     }

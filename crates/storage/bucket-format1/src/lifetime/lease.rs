@@ -1,4 +1,4 @@
-//! A best-effort lease that lets one node at a time run the collector.
+//! A best-effort lease that lets one node at a time run the garbage collector.
 //!
 //! An object names the holder, and its age by the server's clock shows whether the holder is alive.
 //! With conditional writes, only one node can take the lease over. Without them, a node writes,
@@ -11,9 +11,9 @@ use std::{
 
 use bbb_bucket_client::{
     retry::Failure,
-    store::{Part, Store},
+    store::{BucketClient, ReadRange},
 };
-use bbb_bucket_layout::keys::Keys;
+use bbb_bucket_layout::keys::ObjectKeys;
 use object_store::{PutPayload, UpdateVersion, path::Path};
 use tokio::time::{self, Instant};
 
@@ -27,25 +27,29 @@ pub(super) const LEASE_TTL: Duration = Duration::from_secs(20 * 60);
 pub(super) const LEASE_INTERVAL: Duration = LEASE_TTL.checked_div(4).expect("four is not zero");
 
 /// How long to wait for others that write the lease at the same time.
-const SETTLE: Duration = Duration::from_secs(3);
+const CONTENTION_WAIT: Duration = Duration::from_secs(3);
 
 /// The lease, as one node sees it.
 #[derive(Debug)]
 pub(super) struct Lease {
-    store: Arc<Store>,
+    store: Arc<BucketClient>,
     key: Path,
     /// This node's ID in the lease.
     holder: String,
     /// Whether conditional writes work.
-    honours: bool,
+    has_conditional_writes: bool,
     /// When this node last wrote the lease; `None` if it does not hold it.
     held_since: Option<Instant>,
 }
 
 impl Lease {
-    pub(super) fn new(store: Arc<Store>, keys: &Keys, honours: bool) -> Self {
+    pub(super) fn new(
+        store: Arc<BucketClient>,
+        keys: &ObjectKeys,
+        has_conditional_writes: bool,
+    ) -> Self {
         let holder = uuid::Uuid::new_v4().simple().to_string();
-        Self { store, key: keys.meta("lease"), holder, honours, held_since: None }
+        Self { store, key: keys.meta("lease"), holder, has_conditional_writes, held_since: None }
     }
 
     /// Acquires or renews the lease as needed, and returns whether this node holds it. `now` is the
@@ -58,7 +62,8 @@ impl Lease {
             return Ok(true);
         }
         self.held_since = None;
-        let (version, ours) = match self.store.get(&self.key, Part::All, MAX_BYTES, None).await {
+        let (version, ours) = match self.store.get(&self.key, ReadRange::All, MAX_BYTES, None).await
+        {
             Err(Failure::Missing) => (None, false),
             Err(failure) => return Err(failure),
             Ok(found) => {
@@ -95,16 +100,16 @@ impl Lease {
     /// Writes this node as the holder, and returns whether it holds the lease then. `version` is that of the object
     /// that was read, if there was one, and `ours` whether it named this node.
     async fn write(&mut self, version: Option<UpdateVersion>, ours: bool) -> Result<bool, Failure> {
-        if self.honours {
+        if self.has_conditional_writes {
             let written = match version {
                 None => self.store.create(&self.key, self.payload()).await,
                 Some(version) => self.store.replace(&self.key, self.payload(), version).await,
             };
             match written {
                 Ok(()) => return Ok(true),
-                Err(Failure::Condition | Failure::Missing) => return Ok(false),
+                Err(Failure::Conflict | Failure::Missing) => return Ok(false),
                 // Folders support create-if-absent but not conditional replacement.
-                Err(Failure::Refused(_)) => self.honours = false,
+                Err(Failure::Refused(_)) => self.has_conditional_writes = false,
                 Err(failure) => return Err(failure),
             }
         }
@@ -112,8 +117,8 @@ impl Lease {
         if ours {
             return Ok(true);
         }
-        time::sleep(SETTLE).await;
-        let found = self.store.get(&self.key, Part::All, MAX_BYTES, None).await?;
+        time::sleep(CONTENTION_WAIT).await;
+        let found = self.store.get(&self.key, ReadRange::All, MAX_BYTES, None).await?;
         Ok(found.bytes == self.holder.as_bytes())
     }
 

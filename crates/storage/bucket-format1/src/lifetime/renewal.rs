@@ -1,4 +1,4 @@
-//! Renews objects for `Lifetime`: sets `Last-Modified` to now without changing the content.
+//! Keeps objects of format 1 that are in use from expiring: sets their `Last-Modified` to now without changing the content.
 //!
 //! S3 has no request for that, so the cheapest working method is used. Files get a new modification
 //! time. S3 copies an object onto itself when told to replace the metadata. Other servers copy it
@@ -16,13 +16,13 @@ use std::{
 };
 
 use bbb_bucket_client::{
-    budget::Budget,
+    budget::BufferBudget,
     parts::Upload,
     retry::Failure,
     stats::Request,
-    store::{Backend, Part, Store},
+    store::{Backend, BucketClient, ReadRange},
 };
-use bbb_bucket_layout::keys::{Keys, TEMPORARY_COPIES};
+use bbb_bucket_layout::keys::{ObjectKeys, TEMPORARY_COPIES};
 use bbb_lifecycle::TaskGroup;
 use bbb_sync::{SingleFlight, lock};
 use futures::FutureExt as _;
@@ -83,11 +83,11 @@ struct CurrentMethod {
 /// without waiters, because a big object can take longer than a caller's deadline.
 #[derive(Debug)]
 pub(crate) struct Renewer {
-    store: Arc<Store>,
-    keys: Keys,
-    budget: Arc<Budget>,
+    store: Arc<BucketClient>,
+    keys: ObjectKeys,
+    budget: Arc<BufferBudget>,
     group: TaskGroup,
-    known: Mutex<CurrentMethod>,
+    current: Mutex<CurrentMethod>,
     in_flight: SingleFlight<Path, Result<SystemTime, Failure>>,
     permits: Semaphore,
     renewed: AtomicU64,
@@ -95,9 +95,9 @@ pub(crate) struct Renewer {
 
 impl Renewer {
     pub(crate) fn new(
-        store: Arc<Store>,
-        keys: &Keys,
-        budget: Arc<Budget>,
+        store: Arc<BucketClient>,
+        keys: &ObjectKeys,
+        budget: Arc<BufferBudget>,
         group: &TaskGroup,
     ) -> Self {
         let method = match store.objects.backend {
@@ -109,7 +109,7 @@ impl Renewer {
             budget,
             keys: keys.clone(),
             group: group.clone(),
-            known: Mutex::new(CurrentMethod { method, proven: false }),
+            current: Mutex::new(CurrentMethod { method, proven: false }),
             in_flight: SingleFlight::default(),
             permits: Semaphore::new(CONCURRENCY),
             renewed: AtomicU64::new(0),
@@ -144,17 +144,18 @@ impl Renewer {
     async fn renew_once(&self, meta: &ObjectMeta, now: SystemTime) -> Result<SystemTime, Failure> {
         // The semaphore is never closed.
         let _permit = self.permits.acquire().await;
-        let mut known = *lock(&self.known);
-        if meta.size > MAX_COPY_BYTES && known.method != RenewalMethod::SetTime {
-            known = CurrentMethod { method: RenewalMethod::Rewrite, proven: true };
-        } else if meta.size > MAX_SELF_COPY_BYTES && known.method == RenewalMethod::CopyOntoItself {
-            known = CurrentMethod { method: RenewalMethod::CopyAside, proven: false };
+        let mut current = *lock(&self.current);
+        if meta.size > MAX_COPY_BYTES && current.method != RenewalMethod::SetTime {
+            current = CurrentMethod { method: RenewalMethod::Rewrite, proven: true };
+        } else if meta.size > MAX_SELF_COPY_BYTES && current.method == RenewalMethod::CopyOntoItself
+        {
+            current = CurrentMethod { method: RenewalMethod::CopyAside, proven: false };
         }
         let mut refused = Vec::new();
         loop {
-            let method = known.method;
+            let method = current.method;
             let failure = match self.renew_by(method, meta).await {
-                Ok(()) => match self.verify_renewal(meta, known, now).await? {
+                Ok(()) => match self.verify_renewal(meta, current, now).await? {
                     Some(last_modified) => {
                         // Another method worked, so the earlier refusals were not caused by this
                         // object.
@@ -175,7 +176,7 @@ impl Renewer {
             // Try the next method for this object, even if the default method stays the same.
             let Some(next) = method.next() else { return Err(failure) };
             tracing::debug!(key = %meta.location, way = ?method, %failure, "Renewal method failed; trying the next one");
-            known = CurrentMethod { method: next, proven: false };
+            current = CurrentMethod { method: next, proven: false };
         }
     }
 
@@ -194,7 +195,7 @@ impl Renewer {
         let last_modified = self.store.head(&meta.location).await?.last_modified;
         let moved = last_modified > meta.last_modified;
         if moved {
-            self.proved(method);
+            self.mark_proven(method);
         } else {
             self.abandon_method(method);
         }
@@ -229,7 +230,8 @@ impl Renewer {
 
     async fn set_time(&self, key: &Path) -> Result<(), Failure> {
         let get = || self.store.objects.store.get(key);
-        let GetResultPayload::File(file, _) = self.store.run(Request::Get, 0, get).await?.payload
+        let GetResultPayload::File(file, _) =
+            self.store.run(Request::Get, /* body_bytes */ 0, get).await?.payload
         else {
             return Err(Failure::Refused("the object is not a file".into()));
         };
@@ -244,17 +246,17 @@ impl Renewer {
         }
     }
 
-    /// Downloads the object and uploads it unchanged. Fails with [`Failure::Condition`] if it was
+    /// Downloads the object and uploads it unchanged. Fails with [`Failure::Conflict`] if it was
     /// replaced meanwhile, so that versions are never mixed or truncated.
     async fn rewrite(&self, meta: &ObjectMeta) -> Result<(), Failure> {
         let key = &meta.location;
         let size_bytes = meta.size;
         let part_bytes = PART_BYTES.max(size_bytes.div_ceil(MAX_PARTS));
         let taken = self.budget.parts.take(part_bytes.min(size_bytes)).await;
-        let _taken = taken.map_err(|error| Failure::unknown(error.to_string()))?;
+        let _memory = taken.map_err(|error| Failure::unknown(error.to_string()))?;
         let read = async |start: u64| {
             let end = (start + part_bytes).min(size_bytes);
-            let part = Part::Range(start..end);
+            let part = ReadRange::Range(start..end);
             let e_tag = meta.e_tag.as_deref();
             Ok::<_, Failure>(self.store.get(key, part, part_bytes, e_tag).await?.bytes)
         };
@@ -273,22 +275,22 @@ impl Renewer {
         upload.complete(sent, size_bytes, is_new).await
     }
 
-    fn proved(&self, method: RenewalMethod) {
-        let mut known = lock(&self.known);
-        if known.method == method && !known.proven {
-            known.proven = true;
+    fn mark_proven(&self, method: RenewalMethod) {
+        let mut current = lock(&self.current);
+        if current.method == method && !current.proven {
+            current.proven = true;
             tracing::info!(way = ?method, "Renewal method verified");
         }
     }
 
     /// Makes the next method the default, if `method` is the default and has never been seen to work.
     fn abandon_method(&self, method: RenewalMethod) {
-        let mut known = lock(&self.known);
+        let mut current = lock(&self.current);
         if let Some(next) = method.next()
-            && known.method == method
-            && !known.proven
+            && current.method == method
+            && !current.proven
         {
-            *known = CurrentMethod { method: next, proven: false };
+            *current = CurrentMethod { method: next, proven: false };
             tracing::info!(way = ?method, ?next, "Switching to another renewal method");
         }
     }

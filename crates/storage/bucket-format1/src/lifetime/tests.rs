@@ -13,17 +13,17 @@ use std::{
 };
 
 use bbb_bucket_client::{
-    budget::Budget,
+    budget::BufferBudget,
     folder::Folder,
     retry::Failure,
     stats::BucketStats,
-    store::{Objects, Store},
+    store::{BucketClient, Objects},
 };
 use bbb_bucket_layout::{
     format::{Format, FormatWatch},
-    keys::{ANNOUNCED, Keys, ObjectKind},
-    policy::Policy,
-    registry::Registry,
+    keys::{ANNOUNCED, ObjectKeys, ObjectKind},
+    policy::ExpiryPolicy,
+    registry::ExpiryRegistry,
 };
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
@@ -32,17 +32,17 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path};
 use tokio::time::{self, Instant};
 
 use super::{
-    Lifetime, Used,
+    Lifetime, ReadVerdict,
     lease::{LEASE_TTL, Lease},
     renewal::Renewer,
-    window::Window,
+    window::DeletionWindow,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
 const GRACE: Duration = Duration::from_secs(10);
 
-fn keys() -> Keys {
-    Keys::new(&Path::from("test"))
+fn keys() -> ObjectKeys {
+    ObjectKeys::new(&Path::from("test"))
 }
 
 /// The key of the entry whose digest is the hash of `number`.
@@ -62,12 +62,12 @@ fn objects(server: &Arc<TestBucket>) -> Objects {
     Objects::plain(Arc::clone(server) as Arc<dyn ObjectStore>)
 }
 
-fn bucket(objects: Objects) -> Arc<Store> {
-    Arc::new(Store::new(objects, Duration::from_secs(50)))
+fn bucket(objects: Objects) -> Arc<BucketClient> {
+    Arc::new(BucketClient::new(objects, Duration::from_secs(50)))
 }
 
-fn budget() -> Arc<Budget> {
-    Arc::new(Budget::new(64 << 20, Duration::from_secs(50)))
+fn budget() -> Arc<BufferBudget> {
+    Arc::new(BufferBudget::new(64 << 20, Duration::from_secs(50)))
 }
 
 fn renewer(objects: Objects, group: &TaskGroup) -> Arc<Renewer> {
@@ -79,10 +79,10 @@ async fn start(
     expire_after: Duration,
     tasks: &TaskGroup,
 ) -> Arc<Lifetime> {
-    let policy = Policy::new(expire_after).unwrap();
+    let policy = ExpiryPolicy::new(expire_after).unwrap();
     let honours_conditions = !server.quirks().ignores_conditions;
     let store = bucket(objects(server));
-    let registry = Arc::new(Registry::new(&store, &keys(), policy));
+    let registry = Arc::new(ExpiryRegistry::new(&store, &keys(), policy));
     let format = FormatWatch::new(&store, None, Format::One);
     let life =
         Lifetime::start(&store, &keys(), &registry, &budget(), &format, honours_conditions, tasks);
@@ -194,7 +194,7 @@ async fn rewrite_does_not_truncate_a_replaced_object() {
     let seen = hour_old_blob(&store).await;
     store.put(&seen.location, "hello in another form".into()).await.unwrap();
     let renewed = life.renew(&seen).await;
-    assert!(matches!(renewed, Err(Failure::Condition)), "{renewed:?}");
+    assert!(matches!(renewed, Err(Failure::Conflict)), "{renewed:?}");
     assert!(
         life.ensure_alive(ObjectKind::Blob, &seen, HOUR).await.unwrap(),
         "it was written a moment ago"
@@ -330,7 +330,7 @@ async fn writes_to_announced_keys_wait_for_the_window_to_end() {
     let life = start(&store, HOUR, &nodes).await;
     let announced = key(ObjectKind::Blob, 1);
     let other = key(ObjectKind::Blob, 2);
-    let window = Window::open_to_lists(store.now()).next();
+    let window = DeletionWindow::next_announceable(store.now()).next();
     let deletions = &life.context.deletions;
     let list = deletions.list_key(ANNOUNCED, window, "test");
     deletions.publish(&list, std::slice::from_ref(&announced)).await.unwrap();
@@ -346,13 +346,13 @@ async fn writes_to_announced_keys_wait_for_the_window_to_end() {
     time::sleep(window.opens.duration_since(store.now()).unwrap()).await;
     assert_eq!(write(&other, &life).await, (true, false));
     let meta = store.head(&other).await.unwrap();
-    assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Alive);
+    assert_eq!(life.record_read(ObjectKind::Blob, &meta).await, ReadVerdict::Alive);
     let patience = Duration::from_secs(50);
     let check_presence = async || {
         // Another node wrote it, and waits as this one does.
         store.put(&announced, "x".into()).await.unwrap();
         let meta = store.head(&announced).await.unwrap();
-        assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Aging);
+        assert_eq!(life.record_read(ObjectKind::Blob, &meta).await, ReadVerdict::Aging);
         assert!(life.ensure_alive(ObjectKind::Blob, &meta, Duration::from_secs(1)).await.is_err());
         life.ensure_alive(ObjectKind::Blob, &meta, patience).await.unwrap()
     };
@@ -362,11 +362,11 @@ async fn writes_to_announced_keys_wait_for_the_window_to_end() {
     };
     let (survived, is_there, ()) = tokio::join!(write(&announced, &life), check_presence(), delete);
     assert_eq!((survived, is_there), ((false, true), false));
-    assert!(store.now() >= window.over());
+    assert!(store.now() >= window.latest_delete());
     assert_eq!(write(&announced, &life).await, (true, false), "after the window");
 
     // A node that could not read the lists acknowledges no write.
-    let window = Window::open_to_lists(store.now()).next();
+    let window = DeletionWindow::next_announceable(store.now()).next();
     time::sleep(window.opens.duration_since(store.now()).unwrap() - HOUR / 60).await;
     assert_eq!(nodes.shut_down(GRACE).await, 0);
     time::sleep(HOUR / 60).await;
@@ -383,13 +383,13 @@ async fn read_renews_an_aging_object_in_the_background() {
     store.put(&key, "x".into()).await.unwrap();
     store.set_age(&key, HOUR);
     let meta = store.head(&key).await.unwrap();
-    assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Aging);
-    assert_eq!(life.used(ObjectKind::Result, &meta).await, Used::Dead);
+    assert_eq!(life.record_read(ObjectKind::Blob, &meta).await, ReadVerdict::Aging);
+    assert_eq!(life.record_read(ObjectKind::Result, &meta).await, ReadVerdict::Dead);
     time::sleep(Duration::from_secs(1)).await;
     assert_eq!(stats(&life).renewed, 1);
     store.set_age(&key, 2 * HOUR);
     let meta = store.head(&key).await.unwrap();
-    assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Dead);
+    assert_eq!(life.record_read(ObjectKind::Blob, &meta).await, ReadVerdict::Dead);
     assert!(!life.ensure_alive(ObjectKind::Blob, &meta, HOUR).await.unwrap());
     assert_eq!(tasks.shut_down(GRACE).await, 0);
 }

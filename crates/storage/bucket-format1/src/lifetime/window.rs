@@ -1,4 +1,4 @@
-//! The times at which collectors delete. Pure: reads no clock and sends no request.
+//! The timetable of format 1's garbage collector: it deletes only in short windows at fixed times of the server's clock, and announces the keys beforehand. Every node can thus tell when a delete may race with a write (`deletions.rs`). Does no I/O.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,23 +12,23 @@ const WINDOW: Duration = Duration::from_secs(10);
 
 /// The safety margin on both sides of a window, for the error of two clocks and for deletes that
 /// reach the server late.
-const GUARD: Duration = Duration::from_secs(12);
+const SAFETY_MARGIN: Duration = Duration::from_secs(12);
 
 /// How long before a window its deletions must be announced.
-const PUBLISHED: Duration = Duration::from_secs(60);
+const ANNOUNCE_LEAD: Duration = Duration::from_secs(60);
 
 /// How long before a window nodes read the announcements. This is after the announcement deadline
 /// even with the error of two clocks.
-const READ: Duration =
-    PUBLISHED.checked_sub(CLOCK_ERROR.saturating_mul(3)).expect("checked by the compiler");
+const READ_LEAD: Duration =
+    ANNOUNCE_LEAD.checked_sub(CLOCK_ERROR.saturating_mul(3)).expect("checked by the compiler");
 
 /// A span of the server's time in which collectors delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Window {
+pub(crate) struct DeletionWindow {
     pub(crate) opens: SystemTime,
 }
 
-impl Window {
+impl DeletionWindow {
     /// A window before all real ones.
     pub(super) const FIRST: Self = Self { opens: SystemTime::UNIX_EPOCH };
 
@@ -37,13 +37,13 @@ impl Window {
         let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let into = since_epoch.as_nanos() % WINDOW_INTERVAL.as_nanos();
         let last = Self { opens: now - Duration::from_nanos(into as u64) };
-        if now < last.over() { last } else { last.next() }
+        if now < last.latest_delete() { last } else { last.next() }
     }
 
     /// The next window for which deletions can still be announced.
-    pub(crate) fn open_to_lists(now: SystemTime) -> Self {
+    pub(crate) fn next_announceable(now: SystemTime) -> Self {
         let soon = Self::ending_after(now);
-        if now < soon.published_by() { soon } else { soon.next() }
+        if now < soon.announce_deadline() { soon } else { soon.next() }
     }
 
     pub(crate) fn next(self) -> Self {
@@ -55,23 +55,23 @@ impl Window {
     }
 
     /// The earliest time at which any collector may delete, allowing for clock error.
-    pub(crate) fn begins(self) -> SystemTime {
-        self.opens - GUARD
+    pub(crate) fn earliest_delete(self) -> SystemTime {
+        self.opens - SAFETY_MARGIN
     }
 
     /// The time after which no collector deletes, allowing for clock error.
-    pub(crate) fn over(self) -> SystemTime {
-        self.closes() + GUARD
+    pub(crate) fn latest_delete(self) -> SystemTime {
+        self.closes() + SAFETY_MARGIN
     }
 
     /// The deadline for announcing deletions.
-    pub(crate) fn published_by(self) -> SystemTime {
-        self.opens - PUBLISHED
+    pub(crate) fn announce_deadline(self) -> SystemTime {
+        self.opens - ANNOUNCE_LEAD
     }
 
     /// When nodes start to read the announcements.
     pub(crate) fn read_from(self) -> SystemTime {
-        self.opens - READ
+        self.opens - READ_LEAD
     }
 }
 
@@ -85,14 +85,14 @@ mod tests {
         #[test]
         fn next_window_is_near_and_its_deadlines_are_ordered(secs in 1_000_000_000_u64..3_000_000_000) {
             let now = SystemTime::UNIX_EPOCH + Duration::from_secs(secs);
-            let window = Window::ending_after(now);
-            prop_assert!(now < window.over() && window.over() <= now + WINDOW_INTERVAL);
-            prop_assert_eq!(Window::ending_after(window.opens), window);
-            let published = Window::open_to_lists(now);
-            prop_assert!(now < published.published_by());
-            prop_assert!(published.published_by() <= now + WINDOW_INTERVAL);
-            prop_assert!(published.published_by() + 2 * CLOCK_ERROR < published.read_from());
-            prop_assert!(published.read_from() < published.begins());
+            let window = DeletionWindow::ending_after(now);
+            prop_assert!(now < window.latest_delete() && window.latest_delete() <= now + WINDOW_INTERVAL);
+            prop_assert_eq!(DeletionWindow::ending_after(window.opens), window);
+            let published = DeletionWindow::next_announceable(now);
+            prop_assert!(now < published.announce_deadline());
+            prop_assert!(published.announce_deadline() <= now + WINDOW_INTERVAL);
+            prop_assert!(published.announce_deadline() + 2 * CLOCK_ERROR < published.read_from());
+            prop_assert!(published.read_from() < published.earliest_delete());
         }
     }
 }

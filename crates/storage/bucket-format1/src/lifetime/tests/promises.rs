@@ -25,10 +25,10 @@ use tokio::{
 };
 
 use super::{
-    super::{Lifetime, Used},
+    super::{Lifetime, ReadVerdict},
     GRACE, key, simulated, start,
 };
-use crate::lifetime::window::Window;
+use crate::lifetime::window::DeletionWindow;
 
 /// Few keys, so that they are reused. All are in the collector's first group, so that they are
 /// deleted together.
@@ -52,7 +52,7 @@ struct Step {
 enum Pause {
     Ms(u64),
     /// Until about the next window.
-    Window {
+    DeletionWindow {
         early_ms: u64,
     },
     /// Until every object is deletable and `windows` more windows have opened.
@@ -61,7 +61,7 @@ enum Pause {
         late_ms: u64,
     },
     /// A percentage of E.
-    Part(u32),
+    ReadRange(u32),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -79,9 +79,9 @@ enum Does {
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let pause = prop_oneof![
         6 => (0..400_u64).prop_map(Pause::Ms),
-        2 => (0..40_000_u64).prop_map(|early_ms| Pause::Window { early_ms }),
+        2 => (0..40_000_u64).prop_map(|early_ms| Pause::DeletionWindow { early_ms }),
         2 => (0..13_u32, 0..2500_u64).prop_map(|(windows, late_ms)| Pause::Rush { windows, late_ms }),
-        3 => (10..120_u32).prop_map(Pause::Part),
+        3 => (10..120_u32).prop_map(Pause::ReadRange),
     ];
     let does = prop_oneof![
         Just(Does::Build),
@@ -230,13 +230,13 @@ impl Node {
     async fn read(&self, key: &Path) {
         let looked_at = Instant::now();
         self.check(key, |meta| async move {
-            match self.life.used(ObjectKind::Blob, &meta).await {
-                Used::Alive => {
+            match self.life.record_read(ObjectKind::Blob, &meta).await {
+                ReadVerdict::Alive => {
                     self.seen.lock().unwrap().insert(key.clone(), looked_at);
                     true
                 }
-                Used::Aging => true,
-                Used::Dead => false,
+                ReadVerdict::Aging => true,
+                ReadVerdict::Dead => false,
             }
         })
         .await;
@@ -297,22 +297,23 @@ async fn run_steps(steps: Vec<Step>, expire_after: Duration, server: Arc<Server>
     for step in steps {
         let pause = match step.pause {
             Pause::Ms(ms) => Duration::from_millis(ms),
-            Pause::Window { early_ms } => {
+            Pause::DeletionWindow { early_ms } => {
                 let soon = store.now() + Duration::from_secs(60);
-                let at = Window::ending_after(soon).closes() - Duration::from_millis(early_ms);
+                let at =
+                    DeletionWindow::ending_after(soon).closes() - Duration::from_millis(early_ms);
                 at.duration_since(store.now()).unwrap()
             }
             Pause::Rush { windows, late_ms } => {
                 let mut at = store.now()
                     + nodes[0].life.context.registry.policy().deletable(ObjectKind::Blob);
                 for _ in 0..=windows {
-                    at = Window::ending_after(at).over();
+                    at = DeletionWindow::ending_after(at).latest_delete();
                 }
-                let window = Window::ending_after(at);
+                let window = DeletionWindow::ending_after(at);
                 let late = Duration::from_millis(late_ms);
                 (window.opens + late).duration_since(store.now()).unwrap()
             }
-            Pause::Part(part) => expire_after * part / 100,
+            Pause::ReadRange(part) => expire_after * part / 100,
         };
         time::sleep(pause).await;
         let node = Arc::clone(&nodes[step.node]);
