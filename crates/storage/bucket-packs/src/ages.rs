@@ -1,19 +1,16 @@
-//! What the last recorded use of an entry allows. Pure.
+//! The expiry rules of format 2. From the last recorded use of an index entry, they decide whether a lookup serves the entry, whether it must record a new use, and whether garbage collection may drop the entry. Does no I/O.
 //!
-//! With E for `--expire_after`, a blob dies 3E/2 after its last recorded use, and a record after E, as in format 1. To
-//! *promise* a blob is to report it as present; it must then stay readable for E/2.
+//! With E for `--expire_after`, a blob expires 3E/2 after its last recorded use, and a record after E, as in format 1. A blob that is reported present must stay readable for E/2, its guaranteed lifetime.
 //!
-//! A blob younger than 3E/4 outlives that promise even if this use is never recorded, so the record can wait for a batch.
-//! For an older blob the use must be in the bucket before the answer. The remaining E/4 is for the error of clocks.
+//! A blob younger than 3E/4 lives that long even if this use is never recorded, so the use can wait for a batch. For an older blob the use must be in the bucket before the response. The remaining E/4 covers clock error.
 //!
-//! A limit by size works the same way. The manifest names a time of last use and a later time at which older entries
-//! die. Until then their uses are recorded at once, and by then every promise from before that manifest has run out.
+//! Eviction for `--bucket_size` works the same way. The manifest names a last-use threshold, and a later time at which the entries below the threshold expire. Until then their uses are recorded at once, and by then every guarantee from before that manifest has run out.
 
 use std::time::Duration;
 
 use bbb_bucket_layout::{
     keys::ObjectKind,
-    policy::{Policy, Stage},
+    policy::{ExpiryPolicy, Stage},
 };
 
 use super::{
@@ -23,24 +20,26 @@ use super::{
 };
 
 /// A use is recorded only if the last one is older than this, or than E/4.
-const PRECISION: Duration = Duration::from_secs(3600);
+const LAST_USE_PRECISION: Duration = Duration::from_secs(3600);
 
-/// The longest promise in a bucket with a size limit. Bazel's `--experimental_remote_cache_ttl` has this default.
+/// The longest guaranteed lifetime in a bucket with a size limit. Bazel's `--experimental_remote_cache_ttl` has this default.
+// RENAME: GUARANTEED_LIFETIME_WITH_LIMIT
 pub const PROMISE_WITH_LIMIT: Duration = Duration::from_secs(3 * 3600);
 
-/// Eviction tells times of use apart in steps of this many seconds, and the entries of one step by so many bits of their keys.
+/// Eviction groups last-use times into steps of this many seconds.
 pub(super) const USE_STEP_S: u32 = 60;
+/// Eviction orders the entries within one step by this many leading key bits.
 pub(super) const SHARE_BITS: u32 = 16;
 
-/// What a use of an entry has to do.
+/// How close an entry is to expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Age {
-    /// Nothing.
+pub(super) enum ExpiryStage {
+    /// A use need not be recorded.
     Fresh,
-    /// Record the use with the next batch.
-    Due,
-    /// Record the use before a promise.
-    Urgent,
+    /// A use is recorded with the next batch.
+    RenewLater,
+    /// A use must be recorded before the blob is reported present.
+    RenewNow,
     /// The entry counts as missing.
     Dead,
     /// The entry counts as missing, and a sweep drops it.
@@ -49,10 +48,10 @@ pub(super) enum Age {
 
 /// The rules of expiry at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ages {
+pub(super) struct ExpiryRules {
     /// Unix seconds by the server's clock.
     pub(super) now: u32,
-    policy: Policy,
+    policy: ExpiryPolicy,
     evicted_before: u32,
     evicted_share: u32,
     evicted_at: u32,
@@ -60,7 +59,7 @@ pub(super) struct Ages {
     pub(super) verify_before: u32,
 }
 
-/// The oldest times of use that keep every promise, for entries whose recorded uses are not known.
+/// The oldest last-use times that honour the guaranteed lifetime, for entries whose recorded uses are unknown.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UseFloor {
     blobs: u32,
@@ -70,12 +69,12 @@ pub(super) struct UseFloor {
 impl UseFloor {
     pub(super) fn raise(self, entry: Entry) -> Entry {
         let floor = if entry.kind == ObjectKind::Blob { self.blobs } else { self.records };
-        Entry { used: entry.used.max(floor), ..entry }
+        Entry { last_used: entry.last_used.max(floor), ..entry }
     }
 }
 
-impl Ages {
-    pub(super) const fn new(now: u32, policy: Policy, manifest: &Manifest) -> Self {
+impl ExpiryRules {
+    pub(super) const fn new(now: u32, policy: ExpiryPolicy, manifest: &Manifest) -> Self {
         Self {
             now,
             policy,
@@ -86,11 +85,13 @@ impl Ages {
         }
     }
 
-    pub(super) fn of(&self, entry: &Entry) -> Age {
+    pub(super) fn stage(&self, entry: &Entry) -> ExpiryStage {
         let age = self.by_expiry(entry).max(self.by_size(entry));
         match entry.value {
-            Value::Unknown(..) => Age::Fresh,
-            Value::Chunked(_) if entry.used < self.verify_before => age.max(Age::Urgent),
+            Value::Unknown(..) => ExpiryStage::Fresh,
+            Value::Chunked(_) if entry.last_used < self.verify_before => {
+                age.max(ExpiryStage::RenewNow)
+            }
             _ => age,
         }
     }
@@ -99,25 +100,25 @@ impl Ages {
     pub(super) fn keeps(&self, entry: &Entry) -> bool {
         match entry.value {
             Value::Use => false,
-            Value::Deleted if self.now.saturating_sub(entry.used) < GRACE_S => true,
-            _ => self.of(entry) < Age::Deletable,
+            Value::Deleted if self.now.saturating_sub(entry.last_used) < GRACE_S => true,
+            _ => self.stage(entry) < ExpiryStage::Deletable,
         }
     }
 
-    /// Whether the size limit evicts an entry. A large blob goes with the first of its chunks that can.
-    pub(super) fn is_marked(&self, entry: &Entry) -> bool {
+    /// Whether an entry is marked for eviction. A chunk list ranks first in its step, so that it never outlives one of its chunks.
+    pub(super) fn is_marked_for_eviction(&self, entry: &Entry) -> bool {
         let rank = || {
             if matches!(entry.value, Value::Chunked(_)) { 0 } else { entry.key.page(SHARE_BITS) }
         };
-        let later_s = entry.used.checked_sub(self.evicted_before);
+        let later_s = entry.last_used.checked_sub(self.evicted_before);
         later_s.is_none_or(|later_s| later_s < USE_STEP_S && rank() < self.evicted_share)
     }
 
     pub(super) fn is_evicted(&self, entry: &Entry) -> bool {
-        self.by_size(entry) == Age::Deletable
+        self.by_size(entry) == ExpiryStage::Deletable
     }
 
-    /// Leaves each entry 5E/8 to live, and above the mark of an eviction.
+    /// The floor that leaves each entry 5E/8 to live, and puts it above the eviction threshold.
     pub(super) fn floor(&self, expire_after: Duration) -> UseFloor {
         let floor = |eighths: u32| {
             let by_expiry =
@@ -132,34 +133,34 @@ impl Ages {
         self.now < self.evicted_at.saturating_add(TTL_S)
     }
 
-    /// When entries die whose eviction is published now.
+    /// When an eviction takes effect if it is published now.
     pub(super) fn next_eviction(&self) -> u32 {
-        let promise = (self.policy.longest() / 2).min(PROMISE_WITH_LIMIT);
-        // One `TTL` for nodes to learn of it, and one for publishing it.
-        self.now + (promise + 2 * TTL).as_secs() as u32
+        let guaranteed_lifetime = (self.policy.longest() / 2).min(PROMISE_WITH_LIMIT);
+        // One `TTL` to publish the eviction, and one for all nodes to read it.
+        self.now + (guaranteed_lifetime + 2 * TTL).as_secs() as u32
     }
 
-    fn by_expiry(&self, entry: &Entry) -> Age {
-        let age = Duration::from_secs(self.now.saturating_sub(entry.used).into());
+    fn by_expiry(&self, entry: &Entry) -> ExpiryStage {
+        let age = Duration::from_secs(self.now.saturating_sub(entry.last_used).into());
         let expire_after = self.policy.own();
         match self.policy.stage(entry.kind, age) {
-            Stage::Deletable => Age::Deletable,
-            Stage::Dead => Age::Dead,
-            _ if age < (expire_after / 4).min(PRECISION) => Age::Fresh,
-            _ if age < expire_after * 3 / 4 => Age::Due,
-            _ => Age::Urgent,
+            Stage::Deletable => ExpiryStage::Deletable,
+            Stage::Dead => ExpiryStage::Dead,
+            _ if age < (expire_after / 4).min(LAST_USE_PRECISION) => ExpiryStage::Fresh,
+            _ if age < expire_after * 3 / 4 => ExpiryStage::RenewLater,
+            _ => ExpiryStage::RenewNow,
         }
     }
 
-    fn by_size(&self, entry: &Entry) -> Age {
-        if !self.is_marked(entry) {
-            Age::Fresh
+    fn by_size(&self, entry: &Entry) -> ExpiryStage {
+        if !self.is_marked_for_eviction(entry) {
+            ExpiryStage::Fresh
         } else if self.now < self.evicted_at {
-            Age::Urgent
+            ExpiryStage::RenewNow
         } else if self.is_evicting() {
-            Age::Dead
+            ExpiryStage::Dead
         } else {
-            Age::Deletable
+            ExpiryStage::Deletable
         }
     }
 }

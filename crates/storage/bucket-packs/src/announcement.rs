@@ -1,4 +1,4 @@
-//! What a writer tells the members of its cluster about its packs.
+//! The message by which a node notifies its peers of each pack that it writes, so that they can update their index without polling the bucket. `bbb-node-rpc` implements the transport, [`Announcer`].
 
 use std::fmt;
 
@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 /// How far a node has written: the packs of `series` that have a number below `end` are in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME: SeriesPosition
 pub struct Position {
     /// The random name of the node's current series of packs.
     pub series: u64,
@@ -26,9 +27,9 @@ pub struct Announcement {
 /// Sends a node's announcements to the other members of its cluster.
 #[async_trait]
 pub trait Announcer: Send + Sync + fmt::Debug + 'static {
-    /// Returns when all have received the announcement, or after a short time. The result says which.
+    /// Returns `true` once all members have received the announcement, or `false` after a short timeout.
     async fn announce(&self, announcement: Announcement) -> bool;
 
-    /// Asks the writer of a series how many packs of it it has begun to write. `None` if it does not say so at once.
+    /// Asks the writer of `series` how many pack uploads it has started. `None` if the writer does not respond at once.
     async fn begun(&self, series: u64) -> Option<u32>;
 }

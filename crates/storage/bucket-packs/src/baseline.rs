@@ -1,12 +1,10 @@
-//! The *baseline* of a full bucket: the bytes that were in use when it became full. The steps of `space.rs` keep shares
-//! of it.
+//! Remembers how many bytes were in use when the bucket became full. `space.rs` evicts down to percentages of this baseline, so all nodes need the same number, or their evictions would add up.
 //!
-//! A bucket that takes no write keeps its index, from which every node derives the same baseline. One that takes small
-//! writes loses the deleted packs from its index, but it also takes `upkeep/baseline`, with the number in decimal digits.
+//! If the bucket refuses all writes, its index does not change, and every node derives the same baseline from the index. If it accepts small writes, deleted packs leave the index, but then the baseline can be stored too: in `upkeep/baseline`, as decimal digits.
 
 use bbb_bucket_client::{
     retry::{Failure, unless_full},
-    store::Part,
+    store::ReadRange,
 };
 use object_store::path::Path;
 
@@ -14,7 +12,7 @@ use super::{context::Context, times::GRACE_S};
 
 const MAX_OBJECT_BYTES: u64 = 32;
 
-/// What this node knows of the baseline.
+/// The highest usage that this node has measured or read since the bucket became full.
 #[derive(Debug, Default)]
 pub(super) struct Baseline {
     bytes: u64,
@@ -39,11 +37,12 @@ impl Baseline {
 }
 
 async fn read(context: &Context) -> Result<Option<u64>, Failure> {
-    let stored = match context.store.get(&key(context), Part::All, MAX_OBJECT_BYTES, None).await {
-        Err(Failure::Missing) => return Ok(None),
-        stored => stored?,
-    };
-    // Every step rewrites the object, so an old one was left by a node that stopped.
+    let stored =
+        match context.store.get(&key(context), ReadRange::All, MAX_OBJECT_BYTES, None).await {
+            Err(Failure::Missing) => return Ok(None),
+            stored => stored?,
+        };
+    // Every eviction step rewrites the object, so an old one was left by a node that stopped.
     let age_s = i64::from(context.now_s()) - stored.meta.last_modified.timestamp();
     Ok(parse(&stored.bytes).filter(|_| age_s < GRACE_S.into()))
 }

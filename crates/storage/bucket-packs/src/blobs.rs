@@ -1,4 +1,4 @@
-//! The blobs of one instance: which exist, and reading and writing the small ones. `chunked.rs` has the large ones.
+//! The CAS operations of one instance on top of the index: existence checks, write deduplication, and reads and writes of blobs that fit into one pack item. `chunked.rs` reads larger blobs, and `upload.rs` writes them.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -10,31 +10,31 @@ use bbb_sync::{Reservation, SingleFlight};
 use bytes::Bytes;
 
 use super::{
-    ages::{Age, Ages},
+    ages::{ExpiryRules, ExpiryStage},
     entry::{Entry, Key, KeySpace, Location, Value},
     item::{self, DecodedBlob},
-    items::{Items, compute},
-    pack::Addition,
-    uses::Uses,
-    view::Freshness,
+    items::{ItemStore, run_cpu_bound},
+    local_index::Freshness,
+    pack::PackInput,
+    uses::UseRecorder,
 };
 
-/// The writes of blobs that are under way, so that equal ones share an item.
+/// Lets concurrent uploads of the same blob share one write.
 pub(super) type WritesInFlight = SingleFlight<Key, Result<(), Failure>>;
 
 /// The blobs of one instance.
 #[derive(Clone, Debug)]
-pub(super) struct Blobs {
-    pub(super) items: Arc<Items>,
+pub(super) struct InstanceBlobs {
+    pub(super) items: Arc<ItemStore>,
     pub(super) space: KeySpace,
-    uses: Arc<Uses>,
+    uses: Arc<UseRecorder>,
     writes: Arc<WritesInFlight>,
 }
 
-impl Blobs {
+impl InstanceBlobs {
     pub(super) fn new(
-        items: &Arc<Items>,
-        uses: &Arc<Uses>,
+        items: &Arc<ItemStore>,
+        uses: &Arc<UseRecorder>,
         writes: &Arc<WritesInFlight>,
         instance: &InstanceName,
     ) -> Self {
@@ -46,26 +46,29 @@ impl Blobs {
         }
     }
 
-    /// The entries of blobs. Catches up as far as `on_miss` only if one of them is not alive.
+    /// Looks up index entries. Only if a blob is missing or expired, syncs the index to `on_miss` and looks again.
     pub(super) async fn look_up(
         &self,
         digests: &[Digest],
         on_miss: Freshness,
-    ) -> Result<(Vec<Option<Entry>>, Ages), Failure> {
+    ) -> Result<(Vec<Option<Entry>>, ExpiryRules), Failure> {
         let index = &self.items.index;
         let keys: Vec<_> = digests.iter().map(|digest| self.space.key(*digest)).collect();
-        let generation = index.view().generation();
+        let generation = index.local().generation();
         let mut found = index.look_up(&keys, Freshness::Presence).await?;
-        let mut ages = index.ages().await?;
-        if digests.iter().zip(&found).any(|(digest, entry)| alive(*digest, *entry, &ages).is_none())
+        let mut expiry = index.expiry().await?;
+        if digests
+            .iter()
+            .zip(&found)
+            .any(|(digest, entry)| live_entry(*digest, *entry, &expiry).is_none())
         {
             index.catch_up(on_miss).await?;
-            if index.view().generation() != generation {
+            if index.local().generation() != generation {
                 found = index.look_up(&keys, Freshness::Presence).await?;
-                ages = index.ages().await?;
+                expiry = index.expiry().await?;
             }
         }
-        Ok((found, ages))
+        Ok((found, expiry))
     }
 
     /// Returns the blobs that are not stored, without duplicates, and records a use of the others.
@@ -76,14 +79,14 @@ impl Blobs {
         if digests.is_empty() {
             return Ok(digests);
         }
-        let (found, ages) = self.look_up(&digests, Freshness::Usual).await?;
+        let (found, expiry) = self.look_up(&digests, Freshness::Announced).await?;
         let mut missing = Vec::new();
         let mut urgent = Vec::new();
         for (digest, entry) in digests.iter().zip(found) {
-            match alive(*digest, entry, &ages) {
+            match live_entry(*digest, entry, &expiry) {
                 None => missing.push(*digest),
-                Some((entry, Age::Urgent)) => urgent.push(entry),
-                Some((entry, age)) => self.uses.note(entry, age),
+                Some((entry, ExpiryStage::RenewNow)) => urgent.push(entry),
+                Some((entry, age)) => self.uses.enqueue(entry, age),
             }
         }
         if !urgent.is_empty() {
@@ -103,9 +106,9 @@ impl Blobs {
         hash: &[u8],
     ) -> Result<Option<Digest>, Failure> {
         let key = self.space.key_of(function, hash, 0);
-        let entry = self.items.index.get(key, Freshness::Usual).await?;
-        let ages = self.items.index.ages().await?;
-        let entry = entry.filter(|entry| entry.exists() && ages.of(entry) < Age::Dead);
+        let entry = self.items.index.get(key, Freshness::Announced).await?;
+        let expiry = self.items.index.expiry().await?;
+        let entry = entry.filter(|entry| entry.exists() && expiry.stage(entry) < ExpiryStage::Dead);
         Ok(entry.and_then(|entry| Digest::from_raw(function, hash, entry.size_bytes).ok()))
     }
 
@@ -115,15 +118,17 @@ impl Blobs {
         digest: Digest,
         on_miss: Freshness,
     ) -> Result<Entry, Failure> {
-        let (found, ages) = self.look_up(&[digest], on_miss).await?;
-        let mut located = alive(digest, found[0], &ages);
+        let (found, expiry) = self.look_up(&[digest], on_miss).await?;
+        let mut located = live_entry(digest, found[0], &expiry);
         // A node with a longer `--expire_after` may have started and reported the blob as present.
-        if located.is_none() && found[0].is_some_and(|entry| ages.of(&entry) >= Age::Dead) {
+        if located.is_none()
+            && found[0].is_some_and(|entry| expiry.stage(&entry) >= ExpiryStage::Dead)
+        {
             self.items.context.registry.refresh().await?;
-            located = alive(digest, found[0], &self.items.index.ages().await?);
+            located = live_entry(digest, found[0], &self.items.index.expiry().await?);
         }
         let (entry, age) = located.ok_or(Failure::Missing)?;
-        self.uses.note(entry, age);
+        self.uses.enqueue(entry, age);
         Ok(entry)
     }
 
@@ -156,17 +161,19 @@ impl Blobs {
         Ok(Blob { size_bytes, encoding, content: Content::Bytes(bytes) })
     }
 
-    /// Decides whether a write of a blob can be skipped, which promises the blob.
-    pub(super) async fn plan_write(&self, digest: Digest) -> Result<Plan, Failure> {
+    /// Decides whether an upload is a duplicate. Skipping it counts as reporting the blob present.
+    pub(super) async fn plan_write(&self, digest: Digest) -> Result<WritePlan, Failure> {
         // The client may send the blob because another node has just found its pack missing.
         self.items.index.catch_up(Freshness::State).await?;
-        let (found, ages) = self.look_up(&[digest], Freshness::Usual).await?;
-        Ok(match alive(digest, found[0], &ages) {
-            Some((entry, age)) if age < Age::Urgent && self.items.is_stored(entry).await? => {
-                self.uses.note(entry, age);
-                Plan::Skip(entry)
+        let (found, expiry) = self.look_up(&[digest], Freshness::Announced).await?;
+        Ok(match live_entry(digest, found[0], &expiry) {
+            Some((entry, age))
+                if age < ExpiryStage::RenewNow && self.items.is_stored(entry).await? =>
+            {
+                self.uses.enqueue(entry, age);
+                WritePlan::Skip(entry)
             }
-            _ => Plan::Write(found[0]),
+            _ => WritePlan::Write(found[0]),
         })
     }
 
@@ -190,27 +197,31 @@ impl Blobs {
                 }
                 _ => item::encode(key, &blob.bytes, compress),
             };
-            let item: Bytes = memory.holding(compute(size_bytes, encode).await?);
+            let item: Bytes = memory.holding(run_cpu_bound(size_bytes, encode).await?);
             let value = Value::Packed(Location::default());
             let entry = items.new_entry(key, ObjectKind::Blob, known, value, size_bytes);
-            items.writer.append(vec![Addition { entry, item, chunk_of }]).await
+            items.writer.append(vec![PackInput { entry, item, chunk_of }]).await
         };
         self.writes.join_or_start(key, write).0.await
     }
 }
 
-/// What the write of a blob has to do.
-pub(super) enum Plan {
-    /// Nothing, because the blob has this entry.
+/// Whether an upload has to be written.
+pub(super) enum WritePlan {
+    /// The blob is already stored, with this entry.
     Skip(Entry),
-    /// Write it, in place of this entry.
+    /// The blob must be written, replacing this entry if there is one.
     Write(Option<Entry>),
 }
 
-/// The entry and its age, if it is that of `digest` and does not count as missing.
-pub(super) fn alive(digest: Digest, entry: Option<Entry>, ages: &Ages) -> Option<(Entry, Age)> {
+/// The entry and its expiry stage, unless it is deleted or expired, or its size differs from the digest's.
+pub(super) fn live_entry(
+    digest: Digest,
+    entry: Option<Entry>,
+    expiry: &ExpiryRules,
+) -> Option<(Entry, ExpiryStage)> {
     let entry = entry.filter(|entry| entry.exists() && entry.size_bytes == digest.size_bytes())?;
-    Some((entry, ages.of(&entry))).filter(|(_, age)| *age < Age::Dead)
+    Some((entry, expiry.stage(&entry))).filter(|(_, age)| *age < ExpiryStage::Dead)
 }
 
 pub(super) fn read_error(failure: Failure, digest: Digest) -> Error {

@@ -1,4 +1,4 @@
-//! Verifies the packs and the index of a bucket, and repairs the index by a recovery. Nodes may run meanwhile.
+//! Implements `bucket check` for format 2: verifies the checksums in every pack, and that every index entry points to intact data. With `--repair`, it then rebuilds the index. Nodes may keep running.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -8,30 +8,30 @@ use std::{
 use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::{
     damage::{Damage, read_verified},
-    policy::Policy,
+    policy::ExpiryPolicy,
     report::{Progress, Report},
 };
 use futures::{StreamExt as _, stream};
 use tokio::sync::OnceCell;
 
 use super::{
-    ages::{Age, Ages},
+    ages::{ExpiryRules, ExpiryStage},
     context::Context,
     entry::{Entry, PackId, Value},
     index::Index,
-    inventory::Inventory,
+    inventory::PackInventory,
     item::Chunks,
-    lookup::Scan,
+    local_index::Freshness,
+    lookup::IndexScan,
     rebuild::DamagedItems,
     recovery::recover,
     repack::{StoredItem, read_pack},
     upkeep::back_off,
-    view::Freshness,
 };
 
 const CONCURRENT_PACKS: usize = 8;
 
-/// How often a repair begins again because other nodes got in the way.
+/// How often a repair is tried if it conflicts with other nodes.
 const MAX_ATTEMPTS: u32 = 8;
 
 /// One check of a bucket.
@@ -42,7 +42,7 @@ pub(super) struct Check<'a> {
     /// The packs that were read, and the items in them that are damaged.
     packs: HashSet<PackId>,
     damaged: DamagedItems,
-    expiry: OnceCell<Ages>,
+    expiry: OnceCell<ExpiryRules>,
 }
 
 impl<'a> Check<'a> {
@@ -75,7 +75,7 @@ impl<'a> Check<'a> {
         let mut failures = 0;
         while failures < MAX_ATTEMPTS {
             match recover(self.index, Some(&self.damaged)).await {
-                again @ Err(Failure::Condition | Failure::Missing) => {
+                again @ Err(Failure::Conflict | Failure::Missing) => {
                     back_off(again, "repair", &mut failures).await;
                 }
                 outcome => return outcome.map(|()| self.report.is_repaired = true),
@@ -86,7 +86,7 @@ impl<'a> Check<'a> {
 
     async fn read_packs(&mut self, progress: &(dyn Fn(Progress) + Sync)) -> Result<(), Failure> {
         let context = self.context;
-        let listed = Inventory::list(context).await?.0;
+        let listed = PackInventory::list(context).await?.packs;
         let packs: Vec<_> = listed.into_iter().map(|(id, pack)| (id, pack.size_bytes)).collect();
         let total = packs.iter().map(|(_, size_bytes)| size_bytes).sum();
         let mut done = 0;
@@ -120,14 +120,14 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Checks that the index is readable, and that what it names is there.
+    /// Checks that the index is readable, and that the item of each entry is intact.
     async fn find_problems(&mut self) -> Result<BTreeSet<String>, Failure> {
         let index = self.index;
         let mut problems = BTreeSet::new();
-        let mut scan = Scan::all(index).await?;
+        let mut scan = IndexScan::all(index).await?;
         while let Some(range) = scan.next().await? {
             for entry in range.entries {
-                if !index.view().retired.all.apply(entry).exists() {
+                if !index.local().retired.all.apply(entry).exists() {
                     continue;
                 }
                 self.report.entries += 1;
@@ -138,7 +138,7 @@ impl<'a> Check<'a> {
                 }
             }
         }
-        problems.extend(index.view().losses.last.clone().map(|(_, what)| what));
+        problems.extend(index.local().losses.last.clone().map(|(_, description)| description));
         Ok(problems)
     }
 
@@ -150,41 +150,43 @@ impl<'a> Check<'a> {
     async fn problem_of(&mut self, entry: Entry) -> Result<Option<String>, Failure> {
         let Some(location) = entry.value.location() else { return Ok(None) };
         let key = self.context.names.pack(location.pack);
-        let what = format!(
+        let description = format!(
             "the {} of {} bytes at offset {} of {key}",
             entry.kind.noun(),
             entry.size_bytes,
             location.offset
         );
         if self.damaged.contains(&location) {
-            return Ok(Some(format!("{what} has a wrong checksum")));
+            return Ok(Some(format!("{description} has a wrong checksum")));
         }
         // The pack may be newer than the listing.
         if !self.packs.contains(&location.pack) {
             match self.context.store.head(&key).await {
                 Ok(_) => _ = self.packs.insert(location.pack),
-                Err(Failure::Missing) if self.expiry().await?.of(&entry) >= Age::Dead => {
+                Err(Failure::Missing)
+                    if self.expiry().await?.stage(&entry) >= ExpiryStage::Dead =>
+                {
                     return Ok(None);
                 }
                 Err(Failure::Missing) => return Ok(Some(format!("{key} is missing"))),
                 Err(failure) => return Err(failure),
             }
         }
-        Ok(self.lacks_chunk(entry).await?.then(|| format!("{what} lacks a chunk")))
+        Ok(self.lacks_chunk(entry).await?.then(|| format!("{description} lacks a chunk")))
     }
 
-    /// The nodes' rules of expiry. A repair beside a sweep can take back the notice of packs that this then deletes.
-    async fn expiry(&self) -> Result<Ages, Failure> {
+    /// The nodes' expiry rules. An expired entry may lack its pack: a repair can withdraw the retirement of packs that a concurrent sweep then deletes.
+    async fn expiry(&self) -> Result<ExpiryRules, Failure> {
         let read = || async {
             let (expire_after, state) =
                 futures::try_join!(self.context.registry.latest(), self.context.list_state())?;
             let policy = if expire_after.is_zero() {
-                Policy::KEEP_ALL
+                ExpiryPolicy::KEEP_ALL
             } else {
-                Policy::clamped(expire_after)
+                ExpiryPolicy::clamped(expire_after)
             };
             // A check writes nothing, so it cannot ask for the server's time.
-            Ok(Ages::new(state.newest, policy, &self.index.view().manifest))
+            Ok(ExpiryRules::new(state.newest, policy, &self.index.local().manifest))
         };
         self.expiry.get_or_try_init(read).await.copied()
     }
@@ -205,7 +207,7 @@ impl<'a> Check<'a> {
                 Err(failure) => return Err(failure),
             };
         let found = self.index.look_up(&keys, Freshness::Presence).await?;
-        if entry.used < self.index.view().retired.all.verify_before {
+        if entry.last_used < self.index.local().retired.all.verify_before {
             return Ok(false);
         }
         let is_whole = |chunk: &Option<Entry>| {

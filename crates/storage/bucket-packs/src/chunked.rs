@@ -1,5 +1,4 @@
-//! Reads a large blob from its chunks. Chunks that lie side by side in a pack are read by one request, and verified
-//! against their own digests.
+//! Streams a large blob from its chunks, with read-ahead. Adjacent chunks in a pack share one range request, and each chunk is verified against its own digest.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -12,12 +11,12 @@ use futures::{StreamExt as _, stream};
 use tokio::sync::oneshot;
 
 use super::{
-    blobs::{Blobs, read_error},
+    blobs::{InstanceBlobs, read_error},
     entry::{Entry, Location},
     item::decode_blob,
-    items::compute,
+    items::run_cpu_bound,
+    local_index::Freshness,
     pack::slice,
-    view::Freshness,
 };
 
 /// The decoded size of the chunks of one request: this, or half of the memory for ranges.
@@ -27,7 +26,7 @@ const GROUP_BYTES: u64 = 8 << 20;
 const MAX_GAP_BYTES: u64 = 64 << 10;
 
 /// The most requests of one reader that are in flight or wait to be consumed.
-const MAX_AHEAD: usize = 4;
+const MAX_READ_AHEAD_GROUPS: usize = 4;
 
 /// A chunk, and the part of it that is wanted.
 #[derive(Clone)]
@@ -39,14 +38,14 @@ struct WantedChunk {
 }
 
 /// The chunks of one request.
-struct Group {
-    /// Covers them all.
+struct ChunkGroup {
+    /// The range of the pack that covers all the chunks.
     location: Location,
     chunks: Vec<WantedChunk>,
     decoded_bytes: u64,
 }
 
-impl Group {
+impl ChunkGroup {
     /// The memory for the request's bytes and for the chunks that have to be decompressed.
     fn memory_bytes(&self) -> u64 {
         let compressed =
@@ -54,7 +53,7 @@ impl Group {
         u64::from(self.location.len) + compressed.map(|it| it.entry.size_bytes).sum::<u64>()
     }
 
-    /// Adds a chunk if it follows closely, or repeats one.
+    /// Adds a chunk that starts inside the group's range or shortly after it. Returns whether it was added.
     fn try_add(&mut self, chunk: &WantedChunk, max_bytes: u64) -> bool {
         let own = self.location.range();
         let added = chunk.location.range();
@@ -70,22 +69,23 @@ impl Group {
     }
 }
 
-type Arrived = Result<(Vec<Bytes>, Reservation), Failure>;
+/// The decoded chunks of a group, and their memory reservation.
+type FetchedGroup = Result<(Vec<Bytes>, Reservation), Failure>;
 
 /// A read in progress.
-struct Reader {
-    blobs: Blobs,
+struct ChunkedReader {
+    blobs: InstanceBlobs,
     digest: Digest,
     entry: Entry,
     /// The groups that are not requested yet.
-    groups: VecDeque<Group>,
-    requested: VecDeque<oneshot::Receiver<Arrived>>,
+    groups: VecDeque<ChunkGroup>,
+    requested: VecDeque<oneshot::Receiver<FetchedGroup>>,
     /// The rest of the group that is being consumed, and its memory.
     pieces: VecDeque<Bytes>,
     memory: Reservation,
 }
 
-impl Blobs {
+impl InstanceBlobs {
     /// Streams a large blob or a part of it.
     pub(super) async fn read_large(
         &self,
@@ -95,7 +95,7 @@ impl Blobs {
     ) -> Result<Blob> {
         let size_bytes = digest.size_bytes();
         let groups = self.plan_read(entry, wanted.within(size_bytes)).await;
-        let reader = Reader {
+        let reader = ChunkedReader {
             groups: groups.map_err(|failure| read_error(failure, digest))?,
             blobs: self.clone(),
             digest,
@@ -118,7 +118,7 @@ impl Blobs {
         &self,
         entry: Entry,
         wanted: Range<u64>,
-    ) -> Result<VecDeque<Group>, Failure> {
+    ) -> Result<VecDeque<ChunkGroup>, Failure> {
         let mut digests = Vec::new();
         let mut parts = Vec::new();
         let mut start = 0;
@@ -133,7 +133,7 @@ impl Blobs {
         }
         let (found, _) = self.look_up(&digests, Freshness::Complete).await?;
         let max_bytes = GROUP_BYTES.min(self.items.context.budget.ranges.bytes() / 2);
-        let mut groups = VecDeque::<Group>::new();
+        let mut groups = VecDeque::<ChunkGroup>::new();
         for ((digest, part), found) in digests.into_iter().zip(parts).zip(found) {
             let Some((chunk, location)) = found.and_then(|it| Some((it, it.value.location()?)))
             else {
@@ -143,7 +143,7 @@ impl Blobs {
             let chunk = WantedChunk { digest, entry: chunk, location, part };
             if !groups.back_mut().is_some_and(|group| group.try_add(&chunk, max_bytes)) {
                 let decoded_bytes = digest.size_bytes();
-                groups.push_back(Group { location, chunks: vec![chunk], decoded_bytes });
+                groups.push_back(ChunkGroup { location, chunks: vec![chunk], decoded_bytes });
             }
         }
         Ok(groups)
@@ -152,7 +152,7 @@ impl Blobs {
     /// Reads the wanted parts of a group's chunks.
     async fn read_group(
         &self,
-        Group { location, chunks, decoded_bytes }: Group,
+        ChunkGroup { location, chunks, decoded_bytes }: ChunkGroup,
     ) -> Result<Vec<Bytes>, Failure> {
         let context = &self.items.context;
         let bytes = match context.get(&context.names.pack(location.pack), location.range()).await {
@@ -168,7 +168,8 @@ impl Blobs {
             listed.iter().map(decode).collect::<Vec<_>>()
         };
         let mut pieces = Vec::with_capacity(chunks.len());
-        for (chunk, decoded) in chunks.into_iter().zip(compute(decoded_bytes, decode).await?) {
+        for (chunk, decoded) in chunks.into_iter().zip(run_cpu_bound(decoded_bytes, decode).await?)
+        {
             let bytes = match decoded {
                 Some(bytes) => bytes,
                 // The chunk has moved, or is damaged. A read of its own finds out which.
@@ -180,7 +181,7 @@ impl Blobs {
     }
 }
 
-impl Reader {
+impl ChunkedReader {
     async fn next(&mut self) -> Result<Option<Bytes>> {
         if self.pieces.is_empty() {
             self.memory = Reservation::default();
@@ -198,8 +199,8 @@ impl Reader {
     /// cannot deadlock.
     async fn read_ahead(&mut self) -> Result<()> {
         let context = &self.blobs.items.context;
-        while self.requested.len() < MAX_AHEAD
-            && let Some(bytes) = self.groups.front().map(Group::memory_bytes)
+        while self.requested.len() < MAX_READ_AHEAD_GROUPS
+            && let Some(bytes) = self.groups.front().map(ChunkGroup::memory_bytes)
         {
             let memory = match context.budget.ranges.try_take_ahead(bytes) {
                 Some(memory) => memory,
@@ -207,16 +208,16 @@ impl Reader {
                 None => break,
             };
             let Some(group) = self.groups.pop_front() else { break };
-            let (mut answer, answered) = oneshot::channel();
+            let (mut sender, receiver) = oneshot::channel();
             let blobs = self.blobs.clone();
             context.group.spawn("chunk reads", async move {
                 tokio::select! {
                     biased;
-                    () = answer.closed() => {}
-                    pieces = blobs.read_group(group) => drop(answer.send(pieces.map(|it| (it, memory)))),
+                    () = sender.closed() => {}
+                    pieces = blobs.read_group(group) => drop(sender.send(pieces.map(|it| (it, memory)))),
                 }
             });
-            self.requested.push_back(answered);
+            self.requested.push_back(receiver);
         }
         Ok(())
     }
@@ -224,7 +225,7 @@ impl Reader {
     /// The error of a failed read. A blob that has lost a chunk leaves the index, so that clients upload it again.
     async fn fail(&self, failure: Failure) -> bbb_store::Error {
         if matches!(failure, Failure::Missing | Failure::Broken(_))
-            && matches!(self.blobs.items.is_whole(self.entry).await, Ok(false))
+            && matches!(self.blobs.items.has_all_chunks(self.entry).await, Ok(false))
         {
             self.blobs.items.discard_incomplete(self.entry).await;
         }

@@ -1,12 +1,11 @@
-//! Replaces the manifest, safely among any number of nodes and without conditional writes.
+//! Commits a new manifest, the root object of the bucket's index. The protocol is safe among any number of nodes and needs no conditional writes, which some object stores lack.
 //!
 //! A node writes a claim with a ballot above all that it has seen, lists the state, edits the newest manifest, writes
 //! the result under its ballot, and lists again. If it then sees no higher ballot, its manifest is *chosen*: a node
 //! with a higher claim lists after that, so it and all later manifests build on this one. This is one round of Paxos,
 //! with the bucket as the only acceptor.
 //!
-//! Readers use the newest manifest, chosen or not, since each is a correct checkpoint. Only a chosen one allows deleting
-//! what it no longer needs. Names are never reused, so a delete that arrives late does no harm.
+//! Readers use the newest manifest, chosen or not, since each is a correct checkpoint. Objects that a manifest no longer needs may be deleted only once it is chosen. Names are never reused, so a delayed delete does no harm.
 
 use bbb_bucket_client::retry::Failure;
 use bbb_sync::Backoff;
@@ -15,16 +14,16 @@ use super::{
     context::Context,
     index::Index,
     manifest::Manifest,
-    names::{Ballot, Listing, StateObject},
+    names::{Ballot, StateListing, StateObject},
     times::LEASE,
 };
 
-/// How often a commit tries to claim while other nodes do.
+/// How often a commit tries to claim a ballot under contention.
 const MAX_CLAIMS: u32 = 4;
 
 /// How an attempt to replace the manifest ended.
 #[derive(Debug)]
-pub(super) enum Commit {
+pub(super) enum CommitOutcome {
     Chosen(Manifest),
     /// Nothing was written, so no manifest names the caller's new run.
     Declined,
@@ -52,20 +51,20 @@ impl<'a> Claim<'a> {
         Ok((listing.highest_ballot() == ballot).then_some(Self { context, ballot, parent }))
     }
 
-    pub(super) async fn write(self, manifest: Manifest) -> Result<Commit, Failure> {
+    pub(super) async fn write(self, manifest: Manifest) -> Result<CommitOutcome, Failure> {
         let Self { context, ballot, .. } = self;
         let key = context.names.state(StateObject::Manifest(ballot));
         context.store.put(&key, manifest.to_bytes().into()).await?;
         let (listing, ()) = futures::try_join!(context.list_state(), context.publish_change())?;
         if listing.highest_ballot() != ballot {
-            return Ok(Commit::Contested);
+            return Ok(CommitOutcome::Contested);
         }
         self.delete_outdated(&listing, &manifest).await;
-        Ok(Commit::Chosen(manifest))
+        Ok(CommitOutcome::Chosen(manifest))
     }
 
-    /// Deletes the state that a chosen manifest makes unnecessary. The next commit finds what this leaves.
-    async fn delete_outdated(&self, listing: &Listing, manifest: &Manifest) {
+    /// Deletes the state objects that a chosen manifest makes obsolete. The next commit repeats any delete that fails.
+    async fn delete_outdated(&self, listing: &StateListing, manifest: &Manifest) {
         let outdated = listing.objects.iter().filter(|object| match object {
             StateObject::Claim(ballot) | StateObject::Manifest(ballot) => *ballot < self.ballot,
             StateObject::Series(id)
@@ -79,13 +78,13 @@ impl<'a> Claim<'a> {
     }
 }
 
-/// Replaces the newest manifest by what `edit` makes of it, unless that is `None`.
+/// Applies `edit` to the newest manifest and commits the result. `edit` declines by returning `None`.
 pub(super) async fn commit(
     index: &Index,
     edit: impl FnOnce(&Manifest) -> Option<Manifest>,
-) -> Result<Commit, Failure> {
+) -> Result<CommitOutcome, Failure> {
     // This node's own jobs need not compete. The semaphore is never closed.
-    let _permit = index.one_commit.acquire().await;
+    let _permit = index.commit_lock.acquire().await;
     for attempt in 0..MAX_CLAIMS {
         let Some(claim) = Claim::take(&index.context).await? else {
             tokio::time::sleep(Backoff::new(LEASE / 4, LEASE).jittered(attempt)).await;
@@ -96,5 +95,5 @@ pub(super) async fn commit(
         let Some(manifest) = parent.and_then(|(_, parent)| edit(&parent)) else { break };
         return claim.write(manifest).await;
     }
-    Ok(Commit::Declined)
+    Ok(CommitOutcome::Declined)
 }

@@ -1,4 +1,4 @@
-//! What all parts of format 2 share: the settings, the clock, and the requests for its objects.
+//! The state that all modules of this crate share (bucket client, settings, server clock, item caches), and their helpers for reading and writing packs and index objects.
 
 use std::{
     fmt,
@@ -9,17 +9,17 @@ use std::{
 
 use bbb_bucket_client::{
     BucketSettings,
-    budget::Budget,
+    budget::BufferBudget,
     retry::Failure,
-    store::{Part, Store},
+    store::{BucketClient, ReadRange},
 };
 use bbb_bucket_layout::{
     clock::ServerClock,
     damage::{Verified, read_verified},
     format::{Format, VERSION_NAME, Version},
-    keys::Keys,
-    policy::Policy,
-    registry::Registry,
+    keys::ObjectKeys,
+    policy::ExpiryPolicy,
+    registry::ExpiryRegistry,
 };
 use bbb_lifecycle::TaskGroup;
 use bbb_store::ActionResult;
@@ -32,10 +32,10 @@ use tokio::time::Instant;
 
 use super::{
     entry::{Location, PackId},
-    hedge::Hedge,
+    hedge::Hedger,
     manifest::{Manifest, parse_registration},
-    names::{Ballot, Listing, Names, StateObject},
-    pack::{Head, MAX_PACK_BYTES},
+    names::{Ballot, ObjectNames, StateListing, StateObject},
+    pack::{MAX_PACK_BYTES, PackHead},
 };
 
 /// How much of a pack is read to find its head. Most heads are shorter.
@@ -44,7 +44,7 @@ pub(super) const HEAD_GUESS_BYTES: u64 = 64 << 10;
 /// The largest manifest, page, notice or saved progress that is read.
 const MAX_INDEX_OBJECT_BYTES: u64 = 256 << 20;
 
-/// Larger writes get no second request, which would compete with the first for the link.
+/// Larger writes are not hedged, because the two requests would compete for bandwidth.
 const MAX_HEDGED_WRITE_BYTES: u64 = 1 << 20;
 
 /// One node's access to a bucket of format 2.
@@ -52,17 +52,17 @@ pub(super) struct Context {
     /// A random name of this process.
     pub(super) id: u64,
     pub(super) started: Instant,
-    pub(super) store: Arc<Store>,
+    pub(super) store: Arc<BucketClient>,
     pub(super) settings: BucketSettings,
-    pub(super) names: Names,
-    /// The keys of loose objects.
-    pub(super) keys: Keys,
+    pub(super) names: ObjectNames,
+    /// The keys of format 1, for metadata and for the objects that remain after an upgrade.
+    pub(super) keys: ObjectKeys,
     pub(super) clock: ServerClock,
-    pub(super) registry: Arc<Registry>,
-    pub(super) budget: Arc<Budget>,
+    pub(super) registry: Arc<ExpiryRegistry>,
+    pub(super) budget: Arc<BufferBudget>,
     pub(super) group: TaskGroup,
-    pub(super) reads: Hedge,
-    pub(super) writes: Hedge,
+    pub(super) read_hedger: Hedger,
+    pub(super) write_hedger: Hedger,
     /// Records and lists of chunks that were recently seen, not verified.
     pub(super) items: Cache<Location, Bytes, ItemWeight>,
     /// Records that were recently read, verified and decoded.
@@ -87,14 +87,14 @@ impl Weighter<Location, Arc<ActionResult>> for ItemWeight {
 
 impl Context {
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &Arc<BucketClient>,
         settings: &BucketSettings,
-        registry: &Arc<Registry>,
-        budget: &Arc<Budget>,
+        registry: &Arc<ExpiryRegistry>,
+        budget: &Arc<BufferBudget>,
         group: &TaskGroup,
     ) -> Self {
         let prefix = settings.location.prefix();
-        let keys = Keys::new(&prefix);
+        let keys = ObjectKeys::new(&prefix);
         let half_bytes = settings.records_bytes / 2;
         let count = (half_bytes >> 10).max(1) as usize;
         Self {
@@ -102,14 +102,14 @@ impl Context {
             started: Instant::now(),
             store: Arc::clone(store),
             settings: settings.clone(),
-            names: Names::new(&prefix),
+            names: ObjectNames::new(&prefix),
             clock: ServerClock::new(Arc::clone(store), &keys),
             keys,
             registry: Arc::clone(registry),
             budget: Arc::clone(budget),
             group: group.clone(),
-            reads: Hedge::default(),
-            writes: Hedge::default(),
+            read_hedger: Hedger::default(),
+            write_hedger: Hedger::default(),
             items: Cache::with_weighter(count, half_bytes, ItemWeight),
             records: Cache::with_weighter(count, half_bytes, ItemWeight),
         }
@@ -125,9 +125,9 @@ impl Context {
         self.now().as_secs() as u32
     }
 
-    /// Makes [`Self::now`] precise if this node's entries expire. Otherwise a bucket may be too slow for that.
+    /// Measures the server's clock if expiry or eviction needs it. Otherwise skips the measurement, which fails on a slow bucket.
     pub(super) async fn check_clock(&self) -> Result<(), Failure> {
-        if self.registry.policy() == Policy::KEEP_ALL && self.settings.limit_bytes.is_none() {
+        if self.registry.policy() == ExpiryPolicy::KEEP_ALL && self.settings.limit_bytes.is_none() {
             return Ok(());
         }
         Box::pin(self.clock.check()).await
@@ -136,15 +136,15 @@ impl Context {
     /// Reads a range of an object that never changes. Returns fewer bytes if the object is shorter.
     pub(super) async fn get(&self, key: &Path, range: Range<u64>) -> Result<Bytes, Failure> {
         let len = range.end - range.start;
-        let get = || self.store.get(key, Part::Within(range.clone()), len, None);
-        Ok(self.reads.run(len, get).await?.bytes)
+        let get = || self.store.get(key, ReadRange::Within(range.clone()), len, None);
+        Ok(self.read_hedger.run(len, get).await?.bytes)
     }
 
     /// Writes an object that never changes.
     pub(super) async fn put(&self, key: &Path, object: PutPayload) -> Result<(), Failure> {
         let put = || self.store.put(key, object.clone());
         match object.content_length() as u64 {
-            len @ ..=MAX_HEDGED_WRITE_BYTES => self.writes.run(len, put).await,
+            len @ ..=MAX_HEDGED_WRITE_BYTES => self.write_hedger.run(len, put).await,
             _ => put().await,
         }
     }
@@ -155,8 +155,10 @@ impl Context {
         key: &Path,
         parse: impl Fn(&Bytes) -> Verified<T>,
     ) -> Result<T, Failure> {
-        let get = || self.store.get(key, Part::All, MAX_INDEX_OBJECT_BYTES, None);
-        let read = || async { Ok(self.reads.run(0, get).await?.bytes) };
+        let get = || self.store.get(key, ReadRange::All, MAX_INDEX_OBJECT_BYTES, None);
+        let read = || async {
+            Ok(self.read_hedger.run(/* body_bytes */ 0, get).await?.bytes)
+        };
         read_verified(read, parse).await?.map_err(|damage| {
             tracing::debug!(%key, %damage, "An object of the index is damaged");
             Failure::Missing
@@ -171,7 +173,7 @@ impl Context {
         }
     }
 
-    /// Writes the version object if it is lost, and returns whether it was. A bucket that is gone refuses that.
+    /// Rewrites the version object if it is missing, and returns whether it was. Fails if the bucket itself is gone.
     pub(super) async fn restore_version(&self) -> Result<bool, Failure> {
         let key = self.keys.meta(VERSION_NAME);
         let is_lost = Version::read(&self.store, &key).await? == Version::Absent;
@@ -191,16 +193,16 @@ impl Context {
     }
 
     /// Reads the head of a pack, and caches its items.
-    pub(super) async fn read_head(&self, id: PackId) -> Result<Verified<Head>, Failure> {
+    pub(super) async fn read_head(&self, id: PackId) -> Result<Verified<PackHead>, Failure> {
         let key = self.names.pack(id);
         let read = || async {
             let start = self.get(&key, 0..HEAD_GUESS_BYTES).await?;
-            match Head::len(&start) {
+            match PackHead::len(&start) {
                 Some(len) if len > start.len() as u64 => self.get(&key, 0..len).await,
                 _ => Ok(start),
             }
         };
-        let head = read_verified(read, |start| Head::parse(id, start)).await?;
+        let head = read_verified(read, |start| PackHead::parse(id, start)).await?;
         Ok(head.inspect(|head| self.cache_items(head)))
     }
 
@@ -213,28 +215,29 @@ impl Context {
     ) -> Result<Verified<T>, Failure> {
         let key = self.names.pack(id);
         let limit_bytes = size_bytes.min(MAX_PACK_BYTES);
-        let read = || async { Ok(self.store.get(&key, Part::All, limit_bytes, None).await?.bytes) };
+        let read =
+            || async { Ok(self.store.get(&key, ReadRange::All, limit_bytes, None).await?.bytes) };
         read_verified(read, parse).await
     }
 
-    pub(super) fn cache_items(&self, head: &Head) {
+    pub(super) fn cache_items(&self, head: &PackHead) {
         for (location, item) in head.items() {
             self.items.insert(location, Bytes::copy_from_slice(item));
         }
     }
 
-    pub(super) async fn list_state(&self) -> Result<Listing, Failure> {
+    pub(super) async fn list_state(&self) -> Result<StateListing, Failure> {
         let listed: Vec<_> = self.store.list(self.names.folder("state")).try_collect().await?;
-        Ok(Listing::new(&self.names, &listed))
+        Ok(StateListing::new(&self.names, &listed))
     }
 
-    /// Makes all nodes list the folder `state` again.
+    /// Rewrites the change marker, which makes all nodes list `state/` again.
     pub(super) async fn publish_change(&self) -> Result<(), Failure> {
         let content = format!("{:016x}\n", bbb_sync::random());
         self.store.put_shared(&self.names.changed(), content.into()).await
     }
 
-    /// Adds an object without content to the state.
+    /// Writes a marker object to `state/`, and publishes the change.
     pub(super) async fn publish(&self, object: StateObject) -> Result<(), Failure> {
         self.store.put(&self.names.state(object), "\n".into()).await?;
         self.publish_change().await

@@ -1,7 +1,6 @@
-//! Spares lookups the series of a member that has crashed. Until it lapses, each of them would have to ask the bucket
-//! for its next pack.
+//! Stops lookups from polling for the packs of a crashed node. Each node writes a numbered series of packs. Until the crashed node's registration lapses, every lookup on the other nodes would cost a request for the next pack of its series.
 //!
-//! Nobody can know that a writer is dead, so this is safe for one that lives:
+//! A node cannot know that a writer is dead, so the protocol is also safe for a live writer:
 //!
 //! 1. A node marks the series as *suspect*, publishes that change, waits for a [`LEASE`], and marks it as *dormant*.
 //! 2. Lookups read a dormant series only after each change of the state.
@@ -18,29 +17,29 @@ use super::{
     context::Context,
     entry::SeriesId,
     index::Index,
-    names::{Standing, StateObject},
+    local_index::Freshness,
+    names::{SeriesStatus, StateObject},
     times::LEASE,
-    view::Freshness,
 };
 
-/// So many members look after a series, one after the other.
+/// How many members watch a series, each after a longer delay.
 const WATCHERS: u32 = 3;
 
-/// Makes the series of a member that has left dormant, unless it shows a sign of life.
+/// Marks the series of a departed member as dormant, unless the member returns or keeps writing.
 pub(super) async fn watch(index: &Arc<Index>, id: SeriesId) -> Result<(), Failure> {
-    let before = index.view().known_end(id);
+    let before = index.local().known_end(id);
     // A node that stops ends its series within this time.
     time::sleep(LEASE).await;
-    let rank = index.view().rank_among_members();
+    let rank = index.local().rank_among_members();
     if rank >= WATCHERS {
         return Ok(());
     }
     time::sleep(2 * LEASE * rank).await;
-    index.renew().await?;
+    index.force_sync().await?;
     let is_silent = {
-        let view = index.view();
+        let local = index.local();
         // The writer may have died between the write of a pack and its announcement.
-        view.is_unannounced(id) && view.known_end(id) <= before.saturating_add(1)
+        local.is_unannounced(id) && local.known_end(id) <= before.saturating_add(1)
     };
     if is_silent { make_dormant(&index.context, id).await } else { Ok(()) }
 }
@@ -54,7 +53,7 @@ pub(super) async fn make_dormant(context: &Context, id: SeriesId) -> Result<(), 
 /// Returns when the lookups of all nodes will read the packs that this node has written to its series `id`.
 pub(super) async fn wake_readers(index: &Arc<Index>, id: SeriesId) -> Result<(), Failure> {
     index.catch_up(Freshness::State).await?;
-    if index.view().standing(id) == Some(Standing::Dormant) {
+    if index.local().status(id) == Some(SeriesStatus::Dormant) {
         index.context.publish_change().await?;
         time::sleep(LEASE).await;
     }

@@ -1,4 +1,4 @@
-//! The entries of the index: what is known about one blob or record. Pure.
+//! The entries of the bucket's index, and their fixed-size encoding. An entry maps the key of a blob or record to its location in a pack, its version and its last use. Does no I/O.
 //!
 //! Entries of one key [merge](Entry::merge) to the same result in any order, and however often. So packs and runs can be
 //! read in any order, and no writer has to see the others' writes first.
@@ -76,20 +76,20 @@ impl Location {
     }
 }
 
-/// What an entry says about the content of its key.
+/// Where the content of an entry's key is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Value {
-    /// Nothing: the entry only records a use.
+    /// The entry only records a use.
     Use,
-    /// The record was deleted, or the item was found damaged.
+    /// A tombstone: the record was deleted, or the item was found damaged.
     Deleted,
-    /// It is an object of format 1.
+    /// The content is a separate object of format 1, from before an upgrade.
     Loose,
-    /// It is an item of a pack.
+    /// The content is an item of a pack.
     Packed(Location),
-    /// It is a large blob, and the item is the list of its chunks.
+    /// The content is a large blob, and the item is its chunk list.
     Chunked(Location),
-    /// A later release wrote it, with these codes of a kind and a value. It is kept as it is, and so is its pack.
+    /// A later release wrote the entry, with this kind code and value code. The entry and its pack are kept unchanged.
     Unknown([u8; 2], Location),
 }
 
@@ -112,7 +112,7 @@ impl Value {
     }
 }
 
-/// One statement about a key.
+/// An index entry: one write, deletion or use of a key, or the merge of several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) key: Key,
@@ -125,13 +125,13 @@ pub(super) struct Entry {
     /// The size of the blob or of the encoded record.
     pub(super) size_bytes: u64,
     /// The last recorded use, in Unix seconds by the server's clock.
-    pub(super) used: u32,
+    pub(super) last_used: u32,
 }
 
 impl Entry {
     /// Records a use, and says nothing else. It therefore cannot bring back an entry that was dropped.
-    pub(super) const fn of_use(key: Key, kind: ObjectKind, used: u32) -> Self {
-        Self { key, kind, version: 0, moves: 0, value: Value::Use, size_bytes: 0, used }
+    pub(super) const fn of_use(key: Key, kind: ObjectKind, last_used: u32) -> Self {
+        Self { key, kind, version: 0, moves: 0, value: Value::Use, size_bytes: 0, last_used }
     }
 
     /// The entry that replaces this one, but no newer write.
@@ -148,7 +148,7 @@ impl Entry {
     pub(super) fn merge(self, other: Self) -> Self {
         let rank = |entry: &Self| (entry.version, entry.moves, entry.value, entry.size_bytes);
         let newer = if rank(&other) > rank(&self) { other } else { self };
-        Self { used: self.used.max(other.used), ..newer }
+        Self { last_used: self.last_used.max(other.last_used), ..newer }
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -164,7 +164,7 @@ impl Entry {
         out.put_slice(&self.key.0);
         out.put_slice(&codes);
         out.put_u16_le(self.moves);
-        out.put_u32_le(self.used);
+        out.put_u32_le(self.last_used);
         out.put_u64_le(self.version);
         out.put_u64_le(self.size_bytes);
         out.put_u64_le(pack.series);
@@ -181,7 +181,7 @@ impl Entry {
         let kind = ObjectKind::ALL.into_iter().find(|kind| kind_code(*kind) == code);
         let value_code = rest.get_u8();
         let moves = rest.get_u16_le();
-        let used = rest.get_u32_le();
+        let last_used = rest.get_u32_le();
         let version = rest.get_u64_le();
         let size_bytes = rest.get_u64_le();
         let pack = PackId { series: rest.get_u64_le(), number: rest.get_u32_le() };
@@ -203,7 +203,7 @@ impl Entry {
             moves,
             value,
             size_bytes,
-            used,
+            last_used,
         }
     }
 }

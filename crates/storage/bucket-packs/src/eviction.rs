@@ -1,4 +1,4 @@
-//! Chooses the least recently used bytes that exceed a size limit. `ages.rs` says when they die.
+//! Plans LRU eviction for `--bucket_size`. At the end of a garbage collection, it picks the last-use threshold below which entries must go, and puts it in the index manifest. `ages.rs` applies the threshold.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,18 @@ use super::{
     manifest::Manifest,
 };
 
-/// Eviction begins at this share of the limit, in percent. The rest is for what repacking leaves.
+/// Eviction begins at this share of the limit, in percent. The rest allows for the garbage that stays in packs.
 const EVICT_AT_PERCENT: u64 = 80;
 
 /// An eviction of more than this share of the cache gets a warning, in percent.
-const LARGE_PERCENT: u64 = 25;
+const WARN_ABOVE_PERCENT: u64 = 25;
 
-/// The entries that were last used before a time, and a share of those in the step after it.
+/// A planned eviction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Eviction {
+    /// All entries last used before this Unix time are evicted.
     before: u32,
+    /// So is this fraction of the entries in the next [`USE_STEP_S`], in units of `1 / (1 << SHARE_BITS)`.
     share: u32,
     limit_bytes: u64,
     evicted_bytes: u64,
@@ -24,12 +26,16 @@ pub(super) struct Eviction {
 }
 
 impl Eviction {
-    /// Takes the bytes by the step of their last use. Spares all that were used from `latest` on.
-    pub(super) fn plan(by_use: &BTreeMap<u32, u64>, limit_bytes: u64, latest: u32) -> Option<Self> {
-        let used_bytes: u64 = by_use.values().sum();
+    /// `bytes_by_last_use` is a histogram in steps of [`USE_STEP_S`]. Entries used at or after `spare_from` are never evicted. Returns `None` if nothing is to be evicted.
+    pub(super) fn plan(
+        bytes_by_last_use: &BTreeMap<u32, u64>,
+        limit_bytes: u64,
+        spare_from: u32,
+    ) -> Option<Self> {
+        let used_bytes: u64 = bytes_by_last_use.values().sum();
         let excess_bytes = used_bytes.saturating_sub(limit_bytes / 100 * EVICT_AT_PERCENT);
         let mut plan = Self { before: 0, share: 0, limit_bytes, evicted_bytes: 0, used_bytes };
-        for (step, bytes) in by_use.range(..latest / USE_STEP_S) {
+        for (step, bytes) in bytes_by_last_use.range(..spare_from / USE_STEP_S) {
             let left_bytes = excess_bytes - plan.evicted_bytes;
             if left_bytes < *bytes {
                 plan.before = step * USE_STEP_S;
@@ -44,7 +50,7 @@ impl Eviction {
         (plan.evicted_bytes > 0).then_some(plan)
     }
 
-    /// Has the entries die at the time `at`.
+    /// Writes the plan into `manifest`, to take effect at the Unix time `at`.
     pub(super) const fn mark(&self, manifest: &mut Manifest, at: u32) {
         manifest.evicted_before = self.before;
         manifest.evicted_share = self.share;
@@ -54,7 +60,7 @@ impl Eviction {
 
     pub(super) fn log(&self, in_seconds: u32) {
         let Self { evicted_bytes, used_bytes, limit_bytes, .. } = *self;
-        if evicted_bytes > used_bytes / 100 * LARGE_PERCENT {
+        if evicted_bytes > used_bytes / 100 * WARN_ABOVE_PERCENT {
             tracing::warn!(
                 evicted_bytes,
                 used_bytes,

@@ -1,14 +1,14 @@
-//! What the operator should know about a bucket of format 2.
+//! The health findings for a bucket of format 2: it is full, it has lost objects, or garbage collection is overdue. They come from the node's memory and cost no request.
 
 use super::{index::Index, times::TTL, upkeep::sweep_interval};
 
 /// A sweep is overdue after this many of its intervals.
 const OVERDUE_INTERVALS: u64 = 4;
 
-/// The problems of a bucket that answers, each with its cause.
+/// The problems of a reachable bucket, each with a message for the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketFindings {
-    /// It refuses writes for lack of space.
+    /// The bucket refuses writes for lack of space.
     pub full: Option<String>,
     /// This node has found objects missing in the last ten minutes, or has not recovered from that yet.
     pub damaged: Option<String>,
@@ -23,20 +23,20 @@ impl BucketFindings {
             context.is_full().then(|| "the bucket refuses writes for lack of space".to_owned());
         let now = context.now().as_secs();
         let uptime = context.started.elapsed();
-        let view = index.view();
-        let damaged = view.losses.last.as_ref().and_then(|(at, what)| {
-            if view.losses.lookups_wait_until.is_some() {
-                return Some(format!("{what}; the nodes are recovering"));
+        let local = index.local();
+        let damaged = local.losses.last.as_ref().and_then(|(at, loss)| {
+            if local.losses.lookups_wait_until.is_some() {
+                return Some(format!("{loss}; the nodes are recovering"));
             }
-            (at.elapsed() < 2 * TTL).then(|| format!("{what}; the nodes have recovered"))
+            (at.elapsed() < 2 * TTL).then(|| format!("{loss}; the nodes have recovered"))
         });
-        let swept_at = u64::from(view.manifest.swept_at);
+        let swept_at = u64::from(local.manifest.swept_at);
         let overdue_at = swept_at + OVERDUE_INTERVALS * sweep_interval(context).as_secs();
-        // After a time without nodes, the first gets some minutes. A series that was closed shows that others ran.
+        // After downtime, the first node gets some minutes to sweep, unless a series closed in that period shows that other nodes ran.
         let before_start = overdue_at..now.saturating_sub((uptime + TTL).as_secs());
         let had_time = uptime > TTL
-            || view.manifest.series.values().any(|it| before_start.contains(&it.closed_at.into()));
-        let overdue = (view.ballot.is_some() && overdue_at < now && had_time)
+            || local.manifest.series.values().any(|it| before_start.contains(&it.closed_at.into()));
+        let overdue = (local.ballot.is_some() && overdue_at < now && had_time)
             .then(|| format!("no sweep has finished for {} minutes", (now - swept_at) / 60));
         Self { full, damaged, overdue }
     }

@@ -1,4 +1,4 @@
-//! Finds and deletes the objects that a survey shows to be unused.
+//! The part of garbage collection that picks the packs to delete or repack, from the live bytes that `usage_scan.rs` has counted. It also deletes orphaned index pages.
 
 use std::{future::ready, sync::Arc};
 
@@ -11,11 +11,11 @@ use super::{
     context::Context,
     entry::PackId,
     index::Index,
-    inventory::Inventory,
-    job::{Job, SavedProgress},
-    merge::Plan,
-    survey::{Rules, Survey},
+    inventory::PackInventory,
+    job::{MaintenanceJob, SavedProgress},
+    merge::MergePlan,
     times::GRACE_S,
+    usage_scan::{SweepRules, UsageScan},
 };
 
 /// A pack is repacked if less than this share of it is in use, in percent.
@@ -46,21 +46,21 @@ impl SparsePack {
 #[derive(Debug)]
 pub(super) struct Garbage {
     pub(super) unused: Vec<PackId>,
-    /// In descending order, so that what was written together stays together.
+    /// In descending order, so that items that were written together stay together.
     pub(super) sparse: Vec<SparsePack>,
-    /// The size of all other packs, and of the copies from the sparse ones.
+    /// The size of the packs during repacking: all that are not `unused`, plus the copies from the sparse ones.
     pub(super) peak_bytes: u64,
 }
 
 impl Garbage {
-    pub(super) fn find(survey: &Survey, inventory: &Inventory) -> Self {
-        let Rules { now, base, .. } = &survey.rules;
+    pub(super) fn find(usage: &UsageScan, inventory: &PackInventory) -> Self {
+        let SweepRules { now, base, .. } = &usage.rules;
         let mut unused = Vec::new();
         let mut sparse = Vec::new();
         let mut small = Vec::new();
-        for (&id, pack) in &inventory.0 {
-            match survey.used_bytes(id) {
-                _ if !base.covers(id, pack.written) || !pack.is_settled(*now) => {}
+        for (&id, pack) in &inventory.packs {
+            match usage.used_bytes(id) {
+                _ if !base.covers(id, pack.written) || !pack.is_past_min_age(*now) => {}
                 0 => unused.push(id),
                 used if used * 100 < pack.size_bytes * MIN_USED_PERCENT => sparse.push(id),
                 _ if pack.size_bytes < SMALL_PACK_BYTES => small.push(id),
@@ -71,10 +71,10 @@ impl Garbage {
             sparse.extend(small);
         }
         sparse.sort_unstable();
-        let size_of = |id: &PackId| inventory.0[id].size_bytes;
-        let peak_bytes = inventory.0.keys().map(size_of).sum::<u64>()
+        let size_of = |id: &PackId| inventory.packs[id].size_bytes;
+        let peak_bytes = inventory.packs.keys().map(size_of).sum::<u64>()
             - unused.iter().map(size_of).sum::<u64>()
-            + sparse.iter().map(|id| survey.used_bytes(*id)).sum::<u64>();
+            + sparse.iter().map(|id| usage.used_bytes(*id)).sum::<u64>();
         let sparse = sparse.iter().rev().map(|id| SparsePack::new(*id, size_of(id))).collect();
         Self { unused, sparse, peak_bytes }
     }
@@ -84,14 +84,14 @@ pub(super) async fn delete_packs(context: &Context, packs: &[PackId]) -> Result<
     delete(context, packs.iter().map(|id| context.names.pack(*id)).collect()).await
 }
 
-/// Deletes what crashed or overtaken nodes have left.
-pub(super) async fn delete_orphans(index: &Arc<Index>, rules: &Rules) -> Result<(), Failure> {
+/// Deletes the index pages and temporary objects left by nodes that crashed or lost a commit.
+pub(super) async fn delete_orphans(index: &Arc<Index>, rules: &SweepRules) -> Result<(), Failure> {
     let context = &index.context;
     let Context { store, names, keys, clock, registry, .. } = &**context;
-    // In this order, so that a merge that ends meanwhile is in one of the two.
-    let (_, merge) = SavedProgress::load::<Plan>(context, Job::Merge).await?;
-    index.renew().await?;
-    let mut needed = index.view().manifest.runs.clone();
+    // Read the merge's progress before the manifest, so that a merge that ends meanwhile appears in one of the two.
+    let (_, merge) = SavedProgress::load::<MergePlan>(context, MaintenanceJob::Merge).await?;
+    index.force_sync().await?;
+    let mut needed = index.local().manifest.runs.clone();
     needed.extend(rules.base.runs.iter().copied().chain(merge.map(|plan| plan.new)));
     let is_older = |meta: &ObjectMeta, age_s: u32| {
         meta.last_modified.timestamp() + i64::from(age_s) < rules.now.into()

@@ -1,4 +1,4 @@
-//! Sends a second request when the first is slow. Packs and pages never change, so either answer will do.
+//! Hedged requests: cuts tail latency by sending a second request to the bucket when the first is slow. Packs and index pages are immutable, so either response will do.
 
 use std::{pin::pin, sync::Mutex, time::Duration};
 
@@ -16,21 +16,21 @@ const BYTES_PER_MS: u64 = 20_000;
 const MAX_SAMPLE_BYTES: u64 = 256 << 10;
 
 /// Each request earns one credit, and a second request costs this many. That bounds the extra load on a slow bucket.
-const PRICE: u32 = 10;
-const MAX_CREDITS: u32 = 10 * PRICE;
+const HEDGE_COST: u32 = 10;
+const MAX_CREDITS: u32 = 10 * HEDGE_COST;
 
-/// The recent latency of one kind of request.
+/// Hedges one kind of request, based on its recent latency.
 #[derive(Debug, Default)]
-pub(super) struct Hedge(Mutex<Recent>);
+pub(super) struct Hedger(Mutex<HedgeState>);
 
 #[derive(Debug, Default)]
-struct Recent {
+struct HedgeState {
     median: Option<Duration>,
     /// Credits spent and not earned back.
     debt: u32,
 }
 
-impl Hedge {
+impl Hedger {
     /// An estimate of the median time of a small request.
     pub(super) fn median(&self) -> Duration {
         lock(&self.0).median.unwrap_or_default()
@@ -47,34 +47,34 @@ impl Hedge {
         let mut first = pin!(request());
         let outcome = match time::timeout(delay, &mut first).await {
             Ok(outcome) => outcome,
-            Err(_) if !self.spend() => first.await,
+            Err(_) if !self.try_spend_credits() => first.await,
             Err(_) => tokio::select! {
                 biased;
                 outcome = first => outcome,
                 outcome = request() => outcome,
             },
         };
-        self.note(body_bytes, began.elapsed());
+        self.record_latency(body_bytes, began.elapsed());
         outcome
     }
 
-    fn spend(&self) -> bool {
-        let mut recent = lock(&self.0);
-        let is_affordable = recent.debt + PRICE <= MAX_CREDITS;
+    fn try_spend_credits(&self) -> bool {
+        let mut state = lock(&self.0);
+        let is_affordable = state.debt + HEDGE_COST <= MAX_CREDITS;
         if is_affordable {
-            recent.debt += PRICE;
+            state.debt += HEDGE_COST;
         }
         is_affordable
     }
 
-    fn note(&self, body_bytes: u64, took: Duration) {
-        let mut recent = lock(&self.0);
-        recent.debt = recent.debt.saturating_sub(1);
+    fn record_latency(&self, body_bytes: u64, took: Duration) {
+        let mut state = lock(&self.0);
+        state.debt = state.debt.saturating_sub(1);
         if body_bytes <= MAX_SAMPLE_BYTES {
             // A step toward each sample, of a size that an outlier cannot increase.
-            let median = recent.median.unwrap_or(took);
+            let median = state.median.unwrap_or(took);
             let step = (median / 4).max(Duration::from_millis(1));
-            recent.median = Some(took.clamp(median.saturating_sub(step), median + step));
+            state.median = Some(took.clamp(median.saturating_sub(step), median + step));
         }
     }
 }

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use super::{
     entry::{ENTRY_BYTES, Entry, Key, PackId},
     item::{self, Chunks, StoredRecord},
-    manifest::{Manifest, Page, PageId, parse_message, parse_registration, seal},
-    merge::Plan,
-    pack::{Addition, Head, Pack, slice},
-    retired::Notice,
+    manifest::{Manifest, Page, PageId, append_checksum, parse_message, parse_registration},
+    merge::MergePlan,
+    pack::{Pack, PackHead, PackInput, slice},
+    retired::RetirementNotice,
     sweep::Sweep,
 };
 
@@ -18,15 +18,16 @@ pub fn any_pack(bytes: &[u8]) {
     let object = Bytes::copy_from_slice(bytes);
     let id = PackId { series: 1, number: 2 };
     let key = Key([3; 16]);
-    let _ = Head::parse(id, &[b"bbbpack2", bytes].concat().into());
+    let _ = PackHead::parse(id, &[b"bbbpack2", bytes].concat().into());
     let _ = (
         Manifest::parse(&object),
         Page::parse(PageId { run: 1, number: 2 }, &object),
         parse_registration(bytes),
     );
-    let sealed = Bytes::from(seal(bytes.to_vec(), b"any"));
-    let _ = (parse_message::<Plan>(&sealed, "any"), parse_message::<Sweep>(&sealed, "any"));
-    let _ = parse_message::<Notice>(&sealed, "any").map(|it| it.union(&it).packs.contains(id));
+    let sealed = Bytes::from(append_checksum(bytes.to_vec(), b"any"));
+    let _ = (parse_message::<MergePlan>(&sealed, "any"), parse_message::<Sweep>(&sealed, "any"));
+    let _ = parse_message::<RetirementNotice>(&sealed, "any")
+        .map(|it| it.union(&it).packs.contains(id));
     for compress in [false, true] {
         let item = Bytes::from(item::encode(key, bytes, compress));
         let _ = item::decode_message::<StoredRecord>(key, &item, bytes.len() as u64);
@@ -42,11 +43,11 @@ pub fn any_pack(bytes: &[u8]) {
     let item_of = |entry: &Entry| {
         entry.value.location().map_or(Bytes::new(), |_| entry.key.0.to_vec().into())
     };
-    let additions: Vec<_> = entries.map(|entry| Addition::new(entry, item_of(&entry))).collect();
-    let Pack { head, rest } = Pack::assemble(id, additions.clone());
+    let inputs: Vec<_> = entries.map(|entry| PackInput::new(entry, item_of(&entry))).collect();
+    let Pack { head, rest } = Pack::assemble(id, inputs.clone());
     let pack = Bytes::from([head.bytes.to_vec(), rest.concat()].concat());
-    let entries = Head::parse(id, &pack).map(|head| head.entries).unwrap_or_default();
-    assert!(entries == head.entries && entries.len() == additions.len());
+    let entries = PackHead::parse(id, &pack).map(|head| head.entries).unwrap_or_default();
+    assert!(entries == head.entries && entries.len() == inputs.len());
     for entry in entries {
         let item = entry.value.location().and_then(|location| slice(&pack, 0, location));
         assert_eq!(item.unwrap_or_default(), item_of(&entry));

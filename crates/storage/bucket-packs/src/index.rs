@@ -1,13 +1,13 @@
-//! Catches a node's view up with the bucket, as far as an answer requires.
+//! Keeps a node's copy of the bucket's index in sync, so that lookups see the writes of other nodes. One sync round reads the change marker (the object `changed`), lists `state/` if the marker differs, and polls each writer's series for new packs. Callers state the [`Freshness`] that they need, and share rounds.
 //!
-//! # Why a lookup finds what another node acknowledged
+//! # Why a lookup sees every write that another node has acknowledged
 //! 1. A series is read in order until a pack is absent, and its writer acknowledges packs in order.
 //! 2. A writer registers its series, rewrites the object `changed`, and acknowledges nothing for a [`LEASE`] if other
 //!    nodes run. A node that read `changed` within the lease therefore knows every series.
-//! 3. A pack is deleted only at twice the [`TTL`] of a view, and after `changed` has announced a manifest that covers it. So an
+//! 3. A pack is deleted only at an age of twice the [`TTL`], and after `changed` has announced a manifest that covers it. So an
 //!    absent pack is the end of its series if the last round was recent, or if `changed` stays the same around the read.
 //!
-//! Members of a cluster announce their packs before they acknowledge them, so [`Freshness::Usual`] sends no request
+//! Members of a cluster announce their packs before they acknowledge them, so [`Freshness::Announced`] sends no request
 //! there. An announcement that is lost makes such a lookup stale until the writer reaches this node again, or leaves its cluster.
 
 use std::{
@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_bucket_client::{retry::Failure, store::Part};
+use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_bucket_layout::clock_jump::ClockPair;
 use bbb_sync::{SingleFlight, lock};
 use bytes::Bytes;
@@ -26,13 +26,13 @@ use tokio::{
 };
 
 use super::{
-    ages::Ages,
+    ages::ExpiryRules,
     announcement::Announcer,
     context::Context,
     entry::{Entry, Key, PackId},
-    runs::Runs,
+    local_index::{Freshness, LocalIndex},
+    runs::SortedRuns,
     times::{LEASE, TTL},
-    view::{Freshness, View},
 };
 
 /// The lease is renewed for this long after the last lookup.
@@ -41,39 +41,43 @@ const RENEW_LEASE_FOR: Duration = Duration::from_secs(30);
 /// The memory of an entry in the tail: in its table, in the map, and in a checkpoint.
 const TAIL_ENTRY_BYTES: u64 = 320;
 
-/// A version of the object `changed`: its content and its time. `None` if it is absent.
-type Stamp = Option<(Bytes, std::time::SystemTime)>;
+/// The read limit for the object `changed`.
+const MAX_MARKER_BYTES: u64 = 64;
 
-/// What the rounds have established.
+/// A version of the object `changed`: its content and its time. `None` if it is absent.
+type ChangeMarker = Option<(Bytes, std::time::SystemTime)>;
+
+/// The results of past sync rounds, from which a lookup decides whether it needs another.
 #[derive(Debug, Default)]
-struct Progress {
-    /// The version of `changed` from before the view's listing. `None` asks for a new listing.
-    stamp: Option<Stamp>,
+struct SyncState {
+    /// The version of `changed` from before the last listing of `state/`. `None` forces a new listing.
+    marker: Option<ChangeMarker>,
     /// The last round that ended, and when it began.
-    checked: Option<(u64, ClockPair)>,
+    last_round: Option<(u64, ClockPair)>,
     /// When the last round began that read all series which are not announced.
-    complete: Option<ClockPair>,
+    last_complete_round: Option<ClockPair>,
     /// When this node began its last registration that succeeded. The lease holds only for a registered node.
     registered: Option<ClockPair>,
     last_lookup: Option<Instant>,
 }
 
-/// A node's index.
+/// One node's handle on the bucket's index. `state.rs`, `poll.rs`, `lookup.rs` and `losses.rs` add methods.
 #[derive(Debug)]
 pub(super) struct Index {
     pub(super) context: Arc<Context>,
-    pub(super) runs: Arc<Runs>,
-    /// Locked before `progress`.
-    view: Mutex<View>,
-    progress: Mutex<Progress>,
+    pub(super) runs: Arc<SortedRuns>,
+    /// Locked before `sync_state`.
+    local: Mutex<LocalIndex>,
+    sync_state: Mutex<SyncState>,
     rounds: SingleFlight<Freshness, Result<(), Failure>>,
-    one_round: Semaphore,
-    /// Held while this node commits, and while it merges runs.
-    pub(super) one_commit: Semaphore,
-    pub(super) one_merge: Semaphore,
+    round_lock: Semaphore,
+    /// Held while this node commits a manifest.
+    pub(super) commit_lock: Semaphore,
+    /// Held while this node merges sorted runs.
+    pub(super) merge_lock: Semaphore,
     pub(super) announcer: OnceLock<Arc<dyn Announcer>>,
     looked_up: Notify,
-    /// Wakes all waiters when the view has changed.
+    /// Wakes all waiters when the local index has changed.
     pub(super) changed: Notify,
     /// The most entries in the tail. Beyond it, writes wait for a checkpoint.
     pub(super) max_tail_len: usize,
@@ -84,13 +88,13 @@ impl Index {
         let half_bytes = context.settings.index_bytes / 2;
         Arc::new(Self {
             context: Arc::clone(context),
-            runs: Runs::new(context, half_bytes),
-            view: Mutex::default(),
-            progress: Mutex::default(),
+            runs: SortedRuns::new(context, half_bytes),
+            local: Mutex::default(),
+            sync_state: Mutex::default(),
             rounds: SingleFlight::default(),
-            one_round: Semaphore::new(1),
-            one_commit: Semaphore::new(1),
-            one_merge: Semaphore::new(1),
+            round_lock: Semaphore::new(1),
+            commit_lock: Semaphore::new(1),
+            merge_lock: Semaphore::new(1),
             announcer: OnceLock::new(),
             looked_up: Notify::new(),
             changed: Notify::new(),
@@ -98,57 +102,58 @@ impl Index {
         })
     }
 
-    pub(super) fn view(&self) -> MutexGuard<'_, View> {
-        lock(&self.view)
+    pub(super) fn local(&self) -> MutexGuard<'_, LocalIndex> {
+        lock(&self.local)
     }
 
     /// Adds the table of a pack that is in the bucket.
     pub(super) fn add(&self, id: PackId, entries: Vec<Entry>) {
-        self.view().add(id, entries);
+        self.local().add(id, entries);
         self.changed.notify_waiters();
     }
 
     /// The rules of expiry now.
-    pub(super) async fn ages(&self) -> Result<Ages, Failure> {
+    pub(super) async fn expiry(&self) -> Result<ExpiryRules, Failure> {
         self.context.check_clock().await?;
-        Ok(self.ages_in(&self.view()))
+        Ok(self.expiry_in(&self.local()))
     }
 
-    fn ages_in(&self, view: &View) -> Ages {
-        let mut ages =
-            Ages::new(self.context.now_s(), self.context.registry.policy(), &view.manifest);
-        ages.verify_before = view.retired.all.verify_before;
-        ages
+    fn expiry_in(&self, local: &LocalIndex) -> ExpiryRules {
+        let mut expiry =
+            ExpiryRules::new(self.context.now_s(), self.context.registry.policy(), &local.manifest);
+        expiry.verify_before = local.retired.all.verify_before;
+        expiry
     }
 
-    /// What the tail alone says about `keys`, without waiting. `None` if the view is too old to report a blob as present.
-    pub(super) fn peek(&self, keys: &[Key]) -> Option<(Vec<Option<Entry>>, Ages)> {
-        let view = self.view();
-        let found = keys.iter().map(|key| Some(view.retired.all.apply(view.get(*key)?))).collect();
-        let is_reliable = self.is_recent() && view.losses.lookups_wait_until.is_none();
-        is_reliable.then(|| (found, self.ages_in(&view)))
+    /// Looks up `keys` in the in-memory tail only. `None` if the local index is too stale to report a blob as present, or awaits a recovery.
+    pub(super) fn peek(&self, keys: &[Key]) -> Option<(Vec<Option<Entry>>, ExpiryRules)> {
+        let local = self.local();
+        let found =
+            keys.iter().map(|key| Some(local.retired.all.apply(local.get(*key)?))).collect();
+        let is_reliable = self.is_recent() && local.losses.lookups_wait_until.is_none();
+        is_reliable.then(|| (found, self.expiry_in(&local)))
     }
 
     pub(super) fn is_recent(&self) -> bool {
-        lock(&self.progress).is_recent()
+        lock(&self.sync_state).is_recent()
     }
 
-    /// Makes the view as current as `freshness` requires. Concurrent calls share their requests.
+    /// Makes the local index as current as `freshness` requires. Concurrent calls share their requests.
     pub(super) async fn catch_up(self: &Arc<Self>, freshness: Freshness) -> Result<(), Failure> {
-        let after = self.view().round;
-        if freshness >= Freshness::Usual {
-            lock(&self.progress).last_lookup = Some(Instant::now());
+        let after = self.local().round;
+        if freshness >= Freshness::Announced {
+            lock(&self.sync_state).last_lookup = Some(Instant::now());
             self.looked_up.notify_one();
         }
-        if self.lacks(freshness, after, LEASE).is_none() {
+        if self.needed_round(freshness, after, LEASE).is_none() {
             return Ok(());
         }
         Box::pin(self.run_rounds(freshness, after, LEASE)).await
     }
 
-    /// Makes the view complete without relying on the lease, so that it also has the newest manifest.
-    pub(super) async fn renew(self: &Arc<Self>) -> Result<(), Failure> {
-        let after = self.view().round;
+    /// Makes the local index complete without relying on the lease, so that it also has the newest manifest.
+    pub(super) async fn force_sync(self: &Arc<Self>) -> Result<(), Failure> {
+        let after = self.local().round;
         Box::pin(self.run_rounds(Freshness::Complete, after, Duration::ZERO)).await
     }
 
@@ -159,7 +164,7 @@ impl Index {
         lease: Duration,
     ) -> Result<(), Failure> {
         let rounds = async {
-            while let Some(needed) = self.lacks(freshness, after, lease) {
+            while let Some(needed) = self.needed_round(freshness, after, lease) {
                 self.share_round(needed).await?;
             }
             Ok(())
@@ -173,21 +178,21 @@ impl Index {
         self.round(Freshness::Complete, /* must_list */ true).boxed().await
     }
 
-    /// Keeps the view recent, without a request for each member.
+    /// Keeps the local index recent, without a request for each member.
     pub(super) async fn refresh(&self) -> Result<(), Failure> {
         // Only a listing shows that a series has lapsed.
-        let must_list = self.view().has_unannounced();
-        self.round(Freshness::Usual, must_list).await
+        let must_list = self.local().has_unannounced();
+        self.round(Freshness::Announced, must_list).await
     }
 
     /// Notes that this node began a registration of its series at `began`, or that it has no series.
     pub(super) fn set_registered(&self, began: Option<ClockPair>) {
-        lock(&self.progress).registered = began;
+        lock(&self.sync_state).registered = began;
     }
 
     /// Whether this node's registration is in force.
     pub(super) fn is_registered(&self) -> bool {
-        lock(&self.progress).is_registered()
+        lock(&self.sync_state).is_registered()
     }
 
     /// Renews the lease while lookups arrive, so that none of them waits for that. Never returns.
@@ -195,10 +200,10 @@ impl Index {
         loop {
             self.looked_up.notified().await;
             let is_wanted = || {
-                lock(&self.progress).last_lookup.is_some_and(|at| at.elapsed() < RENEW_LEASE_FOR)
+                lock(&self.sync_state).last_lookup.is_some_and(|at| at.elapsed() < RENEW_LEASE_FOR)
             };
             while is_wanted() {
-                let age = lock(&self.progress).checked.map(|(_, began)| began.elapsed());
+                let age = lock(&self.sync_state).last_round.map(|(_, began)| began.elapsed());
                 match age.and_then(|age| (LEASE * 4 / 5).checked_sub(age)) {
                     Some(wait) if !wait.is_zero() => time::sleep(wait).await,
                     // The next lookup reports a failure.
@@ -213,23 +218,23 @@ impl Index {
         }
     }
 
-    /// The round that a call needs which began after the round `after`.
-    fn lacks(&self, freshness: Freshness, after: u64, lease: Duration) -> Option<Freshness> {
-        let view = self.view();
-        let progress = lock(&self.progress);
-        if !progress.is_recent() {
+    /// The kind of round that a caller still needs, if any. `after` is the last round that began before the call.
+    fn needed_round(&self, freshness: Freshness, after: u64, lease: Duration) -> Option<Freshness> {
+        let local = self.local();
+        let sync_state = lock(&self.sync_state);
+        if !sync_state.is_recent() {
             return Some(Freshness::Complete);
         }
         if freshness == Freshness::Presence {
             return None;
         }
         let has_lease = |began: ClockPair| {
-            progress.is_registered() && view.is_own_open() && began.elapsed() < lease
+            sync_state.is_registered() && local.is_own_open() && began.elapsed() < lease
         };
         let is_checked =
-            progress.checked.is_some_and(|(round, began)| round > after || has_lease(began));
-        let is_behind =
-            freshness != Freshness::State && view.behind(freshness, after).next().is_some();
+            sync_state.last_round.is_some_and(|(round, began)| round > after || has_lease(began));
+        let is_behind = freshness != Freshness::State
+            && local.series_to_poll(freshness, after).next().is_some();
         (!is_checked || is_behind).then_some(freshness)
     }
 
@@ -243,33 +248,33 @@ impl Index {
 
     async fn round(&self, needed: Freshness, must_list: bool) -> Result<(), Failure> {
         // The semaphore is never closed.
-        let _permit = self.one_round.acquire().await;
+        let _permit = self.round_lock.acquire().await;
         let began = ClockPair::now();
         let round = {
-            let mut view = self.view();
-            view.round += 1;
-            view.round
+            let mut local = self.local();
+            local.round += 1;
+            local.round
         };
         let known = {
-            let progress = lock(&self.progress);
-            progress
-                .stamp
+            let sync_state = lock(&self.sync_state);
+            sync_state
+                .marker
                 .clone()
-                .filter(|stamp| stamp.is_some() && progress.is_recent() && !must_list)
+                .filter(|marker| marker.is_some() && sync_state.is_recent() && !must_list)
         };
         let needed = if known.is_some() { needed } else { Freshness::Complete };
-        let (mut stamp, mut lost) = match known {
-            Some(_) => futures::try_join!(self.read_stamp(), self.poll(needed, round - 1))?,
-            None => (self.read_stamp().await?, Vec::new()),
+        let (mut marker, mut lost) = match known {
+            Some(_) => futures::try_join!(self.read_marker(), self.poll(needed, round - 1))?,
+            None => (self.read_marker().await?, Vec::new()),
         };
         let mut listed_after = known;
-        while listed_after.as_ref() != Some(&stamp) || !lost.is_empty() {
-            lock(&self.progress).stamp = None;
-            let without_manifest = self.list().await?;
+        while listed_after.as_ref() != Some(&marker) || !lost.is_empty() {
+            lock(&self.sync_state).marker = None;
+            let without_manifest = self.load_state().await?;
             lost = self.poll(needed, round - 1).await?;
-            listed_after = Some(std::mem::replace(&mut stamp, self.read_stamp().await?));
-            // What is absent although the state did not change meanwhile is lost.
-            if listed_after.as_ref() != Some(&stamp) {
+            listed_after = Some(std::mem::replace(&mut marker, self.read_marker().await?));
+            // An object is lost if it is absent although the change marker stayed the same.
+            if listed_after.as_ref() != Some(&marker) {
                 continue;
             }
             if let Some(listing) = without_manifest {
@@ -279,22 +284,28 @@ impl Index {
                 self.retire_gaps(&lost).await?;
             }
         }
-        if stamp.is_none() {
-            self.note_loss(format!("{} is missing", self.context.names.changed()));
+        if marker.is_none() {
+            self.on_loss(format!("{} is missing", self.context.names.changed()));
         }
-        let mut progress = lock(&self.progress);
-        progress.stamp = Some(stamp);
-        progress.checked = Some((round, began));
+        let mut sync_state = lock(&self.sync_state);
+        sync_state.marker = Some(marker);
+        sync_state.last_round = Some((round, began));
         if needed != Freshness::State {
-            progress.complete = Some(began);
+            sync_state.last_complete_round = Some(began);
         }
         Ok(())
     }
 
-    async fn read_stamp(&self) -> Result<Stamp, Failure> {
-        let Context { store, names, reads, .. } = &*self.context;
+    async fn read_marker(&self) -> Result<ChangeMarker, Failure> {
+        let Context { store, names, read_hedger, .. } = &*self.context;
         let key = names.changed();
-        match reads.run(0, || store.get(&key, Part::All, 64, None)).await {
+        match read_hedger
+            .run(
+                /* body_bytes */ 0,
+                || store.get(&key, ReadRange::All, MAX_MARKER_BYTES, None),
+            )
+            .await
+        {
             Ok(found) => Ok(Some((found.bytes, found.meta.last_modified.into()))),
             Err(Failure::Missing) => Ok(None),
             Err(failure) => Err(failure),
@@ -302,9 +313,9 @@ impl Index {
     }
 }
 
-impl Progress {
+impl SyncState {
     fn is_recent(&self) -> bool {
-        self.complete.is_some_and(|began| began.elapsed() < TTL)
+        self.last_complete_round.is_some_and(|began| began.elapsed() < TTL)
     }
 
     fn is_registered(&self) -> bool {

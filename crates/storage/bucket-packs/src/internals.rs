@@ -1,4 +1,4 @@
-//! Lets the tests of whole buckets start background work, and look into a node's view.
+//! Test hooks for `bbb-bucket`: they trigger checkpoints, merges and garbage collection on demand, and expose the state of a node's index.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,14 +10,14 @@ use object_store::path::Path;
 
 use crate::{
     Packs,
-    commit::{Claim, Commit},
+    commit::{Claim, CommitOutcome},
     dormant,
     entry::{ENTRY_BYTES, Entry, KeySpace},
-    items::Items,
+    items::ItemStore,
     manifest::Manifest,
     merge,
-    names::Names,
-    pack::{Addition, Head},
+    names::ObjectNames,
+    pack::{PackHead, PackInput},
     sweep, times,
 };
 
@@ -26,7 +26,7 @@ pub const MAX_WRITE_DELAY: Duration = times::MAX_WRITE_DELAY;
 
 /// One node's index.
 #[derive(Debug)]
-pub struct Internals(Arc<Items>);
+pub struct Internals(Arc<ItemStore>);
 
 impl Packs {
     /// For tests.
@@ -54,19 +54,19 @@ impl Internals {
     }
 
     pub fn tail_len(&self) -> usize {
-        self.0.index.view().tail_len()
+        self.0.index.local().tail_len()
     }
 
     pub fn run_count(&self) -> usize {
-        self.0.index.view().manifest.runs.len()
+        self.0.index.local().manifest.runs.len()
     }
 
     pub fn is_rebuilt(&self) -> bool {
-        self.0.index.view().manifest.rebuild != 0
+        self.0.index.local().manifest.rebuild != 0
     }
 
     pub fn is_closed(&self, series: u64) -> bool {
-        self.0.index.view().manifest.is_closed(series)
+        self.0.index.local().manifest.is_closed(series)
     }
 
     /// Takes two claims, and then writes a manifest for each. Returns which of them were chosen.
@@ -75,18 +75,18 @@ impl Internals {
         let mut chosen = Vec::new();
         for claim in [Claim::take(context).await?, Claim::take(context).await?] {
             let manifest = Manifest { swept_at: context.now_s(), ..Manifest::default() };
-            let commit = claim.ok_or(Failure::Condition)?.write(manifest).await?;
-            chosen.push(matches!(commit, Commit::Chosen(_)));
+            let commit = claim.ok_or(Failure::Conflict)?.write(manifest).await?;
+            chosen.push(matches!(commit, CommitOutcome::Chosen(_)));
         }
         Ok(chosen)
     }
 
     /// Writes an entry of a kind that this release does not know.
     pub async fn append_unknown(&self) -> Result<(), Failure> {
-        self.0.writer.append(vec![Addition::new(unknown(), "from a later release".into())]).await
+        self.0.writer.append(vec![PackInput::new(unknown(), "from a later release".into())]).await
     }
 
-    /// Describes what the index has for that entry.
+    /// The index entry written by [`Self::append_unknown`], in its `Debug` form.
     pub async fn stored_unknown(&self) -> Result<Option<String>, Failure> {
         let stored = self.0.index.look_up_stored(&[unknown().key]).await?;
         Ok(stored[0].map(|entry| format!("{entry:?}")))
@@ -94,13 +94,13 @@ impl Internals {
 }
 
 fn unknown() -> Entry {
-    Entry { used: 0, ..Entry::decode(&[b'?'; ENTRY_BYTES]) }
+    Entry { last_used: 0, ..Entry::decode(&[b'?'; ENTRY_BYTES]) }
 }
 
 /// If `object` is a pack, a test of whether it has an entry of the default instance.
 pub fn entries_in(key: &Path, object: &Bytes) -> Option<impl Fn(ObjectKind, Digest) -> bool> {
-    let id = Names::new(&Path::default()).parse_pack(key)?;
-    let entries = Head::parse(id, object).ok()?.entries;
+    let id = ObjectNames::new(&Path::default()).parse_pack(key)?;
+    let entries = PackHead::parse(id, object).ok()?.entries;
     Some(move |kind, digest| {
         let key = KeySpace::new(kind, &InstanceName::default()).key(digest);
         entries.iter().any(|entry| entry.key == key)

@@ -1,4 +1,4 @@
-//! Lists the packs that exist. They are the truth, with which the index is compared.
+//! Lists all packs in the bucket. Garbage collection, recovery and `bucket check` compare the listing with the index, to find unreferenced and lost packs.
 
 use std::{collections::BTreeMap, future::ready};
 
@@ -18,32 +18,34 @@ const MAX_IN_ONE_LISTING: usize = 32 * LIST_PAGE;
 
 const CONCURRENT_REQUESTS: usize = 32;
 
-/// What a listing says about a pack.
+/// The size and modification time of a pack.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Listed {
+pub(super) struct ListedPack {
     pub(super) size_bytes: u64,
     /// Unix seconds by the server's clock.
     pub(super) written: u32,
 }
 
-impl Listed {
-    /// Whether every recent view has had the time to read the pack, and no earlier pack of its series is in flight.
-    pub(super) const fn is_settled(self, now: u32) -> bool {
+impl ListedPack {
+    /// Whether the pack is so old that every node in sync has had time to read it, and no earlier pack of its series is in flight.
+    pub(super) const fn is_past_min_age(self, now: u32) -> bool {
         self.written.saturating_add(2 * TTL_S) < now
     }
 }
 
-/// Has every pack that existed throughout the listing.
+/// A listing that includes every pack which existed from its start to its end.
 #[derive(Debug)]
-pub(super) struct Inventory(pub(super) BTreeMap<PackId, Listed>);
+pub(super) struct PackInventory {
+    pub(super) packs: BTreeMap<PackId, ListedPack>,
+}
 
-impl Inventory {
+impl PackInventory {
     pub(super) async fn list(context: &Context) -> Result<Self, Failure> {
         let list = |folder| {
             let parse = |meta: ObjectMeta| {
                 let written = meta.last_modified.timestamp() as u32;
                 let id = context.names.parse_pack(&meta.location);
-                ready(Ok(id.map(|id| (id, Listed { size_bytes: meta.size, written }))))
+                ready(Ok(id.map(|id| (id, ListedPack { size_bytes: meta.size, written }))))
             };
             context.store.list(folder).try_filter_map(parse).boxed()
         };
@@ -61,27 +63,27 @@ impl Inventory {
             }
         }
         add(&context.store.counters.listed, packs.len() as u64);
-        Ok(Self(packs))
+        Ok(Self { packs })
     }
 
     pub(super) fn without_present(&self, packs: &PackSet) -> PackSet {
-        let all = packs.ranges().flat_map(|it| {
-            (it.first..=it.last).map(move |number| PackId { series: it.series, number })
+        let all = packs.ranges().flat_map(|range| {
+            (range.first..=range.last).map(move |number| PackId { series: range.series, number })
         });
-        all.filter(|id| !self.0.contains_key(id)).collect()
+        all.filter(|id| !self.packs.contains_key(id)).collect()
     }
 
-    /// Those of the `written` packs that are absent, each with the absent ones just before it.
+    /// The `written` packs that are absent, each extended to the whole gap before it in its series.
     pub(super) fn absent(&self, written: impl Iterator<Item = PackId>) -> PackSet {
         let gap_up_to = |id: PackId| {
-            let before = self.0.range(PackId { number: 0, ..id }..id).next_back();
-            PackRange { first: before.map_or(0, |(it, _)| it.number + 1), ..id.into() }
+            let before = self.packs.range(PackId { number: 0, ..id }..id).next_back();
+            PackRange { first: before.map_or(0, |(present, _)| present.number + 1), ..id.into() }
         };
-        written.filter(|id| !self.0.contains_key(id)).map(gap_up_to).collect()
+        written.filter(|id| !self.packs.contains_key(id)).map(gap_up_to).collect()
     }
 }
 
-/// Asks for one pack of each range that is not `known` to be absent, so that a faulty listing retires nothing.
+/// Sends a HEAD for one pack of each range that is not `known` to be absent, so that a faulty listing retires nothing.
 pub(super) async fn confirm_absent(
     context: &Context,
     absent: &PackSet,

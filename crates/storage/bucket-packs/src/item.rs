@@ -1,10 +1,10 @@
-//! The format of an *item*: one blob, record or list of chunks inside a pack. Pure.
+//! Encodes, compresses and verifies the items inside a pack. An item is one small blob, one record such as an action result, or the chunk list of a large blob. Does no I/O.
 //!
 //! ```text
 //! item = checksum (16 bytes of BLAKE3 over the key and the rest), encoding ('i' or 'z'), content (as it is, or as zstd)
 //! ```
 
-use bbb_bucket_layout::{compression::first_frame, damage::Damage, keys::ObjectKind};
+use bbb_bucket_layout::{compression::compress_if_worthwhile, damage::Damage, keys::ObjectKind};
 use bbb_digest::{Digest, Function};
 use bbb_store::{ActionResult, Encoding, zstd};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use super::entry::{Key, KeySpace};
 
 const CHECKSUM_BYTES: usize = 16;
 
-/// What an item takes besides its content.
+/// The size of an item's checksum and encoding byte.
 pub(super) const OVERHEAD_BYTES: u64 = CHECKSUM_BYTES as u64 + 1;
 
 /// The largest record or list of chunks, encoded.
@@ -25,8 +25,8 @@ const MIN_COMPRESSED_BYTES: usize = 256;
 
 /// Encodes content, compressed if that is allowed and saves space.
 pub(super) fn encode(key: Key, content: &[u8], compress: bool) -> Vec<u8> {
-    let tries = compress && content.len() >= MIN_COMPRESSED_BYTES;
-    match tries.then(|| first_frame(content).ok().flatten()).flatten() {
+    let should_try = compress && content.len() >= MIN_COMPRESSED_BYTES;
+    match should_try.then(|| compress_if_worthwhile(content).ok().flatten()).flatten() {
         Some(frame) => wrap(key, Encoding::Zstd, &frame),
         None => wrap(key, Encoding::Identity, content),
     }

@@ -1,5 +1,4 @@
-//! Reads and writes items by their keys. A read follows an item that compaction has moved, and removes one that is
-//! damaged from the index.
+//! Reads the pack item that an index entry points to; `blobs.rs` and `records.rs` build on this. A read retries after corruption in transit, follows an item that was repacked, and removes a damaged item from the index so that clients upload it again.
 
 use std::sync::Arc;
 
@@ -13,16 +12,16 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{
-    ages::Age,
+    ages::ExpiryStage,
     context::{Context, HEAD_GUESS_BYTES},
     entry::{Entry, Key, Location, Value},
     index::Index,
     item::Chunks,
+    local_index::Freshness,
     presence::PackChecks,
-    ranges::Ranges,
+    range_reader::RangeReader,
     times::LEASE,
-    view::Freshness,
-    writer::Writer,
+    writer::PackWriter,
 };
 
 /// Content up to this size is encoded and verified on the async thread, which takes at most half a millisecond.
@@ -33,23 +32,23 @@ const CONCURRENT_CHECKS: usize = 32;
 
 /// The items of a bucket, with its index and this node's writer.
 #[derive(Debug)]
-pub(super) struct Items {
+pub(super) struct ItemStore {
     pub(super) context: Arc<Context>,
     pub(super) index: Arc<Index>,
-    pub(super) writer: Writer,
-    ranges: Arc<Ranges>,
+    pub(super) writer: PackWriter,
+    ranges: Arc<RangeReader>,
     packs: PackChecks,
 }
 
-impl Items {
+impl ItemStore {
     pub(super) fn new(context: &Arc<Context>) -> Arc<Self> {
         let index = Index::new(context);
-        let writer = Writer::new(&index);
+        let writer = PackWriter::new(&index);
         Arc::new(Self {
             context: Arc::clone(context),
             index,
             writer,
-            ranges: Ranges::new(context),
+            ranges: RangeReader::new(context),
             packs: PackChecks::new(context),
         })
     }
@@ -65,7 +64,7 @@ impl Items {
     ) -> Entry {
         let now = self.context.now();
         let version = (now.as_micros() as u64).max(known.map_or(0, |known| known.version + 1));
-        Entry { key, kind, version, moves: 0, value, size_bytes, used: now.as_secs() as u32 }
+        Entry { key, kind, version, moves: 0, value, size_bytes, last_used: now.as_secs() as u32 }
     }
 
     /// Reads the item of `entry` and has `decode` verify it.
@@ -84,20 +83,20 @@ impl Items {
             let is_data = entry.kind == ObjectKind::Blob && matches!(entry.value, Value::Packed(_));
             let item = match (is_data, has_failed) {
                 (true, false) => self.ranges.read(location).await,
-                // Shared bytes would repeat a fault in transit.
+                // The read-ahead buffer would return the same corrupted bytes.
                 (true, true) => self.ranges.read_alone(location).await,
                 (false, _) => self.read_message(location).await,
             };
             let item = match item {
                 Err(Failure::Missing) => {
-                    entry = Box::pin(self.follow(entry, location)).await?;
+                    entry = Box::pin(self.relocate(entry, location)).await?;
                     continue;
                 }
                 item => item?,
             };
             let decode = decode.clone();
             let size_bytes = if is_data { entry.size_bytes } else { item.len() as u64 };
-            let decoded = compute(size_bytes, move || {
+            let decoded = run_cpu_bound(size_bytes, move || {
                 decode(&entry, &item).map_err(|damage| damage.of_bytes(&item))
             });
             let damage = match decoded.await? {
@@ -125,20 +124,20 @@ impl Items {
         self.read(entry, |entry, item| Chunks::decode(entry.key, item, entry.size_bytes)).await
     }
 
-    /// Whether the pack of an entry exists. If it does not, that is a loss.
+    /// Whether the pack of an entry exists. Starts a recovery if the pack is lost.
     pub(super) async fn is_stored(&self, entry: Entry) -> Result<bool, Failure> {
         let Some(location) = entry.value.location() else { return Ok(true) };
         if self.packs.exists(location.pack).await? {
             return Ok(true);
         }
-        match Box::pin(self.follow(entry, location)).await {
+        match Box::pin(self.relocate(entry, location)).await {
             Ok(_) | Err(Failure::Missing) => Ok(false),
             Err(failure) => Err(failure),
         }
     }
 
     /// Whether the bucket has all chunks of an entry. True for a small blob.
-    pub(super) async fn is_whole(&self, entry: Entry) -> Result<bool, Failure> {
+    pub(super) async fn has_all_chunks(&self, entry: Entry) -> Result<bool, Failure> {
         let Value::Chunked(_) = entry.value else { return Ok(true) };
         let chunks = match self.read_chunks(entry).await {
             Err(Failure::Missing) => None,
@@ -155,9 +154,10 @@ impl Items {
         let keys = chunks.keys();
         for freshness in [Freshness::Presence, Freshness::Complete] {
             let found = self.index.look_up(&keys, freshness).await?;
-            let ages = self.index.ages().await?;
-            let alive =
-                |chunk: Option<Entry>| chunk.filter(|it| it.exists() && ages.of(it) < Age::Dead);
+            let expiry = self.index.expiry().await?;
+            let alive = |chunk: Option<Entry>| {
+                chunk.filter(|it| it.exists() && expiry.stage(it) < ExpiryStage::Dead)
+            };
             if let Some(all) = found.into_iter().map(alive).collect() {
                 return Ok(Some(all));
             }
@@ -180,19 +180,19 @@ impl Items {
         Ok(item)
     }
 
-    /// The current entry of a key whose pack is gone.
-    async fn follow(
+    /// Looks a key up again after its pack was not found. If the entry still points there, the pack is lost and a recovery starts.
+    async fn relocate(
         &self,
         entry: Entry,
         Location { pack, .. }: Location,
     ) -> Result<Entry, Failure> {
-        self.index.renew().await?;
+        self.index.force_sync().await?;
         let current = self.index.get(entry.key, Freshness::Presence).await?;
         if current.is_some_and(|current| current.value == entry.value) {
-            let what =
+            let loss =
                 format!("an item is in a pack that is missing: {}", self.context.names.pack(pack));
-            self.index.note_lost_packs([pack].into_iter().collect(), what);
-            // The client's next attempt then finds all that is lost missing, on any node.
+            self.index.on_lost_packs([pack].into_iter().collect(), loss);
+            // Wait, so that on the client's retry every node reports all lost blobs as missing.
             self.index.wait_for_recovery().await;
             tokio::time::sleep(LEASE).await;
             return Err(Failure::Missing);
@@ -200,11 +200,12 @@ impl Items {
         current.ok_or(Failure::Missing)
     }
 
-    /// Removes a large blob that lacks a chunk, unless a recovery may bring that back.
+    /// Removes a large blob that lacks a chunk, unless a recovery may bring the chunk back.
     pub(super) async fn discard_incomplete(&self, entry: Entry) {
         let is_verified_anyway = {
-            let view = self.index.view();
-            view.losses.asked > view.losses.met || entry.used < view.retired.all.verify_before
+            let local = self.index.local();
+            local.losses.requested > local.losses.completed
+                || entry.last_used < local.retired.all.verify_before
         };
         if !is_verified_anyway {
             self.discard(entry, "lacks a chunk").await;
@@ -213,22 +214,24 @@ impl Items {
 
     /// Removes an entry whose content cannot be read, so that clients upload it again.
     pub(super) async fn discard(&self, entry: Entry, problem: &str) {
-        if let Err(error) = self.writer.append(vec![self.removal(entry, problem).into()]).await {
+        if let Err(error) =
+            self.writer.append(vec![self.tombstone_for_damaged(entry, problem).into()]).await
+        {
             tracing::warn!(%error, "Failed to remove a damaged item from the index; its next reader tries again");
         }
     }
 
-    /// Reports a damaged entry, and returns the one that removes it.
-    pub(super) fn removal(&self, entry: Entry, problem: &str) -> Entry {
+    /// Logs a damaged entry, and returns its tombstone.
+    pub(super) fn tombstone_for_damaged(&self, entry: Entry, problem: &str) -> Entry {
         add(&self.context.store.counters.damaged, 1);
         let pack = entry.value.location().map(|at| self.context.names.pack(at.pack).to_string());
         tracing::warn!(pack, kind = ?entry.kind, size_bytes = entry.size_bytes, problem, "An item in the bucket is damaged; removing it from the index");
-        Entry { used: self.context.now_s(), ..entry.moved_to(Value::Deleted) }
+        Entry { last_used: self.context.now_s(), ..entry.moved_to(Value::Deleted) }
     }
 }
 
-/// Runs `work` over `size_bytes`, on a blocking thread if that is much.
-pub(super) async fn compute<T: Send + 'static>(
+/// Runs CPU-bound `work` on `size_bytes` of data: inline if that is small, otherwise on a blocking thread.
+pub(super) async fn run_cpu_bound<T: Send + 'static>(
     size_bytes: u64,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {

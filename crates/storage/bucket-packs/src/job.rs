@@ -1,35 +1,36 @@
-//! Lets one node at a time do a long job, and another resume it.
+//! An advisory lock and saved progress for long maintenance jobs (index merge, garbage collection, recovery). Both are objects in the bucket, so one node at a time runs a job, and another can resume it after a crash.
 //!
-//! Nothing here is needed for safety. Two nodes that do a job at once only waste requests, and any saved progress is a
-//! correct place to resume. So a job goes on when these writes fail, as they do in a full bucket.
+//! Correctness depends on neither. Two nodes that run a job at once only waste requests, and any saved progress is a correct place to resume. So a job continues when these writes fail, as they do in a full bucket.
 
 use std::{pin::pin, time::Duration};
 
-use bbb_bucket_client::{retry::Failure, store::Part};
+use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use object_store::path::Path;
 use prost::Message;
 use tokio::time::{self, Instant};
 
 use super::{
     context::Context,
-    manifest::{parse_message, seal_message},
+    manifest::{encode_message, parse_message},
 };
 
 /// How often a job saves its progress and renews its lock.
 pub(super) const SAVE_EVERY: Duration = Duration::from_secs(5);
 
+/// The read limit for a lock object.
+const MAX_LOCK_BYTES: u64 = 64;
 /// A lock is free after this many missed renewals.
 const MISSED_RENEWALS: u32 = 4;
 
-/// The kinds of jobs.
+/// A kind of job. Each has its own lock and progress object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Job {
+pub(super) enum MaintenanceJob {
     Merge,
     Sweep,
     Recovery,
 }
 
-impl Job {
+impl MaintenanceJob {
     const fn name(self) -> &'static str {
         match self {
             Self::Merge => "merge",
@@ -42,61 +43,61 @@ impl Job {
         context.names.folder("upkeep").join(format!("{}-{suffix}", self.name()))
     }
 
-    /// Runs `work`, unless or until another node does this job. That is [`Failure::Condition`].
+    /// Runs `work` under the job's lock. Fails with [`Failure::Conflict`] if another node holds the lock or takes it over.
     pub(super) async fn run<T>(
         self,
         context: &Context,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let key = self.key(context, "lock");
-        let own = format!("{:016x}\n", context.id);
-        if is_locked(context, &key, &own).await? {
-            return Err(Failure::Condition);
+        let own_id = format!("{:016x}\n", context.id);
+        if is_locked_by_other(context, &key, &own_id).await? {
+            return Err(Failure::Conflict);
         }
         let mut work = pin!(work);
         // Most jobs end before a lock would be of use.
         if let Ok(outcome) = time::timeout(SAVE_EVERY / 5, &mut work).await {
             return outcome;
         }
-        let hold = async {
-            while !is_locked(context, &key, &own).await.unwrap_or(false) {
-                let _unlocked = context.store.put(&key, own.clone().into()).await;
+        let renew_lock = async {
+            while !is_locked_by_other(context, &key, &own_id).await.unwrap_or(false) {
+                let _unlocked = context.store.put(&key, own_id.clone().into()).await;
                 time::sleep(SAVE_EVERY).await;
             }
         };
         let outcome = tokio::select! {
             biased;
             outcome = work => outcome,
-            () = hold => return Err(Failure::Condition),
+            () = renew_lock => return Err(Failure::Conflict),
         };
         let _lapses = context.store.delete(&key).await;
         outcome
     }
 }
 
-async fn is_locked(context: &Context, key: &Path, own: &str) -> Result<bool, Failure> {
-    let lock = match context.store.get(key, Part::All, 64, None).await {
+async fn is_locked_by_other(context: &Context, key: &Path, own_id: &str) -> Result<bool, Failure> {
+    let lock = match context.store.get(key, ReadRange::All, MAX_LOCK_BYTES, None).await {
         Err(Failure::Missing) => return Ok(false),
         lock => lock?,
     };
     let age_s = lock.meta.last_modified.timestamp().abs_diff(context.now_s().into());
-    Ok(lock.bytes != own && age_s < (SAVE_EVERY * MISSED_RENEWALS).as_secs())
+    Ok(lock.bytes != own_id && age_s < (SAVE_EVERY * MISSED_RENEWALS).as_secs())
 }
 
 /// The object that holds a job's progress.
 pub(super) struct SavedProgress<'a> {
     context: &'a Context,
-    job: Job,
+    job: MaintenanceJob,
     key: Path,
     due: Instant,
     exists: bool,
 }
 
 impl<'a> SavedProgress<'a> {
-    /// Also returns what the last node has saved.
+    /// Returns the handle, and the progress of an interrupted job if there is one.
     pub(super) async fn load<M: Message + Default>(
         context: &'a Context,
-        job: Job,
+        job: MaintenanceJob,
     ) -> Result<(Self, Option<M>), Failure> {
         let key = job.key(context, "progress");
         let progress =
@@ -116,7 +117,6 @@ impl<'a> SavedProgress<'a> {
         ))
     }
 
-    /// Call it after each step.
     pub(super) async fn save_if_due(&mut self, progress: &impl Message) {
         if self.is_due() {
             self.save(progress).await;
@@ -129,9 +129,9 @@ impl<'a> SavedProgress<'a> {
 
     pub(super) async fn save(&mut self, progress: &impl Message) {
         let began = Instant::now();
-        let object = seal_message(progress, self.job.name());
+        let object = encode_message(progress, self.job.name());
         let _repeated_later = self.context.store.put(&self.key, object.into()).await;
-        // Large progress takes at most a tenth of the time.
+        // Saving takes at most a tenth of the job's time, however large the progress is.
         self.due = Instant::now() + SAVE_EVERY.max(began.elapsed() * 9);
         self.exists = true;
     }

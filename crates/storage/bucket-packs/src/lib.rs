@@ -1,5 +1,4 @@
-//! Bucket format 2: blobs and records share objects, and an index says what exists. `docs/internals/packs.md`
-//! explains the design. [`Packs`] is the whole interface. The crate knows the keys of format 1, but reads none of its objects.
+//! Bucket format 2: many blobs and records share one object, which saves requests, and an index in the style of an LSM tree locates them. `docs/internals/packs.md` explains the design. [`Packs`] is the whole interface, and `bbb-bucket` its only caller. The crate knows the keys of format 1, but reads none of its objects.
 //!
 //! | term | meaning |
 //! |---|---|
@@ -7,17 +6,19 @@
 //! | entry | what the index knows about one key: where its item is, and when it was used |
 //! | pack | an object with items and a table of entries. One PUT makes both durable |
 //! | series | the packs of one process, numbered from 0 |
-//! | run | entries sorted by key, in pages |
-//! | manifest | names the runs, and how much of each series they cover |
+//! | sorted run | entries sorted by key, in pages |
+//! | manifest | names the sorted runs, and how much of each series they cover |
 //! | tail | the packs that the manifest does not cover. Every node has their entries in memory |
+//! | checkpoint | writes the tail as a sorted run |
+//! | sweep | one pass of garbage collection |
 //!
 //! | layer | files |
 //! |---|---|
-//! | formats and rules, without I/O | `entry`, `item`, `pack`, `manifest`, `names`, `times`, `ages`, `announcement`, `eviction`, `pack_set`, `retired`, `view` |
-//! | requests | `hedge`, `context`, `ranges`, `runs`, `inventory`, `presence` |
+//! | formats and rules, without I/O | `entry`, `item`, `pack`, `manifest`, `names`, `times`, `ages`, `announcement`, `eviction`, `pack_set`, `retired`, `local_index` |
+//! | requests | `hedge`, `context`, `range_reader`, `runs`, `inventory`, `presence` |
 //! | the index, and appending to it | `index`, `state`, `poll`, `lookup`, `losses`, `series`, `members`, `dormant`, `writer`, `items`, `uses` |
 //! | blobs and records | `blobs`, `upload`, `chunked`, `records` |
-//! | in the background | `upkeep`, `job`, `commit`, `merge`, `survey`, `garbage`, `repack`, `loose`, `sweep`, `space` |
+//! | in the background | `upkeep`, `job`, `commit`, `merge`, `usage_scan`, `garbage`, `repack`, `loose`, `sweep`, `space` |
 //! | after a loss | `recovery`, `rebuild`, `check`, `findings` |
 
 mod ages;
@@ -41,6 +42,7 @@ mod inventory;
 mod item;
 mod items;
 mod job;
+mod local_index;
 mod lookup;
 mod loose;
 mod losses;
@@ -52,7 +54,7 @@ mod pack;
 mod pack_set;
 mod poll;
 mod presence;
-mod ranges;
+mod range_reader;
 mod rebuild;
 mod records;
 mod recovery;
@@ -62,15 +64,14 @@ mod runs;
 mod series;
 mod space;
 mod state;
-mod survey;
 mod sweep;
 #[cfg(test)]
 mod tests;
 mod times;
 mod upkeep;
 mod upload;
+mod usage_scan;
 mod uses;
-mod view;
 mod writer;
 
 use std::{
@@ -80,14 +81,15 @@ use std::{
 
 use bbb_bucket_client::{
     BucketSettings,
-    budget::Budget,
+    budget::BufferBudget,
     retry::{Failure, unless_full},
-    store::Store,
+    store::BucketClient,
 };
 use bbb_bucket_layout::{
+    format::Format,
     keys::ObjectKind,
-    policy::Policy,
-    registry::Registry,
+    policy::ExpiryPolicy,
+    registry::ExpiryRegistry,
     report::{Progress, Report},
 };
 use bbb_digest::{Digest, Function, InstanceName};
@@ -96,17 +98,17 @@ use bbb_store::{ActionResult, Blob, Records, Result, Source, Wanted, checked::Ha
 use futures::{FutureExt as _, TryStreamExt as _};
 
 use self::{
-    ages::Age,
-    blobs::{Blobs, WritesInFlight, read_error},
+    ages::ExpiryStage,
+    blobs::{InstanceBlobs, WritesInFlight, read_error},
     check::Check,
     context::Context,
     entry::{Entry, KeySpace, Value},
-    items::Items,
+    items::ItemStore,
+    local_index::Freshness,
     manifest::Manifest,
-    names::{Ballot, Names, StateObject},
-    records::NamedRecords,
-    uses::Uses,
-    view::Freshness,
+    names::{Ballot, ObjectNames, StateObject},
+    records::InstanceRecords,
+    uses::UseRecorder,
 };
 pub use self::{
     ages::PROMISE_WITH_LIMIT,
@@ -114,24 +116,24 @@ pub use self::{
     findings::BucketFindings,
 };
 
-/// What a read found.
+/// The result of a read: the content, or a referral to format 1.
 #[derive(Debug)]
-pub enum Found<T> {
+pub enum ReadOutcome<T> {
     /// The content of an item.
     Packed(T),
     /// An object of format 1, which the caller reads.
     Loose(LooseEntry),
 }
 
-/// The entry of a loose object.
+/// The index entry of an object that remains from format 1.
 #[derive(Debug)]
 pub struct LooseEntry(Entry);
 
-/// One node's use of a bucket of format 2.
+/// One node's handle on a bucket of format 2.
 #[derive(Debug)]
 pub struct Packs {
-    items: Arc<Items>,
-    uses: Arc<Uses>,
+    items: Arc<ItemStore>,
+    uses: Arc<UseRecorder>,
     writes: Arc<WritesInFlight>,
     started: Once,
 }
@@ -139,37 +141,41 @@ pub struct Packs {
 impl Packs {
     /// Sends no request before [`Self::start`].
     pub fn new(
-        store: &Arc<Store>,
+        store: &Arc<BucketClient>,
         settings: &BucketSettings,
-        registry: &Arc<Registry>,
-        budget: &Arc<Budget>,
+        registry: &Arc<ExpiryRegistry>,
+        budget: &Arc<BufferBudget>,
         group: &TaskGroup,
     ) -> Self {
-        let items = Items::new(&Arc::new(Context::new(store, settings, registry, budget, group)));
-        Self { uses: Uses::new(&items), items, writes: Arc::default(), started: Once::new() }
+        let items =
+            ItemStore::new(&Arc::new(Context::new(store, settings, registry, budget, group)));
+        Self { uses: UseRecorder::new(&items), items, writes: Arc::default(), started: Once::new() }
     }
 
     /// Writes an empty index. Any other manifest takes precedence over this one, so a second call does no harm.
-    pub async fn create(store: &Store, settings: &BucketSettings) -> Result<(), Failure> {
-        let names = Names::new(&settings.location.prefix());
+    pub async fn create(store: &BucketClient, settings: &BucketSettings) -> Result<(), Failure> {
+        let names = ObjectNames::new(&settings.location.prefix());
         let key = names.state(StateObject::Manifest(Ballot::default()));
-        // This object's time is the server's.
+        // The object's modification time tells the server's time.
         store.put_shared(&names.changed(), "new\n".into()).await?;
         let swept_at = store.head(&names.changed()).await?.last_modified.timestamp() as u32;
         store.put_shared(&key, Manifest { swept_at, ..Manifest::default() }.to_bytes().into()).await
     }
 
     /// Whether the bucket has an index, or has had one.
-    pub async fn exists(store: &Store, settings: &BucketSettings) -> Result<bool, Failure> {
-        match store.head(&Names::new(&settings.location.prefix()).changed()).await {
+    pub async fn exists(store: &BucketClient, settings: &BucketSettings) -> Result<bool, Failure> {
+        match store.head(&ObjectNames::new(&settings.location.prefix()).changed()).await {
             Err(Failure::Missing) => Ok(false),
             found => found.map(|_| true),
         }
     }
 
     /// Whether the bucket has packs or pages. An empty index would then make a sweep delete them.
-    pub async fn has_data(store: &Arc<Store>, settings: &BucketSettings) -> Result<bool, Failure> {
-        let names = Names::new(&settings.location.prefix());
+    pub async fn has_data(
+        store: &Arc<BucketClient>,
+        settings: &BucketSettings,
+    ) -> Result<bool, Failure> {
+        let names = ObjectNames::new(&settings.location.prefix());
         for folder in ["index", "packs"] {
             if Box::pin(store.list(names.folder(folder))).try_next().await?.is_some() {
                 return Ok(true);
@@ -178,29 +184,30 @@ impl Packs {
         Ok(false)
     }
 
-    /// Starts the background tasks, once. Some of them wait for the end of an upgrade.
-    pub fn start(&self, has_format_2: impl Fn() -> bool + Send + Sync + 'static) {
+    /// Starts the background tasks, once. Until `bucket_format` returns [`Format::Two`], they delete no packs and do not restore the version object.
+    pub fn start(&self, bucket_format: impl Fn() -> Format + Send + Sync + 'static) {
+        let has_format_2 = move || bucket_format() == Format::Two;
         self.started.call_once(|| {
             let items = Arc::clone(&self.items);
             let uses = Arc::clone(&self.uses);
             let group = &self.items.context.group;
             let stop = group.stop();
             group.spawn("packs", async move {
-                let Items { context, index, writer, .. } = &*items;
-                // The writer stops last, so that it takes the last uses.
-                let last = TaskGroup::new("pack writer");
-                let writer_stop = last.stop();
+                let ItemStore { context, index, writer, .. } = &*items;
+                // The writer stops last, so that it can write the final batch of uses.
+                let writer_group = TaskGroup::new("pack writer");
+                let writer_stop = writer_group.stop();
                 let background = async {
-                    // Where the time matters, its user reports a failure.
+                    // Code that needs the server's time checks the clock again, and reports a failure.
                     let _unread = context.clock.check().await;
                     futures::join!(
                         index.renew_lease(),
                         upkeep::refresh(index),
-                        upkeep::make_checkpoints(index).boxed(),
-                        upkeep::make_merges(index).boxed(),
-                        upkeep::make_recoveries(index, &has_format_2).boxed(),
-                        upkeep::make_sweeps(&items, &has_format_2).boxed(),
-                        space::make_space(&items, &has_format_2).boxed(),
+                        upkeep::checkpoint_loop(index).boxed(),
+                        upkeep::merge_loop(index).boxed(),
+                        upkeep::recovery_loop(index, &has_format_2).boxed(),
+                        upkeep::sweep_loop(&items, &has_format_2).boxed(),
+                        space::evict_when_full(&items, &has_format_2).boxed(),
                         uses.check_packs().boxed(),
                     )
                 };
@@ -210,7 +217,7 @@ impl Packs {
                         context.clock.run(&stop),
                         uses.run(&stop)
                     );
-                    last.shut_down(Duration::ZERO).await;
+                    writer_group.shut_down(Duration::ZERO).await;
                 };
                 futures::join!(writer.run(&writer_stop), others);
             });
@@ -220,7 +227,7 @@ impl Packs {
     /// Waits until this node has read the index and the clock, and is registered unless the bucket is full.
     pub async fn ready(&self) -> Result<(), Failure> {
         let context = &self.items.context;
-        if context.registry.policy() != Policy::KEEP_ALL {
+        if context.registry.policy() != ExpiryPolicy::KEEP_ALL {
             context.registry.refresh().await?;
         }
         let registered = self.items.writer.append(Vec::new()).map(unless_full);
@@ -228,13 +235,13 @@ impl Packs {
         self.items.index.catch_up(Freshness::Presence).await
     }
 
-    fn blobs(&self, instance: &InstanceName) -> Blobs {
-        Blobs::new(&self.items, &self.uses, &self.writes, instance)
+    fn blobs(&self, instance: &InstanceName) -> InstanceBlobs {
+        InstanceBlobs::new(&self.items, &self.uses, &self.writes, instance)
     }
 
-    fn records(&self, kind: ObjectKind, instance: &InstanceName) -> NamedRecords {
+    fn records(&self, kind: ObjectKind, instance: &InstanceName) -> InstanceRecords {
         let space = KeySpace::new(kind, instance);
-        NamedRecords { items: Arc::clone(&self.items), uses: Arc::clone(&self.uses), space }
+        InstanceRecords { items: Arc::clone(&self.items), uses: Arc::clone(&self.uses), space }
     }
 
     /// Reads a blob or a part of it.
@@ -243,14 +250,16 @@ impl Packs {
         instance: &InstanceName,
         digest: Digest,
         wanted: Wanted,
-    ) -> Result<Found<Blob>> {
+    ) -> Result<ReadOutcome<Blob>> {
         let blobs = self.blobs(instance);
         let entry = blobs.locate(digest, Freshness::Complete).await;
         let entry = entry.map_err(|failure| read_error(failure, digest))?;
         match entry.value {
-            Value::Loose => Ok(Found::Loose(LooseEntry(entry))),
-            Value::Chunked(_) => blobs.read_large(digest, entry, wanted).await.map(Found::Packed),
-            _ => blobs.read_small(digest, entry, wanted).await.map(Found::Packed),
+            Value::Loose => Ok(ReadOutcome::Loose(LooseEntry(entry))),
+            Value::Chunked(_) => {
+                blobs.read_large(digest, entry, wanted).await.map(ReadOutcome::Packed)
+            }
+            _ => blobs.read_small(digest, entry, wanted).await.map(ReadOutcome::Packed),
         }
     }
 
@@ -265,7 +274,7 @@ impl Packs {
         self.blobs(instance).put(digest, source, hashing).await
     }
 
-    /// The blobs that are absent. The others are promised.
+    /// The blobs that are absent. The others stay readable for the guaranteed lifetime.
     pub async fn find_missing(
         &self,
         instance: &InstanceName,
@@ -274,14 +283,14 @@ impl Packs {
         self.blobs(instance).find_missing(digests).await
     }
 
-    /// The blobs that the tail does not show as freshly stored.
+    /// The blobs whose presence cannot be confirmed from memory. Sends no request.
     pub fn unknown(&self, instance: &InstanceName, digests: &[Digest]) -> Vec<Digest> {
         let space = KeySpace::new(ObjectKind::Blob, instance);
         let keys: Vec<_> = digests.iter().map(|digest| space.key(*digest)).collect();
-        let Some((found, ages)) = self.items.index.peek(&keys) else { return digests.to_vec() };
-        found.iter().flatten().for_each(|entry| self.uses.note(*entry, Age::Fresh));
+        let Some((found, expiry)) = self.items.index.peek(&keys) else { return digests.to_vec() };
+        found.iter().flatten().for_each(|entry| self.uses.enqueue(*entry, ExpiryStage::Fresh));
         let unknown = digests.iter().zip(found).filter(|(digest, entry)| {
-            !matches!(blobs::alive(**digest, *entry, &ages), Some((_, Age::Fresh)))
+            !matches!(blobs::live_entry(**digest, *entry, &expiry), Some((_, ExpiryStage::Fresh)))
         });
         unknown.map(|(digest, _)| *digest).collect()
     }
@@ -325,7 +334,7 @@ impl Packs {
         Ok(order)
     }
 
-    /// Learns of every write that was acknowledged before this call.
+    /// Syncs the index with every write that was acknowledged before this call.
     pub async fn catch_up(&self) -> Result<(), Failure> {
         self.items.index.catch_up(Freshness::Complete).await
     }
@@ -336,13 +345,13 @@ impl Packs {
         kind: ObjectKind,
         instance: &InstanceName,
         name: Digest,
-    ) -> Result<Option<Found<Arc<ActionResult>>>, Failure> {
+    ) -> Result<Option<ReadOutcome<Arc<ActionResult>>>, Failure> {
         let records = self.records(kind, instance);
         let Some(entry) = records.locate(name).await? else { return Ok(None) };
         if entry.value == Value::Loose {
-            return Ok(Some(Found::Loose(LooseEntry(entry))));
+            return Ok(Some(ReadOutcome::Loose(LooseEntry(entry))));
         }
-        Ok(records.message(entry).await?.map(Found::Packed))
+        Ok(records.message(entry).await?.map(ReadOutcome::Packed))
     }
 
     /// Writes a record.
@@ -367,7 +376,7 @@ impl Packs {
     }
 
     /// Adds an object of format 1 that this node has just written or deleted to the index.
-    pub async fn note_loose(
+    pub async fn index_loose_object(
         &self,
         kind: ObjectKind,
         instance: &InstanceName,
@@ -375,7 +384,7 @@ impl Packs {
         exists: bool,
     ) -> Result<(), Failure> {
         let key = KeySpace::new(kind, instance).key(digest);
-        let known = self.items.index.get(key, Freshness::Usual).await?;
+        let known = self.items.index.get(key, Freshness::Announced).await?;
         // A blob in a pack may be a chunk, which must stay there.
         if kind == ObjectKind::Blob && known.is_some_and(|entry| entry.value.location().is_some()) {
             return self.uses.record(Vec::from_iter(known)).await.map(drop);
@@ -385,35 +394,35 @@ impl Packs {
         self.items.writer.append(vec![entry.into()]).await
     }
 
-    /// Removes a loose object that is missing from the index. A rebuild then finds all others.
+    /// Removes the index entry of a missing object of format 1, and requests a rebuild, which finds any others.
     pub async fn discard(&self, LooseEntry(entry): LooseEntry) {
         self.items.discard(entry, "is a missing object of format 1").await;
         let index = &self.items.index;
-        let largest = index.view().manifest.runs.iter().copied().max_by_key(|run| run.entries);
+        let largest = index.local().manifest.runs.iter().copied().max_by_key(|run| run.entries);
         if let Some(run) = largest {
-            index.note_damaged_run(run.id, || "an object of format 1 is missing".to_owned());
+            index.on_damaged_run(run.id, || "an object of format 1 is missing".to_owned());
         }
     }
 
-    /// Writes the version object again, and looks for what was lost with it.
+    /// Rewrites the version object if it is missing, and then starts a recovery, because other objects may be lost too.
     pub async fn restore_version(&self) -> Result<(), Failure> {
         if unless_full(self.items.context.restore_version().await)? == Some(true) {
-            self.items.index.note_loss("meta/version is missing".to_owned());
+            self.items.index.on_loss("meta/version is missing".to_owned());
         }
         Ok(())
     }
 
-    /// What is wrong with the bucket, as far as this node knows.
+    /// The bucket's health findings, as far as this node knows.
     pub fn findings(&self) -> BucketFindings {
         BucketFindings::of(&self.items.index)
     }
 
     /// Adds all objects of format 1 to the index, with their ages.
     pub async fn import(&self, progress: &(dyn Fn(Progress) + Sync)) -> Result<u64, Failure> {
-        let Items { context, index, writer, .. } = &*self.items;
+        let ItemStore { context, index, writer, .. } = &*self.items;
         context.clock.check().await?;
         // Nodes go on renewing objects that are listed already.
-        let floor = index.ages().await?.floor(context.registry.latest().await?);
+        let floor = index.expiry().await?.floor(context.registry.latest().await?);
         let mut batches = Box::pin(loose::list(context));
         let mut objects = 0;
         while let Some(batch) = batches.try_next().await? {
@@ -424,7 +433,7 @@ impl Packs {
             progress(Progress::Importing { objects });
         }
         match merge::checkpoint(index).await {
-            Ok(_) | Err(Failure::Condition) => Ok(objects),
+            Ok(_) | Err(Failure::Conflict) => Ok(objects),
             Err(failure) => Err(failure),
         }
     }
@@ -441,7 +450,7 @@ impl Packs {
 
     /// Whether any node has evicted entries to keep the bucket within a size limit.
     pub fn has_evicted(&self) -> bool {
-        self.items.index.view().manifest.evicted_before > 0
+        self.items.index.local().manifest.evicted_before > 0
     }
 
     /// Keeps the pages of a large index in `disk`.

@@ -1,5 +1,4 @@
-//! *Loose* objects are those of format 1 in a bucket that was upgraded. They stay where they are, and the index lists
-//! them. Nothing writes them any more, and a sweep deletes those that the index no longer names.
+//! Lists and garbage-collects the *loose* objects: those of format 1 that remain after `bucket upgrade`. The upgrade indexes them in place instead of copying them into packs, and they are deleted once the index no longer refers to them.
 
 use std::{
     future::ready,
@@ -12,7 +11,7 @@ use futures::{Stream, TryStreamExt as _, stream::TryChunksError};
 use object_store::ObjectMeta;
 
 use super::{
-    ages::Ages,
+    ages::ExpiryRules,
     context::Context,
     entry::{Entry, KeySpace, Value},
     index::Index,
@@ -33,7 +32,7 @@ pub(super) fn list(
         let (kind, instance, digest) = keys.parse_with_instance(&meta.location)?;
         let key = KeySpace { kind, instance: instance.to_owned() }.key(digest);
         let written = SystemTime::from(meta.last_modified).duration_since(SystemTime::UNIX_EPOCH);
-        // Below the version of any write that a node has added to the index since, despite the error of its clock.
+        // In seconds, not microseconds, so that any write that a node has indexed has a higher version, despite clock error.
         let version = written.unwrap_or_default().as_secs();
         let size_bytes = digest.size_bytes();
         Some((
@@ -44,7 +43,7 @@ pub(super) fn list(
                 moves: 0,
                 value: Value::Loose,
                 size_bytes,
-                used: version as u32,
+                last_used: version as u32,
             },
             meta,
         ))
@@ -55,14 +54,14 @@ pub(super) fn list(
 }
 
 /// Deletes the loose objects that have expired or were replaced.
-pub(super) async fn delete_unused(index: &Arc<Index>, ages: &Ages) -> Result<(), Failure> {
+pub(super) async fn delete_unused(index: &Arc<Index>, expiry: &ExpiryRules) -> Result<(), Failure> {
     let context = &index.context;
     let mut batches = Box::pin(list(context));
     while let Some(batch) = batches.try_next().await? {
         let keys: Vec<_> = batch.iter().map(|(entry, _)| entry.key).collect();
         let found = index.look_up_stored(&keys).await?;
         let unused = batch.into_iter().zip(found).filter(|((_, meta), entry)| {
-            entry.is_none_or(|entry| entry.value != Value::Loose || !ages.keeps(&entry))
+            entry.is_none_or(|entry| entry.value != Value::Loose || !expiry.keeps(&entry))
                 && context.clock.age(meta.last_modified.into()) > MIN_AGE
         });
         let unused: Vec<_> = unused.map(|((_, meta), _)| meta.location).collect();

@@ -1,4 +1,4 @@
-//! The manifest, which says what the index consists of, and the pages of its runs. Pure.
+//! The stored formats of the bucket's index. As in an LSM tree, a manifest lists immutable sorted runs, and each run consists of pages of entries. Does no I/O.
 //!
 //! ```text
 //! manifest = protobuf message, checksum (32 bytes of BLAKE3); notices and saved progress have the same form
@@ -19,13 +19,13 @@ use super::{
 /// A run has at most `1 << MAX_BITS` pages, which hold 68 billion entries.
 pub(super) const MAX_BITS: u32 = 24;
 
-/// A checkpoint of the index. Its runs, with the packs from each series' `end` on, hold all entries.
+/// The root of the index. Its sorted runs, plus the packs from each series' `end` on, hold all entries.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Manifest {
     #[prost(message, repeated, tag = "1")]
-    pub(super) runs: Vec<Run>,
+    pub(super) runs: Vec<SortedRun>,
     #[prost(btree_map = "fixed64, message", tag = "2")]
-    pub(super) series: BTreeMap<SeriesId, Covered>,
+    pub(super) series: BTreeMap<SeriesId, SeriesCoverage>,
     /// When the last sweep finished, or the bucket was created. Times are Unix seconds by the server's clock.
     #[prost(uint32, tag = "3")]
     pub(super) swept_at: u32,
@@ -41,18 +41,18 @@ pub(super) struct Manifest {
     /// The size limit of that eviction.
     #[prost(uint64, tag = "7")]
     pub(super) evicted_for_bytes: u64,
-    /// When the last sweep began that has compacted the index.
+    /// The start time of the last sweep that compacted the index.
     #[prost(uint32, tag = "8")]
     pub(super) compacted_at: u32,
-    /// The run by which tables were last added that a checkpoint may have covered before.
+    /// The ID of the last sorted run that was built by reading pack tables again. Such a run can bring entries back, so a change invalidates running sweeps.
     #[prost(fixed64, tag = "9")]
     pub(super) rebuild: u64,
 }
 
 /// How much of a series the runs contain.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(super) struct Covered {
-    /// The number of the first pack that they lack.
+pub(super) struct SeriesCoverage {
+    /// The number of the first pack whose entries are in no sorted run.
     #[prost(uint32, tag = "1")]
     pub(super) end: u32,
     /// When the series was closed; 0 while it can grow.
@@ -62,7 +62,7 @@ pub(super) struct Covered {
 
 /// Entries sorted by key, in `1 << bits` pages. The first bits of a key are the number of its page.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(super) struct Run {
+pub(super) struct SortedRun {
     #[prost(fixed64, tag = "1")]
     pub(super) id: u64,
     #[prost(uint32, tag = "2")]
@@ -71,8 +71,8 @@ pub(super) struct Run {
     pub(super) entries: u64,
 }
 
-impl Run {
-    pub(super) fn total(runs: &[Self]) -> u64 {
+impl SortedRun {
+    pub(super) fn total_entries(runs: &[Self]) -> u64 {
         runs.iter().map(|run| run.entries).sum()
     }
 
@@ -83,7 +83,7 @@ impl Run {
 
 impl Manifest {
     pub(super) fn to_bytes(&self) -> Vec<u8> {
-        seal_message(self, "manifest")
+        encode_message(self, "manifest")
     }
 
     pub(super) fn parse(object: &Bytes) -> Result<Self, Damage> {
@@ -101,7 +101,7 @@ impl Manifest {
         self.series.get(&series).map_or(0, |covered| covered.end)
     }
 
-    /// Whether the runs have taken in the table of a pack from the time `written`.
+    /// Whether the sorted runs include the entries of a pack that was written at the time `written`.
     pub(super) fn covers(&self, id: PackId, written: u32) -> bool {
         self.series.get(&id.series).map_or(self.may_forget(written), |it| id.number < it.end)
     }
@@ -116,7 +116,7 @@ impl Manifest {
         self.runs.iter().map(|run| run.bits).max().unwrap_or(0)
     }
 
-    /// Whether its eviction is for a smaller limit.
+    /// Whether the manifest has an eviction that was planned for a limit below `limit_bytes`.
     pub(super) fn evicts_below(&self, limit_bytes: u64) -> bool {
         (1..limit_bytes).contains(&self.evicted_for_bytes)
     }
@@ -132,7 +132,7 @@ impl Manifest {
     }
 
     /// This manifest with `new` in place of those runs of `old` that it has.
-    pub(super) fn replace_runs(&self, old: &[Run], new: Run) -> Self {
+    pub(super) fn replace_runs(&self, old: &[SortedRun], new: SortedRun) -> Self {
         let kept = self.runs.iter().copied().filter(|run| !old.contains(run) && run.id != new.id);
         Self { runs: kept.chain([new]).collect(), ..self.clone() }
     }
@@ -160,11 +160,11 @@ impl Page {
     pub(super) fn encode(id: PageId, entries: &[Entry]) -> Vec<u8> {
         let mut object = Vec::with_capacity(entries.len() * ENTRY_BYTES + blake3::OUT_LEN);
         entries.iter().for_each(|entry| entry.encode(&mut object));
-        seal(object, &id.to_bytes())
+        append_checksum(object, &id.to_bytes())
     }
 
     pub(super) fn parse(id: PageId, object: &Bytes) -> Result<Self, Damage> {
-        unseal(object, &id.to_bytes()).map(Self)
+        strip_checksum(object, &id.to_bytes()).map(Self)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -182,22 +182,23 @@ impl Page {
     }
 }
 
-/// The object for a message of the given kind.
-pub(super) fn seal_message(message: &impl Message, kind: &str) -> Vec<u8> {
-    seal(message.encode_to_vec(), kind.as_bytes())
+/// Encodes a message and appends a checksum, which also covers `kind`.
+pub(super) fn encode_message(message: &impl Message, kind: &str) -> Vec<u8> {
+    append_checksum(message.encode_to_vec(), kind.as_bytes())
 }
 
 pub(super) fn parse_message<M: Message + Default>(object: &Bytes, kind: &str) -> Result<M, Damage> {
-    M::decode(unseal(object, kind.as_bytes())?).map_err(|_| Damage::new(format!("is not a {kind}")))
+    M::decode(strip_checksum(object, kind.as_bytes())?)
+        .map_err(|_| Damage::new(format!("is not a {kind}")))
 }
 
-pub(super) fn seal(mut content: Vec<u8>, name: &[u8]) -> Vec<u8> {
+pub(super) fn append_checksum(mut content: Vec<u8>, name: &[u8]) -> Vec<u8> {
     let checksum = checksum(&content, name);
     content.extend_from_slice(checksum.as_bytes());
     content
 }
 
-fn unseal(object: &Bytes, name: &[u8]) -> Result<Bytes, Damage> {
+fn strip_checksum(object: &Bytes, name: &[u8]) -> Result<Bytes, Damage> {
     match object.split_last_chunk() {
         Some((content, stored)) if checksum(content, name).as_bytes() == stored => {
             Ok(object.slice(..content.len()))
@@ -213,6 +214,7 @@ fn checksum(content: &[u8], name: &[u8]) -> blake3::Hash {
         .finalize()
 }
 
+/// The content of the object that registers a series with `count` packs.
 pub(super) fn registration(count: u32) -> String {
     format!("{count} {count}\n")
 }

@@ -1,4 +1,4 @@
-//! The keys of format 2's objects. `docs/internals/packs.md` lists them. Pure.
+//! Builds and parses the object keys of format 2, which `docs/internals/packs.md` lists. It also interprets a listing of the folder `state/`, whose keys and times show the newest manifest and which nodes may still write packs. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -35,11 +35,11 @@ pub(super) enum StateObject {
 
 /// Builds and parses the keys below one prefix.
 #[derive(Clone, Debug)]
-pub(super) struct Names {
+pub(super) struct ObjectNames {
     root: Path,
 }
 
-impl Names {
+impl ObjectNames {
     pub(super) fn new(prefix: &Path) -> Self {
         Self { root: prefix.clone().join("v2") }
     }
@@ -49,7 +49,7 @@ impl Names {
         self.root.clone().join(name)
     }
 
-    /// The object that is rewritten after each change in the folder `state`. Reading it is cheaper than a listing.
+    /// The change marker, which is rewritten after each change in `state/`. Reading it is cheaper than a listing.
     pub(super) fn changed(&self) -> Path {
         self.folder("changed")
     }
@@ -81,18 +81,18 @@ impl Names {
 
     /// The parsers return `None` for keys of other programs, which are never deleted.
     pub(super) fn parse_pack(&self, key: &Path) -> Option<PackId> {
-        let (series, number) = two_numbers(key.filename()?)?;
+        let (series, number) = parse_hex_pair(key.filename()?)?;
         Some(PackId { series, number: number.try_into().ok()? }).filter(|id| self.pack(*id) == *key)
     }
 
     pub(super) fn parse_page(&self, key: &Path) -> Option<PageId> {
-        let (run, number) = two_numbers(key.filename()?)?;
+        let (run, number) = parse_hex_pair(key.filename()?)?;
         Some(PageId { run, number: number.try_into().ok()? }).filter(|id| self.page(*id) == *key)
     }
 
     fn parse_state(&self, key: &Path) -> Option<StateObject> {
         let (kind, rest) = key.filename()?.split_once('-')?;
-        let ballot = || two_numbers(rest).map(|(counter, random)| Ballot { counter, random });
+        let ballot = || parse_hex_pair(rest).map(|(counter, random)| Ballot { counter, random });
         let id = || u64::from_str_radix(rest, 16).ok();
         let object = match kind {
             "claim" => StateObject::Claim(ballot()?),
@@ -108,14 +108,14 @@ impl Names {
     }
 }
 
-fn two_numbers(text: &str) -> Option<(u64, u64)> {
+fn parse_hex_pair(text: &str) -> Option<(u64, u64)> {
     let (first, second) = text.split_once('-')?;
     u64::from_str_radix(first, 16).ok().zip(u64::from_str_radix(second, 16).ok())
 }
 
 /// Whether a series can grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
+pub(super) enum SeriesStatus {
     Open,
     /// Its writer acknowledges a pack only after a change of the state.
     Dormant,
@@ -126,24 +126,28 @@ pub(super) enum Standing {
 }
 
 /// The object that has a writer's latest count of its packs, and when it was written.
-pub(super) type CountObject = (StateObject, u32);
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CountObject {
+    pub(super) object: StateObject,
+    written: u32,
+}
 
-/// What the folder `state` says about a registered series.
+/// The registration and markers of one series in `state/`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Registration {
     renewed: u32,
-    marked: Standing,
+    marked: SeriesStatus,
     is_suspect: bool,
     pub(super) count: CountObject,
 }
 
 impl Registration {
     /// The writer of a suspect series has to act as if it were dormant already.
-    pub(super) fn standing(&self, now: u32, is_own: bool) -> Standing {
+    pub(super) fn status(&self, now: u32, is_own: bool) -> SeriesStatus {
         if u64::from(self.renewed) + (TTL + MAX_WRITE_DELAY).as_secs() < now.into() {
-            Standing::Lapsed
+            SeriesStatus::Lapsed
         } else if self.is_suspect && is_own {
-            self.marked.max(Standing::Dormant)
+            self.marked.max(SeriesStatus::Dormant)
         } else {
             self.marked
         }
@@ -152,38 +156,39 @@ impl Registration {
 
 /// The contents of the folder `state`.
 #[derive(Debug, Default)]
-pub(super) struct Listing {
+pub(super) struct StateListing {
     pub(super) objects: Vec<StateObject>,
     pub(super) series: BTreeMap<SeriesId, Registration>,
     /// The time of the newest object.
     pub(super) newest: u32,
 }
 
-impl Listing {
-    pub(super) fn new(names: &Names, listed: &[ObjectMeta]) -> Self {
+impl StateListing {
+    pub(super) fn new(names: &ObjectNames, listed: &[ObjectMeta]) -> Self {
         let parse = |meta: &ObjectMeta| {
             Some((names.parse_state(&meta.location)?, meta.last_modified.timestamp() as u32))
         };
         let dated: Vec<_> = listed.iter().filter_map(parse).collect();
         let newest = dated.iter().map(|(_, written)| *written).max().unwrap_or(0);
         let mut series = BTreeMap::new();
-        for &count in &dated {
-            if let (StateObject::Series(id), renewed) = count {
+        for &(object, renewed) in &dated {
+            if let StateObject::Series(id) = object {
+                let count = CountObject { object, written: renewed };
                 series.insert(
                     id,
-                    Registration { renewed, marked: Standing::Open, is_suspect: false, count },
+                    Registration { renewed, marked: SeriesStatus::Open, is_suspect: false, count },
                 );
             }
         }
         for &(object, written) in &dated {
             match object {
                 StateObject::Suspect(id) => series.entry(id).and_modify(|it| it.is_suspect = true),
-                StateObject::Dormant(id) => {
-                    series.entry(id).and_modify(|it| it.marked = it.marked.max(Standing::Dormant))
-                }
+                StateObject::Dormant(id) => series
+                    .entry(id)
+                    .and_modify(|it| it.marked = it.marked.max(SeriesStatus::Dormant)),
                 StateObject::Ended(id) => series.entry(id).and_modify(|it| {
-                    it.marked = Standing::Ended;
-                    it.count = (object, written);
+                    it.marked = SeriesStatus::Ended;
+                    it.count = CountObject { object, written };
                 }),
                 _ => continue,
             };

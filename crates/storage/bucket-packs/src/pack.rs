@@ -1,4 +1,4 @@
-//! The format of a pack. Pure.
+//! The byte format of a pack: one immutable bucket object with many small blobs and records, and the table of their index entries. Does no I/O.
 //!
 //! ```text
 //! pack   = header, table, small records and lists of chunks, other items
@@ -6,8 +6,7 @@
 //! table  = entries (see `entry.rs`)
 //! ```
 //!
-//! The *head* is all but the other items. It is what nodes send each other, and what they read to catch up. Numbers are
-//! little-endian.
+//! The *head* is everything before the other items. Nodes announce it to each other, or read it from the bucket, to update their index. Numbers are little-endian.
 
 use bbb_bucket_layout::{damage::Damage, keys::ObjectKind};
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -27,7 +26,7 @@ pub(super) const MAX_PACK_BYTES: u64 = 96 << 20;
 
 /// An entry to write, and its item if its value has a location. [`Pack::assemble`] sets that location.
 #[derive(Clone, Debug)]
-pub(super) struct Addition {
+pub(super) struct PackInput {
     pub(super) entry: Entry,
     pub(super) item: Bytes,
     /// For a chunk: the key of its blob, and where it begins there. A pack has the chunks of one blob side by side, so
@@ -35,7 +34,7 @@ pub(super) struct Addition {
     pub(super) chunk_of: Option<(Key, u64)>,
 }
 
-impl Addition {
+impl PackInput {
     pub(super) const fn new(entry: Entry, item: Bytes) -> Self {
         Self { entry, item, chunk_of: None }
     }
@@ -45,7 +44,7 @@ impl Addition {
     }
 }
 
-impl From<Entry> for Addition {
+impl From<Entry> for PackInput {
     fn from(entry: Entry) -> Self {
         Self::new(entry, Bytes::new())
     }
@@ -53,16 +52,16 @@ impl From<Entry> for Addition {
 
 /// A pack that is ready to be written.
 pub(super) struct Pack {
-    pub(super) head: Head,
+    pub(super) head: PackHead,
     /// The items that follow the head.
     pub(super) rest: Vec<Bytes>,
 }
 
 impl Pack {
-    pub(super) fn assemble(id: PackId, additions: Vec<Addition>) -> Self {
+    pub(super) fn assemble(id: PackId, inputs: Vec<PackInput>) -> Self {
         let mut free_bytes = MAX_HEAD_ITEMS_BYTES;
         let (in_head, mut others): (Vec<_>, Vec<_>) =
-            additions.into_iter().partition(|Addition { entry, item, .. }| {
+            inputs.into_iter().partition(|PackInput { entry, item, .. }| {
                 let is_data =
                     entry.kind == ObjectKind::Blob && matches!(entry.value, Value::Packed(_));
                 let fits = !is_data && item.len() <= MAX_HEAD_ITEM_BYTES.min(free_bytes);
@@ -71,13 +70,13 @@ impl Pack {
                 }
                 fits
             });
-        others.sort_by_key(|addition| addition.chunk_of);
+        others.sort_by_key(|input| input.chunk_of);
         let count = in_head.len() + others.len();
         let mut offset = (HEADER_BYTES + count * ENTRY_BYTES) as u32;
         let head_bytes = offset as usize + MAX_HEAD_ITEMS_BYTES - free_bytes;
         let mut entries = Vec::with_capacity(count);
         let mut table = Vec::with_capacity(count * ENTRY_BYTES);
-        for Addition { entry, item, .. } in in_head.iter().chain(&others) {
+        for PackInput { entry, item, .. } in in_head.iter().chain(&others) {
             let len = item.len() as u32;
             let entry =
                 Entry { value: entry.value.at(Location { pack: id, offset, len }), ..*entry };
@@ -92,21 +91,21 @@ impl Pack {
         let checksum = checksum(id, &head, &table);
         head.put_slice(checksum.as_bytes());
         head.put_slice(&table);
-        in_head.iter().for_each(|addition| head.put_slice(&addition.item));
-        let rest = others.into_iter().map(|addition| addition.item).collect();
-        Self { head: Head { id, entries, bytes: head.into() }, rest }
+        in_head.iter().for_each(|input| head.put_slice(&input.item));
+        let rest = others.into_iter().map(|input| input.item).collect();
+        Self { head: PackHead { id, entries, bytes: head.into() }, rest }
     }
 }
 
 /// The beginning of a pack.
 #[derive(Clone, Debug)]
-pub(super) struct Head {
+pub(super) struct PackHead {
     pub(super) id: PackId,
     pub(super) entries: Vec<Entry>,
     pub(super) bytes: Bytes,
 }
 
-impl Head {
+impl PackHead {
     /// The length of the head of a pack that begins with `start`. It is not verified yet.
     pub(super) fn len(start: &[u8]) -> Option<u64> {
         let len = u64::from(start.strip_prefix(MAGIC)?.try_get_u32_le().ok()?);

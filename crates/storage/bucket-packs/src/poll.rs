@@ -1,4 +1,4 @@
-//! Reads the packs that the view lacks at the end of each series.
+//! Polls the bucket for the packs that other nodes have written, and adds their entries to the local index. Each writer numbers its packs consecutively (a series), so a poll reads pack heads until one is absent. `index.rs` calls this in each sync round.
 
 use bbb_bucket_client::{retry::Failure, stats::add};
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
@@ -6,9 +6,9 @@ use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use super::{
     entry::{PackId, SeriesId},
     index::Index,
-    inventory::{Inventory, confirm_absent},
+    inventory::{PackInventory, confirm_absent},
+    local_index::Freshness,
     pack_set::PackSet,
-    view::Freshness,
 };
 
 /// How many series are read at once, and how many packs of each.
@@ -23,7 +23,7 @@ impl Index {
         after: u64,
     ) -> Result<Vec<PackId>, Failure> {
         let reads: Vec<_> =
-            self.view().behind(freshness, after).map(|id| self.poll_series(id)).collect();
+            self.local().series_to_poll(freshness, after).map(|id| self.poll_series(id)).collect();
         let lost: Vec<_> = stream::iter(reads).buffered(CONCURRENT_SERIES).try_collect().await?;
         Ok(lost.into_iter().flatten().collect())
     }
@@ -31,8 +31,8 @@ impl Index {
     /// Retires the `lost` packs and the absent ones after them, so that the rest of their series can be read.
     pub(super) async fn retire_gaps(&self, lost: &[PackId]) -> Result<(), Failure> {
         let Some(first) = lost.first() else { return Ok(()) };
-        let ends: Vec<_> = lost.iter().map(|id| self.view().known_end(id.series)).collect();
-        let inventory = Inventory::list(&self.context).await?;
+        let ends: Vec<_> = lost.iter().map(|id| self.local().known_end(id.series)).collect();
+        let inventory = PackInventory::list(&self.context).await?;
         let absent = inventory.absent(
             lost.iter()
                 .zip(ends)
@@ -40,7 +40,7 @@ impl Index {
         );
         let lost: PackSet = lost.iter().copied().collect();
         confirm_absent(&self.context, &absent, &lost).await?;
-        self.note_lost_packs(
+        self.on_lost_packs(
             absent.union(&lost),
             format!("{} is missing", self.context.names.pack(*first)),
         );
@@ -49,33 +49,33 @@ impl Index {
 
     async fn poll_series(&self, series: SeriesId) -> Result<Option<PackId>, Failure> {
         if self.writer_has_no_more(series).await {
-            self.view().note_polled(series);
+            self.local().mark_polled(series);
             return Ok(None);
         }
         // Without the writer's count, a deleted pack would look like the end of the series.
-        let count = self.view().unread_count(series);
+        let count = self.local().unread_count(series);
         if let Some(count) = count {
-            let number = self.context.read_count(count.0).await?;
-            self.view().note_count(PackId { series, number }, count);
+            let number = self.context.read_count(count.object).await?;
+            self.local().record_count(PackId { series, number }, count);
         }
         let mut ahead = 1;
         loop {
-            self.view().skip_retired(series);
-            let Some((next, known)) = self.view().next_pack(series) else { return Ok(None) };
+            self.local().skip_retired(series);
+            let Some((next, known)) = self.local().next_pack(series) else { return Ok(None) };
             let count = known.saturating_add(1).max(ahead).min(MAX_PACKS_AT_ONCE);
             let ids = (0..count).map(|step| PackId { series, number: next.number + step });
             let heads = join_all(ids.clone().map(|id| self.context.read_head(id))).await;
             for (id, head) in ids.zip(heads) {
-                let is_retired = self.view().retired.all.packs.contains(id);
+                let is_retired = self.local().retired.all.packs.contains(id);
                 match head {
                     Ok(Ok(head)) => self.add(id, head.entries),
-                    Ok(Err(damage)) => self.skip(id, &damage.0),
+                    Ok(Err(damage)) => self.skip_damaged(id, &damage.0),
                     Err(Failure::Missing) if is_retired => self.add(id, Vec::new()),
                     Err(Failure::Missing) if id.number - next.number < known => {
                         return Ok(Some(id));
                     }
                     Err(Failure::Missing) => {
-                        self.view().note_polled(series);
+                        self.local().mark_polled(series);
                         return Ok(None);
                     }
                     Err(failure) => return Err(failure),
@@ -85,18 +85,18 @@ impl Index {
         }
     }
 
-    /// Whether a member says that it has begun no pack that the view lacks. The bucket then has none either.
+    /// Whether the writer confirms that it has started no pack that the local index lacks. That saves the request to the bucket.
     async fn writer_has_no_more(&self, series: SeriesId) -> bool {
         let Some(announcer) = self.announcer.get() else { return false };
-        if !self.view().is_followed(series) {
+        if !self.local().is_followed(series) {
             return false;
         }
         let begun = announcer.begun(series).await;
-        begun.zip(self.view().next_pack(series)).is_some_and(|(end, (next, _))| end <= next.number)
+        begun.zip(self.local().next_pack(series)).is_some_and(|(end, (next, _))| end <= next.number)
     }
 
-    /// Goes on without a pack, so that the rest of its series stays readable.
-    fn skip(&self, id: PackId, problem: &str) {
+    /// Skips a damaged pack, so that the rest of its series stays readable.
+    fn skip_damaged(&self, id: PackId, problem: &str) {
         add(&self.context.store.counters.damaged, 1);
         let key = self.context.names.pack(id);
         tracing::warn!(%key, problem, "A pack in the bucket is unreadable; its blobs and results count as missing");

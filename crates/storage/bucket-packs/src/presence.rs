@@ -1,5 +1,4 @@
-//! Asks the bucket whether packs still exist. Otherwise only a read or a sweep would find one deleted, and warm disks can
-//! spare the bucket all reads for days.
+//! Checks by HEAD requests that packs still exist: before an upload is skipped as a duplicate, and for a random sample of lookups. Otherwise only a read or garbage collection would notice a deleted pack, and with warm disk caches the bucket may see no read for days.
 
 use std::{
     sync::{
@@ -26,7 +25,7 @@ use super::{
 /// How many packs are remembered as present.
 const REMEMBERED_PACKS: usize = 4096;
 
-/// The requests for the existence of packs.
+/// Deduplicates and briefly caches the HEAD requests for packs.
 #[derive(Debug)]
 pub(super) struct PackChecks {
     context: Arc<Context>,
@@ -43,7 +42,7 @@ impl PackChecks {
         }
     }
 
-    /// Whether a pack has existed within the last lease.
+    /// Whether a pack has existed within the last [`LEASE`].
     pub(super) async fn exists(&self, id: PackId) -> Result<bool, Failure> {
         if self.seen.get(&id).is_some_and(|at| at.elapsed() < LEASE) {
             return Ok(true);
@@ -52,7 +51,7 @@ impl PackChecks {
         let head = async move {
             let began = Instant::now();
             let key = context.names.pack(id);
-            match context.reads.run(0, || context.store.head(&key)).await {
+            match context.read_hedger.run(/* body_bytes */ 0, || context.store.head(&key)).await {
                 Err(Failure::Missing) => Ok(None),
                 found => found.map(|_| Some(began)),
             }
@@ -62,10 +61,10 @@ impl PackChecks {
     }
 }
 
-/// Draws one of the packs whose entries are used, each with the same chance.
+/// Picks one of the recently used packs at random, however often each was used.
 #[derive(Debug, Default)]
 pub(super) struct PackSample {
-    /// Packs are ranked by their product with this number, and the highest is drawn.
+    /// A random multiplier that hashes pack IDs to ranks. The pack with the highest rank is drawn.
     factor: AtomicU64,
     rank: AtomicU64,
     drawn: Mutex<Option<Entry>>,
@@ -85,7 +84,7 @@ impl PackSample {
         }
     }
 
-    /// Waits for an offer, and then for more during `period`.
+    /// Collects offers for `period` after the first one, and returns an entry of the drawn pack.
     pub(super) async fn draw(&self, period: Duration) -> Entry {
         self.factor.store(bbb_sync::random() | 1, Relaxed);
         self.rank.store(0, Relaxed);

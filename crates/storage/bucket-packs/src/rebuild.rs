@@ -1,5 +1,4 @@
-//! Merges the tables of packs into the index, by the usual commit. That only adds to what the index says, so it is safe
-//! beside any other work.
+//! Rebuilds the bucket's index from the entry tables in the packs: after index pages were lost, or for `bucket check --repair`. It also indexes stray packs, which polling would never find. Both only add information and use the normal manifest commit, so they are safe beside any other work.
 
 use std::{collections::HashSet, mem, sync::Arc};
 
@@ -10,16 +9,16 @@ use prost::Message;
 use tokio::time;
 
 use super::{
-    ages::{Ages, UseFloor},
+    ages::{ExpiryRules, UseFloor},
     entry::{Entry, Location, PackId, Value, sort_and_merge},
     index::Index,
-    inventory::Inventory,
-    job::{Job, SavedProgress},
-    lookup::Scan,
+    inventory::PackInventory,
+    job::{MaintenanceJob, SavedProgress},
+    lookup::IndexScan,
     loose,
-    manifest::{Covered, Manifest, Run},
-    merge::{MAX_RUNS, checkpoint, publish, smallest},
-    runs::Merged,
+    manifest::{Manifest, SeriesCoverage, SortedRun},
+    merge::{MAX_RUNS, checkpoint, commit_runs, smallest},
+    runs::MergedRange,
     times::{GRACE_S, LEASE, TTL_S},
 };
 
@@ -32,42 +31,42 @@ const MAX_COMMITS: usize = 4;
 /// The items that `bucket check --repair` has found damaged.
 pub(super) type DamagedItems = HashSet<Location>;
 
-/// A rebuild, and how far it has read the tables.
+/// The saved progress of a rebuild.
 #[derive(Clone, PartialEq, Message)]
 struct Rebuild {
-    /// The manifest when it began. The rebuild replaces its runs.
+    /// The manifest at the start. The rebuild replaces its runs.
     #[prost(message, required, tag = "1")]
     base: Manifest,
     #[prost(uint32, tag = "2")]
     began_at: u32,
-    /// The temporary runs with the tables of the packs before the next one.
+    /// The entries of all packs before `next_series` and `next_number`.
     #[prost(message, repeated, tag = "3")]
-    parts: Vec<Run>,
+    temporary_runs: Vec<SortedRun>,
     #[prost(fixed64, tag = "4")]
     next_series: u64,
     #[prost(uint32, tag = "5")]
     next_number: u32,
 }
 
-/// Replaces all runs by their merge with the tables of all packs and with the loose objects. Goes on where another node
-/// has stopped, unless this is a `repair`, which leaves out those items.
+/// Replaces all sorted runs by their merge with the tables of all packs and with the loose objects. Resumes an interrupted rebuild, except for a `repair`, which starts afresh and drops the damaged items.
 ///
-/// The new run says all that the old ones did. It has their pages, or those of the runs that they were merged into, and
-/// what a lost page held comes from packs that were written before any of the rebuild's listings.
+/// No entry is lost: the new run includes the pages of the old runs or of their successors, and the entries of a lost page come from packs that were written before any of the rebuild's listings.
 pub(super) async fn rebuild(
     index: &Arc<Index>,
     repair: Option<&DamagedItems>,
 ) -> Result<(), Failure> {
     let context = &index.context;
-    let (mut saved, left) = SavedProgress::load::<Rebuild>(context, Job::Recovery).await?;
-    let base = Manifest::clone(&index.view().manifest);
+    let (mut saved, interrupted) =
+        SavedProgress::load::<Rebuild>(context, MaintenanceJob::Recovery).await?;
+    let base = Manifest::clone(&index.local().manifest);
     let now = context.now_s();
-    // With the time that a commit allows, the tables are then no older than the deletions that the index keeps.
-    let is_current = |left: &Rebuild| {
-        left.base.rebuild == base.rebuild && now.abs_diff(left.began_at) < GRACE_S / 4
+    // This limit, plus the time limit of a commit, keeps the tables younger than the tombstones that the index retains.
+    let is_current = |interrupted: &Rebuild| {
+        interrupted.base.rebuild == base.rebuild && now.abs_diff(interrupted.began_at) < GRACE_S / 4
     };
-    let left = left.filter(|left| repair.is_none() && is_current(left));
-    let mut rebuild = left.unwrap_or_else(|| Rebuild { base, began_at: now, ..Rebuild::default() });
+    let interrupted = interrupted.filter(|interrupted| repair.is_none() && is_current(interrupted));
+    let mut rebuild =
+        interrupted.unwrap_or_else(|| Rebuild { base, began_at: now, ..Rebuild::default() });
     let outcome = async {
         let began = ClockPair::now();
         let tables = read_tables(index, &mut rebuild, &mut saved).await?;
@@ -88,20 +87,22 @@ async fn read_tables<'a>(
     index: &'a Arc<Index>,
     rebuild: &mut Rebuild,
     saved: &mut SavedProgress<'_>,
-) -> Result<Tables<'a>, Failure> {
+) -> Result<TableSorter<'a>, Failure> {
     let context = &index.context;
-    let inventory = Inventory::list(context).await?;
-    index.renew().await?;
-    let retired = Arc::clone(&index.view().retired.all);
-    let is_wanted = |id: &PackId| !retired.packs.contains(*id) && !index.view().is_in_tail(*id);
+    let inventory = PackInventory::list(context).await?;
+    index.force_sync().await?;
+    let retired = Arc::clone(&index.local().retired.all);
+    let is_wanted = |id: &PackId| !retired.packs.contains(*id) && !index.local().is_in_tail(*id);
     let next = PackId { series: rebuild.next_series, number: rebuild.next_number };
-    let packs: Vec<_> = inventory.0.range(next..).map(|(id, _)| *id).filter(is_wanted).collect();
-    let mut tables = Tables { index, entries: Vec::new(), runs: rebuild.parts.clone() };
+    let packs: Vec<_> =
+        inventory.packs.range(next..).map(|(id, _)| *id).filter(is_wanted).collect();
+    let mut tables =
+        TableSorter { index, entries: Vec::new(), runs: rebuild.temporary_runs.clone() };
     for batch in packs.chunks(CONCURRENT_READS) {
         // The saved progress must not name runs that were merged and deleted since.
-        if saved.is_due() || tables.runs != rebuild.parts {
+        if saved.is_due() || tables.runs != rebuild.temporary_runs {
             tables.write().await?;
-            rebuild.parts.clone_from(&tables.runs);
+            rebuild.temporary_runs.clone_from(&tables.runs);
             (rebuild.next_series, rebuild.next_number) = (batch[0].series, batch[0].number);
             saved.save(rebuild).await;
         }
@@ -118,64 +119,68 @@ async fn read_tables<'a>(
 async fn combine(
     index: &Arc<Index>,
     rebuild: &Rebuild,
-    tables: Tables<'_>,
+    tables: TableSorter<'_>,
     damaged: &DamagedItems,
-) -> Result<Run, Failure> {
-    let Tables { entries, runs: parts, .. } = tables;
-    let ages = index.ages().await?;
-    let floor = ages.floor(index.context.registry.latest().await?);
-    let rules = &Combination { ages, floor, listed_at: rebuild.began_at, damaged };
-    let count = Run::total(&rebuild.base.runs).max(Run::total(&parts) + entries.len() as u64);
+) -> Result<SortedRun, Failure> {
+    let TableSorter { entries, runs: temporary_runs, .. } = tables;
+    let expiry = index.expiry().await?;
+    let floor = expiry.floor(index.context.registry.latest().await?);
+    let rules = &CombineRules { expiry, floor, listed_at: rebuild.began_at, damaged };
+    let count = SortedRun::total_entries(&rebuild.base.runs)
+        .max(SortedRun::total_entries(&temporary_runs) + entries.len() as u64);
     let new = index.runs.new_run(count);
-    let stored = index.runs.merge(&parts, entries, new.bits, 0..1 << new.bits).boxed();
-    let scan = Scan::new(index, new.bits, 0..1 << new.bits);
+    let stored = index.runs.merge(&temporary_runs, entries, new.bits, 0..1 << new.bits).boxed();
+    let scan = IndexScan::new(index, new.bits, 0..1 << new.bits);
     let pages = stream::try_unfold((scan, stored), move |(mut scan, mut stored)| async move {
         let Some((indexed, in_packs)) = scan.next().await?.zip(stored.try_next().await?) else {
             return Ok(None);
         };
-        Ok(Some((rules.combine(indexed, in_packs.whole()?), (scan, stored))))
+        Ok(Some((rules.combine(indexed, in_packs.into_complete()?), (scan, stored))))
     });
     let written = index.runs.write_pages(new, 0, pages.boxed()).await;
-    index.runs.delete(&parts).await;
+    index.runs.delete(&temporary_runs).await;
     if written.is_err() {
         index.runs.delete(&[new]).await;
     }
-    Ok(Run { entries: written?, ..new })
+    Ok(SortedRun { entries: written?, ..new })
 }
 
-/// Commits a rebuilt run. That is worth repeating, unless the node that got in the way has built on it.
+/// Commits a rebuilt run. Retries after a conflict, unless the other node's manifest already includes the run.
 async fn commit(
     index: &Arc<Index>,
     began: ClockPair,
     base: &Manifest,
-    new: Run,
+    new: SortedRun,
 ) -> Result<(), Failure> {
-    let before = index.view().manifest.rebuild;
+    let before = index.local().manifest.rebuild;
     let edit = |parent: &Manifest| {
         (parent.rebuild == before)
             .then(|| Manifest { rebuild: new.id, ..parent.replace_runs(&base.runs, new) })
     };
     for _ in 0..MAX_COMMITS {
-        match publish(index, began, &[], edit).await {
-            Err(Failure::Condition) if index.view().manifest.rebuild == new.id => return Ok(()),
-            Err(Failure::Condition) => {}
+        match commit_runs(index, began, &[], edit).await {
+            Err(Failure::Conflict) if index.local().manifest.rebuild == new.id => return Ok(()),
+            Err(Failure::Conflict) => {}
             outcome => return outcome.map(drop),
         }
     }
-    Err(Failure::Condition)
+    Err(Failure::Conflict)
 }
 
 /// Adds the listed packs that no reader would find, because their series has lost an earlier pack or its registration.
 /// Returns whether there were any.
-pub(super) async fn add_strays(index: &Arc<Index>, inventory: &Inventory) -> Result<bool, Failure> {
+pub(super) async fn index_stray_packs(
+    index: &Arc<Index>,
+    inventory: &PackInventory,
+) -> Result<bool, Failure> {
     let context = &index.context;
     let now = context.now_s();
-    index.renew().await?;
+    index.force_sync().await?;
     let mut has_gaps = false;
-    for (id, _) in inventory.0.iter().filter(|(_, pack)| pack.is_settled(now)) {
-        let mut view = index.view();
-        if view.next_pack(id.series).is_some_and(|(next, _)| next <= *id) {
-            view.note_position(PackId { number: id.number + 1, ..*id }, None);
+    for (id, _) in inventory.packs.iter().filter(|(_, pack)| pack.is_past_min_age(now)) {
+        let mut local = index.local();
+        if local.next_pack(id.series).is_some_and(|(next, _)| next <= *id) {
+            local.record_position(PackId { number: id.number + 1, ..*id }, None);
             has_gaps = true;
         }
     }
@@ -185,17 +190,17 @@ pub(super) async fn add_strays(index: &Arc<Index>, inventory: &Inventory) -> Res
     if strays(index, inventory).is_empty() {
         return Ok(has_gaps);
     }
-    // After this, their writers acknowledge nothing more in these series, unless they are registered again.
+    // After the lease, the writers of these series acknowledge no more packs in them, unless they register again.
     context.publish_change().await?;
     time::sleep(LEASE).await;
     let began = ClockPair::now();
-    let inventory = Inventory::list(context).await?;
+    let inventory = PackInventory::list(context).await?;
     index.reload().await?;
     let packs = strays(index, &inventory);
-    let ages = index.ages().await?;
-    let mut tables = Tables { index, entries: Vec::new(), runs: Vec::new() };
+    let expiry = index.expiry().await?;
+    let mut tables = TableSorter { index, entries: Vec::new(), runs: Vec::new() };
     for batch in packs.chunks(CONCURRENT_READS) {
-        tables.read(batch, |entry| !ages.is_evicted(entry)).await?;
+        tables.read(batch, |entry| !expiry.is_evicted(entry)).await?;
     }
     let new = index.runs.write(&tables.runs, tables.entries).await?;
     index.runs.delete(&tables.runs).await;
@@ -203,31 +208,31 @@ pub(super) async fn add_strays(index: &Arc<Index>, inventory: &Inventory) -> Res
         let mut manifest = Manifest { rebuild: new.id, ..parent.replace_runs(&[], new) };
         for id in &packs {
             let end = manifest.end(id.series).max(id.number + 1);
-            manifest.series.insert(id.series, Covered { end, closed_at: now });
+            manifest.series.insert(id.series, SeriesCoverage { end, closed_at: now });
         }
         Some(manifest)
     };
-    publish(index, began, &[new], edit).await?;
+    commit_runs(index, began, &[new], edit).await?;
     tracing::info!(packs = packs.len(), "Added packs to the bucket's index that it did not cover");
     Ok(true)
 }
 
-fn strays(index: &Index, inventory: &Inventory) -> Vec<PackId> {
-    let strays = inventory.0.iter().filter(|(id, pack)| {
-        let view = index.view();
-        view.standing(id.series).is_none() && !view.manifest.covers(**id, pack.written)
+fn strays(index: &Index, inventory: &PackInventory) -> Vec<PackId> {
+    let strays = inventory.packs.iter().filter(|(id, pack)| {
+        let local = index.local();
+        local.status(id.series).is_none() && !local.manifest.covers(**id, pack.written)
     });
     strays.map(|(id, _)| *id).collect()
 }
 
-/// Entries in memory, and in temporary runs once they are too many.
-struct Tables<'a> {
+/// An external sort of pack tables: entries stay in memory, and spill to temporary runs once they are too many.
+struct TableSorter<'a> {
     index: &'a Index,
     entries: Vec<Entry>,
-    runs: Vec<Run>,
+    runs: Vec<SortedRun>,
 }
 
-impl Tables<'_> {
+impl TableSorter<'_> {
     /// Reads the tables of `packs` at once.
     async fn read(
         &mut self,
@@ -265,23 +270,26 @@ impl Tables<'_> {
 }
 
 /// How a rebuild combines the index with the tables.
-struct Combination<'a> {
-    ages: Ages,
+struct CombineRules<'a> {
+    expiry: ExpiryRules,
     floor: UseFloor,
     listed_at: u32,
     damaged: &'a DamagedItems,
 }
 
-impl Combination<'_> {
-    fn combine(&self, indexed: Merged, mut stored: Vec<Entry>) -> Vec<Entry> {
-        let Merged { mut entries, missing } = indexed;
-        let has = |entries: &[Entry], key| entries.binary_search_by_key(&key, |it| it.key).is_ok();
+impl CombineRules<'_> {
+    fn combine(&self, indexed: MergedRange, mut stored: Vec<Entry>) -> Vec<Entry> {
+        let MergedRange { mut entries, missing } = indexed;
+        let has =
+            |entries: &[Entry], key| entries.binary_search_by_key(&key, |entry| entry.key).is_ok();
         let listed_version = u64::from(self.listed_at.saturating_sub(TTL_S)) * 1_000_000;
-        entries.retain(|it| {
-            it.value != Value::Loose || it.version > listed_version || has(&stored, it.key)
+        entries.retain(|entry| {
+            entry.value != Value::Loose || entry.version > listed_version || has(&stored, entry.key)
         });
         if missing.is_empty() {
-            stored.retain(|it| !self.ages.is_marked(it) || has(&entries, it.key));
+            stored.retain(|entry| {
+                !self.expiry.is_marked_for_eviction(entry) || has(&entries, entry.key)
+            });
         }
         entries.extend(stored);
         sort_and_merge(&mut entries);

@@ -1,4 +1,4 @@
-//! The records of one section and instance.
+//! Reads, writes and deletes the records (action results, log pages, asset records) of one instance in format 2. Unlike a blob, a record can be overwritten, so each write gets a version and the latest wins.
 
 use std::{
     sync::Arc,
@@ -12,37 +12,37 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::{
-    ages::Age,
+    ages::ExpiryStage,
     entry::{Entry, KeySpace, Location, Value},
     item::{self, MAX_MESSAGE_BYTES, StoredRecord},
-    items::{Items, compute},
-    pack::Addition,
-    uses::Uses,
-    view::Freshness,
+    items::{ItemStore, run_cpu_bound},
+    local_index::Freshness,
+    pack::PackInput,
+    uses::UseRecorder,
 };
 
-/// A node's clock that is further from the server's is taken to be wrong. The server's is only known to a second or two.
+/// A local clock that differs more from the server's counts as wrong. The server's time is known only to a second or two.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 
-/// The records of one section and instance.
+/// The records of one kind and instance.
 #[derive(Clone, Debug)]
-pub(super) struct NamedRecords {
-    pub(super) items: Arc<Items>,
-    pub(super) uses: Arc<Uses>,
+pub(super) struct InstanceRecords {
+    pub(super) items: Arc<ItemStore>,
+    pub(super) uses: Arc<UseRecorder>,
     pub(super) space: KeySpace,
 }
 
-impl NamedRecords {
+impl InstanceRecords {
     async fn current(&self, name: Digest) -> Result<Option<Entry>, Failure> {
-        self.items.index.get(self.space.key(name), Freshness::Usual).await
+        self.items.index.get(self.space.key(name), Freshness::Announced).await
     }
 
     /// The entry of a record that has not expired. Counts as a use.
     pub(super) async fn locate(&self, name: Digest) -> Result<Option<Entry>, Failure> {
         let Some(entry) = self.current(name).await?.filter(Entry::exists) else { return Ok(None) };
-        let age = self.items.index.ages().await?.of(&entry);
-        self.uses.note(entry, age);
-        Ok((age < Age::Dead).then_some(entry))
+        let age = self.items.index.expiry().await?.stage(&entry);
+        self.uses.enqueue(entry, age);
+        Ok((age < ExpiryStage::Dead).then_some(entry))
     }
 
     /// The record of an entry, unless it is gone.
@@ -52,7 +52,7 @@ impl NamedRecords {
         if let Some(message) = cache.get(&location) {
             return Ok(Some(message));
         }
-        // The item may have been replaced meanwhile. Only a newer record then stands under an outdated location.
+        // If the item was replaced meanwhile, the newer record is cached under the old location, which is harmless.
         let message = Box::pin(self.read(entry))
             .await?
             .map(|record| Arc::new(record.message.unwrap_or_default()));
@@ -80,12 +80,12 @@ impl NamedRecords {
         {
             return Ok(());
         }
-        let mut addition =
+        let mut input =
             self.encode(name, StoredRecord::new(&self.space, name, message), known).await?;
         if let Some(version) = accepted {
-            addition.entry.version = version.max(known.map_or(0, |known| known.version + 1));
+            input.entry.version = version.max(known.map_or(0, |known| known.version + 1));
         }
-        self.items.writer.append(vec![addition]).await.map_err(failed)
+        self.items.writer.append(vec![input]).await.map_err(failed)
     }
 
     /// The version that stands for a past `time` on this node's clock.
@@ -102,7 +102,7 @@ impl NamedRecords {
         name: Digest,
         record: StoredRecord,
         known: Option<Entry>,
-    ) -> Result<Addition> {
+    ) -> Result<PackInput> {
         let size_bytes = record.encoded_len() as u64;
         if size_bytes > MAX_MESSAGE_BYTES {
             let what = format!("results are limited to {MAX_MESSAGE_BYTES} bytes");
@@ -113,11 +113,11 @@ impl NamedRecords {
         let key = self.space.key(name);
         let compress = context.settings.compress;
         let item =
-            compute(size_bytes, move || item::encode(key, &record.encode_to_vec(), compress));
+            run_cpu_bound(size_bytes, move || item::encode(key, &record.encode_to_vec(), compress));
         let item = item.await.map_err(|failure| failure.into_error("encoding", name))?;
         let value = Value::Packed(Location::default());
         let entry = self.items.new_entry(key, self.space.kind, known, value, size_bytes);
-        Ok(Addition::new(entry, memory.holding(item)))
+        Ok(PackInput::new(entry, memory.holding(item)))
     }
 
     pub(super) async fn delete(&self, name: Digest) -> Result<(), Failure> {

@@ -1,4 +1,4 @@
-//! Copies the items that are still in use out of sparse or small packs.
+//! The step of garbage collection that copies the live items out of sparse or small packs, at a limited rate, so that those packs can be deleted.
 //!
 //! The copies are ordinary writes of this node. Each replaces exactly the entry that it was made from, so it loses to
 //! any newer write. A reader that finds the old pack gone catches up and reads the copy.
@@ -13,13 +13,13 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{self, Instant};
 
 use super::{
-    ages::Ages,
+    ages::ExpiryRules,
     context::Context,
     entry::{Entry, PackId, Value},
     garbage::{SparsePack, delete_packs},
     item,
-    items::Items,
-    pack::{Addition, Head, slice},
+    items::ItemStore,
+    pack::{PackHead, PackInput, slice},
 };
 
 /// The rate at which packs are read for copying.
@@ -34,11 +34,11 @@ const CONCURRENT_READS: usize = 16;
 /// The most packs in one batch.
 const MAX_BATCH: usize = 1024;
 
-/// Repacks one batch from the end of `packs`, and removes it there. Deletes its packs if the bucket `lacks_space`.
+/// Repacks one batch from the end of `packs`, and removes it from that list. Deletes the old packs at once if the bucket `lacks_space`.
 pub(super) async fn repack_next(
-    items: &Items,
+    items: &ItemStore,
     packs: &mut Vec<SparsePack>,
-    ages: &Ages,
+    expiry: &ExpiryRules,
     lacks_space: bool,
 ) -> Result<(), Failure> {
     let began = Instant::now();
@@ -52,7 +52,7 @@ pub(super) async fn repack_next(
     }
     let paced_bytes: u64 = batch.iter().map(|(_, size)| MIN_PACK_BYTES.max(*size)).sum();
     let left = packs.len() - batch.len();
-    let copied = copy(items, batch, ages).await?;
+    let copied = copy(items, batch, expiry).await?;
     if lacks_space {
         delete_packs(&items.context, &copied).await?;
     }
@@ -63,9 +63,9 @@ pub(super) async fn repack_next(
 
 /// Returns the packs that are no longer needed.
 async fn copy(
-    items: &Items,
+    items: &ItemStore,
     packs: Vec<(PackId, u64)>,
-    ages: &Ages,
+    expiry: &ExpiryRules,
 ) -> Result<Vec<PackId>, Failure> {
     let context = &items.context;
     let size_bytes: u64 = packs.iter().map(|(_, size_bytes)| size_bytes).sum();
@@ -82,13 +82,15 @@ async fn copy(
     let current = items.index.look_up_stored(&keys).await?;
     let mut copies = Vec::new();
     for ((stored, item), current) in stored.into_iter().zip(current) {
-        match (current.filter(|current| current.value == stored.value && ages.keeps(current)), item)
-        {
+        match (
+            current.filter(|current| current.value == stored.value && expiry.keeps(current)),
+            item,
+        ) {
             (Some(current), Some(item)) => {
-                copies.push(Addition::new(current.moved_to(current.value), item));
+                copies.push(PackInput::new(current.moved_to(current.value), item));
             }
             (Some(current), None) => {
-                copies.push(items.removal(current, "has a wrong checksum").into());
+                copies.push(items.tombstone_for_damaged(current, "has a wrong checksum").into());
             }
             (None, _) => {}
         }
@@ -101,7 +103,7 @@ pub(super) type StoredItem = (Entry, Option<Bytes>);
 
 /// Reads a pack. Returns `None` if another node has deleted it, or its table is damaged or has unknown entries.
 async fn read(
-    items: &Items,
+    items: &ItemStore,
     id: PackId,
     size_bytes: u64,
 ) -> Result<Option<(PackId, Vec<StoredItem>)>, Failure> {
@@ -124,7 +126,7 @@ pub(super) async fn read_pack(
     id: PackId,
     size_bytes: u64,
 ) -> Result<Result<Vec<StoredItem>, Damage>, Failure> {
-    // What the last read found, if only items were damaged.
+    // The items of the last read, if its table was intact.
     let last = Mutex::new(None);
     let parse = |pack: &Bytes| {
         *lock(&last) = None;
@@ -134,7 +136,7 @@ pub(super) async fn read_pack(
                 .filter(|item| item::verify(entry.key, item).is_ok())
                 .map(|item| pack.slice_ref(item)),
         };
-        let entries = Head::parse(id, pack)?.entries;
+        let entries = PackHead::parse(id, pack)?.entries;
         let stored: Vec<_> = entries.into_iter().map(|entry| (entry, item_of(&entry))).collect();
         if stored.iter().all(|(_, item)| item.is_some()) {
             return Ok(stored);

@@ -1,7 +1,6 @@
-//! *Retired* packs are gone, or about to be deleted. An entry that points into one counts as deleted. Does no I/O.
+//! Tracks *retired* packs: those that are lost, deleted or about to be deleted. An index entry that points into one counts as deleted, so a pack can go without a rewrite of the index. Does no I/O.
 //!
-//! Nodes tell each other of them by *notices* in the folder `state`. All notices count together, so they need no commit.
-//! They only repeat what a listing of the packs shows, so one that is lost is derived again.
+//! Nodes publish retired packs as [`RetirementNotice`] objects in `state/`. The union of all notices applies, so they need no commit. A lost notice can be derived again from a listing of the packs.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,20 +11,20 @@ use super::{
     pack_set::PackSet,
 };
 
-/// The content of a notice.
+/// An object in `state/` that lists retired packs.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(super) struct Notice {
+pub(super) struct RetirementNotice {
     #[prost(message, required, tag = "1")]
     pub(super) packs: PackSet,
     /// A large blob that was last used before this time may lack a chunk. A later use has found all of them.
     #[prost(uint32, tag = "2")]
     pub(super) verify_before: u32,
-    /// When the last recovery began that has finished.
+    /// The start time of the last completed recovery.
     #[prost(uint32, tag = "3")]
     pub(super) recovered_at: u32,
 }
 
-impl Notice {
+impl RetirementNotice {
     pub(super) fn union(&self, other: &Self) -> Self {
         Self {
             packs: self.packs.union(&other.packs),
@@ -34,7 +33,7 @@ impl Notice {
         }
     }
 
-    /// What a merged entry counts as. The deletion still hides older versions, and loses to a copy of its item.
+    /// Turns an entry in a retired pack into a tombstone. The tombstone still hides older versions, and loses to a repacked copy of the item.
     pub(super) fn apply(&self, entry: Entry) -> Entry {
         let is_retired = entry.value.location().is_some_and(|at| self.packs.contains(at.pack));
         if is_retired { Entry { value: Value::Deleted, ..entry } } else { entry }
@@ -42,39 +41,38 @@ impl Notice {
 }
 
 /// Notices by their random names.
-pub(super) type Notices = BTreeMap<u64, Arc<Notice>>;
+pub(super) type RetirementNotices = BTreeMap<u64, Arc<RetirementNotice>>;
 
 /// The retired packs that one node knows.
 #[derive(Debug, Default)]
-pub(super) struct Retired {
-    pub(super) published: Notices,
-    /// What this node has found out and no notice may say yet.
-    own: Notice,
-    /// The union of both.
-    pub(super) all: Arc<Notice>,
+pub(super) struct RetiredPacks {
+    pub(super) published: RetirementNotices,
+    /// Losses that this node has found, and that may not be published yet.
+    unpublished: RetirementNotice,
+    /// The union of `published` and `unpublished`.
+    pub(super) all: Arc<RetirementNotice>,
 }
 
-impl Retired {
-    pub(super) fn add_own(&mut self, notice: &Notice) {
-        self.own = self.own.union(notice);
+impl RetiredPacks {
+    pub(super) fn add_unpublished(&mut self, notice: &RetirementNotice) {
+        self.unpublished = self.unpublished.union(notice);
         self.all = Arc::new(self.all.union(notice));
     }
 
     /// Relies on the notices alone, after a recovery.
-    pub(super) fn forget_own(&mut self) {
-        self.own = Notice::default();
+    pub(super) fn clear_unpublished(&mut self) {
+        self.unpublished = RetirementNotice::default();
         self.combine();
     }
 
-    /// Takes over the notices of a listing. Returns `false` if they are lost: nodes delete one only after its successor is
-    /// written.
-    pub(super) fn adopt(&mut self, listed: Notices) -> bool {
+    /// Replaces the published notices by those of a new listing. Returns `false` if all have vanished. That is a loss, because nodes delete a notice only after writing its successor.
+    pub(super) fn adopt(&mut self, listed: RetirementNotices) -> bool {
         if listed.keys().eq(self.published.keys()) {
             return true;
         }
         let has_successor = !listed.is_empty();
         if !has_successor {
-            self.own = Notice::clone(&self.all);
+            self.unpublished = RetirementNotice::clone(&self.all);
         }
         self.published = listed;
         self.combine();
@@ -82,7 +80,8 @@ impl Retired {
     }
 
     fn combine(&mut self) {
-        self.all =
-            Arc::new(self.published.values().fold(self.own.clone(), |all, it| all.union(it)));
+        self.all = Arc::new(
+            self.published.values().fold(self.unpublished.clone(), |all, it| all.union(it)),
+        );
     }
 }

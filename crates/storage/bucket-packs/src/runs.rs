@@ -1,4 +1,4 @@
-//! Reads, merges and writes runs. Lookups cache their pages in memory, and those of large runs on the node's disk.
+//! Reads, merges and writes the sorted runs of the bucket's index. A run is split by key prefix into pages, one object each, so a lookup reads one page per run. Lookups cache pages in memory, and those of large runs also on the node's disk.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,14 +22,14 @@ use tokio::sync::Semaphore;
 use super::{
     context::Context,
     entry::{ENTRY_BYTES, Entry, Key, sort_and_merge},
-    manifest::{MAX_BITS, Page, PageId, Run},
+    manifest::{MAX_BITS, Page, PageId, SortedRun},
 };
 
 /// The most entries in a page on average: 240 kB. Pages are smaller if the memory would hold fewer than [`MIN_CACHED_PAGES`].
 const PAGE_ENTRIES: u64 = 4096;
 const MIN_CACHED_PAGES: u64 = 4;
 
-/// How many pages of the usual size make one step of a survey or a merge.
+/// How many pages of the usual size make one step of a usage scan or a merge.
 const STEP_PAGES: u64 = 64;
 
 /// How many pages all lookups read at once.
@@ -47,23 +47,23 @@ type WantedPages = BTreeMap<(PageId, u32), Vec<usize>>;
 
 /// The entries of one range of keys, in order.
 #[derive(Debug, Default)]
-pub(super) struct Merged {
+pub(super) struct MergedRange {
     pub(super) entries: Vec<Entry>,
     /// The pages for this range that are deleted or damaged.
     pub(super) missing: Vec<PageId>,
 }
 
-impl Merged {
-    pub(super) fn whole(self) -> Result<Vec<Entry>, Failure> {
+impl MergedRange {
+    pub(super) fn into_complete(self) -> Result<Vec<Entry>, Failure> {
         if self.missing.is_empty() { Ok(self.entries) } else { Err(Failure::Missing) }
     }
 }
 
-/// The pages of all runs.
-pub(super) struct Runs {
+/// Access to the pages of all sorted runs, with their caches.
+pub(super) struct SortedRuns {
     context: Arc<Context>,
     memory: Cache<PageId, Page, PageWeight>,
-    /// The records of a node's disk. Beside a bucket it has no other use for their namespace of assets.
+    /// The disk cache for pages. It shares the namespace of assets, which a node with a bucket does not otherwise use on its disk.
     pub(super) disk: OnceLock<Arc<dyn Records>>,
     loading: SingleFlight<PageId, Result<Page, Failure>>,
     permits: Semaphore,
@@ -79,7 +79,7 @@ impl Weighter<PageId, Page> for PageWeight {
     }
 }
 
-impl Runs {
+impl SortedRuns {
     pub(super) fn new(context: &Arc<Context>, memory_bytes: u64) -> Arc<Self> {
         let pages = (memory_bytes >> 18).max(1) as usize;
         Arc::new(Self {
@@ -93,11 +93,10 @@ impl Runs {
         })
     }
 
-    /// Merges what `runs` have for each of `keys` into `found`. Reads each page at most once.
-    /// Returns the pages that are deleted or damaged.
+    /// Looks up `keys` in `runs`, and merges the entries into `found`. Reads each page at most once. Returns the pages that are deleted or damaged.
     pub(super) async fn look_up(
         self: &Arc<Self>,
-        runs: &[Run],
+        runs: &[SortedRun],
         keys: &[Key],
         found: &mut [Option<Entry>],
     ) -> Result<Vec<PageId>, Failure> {
@@ -147,7 +146,7 @@ impl Runs {
     }
 
     /// Reads the pages of the small ones among `runs`, so that no lookup has to wait for them.
-    pub(super) async fn read_ahead(self: &Arc<Self>, runs: &[Run]) {
+    pub(super) async fn read_ahead(self: &Arc<Self>, runs: &[SortedRun]) {
         let small = runs.iter().filter(|run| run.bits <= SMALL_BITS);
         let pages: Vec<_> = small.flat_map(|run| run.pages()).map(|id| self.page(id, 0)).collect();
         // The lookup that needs a page reports its failure.
@@ -191,12 +190,12 @@ impl Runs {
     }
 
     /// An empty run with enough pages for `entries`.
-    pub(super) fn new_run(&self, entries: u64) -> Run {
+    pub(super) fn new_run(&self, entries: u64) -> SortedRun {
         let bits = entries.div_ceil(self.page_entries).next_power_of_two().ilog2().min(MAX_BITS);
-        Run { id: bbb_sync::random(), bits, entries: 0 }
+        SortedRun { id: bbb_sync::random(), bits, entries: 0 }
     }
 
-    /// The ranges of one step that begins at `next`, out of `1 << bits`.
+    /// The key ranges, out of `1 << bits`, of the scan or merge step that begins at `next`.
     pub(super) fn step(&self, bits: u32, next: u32) -> Range<u32> {
         let count = (STEP_PAGES * self.page_entries).div_ceil(PAGE_ENTRIES);
         next..(next + count as u32).min(1 << bits)
@@ -205,17 +204,17 @@ impl Runs {
     /// Merges `runs` and `extra` for the given ranges of keys, out of `1 << bits`. Bypasses the caches.
     pub(super) fn merge(
         &self,
-        runs: &[Run],
+        runs: &[SortedRun],
         mut extra: Vec<Entry>,
         bits: u32,
         numbers: Range<u32>,
-    ) -> impl Stream<Item = Result<Merged, Failure>> + Send + use<> {
+    ) -> impl Stream<Item = Result<MergedRange, Failure>> + Send + use<> {
         sort_and_merge(&mut extra);
         let inputs: Vec<_> = runs.iter().map(|run| self.input(*run, bits, &numbers)).collect();
         let state = (inputs, VecDeque::from(extra), numbers);
         stream::try_unfold(state, move |(mut inputs, mut extra, mut numbers)| async move {
             let Some(number) = numbers.next() else { return Ok(None) };
-            let mut merged = Merged::default();
+            let mut merged = MergedRange::default();
             take_range(&mut extra, bits, number, &mut merged);
             for input in &mut inputs {
                 input.take(bits, number, &mut merged).await?;
@@ -227,7 +226,7 @@ impl Runs {
         })
     }
 
-    fn input(&self, run: Run, bits: u32, numbers: &Range<u32>) -> Input {
+    fn input(&self, run: SortedRun, bits: u32, numbers: &Range<u32>) -> MergeInput {
         let context = Arc::clone(&self.context);
         let read = move |number| {
             let context = Arc::clone(&context);
@@ -240,25 +239,29 @@ impl Runs {
         let wanted = pages_for(run, bits, numbers);
         let next = wanted.start;
         let pages = stream::iter(wanted).map(read).buffered(MERGE_READS).boxed();
-        Input { run, next, missing: None, entries: VecDeque::new(), pages }
+        MergeInput { run, next, missing: None, entries: VecDeque::new(), pages }
     }
 
     /// Writes a new run in one go: the merge of `runs` and `extra`.
-    pub(super) async fn write(&self, runs: &[Run], extra: Vec<Entry>) -> Result<Run, Failure> {
-        let run = self.new_run(Run::total(runs) + extra.len() as u64);
+    pub(super) async fn write(
+        &self,
+        runs: &[SortedRun],
+        extra: Vec<Entry>,
+    ) -> Result<SortedRun, Failure> {
+        let run = self.new_run(SortedRun::total_entries(runs) + extra.len() as u64);
         let pages = self.merge(runs, extra, run.bits, 0..1 << run.bits);
         let written =
-            self.write_pages(run, 0, pages.and_then(|it| ready(it.whole())).boxed()).await;
+            self.write_pages(run, 0, pages.and_then(|it| ready(it.into_complete())).boxed()).await;
         if let Err(Failure::Full(_)) = written {
             self.delete(&[run]).await;
         }
-        Ok(Run { entries: written?, ..run })
+        Ok(SortedRun { entries: written?, ..run })
     }
 
     /// Writes the pages of a run from the number `first` on. Returns how many entries they have.
     pub(super) async fn write_pages(
         &self,
-        run: Run,
+        run: SortedRun,
         first: u32,
         mut pages: BoxStream<'_, Result<Vec<Entry>, Failure>>,
     ) -> Result<u64, Failure> {
@@ -276,8 +279,8 @@ impl Runs {
         Ok(count)
     }
 
-    /// Deletes runs that no manifest can name any more. A sweep finds what this leaves.
-    pub(super) async fn delete(&self, runs: &[Run]) {
+    /// Deletes runs that no manifest can name any more. A sweep removes any page whose delete fails.
+    pub(super) async fn delete(&self, runs: &[SortedRun]) {
         let pages = runs.iter().flat_map(|run| run.pages());
         let keys: Vec<_> = pages.map(|id| self.context.names.page(id)).collect();
         self.context.store.delete_all(&keys).await;
@@ -285,8 +288,8 @@ impl Runs {
 }
 
 /// One sorted input of a merge.
-struct Input {
-    run: Run,
+struct MergeInput {
+    run: SortedRun,
     /// The number of the next page in `pages`.
     next: u32,
     /// The last page that could not be read.
@@ -295,9 +298,14 @@ struct Input {
     pages: BoxStream<'static, Result<Page, Failure>>,
 }
 
-impl Input {
+impl MergeInput {
     /// Moves the entries of one range to `merged`.
-    async fn take(&mut self, bits: u32, number: u32, merged: &mut Merged) -> Result<(), Failure> {
+    async fn take(
+        &mut self,
+        bits: u32,
+        number: u32,
+        merged: &mut MergedRange,
+    ) -> Result<(), Failure> {
         let wanted = pages_for(self.run, bits, &(number..number + 1));
         while self.next < wanted.end {
             match self.pages.next().await {
@@ -315,19 +323,19 @@ impl Input {
 }
 
 /// The pages of a run that have keys of the given ranges, out of `1 << bits`.
-fn pages_for(run: Run, bits: u32, numbers: &Range<u32>) -> Range<u32> {
+fn pages_for(run: SortedRun, bits: u32, numbers: &Range<u32>) -> Range<u32> {
     let [start, end] = [numbers.start, numbers.end].map(|number| u64::from(number) << run.bits);
     (start >> bits) as u32..end.div_ceil(1 << bits) as u32
 }
 
-fn take_range(sorted: &mut VecDeque<Entry>, bits: u32, number: u32, merged: &mut Merged) {
+fn take_range(sorted: &mut VecDeque<Entry>, bits: u32, number: u32, merged: &mut MergedRange) {
     sorted.drain(..sorted.partition_point(|entry| entry.key.page(bits) < number));
     merged
         .entries
         .extend(sorted.drain(..sorted.partition_point(|entry| entry.key.page(bits) == number)));
 }
 
-impl fmt::Debug for Runs {
+impl fmt::Debug for SortedRuns {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Runs").field("cached_bytes", &self.memory.weight()).finish()
     }

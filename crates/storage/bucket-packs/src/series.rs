@@ -1,4 +1,4 @@
-//! The series that this node writes: its registration, and the path of a pack from its write to its acknowledgement.
+//! The life cycle of this node's series, the consecutively numbered packs that it writes. It registers the series in the bucket so that other nodes poll it, renews the registration, uploads and announces each pack, and marks the end. `writer.rs` decides what goes into the packs.
 
 use std::sync::{
     Arc,
@@ -18,8 +18,8 @@ use super::{
     entry::{PackId, SeriesId},
     index::Index,
     manifest::registration,
-    names::{Standing, StateObject},
-    pack::{Head, Pack},
+    names::{SeriesStatus, StateObject},
+    pack::{Pack, PackHead},
     times::{LEASE, MAX_WRITE_DELAY, RENEW_EVERY},
 };
 
@@ -56,8 +56,8 @@ impl OwnSeries {
         series.register().await?;
         index.context.publish_change().await?;
         series.opened = Instant::now();
-        index.view().begun = 0;
-        index.view().own = Some(series.id);
+        index.local().begun = 0;
+        index.local().own = Some(series.id);
         if let Err(failure) = index.reload().await {
             series.end().await;
             return Err(failure);
@@ -70,7 +70,10 @@ impl OwnSeries {
         let context = &self.index.context;
         let key = context.names.state(StateObject::Series(self.id));
         let content = registration(self.end.load(Relaxed));
-        context.writes.run(0, || context.store.put(&key, content.clone().into())).await
+        context
+            .write_hedger
+            .run(/* body_bytes */ 0, || context.store.put(&key, content.clone().into()))
+            .await
     }
 
     /// Keeps the series registered. Returns when it has lapsed.
@@ -93,19 +96,19 @@ impl OwnSeries {
 
     /// Whether other nodes will read a pack that is written now.
     pub(super) fn is_usable(&self) -> bool {
-        self.index.is_registered() && self.index.view().is_own_open()
+        self.index.is_registered() && self.index.local().is_own_open()
     }
 
     /// Writes a pack. Several may be written at once.
-    pub(super) async fn write(&self, Pack { head, rest }: Pack) -> Result<Head, Failure> {
+    pub(super) async fn write(&self, Pack { head, rest }: Pack) -> Result<PackHead, Failure> {
         let mut buffers = vec![head.bytes.clone()];
         let is_small = |item: &Bytes| item.len() < MIN_SEPARATE_BYTES;
         for items in rest.chunk_by(|one, next| is_small(one) && is_small(next)) {
             buffers.push(if let [item] = items { item.clone() } else { items.concat().into() });
         }
         {
-            let mut view = self.index.view();
-            view.begun = view.begun.max(head.id.number + 1);
+            let mut local = self.index.local();
+            local.begun = local.begun.max(head.id.number + 1);
         }
         let context = &self.index.context;
         let written =
@@ -114,18 +117,18 @@ impl OwnSeries {
         written.map(|()| head)
     }
 
-    /// Makes a written pack known. Call it for one pack at a time, in order. The pack may then be acknowledged.
-    pub(super) async fn publish(&self, head: Head) -> Result<(), Failure> {
-        if self.opened.elapsed() < LEASE && self.index.view().has_unannounced() {
+    /// Makes a written pack visible to the lookups of all nodes, after which its writes may be acknowledged. Call it for one pack at a time, in order.
+    pub(super) async fn publish(&self, head: PackHead) -> Result<(), Failure> {
+        if self.opened.elapsed() < LEASE && self.index.local().has_unannounced() {
             time::sleep_until(self.opened + LEASE).await;
         }
         wake_readers(&self.index, self.id).await?;
-        let standing = self.index.view().standing(self.id);
-        if !self.index.is_registered() || standing.is_none_or(|it| it >= Standing::Ended) {
+        let status = self.index.local().status(self.id);
+        if !self.index.is_registered() || status.is_none_or(|it| it >= SeriesStatus::Ended) {
             return Err(Failure::unknown("this node's registration in the bucket has lapsed"));
         }
         self.index.context.cache_items(&head);
-        let Head { id: id @ PackId { series, number }, entries, mut bytes } = head;
+        let PackHead { id: id @ PackId { series, number }, entries, mut bytes } = head;
         self.end.store(number + 1, Relaxed);
         self.index.add(id, entries);
         if let Some(announcer) = self.index.announcer.get() {
@@ -133,7 +136,7 @@ impl OwnSeries {
                 bytes = Bytes::new();
             }
             let position = Position { series, end: number + 1 };
-            // A member that missed it may not know this series yet, and so would not read it.
+            // A member that missed the announcement may not know this series until its lease ends.
             if !announcer.announce(Announcement { position, head: bytes }).await {
                 time::sleep_until(self.opened + LEASE).await;
             }
@@ -141,10 +144,10 @@ impl OwnSeries {
         Ok(())
     }
 
-    /// Gives up the series, and tells other nodes that they need not read on. If that fails, it lapses.
+    /// Ends the series, so that other nodes stop polling it. If that fails, the registration lapses.
     pub(super) async fn end(&self) {
         self.index.set_registered(None);
-        self.index.view().own = None;
+        self.index.local().own = None;
         let context = Arc::clone(&self.index.context);
         let count = self.end.load(Relaxed);
         if !self.has_failed.load(Relaxed) {

@@ -1,11 +1,10 @@
-//! A *sweep* frees the space of what has expired or was replaced. It saves its progress, and any node resumes it.
+//! Garbage collection for format 2. One pass, a *sweep*, frees the space of expired and replaced items. It saves its progress in the bucket, so any node can resume it.
 //!
-//! 1. It surveys the index, and lists the packs.
-//! 2. It retires and deletes the unused packs.
-//! 3. It compacts the index, if enough of that is outdated.
-//! 4. It copies what is in use out of sparse and small packs. The next sweep finds those unused, so a copy of the bucket
-//!    that takes less time than lies between two sweeps has each item in one place or the other.
-//! 5. It commits that it has finished, and what a size limit evicts next.
+//! 1. Count the live bytes in each pack from the index, and list the packs.
+//! 2. Publish the unused packs as retired, and delete them.
+//! 3. Compact the index, if enough of its entries are outdated.
+//! 4. Copy the live items out of sparse and small packs. Those packs stay until the next sweep, so a backup that takes less than the sweep interval has each item in one place or the other.
+//! 5. Commit a manifest with the end time of the sweep, and the next eviction for `--bucket_size`.
 
 use std::sync::Arc;
 
@@ -14,38 +13,38 @@ use bbb_bucket_layout::clock_jump::ClockPair;
 use prost::Message;
 
 use super::{
-    ages::Ages,
+    ages::ExpiryRules,
     eviction::Eviction,
     garbage::{self, Garbage, SparsePack},
     index::Index,
-    inventory::Inventory,
-    items::Items,
-    job::{Job, SavedProgress},
+    inventory::PackInventory,
+    items::ItemStore,
+    job::{MaintenanceJob, SavedProgress},
     loose,
-    manifest::{Manifest, Run},
-    merge::{checkpoint, compact, publish},
-    rebuild::add_strays,
-    recovery::{find_absent, published},
+    manifest::{Manifest, SortedRun},
+    merge::{checkpoint, commit_runs, compact},
+    rebuild::index_stray_packs,
+    recovery::{find_absent, published_notices},
     repack::repack_next,
-    retired::Notice,
-    survey::{Rules, Survey},
+    retired::RetirementNotice,
     times::TTL_S,
+    usage_scan::{SweepRules, UsageScan},
 };
 
 /// The index is compacted when less than this share of its entries is current, in percent.
 const MIN_CURRENT_PERCENT: u64 = 75;
 
-/// A sweep, and how far it has come.
+/// The saved progress of a sweep.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Sweep {
     #[prost(message, required, tag = "1")]
-    survey: Survey,
-    /// The notices from before the survey, which finds all that they still have to say.
+    usage: UsageScan,
+    /// The retirement notices from before the scan. The sweep's own notice replaces them.
     #[prost(fixed64, repeated, tag = "2")]
     notices: Vec<u64>,
     /// Set once the unused packs are deleted.
     #[prost(message, optional, tag = "3")]
-    retired: Option<Notice>,
+    retired: Option<RetirementNotice>,
     /// The packs that are left to repack, from the last on.
     #[prost(message, repeated, tag = "4")]
     sparse: Vec<SparsePack>,
@@ -58,19 +57,20 @@ pub(super) struct Sweep {
     repacked: u64,
 }
 
-/// Finishes the sweep that a node has left, or else does a new one.
-pub(super) async fn sweep(items: &Items) -> Result<(), Failure> {
-    let Items { context, index, .. } = items;
+/// Resumes an interrupted sweep, or else runs a new one.
+pub(super) async fn sweep(items: &ItemStore) -> Result<(), Failure> {
+    let ItemStore { context, index, .. } = items;
     context.clock.check().await?;
-    let (mut saved, left) = SavedProgress::load::<Sweep>(context, Job::Sweep).await?;
-    let mut sweep = match left {
-        Some(left) if left.survey.rules.hold(index).await? => left,
+    let (mut saved, interrupted) =
+        SavedProgress::load::<Sweep>(context, MaintenanceJob::Sweep).await?;
+    let mut sweep = match interrupted {
+        Some(interrupted) if interrupted.usage.rules.are_valid(index).await? => interrupted,
         _ => Sweep::begin(index).await?,
     };
     let outcome = sweep.run(items, &mut saved).await;
     match outcome {
         Ok(()) => saved.delete().await,
-        Err(_) if sweep.survey.is_partial => saved.delete().await,
+        Err(_) if sweep.usage.is_partial => saved.delete().await,
         Err(_) => saved.save(&sweep).await,
     }
     outcome
@@ -86,61 +86,67 @@ impl Sweep {
         let limit_bytes = context.settings.limit_bytes.unwrap_or(u64::MAX);
         if base.evicts_below(limit_bytes) || base.evicted_before > now {
             let cancel = |parent: &Manifest| Some(parent.without_eviction());
-            publish(index, ClockPair::now(), &[], cancel).await?;
+            commit_runs(index, ClockPair::now(), &[], cancel).await?;
             tracing::info!(
                 limit_bytes = base.evicted_for_bytes,
                 "Cancelled the eviction for an earlier --bucket_size"
             );
             base = base.without_eviction();
         }
-        let survey = Survey::new(Rules::new(now, policy, base));
-        Ok(Self { survey, notices: published(index).1, ..Self::default() })
+        let usage = UsageScan::new(SweepRules::new(now, policy, base));
+        Ok(Self { usage, notices: published_notices(index).ids, ..Self::default() })
     }
 
-    async fn run(&mut self, items: &Items, saved: &mut SavedProgress<'_>) -> Result<(), Failure> {
-        let Items { context, index, .. } = items;
-        while !self.survey.is_done() && !self.survey.is_partial {
+    async fn run(
+        &mut self,
+        items: &ItemStore,
+        saved: &mut SavedProgress<'_>,
+    ) -> Result<(), Failure> {
+        let ItemStore { context, index, .. } = items;
+        while !self.usage.is_done() && !self.usage.is_partial {
             saved.save_if_due(self).await;
-            self.survey.step(index).await?;
+            self.usage.step(index).await?;
         }
         if self.retired.is_none() {
-            self.free(index).await?;
+            self.delete_unused_packs(index).await?;
             saved.save_if_due(self).await;
         }
-        if let Some(retired) = self.retired.as_ref().filter(|_| self.survey.must_compact) {
+        if let Some(retired) = self.retired.as_ref().filter(|_| self.usage.must_compact) {
             // The semaphore is never closed.
-            let _permit = index.one_merge.acquire().await;
-            Job::Merge.run(context, Box::pin(compact(index, &self.survey.rules, retired))).await?;
-            add(&context.store.counters.expired, self.survey.expired);
-            self.survey.must_compact = false;
+            let _permit = index.merge_lock.acquire().await;
+            MaintenanceJob::Merge
+                .run(context, Box::pin(compact(index, &self.usage.rules, retired)))
+                .await?;
+            add(&context.store.counters.expired, self.usage.expired);
+            self.usage.must_compact = false;
         }
         while !self.sparse.is_empty() {
-            repack_next(items, &mut self.sparse, &self.survey.rules.ages(), self.lacks_space)
+            repack_next(items, &mut self.sparse, &self.usage.rules.expiry(), self.lacks_space)
                 .await?;
             saved.save_if_due(self).await;
         }
         self.finish(index).await
     }
 
-    /// Retires and deletes the unused packs, and plans the rest.
-    async fn free(&mut self, index: &Arc<Index>) -> Result<(), Failure> {
+    /// Retires and deletes the unused packs, and plans the compaction and the repacking.
+    async fn delete_unused_packs(&mut self, index: &Arc<Index>) -> Result<(), Failure> {
         let context = &index.context;
-        let survey = &mut self.survey;
-        if survey.is_partial {
+        let usage = &mut self.usage;
+        if usage.is_partial {
             return Err(Failure::Missing);
         }
-        let inventory = Inventory::list(context).await?;
-        // The survey lacks the uses that such packs record.
-        survey.is_partial = add_strays(index, &inventory).await?;
-        if survey.is_partial || !survey.rules.hold(index).await? {
-            return Err(Failure::Condition);
+        let inventory = PackInventory::list(context).await?;
+        // The scan has missed the uses that stray packs record.
+        usage.is_partial = index_stray_packs(index, &inventory).await?;
+        if usage.is_partial || !usage.rules.are_valid(index).await? {
+            return Err(Failure::Conflict);
         }
-        let absent = find_absent(index, survey, &inventory).await?;
-        let has_lost = survey.packs().any(|(id, bytes)| bytes > 0 && absent.contains(id));
-        let Garbage { unused, sparse, peak_bytes } = Garbage::find(survey, &inventory);
-        let known = published(index).0;
-        let verify_before = if has_lost { context.now_s() + TTL_S } else { survey.expired_before };
-        let retired = Notice {
+        let absent = find_absent(index, usage, &inventory).await?;
+        let has_lost = usage.packs().any(|(id, bytes)| bytes > 0 && absent.contains(id));
+        let Garbage { unused, sparse, peak_bytes } = Garbage::find(usage, &inventory);
+        let known = published_notices(index).union;
+        let verify_before = if has_lost { context.now_s() + TTL_S } else { usage.expired_before };
+        let retired = RetirementNotice {
             packs: absent.union(&unused.iter().copied().collect()),
             verify_before: verify_before.max(known.verify_before),
             recovered_at: known.recovered_at,
@@ -148,19 +154,20 @@ impl Sweep {
         if retired != known {
             index.publish_notice(&retired, &self.notices).await?;
         }
-        if !unused.is_empty() && !survey.rules.hold(index).await? {
-            return Err(Failure::Condition);
+        if !unused.is_empty() && !usage.rules.are_valid(index).await? {
+            return Err(Failure::Conflict);
         }
         garbage::delete_packs(context, &unused).await?;
-        loose::delete_unused(index, &survey.rules.ages()).await?;
-        garbage::delete_orphans(index, &survey.rules).await?;
+        loose::delete_unused(index, &usage.rules.expiry()).await?;
+        garbage::delete_orphans(index, &usage.rules).await?;
 
         self.lacks_space = context.settings.limit_bytes.is_some_and(|limit| peak_bytes > limit);
         // Releases that read no notices learn of lost packs by the compaction.
-        survey.must_compact |= has_lost
-            || self.lacks_space && survey.expired > 0
-            || survey.kept * 100 < Run::total(&survey.rules.base.runs) * MIN_CURRENT_PERCENT;
-        survey.forget_packs();
+        usage.must_compact |= has_lost
+            || self.lacks_space && usage.expired > 0
+            || usage.kept * 100
+                < SortedRun::total_entries(&usage.rules.base.runs) * MIN_CURRENT_PERCENT;
+        usage.forget_packs();
         self.deleted = unused.len() as u64;
         self.repacked = sparse.len() as u64;
         self.sparse = sparse;
@@ -170,28 +177,29 @@ impl Sweep {
 
     async fn finish(&self, index: &Arc<Index>) -> Result<(), Failure> {
         let context = &index.context;
-        let Survey { rules, by_use, kept, expired, .. } = &self.survey;
-        let limit_bytes = context.settings.limit_bytes.filter(|_| !rules.ages().is_evicting());
-        // A use that is recorded from now on must lift its entry above the mark.
-        let eviction =
-            limit_bytes.and_then(|limit| Eviction::plan(by_use, limit, rules.now - TTL_S));
+        let UsageScan { rules, bytes_by_last_use, kept, expired, .. } = &self.usage;
+        let limit_bytes = context.settings.limit_bytes.filter(|_| !rules.expiry().is_evicting());
+        // A use that is recorded from now on must lift its entry above the eviction threshold.
+        let eviction = limit_bytes
+            .and_then(|limit| Eviction::plan(bytes_by_last_use, limit, rules.now - TTL_S));
         let edit = |parent: &Manifest| {
             let now = context.now_s();
-            let mut manifest =
-                rules.hold_in(parent).then(|| Manifest { swept_at: now, ..parent.clone() })?;
+            let mut manifest = rules
+                .are_valid_for(parent)
+                .then(|| Manifest { swept_at: now, ..parent.clone() })?;
             if let Some(eviction) = eviction {
-                let at = Ages::new(now, context.registry.policy(), parent).next_eviction();
+                let at = ExpiryRules::new(now, context.registry.policy(), parent).next_eviction();
                 eviction.mark(&mut manifest, at);
-                // Here, because a commit that seems to fail can still take effect.
+                // Log before the commit, because a commit that seems to fail can still take effect.
                 eviction.log(at - now);
             }
             Some(manifest)
         };
-        publish(index, ClockPair::now(), &[], edit).await?;
+        commit_runs(index, ClockPair::now(), &[], edit).await?;
         add(&context.store.counters.rounds, 1);
         tracing::info!(
             entries = kept,
-            used_bytes = by_use.values().sum::<u64>(),
+            used_bytes = bytes_by_last_use.values().sum::<u64>(),
             expired,
             deleted = self.deleted,
             repacked = self.repacked,

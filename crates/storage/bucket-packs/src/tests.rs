@@ -7,7 +7,7 @@ use crate::{
     entry::{Entry, Key, Location, PackId, Value},
     hostile::any_pack,
     manifest::{Page, PageId},
-    pack::{Head, Pack},
+    pack::{Pack, PackHead},
     pack_set::PackSet,
 };
 
@@ -23,14 +23,14 @@ fn entries() -> impl Strategy<Value = Entry> {
         Value::Chunked(at(0)),
     ];
     (0..3_u64, 0..2_u16, prop::sample::select(values), 0..2_u64, 0..3_u32).prop_map(
-        |(version, moves, value, size_bytes, used)| Entry {
+        |(version, moves, value, size_bytes, last_used)| Entry {
             key: Key([7; 16]),
             kind: ObjectKind::Result,
             version,
             moves,
             value,
             size_bytes,
-            used,
+            last_used,
         },
     )
 }
@@ -70,9 +70,9 @@ proptest! {
         };
         let id = PackId::default();
         let head = Pack::assemble(id, vec![entry.into()]).head.bytes;
-        prop_assert!(Head::parse(id, &flipped(&head)).is_err());
+        prop_assert!(PackHead::parse(id, &flipped(&head)).is_err());
         let other = PackId { number: 1, ..id };
-        prop_assert!(Head::parse(other, &head).is_err());
+        prop_assert!(PackHead::parse(other, &head).is_err());
 
         let id = PageId { run: 1, number: 0 };
         let page = Page::encode(id, &[entry]);

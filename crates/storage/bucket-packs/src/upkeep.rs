@@ -1,39 +1,38 @@
-//! Decides when a node refreshes its view, makes a checkpoint, merges runs, sweeps and recovers.
+//! The background loops that schedule maintenance of the bucket: index sync, checkpoints, merges of sorted runs, garbage collection (sweeps) and recovery.
 //!
-//! Every node watches for work that is due. Each waits in proportion to its rank, so the first that runs does it.
-//! Two nodes that do it at once only waste requests.
+//! There is no leader. Every node watches for due work and waits in proportion to its rank among the live nodes, so normally the first node does it. Two nodes that do it at once only waste requests.
 
 use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::retry::Failure;
-use bbb_bucket_layout::policy::Policy;
+use bbb_bucket_layout::policy::ExpiryPolicy;
 use bbb_sync::Backoff;
 use tokio::time::{self, Instant};
 
 use super::{
     context::Context,
     index::Index,
-    items::Items,
-    job::{Job, SAVE_EVERY},
+    items::ItemStore,
+    job::{MaintenanceJob, SAVE_EVERY},
+    local_index::Freshness,
     merge::{MAX_RUNS, checkpoint, merge_runs, mergeable},
-    recovery::meet_requests,
+    recovery::recover_if_needed,
     sweep::sweep,
     times::{GRACE_S, RENEW_EVERY, TTL},
-    view::Freshness,
 };
 
 /// A starting node reads each pack of the tail. A checkpoint is due at this many.
 const MAX_TAIL_PACKS: usize = 512;
 
-/// It is also due at this many, once no pack has been added for [`QUIET`].
+/// A checkpoint is also due at this many packs, once none has been added for [`QUIET`].
 const QUIET_TAIL_PACKS: usize = 32;
 const QUIET: Duration = Duration::from_secs(3);
 
-/// And it is due at this many series that can be closed.
+/// A checkpoint is also due at this many lapsed series, which it closes.
 const MAX_LAPSED: usize = 8;
 
 /// How long each rank waits longer than the one before it.
-const TURN: Duration = Duration::from_secs(2);
+const DELAY_PER_RANK: Duration = Duration::from_secs(2);
 
 /// A node does not sweep this soon after its start, when other nodes may be about to start too.
 const START_PAUSE: Duration = Duration::from_secs(20);
@@ -47,7 +46,7 @@ const LIMITED_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 /// The pause after a failure.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
-/// Keeps the view, the clock and the rules of expiry current. Never returns.
+/// Keeps the local index, the clock and the rules of expiry current. Never returns.
 pub(super) async fn refresh(index: &Arc<Index>) {
     let context = &index.context;
     loop {
@@ -58,7 +57,7 @@ pub(super) async fn refresh(index: &Arc<Index>) {
         };
         let _repeated_below = tokio::join!(halfway, time::sleep(RENEW_EVERY));
         let refresh = async {
-            if context.registry.policy() != Policy::KEEP_ALL {
+            if context.registry.policy() != ExpiryPolicy::KEEP_ALL {
                 context.registry.refresh().await?;
             }
             index.refresh().await
@@ -70,59 +69,61 @@ pub(super) async fn refresh(index: &Arc<Index>) {
 }
 
 /// Makes checkpoints when they are due. Never returns.
-pub(super) async fn make_checkpoints(index: &Arc<Index>) {
+pub(super) async fn checkpoint_loop(index: &Arc<Index>) {
     let mut failures = 0;
     let mut due_since: Option<Instant> = None;
-    let mut last_change = (index.view().generation(), Instant::now());
+    let mut generation = index.local().generation();
+    let mut changed_at = Instant::now();
     loop {
         let changed = index.changed.notified();
         let now = Instant::now();
-        let (due, turn) = {
-            let view = index.view();
-            if last_change.0 != view.generation() {
-                last_change = (view.generation(), now);
+        let (due, rank_delay) = {
+            let local = index.local();
+            if generation != local.generation() {
+                generation = local.generation();
+                changed_at = now;
             }
-            let is_long = view.tail_len() > index.max_tail_len / 2
-                || view.tail_packs() > MAX_TAIL_PACKS
-                || view.lapsed() > MAX_LAPSED;
+            let is_long = local.tail_len() > index.max_tail_len / 2
+                || local.tail_packs() > MAX_TAIL_PACKS
+                || local.lapsed_series_count() > MAX_LAPSED;
             due_since = is_long.then(|| due_since.unwrap_or(now));
-            let quiet = (view.tail_packs() > QUIET_TAIL_PACKS).then_some(last_change.1 + QUIET);
+            let quiet = (local.tail_packs() > QUIET_TAIL_PACKS).then_some(changed_at + QUIET);
             // This node's writes wait while its tail is full, and other nodes may have more memory.
-            let is_full = view.tail_len() > index.max_tail_len;
-            let turn = TURN * view.rank().min(LAST_RANK);
-            (due_since.or(quiet), if is_full { turn / LAST_RANK } else { turn })
+            let is_full = local.tail_len() > index.max_tail_len;
+            let rank_delay = DELAY_PER_RANK * local.rank().min(LAST_RANK);
+            (due_since.or(quiet), if is_full { rank_delay / LAST_RANK } else { rank_delay })
         };
         let Some(due) = due else {
             changed.await;
             continue;
         };
-        if now < due + turn {
-            let _unchanged = time::timeout_at(due + turn, changed).await;
+        if now < due + rank_delay {
+            let _unchanged = time::timeout_at(due + rank_delay, changed).await;
             continue;
         }
         due_since = None;
-        let before = index.view().ballot;
+        let before = index.local().ballot;
         let attempt = async {
-            index.renew().await?;
-            if index.view().ballot == before { checkpoint(index).await.map(drop) } else { Ok(()) }
+            index.force_sync().await?;
+            if index.local().ballot == before { checkpoint(index).await.map(drop) } else { Ok(()) }
         };
         back_off(attempt.await, "make a checkpoint of the bucket's index", &mut failures).await;
     }
 }
 
 /// Merges runs when there are too many. Never returns.
-pub(super) async fn make_merges(index: &Arc<Index>) {
+pub(super) async fn merge_loop(index: &Arc<Index>) {
     let mut failures = 0;
     let is_due = || mergeable(index, &[]).len() > MAX_RUNS;
     loop {
         wait_until(index, is_due).await;
-        time::sleep(turn(index)).await;
+        time::sleep(rank_delay(index)).await;
         let attempt = async {
             // The semaphore is never closed.
-            let _permit = index.one_merge.acquire().await;
+            let _permit = index.merge_lock.acquire().await;
             index.catch_up(Freshness::State).await?;
             if is_due() {
-                Job::Merge.run(&index.context, Box::pin(merge_runs(index))).await
+                MaintenanceJob::Merge.run(&index.context, Box::pin(merge_runs(index))).await
             } else {
                 Ok(())
             }
@@ -132,11 +133,11 @@ pub(super) async fn make_merges(index: &Arc<Index>) {
 }
 
 /// Recovers from the losses that this node finds. Never returns.
-pub(super) async fn make_recoveries(index: &Arc<Index>, has_format_2: &(dyn Fn() -> bool + Sync)) {
+pub(super) async fn recovery_loop(index: &Arc<Index>, has_format_2: &(dyn Fn() -> bool + Sync)) {
     let mut failures = 0;
     let is_due = || {
-        let losses = &index.view().losses;
-        losses.asked > losses.met || !losses.damaged_runs.is_empty()
+        let losses = &index.local().losses;
+        losses.requested > losses.completed || !losses.damaged_runs.is_empty()
     };
     loop {
         wait_until(index, is_due).await;
@@ -144,11 +145,11 @@ pub(super) async fn make_recoveries(index: &Arc<Index>, has_format_2: &(dyn Fn()
             if has_format_2() {
                 index.context.restore_version().await?;
             }
-            meet_requests(index).await
+            recover_if_needed(index).await
         };
-        let outcome = Job::Recovery.run(&index.context, Box::pin(attempt)).await;
+        let outcome = MaintenanceJob::Recovery.run(&index.context, Box::pin(attempt)).await;
         // Builds may wait for this, so the pauses stay short while another node recovers.
-        if let Err(Failure::Condition) = outcome {
+        if let Err(Failure::Conflict) = outcome {
             failures = failures.min(3);
         }
         back_off(outcome, "recover from a loss in the bucket", &mut failures).await;
@@ -156,8 +157,8 @@ pub(super) async fn make_recoveries(index: &Arc<Index>, has_format_2: &(dyn Fn()
 }
 
 /// Sweeps when that is due. Never returns.
-pub(super) async fn make_sweeps(items: &Items, has_format_2: &(dyn Fn() -> bool + Sync)) {
-    let Items { context, index, .. } = items;
+pub(super) async fn sweep_loop(items: &ItemStore, has_format_2: &(dyn Fn() -> bool + Sync)) {
+    let ItemStore { context, index, .. } = items;
     let mut failures = 0;
     let is_due = || has_format_2() && is_sweep_due(index);
     time::sleep(START_PAUSE).await;
@@ -166,10 +167,14 @@ pub(super) async fn make_sweeps(items: &Items, has_format_2: &(dyn Fn() -> bool 
             time::sleep(SAVE_EVERY).await;
             continue;
         }
-        time::sleep(turn(index)).await;
+        time::sleep(rank_delay(index)).await;
         let attempt = async {
             index.catch_up(Freshness::State).await?;
-            if is_due() { Job::Sweep.run(context, Box::pin(sweep(items))).await } else { Ok(()) }
+            if is_due() {
+                MaintenanceJob::Sweep.run(context, Box::pin(sweep(items))).await
+            } else {
+                Ok(())
+            }
         };
         back_off(attempt.await, "sweep the bucket", &mut failures).await;
     }
@@ -184,17 +189,20 @@ pub(super) fn sweep_interval(context: &Context) -> Duration {
 
 fn is_sweep_due(index: &Index) -> bool {
     let context = &index.context;
-    let view = index.view();
+    let local = index.local();
     // The last sweep lies in the future if the server's clock was ahead.
-    let since_s = context.now_s().abs_diff(view.manifest.swept_at);
+    let since_s = context.now_s().abs_diff(local.manifest.swept_at);
     let is_wanted = u64::from(since_s) >= sweep_interval(context).as_secs()
-        || context.settings.limit_bytes.is_some_and(|limit| view.manifest.evicts_below(limit));
-    is_wanted && view.ballot.is_some() && view.losses.damaged_runs.is_empty() && !context.is_full()
+        || context.settings.limit_bytes.is_some_and(|limit| local.manifest.evicts_below(limit));
+    is_wanted
+        && local.ballot.is_some()
+        && local.losses.damaged_runs.is_empty()
+        && !context.is_full()
 }
 
-/// How long this node leaves work to those that rank before it.
-pub(super) fn turn(index: &Index) -> Duration {
-    TURN * index.view().rank().min(LAST_RANK)
+/// How long this node leaves due work to the nodes that rank before it.
+pub(super) fn rank_delay(index: &Index) -> Duration {
+    DELAY_PER_RANK * index.local().rank().min(LAST_RANK)
 }
 
 async fn wait_until(index: &Index, is_due: impl Fn() -> bool) {
@@ -207,12 +215,12 @@ async fn wait_until(index: &Index, is_due: impl Fn() -> bool) {
     }
 }
 
-/// Waits after work that failed, or that another node got in the way of.
+/// Backs off after a failure or a conflict with another node. Success resets `failures`.
 pub(super) async fn back_off(outcome: Result<(), Failure>, work: &str, failures: &mut u32) {
     match outcome {
         Ok(()) => return *failures = 0,
         // A lost page and a full bucket have reports of their own.
-        Err(Failure::Condition | Failure::Missing | Failure::Full(_)) => {}
+        Err(Failure::Conflict | Failure::Missing | Failure::Full(_)) => {}
         Err(error) => tracing::warn!(%error, "Failed to {work}; will retry"),
     }
     time::sleep(RETRY.jittered(*failures)).await;

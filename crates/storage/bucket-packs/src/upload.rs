@@ -1,5 +1,4 @@
-//! Writes a blob from its source. A blob larger than the largest chunk is cut into chunks, of which only the new ones
-//! are written. Its list of chunks is written last, once the whole has matched its digest.
+//! The upload path of a blob in format 2: skips duplicates, verifies the bytes, and hands them to the pack writer. A large blob is cut into chunks, of which only the new ones are written. Its chunk list is written last, once the whole blob has matched its digest.
 
 use std::{
     convert::identity,
@@ -24,10 +23,10 @@ use futures::{
 };
 
 use super::{
-    blobs::{Blobs, Plan},
+    blobs::{InstanceBlobs, WritePlan},
     entry::{Entry, Location, Value},
     item::{Chunks, DecodedBlob, OVERHEAD_BYTES},
-    pack::Addition,
+    pack::PackInput,
     uses,
 };
 
@@ -36,7 +35,7 @@ const CONCURRENT_CHUNKS: usize = 64;
 
 type Pieces = BoxStream<'static, Result<Bytes>>;
 
-impl Blobs {
+impl InstanceBlobs {
     /// Stores a blob that is not empty.
     pub(super) async fn put(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
         let failed = |failure: Failure| failure.into_error("writing", digest);
@@ -47,9 +46,11 @@ impl Blobs {
         }
         let known = match self.plan_write(digest).await.map_err(failed)? {
             // If a chunk was found damaged, this upload restores it.
-            Plan::Skip(entry) if self.items.is_whole(entry).await.map_err(failed)? => return Ok(()),
-            Plan::Skip(entry) => Some(entry),
-            Plan::Write(known) => known,
+            WritePlan::Skip(entry) if self.items.has_all_chunks(entry).await.map_err(failed)? => {
+                return Ok(());
+            }
+            WritePlan::Skip(entry) => Some(entry),
+            WritePlan::Write(known) => known,
         };
         let encoding = source.encoding;
         let pieces = pieces(digest, source).await?;
@@ -58,7 +59,7 @@ impl Blobs {
         }
         let budget = &self.items.context.budget;
         let memory = budget.writes.take(2 * digest.size_bytes() + OVERHEAD_BYTES).await?;
-        let blob = gather(digest, encoding, pieces, hashing).await?;
+        let blob = collect_verified(digest, encoding, pieces, hashing).await?;
         self.write_small(digest, blob, known, memory, None).await.map_err(failed)
     }
 
@@ -79,9 +80,9 @@ impl Blobs {
                 Ok(async move {
                     // Large blobs are read from packs only, so a loose copy of a chunk does not count.
                     let known = match self.plan_write(chunk).await.map_err(failed)? {
-                        Plan::Skip(entry) if entry.value != Value::Loose => return Ok(chunk),
-                        Plan::Skip(entry) => Some(entry),
-                        Plan::Write(known) => known,
+                        WritePlan::Skip(entry) if entry.value != Value::Loose => return Ok(chunk),
+                        WritePlan::Skip(entry) => Some(entry),
+                        WritePlan::Write(known) => known,
                     };
                     let blob = DecodedBlob { bytes, frames: None };
                     self.write_small(chunk, blob, known, memory, Some((key, start)))
@@ -98,9 +99,9 @@ impl Blobs {
         let chunks = Chunks { space: self.space.clone(), digests };
         let value = Value::Chunked(Location::default());
         let entry = self.items.new_entry(key, ObjectKind::Blob, known, value, digest.size_bytes());
-        let mut additions = uses::of_blobs(chunks.keys(), entry.used);
-        additions.push(Addition::new(entry, chunks.encode(key, digest.function()).into()));
-        self.items.writer.append(additions).await.map_err(failed)
+        let mut inputs = uses::of_blobs(chunks.keys(), entry.last_used);
+        inputs.push(PackInput::new(entry, chunks.encode(key, digest.function()).into()));
+        self.items.writer.append(inputs).await.map_err(failed)
     }
 }
 
@@ -162,7 +163,7 @@ fn decoded(digest: Digest, encoding: Encoding, pieces: Pieces, hashing: Hashing)
 }
 
 /// Collects and verifies a small blob. Keeps the frames in which it arrived.
-async fn gather(
+async fn collect_verified(
     digest: Digest,
     encoding: Encoding,
     pieces: Pieces,

@@ -1,6 +1,6 @@
-//! Records the use of entries, which delays their expiry: in batches, or at once where `ages.rs` requires that.
+//! Writes last-use times to the bucket's index, so that blobs and records in use do not expire. Uses are batched, unless an entry is close to expiry (`ages.rs`).
 //!
-//! While the bucket is full, lookups are answered and their uses wait.
+//! While the bucket is full, lookups still succeed and their uses stay queued.
 //!
 //! The use of a large blob is also a use of its chunks, so no chunk expires before a blob that has it.
 
@@ -22,18 +22,18 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::{sync::Notify, time};
 
 use super::{
-    ages::Age,
+    ages::ExpiryStage,
     entry::{Entry, Key, Value},
-    items::Items,
-    pack::Addition,
+    items::ItemStore,
+    pack::PackInput,
     presence::PackSample,
     writer::STOP_TIMEOUT,
 };
 
 /// How long uses are gathered for a batch, or an eighth of `--expire_after`.
-const GATHER_FOR: Duration = Duration::from_secs(30);
+const BATCH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A batch is written early at this size. At twice the size, further uses wait for the entry's next one.
+/// A batch is written early at this size. At twice the size, further uses are dropped; the entry's next use is recorded instead.
 const BATCH: usize = 8192;
 
 /// How many lists of chunks are read at once.
@@ -41,32 +41,32 @@ const CONCURRENT_LISTS: usize = 16;
 
 /// The uses that are not recorded yet.
 #[derive(Debug)]
-pub(super) struct Uses {
-    items: Arc<Items>,
-    waiting: Mutex<BTreeMap<Key, Entry>>,
-    noted: Notify,
+pub(super) struct UseRecorder {
+    items: Arc<ItemStore>,
+    queue: Mutex<BTreeMap<Key, Entry>>,
+    queued: Notify,
     sample: PackSample,
 }
 
-impl Uses {
-    pub(super) fn new(items: &Arc<Items>) -> Arc<Self> {
+impl UseRecorder {
+    pub(super) fn new(items: &Arc<ItemStore>) -> Arc<Self> {
         Arc::new(Self {
             items: Arc::clone(items),
-            waiting: Mutex::default(),
-            noted: Notify::new(),
+            queue: Mutex::default(),
+            queued: Notify::new(),
             sample: PackSample::default(),
         })
     }
 
-    /// Notes a use for the next batch, if the entry's age calls for one.
-    pub(super) fn note(&self, entry: Entry, age: Age) {
+    /// Queues a use for the next batch, unless the entry's last recorded use is recent.
+    pub(super) fn enqueue(&self, entry: Entry, age: ExpiryStage) {
         self.sample.offer(entry);
-        if matches!(age, Age::Due | Age::Urgent) {
-            let mut waiting = lock(&self.waiting);
-            if waiting.len() < 2 * BATCH {
-                waiting.insert(entry.key, entry);
+        if matches!(age, ExpiryStage::RenewLater | ExpiryStage::RenewNow) {
+            let mut queue = lock(&self.queue);
+            if queue.len() < 2 * BATCH {
+                queue.insert(entry.key, entry);
             }
-            self.noted.notify_one();
+            self.queued.notify_one();
         }
     }
 
@@ -103,12 +103,12 @@ impl Uses {
     }
 
     /// Writes the `uses` of `entries`, or leaves them to a later batch if the bucket is full.
-    async fn append(&self, uses: Vec<Addition>, entries: &[Entry]) -> Result<(), Failure> {
-        let Items { context, writer, .. } = &*self.items;
+    async fn append(&self, uses: Vec<PackInput>, entries: &[Entry]) -> Result<(), Failure> {
+        let ItemStore { context, writer, .. } = &*self.items;
         if !context.is_full() && unless_full(writer.append(uses).await)?.is_some() {
             add(&context.store.counters.renewed, entries.len() as u64);
         } else {
-            entries.iter().for_each(|entry| self.note(*entry, Age::Due));
+            entries.iter().for_each(|entry| self.enqueue(*entry, ExpiryStage::RenewLater));
         }
         Ok(())
     }
@@ -116,7 +116,7 @@ impl Uses {
     /// Checks that the packs of used entries exist, one for each batch. Never returns.
     pub(super) async fn check_packs(&self) {
         loop {
-            let entry = self.sample.draw(GATHER_FOR).await;
+            let entry = self.sample.draw(BATCH_INTERVAL).await;
             if let Err(error) = self.items.is_stored(entry).await {
                 tracing::debug!(%error, "Failed to check that a pack exists");
             }
@@ -125,13 +125,13 @@ impl Uses {
 
     /// Writes batches until `stop` is requested, and then the last one.
     pub(super) async fn run(&self, stop: &Stop) {
-        let gather_for = GATHER_FOR.min(self.items.context.registry.policy().own() / 8);
+        let interval = BATCH_INTERVAL.min(self.items.context.registry.policy().own() / 8);
         let batches = async {
             loop {
                 self.wait_for(1).await;
-                let _not_full = time::timeout(gather_for, self.wait_for(BATCH)).await;
+                let _not_full = time::timeout(interval, self.wait_for(BATCH)).await;
                 while self.items.context.is_full() {
-                    time::sleep(gather_for).await;
+                    time::sleep(interval).await;
                 }
                 self.write_batch().await;
             }
@@ -141,13 +141,13 @@ impl Uses {
     }
 
     async fn wait_for(&self, count: usize) {
-        while lock(&self.waiting).len() < count {
-            self.noted.notified().await;
+        while lock(&self.queue).len() < count {
+            self.queued.notified().await;
         }
     }
 
     async fn write_batch(&self) {
-        let batch = mem::take(&mut *lock(&self.waiting));
+        let batch = mem::take(&mut *lock(&self.queue));
         if !batch.is_empty()
             && let Err(error) = self.record(batch.into_values().collect()).await
         {
@@ -157,7 +157,7 @@ impl Uses {
 }
 
 /// The uses of blobs at the time `now`.
-pub(super) fn of_blobs(mut keys: Vec<Key>, now: u32) -> Vec<Addition> {
+pub(super) fn of_blobs(mut keys: Vec<Key>, now: u32) -> Vec<PackInput> {
     keys.sort_unstable();
     keys.dedup();
     keys.into_iter().map(|key| Entry::of_use(key, ObjectKind::Blob, now).into()).collect()

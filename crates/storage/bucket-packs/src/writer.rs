@@ -1,4 +1,4 @@
-//! Gathers the writes of a node into packs.
+//! Group commit: batches the concurrent writes of a node into packs, each of which is one PUT.
 //!
 //! One pack is in flight at a time while the next one fills, so the number of requests does not grow with the number of
 //! writes. Only large packs are written side by side. Packs are acknowledged in order. After a failure the series ends,
@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     entry::PackId,
     index::Index,
-    pack::{Addition, Pack},
+    pack::{Pack, PackInput},
     series::OwnSeries,
     times::{LEASE, RENEW_EVERY},
 };
@@ -33,7 +33,7 @@ const PACK_BYTES: u64 = 8 << 20;
 
 const MAX_PACKS_IN_FLIGHT: usize = 8;
 
-/// A second pack begins when its bytes take as long at this rate as a request does, and are at least this many.
+/// A second upload starts once sending the queued bytes at this rate would take as long as a median PUT, but not below [`MIN_SECOND_PACK_BYTES`].
 const BYTES_PER_MS: u64 = 100_000;
 const MIN_SECOND_PACK_BYTES: u64 = 1 << 20;
 
@@ -46,53 +46,53 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The additions of one call, which go into one pack.
 #[derive(Debug)]
-struct Write {
-    additions: Vec<Addition>,
+struct QueuedWrite {
+    inputs: Vec<PackInput>,
     arrived: Instant,
     done: oneshot::Sender<Result<(), Failure>>,
 }
 
 /// The writes that are in no pack yet. The callers' memory reservations bound them.
 #[derive(Debug, Default)]
-struct Queue {
-    writes: VecDeque<Write>,
+struct WriteQueue {
+    writes: VecDeque<QueuedWrite>,
     bytes: u64,
     is_closed: bool,
 }
 
-/// Appends to the index and the data.
+/// The queue through which all items and index entries are written.
 #[derive(Debug)]
-pub(super) struct Writer {
+pub(super) struct PackWriter {
     index: Arc<Index>,
     pub(super) pack_bytes: u64,
-    queue: Mutex<Queue>,
+    queue: Mutex<WriteQueue>,
     queued: Notify,
-    is_held: watch::Sender<bool>,
+    is_paused: watch::Sender<bool>,
 }
 
-impl Writer {
+impl PackWriter {
     pub(super) fn new(index: &Arc<Index>) -> Self {
         Self {
             index: Arc::clone(index),
             pack_bytes: PACK_BYTES.min(index.context.budget.writes.bytes() / 4),
             queue: Mutex::default(),
             queued: Notify::new(),
-            is_held: watch::Sender::default(),
+            is_paused: watch::Sender::default(),
         }
     }
 
-    /// Has new writes wait while space is made in a full bucket, each for as long as a request may take.
-    pub(super) fn hold(&self, is_held: bool) {
-        self.is_held.send_replace(is_held);
+    /// Pauses or resumes new writes while `space.rs` evicts from a full bucket. A write waits at most for the request deadline.
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.send_replace(is_paused);
     }
 
-    /// Writes additions, all or none. On return they are in the bucket, and in the view of every node that could be
+    /// Writes additions, all or none. On return they are in the bucket, and in the local index of every node that could be
     /// reached. Without additions, waits until this node has a series.
     ///
     /// # Errors
     /// If the bucket fails. The additions may have been written.
-    pub(super) async fn append(&self, additions: Vec<Addition>) -> Result<(), Failure> {
-        if *self.is_held.borrow() && !additions.is_empty() {
+    pub(super) async fn append(&self, inputs: Vec<PackInput>) -> Result<(), Failure> {
+        if *self.is_paused.borrow() && !inputs.is_empty() {
             Box::pin(self.wait_for_space()).await;
         }
         let append = async {
@@ -101,8 +101,8 @@ impl Writer {
             {
                 let mut queue = lock(&self.queue);
                 if !queue.is_closed {
-                    queue.bytes += additions.iter().map(Addition::len).sum::<u64>();
-                    queue.writes.push_back(Write { additions, arrived: Instant::now(), done });
+                    queue.bytes += inputs.iter().map(PackInput::len).sum::<u64>();
+                    queue.writes.push_back(QueuedWrite { inputs, arrived: Instant::now(), done });
                 } else {
                     drop(done);
                 }
@@ -117,8 +117,8 @@ impl Writer {
     }
 
     async fn wait_for_space(&self) {
-        let mut is_held = self.is_held.subscribe();
-        let released = is_held.wait_for(|is_held| !is_held).map(drop);
+        let mut is_paused = self.is_paused.subscribe();
+        let released = is_paused.wait_for(|is_paused| !is_paused).map(drop);
         // The write then gets the bucket's own refusal.
         let _still_full = time::timeout(self.index.context.settings.deadline, released).await;
     }
@@ -126,7 +126,7 @@ impl Writer {
     async fn wait_for_checkpoint(&self) -> Result<(), Failure> {
         loop {
             let changed = self.index.changed.notified();
-            if self.index.view().tail_len() <= self.index.max_tail_len {
+            if self.index.local().tail_len() <= self.index.max_tail_len {
                 return Ok(());
             }
             if time::timeout(LEASE, changed).await.is_err() && self.index.context.is_full() {
@@ -143,8 +143,8 @@ impl Writer {
             // As after a crash, the series lapses. The writes in flight were not acknowledged.
             () = stop.requested().then(|()| time::sleep(STOP_TIMEOUT)) => {}
         }
-        self.hold(false);
-        *lock(&self.queue) = Queue { is_closed: true, ..Queue::default() };
+        self.set_paused(false);
+        *lock(&self.queue) = WriteQueue { is_closed: true, ..WriteQueue::default() };
     }
 
     async fn write_series(&self, stop: &Stop) {
@@ -219,7 +219,7 @@ impl Writer {
         if queue.bytes >= self.pack_bytes {
             return (in_flight < MAX_PACKS_IN_FLIGHT).then_some(first);
         }
-        let put_time = self.index.context.writes.median();
+        let put_time = self.index.context.write_hedger.median();
         let worth_bytes = (put_time.as_millis() as u64 * BYTES_PER_MS).max(MIN_SECOND_PACK_BYTES);
         if in_flight == 1 && queue.bytes >= worth_bytes {
             return Some(first);
@@ -230,14 +230,14 @@ impl Writer {
     }
 
     /// Takes the oldest writes until they have `bytes`. Drops those whose callers have left.
-    fn take(&self, bytes: u64) -> Vec<Write> {
+    fn take(&self, bytes: u64) -> Vec<QueuedWrite> {
         let mut queue = lock(&self.queue);
         let mut taken = Vec::new();
         let mut taken_bytes = 0;
         while taken_bytes < bytes
             && let Some(write) = queue.writes.pop_front()
         {
-            let len: u64 = write.additions.iter().map(Addition::len).sum();
+            let len: u64 = write.inputs.iter().map(PackInput::len).sum();
             queue.bytes -= len;
             if !write.done.is_closed() {
                 taken_bytes += len;
@@ -248,22 +248,21 @@ impl Writer {
     }
 }
 
-/// Turns writes into the pack `next`. The future acknowledges them after the pack that `previous` stands for, and
-/// returns whether it did.
+/// Assembles writes into the pack `next`. The future uploads it, waits for the `previous` pack, acknowledges the writes, and returns whether they succeeded.
 fn send<'a>(
     series: &'a OwnSeries,
     next: &mut PackId,
-    writes: Vec<Write>,
+    writes: Vec<QueuedWrite>,
     previous: &mut Option<oneshot::Receiver<Result<(), Failure>>>,
 ) -> Option<BoxFuture<'a, bool>> {
-    let (additions, mut waiters): (Vec<_>, Vec<_>) =
-        writes.into_iter().map(|write| (write.additions, write.done)).unzip();
-    let additions: Vec<_> = additions.into_iter().flatten().collect();
-    if additions.is_empty() {
+    let (inputs, mut waiters): (Vec<_>, Vec<_>) =
+        writes.into_iter().map(|write| (write.inputs, write.done)).unzip();
+    let inputs: Vec<_> = inputs.into_iter().flatten().collect();
+    if inputs.is_empty() {
         waiters.into_iter().for_each(|waiter| _ = waiter.send(Ok(())));
         return None;
     }
-    let pack = Pack::assemble(*next, additions);
+    let pack = Pack::assemble(*next, inputs);
     next.number += 1;
     let (done, outcome) = oneshot::channel();
     waiters.push(done);

@@ -1,8 +1,6 @@
-//! What a node knows of the index: a manifest, and the *tail*, which is the packs that the manifest does not cover. Does
-//! no I/O; `index.rs` keeps it up to date.
+//! A node's in-memory copy of the bucket's index: the manifest, and the *tail*, the entries of recent packs that are in no sorted run yet (like the memtable of an LSM tree). It also tracks how far each writer's series of packs has been read.
 //!
-//! A *round* is one pass of catching up with the bucket. Rounds are numbered, so that a caller can tell whether one
-//! began after its call did.
+//! Does no I/O. `index.rs` updates it in sync rounds, which are numbered so that a caller can tell whether a round began after its call did.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -13,34 +11,34 @@ use tokio::time::Instant;
 
 use super::{
     entry::{Entry, Key, PackId, SeriesId},
-    manifest::{Covered, Manifest},
-    names::{Ballot, CountObject, Listing, Standing},
-    retired::Retired,
+    manifest::{Manifest, SeriesCoverage},
+    names::{Ballot, CountObject, SeriesStatus, StateListing},
+    retired::RetiredPacks,
 };
 
-/// How current the view must be.
+/// How current the local index must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Freshness {
     /// Enough to report a blob as present.
     Presence,
-    /// It has each change of the state that is older than a lease.
+    /// Includes each change of `state/` that is older than a lease.
     State,
-    /// It has every acknowledged write, unless an announcement was lost.
-    Usual,
-    /// It has every acknowledged write.
+    /// Includes every acknowledged write, unless an announcement was lost.
+    Announced,
+    /// Includes every acknowledged write.
     Complete,
 }
 
-/// The part of the view that asks for a recovery.
+/// The lost objects that this node has noticed, and its recovery requests.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     /// The runs of the manifest that only a rebuild can replace.
     pub(super) damaged_runs: BTreeSet<u64>,
-    /// How many recoveries were asked for, and how many of those requests are met.
-    pub(super) asked: u64,
-    pub(super) met: u64,
+    /// A recovery is due while `requested` exceeds `completed`.
+    pub(super) requested: u64,
+    pub(super) completed: u64,
     /// The server's time of the last request.
-    pub(super) asked_at: u32,
+    pub(super) requested_at: u32,
     /// Set from the first loss until the end of the recovery.
     pub(super) lookups_wait_until: Option<Instant>,
     /// The last loss that was logged.
@@ -49,7 +47,7 @@ pub(super) struct Losses {
 
 /// A node's copy of the index, without the pages of its runs.
 #[derive(Debug, Default)]
-pub(super) struct View {
+pub(super) struct LocalIndex {
     pub(super) manifest: Arc<Manifest>,
     /// The manifest's name. `None` before the first is read, and for a substitute.
     pub(super) ballot: Option<Ballot>,
@@ -57,11 +55,11 @@ pub(super) struct View {
     pub(super) round: u64,
     /// The series that this node writes.
     pub(super) own: Option<SeriesId>,
-    /// How many packs of it this node has begun to write.
+    /// How many pack uploads this node has started in its series.
     pub(super) begun: u32,
-    pub(super) retired: Retired,
+    pub(super) retired: RetiredPacks,
     pub(super) losses: Losses,
-    series: BTreeMap<SeriesId, Series>,
+    series: BTreeMap<SeriesId, SeriesTail>,
     /// The merged entries of all tables in `series`.
     tail: HashMap<Key, Entry>,
     /// The number of entries in those tables.
@@ -72,25 +70,25 @@ pub(super) struct View {
 
 /// A series that is not closed.
 #[derive(Debug)]
-struct Series {
+struct SeriesTail {
     /// The number of the first pack in `tables`.
     first: u32,
     tables: VecDeque<Box<[Entry]>>,
     /// All packs below this number are known to have been written.
     known_end: u32,
-    standing: Standing,
-    /// Where its writer counts its packs, by the last listing, and which version of that has been read.
+    status: SeriesStatus,
+    /// The object with the writer's pack count, by the last listing, and the version of it that was last read.
     count: Option<CountObject>,
     count_read: Option<CountObject>,
-    /// The round that was the last when the series became known.
-    noticed_in: u64,
-    /// The last round that read it to its end, if any has since its standing changed.
-    polled_in: Option<u64>,
+    /// The current round when the series became known.
+    first_seen_round: u64,
+    /// The last round that read the series to its end. Reset when its status changes.
+    polled_round: Option<u64>,
     /// Until then, its writer announces each pack to this node.
     announced_until: Option<Instant>,
 }
 
-impl Series {
+impl SeriesTail {
     fn end(&self) -> u32 {
         self.first + self.tables.len() as u32
     }
@@ -105,11 +103,11 @@ impl Series {
 pub(super) struct Checkpoint {
     pub(super) base: Arc<Manifest>,
     pub(super) entries: Vec<Entry>,
-    /// What a manifest covers that has `entries` besides the runs of `base`.
-    pub(super) series: BTreeMap<SeriesId, Covered>,
+    /// The coverage of the new manifest, which adds `entries` to the runs of `base`.
+    pub(super) series: BTreeMap<SeriesId, SeriesCoverage>,
 }
 
-impl View {
+impl LocalIndex {
     pub(super) fn get(&self, key: Key) -> Option<Entry> {
         self.tail.get(&key).copied()
     }
@@ -143,7 +141,7 @@ impl View {
 
     /// Adds the table of a pack. If earlier packs of its series are missing, only notes that it exists.
     pub(super) fn add(&mut self, id: PackId, entries: Vec<Entry>) {
-        let Some(series) = self.notice(id.series) else { return };
+        let Some(series) = self.track_series(id.series) else { return };
         series.known_end = series.known_end.max(id.number.saturating_add(1));
         if id.number == series.end() {
             series.tables.push_back(entries.as_slice().into());
@@ -154,8 +152,8 @@ impl View {
     }
 
     /// Notes that the packs before `next` exist, and for how long further ones will be announced.
-    pub(super) fn note_position(&mut self, next: PackId, announced_until: Option<Instant>) {
-        if let Some(series) = self.notice(next.series) {
+    pub(super) fn record_position(&mut self, next: PackId, announced_until: Option<Instant>) {
+        if let Some(series) = self.track_series(next.series) {
             series.known_end = series.known_end.max(next.number);
             series.announced_until = series.announced_until.max(announced_until);
         }
@@ -167,7 +165,7 @@ impl View {
         series.count.filter(|_| series.count != series.count_read && !self.is_followed(id))
     }
 
-    pub(super) fn note_count(&mut self, next: PackId, read: CountObject) {
+    pub(super) fn record_count(&mut self, next: PackId, read: CountObject) {
         if let Some(series) = self.series.get_mut(&next.series) {
             series.known_end = series.known_end.max(next.number);
             series.count_read = Some(read);
@@ -183,36 +181,35 @@ impl View {
         }
     }
 
-    pub(super) fn note_unannounced(&mut self, id: SeriesId) {
+    pub(super) fn mark_unannounced(&mut self, id: SeriesId) {
         if let Some(series) = self.series.get_mut(&id) {
             series.announced_until = None;
         }
     }
 
-    fn notice(&mut self, id: SeriesId) -> Option<&mut Series> {
+    fn track_series(&mut self, id: SeriesId) -> Option<&mut SeriesTail> {
         if self.manifest.is_closed(id) {
             return None;
         }
-        Some(self.series.entry(id).or_insert_with(|| Series {
+        Some(self.series.entry(id).or_insert_with(|| SeriesTail {
             first: self.manifest.end(id),
             tables: VecDeque::new(),
             known_end: 0,
-            standing: Standing::Open,
+            status: SeriesStatus::Open,
             count: None,
             count_read: None,
-            noticed_in: self.round,
-            polled_in: None,
+            first_seen_round: self.round,
+            polled_round: None,
             announced_until: None,
         }))
     }
 
-    /// Takes over a listing from the current round, and the newest manifest in it. Returns a series that has lost its
-    /// registration, or was closed before its end.
+    /// Applies a listing of `state/` from the current round, and its newest manifest. Returns a series that has lost its registration, or was closed before its end.
     ///
-    /// Unless this view `is_recent`, a series that only it knows may have been closed and forgotten since.
+    /// Unless this local index `is_recent`, a series that only it knows may have been closed and forgotten since.
     pub(super) fn adopt(
         &mut self,
-        listing: &Listing,
+        listing: &StateListing,
         now: u32,
         ballot: Option<Ballot>,
         manifest: &Arc<Manifest>,
@@ -223,7 +220,7 @@ impl View {
         self.manifest = Arc::clone(manifest);
         self.losses.damaged_runs.retain(|id| manifest.runs.iter().any(|run| run.id == *id));
         for id in listing.series.keys().chain(manifest.series.keys()) {
-            self.notice(*id);
+            self.track_series(*id);
         }
         let count = self.series.len();
         let mut lost = None;
@@ -233,19 +230,19 @@ impl View {
                 return false;
             }
             let listed = listing.series.get(id);
-            let standing = match listed {
-                Some(listed) => listed.standing(now, self.own == Some(*id)),
-                None if manifest.series.contains_key(id) => Standing::Lapsed,
-                // It may be newer than the listing.
-                None if series.noticed_in == self.round => return true,
-                None if is_recent => Standing::Lapsed,
+            let status = match listed {
+                Some(listed) => listed.status(now, self.own == Some(*id)),
+                None if manifest.series.contains_key(id) => SeriesStatus::Lapsed,
+                // The series may be newer than the listing.
+                None if series.first_seen_round == self.round => return true,
+                None if is_recent => SeriesStatus::Lapsed,
                 None => return false,
             };
             series.count = listed.map(|listed| listed.count);
-            if series.standing < standing || series.standing == Standing::Dormant {
+            if series.status < status || series.status == SeriesStatus::Dormant {
                 lost = lost.or(listed.is_none().then_some(*id));
-                series.standing = series.standing.max(standing);
-                series.polled_in = None;
+                series.status = series.status.max(status);
+                series.polled_round = None;
             }
             true
         });
@@ -273,27 +270,29 @@ impl View {
         }
     }
 
-    /// The series that may have acknowledged packs which this view lacks, given that it must have `freshness` after
+    /// The series that may have acknowledged packs which this local index lacks, given that it must have `freshness` after
     /// the round `after`.
-    pub(super) fn behind(
+    pub(super) fn series_to_poll(
         &self,
         freshness: Freshness,
         after: u64,
     ) -> impl Iterator<Item = SeriesId> {
-        let is_behind = move |id: SeriesId, series: &Series| match series.standing {
+        let is_behind = move |id: SeriesId, series: &SeriesTail| match series.status {
             _ if series.end() < series.known_end => true,
             _ if Some(id) == self.own => false,
-            Standing::Ended | Standing::Lapsed => series.polled_in.is_none(),
-            _ if series.polled_in > Some(after) => false,
+            SeriesStatus::Ended | SeriesStatus::Lapsed => series.polled_round.is_none(),
+            _ if series.polled_round > Some(after) => false,
             // As in an announced series, another node may know a pack that was never acknowledged.
-            Standing::Dormant => freshness == Freshness::Complete || series.polled_in.is_none(),
+            SeriesStatus::Dormant => {
+                freshness == Freshness::Complete || series.polled_round.is_none()
+            }
             _ if series.is_announced() => freshness == Freshness::Complete,
-            _ => freshness > Freshness::State || series.polled_in.is_none(),
+            _ => freshness > Freshness::State || series.polled_round.is_none(),
         };
         self.series.iter().filter(move |(id, series)| is_behind(**id, series)).map(|(id, _)| *id)
     }
 
-    /// The first pack of a series that this view lacks, and how many from it on are known to exist.
+    /// The first pack of a series that this local index lacks, and how many from it on are known to exist.
     pub(super) fn next_pack(&self, id: SeriesId) -> Option<(PackId, u32)> {
         let series = self.series.get(&id)?;
         let next = PackId { series: id, number: series.end() };
@@ -301,15 +300,15 @@ impl View {
     }
 
     /// Notes that the current round has read a series to its end.
-    pub(super) fn note_polled(&mut self, id: SeriesId) {
+    pub(super) fn mark_polled(&mut self, id: SeriesId) {
         if let Some(series) = self.series.get_mut(&id) {
-            series.polled_in = Some(self.round);
+            series.polled_round = Some(self.round);
         }
     }
 
     /// `None` for a series that is closed or unknown.
-    pub(super) fn standing(&self, id: SeriesId) -> Option<Standing> {
-        Some(self.series.get(&id)?.standing)
+    pub(super) fn status(&self, id: SeriesId) -> Option<SeriesStatus> {
+        Some(self.series.get(&id)?.status)
     }
 
     /// How many packs of a series are known to exist.
@@ -317,14 +316,14 @@ impl View {
         self.series.get(&id).map_or(0, |series| series.known_end.max(series.end()))
     }
 
-    /// Whether this node has a series, and others take it for running.
+    /// Whether this node has a series that the others consider open.
     pub(super) fn is_own_open(&self) -> bool {
-        self.own.and_then(|id| self.standing(id)) == Some(Standing::Open)
+        self.own.and_then(|id| self.status(id)) == Some(SeriesStatus::Open)
     }
 
     /// Whether a series is open, and a member announces its packs.
     pub(super) fn is_followed(&self, id: SeriesId) -> bool {
-        self.series.get(&id).is_some_and(|it| it.standing == Standing::Open && it.is_announced())
+        self.series.get(&id).is_some_and(|it| it.status == SeriesStatus::Open && it.is_announced())
     }
 
     /// Whether each lookup has to read this series.
@@ -337,28 +336,28 @@ impl View {
         self.open_others().any(|(_, series)| !series.is_announced())
     }
 
-    /// This node's position among those that run. Work for one node is done by the first that is able to.
+    /// This node's position among the live writers, by series ID. It staggers maintenance.
     pub(super) fn rank(&self) -> u32 {
         self.ranked_before().count() as u32
     }
 
-    /// The same among those that announce their packs to this node.
+    /// Like [`Self::rank`], among the nodes that announce their packs to this one.
     pub(super) fn rank_among_members(&self) -> u32 {
         self.ranked_before().filter(|series| series.is_announced()).count() as u32
     }
 
-    pub(super) fn lapsed(&self) -> usize {
-        self.series.values().filter(|series| series.standing == Standing::Lapsed).count()
+    pub(super) fn lapsed_series_count(&self) -> usize {
+        self.series.values().filter(|series| series.status == SeriesStatus::Lapsed).count()
     }
 
-    fn ranked_before(&self) -> impl Iterator<Item = &Series> {
+    fn ranked_before(&self) -> impl Iterator<Item = &SeriesTail> {
         let before = self.open_others().filter(|(id, _)| self.own.is_none_or(|own| **id < own));
         before.map(|(_, series)| series)
     }
 
-    fn open_others(&self) -> impl Iterator<Item = (&SeriesId, &Series)> {
+    fn open_others(&self) -> impl Iterator<Item = (&SeriesId, &SeriesTail)> {
         let series = self.series.iter();
-        series.filter(|(id, series)| series.standing == Standing::Open && Some(**id) != self.own)
+        series.filter(|(id, series)| series.status == SeriesStatus::Open && Some(**id) != self.own)
     }
 
     /// The tail as it is at the time `now`.
@@ -368,11 +367,11 @@ impl View {
             !self.manifest.may_forget(old.closed_at) || now < self.manifest.swept_at
         });
         for (id, series) in &self.series {
-            let is_complete = series.standing == Standing::Lapsed
-                && series.polled_in.is_some()
+            let is_complete = series.status == SeriesStatus::Lapsed
+                && series.polled_round.is_some()
                 && series.end() >= series.known_end;
             let closed_at = if is_complete { now } else { 0 };
-            covered.insert(*id, Covered { end: series.end(), closed_at });
+            covered.insert(*id, SeriesCoverage { end: series.end(), closed_at });
         }
         let entries = self.tail().collect();
         Checkpoint { base: Arc::clone(&self.manifest), entries, series: covered }

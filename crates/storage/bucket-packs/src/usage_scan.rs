@@ -1,32 +1,32 @@
-//! A *survey* reads the index by ranges of keys, and counts what is in use in each pack. It writes nothing.
+//! The mark phase of garbage collection: scans the index by key range, and counts the live bytes in each pack. Recovery and emergency eviction use it too. The scan writes nothing, and its state is a protobuf message so that another node can resume it.
 //!
-//! # Why a pack that it finds unused stays so
+//! # Why a pack without live bytes is safe to delete
 //! Only a pack's own table has entries that point into the pack. Once a chosen manifest covers the pack, those entries
-//! can only be replaced or expire. A rebuild or a change of the rules could bring them back, so either voids the survey.
+//! can only be replaced or expire. A rebuild or a change of the rules could bring them back, so either voids the usage scan.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bbb_bucket_client::retry::Failure;
-use bbb_bucket_layout::policy::Policy;
+use bbb_bucket_layout::policy::ExpiryPolicy;
 use prost::Message;
 
 use super::{
-    ages::{Age, Ages, USE_STEP_S},
+    ages::{ExpiryRules, ExpiryStage, USE_STEP_S},
     entry::{ENTRY_BYTES, Entry, PackId, SeriesId, Value},
     index::Index,
-    lookup::Scan,
+    lookup::IndexScan,
     manifest::Manifest,
     pack::HEADER_BYTES,
-    retired::Notice,
+    retired::RetirementNotice,
     times::TTL_S,
 };
 
 /// The last use of a pack that must stay, because it has an entry of an unknown kind.
 pub(super) const NEVER_UNUSED: u32 = u32::MAX;
 
-/// What decides which entries have expired, fixed when a sweep begins.
+/// The inputs of the expiry rules, frozen when a sweep begins.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Rules {
+pub(super) struct SweepRules {
     #[prost(uint32, tag = "1")]
     pub(super) now: u32,
     /// The longest `--expire_after`.
@@ -36,34 +36,38 @@ pub(super) struct Rules {
     pub(super) base: Manifest,
 }
 
-impl Rules {
-    pub(super) fn new(now: u32, policy: Policy, base: Manifest) -> Self {
+impl SweepRules {
+    pub(super) fn new(now: u32, policy: ExpiryPolicy, base: Manifest) -> Self {
         Self { now, expire_after_s: policy.longest().as_secs(), base }
     }
 
-    pub(super) fn ages(&self) -> Ages {
-        Ages::new(self.now, Policy::clamped(Duration::from_secs(self.expire_after_s)), &self.base)
+    pub(super) fn expiry(&self) -> ExpiryRules {
+        ExpiryRules::new(
+            self.now,
+            ExpiryPolicy::clamped(Duration::from_secs(self.expire_after_s)),
+            &self.base,
+        )
     }
 
-    /// Whether all that has expired by these rules has also expired under `manifest`, and no sweep has finished since.
-    pub(super) fn hold_in(&self, manifest: &Manifest) -> bool {
+    /// Whether every entry that has expired by these rules has also expired under `manifest`, and no sweep has finished since.
+    pub(super) fn are_valid_for(&self, manifest: &Manifest) -> bool {
         let eviction = |it: &Manifest| (it.evicted_before, it.evicted_share, it.evicted_at);
         (self.base.swept_at, self.base.rebuild) == (manifest.swept_at, manifest.rebuild)
             && (self.base.evicted_at == 0 || eviction(&self.base) == eviction(manifest))
     }
 
-    /// The same for the newest manifest, and for the flags and the time now.
-    pub(super) async fn hold(&self, index: &Arc<Index>) -> Result<bool, Failure> {
+    /// Like [`Self::are_valid_for`] with the newest manifest. Also checks the current flags and time.
+    pub(super) async fn are_valid(&self, index: &Arc<Index>) -> Result<bool, Failure> {
         let context = &index.context;
-        let (policy, ()) = futures::try_join!(context.registry.refresh(), index.renew())?;
+        let (policy, ()) = futures::try_join!(context.registry.refresh(), index.force_sync())?;
         Ok(policy.longest().as_secs() <= self.expire_after_s
             && self.now < context.now_s() + TTL_S
             && context.settings.limit_bytes.is_none_or(|limit| !self.base.evicts_below(limit))
-            && self.hold_in(&index.view().manifest))
+            && self.are_valid_for(&index.local().manifest))
     }
 }
 
-/// The counts by the number of a pack.
+/// The usage of one series' packs, by pack number.
 #[derive(Clone, PartialEq, Message)]
 struct SeriesUsage {
     /// The bytes in use. They are 0 if only expired entries point into the pack.
@@ -74,18 +78,18 @@ struct SeriesUsage {
     last_use: BTreeMap<u32, u32>,
 }
 
-/// The counts of the ranges below `next`.
+/// A scan in progress, with the totals of the key ranges below `next`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Survey {
+pub(super) struct UsageScan {
     #[prost(message, required, tag = "1")]
-    pub(super) rules: Rules,
+    pub(super) rules: SweepRules,
     #[prost(uint32, tag = "2")]
     next: u32,
     #[prost(btree_map = "fixed64, message", tag = "3")]
     by_series: BTreeMap<SeriesId, SeriesUsage>,
-    /// Bytes by the step of the last use.
+    /// A histogram of live bytes, in steps of [`USE_STEP_S`].
     #[prost(btree_map = "uint32, uint64", tag = "4")]
-    pub(super) by_use: BTreeMap<u32, u64>,
+    pub(super) bytes_by_last_use: BTreeMap<u32, u64>,
     #[prost(uint64, tag = "5")]
     pub(super) kept: u64,
     #[prost(uint64, tag = "6")]
@@ -101,8 +105,8 @@ pub(super) struct Survey {
     pub(super) is_partial: bool,
 }
 
-impl Survey {
-    pub(super) fn new(rules: Rules) -> Self {
+impl UsageScan {
+    pub(super) fn new(rules: SweepRules) -> Self {
         Self { rules, ..Self::default() }
     }
 
@@ -113,11 +117,11 @@ impl Survey {
     /// Counts the next ranges.
     pub(super) async fn step(&mut self, index: &Arc<Index>) -> Result<(), Failure> {
         let bits = self.rules.base.bits();
-        let mut scan = Scan::new(index, bits, index.runs.step(bits, self.next));
-        let ages = self.rules.ages();
-        let retired = Arc::clone(&index.view().retired.all);
+        let mut scan = IndexScan::new(index, bits, index.runs.step(bits, self.next));
+        let expiry = self.rules.expiry();
+        let retired = Arc::clone(&index.local().retired.all);
         while let Some(range) = scan.next().await? {
-            range.entries.iter().for_each(|entry| self.count(entry, &ages, &retired));
+            range.entries.iter().for_each(|entry| self.count(entry, &expiry, &retired));
             self.is_partial |= !range.missing.is_empty();
             self.next += 1;
         }
@@ -156,12 +160,12 @@ impl Survey {
         self.by_series.clear();
     }
 
-    fn count(&mut self, entry: &Entry, ages: &Ages, retired: &Notice) {
-        let is_expired = ages.of(entry) == Age::Deletable;
+    fn count(&mut self, entry: &Entry, expiry: &ExpiryRules, retired: &RetirementNotice) {
+        let is_expired = expiry.stage(entry) == ExpiryStage::Deletable;
         let mut bytes = match entry.value {
             Value::Use => return,
-            Value::Deleted => return self.kept += u64::from(ages.keeps(entry)),
-            // Its size in the bucket is not known, and at most about this.
+            Value::Deleted => return self.kept += u64::from(expiry.keeps(entry)),
+            // The stored size of a loose object is unknown, and at most about the blob's size.
             Value::Loose => entry.size_bytes,
             Value::Packed(at) | Value::Chunked(at) | Value::Unknown(_, at) => {
                 let bytes = at.len.saturating_add(ENTRY_BYTES as u32);
@@ -172,7 +176,8 @@ impl Survey {
                         *used = (*used).max(HEADER_BYTES as u32).saturating_add(bytes);
                         let is_unknown = matches!(entry.value, Value::Unknown(..));
                         let last = series.last_use.entry(at.pack.number).or_default();
-                        *last = (*last).max(if is_unknown { NEVER_UNUSED } else { entry.used });
+                        *last =
+                            (*last).max(if is_unknown { NEVER_UNUSED } else { entry.last_used });
                     }
                 }
                 bytes.into()
@@ -180,14 +185,15 @@ impl Survey {
         };
         if is_expired {
             self.expired += 1;
-            self.expired_before = self.expired_before.max(entry.used + 1);
-            self.must_compact |= entry.value == Value::Loose || ages.is_marked(entry);
+            self.expired_before = self.expired_before.max(entry.last_used + 1);
+            self.must_compact |=
+                entry.value == Value::Loose || expiry.is_marked_for_eviction(entry);
             return;
         }
         self.kept += 1;
         if retired.apply(*entry) == *entry {
             bytes += ENTRY_BYTES as u64;
-            *self.by_use.entry(entry.used / USE_STEP_S).or_default() += bytes;
+            *self.bytes_by_last_use.entry(entry.last_used / USE_STEP_S).or_default() += bytes;
         }
     }
 }

@@ -1,7 +1,6 @@
-//! Reads small blobs from packs. Reads of one pack that wait at the same time share requests.
+//! Reads small blobs from packs, and coalesces concurrent reads of one pack into few range requests.
 //!
-//! The first read of a pack waits a moment for others. Those that arrive before the answer are sent together after it.
-//! If they are many, the request also covers what follows them, which the next ones will probably want.
+//! The first read of a pack lingers briefly for others. Reads that arrive during a request are sent together after it. A request for many items also reads ahead, because the next reads will probably want the following bytes.
 
 use std::{
     collections::{HashMap, hash_map},
@@ -50,22 +49,22 @@ const MAX_REQUESTS: usize = 128;
 type Waiter = (Location, oneshot::Sender<Result<Bytes, Failure>>);
 
 /// Bytes of a pack, from the offset `start` on.
-struct Fetched {
+struct FetchedRange {
     start: u64,
     bytes: Bytes,
     _memory: Reservation,
 }
 
-/// The reads of small blobs.
+/// Runs one task for each pack that is being read.
 #[derive(Debug)]
-pub(super) struct Ranges {
+pub(super) struct RangeReader {
     context: Arc<Context>,
-    /// The task that reads from each pack. Callers wait for their answers, which bounds its queue.
+    /// The queue of each pack's task. Callers wait for their results, which bounds the queue.
     tasks: Mutex<HashMap<PackId, mpsc::UnboundedSender<Waiter>>>,
     permits: Semaphore,
 }
 
-impl Ranges {
+impl RangeReader {
     pub(super) fn new(context: &Arc<Context>) -> Arc<Self> {
         let permits = Semaphore::new(MAX_REQUESTS);
         Arc::new(Self { context: Arc::clone(context), tasks: Mutex::default(), permits })
@@ -76,18 +75,18 @@ impl Ranges {
         if location.len > MAX_SHARED_BYTES {
             return self.read_alone(location).await;
         }
-        let (answer, answered) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let new_queue = match lock(&self.tasks).entry(location.pack) {
-            hash_map::Entry::Occupied(task) => task.get().send((location, answer)).ok().and(None),
+            hash_map::Entry::Occupied(task) => task.get().send((location, reply)).ok().and(None),
             hash_map::Entry::Vacant(free) => {
                 let (task, queue) = mpsc::unbounded_channel();
-                free.insert(task).send((location, answer)).ok().and(Some(queue))
+                free.insert(task).send((location, reply)).ok().and(Some(queue))
             }
         };
         if let Some(queue) = new_queue {
             self.context.group.spawn("pack reads", Arc::clone(self).serve(location.pack, queue));
         }
-        answered.await.unwrap_or_else(|_| Err(Failure::unknown("the node is stopping")))
+        response.await.unwrap_or_else(|_| Err(Failure::unknown("the node is stopping")))
     }
 
     /// Reads an item by a new request of its own.
@@ -96,15 +95,15 @@ impl Ranges {
     }
 
     async fn serve(self: Arc<Self>, pack: PackId, mut queue: mpsc::UnboundedReceiver<Waiter>) {
-        let linger = (self.context.reads.median() / LINGER_DIVISOR).min(MAX_LINGER);
+        let linger = (self.context.read_hedger.median() / LINGER_DIVISOR).min(MAX_LINGER);
         // Timers have a resolution of a millisecond.
         if linger >= Duration::from_millis(1) {
             time::sleep(linger).await;
         }
-        let mut ahead: Option<Fetched> = None;
+        let mut read_ahead: Option<FetchedRange> = None;
         loop {
             let mut waiters = Vec::new();
-            if ahead.is_some() {
+            if read_ahead.is_some() {
                 let _idle =
                     time::timeout(READ_AHEAD_KEPT, queue.recv_many(&mut waiters, usize::MAX)).await;
             }
@@ -117,21 +116,23 @@ impl Ranges {
                     return;
                 }
             }
-            let is_ahead = |(location, _): &mut Waiter| {
-                ahead.as_ref().is_some_and(|it| slice(&it.bytes, it.start, *location).is_some())
+            let is_buffered = |(location, _): &mut Waiter| {
+                read_ahead
+                    .as_ref()
+                    .is_some_and(|it| slice(&it.bytes, it.start, *location).is_some())
             };
-            let known: Vec<_> = waiters.extract_if(.., is_ahead).collect();
-            if let Some(ahead) = &ahead {
-                answer(Ok(ahead), known);
+            let buffered: Vec<_> = waiters.extract_if(.., is_buffered).collect();
+            if let Some(read_ahead) = &read_ahead {
+                reply(Ok(read_ahead), buffered);
             }
-            waiters.retain(|(_, answer)| !answer.is_closed());
+            waiters.retain(|(_, reply)| !reply.is_closed());
             if !waiters.is_empty() {
-                // Its memory is released before this task waits for more.
-                drop(ahead);
+                // Release the read-ahead buffer before waiting for more memory.
+                drop(read_ahead);
                 let requests = self.plan(waiters).into_iter();
                 let fetched =
                     join_all(requests.map(|(range, waiters)| self.fetch(pack, range, waiters)));
-                ahead = fetched.await.into_iter().flatten().last();
+                read_ahead = fetched.await.into_iter().flatten().last();
             }
         }
     }
@@ -142,7 +143,8 @@ impl Ranges {
         waiters.sort_by_key(|(location, _)| *location);
         let mut requests: Vec<(Range<u64>, Vec<Waiter>)> = Vec::new();
         for waiter in waiters {
-            let wanted = waiter.0.range();
+            let (location, _) = &waiter;
+            let wanted = location.range();
             match requests.last_mut() {
                 Some((range, sharing))
                     if wanted.start <= range.end + MAX_GAP_BYTES
@@ -163,7 +165,7 @@ impl Ranges {
         pack: PackId,
         mut range: Range<u64>,
         waiters: Vec<Waiter>,
-    ) -> Option<Fetched> {
+    ) -> Option<FetchedRange> {
         let longer = range.start..range.end.max(range.start + READ_AHEAD_BYTES);
         let budget = &self.context.budget.reads;
         let spare = (waiters.len() >= READ_AHEAD_AT)
@@ -174,7 +176,7 @@ impl Ranges {
             range = longer;
         }
         let fetched = self.get(pack, range, spare).await;
-        answer(fetched.as_ref(), waiters);
+        reply(fetched.as_ref(), waiters);
         fetched.ok().filter(|_| reads_ahead)
     }
 
@@ -184,7 +186,7 @@ impl Ranges {
         pack: PackId,
         range: Range<u64>,
         memory: Option<Reservation>,
-    ) -> Result<Fetched, Failure> {
+    ) -> Result<FetchedRange, Failure> {
         let mut memory = match memory {
             Some(memory) => memory,
             None => {
@@ -197,16 +199,16 @@ impl Ranges {
         let start = range.start;
         let bytes = self.context.get(&self.context.names.pack(pack), range).await?;
         memory.shrink_to(bytes.len() as u64);
-        Ok(Fetched { start, bytes, _memory: memory })
+        Ok(FetchedRange { start, bytes, _memory: memory })
     }
 }
 
-fn answer(fetched: Result<&Fetched, &Failure>, waiters: Vec<Waiter>) {
-    for (location, answer) in waiters {
+fn reply(fetched: Result<&FetchedRange, &Failure>, waiters: Vec<Waiter>) {
+    for (location, reply) in waiters {
         // A copy, because a slice would keep the whole range in memory.
-        let item = fetched.map_err(Failure::clone).map(|Fetched { start, bytes, .. }| {
+        let item = fetched.map_err(Failure::clone).map(|FetchedRange { start, bytes, .. }| {
             Bytes::copy_from_slice(slice(bytes, *start, location).unwrap_or_default())
         });
-        let _caller_left = answer.send(item);
+        let _caller_left = reply.send(item);
     }
 }
