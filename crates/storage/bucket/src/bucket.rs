@@ -1,4 +1,4 @@
-//! The state of an open bucket, and what it reports about itself.
+//! [`Bucket`], a node's handle on its object store, with accessors for statistics and guarantees. The other modules of this crate add its operations.
 
 use std::{
     fmt,
@@ -7,10 +7,10 @@ use std::{
 };
 
 use bbb_bucket_client::{
-    BucketSettings, BucketStats, RecentAttempts, budget::Budget, store::Store,
+    BucketSettings, BucketStats, RecentAttempts, budget::BufferBudget, store::BucketClient,
 };
 use bbb_bucket_format1::Format1;
-use bbb_bucket_layout::{format::FormatWatch, keys::Keys, registry::Registry};
+use bbb_bucket_layout::{format::FormatWatch, keys::ObjectKeys, registry::ExpiryRegistry};
 use bbb_bucket_packs::{PROMISE_WITH_LIMIT, Packs};
 use bbb_lifecycle::TaskGroup;
 use object_store::{ObjectStore, path::Path};
@@ -20,19 +20,19 @@ use super::retention_finding::RetentionFinding;
 /// A bucket of blobs and results.
 pub struct Bucket {
     pub(super) settings: BucketSettings,
-    pub(super) keys: Keys,
-    pub(super) store: Arc<Store>,
+    pub(super) keys: ObjectKeys,
+    pub(super) store: Arc<BucketClient>,
     /// The latest findings about the bucket's lifecycle rules and versioning; `None` before the first check.
     pub(super) retention: Mutex<Option<Vec<RetentionFinding>>>,
-    pub(super) budget: Arc<Budget>,
+    pub(super) budget: Arc<BufferBudget>,
     pub(super) honours_conditions: bool,
     /// The values of `--expire_after` that the nodes of the bucket use.
-    pub(super) registry: Arc<Registry>,
+    pub(super) registry: Arc<ExpiryRegistry>,
     pub(super) format: Arc<FormatWatch>,
     pub(super) format1: Arc<Format1>,
     /// Format 2. It is started when it is first used.
     pub(super) packs: Packs,
-    /// Wakes the task of this node's mark when a peer is about to look for that.
+    /// Wakes the task that restores this node's marker object, when a peer is about to look for the marker.
     pub(super) mark_wanted: tokio::sync::Notify,
     pub(super) group: TaskGroup,
 }
@@ -45,7 +45,7 @@ impl Bucket {
         stats
     }
 
-    /// What the latest requests say about the bucket.
+    /// The outcomes of the latest requests, for health checks.
     pub fn recent_attempts(&self) -> RecentAttempts {
         self.store.counters.attempts.recent()
     }

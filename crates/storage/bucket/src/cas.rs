@@ -7,7 +7,7 @@ use std::{fmt, io, sync::Arc};
 use async_trait::async_trait;
 use bbb_bucket_format1::{BlobObject, HeadExistence};
 use bbb_bucket_layout::keys::ObjectKind;
-use bbb_bucket_packs::Found;
+use bbb_bucket_packs::ReadOutcome;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
     Blob, Cas, Content, Encoding, Error, Existence, Result, Source, SourceStream, Wanted,
@@ -43,7 +43,9 @@ impl BucketCas {
             return packs.put(&self.instance, digest, source, hashing).await;
         }
         self.object(digest).write(source, hashing).await?;
-        self.bucket.note_loose(ObjectKind::Blob, &self.instance, digest, /* exists */ true).await
+        self.bucket
+            .index_loose_object(ObjectKind::Blob, &self.instance, digest, /* exists */ true)
+            .await
     }
 
     fn object(&self, digest: Digest) -> BlobObject {
@@ -70,8 +72,8 @@ impl Cas for BucketCas {
         }
         let packs = self.bucket.packs().ok_or(Error::Missing(digest))?;
         let entry = match packs.get(&self.instance, digest, wanted).await? {
-            Found::Packed(blob) => return Ok(blob),
-            Found::Loose(entry) => entry,
+            ReadOutcome::Packed(blob) => return Ok(blob),
+            ReadOutcome::Loose(entry) => entry,
         };
         let read = self.object(digest).read(wanted).await;
         if let Err(Error::Missing(_)) = read {

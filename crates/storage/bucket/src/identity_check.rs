@@ -24,7 +24,15 @@ impl Bucket {
         let key = self.keys.meta(VERSION_NAME);
         // This bypasses the limit on concurrent requests: a busy bucket is not a failing one.
         let head = || self.store.objects.store.head(&key);
-        match retry::run(deadline, &self.store.counters, Request::Head, 0, head).await {
+        match retry::run(
+            deadline,
+            &self.store.counters,
+            Request::Head,
+            /* body_bytes */ 0,
+            head,
+        )
+        .await
+        {
             Ok(_) => None,
             Err(Failure::Missing) => match self.packs() {
                 Some(packs) => packs.restore_version().await.err().map(|it| it.to_string()),
@@ -50,6 +58,6 @@ impl Bucket {
                 )
             });
         }
-        Err(self.format1.note_lost_version())
+        Err(self.format1.on_lost_version())
     }
 }

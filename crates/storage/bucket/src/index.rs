@@ -1,4 +1,4 @@
-//! Chooses between the formats for a call, and gives the node access to the index of format 2.
+//! The methods of [`Bucket`] that concern the index of format 2. They forward lookups and pack announcements to [`Packs`], and switch a running node from format 1 to format 2 when the bucket is upgraded.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -28,21 +28,23 @@ impl Bucket {
     }
 
     /// Has `announcer` send each pack's announcement before the pack is acknowledged.
+    // RENAME: set_announcer
     pub fn announce_by(&self, announcer: Arc<dyn Announcer>) {
-        self.packs.announce_by(announcer);
+        self.packs.set_announcer(announcer);
     }
 
-    /// How far this node has written, if it can write packs.
+    /// The end of this node's written packs, if it can write packs.
     pub fn position(&self) -> Option<Position> {
         self.packs.position()
     }
 
-    /// How far this node has begun to write. The bucket has no later pack of its series.
+    /// Like [`Self::position`], including uploads that have only started. The bucket has no later pack of this node's series.
+    // RENAME: started_position
     pub fn begun(&self) -> Option<Position> {
         self.packs.begun()
     }
 
-    /// What is wrong with the bucket, as far as this node knows. Sends no request.
+    /// The bucket's health findings, as far as this node knows. Sends no request.
     pub fn findings(&self) -> BucketFindings {
         self.packs.findings()
     }
@@ -57,14 +59,16 @@ impl Bucket {
         self.packs.unfollow(series);
     }
 
-    /// Takes in another node's announcement.
+    /// Adds a pack that another node has announced to the local index.
+    // RENAME: receive_announcement
     pub fn receive(&self, announcement: &Announcement) {
         self.packs.receive(announcement);
     }
 
     /// Notes how far another node has written, so that the next lookup reads the packs that this node lacks.
+    // RENAME: record_position
     pub fn note_position(&self, position: Position) {
-        self.packs.note_position(position);
+        self.packs.record_position(position);
     }
 
     /// The packs, if the bucket is known to have format 2.
@@ -74,7 +78,7 @@ impl Bucket {
 
     pub(crate) fn started_packs(&self) -> &Packs {
         let format = Arc::clone(&self.format);
-        self.packs.start(move || format.known() == Format::Two);
+        self.packs.start(move || format.known());
         &self.packs
     }
 
@@ -86,8 +90,8 @@ impl Bucket {
         Ok(())
     }
 
-    /// Call after writing or deleting an object of format 1. If an upgrade has begun, the index must learn of that.
-    pub(crate) async fn note_loose(
+    /// Call after writing or deleting an object of format 1. If an upgrade has begun, records the change in the index.
+    pub(crate) async fn index_loose_object(
         &self,
         kind: ObjectKind,
         instance: &InstanceName,
@@ -98,8 +102,8 @@ impl Bucket {
         if self.format() == Format::One {
             return Ok(());
         }
-        let noted = self.started_packs().note_loose(kind, instance, digest, exists).await;
-        noted.map_err(|failure| failure.into_error("adding to the index", digest))
+        let indexed = self.started_packs().index_loose_object(kind, instance, digest, exists).await;
+        indexed.map_err(|failure| failure.into_error("adding to the index", digest))
     }
 
     /// Returns once the bucket has format 2 and this node uses it.

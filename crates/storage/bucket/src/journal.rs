@@ -1,16 +1,15 @@
-//! Implements `JournalStore`: stores the journals of running logs in the bucket.
+//! Implements `JournalStore`: saves the output of running actions in the bucket, so that their logs survive the crash of a node.
 //!
 //! ```text
 //! <prefix>/v1/meta/journal/<node>/<moment>-<life>-<filter>     see `EntryName`
 //! ```
 //!
-//! A node writes at most one entry a second and deletes it when it is no longer needed. The
-//! collector deletes the entries of nodes that are gone.
+//! A node writes at most one entry a second and deletes it when it is no longer needed. Garbage collection deletes the entries of nodes that are gone.
 
 use std::{io, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_bucket_client::{retry::Failure, store::Part};
+use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_bucket_layout::keys::JOURNAL;
 use bbb_reapi::LogHost;
 use bbb_store::{
@@ -27,11 +26,13 @@ use super::Bucket;
 const MAX_LISTED: usize = 100_000;
 
 #[derive(Debug)]
-pub(super) struct Journals(pub(super) Arc<Bucket>);
+pub(super) struct Journals {
+    pub(super) bucket: Arc<Bucket>,
+}
 
 impl Journals {
     fn key(&self, entry: &EntryName) -> Path {
-        self.0.keys.meta(&format!("{JOURNAL}/{entry}"))
+        self.bucket.keys.meta(&format!("{JOURNAL}/{entry}"))
     }
 }
 
@@ -39,14 +40,14 @@ impl Journals {
 #[deny(clippy::missing_trait_methods)]
 impl JournalStore for Journals {
     async fn write(&self, entry: &EntryName, bytes: Bytes) -> Result<()> {
-        let bucket = &self.0;
-        let _taken = bucket.budget.writes.take(bytes.len() as u64).await?;
+        let bucket = &self.bucket;
+        let _memory = bucket.budget.writes.take(bytes.len() as u64).await?;
         let put = bucket.store.put(&self.key(entry), bytes.into()).await;
         put.map_err(|failure| unavailable("writing a log journal entry", failure))
     }
 
     async fn list(&self, host: LogHost, since_ms: u64) -> Result<Vec<EntryName>> {
-        let bucket = &self.0;
+        let bucket = &self.bucket;
         let folder = format!("{JOURNAL}/{}", EntryName::folder(host));
         let after = bucket.keys.meta(&format!("{folder}/{}", EntryName::since(since_ms)));
         let listed = bucket.store.list_after(bucket.keys.meta(&folder), Some(after));
@@ -63,9 +64,9 @@ impl JournalStore for Journals {
     }
 
     async fn read(&self, entry: &EntryName) -> Result<Option<Bytes>> {
-        let bucket = &self.0;
-        let _taken = bucket.budget.reads.take(MAX_ENTRY_BYTES).await?;
-        match bucket.store.get(&self.key(entry), Part::All, MAX_ENTRY_BYTES, None).await {
+        let bucket = &self.bucket;
+        let _memory = bucket.budget.reads.take(MAX_ENTRY_BYTES).await?;
+        match bucket.store.get(&self.key(entry), ReadRange::All, MAX_ENTRY_BYTES, None).await {
             Ok(fetched) => Ok(Some(fetched.bytes)),
             Err(Failure::Missing) => bucket.confirm_miss().await.map(|()| None),
             Err(failure) => Err(unavailable("reading a log journal entry", failure)),
@@ -74,7 +75,7 @@ impl JournalStore for Journals {
 
     async fn remove(&self, entries: &[EntryName]) -> Result<()> {
         let keys: Vec<_> = entries.iter().map(|entry| self.key(entry)).collect();
-        let failure = self.0.store.delete_all(&keys).await.failure;
+        let failure = self.bucket.store.delete_all(&keys).await.failure;
         failure.map_or(Ok(()), |failure| Err(unavailable("deleting log journal entries", failure)))
     }
 }

@@ -8,18 +8,18 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::{
-    BucketError, BucketSettings, Objects, connect, retry::Failure, store::Store,
+    BucketError, BucketSettings, Objects, connect, retry::Failure, store::BucketClient,
 };
 use bbb_bucket_layout::{
     format::{Format, LEASE, VERSION_NAME, Version},
-    keys::Keys,
+    keys::ObjectKeys,
     report::{Progress, Report},
 };
 use bbb_bucket_packs::Packs;
 use bbb_lifecycle::TaskGroup;
 use tokio::time;
 
-use super::{Bucket, marks::old_members};
+use super::{Bucket, marks::count_format1_members};
 
 /// How long the last writes of a command may take.
 const STOP_GRACE: Duration = Duration::from_secs(10);
@@ -51,7 +51,9 @@ impl From<Failure> for MaintenanceError {
 
 /// A bucket that is opened for one command.
 #[derive(Debug)]
-pub struct Maintenance(Arc<Bucket>);
+pub struct Maintenance {
+    bucket: Arc<Bucket>,
+}
 
 impl Maintenance {
     /// Connects to a bucket that a node has used.
@@ -67,8 +69,8 @@ impl Maintenance {
         settings: BucketSettings,
     ) -> Result<Self, MaintenanceError> {
         let location = settings.location.to_string();
-        let key = Keys::new(&settings.location.prefix()).meta(VERSION_NAME);
-        let store = Arc::new(Store::new(objects.clone(), settings.deadline));
+        let key = ObjectKeys::new(&settings.location.prefix()).meta(VERSION_NAME);
+        let store = Arc::new(BucketClient::new(objects.clone(), settings.deadline));
         let version = Version::read(&store, &key).await;
         let unreadable = |failure| {
             BucketError::of(&location, "read (s3:GetObject)", failure).explained_by(&settings)
@@ -88,12 +90,12 @@ impl Maintenance {
             Some(format),
             &group,
         );
-        Ok(Self(Arc::new(bucket)))
+        Ok(Self { bucket: Arc::new(bucket) })
     }
 
     /// The bucket's format.
     pub fn format(&self) -> Format {
-        self.0.format()
+        self.bucket.format()
     }
 
     /// Verifies every blob and record, and the index. With `repair`, rebuilds the index from the data. A damaged object
@@ -107,9 +109,9 @@ impl Maintenance {
         progress: &(dyn Fn(Progress) + Sync),
     ) -> Result<Report, MaintenanceError> {
         let mut report = Report::default();
-        self.0.format1.check(&mut report, progress).await?;
+        self.bucket.format1.check(&mut report, progress).await?;
         if self.format() != Format::One {
-            self.0.packs.check(repair, &mut report, progress).await?;
+            self.bucket.packs.check(repair, &mut report, progress).await?;
         }
         Ok(report)
     }
@@ -124,12 +126,12 @@ impl Maintenance {
         force: bool,
         progress: &(dyn Fn(Progress) + Sync),
     ) -> Result<u64, MaintenanceError> {
-        let Bucket { store, keys, settings, packs, group, .. } = &*self.0;
+        let Bucket { store, keys, settings, packs, group, .. } = &*self.bucket;
         let version = keys.meta(VERSION_NAME);
         if self.format() == Format::Two {
             return Ok(0);
         }
-        if let count @ 1.. = old_members(store, keys).await?
+        if let count @ 1.. = count_format1_members(store, keys).await?
             && !force
         {
             return Err(MaintenanceError::OldMembers(count));
@@ -140,8 +142,8 @@ impl Maintenance {
         }
         progress(Progress::Waiting);
         time::sleep(LEASE + LEASE / 5).await;
-        self.0.format1.wait_for_deletes().await?;
-        packs.start(|| false);
+        self.bucket.format1.wait_for_deletes().await?;
+        packs.start(|| Format::Upgrading);
         let imported = packs.import(progress).await;
         group.shut_down(STOP_GRACE).await;
         let objects = imported?;

@@ -13,9 +13,9 @@ use std::{fmt, io, str::FromStr, sync::Arc, time::Duration};
 
 use bbb_bucket_client::{
     retry::{Failure, unless_full},
-    store::Store,
+    store::BucketClient,
 };
-use bbb_bucket_layout::{clock::ServerClock, keys::Keys};
+use bbb_bucket_layout::{clock::ServerClock, keys::ObjectKeys};
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_store::{Error, Result};
 use bytes::Bytes;
@@ -36,7 +36,7 @@ const RENEW_EVERY: Duration = Duration::from_secs(3600);
 const RESTORE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The age at which a mark counts as abandoned.
-const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(24 * 3600);
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// The size of the mark of a release that reads only format 1.
 const OLD_MARK_BYTES: u64 = 32;
@@ -55,6 +55,7 @@ const MAX_SWEPT: usize = 1000;
 
 /// The random name of a node's marker object in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+// RENAME: NodeMark
 pub struct Mark(Uuid);
 
 /// The text is not a valid mark.
@@ -156,12 +157,12 @@ impl Bucket {
         let now = self.store.head(&self.mark_key(mark)).await?.last_modified;
         let folder = self.keys.meta(FOLDER);
         let listed: Vec<_> = self.store.list(folder).take(MAX_LISTED).try_collect().await?;
-        let left_behind = |modified| {
+        let is_abandoned = |modified| {
             let age = now.signed_duration_since(modified).to_std();
-            age.is_ok_and(|age| age > LEFT_BEHIND_AFTER)
+            age.is_ok_and(|age| age > ABANDONED_AFTER)
         };
         let is_mark = |key: &Path| key.filename().is_some_and(|name| name.parse::<Mark>().is_ok());
-        let old = listed.into_iter().filter(|meta| left_behind(meta.last_modified));
+        let old = listed.into_iter().filter(|meta| is_abandoned(meta.last_modified));
         let old: Vec<Path> =
             old.map(|meta| meta.location).filter(is_mark).take(MAX_SWEPT).collect();
         if old.is_empty() {
@@ -177,7 +178,10 @@ impl Bucket {
 }
 
 /// How many members of a cluster run a release that reads only format 1. One that crashed counts for about an hour.
-pub(crate) async fn old_members(store: &Arc<Store>, keys: &Keys) -> Result<usize, Failure> {
+pub(crate) async fn count_format1_members(
+    store: &Arc<BucketClient>,
+    keys: &ObjectKeys,
+) -> Result<usize, Failure> {
     let listed: Vec<_> = store.list(keys.meta(FOLDER)).take(MAX_LISTED).try_collect().await?;
     let old: Vec<_> = listed.iter().filter(|meta| meta.size == OLD_MARK_BYTES).collect();
     if old.is_empty() {

@@ -3,22 +3,22 @@
 use std::sync::{Arc, Mutex};
 
 use bbb_bucket_client::{
-    BucketError, BucketLocation, BucketSettings, Objects, budget::Budget, connect, folder,
-    retry::Failure, store::Store,
+    BucketError, BucketLocation, BucketSettings, Objects, budget::BufferBudget, connect, folder,
+    retry::Failure, store::BucketClient,
 };
 use bbb_bucket_format1::Format1;
 use bbb_bucket_layout::{
     format::{Format, FormatWatch},
-    keys::Keys,
-    policy::Policy,
-    registry::Registry,
+    keys::ObjectKeys,
+    policy::ExpiryPolicy,
+    registry::ExpiryRegistry,
 };
 use bbb_bucket_packs::Packs;
 use bbb_lifecycle::TaskGroup;
 
 use super::{
     Bucket,
-    probe::{self, Probed},
+    probe::{self, ProbeResult},
 };
 
 /// The folders in which nodes write objects.
@@ -52,12 +52,12 @@ impl Bucket {
         settings: BucketSettings,
         group: &TaskGroup,
     ) -> Result<Arc<Self>, BucketError> {
-        if let Some(Err(too_short)) = settings.expire_after.map(Policy::new) {
+        if let Some(Err(too_short)) = settings.expire_after.map(ExpiryPolicy::new) {
             return Err(BucketError::ExpireAfter { what: too_short.to_string() });
         }
-        let Probed { honours_conditions, format } = probe::probe(&objects, &settings).await?;
+        let ProbeResult { honours_conditions, format } = probe::probe(&objects, &settings).await?;
         let bucket = Self::assemble(objects, settings, honours_conditions, Some(format), group);
-        bucket.join_expiry().await.map_err(|failure| BucketError::Unreachable {
+        bucket.start_format().await.map_err(|failure| BucketError::Unreachable {
             location: bucket.settings.location.to_string(),
             step: "read the bucket's index, expiry settings and clock",
             what: failure.to_string(),
@@ -101,16 +101,15 @@ impl Bucket {
 
     /// Sets up an empty bucket in format 2. Returns whether that has succeeded.
     pub async fn create_packs(objects: Objects, settings: &BucketSettings) -> bool {
-        let store = Store::new(objects, settings.deadline);
-        let version =
-            Keys::new(&settings.location.prefix()).meta(bbb_bucket_layout::format::VERSION_NAME);
+        let store = BucketClient::new(objects, settings.deadline);
+        let version = ObjectKeys::new(&settings.location.prefix())
+            .meta(bbb_bucket_layout::format::VERSION_NAME);
         Packs::create(&store, settings).await.is_ok()
             && store.put(&version, Format::Two.text().into()).await.is_ok()
     }
 
-    /// Registers this node's `expire_after`. Then reads the index, or in format 1 follows ages and deletions if any node
-    /// may delete objects.
-    async fn join_expiry(&self) -> Result<(), Failure> {
+    /// Registers this node's `expire_after`. Then loads the index, or in format 1 starts tracking ages and deletions if any node may delete objects.
+    async fn start_format(&self) -> Result<(), Failure> {
         let may_others_delete = self.registry.register().await?;
         self.start_heartbeat();
         if let Some(packs) = self.packs() {
@@ -135,12 +134,12 @@ impl Bucket {
         probed: Option<Format>,
         group: &TaskGroup,
     ) -> Self {
-        let keys = Keys::new(&settings.location.prefix());
-        let store = Store::new(objects, settings.deadline);
+        let keys = ObjectKeys::new(&settings.location.prefix());
+        let store = BucketClient::new(objects, settings.deadline);
         let store = Arc::new(store.with_space_probe(keys.meta(SPACE_PROBE)));
-        let budget = Arc::new(Budget::new(settings.buffer_bytes, settings.deadline));
-        let policy = settings.expire_after.map_or(Policy::KEEP_ALL, Policy::clamped);
-        let registry = Arc::new(Registry::new(&store, &keys, policy));
+        let budget = Arc::new(BufferBudget::new(settings.buffer_bytes, settings.deadline));
+        let policy = settings.expire_after.map_or(ExpiryPolicy::KEEP_ALL, ExpiryPolicy::clamped);
+        let registry = Arc::new(ExpiryRegistry::new(&store, &keys, policy));
         let format =
             FormatWatch::new(&store, probed.and(Some(&keys)), probed.unwrap_or(Format::One));
         Self {

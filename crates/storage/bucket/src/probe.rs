@@ -1,30 +1,31 @@
-//! The startup check that `Bucket::open` runs. A node that cannot use its bucket exits with a
-//! one-line error.
+//! The startup check of `Bucket::open`: tests permissions and conditional writes, detects the bucket's format, and initialises a new bucket. A node that cannot use its bucket exits with a one-line error.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use bbb_bucket_client::{
     BucketError, BucketLocation, BucketSettings, Objects,
     retry::Failure,
-    store::{LIST_PAGE, Part, Store},
+    store::{BucketClient, LIST_PAGE, ReadRange},
 };
 use bbb_bucket_layout::{
     format::{Format, VERSION_NAME, Version},
-    keys::Keys,
+    keys::ObjectKeys,
 };
 use bbb_bucket_packs::Packs;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::{PutPayload, path::Path};
 use tokio::time::{self, Instant};
 
-use super::marks::old_members;
+use super::marks::count_format1_members;
 
+/// The read limit for the probe object.
+const MAX_PROBE_BYTES: u64 = 64;
 /// The timeout of the whole check.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the check has found out.
+/// The properties of the bucket that the check has detected.
 #[derive(Debug)]
-pub(super) struct Probed {
+pub(super) struct ProbeResult {
     pub(super) honours_conditions: bool,
     pub(super) format: Format,
 }
@@ -33,10 +34,10 @@ pub(super) struct Probed {
 pub(super) async fn probe(
     objects: &Objects,
     settings: &BucketSettings,
-) -> Result<Probed, BucketError> {
+) -> Result<ProbeResult, BucketError> {
     let probe = Probe {
-        store: Arc::new(Store::new(objects.clone(), PROBE_TIMEOUT)),
-        keys: Keys::new(&settings.location.prefix()),
+        store: Arc::new(BucketClient::new(objects.clone(), PROBE_TIMEOUT)),
+        keys: ObjectKeys::new(&settings.location.prefix()),
         location: &settings.location,
         settings,
     };
@@ -52,31 +53,31 @@ pub(super) async fn probe(
 }
 
 struct Probe<'a> {
-    store: Arc<Store>,
+    store: Arc<BucketClient>,
     settings: &'a BucketSettings,
-    keys: Keys,
+    keys: ObjectKeys,
     location: &'a BucketLocation,
 }
 
 impl Probe<'_> {
-    async fn run(&self) -> Result<Probed, BucketError> {
+    async fn run(&self) -> Result<ProbeResult, BucketError> {
         let token: [u8; 16] = rand::random();
         let name: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
         let key = self.keys.meta(&format!("probe/{name}"));
         // Without the list permission, S3 answers 403 for a missing object, and the cache could
         // never report a miss.
-        match self.store.get(&key, Part::All, 64, None).await {
+        match self.store.get(&key, ReadRange::All, MAX_PROBE_BYTES, None).await {
             Err(Failure::Missing) => {}
             Ok(_) => return Err(BucketError::Forgetful { location: self.location.to_string() }),
             Err(failure) => return Err(self.error("look for an object (s3:ListBucket)", failure)),
         }
         match self.try_writes(&key, &token).await {
             Ok(honours_conditions) => {
-                Ok(Probed { honours_conditions, format: self.format().await? })
+                Ok(ProbeResult { honours_conditions, format: self.format().await? })
             }
-            // Only a running node can free space.
+            // Start despite the full bucket, because only a running node can free space.
             Err(BucketError::Full { .. }) if matches!(self.format().await, Ok(Format::Two)) => {
-                Ok(Probed { honours_conditions: false, format: Format::Two })
+                Ok(ProbeResult { honours_conditions: false, format: Format::Two })
             }
             Err(error) => Err(error),
         }
@@ -96,7 +97,7 @@ impl Probe<'_> {
     /// Reads the token back. Retries a mismatch once, in case of corruption in transit.
     async fn check_token(&self, key: &Path, token: &[u8]) -> Result<(), BucketError> {
         for _ in 0..2 {
-            let read = self.store.get(key, Part::All, 64, None).await;
+            let read = self.store.get(key, ReadRange::All, MAX_PROBE_BYTES, None).await;
             let read = read.map_err(|failure| self.error("read (s3:GetObject)", failure))?;
             if read.bytes == token {
                 return Ok(());
@@ -112,7 +113,7 @@ impl Probe<'_> {
 
     async fn try_condition(&self, key: &Path, body: PutPayload) -> Result<bool, BucketError> {
         match self.store.create(key, body).await {
-            Err(Failure::Condition) => Ok(true),
+            Err(Failure::Conflict) => Ok(true),
             Ok(()) => Ok(false),
             // The server does not implement conditional writes.
             Err(Failure::Refused(what)) => {
@@ -166,7 +167,7 @@ impl Probe<'_> {
                 return Ok(true);
             }
         }
-        Ok(old_members(&self.store, &self.keys).await? > 0)
+        Ok(count_format1_members(&self.store, &self.keys).await? > 0)
     }
 
     fn error(&self, step: &'static str, failure: Failure) -> BucketError {

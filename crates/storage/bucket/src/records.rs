@@ -1,4 +1,4 @@
-//! Implements `Records` for one instance, in whichever format the bucket has.
+//! Implements `Records` (action results, log pages, asset records) for one instance, in whichever format the bucket has.
 //!
 //! A node may not have noticed an upgrade yet. So it checks the format after each read and write in format 1.
 
@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_bucket_format1::RecordObjects;
-use bbb_bucket_packs::Found;
+use bbb_bucket_packs::ReadOutcome;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{ActionResult, Records, Result, Section};
 
@@ -52,8 +52,8 @@ impl Records for BucketRecords {
         let message =
             match found.map_err(|failure| failure.into_error("reading the result of", key))? {
                 None => None,
-                Some(Found::Packed(message)) => Some(message),
-                Some(Found::Loose(entry)) => {
+                Some(ReadOutcome::Packed(message)) => Some(message),
+                Some(ReadOutcome::Loose(entry)) => {
                     let message = Box::pin(self.objects.read(kind, key)).await?;
                     if message.is_none() {
                         Box::pin(self.bucket.confirm_miss()).await?;
@@ -76,7 +76,7 @@ impl Records for BucketRecords {
             return packs.put_record(kind, &self.instance, key, message).await;
         }
         self.objects.put(kind, key, &message).await?;
-        self.bucket.note_loose(kind, &self.instance, key, /* exists */ true).await
+        self.bucket.index_loose_object(kind, &self.instance, key, /* exists */ true).await
     }
 
     async fn delete_message(&self, section: Section, key: Digest) -> Result<()> {
@@ -86,7 +86,7 @@ impl Records for BucketRecords {
             return deleted.map_err(|failure| failure.into_error("deleting the record", key));
         }
         self.objects.delete(kind, key).await?;
-        self.bucket.note_loose(kind, &self.instance, key, /* exists */ false).await
+        self.bucket.index_loose_object(kind, &self.instance, key, /* exists */ false).await
     }
 }
 

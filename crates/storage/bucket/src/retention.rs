@@ -8,8 +8,8 @@ mod rules;
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_bucket_client::{BucketSettings, Cloud, Objects, settings_client::Unread};
-use bbb_bucket_layout::{format::Format, keys::Keys};
+use bbb_bucket_client::{BucketSettings, Cloud, Objects, settings_client::SettingReadError};
+use bbb_bucket_layout::{format::Format, keys::ObjectKeys};
 use bbb_lifecycle::Stop;
 use bbb_sync::lock;
 use tokio::time::sleep;
@@ -23,7 +23,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(3600);
 const RECHECK_EVERY: Duration = Duration::from_secs(5 * 60);
 
 /// The result of one check.
-pub(crate) struct Checked {
+pub(crate) struct RetentionCheck {
     pub(crate) findings: Vec<RetentionFinding>,
     /// Whether the server answered both requests, if only with a refusal.
     is_answered: bool,
@@ -34,19 +34,20 @@ pub(crate) async fn check(
     objects: &Objects,
     settings: &BucketSettings,
     format: Format,
-) -> Option<Checked> {
+) -> Option<RetentionCheck> {
     if let Some(cloud) = settings.location.cloud() {
-        return Some(Checked { findings: vec![unchecked(cloud)], is_answered: true });
+        return Some(RetentionCheck { findings: vec![unchecked(cloud)], is_answered: true });
     }
     let client = objects.settings_client.as_ref()?;
     let (lifecycle, versioning) = tokio::join!(client.get("lifecycle"), client.get("versioning"));
-    let is_answered =
-        [&lifecycle, &versioning].iter().all(|read| !matches!(read, Err(Unread::NoAnswer(_))));
-    let keys = Keys::new(&settings.location.prefix());
+    let is_answered = [&lifecycle, &versioning]
+        .iter()
+        .all(|read| !matches!(read, Err(SettingReadError::NoAnswer(_))));
+    let keys = ObjectKeys::new(&settings.location.prefix());
     let [lifecycle, versioning] =
         [lifecycle, versioning].map(|read| read.map_err(|unread| unread.to_string()));
     let findings = rules::judge(lifecycle, versioning, &keys, settings, format);
-    Some(Checked { findings, is_answered })
+    Some(RetentionCheck { findings, is_answered })
 }
 
 /// The finding for a cloud whose settings a node does not read.
@@ -73,17 +74,17 @@ impl Bucket {
                 check(&self.store.objects, &self.settings, self.format()).await
             {
                 let has_hazard = checked.findings.iter().any(|found| found.kind.is_hazard());
-                let is_settled = checked.is_answered && !has_hazard;
+                let is_healthy = checked.is_answered && !has_hazard;
                 self.record_retention(checked);
-                sleep(if is_settled { CHECK_EVERY } else { RECHECK_EVERY }).await;
+                sleep(if is_healthy { CHECK_EVERY } else { RECHECK_EVERY }).await;
             }
         };
         stop.until_requested(watch).await;
     }
 
-    fn record_retention(&self, checked: Checked) {
+    fn record_retention(&self, checked: RetentionCheck) {
         let mut known = lock(&self.retention);
-        // An outage changes no setting.
+        // An outage changes no setting, so the last findings still hold.
         if !checked.is_answered && known.is_some() {
             return;
         }

@@ -1,6 +1,6 @@
-//! What a check of the bucket's own settings can find.
+//! The warnings about a bucket's lifecycle rules and versioning, which `retention.rs` produces for the node's health report and for `doctor`.
 
-/// What a check of the bucket's settings can find.
+/// The class of a [`RetentionFinding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetentionKind {
     /// A lifecycle rule deletes or archives objects that the nodes rely on.

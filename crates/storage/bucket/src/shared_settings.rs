@@ -2,7 +2,7 @@
 
 use std::io;
 
-use bbb_bucket_client::{retry::Failure, store::Part};
+use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_store::{Error, Result};
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ impl Bucket {
     /// # Errors
     /// [`Error::Unavailable`] on any fault.
     pub async fn read_setting(&self, name: &str) -> Result<Option<Bytes>> {
-        match self.store.get(&self.keys.meta(name), Part::All, MAX_VALUE_BYTES, None).await {
+        match self.store.get(&self.keys.meta(name), ReadRange::All, MAX_VALUE_BYTES, None).await {
             Ok(fetched) => Ok(Some(fetched.bytes)),
             Err(Failure::Missing) => Ok(None),
             Err(failure) => Err(Error::unavailable("reading a setting", io::Error::other(failure))),

@@ -1,4 +1,4 @@
-//! Hands out the bucket as the stores of `bbb-store`.
+//! Exposes a [`Bucket`] through the storage traits of `bbb-store` (CAS, action cache, records, log journals), so that callers need not know its format.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ impl Bucket {
 
     /// The store for log journals.
     pub fn log_journals(self: &Arc<Self>) -> Arc<dyn JournalStore> {
-        Arc::new(journal::Journals(Arc::clone(self)))
+        Arc::new(journal::Journals { bucket: Arc::clone(self) })
     }
 }
 

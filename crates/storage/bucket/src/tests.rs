@@ -10,10 +10,10 @@ mod startup;
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_bucket_client::{AwsEnvironment, connect, retry::Failure, store::Store};
+use bbb_bucket_client::{AwsEnvironment, connect, retry::Failure, store::BucketClient};
 use bbb_bucket_layout::{
     format,
-    keys::{self, Keys},
+    keys::{self, ObjectKeys},
 };
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
@@ -39,7 +39,7 @@ fn settings() -> BucketSettings {
 
 /// Makes an empty bucket one of format 1.
 async fn begin_format_1(objects: &dyn ObjectStore, settings: &BucketSettings) {
-    let key = Keys::new(&settings.location.prefix()).meta(format::VERSION_NAME);
+    let key = ObjectKeys::new(&settings.location.prefix()).meta(format::VERSION_NAME);
     objects.put(&key, Format::One.text().into()).await.unwrap();
 }
 

@@ -1,12 +1,12 @@
-//! Judges a bucket's lifecycle rules and versioning, as the S3 API describes them. Sends no request.
+//! Parses a bucket's S3 lifecycle and versioning configuration, and reports rules that would delete cache data in use, or keep deleted data for ever. Sends no request.
 
 use std::time::Duration;
 
 use bbb_bucket_client::BucketSettings;
 use bbb_bucket_layout::{
     format::{Format, VERSION_NAME},
-    keys::{Keys, ObjectKind},
-    policy::Policy,
+    keys::{ObjectKeys, ObjectKind},
+    policy::ExpiryPolicy,
 };
 use quick_xml::{Reader, events::Event};
 use serde::{Deserialize, de::DeserializeOwned};
@@ -43,9 +43,9 @@ struct Rule {
     prefix: Option<String>,
     #[serde(default)]
     filter: Filter,
-    expiration: Option<Action>,
+    expiration: Option<LifecycleAction>,
     #[serde(default)]
-    transition: Vec<Action>,
+    transition: Vec<LifecycleAction>,
     noncurrent_version_expiration: Option<NoncurrentExpiration>,
 }
 
@@ -68,7 +68,7 @@ struct Tag {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Action {
+struct LifecycleAction {
     days: Option<u32>,
     date: Option<String>,
     storage_class: Option<String>,
@@ -90,7 +90,7 @@ struct Versioning {
 pub(super) fn judge(
     lifecycle: Result<String, String>,
     versioning: Result<String, String>,
-    keys: &Keys,
+    keys: &ObjectKeys,
     settings: &BucketSettings,
     format: Format,
 ) -> Vec<RetentionFinding> {
@@ -159,10 +159,10 @@ impl Rule {
     }
 
     /// In format 1, nodes report no miss without `meta/version`. It is never renewed, so a rule for any age reaches it.
-    fn deletes_version_object(&self, keys: &Keys) -> Option<RetentionFinding> {
+    fn deletes_version_object(&self, keys: &ObjectKeys) -> Option<RetentionFinding> {
         let when = self.expiration.as_ref()?.when()?;
         let key = keys.meta(VERSION_NAME);
-        let (above, below) = self.sizes();
+        let (above, below) = self.size_bounds();
         let size_bytes = Format::One.text().len() as u64;
         let applies = key.as_ref().starts_with(self.key_prefix())
             && above < size_bytes
@@ -189,9 +189,9 @@ impl Rule {
             return None;
         }
         let deletable_after =
-            expire_after.map(|after| Policy::clamped(after).deletable(ObjectKind::Blob));
+            expire_after.map(|after| ExpiryPolicy::clamped(after).deletable(ObjectKind::Blob));
         // An action by date, or any action without `--expire_after`, can reach objects that are in use.
-        let is_early = |action: &Action| {
+        let is_early = |action: &LifecycleAction| {
             action
                 .days
                 .zip(deletable_after)
@@ -218,7 +218,7 @@ impl Rule {
         let expiration = self.noncurrent_version_expiration.as_ref();
         expiration.is_some_and(|it| it.newer_noncurrent_versions.unwrap_or(0) == 0)
             && root.starts_with(self.key_prefix())
-            && self.sizes() == (0, None)
+            && self.size_bounds() == (0, None)
     }
 
     fn filters(&self) -> impl Iterator<Item = &Filter> {
@@ -231,7 +231,7 @@ impl Rule {
     }
 
     /// The exclusive bounds of the objects' sizes. Some servers write 0 for no upper bound.
-    fn sizes(&self) -> (u64, Option<u64>) {
+    fn size_bounds(&self) -> (u64, Option<u64>) {
         let above = self.filters().filter_map(|filter| filter.object_size_greater_than).max();
         let below = self.filters().filter_map(|filter| filter.object_size_less_than);
         (above.unwrap_or(0), below.filter(|below| *below > 0).min())
@@ -248,7 +248,7 @@ impl Rule {
     }
 }
 
-impl Action {
+impl LifecycleAction {
     /// `None` for an expiration that only removes delete markers.
     fn when(&self) -> Option<String> {
         // A transition may have 0 days. In an expiration, that stands for no value.
@@ -313,7 +313,7 @@ mod tests {
         let expire_after = expire_days.map(|days| DAY * days);
         let settings = BucketSettings { expire_after, ..settings() };
         let findings =
-            judge(lifecycle, versioning, &Keys::new(&"a&b".into()), &settings, Format::One);
+            judge(lifecycle, versioning, &ObjectKeys::new(&"a&b".into()), &settings, Format::One);
         findings.iter().map(|finding| finding.what.as_str()).collect::<Vec<_>>().join("\n")
     }
 
@@ -377,7 +377,7 @@ mod tests {
     fn versioning_counts_under_a_size_limit_alone() {
         let settings = BucketSettings { limit_bytes: Some(1 << 40), ..settings() };
         let kinds = |versioning| {
-            let keys = Keys::new(&"a".into());
+            let keys = ObjectKeys::new(&"a".into());
             let findings = judge(Ok(String::new()), versioning, &keys, &settings, Format::Two);
             findings.iter().map(|finding| finding.kind).collect::<Vec<_>>()
         };

@@ -2,7 +2,7 @@
 
 pub(super) mod server;
 
-use bbb_bucket_client::{CloudEnvironment, retry::Verdict, store::Part};
+use bbb_bucket_client::{CloudEnvironment, retry::ErrorClass, store::ReadRange};
 use futures::TryStreamExt as _;
 use object_store::UpdateVersion;
 
@@ -59,14 +59,14 @@ pub(super) async fn answers_all_requests(bucket: &Arc<Bucket>) {
     let store = &bucket.store;
     let key = bucket.key("plain/an object!%");
     assert!(matches!(store.head(&key).await, Err(Failure::Missing)));
-    assert!(matches!(store.get(&key, Part::All, 64, None).await, Err(Failure::Missing)));
+    assert!(matches!(store.get(&key, ReadRange::All, 64, None).await, Err(Failure::Missing)));
     store.create(&key, "first".into()).await.unwrap();
-    assert!(matches!(store.create(&key, "second".into()).await, Err(Failure::Condition)));
+    assert!(matches!(store.create(&key, "second".into()).await, Err(Failure::Conflict)));
     let first = store.head(&key).await.unwrap();
     let version = UpdateVersion { e_tag: first.e_tag, version: first.version };
     store.replace(&key, "0123456789".into(), version.clone()).await.unwrap();
-    assert!(matches!(store.replace(&key, "late".into(), version).await, Err(Failure::Condition)));
-    let part = store.get(&key, Part::Range(2..5), 3, None).await.unwrap();
+    assert!(matches!(store.replace(&key, "late".into(), version).await, Err(Failure::Conflict)));
+    let part = store.get(&key, ReadRange::Range(2..5), 3, None).await.unwrap();
     assert_eq!((&*part.bytes, part.meta.size), (&b"234"[..], 10));
     assert_eq!(bucket.objects().get_range(&key, 7..1000).await.unwrap(), "789");
     store.put(&key, Bytes::new().into()).await.unwrap();
@@ -117,18 +117,18 @@ async fn google_answers_all_requests() {
 async fn classifies_the_errors_of_google() {
     let (objects, _) = connect("gs://builds", &server::serve().await, &GOOGLE_KEYS).unwrap();
     for (answer, verdict) in [
-        ("404/NoSuchBucket", Verdict::NoBucket),
-        ("403/AccessDenied", Verdict::Refused),
-        ("429/TooManyRequests", Verdict::Throttled),
-        ("503/SlowDown", Verdict::Throttled),
-        ("500/InternalError", Verdict::Fault),
+        ("404/NoSuchBucket", ErrorClass::NoBucket),
+        ("403/AccessDenied", ErrorClass::Refused),
+        ("429/TooManyRequests", ErrorClass::Throttled),
+        ("503/SlowDown", ErrorClass::Throttled),
+        ("500/InternalError", ErrorClass::Fault),
         // A failed condition is 412.
-        ("409/Conflict", Verdict::Fault),
-        ("412/PreconditionFailed", Verdict::Condition),
+        ("409/Conflict", ErrorClass::Fault),
+        ("412/PreconditionFailed", ErrorClass::Conflict),
     ] {
         let key = Path::from(format!("error/{answer}"));
         let error = objects.store.put(&key, "x".into()).await.unwrap_err();
-        assert_eq!(Verdict::of(&error), verdict, "{error}");
+        assert_eq!(ErrorClass::of(&error), verdict, "{error}");
     }
 }
 
@@ -137,23 +137,23 @@ async fn classifies_the_errors_of_azure_also_without_a_body() {
     let keys = [ACCOUNT, ("AZURE_STORAGE_SAS_TOKEN", "?sv=1&sig=hunter")];
     let (objects, _) = connect("az://builds", &server::serve().await, &keys).unwrap();
     for (answer, verdict) in [
-        ("404/BlobNotFound", Verdict::Missing),
-        ("404/ContainerNotFound", Verdict::NoBucket),
-        ("409/ContainerBeingDeleted", Verdict::NoBucket),
-        ("404/ResourceNotFound", Verdict::Refused),
-        ("403/AuthenticationFailed", Verdict::Refused),
-        ("409/ContainerDisabled", Verdict::Refused),
-        ("409/BlobArchived", Verdict::Refused),
-        ("409/BlobImmutableDueToPolicy", Verdict::Refused),
-        ("412/LeaseIdMissing", Verdict::Refused),
-        ("503/ServerBusy", Verdict::Throttled),
-        ("500/OperationTimedOut", Verdict::Fault),
+        ("404/BlobNotFound", ErrorClass::Missing),
+        ("404/ContainerNotFound", ErrorClass::NoBucket),
+        ("409/ContainerBeingDeleted", ErrorClass::NoBucket),
+        ("404/ResourceNotFound", ErrorClass::Refused),
+        ("403/AuthenticationFailed", ErrorClass::Refused),
+        ("409/ContainerDisabled", ErrorClass::Refused),
+        ("409/BlobArchived", ErrorClass::Refused),
+        ("409/BlobImmutableDueToPolicy", ErrorClass::Refused),
+        ("412/LeaseIdMissing", ErrorClass::Refused),
+        ("503/ServerBusy", ErrorClass::Throttled),
+        ("500/OperationTimedOut", ErrorClass::Fault),
     ] {
         let key = Path::from(format!("error/{answer}"));
         let put = objects.store.put(&key, "x".into()).await.unwrap_err();
         let head = objects.store.head(&key).await.unwrap_err();
         for error in [put, head, objects.store.delete(&key).await.unwrap_err()] {
-            assert_eq!(Verdict::of(&error), verdict, "{answer}: {error}");
+            assert_eq!(ErrorClass::of(&error), verdict, "{answer}: {error}");
             assert!(!bbb_sync::with_causes(&error).contains("hunter"), "{error}");
         }
     }

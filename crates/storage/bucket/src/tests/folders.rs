@@ -122,7 +122,8 @@ async fn an_unsorted_listing_of_several_pages_is_whole() {
     }
     // A folder that passes for a server.
     let files = object_store::local::LocalFileSystem::new_with_prefix(dir.path()).unwrap();
-    let store = Arc::new(Store::new(Objects::plain(Arc::new(files)), Duration::from_secs(60)));
+    let store =
+        Arc::new(BucketClient::new(Objects::plain(Arc::new(files)), Duration::from_secs(60)));
     let listed: Vec<_> =
         futures::TryStreamExt::try_collect(store.list(Path::default())).await.unwrap();
     assert_eq!(listed.len(), 2500);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bbb_bucket_client::budget::Budget;
+use bbb_bucket_client::budget::BufferBudget;
 use bbb_store::{Content, Encoding, SourceContent, Wanted, conformance::read_all, zstd};
 use bbb_test_bucket::Faults;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream};
@@ -244,7 +244,7 @@ async fn concurrent_transfers_finish_with_the_minimum_budget() {
         }
     });
     future::join_all(reads).await;
-    let Budget { reads, ranges, writes, parts } = &*tier.bucket.budget;
+    let BufferBudget { reads, ranges, writes, parts } = &*tier.bucket.budget;
     for share in [reads, ranges, writes, parts] {
         // All memory was given back.
         drop(share.take(u64::MAX).await.unwrap());

@@ -11,7 +11,7 @@ use std::{
 use async_trait::async_trait;
 use bbb_bucket_client::BucketSettings;
 use bbb_bucket_layout::{
-    keys::{Keys, ObjectKind},
+    keys::{ObjectKeys, ObjectKind},
     policy::MAX_DELETE_DELAY,
 };
 use bbb_digest::{Digest, Function, InstanceName};
@@ -41,7 +41,7 @@ fn digest() -> Digest {
 }
 
 fn key() -> Path {
-    Keys::new(&Path::from("test")).entry(ObjectKind::Blob, &InstanceName::default(), digest())
+    ObjectKeys::new(&Path::from("test")).entry(ObjectKind::Blob, &InstanceName::default(), digest())
 }
 
 /// How the server deletes blobs and results.
