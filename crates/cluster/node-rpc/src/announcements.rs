@@ -1,8 +1,6 @@
-//! Sends the announcement of each pack that this node has written to the other nodes, so that their index has the pack
-//! before a client learns of it.
+//! Notifies the other nodes of each pack that this node has written to the bucket, so that their index has its blobs before the client's write is acknowledged. Large clusters fan out through `relay.rs`.
 //!
-//! An introduction subscribes two nodes to each other until well after the next one. It also carries each node's
-//! position, so a lost announcement is made up for by an introduction at once.
+//! The periodic handshake (`introduce.rs`) subscribes two nodes to each other until well after the next handshake. It also carries each node's pack count, so a failed announcement is repaired by repeating the handshake at once.
 
 use std::{
     collections::BTreeMap,
@@ -20,13 +18,13 @@ use tokio::time::{Instant, timeout};
 
 use crate::{CallError, Connections, call::WaitsFor, proto};
 
-/// A node that has taken no announcement for this long gets none until its next introduction.
+/// Once announcements to a node have failed for this long, it gets none until the next introduction.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(15);
 
 /// The most subscribers; as many as gossip tracks members.
 const MAX_SUBSCRIBERS: usize = 4096;
 
-/// Larger heads gain nothing from sharing a call.
+/// Larger pack heads are sent directly, because they gain nothing from sharing a call.
 pub(crate) const MAX_RELAYED_BYTES: usize = 32 << 10;
 
 /// Fewer subscribers than this are called one by one.
@@ -38,12 +36,12 @@ pub(crate) fn relied_on_for(longest_pause: Duration) -> Duration {
     longest_pause * 2
 }
 
-/// How long the other node sends them.
+/// How long the other node keeps sending announcements. It exceeds [`relied_on_for`].
 fn sent_for(longest_pause: Duration) -> Duration {
     longest_pause.max(SMALL_CLUSTER_PAUSE) * 5 / 2
 }
 
-/// Has the introduction to a node repeated.
+/// A callback that repeats the introduction to a node at once.
 pub(crate) type IntroduceAgain = Box<dyn Fn(&MemberId) + Send + Sync>;
 
 /// The nodes that get this node's announcements.
@@ -55,7 +53,7 @@ pub(crate) struct Subscribers {
 
 #[derive(Clone, Copy)]
 struct Subscription {
-    /// The series that the subscriber writes.
+    /// The ID of the subscriber's own series of packs. Relay requests identify nodes by it.
     series: u64,
     knows_relays: bool,
     until: Instant,
@@ -63,7 +61,7 @@ struct Subscription {
 }
 
 impl Subscribers {
-    /// So many subscribers share a relay, which is the first of them.
+    /// How many subscribers share one relay, which is the first of them.
     pub(crate) const MAX_GROUP: usize = 32;
 
     pub(crate) fn new(connections: &Arc<Connections>) -> Arc<Self> {
@@ -78,10 +76,11 @@ impl Subscribers {
             let has_restarted = known.name == id.name && known.generation < id.generation;
             !has_restarted && now < subscription.until
         });
-        let (promised, knows_relays) =
-            nodes.remove(&id).map_or((now, false), |it| (it.until, it.knows_relays));
+        let (previous_until, knows_relays) = nodes
+            .remove(&id)
+            .map_or((now, false), |subscription| (subscription.until, subscription.knows_relays));
         if nodes.len() < MAX_SUBSCRIBERS {
-            let until = promised.max(now + sent_for(longest_pause));
+            let until = previous_until.max(now + sent_for(longest_pause));
             nodes.insert(id, Subscription { series, knows_relays, until, failing_since: None });
         }
     }
@@ -102,11 +101,11 @@ impl Subscribers {
     /// The subscribers that write the wanted series, each with its series.
     pub(crate) fn writers_of(&self, is_wanted: impl Fn(u64) -> bool) -> Vec<(MemberId, u64)> {
         let nodes = lock(&self.nodes);
-        let writers = nodes.iter().filter(|(_, it)| is_wanted(it.series));
-        writers.map(|(id, it)| (id.clone(), it.series)).collect()
+        let writers = nodes.iter().filter(|(_, subscription)| is_wanted(subscription.series));
+        writers.map(|(id, subscription)| (id.clone(), subscription.series)).collect()
     }
 
-    /// Returns whether all of a group have taken the announcement.
+    /// Sends through the group's relay, and directly to the nodes that the relay did not reach. Returns whether all have received the announcement.
     async fn announce_to_group(
         &self,
         group: &[(MemberId, Subscription)],
@@ -116,7 +115,7 @@ impl Subscribers {
         else {
             return self.announce_to_each(group, &[], request).await;
         };
-        let relay_to = others.iter().map(|(_, it)| it.series).collect();
+        let relay_to = others.iter().map(|(_, subscription)| subscription.series).collect();
         let reached =
             self.announce_to(relay, proto::AnnounceRequest { relay_to, ..request.clone() }).await;
         self.announce_to_each(others, reached.as_deref().unwrap_or_default(), request).await
@@ -130,31 +129,34 @@ impl Subscribers {
         reached: &[u64],
         request: &proto::AnnounceRequest,
     ) -> bool {
-        let left = nodes.iter().filter(|(_, it)| !reached.contains(&it.series));
-        let sends = left.map(|(node, it)| async {
-            it.failing_since.is_none_or(|since| since.elapsed() < GIVE_UP_AFTER)
+        let unreached =
+            nodes.iter().filter(|(_, subscription)| !reached.contains(&subscription.series));
+        let sends = unreached.map(|(node, subscription)| async {
+            subscription.failing_since.is_none_or(|since| since.elapsed() < GIVE_UP_AFTER)
                 && self.announce_to(node, request.clone()).await.is_some()
         });
         join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
     }
 
-    /// Returns whom the node has passed it on to, or `None` if the call has failed.
+    /// Returns the series of the nodes that `node` has relayed the announcement to, or `None` if the call has failed.
     async fn announce_to(
         &self,
         node: &MemberId,
         request: proto::AnnounceRequest,
     ) -> Option<Vec<u64>> {
         let began = Instant::now();
-        let answer = self.send(node, request).await;
-        if let Some(it) = lock(&self.nodes).get_mut(node) {
-            it.failing_since = answer.is_err().then(|| it.failing_since.unwrap_or(began));
-            it.knows_relays = answer.as_ref().is_ok_and(|answer| answer.knows_relays);
+        let response = self.send(node, request).await;
+        if let Some(subscription) = lock(&self.nodes).get_mut(node) {
+            subscription.failing_since =
+                response.is_err().then(|| subscription.failing_since.unwrap_or(began));
+            subscription.knows_relays =
+                response.as_ref().is_ok_and(|response| response.knows_relays);
         }
-        if let Err(error) = &answer {
+        if let Err(error) = &response {
             tracing::debug!(%node, %error, "Failed to announce a pack; the node reads it from the bucket");
             self.introduce_again(node);
         }
-        answer.ok().map(|answer| answer.reached)
+        response.ok().map(|response| response.reached)
     }
 
     pub(crate) async fn send(
@@ -163,12 +165,12 @@ impl Subscribers {
         request: proto::AnnounceRequest,
     ) -> Result<proto::AnnounceResponse, CallError> {
         let peer = self.connections.to(id);
-        let permits = peer.enter(WaitsFor::Node)?;
+        let permits = peer.acquire_permits(WaitsFor::Node)?;
         peer.call(permits, "/bbb.peer.v1.Node/Announce", request, self.call_timeout()).await
     }
 
     pub(crate) fn call_timeout(&self) -> Duration {
-        self.connections.bounds().hint_batch
+        self.connections.timeouts().hint_batch
     }
 }
 
@@ -181,20 +183,20 @@ impl Announcer for Subscribers {
         let now = Instant::now();
         let (grouped, single): (Vec<_>, Vec<_>) = lock(&self.nodes)
             .iter()
-            .filter(|(_, it)| now < it.until)
-            .map(|(id, it)| (id.clone(), *it))
-            .partition(|(_, it)| is_small && it.knows_relays);
+            .filter(|(_, subscription)| now < subscription.until)
+            .map(|(id, subscription)| (id.clone(), *subscription))
+            .partition(|(_, subscription)| is_small && subscription.knows_relays);
         let groups = grouped.chunks(Self::MAX_GROUP).chain(single.chunks(1));
         let sends = groups.map(|group| self.announce_to_group(group, &request));
         join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
     }
 
     async fn begun(&self, series: u64) -> Option<u32> {
-        let (writer, _) = self.writers_of(|it| it == series).pop()?;
+        let (writer, _) = self.writers_of(|other| other == series).pop()?;
         let call = self.send(&writer, proto::AnnounceRequest::default());
-        // The bucket can answer in its place.
-        let answer = timeout(self.call_timeout() / 5, call).await.ok()?.ok()?;
-        answer.begun.filter(|begun| begun.series == series).map(|begun| begun.end)
+        // The timeout is short, because the caller can poll the bucket instead.
+        let response = timeout(self.call_timeout() / 5, call).await.ok()?.ok()?;
+        response.begun.filter(|begun| begun.series == series).map(|begun| begun.end)
     }
 }
 

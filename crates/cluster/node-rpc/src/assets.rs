@@ -34,13 +34,13 @@ pub struct SharedAssets {
     view: watch::Receiver<Arc<ClusterView>>,
     connections: Arc<Connections>,
     /// One permit for each forwarded fetch in flight.
-    waits: Semaphore,
+    in_flight: Semaphore,
 }
 
 impl SharedAssets {
     /// Creates a forwarder that picks owners from `view`.
     pub fn new(view: watch::Receiver<Arc<ClusterView>>, connections: Arc<Connections>) -> Self {
-        Self { view, connections, waits: Semaphore::new(MAX_FORWARDED) }
+        Self { view, connections, in_flight: Semaphore::new(MAX_FORWARDED) }
     }
 
     /// The node that owns a fetch, if it is another one.
@@ -65,16 +65,17 @@ impl SharedAssets {
         A: Message + Default + 'static,
     {
         let owner = self.owner(key)?;
-        let _wait = self.waits.try_acquire().ok()?;
+        let _permit = self.in_flight.try_acquire().ok()?;
         let peer = self.connections.to(&owner);
         let path = match asset {
             Asset::Blob => FETCH_BLOB,
             Asset::Directory => FETCH_DIRECTORY,
         };
-        // `fetched` is the extra time allowed for forwarding.
-        let within = timeout.saturating_add(self.connections.bounds().fetched);
+        let within = timeout.saturating_add(self.connections.timeouts().fetched);
         // The owner waits for an external server, so a timeout must not open its circuit breaker.
-        let call = async { peer.call(peer.enter(WaitsFor::Outside)?, path, request, within).await };
+        let call = async {
+            peer.call(peer.acquire_permits(WaitsFor::ExternalServer)?, path, request, within).await
+        };
         match call.await {
             Ok(answer) => {
                 tracing::debug!(%owner, "an asset was fetched by its owner");

@@ -1,11 +1,10 @@
-//! Timeouts for connections to peers and for cache, asset and image calls.
-//!
-//! A *holder* is a node with a blob on its disk. A *hint* tells the blob's owner about a holder.
+//! The timeouts for connecting to other nodes, and for each kind of cache, asset and image call. After most of them, the caller falls back to another node or to the bucket.
 
 use std::time::Duration;
 
 /// Timeouts for calls to other nodes.
 #[derive(Clone, Copy, Debug)]
+// RENAME: PeerTimeouts
 pub struct Bounds {
     /// For the TCP connection. Allows for a lost SYN, which is resent after a second (RFC 6298).
     pub connect: Duration,
@@ -19,8 +18,9 @@ pub struct Bounds {
     /// For the first bytes of a blob from its owner, which may have to read the bucket.
     pub owner_first_byte: Duration,
     /// For the first bytes of a blob from a peer's disk.
+    // RENAME: peer_disk_first_byte
     pub holder_first_byte: Duration,
-    /// For a batch of reads or `Locate` questions that a peer answers from its disk.
+    /// For a batch of reads or `Locate` queries that a peer serves from its disk.
     pub disk_batch: Duration,
     /// Between two chunks of a blob.
     pub idle: Duration,
@@ -35,12 +35,14 @@ pub struct Bounds {
     /// For getting a pending blob of another zone through the bucket. Well below `owner_first_byte`.
     pub through_bucket: Duration,
     /// For copying a pending write-back to another node, in addition to a time for its size.
+    // RENAME: replication
     pub copy: Duration,
-    /// For delivering a batch of hints to an owner.
+    /// For delivering a batch of blob-location hints, or a pack announcement.
     pub hint_batch: Duration,
     /// How long a write waits for the delivery of its hints before it is acknowledged anyway.
     pub hint_wait: Duration,
     /// For a forwarded asset fetch, in addition to the fetch's own timeout.
+    // RENAME: asset_forwarding
     pub fetched: Duration,
     /// For an owner to resolve an image, which may take several requests to its registry.
     pub image_resolved: Duration,
@@ -77,6 +79,7 @@ impl Default for Bounds {
 impl Bounds {
     /// Multiplies all timeouts by `factor`, for overloaded machines.
     #[must_use]
+    // RENAME: scaled_by
     pub fn times(self, factor: u32) -> Self {
         Self {
             connect: self.connect * factor,

@@ -24,9 +24,11 @@ pub enum CallError {
     Skipped,
     /// The connection failed; the request may have been executed. Try another node.
     #[error("the connection to the peer failed")]
+    // RENAME: ConnectionFailed
     Lost(#[source] Box<Status>),
     /// The call timed out; the request may have been executed. Try another node.
     #[error("the peer did not answer within {0:?}")]
+    // RENAME: TimedOut
     Late(Duration),
     /// The node returned an error status.
     #[error("the peer returned {}: {}", .0.code(), .0.message())]
@@ -60,43 +62,42 @@ pub(crate) enum WaitsFor {
     /// The node and its bucket. A timeout opens only the bucket breaker, so the node's disk stays
     /// readable.
     Bucket,
-    /// An external server, possibly for minutes. A timeout opens no breaker. Only a failed connection skips the node:
-    /// one that was late for another call still saves a second download.
-    Outside,
+    /// An external server, possibly for minutes. A timeout opens no breaker. Only a failed connection skips the node, because a node that timed out on another call can still save a second download.
+    ExternalServer,
 }
 
 impl Peer {
     /// Acquires the permits for a call. Fails if a relevant breaker is open.
-    pub(crate) fn enter(&self, waits_for: WaitsFor) -> Result<Permits, CallError> {
+    pub(crate) fn acquire_permits(&self, waits_for: WaitsFor) -> Result<BreakerPermits, CallError> {
         let now = Instant::now();
         let (connection, node) = match waits_for {
             WaitsFor::Node | WaitsFor::Bucket => {
                 (Some(self.connection.enter_anyway()), self.node.enter(now))
             }
-            WaitsFor::Outside => {
+            WaitsFor::ExternalServer => {
                 (self.connection.enter_long_running(now), Some(self.node.enter_anyway()))
             }
         };
         let (connection, node) = connection.zip(node).ok_or(CallError::Skipped)?;
         let bucket = match waits_for {
-            WaitsFor::Node | WaitsFor::Outside => None,
+            WaitsFor::Node | WaitsFor::ExternalServer => None,
             WaitsFor::Bucket => Some(self.bucket.enter(now).ok_or(CallError::Skipped)?),
         };
-        Ok(Permits { connection, node, bucket, waits_for })
+        Ok(BreakerPermits { connection, node, bucket, waits_for })
     }
 
     /// Acquires permits even if a breaker is open, for callers that must try this node.
-    pub(crate) fn enter_anyway(&self) -> Permits {
+    pub(crate) fn force_permits(&self) -> BreakerPermits {
         let node = self.node.enter_anyway();
         let bucket = Some(self.bucket.enter_anyway());
         let connection = self.connection.enter_anyway();
-        Permits { connection, node, bucket, waits_for: WaitsFor::Bucket }
+        BreakerPermits { connection, node, bucket, waits_for: WaitsFor::Bucket }
     }
 
     /// Makes a unary call.
     pub(crate) async fn call<Q, A>(
         &self,
-        permits: Permits,
+        permits: BreakerPermits,
         path: &'static str,
         message: Q,
         within: Duration,
@@ -112,7 +113,7 @@ impl Peer {
     pub(crate) async fn call_in<Q, A>(
         &self,
         scope: PeerScope,
-        permits: Permits,
+        permits: BreakerPermits,
         path: &'static str,
         message: Q,
         within: Duration,
@@ -122,18 +123,18 @@ impl Peer {
         A: Message + Default + 'static,
     {
         let mut grpc = self.grpc(scope);
-        let answer = async {
+        let response = async {
             ready(&mut grpc).await?;
             let codec = ProstCodec::<Q, A>::default();
             grpc.unary(Request::new(message), PathAndQuery::from_static(path), codec).await
         };
-        permits.observe(within, answer).await.map(tonic::Response::into_inner)
+        permits.observe(within, response).await.map(tonic::Response::into_inner)
     }
 
     /// Makes a client-streaming call.
-    pub(crate) async fn send<Q, A>(
+    pub(crate) async fn client_streaming<Q, A>(
         &self,
-        permits: Permits,
+        permits: BreakerPermits,
         path: &'static str,
         messages: impl Stream<Item = Q> + Send + 'static,
         within: Duration,
@@ -143,24 +144,24 @@ impl Peer {
         A: Message + Default + 'static,
     {
         let mut grpc = self.grpc(PeerScope::AllTiers);
-        let answer = async {
+        let response = async {
             ready(&mut grpc).await?;
             let codec = ProstCodec::<Q, A>::default();
             grpc.client_streaming(Request::new(messages), PathAndQuery::from_static(path), codec)
                 .await
         };
-        permits.observe(within, answer).await.map(tonic::Response::into_inner)
+        permits.observe(within, response).await.map(tonic::Response::into_inner)
     }
 
     /// Makes a server-streaming call. Returns the first message and the rest of the stream.
-    pub(crate) async fn open<Q, A>(
+    pub(crate) async fn server_streaming<Q, A>(
         &self,
-        permits: Permits,
+        permits: BreakerPermits,
         scope: PeerScope,
         path: &'static str,
         message: Q,
         within: Duration,
-    ) -> Result<(Option<A>, Incoming<A>), CallError>
+    ) -> Result<(Option<A>, ResponseStream<A>), CallError>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
@@ -176,14 +177,14 @@ impl Peer {
             Ok((stream, first))
         };
         let (stream, first) = permits.observe(within, first).await?;
-        Ok((first, Incoming { stream, permits }))
+        Ok((first, ResponseStream { stream, permits }))
     }
 
     /// Opens a bidirectional stream that sends `messages` and accepts responses of up to
     /// `max_bytes`.
-    pub(crate) async fn exchange<Q, A>(
+    pub(crate) async fn bidi_streaming<Q, A>(
         &self,
-        permits: Permits,
+        permits: BreakerPermits,
         path: &'static str,
         messages: impl Stream<Item = Q> + Send + 'static,
         max_bytes: usize,
@@ -210,12 +211,12 @@ impl Peer {
 
 /// The remaining responses of a server-streaming call.
 #[derive(Debug)]
-pub(crate) struct Incoming<A> {
+pub(crate) struct ResponseStream<A> {
     stream: Streaming<A>,
-    permits: Permits,
+    permits: BreakerPermits,
 }
 
-impl<A> Incoming<A> {
+impl<A> ResponseStream<A> {
     /// Waits up to `within` for the next message. Returns `None` at the end of the stream.
     pub(crate) async fn next(&mut self, within: Duration) -> Result<Option<A>, CallError> {
         self.permits.observe(within, self.stream.message()).await
@@ -228,7 +229,7 @@ async fn ready(grpc: &mut Grpc<PeerChannel>) -> Result<(), Status> {
 
 /// The breaker permits of one call.
 #[derive(Debug)]
-pub(crate) struct Permits {
+pub(crate) struct BreakerPermits {
     connection: Permit,
     node: Permit,
     /// `None` if the response does not depend on the bucket.
@@ -236,22 +237,22 @@ pub(crate) struct Permits {
     waits_for: WaitsFor,
 }
 
-impl Permits {
+impl BreakerPermits {
     /// Awaits a response with a timeout and reports the result to the breakers.
     async fn observe<T>(
         &self,
         within: Duration,
-        answer: impl Future<Output = Result<T, Status>>,
+        response: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, CallError> {
-        let answer = timeout(within, answer).await;
-        match answer {
-            Ok(Ok(answer)) => {
-                self.answered();
-                Ok(answer)
+        let response = timeout(within, response).await;
+        match response {
+            Ok(Ok(response)) => {
+                self.record_success();
+                Ok(response)
             }
             // A status from the peer has no error source; a transport error has one.
             Ok(Err(status)) if status.source().is_none() => {
-                self.answered();
+                self.record_success();
                 Err(CallError::Refused(Box::new(status)))
             }
             Ok(Err(status)) => {
@@ -260,7 +261,7 @@ impl Permits {
                 Err(CallError::Lost(Box::new(status)))
             }
             Err(_) => {
-                if self.waits_for != WaitsFor::Outside {
+                if self.waits_for != WaitsFor::ExternalServer {
                     self.bucket.as_ref().unwrap_or(&self.node).failed(Instant::now());
                 }
                 Err(CallError::Late(within))
@@ -268,7 +269,7 @@ impl Permits {
         }
     }
 
-    fn answered(&self) {
+    fn record_success(&self) {
         self.connection.answered();
         self.node.answered();
         if let Some(bucket) = &self.bucket {

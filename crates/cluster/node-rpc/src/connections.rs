@@ -1,4 +1,4 @@
-//! The connection pool that all clients in this crate share: one lazily opened connection per peer.
+//! The connection pool that all clients in this crate share: one lazily opened gRPC connection per peer, with its circuit breakers.
 
 use std::{
     collections::HashMap,
@@ -25,7 +25,7 @@ const MAX_PEERS: usize = 4096;
 /// The connections of this node to others.
 pub struct Connections {
     dialer: Box<dyn Dialer>,
-    bounds: Bounds,
+    timeouts: Bounds,
     peers: Mutex<HashMap<MemberId, Arc<Peer>>>,
     traffic: Arc<Traffic>,
 }
@@ -57,18 +57,18 @@ impl Connections {
     pub fn with_bounds(
         tls: Arc<rustls::ClientConfig>,
         server_name: ServerName<'static>,
-        bounds: Bounds,
+        timeouts: Bounds,
         group: &TaskGroup,
     ) -> Arc<Self> {
         let traffic = Arc::default();
         let dialer =
             TlsDialer { tls, server_name, traffic: Arc::clone(&traffic), group: group.clone() };
-        Arc::new(Self { dialer: Box::new(dialer), bounds, peers: Mutex::default(), traffic })
+        Arc::new(Self { dialer: Box::new(dialer), timeouts, peers: Mutex::default(), traffic })
     }
 
     /// Creates an empty pool whose channels `dialer` opens.
-    pub fn over(dialer: Box<dyn Dialer>, bounds: Bounds) -> Arc<Self> {
-        Arc::new(Self { dialer, bounds, peers: Mutex::default(), traffic: Arc::default() })
+    pub fn over(dialer: Box<dyn Dialer>, timeouts: Bounds) -> Arc<Self> {
+        Arc::new(Self { dialer, timeouts, peers: Mutex::default(), traffic: Arc::default() })
     }
 
     /// The bytes that the connections have carried.
@@ -76,8 +76,8 @@ impl Connections {
         self.traffic.bytes()
     }
 
-    pub(crate) const fn bounds(&self) -> Bounds {
-        self.bounds
+    pub(crate) const fn timeouts(&self) -> Bounds {
+        self.timeouts
     }
 
     /// Spawns a task in `group` that drops the connections to members that leave the view.
@@ -108,7 +108,7 @@ impl Connections {
 
     /// Returns a handle with a connection of its own, outside the pool.
     pub(crate) fn connect(&self, id: &MemberId) -> Peer {
-        let channel = self.dialer.dial(id, self.bounds);
+        let channel = self.dialer.dial(id, self.timeouts);
         let [connection, node, bucket] = Default::default();
         Peer { id: id.clone(), channel, connection, node, bucket }
     }

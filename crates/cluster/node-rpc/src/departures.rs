@@ -1,4 +1,4 @@
-//! Tells the parts of this crate that keep state for each member when one has left the view.
+//! Runs a callback when a node leaves the cluster, so that the connection pool and the handshake can drop their state for that node.
 
 use std::sync::Arc;
 
@@ -17,7 +17,10 @@ pub(crate) fn on_departure(
     let follow = async move {
         while view.changed().await.is_ok() {
             let after = Arc::clone(&view.borrow_and_update());
-            before.others().filter(|it| !after.contains(&it.id)).for_each(|it| forget(&it.id));
+            before
+                .others()
+                .filter(|member| !after.contains(&member.id))
+                .for_each(|member| forget(&member.id));
             before = after;
         }
     };

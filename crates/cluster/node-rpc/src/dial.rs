@@ -11,7 +11,7 @@ use rustls::pki_types::ServerName;
 use tonic::{body::Body, transport::Endpoint};
 use tower::{ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
-use self::{connector::Connector, on_demand::OnDemand};
+use self::{connector::Connector, on_demand::OnDemandChannel};
 use crate::{Bounds, traffic::Traffic};
 
 /// HTTP/2 receive windows, per stream and per connection.
@@ -26,8 +26,8 @@ pub type PeerChannel = BoxCloneSyncService<http::Request<Body>, http::Response<B
 
 /// Opens channels to other nodes. The simulation has its own.
 pub trait Dialer: Send + Sync + 'static {
-    /// A new channel, which connects on first use and again after a failure. `bounds` has the timeouts for that.
-    fn dial(&self, to: &MemberId, bounds: Bounds) -> PeerChannel;
+    /// A new channel, which connects on first use and again after a failure. `timeouts` has the timeouts for that.
+    fn dial(&self, to: &MemberId, timeouts: Bounds) -> PeerChannel;
 }
 
 /// Dials the port of a node.
@@ -39,7 +39,7 @@ pub(crate) struct TlsDialer {
 }
 
 impl Dialer for TlsDialer {
-    fn dial(&self, to: &MemberId, bounds: Bounds) -> PeerChannel {
+    fn dial(&self, to: &MemberId, timeouts: Bounds) -> PeerChannel {
         let tls = Arc::clone(&self.tls);
         let server_name = self.server_name.clone();
         // The URI is a placeholder; the connector supplies the address and TLS.
@@ -47,12 +47,12 @@ impl Dialer for TlsDialer {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(MAX_FRAME_BYTES)
-            .http2_keep_alive_interval(bounds.ping_after)
-            .keep_alive_timeout(bounds.ping)
+            .http2_keep_alive_interval(timeouts.ping_after)
+            .keep_alive_timeout(timeouts.ping)
             .executor(Executor { group: self.group.clone() });
-        let connector = Connector::new(to, tls, server_name, bounds, &self.traffic);
+        let connector = Connector::new(to, tls, server_name, timeouts, &self.traffic);
         let open = move || endpoint.connect_with_connector_lazy(connector.clone());
-        let on_demand = OnDemand::new(open, &self.group);
+        let on_demand = OnDemandChannel::new(open, &self.group);
         let call = service_fn(move |request| on_demand.channel().oneshot(request));
         PeerChannel::new(call.map_err(io::Error::other))
     }

@@ -1,8 +1,6 @@
-//! Sends blob-location hints to owners after the peer tier has written a blob.
+//! After this node has written a blob, tells the digest's owner nodes that the blob is on this node's disk. With that hint, an owner can read the blob from here instead of from the bucket.
 //!
 //! Each owner has at most one batch in flight while the next accumulates. Delivery is best effort.
-//!
-//! A *hint* tells a digest's owner that this node has the blob on its disk.
 
 use std::{
     collections::HashMap,
@@ -30,7 +28,7 @@ use crate::{
 const MAX_BATCH: usize = 4096;
 
 /// Maximum number of queued hints per owner. Further ones are dropped.
-const MAX_WAITING: usize = 4 * MAX_BATCH;
+const MAX_QUEUED: usize = 4 * MAX_BATCH;
 
 pub(crate) struct HintSender {
     name: Arc<str>,
@@ -38,12 +36,12 @@ pub(crate) struct HintSender {
     counters: Arc<Counters>,
     group: TaskGroup,
     /// Queued hints by owner. An entry exists while a task is sending to that owner.
-    waiting: Mutex<HashMap<MemberId, Vec<PendingHint>>>,
+    queues: Mutex<HashMap<MemberId, Vec<PendingHint>>>,
 }
 
 /// States that a blob is on this node's disk and in the bucket.
 #[derive(Clone)]
-pub(crate) struct Hint {
+pub(crate) struct LocationHint {
     pub(crate) instance: InstanceName,
     pub(crate) digest: Digest,
     /// Whether the blob was just written to the bucket or seen there, rather than found in the
@@ -53,7 +51,7 @@ pub(crate) struct Hint {
 
 /// A queued hint, and the channel that wakes its writer after the delivery attempt.
 struct PendingHint {
-    hint: Hint,
+    hint: LocationHint,
     attempted: oneshot::Sender<()>,
 }
 
@@ -65,39 +63,43 @@ impl HintSender {
         group: &TaskGroup,
     ) -> Arc<Self> {
         let group = group.clone();
-        Arc::new(Self { name, connections, counters, group, waiting: Mutex::default() })
+        Arc::new(Self { name, connections, counters, group, queues: Mutex::default() })
     }
 
     /// Sends a hint to `owners` and waits for delivery for at most `Bounds::hint_wait`.
     pub(crate) async fn notify(
         self: &Arc<Self>,
         owners: impl IntoIterator<Item = &MemberId>,
-        hint: Hint,
+        hint: LocationHint,
     ) {
-        let by = Instant::now() + self.connections.bounds().hint_wait;
+        let deadline = Instant::now() + self.connections.timeouts().hint_wait;
         let attempted: Vec<_> =
             owners.into_iter().filter_map(|owner| self.queue(owner, hint.clone())).collect();
         for attempted in attempted {
             // Hints are best effort, so failures and timeouts are ignored.
-            let _outcome = timeout_at(by, attempted).await;
+            let _outcome = timeout_at(deadline, attempted).await;
         }
     }
 
     /// Queues a hint and starts the owner's sending task if needed. Returns `None` if the queue is
     /// full.
-    fn queue(self: &Arc<Self>, owner: &MemberId, hint: Hint) -> Option<oneshot::Receiver<()>> {
+    fn queue(
+        self: &Arc<Self>,
+        owner: &MemberId,
+        hint: LocationHint,
+    ) -> Option<oneshot::Receiver<()>> {
         let (attempted, is_attempted) = oneshot::channel();
         let hint = PendingHint { hint, attempted };
-        let mut waiting = self.waiting();
-        match waiting.get_mut(owner) {
-            Some(batch) if batch.len() >= MAX_WAITING => {
+        let mut queues = self.queues();
+        match queues.get_mut(owner) {
+            Some(batch) if batch.len() >= MAX_QUEUED => {
                 add(&self.counters.hints_dropped, 1);
                 return None;
             }
             Some(batch) => batch.push(hint),
             None => {
-                waiting.insert(owner.clone(), vec![hint]);
-                drop(waiting);
+                queues.insert(owner.clone(), vec![hint]);
+                drop(queues);
                 let hint_sender = Arc::clone(self);
                 let owner = owner.clone();
                 let sending = async move { hint_sender.send_all(owner).await };
@@ -115,7 +117,7 @@ impl HintSender {
             let count = batch.len() as u64;
             let request = self.message(&batch);
             match self.send(&owner, request).await {
-                Ok(proto::HoldResponse {}) => add(&self.counters.hints_told, count),
+                Ok(proto::HoldResponse {}) => add(&self.counters.hints_sent, count),
                 Err(error) => {
                     tracing::debug!(%owner, count, %error, "Failed to send blob-location hints to the owner");
                     add(&self.counters.hints_dropped, count);
@@ -135,18 +137,23 @@ impl HintSender {
         request: proto::HoldRequest,
     ) -> Result<proto::HoldResponse, CallError> {
         let peer = self.connections.to(owner);
-        let permits = peer.enter(WaitsFor::Node)?;
+        let permits = peer.acquire_permits(WaitsFor::Node)?;
         add(&self.counters.hint_calls, 1);
-        peer.call(permits, "/bbb.peer.v1.Node/Hold", request, self.connections.bounds().hint_batch)
-            .await
+        peer.call(
+            permits,
+            "/bbb.peer.v1.Node/Hold",
+            request,
+            self.connections.timeouts().hint_batch,
+        )
+        .await
     }
 
     /// Takes the next batch. If the queue is empty, removes it and returns `None`.
     fn next_batch(&self, owner: &MemberId) -> Option<Vec<PendingHint>> {
-        let mut waiting = self.waiting();
-        let batch = waiting.get_mut(owner)?;
+        let mut queues = self.queues();
+        let batch = queues.get_mut(owner)?;
         if batch.is_empty() {
-            waiting.remove(owner);
+            queues.remove(owner);
             return None;
         }
         let rest = batch.split_off(batch.len().min(MAX_BATCH));
@@ -156,8 +163,8 @@ impl HintSender {
     fn message(&self, batch: &[PendingHint]) -> proto::HoldRequest {
         let mut holdings: HashMap<(&InstanceName, bool), Vec<proto::Digest>> = HashMap::new();
         for PendingHint { hint, .. } in batch {
-            let of_its_kind = holdings.entry((&hint.instance, hint.is_written)).or_default();
-            of_its_kind.push(wire::digest(hint.digest));
+            let digests = holdings.entry((&hint.instance, hint.is_written)).or_default();
+            digests.push(wire::digest(hint.digest));
         }
         let holding = |((instance, is_written), digests): ((&InstanceName, bool), _)| {
             proto::Holding { instance_name: instance.to_string(), digests, is_written }
@@ -168,8 +175,8 @@ impl HintSender {
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, HashMap<MemberId, Vec<PendingHint>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queues(&self) -> MutexGuard<'_, HashMap<MemberId, Vec<PendingHint>>> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -185,13 +192,13 @@ struct QueueGuard<'a> {
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         if !self.is_removed {
-            self.hint_sender.waiting().remove(self.owner);
+            self.hint_sender.queues().remove(self.owner);
         }
     }
 }
 
 impl fmt::Debug for HintSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HintSender").field("busy", &self.waiting().len()).finish_non_exhaustive()
+        f.debug_struct("HintSender").field("busy", &self.queues().len()).finish_non_exhaustive()
     }
 }

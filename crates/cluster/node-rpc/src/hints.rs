@@ -1,7 +1,7 @@
 //! The peer tier's bounded cache of blob-location hints: which node has reported which blob on its
 //! disk.
 //!
-//! Holders are identified by name, because a restarted node keeps its disk. Hints may be stale. A
+//! Nodes are identified by name, because a restarted node keeps its disk. Hints may be stale. A
 //! wrong hint costs one peer request; a correct one saves a bucket request.
 
 use std::{
@@ -13,76 +13,76 @@ use std::{
 use bbb_digest::{Digest, Function, Hasher, InstanceName};
 use quick_cache::sync::Cache;
 
-/// Approximate memory per hint: key, holder number and cache overhead.
+/// Approximate memory per hint: key, node number and cache overhead.
 const HINT_BYTES: u64 = 48;
 
-/// Maximum number of distinct holders. Departed members keep their numbers, so all hints are
+/// Maximum number of distinct nodes. Departed members keep their numbers, so all hints are
 /// cleared at the limit.
-const MAX_HOLDERS: usize = 4096;
+const MAX_NODE_NAMES: usize = 4096;
 
 /// A truncated hash of instance name and digest.
 type Key = [u8; 16];
 
-/// Maps each blob to its last reported holder.
-pub(crate) struct Hints {
-    holders_of: Cache<Key, u32>,
-    holders: Mutex<Holders>,
+/// Maps each blob to its last reported location.
+pub(crate) struct LocationHints {
+    locations: Cache<Key, u32>,
+    node_names: Mutex<NodeNames>,
 }
 
-/// Interns holder names as numbers.
+/// Interns node names as numbers.
 #[derive(Default)]
-struct Holders {
+struct NodeNames {
     by_number: Vec<Arc<str>>,
     numbers: HashMap<Arc<str>, u32>,
 }
 
-impl Hints {
+impl LocationHints {
     /// Creates an empty cache that uses up to about `limit_bytes`.
     pub(crate) fn new(limit_bytes: u64) -> Self {
         let count = usize::try_from(limit_bytes / HINT_BYTES).unwrap_or(usize::MAX);
-        Self { holders_of: Cache::new(count.max(1)), holders: Mutex::default() }
+        Self { locations: Cache::new(count.max(1)), node_names: Mutex::default() }
     }
 
-    /// Records the holder of a blob, replacing any earlier one.
-    pub(crate) fn insert(&self, instance: &InstanceName, digest: Digest, holder: &str) {
-        let number = self.number(holder);
-        self.holders_of.insert(key(instance, digest), number);
+    /// Records the location of a blob, replacing any earlier one.
+    pub(crate) fn insert(&self, instance: &InstanceName, digest: Digest, node: &str) {
+        let number = self.number(node);
+        self.locations.insert(key(instance, digest), number);
     }
 
     pub(crate) fn get(&self, instance: &InstanceName, digest: Digest) -> Option<Arc<str>> {
-        let number = self.holders_of.get(&key(instance, digest))?;
-        self.holders().by_number.get(number as usize).cloned()
+        let number = self.locations.get(&key(instance, digest))?;
+        self.node_names().by_number.get(number as usize).cloned()
     }
 
-    /// Removes the blob's hint if it names `holder`.
-    pub(crate) fn remove(&self, instance: &InstanceName, digest: Digest, holder: &str) {
-        let number = self.holders().numbers.get(holder).copied();
-        self.holders_of.remove_if(&key(instance, digest), |of| Some(*of) == number);
+    /// Removes the blob's hint if it names `node`.
+    pub(crate) fn remove(&self, instance: &InstanceName, digest: Digest, node: &str) {
+        let number = self.node_names().numbers.get(node).copied();
+        self.locations.remove_if(&key(instance, digest), |of| Some(*of) == number);
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.holders_of.len()
+        self.locations.len()
     }
 
-    fn number(&self, holder: &str) -> u32 {
-        let mut holders = self.holders();
-        if let Some(number) = holders.numbers.get(holder) {
+    fn number(&self, node: &str) -> u32 {
+        let mut node_names = self.node_names();
+        if let Some(number) = node_names.numbers.get(node) {
             return *number;
         }
-        if holders.by_number.len() >= MAX_HOLDERS {
-            *holders = Holders::default();
-            self.holders_of.clear();
+        if node_names.by_number.len() >= MAX_NODE_NAMES {
+            *node_names = NodeNames::default();
+            self.locations.clear();
         }
-        // Fits, because the length is below `MAX_HOLDERS`.
-        let number = holders.by_number.len() as u32;
-        let holder: Arc<str> = holder.into();
-        holders.by_number.push(Arc::clone(&holder));
-        holders.numbers.insert(holder, number);
+        // Fits, because the length is below `MAX_NODE_NAMES`.
+        let number = node_names.by_number.len() as u32;
+        let node: Arc<str> = node.into();
+        node_names.by_number.push(Arc::clone(&node));
+        node_names.numbers.insert(node, number);
         number
     }
 
-    fn holders(&self) -> MutexGuard<'_, Holders> {
-        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+    fn node_names(&self) -> MutexGuard<'_, NodeNames> {
+        self.node_names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -99,7 +99,7 @@ fn key(instance: &InstanceName, digest: Digest) -> Key {
     key
 }
 
-impl fmt::Debug for Hints {
+impl fmt::Debug for LocationHints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hints").field("len", &self.len()).finish_non_exhaustive()
     }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn last_holder_wins_and_instances_are_isolated() {
-        let hints = Hints::new(1 << 20);
+        let hints = LocationHints::new(1 << 20);
         let (main, other): (InstanceName, InstanceName) =
             ("main".parse().unwrap(), "".parse().unwrap());
         let digest = Digest::of(Function::Sha256, b"x");
@@ -132,12 +132,12 @@ mod tests {
 
     #[test]
     fn hints_and_holders_are_bounded() {
-        let hints = Hints::new(1000 * HINT_BYTES);
+        let hints = LocationHints::new(1000 * HINT_BYTES);
         let instance = InstanceName::default();
         for number in 0..20_000_u64 {
             let digest = Digest::of(Function::Sha256, &number.to_le_bytes());
             hints.insert(&instance, digest, &node(number));
-            assert!(hints.len() <= 1000 && hints.holders().by_number.len() <= MAX_HOLDERS);
+            assert!(hints.len() <= 1000 && hints.node_names().by_number.len() <= MAX_NODE_NAMES);
             if let Some(holder) = hints.get(&instance, digest) {
                 assert_eq!(holder, node(number));
             }

@@ -1,7 +1,6 @@
-//! Has one node pull a container image for the whole cluster: the owner of its repository, by rendezvous hashing.
+//! Forwards each container image pull to one node, so that the cluster downloads an image from its registry only once. Rendezvous hashing of the repository name picks that node, the owner.
 //!
-//! A node pulls for itself if the owner is old, slow or gone, and also if the owner fails. The owner may lack a login
-//! or a route to the registry that this node has.
+//! A node pulls for itself if the owner runs an older release, is slow or gone, or fails. The owner may lack credentials or a route to the registry that this node has.
 
 mod service;
 mod wire;
@@ -123,15 +122,17 @@ impl Forwarder {
 
     async fn resolve_at(&self, owner: &Peer, pull: &Pull) -> Result<Resolved, CallError> {
         // Counting from before the call, this node's copy never outlives the owner's.
-        let asked = Instant::now();
-        let permits = owner.enter(WaitsFor::Outside)?;
+        let started = Instant::now();
+        let permits = owner.acquire_permits(WaitsFor::ExternalServer)?;
         let request = ResolveImageRequest { pull: Some(wire::pull(pull)) };
-        let within = self.connections.bounds().image_resolved;
+        let within = self.connections.timeouts().image_resolved;
         let answer: ResolveImageResponse = owner.call(permits, RESOLVE, request, within).await?;
         let image = read_image(answer.image).map_err(|it| CallError::Refused(Box::new(it)))?;
         Ok(Resolved {
             image: Arc::new(image),
-            expires: asked.checked_add(Duration::from_millis(answer.valid_for_ms)).unwrap_or(asked),
+            expires: started
+                .checked_add(Duration::from_millis(answer.valid_for_ms))
+                .unwrap_or(started),
         })
     }
 
@@ -142,12 +143,13 @@ impl Forwarder {
         image: &Image,
         progress: &watch::Sender<Pulled>,
     ) -> Result<(), CallError> {
-        let permits = owner.enter(WaitsFor::Outside)?;
+        let permits = owner.acquire_permits(WaitsFor::ExternalServer)?;
         let request =
             FetchLayersRequest { pull: Some(wire::pull(pull)), image: Some(wire::image(image)) };
-        let within = self.connections.bounds().image_progress;
-        let (mut message, mut rest) =
-            owner.open(permits, PeerScope::AllTiers, FETCH_LAYERS, request, within).await?;
+        let within = self.connections.timeouts().image_progress;
+        let (mut message, mut rest) = owner
+            .server_streaming(permits, PeerScope::AllTiers, FETCH_LAYERS, request, within)
+            .await?;
         while let Some(FetchLayersResponse { layers, bytes }) = message {
             progress
                 .send_replace(Pulled { layers: image.layers.len().min(layers as usize), bytes });

@@ -4,8 +4,7 @@
 //! `bbb-membership` starts introductions through the `Introduce` trait; `service.rs` passes on
 //! incoming ones.
 //!
-//! A *mark* is the random name of an object that a node has written to its bucket. A node that finds another's mark in
-//! its own bucket knows that the two share it.
+//! Each node proves its bucket by a marker object ([`Mark`]), which the other must find in its own bucket. The handshake repeats periodically, and also subscribes the nodes to each other's pack announcements.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -38,7 +37,7 @@ use crate::{
 pub const PROTOCOL: u32 = 2;
 
 /// Maximum number of cached bucket marks. At the limit the cache is cleared.
-const MAX_SEEN: usize = 4096;
+const MAX_VERIFIED_MARKS: usize = 4096;
 
 /// Receives the identity and properties of each accepted caller.
 type OnIntroduced = Box<dyn Fn(&MemberId, Properties) + Send + Sync>;
@@ -54,7 +53,7 @@ pub struct Introductions {
     writers: Arc<Writers>,
     callback: OnceLock<OnIntroduced>,
     /// Marks of other nodes that were found in the bucket.
-    seen: Mutex<HashSet<Mark>>,
+    verified_marks: Mutex<HashSet<Mark>>,
     /// The series of each member whose announcements this node relies on.
     followed: Mutex<HashMap<MemberId, u64>>,
 }
@@ -70,7 +69,7 @@ impl Introductions {
         writers: Arc<Writers>,
     ) -> Arc<Self> {
         let callback = OnceLock::new();
-        let seen = Mutex::default();
+        let verified_marks = Mutex::default();
         let subscribers = Subscribers::new(&connections);
         bucket.announce_by(Arc::clone(&subscribers) as _);
         let followed = Mutex::default();
@@ -83,7 +82,7 @@ impl Introductions {
             subscribers,
             writers,
             callback,
-            seen,
+            verified_marks,
             followed,
         })
     }
@@ -99,7 +98,8 @@ impl Introductions {
         });
     }
 
-    /// Registers how to have an introduction repeated ahead of its time. Only the first registration has an effect.
+    /// Registers the callback that repeats an introduction early. Only the first registration has an effect.
+    // RENAME: on_repeat_needed
     pub fn repeat_by(&self, introduce_again: impl Fn(&MemberId) + Send + Sync + 'static) {
         let _already_set = self.subscribers.introduce_again.set(Box::new(introduce_again));
     }
@@ -114,14 +114,14 @@ impl Introductions {
     }
 
     /// Answers a node that introduces itself to `me`.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle_introduction(
         &self,
         me: MemberId,
         request: proto::IntroduceRequest,
     ) -> Result<proto::IntroduceResponse, IntroduceError> {
         let introduction = request.introduction.unwrap_or_default();
         self.validate(&me, &introduction).await?;
-        self.note(&introduction, Duration::from_secs(request.longest_pause_s.into()));
+        self.register_peer(&introduction, Duration::from_secs(request.longest_pause_s.into()));
         if let Some(from) = wire::read_member(&introduction) {
             if let Some(callback) = self.callback.get() {
                 callback(&from, request.properties.unwrap_or_default().into());
@@ -150,8 +150,11 @@ impl Introductions {
         }
     }
 
-    /// Takes in the announcements of other nodes' packs, and passes one on if it asks for that.
-    pub(crate) async fn receive(&self, request: proto::AnnounceRequest) -> proto::AnnounceResponse {
+    /// Adds other nodes' announced packs to the local index, and relays the announcement if the request asks for that.
+    pub(crate) async fn handle_announcement(
+        &self,
+        request: proto::AnnounceRequest,
+    ) -> proto::AnnounceResponse {
         for proto::AnnounceRequest { position, head, .. } in
             request.relayed.iter().chain([&request])
         {
@@ -160,7 +163,7 @@ impl Introductions {
                     .receive(&Announcement { position: position.into(), head: head.clone() });
             }
         }
-        let reached = self.relay.pass_on(request).await;
+        let reached = self.relay.forward(request).await;
         proto::AnnounceResponse {
             begun: self.bucket.begun().map(Into::into),
             knows_relays: true,
@@ -169,7 +172,7 @@ impl Introductions {
     }
 
     /// Notes whether a node has pending write-backs, how far it has written, and whether it wants announcements.
-    fn note(&self, introduction: &proto::Introduction, longest_pause: Duration) {
+    fn register_peer(&self, introduction: &proto::Introduction, longest_pause: Duration) {
         let Some(member) = wire::read_member(introduction) else { return };
         if introduction.is_writer {
             self.writers.add(&member);
@@ -197,16 +200,16 @@ impl Introductions {
         let mark: Mark = bucket_mark
             .parse()
             .map_err(|error| IntroduceError::Refused(format!("{name} has no bucket: {error}")))?;
-        if self.seen().contains(&mark) {
+        if self.verified_marks().contains(&mark) {
             return Ok(());
         }
         match self.bucket.has_mark(mark).await {
             Ok(true) => {
-                let mut seen = self.seen();
-                if seen.len() >= MAX_SEEN {
-                    seen.clear();
+                let mut verified_marks = self.verified_marks();
+                if verified_marks.len() >= MAX_VERIFIED_MARKS {
+                    verified_marks.clear();
                 }
-                seen.insert(mark);
+                verified_marks.insert(mark);
                 Ok(())
             }
             Ok(false) => Err(IntroduceError::Refused(format!(
@@ -218,8 +221,8 @@ impl Introductions {
         }
     }
 
-    fn seen(&self) -> MutexGuard<'_, HashSet<Mark>> {
-        lock(&self.seen)
+    fn verified_marks(&self) -> MutexGuard<'_, HashSet<Mark>> {
+        lock(&self.verified_marks)
     }
 }
 
@@ -242,27 +245,27 @@ impl Introduce for Introductions {
         };
         let path = "/bbb.peer.v1.Node/Introduce";
         let peer = self.connections.to(to);
-        let answer = peer.call(peer.enter_anyway(), path, request, INTRODUCTION_TIMEOUT).await;
-        let answer: proto::IntroduceResponse = answer.map_err(|error| match error {
+        let response = peer.call(peer.force_permits(), path, request, INTRODUCTION_TIMEOUT).await;
+        let response: proto::IntroduceResponse = response.map_err(|error| match error {
             CallError::Refused(status) if status.code() == Code::FailedPrecondition => {
                 IntroduceError::Refused(status.message().to_owned())
             }
             error => IntroduceError::Unreachable(Box::new(error)),
         })?;
-        let introduction = answer.introduction.unwrap_or_default();
+        let introduction = response.introduction.unwrap_or_default();
         if *introduction.name != *to.name || introduction.generation < to.generation {
             // Another node has taken over the address; gossip will report that.
             let what = format!("expected the node {to}, but {:?} answered", introduction.name);
             return Err(IntroduceError::Unreachable(what.into()));
         }
         self.validate(&me.id, &introduction).await?;
-        self.note(&introduction, Duration::ZERO);
+        self.register_peer(&introduction, Duration::ZERO);
         // The node read its position after it had subscribed this one, so it announces all later packs.
         if let Some(position) = introduction.position.filter(|_| has_subscribed) {
             self.bucket.follow(position.into(), began + relied_on_for(longest_pause));
             lock(&self.followed).insert(to.clone(), position.series);
         }
-        Ok(answer.properties.unwrap_or_default().into())
+        Ok(response.properties.unwrap_or_default().into())
     }
 
     fn revision(&self) -> u64 {

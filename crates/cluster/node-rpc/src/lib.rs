@@ -5,14 +5,13 @@
 //!   bucket.
 //! - [`PeerTier`] sits between disk and bucket. Each digest has an owner node, which is asked
 //!   first.
-//! - [`Writers`] finds the writes that nodes with `--write_back` have not uploaded yet, and copies each of
-//!   them to a second such node.
+//! - [`Writers`] finds the writes that nodes with `--write_back` have not uploaded yet, and replicates each of them to a second such node.
 //! - [`SharedImages`] has one node pull a container image for all.
 //! - [`work`] connects all nodes' clients and workers to one scheduler.
 //!
 //! Every wait for a peer has a named timeout. A slow or dead peer is skipped in favour of the
 //! bucket, and a peer's failure is never reported as a cache miss. Acknowledged writes are in the
-//! bucket, or pending on two writers. Every table, queue and batch is bounded.
+//! bucket, or pending on two nodes. Every table, queue and batch is bounded.
 //!
 //! This crate implements neither gossip, discovery nor the public gRPC services; it assumes that
 //! peers serve those.

@@ -26,8 +26,8 @@ use tonic::Code;
 
 use crate::{
     CallError, Connections, Peer,
-    call::{Incoming, PeerScope, WaitsFor},
-    tier::{Piece, READ},
+    call::{PeerScope, ResponseStream, WaitsFor},
+    tier::{READ, ReadChunk},
 };
 
 const WRITE: &str = "/google.bytestream.ByteStream/Write";
@@ -35,7 +35,7 @@ const QUERY: &str = "/google.bytestream.ByteStream/QueryWriteStatus";
 
 /// Timeout for an append or a status query. It is long because the last append stores the whole
 /// log.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The logs of a cluster.
 pub struct SharedLogs {
@@ -69,18 +69,18 @@ impl SharedLogs {
         log: &LogResource,
         offset: u64,
     ) -> Result<LogBytes, CallError> {
-        let permits = peer.enter(WaitsFor::Node)?;
+        let permits = peer.acquire_permits(WaitsFor::Node)?;
         let request = ReadRequest {
             resource_name: log.to_string(),
             read_offset: i64::try_from(offset).unwrap_or(i64::MAX),
             read_limit: 0,
         };
-        let within = self.connections.bounds().owner_first_byte;
+        let within = self.connections.timeouts().owner_first_byte;
         let (first, incoming) =
-            peer.open(permits, PeerScope::AllTiers, READ, request, within).await?;
+            peer.server_streaming(permits, PeerScope::AllTiers, READ, request, within).await?;
         let stored = self.stored(log);
         let leaving = self.local.leaving();
-        let idle = self.connections.bounds().idle;
+        let idle = self.connections.timeouts().idle;
         Ok(RemoteLog { stored, offset, incoming, idle, leaving, rest: None }.stream(first))
     }
 
@@ -161,8 +161,8 @@ impl Logs for SharedLogs {
         let peer = self.connections.to(&host);
         let request = QueryWriteStatusRequest { resource_name: log.to_string() };
         let answer = async {
-            let permits = peer.enter(WaitsFor::Node)?;
-            peer.call(permits, QUERY, request, ANSWERED_WITHIN).await
+            let permits = peer.acquire_permits(WaitsFor::Node)?;
+            peer.call(permits, QUERY, request, WRITE_TIMEOUT).await
         };
         match answer.await {
             Ok(QueryWriteStatusResponse { committed_size, complete }) => Ok(Written {
@@ -177,7 +177,7 @@ impl Logs for SharedLogs {
 
 /// A `Write` with one message is a unary call on the wire. As such, its timeout also covers the body of the response.
 async fn write(peer: &Peer, request: WriteRequest) -> Result<WriteResponse, CallError> {
-    peer.call(peer.enter(WaitsFor::Node)?, WRITE, request, ANSWERED_WITHIN).await
+    peer.call(peer.acquire_permits(WaitsFor::Node)?, WRITE, request, WRITE_TIMEOUT).await
 }
 
 fn is_unknown(error: &CallError) -> bool {
@@ -223,7 +223,7 @@ impl StoredLog {
 struct RemoteLog {
     stored: StoredLog,
     offset: u64,
-    incoming: Incoming<Piece>,
+    incoming: ResponseStream<ReadChunk>,
     idle: Duration,
     /// Fires when this node starts to shut down.
     leaving: Stop,
@@ -232,7 +232,7 @@ struct RemoteLog {
 }
 
 impl RemoteLog {
-    fn stream(mut self, first: Option<Piece>) -> LogBytes {
+    fn stream(mut self, first: Option<ReadChunk>) -> LogBytes {
         let first = first.map(|piece| piece.data).unwrap_or_default();
         self.offset += first.len() as u64;
         let rest = stream::try_unfold(self, |mut remote| async move {
@@ -251,7 +251,7 @@ impl RemoteLog {
                 return Err(LogError::Leaving);
             };
             match incoming {
-                Ok(Some(Piece { data })) => {
+                Ok(Some(ReadChunk { data })) => {
                     self.offset += data.len() as u64;
                     // Empty chunks are heartbeats.
                     if !data.is_empty() {
@@ -313,8 +313,7 @@ mod tests {
         let channel = crate::PeerChannel::new(channel);
         let [connection, node, bucket] = Default::default();
         let peer = Peer { id, channel, connection, node, bucket };
-        let append =
-            tokio::time::timeout(2 * ANSWERED_WITHIN, write(&peer, WriteRequest::default()));
+        let append = tokio::time::timeout(2 * WRITE_TIMEOUT, write(&peer, WriteRequest::default()));
         tokio::select! {
             ended = host.serve_connection(TokioIo::new(theirs), stalling) => panic!("{ended:?}"),
             answer = append => assert!(matches!(answer, Ok(Err(CallError::Late(_)))), "{answer:?}"),

@@ -1,14 +1,11 @@
-//! Finds the entries that nodes with `--write_back` have acknowledged and not uploaded yet.
+//! Makes write-back visible across the cluster: finds the blobs and results that nodes with `--write_back` (writers) have acknowledged but not yet uploaded.
 //!
-//! Such a node is a *writer*, and says so in its introductions. Before a node looks for a blob or a result in the
-//! bucket, it asks every writer. An entry stays pending until it is in the bucket, so in this order nothing that was
-//! acknowledged is missed. The answer depends on no owner, and no node keeps a copy of it that could become outdated.
+//! Before a node looks in the bucket, it queries every writer. An entry stays pending until it is in the bucket, so in this order no acknowledged write is missed. The responses depend on no owner and are not cached, so they cannot be stale. Without writers, no call is made.
 //!
-//! Without writers, no call is made. `writer` batches the questions to one node. `copy_sender` and `copy_receiver`
-//! are the two ends of the call that copies an entry to a second writer.
+//! `writer` batches the queries to one node. `replica_sender` and `replica_receiver` replicate a pending entry to a second writer.
 
-mod copy_receiver;
-mod copy_sender;
+mod replica_receiver;
+mod replica_sender;
 mod writer;
 
 use std::{
@@ -28,8 +25,8 @@ use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use self::writer::{Answer, MAX_KEYS_PER_QUESTION};
-pub(crate) use self::{copy_sender::CopyData, writer::Writer};
+use self::writer::{MAX_KEYS_PER_QUERY, QueryResponse};
+pub(crate) use self::{replica_sender::ReplicaData, writer::WriterClient};
 use crate::{CallError, Connections, call::WaitsFor, proto, wire};
 
 /// How long after its last introduction a writer is asked although it is no member. A new node acknowledges writes
@@ -40,32 +37,33 @@ const NEWCOMER_QUERIED_FOR: Duration = Duration::from_secs(12);
 const MAX_WRITERS: usize = 4096;
 
 /// The nodes that may have pending entries, including this one.
+// RENAME: WriteBackNodes
 pub struct Writers {
     connections: Arc<Connections>,
     group: TaskGroup,
     own: OnceLock<PendingEntries>,
     others: Mutex<BTreeMap<MemberId, KnownWriter>>,
-    /// The memory of the copies that are arriving.
-    copy_buffers: Budget,
+    /// The memory budget for incoming replicas.
+    replica_buffers: Budget,
     /// Opens when a requested upload was late, so that a failing bucket does not delay each read.
     pub(crate) requested_uploads: Arc<Breaker>,
 }
 
 struct KnownWriter {
-    writer: Arc<Writer>,
-    /// When it last introduced itself.
+    writer: Arc<WriterClient>,
+    /// When the node last introduced itself.
     introduced: Instant,
-    /// Whether it has been seen in the view. If so, it is forgotten as soon as it is no longer there.
+    /// Whether the node has been a member. If so, it is forgotten as soon as it leaves.
     was_member: bool,
 }
 
-/// The writers' answers about some digests.
+/// The combined responses of all writers to one lookup.
 #[derive(Debug, Default)]
-pub(crate) struct Pending {
+pub(crate) struct PendingLookup {
     /// One item for each digest and each node where it is pending.
     pub(crate) entries: Vec<PendingEntry>,
     /// A member that did not answer, and may have any of the digests.
-    pub(crate) silent: Option<MemberId>,
+    pub(crate) unresponsive: Option<MemberId>,
 }
 
 #[derive(Debug)]
@@ -85,7 +83,7 @@ impl Writers {
             group,
             own: OnceLock::new(),
             others: Mutex::default(),
-            copy_buffers: Budget::new(copy_receiver::BUFFER_BYTES),
+            replica_buffers: Budget::new(replica_receiver::BUFFER_BYTES),
             requested_uploads: Arc::default(),
         })
     }
@@ -109,12 +107,12 @@ impl Writers {
     pub(crate) fn add(&self, id: &MemberId) {
         let mut others = lock(&self.others);
         let introduced = Instant::now();
-        // A node that has restarted has taken its entries along.
+        // After a restart, the node's new generation has its pending entries.
         others.retain(|known, _| known.name != id.name || known.generation >= id.generation);
         if let Some(known) = others.get_mut(id) {
             known.introduced = introduced;
         } else if others.len() < MAX_WRITERS {
-            let writer = Arc::new(Writer::start(&self.connections, id, &self.group));
+            let writer = Arc::new(WriterClient::start(&self.connections, id, &self.group));
             others.insert(id.clone(), KnownWriter { writer, introduced, was_member: false });
         }
     }
@@ -126,26 +124,26 @@ impl Writers {
         instance: &InstanceName,
         kind: EntryKind,
         digests: &[Digest],
-    ) -> Pending {
+    ) -> PendingLookup {
         let own = digests.iter().filter_map(|&digest| {
             let since = self.own_since(instance, kind, digest)?;
             Some(PendingEntry { digest, node: None, since })
         });
-        let mut pending = Pending { entries: own.collect(), silent: None };
+        let mut pending = PendingLookup { entries: own.collect(), unresponsive: None };
         // A writer that does not answer is not asked about the remaining chunks.
         let mut writers = self.writers_to_query(view);
-        for digests in digests.chunks(MAX_KEYS_PER_QUESTION) {
+        for digests in digests.chunks(MAX_KEYS_PER_QUERY) {
             if writers.is_empty() {
                 break;
             }
             let keys: Arc<[_]> =
                 digests.iter().map(|digest| key(instance, kind, *digest)).collect();
-            let answers = join_all(writers.iter().map(|writer| writer.query(&keys))).await;
-            for (writer, answer) in std::mem::take(&mut writers).into_iter().zip(answers) {
+            let responses = join_all(writers.iter().map(|writer| writer.query(&keys))).await;
+            for (writer, response) in std::mem::take(&mut writers).into_iter().zip(responses) {
                 let id = writer.id();
-                let Some(Answer { found, .. }) = answer else {
-                    pending.silent =
-                        pending.silent.or_else(|| view.contains(id).then(|| id.clone()));
+                let Some(QueryResponse { found, .. }) = response else {
+                    pending.unresponsive =
+                        pending.unresponsive.or_else(|| view.contains(id).then(|| id.clone()));
                     continue;
                 };
                 pending.entries.extend(found.into_iter().map(|(at, since)| PendingEntry {
@@ -166,27 +164,28 @@ impl Writers {
         instance: &InstanceName,
         hash: Digest,
     ) -> Option<Digest> {
-        let ask = async |writer: Arc<Writer>| {
+        let query = async |writer: Arc<WriterClient>| {
             let peer = self.connections.to(writer.id());
             let request = key(instance, EntryKind::Blob, hash);
             let path = "/bbb.peer.v1.Node/FindPendingByHash";
-            let within = self.connections.bounds().pending;
-            let answer = peer.call(peer.enter(WaitsFor::Node).ok()?, path, request, within).await;
-            let proto::FindPendingByHashResponse { digest } = answer.ok()?;
+            let within = self.connections.timeouts().pending;
+            let response =
+                peer.call(peer.acquire_permits(WaitsFor::Node).ok()?, path, request, within).await;
+            let proto::FindPendingByHashResponse { digest } = response.ok()?;
             wire::read_digest(&digest?).filter(|digest| digest.hash() == hash.hash())
         };
-        let mut answers: FuturesUnordered<_> =
-            self.writers_to_query(view).into_iter().map(&ask).collect();
-        while let Some(answer) = answers.next().await {
-            if answer.is_some() {
-                return answer;
+        let mut responses: FuturesUnordered<_> =
+            self.writers_to_query(view).into_iter().map(&query).collect();
+        while let Some(response) = responses.next().await {
+            if response.is_some() {
+                return response;
             }
         }
         None
     }
 
     /// Answers another node's [`Self::find_by_hash`].
-    pub(crate) fn answer_by_hash(
+    pub(crate) fn handle_find_by_hash(
         &self,
         key: &proto::PendingKey,
     ) -> proto::FindPendingByHashResponse {
@@ -205,36 +204,40 @@ impl Writers {
         let peer = self.connections.to(node);
         let request = key(instance, EntryKind::Blob, digest);
         let path = "/bbb.peer.v1.Node/UploadPending";
-        let within = self.connections.bounds().pending;
-        peer.call(peer.enter(WaitsFor::Bucket)?, path, request, within).await
+        let within = self.connections.timeouts().pending;
+        peer.call(peer.acquire_permits(WaitsFor::Bucket)?, path, request, within).await
     }
 
     /// Answers another node's [`Self::request_upload`].
-    pub(crate) async fn upload_own(&self, key: &proto::PendingKey) -> io::Result<()> {
+    pub(crate) async fn handle_upload(&self, key: &proto::PendingKey) -> io::Result<()> {
         match self.own.get().zip(read_key(key)) {
             Some((own, (instance, kind, digest))) => own.upload_now(&instance, kind, digest).await,
             None => Ok(()),
         }
     }
 
-    /// The members that may take this node's copies, best first. Each node prefers its own zone, and there the next one
-    /// by name, so that the load is even, and a result goes to the holder of its blobs.
-    pub(crate) fn copy_holders(&self, view: &ClusterView, limit: usize) -> Vec<Arc<Writer>> {
+    /// The members that may store this node's replicas, best first. Each node prefers its own zone, and there the next node by name, so that the load is even, and a result is replicated to the same node as its blobs.
+    pub(crate) fn replica_targets(
+        &self,
+        view: &ClusterView,
+        limit: usize,
+    ) -> Vec<Arc<WriterClient>> {
         let members = view.members();
         let (before, after) =
-            members.split_at(members.partition_point(|it| it.id.name <= view.me().name));
+            members.split_at(members.partition_point(|member| member.id.name <= view.me().name));
         let others = lock(&self.others);
         let staying = after.iter().chain(before).filter(|member| !member.properties.is_leaving);
-        let in_zone =
-            |is_other| staying.clone().filter(move |it| view.is_in_other_zone(&it.id) == is_other);
-        let writers = in_zone(false)
-            .chain(in_zone(true))
+        let in_zone = |is_other| {
+            staying.clone().filter(move |member| view.is_in_other_zone(&member.id) == is_other)
+        };
+        let writers = in_zone(/* is_other */ false)
+            .chain(in_zone(/* is_other */ true))
             .filter_map(|member| others.get(&member.id))
             .map(|known| &known.writer);
         writers.filter(|writer| writer.copies.is_supported()).take(limit).cloned().collect()
     }
 
-    /// Asks the origin of a copy about its own entry.
+    /// Asks the node that sent a replica whether the original is still pending.
     pub(crate) async fn original(
         &self,
         view: &ClusterView,
@@ -248,7 +251,7 @@ impl Writers {
         let keys = Arc::from([key(&copy.instance, copy.kind, copy.digest)]);
         match writer.query(&keys).await {
             // Another generation at the same address may have started with an empty disk.
-            Some(Answer { found, generation }) if generation == origin.generation => {
+            Some(QueryResponse { found, generation }) if generation == origin.generation => {
                 match found[..] {
                     [] | [(_, PendingSince::Copied(_))] => Original::Finished,
                     _ => Original::Pending,
@@ -271,8 +274,8 @@ impl Writers {
             action: Some(wire::digest(action)),
         };
         let path = "/bbb.peer.v1.Node/ReadPendingResult";
-        let within = self.connections.bounds().pending;
-        match peer.call(peer.enter_anyway(), path, request, within).await {
+        let within = self.connections.timeouts().pending;
+        match peer.call(peer.force_permits(), path, request, within).await {
             Ok(proto::ReadPendingResultResponse { result }) => ActionResult::decode(result?).ok(),
             Err(error) => {
                 tracing::debug!(%node, %action, %error, "Failed to read a pending result");
@@ -281,8 +284,8 @@ impl Writers {
         }
     }
 
-    /// Answers another node's question. Keys that this version cannot parse are not pending here.
-    pub(crate) fn answer(
+    /// Serves another node's [`Self::find`]. Keys that this version cannot parse are not pending here.
+    pub(crate) fn handle_find(
         &self,
         me: &MemberId,
         keys: &[proto::PendingKey],
@@ -327,7 +330,7 @@ impl Writers {
     }
 
     /// Forgets the writers that have left, and returns the others.
-    fn writers_to_query(&self, view: &ClusterView) -> Vec<Arc<Writer>> {
+    fn writers_to_query(&self, view: &ClusterView) -> Vec<Arc<WriterClient>> {
         let mut others = lock(&self.others);
         others.retain(|id, known| {
             let is_member = view.contains(id);

@@ -1,7 +1,6 @@
-//! Passes the announcements of many writers on in *rounds* of one call to each recipient. In a large cluster a write then
-//! costs a few calls, and not one for each member.
+//! Fans out pack announcements (`announcements.rs`) on behalf of other nodes. It batches the announcements of many senders into rounds of one call per recipient, so that in a large cluster a write costs a few calls and not one per member.
 //!
-//! A relay is only a shortcut. It reports whom it has reached, and the writer calls the others itself.
+//! Relaying is only an optimisation. The relay reports which nodes it has reached, and the sender calls the others directly.
 
 use std::{
     collections::BTreeSet,
@@ -26,11 +25,11 @@ const MAX_ROUND_ANNOUNCEMENTS: usize = 4096;
 /// Each call of a round delays the next round by this much. An announcement that finds the relay idle does not wait.
 const PAUSE_PER_CALL: Duration = Duration::from_millis(2);
 
-/// This node's part as a relay.
+/// Batches and forwards other nodes' announcements.
 pub(crate) struct Relay {
     subscribers: Arc<Subscribers>,
     next: Mutex<Round>,
-    /// The rounds by their numbers. Each gives the series of the recipients that it has reached.
+    /// The rounds in flight, by number. Each yields the recipients that it has reached.
     rounds: SingleFlight<u64, Vec<u64>>,
 }
 
@@ -40,7 +39,7 @@ struct Round {
     not_before: Option<Instant>,
     announcements: Vec<AnnounceRequest>,
     bytes: usize,
-    /// The series that the recipients write. All of them get all announcements.
+    /// The recipients, by the IDs of their pack series. Each gets all announcements of the round.
     recipients: BTreeSet<u64>,
 }
 
@@ -50,7 +49,7 @@ impl Relay {
     }
 
     /// Relays an announcement. Returns the series of the nodes that have taken it.
-    pub(crate) async fn pass_on(self: &Arc<Self>, request: AnnounceRequest) -> Vec<u64> {
+    pub(crate) async fn forward(self: &Arc<Self>, request: AnnounceRequest) -> Vec<u64> {
         let AnnounceRequest { position, head, relay_to, .. } = request;
         if relay_to.is_empty() || head.len() > MAX_RELAYED_BYTES {
             return Vec::new();
@@ -61,7 +60,7 @@ impl Relay {
             let (round, has_others) =
                 self.rounds.join_or_start(next.number, Arc::clone(self).run_round());
             if !has_others {
-                // Whatever is left there has lost its writers.
+                // The senders of any announcements left in this round have cancelled their calls.
                 *next =
                     Round { number: next.number, not_before: next.not_before, ..Round::default() };
             }

@@ -1,4 +1,4 @@
-//! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, blob-location hints and pending
+//! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, pack announcements, blob-location hints and pending
 //! write-backs.
 
 use std::{collections::HashSet, fmt, sync::Arc};
@@ -24,8 +24,8 @@ use crate::{
 /// The largest accepted request. A full batch of hints takes a few hundred kilobytes.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// The longest accepted holder name. No member has a longer one.
-const MAX_HOLDER_BYTES: usize = 128;
+/// The longest accepted node name in a hint. No member has a longer one.
+const MAX_NODE_NAME_BYTES: usize = 128;
 
 /// Implements `bbb.peer.v1.Node`.
 pub struct NodeService {
@@ -52,7 +52,7 @@ impl Node for NodeService {
         &self,
         request: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceResponse>, Status> {
-        match self.introductions.answer(self.tier.me(), request.into_inner()).await {
+        match self.introductions.handle_introduction(self.tier.me(), request.into_inner()).await {
             Ok(answer) => Ok(Response::new(answer)),
             Err(IntroduceError::Refused(why)) => Err(Status::failed_precondition(why)),
             Err(IntroduceError::Unreachable(error)) => {
@@ -65,7 +65,7 @@ impl Node for NodeService {
         &self,
         request: Request<AnnounceRequest>,
     ) -> Result<Response<AnnounceResponse>, Status> {
-        Ok(Response::new(self.introductions.receive(request.into_inner()).await))
+        Ok(Response::new(self.introductions.handle_announcement(request.into_inner()).await))
     }
 
     async fn locate(
@@ -83,18 +83,19 @@ impl Node for NodeService {
         let absent: HashSet<Digest> =
             absent.unwrap_or_else(|_| digests.clone()).into_iter().collect();
         let me = self.tier.me();
-        let mut answers = digests.iter().map(|digest| {
+        let mut locations = digests.iter().map(|digest| {
             let here = (!absent.contains(digest)).then(|| me.name.to_string());
-            let hinted = self.tier.hinted(&instance, *digest).map(|holder| holder.name.to_string());
-            Holders { names: here.into_iter().chain(hinted).collect() }
+            let hinted_location =
+                self.tier.hinted_location(&instance, *digest).map(|holder| holder.name.to_string());
+            Holders { names: here.into_iter().chain(hinted_location).collect() }
         });
-        let holders = answers.next().unwrap_or_default().names;
-        Ok(Response::new(LocateResponse { holders, more_holders: answers.collect() }))
+        let holders = locations.next().unwrap_or_default().names;
+        Ok(Response::new(LocateResponse { holders, more_holders: locations.collect() }))
     }
 
     async fn hold(&self, request: Request<HoldRequest>) -> Result<Response<HoldResponse>, Status> {
         let HoldRequest { holder, holdings } = request.into_inner();
-        if holder.len() > MAX_HOLDER_BYTES {
+        if holder.len() > MAX_NODE_NAME_BYTES {
             return Err(Status::invalid_argument("holder: too long for a node's name"));
         }
         for holding in holdings {
@@ -110,21 +111,21 @@ impl Node for NodeService {
         &self,
         request: Request<PendingKey>,
     ) -> Result<Response<FindPendingByHashResponse>, Status> {
-        Ok(Response::new(self.tier.writers().answer_by_hash(request.get_ref())))
+        Ok(Response::new(self.tier.writers().handle_find_by_hash(request.get_ref())))
     }
 
     async fn find_pending(
         &self,
         request: Request<FindPendingRequest>,
     ) -> Result<Response<FindPendingResponse>, Status> {
-        Ok(Response::new(self.tier.writers().answer(&self.tier.me(), &request.get_ref().keys)))
+        Ok(Response::new(self.tier.writers().handle_find(&self.tier.me(), &request.get_ref().keys)))
     }
 
     async fn upload_pending(
         &self,
         request: Request<PendingKey>,
     ) -> Result<Response<UploadPendingResponse>, Status> {
-        self.tier.writers().upload_own(request.get_ref()).await?;
+        self.tier.writers().handle_upload(request.get_ref()).await?;
         Ok(Response::new(UploadPendingResponse {}))
     }
 

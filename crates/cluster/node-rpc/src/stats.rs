@@ -1,4 +1,4 @@
-//! Counters of the peer tier, for metrics.
+//! Counts this node's use of its peers' caches (reads, hits, fallbacks to the bucket, location hints), for the metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -22,6 +22,7 @@ pub struct PeerStats {
     /// Calls that fell back to the bucket because a peer was unreachable, slow or failing.
     pub fallbacks: u64,
     /// Calls skipped because the peer's circuit breaker was open.
+    // RENAME: skipped_by_breaker
     pub stepped_over: u64,
     /// `FindMissingBlobs` calls to owners.
     pub existence_calls: u64,
@@ -32,12 +33,14 @@ pub struct PeerStats {
     /// Pending write-backs that were copied to another node.
     pub copies: u64,
     /// Hints delivered to owners.
+    // RENAME: hints_sent
     pub hints_told: u64,
     /// Calls that carried hints.
     pub hint_calls: u64,
     /// Hints dropped because the queue was full or the call failed.
     pub hints_dropped: u64,
     /// Hints received.
+    // RENAME: hints_received
     pub hints_heard: u64,
     /// Hints currently cached.
     pub hints: u64,
@@ -55,15 +58,15 @@ pub(crate) struct Counters {
     pub(crate) bytes: AtomicU64,
     pub(crate) resumed: AtomicU64,
     pub(crate) fallbacks: AtomicU64,
-    pub(crate) stepped_over: AtomicU64,
+    pub(crate) skipped_by_breaker: AtomicU64,
     pub(crate) existence_calls: AtomicU64,
     pub(crate) results: AtomicU64,
     pub(crate) locates: AtomicU64,
     pub(crate) copies: AtomicU64,
-    pub(crate) hints_told: AtomicU64,
+    pub(crate) hints_sent: AtomicU64,
     pub(crate) hint_calls: AtomicU64,
     pub(crate) hints_dropped: AtomicU64,
-    pub(crate) hints_heard: AtomicU64,
+    pub(crate) hints_received: AtomicU64,
 }
 
 impl Counters {
@@ -77,15 +80,15 @@ impl Counters {
             bytes: read(&self.bytes),
             resumed: read(&self.resumed),
             fallbacks: read(&self.fallbacks),
-            stepped_over: read(&self.stepped_over),
+            stepped_over: read(&self.skipped_by_breaker),
             existence_calls: read(&self.existence_calls),
             results: read(&self.results),
             locates: read(&self.locates),
             copies: read(&self.copies),
-            hints_told: read(&self.hints_told),
+            hints_told: read(&self.hints_sent),
             hint_calls: read(&self.hint_calls),
             hints_dropped: read(&self.hints_dropped),
-            hints_heard: read(&self.hints_heard),
+            hints_heard: read(&self.hints_received),
             hints: 0,
             zone_bytes: ZoneBytes::default(),
         }

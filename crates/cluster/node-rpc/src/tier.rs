@@ -1,11 +1,6 @@
 //! The peer tier: other nodes' caches, between this node's disk and the bucket.
 //!
-//! Each digest has an owner, and a second owner as a fallback. A node that misses locally asks the
-//! owner. The owner fetches the blob once for all callers: from a holder named by a hint, from a
-//! holder that the second owner knows, or from the bucket. Popular blobs thus collect at their
-//! owners, and nothing is copied in advance.
-//!
-//! A *holder* is a node with the blob on its disk. A *hint* tells an owner about a holder.
+//! Rendezvous hashing gives each digest an owner node, and a second owner as a fallback. A node that misses locally asks the owner. The owner fetches the blob once for all callers: from a node that has reported the blob on its disk to either owner (a location hint), or else from the bucket. Popular blobs thus collect at their owners, and nothing is copied in advance.
 //!
 //! [`Tiers`](bbb_tiers::Tiers) has two stacks of layers, its *routes*. This tier provides a backing store for each:
 //! `own` for digests that this node owns and for requests from peers, and
@@ -23,7 +18,7 @@ mod batches;
 mod copies;
 mod existence;
 mod fetch;
-pub(crate) use fetch::{Piece, READ};
+pub(crate) use fetch::{READ, ReadChunk};
 mod own;
 mod peer_read;
 mod pending;
@@ -47,8 +42,8 @@ use tokio::sync::watch;
 
 use crate::{
     Bounds, Connections, Peer, PeerStats, Writers,
-    hint_sender::{Hint, HintSender},
-    hints::Hints,
+    hint_sender::{HintSender, LocationHint},
+    hints::LocationHints,
     stats::{Counters, add},
     wire,
 };
@@ -73,10 +68,10 @@ pub struct PeerTier {
     connections: Arc<Connections>,
     writers: Arc<Writers>,
     batches: batches::Batches,
-    hints: Hints,
+    hints: LocationHints,
     hint_sender: Arc<HintSender>,
     counters: Arc<Counters>,
-    no_copy_log: Throttle,
+    no_replica_log: Throttle,
 }
 
 impl PeerTier {
@@ -95,7 +90,7 @@ impl PeerTier {
         let hint_sender =
             HintSender::new(name, Arc::clone(&connections), Arc::clone(&counters), group);
         let batches = batches::Batches::new(&connections, &counters, group);
-        let hints = Hints::new(settings.hints_bytes);
+        let hints = LocationHints::new(settings.hints_bytes);
         Arc::new(Self {
             bucket,
             view,
@@ -105,15 +100,15 @@ impl PeerTier {
             hints,
             hint_sender,
             counters,
-            no_copy_log: Throttle::default(),
+            no_replica_log: Throttle::default(),
         })
     }
 
-    /// Lets peers find this node's pending write-backs, and exchanges copies of them with peers. Call it before the node
+    /// Lets peers find this node's pending write-backs, and exchanges replicas of them with peers. Call it before the node
     /// serves. A task in `group` ends write-back once this node is leaving and the cluster has other members.
     pub fn share_pending(self: &Arc<Self>, entries: PendingEntries, group: &TaskGroup) {
-        let holders: Weak<Self> = Arc::downgrade(self);
-        entries.copy_to(holders);
+        let replicator: Weak<Self> = Arc::downgrade(self);
+        entries.copy_to(replicator);
         self.writers.share(entries.clone());
         let mut view = self.view.clone();
         let end_write_back = async move {
@@ -160,10 +155,14 @@ impl PeerTier {
         self.view.borrow().me().clone()
     }
 
-    /// The blob's holder according to the hints, if it is another current member.
-    pub(crate) fn hinted(&self, instance: &InstanceName, digest: Digest) -> Option<MemberId> {
-        let holder = self.hints.get(instance, digest)?;
-        wire::other_member(&self.view.borrow(), &holder).cloned()
+    /// The blob's location according to the hints, if that is another current member.
+    pub(crate) fn hinted_location(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+    ) -> Option<MemberId> {
+        let location = self.hints.get(instance, digest)?;
+        wire::other_member(&self.view.borrow(), &location).cloned()
     }
 
     /// Records hints from a peer. The existence cache is updated only if `is_written`, because the
@@ -172,12 +171,12 @@ impl PeerTier {
         &self,
         instance: &InstanceName,
         digests: &[Digest],
-        holder: &str,
+        location: &str,
         is_written: bool,
     ) {
-        add(&self.counters.hints_heard, digests.len() as u64);
+        add(&self.counters.hints_received, digests.len() as u64);
         for digest in digests {
-            self.hints.insert(instance, *digest, holder);
+            self.hints.insert(instance, *digest, location);
         }
         if is_written {
             Arc::clone(&self.bucket).existence(instance).note_written(digests);
@@ -271,12 +270,12 @@ struct InstanceTier {
 }
 
 impl InstanceTier {
-    fn bounds(&self) -> Bounds {
-        self.tier.connections.bounds()
+    fn timeouts(&self) -> Bounds {
+        self.tier.connections.timeouts()
     }
 
     /// Runs the write of a blob to the bucket, and notifies its owners that this node has a copy.
-    async fn announce(
+    async fn write_and_hint(
         &self,
         digest: Digest,
         write: impl Future<Output = Result<()>>,
@@ -291,7 +290,7 @@ impl InstanceTier {
             return Ok(());
         }
         let others: Vec<MemberId> = owners.filter_map(Owner::other).collect();
-        let hint = Hint { instance: self.instance.clone(), digest, is_written };
+        let hint = LocationHint { instance: self.instance.clone(), digest, is_written };
         self.tier.hint_sender.notify(&others, hint).await;
         Ok(())
     }

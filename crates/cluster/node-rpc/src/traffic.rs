@@ -26,8 +26,9 @@ pub(crate) struct Traffic {
 
 impl Traffic {
     pub(crate) fn add(&self, peer: &MemberId, bytes: usize) {
-        let is_far = self.view.get().is_some_and(|view| view.borrow().is_in_other_zone(peer));
-        if is_far { &self.other } else { &self.same }.fetch_add(bytes as u64, Relaxed);
+        let is_cross_zone =
+            self.view.get().is_some_and(|view| view.borrow().is_in_other_zone(peer));
+        if is_cross_zone { &self.other } else { &self.same }.fetch_add(bytes as u64, Relaxed);
     }
 
     pub(crate) fn bytes(&self) -> ZoneBytes {

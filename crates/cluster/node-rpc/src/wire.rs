@@ -1,4 +1,4 @@
-//! Converts between the `node.proto` messages of [`crate::proto`] and validated domain types.
+//! Converts a node's identity and advertised properties between the types of `bbb-membership` and the `node.proto` messages of the handshake.
 
 use bbb_membership::{ClusterView, Load, MemberId, Properties};
 pub(crate) use bbb_work_wire::{digest, read_digest};

@@ -6,7 +6,7 @@
 //!
 //! [`ClusterDispatch`] combines three parts:
 //! - the operations that this node accepted (`table`, driven by `accepting`);
-//! - the scheduler while it runs here (`terms`, with one `operations_stream` task per submitting
+//! - the scheduler while this node is the leader (`terms`, with one `operations_stream` task per submitting
 //!   node);
 //! - the local worker's stream (`relay`).
 //!
@@ -15,7 +15,7 @@
 //! An accepted operation is resubmitted to each new scheduler until it ends, and its watches stay
 //! open. A silent peer is disconnected within seconds. Every table, channel and retry is bounded.
 //!
-//! # Why a change of scheduler loses no operation
+//! # Why a failover loses no operation
 //! The accepting node keeps the submission, and the worker keeps the task or its outcome. A new
 //! stream resets what each entry has sent (`OperationTable::connected`), so submissions and
 //! cancellations are repeated. The new scheduler hears from the two in either order:

@@ -1,4 +1,4 @@
-//! Opens connections for `dial.rs`: TCP, then TLS with the cluster's certificates.
+//! Opens a connection to a peer for `dial.rs`: TCP, then mTLS with the cluster's certificates. It also counts the connection's bytes.
 
 use std::{
     io,
@@ -24,10 +24,10 @@ use crate::{Bounds, traffic::Traffic};
 
 /// After a failed attempt, further attempts fail at once for this long. Otherwise queued calls
 /// would wait out one connect timeout after another.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
 
-type Count = Box<dyn FnMut(&[u8]) + Send>;
-type Stream = TokioIo<TlsStream<InspectReader<InspectWriter<TcpStream, Count>, Count>>>;
+type ByteCounter = Box<dyn FnMut(&[u8]) + Send>;
+type Stream = TokioIo<TlsStream<InspectReader<InspectWriter<TcpStream, ByteCounter>, ByteCounter>>>;
 
 /// Connects to one address.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ pub(crate) struct Connector {
     traffic: Arc<Traffic>,
     tls: Arc<rustls::ClientConfig>,
     server_name: ServerName<'static>,
-    bounds: Bounds,
+    timeouts: Bounds,
     failed_at: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -45,18 +45,18 @@ impl Connector {
         to: &MemberId,
         tls: Arc<rustls::ClientConfig>,
         server_name: ServerName<'static>,
-        bounds: Bounds,
+        timeouts: Bounds,
         traffic: &Arc<Traffic>,
     ) -> Self {
         let traffic = Arc::clone(traffic);
-        Self { to: to.clone(), traffic, tls, server_name, bounds, failed_at: Arc::default() }
+        Self { to: to.clone(), traffic, tls, server_name, timeouts, failed_at: Arc::default() }
     }
 
     async fn connect(self) -> io::Result<Stream> {
         let failed_at = Arc::clone(&self.failed_at);
         let failed_at = || failed_at.lock().unwrap_or_else(PoisonError::into_inner);
         let last = *failed_at();
-        if last.is_some_and(|last| last.elapsed() < AGAIN_AFTER) {
+        if last.is_some_and(|last| last.elapsed() < RECONNECT_BACKOFF) {
             let what = "a recent attempt to connect to the peer failed";
             return Err(io::Error::new(io::ErrorKind::NotConnected, what));
         }
@@ -66,16 +66,16 @@ impl Connector {
     }
 
     async fn connect_now(self) -> io::Result<Stream> {
-        let stream = within(self.bounds.connect, TcpStream::connect(self.to.port)).await?;
+        let stream = within(self.timeouts.connect, TcpStream::connect(self.to.port)).await?;
         // Nagle's algorithm would delay small messages.
         stream.set_nodelay(true)?;
-        let count = || -> Count {
+        let count = || -> ByteCounter {
             let (traffic, to) = (Arc::clone(&self.traffic), self.to.clone());
             Box::new(move |bytes| traffic.add(&to, bytes.len()))
         };
         let stream = InspectReader::new(InspectWriter::new(stream, count()), count());
         let handshake = TlsConnector::from(self.tls).connect(self.server_name, stream);
-        Ok(TokioIo::new(within(self.bounds.handshake, handshake).await?))
+        Ok(TokioIo::new(within(self.timeouts.handshake, handshake).await?))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A channel that has a connection only while it is used, so that an idle node holds few in a cluster of any size.
+//! A gRPC channel that connects on first use and disconnects when idle, so that a node in a large cluster does not keep a connection to every peer.
 
 use std::{
     sync::{Arc, Mutex, Weak},
@@ -14,14 +14,18 @@ use tonic::transport::Channel;
 /// a small cluster open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct OnDemand<F> {
+pub(super) struct OnDemandChannel<F> {
     open: F,
     group: TaskGroup,
-    /// With the start of its last call.
-    current: Mutex<Option<(Channel, Instant)>>,
+    current: Mutex<Option<OpenChannel>>,
 }
 
-impl<F: Fn() -> Channel + Send + Sync + 'static> OnDemand<F> {
+struct OpenChannel {
+    channel: Channel,
+    last_call_at: Instant,
+}
+
+impl<F: Fn() -> Channel + Send + Sync + 'static> OnDemandChannel<F> {
     pub(super) fn new(open: F, group: &TaskGroup) -> Arc<Self> {
         Arc::new(Self { open, group: group.clone(), current: Mutex::default() })
     }
@@ -35,9 +39,9 @@ impl<F: Fn() -> Channel + Send + Sync + 'static> OnDemand<F> {
                 self.group.spawn_until_stop("idle peer connection", close);
                 (self.open)()
             },
-            |(channel, _)| channel,
+            |open| open.channel,
         );
-        *current = Some((channel.clone(), Instant::now()));
+        *current = Some(OpenChannel { channel: channel.clone(), last_call_at: Instant::now() });
         channel
     }
 
@@ -47,10 +51,10 @@ impl<F: Fn() -> Channel + Send + Sync + 'static> OnDemand<F> {
         }
     }
 
-    /// Returns when to look again, unless it has closed.
+    /// Returns when to check again, or `None` once the channel is closed.
     fn close_if_idle(&self) -> Option<Instant> {
         let mut current = lock(&self.current);
-        current.take_if(|(_, used)| used.elapsed() >= IDLE_TIMEOUT);
-        current.as_ref().map(|(_, used)| *used + IDLE_TIMEOUT)
+        current.take_if(|open| open.last_call_at.elapsed() >= IDLE_TIMEOUT);
+        current.as_ref().map(|open| open.last_call_at + IDLE_TIMEOUT)
     }
 }

@@ -1,4 +1,4 @@
-//! The `bbb.peer.v1.Images` gRPC service, by which the owner of a repository pulls for other nodes.
+//! The `bbb.peer.v1.Images` gRPC service: resolves and pulls container images for other nodes. `images.rs` is its client.
 
 use bbb_registry::{ImageSource as _, PullError, Pulled, Registries};
 use futures::{
@@ -19,12 +19,14 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// Implements `bbb.peer.v1.Images`. It pulls on this node, so that calls cannot loop.
 #[derive(Debug)]
-pub struct ImagesService(Registries);
+pub struct ImagesService {
+    local: Registries,
+}
 
 impl ImagesService {
     /// Creates the server. Serve it to nodes only.
     pub fn new(local: Registries) -> ImagesServer<Self> {
-        ImagesServer::new(Self(local)).max_decoding_message_size(MAX_MESSAGE_BYTES)
+        ImagesServer::new(Self { local }).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
 
@@ -37,7 +39,7 @@ impl Images for ImagesService {
         request: Request<ResolveImageRequest>,
     ) -> Result<Response<ResolveImageResponse>, Status> {
         let pull = wire::read_pull(request.into_inner().pull)?;
-        let resolved = self.0.resolve_with_expiry(&pull).await.map_err(status)?;
+        let resolved = self.local.resolve_with_expiry(&pull).await.map_err(status)?;
         let valid_for = resolved.expires.saturating_duration_since(Instant::now());
         Ok(Response::new(ResolveImageResponse {
             image: Some(wire::image(&resolved.image)),
@@ -52,7 +54,7 @@ impl Images for ImagesService {
         let FetchLayersRequest { pull, image } = request.into_inner();
         let pull = wire::read_pull(pull)?;
         let image = wire::read_image(image)?;
-        let local = self.0.clone();
+        let local = self.local.clone();
         let (progress, mut changes) = watch::channel(Pulled::default());
         changes.mark_changed();
         // The response drives the fetch, so a caller that leaves stops waiting for the downloads.

@@ -1,4 +1,4 @@
-//! Converts between the `images.proto` messages and the types of `bbb-registry`.
+//! Converts container image pulls and resolved images between the types of `bbb-registry` and the `images.proto` messages that nodes exchange.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Asks one node about its pending entries. One call is in flight, while the questions for the next one accumulate.
+//! The client for one peer with `--write_back`: queries which blobs and results the peer has not uploaded to the bucket yet. One call is in flight, while the queries for the next accumulate.
 
 use std::{
     sync::{
@@ -17,18 +17,18 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::copy_sender::CopySender;
+use super::replica_sender::ReplicaSender;
 use crate::{Connections, Peer, proto};
 
 /// A call has fewer than twice as many keys, which is below the service's limit of 1 MiB with the longest names.
-pub(super) const MAX_KEYS_PER_QUESTION: usize = 1024;
+pub(super) const MAX_KEYS_PER_QUERY: usize = 1024;
 
-/// The most questions that wait for the next call. Further callers wait for a place.
-const MAX_QUEUED_QUESTIONS: usize = 4096;
+/// The most queries that wait for the next call. Further callers wait for a place.
+const MAX_QUEUED_QUERIES: usize = 4096;
 
-/// The answer to one question.
-pub(super) struct Answer {
-    /// The positions of the pending keys in the question, each with how long it has been pending.
+/// The answer to one query.
+pub(super) struct QueryResponse {
+    /// The positions of the pending keys in the query, each with how long it has been pending.
     pub(super) found: Vec<(usize, PendingSince)>,
     /// The generation of the node that answered.
     pub(super) generation: u64,
@@ -37,31 +37,31 @@ pub(super) struct Answer {
 struct PendingQuery {
     keys: Arc<[proto::PendingKey]>,
     /// Dropped if the call fails.
-    answer: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<QueryResponse>,
 }
 
 /// Another node with `--write_back`. Its task ends when this is dropped.
-pub(crate) struct Writer {
-    pub(crate) copies: CopySender,
+pub(crate) struct WriterClient {
+    pub(crate) copies: ReplicaSender,
     id: MemberId,
-    questions: mpsc::Sender<PendingQuery>,
+    queries: mpsc::Sender<PendingQuery>,
     /// Not the peer's usual breaker, which opens after timeouts short enough to hit a node that is merely busy.
     breaker: Arc<Breaker>,
     within: Duration,
     has_finished: Arc<AtomicBool>,
 }
 
-impl Writer {
+impl WriterClient {
     pub(super) fn start(connections: &Connections, id: &MemberId, group: &TaskGroup) -> Self {
-        // On the shared connection, a question could queue behind calls that wait for its answer.
+        // On the shared connection, a query could queue behind calls that wait for its answer.
         let peer = connections.connect(id);
-        let within = connections.bounds().pending;
-        let (questions, queue) = mpsc::channel(MAX_QUEUED_QUESTIONS);
+        let within = connections.timeouts().pending;
+        let (queries, queue) = mpsc::channel(MAX_QUEUED_QUERIES);
         let has_finished = Arc::new(AtomicBool::new(false));
         let calls = send_all(peer, queue, within, Arc::clone(&has_finished));
         group.spawn_until_stop("pending lookups", calls);
-        let copies = CopySender::new(connections, id);
-        Self { copies, id: id.clone(), questions, breaker: Arc::default(), within, has_finished }
+        let copies = ReplicaSender::new(connections, id);
+        Self { copies, id: id.clone(), queries, breaker: Arc::default(), within, has_finished }
     }
 
     pub(crate) const fn id(&self) -> &MemberId {
@@ -73,12 +73,12 @@ impl Writer {
         self.has_finished.load(Ordering::Relaxed)
     }
 
-    /// Returns the answer of a call that begins after this one, or `None` if the node fails or has just failed.
-    pub(super) async fn query(&self, keys: &Arc<[proto::PendingKey]>) -> Option<Answer> {
+    /// Queries by a call that starts after this one. Returns `None` if the call fails or the circuit breaker is open.
+    pub(super) async fn query(&self, keys: &Arc<[proto::PendingKey]>) -> Option<QueryResponse> {
         let permit = self.breaker.enter(Instant::now())?;
-        let (answer, answered) = oneshot::channel();
+        let (reply, answered) = oneshot::channel();
         let response = async {
-            self.questions.send(PendingQuery { keys: Arc::clone(keys), answer }).await.ok()?;
+            self.queries.send(PendingQuery { keys: Arc::clone(keys), reply }).await.ok()?;
             answered.await.ok()
         };
         let found = timeout(self.within, response).await.ok().flatten();
@@ -100,17 +100,19 @@ async fn send_all(
     while let Some(first) = queue.recv().await {
         let mut keys = first.keys.to_vec();
         let mut batch = vec![first];
-        while keys.len() < MAX_KEYS_PER_QUESTION
-            && let Ok(question) = queue.try_recv()
+        while keys.len() < MAX_KEYS_PER_QUERY
+            && let Ok(query) = queue.try_recv()
         {
-            keys.extend_from_slice(&question.keys);
-            batch.push(question);
+            keys.extend_from_slice(&query.keys);
+            batch.push(query);
         }
-        if batch.iter().all(|question| question.answer.is_closed()) {
+        if batch.iter().all(|query| query.reply.is_closed()) {
             continue;
         }
         let request = proto::FindPendingRequest { keys };
-        match peer.call(peer.enter_anyway(), "/bbb.peer.v1.Node/FindPending", request, within).await
+        match peer
+            .call(peer.force_permits(), "/bbb.peer.v1.Node/FindPending", request, within)
+            .await
         {
             Ok(proto::FindPendingResponse { found, is_writer, generation }) => {
                 has_finished.store(!is_writer, Ordering::Relaxed);
@@ -123,12 +125,12 @@ async fn send_all(
     }
 }
 
-/// Gives each question its part of the answer.
+/// Gives each query its part of the answer.
 fn distribute(mut found: Vec<proto::FoundPending>, generation: u64, batch: Vec<PendingQuery>) {
     found.sort_unstable_by_key(|found| found.index);
     let mut found = found.into_iter().peekable();
     let mut start = 0;
-    for PendingQuery { keys, answer } in batch {
+    for PendingQuery { keys, reply } in batch {
         let end = start + keys.len();
         let part = std::iter::from_fn(|| found.next_if(|found| (found.index as usize) < end));
         let part = part.map(|proto::FoundPending { index, age_us, copy_age_us }| {
@@ -140,7 +142,7 @@ fn distribute(mut found: Vec<proto::FoundPending>, generation: u64, batch: Vec<P
             (index as usize - start, since)
         });
         // The caller may have stopped waiting.
-        let _left = answer.send(Answer { found: part.collect(), generation });
+        let _left = reply.send(QueryResponse { found: part.collect(), generation });
         start = end;
     }
 }

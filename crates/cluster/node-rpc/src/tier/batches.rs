@@ -1,7 +1,6 @@
-//! The shared calls of the peer tier: reads of small whole blobs, and `Locate`.
+//! Batches concurrent requests to the same peer: reads of small whole blobs into `BatchReadBlobs`, and blob-location queries into `Locate`.
 //!
-//! A batch is answered when its slowest blob is. So an owner is first asked for what is on its disk, and only the misses
-//! share a call that may wait for the bucket. A question that a batch leaves open is asked again in a call of its own.
+//! A batch is as slow as its slowest blob. So an owner first gets a batch for its disk only, and just the misses share a call that may wait for the bucket. A request that a batch leaves unanswered is repeated in a call of its own.
 
 use std::sync::Arc;
 
@@ -44,36 +43,36 @@ const OWNER_READS: BatchLimits = BatchLimits { calls: 32, ..DISK_READS };
 
 const LOCATES: BatchLimits = BatchLimits { calls: 2, questions: 512, bytes: u64::MAX };
 
-/// The lanes of a node.
+/// This node's batchers.
 pub(super) struct Batches {
-    reads: Arc<Batcher<ReadLane>>,
-    locates: Arc<Batcher<LocateLane>>,
+    reads: Arc<Batcher<ReadBatchKey>>,
+    locates: Arc<Batcher<LocateBatchKey>>,
 }
 
 /// The reads that can share a `BatchReadBlobs` call.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct ReadLane {
+pub(super) struct ReadBatchKey {
     peer: MemberId,
     scope: PeerScope,
     instance: InstanceName,
     function: Function,
 }
 
-/// The questions that can share a `Locate` call.
+/// The queries that can share a `Locate` call.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct LocateLane {
+struct LocateBatchKey {
     owner: MemberId,
     instance: InstanceName,
 }
 
-/// What a batch says about one blob.
+/// The result for one blob of a batch.
 #[derive(Clone)]
 pub(super) enum BatchedRead {
     /// Not verified yet.
     Found(Bytes),
     Missing,
-    /// As [`PeerRead::Lost`].
-    Lost,
+    /// As [`PeerRead::Unreachable`].
+    Unreachable,
     /// As [`PeerRead::Failed`].
     Failed,
 }
@@ -82,10 +81,10 @@ pub(super) enum BatchedRead {
 pub(super) enum Batched<'a> {
     Done(PeerRead),
     /// The read needs a call of its own. Keep the guard until that call is answered.
-    Single(Option<SingleCall<'a, ReadLane>>),
+    Single(Option<SingleCall<'a, ReadBatchKey>>),
 }
 
-impl LaneKey for ReadLane {
+impl LaneKey for ReadBatchKey {
     type Question = Digest;
     type Answer = BatchedRead;
 
@@ -101,9 +100,9 @@ impl LaneKey for ReadLane {
     }
 }
 
-impl LaneKey for LocateLane {
+impl LaneKey for LocateBatchKey {
     type Question = Digest;
-    /// The names of the holders.
+    /// The names of the nodes that cache the blob.
     type Answer = Vec<String>;
 
     fn limits(&self) -> BatchLimits {
@@ -121,15 +120,15 @@ impl Batches {
         counters: &Arc<Counters>,
         group: &TaskGroup,
     ) -> Self {
-        let caller =
-            Caller { connections: Arc::clone(connections), counters: Arc::clone(counters) };
-        let reader = caller.clone();
+        let sender =
+            BatchSender { connections: Arc::clone(connections), counters: Arc::clone(counters) };
+        let reader = sender.clone();
         Self {
-            reads: Batcher::new(group, move |lane, digests| {
-                reader.clone().read(lane, digests).boxed()
+            reads: Batcher::new(group, move |batch_key, digests| {
+                reader.clone().read(batch_key, digests).boxed()
             }),
-            locates: Batcher::new(group, move |lane, digests| {
-                caller.clone().locate(lane, digests).boxed()
+            locates: Batcher::new(group, move |batch_key, digests| {
+                sender.clone().locate(batch_key, digests).boxed()
             }),
         }
     }
@@ -148,21 +147,21 @@ impl InstanceTier {
             return Batched::Single(None);
         }
         let reads = &self.tier.batches.reads;
-        let mut lane = ReadLane {
+        let mut batch_key = ReadBatchKey {
             peer: peer.clone(),
             scope: PeerScope::DiskOnly,
             instance: self.instance.clone(),
             function: digest.function(),
         };
-        if let Some(single) = reads.try_single(&lane) {
+        if let Some(single) = reads.try_single(&batch_key) {
             return Batched::Single(Some(single));
         }
-        let mut answer = reads.ask(&lane, digest).await;
+        let mut answer = reads.ask(&batch_key, digest).await;
         if scope == PeerScope::AllTiers
             && matches!(answer, Some(BatchedRead::Missing | BatchedRead::Failed))
         {
-            lane.scope = scope;
-            answer = reads.ask(&lane, digest).await;
+            batch_key.scope = scope;
+            answer = reads.ask(&batch_key, digest).await;
         }
         let Some(answer) = answer else { return Batched::Single(None) };
         let counters = &self.tier.counters;
@@ -182,7 +181,7 @@ impl InstanceTier {
                 add(&counters.misses, 1);
                 PeerRead::Missing
             }
-            BatchedRead::Lost => PeerRead::Lost,
+            BatchedRead::Unreachable => PeerRead::Unreachable,
             BatchedRead::Failed => PeerRead::Failed,
         })
     }
@@ -190,35 +189,35 @@ impl InstanceTier {
     /// Asks another owner for the names of the nodes that hold a blob. Returns none if the owner fails.
     pub(super) async fn locate(&self, owner: &MemberId, digest: Digest) -> Vec<String> {
         let tier = &self.tier;
-        let lane = LocateLane { owner: owner.clone(), instance: self.instance.clone() };
-        let single = tier.batches.locates.try_single(&lane);
+        let batch_key = LocateBatchKey { owner: owner.clone(), instance: self.instance.clone() };
+        let single = tier.batches.locates.try_single(&batch_key);
         if single.is_none()
-            && let Some(holders) = tier.batches.locates.ask(&lane, digest).await
+            && let Some(holders) = tier.batches.locates.ask(&batch_key, digest).await
         {
             return holders;
         }
-        let caller = Caller {
+        let sender = BatchSender {
             connections: Arc::clone(&tier.connections),
             counters: Arc::clone(&tier.counters),
         };
-        caller.locate(lane, vec![digest]).await.pop().unwrap_or_default()
+        sender.locate(batch_key, vec![digest]).await.pop().unwrap_or_default()
     }
 }
 
-/// Makes the calls.
+/// Sends one batch as a gRPC call.
 #[derive(Clone)]
-struct Caller {
+struct BatchSender {
     connections: Arc<Connections>,
     counters: Arc<Counters>,
 }
 
-impl Caller {
-    async fn read(self, lane: ReadLane, digests: Vec<Digest>) -> Vec<BatchedRead> {
-        let ReadLane { peer, scope, instance, function } = lane;
-        let bounds = self.connections.bounds();
+impl BatchSender {
+    async fn read(self, batch_key: ReadBatchKey, digests: Vec<Digest>) -> Vec<BatchedRead> {
+        let ReadBatchKey { peer, scope, instance, function } = batch_key;
+        let timeouts = self.connections.timeouts();
         let (waits_for, within) = match scope {
-            PeerScope::DiskOnly => (WaitsFor::Node, bounds.disk_batch),
-            PeerScope::AllTiers => (WaitsFor::Bucket, bounds.owner_first_byte),
+            PeerScope::DiskOnly => (WaitsFor::Node, timeouts.disk_batch),
+            PeerScope::AllTiers => (WaitsFor::Bucket, timeouts.owner_first_byte),
         };
         let request = BatchReadBlobsRequest {
             instance_name: instance.to_string(),
@@ -227,12 +226,12 @@ impl Caller {
             ..BatchReadBlobsRequest::default()
         };
         let peer = self.connections.to(&peer);
-        // A single read knows what to do about an open breaker.
-        let Ok(permits) = peer.enter(waits_for) else { return Vec::new() };
+        // With an open breaker, each read falls back to a call of its own, which handles that case.
+        let Ok(permits) = peer.acquire_permits(waits_for) else { return Vec::new() };
         add(&self.counters.read_batches, 1);
         let error = match peer.call_in(scope, permits, BATCH_READ, request, within).await {
             Ok(BatchReadBlobsResponse { responses }) => {
-                return digests.into_iter().zip(responses).map_while(read_of).collect();
+                return digests.into_iter().zip(responses).map_while(parse_response).collect();
             }
             Err(error) => error,
         };
@@ -243,27 +242,34 @@ impl Caller {
             CallError::Late(_) if scope == PeerScope::AllTiers => {
                 vec![BatchedRead::Failed; digests.len()]
             }
-            CallError::Late(_) | CallError::Lost(_) => vec![BatchedRead::Lost; digests.len()],
+            CallError::Late(_) | CallError::Lost(_) => {
+                vec![BatchedRead::Unreachable; digests.len()]
+            }
         }
     }
 
     /// A node of an older release answers only for the first digest.
-    async fn locate(self, lane: LocateLane, digests: Vec<Digest>) -> Vec<Vec<String>> {
-        let LocateLane { owner, instance } = lane;
-        let mut asked = digests.iter().copied().map(wire::digest);
-        let digest = asked.next();
+    async fn locate(self, batch_key: LocateBatchKey, digests: Vec<Digest>) -> Vec<Vec<String>> {
+        let LocateBatchKey { owner, instance } = batch_key;
+        let mut encoded = digests.iter().copied().map(wire::digest);
+        let digest = encoded.next();
         let request = proto::LocateRequest {
             instance_name: instance.to_string(),
             digest,
-            more_digests: asked.collect(),
+            more_digests: encoded.collect(),
         };
-        let bounds = self.connections.bounds();
-        let within = if digests.len() > 1 { bounds.disk_batch } else { bounds.locate };
+        let timeouts = self.connections.timeouts();
+        let within = if digests.len() > 1 { timeouts.disk_batch } else { timeouts.locate };
         add(&self.counters.locates, 1);
         let peer = self.connections.to(&owner);
         let call = async {
-            peer.call(peer.enter(WaitsFor::Node)?, "/bbb.peer.v1.Node/Locate", request, within)
-                .await
+            peer.call(
+                peer.acquire_permits(WaitsFor::Node)?,
+                "/bbb.peer.v1.Node/Locate",
+                request,
+                within,
+            )
+            .await
         };
         match call.await {
             Ok(proto::LocateResponse { holders, more_holders }) => std::iter::once(holders)
@@ -278,7 +284,7 @@ impl Caller {
 }
 
 /// Returns `None` if the response is for another digest. Nodes answer in the order of the request.
-fn read_of(
+fn parse_response(
     (digest, response): (Digest, batch_read_blobs_response::Response),
 ) -> Option<BatchedRead> {
     if response.digest? != digest.to_proto() {

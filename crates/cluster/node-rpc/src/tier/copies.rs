@@ -1,5 +1,4 @@
-//! Gives this node's write-back queue its view of the cluster: where copies go, and what became of the originals of the
-//! copies that it holds.
+//! Replication for this node's write-back queue. It picks a peer to store the replica of each pending write, and lets the queue check whether the replicas that it stores for other nodes are still needed.
 
 use std::sync::Arc;
 
@@ -11,32 +10,37 @@ use bbb_tiers::{CopyHolders, CopyOrigin, CopyOutlook, Original};
 use prost::Message as _;
 
 use super::PeerTier;
-use crate::{pending::CopyData, stats::add};
+use crate::{pending::ReplicaData, stats::add};
 
-/// How many nodes are offered a copy before the entry is written through.
-const MAX_HOLDERS_OFFERED: usize = 3;
+/// How many peers are tried before the entry is written through to the bucket.
+const MAX_PEERS_TRIED: usize = 3;
 
 impl PeerTier {
-    /// Returns whether a node has taken the copy.
-    async fn copy(&self, instance: &InstanceName, digest: Digest, data: CopyData<'_>) -> bool {
+    /// Returns whether a peer has stored the replica.
+    async fn replicate(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+        data: ReplicaData<'_>,
+    ) -> bool {
         let view = self.current_view();
-        for holder in self.writers.copy_holders(&view, MAX_HOLDERS_OFFERED) {
-            match holder.copies.send(view.me(), instance, digest, data.clone()).await {
+        for peer in self.writers.replica_targets(&view, MAX_PEERS_TRIED) {
+            match peer.copies.send(view.me(), instance, digest, data.clone()).await {
                 Ok(()) => {
                     add(&self.counters.copies, 1);
                     return true;
                 }
                 Err(error) => {
-                    tracing::debug!(holder = %holder.id(), %digest, %error, "Failed to copy a write-back to another node");
+                    tracing::debug!(holder = %peer.id(), %digest, %error, "Failed to copy a write-back to another node");
                 }
             }
         }
-        self.report_no_copy();
+        self.log_no_replica();
         false
     }
 
-    fn report_no_copy(&self) {
-        if let Some(left_out) = self.no_copy_log.admit() {
+    fn log_no_replica(&self) {
+        if let Some(left_out) = self.no_replica_log.admit() {
             tracing::info!(
                 left_out,
                 "No other node takes copies of write-backs; writes wait for the bucket. Set --write_back on at least two nodes"
@@ -55,8 +59,8 @@ impl CopyHolders for PeerTier {
         let view = self.current_view();
         if view.is_alone() {
             CopyOutlook::Alone
-        } else if self.writers.copy_holders(&view, 1).is_empty() {
-            self.report_no_copy();
+        } else if self.writers.replica_targets(&view, 1).is_empty() {
+            self.log_no_replica();
             CopyOutlook::Impossible
         } else {
             CopyOutlook::Possible
@@ -66,7 +70,7 @@ impl CopyHolders for PeerTier {
     async fn copy_blob(&self, instance: &InstanceName, digest: Digest, local: &dyn Cas) -> bool {
         let is_in_bucket =
             Arc::clone(&self.bucket).existence(instance).unknown(&[digest]).is_empty();
-        is_in_bucket || self.copy(instance, digest, CopyData::Blob(local)).await
+        is_in_bucket || self.replicate(instance, digest, ReplicaData::Blob(local)).await
     }
 
     async fn copy_result(
@@ -75,7 +79,7 @@ impl CopyHolders for PeerTier {
         action: Digest,
         result: &ActionResult,
     ) -> bool {
-        self.copy(instance, action, CopyData::Result(result.encode_to_vec().into())).await
+        self.replicate(instance, action, ReplicaData::Result(result.encode_to_vec().into())).await
     }
 
     async fn original(&self, origin: &CopyOrigin, copy: &QueueEntry) -> Original {

@@ -1,4 +1,4 @@
-//! `find_missing` for the peer tier: groups digests by owner and asks each owner in batches.
+//! Existence checks (`FindMissingBlobs`) in a cluster. With bucket format 1, each digest goes to its owner node in batches, so that the cluster shares one existence cache. With format 2, this node's own index answers.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -70,7 +70,7 @@ impl InstanceTier {
             Ok(missing) => Ok(missing),
             Err(error) => {
                 if matches!(error, CallError::Skipped) {
-                    add(&self.tier.counters.stepped_over, 1);
+                    add(&self.tier.counters.skipped_by_breaker, 1);
                 }
                 add(&self.tier.counters.fallbacks, 1);
                 tracing::debug!(%owner, %error, "Existence check at the owner failed; using the bucket");
@@ -92,8 +92,8 @@ impl InstanceTier {
         };
         add(&self.tier.counters.existence_calls, 1);
         let peer = self.tier.peer(owner);
-        let permits = peer.enter(WaitsFor::Bucket)?;
-        let answer = peer.call(permits, FIND_MISSING, request, self.bounds().existence).await;
+        let permits = peer.acquire_permits(WaitsFor::Bucket)?;
+        let answer = peer.call(permits, FIND_MISSING, request, self.timeouts().existence).await;
         let answer: FindMissingBlobsResponse = answer?;
         if answer.missing_blob_digests.is_empty() {
             return Ok(Vec::new());

@@ -1,7 +1,6 @@
 //! Reads blobs from peers for the peer tier, whichever node owns them. An interrupted read resumes from the bucket.
 //!
-//! An *owner* may fetch the blob from the bucket for this node. A *holder* or a *writer* (a node
-//! with `--write_back`) is asked only for what is on its disk. Concurrent reads of small blobs share calls; see `batches`.
+//! The digest's owner may fetch the blob from the bucket for this node. Any other peer is asked only for a blob on its disk. Concurrent reads of small blobs share calls; see `batches`.
 
 use std::{io, ops::Range, time::Duration};
 
@@ -16,7 +15,7 @@ use tonic::Code;
 
 use crate::{
     CallError, Peer,
-    call::{Incoming, PeerScope, Permits, WaitsFor},
+    call::{BreakerPermits, PeerScope, ResponseStream, WaitsFor},
     stats::add,
 };
 
@@ -30,7 +29,7 @@ pub(crate) const READ: &str = "/google.bytestream.ByteStream/Read";
 
 /// A `google.bytestream.ReadResponse` whose bytes are not copied.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Piece {
+pub(crate) struct ReadChunk {
     /// The next bytes.
     #[prost(bytes = "bytes", tag = "10")]
     pub(crate) data: Bytes,
@@ -49,7 +48,7 @@ impl InstanceTier {
             Batched::Single(guard) => guard,
         };
         let peer = self.tier.peer(owner);
-        match peer.enter(WaitsFor::Bucket) {
+        match peer.acquire_permits(WaitsFor::Bucket) {
             Ok(permits) => {
                 self.get_from_peer(
                     &peer,
@@ -57,7 +56,7 @@ impl InstanceTier {
                     PeerScope::AllTiers,
                     digest,
                     wanted,
-                    self.bounds().owner_first_byte,
+                    self.timeouts().owner_first_byte,
                 )
                 .await
             }
@@ -73,16 +72,16 @@ impl InstanceTier {
     /// Reads a blob or a range of it from a peer's disk only.
     pub(super) async fn get_from_peer_disk(
         &self,
-        holder: &MemberId,
+        location: &MemberId,
         digest: Digest,
         wanted: Wanted,
     ) -> PeerRead {
-        let _single = match self.get_batched(holder, PeerScope::DiskOnly, digest, wanted).await {
+        let _single = match self.get_batched(location, PeerScope::DiskOnly, digest, wanted).await {
             Batched::Done(read) => return read,
             Batched::Single(guard) => guard,
         };
-        let peer = self.tier.peer(holder);
-        match peer.enter(WaitsFor::Node) {
+        let peer = self.tier.peer(location);
+        match peer.acquire_permits(WaitsFor::Node) {
             Ok(permits) => {
                 self.get_from_peer(
                     &peer,
@@ -90,13 +89,13 @@ impl InstanceTier {
                     PeerScope::DiskOnly,
                     digest,
                     wanted,
-                    self.bounds().holder_first_byte,
+                    self.timeouts().holder_first_byte,
                 )
                 .await
             }
             Err(_) => {
-                add(&self.tier.counters.stepped_over, 1);
-                PeerRead::Lost
+                add(&self.tier.counters.skipped_by_breaker, 1);
+                PeerRead::Unreachable
             }
         }
     }
@@ -111,19 +110,19 @@ impl InstanceTier {
     ) -> PeerRead {
         let _single = match self.get_batched(writer, PeerScope::DiskOnly, digest, wanted).await {
             Batched::Done(read @ (PeerRead::Found(_) | PeerRead::Missing)) => return read,
-            Batched::Done(PeerRead::Lost | PeerRead::Failed) => None,
+            Batched::Done(PeerRead::Unreachable | PeerRead::Failed) => None,
             Batched::Single(guard) => guard,
         };
         let peer = self.tier.peer(writer);
-        let within = self.bounds().pending;
-        self.get_from_peer(&peer, peer.enter_anyway(), PeerScope::DiskOnly, digest, wanted, within)
+        let within = self.timeouts().pending;
+        self.get_from_peer(&peer, peer.force_permits(), PeerScope::DiskOnly, digest, wanted, within)
             .await
     }
 
     async fn get_from_peer(
         &self,
         peer: &Peer,
-        permits: Permits,
+        permits: BreakerPermits,
         scope: PeerScope,
         digest: Digest,
         wanted: Wanted,
@@ -131,11 +130,12 @@ impl InstanceTier {
     ) -> PeerRead {
         let counters = &self.tier.counters;
         add(&counters.reads, 1);
-        let outcome = peer.open(permits, scope, READ, self.request(digest, wanted), within).await;
+        let outcome =
+            peer.server_streaming(permits, scope, READ, self.request(digest, wanted), within).await;
         match outcome {
             Ok((first, incoming)) => {
                 add(&counters.hits, 1);
-                let first = first.map_or_else(Bytes::new, |piece: Piece| piece.data);
+                let first = first.map_or_else(Bytes::new, |piece: ReadChunk| piece.data);
                 let blob = self.blob(first, incoming, scope, digest, wanted);
                 verified(&peer.id, blob, digest, wanted).await
             }
@@ -155,7 +155,7 @@ impl InstanceTier {
             }
             Err(error) => {
                 tracing::debug!(?peer, %digest, %error, "Peer did not respond to a blob read");
-                PeerRead::Lost
+                PeerRead::Unreachable
             }
         }
     }
@@ -183,7 +183,7 @@ impl InstanceTier {
     fn blob(
         &self,
         first: Bytes,
-        incoming: Incoming<Piece>,
+        incoming: ResponseStream<ReadChunk>,
         scope: PeerScope,
         digest: Digest,
         wanted: Wanted,
@@ -208,7 +208,7 @@ struct PeerStream {
     shared: InstanceTier,
     scope: PeerScope,
     digest: Digest,
-    incoming: Incoming<Piece>,
+    incoming: ResponseStream<ReadChunk>,
     /// The remaining byte range.
     range: Range<u64>,
     /// The stream from the bucket, once the peer has failed.
@@ -232,7 +232,7 @@ impl PeerStream {
             if self.range.is_empty() {
                 return Ok(None);
             }
-            match self.incoming.next(self.shared.bounds().idle).await {
+            match self.incoming.next(self.shared.timeouts().idle).await {
                 Ok(Some(piece)) if piece.data.is_empty() => {}
                 Ok(Some(piece)) => {
                     add(&self.shared.tier.counters.bytes, piece.data.len() as u64);

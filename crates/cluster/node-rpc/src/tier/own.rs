@@ -1,8 +1,4 @@
-//! The backing store for blobs that this node owns: reads from holders' disks, then from the
-//! bucket.
-//!
-//! A *holder* is a node that has the blob in its local cache. Holders report that to the digest's
-//! owners in *hints*. A digest has several owners, in order of preference.
+//! The backing store for the digests that this node owns in the cluster's shared cache. A read tries the disks of peers that are known to cache the blob, then pending write-backs and the bucket. A write goes to the bucket.
 
 use std::fmt;
 
@@ -15,8 +11,8 @@ use crate::wire;
 
 use super::{InstanceTier, Owner, peer_read::PeerRead};
 
-/// How many holders are tried before the bucket.
-const MAX_HOLDERS_TRIED: usize = 3;
+/// How many peers are tried before the bucket.
+const MAX_LOCATIONS_TRIED: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct OwnedCas {
@@ -24,49 +20,53 @@ pub(super) struct OwnedCas {
 }
 
 impl OwnedCas {
-    /// Reads a blob from the holder in this node's hints, or else from holders that the digest's
-    /// other owners name.
-    async fn get_from_holders(&self, digest: Digest, wanted: Wanted) -> Option<Blob> {
+    /// Reads a blob from the location in this node's hints, or else from locations that the digest's other owners know.
+    async fn get_from_locations(&self, digest: Digest, wanted: Wanted) -> Option<Blob> {
         let InstanceTier { tier, instance, .. } = &self.shared;
         let mut tried: Vec<MemberId> = Vec::new();
-        if let Some(holder) = tier.hinted(instance, digest) {
-            if let Some(blob) = self.try_holder(&holder, digest, wanted).await {
+        if let Some(location) = tier.hinted_location(instance, digest) {
+            if let Some(blob) = self.try_location(&location, digest, wanted).await {
                 return Some(blob);
             }
-            tried.push(holder);
+            tried.push(location);
         }
         for owner in tier.owners(digest).filter_map(Owner::other) {
-            for holder in self.located(&owner, digest).await {
-                if tried.len() >= MAX_HOLDERS_TRIED {
+            for location in self.locations_known_to(&owner, digest).await {
+                if tried.len() >= MAX_LOCATIONS_TRIED {
                     return None;
                 }
-                if !tried.contains(&holder) {
-                    if let Some(blob) = self.try_holder(&holder, digest, wanted).await {
+                if !tried.contains(&location) {
+                    if let Some(blob) = self.try_location(&location, digest, wanted).await {
                         return Some(blob);
                     }
-                    tried.push(holder);
+                    tried.push(location);
                 }
             }
         }
         None
     }
 
-    async fn try_holder(&self, holder: &MemberId, digest: Digest, wanted: Wanted) -> Option<Blob> {
-        match self.shared.get_from_peer_disk(holder, digest, wanted).await {
+    async fn try_location(
+        &self,
+        location: &MemberId,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> Option<Blob> {
+        match self.shared.get_from_peer_disk(location, digest, wanted).await {
             PeerRead::Found(blob) => Some(blob),
             PeerRead::Missing => {
-                self.shared.tier.hints.remove(&self.shared.instance, digest, &holder.name);
+                self.shared.tier.hints.remove(&self.shared.instance, digest, &location.name);
                 None
             }
-            PeerRead::Lost | PeerRead::Failed => None,
+            PeerRead::Unreachable | PeerRead::Failed => None,
         }
     }
 
     /// Asks another owner which nodes hold a blob.
-    async fn located(&self, owner: &MemberId, digest: Digest) -> Vec<MemberId> {
-        let holders = self.shared.locate(owner, digest).await;
+    async fn locations_known_to(&self, owner: &MemberId, digest: Digest) -> Vec<MemberId> {
+        let locations = self.shared.locate(owner, digest).await;
         let view = self.shared.tier.view.borrow();
-        let names = holders.iter().take(MAX_HOLDERS_TRIED);
+        let names = locations.iter().take(MAX_LOCATIONS_TRIED);
         names.filter_map(|name| wire::other_member(&view, name).cloned()).collect()
     }
 }
@@ -76,7 +76,7 @@ impl OwnedCas {
 impl Cas for OwnedCas {
     async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
         if !digest.is_empty()
-            && let Some(blob) = self.get_from_holders(digest, wanted).await
+            && let Some(blob) = self.get_from_locations(digest, wanted).await
         {
             return Ok(blob);
         }
@@ -84,11 +84,11 @@ impl Cas for OwnedCas {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        self.shared.announce(digest, self.shared.bucket.put(digest, source)).await
+        self.shared.write_and_hint(digest, self.shared.bucket.put(digest, source)).await
     }
 
     async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
-        self.shared.announce(digest, self.shared.bucket.put_verified(digest, stream)).await
+        self.shared.write_and_hint(digest, self.shared.bucket.put_verified(digest, stream)).await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {

@@ -1,17 +1,17 @@
-//! The result of reading a blob from a peer, in a call of its own or in a batch.
+//! The outcome of reading a blob from a peer, which tells the caller where to look next, and the check of the received bytes against their digest. Single and batched reads share both.
 
 use bbb_digest::Digest;
 use bbb_membership::MemberId;
 use bbb_store::{Blob, Wanted, checked::verify_read};
 
-/// What the peer has answered, and where to look next.
+/// The outcome of one read from a peer.
 #[derive(Debug)]
 pub(super) enum PeerRead {
     Found(Blob),
     /// The node does not have the blob. From an owner, this means that the bucket does not either.
     Missing,
     /// The node was unreachable or too slow. Try another node.
-    Lost,
+    Unreachable,
     /// The node could not serve the blob. Fall back to the bucket.
     Failed,
 }

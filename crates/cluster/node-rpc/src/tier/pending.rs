@@ -1,6 +1,4 @@
-//! The last step of every lookup in the peer tier: the entries that are pending on any node, and then the bucket.
-//!
-//! An entry is *pending* while its *writer*, a node with `--write_back`, has acknowledged it and not uploaded it.
+//! The last step of every lookup in the shared cache: first the writes that nodes with `--write_back` (writers) have not uploaded yet, then the bucket.
 //!
 //! If a writer does not answer, a read that finds nothing fails as unavailable, which clients retry. Existence checks
 //! and results go on without the writer: a client then uploads or builds again, whereas an error would fail every build
@@ -16,7 +14,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use super::{InstanceTier, peer_read::PeerRead};
-use crate::pending::{Pending, PendingEntry};
+use crate::pending::{PendingEntry, PendingLookup};
 
 /// How many nodes with the same pending blob or result are read before the bucket.
 const MAX_WRITERS_READ: usize = 3;
@@ -34,11 +32,12 @@ impl InstanceTier {
         if digest.is_empty() || !self.tier.writers.has_others() {
             return self.bucket.get(digest, wanted).await;
         }
-        let Pending { entries, mut silent } = self.pending(EntryKind::Blob, &[digest]).await;
+        let PendingLookup { entries, mut unresponsive } =
+            self.pending(EntryKind::Blob, &[digest]).await;
         let view = Arc::clone(&self.tier.view.borrow());
         let mut writers: Vec<_> =
             entries.into_iter().filter_map(|it| Some((it.node?, it.since))).collect();
-        // This node's zone first, and an original before its copy.
+        // This node's zone first, and an original before its replica.
         writers.sort_by_key(|(writer, since)| (view.is_in_other_zone(writer), *since));
         if let Some((nearest, _)) = writers.first()
             && view.is_in_other_zone(nearest)
@@ -51,10 +50,10 @@ impl InstanceTier {
             match self.get_from_writer(&writer, digest, wanted).await {
                 PeerRead::Found(blob) => return Ok(blob),
                 PeerRead::Missing => {}
-                PeerRead::Lost | PeerRead::Failed => silent = Some(writer),
+                PeerRead::Unreachable | PeerRead::Failed => unresponsive = Some(writer),
             }
         }
-        match (self.bucket.get(digest, wanted).await, silent) {
+        match (self.bucket.get(digest, wanted).await, unresponsive) {
             (Err(Error::Missing(_)), Some(writer)) => {
                 let why = format!("it may be pending on {}, which does not answer", writer.name);
                 Err(Error::unavailable(format!("reading {digest}"), io::Error::other(why)))
@@ -76,7 +75,7 @@ impl InstanceTier {
             writers.request_upload(writer, &self.instance, digest).await.ok()?;
             self.bucket.get(digest, wanted).await.ok()
         };
-        let Ok(blob) = timeout(self.bounds().through_bucket, read).await else {
+        let Ok(blob) = timeout(self.timeouts().through_bucket, read).await else {
             permit.failed(Instant::now());
             return None;
         };
@@ -96,7 +95,7 @@ impl InstanceTier {
         self.existence.find_missing(&unknown).await
     }
 
-    async fn pending(&self, kind: EntryKind, digests: &[Digest]) -> Pending {
+    async fn pending(&self, kind: EntryKind, digests: &[Digest]) -> PendingLookup {
         let view = Arc::clone(&self.tier.view.borrow());
         self.tier.writers.find(&view, &self.instance, kind, digests).await
     }

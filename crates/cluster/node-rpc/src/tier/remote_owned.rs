@@ -1,4 +1,4 @@
-//! The backing store for blobs that other nodes own: reads from their owners, then from the bucket.
+//! The backing store for the digests that other nodes own in the cluster's shared cache. A read goes to the owner, so that the cluster fetches each blob from the bucket once, and falls back to the bucket. A write goes to the bucket.
 
 use std::{fmt, sync::Arc};
 
@@ -30,7 +30,7 @@ impl Cas for RemoteOwnedCas {
             let Owner::Other(owner) = owner else {
                 let blob =
                     self.own.get(digest, Wanted { prefer: Encoding::Identity, ..wanted }).await?;
-                // This store promises verified reads, which a file on the disk is not.
+                // This store guarantees verified reads, and a file from the disk is not verified yet.
                 return verify_read(blob, digest, wanted).await;
             };
             match self.shared.get_from_owner(&owner, digest, wanted).await {
@@ -43,7 +43,7 @@ impl Cas for RemoteOwnedCas {
                 }
                 // Try the second owner, which received the same hints and never forwards the read
                 // to another owner.
-                PeerRead::Lost => {}
+                PeerRead::Unreachable => {}
                 PeerRead::Failed => break,
             }
         }
@@ -52,11 +52,11 @@ impl Cas for RemoteOwnedCas {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        self.shared.announce(digest, self.shared.bucket.put(digest, source)).await
+        self.shared.write_and_hint(digest, self.shared.bucket.put(digest, source)).await
     }
 
     async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
-        self.shared.announce(digest, self.shared.bucket.put_verified(digest, stream)).await
+        self.shared.write_and_hint(digest, self.shared.bucket.put_verified(digest, stream)).await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {

@@ -50,7 +50,12 @@ impl RemoteOwnedResults {
         };
         let peer = self.shared.tier.peer(owner);
         match peer
-            .call(peer.enter(WaitsFor::Bucket)?, GET, request, self.shared.bounds().result)
+            .call(
+                peer.acquire_permits(WaitsFor::Bucket)?,
+                GET,
+                request,
+                self.shared.timeouts().result,
+            )
             .await
         {
             Err(CallError::Refused(status)) if status.code() == Code::NotFound => Ok(None),
@@ -72,13 +77,19 @@ impl RemoteOwnedResults {
             ..UpdateActionResultRequest::default()
         };
         let peer = self.shared.tier.peer(owner);
-        peer.call(peer.enter(WaitsFor::Bucket)?, UPDATE, request, self.shared.bounds().result).await
+        peer.call(
+            peer.acquire_permits(WaitsFor::Bucket)?,
+            UPDATE,
+            request,
+            self.shared.timeouts().result,
+        )
+        .await
     }
 
     fn fall_back(&self, owner: &MemberId, action: Digest, error: &CallError) {
         let counters = &self.shared.tier.counters;
         if matches!(error, CallError::Skipped) {
-            add(&counters.stepped_over, 1);
+            add(&counters.skipped_by_breaker, 1);
         }
         add(&counters.fallbacks, 1);
         tracing::debug!(%owner, %action, %error, "Action cache call to the owner failed; using the bucket");

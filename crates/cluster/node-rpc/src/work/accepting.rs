@@ -6,7 +6,7 @@
 //! The task supplies the clock, operation ids, watches and the scheduler's identity. It reopens a
 //! broken stream to the current scheduler; meanwhile clients see the last known states.
 //!
-//! A *lookup* finds an operation that is not in the table: at the scheduler, or else at the node that accepted it.
+//! An operation that is not in the table is looked up at the scheduler, and then at the node that accepted it.
 
 use std::{
     collections::{BTreeSet, HashMap, VecDeque},
@@ -97,8 +97,14 @@ enum StreamEvent {
 }
 
 /// A lookup at the peer that accepted an operation.
-/// Yields its response, and whether that node may still submit the operation.
-type Lookup = Pin<Box<dyn Future<Output = (OperationId, Option<FoundOperation>, bool)> + Send>>;
+type Lookup = Pin<Box<dyn Future<Output = LookupResult> + Send>>;
+
+struct LookupResult {
+    id: OperationId,
+    found: Option<FoundOperation>,
+    /// Whether the accepting node may still submit the operation.
+    may_resubmit: bool,
+}
 
 /// Owns the table, the clients' watches and the stream to the scheduler.
 pub(super) struct AcceptingTask {
@@ -168,7 +174,7 @@ impl AcceptingTask {
                     Ok(()) => self.view_changed(),
                     Err(_) => return,
                 },
-                () = self.watched.client_left() => self.note_dropped_watches(),
+                () = self.watched.client_left() => self.handle_dropped_watches(),
                 event = self.connection.next(has_pending_messages) => {
                     self.handle_event(event);
                     // Serve requests too, since the biased select would let a busy stream starve
@@ -178,7 +184,7 @@ impl AcceptingTask {
                         self.serve(request);
                     }
                 }
-                Some((id, found, may_resubmit)) = self.lookups.next(), if !self.lookups.is_empty() => {
+                Some(LookupResult { id, found, may_resubmit }) = self.lookups.next(), if !self.lookups.is_empty() => {
                     let now = self.now();
                     self.table.on_peer_lookup(now, id, found, may_resubmit);
                 }
@@ -191,7 +197,7 @@ impl AcceptingTask {
             if Instant::now() >= self.deadline() {
                 self.tick();
             }
-            self.apply();
+            self.apply_effects();
         }
     }
 
@@ -310,7 +316,7 @@ impl AcceptingTask {
     fn submit(&mut self, submission: Submission) -> Result<Watch, DispatchError> {
         let id = self.tag.embed_in(self.ids.operation());
         let id = self.table.accept(self.ids.wall(), id, submission).map_err(limit_error)?;
-        self.apply();
+        self.apply_effects();
         self.watch(id).ok_or(DispatchError::Stopped)
     }
 
@@ -339,7 +345,7 @@ impl AcceptingTask {
         Some(Watch::new(self.states.get(&id)?.subscribe(), &self.watched))
     }
 
-    fn note_dropped_watches(&mut self) {
+    fn handle_dropped_watches(&mut self) {
         let now = self.now();
         // A draining node ends the streams itself, and their clients move to other nodes.
         let is_draining = self.view.borrow().own().properties.is_leaving;
@@ -356,7 +362,7 @@ impl AcceptingTask {
 
     fn tick(&mut self) {
         let (now, at) = (self.now(), Instant::now());
-        self.note_dropped_watches();
+        self.handle_dropped_watches();
         self.table.tick(now);
         if at < self.next_heartbeat {
             return;
@@ -373,7 +379,7 @@ impl AcceptingTask {
     }
 
     /// Applies the table's effects.
-    fn apply(&mut self) {
+    fn apply_effects(&mut self) {
         for effect in self.table.take_effects() {
             match effect {
                 TableEffect::Publish(state) => self.publish(state),
@@ -421,14 +427,16 @@ impl AcceptingTask {
                     // it.
                     Ok(Ok(WorkResponse::Found(found))) => {
                         let may_resubmit = found.is_some();
-                        (id, found, may_resubmit)
+                        LookupResult { id, found, may_resubmit }
                     }
                     // A node that did not answer may still submit the operation.
-                    _ => (id, None, true),
+                    _ => LookupResult { id, found: None, may_resubmit: true },
                 }
             }),
             // No other member accepted the operation, so none will submit it.
-            None => Box::pin(std::future::ready((id, None, false))),
+            None => {
+                Box::pin(std::future::ready(LookupResult { id, found: None, may_resubmit: false }))
+            }
         };
         self.lookups.push(lookup);
     }

@@ -1,4 +1,4 @@
-//! Bridges channels and gRPC streams for `client.rs` and `server.rs`.
+//! Carries the scheduler's message channels over gRPC streams between nodes, for `client.rs` and `server.rs`.
 //!
 //! Items that are ready at the same time share one message of bounded size. Batching never waits
 //! for more items.
@@ -24,6 +24,8 @@ pub(super) const MAX_BYTES: usize = 1 << 20;
 /// The estimated size of an item without its payload.
 const ITEM_BYTES: usize = 512;
 
+/// The estimated size of an item that carries little more than an id.
+const SMALL_ITEM_BYTES: usize = 32;
 /// The largest accepted message. Covers [`MAX_BYTES`] plus the largest result.
 pub(super) const MAX_MESSAGE_BYTES: usize = 32 << 20;
 
@@ -118,10 +120,10 @@ pub(super) fn state_bytes(state: &OperationState) -> usize {
         + state.invocation.len()
         + state.description.text_bytes()
         + end
-        + runs_bytes(&state.discarded_runs)
+        + discarded_bytes(&state.discarded_runs)
 }
 
-fn runs_bytes(runs: &[DiscardedRun]) -> usize {
+fn discarded_bytes(runs: &[DiscardedRun]) -> usize {
     runs.iter().map(|discarded| ITEM_BYTES + discarded.reason.len()).sum()
 }
 
@@ -135,7 +137,7 @@ pub(super) fn submission_bytes(submission: &Submission) -> usize {
         + submission.invocation.len()
         + submission.description.text_bytes()
         + requirement.sum::<usize>()
-        + submission.known.as_ref().map_or(0, |known| runs_bytes(&known.discarded_runs))
+        + submission.known.as_ref().map_or(0, |known| discarded_bytes(&known.discarded_runs))
         + submission.blobs.all().iter().map(Bytes::len).sum::<usize>()
 }
 
@@ -146,7 +148,7 @@ impl StreamItem for ToScheduler {
     fn bytes(&self) -> usize {
         match self {
             Self::Submit(submission) => submission_bytes(submission),
-            _ => 32,
+            _ => SMALL_ITEM_BYTES,
         }
     }
 
@@ -166,7 +168,7 @@ impl StreamItem for FromScheduler {
     fn bytes(&self) -> usize {
         match self {
             Self::State(_, state) => state_bytes(state),
-            _ => 32,
+            _ => SMALL_ITEM_BYTES,
         }
     }
 
@@ -186,7 +188,7 @@ impl StreamItem for FromWorker {
     fn bytes(&self) -> usize {
         match self {
             Self::Done(_, outcome) => ITEM_BYTES + outcome_bytes(outcome),
-            _ => 32,
+            _ => SMALL_ITEM_BYTES,
         }
     }
 
@@ -206,7 +208,7 @@ impl StreamItem for ToWorker {
     fn bytes(&self) -> usize {
         match self {
             Self::Run(_, task) | Self::Probe(_, task) => submission_bytes(&task.submission),
-            _ => 32,
+            _ => SMALL_ITEM_BYTES,
         }
     }
 

@@ -1,7 +1,4 @@
-//! The gRPC client for [`Work`], which `dispatch.rs` and `accepting.rs` use through [`Transport`].
-//!
-//! A worker's stream starts with its *offer* (slots and platform) and its *holdings*: the tasks
-//! that it still runs, or has finished, for an earlier scheduler.
+//! The gRPC client for [`Work`]: submits this node's operations and attaches its worker to the scheduler on the leader, and looks up or cancels operations on other nodes. `dispatch.rs` and `accepting.rs` use it through [`Transport`].
 
 use std::{fmt, sync::Arc};
 
@@ -67,7 +64,7 @@ impl WorkClient {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let permits = self.peer.enter_anyway();
+        let permits = self.peer.force_permits();
         let answer: A =
             self.peer.call(permits, path, message, REQUEST_TIMEOUT).await.map_err(work_error)?;
         read(answer).map_err(malformed)
@@ -87,11 +84,17 @@ impl WorkClient {
 impl Work for WorkClient {
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         let (to, outgoing) = mpsc::channel(STREAM_CAPACITY);
-        let permits = self.peer.enter_anyway();
+        let permits = self.peer.force_permits();
         let path = "/bbb.peer.v1.Work/Operations";
         let opened = self
             .peer
-            .exchange(permits, path, encode_batches(outgoing), MAX_MESSAGE_BYTES, OPEN_TIMEOUT)
+            .bidi_streaming(
+                permits,
+                path,
+                encode_batches(outgoing),
+                MAX_MESSAGE_BYTES,
+                OPEN_TIMEOUT,
+            )
             .await;
         let from = self.items(opened.map_err(work_error)?, STREAM_CAPACITY);
         Ok(StreamEnds { to, from })
@@ -104,11 +107,13 @@ impl Work for WorkClient {
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let (to, reports) = mpsc::channel(STREAM_CAPACITY);
         let first = stream::iter(attach_messages(offer, holdings));
-        let permits = self.peer.enter_anyway();
+        let permits = self.peer.force_permits();
         let path = "/bbb.peer.v1.Work/Worker";
         let messages = first.chain(encode_batches(reports));
-        let opened =
-            self.peer.exchange(permits, path, messages, MAX_MESSAGE_BYTES, OPEN_TIMEOUT).await;
+        let opened = self
+            .peer
+            .bidi_streaming(permits, path, messages, MAX_MESSAGE_BYTES, OPEN_TIMEOUT)
+            .await;
         let from = self.items(opened.map_err(work_error)?, STREAM_CAPACITY);
         Ok(StreamEnds { to, from })
     }
@@ -149,7 +154,7 @@ impl Work for WorkClient {
     }
 }
 
-/// Splits a worker's offer and holdings into messages of bounded size.
+/// The first messages of a worker's stream, each of bounded size: its slots and platform, and the tasks that it still has from an earlier scheduler.
 fn attach_messages(offer: WorkerOffer, holdings: Vec<Holding>) -> Vec<proto::WorkerSays> {
     let mut parts = vec![proto::Attach { offer: Some(offer.into()), ..proto::Attach::default() }];
     let mut bytes = 0;

@@ -2,7 +2,7 @@
 //! worker and peers.
 //!
 //! Operations go to the task in `accepting.rs`, which keeps them until they end. The worker is
-//! relayed to the node that schedules. Listings and snapshots come from that node.
+//! relayed to the leader, which also serves listings and snapshots.
 
 use std::{
     fmt,
@@ -40,7 +40,7 @@ use super::{
 pub struct WorkSettings {
     /// Limits of the table of accepted operations.
     pub table: TableLimits,
-    /// Makes a scheduler for each *term*, a period in which this node schedules.
+    /// Creates a scheduler each time this node becomes the leader.
     pub scheduler: MakeScheduler,
     /// The source of operation ids and wall-clock time.
     pub ids: Arc<dyn Ids>,
@@ -124,7 +124,7 @@ impl ClusterDispatch {
         }
     }
 
-    fn scheduler(&self) -> MemberId {
+    fn leader(&self) -> MemberId {
         self.view.borrow().scheduler().id.clone()
     }
 
@@ -137,7 +137,7 @@ impl ClusterDispatch {
         &self,
         work_request: WorkRequest,
     ) -> Result<WorkResponse, DispatchError> {
-        let scheduler = self.scheduler();
+        let scheduler = self.leader();
         let calling = async {
             match self.peer_client(&scheduler) {
                 Some(node) => node.unary(work_request).await,
@@ -210,7 +210,7 @@ impl Dispatch for ClusterDispatch {
         offer: WorkerOffer,
         holdings: Vec<Holding>,
     ) -> Result<WorkerLink, DispatchError> {
-        let scheduler = self.scheduler();
+        let scheduler = self.leader();
         let slots = offer.slots;
         // Only this node's own worker counts towards its load.
         let busy_slots =
@@ -237,13 +237,13 @@ impl Dispatch for ClusterDispatch {
                 return Err(DispatchError::Stopped);
             }
         };
-        let (link, local_end) = WorkerLink::pair(max_leases);
+        let (connection, local_end) = WorkerLink::pair(max_leases);
         let scheduler_changed = relay::scheduler_changed(self.view.clone(), scheduler);
         let stop = self.tasks.stop();
         let busy = relay::BusySlots::new(slots, busy_slots);
         let forward = relay::forward(local_end, remote_end, busy);
         self.tasks.spawn("worker stream", relay::forward_until(forward, stop, scheduler_changed));
-        Ok(link)
+        Ok(connection)
     }
 
     async fn snapshot(&self) -> Result<Snapshot, DispatchError> {

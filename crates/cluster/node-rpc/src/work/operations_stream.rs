@@ -1,4 +1,4 @@
-//! The scheduler's side of one node's operations stream. `terms.rs` spawns a task for each stream.
+//! The leader's end of the stream over which a node submits, watches and cancels operations. It passes each request to the scheduler, and streams state changes back. `terms.rs` spawns one task per stream.
 //!
 //! The task holds a watch for each operation that the node watches. If the node reads slowly,
 //! intermediate states are skipped, so memory stays bounded.
@@ -46,7 +46,7 @@ struct ActiveWatch {
 }
 
 /// Resolves at the next change of a watched operation.
-type Change = Pin<Box<dyn Future<Output = Changed> + Send>>;
+type NextChange = Pin<Box<dyn Future<Output = Changed> + Send>>;
 
 /// The id, the watch and the new state; `None` if the watch was ended. The state is `None` if the scheduler no longer
 /// has the operation.
@@ -68,8 +68,8 @@ pub(super) async fn run(
     let mut operations =
         OperationsStream { scheduler, watches: HashMap::new(), replies: VecDeque::new() };
     // A future that never resolves keeps the stream of changes from ending.
-    let never: Change = Box::pin(std::future::pending());
-    let changes: FuturesUnordered<Change> = [never].into_iter().collect();
+    let never: NextChange = Box::pin(std::future::pending());
+    let changes: FuturesUnordered<NextChange> = [never].into_iter().collect();
     // Polls requests and changes in turn.
     let mut events = stream::select(incoming(from), changes.map(StreamEvent::Changed));
     let mut heartbeat = time::interval(HEARTBEAT_EVERY);
@@ -119,7 +119,7 @@ struct Stopped;
 
 impl OperationsStream {
     /// Handles a node's request. Returns the future of a new watch, if one was created.
-    async fn handle(&mut self, message: ToScheduler) -> Result<Option<Change>, Stopped> {
+    async fn handle(&mut self, message: ToScheduler) -> Result<Option<NextChange>, Stopped> {
         match message {
             ToScheduler::Alive => {}
             ToScheduler::Submit(submission) => return self.submit(*submission).await,
@@ -146,7 +146,7 @@ impl OperationsStream {
         Ok(None)
     }
 
-    async fn submit(&mut self, submission: Submission) -> Result<Option<Change>, Stopped> {
+    async fn submit(&mut self, submission: Submission) -> Result<Option<NextChange>, Stopped> {
         // Ignore a submission without an id, since no reply could refer to it.
         let Some(id) = submission.known.as_ref().map(|known| known.id) else { return Ok(None) };
         match self.scheduler.submit(submission).await {
@@ -160,7 +160,7 @@ impl OperationsStream {
     }
 
     /// Sends an operation's current state and watches it until it ends.
-    fn watch(&mut self, id: OperationId, mut watch: Watch) -> Option<Change> {
+    fn watch(&mut self, id: OperationId, mut watch: Watch) -> Option<NextChange> {
         let state = watch.current();
         self.send_state(id, watch, state)
     }
@@ -170,7 +170,7 @@ impl OperationsStream {
         id: OperationId,
         watch: Watch,
         state: Arc<OperationState>,
-    ) -> Option<Change> {
+    ) -> Option<NextChange> {
         let scheduler_id = state.id;
         let has_ended = state.stage.is_completed();
         self.replies.push_back(FromScheduler::State(id, state));
@@ -190,7 +190,7 @@ impl OperationsStream {
         id: OperationId,
         scheduler_id: OperationId,
         mut watch: Watch,
-    ) -> Change {
+    ) -> NextChange {
         let (end, ended) = oneshot::channel();
         self.watches.insert(id, ActiveWatch { scheduler_id, end });
         Box::pin(async move {
@@ -205,7 +205,7 @@ impl OperationsStream {
         })
     }
 
-    fn changed(&mut self, changed: Changed) -> Option<Change> {
+    fn changed(&mut self, changed: Changed) -> Option<NextChange> {
         let (id, watch, state) = changed?;
         let Some(state) = state else {
             self.watches.remove(&id);

@@ -1,6 +1,4 @@
-//! Relays messages between this node's worker and the scheduler, and counts the busy slots.
-//! `dispatch.rs` starts a relay each time the worker attaches. *Orders* go to the worker and
-//! *reports* come from it; a *lease* is the assignment of one task.
+//! Relays messages between this node's worker and the scheduler on the leader, and counts the worker's busy slots from the leases that pass. `dispatch.rs` starts a relay each time the worker attaches, and a failover ends it.
 
 use std::{
     collections::HashSet,

@@ -1,7 +1,4 @@
-//! The gRPC server that exposes this node's [`Work`] to its peers.
-//!
-//! A worker's stream starts with its *offer* (slots and platform) and its *holdings*: the tasks
-//! that it still runs, or has finished, for an earlier scheduler.
+//! The gRPC server for [`Work`]. Peers call it to submit operations and attach workers while this node is the leader, and to look up or cancel the operations that this node accepted.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -150,7 +147,7 @@ impl work_server::Work for WorkService {
     }
 }
 
-/// Reads a worker's offer and holdings from the start of its stream.
+/// Reads the start of a worker's stream: its slots and platform, and the tasks that it still has from an earlier scheduler.
 async fn read_attachment(
     messages: &mut Streaming<proto::WorkerSays>,
 ) -> Result<(WorkerOffer, Vec<Holding>), Status> {

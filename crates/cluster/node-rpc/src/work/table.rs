@@ -216,7 +216,7 @@ impl OperationTable {
 
     /// Updates the timer of a changed entry and queues the entry for sending.
     fn touch(&mut self, seq: Seq) {
-        self.set_due(seq);
+        self.update_timer(seq);
         let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
         if self.connected_at.is_some() && !entry.is_in_outbox && entry.retry_at.is_none() {
             entry.is_in_outbox = true;

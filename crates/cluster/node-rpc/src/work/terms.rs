@@ -1,5 +1,4 @@
-//! Runs the scheduler for `dispatch.rs` while the cluster view selects this node. Each such period
-//! is a term.
+//! Starts the scheduler when this node becomes the leader, and stops it when the node no longer is. Each period as leader is a term.
 //!
 //! A term starts with an empty scheduler. Its end closes all streams; nodes and workers then
 //! connect to the next scheduler and resend their state.
@@ -46,7 +45,7 @@ impl SchedulerTerms {
         group: &TaskGroup,
     ) -> Arc<Self> {
         let terms = Arc::new(Self { current: watch::Sender::new(None) });
-        if is_scheduler(&view.borrow()) {
+        if is_leader(&view.borrow()) {
             terms.begin(&make);
         }
         let following = Arc::clone(&terms);
@@ -60,9 +59,9 @@ impl SchedulerTerms {
 
     async fn run(&self, mut view: watch::Receiver<Arc<ClusterView>>, make: MakeScheduler) {
         loop {
-            let is_scheduler = is_scheduler(&view.borrow_and_update());
+            let is_leader = is_leader(&view.borrow_and_update());
             let term = self.current.borrow().clone();
-            match (is_scheduler, &term) {
+            match (is_leader, &term) {
                 (true, None) => self.begin(&make),
                 (false, Some(_)) => self.end().await,
                 _ => {}
@@ -156,7 +155,7 @@ impl SchedulerTerms {
 }
 
 /// Whether the view selects this node as the scheduler.
-fn is_scheduler(view: &ClusterView) -> bool {
+fn is_leader(view: &ClusterView) -> bool {
     view.scheduler().id == *view.me()
 }
 
@@ -177,9 +176,7 @@ fn work_error(error: DispatchError) -> WorkError {
 
 impl fmt::Debug for SchedulerTerms {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_scheduler = self.current.borrow().is_some();
-        f.debug_struct("SchedulerTerms")
-            .field("is_scheduler", &is_scheduler)
-            .finish_non_exhaustive()
+        let is_leader = self.current.borrow().is_some();
+        f.debug_struct("SchedulerTerms").field("is_scheduler", &is_leader).finish_non_exhaustive()
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct TableEntry {
     /// The failed attempts, inferred from state updates.
     failed_attempts: Vec<String>,
     /// The last worker and its attempt number.
-    last_run: Option<(Arc<str>, u32)>,
+    last_attempt_by: Option<(Arc<str>, u32)>,
 }
 
 /// What is known of an operation.
@@ -103,7 +103,7 @@ impl TableEntry {
             is_in_outbox: false,
             sent: SentMessages::default(),
             failed_attempts: Vec::new(),
-            last_run: None,
+            last_attempt_by: None,
         }
     }
 
@@ -177,13 +177,13 @@ impl TableEntry {
                 return Some(bytes);
             }
             Stage::Executing { worker, attempt, .. } => {
-                if let Some((before, last_attempt)) = &self.last_run
+                if let Some((before, last_attempt)) = &self.last_attempt_by
                     && last_attempt < attempt
                     && self.failed_attempts.len() < MAX_FAILED_ATTEMPTS
                 {
                     self.failed_attempts.push(format!("worker {before} did not finish it"));
                 }
-                self.last_run = Some((Arc::clone(worker), *attempt));
+                self.last_attempt_by = Some((Arc::clone(worker), *attempt));
             }
             Stage::Queued(_) => {}
         }
@@ -204,8 +204,8 @@ impl TableEntry {
         let message = match (&self.entry_state, self.sent.interest) {
             (EntryState::Ended { .. }, _) => None,
             (EntryState::Open { state, stored: Some(stored) }, Interest::Unsent) => {
-                let known = Some(Box::new(self.known(state, is_member)));
-                let is_retry = stored.is_retry || self.last_run.is_some();
+                let known = Some(Box::new(self.resume_state(state, is_member)));
+                let is_retry = stored.is_retry || self.last_attempt_by.is_some();
                 let submission = Submission { is_retry, known, ..Submission::clone(stored) };
                 Some((ToScheduler::Submit(Box::new(submission)), Interest::Watched))
             }
@@ -236,7 +236,7 @@ impl TableEntry {
 
     /// What a new scheduler needs to continue the operation. A member that has left the cluster is
     /// not named, so that the scheduler does not wait for it.
-    fn known(&self, state: &OperationState, is_member: impl Fn(&str) -> bool) -> Known {
+    fn resume_state(&self, state: &OperationState, is_member: impl Fn(&str) -> bool) -> Known {
         let held_by = match &state.stage {
             Stage::Executing { worker, .. } if is_member(worker) || is_external(worker) => {
                 Some(Arc::clone(worker))
@@ -248,13 +248,13 @@ impl TableEntry {
             queued_at: state.queued_at,
             held_by,
             attempts: self.failed_attempts.clone(),
-            run: current_run(&state.stage),
+            run: current_execution(&state.stage),
             discarded_runs: state.discarded_runs.clone(),
         }
     }
 }
 
-fn current_run(stage: &Stage) -> Option<Run> {
+fn current_execution(stage: &Stage) -> Option<Run> {
     let Stage::Executing { worker, progress, since, attempt_id, .. } = stage else { return None };
     let state = match progress {
         Progress::Fetching => return None,

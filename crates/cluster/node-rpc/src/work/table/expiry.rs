@@ -1,4 +1,4 @@
-//! Decides how long an entry stays in the table. Each entry has at most one timer, for its next retry or its removal.
+//! The timers of a node's operation table: they retry submissions, time out lookups, and drop finished or unwatched operations. Each entry has at most one timer.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ impl OperationTable {
         self.timers.first().map(|&(due, _)| due)
     }
 
-    pub(super) fn set_due(&mut self, seq: Seq) {
+    pub(super) fn update_timer(&mut self, seq: Seq) {
         let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
         let due = match entry.entry_state {
             EntryState::Ended { at, .. } => Some(at + ENDED_RETENTION),

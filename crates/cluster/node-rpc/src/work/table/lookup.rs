@@ -1,4 +1,4 @@
-//! Finds an operation that is not in the table: at the scheduler, or else at the node that accepted it.
+//! Finds an operation that a client names on a node that did not accept it, as in a `WaitExecution` after a reconnect. The node queries the scheduler, then the accepting node, and retries briefly after a failover.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(5);
 /// worker can report it then, and workers reattach at once.
 const WORKER_RECOVERY_TIME: Duration = Duration::from_secs(1);
 
-/// The interval between lookups while a new scheduler settles.
+/// The interval between lookups after a failover.
 const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 impl OperationTable {
@@ -90,7 +90,7 @@ impl OperationTable {
             None if self.connected_at.is_none_or(|at| now < at + recovery_time) => {
                 entry.reset_sent();
                 entry.retry_at = Some(now + LOOKUP_RETRY_INTERVAL);
-                self.set_due(seq);
+                self.update_timer(seq);
             }
             None => self.remove(seq),
         }

@@ -1,4 +1,4 @@
-//! The table's side of the stream to the scheduler: which message to send next, and what each answer changes.
+//! How a node's operation table talks to the scheduler: it picks the next message to send, applies state updates and refusals, and sends everything again after a reconnect or failover.
 
 use std::{sync::Arc, time::Duration};
 
@@ -72,7 +72,7 @@ impl OperationTable {
         match message {
             FromScheduler::Alive => {}
             FromScheduler::State(id, state) => self.update_state(now, id, &state),
-            FromScheduler::Unknown(id) => self.unknown(now, id),
+            FromScheduler::Unknown(id) => self.on_unknown_operation(now, id),
             FromScheduler::Refused(id, why) => {
                 tracing::debug!(%id, why, "Scheduler refused an operation; retrying with backoff");
                 self.retry_later(now, id);
@@ -105,7 +105,7 @@ impl OperationTable {
             self.unmerge(&state.key, seq);
         }
         self.effects.push(TableEffect::Publish(state));
-        self.set_due(seq);
+        self.update_timer(seq);
         if self.entries.get(&seq).is_some_and(TableEntry::is_removable) {
             self.remove(seq);
         }
@@ -113,7 +113,7 @@ impl OperationTable {
     }
 
     /// The scheduler does not know an operation.
-    fn unknown(&mut self, now: Duration, id: OperationId) {
+    fn on_unknown_operation(&mut self, now: Duration, id: OperationId) {
         match self.entry(id) {
             Some(entry) if entry.is_ended() => {}
             Some(entry) if entry.can_resubmit() => self.retry_later(now, id),
@@ -129,6 +129,6 @@ impl OperationTable {
         entry.reset_sent();
         entry.retry_at = Some(now + BACKOFF.delay(entry.retries));
         entry.retries += 1;
-        self.set_due(seq);
+        self.update_timer(seq);
     }
 }

@@ -1,6 +1,6 @@
-//! Receives the copy of another writer's entry, and hands it to this node's write-back queue.
+//! Receives a replica of another node's pending write-back and adds it to this node's queue, so that the write survives the loss of that node.
 //!
-//! A copy that cannot be taken at once is refused, so that no call waits with unread data on the connection.
+//! A replica that does not fit into the memory budget is refused at once, so that no call waits with unread data on the connection.
 
 use std::{io, time::Duration};
 
@@ -15,7 +15,7 @@ use tonic::{Status, Streaming};
 use super::{Writers, read_key};
 use crate::proto::{CopyHeader, HoldCopyRequest};
 
-/// The memory for all arriving copies.
+/// The memory budget for all incoming replicas.
 pub(super) const BUFFER_BYTES: u64 = 32 << 20;
 
 /// Larger blobs are streamed to the disk, and count as this size against [`BUFFER_BYTES`].
@@ -33,7 +33,7 @@ impl Writers {
         let own = self.own.get();
         let own =
             own.ok_or_else(|| Status::failed_precondition("this node has no write-back queue"))?;
-        let idle = self.connections.bounds().idle;
+        let idle = self.connections.timeouts().idle;
         let Some(HoldCopyRequest { header: Some(header), data }) =
             next(&mut messages, idle).await?
         else {
@@ -49,7 +49,7 @@ impl Writers {
             EntryKind::Result if size_bytes <= MAX_RESULT_BYTES => size_bytes,
             EntryKind::Result => return Err(Status::invalid_argument("the result is too large")),
         };
-        let memory = self.copy_buffers.try_reserve(buffer_bytes);
+        let memory = self.replica_buffers.try_reserve(buffer_bytes);
         let _memory =
             memory.ok_or_else(|| Status::resource_exhausted("too many copies are arriving"))?;
         let data = all_data(data, messages, idle);

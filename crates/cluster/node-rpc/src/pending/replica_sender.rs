@@ -1,4 +1,4 @@
-//! Sends the copies of this node's pending write-backs to one other writer, with one call for each.
+//! Replicates this node's pending write-backs to one peer, so that an acknowledged write survives the loss of this node before its upload. Each blob or result is one streaming call.
 
 use std::{
     future::ready,
@@ -21,21 +21,21 @@ use crate::{CallError, Connections, Peer, call::WaitsFor, proto};
 /// The most data in one message.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Copies up to this size never wait for larger ones.
+/// Replicas up to this size never wait for larger ones.
 const MAX_SMALL_BYTES: u64 = 64 << 10;
 
-/// How many small copies are in flight to one node.
+/// How many small replicas are in flight to one node.
 const MAX_SMALL_COPIES: usize = 128;
 
-/// How many other copies are in flight to one node.
+/// How many other replicas are in flight to one node.
 const MAX_LARGE_COPIES: usize = 8;
 
-/// The transfer rate assumed for timeouts. It is low, because all copies may share a slow link or disk.
+/// The transfer rate assumed for timeouts. It is low, because all replicas may share a slow network or disk.
 const SLOWEST_BYTES_PER_S: u64 = 2 << 20;
 
-/// The content of a copy.
+/// The content of a replica.
 #[derive(Clone)]
-pub(crate) enum CopyData<'a> {
+pub(crate) enum ReplicaData<'a> {
     /// The blob is in this store.
     Blob(&'a dyn Cas),
     /// The encoded result.
@@ -43,8 +43,8 @@ pub(crate) enum CopyData<'a> {
 }
 
 /// The sending end for one node.
-pub(crate) struct CopySender {
-    /// A connection of its own. On the shared one, a copy could queue behind calls that wait for the bucket.
+pub(crate) struct ReplicaSender {
+    /// A connection of its own. On the shared one, a replica could queue behind calls that wait for the bucket.
     peer: Peer,
     within: Duration,
     small: Semaphore,
@@ -52,45 +52,45 @@ pub(crate) struct CopySender {
     is_supported: AtomicBool,
 }
 
-impl CopySender {
+impl ReplicaSender {
     pub(super) fn new(connections: &Connections, id: &MemberId) -> Self {
         Self {
             peer: connections.connect(id),
-            within: connections.bounds().copy,
+            within: connections.timeouts().copy,
             small: Semaphore::new(MAX_SMALL_COPIES),
             large: Semaphore::new(MAX_LARGE_COPIES),
             is_supported: AtomicBool::new(true),
         }
     }
 
-    /// False once the node has turned out to run a release that holds no copies.
+    /// False once the node has turned out to run a release that holds no replicas.
     pub(super) fn is_supported(&self) -> bool {
         self.is_supported.load(Ordering::Relaxed)
     }
 
-    /// Returns once the node has queued the copy. `me` is this node.
+    /// Returns once the node has queued the replica. `me` is this node.
     pub(crate) async fn send(
         &self,
         me: &MemberId,
         instance: &InstanceName,
         digest: Digest,
-        data: CopyData<'_>,
+        data: ReplicaData<'_>,
     ) -> Result<(), CallError> {
         let (kind, size_bytes) = match &data {
-            CopyData::Blob(_) => (EntryKind::Blob, digest.size_bytes()),
-            CopyData::Result(bytes) => (EntryKind::Result, bytes.len() as u64),
+            ReplicaData::Blob(_) => (EntryKind::Blob, digest.size_bytes()),
+            ReplicaData::Result(bytes) => (EntryKind::Result, bytes.len() as u64),
         };
         let slots = if size_bytes <= MAX_SMALL_BYTES { &self.small } else { &self.large };
         let _slot = slots.acquire().await;
-        let permits = self.peer.enter(WaitsFor::Node)?;
+        let permits = self.peer.acquire_permits(WaitsFor::Node)?;
         let content = match data {
-            CopyData::Blob(local) => match local.get(digest, Wanted::ALL).await {
+            ReplicaData::Blob(local) => match local.get(digest, Wanted::ALL).await {
                 Ok(blob) => blob.into_stream(),
                 Err(error) => {
                     return Err(CallError::Refused(Box::new(Status::data_loss(error.to_string()))));
                 }
             },
-            CopyData::Result(bytes) => stream::iter([Ok(bytes)]).boxed(),
+            ReplicaData::Result(bytes) => stream::iter([Ok(bytes)]).boxed(),
         };
         let header = proto::CopyHeader {
             key: Some(key(instance, kind, digest)),
@@ -105,8 +105,10 @@ impl CopySender {
         let messages = stream::iter([first])
             .chain(pieces.map(|data| proto::HoldCopyRequest { header: None, data }));
         let within = self.within + Duration::from_secs(size_bytes / SLOWEST_BYTES_PER_S);
-        let sent =
-            self.peer.send(permits, "/bbb.peer.v1.Node/HoldCopy", messages.boxed(), within).await;
+        let sent = self
+            .peer
+            .client_streaming(permits, "/bbb.peer.v1.Node/HoldCopy", messages.boxed(), within)
+            .await;
         if matches!(&sent, Err(CallError::Refused(status)) if status.code() == Code::Unimplemented)
         {
             self.is_supported.store(false, Ordering::Relaxed);
