@@ -1,4 +1,4 @@
-//! Wires up the node's Remote Asset support.
+//! Connects the Remote Asset API to the cluster: tells the downloader which addresses are the cluster's own, so that clients cannot fetch from them, and forwards each fetch to the node that owns the asset.
 
 use std::{
     io,
@@ -30,10 +30,10 @@ pub(crate) fn origins(
             let mut members = view.members().iter();
             members.any(|member| [member.id.port.ip(), member.id.gossip.ip()].contains(&address))
         });
-        is_member || is_of_this_machine(address)
+        is_member || is_local_address(address)
     });
-    let reach = FetchPolicy::new(flags.allow.clone(), flags.only.clone(), is_own);
-    Origins::from_env(reach)
+    let policy = FetchPolicy::new(flags.allow.clone(), flags.only.clone(), is_own);
+    Origins::from_env(policy)
 }
 
 /// Forwards fetches from the gRPC service to the node that owns the asset.
@@ -59,15 +59,15 @@ impl asset::AssetForwarder for AssetForwarder {
 
 /// Tests whether `address` is local by binding to it. Inconclusive errors, such as running out of
 /// descriptors, count as local to be safe.
-fn is_of_this_machine(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     match UdpSocket::bind((address, 0)) {
         Ok(_) => true,
-        Err(error) => !is_absent(&error),
+        Err(error) => !is_foreign_address_error(&error),
     }
 }
 
 /// Whether a bind error means that no interface has the address or its family.
-fn is_absent(error: &io::Error) -> bool {
+fn is_foreign_address_error(error: &io::Error) -> bool {
     let code = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(code, Some(Errno::ADDRNOTAVAIL | Errno::AFNOSUPPORT))
 }
@@ -78,15 +78,15 @@ mod tests {
 
     #[test]
     fn detects_this_machine() {
-        assert!(is_of_this_machine("127.0.0.1".parse().unwrap()));
-        assert!(!is_of_this_machine("192.0.2.1".parse().unwrap()));
+        assert!(is_local_address("127.0.0.1".parse().unwrap()));
+        assert!(!is_local_address("192.0.2.1".parse().unwrap()));
         for (errno, expected) in [
             (Errno::ADDRNOTAVAIL, true),
             (Errno::AFNOSUPPORT, true),
             (Errno::MFILE, false),
             (Errno::NOBUFS, false),
         ] {
-            assert_eq!(is_absent(&errno.into()), expected, "{errno}");
+            assert_eq!(is_foreign_address_error(&errno.into()), expected, "{errno}");
         }
     }
 }

@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use bbb_bucket::{Format, Maintenance, Progress, Report};
 use bbb_sync::lock;
 
-use crate::flags::{BucketAction, BucketArgs, Flags, Machine, Refusal, Settings, format_bytes};
+use crate::flags::{BucketAction, BucketArgs, FlagError, Flags, Machine, Settings, format_bytes};
 
 /// The width of the progress bar, in characters.
 const BAR_WIDTH: u64 = 30;
@@ -19,9 +19,9 @@ const BAR_WIDTH: u64 = 30;
 const REDRAW_EVERY: Duration = Duration::from_millis(100);
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// What a command has to say.
+/// The result of a `bucket` subcommand.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct CommandOutput {
     /// For stdout.
     pub text: String,
     /// Whether damage was found and not repaired.
@@ -32,8 +32,12 @@ pub struct Outcome {
 ///
 /// # Errors
 /// If the flags are wrong, the bucket fails, or an upgrade is refused.
-pub async fn run(args: &BucketArgs, flags: &Flags, machine: &Machine) -> anyhow::Result<Outcome> {
-    let refusal = |what: &str| Refusal::Other(format!("bucket: {what}"));
+pub async fn run(
+    args: &BucketArgs,
+    flags: &Flags,
+    machine: &Machine,
+) -> anyhow::Result<CommandOutput> {
+    let refusal = |what: &str| FlagError::Other(format!("bucket: {what}"));
     ensure!(
         !args.repair || args.action == BucketAction::Check,
         refusal("--repair belongs to check")
@@ -54,21 +58,22 @@ pub async fn run(args: &BucketArgs, flags: &Flags, machine: &Machine) -> anyhow:
                 bucket.check(args.repair, &show).await.context("cannot check the bucket")?;
             Ok(describe(&report, bucket.format()))
         }
-        BucketAction::Upgrade if bucket.format() == Format::Two => {
-            Ok(Outcome { text: "The bucket has format 2 already.\n".into(), is_damaged: false })
-        }
+        BucketAction::Upgrade if bucket.format() == Format::Two => Ok(CommandOutput {
+            text: "The bucket has format 2 already.\n".into(),
+            is_damaged: false,
+        }),
         BucketAction::Upgrade => {
             let objects =
                 bucket.upgrade(args.force, &show).await.context("cannot upgrade the bucket")?;
             let text = format!(
                 "The bucket has format 2. Its {objects} objects are in the index, and stay where they are.\n"
             );
-            Ok(Outcome { text, is_damaged: false })
+            Ok(CommandOutput { text, is_damaged: false })
         }
     }
 }
 
-fn describe(report: &Report, format: Format) -> Outcome {
+fn describe(report: &Report, format: Format) -> CommandOutput {
     let Report { objects, bytes, entries, problems, problem_count, is_repaired } = report;
     let mut lines = problems.clone();
     if *problem_count > problems.len() as u64 {
@@ -86,7 +91,7 @@ fn describe(report: &Report, format: Format) -> Outcome {
     if *is_repaired {
         lines.push("Rebuilt the index from the data.".to_owned());
     }
-    Outcome { text: lines.join("\n") + "\n", is_damaged: *problem_count > 0 && !is_repaired }
+    CommandOutput { text: lines.join("\n") + "\n", is_damaged: *problem_count > 0 && !is_repaired }
 }
 
 /// One line on stderr that is redrawn on a terminal, and cleared on drop.

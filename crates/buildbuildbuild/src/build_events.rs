@@ -1,6 +1,4 @@
-//! Connects `bbb-build-events` to the node's stores, row archive and cluster. See `docs/concepts/history.md`.
-//!
-//! The *spool* is a local folder in which events wait while the bucket is slow or down.
+//! Starts the Build Event Service of a node: connects `bbb-build-events` to the node's stores, row archive and cluster. See `docs/concepts/history.md`.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -15,9 +13,9 @@ use bbb_store::Instances;
 use object_store::{local::LocalFileSystem, prefix::PrefixStore};
 use tokio::{sync::watch, time::sleep};
 
-use crate::{flags::Settings, groups::Groups, insight::Insight};
+use crate::{flags::Settings, insight::Insight, task_groups::TaskGroups};
 
-/// The spool's folder in `--cache_dir`. It counts against `--cache_size` with the rest of `insight`.
+/// The folder in `--cache_dir` in which events wait while the bucket is slow or down. It counts against `--cache_size` with the rest of `insight`.
 const SPOOL_FOLDER: &str = "insight/spool";
 /// The spool may take 1/N of `--cache_size`, up to [`MAX_SPOOL_BYTES`].
 const SPOOL_SHARE: u64 = 20;
@@ -41,7 +39,7 @@ impl BuildEvents {
         instances: &Arc<Instances>,
         cluster: Option<watch::Receiver<Arc<ClusterView>>>,
         memory_bytes: u64,
-        groups: &Groups,
+        groups: &TaskGroups,
     ) -> anyhow::Result<Self> {
         let spool = settings.bucket.is_some().then(|| spool(settings)).transpose()?;
         // A quarter of the memory is for the streams that arrive, the rest for stored builds.
@@ -54,13 +52,14 @@ impl BuildEvents {
             instances: Arc::clone(instances),
             cluster,
         });
-        let upkeep = Upkeep::start(builds.clone(), host, retention(settings), &groups.event_upkeep);
+        let upkeep =
+            Upkeep::start(builds.clone(), host, retention(settings), &groups.event_maintenance);
         let redaction = redaction(settings);
         Ok(Self { ingest: Ingest::new(upkeep, redaction, stream_bytes, &groups.services), builds })
     }
 }
 
-/// What the flags add to the built-in rules for secrets.
+/// The redaction rules that the flags add to the built-in ones.
 pub(crate) fn redaction(settings: &Settings) -> Arc<Redaction> {
     Arc::new(Redaction {
         patterns: settings.events.redact.clone(),
@@ -93,7 +92,7 @@ fn retention(settings: &Settings) -> Retention {
     Retention { keep, renew_every }
 }
 
-/// What the upkeep of stored events needs from this node.
+/// Gives the background maintenance of stored build events access to this node's row archive and CAS.
 struct NodeHost {
     name: String,
     /// `None` with `--insight_keep=0`.
@@ -104,7 +103,7 @@ struct NodeHost {
 
 #[async_trait]
 impl UpkeepHost for NodeHost {
-    /// In a cluster, only the scheduling node makes the periodic passes over all stored builds.
+    /// In a cluster, only the leader makes the periodic passes over all stored builds.
     fn sweeps(&self) -> bool {
         self.cluster.as_ref().is_none_or(|view| {
             let view = view.borrow();

@@ -1,9 +1,9 @@
-//! Starts the second sandbox of a worker with `--sandbox_containers`, for the worker and `doctor`.
+//! With `--sandbox_containers`, actions that need a Docker daemon run in a second, less restrictive sandbox. This module starts it, for the worker and for `doctor`.
 
 use bbb_sandbox::{Config, Launched, Sandbox as _};
 use bbb_sync::with_causes;
 
-/// What to do if that sandbox does not start.
+/// Advice for the operator if the container sandbox does not start.
 pub(crate) const REMEDY: &str = "Run the worker as root on the machine itself, not in a pod, with \
     Linux 5.19 or later and --cache_dir on ext4, XFS or Btrfs. The systemd service needs the \
     drop-in containers.conf.";

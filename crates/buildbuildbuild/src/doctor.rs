@@ -34,18 +34,18 @@ pub struct DoctorReport {
 /// Runs all checks that apply to `flags`.
 pub async fn run(args: &DoctorArgs, flags: &Flags, machine: &Machine) -> DoctorReport {
     let mut findings = Findings::default();
-    config::check_file(findings.of("settings"), flags);
+    config::check_file(findings.for_check("settings"), flags);
     let unit = Unit::of(flags);
     let defaults = unit.as_ref().map(Unit::environment).unwrap_or_default();
     let command =
         std::env::var("BBB_COMMAND").ok().or_else(|| defaults.get("BBB_COMMAND").cloned());
-    // The second is how the settings of the systemd unit choose a worker.
+    // Under the systemd unit, `BBB_COMMAND=worker` selects an external worker.
     let is_worker = args.server.is_given() || command.is_some_and(|it| it.trim() == "worker");
     let resolve = if is_worker { Settings::resolve_for_worker } else { Settings::resolve };
     match flags.or_variables(&defaults).and_then(|flags| Ok((resolve(&flags, machine)?, flags))) {
         Ok((settings, flags)) => {
             if let Some(unit) = &unit {
-                unit.check(findings.of("unit"), &flags, &settings);
+                unit.check(findings.for_check("unit"), &flags, &settings);
             }
             check_machine(&mut findings, &settings, unit.as_ref()).await;
             if is_worker {
@@ -54,7 +54,7 @@ pub async fn run(args: &DoctorArgs, flags: &Flags, machine: &Machine) -> DoctorR
                 check_node(&mut findings, args, &settings).await;
             }
         }
-        Err(refusal) => findings.of("settings").error(
+        Err(refusal) => findings.for_check("settings").error(
             refusal,
             "The node does not start, and nothing else can be checked.",
             "Correct the setting; --help describes all of them.",
@@ -73,8 +73,10 @@ async fn check_worker(findings: &mut Findings, args: &DoctorArgs, settings: &Set
     let attached =
         async { check_external(settings, WorkerServer::new((*args.server).clone())?).await };
     match attached.await {
-        Ok(name) => findings.of("link").ok(format!("the cluster admits this worker as {name}")),
-        Err(error) => findings.of("link").error(
+        Ok(name) => {
+            findings.for_check("link").ok(format!("the cluster admits this worker as {name}"))
+        }
+        Err(error) => findings.for_check("link").error(
             format!("{error:#}"),
             "The worker gets no actions.",
             "See docs/how-to/external-workers.md.",
@@ -83,33 +85,33 @@ async fn check_worker(findings: &mut Findings, args: &DoctorArgs, settings: &Set
 }
 
 async fn check_machine(findings: &mut Findings, settings: &Settings, unit: Option<&Unit>) {
-    machine::check_settings(findings.of("settings"), settings);
-    machine::check_kernel(findings.of("kernel"), unit);
-    machine::check_disk(findings.of("disk"), settings);
-    config::check_cache_size(findings.of("disk"), settings);
+    machine::check_settings(findings.for_check("settings"), settings);
+    machine::check_kernel(findings.for_check("kernel"), unit);
+    machine::check_disk(findings.for_check("disk"), settings);
+    config::check_cache_size(findings.for_check("disk"), settings);
     if settings.worker_slots > 0 {
-        machine::check_sandbox(findings.of("sandbox"), settings, unit).await;
+        machine::check_sandbox(findings.for_check("sandbox"), settings, unit).await;
     }
 }
 
 async fn check_node(findings: &mut Findings, args: &DoctorArgs, settings: &Settings) {
-    let running = network::check_ports(findings.of("ports"), settings).await;
+    let running = network::check_ports(findings.for_check("ports"), settings).await;
     if let Some(page) = &running {
-        network::check_health(findings.of("health"), page);
+        network::check_health(findings.for_check("health"), page);
     }
     let cache = match &settings.bucket {
         Some(flags) => bucket::check(findings, flags).await,
-        None => Some(exec_root::FoundCache::on_disk(settings)),
+        None => Some(exec_root::ExecRootState::on_disk(settings)),
     };
     if let Some(cache) = cache {
-        exec_root::check(findings.of("sandbox"), cache, settings);
+        exec_root::check(findings.for_check("sandbox"), cache, settings);
     }
     if let Some(cluster) = &settings.cluster {
         network::check_peers(findings, settings, cluster, &args.peer, running.as_ref()).await;
     }
-    security::check_tls(findings.of("tls"), settings);
-    security::check_access(findings.of("access"), settings);
+    security::check_tls(findings.for_check("tls"), settings);
+    security::check_access(findings.for_check("access"), settings);
     if let Some(path) = &args.bazelrc {
-        bazelrc::check(findings.of("bazelrc"), path, settings);
+        bazelrc::check(findings.for_check("bazelrc"), path, settings);
     }
 }

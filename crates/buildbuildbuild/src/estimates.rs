@@ -1,4 +1,4 @@
-//! Starts schedulers, and carries what each has learned to the next, in one object in the bucket or in `--cache_dir`.
+//! Saves the scheduler's estimates of what each action takes, so that they survive a restart or a leader failover. They are one object in the bucket or in `--cache_dir`, which each new scheduler loads.
 //!
 //! The object is a cache. Without it, the first builds run in the order of their submission.
 
@@ -15,29 +15,32 @@ pub(crate) const FOLDER: &str = "scheduler/v1";
 const OBJECT: &str = "estimates.pb";
 /// A crash loses what was learned in this time.
 const SAVE_EVERY: Duration = Duration::from_mins(1);
-/// A scheduler that hands over writes the object while its successor starts, so that reads it again after this time.
+/// During a failover the old leader writes the object while the new one starts, so the new leader reads it again after this time.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(5);
 const LAST_SAVE_WITHIN: Duration = Duration::from_secs(2);
 
-/// Makes schedulers whose history is kept in `store`.
-pub(crate) fn schedulers(limits: Limits, store: Arc<dyn ObjectStore>) -> MakeScheduler {
+/// Returns a function that starts a scheduler, and a task that loads and saves its estimates in `store`.
+pub(crate) fn scheduler_factory(limits: Limits, store: Arc<dyn ObjectStore>) -> MakeScheduler {
     Arc::new(move |tasks: &TaskGroup| {
         let scheduler = Scheduler::start(tasks, limits);
-        let keeper =
-            Keeper { scheduler: Arc::clone(&scheduler), store: Arc::clone(&store), saved: None };
-        tasks.spawn("estimates", keeper.run(tasks.stop()));
+        let saver = EstimatesSaver {
+            scheduler: Arc::clone(&scheduler),
+            store: Arc::clone(&store),
+            saved_version: None,
+        };
+        tasks.spawn("estimates", saver.run(tasks.stop()));
         scheduler
     })
 }
 
-struct Keeper {
+struct EstimatesSaver {
     scheduler: Arc<Scheduler>,
     store: Arc<dyn ObjectStore>,
     /// The version of the history that is stored. `None` until the object was read, which a write would otherwise replace.
-    saved: Option<u64>,
+    saved_version: Option<u64>,
 }
 
-impl Keeper {
+impl EstimatesSaver {
     async fn run(mut self, stop: Stop) {
         stop.until_requested(async {
             self.load().await;
@@ -45,7 +48,7 @@ impl Keeper {
             self.load().await;
             loop {
                 sleep(SAVE_EVERY).await;
-                if self.saved.is_none() {
+                if self.saved_version.is_none() {
                     self.load().await;
                 }
                 self.save().await;
@@ -70,16 +73,16 @@ impl Keeper {
                 return tracing::info!(%error, "Failed to read the scheduler's estimates; will retry");
             }
         }
-        self.saved.get_or_insert(0);
+        self.saved_version.get_or_insert(0);
     }
 
     async fn save(&mut self) {
-        let Some(saved) = self.saved else { return };
-        let Some(history) = self.scheduler.history_after(saved).await else { return };
+        let Some(saved_version) = self.saved_version else { return };
+        let Some(history) = self.scheduler.history_after(saved_version).await else { return };
         let version = history.version();
         let Ok(bytes) = bbb_sync::spawn_blocking(move || history.encode()).await else { return };
         match self.store.put(&OBJECT.into(), bytes.into()).await {
-            Ok(_) => self.saved = Some(version),
+            Ok(_) => self.saved_version = Some(version),
             Err(error) => {
                 tracing::info!(%error, "Failed to store the scheduler's estimates; will retry");
             }

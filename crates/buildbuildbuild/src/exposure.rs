@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use crate::flags::{ClusterFlags, Settings};
 
 /// Warns if unauthenticated remote clients can run commands.
-pub(crate) fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<String> {
+pub(crate) fn open_executor_warning(settings: &Settings, bound: SocketAddr) -> Option<String> {
     let guarded = settings.access.needs_credential() || settings.has_client_ca();
     let open = settings.takes_actions() && !guarded && !bound.ip().is_loopback();
     let machines = match settings.worker_slots {
@@ -21,7 +21,7 @@ pub(crate) fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<St
 }
 
 /// Warns if any host can join the cluster.
-pub(crate) fn open_cluster(
+pub(crate) fn open_cluster_warning(
     settings: &Settings,
     cluster: &ClusterFlags,
     gossip: SocketAddr,
@@ -44,7 +44,7 @@ pub(crate) fn open_cluster(
 }
 
 /// Warns if the node advertises an external address but listens on loopback.
-pub(crate) fn unreachable_port(cluster: &ClusterFlags, port: SocketAddr) -> Option<String> {
+pub(crate) fn unreachable_port_warning(cluster: &ClusterFlags, port: SocketAddr) -> Option<String> {
     let unreachable = port.ip().is_loopback() && !cluster.advertise_host.is_loopback();
     unreachable.then(|| {
         format!(

@@ -1,6 +1,6 @@
 //! Parses the command line, `BBB_` variables and `--config` into raw [`Flags`] and validated [`Settings`].
 //!
-//! Errors are found before anything is bound or written. Each is a one-line [`Refusal`] that names
+//! Errors are found before anything is bound or written. Each is a one-line [`FlagError`] that names
 //! the flag, its value and the fix.
 
 mod access;
@@ -9,6 +9,7 @@ mod argv;
 mod bucket;
 mod cache_size;
 mod cluster;
+mod error;
 mod events;
 mod fetch;
 mod folders;
@@ -17,11 +18,9 @@ mod images;
 mod machine;
 mod node_name;
 mod oversize;
-mod pages;
 mod placement;
 mod print;
 mod raw;
-mod refusal;
 mod settings;
 mod sources;
 mod spec;
@@ -32,6 +31,7 @@ mod tls;
 mod traces;
 mod units;
 mod values;
+mod web_ui;
 mod worker;
 
 pub use access::AccessFlags;
@@ -42,21 +42,21 @@ pub use bucket::BucketFlags;
 pub(crate) use cache_size::free_bytes;
 pub use cache_size::remember_default_cache_size;
 pub use cluster::ClusterFlags;
+pub use error::FlagError;
 pub use events::EventFlags;
 pub use fetch::FetchFlags;
 pub use images::ImageFlags;
 pub use machine::Machine;
-pub use pages::{PagesFlags, PagesMode};
 pub use print::describe;
 pub(crate) use print::without_secret;
 pub use raw::Flags;
-pub use refusal::Refusal;
 pub use settings::{KeepExecRoot, LogFormat, SandboxChoice, Settings};
 pub use sources::{Environment, Sources};
 pub(crate) use sources::{
-    Origin, RawSetting, is_for_libraries, read_bytes, read_text, variable_of,
+    Origin, RawSetting, is_library_variable, read_bytes, read_text, variable_of,
 };
 pub use subcommand::{BucketAction, BucketArgs, DoctorArgs, InitArgs, Subcommand};
 pub use tls::TlsFlags;
 pub use units::{format_bytes, format_duration};
 pub use values::RequiredHeader;
+pub use web_ui::{WebUiFlags, WebUiMode};

@@ -29,7 +29,7 @@ async fn handle(
     extensions: Extensions,
     Query(query): Query<Vec<(String, String)>>,
 ) -> (StatusCode, String) {
-    // A foreign page can reach an unprotected node through its reader's browser.
+    // Prevents CSRF: any website can reach an unprotected node through a visitor's browser.
     if headers.contains_key(ORIGIN) {
         return (StatusCode::FORBIDDEN, "browsers cannot delete recorded data\n".into());
     }
@@ -63,7 +63,7 @@ async fn forbidden() -> (StatusCode, &'static str) {
     (StatusCode::FORBIDDEN, "clients cannot delete recorded data here (--client_results=false)\n")
 }
 
-/// All that is recorded. Its methods return whether the subject was known.
+/// The stores of build history. The `forget` methods return whether they found the build or user.
 #[derive(Clone)]
 struct RecordedData {
     index: Index,

@@ -1,10 +1,8 @@
-//! The node's health: one list of findings, which the log, `status`, `/healthz`, the pages, the metrics and `doctor` show.
-//! A *finding* is a current problem with its cause and remedy.
+//! Monitors the node's health. It keeps one list of current problems ([`Finding`]), which the log, `status`, `/healthz`, the web UI, the metrics and `doctor` show.
 //!
-//! Checks of the disk, the bucket, the peers and the workers call [`NodeHealth::report`]. [`kinds`] has what they can find.
+//! Each submodule watches one component and calls [`NodeHealth::report`]. [`kinds`] lists all possible findings.
 
 mod bucket;
-mod cold_tools;
 mod disk;
 mod findings;
 mod fleet;
@@ -12,6 +10,7 @@ pub(crate) mod kinds;
 mod peers;
 mod policy;
 mod records;
+mod shortcut_bans;
 mod tools;
 mod workers;
 
@@ -24,6 +23,7 @@ use std::{
 use bbb_access::Identities;
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
+use bbb_distrust::Distrust;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
 use bbb_port::{Health, HealthState};
@@ -45,8 +45,8 @@ use self::{
     workers::{WorkerCheck, WorkerSample},
 };
 use crate::{
-    distrust::Cutoff, flags::Settings, namespaces::NamespaceRefusal, summary::WorkerCapabilities,
-    work::Work,
+    flags::Settings, namespaces::NamespaceRefusal, scheduler_handle::SchedulerHandle,
+    summary::WorkerCapabilities,
 };
 
 const UPDATE_EVERY: Duration = Duration::from_millis(250);
@@ -54,7 +54,8 @@ const UPDATE_EVERY: Duration = Duration::from_millis(250);
 /// The node's findings. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct NodeHealth {
-    pub(crate) health: Health,
+    /// The state that `/healthz` and the gRPC health service report.
+    pub(crate) healthz: Health,
     name: Arc<str>,
     view: Option<watch::Receiver<Arc<ClusterView>>>,
     /// This node's own findings, by the id of their kind.
@@ -65,23 +66,24 @@ pub(crate) struct NodeHealth {
     identities: Option<Arc<Identities>>,
 }
 
-/// What the health of a node depends on.
-pub(crate) struct Sources {
+/// The components that the health checks watch.
+pub(crate) struct HealthSources {
     pub(crate) disk: Arc<Disk>,
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) peers: Option<PeerSources>,
     pub(crate) telemetry: Arc<Telemetry>,
-    pub(crate) work: Work,
-    pub(crate) cutoff: Arc<Cutoff>,
+    pub(crate) scheduler: SchedulerHandle,
+    pub(crate) distrust: Arc<Distrust>,
     pub(crate) identities: Option<Arc<Identities>>,
 }
 
 impl NodeHealth {
     /// Keeps the findings up to date until `tasks` stops.
-    pub(crate) fn start(settings: &Settings, sources: Sources, tasks: &TaskGroup) -> Self {
-        let Sources { disk, bucket, peers, telemetry, work, cutoff, identities } = sources;
+    pub(crate) fn start(settings: &Settings, sources: HealthSources, tasks: &TaskGroup) -> Self {
+        let HealthSources { disk, bucket, peers, telemetry, scheduler, distrust, identities } =
+            sources;
         let this = Self {
-            health: Health::default(),
+            healthz: Health::default(),
             name: settings.node_name.as_str().into(),
             view: peers.as_ref().map(|peers| peers.view.clone()),
             diagnoses: Arc::default(),
@@ -96,12 +98,15 @@ impl NodeHealth {
             tasks.spawn_until_stop("bucket health", watching);
         }
         if peers.is_some() || this.identities.is_some() {
-            let watching = fleet::watch(work, this.clone());
+            let watching = fleet::watch(scheduler, this.clone());
             tasks.spawn_until_stop("fleet health", watching);
         }
-        let cold_tools = Arc::clone(&cutoff.cold_tools);
-        tasks.spawn_until_stop("cold tools health", cold_tools::watch(cold_tools, this.clone()));
-        tasks.spawn_until_stop("records health", records::watch(cutoff, this.clone()));
+        let shortcut_bans = Arc::clone(&distrust.shortcut_bans);
+        tasks.spawn_until_stop(
+            "cold tools health",
+            shortcut_bans::watch(shortcut_bans, this.clone()),
+        );
+        tasks.spawn_until_stop("records health", records::watch(distrust, this.clone()));
         tasks.spawn_until_stop("policy health", policy::watch(this.clone()));
         let mut peer_check = peers.map(PeerCheck::new);
         let mut workers = WorkerCheck::new(!settings.worker_wait.is_zero());
@@ -142,13 +147,13 @@ impl NodeHealth {
             return;
         }
         let first = kinds::ALL.iter().find(|kind| diagnoses.contains_key(kind.id));
-        self.health.set(first.map(|kind| kind.state).unwrap_or_default());
+        self.healthz.set(first.map(|kind| kind.state).unwrap_or_default());
         drop(diagnoses);
         // The log escapes quotes, which would break a command in the diagnosis's own remedy.
         let FindingKind { id: finding, remedy, .. } = *kind;
         match diagnosis.map(|diagnosis| diagnosis.cause) {
             None => tracing::info!(finding, "Health finding cleared"),
-            // Any client can cause this one, by a typing error.
+            // Any client can cause this finding by misspelling a platform property, so it is no warning.
             Some(cause) if *kind == kinds::REFUSED_ACTIONS => {
                 tracing::info!(finding, cause, remedy, "New health finding");
             }
@@ -158,12 +163,12 @@ impl NodeHealth {
 
     /// The state, and the cause of this node's first finding.
     pub(crate) fn state_and_cause(&self) -> (HealthState, Option<String>) {
-        (self.health.ask(), kinds::ALL.iter().find_map(|kind| self.cause(kind)))
+        (self.healthz.ask(), kinds::ALL.iter().find_map(|kind| self.cause(kind)))
     }
 
     /// Waits until the findings cover the bucket, which an idle node does not check until its health is requested.
     pub(crate) async fn refresh(&self) {
-        self.health.ask();
+        self.healthz.ask();
         let requested_at = Instant::now();
         let Some(round_began) = self.bucket_round_began.as_ref() else { return };
         if !self.has(&kinds::BUCKET_FAILING) {
@@ -177,7 +182,7 @@ impl NodeHealth {
 
     /// The findings of all members and workers, the most important first.
     pub(crate) fn findings(&self) -> Vec<Finding> {
-        self.health.ask();
+        self.healthz.ask();
         findings::merge(
             &self.name,
             |kind| self.diagnosis(kind),
@@ -201,12 +206,12 @@ impl NodeHealth {
         kinds::ALL.iter().filter(|kind| self.has(kind)).map(|kind| kind.bit).sum()
     }
 
-    /// What this node advertises of its policy, so that the members can compare theirs.
+    /// The hash of the policy file, which members gossip to detect differing policies.
     pub(crate) fn policy_fingerprint(&self) -> u64 {
         self.identities.as_ref().map_or(policy::NO_POLICY, |it| it.policy_fingerprint())
     }
 
-    /// What this node has observed, if it has the finding.
+    /// The observed cause, if this node has a finding of `kind`.
     pub(crate) fn cause(&self, kind: &FindingKind) -> Option<String> {
         self.diagnosis(kind).map(|diagnosis| diagnosis.cause)
     }

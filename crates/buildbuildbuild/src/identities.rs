@@ -1,5 +1,4 @@
-//! Starts the identities of `--policy`, and serves the routes below `/access`, which the subcommands `token`, `whoami`,
-//! `login` and `logout` call.
+//! Loads `--policy` and the stored tokens at startup, and serves the routes below `/access`, which the subcommands `token`, `whoami`, `login` and `logout` call.
 
 use std::sync::Arc;
 
@@ -18,15 +17,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    flags::{PagesMode, Settings},
+    flags::{Settings, WebUiMode},
     insight,
     route_rules::caller,
 };
 
-/// The folder in the bucket or in `--cache_dir`. It lies outside all that expiry and eviction look at.
+/// The folder for tokens and distrusted writers, in the bucket or in `--cache_dir`. Garbage collection and eviction skip it.
 pub(crate) const FOLDER: &str = "access/v1";
 
-pub(crate) type Refusal = (StatusCode, String);
+pub(crate) type HttpError = (StatusCode, String);
 
 /// The identities, which are `None` without `--policy`, and the distrusted writers, which every node obeys.
 pub(crate) async fn start(
@@ -37,7 +36,7 @@ pub(crate) async fn start(
     tasks: &TaskGroup,
 ) -> anyhow::Result<(Option<Arc<Identities>>, DistrustedWriters)> {
     let folder = |bucket| {
-        insight::objects(bucket, disk, FOLDER)
+        insight::object_folder(bucket, disk, FOLDER)
             .context("cannot use the folder for tokens (--cache_dir)")
     };
     let store = folder(bucket)?;
@@ -56,30 +55,30 @@ pub(crate) async fn start(
 }
 
 pub(crate) fn routes(gate: Gate, settings: &Settings) -> Router {
-    let pages = &settings.pages;
-    let is_elsewhere = pages.public_url.is_some() || pages.listen.is_some();
-    let pages_url = is_elsewhere.then(|| settings.pages_url(settings.listen));
-    let pages_url = (pages.mode != PagesMode::Off).then(|| pages_url.unwrap_or_default());
+    let pages = &settings.web_ui;
+    let has_own_address = pages.public_url.is_some() || pages.listen.is_some();
+    let web_ui_url = has_own_address.then(|| settings.web_ui_url(settings.listen));
+    let web_ui_url = (pages.mode != WebUiMode::Off).then(|| web_ui_url.unwrap_or_default());
     let sign_in_pages = async move |State(gate): State<Gate>| {
         let has_sign_in = identities(&gate)?.has_sign_in();
         let missing = "this cluster has no single sign-on; give a token with --token_file\n";
-        pages_url.filter(|_| has_sign_in).ok_or((StatusCode::NOT_FOUND, missing.to_owned()))
+        web_ui_url.filter(|_| has_sign_in).ok_or((StatusCode::NOT_FOUND, missing.to_owned()))
     };
     Router::new()
         .route("/access/whoami", get(whoami))
-        // Answers with the address of the pages, or with nothing if they are on this port.
+        // GET returns the URL of the web UI, or an empty body if the web UI is on this port.
         .route("/access/login", get(sign_in_pages).delete(log_out))
         .route("/access/tokens", get(list).put(create).delete(revoke))
         .with_state(gate)
 }
 
-pub(crate) fn identities(gate: &Gate) -> Result<&Identities, Refusal> {
+pub(crate) fn identities(gate: &Gate) -> Result<&Identities, HttpError> {
     let missing =
         || (StatusCode::NOT_FOUND, "this node has no --policy, and so no identities\n".to_owned());
     Ok(gate.authenticator().identities().ok_or_else(missing)?)
 }
 
-pub(crate) fn refusal(error: Error) -> Refusal {
+pub(crate) fn http_error(error: Error) -> HttpError {
     match error {
         Error::Invalid(why) => (StatusCode::BAD_REQUEST, why + "\n"),
         Error::Unavailable(why) => {
@@ -93,11 +92,11 @@ async fn whoami(
     State(gate): State<Gate>,
     headers: HeaderMap,
     extensions: Extensions,
-) -> Result<String, Refusal> {
+) -> Result<String, HttpError> {
     let client = bbb_port::client::of(&headers, &extensions);
     let caller = match gate.authenticator().authenticate(&headers, &client).await {
         Err(Error::Invalid(why)) => return Err((StatusCode::UNAUTHORIZED, why + "\n")),
-        outcome => outcome.map_err(refusal)?,
+        outcome => outcome.map_err(http_error)?,
     };
     let Some(identity) = caller.identity() else {
         let rights = gate.policy().rights_everywhere(&caller);
@@ -114,14 +113,14 @@ async fn log_out(
     State(gate): State<Gate>,
     headers: HeaderMap,
     extensions: Extensions,
-) -> Result<(), Refusal> {
+) -> Result<(), HttpError> {
     let identities = identities(&gate)?;
     let client = bbb_port::client::of(&headers, &extensions);
     match gate.authenticator().authenticate(&headers, &client).await {
-        Ok(caller) => identities.sign_out(&caller, &headers).await.map_err(refusal),
+        Ok(caller) => identities.sign_out(&caller, &headers).await.map_err(http_error),
         // The login has ended already.
         Err(Error::Invalid(_)) => Ok(()),
-        Err(fault) => Err(refusal(fault)),
+        Err(fault) => Err(http_error(fault)),
     }
 }
 
@@ -131,8 +130,8 @@ struct TokenQuery {
     expires_in: Option<String>,
 }
 
-async fn list(State(gate): State<Gate>) -> Result<Json<Value>, Refusal> {
-    Ok(Json(json!({ "tokens": identities(&gate)?.tokens().await.map_err(refusal)? })))
+async fn list(State(gate): State<Gate>) -> Result<Json<Value>, HttpError> {
+    Ok(Json(json!({ "tokens": identities(&gate)?.tokens().await.map_err(http_error)? })))
 }
 
 async fn create(
@@ -140,10 +139,10 @@ async fn create(
     headers: HeaderMap,
     extensions: Extensions,
     Query(TokenQuery { name, expires_in }): Query<TokenQuery>,
-) -> Result<String, Refusal> {
+) -> Result<String, HttpError> {
     let by = caller(&headers, &extensions);
     let token = identities(&gate)?.create_token(&by, &name, expires_in.as_deref()).await;
-    Ok(token.map_err(refusal)? + "\n")
+    Ok(token.map_err(http_error)? + "\n")
 }
 
 async fn revoke(
@@ -151,10 +150,10 @@ async fn revoke(
     headers: HeaderMap,
     extensions: Extensions,
     Query(TokenQuery { name, .. }): Query<TokenQuery>,
-) -> Result<String, Refusal> {
+) -> Result<String, HttpError> {
     let revoked = identities(&gate)?.revoke(&caller(&headers, &extensions), &name).await;
     let lines = revoked
-        .map_err(refusal)?
+        .map_err(http_error)?
         .into_iter()
         .map(|it| format!("Revoked {} of {}.\n", it.id, it.identity));
     Ok(lines.collect::<String>() + "Other nodes follow within 10 s.\n")

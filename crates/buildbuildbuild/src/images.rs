@@ -1,5 +1,4 @@
-//! Wires up where the node gets container images from, and serves the routes `PUT /images/pin` and `PUT /images/pull`,
-//! which the subcommands `image pin` and `replay` call.
+//! Sets up the node's access to container registries, and serves `PUT /images/pin` (resolve a tag to a digest) and `PUT /images/pull` (copy the layers into the CAS). The subcommands `image pin` and `replay` call them.
 
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use axum::{
 };
 use bbb_access::{Gate, Rights};
 use bbb_digest::InstanceName;
+use bbb_distrust::Distrust;
 use bbb_grpc::execution::registry_login;
 use bbb_images::ARCHITECTURE;
 use bbb_registry::{Image, ImageSource, Login, Pull, PullError, Registries};
@@ -18,34 +18,36 @@ use bbb_sync::with_causes;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::{
-    distrust::Cutoff, membership::Membership, operator::WorkerMetrics, route_rules::caller,
-};
+use crate::{membership::Membership, operator::WorkerMetrics, route_rules::caller};
 
-type Refusal = (StatusCode, String);
+type HttpError = (StatusCode, String);
 
-/// The node's ways to images.
+/// The node's sources of container images.
 #[derive(Clone)]
 pub(crate) struct NodeImages {
-    /// Asks registries itself.
+    /// Pulls from registries directly.
     pub(crate) local: Registries,
-    /// Leaves that to one node of the cluster.
+    /// In a cluster, forwards each pull to the node that owns the image. Otherwise the same as `local`.
     pub(crate) shared: Arc<dyn ImageSource>,
-    /// The worker adds its own parts.
+    /// Counts pulled bytes. The worker adds its own metrics when it starts.
     pub(crate) metrics: WorkerMetrics,
 }
 
 impl NodeImages {
     pub(crate) fn new(local: Registries, membership: Option<&Membership>) -> Self {
         let shared: Arc<dyn ImageSource> = match membership {
-            Some(membership) => Arc::new(membership.share_images(local.clone())),
+            Some(membership) => Arc::new(membership.cluster_images(local.clone())),
             None => Arc::new(local.clone()),
         };
         Self { metrics: WorkerMetrics::new(local.clone()), local, shared }
     }
 
-    pub(crate) fn routes(&self, gate: Gate, cutoff: Arc<Cutoff>) -> Router {
-        Router::new().route("/images/{verb}", put(handle)).with_state((self.clone(), gate, cutoff))
+    pub(crate) fn routes(&self, gate: Gate, distrust: Arc<Distrust>) -> Router {
+        Router::new().route("/images/{verb}", put(handle)).with_state((
+            self.clone(),
+            gate,
+            distrust,
+        ))
     }
 
     async fn pull(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
@@ -56,13 +58,13 @@ impl NodeImages {
 }
 
 async fn handle(
-    State((images, gate, cutoff)): State<(NodeImages, Gate, Arc<Cutoff>)>,
+    State((images, gate, distrust)): State<(NodeImages, Gate, Arc<Distrust>)>,
     Path(verb): Path<String>,
     Query(query): Query<Vec<(String, String)>>,
     headers: HeaderMap,
     extensions: Extensions,
-) -> Result<Json<Value>, Refusal> {
-    // A foreign page can reach an unprotected node through its reader's browser.
+) -> Result<Json<Value>, HttpError> {
+    // Prevents CSRF: any website can reach an unprotected node through a visitor's browser.
     if headers.contains_key(ORIGIN) {
         return Err((StatusCode::FORBIDDEN, "browsers cannot pull images".into()));
     }
@@ -82,7 +84,7 @@ async fn handle(
         "layers": layers,
         "environment": image.environment,
         "entrypoint": image.entrypoint,
-        "exec_root": cutoff.exec_root.path(),
+        "exec_root": distrust.exec_root.path(),
     })))
 }
 

@@ -26,7 +26,7 @@ pub(crate) const FILE_FLAGS: [&str; 5] =
 /// The flags that name this machine, and so are wrong on any other.
 const MACHINE_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
 
-/// The policy file, in which `HASH` stands for that of the developers' first token.
+/// The policy file, in which `HASH` stands for the hash of the developers' first token.
 const POLICY: &str = include_str!("init/policy.toml");
 const POLICY_FILE: &str = "policy.toml";
 
@@ -43,8 +43,8 @@ pub fn run(
     flags: &Flags,
     machine: &Machine,
 ) -> anyhow::Result<String> {
-    // Kept to tell whether a refusal is about the user's flags or about one that is added here.
-    let own_flags = flags;
+    // Kept to tell whether an error is about the user's flags or about one that is added here.
+    let user_flags = flags;
     let opens_pages =
         flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
     let writes_policy =
@@ -55,7 +55,7 @@ pub fn run(
     let flags = flags::to_flags(sources, Vec::new())?;
     let settings =
         Settings::resolve(&flags, machine).map_err(|refusal| {
-            match Settings::resolve(own_flags, machine) {
+            match Settings::resolve(user_flags, machine) {
                 Ok(_) => anyhow::Error::new(refusal).context("a flag that init adds is refused"),
                 Err(_) => refusal.into(),
             }
@@ -64,7 +64,7 @@ pub fn run(
     let inherited = InheritedVariables::of(&flags, &settings, machine)?;
     let service = SystemdService::new(program, &flags, &settings, &inherited);
     let mut files = vec![
-        ("this-machine.env", variables(&flags, &inherited, |_| true)?),
+        ("this-machine.env", env_file(&flags, &inherited, |_| true)?),
         ("buildbuildbuild.service", service.unit()),
         ("bazelrc", bazelrc(&settings, token.as_deref())),
     ];
@@ -74,7 +74,7 @@ pub fn run(
         let suits_all = |setting: &RawSetting| {
             !MACHINE_FLAGS.contains(&&*setting.name) || is_generic(&setting.value)
         };
-        files.push(("other-machines.env", variables(&flags, &inherited, suits_all)?));
+        files.push(("other-machines.env", env_file(&flags, &inherited, suits_all)?));
     }
     if let Some(path) = files.iter().map(|(name, _)| dir.join(name)).find(|path| path.exists()) {
         anyhow::bail!(
@@ -145,8 +145,8 @@ fn is_generic(value: &str) -> bool {
         || value.parse().is_ok_and(|address: std::net::IpAddr| address.is_unspecified())
 }
 
-/// A file that both `--config` and systemd's `EnvironmentFile=` read.
-fn variables(
+/// The text of an env file that both `--config` and systemd's `EnvironmentFile=` read.
+fn env_file(
     flags: &Flags,
     inherited: &InheritedVariables,
     is_wanted: impl Fn(&RawSetting) -> bool,
@@ -198,7 +198,7 @@ fn bazelrc(settings: &Settings, token: Option<&str>) -> String {
         format!("--jobs={}", (2 * settings.worker_slots).max(50)),
         "--incompatible_strict_action_env".to_owned(),
         format!("--bes_backend={server}"),
-        format!("--bes_results_url={}/i/", settings.pages_url(settings.listen)),
+        format!("--bes_results_url={}/i/", settings.web_ui_url(settings.listen)),
     ];
     if token.is_some() {
         options.push("--noremote_upload_local_results".to_owned());

@@ -1,5 +1,4 @@
-//! Opens the storage of a node's *insight* data, which is all that it records about builds: the row archive, the build
-//! events and the SQLite index of the rows. `docs/reference/tables.md` describes the data.
+//! Opens the storage of the build history: the row archive, the folder of build events, and the SQLite row index. `docs/reference/tables.md` describes the data.
 
 mod disk_usage;
 
@@ -20,7 +19,7 @@ use object_store::{ObjectStore, local::LocalFileSystem, prefix::PrefixStore};
 use crate::flags::Settings;
 use disk_usage::DiskUsage;
 
-/// The folder in the bucket and in `--cache_dir`. It lies outside all that expiry and eviction look at.
+/// The folder in the bucket and in `--cache_dir`. The cache's garbage collection and eviction skip it.
 const FOLDER: &str = "insight";
 const VERSION: &str = "v1";
 
@@ -50,7 +49,7 @@ impl Insight {
         memory_bytes: u64,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
-        let objects = objects(bucket, disk, &format!("{FOLDER}/{VERSION}"))
+        let objects = object_folder(bucket, disk, &format!("{FOLDER}/{VERSION}"))
             .context("cannot use the folder for recorded rows (--cache_dir); check its permissions and free space")?;
         let store = RowArchive::new(Arc::clone(&objects));
         let half = usize::try_from(memory_bytes.max(MIN_MEMORY_BYTES) / 2)?;
@@ -92,7 +91,7 @@ pub(crate) fn server(settings: &Settings) -> Option<S3Server> {
 }
 
 /// The objects below `root` in the bucket, or without one in `--cache_dir`.
-pub(crate) fn objects(
+pub(crate) fn object_folder(
     bucket: Option<&Arc<Bucket>>,
     disk: &Disk,
     root: &str,

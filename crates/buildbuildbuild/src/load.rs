@@ -1,4 +1,4 @@
-//! Samples this node's load and faults, for its pages and for other nodes.
+//! Samples this node's load, disk usage and health every second. Gossip sends the latest sample to the other nodes, and the web UI shows it.
 
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::{
     health::{NodeHealth, kinds},
-    work::Work,
+    scheduler_handle::SchedulerHandle,
 };
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ pub(crate) struct LoadSources {
     pub(crate) disk: Arc<Disk>,
     pub(crate) health: NodeHealth,
     pub(crate) bucket: Option<Arc<Bucket>>,
-    pub(crate) work: Work,
+    pub(crate) scheduler: SchedulerHandle,
     pub(crate) recorder: Recorder,
 }
 
@@ -36,10 +36,11 @@ impl LoadSources {
         let mut faults = CounterWindow::over(SAMPLES_PER_MINUTE);
         let mut drops = CounterWindow::over(60 * SAMPLES_PER_MINUTE);
         loop {
-            let queued = self.work.scheduled_here().await.map_or(0, |scheduled| scheduled.queued);
+            let queued =
+                self.scheduler.snapshot_if_leader().await.map_or(0, |scheduled| scheduled.queued);
             let stored = self.disk.stats();
             load.send_replace(Load {
-                running: self.work.own().await.busy_slots,
+                running: self.scheduler.local_work().await.busy_slots,
                 queued: u32::try_from(queued).unwrap_or(u32::MAX),
                 per_processor: load_per_processor().unwrap_or_default(),
                 stored_bytes: stored.taken_bytes,

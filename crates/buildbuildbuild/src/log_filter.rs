@@ -14,7 +14,7 @@ const NOISY_LIBRARIES: [&str; 7] =
 const WITHOUT_FUSER: &str = "fuser=off";
 
 /// The path of a crate or module in a released version, and a path that has its lines today.
-const RELEASED_PATHS: [(&str, &str); 31] = [
+const RELEASED_PATHS: [(&str, &str); 33] = [
     ("bbb_asset", "bbb_assets"),
     ("bbb_bucket", "bbb_bucket_client"),
     ("bbb_bucket", "bbb_bucket_format1"),
@@ -46,6 +46,8 @@ const RELEASED_PATHS: [(&str, &str); 31] = [
     ("bbb_storage::logs", "bbb_logs"),
     ("bbb_storage::tiered", "bbb_tiers"),
     ("bbb_storage::trees", "bbb_store::trees"),
+    ("buildbuildbuild::distrust::cold_tools", "bbb_distrust::shortcut_bans"),
+    ("buildbuildbuild::distrust::cutoff", "bbb_distrust::distrust"),
 ];
 
 /// The filter for `directives`, which are separated by commas as in [`Settings::log_filter`](crate::flags::Settings::log_filter).
@@ -148,6 +150,8 @@ mod tests {
             ("bbb_storage::disk::index", "bbb_disk::index"),
             ("bbb_storage::trees", "bbb_store::trees"),
             ("bbb_storage::tiered", "bbb_tiers"),
+            ("buildbuildbuild", "bbb_distrust::shortcut_bans"),
+            ("buildbuildbuild::distrust", "bbb_distrust::distrust"),
         ] {
             assert_eq!(level(&format!("info,{target}=debug"), path), Level::DEBUG, "{target}");
             assert_eq!(level(&format!("info,{target}=error"), path), Level::ERROR, "{target}");

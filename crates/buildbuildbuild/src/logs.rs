@@ -1,4 +1,4 @@
-//! Wires up the node's live logs.
+//! Starts the service that streams the stdout and stderr of running actions (`bbb-logs`). The node's own log is in `log_filter.rs` and `log_writer.rs`.
 
 use std::{io, sync::Arc};
 
@@ -43,7 +43,7 @@ impl NodeLogs {
             LocalLogs::start(node_name, written.clone(), instances, stores, tasks, leaving)?;
         disk.keep_folder(&written, |_| Ok(()))?;
         let all: Arc<dyn Logs> = match membership {
-            Some(membership) => Arc::new(membership.share_logs(&local)),
+            Some(membership) => Arc::new(membership.cluster_logs(&local)),
             None => Arc::clone(&local) as _,
         };
         Ok(Self { local, all })

@@ -13,7 +13,7 @@ use bbb_client::{ServerArgs, WorkerServer, print};
 use buildbuildbuild::{
     bench, bucket_command, doctor,
     flags::{
-        self, CommandLine, Environment, Flags, LogFormat, Machine, Refusal, Settings, Subcommand,
+        self, CommandLine, Environment, FlagError, Flags, LogFormat, Machine, Settings, Subcommand,
     },
     init, log_filter,
     log_writer::LossyWriter,
@@ -22,7 +22,7 @@ use buildbuildbuild::{
 use tokio::runtime;
 
 /// The command line is wrong; nothing was started.
-const REFUSED: u8 = 2;
+const USAGE_EXIT_CODE: u8 = 2;
 
 /// How long an idle thread for blocking work stays. Tokio wakes them in turn, so with its default of 10 s a light
 /// load keeps all the threads of an earlier burst.
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         Err(error) => {
             // `{:#}` puts the whole chain of causes into one line.
             let _ = writeln!(io::stderr(), "buildbuildbuild: {error:#}");
-            ExitCode::from(if error.is::<Refusal>() { REFUSED } else { 1 })
+            ExitCode::from(if error.is::<FlagError>() { USAGE_EXIT_CODE } else { 1 })
         }
     }
 }
@@ -91,7 +91,8 @@ fn run_node(flags: &Flags) -> anyhow::Result<()> {
 fn run_worker(flags: &Flags, server: ServerArgs) -> anyhow::Result<()> {
     let machine = machine()?;
     let settings = Settings::resolve_for_worker(flags, &machine)?;
-    let server = WorkerServer::new(server).map_err(|error| Refusal::Other(format!("{error:#}")))?;
+    let server =
+        WorkerServer::new(server).map_err(|error| FlagError::Other(format!("{error:#}")))?;
     if flags.prints_config()? {
         print(&flags::describe(flags, &settings, &machine));
         return Ok(());
@@ -117,7 +118,7 @@ fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
         }
         Subcommand::Sockaddr { template } => {
             let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);
-            print(&(text.map_err(|error| Refusal::Other(format!("sockaddr: {error}")))? + "\n"));
+            print(&(text.map_err(|error| FlagError::Other(format!("sockaddr: {error}")))? + "\n"));
         }
         Subcommand::Completions(args) => print(&args.script(flags::whole_command())),
         Subcommand::Client(command) => block_on(command.run(Some(replay::in_image)))?,
@@ -126,8 +127,8 @@ fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn machine() -> Result<Machine, Refusal> {
-    Machine::of_host().map_err(|error| Refusal::Other(error.to_string()))
+fn machine() -> Result<Machine, FlagError> {
+    Machine::of_host().map_err(|error| FlagError::Other(error.to_string()))
 }
 
 /// Replaces this process by itself with more variables. Libraries read them from the environment, which safe Rust

@@ -1,9 +1,6 @@
-//! Wires up cluster membership: keys, gossip, introductions, discovery and the peer cache tier.
+//! Makes a node a cluster member: starts gossip, discovery, the mTLS connections to peers and the peer cache tier, and builds the cluster-wide dispatch, logs, assets and images on them.
 //!
 //! `node.rs` uses it on nodes that have a bucket and an address to advertise.
-//!
-//! A node's *mark* is an object that it writes to the bucket. In an *introduction* it names the mark to a peer, which
-//! thereby checks that both use the same bucket.
 
 use std::{
     io,
@@ -36,7 +33,7 @@ use tokio::{net::UdpSocket, sync::watch};
 use crate::{
     assets::AssetForwarder,
     flags::{ClusterFlags, Settings},
-    operator::InCluster,
+    operator::ClusterInfo,
 };
 
 /// The cluster components of a node.
@@ -48,17 +45,17 @@ pub(crate) struct Membership {
     tls: NodeTls,
     ring: KeyRing,
     bound: SocketAddr,
-    about: Arc<About>,
+    advertised: Arc<AdvertisedProperties>,
 }
 
 /// The properties that this node advertises.
-struct About {
+struct AdvertisedProperties {
     fixed: Properties,
     load: watch::Sender<Load>,
     is_leaving: AtomicBool,
 }
 
-impl About {
+impl AdvertisedProperties {
     fn new(settings: &Settings) -> Self {
         let fixed = Properties {
             version: bbb_client::VERSION.to_owned(),
@@ -83,8 +80,9 @@ impl About {
 }
 
 impl Membership {
-    /// Starts gossip in `gossip` and peer connections in `peers`. `listening` is the node's TCP
-    /// address. Discovery starts later, in [`Self::meet`].
+    /// Starts gossip in `gossip` and peer connections in `peers`. `listening` is the node's TCP address. Discovery starts later, in [`Self::start_discovery`].
+    ///
+    /// The node writes a mark object to the bucket, and names it when it introduces itself to a peer. The peer thereby checks that both use the same bucket.
     ///
     /// # Errors
     /// If the gossip socket cannot be bound, or the node's mark cannot be written to the bucket.
@@ -108,10 +106,10 @@ impl Membership {
             gossip: flags.advertised_gossip(bound),
             port: flags.advertised_port(listening),
         };
-        let about = Arc::new(About::new(settings));
+        let advertised = Arc::new(AdvertisedProperties::new(settings));
         let own: OwnProperties = {
-            let about = Arc::clone(&about);
-            Arc::new(move || about.properties())
+            let advertised = Arc::clone(&advertised);
+            Arc::new(move || advertised.properties())
         };
         let mark = bucket
             .publish_mark(peers)
@@ -126,17 +124,18 @@ impl Membership {
             Arc::clone(&connections),
             Arc::clone(&writers),
         );
-        let envelope = Sealed {
+        let envelope = GossipEnvelope {
             sealer: Sealer::new(&ring, Purpose::Gossip),
             refused: RefusalLog::new("gossip packet"),
         };
         let introduce = Arc::clone(&introductions);
         let cluster = Cluster::start(me, socket, envelope, introduce, own, gossip)?;
-        let told = cluster.clone();
-        introductions
-            .on_introduction(move |member, properties| told.update_properties(member, properties));
-        let asked = cluster.clone();
-        introductions.repeat_by(move |member| asked.introduce_again(member));
+        let for_updates = cluster.clone();
+        introductions.on_introduction(move |member, properties| {
+            for_updates.update_properties(member, properties)
+        });
+        let for_retries = cluster.clone();
+        introductions.repeat_by(move |member| for_retries.introduce_again(member));
         introductions.follow(cluster.view(), peers);
         connections.follow(cluster.view(), peers);
         let tier = PeerTier::new(
@@ -147,33 +146,33 @@ impl Membership {
             writers,
             peers,
         );
-        Ok(Self { cluster, connections, tier, introductions, tls, ring, bound, about })
+        Ok(Self { cluster, connections, tier, introductions, tls, ring, bound, advertised })
     }
 
     /// Starts the configured discovery methods in `tasks`.
     ///
     /// # Errors
     /// If `--join` is unusable.
-    pub(crate) fn meet(
+    pub(crate) fn start_discovery(
         &self,
         flags: &ClusterFlags,
         bucket: &Bucket,
         tasks: &TaskGroup,
     ) -> anyhow::Result<()> {
-        let mut ways: Vec<(&'static str, Box<dyn Discovery>)> = Vec::new();
+        let mut methods: Vec<(&'static str, Box<dyn Discovery>)> = Vec::new();
         if !flags.join.is_empty() {
             let list = JoinList::new(flags.join.clone(), self.bound).context("--join")?;
-            ways.push(("join", Box::new(list)));
+            methods.push(("join", Box::new(list)));
         }
         if !flags.autojoin_udp.is_empty() {
             let udp = Udp::new(flags.autojoin_udp.clone(), &self.ring);
-            ways.push(("autojoin udp", Box::new(udp)));
+            methods.push(("autojoin udp", Box::new(udp)));
         }
         if let Some(key) = &flags.autojoin_s3 {
             let list = BucketList::new(bucket.objects(), bucket.key(key).as_ref(), &self.ring);
-            ways.push(("autojoin s3", Box::new(list)));
+            methods.push(("autojoin s3", Box::new(list)));
         }
-        for (name, way) in ways {
+        for (name, way) in methods {
             tracing::info!("Looking for other nodes by {way}");
             let context =
                 DiscoveryContext::new(self.cluster.view(), self.cluster.candidates(), tasks.stop());
@@ -183,24 +182,24 @@ impl Membership {
     }
 
     /// Starts cluster-wide dispatch in `scheduler`. Its peer streams run in `peers`.
-    pub(crate) fn share_work(
+    pub(crate) fn cluster_dispatch(
         &self,
         start: MakeScheduler,
         scheduler: &TaskGroup,
         peers: &TaskGroup,
     ) -> Arc<ClusterDispatch> {
-        let reach = PeerTransport::new(Arc::clone(&self.connections), peers);
+        let transport = PeerTransport::new(Arc::clone(&self.connections), peers);
         let settings = WorkSettings { scheduler: start, ..WorkSettings::default() };
-        ClusterDispatch::start(settings, self.cluster.view(), reach, scheduler)
+        ClusterDispatch::start(settings, self.cluster.view(), transport, scheduler)
     }
 
     /// Forwards asset fetches to their owners.
-    pub(crate) fn share_assets(&self) -> AssetForwarder {
+    pub(crate) fn asset_forwarder(&self) -> AssetForwarder {
         AssetForwarder(SharedAssets::new(self.cluster.view(), Arc::clone(&self.connections)))
     }
 
     /// Forwards pulls of images to their owners.
-    pub(crate) fn share_images(&self, local: Registries) -> SharedImages {
+    pub(crate) fn cluster_images(&self, local: Registries) -> SharedImages {
         SharedImages::new(local, self.cluster.view(), Arc::clone(&self.connections))
     }
 
@@ -214,13 +213,13 @@ impl Membership {
     }
 
     /// The logs of all nodes, `local` being those of this one.
-    pub(crate) fn share_logs(&self, local: &Arc<LocalLogs>) -> SharedLogs {
+    pub(crate) fn cluster_logs(&self, local: &Arc<LocalLogs>) -> SharedLogs {
         SharedLogs::new(Arc::clone(local), self.cluster.view(), Arc::clone(&self.connections))
     }
 
     /// Where to publish the load that this node advertises.
     pub(crate) fn load(&self) -> watch::Sender<Load> {
-        self.about.load.clone()
+        self.advertised.load.clone()
     }
 
     /// The cluster's keys.
@@ -247,22 +246,22 @@ impl Membership {
         )
     }
 
-    /// For connections that other nodes make.
+    /// The mTLS configuration for incoming connections from peers.
     pub(crate) fn server_tls(&self) -> Arc<rustls::ServerConfig> {
         self.tls.server()
     }
 
     /// A callback that logs peers that fail authentication.
-    pub(crate) fn refusals_of_nodes(&self) -> impl Fn(SocketAddr, &io::Error) + use<> {
+    pub(crate) fn refused_peer_logger(&self) -> impl Fn(SocketAddr, &io::Error) + use<> {
         let tls = self.tls.clone();
         let refused = RefusalLog::new("node");
         move |from, error| refused.warn(Instant::now(), from.ip(), &tls.explain(error))
     }
 
     /// The data for the page `/cluster`.
-    pub(crate) fn shown(&self) -> InCluster {
+    pub(crate) fn cluster_info(&self) -> ClusterInfo {
         let tier = Arc::clone(&self.tier);
-        InCluster {
+        ClusterInfo {
             name: self.ring.cluster_name().to_owned(),
             is_sealed: !self.ring.is_open(),
             members: self.cluster.clone(),
@@ -272,7 +271,7 @@ impl Membership {
 
     /// Announces that this node is leaving, so that peers stop routing requests to it.
     pub(crate) fn set_leaving(&self) {
-        self.about.is_leaving.store(true, Ordering::Relaxed);
+        self.advertised.is_leaving.store(true, Ordering::Relaxed);
         self.cluster.set_leaving();
     }
 
@@ -289,13 +288,13 @@ pub(crate) fn ring(flags: &ClusterFlags) -> anyhow::Result<KeyRing> {
     KeyRing::new(&flags.name, &flags.secret_keys).context("--secret_key")
 }
 
-/// Seals gossip with the keys of the cluster.
-struct Sealed {
+/// Encrypts and authenticates gossip packets with the cluster's keys.
+struct GossipEnvelope {
     sealer: Sealer,
     refused: RefusalLog,
 }
 
-impl Envelope for Sealed {
+impl Envelope for GossipEnvelope {
     fn seal(&mut self, packet: &[u8]) -> Vec<u8> {
         self.sealer.seal(SystemTime::now(), packet)
     }

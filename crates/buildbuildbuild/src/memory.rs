@@ -1,7 +1,7 @@
 //! Splits `--memory` into the budgets of all components.
 
 /// The tables below count in 1/N of `--memory`.
-const PARTS: u64 = 32;
+const TOTAL_SHARES: u64 = 32;
 
 /// The memory budgets, which add up to `--memory`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(crate) struct MemorySplit {
     pub(crate) index_bytes: u64,
     /// Recorded rows on their way to the row archive.
     pub(crate) insight_bytes: u64,
-    /// Build events and pages.
+    /// Build events and the web UI.
     pub(crate) events_bytes: u64,
 }
 
@@ -80,12 +80,12 @@ const WITH_BUCKET: MemorySplit = MemorySplit {
 impl MemorySplit {
     /// The split of a node without a bucket.
     pub(crate) const fn embedded(memory_bytes: u64) -> Self {
-        EMBEDDED.of(memory_bytes)
+        EMBEDDED.scaled_to(memory_bytes)
     }
 
     /// The split of a node with a bucket.
     pub(crate) const fn with_bucket(memory_bytes: u64) -> Self {
-        WITH_BUCKET.of(memory_bytes)
+        WITH_BUCKET.scaled_to(memory_bytes)
     }
 
     /// The part of `blobs_bytes` that the tracker gets for its history of recent actions.
@@ -113,30 +113,30 @@ impl MemorySplit {
         self.peers_bytes - self.first_reads_bytes()
     }
 
-    /// The part of `results_bytes` that a bucket of format 2 leaves for where chunks lie in cached blobs.
+    /// The part of `results_bytes` that a bucket of format 2 leaves for the positions of chunks in cached blobs.
     pub(crate) const fn chunk_origins_bytes(self) -> u64 {
         self.results_bytes / 4
     }
 
     /// Scales a table of shares to bytes.
-    const fn of(self, memory_bytes: u64) -> Self {
-        let part = memory_bytes / PARTS;
+    const fn scaled_to(self, memory_bytes: u64) -> Self {
+        let share = memory_bytes / TOTAL_SHARES;
         Self {
-            requests_bytes: self.requests_bytes * part,
-            node_requests_bytes: self.node_requests_bytes * part,
-            uploads_bytes: self.uploads_bytes * part,
-            windows_bytes: self.windows_bytes * part,
-            blobs_bytes: self.blobs_bytes * part,
-            trees_bytes: self.trees_bytes * part,
-            staged_bytes: self.staged_bytes * part,
-            fetches_bytes: self.fetches_bytes * part,
-            peers_bytes: self.peers_bytes * part,
-            hints_bytes: self.hints_bytes * part,
-            results_bytes: self.results_bytes * part,
-            bucket_bytes: self.bucket_bytes * part,
-            index_bytes: self.index_bytes * part,
-            insight_bytes: self.insight_bytes * part,
-            events_bytes: self.events_bytes * part,
+            requests_bytes: self.requests_bytes * share,
+            node_requests_bytes: self.node_requests_bytes * share,
+            uploads_bytes: self.uploads_bytes * share,
+            windows_bytes: self.windows_bytes * share,
+            blobs_bytes: self.blobs_bytes * share,
+            trees_bytes: self.trees_bytes * share,
+            staged_bytes: self.staged_bytes * share,
+            fetches_bytes: self.fetches_bytes * share,
+            peers_bytes: self.peers_bytes * share,
+            hints_bytes: self.hints_bytes * share,
+            results_bytes: self.results_bytes * share,
+            bucket_bytes: self.bucket_bytes * share,
+            index_bytes: self.index_bytes * share,
+            insight_bytes: self.insight_bytes * share,
+            events_bytes: self.events_bytes * share,
         }
     }
 
@@ -160,7 +160,7 @@ impl MemorySplit {
 }
 
 const _: () = assert!(
-    EMBEDDED.sum() == PARTS && WITH_BUCKET.sum() == PARTS,
+    EMBEDDED.sum() == TOTAL_SHARES && WITH_BUCKET.sum() == TOTAL_SHARES,
     "the memory shares must add up to the total"
 );
 

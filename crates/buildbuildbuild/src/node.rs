@@ -1,12 +1,11 @@
 //! The one place where a node is put together.
 //!
-//! Components know each other only by their traits. This module picks the implementations and the owner of each task,
-//! in the order `data`, `parts`, `worker`, port; `shutdown.rs` stops them.
+//! Components know each other only by their traits. This module picks the implementations and the owner of each task, in the order `data`, `components`, `worker`, port; `shutdown.rs` stops them.
 
+mod components;
+mod coordinator;
 mod data;
 mod external;
-mod member;
-mod parts;
 mod worker;
 
 use std::{
@@ -21,21 +20,24 @@ use bbb_lifecycle::Signals;
 pub(crate) use self::external::check_external;
 pub use self::external::run_external;
 use self::{
-    data::{NodeData, open_bucket},
-    parts::Parts,
+    components::Components,
+    data::{NodeStores, open_bucket},
 };
 use crate::{
     flags::Settings,
-    groups::Groups,
     health::{self, NodeHealth, PeerSources},
     listener::BoundPort,
     load::LoadSources,
     log_writer::LossyWriter,
     membership::Membership,
     memory::MemorySplit,
-    open_files, pages, process, service_manager, services,
+    open_files, process,
+    scheduler_handle::SchedulerHandle,
+    service_manager, services,
     shutdown::Shutdown,
-    summary::{Bound, Summary, summary},
+    summary::{BoundAddresses, Summary, summary},
+    task_groups::TaskGroups,
+    web_ui,
 };
 
 /// Runs a node until a signal ends it.
@@ -47,29 +49,29 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let socket = BoundPort::bind(settings.listen)?;
     let bound = socket.address;
-    let groups = Groups::new();
+    let groups = TaskGroups::new();
     let memory = memory_split(&settings);
     // Open the bucket first, so that its errors are reported before anything is created on disk.
     let bucket = open_bucket_until_signal(&settings, memory, &groups, &mut signals).await?;
-    let data = NodeData::open(&settings, bound, bucket, memory, &groups).await?;
+    let stores = NodeStores::open(&settings, bound, bucket, memory, &groups).await?;
     settings.remember_node_name();
-    let parts = Parts::start(&settings, &data, &groups)?;
+    let components = Components::start(&settings, &stores, &groups)?;
     let capabilities = match settings.worker_slots {
         0 => None,
-        _ => Some(worker::start(&settings, &data, &parts, &groups).await?),
+        _ => Some(worker::start(&settings, &stores, &components, &groups).await?),
     };
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
-    let health = start_health(&settings, &data, &parts, &groups);
+    let health = start_health(&settings, &stores, &components, &groups);
     if let Some(capabilities) = &capabilities {
         health.watch_sandbox(capabilities, &groups.services);
     }
-    let dependencies = parts.dependencies(&settings, &data, &health);
+    let dependencies = components.dependencies(&settings, &stores, &health);
     let gate = dependencies.gate()?;
-    let NodeData { bucket, membership, disk, insight, storage, .. } = &data;
-    let work = &parts.work;
+    let NodeStores { bucket, membership, disk, storage, .. } = &stores;
+    let scheduler = &components.scheduler;
     let load = membership.as_ref().map(Membership::load).unwrap_or_default();
-    let site = pages::start(
+    let web_ui_router = web_ui::start(
         &dependencies,
         &gate,
         bound,
@@ -78,34 +80,31 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         &groups.services,
     )
     .await?;
-    LoadSources {
-        disk: Arc::clone(disk),
-        health: health.clone(),
-        bucket: bucket.clone(),
-        work: work.clone(),
-        recorder: insight.recorder.clone(),
-    }
-    .spawn_sampler(load, &groups.gossip);
-    let port = dependencies.port(gate, site, client_tls, &groups);
+    load_sources(&stores, scheduler, &health).spawn_sampler(load, &groups.gossip);
+    let port = dependencies.port(gate, web_ui_router, client_tls, &groups);
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {
         groups: &groups,
         membership: membership.as_ref(),
         tiers: storage.tiers(),
-        work,
+        scheduler,
         health: port.health(),
         port: port.serve(listener, &groups.services),
         drain_timeout: settings.drain_timeout,
         has_external_workers: OnceLock::new(),
     };
     let gossip = membership.as_ref().map(Membership::bound);
-    print_summary(&summary(&settings, Bound { port: bound, gossip }, capabilities.as_ref()));
+    print_summary(&summary(
+        &settings,
+        BoundAddresses { port: bound, gossip },
+        capabilities.as_ref(),
+    ));
     // Start discovery only now that the node can serve peers.
     if let (Some(membership), Some(flags), Some(bucket)) = (membership, &settings.cluster, bucket) {
-        membership.meet(flags, bucket, &groups.discovery)?;
+        membership.start_discovery(flags, bucket, &groups.discovery)?;
     }
     process::spawn_memory_release(&groups.services);
-    service_manager::ready(Some(work.clone()), &groups.services);
+    service_manager::notify_ready(Some(scheduler.clone()), &groups.services);
     let outcome = shutdown.run(signals).await;
     disk.close().await.context("cannot close the store")?;
     outcome
@@ -115,7 +114,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
 async fn open_bucket_until_signal(
     settings: &Settings,
     memory: MemorySplit,
-    groups: &Groups,
+    groups: &TaskGroups,
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Arc<Bucket>>> {
     let Some(flags) = &settings.bucket else { return Ok(None) };
@@ -125,7 +124,7 @@ async fn open_bucket_until_signal(
     }
 }
 
-/// What each part of the node may take of `--memory`.
+/// Divides `--memory` among the node's components.
 fn memory_split(settings: &Settings) -> MemorySplit {
     match settings.bucket {
         Some(_) => MemorySplit::with_bucket(settings.memory_bytes),
@@ -136,28 +135,42 @@ fn memory_split(settings: &Settings) -> MemorySplit {
 /// Starts to watch the disk, the bucket, the peers and the workers.
 fn start_health(
     settings: &Settings,
-    data: &NodeData,
-    parts: &Parts,
-    groups: &Groups,
+    stores: &NodeStores,
+    components: &Components,
+    groups: &TaskGroups,
 ) -> NodeHealth {
     let peers =
-        data.membership.as_ref().zip(settings.cluster.as_ref()).map(|(membership, flags)| {
+        stores.membership.as_ref().zip(settings.cluster.as_ref()).map(|(membership, flags)| {
             PeerSources {
                 view: membership.view(),
                 ring: membership.ring().clone(),
                 has_join_list: !flags.join.is_empty(),
             }
         });
-    let sources = health::Sources {
-        disk: Arc::clone(&data.disk),
-        bucket: data.bucket.clone(),
+    let sources = health::HealthSources {
+        disk: Arc::clone(&stores.disk),
+        bucket: stores.bucket.clone(),
         peers,
-        telemetry: Arc::clone(&parts.telemetry),
-        work: parts.work.clone(),
-        cutoff: Arc::clone(&data.cutoff),
-        identities: data.identities.clone(),
+        telemetry: Arc::clone(&components.telemetry),
+        scheduler: components.scheduler.clone(),
+        distrust: Arc::clone(&stores.distrust),
+        identities: stores.identities.clone(),
     };
     NodeHealth::start(settings, sources, &groups.services)
+}
+
+fn load_sources(
+    NodeStores { disk, bucket, insight, .. }: &NodeStores,
+    scheduler: &SchedulerHandle,
+    health: &NodeHealth,
+) -> LoadSources {
+    LoadSources {
+        disk: Arc::clone(disk),
+        health: health.clone(),
+        bucket: bucket.clone(),
+        scheduler: scheduler.clone(),
+        recorder: insight.recorder.clone(),
+    }
 }
 
 /// Prints the startup summary to stdout and logs its warnings.

@@ -21,7 +21,10 @@ use bbb_tracker::Tracker;
 use tokio::time::timeout;
 
 pub(crate) use self::metrics::WorkerMetrics;
-use crate::{build_events::BuildEvents, health::NodeHealth, insight::Insight, work::Work};
+use crate::{
+    build_events::BuildEvents, health::NodeHealth, insight::Insight,
+    scheduler_handle::SchedulerHandle,
+};
 
 /// The parts of a node that these routes read.
 pub(crate) struct NodeState {
@@ -32,8 +35,8 @@ pub(crate) struct NodeState {
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) tiers: Option<Arc<Tiers>>,
     /// `None` on a standalone node.
-    pub(crate) cluster: Option<InCluster>,
-    pub(crate) work: Work,
+    pub(crate) cluster: Option<ClusterInfo>,
+    pub(crate) scheduler: SchedulerHandle,
     pub(crate) worker_metrics: WorkerMetrics,
     pub(crate) calls: CallMetrics,
     pub(crate) tool_caches: Arc<ToolCaches>,
@@ -43,9 +46,9 @@ pub(crate) struct NodeState {
     pub(crate) events: BuildEvents,
 }
 
-/// The further parts of a cluster member.
+/// The cluster's state, as these routes show it.
 #[derive(Clone)]
-pub(crate) struct InCluster {
+pub(crate) struct ClusterInfo {
     /// The cluster's name.
     pub(crate) name: String,
     /// Whether the cluster has a secret key.
@@ -72,7 +75,7 @@ impl NodeState {
 
     /// The state of the scheduler, wherever it runs, or why that is not known after `limit`.
     async fn scheduler_snapshot(&self, limit: Duration) -> Result<Snapshot, String> {
-        match timeout(limit, self.work.dispatch().snapshot()).await {
+        match timeout(limit, self.scheduler.dispatch().snapshot()).await {
             Ok(snapshot) => snapshot.map_err(|error| error.to_string()),
             Err(_) => Err("the scheduler does not answer".to_owned()),
         }

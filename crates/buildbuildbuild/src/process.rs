@@ -1,4 +1,4 @@
-//! The node's own process: its resources, and what it shows to other processes.
+//! Housekeeping for the node's own process: hides secrets from `/proc`, reads CPU and memory usage for metrics, and returns freed memory to the kernel.
 
 use std::time::Duration;
 
@@ -42,17 +42,17 @@ pub(crate) fn cpu_time() -> Duration {
 
 /// The resident memory; zero without `/proc`.
 pub(crate) fn resident_bytes() -> u64 {
-    status("VmRSS:").unwrap_or(0) << 10
+    proc_status_field("VmRSS:").unwrap_or(0) << 10
 }
 
 /// The number of threads; zero without `/proc`.
 pub(crate) fn threads() -> u64 {
-    status("Threads:").unwrap_or(0)
+    proc_status_field("Threads:").unwrap_or(0)
 }
 
-fn status(field: &str) -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let value = status.lines().find_map(|line| line.strip_prefix(field))?;
+fn proc_status_field(field: &str) -> Option<u64> {
+    let proc_status_field = std::fs::read_to_string("/proc/self/status").ok()?;
+    let value = proc_status_field.lines().find_map(|line| line.strip_prefix(field))?;
     value.split_whitespace().next()?.parse().ok()
 }
 

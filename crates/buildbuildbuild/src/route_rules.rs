@@ -1,4 +1,4 @@
-//! The rights that each HTTP route for operators needs. `docs/reference/policy.md` lists them for operators.
+//! The permissions that each HTTP route for operators needs. `docs/reference/policy.md` lists them for operators.
 
 use axum::http::{Extensions, HeaderMap, Method};
 use bbb_access::{Caller, Rights};

@@ -1,5 +1,4 @@
-//! Records the load of this node, its traffic and its evictions: each minute while it is in use, each hour
-//! while it is idle, and when it stops after use.
+//! Records this node's load, traffic and evictions as rows of the build history: each minute while the node is in use, each hour while it is idle, and when it stops after use.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,19 +15,19 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     process,
-    work::{Work, pool_loads},
+    scheduler_handle::{SchedulerHandle, pool_loads},
 };
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(60);
 const IDLE_PERIOD: Duration = Duration::from_secs(3600);
-/// The most pools (values of the platform property `Pool`) in one period. Clients can invent their names.
+/// The most worker pools in one period. Clients can invent their names.
 const MAX_POOLS: usize = 256;
 
 /// The parts of a node that are sampled.
 pub(crate) struct Sampler {
     pub(crate) recorder: Recorder,
-    pub(crate) work: Work,
+    pub(crate) scheduler: SchedulerHandle,
     pub(crate) disk: Arc<Disk>,
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) peers: Option<Arc<PeerTier>>,
@@ -45,7 +44,7 @@ struct Period {
     pools: BTreeMap<String, PoolRow>,
 }
 
-/// Values that only grow, at one moment.
+/// A snapshot of monotonic counters. A period's rows hold the difference between two.
 #[derive(Clone, Copy)]
 struct Counters {
     at: Instant,
@@ -64,14 +63,17 @@ impl Sampler {
 
     async fn run(self, stop: Stop) {
         let mut period = Period::new(self.counters());
-        let mut disk_use = self.disk_use();
+        let mut disk_activity = self.disk_activity();
         let sample = || async {
             sleep(SAMPLE_EVERY).await;
-            (self.work.own().await, self.work.scheduled_here().await.unwrap_or_default())
+            (
+                self.scheduler.local_work().await,
+                self.scheduler.snapshot_if_leader().await.unwrap_or_default(),
+            )
         };
         while let Some((own, snapshot)) = stop.until_requested(sample()).await {
-            let earlier_use = std::mem::replace(&mut disk_use, self.disk_use());
-            let is_active = earlier_use != disk_use
+            let earlier_use = std::mem::replace(&mut disk_activity, self.disk_activity());
+            let is_active = earlier_use != disk_activity
                 || own.busy_slots > 0
                 || own.accepted + snapshot.queued + snapshot.executing > 0;
             // An idle period ends before the first active sample, whose peaks would otherwise stand for an hour.
@@ -84,7 +86,7 @@ impl Sampler {
             period.add_pools(&snapshot);
         }
         if period.is_active
-            || disk_use != self.disk_use()
+            || disk_activity != self.disk_activity()
             || period.start.at.elapsed() >= ACTIVE_PERIOD
         {
             self.record(period);
@@ -92,7 +94,7 @@ impl Sampler {
     }
 
     /// Changes when a client or a peer uses the store.
-    fn disk_use(&self) -> [u64; 4] {
+    fn disk_activity(&self) -> [u64; 4] {
         let stats = self.disk.stats();
         [stats.hits, stats.misses, stats.evictions, stats.blobs]
     }
@@ -156,20 +158,20 @@ impl Sampler {
     }
 
     fn record_bucket(&self, start: &BucketStats, end: &BucketStats) {
-        let grown = |counter: fn(&BucketStats) -> u64| counter(end).saturating_sub(counter(start));
+        let delta = |counter: fn(&BucketStats) -> u64| counter(end).saturating_sub(counter(start));
         for (op, requests, bytes, errors) in [
-            ("get", grown(|stats| stats.get), grown(|stats| stats.bytes_in), 0),
+            ("get", delta(|stats| stats.get), delta(|stats| stats.bytes_in), 0),
             (
                 "put",
-                grown(|stats| stats.put + stats.part + stats.multipart),
-                grown(|stats| stats.bytes_out),
+                delta(|stats| stats.put + stats.part + stats.multipart),
+                delta(|stats| stats.bytes_out),
                 0,
             ),
-            ("head", grown(|stats| stats.head), 0, 0),
-            ("list", grown(|stats| stats.list), 0, 0),
-            ("copy", grown(|stats| stats.copy), 0, 0),
-            ("delete", grown(|stats| stats.delete), 0, 0),
-            ("fault", 0, 0, grown(|stats| stats.faults)),
+            ("head", delta(|stats| stats.head), 0, 0),
+            ("list", delta(|stats| stats.list), 0, 0),
+            ("copy", delta(|stats| stats.copy), 0, 0),
+            ("delete", delta(|stats| stats.delete), 0, 0),
+            ("fault", 0, 0, delta(|stats| stats.faults)),
         ] {
             if requests + bytes + errors > 0 {
                 self.recorder.record(TransferRow {
@@ -182,7 +184,7 @@ impl Sampler {
                 });
             }
         }
-        let entries = grown(|stats| stats.expired);
+        let entries = delta(|stats| stats.expired);
         if entries > 0 {
             self.recorder.record(EvictionRow {
                 tier: Tier::Bucket,

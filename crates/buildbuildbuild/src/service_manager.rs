@@ -8,13 +8,13 @@ use bbb_lifecycle::TaskGroup;
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 
-use crate::work::Work;
+use crate::scheduler_handle::SchedulerHandle;
 
-/// Reports that the start is over, and feeds the watchdog until `tasks` stops. An external worker has no `work`.
-pub(crate) fn ready(work: Option<Work>, tasks: &TaskGroup) {
+/// Reports that the start is over, and feeds the watchdog until `tasks` stops. An external worker has no `scheduler`.
+pub(crate) fn notify_ready(scheduler: Option<SchedulerHandle>, tasks: &TaskGroup) {
     notify(NotifyState::Ready);
     let mut timeout_us = 0;
-    if !sd_notify::watchdog_enabled(false, &mut timeout_us) {
+    if !sd_notify::watchdog_enabled(/* unset_env */ false, &mut timeout_us) {
         return;
     }
     let stop = tasks.stop();
@@ -22,8 +22,8 @@ pub(crate) fn ready(work: Option<Work>, tasks: &TaskGroup) {
         let feeding = async {
             loop {
                 // This answers only if the runtime and the task that holds the node's operations are alive.
-                if let Some(work) = &work {
-                    work.own().await;
+                if let Some(scheduler) = &scheduler {
+                    scheduler.local_work().await;
                 }
                 notify(NotifyState::Watchdog);
                 sleep(Duration::from_micros(timeout_us) / 4).await;
@@ -34,12 +34,12 @@ pub(crate) fn ready(work: Option<Work>, tasks: &TaskGroup) {
 }
 
 /// Reports that the drain has begun.
-pub(crate) fn stopping() {
+pub(crate) fn notify_stopping() {
     notify(NotifyState::Stopping);
 }
 
 fn notify(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(false, &[state]) {
+    if let Err(error) = sd_notify::notify(/* unset_env */ false, &[state]) {
         tracing::warn!(%error, "Failed to notify the service manager; it may restart the node. Check NOTIFY_SOCKET");
     }
 }

@@ -1,5 +1,4 @@
-//! Builds the routers of the node's port: gRPC services and HTTP pages for clients, and gRPC
-//! services for peers.
+//! Builds the routers of the node's port: gRPC services and HTTP routes for clients, and gRPC services for peers.
 
 mod tool_caches;
 
@@ -12,6 +11,7 @@ use bbb_assets::Assets;
 use bbb_bucket::Bucket;
 use bbb_digest::InstanceName;
 use bbb_disk::Disk;
+use bbb_distrust::Distrust;
 use bbb_grpc::{
     Budgets, Services,
     asset::Asset,
@@ -31,10 +31,9 @@ use bbb_worker_gateway::Gateway;
 
 use crate::{
     build_events::BuildEvents,
-    distrust::{self, Cutoff},
-    flags::{PagesMode, RequiredHeader, Settings, TlsFlags},
+    distrust,
+    flags::{RequiredHeader, Settings, TlsFlags, WebUiMode},
     forget,
-    groups::Groups,
     health::NodeHealth,
     identities,
     images::NodeImages,
@@ -44,15 +43,16 @@ use crate::{
     memory::MemorySplit,
     operator::NodeState,
     route_rules,
-    work::Work,
+    scheduler_handle::SchedulerHandle,
+    task_groups::TaskGroups,
 };
 
 /// The blob size limit with a bucket. It fits into S3's 10,000 parts at the default part size.
 const MAX_BUCKET_BLOB_BYTES: u64 = 64 << 30;
 
-/// The dependencies of the services.
+/// The running components from which the services and the web UI are built.
 #[derive(Clone, Copy)]
-pub(crate) struct Dependencies<'a> {
+pub(crate) struct ServiceDependencies<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) memory: MemorySplit,
     pub(crate) disk: &'a Arc<Disk>,
@@ -60,7 +60,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) tiers: Option<&'a Arc<Tiers>>,
     pub(crate) instances: &'a Arc<Instances>,
     pub(crate) member: &'a Arc<Member>,
-    pub(crate) work: &'a Work,
+    pub(crate) scheduler: &'a SchedulerHandle,
     pub(crate) offer: &'a WorkerOffer,
     pub(crate) health: &'a NodeHealth,
     pub(crate) tracker: &'a Tracker,
@@ -70,7 +70,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) images: &'a NodeImages,
     pub(crate) build_events: &'a BuildEvents,
     pub(crate) explainer: &'a bbb_misses::Explainer,
-    pub(crate) cutoff: &'a Arc<Cutoff>,
+    pub(crate) distrust: &'a Arc<Distrust>,
     pub(crate) audit: &'a Audit,
     pub(crate) identities: Option<&'a Arc<Identities>>,
     pub(crate) insight: &'a Insight,
@@ -78,8 +78,8 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) cluster: Option<(&'a Membership, &'a Arc<Tiers>)>,
 }
 
-impl Dependencies<'_> {
-    /// The way of clients and pages to the stores.
+impl ServiceDependencies<'_> {
+    /// Builds the [`Gate`], which checks the permissions of clients and of the web UI before they get a store.
     ///
     /// # Errors
     /// If `--required_header` is invalid.
@@ -99,7 +99,7 @@ impl Dependencies<'_> {
         gate: Gate,
         site: Option<Router>,
         client_tls: Option<Arc<ClientTls>>,
-        groups: &Groups,
+        groups: &TaskGroups,
     ) -> Port {
         let memory = self.memory;
         let budgets = Budgets::new(memory.requests_bytes, memory.uploads_bytes)
@@ -109,10 +109,10 @@ impl Dependencies<'_> {
         let tool_caches = tool_caches::start(self, gate.clone(), &budgets, &groups.recording);
         let routes = self.operator_routes(gate.clone(), calls.clone(), Arc::clone(&tool_caches));
         let clients = self
-            .clients(&budgets, gate.clone())
+            .client_services(&budgets, gate.clone())
             .with_service(self.gateway(gate, groups).into_server())
             .with_operator_routes(routes, route_rules::RULES)
-            .with_other_protocol(Arc::new(tool_caches::OnPort(tool_caches)))
+            .with_other_protocol(Arc::new(tool_caches::ToolCacheProtocol(tool_caches)))
             .with_site(site);
         let mut port = Port::new(memory.windows_bytes, clients)
             .with_metrics(calls)
@@ -123,23 +123,23 @@ impl Dependencies<'_> {
         if let Some((membership, tiers)) = self.cluster {
             // Other nodes upload nothing.
             let budgets = Budgets::new(memory.node_requests_bytes, 0);
-            let mut services = self.nodes(&budgets, membership, tiers);
-            if let Work::Cluster(dispatch) = self.work {
-                let work = Arc::clone(dispatch) as Arc<dyn bbb_node_rpc::work::Work>;
-                services = services.with_service(WorkService::new(work, &groups.scheduler));
+            let mut services = self.peer_services(&budgets, membership, tiers);
+            if let SchedulerHandle::Cluster(dispatch) = self.scheduler {
+                let scheduler = Arc::clone(dispatch) as Arc<dyn bbb_node_rpc::work::Work>;
+                services = services.with_service(WorkService::new(scheduler, &groups.scheduler));
             }
             port = port
                 .with_nodes(services, membership.server_tls())
-                .on_refused_node(membership.refusals_of_nodes());
+                .on_refused_node(membership.refused_peer_logger());
         }
         port
     }
 
     /// All services for clients.
-    fn clients(&self, budgets: &Budgets, gate: Gate) -> Services {
-        let Self { settings, work, logs, .. } = *self;
-        let dispatch = work.dispatch();
-        let execution = execution_settings(settings, work, self.identities);
+    fn client_services(&self, budgets: &Budgets, gate: Gate) -> Services {
+        let Self { settings, scheduler, logs, .. } = *self;
+        let dispatch = scheduler.dispatch();
+        let execution = execution_settings(settings, scheduler, self.identities);
         let for_clients = bbb_grpc::Settings {
             client_results: settings.client_results,
             exec_enabled: execution.enabled,
@@ -147,17 +147,17 @@ impl Dependencies<'_> {
             tracker: self.tracker.clone(),
         };
         let reuse = settings.actions.reuse.map(|mode| {
-            let stopped = Arc::clone(&self.cutoff.cold_tools);
-            Reuse::new(mode, Arc::clone(self.instances), Arc::clone(&dispatch), stopped)
+            let bans = Arc::clone(&self.distrust.shortcut_bans);
+            Reuse::new(mode, Arc::clone(self.instances), Arc::clone(&dispatch), bans)
         });
         let all = Arc::clone(&logs.all);
         Services::with_logs(for_clients, budgets, gate.clone(), all)
-            .with_health(self.health.health.clone())
+            .with_health(self.health.healthz.clone())
             .with_service(
                 Execution::new(gate.clone(), Arc::clone(&dispatch), execution)
                     .with_tracker(self.tracker.clone())
                     .with_reuse(reuse)
-                    .with_cache_state(Arc::clone(self.cutoff) as _)
+                    .with_cache_state(Arc::clone(self.distrust) as _)
                     .into_server(),
             )
             .with_service(Operations::new(gate.clone(), dispatch).into_server())
@@ -166,10 +166,10 @@ impl Dependencies<'_> {
     }
 
     /// The service for external workers.
-    fn gateway(&self, gate: Gate, groups: &Groups) -> Gateway {
+    fn gateway(&self, gate: Gate, groups: &TaskGroups) -> Gateway {
         Gateway {
             gate,
-            dispatch: self.work.dispatch(),
+            dispatch: self.scheduler.dispatch(),
             member: Arc::clone(self.member),
             images: Arc::clone(&self.images.shared),
             default_image: self.settings.images.default.clone(),
@@ -181,14 +181,19 @@ impl Dependencies<'_> {
     fn asset(&self, gate: Gate) -> Asset {
         let asset = Asset::new(gate, self.assets.clone(), self.settings.client_results);
         match self.cluster {
-            Some((membership, _)) => asset.with_forwarder(Arc::new(membership.share_assets())),
+            Some((membership, _)) => asset.with_forwarder(Arc::new(membership.asset_forwarder())),
             None => asset,
         }
     }
 
     /// All services for peers, including the check that they share the bucket and, under `/near`, reads from the local
     /// cache only.
-    fn nodes(&self, budgets: &Budgets, membership: &Membership, tiers: &Arc<Tiers>) -> Services {
+    fn peer_services(
+        &self,
+        budgets: &Budgets,
+        membership: &Membership,
+        tiers: &Arc<Tiers>,
+    ) -> Services {
         let Self { settings, disk, logs, .. } = *self;
         let max_blob_bytes = max_blob_bytes(settings);
         let instances = |store_of: Box<dyn Fn(&InstanceName) -> BackingStore + Send + Sync>| {
@@ -210,9 +215,7 @@ impl Dependencies<'_> {
         }));
         let shared = Gate::for_nodes(Arc::new(shared));
         let local_cache = Gate::for_nodes(Arc::new(local_cache));
-        // A batch that a peer asks of this owner holds reply memory while it waits for a holder's disk. With one budget
-        // for both, two nodes could wait for each other. Only this budget's share for replies is used, and that is as
-        // large as the share of `budgets` for gzip, which nodes do not send.
+        // A batch that a peer asks of this owner holds reply memory while it waits for the disk of a blob's location. With one budget for both, two nodes could wait for each other. Only this budget's share for replies is used, and that is as large as the share of `budgets` for gzip, which nodes do not send.
         let local_budgets = Budgets::new(self.memory.node_requests_bytes / 2, 0);
         let accepts_pushes = false;
         Services::for_nodes(
@@ -244,8 +247,8 @@ impl Dependencies<'_> {
             disk: Arc::clone(self.disk),
             bucket: self.bucket.cloned(),
             tiers: self.tiers.cloned(),
-            cluster: self.cluster.map(|(membership, _)| membership.shown()),
-            work: self.work.clone(),
+            cluster: self.cluster.map(|(membership, _)| membership.cluster_info()),
+            scheduler: self.scheduler.clone(),
             worker_metrics: self.images.metrics.clone(),
             calls,
             tool_caches,
@@ -256,10 +259,10 @@ impl Dependencies<'_> {
         };
         state
             .routes()
-            .merge(self.images.routes(gate.clone(), Arc::clone(self.cutoff)))
+            .merge(self.images.routes(gate.clone(), Arc::clone(self.distrust)))
             .merge(identities::routes(gate.clone(), settings))
-            .merge(distrust::routes(
-                Arc::clone(self.cutoff),
+            .merge(distrust::cutoff_routes(
+                Arc::clone(self.distrust),
                 self.audit.clone(),
                 settings.client_results,
             ))
@@ -276,15 +279,15 @@ impl Dependencies<'_> {
 /// How the node admits actions.
 pub(crate) fn execution_settings(
     settings: &Settings,
-    work: &Work,
+    scheduler: &SchedulerHandle,
     identities: Option<&Arc<Identities>>,
 ) -> ExecutionSettings {
     ExecutionSettings {
         action_timeout: settings.action_timeout,
         max_action_timeout: settings.max_action_timeout,
-        // In a cluster other nodes may have slots, and with such a policy external workers.
+        // A node without slots still accepts actions if other members or external workers can run them.
         enabled: settings.worker_slots > 0
-            || matches!(work, Work::Cluster(_))
+            || matches!(scheduler, SchedulerHandle::Cluster(_))
             || identities.is_some_and(|it| it.admits_workers()),
     }
 }
@@ -299,7 +302,7 @@ fn access_rules(settings: &Settings) -> anyhow::Result<AccessRules> {
         readers: headers(&flags.readers).context("--read_only_header")?,
         anonymous_reads: flags.anonymous_reads,
         certificate_writers: flags.certificate_writers.clone(),
-        open_pages: settings.pages.mode == PagesMode::Open,
+        open_pages: settings.web_ui.mode == WebUiMode::Open,
     })
 }
 

@@ -1,4 +1,4 @@
-//! The graceful stop of a node.
+//! The graceful shutdown of a node.
 //!
 //! Clients retry a refused connection for only a few seconds. So everything that can take long happens first, while the
 //! port still serves every call (the drain), and the port closes moments before the process exits.
@@ -14,7 +14,10 @@ use bbb_tiers::Tiers;
 use futures::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::{groups::Groups, membership::Membership, service_manager, work::Work};
+use crate::{
+    membership::Membership, scheduler_handle::SchedulerHandle, service_manager,
+    task_groups::TaskGroups,
+};
 
 /// How long a group of tasks has to stop once nothing needs it any more.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
@@ -30,18 +33,18 @@ const MAX_STALL: Duration = Duration::from_secs(20);
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// Longer than [`POLL_EVERY`], because each answer lists all workers.
-const ASK_SCHEDULER_EVERY: Duration = Duration::from_secs(1);
+const POLL_SCHEDULER_EVERY: Duration = Duration::from_secs(1);
 
 /// The parts of a running node that take part in its stop.
 pub(crate) struct Shutdown<'a> {
-    pub(crate) groups: &'a Groups,
+    pub(crate) groups: &'a TaskGroups,
     pub(crate) membership: Option<&'a Membership>,
     pub(crate) tiers: Option<&'a Arc<Tiers>>,
-    pub(crate) work: &'a Work,
+    pub(crate) scheduler: &'a SchedulerHandle,
     pub(crate) health: Health,
     pub(crate) port: Drain,
     pub(crate) drain_timeout: Duration,
-    /// As of the start of the drain. Any other node can serve them.
+    /// Whether the cluster had external workers when the drain began. They can reconnect to any other node.
     pub(crate) has_external_workers: OnceLock<bool>,
 }
 
@@ -71,10 +74,10 @@ impl Shutdown<'_> {
     /// Announces the stop and finishes the work in progress. New actions go to other nodes or stay queued.
     async fn drain(&self, deadline: Instant) {
         self.health.set(HealthState::Stopping);
-        service_manager::stopping();
+        service_manager::notify_stopping();
         if let Some(membership) = self.membership {
-            // Asked while this node may still schedule, because its successor starts without workers.
-            let has_external = timeout(MIN_GRACE, self.work.has_external_workers()).await;
+            // Check this before the failover, because a new leader starts without workers.
+            let has_external = timeout(MIN_GRACE, self.scheduler.has_external_workers()).await;
             self.has_external_workers.get_or_init(|| has_external.unwrap_or(false));
             membership.set_leaving();
         }
@@ -102,7 +105,7 @@ impl Shutdown<'_> {
         tokio::select! {
             _ = timeout_at(deadline, self.port.finish_operations()) => {}
             () = poll_until(|| !self.has_other_workers()) => {}
-            // Some may suit only this node's worker, and fail unless it is back soon.
+            // Some operations may suit only this node's worker, and fail unless it is back soon.
             () = worker_stopped.then(|_| self.actions_stranded()) => {}
         }
     }
@@ -110,8 +113,8 @@ impl Shutdown<'_> {
     /// Resolves after `MAX_STALL` at the earliest, when no worker can run some queued action.
     async fn actions_stranded(&self) {
         sleep(MAX_STALL).await;
-        while !self.work.has_stranded_actions().await {
-            sleep(ASK_SCHEDULER_EVERY).await;
+        while !self.scheduler.has_stranded_actions().await {
+            sleep(POLL_SCHEDULER_EVERY).await;
         }
     }
 
@@ -130,7 +133,7 @@ impl Shutdown<'_> {
     /// That is after `MAX_STALL`, while this node has unfinished operations and no other node has a worker.
     async fn queue_stalled(&self) {
         sleep(MAX_STALL).await;
-        while self.has_other_workers() || self.work.own().await.accepted == 0 {
+        while self.has_other_workers() || self.scheduler.local_work().await.accepted == 0 {
             sleep(POLL_EVERY).await;
         }
     }
@@ -145,7 +148,7 @@ impl Shutdown<'_> {
             &groups.assets,
             &groups.scheduler,
             &groups.cleaning,
-            &groups.event_upkeep,
+            &groups.event_maintenance,
             &groups.tiers,
         ] {
             group.shut_down(time_left(deadline).max(MIN_GRACE)).await;

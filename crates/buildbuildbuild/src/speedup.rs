@@ -1,4 +1,4 @@
-//! Variables that shorten the node's long waits, so that end-to-end tests need not sit through them.
+//! Environment variables that shorten the node's long waits, so that end-to-end tests need not sit through them.
 
 use std::time::Duration;
 

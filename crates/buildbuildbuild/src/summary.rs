@@ -9,10 +9,10 @@ use std::net::SocketAddr;
 use bbb_bucket::PROMISE_WITH_LIMIT;
 
 pub use actions::WorkerCapabilities;
-pub(crate) use actions::{KILL_SINGLE_PROCESSES, PROVIDE_FUSE, sandbox_remedy};
+pub(crate) use actions::{FUSE_REMEDY, OOM_GROUP_REMEDY, sandbox_remedy};
 
-use crate::exposure::{open_cluster, open_executor, unreachable_port};
-use crate::flags::{BucketFlags, ClusterFlags, PagesMode, Settings, format_bytes, format_duration};
+use crate::exposure::{open_cluster_warning, open_executor_warning, unreachable_port_warning};
+use crate::flags::{BucketFlags, ClusterFlags, Settings, WebUiMode, format_bytes, format_duration};
 
 /// The last line of an unoptimized build's summary.
 const DEBUG_BUILD: &str = "this is a debug build: good for trying out, but not for measuring; \
@@ -29,7 +29,7 @@ pub struct Summary {
 
 /// The addresses that a node actually bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bound {
+pub struct BoundAddresses {
     /// The TCP address.
     pub port: SocketAddr,
     /// The gossip address, in a cluster.
@@ -39,7 +39,7 @@ pub struct Bound {
 /// Builds the startup summary. `capabilities` is set if the node runs actions.
 pub fn summary(
     settings: &Settings,
-    bound: Bound,
+    bound: BoundAddresses,
     capabilities: Option<&WorkerCapabilities>,
 ) -> Summary {
     let slots = settings.worker_slots;
@@ -55,11 +55,13 @@ pub fn summary(
             settings.cores, settings.cores
         ));
     }
-    lines.extend(pages_line(settings, bound.port));
+    lines.extend(web_ui_line(settings, bound.port));
     lines.extend(last_lines(settings));
-    let mut warnings = Vec::from_iter(open_executor(settings, bound.port));
-    warnings.extend(cluster.and_then(|(cluster, gossip)| open_cluster(settings, cluster, gossip)));
-    warnings.extend(cluster.and_then(|(cluster, _)| unreachable_port(cluster, bound.port)));
+    let mut warnings = Vec::from_iter(open_executor_warning(settings, bound.port));
+    warnings.extend(
+        cluster.and_then(|(cluster, gossip)| open_cluster_warning(settings, cluster, gossip)),
+    );
+    warnings.extend(cluster.and_then(|(cluster, _)| unreachable_port_warning(cluster, bound.port)));
     Summary { lines, warnings }
 }
 
@@ -122,15 +124,15 @@ fn client_line(settings: &Settings, bound: SocketAddr) -> String {
     )
 }
 
-/// Where the pages are, and the flags that put a build on them.
-fn pages_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
-    let url = settings.pages_url(bound);
+/// The URL of the web UI, and the Bazel flags that make a build appear there.
+fn web_ui_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
+    let url = settings.web_ui_url(bound);
     let backend = settings.grpc_url(bound);
     let header = settings
         .access
         .client_header()
         .map_or(String::new(), |(name, value)| format!(" --bes_header={name}=<{value}>"));
-    (settings.pages.mode != PagesMode::Off).then(|| {
+    (settings.web_ui.mode != WebUiMode::Off).then(|| {
         format!("shows builds at {url}/ if you add: --bes_backend={backend} --bes_results_url={url}/i/{header}")
     })
 }
@@ -150,7 +152,7 @@ fn cluster_line(cluster: &ClusterFlags, gossip: SocketAddr, port: SocketAddr) ->
     )
 }
 
-/// Where everything is kept, and for how long.
+/// The bucket and its retention.
 fn bucket_line(bucket: &BucketFlags) -> String {
     // Another node's longer --expire_after wins.
     let how_long = match (bucket.expire_after, bucket.size_bytes) {
@@ -190,7 +192,7 @@ mod tests {
             ..flags
         };
         let gossip = flags.bucket.as_ref().map(|_| "10.1.2.3:7946".parse().unwrap());
-        let bound = Bound { port: bound.parse().unwrap(), gossip };
+        let bound = BoundAddresses { port: bound.parse().unwrap(), gossip };
         summary(&Settings::resolve(&flags, &machine).unwrap(), bound, None)
     }
 

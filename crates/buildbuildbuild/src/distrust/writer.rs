@@ -1,8 +1,6 @@
-//! The route `/distrust/writer`, for the identity, scope or node in its query: PUT distrusts what that writer wrote
-//! before the time in the body, DELETE trusts it again, and GET changes nothing. Each lists the builds that used its results,
-//! or says that the name matches nothing.
-
-use std::time::{Duration, UNIX_EPOCH};
+//! The route `/distrust/writer`, which turns the results of one identity, scope or node into cache misses, for example after a token has leaked.
+//!
+//! PUT distrusts the writer's results from before the time in the body, DELETE trusts them again, and GET changes nothing. Each response lists the builds that got cache hits from the writer, or warns that the name matches nothing.
 
 use axum::{
     Router,
@@ -10,14 +8,14 @@ use axum::{
     http::{Extensions, HeaderMap, Method, StatusCode},
     routing::get,
 };
-use bbb_access::{Distrusted, Gate, WriterKind};
+use bbb_access::{Gate, WriterKind};
+use bbb_distrust::{cutoff_time, describe_writer};
 use bbb_row_index::{Index, sql_literal};
 use bbb_rows::AuditEvent;
 
-use super::routes::parse_body;
+use super::cutoff::parse_body;
 use crate::{
-    cutoff_time,
-    identities::{Refusal, identities, refusal},
+    identities::{HttpError, http_error, identities},
     route_rules::caller,
 };
 
@@ -30,11 +28,6 @@ pub(crate) fn routes(gate: Gate, index: Index) -> Router {
         .with_state((gate, index))
 }
 
-pub(super) fn describe(Distrusted { kind, name, before_ns }: &Distrusted) -> String {
-    let before = cutoff_time::format(UNIX_EPOCH + Duration::from_nanos(*before_ns));
-    format!("Results that the {kind} {name:?} wrote before {before} are cache misses.")
-}
-
 async fn handle(
     State((gate, index)): State<(Gate, Index)>,
     method: Method,
@@ -42,9 +35,9 @@ async fn handle(
     extensions: Extensions,
     Query(query): Query<Vec<(String, String)>>,
     body: String,
-) -> Result<String, Refusal> {
+) -> Result<String, HttpError> {
     let identities = identities(&gate)?;
-    let (kind, typed) = writer(&query)?;
+    let (kind, typed) = parse_writer(&query)?;
     let is_identity = kind == WriterKind::Identity;
     let entry = |name: &str| {
         identities.writers().all().into_iter().find(|it| it.kind == kind && it.name == name)
@@ -55,7 +48,7 @@ async fn handle(
     let is_known = async || {
         is_identity && identities.has_token_of(name) || !is_unrecorded(&index, kind, name).await
     };
-    // Records can be incomplete, so a full name is stored in any case. A guess at what was meant is not.
+    // Recorded rows can be incomplete, so an unknown name is accepted if it was typed in full. A name that `full_name` has completed must be known.
     if before.is_some() && name != typed && !is_known().await {
         let what = format!(
             "{typed:?} matches no token and no recorded identity. Nothing was changed. \
@@ -64,7 +57,7 @@ async fn handle(
         return Err((StatusCode::BAD_REQUEST, what));
     }
     if !method.is_safe() {
-        identities.distrust(kind, name, before).await.map_err(refusal)?;
+        identities.distrust(kind, name, before).await.map_err(http_error)?;
         let change = before
             .map_or("withdrawn".to_owned(), |it| format!("before {}", cutoff_time::format(it)));
         let detail = format!("the {kind} {name}, {change}");
@@ -72,9 +65,9 @@ async fn handle(
     }
     let state = entry(name)
         .as_ref()
-        .map_or_else(|| format!("The {kind} {name:?} has no cutoff of its own."), describe);
+        .map_or_else(|| format!("The {kind} {name:?} has no cutoff of its own."), describe_writer);
     let others = if method.is_safe() { "" } else { " Other nodes follow within 10 s." };
-    let users = match users(&index, kind, name).await {
+    let users = match affected_builds(&index, kind, name).await {
         (false, _) if !is_known().await => format!(
             "Warning: the name matches nothing that is recorded, so check the spelling of the {kind}. \
              Records take some seconds to arrive, old ones are not searched, and --insight_keep=0 keeps none.\n"
@@ -84,15 +77,15 @@ async fn handle(
     Ok(format!("{state}{others}\n{users}"))
 }
 
-fn writer(query: &[(String, String)]) -> Result<(WriterKind, &str), Refusal> {
+fn parse_writer(query: &[(String, String)]) -> Result<(WriterKind, &str), HttpError> {
     let named = |(kind, name): &'_ (String, String)| {
-        let kind = WriterKind::NAMED.into_iter().find(|(word, _)| word == kind)?.1;
+        let (_, kind) = WriterKind::NAMED.into_iter().find(|(key, _)| key == kind)?;
         let is_valid =
             (1..=MAX_NAME_BYTES).contains(&name.trim().len()) && !name.contains(char::is_control);
         is_valid.then_some(kind)
     };
     match query {
-        [only] => named(only).map(|kind| (kind, only.1.trim())),
+        [only @ (_, name)] => named(only).map(|kind| (kind, name.trim())),
         _ => None,
     }
     .ok_or((
@@ -102,7 +95,7 @@ fn writer(query: &[(String, String)]) -> Result<(WriterKind, &str), Refusal> {
 }
 
 /// The SQL condition that `column` matches `name`, which may end in `*`.
-fn matching(column: &str, name: &str) -> String {
+fn name_condition(column: &str, name: &str) -> String {
     match name.strip_suffix('*') {
         Some(start) => format!("{column} != '' AND instr({column}, {}) = 1", sql_literal(start)),
         None => format!("{column} = {}", sql_literal(name)),
@@ -118,23 +111,24 @@ const fn writer_column(kind: WriterKind) -> &'static str {
     }
 }
 
-/// Whether the records were searched, and have no such name.
+/// Whether no row of the row index has this name. False if the query fails.
 async fn is_unrecorded(index: &Index, kind: WriterKind, name: &str) -> bool {
-    let places: &[_] = match kind {
+    let columns: &[_] = match kind {
         WriterKind::Identity => &[("actions", "identity"), ("tool_caches", "identity")],
         WriterKind::Scope => &[("actions", "scope")],
         WriterKind::Node => &[("actions", "node"), ("actions", "worker"), ("audit", "node")],
     };
-    let places = places.iter().copied().chain([("actions", writer_column(kind))]);
-    let selects = places
-        .map(|(table, column)| format!("SELECT 1 FROM {table} WHERE {}", matching(column, name)));
+    let columns = columns.iter().copied().chain([("actions", writer_column(kind))]);
+    let selects = columns.map(|(table, column)| {
+        format!("SELECT 1 FROM {table} WHERE {}", name_condition(column, name))
+    });
     let sql = selects.collect::<Vec<_>>().join(" UNION ALL ") + " LIMIT 1";
     index.sql(&sql).await.is_ok_and(|answer| answer.rows.is_empty())
 }
 
 /// Whether any build got cache hits from a writer, and lines about those builds.
-async fn users(index: &Index, kind: WriterKind, name: &str) -> (bool, String) {
-    let condition = matching(writer_column(kind), name);
+async fn affected_builds(index: &Index, kind: WriterKind, name: &str) -> (bool, String) {
+    let condition = name_condition(writer_column(kind), name);
     let sql = format!(
         "SELECT invocation, identity, count(*) FROM actions WHERE outcome = 'hit' AND {condition}
          GROUP BY 1, 2 ORDER BY max(ts) DESC"

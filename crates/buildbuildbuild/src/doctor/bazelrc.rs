@@ -51,7 +51,7 @@ pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
         check.warning(
             "--bes_backend is set without --bes_results_url",
             "Bazel prints no link to the build's page.",
-            format!("Add: build --bes_results_url={}/i/", settings.pages_url(settings.listen)),
+            format!("Add: build --bes_results_url={}/i/", settings.web_ui_url(settings.listen)),
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The checks of `doctor` for the bucket: its permissions, lifecycle rules, versioning, speed and clock.
+//! The checks of `doctor` for the bucket: its permissions, lifecycle rules, versioning, latency, throughput and clock.
 
 use std::time::Duration;
 
@@ -6,17 +6,15 @@ use bbb_bucket::{
     BucketSettings, RetentionFinding, RetentionKind,
     inspection::{Inspection, inspect},
 };
+use bbb_distrust::EXEC_ROOT_SETTING;
 use bbb_html::format::duration;
 use bbb_sync::with_causes;
 
 use super::{
-    exec_root::FoundCache,
+    exec_root::ExecRootState,
     finding::{Check, Findings},
 };
-use crate::{
-    exec_root,
-    flags::{BucketFlags, format_bytes},
-};
+use crate::flags::{BucketFlags, format_bytes};
 
 const MAX_LATENCY: Duration = Duration::from_millis(100);
 const MIN_BYTES_PER_S: f64 = 10e6;
@@ -24,10 +22,10 @@ const MIN_BYTES_PER_S: f64 = 10e6;
 const MAX_CLOCK_OFFSET_S: f64 = 30.0;
 
 /// Returns `None` if the bucket cannot be read.
-pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) -> Option<FoundCache> {
-    let mut check = findings.of("bucket");
+pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) -> Option<ExecRootState> {
+    let mut check = findings.for_check("bucket");
     let cloud = flags.location.cloud();
-    let settings = BucketSettings { initial_setting: Some(exec_root::SETTING), ..flags.settings() };
+    let settings = BucketSettings { initial_setting: Some(EXEC_ROOT_SETTING), ..flags.settings() };
     let found = match inspect(&settings).await {
         Ok(found) => found,
         Err(error) => {
@@ -66,11 +64,11 @@ pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) -> Optio
     if let Some(retention) = &found.retention {
         report_retention(&mut check, retention);
     }
-    report_speed(check, &found);
+    report_latency_and_throughput(check, &found);
     if let Some(ahead_s) = found.clock_ahead_s {
-        report_clock(findings.of("clock"), ahead_s, "the bucket");
+        report_clock(findings.for_check("clock"), ahead_s, "the bucket");
     }
-    let cache = FoundCache { is_new: found.is_new, lacks_setting: found.lacks_initial_setting };
+    let cache = ExecRootState { is_new: found.is_new, lacks_setting: found.lacks_initial_setting };
     found.refusals.is_empty().then_some(cache)
 }
 
@@ -88,7 +86,7 @@ fn report_retention(check: &mut Check<'_>, found: &[RetentionFinding]) {
     }
 }
 
-fn report_speed(mut check: Check<'_>, found: &Inspection) {
+fn report_latency_and_throughput(mut check: Check<'_>, found: &Inspection) {
     let Some((latency, (up, down))) = found.latency.zip(found.throughput) else { return };
     let speed = format!(
         "a request takes {}; one upload runs at {}/s, one download at {}/s",

@@ -1,12 +1,11 @@
-//! The checks of `doctor` for whether systemd's `EnvironmentFile=` reads the file of `--config` as the node does, and
-//! whether the cache can hold a build.
+//! Two checks of `doctor`: that systemd's `EnvironmentFile=` would parse the `--config` file as the node does, and that `--cache_size` can hold a build.
 
 use std::{collections::BTreeMap, path::Path};
 
 use bbb_textfile::{Assignment, SystemdVariable, assignments, decode, systemd_variables};
 
 use super::finding::Check;
-use crate::flags::{Flags, Settings, format_bytes, is_for_libraries, read_bytes, variable_of};
+use crate::flags::{Flags, Settings, format_bytes, is_library_variable, read_bytes, variable_of};
 
 /// Where distributions keep the files that units name in `EnvironmentFile=`.
 const SERVICE_FOLDERS: [&str; 2] = ["/etc/default", "/etc/sysconfig"];
@@ -14,15 +13,14 @@ const SERVICE_FOLDERS: [&str; 2] = ["/etc/default", "/etc/sysconfig"];
 /// Without a bucket, a smaller cache does not hold the outputs of an ordinary build.
 const MIN_CACHE_BYTES: u64 = 1 << 30;
 
-/// A line that the service does not get as it is written, and how to write it instead. Neither has a value, which may
-/// be a secret.
+/// A line that the service does not get as it is written, and how to write it instead. Neither text quotes the value, which may be a secret.
 #[derive(Debug)]
 struct Difference {
     what: String,
     fix: String,
 }
 
-/// Differences are errors in the service's file, and warnings in another file with `BBB_` names, which may become it.
+/// Differences are errors in the service's file, and warnings in another file with `BBB_` names, which may be installed for the service later.
 pub(super) fn check_file(mut check: Check<'_>, flags: &Flags) {
     let Some(path) = &flags.config else { return };
     let Ok(bytes) = read_bytes(path) else { return };
@@ -74,13 +72,13 @@ fn difference(
     Assignment { line, name, value }: Assignment<'_>,
     variables: &BTreeMap<String, SystemdVariable>,
 ) -> Option<Difference> {
-    let correct_name = if is_for_libraries(name) {
+    let correct_name = if is_library_variable(name) {
         name.to_owned()
     } else {
         let flag = name.strip_prefix("BBB_").unwrap_or(name);
         variable_of(&flag.trim_start_matches('-').replace('-', "_"))
     };
-    let is_read = is_for_libraries(name) || name.starts_with("BBB_");
+    let is_read = is_library_variable(name) || name.starts_with("BBB_");
     let (what, fix) = match variables.get(name).filter(|_| is_read) {
         Some(found) if Some(found.value.trim()) == value.map(str::trim) => return None,
         Some(found) if found.line == line => (

@@ -1,32 +1,31 @@
-//! The check of `doctor` for the exec root of the cache.
+//! The check of `doctor` for the path at which actions see their inputs. It warns about a cache that still uses `/build`, and reports an `--exec_root` that contradicts the cache's stored setting.
 
 use bbb_disk::Disk;
+use bbb_distrust::{EXEC_ROOT_SETTING_NAME, ExecRootChoice};
 use bbb_sandbox::{DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT};
 
 use super::finding::Check;
-use crate::{
-    exec_root::{ExecRootChoice, SETTING},
-    flags::Settings,
-};
+use crate::flags::Settings;
 
-/// What a cache says about its exec root.
+/// The facts about a bucket or `--cache_dir` that decide its exec root.
 #[derive(Clone, Copy)]
-pub(super) struct FoundCache {
+pub(super) struct ExecRootState {
     pub(super) is_new: bool,
+    /// Whether no exec root is stored, which means `/build` for an existing cache.
     pub(super) lacks_setting: bool,
 }
 
-impl FoundCache {
+impl ExecRootState {
     /// The cache of a node without a bucket.
     pub(super) fn on_disk(Settings { cache_dir, .. }: &Settings) -> Self {
         Self {
             is_new: !Disk::exists(cache_dir),
-            lacks_setting: !cache_dir.join(SETTING.0).exists(),
+            lacks_setting: !cache_dir.join(EXEC_ROOT_SETTING_NAME).exists(),
         }
     }
 }
 
-pub(super) fn check(mut check: Check<'_>, cache: FoundCache, settings: &Settings) {
+pub(super) fn check(mut check: Check<'_>, cache: ExecRootState, settings: &Settings) {
     let choice = settings.actions.exec_root.or(cache.is_new.then_some(ExecRootChoice::Unique));
     if !cache.lacks_setting && choice == Some(ExecRootChoice::Build) {
         check.error(

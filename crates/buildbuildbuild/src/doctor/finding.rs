@@ -1,5 +1,4 @@
-//! The findings of `doctor`, as text and as JSON. A *finding* is the outcome of one check; a warning or an error comes
-//! with its consequence and its fix.
+//! Collects the results of `doctor`'s checks, and prints them as text or JSON. A warning or an error comes with its consequence and its fix.
 
 use std::fmt::{self, Display};
 
@@ -37,7 +36,7 @@ pub(super) struct Check<'a> {
 }
 
 impl Findings {
-    pub(super) const fn of(&mut self, name: &'static str) -> Check<'_> {
+    pub(super) const fn for_check(&mut self, name: &'static str) -> Check<'_> {
         Check { name, findings: &mut self.0 }
     }
 

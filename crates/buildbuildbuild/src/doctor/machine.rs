@@ -18,13 +18,13 @@ use crate::{
     flags::{Settings, format_bytes, free_bytes},
     namespaces::NamespaceRefusal,
     open_files,
-    summary::{KILL_SINGLE_PROCESSES, PROVIDE_FUSE, sandbox_remedy},
+    summary::{FUSE_REMEDY, OOM_GROUP_REMEDY, sandbox_remedy},
 };
 
 /// More slots for each core than this only make actions wait for the processor.
 const MAX_SLOTS_PER_CORE: usize = 4;
 const MIN_FREE_BYTES: u64 = 2 << 30;
-const WRITTEN_MIB: usize = 64;
+const SPEED_TEST_MIB: usize = 64;
 const MIN_WRITE_BYTES_PER_S: f64 = 30e6;
 /// The values of `f_type` in statfs(2) for NFS, SMB, SMB2 and FUSE.
 const REMOTE_FILE_SYSTEMS: [u32; 4] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x6573_5546];
@@ -105,7 +105,7 @@ pub(super) fn check_disk(mut check: Check<'_>, settings: &Settings) {
 }
 
 pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, unit: Option<&Unit>) {
-    // The check of the disk reports a failure of this.
+    // `check_disk` has already reported an unwritable folder.
     let Ok(scratch) = scratch_folder(&settings.cache_dir) else { return };
     match bbb_sandbox::start(settings.sandbox_config(scratch.path())).await {
         Ok(sandbox) => {
@@ -113,13 +113,13 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
             report_limits(&mut check, sandbox.probe(), unit);
             report_network(&mut check, sandbox.probe(), settings.sandbox_network);
             report_bridge(&mut check, &sandbox).await;
-            if let Some(flags) = settings.actions.layer_flags() {
+            if let Some(flags) = settings.actions.fuse_layer_flags() {
                 match bbb_input_layer::trial(&sandbox).await {
                     Ok(()) => check.ok(format!("the FUSE layer of {flags} works")),
                     Err(why) => check.warning(
                         format!("the FUSE layer of {flags} is unavailable: {why}"),
                         "Actions run here, but their results are not reused, and all their inputs are fetched.",
-                        PROVIDE_FUSE,
+                        FUSE_REMEDY,
                     ),
                 }
             }
@@ -149,7 +149,7 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
         check.warning(
             cause,
             "If actions exhaust the memory, the node and all its actions are killed.",
-            KILL_SINGLE_PROCESSES,
+            OOM_GROUP_REMEDY,
         );
     }
     let _ = bbb_sandbox::remove_tree(scratch.path());
@@ -244,14 +244,14 @@ fn scratch_folder(cache_dir: &Path) -> io::Result<TempDir> {
     TempDir::with_prefix_in(".doctor-", existing)
 }
 
-/// In bytes per second, with the sync.
+/// Measures the write throughput in bytes per second, including `fsync`.
 fn write_speed(folder: &Path) -> io::Result<f64> {
     let mut mib = vec![0_u8; 1 << 20];
     // Some file systems compress.
     rand::fill(&mut mib[..]);
     let began = Instant::now();
     let mut file = File::create(folder.join("speed"))?;
-    (0..WRITTEN_MIB).try_for_each(|_| file.write_all(&mib))?;
+    (0..SPEED_TEST_MIB).try_for_each(|_| file.write_all(&mib))?;
     file.sync_all()?;
-    Ok((WRITTEN_MIB << 20) as f64 / began.elapsed().as_secs_f64())
+    Ok((SPEED_TEST_MIB << 20) as f64 / began.elapsed().as_secs_f64())
 }

@@ -30,26 +30,26 @@ const MAX_PEERS: usize = 20;
 
 /// The part of a running node's `/cluster` that matters here.
 #[derive(Deserialize)]
-pub(super) struct ClusterPage {
-    node: PageNode,
-    members: Vec<PageMember>,
-    /// Earlier releases have none.
+pub(super) struct ClusterResponse {
+    node: ReportedNode,
+    members: Vec<ReportedMember>,
+    /// Earlier releases omit this key.
     #[serde(default)]
-    findings: Vec<PageFinding>,
+    findings: Vec<ReportedFinding>,
     /// By how many seconds this machine's clock is ahead of the node's.
     #[serde(skip)]
     clock_ahead_s: Option<f64>,
 }
 
 #[derive(Deserialize)]
-struct PageNode {
+struct ReportedNode {
     name: String,
     health: Option<String>,
     problem: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct PageFinding {
+struct ReportedFinding {
     severity: String,
     title: String,
     cause: Option<String>,
@@ -57,23 +57,26 @@ struct PageFinding {
 }
 
 #[derive(Deserialize)]
-struct PageMember {
+struct ReportedMember {
     name: String,
     address: String,
 }
 
-impl ClusterPage {
+impl ClusterResponse {
     fn lists(&self, other: &Self) -> bool {
         self.members.iter().any(|member| member.name == other.node.name)
     }
 }
 
-/// Returns the page of the node if it is running.
-pub(super) async fn check_ports(mut check: Check<'_>, settings: &Settings) -> Option<ClusterPage> {
+/// Checks that the node's ports are free. If the node is already running, returns its `/cluster`.
+pub(super) async fn check_ports(
+    mut check: Check<'_>,
+    settings: &Settings,
+) -> Option<ClusterResponse> {
     let address = settings.listen;
     let bound = bind_socket(address).map(drop);
     if bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
-        if let Some(page) = cluster_page(settings, &address.to_string()).await {
+        if let Some(page) = fetch_cluster(settings, &address.to_string()).await {
             report_health(check, address, &page);
             return Some(page);
         }
@@ -85,13 +88,13 @@ pub(super) async fn check_ports(mut check: Check<'_>, settings: &Settings) -> Op
         }
     }
     report_bind(&mut check, bound, address, "--listen and --port");
-    if let Some(address) = settings.pages.listen {
+    if let Some(address) = settings.web_ui.listen {
         report_bind(&mut check, bind_socket(address).map(drop), address, "--pages_listen");
     }
     if let Some(cluster) = &settings.cluster {
         let bound = UdpSocket::bind(cluster.bind).map(drop);
         report_bind(&mut check, bound, cluster.bind, "--bind_host and --bind_port");
-        if let Some(problem) = exposure::unreachable_port(cluster, address) {
+        if let Some(problem) = exposure::unreachable_port_warning(cluster, address) {
             let fix = "Set --listen to the advertised address, or to 0.0.0.0.";
             check.error(problem, "Other nodes do not admit this one.", fix);
         }
@@ -113,7 +116,7 @@ fn report_bind(check: &mut Check<'_>, bound: io::Result<()>, address: SocketAddr
     );
 }
 
-fn report_health(mut check: Check<'_>, address: SocketAddr, page: &ClusterPage) {
+fn report_health(mut check: Check<'_>, address: SocketAddr, page: &ClusterResponse) {
     let node = &page.node;
     let running = format!("the node {} runs at {address}", node.name);
     // If the page has findings, `check_health` reports those instead of the state.
@@ -131,8 +134,8 @@ fn report_health(mut check: Check<'_>, address: SocketAddr, page: &ClusterPage) 
 }
 
 /// Repeats the findings of the running node and its cluster.
-pub(super) fn check_health(mut check: Check<'_>, page: &ClusterPage) {
-    for PageFinding { severity, title, cause, remedy } in &page.findings {
+pub(super) fn check_health(mut check: Check<'_>, page: &ClusterResponse) {
+    for ReportedFinding { severity, title, cause, remedy } in &page.findings {
         let cause =
             cause.as_deref().unwrap_or("`status` on a node that reports it has the details.");
         if severity == "critical" {
@@ -149,7 +152,7 @@ pub(super) async fn check_peers(
     settings: &Settings,
     cluster: &ClusterFlags,
     named: &[HostPort],
-    running: Option<&ClusterPage>,
+    running: Option<&ClusterResponse>,
 ) {
     let members =
         running.iter().flat_map(|page| page.members.iter().filter(|it| it.name != page.node.name));
@@ -163,7 +166,7 @@ pub(super) async fn check_peers(
     peers.dedup();
     peers.truncate(MAX_PEERS);
     if cluster.join.is_empty() && cluster.autojoin_udp.is_empty() && cluster.autojoin_s3.is_none() {
-        findings.of("peers").warning(
+        findings.for_check("peers").warning(
             "this node does not look for other nodes",
             "It stays alone unless another node names it in --join.",
             "Add --autojoin_s3=members, or --join=HOST:7946.",
@@ -174,7 +177,7 @@ pub(super) async fn check_peers(
         Ok(tls) => tls,
         Err(error) => {
             let fix = "Make a key with `openssl rand -base64 32`.";
-            return findings.of("peers").error(
+            return findings.for_check("peers").error(
                 format!("{error:#}"),
                 "The node does not start.",
                 fix,
@@ -189,10 +192,10 @@ pub(super) async fn check_peers(
 
 enum PeerProbe {
     Unreachable(io::Error),
-    /// The TLS handshake between nodes failed, for this reason.
-    Foreign(String),
-    /// It has this cluster's key. Its page may be closed to the doctor.
-    Trusted(Option<ClusterPage>),
+    /// The mTLS handshake between nodes failed, for this reason.
+    HandshakeFailed(String),
+    /// The peer has this cluster's key. `None` if `doctor` cannot read the peer's `/cluster`.
+    Trusted(Option<ClusterResponse>),
 }
 
 async fn probe_peer(settings: &Settings, tls: &NodeTls, peer: &str) -> PeerProbe {
@@ -203,8 +206,8 @@ async fn probe_peer(settings: &Settings, tls: &NodeTls, peer: &str) -> PeerProbe
     match with_timeout(TlsConnector::from(tls.client()).connect(NodeTls::server_name(), stream))
         .await
     {
-        Ok(_) => PeerProbe::Trusted(cluster_page(settings, peer).await),
-        Err(error) => PeerProbe::Foreign(tls.explain(&error)),
+        Ok(_) => PeerProbe::Trusted(fetch_cluster(settings, peer).await),
+        Err(error) => PeerProbe::HandshakeFailed(tls.explain(&error)),
     }
 }
 
@@ -212,22 +215,22 @@ fn report_peer(
     findings: &mut Findings,
     peer: &str,
     probe: PeerProbe,
-    running: Option<&ClusterPage>,
+    running: Option<&ClusterResponse>,
 ) {
-    let mut check = findings.of("peers");
+    let mut check = findings.for_check("peers");
     let consequence = "The two nodes do not share their cache and their work.";
     let page = match probe {
         PeerProbe::Unreachable(error) => {
             let fix = "Start that node, and allow TCP to its --port. If that differs from this node's, give it as --peer.";
             return check.warning(format!("cannot connect to {peer}: {error}"), consequence, fix);
         }
-        PeerProbe::Foreign(why) => {
+        PeerProbe::HandshakeFailed(why) => {
             let fix = "Give both the same --bucket, --cluster_name and --secret_key.";
             return check.error(format!("{peer} {why}"), consequence, fix);
         }
         PeerProbe::Trusted(page) => page,
     };
-    match running.zip(page.as_ref()).map(|(own, its)| (own.lists(its), its.lists(own))) {
+    match running.zip(page.as_ref()).map(|(own, peer)| (own.lists(peer), peer.lists(own))) {
         None => check.ok(format!("{peer} answers, and has the same key")),
         Some((true, true)) => check.ok(format!("{peer} and this node see each other")),
         Some((sees_peer, is_seen)) => {
@@ -241,12 +244,12 @@ fn report_peer(
         }
     }
     if let Some(ahead_s) = page.and_then(|page| page.clock_ahead_s) {
-        report_clock(findings.of("clock"), ahead_s, peer);
+        report_clock(findings.for_check("clock"), ahead_s, peer);
     }
 }
 
 /// Fetches `/cluster` from this machine, or from a peer that has proved to know the cluster's key.
-async fn cluster_page(settings: &Settings, address: &str) -> Option<ClusterPage> {
+async fn fetch_cluster(settings: &Settings, address: &str) -> Option<ClusterResponse> {
     let _ = rustls::crypto::ring::default_provider().install_default();
     // The certificate for clients names the cluster, not each node's address.
     let client = reqwest::Client::builder().no_proxy().tls_danger_accept_invalid_certs(true);
@@ -263,7 +266,7 @@ async fn cluster_page(settings: &Settings, address: &str) -> Option<ClusterPage>
     };
     let clock_ahead_s = date.map(|date| seconds(SystemTime::now()) - seconds(date));
     let page = serde_json::from_slice(&response.bytes().await.ok()?).ok()?;
-    Some(ClusterPage { clock_ahead_s, ..page })
+    Some(ClusterResponse { clock_ahead_s, ..page })
 }
 
 async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {

@@ -36,7 +36,7 @@ pub(super) fn check_access(mut check: Check<'_>, settings: &Settings) {
         check_policy(&mut check, path);
     }
     let consequence = "Anyone on that network can run commands and poison the cache.";
-    match exposure::open_executor(settings, settings.listen) {
+    match exposure::open_executor_warning(settings, settings.listen) {
         Some(problem) => {
             check.warning(problem, consequence, "`buildbuildbuild init` makes a header.");
         }
@@ -53,7 +53,9 @@ pub(super) fn check_access(mut check: Check<'_>, settings: &Settings) {
         ),
     }
     let cluster = settings.cluster.as_ref();
-    if let Some(problem) = cluster.and_then(|it| exposure::open_cluster(settings, it, it.bind)) {
+    if let Some(problem) =
+        cluster.and_then(|it| exposure::open_cluster_warning(settings, it, it.bind))
+    {
         check.warning(problem, consequence, "`buildbuildbuild init` makes a key.");
     }
     for path in &settings.secret_files {

@@ -1,5 +1,4 @@
-//! The checks of `doctor` for what the systemd unit changes: `doctor` runs outside of the unit, with other limits,
-//! devices and mounts.
+//! The checks of `doctor` for the installed systemd unit: whether its hardening hides a file, folder or device that the settings need. `doctor` itself runs outside the unit, so its other checks cannot notice that.
 
 use std::{
     fs,
@@ -36,27 +35,27 @@ impl Unit {
         let config = fs::canonicalize(flags.config.as_ref()?).ok()?;
         let unit = Self(output_of("systemctl", &["show", NAME])?);
         let is_config = |file| fs::canonicalize(file).is_ok_and(|file| file == config);
-        let reads_config = unit.words("EnvironmentFiles").any(is_config);
+        let reads_config = unit.values("EnvironmentFiles").any(is_config);
         reads_config.then_some(unit)
     }
 
     /// The variables of `Environment=`, which the file overrides.
     pub(super) fn environment(&self) -> Environment {
-        let pairs = self.words("Environment").filter_map(|word| word.split_once('='));
+        let pairs = self.values("Environment").filter_map(|word| word.split_once('='));
         pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
     /// The hard limit on open files; `None` if there is none.
     pub(super) fn open_files(&self) -> Option<u64> {
-        self.words("LimitNOFILE").next()?.parse().ok()
+        self.values("LimitNOFILE").next()?.parse().ok()
     }
 
     pub(super) fn has(&self, property: &str, value: &str) -> bool {
-        self.words(property).any(|word| word == value)
+        self.values(property).any(|word| word == value)
     }
 
     pub(super) fn check(&self, mut check: Check<'_>, flags: &Flags, settings: &Settings) {
-        let user = self.words("User").next().unwrap_or("root");
+        let user = self.values("User").next().unwrap_or("root");
         check.ok(format!("{NAME} runs these settings as {user}"));
         if output_of("id", &["-u", user])
             .is_some_and(|id| id != rustix::process::geteuid().as_raw().to_string())
@@ -90,7 +89,7 @@ impl Unit {
                 "Move a file to /etc/buildbuildbuild, and a folder below /srv.",
             );
         }
-        for folder in folders.filter(|folder| !self.hides(folder) && self.protects(folder)) {
+        for folder in folders.filter(|folder| !self.hides(folder) && self.makes_read_only(folder)) {
             check.error(
                 format!("the unit makes {} read-only", folder.display()),
                 "The service does not start.",
@@ -114,7 +113,7 @@ impl Unit {
         is_covered && !self.binds(path)
     }
 
-    fn protects(&self, folder: &Path) -> bool {
+    fn makes_read_only(&self, folder: &Path) -> bool {
         // `ProtectSystem=` leaves `/dev` out, and with it `/dev/shm`.
         self.has("ProtectSystem", "strict")
             && !is_below(folder, "/dev")
@@ -125,9 +124,9 @@ impl Unit {
         let is_visible = self.has("PrivateDevices", "no") || self.binds(device);
         // The devices of a class, such as `char-drm`, are not looked up.
         let has_class =
-            self.words("DeviceAllow").any(|it| it.starts_with("char-") && it != "char-rtc");
+            self.values("DeviceAllow").any(|it| it.starts_with("char-") && it != "char-rtc");
         let is_unrestricted =
-            self.has("DevicePolicy", "auto") && self.words("DeviceAllow").next().is_none();
+            self.has("DevicePolicy", "auto") && self.values("DeviceAllow").next().is_none();
         is_visible && (is_unrestricted || has_class || self.covers("DeviceAllow", "/", device))
     }
 
@@ -137,7 +136,7 @@ impl Unit {
 
     /// Whether `path` is at or below a path of `property`, whose words look like `-SOURCE:TARGET:OPTIONS`.
     fn covers(&self, property: &str, base: &str, path: &Path) -> bool {
-        self.words(property).any(|word| {
+        self.values(property).any(|word| {
             let mut parts = word.trim_start_matches(['-', '+']).split(':');
             let source = parts.next().unwrap_or_default();
             let target = parts.find(|part| part.starts_with('/')).unwrap_or(source);
@@ -146,7 +145,7 @@ impl Unit {
     }
 
     /// The words of all lines of `property`. systemctl puts a word with spaces between double quotes.
-    fn words(&self, property: &str) -> impl Iterator<Item = &str> {
+    fn values(&self, property: &str) -> impl Iterator<Item = &str> {
         let values =
             self.0.lines().filter_map(move |it| it.strip_prefix(property)?.strip_prefix('='));
         let parts = values.flat_map(|value| value.split('"').zip([' ', '"'].into_iter().cycle()));
@@ -184,9 +183,11 @@ mod tests {
     fn only_listed_folders_are_writable() {
         let unit = package_with("ReadWritePaths=-/srv/a \"/srv/b c\"");
         for writable in ["/var/lib/buildbuildbuild", "/srv/a/cache", "/srv/b c"].map(Path::new) {
-            assert!(!unit.protects(writable) && !unit.hides(writable), "{writable:?}");
+            assert!(!unit.makes_read_only(writable) && !unit.hides(writable), "{writable:?}");
         }
-        assert!(unit.protects("/srv/ab".as_ref()) && unit.protects("/srv/b".as_ref()));
+        assert!(
+            unit.makes_read_only("/srv/ab".as_ref()) && unit.makes_read_only("/srv/b".as_ref())
+        );
         assert!(unit.hides("/var/tmp/cache".as_ref()) && unit.hides("/etc/default/key".as_ref()));
     }
 

@@ -1,11 +1,11 @@
-//! The flags that say who may read and who may write.
+//! Validates the flags for client authentication and permissions: shared-secret headers, mTLS writers and `--policy`. Also `--recheck_every`, whose default depends on them.
 
 use std::path::PathBuf;
 
 use super::{
     actions::ActionFlags,
+    error::FlagError,
     raw::Flags,
-    refusal::Refusal,
     values::{RequiredHeader, parse_boolean, parse_count, parse_header},
 };
 
@@ -29,7 +29,7 @@ pub struct AccessFlags {
 }
 
 impl AccessFlags {
-    pub(super) fn parse(flags: &Flags) -> Result<Self, Refusal> {
+    pub(super) fn parse(flags: &Flags) -> Result<Self, FlagError> {
         let headers = |flag, texts: &[String]| -> Result<Vec<_>, _> {
             texts.iter().map(|text| parse_header(flag, text)).collect()
         };
@@ -56,7 +56,7 @@ impl AccessFlags {
                 0..=1_000_000_000,
             )?,
         };
-        let refuse = |what: &str| Err(Refusal::Contradiction(what.to_owned()));
+        let refuse = |what: &str| Err(FlagError::Contradiction(what.to_owned()));
         let opens_pages =
             flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
         if access.policy.is_some()
@@ -82,7 +82,7 @@ impl AccessFlags {
         Ok(access)
     }
 
-    /// The header that advice to clients names.
+    /// The first `--required_header`, which setup instructions name and `doctor` sends.
     pub fn header(&self) -> Option<&RequiredHeader> {
         self.writers.first()
     }

@@ -1,4 +1,4 @@
-//! What actions get beyond the usual sandbox: devices, namespaces, persistent workers, reuse and lazy inputs.
+//! Validates the flags for optional features of actions: devices, nested namespaces, Docker, persistent workers, reuse, lazy inputs and the exec root.
 
 use std::{
     collections::BTreeSet,
@@ -6,16 +6,16 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use bbb_distrust::ExecRootChoice;
 use bbb_grpc::execution::ReuseMode;
 use bbb_platform::counted::{self, Inventory};
 use bbb_sandbox::{DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT};
 
 use super::{
+    error::FlagError,
     raw::Flags,
-    refusal::Refusal,
     values::{parse_boolean, parse_choice, parse_count},
 };
-use crate::exec_root::ExecRootChoice;
 
 const MAX_PERSISTENT_WORKERS: usize = 4_096;
 
@@ -40,7 +40,7 @@ pub struct ActionFlags {
     pub devices: Vec<PathBuf>,
     /// The devices that come with counted resources; none of them is in `devices`.
     pub resource_devices: Vec<PathBuf>,
-    /// `None` leaves the exec root to the cache.
+    /// `--exec_root`. With `None`, the cache's stored setting decides.
     pub exec_root: Option<ExecRootChoice>,
     /// Whether actions may create namespaces.
     pub nested_namespaces: bool,
@@ -48,7 +48,7 @@ pub struct ActionFlags {
     pub containers: bool,
     /// How many persistent workers may run.
     pub persistent_workers: usize,
-    /// What becomes of a result that suits another action; `None` if reads are not recorded for that.
+    /// The mode of `--reuse`; `None` for off.
     pub reuse: Option<ReuseMode>,
     /// Whether inputs are fetched when they are read.
     pub lazy_inputs: bool,
@@ -61,7 +61,7 @@ impl ActionFlags {
     }
 
     /// The flags in use that need the FUSE layer; `None` if there are none.
-    pub const fn layer_flags(&self) -> Option<&'static str> {
+    pub const fn fuse_layer_flags(&self) -> Option<&'static str> {
         match (self.reuse, self.lazy_inputs) {
             (None, false) => None,
             (None, true) => Some("--lazy_inputs"),
@@ -70,9 +70,9 @@ impl ActionFlags {
         }
     }
 
-    pub(super) fn parse(flags: &Flags) -> Result<Self, Refusal> {
+    pub(super) fn parse(flags: &Flags) -> Result<Self, FlagError> {
         let parse = |text: &String| {
-            device(text).map_err(|advice| Refusal::value("sandbox_device", text, advice))
+            parse_device(text).map_err(|advice| FlagError::value("sandbox_device", text, advice))
         };
         let mut devices: Vec<_> =
             flags.sandbox_device.iter().map(parse).collect::<Result<_, _>>()?;
@@ -102,16 +102,17 @@ impl ActionFlags {
     }
 }
 
-/// The devices that the resources among `properties` list. Each may be counted in one way only.
-fn resource_devices(properties: &[String], named: &[PathBuf]) -> Result<Vec<PathBuf>, Refusal> {
+/// The devices that the resources among `properties` list. Refuses a device that is also in another resource, or among the `named` ones of `--sandbox_device`.
+fn resource_devices(properties: &[String], named: &[PathBuf]) -> Result<Vec<PathBuf>, FlagError> {
     let mut listed = Vec::new();
     let mut resources = Vec::new();
     for text in properties {
         let Some(property @ (name, _)) = text.split_once('=') else { continue };
-        let refusal = |advice: String| Refusal::value("platform", text, advice);
+        let refusal = |advice: String| FlagError::value("platform", text, advice);
         let mut own = BTreeSet::new();
         for path in Inventory::of([property].into_iter()).listed_devices() {
-            let found = device(path).map_err(|advice| refusal(format!("{path}: {advice}")))?;
+            let found =
+                parse_device(path).map_err(|advice| refusal(format!("{path}: {advice}")))?;
             if named.contains(&found) || listed.contains(&found) {
                 return Err(refusal(format!(
                     "{path} is also a --sandbox_device, or in another resource"
@@ -132,7 +133,7 @@ fn resource_devices(properties: &[String], named: &[PathBuf]) -> Result<Vec<Path
     Ok(listed)
 }
 
-fn device(text: &str) -> Result<PathBuf, String> {
+fn parse_device(text: &str) -> Result<PathBuf, String> {
     let path: PathBuf = Path::new(text.trim()).components().collect();
     let name = path.strip_prefix("/dev").unwrap_or(Path::new(".."));
     if text.contains(',') || !name.components().all(|part| matches!(part, Component::Normal(_))) {
@@ -170,7 +171,7 @@ mod tests {
             ("/dev/absent", "cannot be accessed"),
             ("/dev/", "is a folder"),
         ] {
-            let found = device(text).unwrap_err();
+            let found = parse_device(text).unwrap_err();
             assert!(found.starts_with(advice), "{text}: {found}");
         }
     }

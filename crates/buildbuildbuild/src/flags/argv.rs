@@ -1,16 +1,14 @@
-//! Parses the words of the command line into [`Flags`].
+//! Parses the command line into [`Flags`].
 //!
-//! Flags may be written in Go's style, so the words are first rewritten for clap: one dash becomes two and a value joins
-//! its flag (`-port 80` becomes `--port=80`), whatever the value starts with. This module reports wrong words itself;
-//! clap only fills the struct and writes `--help`.
+//! Flags may be written in Go's style, so the arguments are first rewritten for clap: one dash becomes two and a value joins its flag (`-port 80` becomes `--port=80`), whatever the value starts with. This module reports unknown arguments itself; clap only fills the struct and writes `--help`.
 
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory, FromArgMatches as _};
 
+use super::error::FlagError;
 use super::raw::Flags;
-use super::refusal::Refusal;
 use super::sources::{Environment, Origin, RawSetting, Sources, server_flags};
 use super::spec::{self, FlagSpec};
 use super::subcommand::Subcommand;
@@ -33,21 +31,21 @@ pub enum CommandLine {
 /// Parses the command line, the program's name first, and takes further flags from `environment`.
 ///
 /// # Errors
-/// When the command line is not one of ours, or `--config` cannot be used.
+/// When the command line is invalid, or `--config` cannot be used.
 pub fn parse_in(
     words: impl IntoIterator<Item = OsString>,
     environment: &Environment,
-) -> Result<CommandLine, Refusal> {
+) -> Result<CommandLine, FlagError> {
     let words = words
         .into_iter()
         .map(|word| {
             let text = |word: OsString| word.to_string_lossy().into_owned();
             word.into_string()
-                .map_err(|word| Refusal::Other(format!("{:?} is not UTF-8", text(word))))
+                .map_err(|word| FlagError::Other(format!("{:?} is not UTF-8", text(word))))
         })
         .collect::<Result<Vec<_>, _>>()?;
     let specs = spec::flags_of(&Flags::command());
-    let SplitWords { node_flags, mut rest, is_for_node } = SplitWords::split(words, &specs)?;
+    let SplitArgs { node_flags, mut rest, is_for_node } = SplitArgs::split(words, &specs)?;
     if rest == ["-h"] {
         return Ok(CommandLine::Print(include_str!("short_help.txt").to_owned()));
     }
@@ -69,18 +67,18 @@ pub fn parse_in(
             ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
                 Ok(CommandLine::Print(error.render().to_string()))
             }
-            _ => Err(Refusal::Other(first_line(&error.render().to_string()))),
+            _ => Err(FlagError::Other(first_line(&error.render().to_string()))),
         },
     }
 }
 
 impl Flags {
     /// Adds the flags that only `variables` set.
-    pub(crate) fn or_variables(&self, variables: &Environment) -> Result<Self, Refusal> {
+    pub(crate) fn or_variables(&self, variables: &Environment) -> Result<Self, FlagError> {
         let mut sources = self.sources.clone();
         sources.add_environment(variables, &spec::flags_of(&Self::command()))?;
         let flags = to_flags(sources, Vec::new())
-            .map_err(|error| Refusal::Other(first_line(&error.render().to_string())))?;
+            .map_err(|error| FlagError::Other(first_line(&error.render().to_string())))?;
         Ok(Self { subcommand: self.subcommand.clone(), ..flags })
     }
 }
@@ -117,7 +115,7 @@ fn first_line(text: &str) -> String {
 }
 
 /// The words of a command line, divided between the node and a subcommand.
-struct SplitWords {
+struct SplitArgs {
     node_flags: Vec<RawSetting>,
     /// The subcommand with its own flags, or a request for help.
     rest: Vec<String>,
@@ -125,14 +123,14 @@ struct SplitWords {
     is_for_node: bool,
 }
 
-impl SplitWords {
-    fn split(words: Vec<String>, specs: &[FlagSpec]) -> Result<Self, Refusal> {
+impl SplitArgs {
+    fn split(words: Vec<String>, specs: &[FlagSpec]) -> Result<Self, FlagError> {
         let mut line = Self { node_flags: Vec::new(), rest: Vec::new(), is_for_node: true };
         let mut subcommand_flags = Vec::new();
         let mut words = words.into_iter().skip(1).peekable();
         while let Some(word) = words.next() {
             if matches!(&*word, "-h" | "-help" | "--help" | "-V" | "-version" | "--version") {
-                // Go's single dash is for clap a list of letters.
+                // Clap would read Go's `-help` as four short flags.
                 let dashes = if word.len() > 2 { "--" } else { "-" };
                 line.rest.push(format!("{dashes}{}", word.trim_start_matches('-')));
                 line.is_for_node = false;
@@ -151,7 +149,7 @@ impl SplitWords {
                 {
                     let what =
                         format!("--{name} is for running a node, not for {word}: leave it out");
-                    return Err(Refusal::Contradiction(what));
+                    return Err(FlagError::Contradiction(what));
                 }
                 line.rest.push(word);
                 if line.is_for_node {
@@ -175,7 +173,7 @@ impl SplitWords {
             }
             let Some(found) = specs.iter().find(is_named) else {
                 let flag = word.split('=').next().unwrap_or_default().to_owned();
-                return Err(Refusal::UnknownFlag { flag, hint: spec::hint(name, specs) });
+                return Err(FlagError::UnknownFlag { flag, hint: spec::hint(name, specs) });
             };
             let value = match value {
                 Some(value) => value,
@@ -199,23 +197,23 @@ fn next_value(
     flag: &FlagSpec,
     specs: &[FlagSpec],
     words: &mut impl Iterator<Item = String>,
-) -> Result<String, Refusal> {
+) -> Result<String, FlagError> {
     let is_flag = |word: &String| {
         let name = word.strip_prefix("--").and_then(|word| word.split('=').next());
         name.is_some_and(|name| specs.iter().any(|flag| flag.name == name))
     };
-    words.next().filter(|word| !is_flag(word)).ok_or_else(|| Refusal::MissingValue {
+    words.next().filter(|word| !is_flag(word)).ok_or_else(|| FlagError::MissingValue {
         flag: flag.name.clone(),
         example: flag.example.clone(),
     })
 }
 
-fn flags_of_subcommand(word: &str) -> Result<Vec<FlagSpec>, Refusal> {
+fn flags_of_subcommand(word: &str) -> Result<Vec<FlagSpec>, FlagError> {
     let command = Flags::command();
     command.find_subcommand(word).map(spec::flags_of).ok_or_else(|| {
         let mut subcommands: Vec<_> = command.get_subcommands().collect();
         subcommands.sort_by_key(|subcommand| subcommand.get_display_order());
         let names: Vec<_> = subcommands.into_iter().map(Command::get_name).collect();
-        Refusal::UnknownWord { word: word.to_owned(), subcommands: names.join(", ") }
+        FlagError::UnknownWord { word: word.to_owned(), subcommands: names.join(", ") }
     })
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bbb_bucket::{BucketLocation, BucketSettings, MIN_EXPIRE_AFTER};
 
 use super::{
+    error::FlagError,
     machine::Machine,
     raw::Flags,
-    refusal::Refusal,
     units::format_duration,
-    values::{parse_boolean, parse_timeout},
+    values::{Zero, parse_boolean, parse_timeout},
 };
 
 /// `--bucket` and related flags.
@@ -56,21 +56,21 @@ const DEFAULT_REGION: &str = "us-east-1";
 ///
 /// # Errors
 /// If a value is invalid, or a flag requires `--bucket` and that is missing.
-pub(super) fn resolve(flags: &Flags, machine: &Machine) -> Result<Option<BucketFlags>, Refusal> {
+pub(super) fn resolve(flags: &Flags, machine: &Machine) -> Result<Option<BucketFlags>, FlagError> {
     let empty = [
         ("region", &flags.region, "use a region, like us-east-1"),
         ("autojoin_s3", &flags.autojoin_s3, "use a key, like members"),
     ];
     for (flag, value, advice) in empty {
         if value.as_deref().is_some_and(|value| value.trim().is_empty()) {
-            return Err(Refusal::value(flag, "", advice));
+            return Err(FlagError::value(flag, "", advice));
         }
     }
     if let Some(endpoint) = flags.endpoint.as_deref() {
         let rest = endpoint.strip_prefix("https://").or_else(|| endpoint.strip_prefix("http://"));
         if rest.is_none_or(str::is_empty) {
             let advice = "use a URL, like https://s3.example.org";
-            return Err(Refusal::value("endpoint", endpoint, advice));
+            return Err(FlagError::value("endpoint", endpoint, advice));
         }
     }
     let expire_after = flags.expire_after.as_deref();
@@ -80,12 +80,13 @@ pub(super) fn resolve(flags: &Flags, machine: &Machine) -> Result<Option<BucketF
         return refuse_without_bucket(flags).map(|()| None);
     };
     let location = bucket.parse::<BucketLocation>();
-    let location = location.map_err(|error| Refusal::value("bucket", bucket, error.to_string()))?;
+    let location =
+        location.map_err(|error| FlagError::value("bucket", bucket, error.to_string()))?;
     let for_s3 = [("region", &flags.region), ("virtual_hosted_style", &flags.virtual_hosted_style)];
     if let Some(cloud) = location.cloud()
         && let Some((flag, _)) = for_s3.iter().find(|(_, value)| value.is_some())
     {
-        return Err(Refusal::Contradiction(format!(
+        return Err(FlagError::Contradiction(format!(
             "--{flag} is for S3, not for {cloud}: leave it out"
         )));
     }
@@ -106,23 +107,28 @@ pub(super) fn resolve(flags: &Flags, machine: &Machine) -> Result<Option<BucketF
     }))
 }
 
-fn parse_expiry(text: &str) -> Result<Duration, Refusal> {
-    let after = parse_timeout("expire_after", Some(text), Duration::ZERO, false)?;
+fn parse_expiry(text: &str) -> Result<Duration, FlagError> {
+    let after = parse_timeout("expire_after", Some(text), Duration::ZERO, Zero::Refused)?;
     if after < MIN_EXPIRE_AFTER {
         let min = format_duration(MIN_EXPIRE_AFTER);
-        return Err(Refusal::value("expire_after", text, format!("use at least {min}, like 30d")));
+        return Err(FlagError::value(
+            "expire_after",
+            text,
+            format!("use at least {min}, like 30d"),
+        ));
     }
     Ok(after)
 }
 
-fn parse_limit(text: &str) -> Result<u64, Refusal> {
+fn parse_limit(text: &str) -> Result<u64, FlagError> {
     let bytes = super::units::parse_bytes(text).filter(|bytes| *bytes >= MIN_BUCKET_BYTES);
-    bytes
-        .ok_or_else(|| Refusal::value("bucket_size", text, "use a size of at least 1MiB, like 2TB"))
+    bytes.ok_or_else(|| {
+        FlagError::value("bucket_size", text, "use a size of at least 1MiB, like 2TB")
+    })
 }
 
 /// Rejects flags that have no effect without a bucket.
-fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
+fn refuse_without_bucket(flags: &Flags) -> Result<(), FlagError> {
     let dependent_flags = [
         ("endpoint", flags.endpoint.is_some()),
         ("region", flags.region.is_some()),
@@ -134,7 +140,7 @@ fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
     match dependent_flags.iter().find(|(_, is_set)| *is_set) {
         Some((flag, _)) => {
             let what = format!("--{flag} needs --bucket: give both or neither");
-            Err(Refusal::Contradiction(what))
+            Err(FlagError::Contradiction(what))
         }
         None => Ok(()),
     }

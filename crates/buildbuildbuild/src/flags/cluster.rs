@@ -11,10 +11,10 @@ use std::{
 use bbb_membership::{HostPort, JoinList, SecretKey, UdpTarget};
 
 use super::{
+    error::FlagError,
     hosts::{PRIVATE_IP, evaluate, host_of},
     machine::Machine,
     raw::Flags,
-    refusal::Refusal,
     units,
     values::{parse_name, parse_port},
 };
@@ -68,7 +68,7 @@ pub(super) fn resolve(
     machine: &Machine,
     listen: Option<IpAddr>,
     notes: &mut Vec<String>,
-) -> Result<Option<ClusterFlags>, Refusal> {
+) -> Result<Option<ClusterFlags>, FlagError> {
     let name = parse_name("cluster_name", flags.cluster_name.as_deref().unwrap_or(DEFAULT_NAME))?;
     let bind_port = flags.bind_port.as_deref().unwrap_or(DEFAULT_BIND_PORT);
     let bind_port = parse_port("bind_port", bind_port, 0)?;
@@ -112,12 +112,12 @@ struct GossipHosts {
 }
 
 impl GossipHosts {
-    /// None where no address is given and the machine has no private one.
+    /// `None` if no address is given and the machine has no private one.
     fn of(
         flags: &Flags,
         machine: &Machine,
         loopback: Option<IpAddr>,
-    ) -> Result<Option<Self>, Refusal> {
+    ) -> Result<Option<Self>, FlagError> {
         let parse = |flag, host: &Option<String>| match host.as_deref() {
             Some(template) => host_of(flag, template, machine),
             None => Ok(None),
@@ -127,7 +127,7 @@ impl GossipHosts {
         if let Some(wildcard) = advertise.filter(IpAddr::is_unspecified) {
             let advice =
                 "other nodes cannot send to it: use the address that they reach this node at";
-            return Err(Refusal::value("advertise_host", &wildcard.to_string(), advice));
+            return Err(FlagError::value("advertise_host", &wildcard.to_string(), advice));
         }
         let default = match loopback {
             Some(loopback) => Some(loopback),
@@ -140,7 +140,7 @@ impl GossipHosts {
         if bind.is_ipv4() && advertise.is_ipv6()
             || concrete.is_some_and(|bind| bind.is_ipv6()) && advertise.is_ipv4()
         {
-            return Err(Refusal::Contradiction(format!(
+            return Err(FlagError::Contradiction(format!(
                 "--bind_host={bind} and --advertise_host={advertise} have different IP versions: \
                  use the same for both"
             )));
@@ -178,7 +178,7 @@ fn udp_targets(
     flags: &Flags,
     machine: &Machine,
     hosts: Option<&GossipHosts>,
-) -> Result<UdpDiscovery, Refusal> {
+) -> Result<UdpDiscovery, FlagError> {
     let template = match flags.autojoin_udp.as_deref() {
         Some(off) if off.is_empty() || units::parse_bool(off) == Some(false) => {
             return Ok(UdpDiscovery::Off);
@@ -192,38 +192,38 @@ fn udp_targets(
     };
     let text = evaluate("autojoin_udp", template, machine)?;
     let targets = UdpTarget::parse_list(&text)
-        .map_err(|error| Refusal::value("autojoin_udp", template, error.to_string()))?;
+        .map_err(|error| FlagError::value("autojoin_udp", template, error.to_string()))?;
     Ok(if targets.is_empty() { UdpDiscovery::NoAddress } else { UdpDiscovery::At(targets) })
 }
 
-fn join_list(list: Option<&str>) -> Result<Vec<HostPort>, Refusal> {
+fn join_list(list: Option<&str>) -> Result<Vec<HostPort>, FlagError> {
     let Some(list) = list else { return Ok(Vec::new()) };
     let hosts = list.split(',').map(|host| host.trim().parse::<HostPort>());
     let hosts = hosts.collect::<Result<Vec<_>, _>>();
     let hosts = hosts.and_then(|hosts| JoinList::check(&hosts).map(|()| hosts));
-    hosts.map_err(|error| Refusal::value("join", list, error.to_string()))
+    hosts.map_err(|error| FlagError::value("join", list, error.to_string()))
 }
 
 /// Parses the keys. Keys after the first are only accepted, which allows rotation. Errors never
 /// contain a key.
-fn secret_keys(flags: &Flags) -> Result<Vec<SecretKey>, Refusal> {
+fn secret_keys(flags: &Flags) -> Result<Vec<SecretKey>, FlagError> {
     let (flag, keys) = match (flags.secret_key.as_deref(), flags.secret_key_file.as_deref()) {
         (None, None) => return Ok(Vec::new()),
         (Some(_), Some(_)) => {
-            return Err(Refusal::Contradiction(
+            return Err(FlagError::Contradiction(
                 "--secret_key and --secret_key_file are both given: give one".to_owned(),
             ));
         }
         (Some(keys), None) => ("secret_key", SecretKey::parse_list(keys)),
         (None, Some(path)) => ("secret_key_file", SecretKey::read_file(Path::new(path))),
     };
-    keys.map_err(|error| Refusal::Other(format!("--{flag}: {error}")))
+    keys.map_err(|error| FlagError::Other(format!("--{flag}: {error}")))
 }
 
 /// Nodes without a bucket have nothing to share.
-fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
+fn refuse_without_bucket(flags: &Flags) -> Result<(), FlagError> {
     match first_cluster_flag(flags) {
-        Some(flag) => Err(Refusal::Contradiction(format!(
+        Some(flag) => Err(FlagError::Contradiction(format!(
             "--{flag} needs --bucket: a cluster shares one bucket, so give --bucket"
         ))),
         None => Ok(()),
@@ -231,11 +231,11 @@ fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
 }
 
 /// Handles a missing address: an error if the flags ask for a cluster, otherwise a note.
-fn without_address(flags: &Flags, notes: &mut Vec<String>) -> Result<(), Refusal> {
+fn without_address(flags: &Flags, notes: &mut Vec<String>) -> Result<(), FlagError> {
     let advice = "this machine has no private address; set --advertise_host to an address that other \
          nodes can reach";
     match first_cluster_flag(flags) {
-        Some(flag) => Err(Refusal::Contradiction(format!("--{flag}: {advice}"))),
+        Some(flag) => Err(FlagError::Contradiction(format!("--{flag}: {advice}"))),
         None => {
             notes.push(format!("not part of a cluster: {advice}"));
             Ok(())

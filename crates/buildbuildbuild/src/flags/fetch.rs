@@ -1,8 +1,8 @@
-//! `--fetch_allow`, `--fetch_only`: what the Remote Asset API may fetch from.
+//! Parses `--fetch_allow` and `--fetch_only`, the allowlists of hosts from which the Remote Asset API may download.
 
 use bbb_assets::HostPattern;
 
-use super::{raw::Flags, refusal::Refusal};
+use super::{error::FlagError, raw::Flags};
 
 /// The origins that assets may be fetched from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,7 +18,7 @@ impl FetchFlags {
     ///
     /// # Errors
     /// If a value is not a host, host and port, address or network.
-    pub(super) fn parse(flags: &Flags) -> Result<Self, Refusal> {
+    pub(super) fn parse(flags: &Flags) -> Result<Self, FlagError> {
         Ok(Self {
             allow: host_patterns("fetch_allow", &flags.fetch_allow)?,
             only: host_patterns("fetch_only", &flags.fetch_only)?,
@@ -26,9 +26,9 @@ impl FetchFlags {
     }
 }
 
-fn host_patterns(flag: &'static str, texts: &[String]) -> Result<Vec<HostPattern>, Refusal> {
+fn host_patterns(flag: &'static str, texts: &[String]) -> Result<Vec<HostPattern>, FlagError> {
     let parse = |text: &String| {
-        text.parse::<HostPattern>().map_err(|error| Refusal::value(flag, text, error.to_string()))
+        text.parse::<HostPattern>().map_err(|error| FlagError::value(flag, text, error.to_string()))
     };
     texts.iter().map(parse).collect()
 }

@@ -1,21 +1,21 @@
-//! `--sandbox_folder`, `--image_folder` and `--sandbox_cache`: folders that actions see besides the system's.
+//! Validates the extra mounts of the sandbox: read-only host folders (`--sandbox_folder`, `--image_folder`) and caches that outlive an action (`--sandbox_cache`).
 
 use std::path::{Component, Path, PathBuf};
 
 use bbb_sandbox::{DEFAULT_MOUNT_POINT, SYSTEM_FOLDERS, UNIQUE_MOUNT_POINT, is_mount_point};
 
-use super::{raw::Flags, refusal::Refusal};
+use super::{error::FlagError, raw::Flags};
 
 /// Paths that the sandbox mounts over.
-const PRIVATE: [&str; 6] =
+const SANDBOX_MOUNTS: [&str; 6] =
     ["/proc", "/dev", "/sys", "/tmp", DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT];
 
-/// Absolute paths without duplicates.
+/// The extra mounts, as absolute paths without duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FolderFlags {
     /// Folders of the host that actions without an image see, read-only.
     pub shown: Vec<PathBuf>,
-    /// Those of them that actions in images see too.
+    /// The subset of `shown` that actions in container images see too.
     pub in_images: Vec<PathBuf>,
     /// Paths in the sandbox whose files stay for later actions.
     pub caches: Vec<PathBuf>,
@@ -23,14 +23,14 @@ pub struct FolderFlags {
 
 impl FolderFlags {
     /// Refuses a folder that is missing, would be hidden by a sandbox mount, or would expose the store.
-    pub(super) fn parse(flags: &Flags, cache_dir: &Path) -> Result<Self, Refusal> {
-        let of_host = |text: &str, _: &[PathBuf]| folder(text, cache_dir);
+    pub(super) fn parse(flags: &Flags, cache_dir: &Path) -> Result<Self, FlagError> {
+        let of_host = |text: &str, _: &[PathBuf]| parse_host_folder(text, cache_dir);
         let in_images = parse_each("image_folder", &flags.image_folder, of_host)?;
         let mut shown = parse_each("sandbox_folder", &flags.sandbox_folder, of_host)?;
         shown.retain(|folder| !in_images.contains(folder));
         shown.extend(in_images.iter().cloned());
         let caches = parse_each("sandbox_cache", &flags.sandbox_cache, |text, earlier| {
-            cache(text, earlier, &shown)
+            parse_cache_path(text, earlier, &shown)
         })?;
         Ok(Self { shown, in_images, caches })
     }
@@ -41,10 +41,10 @@ fn parse_each(
     flag: &'static str,
     texts: &[String],
     parse: impl Fn(&str, &[PathBuf]) -> Result<PathBuf, String>,
-) -> Result<Vec<PathBuf>, Refusal> {
+) -> Result<Vec<PathBuf>, FlagError> {
     let mut paths = Vec::new();
     for text in texts {
-        let path = parse(text, &paths).map_err(|advice| Refusal::value(flag, text, advice))?;
+        let path = parse(text, &paths).map_err(|advice| FlagError::value(flag, text, advice))?;
         if !paths.contains(&path) {
             paths.push(path);
         }
@@ -52,7 +52,11 @@ fn parse_each(
     Ok(paths)
 }
 
-fn cache(text: &str, other_caches: &[PathBuf], shown: &[PathBuf]) -> Result<PathBuf, String> {
+fn parse_cache_path(
+    text: &str,
+    other_caches: &[PathBuf],
+    shown: &[PathBuf],
+) -> Result<PathBuf, String> {
     let path = absolute(text.trim())?;
     let is_in_exec_root =
         [DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT].iter().any(|it| path.starts_with(it));
@@ -90,7 +94,7 @@ fn absolute(text: &str) -> Result<PathBuf, String> {
     Ok(path.components().collect())
 }
 
-fn folder(text: &str, cache_dir: &Path) -> Result<PathBuf, String> {
+fn parse_host_folder(text: &str, cache_dir: &Path) -> Result<PathBuf, String> {
     let path = absolute(text)?;
     if path == Path::new("/") {
         return Err(
@@ -107,7 +111,9 @@ fn folder(text: &str, cache_dir: &Path) -> Result<PathBuf, String> {
     let real = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let shown = real(&path);
     let cache = real(cache_dir);
-    if let Some(own) = PRIVATE.iter().find(|own| path.starts_with(own) || shown.starts_with(own)) {
+    if let Some(own) =
+        SANDBOX_MOUNTS.iter().find(|own| path.starts_with(own) || shown.starts_with(own))
+    {
         return Err(format!("actions have a {own} of their own, which would hide it"));
     }
     if shown.starts_with(&cache) || cache.starts_with(&shown) {
@@ -120,14 +126,14 @@ fn folder(text: &str, cache_dir: &Path) -> Result<PathBuf, String> {
 mod tests {
     use super::*;
 
-    fn parse(texts: &[String], cache_dir: &Path) -> Result<Vec<PathBuf>, Refusal> {
+    fn parse(texts: &[String], cache_dir: &Path) -> Result<Vec<PathBuf>, FlagError> {
         let flags = Flags { sandbox_folder: texts.to_vec(), ..Flags::default() };
         Ok(FolderFlags::parse(&flags, cache_dir)?.shown)
     }
 
     #[test]
     fn a_cache_hides_nothing_and_can_be_mounted() {
-        let check = |text| cache(text, &["/tmp/a/b".into()], &["/nix/store".into()]);
+        let check = |text| parse_cache_path(text, &["/tmp/a/b".into()], &["/nix/store".into()]);
         for text in ["/tmp/zig-cache/", " /var/cache/pants", "/tmp/a/b", "/usr/share"] {
             assert_eq!(check(text), Ok(text.trim().into()));
         }

@@ -1,8 +1,8 @@
-//! Evaluates the go-sockaddr templates of host flags.
+//! Turns the value of an address flag, such as `--listen`, into an IP address. The value may be a go-sockaddr template like `{{ GetPrivateIP }}`, so that one setting suits all machines.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use super::{machine::Machine, refusal::Refusal};
+use super::{error::FlagError, machine::Machine};
 
 /// The default template of host flags.
 pub(super) const PRIVATE_IP: &str = "{{ GetPrivateIP }}";
@@ -12,10 +12,10 @@ pub(super) fn evaluate(
     flag: &'static str,
     template: &str,
     machine: &Machine,
-) -> Result<String, Refusal> {
+) -> Result<String, FlagError> {
     match bbb_sockaddr::evaluate(template, &machine.interfaces) {
         Ok(text) => Ok(text.trim().to_owned()),
-        Err(error) => Err(Refusal::value(flag, template, error.to_string())),
+        Err(error) => Err(FlagError::value(flag, template, error.to_string())),
     }
 }
 
@@ -24,7 +24,7 @@ pub(super) fn host_of(
     flag: &'static str,
     template: &str,
     machine: &Machine,
-) -> Result<Option<IpAddr>, Refusal> {
+) -> Result<Option<IpAddr>, FlagError> {
     let text = evaluate(flag, template, machine)?;
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(&text);
     match bare {
@@ -34,14 +34,18 @@ pub(super) fn host_of(
             let port_flag = flag.strip_suffix("host").unwrap_or_default();
             let advice =
                 format!("use an IP address without a port; that goes in --{port_flag}port");
-            Err(Refusal::value(flag, template, advice))
+            Err(FlagError::value(flag, template, advice))
         }
         bare => bare.parse().map(Some).map_err(|_| {
             let many = text.split_whitespace().count() > 1;
             let advice = if many { "use one IP address (| limit 1)" } else { "use an IP address" };
             let gives =
                 if template.trim() == text { String::new() } else { format!("gives {text:?}, ") };
-            Refusal::value(flag, template, format!("{gives}{advice} or a template that gives one"))
+            FlagError::value(
+                flag,
+                template,
+                format!("{gives}{advice} or a template that gives one"),
+            )
         }),
     }
 }

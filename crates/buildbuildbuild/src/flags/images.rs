@@ -1,11 +1,11 @@
-//! `--default_image`, `--allowed_images`, `--require_image_digests`, `--registry_config`, `--registry_mirror`.
+//! Validates the flags for container images: the default image, the allowlist, registry credentials and mirrors.
 
 use std::{fmt::Display, path::PathBuf, str::FromStr};
 
 use bbb_platform::names::IMAGE_SCHEME;
 use bbb_registry::{AllowedImages, DockerConfig, Mirror, Reference, Version};
 
-use super::{raw::Flags, refusal::Refusal, values::parse_boolean};
+use super::{error::FlagError, raw::Flags, values::parse_boolean};
 
 /// Which images actions run in, and where those come from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,14 +16,14 @@ pub struct ImageFlags {
     pub allowed: Vec<AllowedImages>,
     /// Whether tags are refused.
     pub require_digests: bool,
-    /// Docker's `config.json`, with logins.
+    /// Docker's `config.json`, with registry credentials.
     pub config: Option<PathBuf>,
-    /// The servers that are asked before their registries.
+    /// The mirrors, which are tried before their registries.
     pub mirrors: Vec<Mirror>,
 }
 
 impl ImageFlags {
-    pub(super) fn parse(flags: &Flags) -> Result<Self, Refusal> {
+    pub(super) fn parse(flags: &Flags) -> Result<Self, FlagError> {
         let given = |text: &Option<String>| {
             text.as_deref().map(str::trim).filter(|text| !text.is_empty()).map(str::to_owned)
         };
@@ -44,10 +44,10 @@ impl ImageFlags {
     }
 
     /// Reads `--registry_config`.
-    pub(crate) fn registry_settings(&self) -> Result<bbb_registry::Settings, Refusal> {
+    pub(crate) fn registry_settings(&self) -> Result<bbb_registry::Settings, FlagError> {
         let load = |path: &PathBuf| {
             let refusal = |error| {
-                Refusal::value(
+                FlagError::value(
                     "registry_config",
                     &path.to_string_lossy(),
                     bbb_sync::with_causes(&error),
@@ -65,10 +65,10 @@ impl ImageFlags {
     }
 
     /// Refuses a default image that would fail every action.
-    fn check_default(&self) -> Result<(), Refusal> {
+    fn check_default(&self) -> Result<(), FlagError> {
         let Some(text) = &self.default else { return Ok(()) };
         let reference: Reference = parse_one("default_image", text)?;
-        let refuse = |advice| Err(Refusal::value("default_image", text, advice));
+        let refuse = |advice| Err(FlagError::value("default_image", text, advice));
         if !self.allowed.is_empty()
             && !self.allowed.iter().any(|images| images.contains(&reference))
         {
@@ -84,11 +84,11 @@ impl ImageFlags {
 fn parse_each<T: FromStr<Err: Display>>(
     flag: &'static str,
     texts: &[String],
-) -> Result<Vec<T>, Refusal> {
+) -> Result<Vec<T>, FlagError> {
     texts.iter().map(|text| parse_one(flag, text)).collect()
 }
 
-fn parse_one<T: FromStr<Err: Display>>(flag: &'static str, text: &str) -> Result<T, Refusal> {
+fn parse_one<T: FromStr<Err: Display>>(flag: &'static str, text: &str) -> Result<T, FlagError> {
     let shown = bbb_platform::redacted("", text);
-    text.parse().map_err(|error: T::Err| Refusal::value(flag, shown, error.to_string()))
+    text.parse().map_err(|error: T::Err| FlagError::value(flag, shown, error.to_string()))
 }

@@ -15,7 +15,7 @@ const FOLDER: &str = "buildbuildbuild";
 /// Facts about this machine and process, used to resolve flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// What go-sockaddr templates choose from.
+    /// The network interfaces, for go-sockaddr templates.
     pub interfaces: Interfaces,
     /// As `uname -n` prints it; may include a domain.
     pub host_name: String,
@@ -85,7 +85,7 @@ fn cache_dir(xdg: Option<PathBuf>, home: Option<PathBuf>) -> Option<PathBuf> {
     caches.map(|caches| caches.join(FOLDER))
 }
 
-/// The machine's memory, or the limit of a control group that this process is in, below `root`.
+/// The machine's memory, or a lower cgroup limit of this process. `root` is `/`, except in tests.
 fn memory_bytes(root: &Path) -> u64 {
     let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
     let total = read(root.join("proc/meminfo")).lines().find_map(|line| {
@@ -103,12 +103,11 @@ fn memory_bytes(root: &Path) -> u64 {
     limits.min().map_or(total, |limit| limit.min(total))
 }
 
-/// The possible limit files for a line of /proc/self/cgroup: the group's and its ancestors'. In a
-/// container, the group's files appear at the root instead of under its path.
+/// The possible limit files for a line of /proc/self/cgroup: the cgroup's and its ancestors'. In a container, the cgroup's files appear at the root instead of under its path.
 fn memory_limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let controllers = fields.next().unwrap_or_default();
-    let group = fields.next().unwrap_or_default();
+    let cgroup = fields.next().unwrap_or_default();
     let (mount, file) = if controllers.is_empty() {
         ("sys/fs/cgroup", "memory.max")
     } else if controllers.split(',').any(|name| name == "memory") {
@@ -116,11 +115,11 @@ fn memory_limit_files(line: &str) -> Vec<PathBuf> {
     } else {
         return Vec::new();
     };
-    let plain = Path::new(group).components().all(|part| {
+    let plain = Path::new(cgroup).components().all(|part| {
         matches!(part, std::path::Component::RootDir | std::path::Component::Normal(_))
     });
-    let group = if plain { group.trim_start_matches('/') } else { "" };
-    Path::new(group).ancestors().map(|group| Path::new(mount).join(group).join(file)).collect()
+    let cgroup = if plain { cgroup.trim_start_matches('/') } else { "" };
+    Path::new(cgroup).ancestors().map(|cgroup| Path::new(mount).join(cgroup).join(file)).collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The name of a node without `--node_name`. It decides which blobs the node owns, so `--cache_dir` remembers it.
+//! Chooses the name of a node without `--node_name`, and stores it in `--cache_dir`. The name decides which blobs the node owns, so it should survive a restart.
 //!
 //! A copy of the folder at another path, or on a machine with another name or id, starts under a new name: of two
 //! nodes with one name, only one is a member.

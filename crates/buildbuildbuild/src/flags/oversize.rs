@@ -1,6 +1,6 @@
-//! Warnings about limits that exceed the machine.
+//! Warns if `--cache_size` or `--memory` exceeds what the machine has.
 //!
-//! They are not refusals, because one set of flags often serves machines of different sizes.
+//! These are not errors, because one set of flags often serves machines of different sizes.
 
 use std::path::Path;
 
@@ -21,7 +21,7 @@ pub(super) fn cache_size(limit_bytes: u64, cache_dir: &Path) -> Option<String> {
     })
 }
 
-/// A warning if the limit exceeds the memory of the machine or of the node's control group.
+/// A warning if the limit exceeds the memory of the machine or of the node's cgroup.
 pub(super) fn memory(limit_bytes: u64, machine_bytes: u64) -> Option<String> {
     (limit_bytes > machine_bytes).then(|| {
         format!(

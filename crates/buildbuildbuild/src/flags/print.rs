@@ -10,8 +10,8 @@ const HIDDEN: &str = "<hidden>";
 /// The text that `--print_config` prints.
 pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String {
     let sources = &flags.sources;
-    let in_force =
-        |name: &str| in_force(name, settings, machine).map(|it| without_secret(name, &it));
+    let effective_value =
+        |name: &str| effective_value(name, settings, machine).map(|it| without_secret(name, &it));
     let mut lines = Vec::new();
     for RawSetting { name, value, origin } in &sources.flag_values {
         // A file cannot contain these two.
@@ -19,10 +19,10 @@ pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String
         lines.push(format!("# From {origin}:\n{comment}{name}={}", without_secret(name, value)));
         let is_relative = name == "cache_dir" && !value.starts_with('/');
         if is_relative || value.contains("{{") || value.ends_with('%') {
-            lines.extend(in_force(name).map(|value| format!("# In force: {value}")));
+            lines.extend(effective_value(name).map(|value| format!("# In force: {value}")));
         }
     }
-    for RawSetting { name, value, origin } in &sources.for_libraries {
+    for RawSetting { name, value, origin } in &sources.library_variables {
         lines.push(format!("# From {origin}:\n{name}={}", without_secret(name, value)));
     }
     let mut defaults = vec!["\n# Defaults:".to_owned()];
@@ -32,7 +32,7 @@ pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String
             continue;
         }
         let is_from_aws = name == "endpoint" || name == "region" && machine.aws_region.is_some();
-        match in_force(name) {
+        match effective_value(name) {
             Some(value) if is_from_aws => {
                 lines.push(format!("# From the AWS variables or profile:\n{name}={value}"));
             }
@@ -44,8 +44,8 @@ pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String
     lines.join("\n") + "\n"
 }
 
-/// The value of a flag that depends on the machine or on other flags. `None` if `--help` has it.
-fn in_force(flag: &str, settings: &Settings, machine: &Machine) -> Option<String> {
+/// The value of a flag that depends on the machine or on other flags. `None` if the default in `--help` applies.
+fn effective_value(flag: &str, settings: &Settings, machine: &Machine) -> Option<String> {
     let cluster = settings.cluster.as_ref();
     let s3 = settings.bucket.as_ref().filter(|it| matches!(it.location, BucketLocation::S3 { .. }));
     let list =
@@ -102,7 +102,7 @@ pub(crate) fn without_secret(flag: &str, value: &str) -> String {
         ("required_header" | "read_only_header" | "otlp_header", Some((name, _))) => {
             format!("{name}={HIDDEN}")
         }
-        // The `@` before a digest is no login.
+        // The `@` before a digest does not end a `user:password`.
         ("default_image", _) => bbb_platform::redacted("", value).to_owned(),
         ("platform", Some((name, value))) => {
             format!("{name}={}", bbb_platform::redacted(name, value))

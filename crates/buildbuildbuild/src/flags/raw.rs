@@ -1,7 +1,6 @@
 //! The flags of a node as they are written. The doc comments of the fields are the text of `--help`.
 //!
-//! Every value stays text here; [`Settings`](super::Settings) parses it and words the errors. A field is `None` or empty
-//! if its flag is absent.
+//! Every value stays text here; [`Settings`](super::Settings) parses it and reports invalid values. A field is `None` or empty if its flag is absent.
 
 use clap::Parser;
 
@@ -45,7 +44,7 @@ pub struct Flags {
     /// GetPrivateIP }}]
     #[arg(long, value_name = "HOST", help_heading = NODE)]
     pub listen: Option<String>,
-    /// Port for clients [default: 1234]
+    /// Port for gRPC clients, HTTP caches, the web UI and Prometheus metrics [default: 1234]
     #[arg(long, help_heading = NODE)]
     pub port: Option<String>,
     /// Actions that this node runs at once; auto follows the load of the machine, 0 makes it a cache only [default: 0]
@@ -54,7 +53,7 @@ pub struct Flags {
     /// Folder for the local cache and for running actions [default: under the user's cache folder]
     #[arg(long, value_name = "DIR", help_heading = NODE)]
     pub cache_dir: Option<String>,
-    /// Limit for everything in --cache_dir; a percentage is of the space that was free at first start [default: 50%]
+    /// Limit for everything in --cache_dir, enforced by LRU eviction; a percentage is of the space that was free at first start [default: 50%]
     #[arg(long, value_name = "SIZE", help_heading = NODE)]
     pub cache_size: Option<String>,
     /// Limit for blobs and buffers in memory; a percentage is of the machine [default: an eighth of
@@ -70,13 +69,13 @@ pub struct Flags {
     /// node; see also the subcommand distrust [default: none]
     #[arg(long, value_name = "TIME", help_heading = NODE)]
     pub distrust_results_before: Option<String>,
-    /// On SIGTERM: how long running actions and uploads may finish [default: 25s]
+    /// Graceful shutdown on SIGTERM: how long running actions and uploads may finish [default: 25s]
     #[arg(long, value_name = "DURATION", help_heading = NODE)]
     pub drain_timeout: Option<String>,
-    /// How long recorded rows are kept; 0 records none [default: 400d]
+    /// Retention of the build history (recorded rows); 0 records none [default: 400d]
     #[arg(long, value_name = "DURATION", help_heading = NODE)]
     pub insight_keep: Option<String>,
-    /// Prices for the cost pages, such as slot_hour=0.04,gib_out=0.09 [default: none]
+    /// Prices for the costs in the web UI, such as slot_hour=0.04,gib_out=0.09 [default: none]
     #[arg(long, value_name = "PRICES", help_heading = NODE)]
     pub price: Option<String>,
     /// File with further flags, one NAME=VALUE on each line [default: none]
@@ -101,16 +100,13 @@ pub struct Flags {
     #[arg(long, value_name = "BOOL", help_heading = BUCKET,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub virtual_hosted_style: Option<String>,
-    /// Delete unused blobs, results and logs. Each is kept for at least half of this time after it
-    /// was last written or looked up [default: none, keep]
+    /// Garbage collection by age: delete unused blobs, results and logs. Each is kept for at least half of this time after it was last written or looked up [default: none, keep]
     #[arg(long, value_name = "DURATION", help_heading = BUCKET)]
     pub expire_after: Option<String>,
-    /// Delete the least recently used blobs, results and logs to keep the bucket near this size.
-    /// Each is kept for at least 3h after it was last written or looked up [default: none]
+    /// Garbage collection by size: delete the least recently used blobs, results and logs to keep the bucket near this size. Each is kept for at least 3h after it was last written or looked up [default: none]
     #[arg(long, value_name = "SIZE", help_heading = BUCKET)]
     pub bucket_size: Option<String>,
-    /// Acknowledge uploads from the local disk, and in a cluster from a second node's too, and
-    /// copy them to the bucket in the background [default: false]
+    /// Acknowledge uploads from the local disk, and in a cluster from a second node's too, and copy them to the bucket in the background, for lower write latency [default: false]
     #[arg(long, value_name = "BOOL", help_heading = BUCKET,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub write_back: Option<String>,
@@ -119,7 +115,7 @@ pub struct Flags {
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub compress: Option<String>,
 
-    /// File with the key that authenticates and encrypts traffic between nodes [default: none]
+    /// File with the key that authenticates and encrypts traffic between nodes (mTLS and gossip) [default: none]
     #[arg(long, value_name = "FILE", help_heading = CLUSTER)]
     pub secret_key_file: Option<String>,
     /// The key itself; visible in the process list [default: none]
@@ -138,7 +134,7 @@ pub struct Flags {
     /// Only nodes with the same cluster name join each other [default: default_cluster]
     #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
     pub cluster_name: Option<String>,
-    /// Name of the node in results, logs and pages [default: the host name and a random suffix, which --cache_dir remembers]
+    /// Name of the node in results, logs and the web UI [default: the host name and a random suffix, which --cache_dir remembers]
     #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
     pub node_name: Option<String>,
     /// Address for gossip, the UDP traffic by which nodes track each other [default: {{
@@ -154,16 +150,15 @@ pub struct Flags {
     /// Gossip port at which other nodes reach this one [default: the bind port]
     #[arg(long, value_name = "PORT", help_heading = CLUSTER)]
     pub advertise_port: Option<String>,
-    /// Zone of the machine; nodes read only from those of their zone, and from the bucket [default: none]
+    /// Availability zone of the machine; nodes read only from those of their zone, and from the bucket [default: none]
     #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
     pub zone: Option<String>,
-    /// The machine may be taken away, so long actions, retries and the shared cache prefer others [default: false]
+    /// The machine may be taken away, like a spot instance, so long actions, retries and the shared cache prefer others [default: false]
     #[arg(long, value_name = "BOOL", help_heading = CLUSTER,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub preemptible: Option<String>,
 
-    /// File with the rules that give tokens, CI jobs, people and certificates their rights; read again when it changes
-    /// [default: none]
+    /// File with the rules that give tokens, CI jobs, people and certificates their permissions; read again when it changes [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub policy: Option<String>,
 
@@ -182,25 +177,25 @@ pub struct Flags {
     #[arg(long, value_name = "BOOL", help_heading = ACCESS,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub anonymous_reads: Option<String>,
-    /// Certificate chain that the node shows to clients, PEM [default: none]
+    /// TLS certificate chain that the node shows to clients, PEM [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub tls_cert: Option<String>,
     /// Private key of --tls_cert, PEM [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub tls_key: Option<String>,
-    /// Authority whose certificates clients must have, PEM [default: none]
+    /// Require mTLS: the CA that must have signed client certificates, PEM [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub tls_client_ca: Option<String>,
     /// Common name or PREFIX* of the client certificates that may write and execute; others may read. Repeatable [default: all]
     #[arg(long, value_name = "NAME", help_heading = ACCESS)]
     pub tls_writer: Vec<String>,
-    /// Web pages: auto (protected like the API), open (without the required header) or off [default: auto]
+    /// Web UI (dashboard): auto (protected like the API), open (without the required header) or off [default: auto]
     #[arg(long, value_name = "MODE", help_heading = ACCESS)]
     pub pages: Option<String>,
-    /// Serve the pages at this address instead of the node's port [default: none]
+    /// Serve the web UI at this address instead of the node's port [default: none]
     #[arg(long, value_name = "IP:PORT", help_heading = ACCESS)]
     pub pages_listen: Option<String>,
-    /// Address of the pages behind a proxy, for links [default: the address that was asked]
+    /// Address of the web UI behind a reverse proxy, for links [default: the address that was asked]
     #[arg(long, value_name = "URL", help_heading = ACCESS)]
     pub public_url: Option<String>,
     /// Clients may write action results; false trusts workers alone [default: true]
@@ -234,7 +229,7 @@ pub struct Flags {
     /// [default: what the cache has]
     #[arg(long, value_name = "PATH", help_heading = ACTIONS)]
     pub exec_root: Option<String>,
-    /// namespaces (refuse to run without), none, or auto (the best there is) [default: auto]
+    /// namespaces (refuse to run without), none, or auto (the best there is). Limits on memory and CPU need cgroup v2, or cgroup v1 and root [default: auto]
     #[arg(long, value_name = "KIND", help_heading = ACTIONS)]
     pub sandbox: Option<String>,
     /// Give actions the host's network without the platform property network=on [default: false]
@@ -254,7 +249,7 @@ pub struct Flags {
     /// Container image of actions that name none, like docker://debian:12 [default: this machine's tools]
     #[arg(long, value_name = "IMAGE", help_heading = ACTIONS)]
     pub default_image: Option<String>,
-    /// Docker's config.json with logins for registries; read again when it changes [default: none]
+    /// Docker's config.json with registry credentials; read again when it changes [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACTIONS)]
     pub registry_config: Option<String>,
     /// Server that is asked before a registry, like docker.io=https://mirror.example.com, repeatable [default: none]
@@ -293,7 +288,7 @@ pub struct Flags {
     /// How long actions wait while no worker suits them; raise it on all nodes to scale up from zero [default: 5s, or 30s after a worker has left]
     #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
     pub worker_wait: Option<String>,
-    /// Queue time that desired_slots of /api/v1/scale aims at [default: 30s]
+    /// For autoscaling: the queue time that desired_slots of /api/v1/scale aims at [default: 30s]
     #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
     pub slot_wait: Option<String>,
     /// Parallel transfers of large files per action, both ways; with a bucket of format 1 or none,
@@ -309,7 +304,7 @@ pub struct Flags {
     #[arg(long, value_name = "fail|all", help_heading = ACTIONS)]
     pub no_cleanup_execroot: Option<String>,
 
-    /// How long the events of a build are kept [default: 30d]
+    /// Retention of the events of a build (Build Event Service) [default: 30d]
     #[arg(long, value_name = "DURATION", help_heading = EVENTS)]
     pub bes_keep: Option<String>,
     /// Further text to remove from events, repeatable [default: none]
@@ -325,7 +320,7 @@ pub struct Flags {
     /// text or json [default: text]
     #[arg(long, value_name = "FORMAT", help_heading = LOG)]
     pub log_format: Option<String>,
-    /// Collector that gets a trace of each action by OTLP/HTTP, like http://HOST:4318 [default: none]
+    /// OpenTelemetry collector that gets a trace of each action by OTLP/HTTP, like http://HOST:4318 [default: none]
     #[arg(long, value_name = "URL", help_heading = LOG)]
     pub otlp_endpoint: Option<String>,
     /// Header for the collector, repeatable [default: none]
@@ -346,7 +341,7 @@ impl Flags {
     ///
     /// # Errors
     /// If its value is no boolean.
-    pub fn prints_config(&self) -> Result<bool, super::refusal::Refusal> {
+    pub fn prints_config(&self) -> Result<bool, super::error::FlagError> {
         super::values::parse_boolean("print_config", self.print_config.as_deref(), false)
     }
 }

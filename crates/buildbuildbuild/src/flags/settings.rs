@@ -2,6 +2,7 @@
 //!
 //! [`Settings::resolve`] parses every flag and refuses flags that contradict each other.
 
+mod durations;
 mod hidden;
 mod network;
 
@@ -9,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use bbb_distrust::cutoff_time;
 use bbb_platform::names::{INPUT_ROOT, POOL};
 use bbb_sandbox::Mode;
 
@@ -17,6 +19,7 @@ use super::actions::ActionFlags;
 use super::bucket::{self, BucketFlags};
 use super::cache_size;
 use super::cluster::{self, ClusterFlags};
+use super::error::FlagError;
 use super::events::EventFlags;
 use super::fetch::FetchFlags;
 use super::folders::FolderFlags;
@@ -25,16 +28,15 @@ use super::images::ImageFlags;
 use super::machine::Machine;
 use super::node_name::DefaultName;
 use super::oversize;
-use super::pages::PagesFlags;
 use super::placement::PlacementFlags;
 use super::raw::Flags;
-use super::refusal::Refusal;
 use super::tls::{self, TlsFlags};
 use super::traces;
 use super::values::{
     parse_boolean, parse_choice, parse_count, parse_log_filter, parse_name, parse_port, parse_size,
-    parse_timeout, platform,
+    platform,
 };
+use super::web_ui::WebUiFlags;
 
 /// A node's validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +61,7 @@ pub struct Settings {
     pub worker_slots: usize,
     /// Whether that number follows the load, from one for each core (`--worker_slots=auto`).
     pub has_auto_slots: bool,
-    /// The machine's zone, and whether it lasts.
+    /// The machine's zone, worker pools, and whether it is preemptible.
     pub placement: PlacementFlags,
     /// Parallel transfers per action and per bulk operation; at least 1.
     pub download_concurrency: usize,
@@ -105,17 +107,17 @@ pub struct Settings {
     pub tls: Option<TlsFlags>,
     /// The files with keys or other secrets that the flags name.
     pub secret_files: Vec<PathBuf>,
-    /// Those files and `--config`, which actions must not see.
+    /// The secret files, `--policy` and `--config`, which actions must not see.
     hidden_files: Vec<PathBuf>,
-    /// The web pages.
-    pub pages: PagesFlags,
+    /// The web UI.
+    pub web_ui: WebUiFlags,
     /// Which exec roots are kept.
     pub keep_exec_root: KeepExecRoot,
     /// Directives for the filter of logs: `info`, or `warn,bbb_tiers=debug`.
     pub log_filter: String,
     /// How logs are written.
     pub log_format: LogFormat,
-    /// Where traces go.
+    /// The OpenTelemetry collector for traces.
     pub traces: Option<bbb_telemetry::TraceSettings>,
     /// Processors that this process may use.
     pub cores: usize,
@@ -167,13 +169,13 @@ impl Settings {
     ///
     /// # Errors
     /// If a value is invalid or flags contradict each other.
-    pub fn resolve(flags: &Flags, machine: &Machine) -> Result<Self, Refusal> {
-        let settings = Self::parse(flags, machine).and_then(|settings| settings.checked(flags));
-        settings.map_err(|refusal| flags.sources.locate(refusal))
+    pub fn resolve(flags: &Flags, machine: &Machine) -> Result<Self, FlagError> {
+        let settings = Self::parse(flags, machine).and_then(|settings| settings.validated(flags));
+        settings.map_err(|refusal| flags.sources.with_origin(refusal))
     }
 
-    /// Parses each flag. The first invalid one is the refusal.
-    fn parse(flags: &Flags, machine: &Machine) -> Result<Self, Refusal> {
+    /// Parses each flag. The first invalid one is the error.
+    fn parse(flags: &Flags, machine: &Machine) -> Result<Self, FlagError> {
         let mut notes = flags.sources.notes.clone();
         let host = listen_host(flags.listen.as_deref(), machine, &mut notes)?;
         let explicit_host = flags.listen.as_ref().map(|_| host);
@@ -203,12 +205,12 @@ impl Settings {
             actions: ActionFlags::parse(flags)?,
             images: ImageFlags::parse(flags)?,
             hard_link_inputs: hard_link_inputs(flags)?,
-            max_action_timeout: max_action_timeout(flags)?,
-            action_timeout: action_timeout(flags)?,
-            worker_wait: worker_wait(flags)?,
-            slot_wait: parse_timeout("slot_wait", flags.slot_wait.as_deref(), SLOT_WAIT, false)?,
-            drain_timeout: drain_timeout(flags)?,
-            insight_keep: insight_keep(flags)?,
+            max_action_timeout: durations::max_action_timeout(flags)?,
+            action_timeout: durations::action_timeout(flags)?,
+            worker_wait: durations::worker_wait(flags)?,
+            slot_wait: durations::slot_wait(flags)?,
+            drain_timeout: durations::drain_timeout(flags)?,
+            insight_keep: durations::insight_keep(flags)?,
             sync_writes: parse_boolean("sync_writes", flags.sync_writes.as_deref(), false)?,
             client_results: parse_boolean("client_results", flags.client_results.as_deref(), true)?,
             distrust_results_before: distrust_results_before(flags)?,
@@ -219,7 +221,7 @@ impl Settings {
             tls: tls::resolve(flags)?,
             secret_files: hidden::secret_files(flags),
             hidden_files: hidden::named_by(flags),
-            pages: PagesFlags::parse(flags, host)?,
+            web_ui: WebUiFlags::parse(flags, host)?,
             keep_exec_root: keep_exec_root(flags)?,
             log_filter: parse_log_filter(flags.loglevel.as_deref().unwrap_or("info"))?,
             log_format: log_format(flags)?,
@@ -231,7 +233,7 @@ impl Settings {
     }
 
     /// Refuses flags that contradict each other, and adds notes about limits that exceed the machine.
-    fn checked(mut self, flags: &Flags) -> Result<Self, Refusal> {
+    fn validated(mut self, flags: &Flags) -> Result<Self, FlagError> {
         check_contradictions(flags, &self)?;
         network::check(&self)?;
         let named =
@@ -258,10 +260,10 @@ impl Settings {
         self.url("grpc", bound)
     }
 
-    /// The URL of the pages of a node that listens on `bound`, without a slash at the end.
-    pub(crate) fn pages_url(&self, bound: SocketAddr) -> String {
-        let own = || self.url("http", self.pages.listen.unwrap_or(bound));
-        self.pages.public_url.clone().unwrap_or_else(own)
+    /// The URL of the web UI of a node that listens on `bound`, without a slash at the end.
+    pub(crate) fn web_ui_url(&self, bound: SocketAddr) -> String {
+        let own = || self.url("http", self.web_ui.listen.unwrap_or(bound));
+        self.web_ui.public_url.clone().unwrap_or_else(own)
     }
 
     fn url(&self, scheme: &str, bound: SocketAddr) -> String {
@@ -294,7 +296,7 @@ impl Settings {
             forbids_network: self.forbids_network(),
             devices: self.actions.all_devices(),
             nested_namespaces: self.actions.nested_namespaces,
-            top_layers: self.actions.layer_flags().is_some(),
+            top_layers: self.actions.fuse_layer_flags().is_some(),
             ..bbb_sandbox::Config::new(folder.to_owned())
         }
     }
@@ -312,8 +314,6 @@ impl Settings {
     }
 }
 
-const SLOT_WAIT: Duration = Duration::from_secs(30);
-const HOUR: Duration = Duration::from_secs(3_600);
 const SANDBOXES: [(&str, SandboxChoice); 3] = [
     ("auto", SandboxChoice::Auto),
     ("namespaces", SandboxChoice::Namespaces),
@@ -327,7 +327,7 @@ fn listen_host(
     template: Option<&str>,
     machine: &Machine,
     notes: &mut Vec<String>,
-) -> Result<IpAddr, Refusal> {
+) -> Result<IpAddr, FlagError> {
     let template = template.unwrap_or(PRIVATE_IP);
     Ok(host_of("listen", template, machine)?.unwrap_or_else(|| {
         notes.push(format!(
@@ -339,8 +339,8 @@ fn listen_host(
 }
 
 /// Rejects contradictory sandbox flags.
-fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), Refusal> {
-    let refuse = |what: &str| Err(Refusal::Contradiction(what.to_owned()));
+fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), FlagError> {
+    let refuse = |what: &str| Err(FlagError::Contradiction(what.to_owned()));
     if settings.sandbox == SandboxChoice::None
         && flags.sandbox_network.is_some()
         && !settings.sandbox_network
@@ -364,9 +364,9 @@ fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), Refusa
     Ok(())
 }
 
-fn cache_dir(flags: &Flags, machine: &Machine) -> Result<PathBuf, Refusal> {
+fn cache_dir(flags: &Flags, machine: &Machine) -> Result<PathBuf, FlagError> {
     let explicit = flags.cache_dir.as_ref().map(PathBuf::from);
-    let refused = |value: &str, advice: &str| Refusal::value("cache_dir", value, advice);
+    let refused = |value: &str, advice: &str| FlagError::value("cache_dir", value, advice);
     let path = explicit.or_else(|| machine.cache_dir.clone()).ok_or_else(|| {
         refused(
             "",
@@ -380,10 +380,10 @@ fn cache_dir(flags: &Flags, machine: &Machine) -> Result<PathBuf, Refusal> {
     std::path::absolute(&path).map_err(|_| refused(&shown, "use a folder"))
 }
 
-fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, Refusal> {
+fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, FlagError> {
     let unknown_space = |error: std::io::Error| {
         let dir = cache_dir.display();
-        Refusal::Other(format!(
+        FlagError::Other(format!(
             "cannot determine the free space of --cache_dir={dir}: {error}; give --cache_size"
         ))
     };
@@ -403,7 +403,7 @@ fn node_name(
     flags: &Flags,
     cache_dir: &Path,
     machine: &Machine,
-) -> Result<(String, Option<DefaultName>), Refusal> {
+) -> Result<(String, Option<DefaultName>), FlagError> {
     if let Some(name) = &flags.node_name {
         return Ok((parse_name("node_name", name)?, None));
     }
@@ -411,7 +411,7 @@ fn node_name(
     Ok((default.name.clone(), Some(default)))
 }
 
-fn memory(flags: &Flags, machine: &Machine) -> Result<u64, Refusal> {
+fn memory(flags: &Flags, machine: &Machine) -> Result<u64, FlagError> {
     match flags.memory.as_deref() {
         Some(text) => parse_size("memory", text, machine.memory_bytes, MIN_MEMORY),
         None => Ok(machine.default_memory_bytes().max(MIN_MEMORY)),
@@ -422,71 +422,42 @@ fn has_auto_slots(flags: &Flags) -> bool {
     flags.worker_slots.as_deref().is_some_and(|text| text.trim().eq_ignore_ascii_case("auto"))
 }
 
-fn worker_slots(flags: &Flags, machine: &Machine) -> Result<usize, Refusal> {
+fn worker_slots(flags: &Flags, machine: &Machine) -> Result<usize, FlagError> {
     if has_auto_slots(flags) {
         return Ok(machine.cores.min(MAX_WORKER_SLOTS));
     }
     parse_count("worker_slots", flags.worker_slots.as_deref(), 0, 0..=MAX_WORKER_SLOTS)
 }
 
-fn download_concurrency(flags: &Flags) -> Result<usize, Refusal> {
+fn download_concurrency(flags: &Flags) -> Result<usize, FlagError> {
     let text = flags.download_concurrency.as_deref();
     parse_count("download_concurrency", text, 10, 1..=MAX_CONCURRENCY)
 }
 
-fn distrust_results_before(flags: &Flags) -> Result<Option<SystemTime>, Refusal> {
+fn distrust_results_before(flags: &Flags) -> Result<Option<SystemTime>, FlagError> {
     let text = flags.distrust_results_before.as_deref().filter(|text| !text.is_empty());
     let Some(text) = text else { return Ok(None) };
-    let time = crate::cutoff_time::parse_past(text, SystemTime::now());
-    time.map(Some).map_err(|advice| Refusal::value("distrust_results_before", text, advice))
+    let time = cutoff_time::parse_past(text, SystemTime::now());
+    time.map(Some).map_err(|advice| FlagError::value("distrust_results_before", text, advice))
 }
 
-/// Without `--max_action_timeout`, the maximum is an explicit `--action_timeout`, or else a day.
-fn max_action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
-    let explicit = flags.action_timeout.as_ref().map(|_| action_timeout(flags)).transpose()?;
-    let default = explicit.unwrap_or(24 * HOUR);
-    let max =
-        parse_timeout("max_action_timeout", flags.max_action_timeout.as_deref(), default, false)?;
-    if explicit.is_some_and(|timeout| timeout > max) {
-        let what = "--action_timeout is longer than --max_action_timeout: change one of them";
-        return Err(Refusal::Contradiction(what.to_owned()));
-    }
-    Ok(max)
-}
-
-fn action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
-    parse_timeout("action_timeout", flags.action_timeout.as_deref(), HOUR, false)
-}
-
-fn worker_wait(flags: &Flags) -> Result<Duration, Refusal> {
-    parse_timeout("worker_wait", flags.worker_wait.as_deref(), Duration::ZERO, true)
-}
-
-fn sandbox(flags: &Flags) -> Result<SandboxChoice, Refusal> {
+fn sandbox(flags: &Flags) -> Result<SandboxChoice, FlagError> {
     parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, SandboxChoice::Auto)
 }
 
-fn sandbox_network(flags: &Flags) -> Result<bool, Refusal> {
+fn sandbox_network(flags: &Flags) -> Result<bool, FlagError> {
     parse_boolean("sandbox_network", flags.sandbox_network.as_deref(), false)
 }
 
-fn hard_link_inputs(flags: &Flags) -> Result<bool, Refusal> {
+fn hard_link_inputs(flags: &Flags) -> Result<bool, FlagError> {
     parse_boolean("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)
 }
 
-fn insight_keep(flags: &Flags) -> Result<Duration, Refusal> {
-    parse_timeout("insight_keep", flags.insight_keep.as_deref(), 400 * 24 * HOUR, true)
-}
-
-fn drain_timeout(flags: &Flags) -> Result<Duration, Refusal> {
-    parse_timeout("drain_timeout", flags.drain_timeout.as_deref(), Duration::from_secs(25), true)
-}
-
-fn keep_exec_root(flags: &Flags) -> Result<KeepExecRoot, Refusal> {
+fn keep_exec_root(flags: &Flags) -> Result<KeepExecRoot, FlagError> {
     let text = flags.no_cleanup_execroot.as_deref();
     parse_choice("no_cleanup_execroot", text, &KEEP_CHOICES, KeepExecRoot::Never)
 }
 
-fn log_format(flags: &Flags) -> Result<LogFormat, Refusal> {
+fn log_format(flags: &Flags) -> Result<LogFormat, FlagError> {
     parse_choice("log_format", flags.log_format.as_deref(), &FORMATS, LogFormat::Text)
 }

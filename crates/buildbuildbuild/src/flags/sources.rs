@@ -1,7 +1,6 @@
 //! Merges the flags of the command line, of `BBB_` variables and of `--config`, in this order of precedence.
 //!
-//! A flag takes all its values from one source, also if it is repeatable. *Variables for libraries* are those that
-//! set no flag but are read by the S3 and HTTP clients, such as `AWS_PROFILE` and `HTTPS_PROXY`.
+//! A flag takes all its values from one source, also if it is repeatable. `--config` may also set the variables that the S3 and HTTP libraries read, such as `AWS_PROFILE` and `HTTPS_PROXY`.
 
 mod literal;
 
@@ -12,7 +11,7 @@ use bbb_textfile::Assignment;
 use clap::{Args as _, Command};
 
 use super::{
-    refusal::Refusal,
+    error::FlagError,
     spec::{self, FlagSpec},
 };
 
@@ -29,12 +28,12 @@ pub type Environment = BTreeMap<String, String>;
 /// The values of a node's flags, with their origins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sources {
-    /// In order of precedence. A repeatable flag has several.
+    /// All flag values, in order of precedence. A repeatable flag has several.
     pub(crate) flag_values: Vec<RawSetting>,
     /// The variables for libraries that `--config` sets and the environment lacks, such as `AWS_PROFILE`.
     pub variables: Environment,
     /// The variables for libraries that are in force, from the environment or from `--config`.
-    pub(crate) for_libraries: Vec<RawSetting>,
+    pub(crate) library_variables: Vec<RawSetting>,
     /// Remarks on variables that look like misspelled flags, and on values that look as if a shell should read them.
     pub(crate) notes: Vec<String>,
 }
@@ -71,12 +70,12 @@ impl Sources {
         command_line: Vec<RawSetting>,
         environment: &Environment,
         specs: &[FlagSpec],
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, FlagError> {
         let mut sources = Self::default();
         sources.add(command_line, specs)?;
         sources.add_environment(environment, specs)?;
         let inherited = environment.iter().filter(|(name, _)| is_known_to_libraries(name));
-        sources.for_libraries.extend(inherited.map(|(name, value)| RawSetting {
+        sources.library_variables.extend(inherited.map(|(name, value)| RawSetting {
             name: name.clone(),
             value: value.clone(),
             origin: Origin::Variable(name.clone()),
@@ -86,8 +85,8 @@ impl Sources {
             sources.add(lines, specs)?;
             sources.variables.retain(|name, _| !environment.contains_key(name));
         }
-        sources.for_libraries.retain(|setting| !setting.value.trim().is_empty());
-        let values = sources.flag_values.iter().chain(&sources.for_libraries);
+        sources.library_variables.retain(|setting| !setting.value.trim().is_empty());
+        let values = sources.flag_values.iter().chain(&sources.library_variables);
         sources.notes.extend(values.filter_map(literal::note));
         Ok(sources)
     }
@@ -98,8 +97,8 @@ impl Sources {
     }
 
     /// Says where an invalid value comes from, unless that is the command line.
-    pub(super) fn locate(&self, mut refusal: Refusal) -> Refusal {
-        if let Refusal::Value { flag, value, advice } = &mut refusal {
+    pub(super) fn with_origin(&self, mut refusal: FlagError) -> FlagError {
+        if let FlagError::Value { flag, value, advice } = &mut refusal {
             let exact = self.flag_values.iter().find(|it| it.name == *flag && it.value == *value);
             let origin = exact.or_else(|| self.find(flag)).map(|setting| &setting.origin);
             if let Some(origin) = origin.filter(|origin| **origin != Origin::CommandLine) {
@@ -110,18 +109,20 @@ impl Sources {
     }
 
     /// Adds the values of one source, except for flags that an earlier source has.
-    fn add(&mut self, mut source: Vec<RawSetting>, specs: &[FlagSpec]) -> Result<(), Refusal> {
+    fn add(&mut self, mut source: Vec<RawSetting>, specs: &[FlagSpec]) -> Result<(), FlagError> {
         source.retain(|setting| self.find(&setting.name).is_none());
         for setting in source {
             let is_repeatable =
                 specs.iter().any(|flag| flag.name == setting.name && flag.is_repeatable);
             match self.find(&setting.name).filter(|_| !is_repeatable).map(|first| &first.origin) {
                 None => self.flag_values.push(setting),
-                Some(Origin::CommandLine) => return Err(Refusal::Repeated { flag: setting.name }),
+                Some(Origin::CommandLine) => {
+                    return Err(FlagError::Repeated { flag: setting.name });
+                }
                 Some(first) => {
                     let RawSetting { name, origin, .. } = setting;
                     let what = format!("--{name} is set by {first} and by {origin}: set it once");
-                    return Err(Refusal::Contradiction(what));
+                    return Err(FlagError::Contradiction(what));
                 }
             }
         }
@@ -133,13 +134,13 @@ impl Sources {
         &mut self,
         environment: &Environment,
         specs: &[FlagSpec],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), FlagError> {
         let mut found = Vec::new();
         for (variable, value) in environment.iter().filter(|(_, value)| !value.trim().is_empty()) {
             let Some(name) = variable.strip_prefix(PREFIX) else {
                 // A line in the style of `--config`, which systemd has passed on. Names of one word are too common.
                 if variable.contains('_') && specs.iter().any(|flag| flag.name == *variable) {
-                    self.note_ignored(variable, variable);
+                    self.warn_ignored(variable, variable);
                 }
                 continue;
             };
@@ -153,36 +154,36 @@ impl Sources {
             } else if let Some(similar) = spec::most_similar(name, specs)
                 .filter(|_| name.len() >= MIN_COMPARED_BYTES && !is_for_worker(variable))
             {
-                self.note_ignored(variable, similar);
+                self.warn_ignored(variable, similar);
             }
         }
         self.add(found, specs)
     }
 
-    fn note_ignored(&mut self, variable: &str, meant_flag: &str) {
+    fn warn_ignored(&mut self, variable: &str, meant_flag: &str) {
         let meant = variable_of(meant_flag);
         self.notes.push(format!("the variable {variable} is ignored; did you mean {meant}?"));
     }
 
     /// The environment has precedence. If it has the same value, the program has restarted itself with the file's.
-    fn add_for_libraries(&mut self, new: RawSetting) {
+    fn add_library_variable(&mut self, new: RawSetting) {
         self.variables.insert(new.name.clone(), new.value.clone());
-        match self.for_libraries.iter_mut().find(|setting| setting.name == new.name) {
+        match self.library_variables.iter_mut().find(|setting| setting.name == new.name) {
             Some(old) if matches!(old.origin, Origin::Variable(_)) && old.value != new.value => {}
             Some(old) => *old = new,
-            None => self.for_libraries.push(new),
+            None => self.library_variables.push(new),
         }
     }
 
-    fn read_file(&mut self, path: &str, specs: &[FlagSpec]) -> Result<Vec<RawSetting>, Refusal> {
-        let text = read_text(path).map_err(|why| Refusal::value("config", path, why))?;
+    fn read_file(&mut self, path: &str, specs: &[FlagSpec]) -> Result<Vec<RawSetting>, FlagError> {
+        let text = read_text(path).map_err(|why| FlagError::value("config", path, why))?;
         let mut found = Vec::new();
         for Assignment { line, name, value } in bbb_textfile::assignments(&text) {
             let origin = Origin::File { path: path.to_owned(), line };
-            let refuse = |what: String| Err(Refusal::Other(format!("{origin}: {what}")));
-            if let Some(value) = value.filter(|_| is_for_libraries(name)) {
+            let refuse = |what: String| Err(FlagError::Other(format!("{origin}: {what}")));
+            if let Some(value) = value.filter(|_| is_library_variable(name)) {
                 let origin = origin.clone();
-                self.add_for_libraries(RawSetting {
+                self.add_library_variable(RawSetting {
                     name: name.to_owned(),
                     value: value.to_owned(),
                     origin,
@@ -245,12 +246,12 @@ fn flag_named<'a>(name: &str, specs: &'a [FlagSpec]) -> Option<&'a FlagSpec> {
 fn is_known_to_libraries(name: &str) -> bool {
     let proxy = name.to_ascii_uppercase();
     let scheme = proxy.strip_suffix("_PROXY");
-    is_for_libraries(name)
+    is_library_variable(name)
         && scheme.is_none_or(|scheme| ["HTTP", "HTTPS", "ALL", "NO"].contains(&scheme))
 }
 
-/// Whether `--config` may set a variable.
-pub(crate) fn is_for_libraries(name: &str) -> bool {
+/// Whether a library reads this variable, so that `--config` may set it.
+pub(crate) fn is_library_variable(name: &str) -> bool {
     name.starts_with("AWS_")
         || bbb_bucket::CloudVariable::named(name).is_some()
         || name.starts_with("SSL_CERT_")

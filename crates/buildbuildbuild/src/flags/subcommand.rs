@@ -1,5 +1,4 @@
-//! The subcommands of `buildbuildbuild`, and the arguments of `init` and `doctor`. The doc comments of variants and
-//! fields are the text of `--help`.
+//! The subcommands of `buildbuildbuild`, and the arguments of `init`, `doctor` and `bucket`. The doc comments of variants and fields are the text of `--help`.
 
 use std::path::PathBuf;
 
@@ -29,7 +28,7 @@ pub enum Subcommand {
         #[arg(allow_hyphen_values = true)]
         template: String,
     },
-    /// Load any server of the Remote Execution API and measure it
+    /// Benchmark the throughput and latency of any server of the Remote Execution API
     #[command(display_order = 250)]
     Bench(Box<crate::bench::Args>),
     /// Print the script with which a shell completes this program's commands and flags
@@ -57,7 +56,7 @@ pub struct DoctorArgs {
     /// The --port of another node, repeatable [default: the hosts of --join, at this node's port]
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) peer: Vec<HostPort>,
-    /// With --server, checks the machine and the link of an external worker.
+    /// With --server, checks the machine and the connection of an external worker.
     #[command(flatten)]
     pub(crate) server: Box<ServerArgs>,
     /// Print JSON

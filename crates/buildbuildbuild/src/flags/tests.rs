@@ -13,7 +13,7 @@ fn words(line: &[&str]) -> Vec<OsString> {
     std::iter::once("buildbuildbuild").chain(line.iter().copied()).map(OsString::from).collect()
 }
 
-fn parse(words: impl IntoIterator<Item = OsString>) -> Result<CommandLine, Refusal> {
+fn parse(words: impl IntoIterator<Item = OsString>) -> Result<CommandLine, FlagError> {
     parse_in(words, &Environment::new())
 }
 
@@ -35,7 +35,7 @@ fn machine() -> Machine {
     }
 }
 
-fn flags(line: &[&str]) -> Result<Flags, Refusal> {
+fn flags(line: &[&str]) -> Result<Flags, FlagError> {
     match parse(words(line))? {
         CommandLine::Node(flags) => Ok(*flags),
         other => panic!("{line:?} gave {other:?}"),
@@ -355,7 +355,7 @@ fn parses_bucket_flags() {
     assert_eq!(all.expire_after, Some(Duration::from_secs(30 * 24 * 3600)));
     assert!(settings(&["--compress=false"]).bucket.is_none());
     let regional = flags(&["--bucket=gs://builds", "--region=eu"]).unwrap();
-    assert!(matches!(Settings::resolve(&regional, &machine()), Err(Refusal::Contradiction(_))));
+    assert!(matches!(Settings::resolve(&regional, &machine()), Err(FlagError::Contradiction(_))));
 }
 
 const NEW: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";
@@ -477,7 +477,7 @@ fn timeout_limit_is_a_day_unless_a_flag_sets_it() {
     assert_eq!(limit(&["--action_timeout=5s"]), 5);
     assert_eq!(limit(&["--action_timeout=5s", "--max_action_timeout=9s"]), 9);
     let reversed = flags(&["--action_timeout=9s", "--max_action_timeout=5s"]).unwrap();
-    assert!(matches!(Settings::resolve(&reversed, &machine()), Err(Refusal::Contradiction(_))));
+    assert!(matches!(Settings::resolve(&reversed, &machine()), Err(FlagError::Contradiction(_))));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{raw::Flags, refusal::Refusal};
+use super::{error::FlagError, raw::Flags};
 
 /// TLS for clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,8 +17,8 @@ pub struct TlsFlags {
 
 /// # Errors
 /// If a TLS flag is given without the others that it requires.
-pub(super) fn resolve(flags: &Flags) -> Result<Option<TlsFlags>, Refusal> {
-    let refuse = |what: &str| Err(Refusal::Contradiction(what.to_owned()));
+pub(super) fn resolve(flags: &Flags) -> Result<Option<TlsFlags>, FlagError> {
+    let refuse = |what: &str| Err(FlagError::Contradiction(what.to_owned()));
     match (flags.tls_cert.as_deref(), flags.tls_key.as_deref(), flags.tls_client_ca.as_deref()) {
         (Some(cert), Some(key), client_ca) => Ok(Some(TlsFlags {
             cert: cert.into(),

@@ -1,4 +1,4 @@
-//! Sizes, durations, shares and booleans as they are written on a command line.
+//! Parses and formats the sizes, durations, percentages and booleans in flag values.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(crate) fn parse_bytes(text: &str) -> Option<u64> {
     u64::try_from(decimal::bytes(text)?.floor()).ok()
 }
 
-/// What is wrong with a text that is neither a size nor a share.
+/// Explains why `text` is neither a size nor a percentage.
 pub(crate) fn why_not_a_size(text: &str) -> String {
     let text = text.trim();
     let unit = text.trim_start_matches(|c: char| !c.is_alphabetic());

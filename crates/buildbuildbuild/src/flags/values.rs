@@ -1,18 +1,18 @@
 //! Parsers for individual flag values.
 //!
-//! An invalid value yields a [`Refusal`] with the flag's name, the value and advice.
+//! An invalid value yields a [`FlagError`] with the flag's name, the value and advice.
 
 use std::time::Duration;
 
-use super::refusal::Refusal;
+use super::error::FlagError;
 use super::units;
 
 /// Longest name of a node or cluster, in bytes.
 const MAX_NAME: usize = 100;
 
-pub(crate) fn parse_port(flag: &'static str, text: &str, min: u16) -> Result<u16, Refusal> {
+pub(crate) fn parse_port(flag: &'static str, text: &str, min: u16) -> Result<u16, FlagError> {
     let port = text.parse().ok().filter(|port| *port >= min && !text.starts_with('+'));
-    port.ok_or_else(|| Refusal::value(flag, text, format!("use a port from {min} to 65535")))
+    port.ok_or_else(|| FlagError::value(flag, text, format!("use a port from {min} to 65535")))
 }
 
 pub(crate) fn parse_count(
@@ -20,36 +20,44 @@ pub(crate) fn parse_count(
     text: Option<&str>,
     default: usize,
     range: std::ops::RangeInclusive<usize>,
-) -> Result<usize, Refusal> {
+) -> Result<usize, FlagError> {
     let Some(text) = text else { return Ok(default) };
     let count = text.parse().ok().filter(|count| range.contains(count));
     let advice = || format!("use a number from {} to {}", range.start(), range.end());
-    count.ok_or_else(|| Refusal::value(flag, text, advice()))
+    count.ok_or_else(|| FlagError::value(flag, text, advice()))
 }
 
 pub(crate) fn parse_boolean(
     flag: &'static str,
     text: Option<&str>,
     default: bool,
-) -> Result<bool, Refusal> {
+) -> Result<bool, FlagError> {
     let Some(text) = text else { return Ok(default) };
-    units::parse_bool(text).ok_or_else(|| Refusal::value(flag, text, "use true or false"))
+    units::parse_bool(text).ok_or_else(|| FlagError::value(flag, text, "use true or false"))
+}
+
+/// Whether a duration flag accepts 0.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Zero {
+    Allowed,
+    Refused,
 }
 
 pub(crate) fn parse_timeout(
     flag: &'static str,
     text: Option<&str>,
     default: Duration,
-    allows_zero: bool,
-) -> Result<Duration, Refusal> {
+    zero: Zero,
+) -> Result<Duration, FlagError> {
     /// Ten years. Longer durations could overflow a deadline.
     const MAX: Duration = Duration::from_secs(3_650 * 86_400);
     let Some(text) = text else { return Ok(default) };
+    let allows_zero = zero == Zero::Allowed;
     let is_valid = |duration: &Duration| *duration <= MAX && (allows_zero || !duration.is_zero());
     let parsed = units::parse_duration(text).filter(is_valid);
     let lower_bound = if allows_zero { "" } else { " more than 0" };
     parsed.ok_or_else(|| {
-        Refusal::value(flag, text, format!("use a duration{lower_bound}, like 300s, 5m or 1h30m"))
+        FlagError::value(flag, text, format!("use a duration{lower_bound}, like 300s, 5m or 1h30m"))
     })
 }
 
@@ -58,20 +66,20 @@ pub(crate) fn parse_choice<T: Copy>(
     text: Option<&str>,
     choices: &[(&str, T)],
     default: T,
-) -> Result<T, Refusal> {
+) -> Result<T, FlagError> {
     let Some(text) = text else { return Ok(default) };
     let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
     let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
     found
         .map(|(_, choice)| *choice)
-        .ok_or_else(|| Refusal::value(flag, text, format!("use {}", names.join(" or "))))
+        .ok_or_else(|| FlagError::value(flag, text, format!("use {}", names.join(" or "))))
 }
 
-pub(crate) fn parse_name(flag: &'static str, text: &str) -> Result<String, Refusal> {
+pub(crate) fn parse_name(flag: &'static str, text: &str) -> Result<String, FlagError> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if text.is_empty() || text.len() > MAX_NAME || !text.chars().all(is_valid) {
         let advice = format!("use up to {MAX_NAME} letters, digits, -, _ and .");
-        return Err(Refusal::value(flag, text, advice));
+        return Err(FlagError::value(flag, text, advice));
     }
     Ok(text.to_owned())
 }
@@ -93,8 +101,8 @@ impl std::fmt::Debug for RequiredHeader {
 }
 
 /// A header name by RFC 9110, that gRPC carries as text; its value is not shown when refused.
-pub(crate) fn parse_header(flag: &'static str, text: &str) -> Result<RequiredHeader, Refusal> {
-    let refused = |advice: &str| Err(Refusal::value(flag, "...", advice));
+pub(crate) fn parse_header(flag: &'static str, text: &str) -> Result<RequiredHeader, FlagError> {
+    let refused = |advice: &str| Err(FlagError::value(flag, "...", advice));
     let Some((name, value)) = text.split_once('=') else {
         return refused("use name=value");
     };
@@ -124,7 +132,7 @@ pub(crate) fn parse_size(
     text: &str,
     whole: u64,
     min: u64,
-) -> Result<u64, Refusal> {
+) -> Result<u64, FlagError> {
     let bytes = units::parse_share(text, whole).unwrap_or_else(|| units::parse_bytes(text));
     bytes.filter(|bytes| *bytes >= min).ok_or_else(|| {
         let min = units::format_bytes(min);
@@ -133,19 +141,19 @@ pub(crate) fn parse_size(
             None => units::why_not_a_size(text),
         };
         let advice = format!("use a size of at least {min}, like 8GiB, 500MB or 25% ({fault})");
-        Refusal::value(flag, text, advice)
+        FlagError::value(flag, text, advice)
     })
 }
 
 /// Merges the given properties over the defaults. An empty value removes a default.
-pub(crate) fn platform(properties: &[String]) -> Result<Vec<(String, String)>, Refusal> {
+pub(crate) fn platform(properties: &[String]) -> Result<Vec<(String, String)>, FlagError> {
     let mut offered = Vec::new();
     let mut names = Vec::new();
     for property in properties {
         let Some((name, value)) =
             property.split_once('=').filter(|(name, _)| !name.trim().is_empty())
         else {
-            return Err(Refusal::value("platform", property, "use name=value"));
+            return Err(FlagError::value("platform", property, "use name=value"));
         };
         names.push(name.to_owned());
         if !value.is_empty() {
@@ -161,9 +169,9 @@ pub(crate) fn platform(properties: &[String]) -> Result<Vec<(String, String)>, R
 }
 
 /// Translates Go log levels to `tracing` directives, both bare and as `target=level`.
-pub(crate) fn parse_log_filter(text: &str) -> Result<String, Refusal> {
+pub(crate) fn parse_log_filter(text: &str) -> Result<String, FlagError> {
     let refused = || {
-        Refusal::value(
+        FlagError::value(
             "loglevel",
             text,
             "use panic, fatal, error, warn, info, debug or trace, or target=level",

@@ -1,6 +1,6 @@
-//! The flags of a node that the subcommand `worker` takes, and its other defaults.
+//! Resolves the settings of `buildbuildbuild worker`, an external worker. It accepts only a subset of a node's flags, and defaults to automatic slots and a mandatory sandbox.
 
-use super::{machine::Machine, raw::Flags, refusal::Refusal, settings::Settings, sources::Origin};
+use super::{error::FlagError, machine::Machine, raw::Flags, settings::Settings, sources::Origin};
 
 const WORKER_FLAGS: [&str; 26] = [
     "cache_dir",
@@ -36,7 +36,7 @@ impl Settings {
     ///
     /// # Errors
     /// As [`Settings::resolve`], and for a flag that only a node has.
-    pub fn resolve_for_worker(flags: &Flags, machine: &Machine) -> Result<Self, Refusal> {
+    pub fn resolve_for_worker(flags: &Flags, machine: &Machine) -> Result<Self, FlagError> {
         if let Some(other) =
             flags.sources.flag_values.iter().find(|it| !WORKER_FLAGS.contains(&&*it.name))
         {
@@ -45,7 +45,7 @@ impl Settings {
                 origin => format!(" of {origin}"),
             };
             let name = &other.name;
-            return Err(Refusal::Contradiction(format!(
+            return Err(FlagError::Contradiction(format!(
                 "--{name} is for a node, not for an external worker: leave it out{origin}"
             )));
         }
@@ -56,11 +56,11 @@ impl Settings {
         {
             flags.sandbox = Some("namespaces".to_owned());
         }
-        // It binds nothing, so it needs no private address.
+        // An external worker binds no port, so it needs no private address.
         flags.listen = Some("127.0.0.1".to_owned());
         let settings = Self::resolve(&flags, machine)?;
         if settings.worker_slots == 0 {
-            return Err(Refusal::value("worker_slots", "0", "a worker needs at least one slot"));
+            return Err(FlagError::value("worker_slots", "0", "a worker needs at least one slot"));
         }
         Ok(settings)
     }

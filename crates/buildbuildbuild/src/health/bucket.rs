@@ -1,4 +1,4 @@
-//! Findings about the bucket: failing requests, lack of space, lost objects, overdue sweeps, and lifecycle rules or versioning that work against the cache.
+//! The health check of the bucket. It reports failing requests, lack of space, lost objects, overdue garbage collection, and lifecycle rules or versioning that work against the cache.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +30,7 @@ fn report_retention(bucket: &Bucket, health: &NodeHealth) {
 
 /// Reports on `bucket` until the future is dropped.
 pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
-    let mut checked = None;
+    let mut last_check = None;
     loop {
         sleep(UPDATE_EVERY).await;
         report_retention(&bucket, &health);
@@ -43,12 +43,12 @@ pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
         let recent = bucket.recent_attempts();
         let is_failing = health.has(&kinds::BUCKET_FAILING);
         let is_watched =
-            is_within(health.health.last_asked().max(recent.failed), BUCKET_WATCHED_FOR);
+            is_within(health.healthz.last_asked().max(recent.failed), BUCKET_WATCHED_FOR);
         // Only a check can clear a problem: writes succeed in a bucket that has lost its contents.
-        let evidence = if is_failing { checked } else { checked.max(recent.succeeded) };
-        if (is_failing || is_watched) && !is_within(evidence, BUCKET_TRUSTED_FOR) {
+        let last_evidence = if is_failing { last_check } else { last_check.max(recent.succeeded) };
+        if (is_failing || is_watched) && !is_within(last_evidence, BUCKET_TRUSTED_FOR) {
             health.report(&kinds::BUCKET_FAILING, bucket.problem(BUCKET_CHECK_DEADLINE).await);
-            checked = Some(Instant::now());
+            last_check = Some(Instant::now());
         }
         if let Some(round_began) = &health.bucket_round_began {
             round_began.send_replace(began);

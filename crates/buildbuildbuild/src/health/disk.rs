@@ -1,4 +1,4 @@
-//! Findings about the disk: failed writes, a lack of space even while nothing is written, eviction of new entries, and deletions.
+//! The health check of the local disk. It reports failed writes, lack of space, files that another program has deleted, and a cache so small that it evicts new entries.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -39,19 +39,19 @@ pub(super) async fn watch(disk: Arc<Disk>, has_bucket: bool, health: NodeHealth)
 #[derive(Default)]
 struct RetentionCheck {
     /// For each sample, the value of `evicted_bytes` at which all that the store held then is gone.
-    marks: VecDeque<(Instant, u64)>,
+    turnover_marks: VecDeque<(Instant, u64)>,
 }
 
 impl RetentionCheck {
     fn problem(&mut self, now: Instant, stats: &DiskStats) -> Option<String> {
-        while self.marks.front().is_some_and(|(at, _)| now - *at > MIN_RETENTION) {
-            self.marks.pop_front();
+        while self.turnover_marks.front().is_some_and(|(at, _)| now - *at > MIN_RETENTION) {
+            self.turnover_marks.pop_front();
         }
         // Until the scan at startup ends, the store does not know how much it holds.
         if stats.is_complete {
-            self.marks.push_back((now, stats.evicted_bytes + stats.taken_bytes));
+            self.turnover_marks.push_back((now, stats.evicted_bytes + stats.taken_bytes));
         }
-        self.marks.iter().any(|(_, mark)| stats.evicted_bytes > *mark).then(|| {
+        self.turnover_marks.iter().any(|(_, mark)| stats.evicted_bytes > *mark).then(|| {
             format!(
                 "the cache has evicted entries less than {} after they were written; --cache_size is {}",
                 format_duration(MIN_RETENTION),

@@ -1,4 +1,4 @@
-//! The list of findings that operators see: this node's own, those that other members advertise, and those of workers.
+//! Merges the health findings of this node, of other members (from gossip) and of workers (from the scheduler) into the one list that operators see.
 
 use bbb_membership::{ClusterView, Load};
 
@@ -10,14 +10,14 @@ use super::{
 /// How many nodes a title names.
 pub(super) const MAX_NAMED: usize = 3;
 
-/// What this node knows about a problem of its own.
+/// The details of one of this node's own findings.
 #[derive(Clone, Debug)]
 pub(super) struct Diagnosis {
     pub(super) cause: String,
     pub(super) remedy: String,
 }
 
-/// A problem of one or more nodes.
+/// A current health problem of one or more nodes, with its cause and remedy.
 #[derive(Debug)]
 pub(crate) struct Finding {
     pub(crate) kind: &'static FindingKind,

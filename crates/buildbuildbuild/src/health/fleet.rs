@@ -1,5 +1,4 @@
-//! What the scheduler knows about the health of all workers. Every node asks, so that each can name
-//! a bad worker and its cause.
+//! The health check of all workers. Every node polls the scheduler for their state, so that `status` on any node can name a bad worker and the cause.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,11 +13,11 @@ use super::{
     kinds::{self, FindingKind},
     tools,
 };
-use crate::work::Work;
+use crate::scheduler_handle::SchedulerHandle;
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// The kinds that one worker can have. An external worker is not believed about the bucket or the policy.
+/// The kinds that one worker can have. Other kinds, such as those about the bucket or the policy, are ignored if an external worker reports them.
 pub(crate) const WORKER_KINDS: &[&FindingKind] = &[
     &kinds::DISK_FAILING,
     &kinds::DISK_FULL,
@@ -31,31 +30,31 @@ pub(crate) const WORKER_KINDS: &[&FindingKind] = &[
     &kinds::TOKEN_EXPIRING,
 ];
 
-/// The workers as of the scheduler's last answer.
+/// The health of all workers, as of the scheduler's last snapshot.
 #[derive(Default)]
 pub(super) struct Fleet {
-    /// External workers are not in the cluster's view.
+    /// The slots of external workers, which `ClusterView` does not list.
     pub(super) external_slots: u64,
-    /// The causes of the findings that the scheduling node has as its own.
-    of_scheduler: Vec<(&'static FindingKind, Option<String>)>,
+    /// The cluster-wide findings, which only the leader reports as its own, each with its cause.
+    leader_findings: Vec<(&'static FindingKind, Option<String>)>,
     /// For the id of a kind, each worker's name and cause.
-    of_workers: BTreeMap<&'static str, BTreeMap<String, String>>,
+    worker_findings: BTreeMap<&'static str, BTreeMap<String, String>>,
 }
 
 /// Reports on the workers until the future is dropped.
-pub(super) async fn watch(work: Work, health: NodeHealth) {
+pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
     loop {
         sleep(CHECK_EVERY).await;
-        let here = work.scheduled_here().await;
-        let schedules = here.is_some();
-        let snapshot = match here {
+        let local_snapshot = scheduler.snapshot_if_leader().await;
+        let is_leader = local_snapshot.is_some();
+        let snapshot = match local_snapshot {
             Some(snapshot) => Ok(snapshot),
-            None => work.dispatch().snapshot().await,
+            None => scheduler.dispatch().snapshot().await,
         };
         let Ok(snapshot) = snapshot else { continue };
         let fleet = Fleet::of(&snapshot.workers);
-        for (kind, cause) in &fleet.of_scheduler {
-            health.report(kind, cause.clone().filter(|_| schedules));
+        for (kind, cause) in &fleet.leader_findings {
+            health.report(kind, cause.clone().filter(|_| is_leader));
         }
         *lock(&health.fleet) = fleet;
     }
@@ -66,7 +65,8 @@ impl Fleet {
         let active = workers.iter().filter(|worker| !worker.draining).map(|worker| &worker.offer);
         let external = active.clone().filter(|offer| is_external(&offer.name));
         let with_tools = active.clone().filter(|it| !it.platform.contains(WRONG_DEFAULT_IMAGE));
-        let out = workers.iter().filter_map(|it| Some((&it.offer.name, it.trouble.as_ref()?)));
+        let taken_out =
+            workers.iter().filter_map(|it| Some((&it.offer.name, it.trouble.as_ref()?)));
         let causes = |kind: &FindingKind| {
             let cause =
                 |it: &WorkerState| Some((it.offer.name.clone(), it.findings.get(kind.id)?.clone()));
@@ -74,21 +74,23 @@ impl Fleet {
         };
         Self {
             external_slots: external.map(|offer| u64::from(offer.slots)).sum(),
-            of_scheduler: vec![
+            leader_findings: vec![
                 (&kinds::TOOLS_DIFFER, tools::difference(with_tools)),
                 (&kinds::MIXED_ARCHITECTURES, tools::mixed_architectures(active)),
-                (&kinds::WORKER_OUT, joined(named_causes(out))),
+                (&kinds::WORKER_OUT, joined(named_causes(taken_out))),
             ],
-            of_workers: WORKER_KINDS.iter().map(|kind| (kind.id, causes(kind))).collect(),
+            worker_findings: WORKER_KINDS.iter().map(|kind| (kind.id, causes(kind))).collect(),
         }
     }
 
     /// Adds the workers that have a finding, and the causes that members do not advertise.
     pub(super) fn add_to(&self, finding: &mut Finding) {
-        if let Some((_, cause)) = self.of_scheduler.iter().find(|(kind, _)| *kind == finding.kind) {
+        if let Some((_, cause)) =
+            self.leader_findings.iter().find(|(kind, _)| *kind == finding.kind)
+        {
             finding.cause.clone_from(cause);
         }
-        if let Some(causes) = self.of_workers.get(finding.kind.id) {
+        if let Some(causes) = self.worker_findings.get(finding.kind.id) {
             finding.nodes.extend(causes.keys().cloned());
             finding.cause =
                 joined(finding.cause.take().into_iter().chain(named_causes(causes.iter())));
@@ -96,7 +98,7 @@ impl Fleet {
     }
 
     pub(super) fn workers_with(&self, kind: &FindingKind) -> usize {
-        self.of_workers.get(kind.id).map_or(0, BTreeMap::len)
+        self.worker_findings.get(kind.id).map_or(0, BTreeMap::len)
     }
 }
 

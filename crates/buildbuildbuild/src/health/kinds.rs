@@ -1,7 +1,6 @@
 //! The kinds of health findings: the problems that a node can report, each with its severity and remedy.
 //!
-//! To add one, add a constant and its entry in [`ALL`], call [`NodeHealth::report`](super::NodeHealth::report), and add
-//! a row to `docs/runbook.md`. The log, `status`, `/healthz`, the pages, the metrics, the alerts and `doctor` then show it.
+//! To add one, add a constant and its entry in [`ALL`], call [`NodeHealth::report`](super::NodeHealth::report), and add a row to `docs/runbook.md`. The log, `status`, `/healthz`, the web UI, the metrics, the alerts and `doctor` then show it.
 
 use bbb_port::HealthState;
 use bbb_scheduler::findings;

@@ -1,4 +1,4 @@
-//! The finding that a member of a cluster is alone by mistake: its key differs, or no node of `--join` answers.
+//! The health check for a node that has failed to join its cluster: its `--secret_key` differs, or no node of `--join` answers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ const JOIN_WITHIN: Duration = Duration::from_secs(10);
 /// How long a packet with another key counts as the reason for being alone.
 const MISMATCH_COUNTS_FOR: Duration = Duration::from_secs(60);
 
-/// What the health of a cluster member also depends on.
+/// The membership state that [`PeerCheck`] reads.
 pub(crate) struct PeerSources {
     pub(crate) view: watch::Receiver<Arc<ClusterView>>,
     pub(crate) ring: KeyRing,

@@ -1,4 +1,4 @@
-//! Reports a policy file that this node has refused, a restriction without effect, and members whose policies differ.
+//! The health check of `--policy`. It reports a changed file that failed to load, a restrictive rule that an earlier rule shadows, and members whose policy files differ.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use super::{NodeHealth, kinds};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A change that reaches all nodes within this time is no finding.
-const SPREAD_WITHIN: Duration = Duration::from_secs(8);
+const ROLLOUT_GRACE: Duration = Duration::from_secs(8);
 /// How many different policies the cause names.
 const MAX_NAMED: usize = 4;
 
-/// What a node without `--policy` advertises.
+/// The fingerprint that a node without `--policy` advertises.
 pub(super) const NO_POLICY: u64 = 0;
 
 /// Reports until the future is dropped.
@@ -31,20 +31,23 @@ pub(super) async fn watch(health: NodeHealth) {
         }
         let Some(view) = health.view() else { continue };
         let staying = view.members().iter().filter(|member| !member.properties.is_leaving);
-        let cause = difference(staying.map(|it| (&*it.id.name, it.properties.load.policy)));
+        let cause =
+            describe_differences(staying.map(|it| (&*it.id.name, it.properties.load.policy)));
         if cause.is_none() {
             agreed_at = Instant::now();
         }
         health
-            .report(&kinds::POLICIES_DIFFER, cause.filter(|_| agreed_at.elapsed() > SPREAD_WITHIN));
+            .report(&kinds::POLICIES_DIFFER, cause.filter(|_| agreed_at.elapsed() > ROLLOUT_GRACE));
     }
 }
 
 /// Describes the groups of members with the same fingerprint, the largest first. Earlier releases advertise none.
-fn difference<'a>(members: impl Iterator<Item = (&'a str, Option<u64>)>) -> Option<String> {
+fn describe_differences<'a>(
+    members: impl Iterator<Item = (&'a str, Option<u64>)>,
+) -> Option<String> {
     let mut groups = Vec::<(u64, Vec<&str>)>::new();
     for (name, policy) in members.filter_map(|(name, policy)| Some((name, policy?))) {
-        match groups.iter_mut().find(|group| group.0 == policy) {
+        match groups.iter_mut().find(|(fingerprint, _)| *fingerprint == policy) {
             Some((_, names)) => names.push(name),
             None => groups.push((policy, vec![name])),
         }
@@ -75,9 +78,9 @@ mod tests {
     #[test]
     fn members_are_grouped_by_policy_and_earlier_releases_are_left_out() {
         let mut members = vec![("old", None), ("b", Some(7)), ("c", Some(7))];
-        assert_eq!(difference(members.iter().copied()), None);
+        assert_eq!(describe_differences(members.iter().copied()), None);
         members.splice(0..0, [("bare", Some(NO_POLICY)), ("a", Some(5))]);
         let cause = "there is one policy on b and c; another on a; no --policy on bare";
-        assert_eq!(difference(members.into_iter()).unwrap(), cause);
+        assert_eq!(describe_differences(members.into_iter()).unwrap(), cause);
     }
 }

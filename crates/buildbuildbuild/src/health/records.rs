@@ -1,24 +1,24 @@
-//! Reports that another program has deleted records which no build can make again: tokens, and what is distrusted.
+//! The health check for stored tokens, cutoffs and shortcut bans that another program has deleted, such as a lifecycle rule. Unlike cache entries, no build can recreate them.
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_distrust::Distrust;
 use tokio::time::{Instant, sleep};
 
 use super::{NodeHealth, kinds::RECORDS_DELETED};
-use crate::distrust::Cutoff;
 
 /// A check asks the bucket only while something is distrusted.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 const REPORT_FOR: Duration = Duration::from_hours(24);
 
 /// Reports until the future is dropped.
-pub(super) async fn watch(cutoff: Arc<Cutoff>, health: NodeHealth) {
+pub(super) async fn watch(distrust: Arc<Distrust>, health: NodeHealth) {
     let mut report_until = Instant::now();
     loop {
         sleep(CHECK_EVERY).await;
-        let mut losses = cutoff.cold_tools.take_losses().await;
-        losses.extend(cutoff.restore_if_deleted().await);
-        losses.extend(cutoff.writers.take_losses());
+        let mut losses = distrust.shortcut_bans.take_losses().await;
+        losses.extend(distrust.restore_if_deleted().await);
+        losses.extend(distrust.writers.take_losses());
         for loss in &losses {
             tracing::warn!(loss, "A stored record was deleted by another program");
         }

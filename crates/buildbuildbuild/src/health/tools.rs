@@ -1,4 +1,4 @@
-//! Finds workers that get the same actions but have different tools or architectures.
+//! The health checks for interchangeable workers whose host tools or CPU architectures differ. An action's cached result would then depend on the worker that ran it. `fleet.rs` calls them.
 
 use std::collections::BTreeMap;
 
@@ -13,23 +13,23 @@ const MAX_NAMED: usize = 4;
 
 /// Describes the first group of workers with the same `--platform` whose tools differ.
 pub(super) fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> Option<String> {
-    let mut pools = BTreeMap::<Vec<_>, BTreeMap<&str, Vec<&str>>>::new();
+    let mut by_platform = BTreeMap::<Vec<_>, BTreeMap<&str, Vec<&str>>>::new();
     for offer in offers.filter(|offer| !offer.tools.is_empty()) {
         // Workers that differ only in these still get the same actions.
-        let labels = offer.platform.iter().filter(|pair| {
-            ![DEVICE, ADMITTED_BY, ISA, USE_ENTRYPOINT].contains(&pair.0)
-                && counted::named(pair.0).is_none()
+        let labels = offer.platform.iter().filter(|pair @ (name, _)| {
+            ![DEVICE, ADMITTED_BY, ISA, USE_ENTRYPOINT].contains(name)
+                && counted::named(name).is_none()
                 && ![(IMAGE, ANY_IMAGE), CONTAINERS, EXTERNAL, TAKES_SECRETS, UNIQUE_EXEC_ROOT]
                     .contains(pair)
         });
-        pools
+        by_platform
             .entry(labels.collect())
             .or_default()
             .entry(&offer.tools)
             .or_default()
             .push(&offer.name);
     }
-    let pool = pools.into_values().find(|pool| pool.len() > 1)?;
+    let pool = by_platform.into_values().find(|pool| pool.len() > 1)?;
     let groups = pool.iter().take(MAX_NAMED).map(|(tools, names)| match names.len() - 1 {
         0 => format!("{} has {tools}", names[0]),
         others => format!("{} and {others} more have {tools}", names[0]),

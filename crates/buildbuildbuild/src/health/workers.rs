@@ -1,4 +1,4 @@
-//! Finds out whether actions fail for lack of a worker. A cluster that is used only as a cache has no such finding.
+//! The health check for actions that fail because the cluster has no worker, or none that matches their platform. A cluster that is used only as a cache has no such finding.
 
 use std::time::Duration;
 

@@ -1,16 +1,17 @@
-//! The settings that `init` finds in its environment. A service has neither that environment nor the user's cloud logins.
+//! Chooses the environment variables, such as bucket credentials and proxies, that `init` copies into its env files. The systemd service has neither the user's environment nor the user's cloud credentials.
 
 use bbb_bucket::{BucketLocation, Cloud, CloudVariable};
 
 use super::absolute;
 use crate::flags::{Flags, Machine, RawSetting, Settings};
 
-/// These are valid for some hours, or in one container.
-const TEMPORARY: [&str; 3] = ["AWS_SESSION_TOKEN", "AWS_CREDENTIAL_EXPIRATION", "AWS_CONTAINER_"];
-const KEYS: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
+/// Credentials in these variables are valid only for some hours, or in one container.
+const TEMPORARY_PREFIXES: [&str; 3] =
+    ["AWS_SESSION_TOKEN", "AWS_CREDENTIAL_EXPIRATION", "AWS_CONTAINER_"];
+const AWS_KEYS: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
 const PROFILE_FILES: [&str; 2] = ["AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"];
 
-/// What the files get besides the flags.
+/// The variables that the env files get besides the flags.
 #[derive(Debug, Default)]
 pub(super) struct InheritedVariables {
     /// Names and values.
@@ -29,7 +30,7 @@ impl InheritedVariables {
         settings: &Settings,
         machine: &Machine,
     ) -> anyhow::Result<Self> {
-        let all = &flags.sources.for_libraries;
+        let all = &flags.sources.library_variables;
         let has = |name: &str| all.iter().any(|setting| setting.name == name);
         let is_s3 = (settings.bucket.as_ref())
             .is_some_and(|bucket| matches!(bucket.location, BucketLocation::S3 { .. }));
@@ -53,11 +54,12 @@ impl InheritedVariables {
                 Some((other, _)) if Some(other) != cloud => continue,
                 named => named.map(|(_, kind)| kind),
             };
-            let is_of_this_session = TEMPORARY.iter().any(|prefix| name.starts_with(prefix))
-                || KEYS.contains(&&**name) && has("AWS_SESSION_TOKEN")
-                || name.ends_with("_PROFILE") && !PROFILE_FILES.into_iter().any(has)
-                || matches!(kind, Some(CloudVariable::Token | CloudVariable::Session))
-                || value.starts_with("~/");
+            let is_of_this_session =
+                TEMPORARY_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+                    || AWS_KEYS.contains(&&**name) && has("AWS_SESSION_TOKEN")
+                    || name.ends_with("_PROFILE") && !PROFILE_FILES.into_iter().any(has)
+                    || matches!(kind, Some(CloudVariable::Token | CloudVariable::Session))
+                    || value.starts_with("~/");
             if is_of_this_session {
                 this.left_out.push(name.clone());
             } else {
@@ -69,7 +71,7 @@ impl InheritedVariables {
                 this.variables.push((name.clone(), value));
             }
         }
-        let sources = [KEYS[0], "AWS_WEB_IDENTITY_TOKEN_FILE", PROFILE_FILES[0]];
+        let sources = [AWS_KEYS[0], "AWS_WEB_IDENTITY_TOKEN_FILE", PROFILE_FILES[0]];
         let has_keys = this.variables.iter().any(|(name, _)| match CloudVariable::named(name) {
             Some((_, kind)) => matches!(kind, CloudVariable::Secret | CloudVariable::File),
             None => sources.contains(&&**name),
@@ -77,13 +79,13 @@ impl InheritedVariables {
         this.missing_keys = match cloud {
             _ if has_keys => Vec::new(),
             Some(cloud) => vec![cloud.key_variable()],
-            None if is_s3 => KEYS.to_vec(),
+            None if is_s3 => AWS_KEYS.to_vec(),
             None => Vec::new(),
         };
         Ok(this)
     }
 
-    /// What was taken over, and what the service will lack.
+    /// Tells the user which variables were copied, and which the service will lack.
     pub(super) fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         if !self.variables.is_empty() {

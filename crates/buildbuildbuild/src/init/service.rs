@@ -22,16 +22,19 @@ const SETTINGS_FILE: &str = "/etc/default/buildbuildbuild";
 /// The unit's state directory, which the package also makes the user's home.
 const STATE_DIRECTORY: &str = "/var/lib/buildbuildbuild";
 /// Where files go that the service cannot read in their place.
-const COPIES: &str = "/etc/buildbuildbuild";
+const COPIES_FOLDER: &str = "/etc/buildbuildbuild";
 /// The unit shows the service empty folders in place of these.
 const HIDDEN: [&str; 3] = ["/tmp", "/var/tmp", "/etc/default"];
+
+const OTHERS_READ: u32 = 0o004;
+const OTHERS_SEARCH: u32 = 0o001;
 
 /// The unit's own `TimeoutStopSec=`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 /// How much longer than `--drain_timeout` a stop may take.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 
-/// What a service with some settings needs.
+/// The paths, devices and timeout for which the packaged unit must be adapted.
 pub(super) struct SystemdService {
     program: PathBuf,
     /// The folders outside its state directory that it writes to.
@@ -62,13 +65,13 @@ impl SystemdService {
         let files = of_flags.chain(of_libraries).map(|(name, path)| (name, PathBuf::from(path)));
         let gossip = settings.cluster.as_ref().map(|cluster| cluster.bind);
         let addresses =
-            [Some(settings.listen), settings.pages.listen, gossip].into_iter().flatten();
+            [Some(settings.listen), settings.web_ui.listen, gossip].into_iter().flatten();
         Self {
             program,
             writable: bucket.into_iter().chain(cache_dir).collect(),
             unreadable: files
                 .filter(|(_, path)| {
-                    inaccessible_ancestor(path).is_some() || !allows_others(path, 0o004)
+                    inaccessible_ancestor(path).is_some() || !allows_others(path, OTHERS_READ)
                 })
                 .collect(),
             devices: settings.actions.all_devices(),
@@ -80,13 +83,16 @@ impl SystemdService {
     /// The unit of the package, with this program, these folders and devices, and this timeout.
     pub(super) fn unit(&self) -> String {
         let for_each_folder = |option: &str| -> String {
-            self.writable.iter().map(|folder| format!("\n{option}={}", in_unit(folder))).collect()
+            self.writable
+                .iter()
+                .map(|folder| format!("\n{option}={}", quoted_for_unit(folder)))
+                .collect()
         };
         let stop_timeout = |timeout: Duration| format!("TimeoutStopSec={}s", timeout.as_secs());
         let options = self.devices.iter().flat_map(|device| device_options(device));
         let devices = options.fold("PrivateDevices=yes".to_owned(), |all, line| all + "\n" + &line);
         UNIT.replace("PrivateDevices=yes", &devices)
-            .replace("/usr/bin/buildbuildbuild", &in_unit(&self.program))
+            .replace("/usr/bin/buildbuildbuild", &quoted_for_unit(&self.program))
             .replace(
                 "remote-fs.target",
                 &format!("remote-fs.target{}", for_each_folder("RequiresMountsFor")),
@@ -118,7 +124,8 @@ impl SystemdService {
             "install -m 640 -g buildbuildbuild {quoted_dir}/this-machine.env {SETTINGS_FILE}"
         ));
         for (variable, path) in &self.unreadable {
-            let copy = format!("{COPIES}/{}", variable.trim_start_matches("BBB_").to_lowercase());
+            let copy =
+                format!("{COPIES_FOLDER}/{}", variable.trim_start_matches("BBB_").to_lowercase());
             // On another machine `dir` has another absolute path.
             let path = path.strip_prefix(&absolute_dir).map_or(path.clone(), |name| dir.join(name));
             lines.push(format!("install -D -m 640 -g buildbuildbuild {} {copy}", quoted(&path)));
@@ -156,7 +163,7 @@ impl SystemdService {
         if !self.unreadable.is_empty() {
             let names: Vec<_> = self.unreadable.iter().map(|(variable, _)| &**variable).collect();
             notes.push(format!(
-                "the service cannot read the files of {} where they are, so the commands copy them. Renew them in {COPIES}",
+                "the service cannot read the files of {} where they are, so the commands copy them. Renew them in {COPIES_FOLDER}",
                 names.join(", ")
             ));
         }
@@ -169,7 +176,7 @@ impl SystemdService {
 
 /// The options with which a service can open `device` despite `PrivateDevices=yes`.
 pub(crate) fn device_options(device: &Path) -> [String; 2] {
-    let path = in_unit(device);
+    let path = quoted_for_unit(device);
     [format!("BindPaths={path}"), format!("DeviceAllow={path} rw")]
 }
 
@@ -178,7 +185,7 @@ fn inaccessible_ancestor(path: &Path) -> Option<PathBuf> {
     let is_inaccessible = |folder: &&Path| {
         HIDDEN.iter().any(|hidden| *folder == Path::new(hidden))
             || folder.exists()
-                && !allows_others(folder, 0o001)
+                && !allows_others(folder, OTHERS_SEARCH)
                 && *folder != Path::new(STATE_DIRECTORY)
     };
     let find =
@@ -186,7 +193,7 @@ fn inaccessible_ancestor(path: &Path) -> Option<PathBuf> {
     find(path).or_else(|| find(&path.canonicalize().ok()?))
 }
 
-/// Whether `path` has the permission bit `mode`: 0o004 lets other users read, 0o001 lets them enter.
+/// Whether `path` has the permission bit `mode`.
 fn allows_others(path: &Path, mode: u32) -> bool {
     path.metadata().is_ok_and(|found| found.permissions().mode() & mode != 0)
 }
@@ -209,7 +216,7 @@ fn has_foreign_files(folder: &Path) -> bool {
 }
 
 /// A path as a word of a unit (`systemd.syntax(7)`), in which `%` starts a specifier.
-fn in_unit(path: &Path) -> String {
+fn quoted_for_unit(path: &Path) -> String {
     let text = path.to_string_lossy().replace('%', "%%");
     if text.contains([' ', '\t', '"', '\'', '\\']) {
         format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))

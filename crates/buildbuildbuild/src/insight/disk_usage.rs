@@ -1,4 +1,4 @@
-//! Counts the local folder of recorded data against `--cache_size`, and deletes the oldest data past its share.
+//! Counts the build history on the local disk against `--cache_size`, and deletes the oldest builds and rows when they exceed their share.
 
 use std::{
     fs,
@@ -22,7 +22,7 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 #[derive(Clone)]
 pub(super) struct DiskUsage {
-    /// All that is counted.
+    /// The folder whose whole size is reserved in the disk store.
     pub(super) folder: PathBuf,
     /// The rows and events within it, on a node without a bucket.
     pub(super) objects: PathBuf,

@@ -1,4 +1,4 @@
-//! Opens the places where a node keeps data, for `node.rs`: the bucket, the disk and, in a cluster, its peers.
+//! The first step of a node's startup: opens the bucket and the disk, starts cluster membership, and loads the access and distrust state. `instances` then stacks the CAS and action cache layers of each REAPI instance.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -7,6 +7,9 @@ use bbb_access::{Audit, Identities};
 use bbb_bucket::{Bucket, BucketSettings, Format};
 use bbb_digest::InstanceName;
 use bbb_disk::{Disk, DiskSettings, Synced};
+use bbb_distrust::{
+    CacheExecRoot, CutoffStore, Distrust, EXEC_ROOT_SETTING, ExecRootChoice, ShortcutBans,
+};
 use bbb_grpc::execution::ReuseMode;
 use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::PeerTier;
@@ -18,25 +21,22 @@ use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSetting
 use bbb_tracker::Tracker;
 
 use crate::{
-    distrust::{ColdTools, Cutoff, CutoffStore},
-    exec_root::{self, CacheExecRoot, ExecRootChoice},
     flags::{BucketFlags, Settings, remember_default_cache_size},
-    groups::Groups,
     insight::Insight,
     membership::Membership,
     memory::MemorySplit,
-    stored_setting::StoredSetting,
+    task_groups::TaskGroups,
 };
 
 /// The open stores of a node.
-pub(super) struct NodeData {
+pub(super) struct NodeStores {
     pub(super) memory: MemorySplit,
     pub(super) bucket: Option<Arc<Bucket>>,
     pub(super) membership: Option<Membership>,
     pub(super) disk: Arc<Disk>,
     pub(super) insight: Insight,
     pub(super) storage: Storage,
-    pub(super) cutoff: Arc<Cutoff>,
+    pub(super) distrust: Arc<Distrust>,
     pub(super) audit: Audit,
     /// `None` without `--policy`.
     pub(super) identities: Option<Arc<Identities>>,
@@ -51,20 +51,21 @@ pub(super) enum Storage {
     Tiered(Arc<Disk>, Arc<Tiers>),
 }
 
-impl NodeData {
+impl NodeStores {
     /// Opens everything in front of `bucket`. `bound` is the address of the node's port.
     pub(super) async fn open(
         settings: &Settings,
         bound: SocketAddr,
         bucket: Option<Arc<Bucket>>,
         memory: MemorySplit,
-        groups: &Groups,
+        groups: &TaskGroups,
     ) -> anyhow::Result<Self> {
         let membership = join_cluster(settings, bound, bucket.as_ref(), memory, groups).await?;
         let is_new_folder = bucket.is_none() && !Disk::exists(&settings.cache_dir);
         let disk = open_disk(settings, memory, &groups.disk).await?;
         let exec_root = CacheExecRoot::open(
-            StoredSetting::new(exec_root::SETTING.0, bucket.as_ref(), &settings.cache_dir),
+            bucket.as_ref(),
+            &settings.cache_dir,
             settings.actions.exec_root.or(is_new_folder.then_some(ExecRootChoice::Unique)),
         )
         .await?;
@@ -98,22 +99,33 @@ impl NodeData {
         )
         .await?;
         let stored = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
-        let cold_tools = ColdTools::start(bucket.as_ref(), &disk, &groups.bucket)
+        let shortcut_bans = start_shortcut_bans(bucket.as_ref(), &disk, &groups.bucket)
             .context("cannot use the folder for cold tools (--cache_dir)")?;
-        let folders = [crate::identities::FOLDER, crate::estimates::FOLDER, ColdTools::FOLDER];
+        let folders = [crate::identities::FOLDER, crate::estimates::FOLDER, ShortcutBans::FOLDER];
         bbb_bucket::remove_leftovers(disk.dir(), &folders, &groups.bucket);
-        let cutoff = Cutoff::start(
+        let distrust = Distrust::start(
             settings.distrust_results_before,
             settings.actions.reuse == Some(ReuseMode::On),
             stored,
             writers,
-            cold_tools,
+            shortcut_bans,
             exec_root,
             &groups.bucket,
         )
         .await?;
-        Ok(Self { memory, bucket, membership, disk, insight, storage, cutoff, audit, identities })
+        Ok(Self { memory, bucket, membership, disk, insight, storage, distrust, audit, identities })
     }
+}
+
+fn start_shortcut_bans(
+    bucket: Option<&Arc<Bucket>>,
+    disk: &Disk,
+    tasks: &TaskGroup,
+) -> anyhow::Result<Arc<ShortcutBans>> {
+    let folder = |bucket| crate::insight::object_folder(bucket, disk, ShortcutBans::FOLDER);
+    let store = folder(bucket)?;
+    let copies_on_disk = bucket.map(|_| folder(None)).transpose()?;
+    Ok(ShortcutBans::start(store, copies_on_disk, tasks))
 }
 
 /// Starts cluster membership, if configured. Discovery starts later.
@@ -122,7 +134,7 @@ async fn join_cluster(
     bound: SocketAddr,
     bucket: Option<&Arc<Bucket>>,
     memory: MemorySplit,
-    groups: &Groups,
+    groups: &TaskGroups,
 ) -> anyhow::Result<Option<Membership>> {
     let (Some(flags), Some(bucket)) = (&settings.cluster, bucket) else { return Ok(None) };
     let groups = (&groups.gossip, &groups.peers);
@@ -145,7 +157,7 @@ pub(super) async fn open_bucket(
         index_bytes: memory.index_bytes,
         records_bytes: memory.results_bytes - memory.chunk_origins_bytes(),
         initial_setting: (settings.actions.exec_root != Some(ExecRootChoice::Build))
-            .then_some(exec_root::SETTING),
+            .then_some(EXEC_ROOT_SETTING),
         ..usual
     };
     let bucket = Bucket::open(bucket, tasks).await?;
@@ -259,14 +271,18 @@ fn must_sync(settings: &Settings) -> bool {
 }
 
 /// The stores of each instance. A result is served only if it is trusted and all its blobs exist.
-pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) -> Arc<Instances> {
-    let storage = data.storage.clone();
-    let disk = Arc::clone(&data.disk);
-    let bucket = data.bucket.clone();
-    let peers = data.membership.as_ref().map(|membership| Arc::clone(membership.tier()));
-    let synced = must_sync(settings).then(|| Arc::clone(&data.disk));
-    let cutoff = Arc::clone(&data.cutoff) as Arc<dyn TrustCutoff>;
-    let cache = Arc::new(TreeCache::new(data.memory.trees_bytes));
+pub(super) fn instances(
+    settings: &Settings,
+    stores: &NodeStores,
+    tracker: Tracker,
+) -> Arc<Instances> {
+    let storage = stores.storage.clone();
+    let disk = Arc::clone(&stores.disk);
+    let bucket = stores.bucket.clone();
+    let peers = stores.membership.as_ref().map(|membership| Arc::clone(membership.tier()));
+    let synced = must_sync(settings).then(|| Arc::clone(&stores.disk));
+    let distrust = Arc::clone(&stores.distrust) as Arc<dyn TrustCutoff>;
+    let cache = Arc::new(TreeCache::new(stores.memory.trees_bytes));
     Arc::new(Instances::new(move |name| {
         let mut cas = storage.cas(name);
         let mut results = storage.action_cache(name);
@@ -279,7 +295,7 @@ pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) 
         }
         let trees = Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache));
         let trees = Arc::new(trees.with_index(bucket.clone().and_then(BackingStores::index)));
-        let results = Arc::new(Trusted::new(results, Arc::clone(&cutoff)));
+        let results = Arc::new(Trusted::new(results, Arc::clone(&distrust)));
         let records = bucket.as_ref().map_or_else(|| disk.records(name), |it| it.records(name));
         let tracker = tracker.clone();
         let name = name.clone();
@@ -291,15 +307,15 @@ pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) 
 
 /// The stores of `instances`, with results that go straight to the bucket. `None` if the disk acknowledges writes.
 pub(super) fn direct_results(
-    data: &NodeData,
+    stores: &NodeStores,
     instances: &Arc<Instances>,
 ) -> Option<Arc<Instances>> {
-    let has_queue = data.storage.tiers()?.pending_entries().is_some();
-    let bucket = data.bucket.clone().filter(|_| !has_queue)?;
-    let cutoff = Arc::clone(&data.cutoff) as Arc<dyn TrustCutoff>;
+    let has_queue = stores.storage.tiers()?.pending_entries().is_some();
+    let bucket = stores.bucket.clone().filter(|_| !has_queue)?;
+    let distrust = Arc::clone(&stores.distrust) as Arc<dyn TrustCutoff>;
     let instances = Arc::clone(instances);
     Some(Arc::new(Instances::new(move |name| {
-        let action_cache = Arc::new(Trusted::new(bucket.action_cache(name), Arc::clone(&cutoff)));
+        let action_cache = Arc::new(Trusted::new(bucket.action_cache(name), Arc::clone(&distrust)));
         Stores { action_cache, ..instances.get(name) }
     })))
 }

@@ -1,4 +1,4 @@
-//! Puts together the subcommand `worker`: a node's disk, sandbox and worker, without a port, a bucket or a key.
+//! Runs the subcommand `worker`, an external worker. It has a node's disk cache, sandbox and executor, but no port, bucket or cluster key: it connects to a node with a token.
 
 use std::sync::Arc;
 
@@ -11,17 +11,17 @@ use bbb_work_wire::proto::{ImageQuestion, answer::Answer};
 use tokio::sync::watch;
 
 use super::{
+    components::offer,
     data::open_disk,
-    parts::offer,
     print_summary,
-    worker::{Connection, start_executor},
+    worker::{ClusterAccess, start_executor},
 };
 use crate::{
     flags::Settings,
-    groups::Groups,
     health::{self, kinds::FindingKind},
     memory::MemorySplit,
     open_files, process, service_manager, summary,
+    task_groups::TaskGroups,
 };
 
 /// Runs an external worker until a signal ends it.
@@ -30,32 +30,32 @@ use crate::{
 /// If it cannot be started, the cluster refuses it, or a part of it has failed.
 pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::Result<()> {
     let url = server.url();
-    let link = ExternalWorker::new(server)?;
-    let groups = Groups::new();
+    let external = ExternalWorker::new(server)?;
+    let groups = TaskGroups::new();
     let memory = MemorySplit::embedded(settings.memory_bytes);
     let disk = open_disk(&settings, memory, &groups.disk).await?;
     settings.remember_node_name();
-    let for_images = link.clone();
-    let connection = Connection {
-        holder: &|worker| link.holder(worker, Arc::clone(&disk), memory.trees_bytes),
+    let for_images = external.clone();
+    let cluster = ClusterAccess {
+        coordinator: &|worker| external.holder(worker, Arc::clone(&disk), memory.trees_bytes),
         image_source: Arc::new(move |task: &Task| {
-            Arc::new(LeasedImages(for_images.clone(), task.operation))
+            Arc::new(LeasedImages { worker: for_images.clone(), operation: task.operation })
         }),
     };
     let worker =
-        start_executor(&settings, &disk, memory, &offer(&settings)?, connection, &groups).await?;
+        start_executor(&settings, &disk, memory, &offer(&settings)?, cluster, &groups).await?;
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
     print_summary(&summary::of_external_worker(&settings, &url, &worker.capabilities));
-    let for_findings = link.clone();
+    let for_findings = external.clone();
     let report = move |kind: &FindingKind, cause: Option<String>| {
         for_findings.report(kind.id, cause.as_ref());
     };
     health::watch_sandbox(&worker.capabilities, &groups.services, report);
     process::spawn_memory_release(&groups.services);
-    service_manager::ready(None, &groups.services);
+    service_manager::notify_ready(None, &groups.services);
     let outcome = tokio::select! {
-        outcome = link.serve(worker.offer, worker.executor, settings.drain_timeout, &groups.worker) => outcome,
+        outcome = external.serve(worker.offer, worker.executor, settings.drain_timeout, &groups.worker) => outcome,
         failure = groups.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
     };
     for group in [&groups.services, &groups.cleaning, &groups.disk] {
@@ -75,18 +75,21 @@ pub(crate) async fn check_external(
     ExternalWorker::new(server)?.check(offer).await
 }
 
-/// The image of one task, from the node that holds its lease.
-struct LeasedImages(ExternalWorker, OperationId);
+/// Gets the container image of one task from its coordinator, because an external worker has no registry credentials.
+struct LeasedImages {
+    worker: ExternalWorker,
+    operation: OperationId,
+}
 
 impl LeasedImages {
-    async fn ask(&self, pull: &Pull, needs_layers: bool) -> Result<Image, PullError> {
+    async fn request_image(&self, pull: &Pull, needs_layers: bool) -> Result<Image, PullError> {
         let question = ImageQuestion {
-            operation: bbb_work_wire::id(self.1),
+            operation: bbb_work_wire::id(self.operation),
             reference: pull.reference.clone(),
             architecture: pull.architecture.clone(),
             needs_layers,
         };
-        let why = match self.0.image(question).await {
+        let why = match self.worker.image(question).await {
             Answer::Image(image) => match bbb_node_rpc::read_image(Some(image)) {
                 Ok(image) => return Ok(image),
                 Err(status) => status.message().to_owned(),
@@ -110,7 +113,7 @@ fn unavailable(why: String) -> PullError {
 #[tonic::async_trait]
 impl ImageSource for LeasedImages {
     async fn resolve(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
-        self.ask(pull, false).await.map(Arc::new)
+        self.request_image(pull, /* needs_layers */ false).await.map(Arc::new)
     }
 
     async fn fetch_layers(
@@ -119,7 +122,7 @@ impl ImageSource for LeasedImages {
         image: &Image,
         _: &watch::Sender<Pulled>,
     ) -> Result<(), PullError> {
-        if self.ask(pull, true).await?.manifest != image.manifest {
+        if self.request_image(pull, /* needs_layers */ true).await?.manifest != image.manifest {
             return Err(unavailable(format!(
                 "{} has moved to another image meanwhile",
                 pull.reference

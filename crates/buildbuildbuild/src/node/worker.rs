@@ -1,6 +1,9 @@
-//! Starts the sandbox and the worker, of a node or of the subcommand `worker`.
+//! Assembles a worker, for a node or for the subcommand `worker`: starts the sandbox, and wraps the executor with container images, the FUSE input layer and Docker.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::Context as _;
 use bbb_disk::Disk;
@@ -8,30 +11,30 @@ use bbb_docker::{Docker, WithDocker};
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
 use bbb_input_layer::{LayerCounts, LayerSettings, LayerStager};
 use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
-use bbb_sandbox::{Launched, Mode, Sandbox as _};
+use bbb_sandbox::{Launched, Mode, Probe, Sandbox as _};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
 use bbb_worker::{Executor, Keep, LeaseHolder, Local, PersistentWorkers, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
-use super::{data::NodeData, parts::Parts};
+use super::{components::Components, data::NodeStores};
 use crate::{
     containers,
     flags::{KeepExecRoot, Settings},
-    groups::Groups,
     memory::MemorySplit,
     namespaces::NamespaceRefusal,
-    summary::{KILL_SINGLE_PROCESSES, PROVIDE_FUSE, WorkerCapabilities, sandbox_remedy},
+    summary::{FUSE_REMEDY, OOM_GROUP_REMEDY, WorkerCapabilities, sandbox_remedy},
+    task_groups::TaskGroups,
     terminated::RetryTerminated,
 };
 
 /// Without a bucket, outputs are only moved. The disk store does that in batches, which this keeps full.
 const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
 
-/// What differs between the worker of a node and an external one.
-pub(super) struct Connection<'a> {
-    /// Makes the holder of the leases, and adapts the worker's settings to it.
-    pub(super) holder: &'a (dyn Fn(&mut bbb_worker::Settings) -> Arc<dyn LeaseHolder> + Sync),
+/// How a worker reaches its cluster: directly within a node, or over an external worker's connection.
+pub(super) struct ClusterAccess<'a> {
+    /// Returns the worker's coordinator, and adapts the worker's settings to it.
+    pub(super) coordinator: &'a (dyn Fn(&mut bbb_worker::Settings) -> Arc<dyn LeaseHolder> + Sync),
     pub(super) image_source: Arc<SourceOf>,
 }
 
@@ -48,11 +51,11 @@ pub(super) struct StartedWorker<E> {
 /// Starts the worker of a node, which attaches to the scheduler. Returns the probed capabilities.
 pub(super) async fn start(
     settings: &Settings,
-    NodeData { disk, storage, memory, .. }: &NodeData,
-    Parts { member, work, offer, images, .. }: &Parts,
-    groups: &Groups,
+    NodeStores { disk, storage, memory, .. }: &NodeStores,
+    Components { member, scheduler, offer, images, .. }: &Components,
+    groups: &TaskGroups,
 ) -> anyhow::Result<WorkerCapabilities> {
-    let holder = |worker: &mut bbb_worker::Settings| {
+    let coordinator = |worker: &mut bbb_worker::Settings| {
         // The one flag bounds the transfers to a bucket in both directions.
         worker.upload_concurrency = match storage.tiers() {
             Some(_) => settings.download_concurrency,
@@ -62,11 +65,13 @@ pub(super) async fn start(
         Arc::clone(member) as Arc<dyn LeaseHolder>
     };
     let source = Arc::clone(&images.shared);
-    let connection =
-        Connection { holder: &holder, image_source: Arc::new(move |_| Arc::clone(&source)) };
-    let worker = start_executor(settings, disk, *memory, offer, connection, groups).await?;
+    let cluster = ClusterAccess {
+        coordinator: &coordinator,
+        image_source: Arc::new(move |_| Arc::clone(&source)),
+    };
+    let worker = start_executor(settings, disk, *memory, offer, cluster, groups).await?;
     images.metrics.set_worker(worker.unpacked, worker.persistent, worker.layer_counts);
-    Slots::new(worker.offer, work.dispatch(), Arc::new(worker.executor))
+    Slots::new(worker.offer, scheduler.dispatch(), Arc::new(worker.executor))
         .with_drain_timeout(settings.drain_timeout)
         .start(&groups.worker);
     Ok(worker.capabilities)
@@ -78,8 +83,8 @@ pub(super) async fn start_executor(
     disk: &Arc<Disk>,
     memory: MemorySplit,
     offer: &WorkerOffer,
-    connection: Connection<'_>,
-    groups: &Groups,
+    cluster: ClusterAccess<'_>,
+    groups: &TaskGroups,
 ) -> anyhow::Result<StartedWorker<impl Executor + use<>>> {
     let folder = disk.dir().join("actions");
     let images_folder = disk.dir().join("images");
@@ -88,32 +93,17 @@ pub(super) async fn start_executor(
         disk.keep_folder(folder, bbb_worker::stop_inheritance)
             .context("the worker's folder was deleted during the start (--cache_dir)")?;
     }
-    let docker = start_docker(settings, &folder, &images_folder, &connection.image_source).await?;
+    let docker = start_docker(settings, &folder, &images_folder, &cluster.image_source).await?;
     let probe = sandbox.probe().clone();
     let namespace_refusal = sandbox.namespace_error().map(NamespaceRefusal::diagnose);
     let bridge_trials = sandbox.bridge_trials();
-    let images = match (&probe.overlay_refused, &settings.images.default) {
-        (Some(why), Some(_)) => {
-            anyhow::bail!("--default_image needs namespaces and overlays: {why}")
-        }
-        (Some(_), None) => None,
-        (None, default) => Some(Images {
-            source_of: connection.image_source,
-            unpacked: UnpackedImages::start(
-                images_folder,
-                disk.external_entries(),
-                &groups.cleaning,
-            )
-            .context("cannot use the folder for images (--cache_dir)")?,
-            default: default.clone(),
-        }),
-    };
+    let images = start_images(settings, &probe, cluster.image_source, images_folder, disk, groups)?;
     let (layers, layer_refused) = layer_settings(settings, disk, &sandbox).await;
     let mut worker = worker_settings(settings, &folder, offer, memory);
-    let holder = (connection.holder)(&mut worker);
+    let coordinator = (cluster.coordinator)(&mut worker);
     let is_isolated = probe.mode == Mode::Namespaces && !settings.sandbox_network;
-    let offer = WorkerOffer { is_isolated, ..offer_with(offer, images.as_ref()) };
-    let local = Local::new(worker, holder, Arc::new(sandbox), &groups.cleaning)
+    let offer = WorkerOffer { is_isolated, ..offer_with_images(offer, images.as_ref()) };
+    let local = Local::new(worker, coordinator, Arc::new(sandbox), &groups.cleaning)
         .context("cannot set up the worker")?
         .with_disk_accounting(disk.external_entries(), &groups.cleaning)
         .with_tree_cache(disk.external_entries(), &groups.cleaning)
@@ -139,7 +129,30 @@ pub(super) async fn start_executor(
     Ok(StartedWorker { executor, offer, capabilities, unpacked, persistent, layer_counts })
 }
 
-/// Starts what `--sandbox_containers` needs, if it is set.
+/// Starts the cache of unpacked images. Returns `None` if the sandbox lacks the overlays that images need.
+fn start_images(
+    settings: &Settings,
+    probe: &Probe,
+    image_source: Arc<SourceOf>,
+    folder: PathBuf,
+    disk: &Arc<Disk>,
+    groups: &TaskGroups,
+) -> anyhow::Result<Option<Images>> {
+    Ok(match (&probe.overlay_refused, &settings.images.default) {
+        (Some(why), Some(_)) => {
+            anyhow::bail!("--default_image needs namespaces and overlays: {why}")
+        }
+        (Some(_), None) => None,
+        (None, default) => Some(Images {
+            source_of: image_source,
+            unpacked: UnpackedImages::start(folder, disk.external_entries(), &groups.cleaning)
+                .context("cannot use the folder for images (--cache_dir)")?,
+            default: default.clone(),
+        }),
+    })
+}
+
+/// With `--sandbox_containers`, starts the sandbox for actions that need a Docker daemon.
 async fn start_docker(
     settings: &Settings,
     folder: &Path,
@@ -161,18 +174,18 @@ async fn start_docker(
     Ok(Some(Arc::new(docker.context("cannot generate the key for Docker's proxy")?)))
 }
 
-/// What the FUSE layer is used for; or nothing, and the reason why it does not work.
+/// The settings of the FUSE input layer. If FUSE does not work, they turn the layer off, and the second value is the reason.
 async fn layer_settings(
     settings: &Settings,
     disk: &Arc<Disk>,
     sandbox: &Launched,
 ) -> (LayerSettings, Option<String>) {
-    let Some(flags) = settings.actions.layer_flags() else { return Default::default() };
+    let Some(flags) = settings.actions.fuse_layer_flags() else { return Default::default() };
     if let Err(reason) = bbb_input_layer::trial(sandbox).await {
         tracing::warn!(
             flags,
             reason,
-            remedy = PROVIDE_FUSE,
+            remedy = FUSE_REMEDY,
             "FUSE does not work here; actions run, but their reads are not recorded and all inputs are fetched"
         );
         return (LayerSettings::default(), Some(reason));
@@ -213,8 +226,8 @@ fn worker_settings(
     worker
 }
 
-/// Adds what only the sandbox's trials have shown.
-fn offer_with(offer: &WorkerOffer, images: Option<&Images>) -> WorkerOffer {
+/// Adds container images to the offer, if the sandbox supports them.
+fn offer_with_images(offer: &WorkerOffer, images: Option<&Images>) -> WorkerOffer {
     let Some(images) = images else { return offer.clone() };
     let platform = offer.platform.iter().chain([(IMAGE, ANY_IMAGE), (USE_ENTRYPOINT, "true")]);
     WorkerOffer {
@@ -251,7 +264,7 @@ async fn start_sandbox(
             .context("cannot protect the node's memory from actions")?;
     }
     if let Some(file) = bbb_sandbox::killed_together() {
-        tracing::warn!(file = %file.display(), remedy = KILL_SINGLE_PROCESSES, "memory.oom.group is set; if actions exhaust the memory, the kernel kills the node and all its actions");
+        tracing::warn!(file = %file.display(), remedy = OOM_GROUP_REMEDY, "memory.oom.group is set; if actions exhaust the memory, the kernel kills the node and all its actions");
     }
     Ok(sandbox)
 }

@@ -1,4 +1,4 @@
-//! The page `/cluster`: this node's counters since startup and its current view, as JSON.
+//! The route `/cluster`: this node's counters since startup, and the cluster's members, action queues and workers, as JSON.
 //!
 //! The only remote call is to the scheduler, for queue and worker state.
 
@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 use super::{NodeState, metrics::requirements};
 use crate::{
     health::{Finding, kinds},
-    work::OwnWork,
+    scheduler_handle::LocalWork,
 };
 
-/// How many pools (queues of actions with equal requirements), the longest first, and how many workers are shown.
+/// How many action queues, the longest first, and how many workers are shown.
 const MAX_SHOWN: usize = 1000;
 
 /// The timeout for the scheduler's snapshot, so that the page also loads while the scheduler is
@@ -69,7 +69,7 @@ impl NodeState {
             }
         }
         if let Some(bucket) = &self.bucket {
-            page["bucket"] = requests(&bucket.stats());
+            page["bucket"] = bucket_requests(&bucket.stats());
         }
         if let Some(cluster) = &self.cluster {
             let view = cluster.members.view_for_loads();
@@ -78,7 +78,7 @@ impl NodeState {
             page["sealed"] = cluster.is_sealed.into();
             page["members"] = view.members().iter().map(member).collect();
             page["departures"] = view.departures().iter().map(departure).collect();
-            page["peers"] = between_nodes(&(cluster.stats)());
+            page["peers"] = peer_traffic(&(cluster.stats)());
         }
         page["work"] = self.work_as_json().await;
         page
@@ -86,7 +86,7 @@ impl NodeState {
 
     /// This node's work, and the cluster's as reported by the scheduler.
     async fn work_as_json(&self) -> Value {
-        let OwnWork { busy_slots, accepted } = self.work.own().await;
+        let LocalWork { busy_slots, accepted } = self.scheduler.local_work().await;
         let scheduler = match self.view() {
             Some(view) => view.scheduler().id.name.to_string(),
             None => self.offer.name.clone(),
@@ -96,7 +96,7 @@ impl NodeState {
             "own": { "busy_slots": busy_slots, "accepted": accepted },
         });
         match self.scheduler_snapshot(SCHEDULER_TIMEOUT).await {
-            Ok(snapshot) => add_scheduled(&mut work, &snapshot),
+            Ok(snapshot) => add_scheduler_state(&mut work, &snapshot),
             Err(error) => work["error"] = error.into(),
         }
         work
@@ -137,25 +137,25 @@ fn departure(Departure { id, at, was_announced }: &Departure) -> Value {
     })
 }
 
-fn add_scheduled(work: &mut Value, snapshot: &Snapshot) {
+fn add_scheduler_state(work: &mut Value, snapshot: &Snapshot) {
     work["queued"] = snapshot.queued.into();
     work["executing"] = snapshot.executing.into();
     work["completed"] = snapshot.completed.into();
     work["granted"] = snapshot.granted.into();
     work["waited_seconds"] = snapshot.waited.as_secs_f64().into();
     let mut pools: Vec<&PoolState> = snapshot.pools.iter().collect();
-    pools.sort_by_key(|pool| std::cmp::Reverse(pool.queued));
-    work["pools"] = pools.into_iter().take(MAX_SHOWN).map(pool).collect();
+    pools.sort_by_key(|action_queue| std::cmp::Reverse(action_queue.queued));
+    work["pools"] = pools.into_iter().take(MAX_SHOWN).map(action_queue).collect();
     work["workers"] = snapshot.workers.iter().take(MAX_SHOWN).map(worker).collect();
 }
 
-fn pool(pool: &PoolState) -> Value {
+fn action_queue(action_queue: &PoolState) -> Value {
     json!({
-        "asks_for": requirements(pool),
-        "queued": pool.queued,
-        "executing": pool.executing,
-        "oldest_wait_seconds": pool.oldest_wait.as_secs_f64(),
-        "slots": pool.slots,
+        "asks_for": requirements(action_queue),
+        "queued": action_queue.queued,
+        "executing": action_queue.executing,
+        "oldest_wait_seconds": action_queue.oldest_wait.as_secs_f64(),
+        "slots": action_queue.slots,
     })
 }
 
@@ -170,7 +170,7 @@ fn worker(worker: &WorkerState) -> Value {
     })
 }
 
-fn requests(stats: &BucketStats) -> Value {
+fn bucket_requests(stats: &BucketStats) -> Value {
     json!({
         "get": stats.get,
         "head": stats.head,
@@ -190,7 +190,7 @@ fn requests(stats: &BucketStats) -> Value {
     })
 }
 
-fn between_nodes(stats: &PeerStats) -> Value {
+fn peer_traffic(stats: &PeerStats) -> Value {
     json!({
         "reads": stats.reads,
         "hits": stats.hits,

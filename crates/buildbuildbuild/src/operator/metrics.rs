@@ -1,4 +1,4 @@
-//! The page `/metrics`. A test keeps the table in `docs/reference/metrics.md` equal to the help texts here.
+//! The route `/metrics`, for Prometheus. A test keeps the table in `docs/reference/metrics.md` equal to the help texts here.
 //!
 //! Names that begin with `buildbuildbuild_` are older than those with `bbb_`, and stay.
 
@@ -23,8 +23,8 @@ use crate::{
 };
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
-    let own = node.work.own().await;
-    let scheduled = node.work.scheduled_here().await;
+    let own = node.scheduler.local_work().await;
+    let scheduled = node.scheduler.snapshot_if_leader().await;
     let mut scrape = Scrape::default();
     health(&mut scrape, &node);
     node.calls.add_to(&mut scrape);

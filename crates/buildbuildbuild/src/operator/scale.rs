@@ -1,4 +1,4 @@
-//! The route `/api/v1/scale`: how many slots a pool needs, for KEDA and other autoscalers.
+//! The route `/api/v1/scale`: how many slots a worker pool needs, for KEDA and other autoscalers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::NodeState;
-use crate::work::pool_loads;
+use crate::scheduler_handle::pool_loads;
 
 const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -42,7 +42,7 @@ pub(super) async fn page(
 ) -> Result<Json<SlotDemand>, (StatusCode, String)> {
     // Normalizes the name: `default` becomes the empty name of the default pool.
     let pool = pools([("Pool", pool.trim())].into_iter()).next().unwrap_or_default();
-    let dispatch = node.work.dispatch();
+    let dispatch = node.scheduler.dispatch();
     let why = match timeout(SCHEDULER_TIMEOUT, dispatch.snapshot_for_autoscaler(pool)).await {
         Ok(Ok(snapshot)) => return Ok(Json(demand(&snapshot, pool))),
         Ok(Err(error)) => format!("{error}\n"),
@@ -58,7 +58,7 @@ fn demand(snapshot: &Snapshot, pool: &str) -> SlotDemand {
         .pools
         .iter()
         .filter(|queue| pools(queue.requirement.iter()).next().unwrap_or_default() == pool);
-    // A scheduler of an earlier version says nothing.
+    // A leader of an earlier release does not report `wanted_slots`.
     let wanted = |queue: &PoolState| match queue.wanted_slots {
         0 => (queue.queued + queue.executing) as u64,
         wanted => wanted,

@@ -1,5 +1,4 @@
-//! The routes `/status` and `/status.json`, which the subcommand `status` prints: the cluster's health, its current work,
-//! and the speed, users and hit rate of the last hour.
+//! The routes `/status` and `/status.json`, which the subcommand `status` prints: the cluster's health, its current work, and the action latency, users and hit rate of the last hour.
 
 use std::{
     cmp::Reverse,
@@ -39,14 +38,14 @@ struct StatusData {
     /// The builds of the last hour; `None` while the index does not answer.
     builds: Option<Vec<Build>>,
     live: Vec<LiveAction>,
-    scheduled: Result<Snapshot, String>,
+    scheduler_snapshot: Result<Snapshot, String>,
 }
 
 impl StatusData {
     async fn of(node: &NodeState) -> Self {
         let since = Some(Timestamp(Timestamp::now().0 - HOUR_US));
         let filter = BuildFilter { since, ..BuildFilter::default() };
-        let (builds, live, scheduled, ()) = tokio::join!(
+        let (builds, live, scheduler_snapshot, ()) = tokio::join!(
             timeout(QUERY_TIMEOUT, node.insight.index.builds(&filter, None, MAX_BUILDS)),
             timeout(QUERY_TIMEOUT, node.tracker.live(None, None, MAX_LISTED)),
             node.scheduler_snapshot(QUERY_TIMEOUT),
@@ -57,19 +56,20 @@ impl StatusData {
             findings: node.health.findings(),
             builds: builds.ok().and_then(Result::ok).map(|page| page.builds),
             live: live.unwrap_or_default(),
-            scheduled,
+            scheduler_snapshot,
         }
     }
 }
 
 /// The status for programs. A part that is not known is null.
 pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
-    let StatusData { state, findings, builds, scheduled, .. } = StatusData::of(&node).await;
-    let work = scheduled.ok().map(|snapshot| {
+    let StatusData { state, findings, builds, scheduler_snapshot, .. } =
+        StatusData::of(&node).await;
+    let work = scheduler_snapshot.ok().map(|snapshot| {
         json!({ "executing": snapshot.executing, "queued": snapshot.queued, "slots": slots(&snapshot) })
     });
     let last_hour = builds.as_deref().map(|builds| {
-        let users = ranked_users(builds).map(|(name, (exec_us, builds))| {
+        let users = ranked_users(builds).map(|(name, UserUsage { exec_us, builds })| {
             json!({ "name": name, "builds": builds, "exec_us": exec_us })
         });
         json!({
@@ -97,13 +97,14 @@ pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoRespons
 }
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
-    let StatusData { state, findings, builds, live, scheduled } = StatusData::of(&node).await;
+    let StatusData { state, findings, builds, live, scheduler_snapshot } =
+        StatusData::of(&node).await;
     let history = |answer: fn(&[Build]) -> Vec<String>| match builds.as_deref() {
         None => vec!["not known: the index of builds does not answer".to_owned()],
         Some([]) => vec!["no builds are recorded in the last hour".to_owned()],
         Some(builds) => answer(builds),
     };
-    let mut work = vec![scheduled.map_or_else(
+    let mut work = vec![scheduler_snapshot.map_or_else(
         |error| error,
         |snapshot| {
             format!(
@@ -243,11 +244,18 @@ fn phases(builds: &[Build]) -> Vec<String> {
     lines
 }
 
+/// Ordered by execution time first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct UserUsage {
+    exec_us: u64,
+    builds: u64,
+}
+
 /// The users whose commands ran longest, each with that time and the number of builds.
-fn ranked_users(builds: &[Build]) -> impl Iterator<Item = (String, (u64, u64))> {
-    let mut by_user: HashMap<String, (u64, u64)> = HashMap::new();
+fn ranked_users(builds: &[Build]) -> impl Iterator<Item = (String, UserUsage)> {
+    let mut by_user: HashMap<String, UserUsage> = HashMap::new();
     for build in builds {
-        let (exec_us, builds) = by_user.entry(user(build)).or_default();
+        let UserUsage { exec_us, builds } = by_user.entry(user(build)).or_default();
         *exec_us += build.totals.exec_us;
         *builds += 1;
     }
@@ -257,7 +265,7 @@ fn ranked_users(builds: &[Build]) -> impl Iterator<Item = (String, (u64, u64))> 
 }
 
 fn users(builds: &[Build]) -> Vec<String> {
-    let lines = ranked_users(builds).map(|(name, (exec_us, builds))| {
+    let lines = ranked_users(builds).map(|(name, UserUsage { exec_us, builds })| {
         format!("{name}: {}, commands ran for {}", plural(builds, "build"), micros(exec_us))
     });
     lines.collect()

@@ -1,4 +1,4 @@
-//! Puts the HTTP caches of build tools on the node's port.
+//! Serves the HTTP caches for ccache, Gradle and other tools (`bbb-tool-caches`) on the node's port, through adapters for the router, the bucket's health and the peers.
 
 use std::{fmt, sync::Arc};
 
@@ -12,23 +12,25 @@ use bbb_node_rpc::PeerTier;
 use bbb_tool_caches::{BucketState, PendingBlobs, Settings, ToolCaches};
 use futures::future::BoxFuture;
 
-use super::{Dependencies, max_blob_bytes};
+use super::{ServiceDependencies, max_blob_bytes};
 use crate::health::{BUCKET_CHECK_DEADLINE, NodeHealth, kinds};
 
-/// The caches as a protocol of the port.
-pub(crate) struct OnPort(pub(crate) Arc<ToolCaches>);
+/// Takes the requests for tool caches out of the port's traffic.
+pub(crate) struct ToolCacheProtocol(pub(crate) Arc<ToolCaches>);
 
+/// Tells the tool caches whether the bucket is down, so that they can answer with a quick miss.
 struct WatchedBucket {
     bucket: Arc<Bucket>,
     health: NodeHealth,
 }
 
+/// Finds blobs that still await write-back on other nodes.
 #[derive(Debug)]
-struct OnPeers(Arc<PeerTier>);
+struct PeerPendingBlobs(Arc<PeerTier>);
 
 /// Starts the caches. They record their use until `tasks` stop.
 pub(crate) fn start(
-    node: &Dependencies<'_>,
+    node: &ServiceDependencies<'_>,
     gate: Gate,
     budgets: &Budgets,
     tasks: &TaskGroup,
@@ -42,7 +44,7 @@ pub(crate) fn start(
             .map(|bucket| Arc::new(WatchedBucket { bucket, health: node.health.clone() }) as _),
         pending: node
             .cluster
-            .map(|(membership, _)| Arc::new(OnPeers(Arc::clone(membership.tier()))) as _),
+            .map(|(membership, _)| Arc::new(PeerPendingBlobs(Arc::clone(membership.tier()))) as _),
         memory: budgets.request_memory(),
         // A body lies on the disk until its digest is known.
         max_body_bytes: max_blob_bytes(node.settings).min(node.settings.cache_size_bytes / 2),
@@ -52,7 +54,7 @@ pub(crate) fn start(
     ToolCaches::start(settings, tasks)
 }
 
-impl OtherProtocol for OnPort {
+impl OtherProtocol for ToolCacheProtocol {
     fn answer(
         self: Arc<Self>,
         request: Request,
@@ -74,7 +76,7 @@ impl BucketState for WatchedBucket {
     }
 
     fn watch(&self) {
-        self.health.health.ask();
+        self.health.healthz.ask();
     }
 
     fn answers(&self) -> BoxFuture<'_, bool> {
@@ -88,7 +90,7 @@ impl fmt::Debug for WatchedBucket {
     }
 }
 
-impl PendingBlobs for OnPeers {
+impl PendingBlobs for PeerPendingBlobs {
     fn find<'a>(
         &'a self,
         instance: &'a InstanceName,

@@ -12,11 +12,11 @@ use crate::flags::{KeepExecRoot, Settings};
 use crate::namespaces::NamespaceRefusal;
 
 /// The remedy where `memory.oom.group` is set.
-pub(crate) const KILL_SINGLE_PROCESSES: &str = "Set singleProcessOOMKill: true in the kubelet's configuration \
+pub(crate) const OOM_GROUP_REMEDY: &str = "Set singleProcessOOMKill: true in the kubelet's configuration \
     (Kubernetes 1.32), or OOMPolicy=continue in the systemd unit. Until then, give large actions the property memory.";
 
 /// The remedy where the FUSE layer does not work.
-pub(crate) const PROVIDE_FUSE: &str = "Load the module (modprobe fuse), and let the node's user open /dev/fuse. \
+pub(crate) const FUSE_REMEDY: &str = "Load the module (modprobe fuse), and let the node's user open /dev/fuse. \
     docs/how-to/reuse.md has the settings for systemd, Docker and Kubernetes.";
 
 /// The flag to name, and the remedy, for a sandbox that does not start.
@@ -79,7 +79,7 @@ impl WorkerCapabilities {
     }
 
     fn layer(&self, settings: &Settings) -> Option<String> {
-        let flags = settings.actions.layer_flags()?;
+        let flags = settings.actions.fuse_layer_flags()?;
         Some(match &self.layer_refused {
             Some(why) => format!("actions run without the FUSE layer of {flags}: {why}"),
             None if settings.actions.reuse.is_none() && settings.bucket.is_none() => {

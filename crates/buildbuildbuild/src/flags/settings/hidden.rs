@@ -1,4 +1,4 @@
-//! The files and folders that a node knows to be its own or secret, and hides from actions.
+//! Lists the paths that the sandbox hides from actions: the node's stores, its settings, and files with keys or cloud credentials.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ use crate::flags::{
 const SERVICE_SETTINGS: &str = "/etc/default/buildbuildbuild";
 
 /// Variables that name credentials.
-const VARIABLES: [&str; 10] = [
+const CREDENTIAL_VARIABLES: [&str; 10] = [
     "AWS_CONFIG_FILE",
     "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
     "AWS_SHARED_CREDENTIALS_FILE",
@@ -29,7 +29,7 @@ const VARIABLES: [&str; 10] = [
 ];
 
 /// The usual paths of credentials.
-const IN_HOME: [&str; 9] = [
+const CREDENTIALS_IN_HOME: [&str; 9] = [
     "~/.aws",
     "~/.aws/config",
     "~/.aws/credentials",
@@ -69,7 +69,7 @@ const SECRET_SETTINGS: [&str; 6] = [
 
 /// The files with keys or other secrets: those that flags name, and `--config` if it has one.
 pub(super) fn secret_files(flags: &Flags) -> Vec<PathBuf> {
-    let settings = flags.sources.flag_values.iter().chain(&flags.sources.for_libraries);
+    let settings = flags.sources.flag_values.iter().chain(&flags.sources.library_variables);
     let is_cloud_key =
         |name| bbb_bucket::CloudVariable::named(name).is_some_and(|(_, kind)| kind.is_secret());
     let mut secrets =
@@ -90,8 +90,10 @@ impl Settings {
         if let Some(BucketLocation::Folder(folder)) = self.bucket.as_ref().map(|it| &it.location) {
             paths.push(folder.clone());
         }
-        paths.extend(IN_HOME.into_iter().filter_map(expand_home));
-        paths.extend(VARIABLES.into_iter().filter_map(|name| expand_home(&variable(name)?)));
+        paths.extend(CREDENTIALS_IN_HOME.into_iter().filter_map(expand_home));
+        paths.extend(
+            CREDENTIAL_VARIABLES.into_iter().filter_map(|name| expand_home(&variable(name)?)),
+        );
         for (name, default) in [
             ("AWS_CONFIG_FILE", "~/.aws/config"),
             ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),

@@ -1,7 +1,7 @@
-//! `--platform=network=off`: a worker that gives no action the host's network.
+//! Validates `--platform=network=off`, with which a worker denies all actions the host's network, against the sandbox flags.
 
 use super::{SandboxChoice, Settings};
-use crate::flags::refusal::Refusal;
+use crate::flags::error::FlagError;
 
 impl Settings {
     /// Whether `--platform` forbids the host's network.
@@ -12,17 +12,17 @@ impl Settings {
 }
 
 /// Refuses network properties that are not understood, or that could not hold.
-pub(super) fn check(settings: &Settings) -> Result<(), Refusal> {
+pub(super) fn check(settings: &Settings) -> Result<(), FlagError> {
     for (name, value) in &settings.platform {
         let property = format!("{name}={value}");
         let forbids = bbb_platform::forbids_network(name, value)
-            .map_err(|valid| Refusal::value("platform", &property, format!("use {valid}")))?;
+            .map_err(|valid| FlagError::value("platform", &property, format!("use {valid}")))?;
         let other = match settings.sandbox {
             SandboxChoice::None => Some("--sandbox=none"),
             _ => settings.sandbox_network.then_some("--sandbox_network"),
         };
         if let Some(other) = other.filter(|_| forbids) {
-            return Err(Refusal::Contradiction(format!(
+            return Err(FlagError::Contradiction(format!(
                 "--platform={property} forbids the network, and {other} gives it to actions: leave one out"
             )));
         }

@@ -1,6 +1,6 @@
-//! Notices values that were written for a shell to expand. Neither a node nor systemd expands anything.
+//! Warns about flag values with shell syntax: `$NAME`, `~` or a trailing comment. The node and systemd take these literally.
 //!
-//! They get a note and no refusal, because a password may contain any of these characters.
+//! Such a value is not an error, because a password may contain any of these characters.
 
 use super::{Origin, RawSetting};
 

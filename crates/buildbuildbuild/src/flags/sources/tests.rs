@@ -1,8 +1,8 @@
 //! Flags from variables and files, through the public parser.
 
-use crate::flags::{self, CommandLine, Environment, Flags, Machine, Refusal, Settings};
+use crate::flags::{self, CommandLine, Environment, FlagError, Flags, Machine, Settings};
 
-fn parse(line: &[&str], variables: &[(&str, &str)], file: &[u8]) -> Result<Flags, Refusal> {
+fn parse(line: &[&str], variables: &[(&str, &str)], file: &[u8]) -> Result<Flags, FlagError> {
     let config = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&config, file).unwrap();
     let mut environment: Environment =
@@ -15,7 +15,7 @@ fn parse(line: &[&str], variables: &[(&str, &str)], file: &[u8]) -> Result<Flags
     }
 }
 
-fn resolve(flags: &Flags) -> Result<Settings, Refusal> {
+fn resolve(flags: &Flags) -> Result<Settings, FlagError> {
     let cache_dir = Some("/var/cache/b".into());
     Settings::resolve(flags, &Machine { cache_dir, memory_bytes: 8 << 30, ..Machine::default() })
 }

@@ -1,4 +1,4 @@
-//! The metrics of the cache: what clients found, the disk, the bucket and write-back.
+//! The cache's part of `/metrics`: hits and misses by tier, disk usage, bucket traffic and the write-back queue.
 
 use bbb_disk::DiskStats;
 use bbb_metrics::Scrape;

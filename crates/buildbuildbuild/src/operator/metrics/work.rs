@@ -1,7 +1,6 @@
-//! The metrics of slots and queues. Only the scheduling node exports those of the whole cluster, so sums are correct.
+//! The metrics of worker slots and action queues. Only the leader exports the cluster-wide ones, so sums over nodes are correct.
 //!
-//! A `PoolState` is the queue of the actions with equal requirements. The label `pool` holds those requirements in the
-//! `buildbuildbuild_pool_` metrics, and only the value of the platform property `Pool` in the `bbb_` metrics.
+//! The label `pool` holds an action queue's requirements in the `buildbuildbuild_pool_` metrics, and the worker pool in the `bbb_` metrics.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -9,7 +8,7 @@ use bbb_metrics::Scrape;
 use bbb_scheduler::{Platform, PoolState, Snapshot, WorkerOffer};
 use bbb_tracker::pools;
 
-use crate::work::{OwnWork, pool_loads};
+use crate::scheduler_handle::{LocalWork, pool_loads};
 
 /// Bounds label cardinality: only the pools with the longest queues are exported.
 const MAX_POOLS: usize = 50;
@@ -17,8 +16,8 @@ const MAX_POOLS: usize = 50;
 pub(super) fn add(
     scrape: &mut Scrape,
     offer: &WorkerOffer,
-    own: OwnWork,
-    scheduled: Option<&Snapshot>,
+    own: LocalWork,
+    leader_snapshot: Option<&Snapshot>,
 ) {
     let pool = pool_name(&offer.platform);
     let idle = offer.slots.saturating_sub(own.busy_slots);
@@ -33,7 +32,7 @@ pub(super) fn add(
     scrape.gauge("buildbuildbuild_busy_slots", help, own.busy_slots.into());
     let help = "Unfinished operations that this node accepted from clients.";
     scrape.gauge("buildbuildbuild_accepted_operations", help, own.accepted as f64);
-    if let Some(snapshot) = scheduled {
+    if let Some(snapshot) = leader_snapshot {
         scheduler(scrape, snapshot);
         queues(scrape, snapshot);
     }
@@ -126,9 +125,9 @@ mod tests {
 
     use super::*;
 
-    fn page(slots: u32, own: OwnWork, scheduled: Option<&Snapshot>) -> String {
+    fn page(slots: u32, own: LocalWork, leader_snapshot: Option<&Snapshot>) -> String {
         let mut scrape = Scrape::default();
-        add(&mut scrape, &WorkerOffer::of("node", slots), own, scheduled);
+        add(&mut scrape, &WorkerOffer::of("node", slots), own, leader_snapshot);
         scrape.to_string()
     }
 
@@ -140,7 +139,7 @@ mod tests {
             ..PoolState::default()
         });
         let snapshot = Snapshot { pools: pools.into(), ..Snapshot::default() };
-        let page = page(1, OwnWork::default(), Some(&snapshot));
+        let page = page(1, LocalWork::default(), Some(&snapshot));
         assert!(page.contains("_queued_operations{pool=\"token=<redacted>\"} 4\n"), "{page}");
         assert!(!page.contains("hunter"), "{page}");
     }
@@ -155,13 +154,13 @@ mod tests {
             ..PoolState::default()
         };
         let snapshot = Snapshot { pools: vec![queue(0), queue(1)], ..Snapshot::default() };
-        let page = page(1, OwnWork::default(), Some(&snapshot));
+        let page = page(1, LocalWork::default(), Some(&snapshot));
         assert!(page.contains("\nbbb_queue_actions{pool=\"\"} 1\n"), "{page}");
     }
 
     #[test]
     fn only_the_scheduler_exports_cluster_metrics() {
-        let own = OwnWork { busy_slots: 2, accepted: 3 };
+        let own = LocalWork { busy_slots: 2, accepted: 3 };
         let elsewhere = page(4, own, None);
         assert!(elsewhere.contains("\nbuildbuildbuild_slots 4\n"), "{elsewhere}");
         assert!(elsewhere.contains("\nbuildbuildbuild_busy_slots 2\n"), "{elsewhere}");

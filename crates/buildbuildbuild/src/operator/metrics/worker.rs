@@ -1,4 +1,4 @@
-//! The metrics of images and persistent workers. A node without a worker exports zeros.
+//! The worker's part of `/metrics`: container images, persistent workers and the FUSE input layer. A node without a worker exports zeros.
 
 use std::sync::{Arc, OnceLock, atomic::Ordering::Relaxed};
 

@@ -1,49 +1,53 @@
-//! Puts together the node's side of the leases that it holds, for `parts.rs`.
+//! Assembles the node's coordinator, through which its own worker and external workers store results and logs, and learn which persistent workers are banned.
 
 use std::sync::Arc;
 
+use bbb_distrust::ShortcutBans;
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::Submission;
 use bbb_store::{ActionResult, Instances};
 use bbb_tracker::{Tracker, WarmResult};
 use bbb_worker::{BackgroundHistory, Member, ToolChecks, WarmRun};
 
-use super::data::{NodeData, direct_results};
-use crate::{distrust::ColdTools, logs::NodeLogs};
+use super::data::{NodeStores, direct_results};
+use crate::logs::NodeLogs;
 
-pub(super) fn member(
+pub(super) fn coordinator(
     name: &str,
-    data: &NodeData,
+    stores: &NodeStores,
     instances: &Arc<Instances>,
     logs: &NodeLogs,
     tracker: &Tracker,
     tasks: &TaskGroup,
 ) -> Member {
-    let has_write_back = data.storage.tiers().is_some_and(|it| it.pending_entries().is_some());
-    let storage = data.storage.clone();
-    let cold_tools = Arc::clone(&data.cutoff.cold_tools);
+    let has_write_back = stores.storage.tiers().is_some_and(|it| it.pending_entries().is_some());
+    let storage = stores.storage.clone();
+    let shortcut_bans = Arc::clone(&stores.distrust.shortcut_bans);
     Member {
         name: name.to_owned(),
         instances: Arc::clone(instances),
-        direct_results: direct_results(data, instances),
+        direct_results: direct_results(stores, instances),
         files: Some(Box::new(move |instance| storage.local_files(instance))),
         logs: Some(Arc::clone(&logs.local)),
-        tool_checks: Some(Arc::new(Rechecked { tracker: tracker.clone(), cold_tools })),
+        tool_checks: Some(Arc::new(PersistentWorkerChecks {
+            tracker: tracker.clone(),
+            shortcut_bans,
+        })),
         background_history: has_write_back.then(|| BackgroundHistory::new(tasks)),
     }
 }
 
-/// Connects persistent workers with the rechecks.
+/// Looks up the bans of persistent workers, and offers their results for rechecks.
 #[derive(Debug)]
-struct Rechecked {
+struct PersistentWorkerChecks {
     tracker: Tracker,
-    cold_tools: Arc<ColdTools>,
+    shortcut_bans: Arc<ShortcutBans>,
 }
 
 #[tonic::async_trait]
-impl ToolChecks for Rechecked {
+impl ToolChecks for PersistentWorkerChecks {
     async fn is_cold(&self, tool: &str, scope: &str) -> bool {
-        self.cold_tools.contains(tool, scope).await
+        self.shortcut_bans.bans_persistent_worker(tool, scope).await
     }
 
     fn ran(&self, submission: &Submission, run: &WarmRun, result: &ActionResult) {

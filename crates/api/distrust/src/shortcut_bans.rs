@@ -1,10 +1,6 @@
-//! The tools that gave a wrong result as persistent workers. They run as plain commands, and their warm results are misses.
+//! The cluster-wide list of shortcut bans. When a recheck finds a wrong result, it bans the shortcut that gave the result: a tool's persistent worker, or the reuse of a command's results. Earlier results of that shortcut become cache misses.
 //!
-//! Each is an entry of a [`SyncedList`] below [`ColdTools::FOLDER`]. The name alone makes the tool
-//! cold: `TOOL.json` for all clients, `TOOL-SCOPE.json` for one scope, with the SHA-256 hash of the scope's name. A scope's
-//! action can make a tool misbehave, and must not withdraw the results of others.
-//!
-//! A command whose reuse was wrong is on the same list, with its id in the place of `TOOL`.
+//! Each ban is an object of a [`SyncedList`] below [`ShortcutBans::FOLDER`], and its name alone decides: `ID.json` applies to all clients, and `ID-SCOPE.json` to one scope. `ID` is the id of the tool or command, and `SCOPE` the SHA-256 hash of the scope's name. Bans have scopes because an untrusted action can make a tool misbehave, and must not withdraw the results of other clients.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,9 +8,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use bbb_bucket::Bucket;
 use bbb_digest::{Digest, Function};
-use bbb_disk::Disk;
 use bbb_grpc::execution::StoppedCommands;
 use bbb_lifecycle::TaskGroup;
 use bbb_reads::CommandKey;
@@ -22,41 +16,44 @@ use bbb_rows::RecheckRow;
 use bbb_store::Provenance;
 use bbb_sync::lock;
 use bbb_synced_list::{ListRules, SyncedList};
+use object_store::ObjectStore;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::sleep};
 
-use super::refresh::{MAX_AGE, Refresh};
+use crate::refresh::{MAX_STALENESS, RefreshTrigger};
 
-/// With this many objects all tools count as cold, so no more are added.
-const MAX_TOOLS: usize = 10_000;
+/// With this many bans, every shortcut counts as banned, so the list stops growing.
+const MAX_BANS: usize = 10_000;
 
-/// This node's copy of the list.
+/// This node's copy of the cluster's shortcut bans.
 #[derive(Debug, Default)]
-pub(crate) struct ColdTools {
-    state: Mutex<ColdState>,
-    refresh: Refresh,
+pub struct ShortcutBans {
+    state: Mutex<BanState>,
+    refresh: RefreshTrigger,
     has_unsaved: Notify,
 }
 
-/// The two kinds of entries.
+/// A way to get a result faster than by a plain execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Listed {
-    Tools,
-    Commands,
+pub enum Shortcut {
+    /// Running a tool as a persistent worker.
+    PersistentWorker,
+    /// Answering an action with the result of another action of the same command.
+    Reuse,
 }
 
 #[derive(Debug, Default)]
-struct ColdState {
-    /// By object name. A missing object removes nothing, and is stored again.
+struct BanState {
+    /// All bans, by object name. Deleting an object lifts no ban: the node stores it again.
     known: BTreeMap<String, Evidence>,
-    /// Those that this node has found and not stored yet.
+    /// The bans that this node has added and not stored yet.
     unsaved: BTreeMap<String, Evidence>,
-    /// Those whose objects were found deleted, until that is reported.
+    /// The bans whose objects were found deleted, until `take_losses` reports them.
     deleted: BTreeSet<String>,
     is_loaded: bool,
 }
 
-/// The content of an object, for the operator. This is a stored format.
+/// The content of a ban's object, which tells operators its cause. This is a stored format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Evidence {
@@ -67,9 +64,9 @@ struct Evidence {
     action: String,
 }
 
-struct ColdRules;
+struct BanListRules;
 
-impl ListRules for ColdRules {
+impl ListRules for BanListRules {
     type Entry = Evidence;
 
     fn parse(_name: &str, bytes: &[u8]) -> Option<Evidence> {
@@ -77,37 +74,45 @@ impl ListRules for ColdRules {
     }
 }
 
-impl ColdTools {
-    /// In the bucket and in `--cache_dir`.
-    pub(crate) const FOLDER: &str = "cold-tools/v1";
+impl ShortcutBans {
+    /// The folder of the bans, in the bucket and in `--cache_dir`.
+    pub const FOLDER: &str = "cold-tools/v1";
 
-    /// Follows the stored list in a task of `tasks`.
-    pub(crate) fn start(
-        bucket: Option<&Arc<Bucket>>,
-        disk: &Disk,
+    /// Follows the bans in `store` in a task of `tasks`. If `store` is in a bucket, `disk` keeps copies, from which deleted bans are restored.
+    pub fn start(
+        store: Arc<dyn ObjectStore>,
+        disk: Option<Arc<dyn ObjectStore>>,
         tasks: &TaskGroup,
-    ) -> anyhow::Result<Arc<Self>> {
-        let folder = |bucket| crate::insight::objects(bucket, disk, Self::FOLDER);
-        let list =
-            SyncedList::new(ColdRules, folder(bucket)?, bucket.map(|_| folder(None)).transpose()?);
-        let tools = Arc::new(Self::default());
-        let followed = Arc::clone(&tools);
+    ) -> Arc<Self> {
+        let list = SyncedList::new(BanListRules, store, disk);
+        let bans = Arc::new(Self::default());
+        let followed = Arc::clone(&bans);
         tasks.spawn_until_stop("cold tools", async move { followed.run(list).await });
-        Ok(tools)
+        bans
     }
 
-    /// Whether `tool` is cold for `scope`, which is empty for none. Until the list has been read once, all tools are.
-    pub(crate) async fn contains(&self, tool: &str, scope: &str) -> bool {
+    /// Whether `tool` must run as a plain command for `scope`, which is empty for none. Its warm results are then cache misses.
+    pub async fn bans_persistent_worker(&self, tool: &str, scope: &str) -> bool {
+        self.is_banned(tool, scope).await
+    }
+
+    /// Whether the results of `command` must not be reused for `scope`, which is empty for none.
+    pub async fn bans_reuse(&self, command: &str, scope: &str) -> bool {
+        self.is_banned(command, scope).await
+    }
+
+    /// Fails safe: every shortcut is banned until the list has been read once.
+    async fn is_banned(&self, id: &str, scope: &str) -> bool {
         self.refresh_if_old().await;
-        let names = ["", scope].map(|scope| object_name(tool, scope));
+        let names = ["", scope].map(|scope| object_name(id, scope));
         let state = lock(&self.state);
         !state.is_loaded
-            || state.known.len() >= MAX_TOOLS
+            || state.known.len() >= MAX_BANS
             || names.iter().any(|name| state.known.contains_key(name))
     }
 
-    /// Makes the tool of `writer` cold, or stops the reuse of its command: here at once, and on other nodes once it is stored.
-    pub(crate) fn add(&self, writer: &Provenance, row: &RecheckRow) {
+    /// Bans the shortcut that gave the wrong result of `writer`: on this node at once, and on other nodes once the ban is stored.
+    pub fn ban_shortcut_of(&self, writer: &Provenance, row: &RecheckRow) {
         let name = match &writer.reused {
             Some(reused) => object_name(&reused.command, &reused.scope),
             None => object_name(&writer.warm_tool, &writer.scope),
@@ -125,13 +130,13 @@ impl ColdTools {
         }
     }
 
-    /// Catches up with the other nodes.
-    pub(crate) async fn refresh_if_old(&self) {
+    /// Reads the bans of other nodes, if this copy is stale.
+    pub async fn refresh_if_old(&self) {
         self.refresh.request_if_old().await;
     }
 
-    /// Words for each object that was found deleted since the last call.
-    pub(crate) async fn take_losses(&self) -> Vec<String> {
+    /// A message for each ban whose object was found deleted since the last call.
+    pub async fn take_losses(&self) -> Vec<String> {
         if lock(&self.state).known.is_empty() {
             return Vec::new();
         }
@@ -140,15 +145,15 @@ impl ColdTools {
         deleted.map(|name| format!("the cold tool {name} was deleted, and stays cold")).collect()
     }
 
-    /// Words for each tool or command that was added `within` this time.
-    pub(crate) fn describe(&self, listed: Listed, within: Duration) -> Vec<String> {
+    /// A message for each ban of `shortcut` that is at most `within` old.
+    pub fn describe(&self, shortcut: Shortcut, within: Duration) -> Vec<String> {
         let from = now_seconds().saturating_sub(within.as_secs());
         let state = lock(&self.state);
         let recent = state.known.iter().filter(|(name, evidence)| {
-            name.starts_with(CommandKey::ID_PREFIX) == (listed == Listed::Commands)
+            name.starts_with(CommandKey::ID_PREFIX) == (shortcut == Shortcut::Reuse)
                 && evidence.since >= from
         });
-        let noun = if listed == Listed::Commands { "command" } else { "tool" };
+        let noun = if shortcut == Shortcut::Reuse { "command" } else { "tool" };
         let describe = |(name, Evidence { mnemonic, action, .. }): (&String, &Evidence)| {
             let tool = name.split(['-', '.']).next().unwrap_or_default();
             let scope = if name.contains('-') { " of one scope" } else { "" };
@@ -158,7 +163,7 @@ impl ColdTools {
         recent.map(describe).collect()
     }
 
-    async fn run(&self, mut list: SyncedList<ColdRules>) {
+    async fn run(&self, mut list: SyncedList<BanListRules>) {
         let mut was_failing = false;
         loop {
             let synced = self.save(&mut list).await.and(self.load(&mut list).await);
@@ -171,12 +176,12 @@ impl ColdTools {
             tokio::select! {
                 () = self.refresh.until_requested() => {}
                 () = self.has_unsaved.notified() => {}
-                () = sleep(MAX_AGE), if was_failing => {}
+                () = sleep(MAX_STALENESS), if was_failing => {}
             }
         }
     }
 
-    async fn save(&self, list: &mut SyncedList<ColdRules>) -> anyhow::Result<()> {
+    async fn save(&self, list: &mut SyncedList<BanListRules>) -> anyhow::Result<()> {
         let unsaved = lock(&self.state).unsaved.clone();
         for (name, evidence) in unsaved {
             list.put(name.clone(), evidence).await?;
@@ -185,7 +190,7 @@ impl ColdTools {
         Ok(())
     }
 
-    async fn load(&self, list: &mut SyncedList<ColdRules>) -> anyhow::Result<()> {
+    async fn load(&self, list: &mut SyncedList<BanListRules>) -> anyhow::Result<()> {
         let pulled = list.pull().await;
         {
             let mut state = lock(&self.state);
@@ -204,18 +209,18 @@ impl ColdTools {
     }
 }
 
-#[tonic::async_trait]
-impl StoppedCommands for ColdTools {
+#[async_trait::async_trait]
+impl StoppedCommands for ShortcutBans {
     async fn contains(&self, command: &str, scope: &str) -> bool {
-        Self::contains(self, command, scope).await
+        self.bans_reuse(command, scope).await
     }
 }
 
-fn object_name(tool: &str, scope: &str) -> String {
+fn object_name(id: &str, scope: &str) -> String {
     if scope.is_empty() {
-        return format!("{tool}.json");
+        return format!("{id}.json");
     }
-    format!("{tool}-{}.json", Digest::of(Function::Sha256, scope.as_bytes()).hex().as_str())
+    format!("{id}-{}.json", Digest::of(Function::Sha256, scope.as_bytes()).hex().as_str())
 }
 
 fn now_seconds() -> u64 {
@@ -230,12 +235,12 @@ mod tests {
 
     use super::*;
 
-    async fn loaded(store: impl ObjectStore, disk: Option<&InMemory>) -> ColdTools {
+    async fn loaded(store: impl ObjectStore, disk: Option<&InMemory>) -> ShortcutBans {
         let disk = disk.map(|disk| Arc::new(disk.clone()) as _);
-        let tools = ColdTools::default();
-        tools.load(&mut SyncedList::new(ColdRules, Arc::new(store), disk)).await.unwrap();
-        tools.refresh.mark_done();
-        tools
+        let bans = ShortcutBans::default();
+        bans.load(&mut SyncedList::new(BanListRules, Arc::new(store), disk)).await.unwrap();
+        bans.refresh.mark_done();
+        bans
     }
 
     #[tokio::test]
@@ -245,18 +250,18 @@ mod tests {
         loaded(bucket, Some(&disk)).await;
         let losses = loaded(emptied.clone(), Some(&disk)).await.take_losses().await;
         assert_eq!(losses, ["the cold tool tool.json was deleted, and stays cold"]);
-        assert!(loaded(emptied, None).await.contains("tool", "").await);
+        assert!(loaded(emptied, None).await.bans_persistent_worker("tool", "").await);
     }
 
     #[tokio::test]
     async fn the_released_sample_makes_one_tool_cold_for_all_and_one_for_its_scope() {
-        let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/cold-tools-1");
-        let tools = loaded(LocalFileSystem::new_with_prefix(sample).unwrap(), None).await;
+        let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/released/cold-tools-1");
+        let bans = loaded(LocalFileSystem::new_with_prefix(sample).unwrap(), None).await;
         for (digit, expected) in [("a", [true; 3]), ("b", [false, true, false]), ("c", [false; 3])]
         {
             for (scope, expected) in ["", "pull/1", "pull/2"].into_iter().zip(expected) {
                 assert_eq!(
-                    tools.contains(&digit.repeat(32), scope).await,
+                    bans.bans_persistent_worker(&digit.repeat(32), scope).await,
                     expected,
                     "{digit} {scope}"
                 );
@@ -267,7 +272,7 @@ mod tests {
             "a".repeat(32),
             "0".repeat(64)
         );
-        assert_eq!(tools.describe(Listed::Tools, Duration::MAX)[0], first);
-        assert_eq!(tools.describe(Listed::Tools, Duration::from_secs(60)), [""; 0]);
+        assert_eq!(bans.describe(Shortcut::PersistentWorker, Duration::MAX)[0], first);
+        assert_eq!(bans.describe(Shortcut::PersistentWorker, Duration::from_secs(60)), [""; 0]);
     }
 }

@@ -1,10 +1,10 @@
-//! [`Refusal`]: the one-line error for a wrong command line, variable or `--config`. The binary then exits with 2.
+//! [`FlagError`]: the one-line error for a wrong command line, variable or `--config`. The binary then exits with 2.
 
 use thiserror::Error;
 
 /// What is wrong with the command line. Each displays as one line.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Refusal {
+pub enum FlagError {
     /// No such flag.
     #[error("unknown flag {flag}{hint}; see --help")]
     UnknownFlag {
@@ -55,7 +55,7 @@ pub enum Refusal {
     Other(String),
 }
 
-impl Refusal {
+impl FlagError {
     /// An invalid value, with advice in `advice`.
     pub(crate) fn value(flag: &'static str, value: &str, advice: impl Into<String>) -> Self {
         Self::Value { flag, value: value.to_owned(), advice: advice.into() }

@@ -1,24 +1,29 @@
-//! The path at which the actions of a cache see their inputs (ADR 101).
+//! Tracks the path at which all actions of a cache see their inputs (ADR 101). The path can end up in outputs, so only results that were executed at the current one are served.
 //!
-//! It is stored beside the results. A cache without the setting has `/build`; one with it never goes back.
+//! The setting is stored beside the results. A cache without it uses `/build`. A cache with it uses the unique path `/bbb-exec-root`, and never goes back.
 
 use std::{
+    path::Path,
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use anyhow::ensure;
-use bbb_sandbox::{DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT};
+use bbb_bucket::Bucket;
+use bbb_sandbox_api::{DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT};
 use bbb_sync::lock;
 use tokio::time::Instant;
 
 use crate::stored_setting::StoredSetting;
 
-/// The name and the value of the stored setting.
-pub(crate) const SETTING: (&str, &str) = ("exec-root", UNIQUE_MOUNT_POINT);
+/// The name of the bucket setting, or of the file in `--cache_dir`.
+pub const EXEC_ROOT_SETTING_NAME: &str = "exec-root";
+
+/// The name and the value of the setting, with which a new bucket is created.
+pub const EXEC_ROOT_SETTING: (&str, &str) = (EXEC_ROOT_SETTING_NAME, UNIQUE_MOUNT_POINT);
 
 /// How often a node checks that no other program has deleted the setting.
 const VERIFY_EVERY: Duration = Duration::from_mins(1);
@@ -34,7 +39,7 @@ pub enum ExecRootChoice {
 
 /// The exec root of this node's cache.
 #[derive(Debug)]
-pub(crate) struct CacheExecRoot {
+pub struct CacheExecRoot {
     setting: StoredSetting,
     is_unique: AtomicBool,
     verified_at: Mutex<Instant>,
@@ -42,10 +47,12 @@ pub(crate) struct CacheExecRoot {
 
 impl CacheExecRoot {
     /// Reads the setting, and changes it if `choice` asks for that.
-    pub(crate) async fn open(
-        setting: StoredSetting,
+    pub async fn open(
+        bucket: Option<&Arc<Bucket>>,
+        cache_dir: &Path,
         choice: Option<ExecRootChoice>,
     ) -> anyhow::Result<Self> {
+        let setting = StoredSetting::new(EXEC_ROOT_SETTING_NAME, bucket, cache_dir);
         let is_unique = (choice == Some(ExecRootChoice::Unique)).into();
         let this = Self { setting, is_unique, verified_at: Mutex::new(Instant::now()) };
         this.synchronize().await?;
@@ -60,7 +67,8 @@ impl CacheExecRoot {
         self.is_unique.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn path(&self) -> &'static str {
+    /// The mount point of exec roots in the sandbox.
+    pub fn path(&self) -> &'static str {
         if self.is_unique() { UNIQUE_MOUNT_POINT } else { DEFAULT_MOUNT_POINT }
     }
 

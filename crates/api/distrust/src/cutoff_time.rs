@@ -8,7 +8,7 @@ const EXPECTED: &str = "use a time with its zone, like 2026-03-01T14:30:00Z or \
                         2026-03-01T15:30:00+01:00, a date (midnight UTC), or @UNIX_SECONDS";
 
 /// Parses a time that is not after `now`. The error says what would be right.
-pub(crate) fn parse_past(text: &str, now: SystemTime) -> Result<SystemTime, String> {
+pub fn parse_past(text: &str, now: SystemTime) -> Result<SystemTime, String> {
     let time = parse(text).ok_or(EXPECTED)?;
     if time > now {
         return Err(format!("use a time in the past; the node's clock shows {}", format(now)));
@@ -17,7 +17,7 @@ pub(crate) fn parse_past(text: &str, now: SystemTime) -> Result<SystemTime, Stri
 }
 
 /// Parses RFC 3339, a date or Unix seconds. A time of day needs a zone, because a wrong guess would keep hours of bad results.
-pub(super) fn parse(text: &str) -> Option<SystemTime> {
+pub(crate) fn parse(text: &str) -> Option<SystemTime> {
     let text = text.trim_start_matches('\u{feff}').trim();
     let time: DateTime<Utc> = match text.strip_prefix('@') {
         Some(seconds) => DateTime::from_timestamp(seconds.parse().ok()?, 0)?,
@@ -27,7 +27,7 @@ pub(super) fn parse(text: &str) -> Option<SystemTime> {
 }
 
 /// RFC 3339 in UTC, without loss of precision.
-pub(super) fn format(time: SystemTime) -> String {
+pub fn format(time: SystemTime) -> String {
     DateTime::<Utc>::from(time).to_rfc3339_opts(SecondsFormat::AutoSi, true)
 }
 

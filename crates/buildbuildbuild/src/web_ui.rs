@@ -1,4 +1,4 @@
-//! Gives the pages of `bbb-web` this node's parts, and a port of their own with `--pages_listen`.
+//! Starts the web UI (`bbb-web`), on the node's port or on `--pages_listen`, and supplies it with the node's stores, members and health findings.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -15,28 +15,28 @@ use bbb_web::{Access, Cluster, Endpoint, Finding, Node, Site};
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
-    flags::{PagesMode, Settings},
+    flags::{Settings, WebUiMode},
     health::{NodeHealth, kinds::Severity},
-    services::Dependencies,
+    services::ServiceDependencies,
 };
 
 /// The flow-control windows of `--pages_listen`, which allow 128 connections.
 const WINDOW_BYTES: u64 = 16 << 20;
 
-/// Starts the pages. Returns their router if they belong on the node's port, which is `bound`.
+/// Starts the web UI. Returns its router if it shares the node's port, whose address is `bound`.
 ///
 /// # Errors
 /// If `--pages_listen` cannot be bound.
 pub(crate) async fn start(
-    node: &Dependencies<'_>,
+    node: &ServiceDependencies<'_>,
     gate: &Gate,
     bound: SocketAddr,
     load: watch::Receiver<Load>,
     tls: Option<Arc<ClientTls>>,
     tasks: &TaskGroup,
 ) -> anyhow::Result<Option<Router>> {
-    let flags = &node.settings.pages;
-    if flags.mode == PagesMode::Off {
+    let flags = &node.settings.web_ui;
+    if flags.mode == WebUiMode::Off {
         return Ok(None);
     }
     let router = bbb_web::router(site(node, gate, node.settings.client_address(bound), load));
@@ -54,15 +54,15 @@ pub(crate) async fn start(
 }
 
 fn site(
-    node: &Dependencies<'_>,
+    node: &ServiceDependencies<'_>,
     gate: &Gate,
     address: SocketAddr,
     load: watch::Receiver<Load>,
 ) -> Site {
-    let Dependencies { settings, insight, .. } = *node;
+    let ServiceDependencies { settings, insight, .. } = *node;
     let members = match node.cluster {
         Some((membership, _)) => Members::Cluster(membership.cluster().clone()),
-        None => Members::Alone {
+        None => Members::Standalone {
             settings: Box::new(settings.clone()),
             address,
             started_ms: Timestamp::now().0 / 1000,
@@ -76,7 +76,7 @@ fn site(
         redaction: crate::build_events::redaction(settings),
         endpoint: Endpoint {
             address,
-            shares_port: settings.pages.listen.is_none(),
+            shares_port: settings.web_ui.listen.is_none(),
             header_name: settings.access.client_header().map(|(name, _)| name.to_owned()),
         },
         cluster: Box::new(ClusterState {
@@ -86,7 +86,7 @@ fn site(
             row_writer: insight.row_writer.clone(),
         }),
         gate: gate.clone(),
-        dispatch: node.work.dispatch(),
+        dispatch: node.scheduler.dispatch(),
         tracker: node.tracker.clone(),
         logs: Arc::clone(&node.logs.all),
         index: insight.index.clone(),
@@ -94,14 +94,14 @@ fn site(
         explainer: node.explainer.clone(),
         build_memos: bbb_web::BuildMemos::new(node.memory.events_bytes / 2),
         has_reuse: settings.actions.reuse.is_some(),
-        prices: settings.pages.prices.clone(),
+        prices: settings.web_ui.prices.clone(),
         data_location: crate::insight::location(settings),
         data_server: crate::insight::server(settings),
     }
 }
 
 fn access(settings: &Settings) -> Access {
-    let pages = &settings.pages;
+    let pages = &settings.web_ui;
     Access {
         client_certificates: settings.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
         tls: settings.tls.is_some(),
@@ -119,7 +119,7 @@ struct ClusterState {
 
 enum Members {
     Cluster(bbb_membership::Cluster),
-    Alone {
+    Standalone {
         settings: Box<Settings>,
         address: SocketAddr,
         started_ms: i64,
@@ -141,7 +141,7 @@ impl Cluster for ClusterState {
                 });
                 nodes.collect()
             }
-            Members::Alone { settings, address, started_ms, load } => {
+            Members::Standalone { settings, address, started_ms, load } => {
                 let properties = Properties {
                     version: bbb_client::VERSION.to_owned(),
                     slots: settings.worker_slots as u32,

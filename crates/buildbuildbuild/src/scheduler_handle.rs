@@ -1,7 +1,7 @@
 //! The node's handle on its scheduler, standalone or in a cluster. It supplies the `Dispatch`, and
 //! statistics for `/cluster`, `/metrics` and the load advertised to peers.
 //!
-//! Only the scheduling node reports cluster-wide numbers, so that sums over nodes are correct.
+//! Only the leader reports cluster-wide numbers, so that sums over nodes are correct.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,23 +15,23 @@ use bbb_tracker::pools;
 
 /// The implementation behind `Dispatch`.
 #[derive(Clone, Debug)]
-pub(crate) enum Work {
+pub(crate) enum SchedulerHandle {
     /// A standalone node's own scheduler.
     Standalone(Arc<Scheduler>),
     /// The cluster's shared scheduler.
     Cluster(Arc<ClusterDispatch>),
 }
 
-/// The part of the work that is this node's.
+/// This node's share of the cluster's work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct OwnWork {
+pub(crate) struct LocalWork {
     /// Slots that are busy.
     pub(crate) busy_slots: u32,
     /// Operations that were accepted here and have not ended.
     pub(crate) accepted: usize,
 }
 
-impl Work {
+impl SchedulerHandle {
     /// The interface for submitting actions.
     pub(crate) fn dispatch(&self) -> Arc<dyn Dispatch> {
         match self {
@@ -41,18 +41,18 @@ impl Work {
     }
 
     /// This node's counts. All zero after shutdown.
-    pub(crate) async fn own(&self) -> OwnWork {
+    pub(crate) async fn local_work(&self) -> LocalWork {
         match self {
             Self::Standalone(scheduler) => {
                 let snapshot = scheduler.snapshot().await.unwrap_or_default();
                 let own = snapshot.workers.iter().filter(|worker| !is_external(&worker.offer.name));
                 let slots = own.map(|worker| worker.busy.min(worker.offer.slots));
                 let accepted = snapshot.queued + snapshot.executing;
-                OwnWork { busy_slots: slots.sum(), accepted }
+                LocalWork { busy_slots: slots.sum(), accepted }
             }
             Self::Cluster(dispatch) => {
                 let counts = dispatch.counts().await.unwrap_or_default();
-                OwnWork { busy_slots: dispatch.busy_slots(), accepted: counts.unfinished }
+                LocalWork { busy_slots: dispatch.busy_slots(), accepted: counts.unfinished }
             }
         }
     }
@@ -71,7 +71,7 @@ impl Work {
     }
 
     /// The scheduler's state, if this node runs it.
-    pub(crate) async fn scheduled_here(&self) -> Option<Snapshot> {
+    pub(crate) async fn snapshot_if_leader(&self) -> Option<Snapshot> {
         let scheduler = match self {
             Self::Standalone(scheduler) => Arc::clone(scheduler),
             Self::Cluster(dispatch) => dispatch.local_scheduler()?,
@@ -80,10 +80,7 @@ impl Work {
     }
 }
 
-/// The workers, slots, running and queued actions of each pool, by its name. Draining workers do not count.
-///
-/// A *pool* is a value of the platform property `Pool`; the default pool has the empty name. `snapshot.pools` is finer:
-/// it has one queue for each set of requirements.
+/// The workers, slots, running and queued actions of each worker pool, by its name, which is empty for the default pool. Draining workers do not count.
 pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
     let mut loads = BTreeMap::<&str, PoolRow>::new();
     for worker in snapshot.workers.iter().filter(|worker| !worker.draining) {
@@ -98,7 +95,7 @@ pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
     for queue in &snapshot.pools {
         let load =
             loads.entry(pools(queue.requirement.iter()).next().unwrap_or_default()).or_default();
-        // Workers take more actions than they have slots. A scheduler of an earlier version does not say which.
+        // Workers take more actions than they have slots. A leader of an earlier release does not report which of them wait.
         let running = (queue.executing.saturating_sub(queue.without_slot) as u64).min(queue.slots);
         load.running += running;
         load.queued += (queue.queued + queue.executing) as u64 - running;

@@ -1,5 +1,4 @@
-//! Starts what stands between a node's stores and its port, for `node.rs`: the scheduler, the
-//! recording of actions, logs, build events and remote assets.
+//! The second step of a node's startup: starts the components between the stores and the port. They are the scheduler, the recording of actions, live logs, build events, remote assets and image pulls.
 
 use std::{path::Path, sync::Arc};
 
@@ -17,29 +16,29 @@ use bbb_tracker::Tracker;
 use bbb_worker::{MAX_SLOTS_PER_CORE, Member, default_prefetch, host_tools};
 
 use super::{
-    data::{NodeData, instances},
-    member::member,
+    coordinator::coordinator,
+    data::{NodeStores, instances},
 };
 use crate::{
     assets::origins,
     build_events::{BuildEvents, redaction},
     estimates,
     flags::Settings,
-    groups::Groups,
     health::NodeHealth,
     images::NodeImages,
     insight,
     logs::NodeLogs,
     membership::Membership,
     sampling::Sampler,
-    services::{self, Dependencies},
+    scheduler_handle::SchedulerHandle,
+    services::{self, ServiceDependencies},
     speedup,
-    work::Work,
+    task_groups::TaskGroups,
 };
 
-/// The running parts that the worker and the services use.
-pub(super) struct Parts {
-    pub(super) work: Work,
+/// The running components that the worker and the services use.
+pub(super) struct Components {
+    pub(super) scheduler: SchedulerHandle,
     pub(super) instances: Arc<Instances>,
     pub(super) member: Arc<Member>,
     pub(super) offer: WorkerOffer,
@@ -52,20 +51,20 @@ pub(super) struct Parts {
     assets: Assets,
 }
 
-impl Parts {
+impl Components {
     pub(super) fn start(
         settings: &Settings,
-        data: &NodeData,
-        groups: &Groups,
+        stores: &NodeStores,
+        groups: &TaskGroups,
     ) -> anyhow::Result<Self> {
-        let NodeData { memory, disk, insight, .. } = data;
-        let bucket = data.bucket.as_ref();
-        let membership = data.membership.as_ref();
-        let work = start_scheduling(settings, data, groups)?;
+        let NodeStores { memory, disk, insight, .. } = stores;
+        let bucket = stores.bucket.as_ref();
+        let membership = stores.membership.as_ref();
+        let scheduler = start_scheduling(settings, stores, groups)?;
         let telemetry = telemetry(settings, &groups.insight)?;
-        let (tracker, instances) = start_tracking(settings, data, &work, &telemetry, groups);
+        let (tracker, instances) = start_tracking(settings, stores, &scheduler, &telemetry, groups);
         let offer = offer(settings)?;
-        start_sampling(data, &work, &offer, groups);
+        start_sampling(stores, &scheduler, &offer, groups);
         let name = &settings.node_name;
         let stop = groups.log_readers.stop();
         let logs = NodeLogs::start(name, disk, bucket, membership, &instances, &groups.tiers, stop)
@@ -75,11 +74,18 @@ impl Parts {
         let view = membership.map(Membership::view);
         let build_events =
             BuildEvents::start(settings, insight, &instances, view, memory.events_bytes, groups)?;
-        let explainer = explainer(settings, data, &instances, &build_events, &tracker, groups);
-        let (assets, images) = start_downloads(settings, data, &instances, groups)?;
+        let explainer = explainer(settings, stores, &instances, &build_events, &tracker, groups);
+        let (assets, images) = start_downloads(settings, stores, &instances, groups)?;
         Ok(Self {
-            member: Arc::new(member(name, data, &instances, &logs, &tracker, &groups.recording)),
-            work,
+            member: Arc::new(coordinator(
+                name,
+                stores,
+                &instances,
+                &logs,
+                &tracker,
+                &groups.recording,
+            )),
+            scheduler,
             instances,
             offer,
             logs,
@@ -92,22 +98,22 @@ impl Parts {
         })
     }
 
-    /// Lends everything to the services and pages.
+    /// Borrows the components for the gRPC services and the web UI.
     pub(super) fn dependencies<'a>(
         &'a self,
         settings: &'a Settings,
-        data: &'a NodeData,
+        stores: &'a NodeStores,
         health: &'a NodeHealth,
-    ) -> Dependencies<'a> {
-        Dependencies {
+    ) -> ServiceDependencies<'a> {
+        ServiceDependencies {
             settings,
-            memory: data.memory,
-            disk: &data.disk,
-            bucket: data.bucket.as_ref(),
-            tiers: data.storage.tiers(),
+            memory: stores.memory,
+            disk: &stores.disk,
+            bucket: stores.bucket.as_ref(),
+            tiers: stores.storage.tiers(),
             instances: &self.instances,
             member: &self.member,
-            work: &self.work,
+            scheduler: &self.scheduler,
             offer: &self.offer,
             health,
             tracker: &self.tracker,
@@ -117,11 +123,11 @@ impl Parts {
             images: &self.images,
             build_events: &self.build_events,
             explainer: &self.explainer,
-            cutoff: &data.cutoff,
-            audit: &data.audit,
-            identities: data.identities.as_ref(),
-            insight: &data.insight,
-            cluster: data.membership.as_ref().zip(data.storage.tiers()),
+            distrust: &stores.distrust,
+            audit: &stores.audit,
+            identities: stores.identities.as_ref(),
+            insight: &stores.insight,
+            cluster: stores.membership.as_ref().zip(stores.storage.tiers()),
         }
     }
 }
@@ -129,41 +135,46 @@ impl Parts {
 /// Starts the tracker with its rechecks, and opens the instances, which report to it.
 fn start_tracking(
     settings: &Settings,
-    data: &NodeData,
-    work: &Work,
+    stores: &NodeStores,
+    scheduler: &SchedulerHandle,
     telemetry: &Arc<Telemetry>,
-    groups: &Groups,
+    groups: &TaskGroups,
 ) -> (Tracker, Arc<Instances>) {
-    let history_bytes = data.memory.history_bytes() as usize;
+    let history_bytes = stores.memory.history_bytes() as usize;
     let tracker = Tracker::new(
-        data.insight.recorder.clone(),
+        stores.insight.recorder.clone(),
         Arc::clone(telemetry),
-        work.dispatch(),
+        scheduler.dispatch(),
         redaction(settings),
         history_bytes,
     );
-    let instances = instances(settings, data, tracker.clone());
+    let instances = instances(settings, stores, tracker.clone());
     tracker.spawn(Arc::clone(&instances), &groups.recording);
     let reruns = Reruns::new(
         Arc::clone(&instances),
-        services::execution_settings(settings, work, data.identities.as_ref()),
-        Arc::clone(&data.cutoff) as _,
-        data.identities.clone(),
+        services::execution_settings(settings, scheduler, stores.identities.as_ref()),
+        Arc::clone(&stores.distrust) as _,
+        stores.identities.clone(),
     );
-    let cold_tools = Arc::clone(&data.cutoff.cold_tools);
-    let withdraw = move |writer: &_, row: &_| cold_tools.add(writer, row);
+    let shortcut_bans = Arc::clone(&stores.distrust.shortcut_bans);
+    let withdraw = move |writer: &_, row: &_| shortcut_bans.ban_shortcut_of(writer, row);
     tracker.spawn_rechecks(settings.access.recheck_every, reruns, withdraw, &groups.recording);
     (tracker, instances)
 }
 
 /// Starts to record the load of this node and its pools at intervals.
-fn start_sampling(data: &NodeData, work: &Work, offer: &WorkerOffer, groups: &Groups) {
+fn start_sampling(
+    stores: &NodeStores,
+    scheduler: &SchedulerHandle,
+    offer: &WorkerOffer,
+    groups: &TaskGroups,
+) {
     let sampler = Sampler {
-        recorder: data.insight.recorder.clone(),
-        work: work.clone(),
-        disk: Arc::clone(&data.disk),
-        bucket: data.bucket.clone(),
-        peers: data.membership.as_ref().map(|membership| Arc::clone(membership.tier())),
+        recorder: stores.insight.recorder.clone(),
+        scheduler: scheduler.clone(),
+        disk: Arc::clone(&stores.disk),
+        bucket: stores.bucket.clone(),
+        peers: stores.membership.as_ref().map(|membership| Arc::clone(membership.tier())),
         offer: offer.clone(),
     };
     sampler.spawn(&groups.recording);
@@ -172,24 +183,24 @@ fn start_sampling(data: &NodeData, work: &Work, offer: &WorkerOffer, groups: &Gr
 /// Starts the two parts that download from other servers: remote assets and container images.
 fn start_downloads(
     settings: &Settings,
-    data: &NodeData,
+    stores: &NodeStores,
     instances: &Arc<Instances>,
-    groups: &Groups,
+    groups: &TaskGroups,
 ) -> anyhow::Result<(Assets, NodeImages)> {
-    let membership = data.membership.as_ref();
+    let membership = stores.membership.as_ref();
     let max_bytes = services::max_blob_bytes(settings);
     let origins = || origins(&settings.fetch, membership.map(Membership::view));
     let assets = Assets::new(
         Arc::clone(instances),
-        Arc::clone(&data.disk),
+        Arc::clone(&stores.disk),
         origins(),
-        Some(Arc::clone(&data.cutoff) as _),
+        Some(Arc::clone(&stores.distrust) as _),
         max_bytes,
         &groups.assets,
     );
     let registries = Registries::new(
         Arc::clone(instances),
-        Arc::clone(&data.disk),
+        Arc::clone(&stores.disk),
         origins(),
         &groups.assets,
         registry_settings(settings, max_bytes)?,
@@ -209,31 +220,37 @@ fn registry_settings(
 }
 
 /// Starts this node's own scheduler, or its share of the cluster's.
-fn start_scheduling(settings: &Settings, data: &NodeData, groups: &Groups) -> anyhow::Result<Work> {
+fn start_scheduling(
+    settings: &Settings,
+    stores: &NodeStores,
+    groups: &TaskGroups,
+) -> anyhow::Result<SchedulerHandle> {
     let limits = Limits {
         worker_wait: settings.worker_wait,
         slot_wait: settings.slot_wait,
         ..Limits::default()
     };
-    let store = insight::objects(data.bucket.as_ref(), &data.disk, estimates::FOLDER)
+    let store = insight::object_folder(stores.bucket.as_ref(), &stores.disk, estimates::FOLDER)
         .context("cannot use the folder for estimates (--cache_dir)")?;
-    let start = estimates::schedulers(limits, store);
-    Ok(match &data.membership {
-        Some(membership) => {
-            Work::Cluster(membership.share_work(start, &groups.scheduler, &groups.peers))
-        }
-        None => Work::Standalone(start(&groups.scheduler)),
+    let start = estimates::scheduler_factory(limits, store);
+    Ok(match &stores.membership {
+        Some(membership) => SchedulerHandle::Cluster(membership.cluster_dispatch(
+            start,
+            &groups.scheduler,
+            &groups.peers,
+        )),
+        None => SchedulerHandle::Standalone(start(&groups.scheduler)),
     })
 }
 
 /// Starts the analysis of cache misses, which also stores its results if rows are recorded.
 fn explainer(
     settings: &Settings,
-    NodeData { insight, .. }: &NodeData,
+    NodeStores { insight, .. }: &NodeStores,
     instances: &Arc<Instances>,
     events: &BuildEvents,
     tracker: &Tracker,
-    groups: &Groups,
+    groups: &TaskGroups,
 ) -> Explainer {
     let sources = Sources {
         index: insight.index.clone(),
@@ -241,12 +258,17 @@ fn explainer(
         instances: Arc::clone(instances),
         redaction: redaction(settings),
     };
-    let explainer = Explainer::start(sources, &groups.event_upkeep);
+    let explainer = Explainer::start(sources, &groups.event_maintenance);
     if insight.recorder.is_on() {
         let tracker = tracker.clone();
         let active = move || tracker.take_active_invocations();
         let node = settings.node_name.clone();
-        explainer.spawn_recording(node, insight.row_writer.clone(), active, &groups.event_upkeep);
+        explainer.spawn_recording(
+            node,
+            insight.row_writer.clone(),
+            active,
+            &groups.event_maintenance,
+        );
     }
     explainer
 }

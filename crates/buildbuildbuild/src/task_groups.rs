@@ -3,14 +3,14 @@
 use bbb_lifecycle::TaskGroup;
 
 /// The groups of a node's tasks, in the order in which they stop.
-pub(crate) struct Groups {
+pub(crate) struct TaskGroups {
     /// Peer discovery. It stops first, so that a leaving node is no longer announced.
     pub(crate) discovery: TaskGroup,
     pub(crate) worker: TaskGroup,
     /// Has no tasks. Its stop ends the reads of logs that could grow indefinitely.
     pub(crate) log_readers: TaskGroup,
     pub(crate) services: TaskGroup,
-    /// The tasks that make rows. They record their last ones when they stop.
+    /// The tasks that record build history as rows. They record their last ones when they stop.
     pub(crate) recording: TaskGroup,
     /// Fetches of remote assets.
     pub(crate) assets: TaskGroup,
@@ -18,7 +18,7 @@ pub(crate) struct Groups {
     /// The worker's cleanup of action folders and staged trees.
     pub(crate) cleaning: TaskGroup,
     /// Summarizes and expires stored build events, and explains cache misses.
-    pub(crate) event_upkeep: TaskGroup,
+    pub(crate) event_maintenance: TaskGroup,
     pub(crate) tiers: TaskGroup,
     /// The row archive, its compaction and the index. They stop after all that records rows.
     pub(crate) insight: TaskGroup,
@@ -29,7 +29,7 @@ pub(crate) struct Groups {
     pub(crate) disk: TaskGroup,
 }
 
-impl Groups {
+impl TaskGroups {
     pub(crate) fn new() -> Self {
         Self {
             discovery: TaskGroup::new("meeting"),
@@ -40,7 +40,7 @@ impl Groups {
             assets: TaskGroup::new("assets"),
             scheduler: TaskGroup::new("scheduler"),
             cleaning: TaskGroup::new("cleaning"),
-            event_upkeep: TaskGroup::new("event upkeep"),
+            event_maintenance: TaskGroup::new("event upkeep"),
             tiers: TaskGroup::new("tiers"),
             insight: TaskGroup::new("insight"),
             peers: TaskGroup::new("peers"),
@@ -83,8 +83,8 @@ mod tests {
 
     #[tokio::test]
     async fn panic_in_recording_does_not_stop_the_node() {
-        let groups = Groups::new();
-        for group in [&groups.recording, &groups.event_upkeep, &groups.insight, &groups.disk] {
+        let groups = TaskGroups::new();
+        for group in [&groups.recording, &groups.event_maintenance, &groups.insight, &groups.disk] {
             assert_eq!(groups.failed().now_or_never(), None);
             group.spawn("bad", async { panic!("on purpose") });
             group.failed().await;

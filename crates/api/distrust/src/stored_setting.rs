@@ -1,4 +1,4 @@
-//! A short text that belongs to the whole cache: in the bucket, or without one in `--cache_dir`.
+//! Reads and writes a cache-wide setting, such as the cutoff or the exec root. It is a small text object in the bucket, or a file in `--cache_dir` on a node without one.
 
 use std::{
     fmt, io,
@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use bbb_bucket::Bucket;
 use bbb_disk::write_durably;
 
-/// The place of one setting.
+/// Where one setting is stored.
 #[derive(Debug)]
 pub(crate) enum StoredSetting {
     Object { bucket: Arc<Bucket>, name: &'static str },

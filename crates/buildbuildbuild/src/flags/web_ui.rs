@@ -1,28 +1,28 @@
-//! The flags of the web pages: `--pages`, `--pages_listen`, `--public_url` and `--price`.
+//! Validates the flags of the web UI: `--pages`, `--pages_listen`, `--public_url` and `--price`.
 
 use std::net::{IpAddr, SocketAddr};
 
 use bbb_trends::Prices;
 use reqwest::Url;
 
-use super::{raw::Flags, refusal::Refusal, values::parse_choice};
+use super::{error::FlagError, raw::Flags, values::parse_choice};
 
-/// Where the pages are served, and to whom.
+/// Where the web UI is served, and to whom.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PagesFlags {
-    /// Who may read them.
-    pub mode: PagesMode,
-    /// Their own address. With `None`, they are on the node's port.
+pub struct WebUiFlags {
+    /// Who may open the web UI.
+    pub mode: WebUiMode,
+    /// A separate address. With `None`, the web UI is on the node's port.
     pub listen: Option<SocketAddr>,
     /// The scheme, host and port that people use, as a browser writes them in `Origin`.
     pub public_url: Option<String>,
-    /// What resources cost.
+    /// The prices for cost reports.
     pub prices: Option<Prices>,
 }
 
-/// Who may read the pages (`--pages`).
+/// Who may open the web UI (`--pages`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PagesMode {
+pub enum WebUiMode {
     /// Protected like the API.
     Auto,
     /// Readable without the required header.
@@ -31,17 +31,17 @@ pub enum PagesMode {
     Off,
 }
 
-const MODES: [(&str, PagesMode); 3] =
-    [("auto", PagesMode::Auto), ("open", PagesMode::Open), ("off", PagesMode::Off)];
+const MODES: [(&str, WebUiMode); 3] =
+    [("auto", WebUiMode::Auto), ("open", WebUiMode::Open), ("off", WebUiMode::Off)];
 
-impl PagesFlags {
-    /// `host` is that of `--listen`.
-    pub(super) fn parse(flags: &Flags, host: IpAddr) -> Result<Self, Refusal> {
-        let mode = parse_choice("pages", flags.pages.as_deref(), &MODES, PagesMode::Auto)?;
+impl WebUiFlags {
+    /// `host` is the address of `--listen`, for a `--pages_listen` that gives only a port.
+    pub(super) fn parse(flags: &Flags, host: IpAddr) -> Result<Self, FlagError> {
+        let mode = parse_choice("pages", flags.pages.as_deref(), &MODES, WebUiMode::Auto)?;
         let listen = flags.pages_listen.as_deref().map(|text| address(text, host)).transpose()?;
-        if mode == PagesMode::Off && listen.is_some() {
+        if mode == WebUiMode::Off && listen.is_some() {
             let what = "--pages=off serves no pages: leave out --pages_listen";
-            return Err(Refusal::Contradiction(what.to_owned()));
+            return Err(FlagError::Contradiction(what.to_owned()));
         }
         Ok(Self {
             mode,
@@ -52,26 +52,26 @@ impl PagesFlags {
     }
 }
 
-fn address(text: &str, host: IpAddr) -> Result<SocketAddr, Refusal> {
+fn address(text: &str, host: IpAddr) -> Result<SocketAddr, FlagError> {
     let typed = text.trim().to_ascii_lowercase().replace("localhost:", "127.0.0.1:");
     let port_alone = typed.trim_start_matches(':').parse().map(|port| SocketAddr::new(host, port));
     let address = port_alone.or_else(|_| typed.parse()).ok().filter(|address| address.port() > 0);
     let advice = "use a port from 1 to 65535, alone or with an IP address: 8080 or 127.0.0.1:8080";
-    address.ok_or_else(|| Refusal::value("pages_listen", text, advice))
+    address.ok_or_else(|| FlagError::value("pages_listen", text, advice))
 }
 
-fn prices(text: &str) -> Result<Prices, Refusal> {
-    text.parse::<Prices>().map_err(|error| Refusal::value("price", text, error.to_string()))
+fn prices(text: &str) -> Result<Prices, FlagError> {
+    text.parse::<Prices>().map_err(|error| FlagError::value("price", text, error.to_string()))
 }
 
-fn origin(text: &str) -> Result<String, Refusal> {
+fn origin(text: &str) -> Result<String, FlagError> {
     let url = Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
     let origin = url.and_then(|url| {
         Some(url.origin().ascii_serialization())
             .filter(|origin| format!("{origin}/") == url.as_str())
     });
     let advice = "use http:// or https:// and a host, without a path: https://builds.example.com";
-    origin.ok_or_else(|| Refusal::value("public_url", text, advice))
+    origin.ok_or_else(|| FlagError::value("public_url", text, advice))
 }
 
 #[cfg(test)]

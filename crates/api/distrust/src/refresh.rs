@@ -1,0 +1,59 @@
+//! Refreshes the cutoff and the shortcut bans on demand (stale-while-revalidate). Lookups trigger the reads from the bucket, so an idle node makes no requests.
+
+use std::time::Duration;
+
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, timeout},
+};
+
+/// The age at which lookups wait for a value to be read from the bucket again.
+pub const MAX_STALENESS: Duration = Duration::from_secs(5);
+
+/// From this age on a lookup starts a refresh in the background, so that a busy node never waits for one.
+const REFRESH_AGE: Duration = Duration::from_secs(4);
+
+/// How long a lookup waits for a refresh. Results that await write-back must stay readable while the bucket is down.
+const MAX_WAIT: Duration = Duration::from_secs(2);
+
+/// Lets lookups wake, and wait for, the one task that refreshes a value.
+#[derive(Debug, Default)]
+pub(crate) struct RefreshTrigger {
+    /// When a refresh last ended, or a lookup gave up waiting for one.
+    checked_at: watch::Sender<Option<Instant>>,
+    wanted: Notify,
+}
+
+impl RefreshTrigger {
+    /// Requests a refresh if one is due, and waits for it if the value is older than [`MAX_STALENESS`].
+    pub(crate) async fn request_if_old(&self) {
+        if !self.is_due() {
+            return;
+        }
+        self.wanted.notify_one();
+        let mut checked_at = self.checked_at.subscribe();
+        let refreshed = checked_at.wait_for(|at| at.is_some_and(|at| at.elapsed() < MAX_STALENESS));
+        if timeout(MAX_WAIT, refreshed).await.is_err() {
+            self.mark_done();
+        }
+    }
+
+    /// Waits until a refresh is requested and due.
+    pub(crate) async fn until_requested(&self) {
+        loop {
+            self.wanted.notified().await;
+            if self.is_due() {
+                return;
+            }
+        }
+    }
+
+    /// Notes the end of a refresh, also of one that has failed.
+    pub(crate) fn mark_done(&self) {
+        self.checked_at.send_replace(Some(Instant::now()));
+    }
+
+    fn is_due(&self) -> bool {
+        self.checked_at.borrow().is_none_or(|at| at.elapsed() >= REFRESH_AGE)
+    }
+}
