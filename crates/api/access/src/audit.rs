@@ -1,4 +1,4 @@
-//! [`Audit`] writes the rows of the table `audit`: administration, sign-ins and refusals.
+//! The audit log: records administrative changes, sign-ins and denied requests as rows of the table `audit`.
 
 use std::{convert::Infallible, fmt, net::IpAddr, sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ struct AuditState {
     node: String,
     recorder: Recorder,
     writer: RowWriter,
-    /// By identity, address and the right that is missing.
+    /// A throttle for each identity, address and missing permission.
     refusals: Cache<(String, Option<IpAddr>, Rights), Arc<Throttle>>,
 }
 
@@ -45,6 +45,7 @@ impl Audit {
     }
 
     /// Records that `caller` was refused for lack of `needed`, at most once a minute for the same client and right.
+    // RENAME: record_refusal
     pub fn refusal(&self, caller: &Caller, needed: Rights, instance: &str, reason: &str) {
         let Some(state) = &self.0 else { return };
         let key = (caller.name().to_owned(), caller.address, needed);

@@ -19,31 +19,31 @@ use crate::{
     header::RequiredHeader,
     identities::Identities,
     identity::Identity,
-    presented,
     rights::Rights,
     rules::AccessRules,
+    signed_token::{SigningKey, TokenPurpose},
     ticket::Ticket,
-    token::{Grant, TokenKey},
+    token_headers,
 };
 
 /// The name of the cookie that holds a session's token.
 pub const SESSION_COOKIE: &str = "bbb_session";
 
-/// Checks credentials. It knows no instance and decides no request.
+/// Authenticates requests. The [`Gate`](crate::Gate) authorizes them.
 #[derive(Debug, Default)]
 pub struct Authenticator {
     /// The headers of writers come first, so a request with several gets the most rights.
-    secrets: Vec<Secret>,
-    protects_pages: bool,
+    secrets: Vec<SharedSecret>,
+    protects_web_ui: bool,
     /// `None` without a policy file.
     identities: Option<Arc<Identities>>,
 }
 
 /// A configured header, and the key that signs the tokens of those who know its value.
-struct Secret {
+struct SharedSecret {
     id: KnownHeader,
     header: RequiredHeader,
-    key: TokenKey,
+    key: SigningKey,
     /// The identity of callers who send this header, on a node with a policy file.
     identity: Arc<Identity>,
 }
@@ -53,10 +53,10 @@ impl Authenticator {
     pub fn new(rules: &AccessRules) -> Self {
         let writers = (0..).map(KnownHeader::Writer).zip(&rules.writers);
         let readers = (0..).map(KnownHeader::Reader).zip(&rules.readers);
-        let secrets = writers.chain(readers).map(|(id, header)| Secret {
+        let secrets = writers.chain(readers).map(|(id, header)| SharedSecret {
             id,
             header: header.clone(),
-            key: TokenKey::derive(header.value()),
+            key: SigningKey::derive(header.value()),
             identity: Arc::new(match id {
                 KnownHeader::Writer(_) => Identity::of_header("required", Rights::ALL),
                 KnownHeader::Reader(_) => Identity::of_header("read_only", Rights::READER),
@@ -64,7 +64,7 @@ impl Authenticator {
         });
         Self {
             secrets: secrets.collect(),
-            protects_pages: rules.protects_pages(),
+            protects_web_ui: rules.protects_web_ui(),
             identities: None,
         }
     }
@@ -79,8 +79,7 @@ impl Authenticator {
         self.identities.as_ref()
     }
 
-    /// The sender of a request to the API. Cookies do not count there. For clients that know only a token, the value
-    /// of a configured header also counts as a bearer token or as the password of basic authentication.
+    /// Authenticates a request to the API. Cookies do not count there. For clients that know only a token, the value of a configured header also counts as a bearer token or as the password of basic authentication.
     ///
     /// # Errors
     /// Only with a policy file: if a token or the certificate is not valid, or that cannot be found out.
@@ -115,17 +114,18 @@ impl Authenticator {
         Ok(ticket)
     }
 
-    /// The sender of a request for a page.
+    /// Authenticates a request to the web UI, where session cookies count too.
     ///
     /// # Errors
     /// As [`Self::authenticate`]. A cookie that is not valid counts as none.
+    // RENAME: authenticate_web_ui
     pub async fn authenticate_visitor(
         &self,
         headers: &HeaderMap,
         client: &Client,
         now: u64,
     ) -> Result<Caller, Error> {
-        let caller = self.page_caller(headers, now).at(client.address);
+        let caller = self.web_ui_caller(headers, now).at(client.address);
         if let Some(identities) = &self.identities
             && caller.credential == Credential::None
             && let Some(cookie) = cookies(headers, SESSION_COOKIE).next()
@@ -157,18 +157,18 @@ impl Authenticator {
             return Ok(Caller { identity: secret.map(|it| Arc::clone(&it.identity)), ..caller });
         }
         let (credential, identity) =
-            identities.identify(token.or_else(|| presented::header(headers)), client).await?;
+            identities.identify(token.or_else(|| token_headers::header(headers)), client).await?;
         Ok(Caller { credential, identity: Some(identity), ..caller })
     }
 
-    /// The name of the header that advice to clients mentions, if any header is configured.
+    /// The name of the header that setup instructions and errors mention, if any header is configured.
     pub fn header_name(&self) -> Option<&str> {
         self.secrets.first().map(|secret| secret.header.name())
     }
 
-    /// The name of the header whose value the sign-in form asks for. `None` if the pages need no sign-in.
+    /// The name of the header whose value the sign-in form asks for. `None` if the web UI needs no sign-in.
     pub fn sign_in_header_name(&self) -> Option<&str> {
-        self.page_secrets().first().map(|secret| secret.header.name())
+        self.web_ui_secrets().first().map(|secret| secret.header.name())
     }
 
     /// The sender of a request to the API, by the flags alone. Does not allocate.
@@ -182,24 +182,29 @@ impl Authenticator {
     }
 
     /// The sender of a request for a page, by the flags alone.
-    pub(crate) fn page_caller(&self, headers: &HeaderMap, now: u64) -> Caller {
-        let secrets = self.page_secrets();
-        let has_session = |secret: &&Secret| {
+    pub(crate) fn web_ui_caller(&self, headers: &HeaderMap, now: u64) -> Caller {
+        let secrets = self.web_ui_secrets();
+        let has_session = |secret: &&SharedSecret| {
             cookies(headers, SESSION_COOKIE)
-                .any(|token| secret.key.accepts(token, Grant::Session, now))
+                .any(|token| secret.key.accepts(token, TokenPurpose::Session, now))
         };
         let session = || secrets.iter().find(has_session).map(|one| Credential::Session(one.id));
         let sent = sent_header(secrets, headers).or_else(session);
-        on_pages(sent.or_else(|| sent_as_token(secrets, headers)).unwrap_or(Credential::None))
+        web_ui_caller_with(
+            sent.or_else(|| sent_as_token(secrets, headers)).unwrap_or(Credential::None),
+        )
     }
 
-    /// The holder of a share link, if its `token` opens the build with the id `build`.
+    /// The caller for a share link, if its `token` opens the build with the id `build`.
+    // RENAME: authenticate_share_link
     pub fn guest(&self, token: &str, build: &str, now: u64) -> Option<Caller> {
-        let accepts = |secret: &Secret| secret.key.accepts(token, Grant::Build(build), now);
-        let is_of_cluster = |all: &Arc<Identities>| all.accepts(token, Grant::Build(build), now);
-        let is_valid = self.page_secrets().iter().any(accepts)
+        let accepts =
+            |secret: &SharedSecret| secret.key.accepts(token, TokenPurpose::Build(build), now);
+        let is_of_cluster =
+            |all: &Arc<Identities>| all.accepts(token, TokenPurpose::Build(build), now);
+        let is_valid = self.web_ui_secrets().iter().any(accepts)
             || self.identities.as_ref().is_some_and(is_of_cluster);
-        is_valid.then(|| on_pages(Credential::ShareLink))
+        is_valid.then(|| web_ui_caller_with(Credential::ShareLink))
     }
 
     /// The token of a new session, if a person has typed a valid value: alone, as `name=value` or as `name: value`.
@@ -207,33 +212,34 @@ impl Authenticator {
         // A value may itself contain `=` or `:`, so the whole text is tried too.
         let after_name = typed.split_once(['=', ':']).map_or(typed, |(_, value)| value);
         // Keys are compared instead of values, because that takes constant time.
-        let typed = [typed, after_name].map(|text| TokenKey::derive(text.trim().as_bytes()));
-        let secret = self.page_secrets().iter().find(|secret| typed.contains(&secret.key))?;
-        Some(secret.key.issue(Grant::Session, expires))
+        let typed = [typed, after_name].map(|text| SigningKey::derive(text.trim().as_bytes()));
+        let secret = self.web_ui_secrets().iter().find(|secret| typed.contains(&secret.key))?;
+        Some(secret.key.issue(TokenPurpose::Session, expires))
     }
 
     /// The token of a share link for `build`, signed with the header value that `caller` knows, or else with the
     /// cluster's secret. `None` if the caller needed no credential.
+    // RENAME: share_link_token
     pub fn share(&self, caller: &Caller, build: &str, expires: u64) -> Option<String> {
         let id = match caller.credential {
             Credential::Header(id) | Credential::Session(id) => id,
             Credential::Token | Credential::TokenSession(_) | Credential::Certificate => {
-                return self.identities.as_ref()?.sign(Grant::Build(build), expires);
+                return self.identities.as_ref()?.sign(TokenPurpose::Build(build), expires);
             }
             Credential::None | Credential::ShareLink | Credential::Node => return None,
         };
-        let secret = self.page_secrets().iter().find(|secret| secret.id == id)?;
-        Some(secret.key.issue(Grant::Build(build), expires))
+        let secret = self.web_ui_secrets().iter().find(|secret| secret.id == id)?;
+        Some(secret.key.issue(TokenPurpose::Build(build), expires))
     }
 
-    /// The secrets that count on the pages: none if the pages need no sign-in.
-    fn page_secrets(&self) -> &[Secret] {
-        if self.protects_pages { &self.secrets } else { &[] }
+    /// The secrets that the web UI accepts: none if it needs no sign-in.
+    fn web_ui_secrets(&self) -> &[SharedSecret] {
+        if self.protects_web_ui { &self.secrets } else { &[] }
     }
 }
 
 /// Leaves out the key.
-impl fmt::Debug for Secret {
+impl fmt::Debug for SharedSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.header.fmt(f)
     }
@@ -247,18 +253,19 @@ pub fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item 
     pairs.filter(move |(key, _)| *key == name).flat_map(|(_, values)| values.split('.'))
 }
 
-fn sent_header(secrets: &[Secret], headers: &HeaderMap) -> Option<Credential> {
+fn sent_header(secrets: &[SharedSecret], headers: &HeaderMap) -> Option<Credential> {
     let secret = secrets.iter().find(|secret| secret.header.is_in(headers))?;
     Some(Credential::Header(secret.id))
 }
 
 /// The configured header whose value the request has as its token.
-fn sent_as_token(secrets: &[Secret], headers: &HeaderMap) -> Option<Credential> {
-    let token = presented::token(presented::header(headers).filter(|_| !secrets.is_empty())?)?;
+fn sent_as_token(secrets: &[SharedSecret], headers: &HeaderMap) -> Option<Credential> {
+    let token =
+        token_headers::token(token_headers::header(headers).filter(|_| !secrets.is_empty())?)?;
     Some(Credential::Header(secrets.iter().find(|it| it.header.has_value(&token))?.id))
 }
 
-fn on_pages(credential: Credential) -> Caller {
+fn web_ui_caller_with(credential: Credential) -> Caller {
     Caller::new(Interface::Pages, credential)
 }
 
@@ -292,9 +299,9 @@ mod tests {
         let rotated = accepting(&["new"]);
         for (value, survives) in [("old", false), ("new", true)] {
             let cookie = session(&both.sign_in(value, 9).unwrap());
-            let caller = both.page_caller(&cookie, 1);
+            let caller = both.web_ui_caller(&cookie, 1);
             assert!(matches!(caller.credential, Credential::Session(_)));
-            assert_eq!(rotated.page_caller(&cookie, 1).credential != Credential::None, survives);
+            assert_eq!(rotated.web_ui_caller(&cookie, 1).credential != Credential::None, survives);
             let link = both.share(&caller, "one", 9).unwrap();
             assert_eq!(rotated.guest(&link, "one", 1).is_some(), survives);
         }
@@ -305,7 +312,7 @@ mod tests {
         let authenticator = accepting(&["secret"]);
         let cookie = session(&authenticator.sign_in("secret", 9).unwrap());
         assert_eq!(authenticator.api_caller(&cookie, None), Caller::ANONYMOUS);
-        let link = authenticator.share(&authenticator.page_caller(&cookie, 1), "one", 9).unwrap();
+        let link = authenticator.share(&authenticator.web_ui_caller(&cookie, 1), "one", 9).unwrap();
         assert_eq!(authenticator.guest(&link, "two", 1), None);
         let guest = authenticator.guest(&link, "one", 1).unwrap();
         assert_eq!(authenticator.share(&guest, "two", 9), None);
@@ -316,7 +323,7 @@ mod tests {
         let open = Authenticator::new(&AccessRules { open_pages: true, ..rules(&["secret"]) });
         assert_eq!((open.header_name(), open.sign_in_header_name()), (Some("x-key"), None));
         let headers = HeaderMap::from_iter([("x-key".parse().unwrap(), "secret".parse().unwrap())]);
-        assert_eq!(open.share(&open.page_caller(&headers, 1), "one", 9), None);
+        assert_eq!(open.share(&open.web_ui_caller(&headers, 1), "one", 9), None);
         assert_eq!(open.sign_in("secret", 9), None);
     }
 }

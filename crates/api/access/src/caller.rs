@@ -1,4 +1,4 @@
-//! The result of authentication: what the sender of a request has proved. A `Policy` turns that into rights.
+//! [`Caller`]: the result of authenticating a request. A `Policy` maps it to permissions.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -27,7 +27,8 @@ pub struct Caller {
 pub enum Interface {
     /// The gRPC services and the routes for operators.
     Api,
-    /// The pages, which also accept the tokens that browsers can send.
+    /// The web UI, which also accepts the tokens that browsers can send.
+    // RENAME: WebUi
     Pages,
 }
 
@@ -46,7 +47,7 @@ pub enum Credential {
     TokenSession(TokenHash),
     /// A client certificate alone.
     Certificate,
-    /// The token of a share link, which opens one build. The pages show nothing but that build's data for it.
+    /// The token of a share link, which opens one build. The web UI shows nothing but that build's data for it.
     ShareLink,
     /// The certificate of another node of the cluster.
     Node,
@@ -65,7 +66,7 @@ impl Caller {
     /// A client of the API that has proved nothing.
     pub const ANONYMOUS: Self = Self::new(Interface::Api, Credential::None);
 
-    /// Another node. Only for requests of a connection that has passed the cluster's mutual TLS handshake.
+    /// Another node. Only for requests of a connection that has passed the cluster's mTLS handshake.
     pub const NODE: Self = Self::new(Interface::Api, Credential::Node);
 
     pub(crate) const fn new(interface: Interface, credential: Credential) -> Self {
@@ -81,6 +82,7 @@ impl Caller {
 
     /// The same caller, with the address that the audit table records.
     #[must_use]
+    // RENAME: with_address
     pub fn at(self, address: Option<IpAddr>) -> Self {
         Self { address, ..self }
     }
@@ -90,7 +92,7 @@ impl Caller {
         self.interface
     }
 
-    /// What the request carried.
+    /// The kind of credential that the request carried.
     pub fn credential(&self) -> Credential {
         self.credential
     }
@@ -100,7 +102,7 @@ impl Caller {
         self.certificate_name.as_deref()
     }
 
-    /// Who it is. `None` without a policy file.
+    /// The verified identity. `None` without a policy file.
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_deref()
     }
@@ -120,13 +122,13 @@ impl Caller {
         self.identity()?.grant(instance.as_str())?.scope.as_ref()
     }
 
-    /// How much of the workers it gets in `instance`.
+    /// The caller's scheduling quota in `instance`.
     pub fn allowance(&self, instance: &InstanceName) -> Allowance {
         let grant = self.identity().and_then(|identity| identity.grant(instance.as_str()));
         grant.map_or(Allowance::UNLIMITED, |grant| grant.allowance)
     }
 
-    /// The name of that scope; empty for none.
+    /// The name of the caller's scope in `instance`; empty for none.
     pub fn scope_name(&self, instance: &InstanceName) -> &str {
         self.scope(instance).map_or("", |scope| &scope.name)
     }

@@ -1,5 +1,4 @@
-//! The objects below `access/v1/` in the bucket, or in `--cache_dir` without one. Each entry is JSON, and
-//! never changes.
+//! The stored format of tokens, revocations, signing keys and distrusted writers. Each is an immutable JSON object below `access/v1/` in the bucket, or in `--cache_dir` without one. `registry.rs` reads and writes them.
 //!
 //! | name | content |
 //! |---|---|
@@ -90,15 +89,15 @@ pub(crate) fn check_token_name(name: &str) -> Result<(), String> {
     Err(format!("a token's name has 1 to {MAX_TOKEN_NAME_BYTES} letters, digits and -_./@+"))
 }
 
-/// How a token came to be.
+/// How a token was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenKind {
     /// An administrator made it.
     Named,
-    /// A person signed in to the pages.
+    /// A person signed in to the web UI.
     Session,
-    /// A person let a terminal sign in.
+    /// A person approved the subcommand `login` in a browser.
     Login,
 }
 
@@ -112,11 +111,11 @@ impl fmt::Display for TokenKind {
     }
 }
 
-/// Times are in Unix seconds.
+/// The metadata of a token, without the token itself. Times are in Unix seconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StoredToken {
     pub(crate) kind: TokenKind,
-    /// That of a named token, or else the person's identity when it signed in.
+    /// The name of a named token, or else the person's identity at the sign-in.
     pub(crate) name: String,
     pub(crate) created: u64,
     pub(crate) created_by: String,
@@ -137,7 +136,7 @@ impl StoredToken {
     }
 }
 
-/// What an issuer has said about somebody who signed in.
+/// The OIDC claims of a person who has signed in.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Person {
     pub(crate) issuer_url: String,
@@ -170,6 +169,7 @@ impl fmt::Display for WriterKind {
 
 /// A writer whose earlier results are cache misses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME: DistrustedWriter
 pub struct Distrusted {
     /// What `name` is compared with.
     pub kind: WriterKind,
@@ -193,7 +193,7 @@ impl Distrusted {
 /// The content of one object.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Entry {
+pub(crate) enum AccessEntry {
     Token(StoredToken),
     Secret(String),
     Distrust(Distrusted),

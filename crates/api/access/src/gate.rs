@@ -1,4 +1,4 @@
-//! The one way from a caller to the data of an instance, for the gRPC services and the pages.
+//! [`Gate`] enforces authorization. The gRPC services and the web UI get an instance's stores only from it, wrapped in the layers that the caller's permissions require.
 
 use std::{sync::Arc, time::Duration};
 
@@ -79,7 +79,7 @@ impl Gate {
         Self(Arc::new(GateState::new(authenticator, policy, instances)))
     }
 
-    /// Makes the callers that this gate judges.
+    /// The authenticator whose callers this gate authorizes.
     pub fn authenticator(&self) -> &Authenticator {
         &self.0.authenticator
     }
@@ -163,7 +163,7 @@ impl Gate {
         stores
     }
 
-    /// The results that the clients of `scope` have got, read-only, for the pages. Empty stands for no scope.
+    /// The action cache as the clients of `scope` see it, read-only, for the web UI. An empty `scope` stands for none.
     ///
     /// # Errors
     /// If `caller` may not see the pages of the instance.
@@ -184,6 +184,7 @@ impl Gate {
     }
 
     /// Records in `result` that `caller` uploads it for `invocation`, whatever the client has claimed there.
+    // RENAME: attach_provenance
     pub fn attest(
         &self,
         caller: &Caller,
@@ -199,6 +200,7 @@ impl Gate {
     }
 
     /// Names `caller` and this node as the writers of something in `instance`.
+    // RENAME: provenance
     pub fn writer(&self, caller: &Caller, instance: &InstanceName) -> Provenance {
         Provenance {
             identity: caller.name().to_owned(),

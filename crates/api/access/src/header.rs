@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use subtle::ConstantTimeEq as _;
 
-use crate::{entries::TOKEN_PREFIX, presented};
+use crate::{entries::TOKEN_PREFIX, token_headers};
 
 /// A header's name and the value that it must have.
 #[derive(Clone)]
@@ -60,7 +60,7 @@ impl RequiredHeader {
     pub(crate) fn is_carried_by(&self, value: &[u8]) -> bool {
         bool::from(value.ct_eq(self.value()))
             || self.value().starts_with(TOKEN_PREFIX.as_bytes())
-                && presented::token(value).is_some_and(|token| self.has_value(&token))
+                && token_headers::token(value).is_some_and(|token| self.has_value(&token))
     }
 
     /// Whether `headers` has the required value. Compares in constant time.

@@ -1,18 +1,17 @@
 //! [`Identities`]: verifies credentials on a node with `--policy`, and keeps the policy file, the stored tokens and the
 //! issuers' keys current.
 //!
-//! A credential is verified once and then remembered, so a request costs only lookups in a hash table. It is checked when
-//! a request begins: one that expires or is revoked during a call does not end the call. Times are in Unix seconds.
+//! A credential is verified once and then cached, so a request costs only lookups in a hash table. It is checked when a request begins: one that expires or is revoked during a call does not end the call. Times are in Unix seconds.
 
 mod distrust;
 mod expiry;
 mod names;
-mod people;
 mod routing;
-mod seals;
+pub(crate) mod seals;
+mod sso;
 #[cfg(test)]
 mod tests;
-mod tokens;
+pub(crate) mod tokens;
 
 use std::{
     collections::HashMap,
@@ -36,7 +35,6 @@ use quick_cache::sync::Cache;
 use serde_json::Value;
 use tokio::time::sleep;
 
-pub use self::{seals::Sealed, tokens::ListedToken};
 use crate::{
     Error,
     audit::Audit,
@@ -44,18 +42,21 @@ use crate::{
     entries::{TOKEN_PREFIX, TokenHash, now},
     identity::Identity,
     policy_file::{PolicyFile, Subject},
-    presented,
-    registry::Registry,
+    registry::AccessStore,
+    token_headers,
     writers::DistrustedWriters,
 };
 
 /// How often the policy file is read. A change applies once two reads agree, so a half-written file never does.
 const POLICY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often issuers are asked whether their keys are due.
+/// How often the node checks whether an OIDC issuer's keys need a refresh.
 const KEYS_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_REMEMBERED: usize = 4096;
+/// How much of an unknown issuer's URL an error quotes.
+const MAX_QUOTED_URL_BYTES: usize = 200;
+
+const MAX_CACHED_IDENTITIES: usize = 4096;
 /// After this time an issuer's token is verified again, because the issuer may have withdrawn its key.
-const REMEMBER_SECONDS: u64 = 60;
+const REVERIFY_AFTER_SECONDS: u64 = 60;
 
 /// The identities of a cluster, as this node knows them.
 pub struct Identities {
@@ -64,18 +65,18 @@ pub struct Identities {
     policy_version: AtomicU64,
     /// Why the file on the disk is not the one in force.
     refusal: Mutex<Option<String>>,
-    registry: Arc<Registry>,
-    /// By URL. They outlive changes of the policy, and so do their keys.
+    registry: Arc<AccessStore>,
+    /// The OIDC issuers by URL. They and their keys outlive changes of the policy.
     issuers: Mutex<HashMap<String, Arc<Issuer>>>,
-    /// By the value of the header.
-    by_header: Cache<Box<[u8]>, Remembered>,
-    /// By the certificate's name.
-    without_token: Cache<Option<Arc<str>>, Remembered>,
+    /// Verified tokens, by header value.
+    by_header: Cache<Box<[u8]>, CachedIdentity>,
+    /// The identities of clients without a token, by certificate name. `None` is the anonymous client.
+    by_certificate: Cache<Option<Arc<str>>, CachedIdentity>,
     audit: Audit,
 }
 
 #[derive(Clone)]
-struct Remembered {
+struct CachedIdentity {
     identity: Arc<Identity>,
     version: u64,
     until: u64,
@@ -100,10 +101,10 @@ impl Identities {
             policy: Mutex::new(Arc::new(policy)),
             policy_version: AtomicU64::new(0),
             refusal: Mutex::default(),
-            registry: Arc::new(Registry::open(store, disk).await?),
+            registry: Arc::new(AccessStore::open(store, disk).await?),
             issuers: Mutex::default(),
-            by_header: Cache::new(MAX_REMEMBERED),
-            without_token: Cache::new(MAX_REMEMBERED),
+            by_header: Cache::new(MAX_CACHED_IDENTITIES),
+            by_certificate: Cache::new(MAX_CACHED_IDENTITIES),
             audit,
         });
         let this = Arc::clone(&identities);
@@ -111,8 +112,8 @@ impl Identities {
         tasks.spawn("identities", async move {
             let all = async {
                 tokio::join!(
-                    this.follow_policy(&path, bytes),
-                    this.follow_keys(),
+                    this.reload_policy_on_change(&path, bytes),
+                    this.refresh_issuer_keys(),
                     this.registry.run(),
                     this.registry.run_sweeps()
                 )
@@ -142,7 +143,7 @@ impl Identities {
         self.policy_version.load(Ordering::Acquire)
     }
 
-    /// Describes a rule that would restrict its credentials, if no earlier rule took them.
+    /// Describes a restrictive rule that has no effect, because an earlier rule matches first and allows more.
     pub fn shadowed_restriction(&self) -> Option<String> {
         self.policy().shadowed_restriction()
     }
@@ -157,7 +158,7 @@ impl Identities {
         if self.by_header.get(header).is_some_and(|it| it.version == self.version()) {
             return true;
         }
-        let Some(token) = presented::token(header) else { return false };
+        let Some(token) = token_headers::token(header) else { return false };
         token.starts_with(TOKEN_PREFIX)
             || bbb_oidc::unverified_claims(&token)
                 .is_some_and(|it| self.policy().is_for_cluster(&it))
@@ -175,17 +176,19 @@ impl Identities {
         header: Option<&[u8]>,
         client: &Client,
     ) -> Result<(Credential, Arc<Identity>), Error> {
-        // Read before the state that it stands for, so that a change in between makes the entry outdated.
+        // Read the version first, so that a concurrent change invalidates the new cache entry.
         let version = self.version();
         let Some(header) = header else { return self.identify_without_token(client, version) };
-        let is_current = |it: &Remembered| it.version == version && now() < it.until;
-        if let Some(remembered) = self.by_header.get(header).filter(is_current) {
-            return Ok((Credential::Token, remembered.identity));
+        let is_current = |it: &CachedIdentity| it.version == version && now() < it.until;
+        if let Some(cached) = self.by_header.get(header).filter(is_current) {
+            return Ok((Credential::Token, cached.identity));
         }
         let (identity, until) = Box::pin(self.verify(header)).await?;
         let identity = Arc::new(identity);
-        self.by_header
-            .insert(header.into(), Remembered { identity: Arc::clone(&identity), version, until });
+        self.by_header.insert(
+            header.into(),
+            CachedIdentity { identity: Arc::clone(&identity), version, until },
+        );
         Ok((Credential::Token, identity))
     }
 
@@ -206,29 +209,29 @@ impl Identities {
     ) -> Result<(Credential, Arc<Identity>), Error> {
         let name = &client.certificate_name;
         let credential = if name.is_some() { Credential::Certificate } else { Credential::None };
-        if let Some(remembered) = self.without_token.get(name).filter(|it| it.version == version) {
-            return Ok((credential, remembered.identity));
+        if let Some(cached) = self.by_certificate.get(name).filter(|it| it.version == version) {
+            return Ok((credential, cached.identity));
         }
         let subject = name.as_deref().map_or(Subject::Anonymous, Subject::Certificate);
         let identity = Arc::new(self.policy().identify(subject)?);
-        let remembered = Remembered { identity: Arc::clone(&identity), version, until: u64::MAX };
-        self.without_token.insert(name.clone(), remembered);
+        let cached = CachedIdentity { identity: Arc::clone(&identity), version, until: u64::MAX };
+        self.by_certificate.insert(name.clone(), cached);
         Ok((credential, identity))
     }
 
-    /// The identity, and until when it may be remembered.
+    /// Verifies the token in `header`. Returns its identity, and until when that may be cached.
     async fn verify(&self, header: &[u8]) -> Result<(Identity, u64), Error> {
         let malformed = || {
             Error::invalid("the credential is neither a token of this cluster nor one of an issuer")
         };
-        let token = presented::token(header).ok_or_else(malformed)?;
+        let token = token_headers::token(header).ok_or_else(malformed)?;
         if token.starts_with(TOKEN_PREFIX) {
             return self.identify_token(TokenHash::of(&token)).await;
         }
         let claimed = bbb_oidc::unverified_claims(&token).ok_or_else(malformed)?;
         let url = claimed.get("iss").and_then(Value::as_str).unwrap_or_default();
         let policy = self.policy();
-        let shown = &url[..url.floor_char_boundary(200)];
+        let shown = &url[..url.floor_char_boundary(MAX_QUOTED_URL_BYTES)];
         let mut refusal =
             Error::Invalid(format!("the token's issuer {shown:?} is not in the policy"));
         for (name, settings) in policy.issuers.iter().filter(|(_, it)| is_issuer(&it.url, url)) {
@@ -236,7 +239,7 @@ impl Identities {
                 Ok(claims) => {
                     let expires = claims.get("exp").and_then(Value::as_u64).unwrap_or(0);
                     let until =
-                        expires.saturating_add(LEEWAY_SECONDS).min(now() + REMEMBER_SECONDS);
+                        expires.saturating_add(LEEWAY_SECONDS).min(now() + REVERIFY_AFTER_SECONDS);
                     return Ok((policy.identify(Subject::Claims(name, &claims))?, until));
                 }
                 Err(error) => refusal = error,
@@ -249,7 +252,7 @@ impl Identities {
         Arc::clone(&lock(&self.policy))
     }
 
-    /// Only for URLs of the policy file.
+    /// `url` must come from the policy file, never from a token, because the node sends requests to it.
     fn issuer(&self, url: &str) -> Arc<Issuer> {
         Arc::clone(
             lock(&self.issuers).entry(url.to_owned()).or_insert_with(|| Arc::new(Issuer::new(url))),
@@ -257,7 +260,7 @@ impl Identities {
     }
 
     /// Reads keys before a token needs them, so that they are known when the issuer goes down.
-    async fn follow_keys(&self) {
+    async fn refresh_issuer_keys(&self) {
         loop {
             let issuers: Vec<_> =
                 self.policy().issuers.values().map(|it| self.issuer(&it.url)).collect();
@@ -266,14 +269,14 @@ impl Identities {
         }
     }
 
-    async fn follow_policy(&self, path: &Path, mut handled: FileBytes) {
-        self.audit.record(&Caller::ANONYMOUS, AuditEvent::PolicyLoaded, &describe(&handled)).await;
+    async fn reload_policy_on_change(&self, path: &Path, mut handled: FileBytes) {
+        self.audit.record(&Caller::ANONYMOUS, AuditEvent::PolicyLoaded, &checksum(&handled)).await;
         let mut previous = handled.clone();
         loop {
             sleep(POLICY_INTERVAL).await;
             let bytes = read(path).await;
-            let is_settled = std::mem::replace(&mut previous, bytes.clone()) == bytes;
-            if !is_settled || bytes == handled {
+            let is_stable = std::mem::replace(&mut previous, bytes.clone()) == bytes;
+            if !is_stable || bytes == handled {
                 continue;
             }
             let (event, detail) = match parse(path, &bytes) {
@@ -281,7 +284,7 @@ impl Identities {
                     *lock(&self.policy) = Arc::new(policy);
                     self.policy_version.fetch_add(1, Ordering::Release);
                     tracing::info!(path = %path.display(), "Loaded the changed policy file");
-                    (AuditEvent::PolicyLoaded, describe(&bytes))
+                    (AuditEvent::PolicyLoaded, checksum(&bytes))
                 }
                 Err(error) => {
                     tracing::warn!(error, "Refused the changed policy file; keeping the last one");
@@ -320,7 +323,7 @@ fn parse(path: &Path, bytes: &FileBytes) -> Result<PolicyFile, String> {
 }
 
 /// Names a version of the file as `sha256sum` does.
-fn describe(bytes: &FileBytes) -> String {
+fn checksum(bytes: &FileBytes) -> String {
     use sha2::Digest as _;
     format!(
         "sha256 {}",

@@ -1,4 +1,4 @@
-//! [`Identity`]: a verified name, with what the rules of the policy file grant it.
+//! [`Identity`]: a caller's verified name, with the permissions, scope and scheduling quota that the policy file grants it in each instance. `whoami` prints it.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -11,8 +11,8 @@ pub(crate) const ANONYMOUS: &str = "anonymous";
 /// The kinds of identities that are no issuers.
 pub(crate) const BUILT_IN_KINDS: [&str; 3] = ["token", "certificate", "header"];
 
-/// Takes a name without a kind for that of a token. A pattern such as `git*` may be the start of a kind, and stays.
-pub(crate) fn completed_name(name: &str) -> String {
+/// Prefixes `token:` to a name without a kind. A pattern such as `git*` may be the start of a kind, and stays unchanged.
+pub(crate) fn qualified_name(name: &str) -> String {
     let may_begin_a_kind = name.strip_suffix('*').is_some_and(|start| !start.contains('/'));
     if name.contains(':') || name == ANONYMOUS || may_begin_a_kind {
         name.to_owned()
@@ -26,7 +26,7 @@ pub(crate) fn completed_name(name: &str) -> String {
 pub struct Identity {
     /// `KIND:NAME`, where the kind is `token`, `certificate`, `header` or an issuer; or `anonymous`.
     pub(crate) name: Arc<str>,
-    /// From the rules that match the credential. In each instance the first that covers it decides.
+    /// A grant for each rule that matches the credential. The first grant that covers an instance decides there.
     pub(crate) grants: Vec<Grant>,
     /// The lines of the other rules for the credential's issuer, each with why it does not match.
     pub(crate) skipped: Vec<(usize, String)>,
@@ -48,7 +48,7 @@ pub(crate) struct Grant {
     pub(crate) work: Option<Arc<WorkRule>>,
 }
 
-/// How much of the workers an identity gets.
+/// An identity's scheduling quota: its fair-share weight, and its limits on slots and priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allowance {
     /// While others wait, twice the weight gets twice the slots.
@@ -60,7 +60,7 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// That of a caller to whom no rule applies.
+    /// The quota of a caller to whom no rule applies.
     pub(crate) const UNLIMITED: Self = Self { weight: 1, max_slots: 0, highest_priority: i32::MIN };
 }
 
@@ -69,7 +69,7 @@ impl Allowance {
 pub struct Scope {
     /// Not empty.
     pub name: Arc<str>,
-    /// Whether what the client could not influence, beyond the action's digest, is stored for everybody.
+    /// Whether results that the client could influence only through the action's digest are stored for all clients.
     pub shares: bool,
     /// Whether its actions run only on external workers.
     pub is_external_only: bool,
@@ -77,12 +77,12 @@ pub struct Scope {
     pub pool: Option<Arc<str>>,
     /// How long its results and assets are used.
     pub lifetime: Duration,
-    /// Why a job has it although its branch is among the trusted ones.
+    /// Why a CI job is confined to this scope although its branch is among the trusted ones.
     pub reason: Option<String>,
 }
 
 impl Identity {
-    /// The identity of a header of the flags, which has the same rights in all instances.
+    /// The identity of `--required_header` or `--read_only_header`, which has the same rights in all instances.
     pub(crate) fn of_header(name: &str, rights: Rights) -> Self {
         let instances = ["*".to_owned()].into();
         let grant = Grant {

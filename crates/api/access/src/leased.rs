@@ -1,4 +1,4 @@
-//! The layer through which the `Gate` gives an external worker its stores: it reads only the blobs of one lease.
+//! Restricts an external worker to the blobs of its leased action. With the lease's [`Ticket`], the `Gate` gives it a CAS in which it can upload outputs but read only that action's inputs, and no action cache.
 
 use std::{fmt, sync::Arc};
 
@@ -18,17 +18,17 @@ use crate::ticket::{BlobKey, Ticket};
 const CACHE_BYTES: u64 = 16 << 20;
 
 /// The sorted keys of an action's command, directories and files.
-type Inputs = Arc<[BlobKey]>;
+type InputKeys = Arc<[BlobKey]>;
 
 /// The inputs of the actions whose workers have read something lately.
 #[derive(Debug)]
-pub(crate) struct InputsCache(Cache<(InstanceName, Digest), Inputs, InputsWeight>);
+pub(crate) struct InputsCache(Cache<(InstanceName, Digest), InputKeys, InputsWeight>);
 
 #[derive(Clone, Debug)]
 struct InputsWeight;
 
-impl Weighter<(InstanceName, Digest), Inputs> for InputsWeight {
-    fn weight(&self, _: &(InstanceName, Digest), inputs: &Inputs) -> u64 {
+impl Weighter<(InstanceName, Digest), InputKeys> for InputsWeight {
+    fn weight(&self, _: &(InstanceName, Digest), inputs: &InputKeys) -> u64 {
         (256 + size_of_val::<[BlobKey]>(inputs)) as u64
     }
 }
@@ -39,13 +39,13 @@ impl InputsCache {
         Arc::new(Self(Cache::with_weighter(32, CACHE_BYTES, InputsWeight)))
     }
 
-    /// `stores` as the holder of `ticket` sees them. The trees need no layer, because no call for workers reads them.
+    /// `stores` as the worker with `ticket` sees them. The trees need no layer, because no call for workers reads them.
     pub(crate) fn leased(self: &Arc<Self>, stores: Stores, ticket: Arc<Ticket>) -> Stores {
         Stores {
             action_cache: Arc::new(Closed),
             records: Arc::new(Closed),
             trees: Arc::clone(&stores.trees),
-            cas: Arc::new(Leased {
+            cas: Arc::new(LeasedCas {
                 stores,
                 ticket,
                 cache: Arc::clone(self),
@@ -56,15 +56,15 @@ impl InputsCache {
 }
 
 #[derive(Debug)]
-struct Leased {
+struct LeasedCas {
     stores: Stores,
     ticket: Arc<Ticket>,
     cache: Arc<InputsCache>,
-    inputs: OnceCell<Inputs>,
+    inputs: OnceCell<InputKeys>,
 }
 
-impl Leased {
-    async fn covers(&self, digest: Digest) -> Result<bool> {
+impl LeasedCas {
+    async fn may_read(&self, digest: Digest) -> Result<bool> {
         let key = BlobKey::from(digest);
         if digest == self.ticket.action || self.ticket.layers.contains(&key) {
             return Ok(true);
@@ -72,7 +72,7 @@ impl Leased {
         Ok(self.inputs.get_or_try_init(|| self.inputs()).await?.binary_search(&key).is_ok())
     }
 
-    async fn inputs(&self) -> Result<Inputs> {
+    async fn inputs(&self) -> Result<InputKeys> {
         let Ticket { instance, action: digest, .. } = &*self.ticket;
         let placeholder =
             match self.cache.0.get_value_or_guard_async(&(instance.clone(), *digest)).await {
@@ -91,8 +91,8 @@ impl Leased {
         let digests = walk.digests().chain(walk.missing.iter().copied()).chain([action.command]);
         let mut keys: Vec<_> = digests.map(BlobKey::from).collect();
         keys.sort_unstable();
-        let inputs = Inputs::from(keys);
-        // The client may upload the missing directories again.
+        let inputs = InputKeys::from(keys);
+        // An incomplete tree is not cached, because the client may upload the missing directories again.
         if walk.missing.is_empty() {
             let _ = placeholder.insert(Arc::clone(&inputs));
         }
@@ -102,9 +102,9 @@ impl Leased {
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
-impl Cas for Leased {
+impl Cas for LeasedCas {
     async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
-        if !self.covers(digest).await? {
+        if !self.may_read(digest).await? {
             return Err(Error::Denied(format!(
                 "the blob {digest} is no input of the leased action"
             )));
@@ -120,7 +120,7 @@ impl Cas for Leased {
         self.stores.cas.put_verified(digest, stream).await
     }
 
-    /// Answers for any digest, because nobody knows those of the outputs before.
+    /// Answers for any digest, because the digests of outputs are not known in advance.
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         self.stores.cas.find_missing(digests).await
     }
@@ -130,7 +130,7 @@ impl Cas for Leased {
     }
 }
 
-impl fmt::Display for Leased {
+impl fmt::Display for LeasedCas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "leased {}", self.stores.cas)
     }

@@ -1,4 +1,4 @@
-//! Who is calling, and what they may do. The gRPC services and the pages get stores only from this crate.
+//! Authentication and authorization. The gRPC services and the web UI get stores only from this crate.
 //!
 //! There are two steps. The [`Authenticator`] turns a request's credentials into a [`Caller`], without knowing an
 //! instance. Once the request has named one, the [`Gate`] asks the [`Policy`] for the caller's [`Rights`] in that
@@ -7,7 +7,7 @@
 //! Without `--policy` the [`AccessRules`] of the flags decide. With it, [`Identities`] gives each caller an
 //! [`Identity`] by the rules of the [`PolicyFile`].
 //!
-//! The crate knows no protocol beyond HTTP headers: its users word the refusals that name flags of a client.
+//! The crate knows no protocol beyond HTTP headers. Error messages that name a client's flags are left to its users.
 
 mod audit;
 mod authenticator;
@@ -20,14 +20,15 @@ mod identity;
 mod leased;
 mod policy;
 mod policy_file;
-mod presented;
 mod read_only;
 mod registry;
 mod removals;
 mod rights;
 mod rules;
+mod signed_token;
 mod ticket;
-mod token;
+mod ticket_header;
+mod token_headers;
 mod work_rule;
 mod writers;
 
@@ -38,14 +39,14 @@ pub use caller::{Caller, Credential, Interface, KnownHeader};
 pub use entries::{Distrusted, TokenHash, TokenKind, WriterKind, new_token};
 pub use gate::Gate;
 pub use header::{RequiredHeader, RequiredHeaderError};
-pub use identities::{Identities, ListedToken, Sealed};
+pub use identities::{Identities, seals::Sealed, tokens::ListedToken};
 pub use identity::{Allowance, Identity, Scope};
 pub use policy::Policy;
-pub use policy_file::{PolicyError, PolicyFile, PolicyWarning};
-pub use presented::TOKEN_HEADER;
+pub use policy_file::{PolicyFile, parse::PolicyError, warnings::PolicyWarning};
 pub use removals::Removals;
 pub use rights::Rights;
 pub use rules::AccessRules;
 pub use ticket::{BlobKey, Ticket};
+pub use token_headers::TOKEN_HEADER;
 pub use work_rule::WorkRule;
 pub use writers::DistrustedWriters;

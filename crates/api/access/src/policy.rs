@@ -1,4 +1,4 @@
-//! The trait by which the `Gate` learns a caller's rights, and its implementations beside that of the flags.
+//! The trait [`Policy`], which maps a caller to permissions for the `Gate`, and its implementations for peers and for `--policy`. `rules.rs` implements it for the access flags.
 
 use std::fmt;
 
@@ -58,7 +58,7 @@ impl ByIdentity {
         let rights = caller.identity().map_or(Rights::NONE, granted);
         match caller.interface() {
             Interface::Api => rights,
-            // The pages show blobs, and write none.
+            // The web UI shows blobs, and writes none.
             Interface::Pages if rights.allow(Rights::PAGES) => {
                 rights.within(Rights::PAGES.with(Rights::ADMIN)).with(Rights::READ)
             }

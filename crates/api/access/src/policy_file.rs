@@ -5,12 +5,12 @@
 
 mod claims;
 mod fingerprint;
-mod parse;
+pub(crate) mod parse;
 mod pattern;
 mod preset;
 #[cfg(test)]
 mod tests;
-mod warnings;
+pub(crate) mod warnings;
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -21,7 +21,6 @@ use std::{
 
 use bbb_oidc::Claims;
 
-pub use self::{parse::PolicyError, warnings::PolicyWarning};
 use self::{
     pattern::{Pattern, Template},
     preset::{Preset, Repository},
@@ -39,7 +38,7 @@ const MAX_NAME_BYTES: usize = 512;
 
 /// A valid policy file.
 pub struct PolicyFile {
-    /// By the name that rules and identities use.
+    /// The OIDC issuers, by the name that rules and identities use.
     pub(crate) issuers: BTreeMap<String, IssuerSettings>,
     pub(crate) sign_in: Option<SignInSettings>,
     /// The tokens that the file itself defines, with their names.
@@ -71,6 +70,7 @@ pub(crate) struct SignInSettings {
     pub(crate) lifetime: Duration,
 }
 
+/// One `[[rule]]` table: the credentials that it selects, and what it grants them.
 struct Rule {
     line: usize,
     selector: Selector,
@@ -110,7 +110,7 @@ pub(crate) enum Subject<'a> {
 }
 
 impl PolicyFile {
-    /// Applies the rules.
+    /// Applies the rules to a verified credential, in order.
     ///
     /// # Errors
     /// If the credential gives no usable name.
@@ -189,7 +189,7 @@ impl PolicyFile {
                 )
             }
         };
-        checked(name).map_err(|why| Error::Invalid(format!("the credential's name {why}")))
+        checked_name(name).map_err(|why| Error::Invalid(format!("the credential's name {why}")))
     }
 
     fn scope_of(
@@ -213,7 +213,7 @@ impl PolicyFile {
                 None => return Ok(None),
             },
         };
-        let name = checked(name).map_err(|why| format!("its scope {why}"))?;
+        let name = checked_name(name).map_err(|why| format!("its scope {why}"))?;
         let is_external_only = rule.is_external_only;
         Ok(Some(Scope {
             name: name.into(),
@@ -244,7 +244,7 @@ impl Selector {
     }
 }
 
-fn checked(name: String) -> Result<String, String> {
+fn checked_name(name: String) -> Result<String, String> {
     if name.len() > MAX_NAME_BYTES {
         Err(format!("has more than {MAX_NAME_BYTES} bytes"))
     } else if name.contains(char::is_control) {

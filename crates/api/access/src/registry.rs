@@ -1,11 +1,8 @@
-//! This node's copy of the [entries](crate::entries) that all nodes share, as a [`SyncedList`].
+//! Keeps this node's copy of the cluster's tokens, signing keys and distrusted writers ([entries](crate::entries)) in step with the bucket, as a [`SyncedList`].
 //!
-//! After each change its node rewrites the *stamp*. Every node reads the stamp every few seconds, and lists the objects
-//! if it has changed: a bucket bills a listing like twelve reads. While the store does not answer, the last copy stays
-//! in force.
+//! A node that changes an entry also rewrites one small object, the change stamp. Every node polls the stamp, and lists the entries when it has changed, because a bucket bills a listing like twelve reads. While the store does not answer, the last copy stays in force.
 //!
-//! Objects that somebody else deletes are reported as *losses*. A distrusted writer and a revocation are stored
-//! again. A token is not, because deleting its object is a way to revoke it.
+//! Entries that another program deletes are reported to the operator. A distrusted writer and a revocation are stored again. A token is not, because deleting its object is a way to revoke it.
 
 mod expiry;
 mod revocations;
@@ -28,16 +25,16 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use self::{revocations::is_revoked, rules::EntryRules};
+use self::rules::{CHANGE_STAMP, EntryList, EntryRules, is_revoked};
 use crate::{
     Error,
-    entries::{Distrusted, Entry, StoredToken, TokenHash, TokenKind, WriterKind, now, random_hex},
-    identity::completed_name,
-    token::TokenKey,
+    entries::{
+        AccessEntry, Distrusted, StoredToken, TokenHash, TokenKind, WriterKind, now, random_hex,
+    },
+    identity::qualified_name,
+    signed_token::SigningKey,
 };
 
-/// The name of the stamp, which holds random digits.
-const STAMP: &str = "changed";
 /// How often the stamp is read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The least time between two reads of it, however many unknown tokens arrive.
@@ -46,22 +43,21 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const LIST_INTERVAL: Duration = Duration::from_mins(5);
 /// How long a request with an unknown token waits for a listing.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-/// The most losses that wait to be taken.
+/// The most messages about deleted entries that wait for `take_losses`.
 const MAX_LOSSES: usize = 1024;
 
 /// The entries at one time.
 #[derive(Default)]
-pub(crate) struct Contents {
+pub(crate) struct AccessSnapshot {
     pub(crate) tokens: HashMap<TokenHash, StoredToken>,
     pub(crate) revoked: HashMap<TokenHash, StoredToken>,
-    /// Nodes that start at once each make one. The first signs, and all are accepted.
-    pub(crate) keys: Vec<TokenKey>,
+    /// The signing keys. Nodes that start at the same time each create one; the first signs, and all are accepted.
+    pub(crate) keys: Vec<SigningKey>,
     pub(crate) distrusted: Vec<Distrusted>,
 }
 
-type EntryList = SyncedList<EntryRules>;
-
-pub(crate) struct Registry {
+/// The stored entries, with an in-memory snapshot from which requests are answered.
+pub(crate) struct AccessStore {
     store: ObjectFolder,
     /// A node without a policy file reads only the distrusted writers.
     has_tokens: bool,
@@ -69,8 +65,8 @@ pub(crate) struct Registry {
     last_listing: Mutex<Option<(Instant, Option<Vec<u8>>)>>,
     /// Locked from a request to the publication of its outcome, so that a slow listing cannot undo a newer change.
     objects: tokio::sync::Mutex<EntryList>,
-    contents: Mutex<Arc<Contents>>,
-    /// Grows after each change of `contents`.
+    snapshot: Mutex<Arc<AccessSnapshot>>,
+    /// Grows after each change of `snapshot`.
     version: AtomicU64,
     /// The start and the outcome of the last attempt to catch up.
     listed: watch::Sender<(Instant, Result<(), Error>)>,
@@ -78,7 +74,7 @@ pub(crate) struct Registry {
     losses: Mutex<Vec<String>>,
 }
 
-impl Registry {
+impl AccessStore {
     /// Reads all entries, and stores a secret if there is none.
     pub(crate) async fn open(
         store: Arc<dyn ObjectStore>,
@@ -101,7 +97,7 @@ impl Registry {
             has_tokens,
             last_listing: Mutex::default(),
             objects: SyncedList::new(EntryRules { has_tokens }, store, disk).into(),
-            contents: Mutex::default(),
+            snapshot: Mutex::default(),
             version: AtomicU64::new(0),
             listed: watch::Sender::new((Instant::now(), Ok(()))),
             listing_wanted: Notify::new(),
@@ -110,27 +106,27 @@ impl Registry {
     }
 
     async fn ensure_secret(&self) -> Result<(), Error> {
-        if self.has_tokens && self.contents().keys.is_empty() {
+        if self.has_tokens && self.snapshot().keys.is_empty() {
             let name = format!("secret-{}.json", random_hex::<8>());
-            self.put(name, Entry::Secret(random_hex::<32>())).await?;
+            self.put(name, AccessEntry::Secret(random_hex::<32>())).await?;
         }
         Ok(())
     }
 
-    /// What was found deleted since the last call, in lowercase words for the operator.
+    /// A lowercase message for each entry that was found deleted since the last call.
     pub(crate) fn take_losses(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.losses))
     }
 
-    pub(crate) fn contents(&self) -> Arc<Contents> {
-        Arc::clone(&lock(&self.contents))
+    pub(crate) fn snapshot(&self) -> Arc<AccessSnapshot> {
+        Arc::clone(&lock(&self.snapshot))
     }
 
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Follows the store. Never returns.
+    /// Polls the store for changes. Never returns.
     pub(crate) async fn run(&self) {
         loop {
             sleep(MIN_CHECK_INTERVAL).await;
@@ -146,17 +142,20 @@ impl Registry {
     }
 
     /// Waits until the copy has all that the store holds now. Needs [`Self::run`].
-    pub(crate) async fn catch_up(&self) -> Result<Arc<Contents>, Error> {
-        let asked = Instant::now();
+    pub(crate) async fn catch_up(&self) -> Result<Arc<AccessSnapshot>, Error> {
+        let requested_at = Instant::now();
         self.listing_wanted.notify_one();
         let mut listed = self.listed.subscribe();
-        match timeout(MAX_WAIT, listed.wait_for(|(started, _)| *started >= asked)).await {
-            Ok(Ok(listed)) => listed.1.clone().map(|()| self.contents()),
+        match timeout(MAX_WAIT, listed.wait_for(|(started, _)| *started >= requested_at)).await {
+            Ok(Ok(listed)) => {
+                let (_, outcome) = &*listed;
+                outcome.clone().map(|()| self.snapshot())
+            }
             _ => Err(no_answer()),
         }
     }
 
-    pub(crate) async fn put(&self, name: String, entry: Entry) -> Result<(), Error> {
+    pub(crate) async fn put(&self, name: String, entry: AccessEntry) -> Result<(), Error> {
         let mut objects = self.objects.lock().await;
         objects.put(name, entry).await.map_err(unavailable)?;
         self.publish(&mut objects);
@@ -174,18 +173,18 @@ impl Registry {
         let number = last.map_or(0, |last| last + 1);
         self.put(
             format!("distrust-{number:010}-{}.json", random_hex::<4>()),
-            Entry::Distrust(distrusted),
+            AccessEntry::Distrust(distrusted),
         )
         .await
     }
 
     async fn write_stamp(&self) -> Result<(), Error> {
-        self.store.put(STAMP, random_hex::<16>().into()).await.map_err(unavailable)
+        self.store.put(CHANGE_STAMP, random_hex::<16>().into()).await.map_err(unavailable)
     }
 
     /// Reads the stamp, and lists the objects if that is due.
     pub(crate) async fn list_if_changed(&self) -> Result<(), Error> {
-        let stamp = self.store.get(STAMP).await.map_err(unavailable)?;
+        let stamp = self.store.get(CHANGE_STAMP).await.map_err(unavailable)?;
         let is_due = lock(&self.last_listing)
             .as_ref()
             .is_none_or(|(at, known)| *known != stamp || at.elapsed() > LIST_INTERVAL);
@@ -201,7 +200,7 @@ impl Registry {
         let mut objects = self.objects.lock().await;
         let pulled = objects.pull().await;
         self.publish(&mut objects);
-        self.note_losses(&objects).await;
+        self.record_losses(&objects).await;
         pulled.map_err(unavailable)?;
         if objects.restore().await.map_err(unavailable)? {
             self.write_stamp().await?;
@@ -221,27 +220,32 @@ impl Registry {
         self.write_stamp().await
     }
 
-    /// Notes the losses among the entries that the last listing lacked.
-    async fn note_losses(&self, objects: &EntryList) {
+    /// Queues a message for each entry that has vanished without being revoked or expiring.
+    async fn record_losses(&self, objects: &EntryList) {
         for (name, entry) in objects.gone() {
             let loss = match (entry, TokenHash::of_object(name)) {
-                (Entry::Token(token), _) if token.has_expired(now()) => continue,
-                (Entry::Token(token @ StoredToken { kind: TokenKind::Named, .. }), Some(hash)) => {
+                (AccessEntry::Token(token), _) if token.has_expired(now()) => continue,
+                (
+                    AccessEntry::Token(token @ StoredToken { kind: TokenKind::Named, .. }),
+                    Some(hash),
+                ) => {
                     // A listing can miss a revocation that is written while it runs.
                     if let Ok(Some(_)) = self.store.get(&hash.revocation_name()).await {
                         continue;
                     }
                     format!("the token {} is gone, and is refused", token.name)
                 }
-                (Entry::Token(token), _) if objects.entries().contains_key(name) => {
+                (AccessEntry::Token(token), _) if objects.entries().contains_key(name) => {
                     format!(
                         "the revocation of {} was deleted, and stays in force",
                         token.identity()
                     )
                 }
-                (Entry::Token(_), _) => continue,
-                (Entry::Secret(_), _) => "a key for sessions and share links is gone".to_owned(),
-                (Entry::Distrust(writer), _) => format!(
+                (AccessEntry::Token(_), _) => continue,
+                (AccessEntry::Secret(_), _) => {
+                    "a key for sessions and share links is gone".to_owned()
+                }
+                (AccessEntry::Distrust(writer), _) => format!(
                     "the distrust of the {} {} was deleted, and stays in force",
                     writer.kind, writer.name
                 ),
@@ -253,36 +257,37 @@ impl Registry {
         }
     }
 
+    /// Rebuilds the snapshot, if the entries have changed.
     fn publish(&self, objects: &mut EntryList) {
         if !objects.take_change() {
             return;
         }
-        let mut contents = Contents::default();
+        let mut snapshot = AccessSnapshot::default();
         let mut distrusted = BTreeMap::new();
         for (name, entry) in objects.entries() {
             match entry {
-                Entry::Token(token) => {
+                AccessEntry::Token(token) => {
                     let hash =
                         TokenHash::of_object(name).filter(|hash| !is_revoked(objects, *hash));
-                    contents.tokens.extend(hash.map(|hash| (hash, token.clone())));
+                    snapshot.tokens.extend(hash.map(|hash| (hash, token.clone())));
                     let revoked = TokenHash::of_revocation(name);
-                    contents.revoked.extend(revoked.map(|hash| (hash, token.clone())));
+                    snapshot.revoked.extend(revoked.map(|hash| (hash, token.clone())));
                 }
-                Entry::Secret(secret) => {
-                    contents.keys.push(TokenKey::derive(secret.as_bytes()));
+                AccessEntry::Secret(secret) => {
+                    snapshot.keys.push(SigningKey::derive(secret.as_bytes()));
                 }
-                Entry::Distrust(writer) => {
+                AccessEntry::Distrust(writer) => {
                     let mut writer = writer.clone();
                     if writer.kind == WriterKind::Identity {
                         // Earlier releases stored the name of a token as it was typed.
-                        writer.name = completed_name(&writer.name);
+                        writer.name = qualified_name(&writer.name);
                     }
                     distrusted.insert((writer.kind, writer.name.clone()), writer);
                 }
             }
         }
-        contents.distrusted = distrusted.into_values().filter(|it| it.before_ns > 0).collect();
-        *lock(&self.contents) = Arc::new(contents);
+        snapshot.distrusted = distrusted.into_values().filter(|it| it.before_ns > 0).collect();
+        *lock(&self.snapshot) = Arc::new(snapshot);
         self.version.fetch_add(1, Ordering::Release);
     }
 }
@@ -307,9 +312,9 @@ mod tests {
 
     use super::*;
 
-    fn token(name: &str) -> Entry {
+    fn token(name: &str) -> AccessEntry {
         let (name, created_by) = (name.to_owned(), String::new());
-        Entry::Token(StoredToken {
+        AccessEntry::Token(StoredToken {
             kind: TokenKind::Named,
             name,
             created: 1,
@@ -322,7 +327,7 @@ mod tests {
     #[tokio::test]
     async fn deleted_entries_are_reported_and_a_distrusted_writer_is_stored_again() {
         let store = Arc::new(InMemory::new());
-        let registry = Registry::open(store.clone(), None).await.unwrap();
+        let registry = AccessStore::open(store.clone(), None).await.unwrap();
         let writer = Distrusted { kind: WriterKind::Node, name: "w".into(), before_ns: 1 };
         registry.put_distrusted(writer.clone()).await.unwrap();
         registry.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
@@ -335,14 +340,14 @@ mod tests {
             "the token ci is gone, and is refused",
         ];
         assert_eq!(registry.take_losses(), expected);
-        assert_eq!((registry.contents().keys.len(), registry.contents().tokens.len()), (1, 0));
-        assert_eq!(Registry::open(store, None).await.unwrap().contents().distrusted, [writer]);
+        assert_eq!((registry.snapshot().keys.len(), registry.snapshot().tokens.len()), (1, 0));
+        assert_eq!(AccessStore::open(store, None).await.unwrap().snapshot().distrusted, [writer]);
     }
 
     #[tokio::test]
     async fn a_disk_shows_what_was_deleted_while_no_node_ran() {
         let [store, emptied, disk] = [(); 3].map(|()| Arc::new(InMemory::new()));
-        let registry = Registry::open(store.clone(), Some(disk.clone())).await.unwrap();
+        let registry = AccessStore::open(store.clone(), Some(disk.clone())).await.unwrap();
         let writer = Distrusted { kind: WriterKind::Node, name: "w".into(), before_ns: 1 };
         let withdrawal = Distrusted { before_ns: 0, ..writer.clone() };
         for entry in [&writer, &withdrawal, &writer] {
@@ -350,25 +355,25 @@ mod tests {
         }
         registry.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
         registry.list_if_changed().await.unwrap();
-        let restarted = Registry::open(store, Some(disk.clone())).await.unwrap();
-        assert_eq!((restarted.contents().tokens.len(), restarted.take_losses()), (1, vec![]));
-        let without_bucket = Registry::open(Arc::new(disk.fork()), None).await.unwrap();
-        assert_eq!(without_bucket.contents().tokens.len(), 0);
+        let restarted = AccessStore::open(store, Some(disk.clone())).await.unwrap();
+        assert_eq!((restarted.snapshot().tokens.len(), restarted.take_losses()), (1, vec![]));
+        let without_bucket = AccessStore::open(Arc::new(disk.fork()), None).await.unwrap();
+        assert_eq!(without_bucket.snapshot().tokens.len(), 0);
 
-        let without_policy = Registry::new(Arc::new(InMemory::new()), Some(disk.clone()), false);
+        let without_policy = AccessStore::new(Arc::new(InMemory::new()), Some(disk.clone()), false);
         without_policy.list().await.unwrap();
-        assert_eq!(without_policy.contents().distrusted.len(), 1);
+        assert_eq!(without_policy.snapshot().distrusted.len(), 1);
 
-        let restarted = Registry::open(emptied.clone(), Some(disk)).await.unwrap();
+        let restarted = AccessStore::open(emptied.clone(), Some(disk)).await.unwrap();
         let expected = [
             "the distrust of the node w was deleted, and stays in force",
             "the token ci is gone, and is refused",
         ];
         assert_eq!(restarted.take_losses(), expected);
-        assert_eq!(restarted.contents().tokens.len(), 0);
-        let new = Registry::open(emptied, None).await.unwrap();
-        assert_eq!(new.contents().distrusted, [writer]);
+        assert_eq!(restarted.snapshot().tokens.len(), 0);
+        let new = AccessStore::open(emptied, None).await.unwrap();
+        assert_eq!(new.snapshot().distrusted, [writer]);
         new.put_distrusted(withdrawal).await.unwrap();
-        assert_eq!(new.contents().distrusted, []);
+        assert_eq!(new.snapshot().distrusted, []);
     }
 }

@@ -1,4 +1,4 @@
-//! Removes the result of one key for everybody and in all scopes.
+//! Lets an administrator remove one action cache entry, for all clients and in all scopes.
 //!
 //! No store can list the scopes that have a result. So a removal stores two results: a *tombstone* replaces the shared
 //! result, and a *marker* under a derived key has the time of the removal. A scope's own result is a miss unless it is
@@ -54,6 +54,7 @@ impl Removals {
     ///
     /// # Errors
     /// If the store fails.
+    // RENAME: is_removed
     pub async fn covers(&self, key: Digest, result: &ActionResult) -> Result<bool> {
         let written_ms = |result| Provenance::of(result).map_or(0, |it| it.written_ms);
         let marker = self.shared.get(Scoped::key(REMOVED, key)).await?;

@@ -1,8 +1,8 @@
-//! [`Rights`]: what a caller may do. `docs/reference/policy.md` describes each for operators.
+//! [`Rights`]: a caller's permissions, as a bit set. `docs/reference/policy.md` describes each for operators.
 
 use std::fmt;
 
-/// A set of rights. Where it states a need, any one of them is enough.
+/// A set of rights. As the requirement of a request, the set is met by any one of its rights.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Rights(u16);
 
@@ -19,7 +19,7 @@ impl Rights {
     pub const NETWORK: Self = Self(1 << 3);
     /// Send build events.
     pub const EVENTS: Self = Self(1 << 4);
-    /// See the pages, and through them the blobs.
+    /// Open the web UI, and read blobs through it.
     pub const PAGES: Self = Self(1 << 5);
     /// Read the metrics and the advice to autoscalers.
     pub const METRICS: Self = Self(1 << 6);
@@ -32,7 +32,7 @@ impl Rights {
     /// Attach as an external worker. Only a rule of the policy file grants it.
     pub const WORK: Self = Self(1 << 9);
 
-    /// The need of a request that stores blobs. A blob cannot be wrong, because its digest names it.
+    /// The requirement of a request that stores blobs. A blob cannot be wrong, because its digest names it.
     pub const STORE_BLOBS: Self = Self::EXECUTE.with(Self::UPLOAD);
     /// Whatever cannot change what another client gets from the cache: the rights of `--read_only_header`.
     pub const READER: Self = Self::READ.with(Self::EVENTS).with(Self::PAGES).with(Self::METRICS);
@@ -59,11 +59,13 @@ impl Rights {
 
     /// The intersection.
     #[must_use]
+    // RENAME: intersection
     pub const fn within(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
     /// Whether these rights have one of `needed`, or nothing is needed.
+    // RENAME: allows_any
     pub const fn allow(self, needed: Self) -> bool {
         needed.0 == 0 || self.0 & needed.0 != 0
     }

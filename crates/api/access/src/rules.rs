@@ -1,4 +1,4 @@
-//! The access flags as data, and the `Policy` that they state. `docs/how-to/secure.md` describes it for operators.
+//! The `Policy` of a node without `--policy`: flags such as `--required_header` and `--tls_writer` divide clients into readers and writers. `docs/how-to/secure.md` describes it for operators.
 
 use bbb_digest::InstanceName;
 
@@ -22,13 +22,13 @@ pub struct AccessRules {
     pub anonymous_reads: bool,
     /// The common names of the certificates that may write; a name may end in `*`. If there is none, all may.
     pub certificate_writers: Vec<String>,
-    /// Whether the pages need no header (`--pages=open`). `anonymous_reads` does not open them.
+    /// Whether the web UI needs no header (`--pages=open`). `anonymous_reads` does not open it.
     pub open_pages: bool,
 }
 
 impl AccessRules {
-    /// Whether the pages ask for a credential.
-    pub(crate) fn protects_pages(&self) -> bool {
+    /// Whether the web UI requires credentials.
+    pub(crate) fn protects_web_ui(&self) -> bool {
         !self.open_pages && !self.writers.is_empty()
     }
 
@@ -71,8 +71,8 @@ impl Policy for AccessRules {
             (Interface::Api, credential) => self
                 .rights_by_header(credential)
                 .within(self.rights_by_certificate(caller.certificate_name())),
-            (Interface::Pages, Credential::None) if self.protects_pages() => Rights::NONE,
-            // Pages change nothing in the cluster.
+            (Interface::Pages, Credential::None) if self.protects_web_ui() => Rights::NONE,
+            // The web UI changes nothing in the cluster.
             (Interface::Pages, _) => Rights::READER,
         }
     }
@@ -123,8 +123,11 @@ mod tests {
         // The roles of one sender: on the API, and on the pages.
         let roles = |rules: AccessRules, value| {
             let authenticator = Authenticator::new(&rules);
-            [authenticator.api_caller(&key(value), None), authenticator.page_caller(&key(value), 0)]
-                .map(|caller| rules.rights(&caller, &InstanceName::default()))
+            [
+                authenticator.api_caller(&key(value), None),
+                authenticator.web_ui_caller(&key(value), 0),
+            ]
+            .map(|caller| rules.rights(&caller, &InstanceName::default()))
         };
         assert_eq!(roles(AccessRules::default(), "wrong"), [Rights::ALL, Rights::READER]);
         assert_eq!(roles(rules(), "wrong"), [Rights::NONE, Rights::NONE]);

@@ -1,26 +1,12 @@
-//! [`Ticket`]: an external worker's proof of a lease. A load balancer sends each call to any node, so the proof travels
-//! with the call. The node that holds the lease renews it until the lease ends.
+//! [`Ticket`]: an external worker's proof of a lease. A load balancer sends each call to any node, so the proof travels with the call. The worker's coordinator renews it until the lease ends. `ticket_header.rs` encodes it.
 
-use std::{sync::LazyLock, time::Duration};
+use std::time::Duration;
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bbb_digest::{Digest, InstanceName};
-use bbb_reapi::{function_code, function_from_code};
-use prost::Message as _;
 
-use crate::{
-    entries::now,
-    identities::{Identities, Sealed},
-    identity::Identity,
-};
+use crate::entries::now;
 
-/// How far the clocks of two nodes may differ. Gossip has the same limit.
-const MAX_CLOCK_SKEW: Duration = Duration::from_mins(2);
-
-/// Marks the tickets of this process, which need no allowance for another clock.
-static THIS_ISSUER: LazyLock<u64> = LazyLock::new(rand::random);
-
-/// Opens the inputs of one action, and lets its worker store blobs in the action's instance.
+/// Lets a worker read the inputs of one action, and store blobs in the action's instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ticket {
     /// The id of the operation.
@@ -35,42 +21,13 @@ pub struct Ticket {
     pub expires: u64,
 }
 
-/// The first half of a blob's hash, which nobody can match with another blob.
+/// The first 16 bytes of a blob's hash, which are enough to resist a second preimage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BlobKey([u8; 16]);
+pub struct BlobKey(pub(crate) [u8; 16]);
 
 impl From<Digest> for BlobKey {
     fn from(digest: Digest) -> Self {
         Self(digest.hash().first_chunk().copied().unwrap_or_default())
-    }
-}
-
-/// Nodes of different releases exchange this message.
-#[derive(prost::Message)]
-struct EncodedTicket {
-    #[prost(bytes, tag = "1")]
-    operation: Vec<u8>,
-    #[prost(string, tag = "2")]
-    instance: String,
-    #[prost(int32, tag = "3")]
-    function: i32,
-    #[prost(bytes, tag = "4")]
-    hash: Vec<u8>,
-    #[prost(uint64, tag = "5")]
-    size_bytes: u64,
-    #[prost(bytes, tag = "6")]
-    layers: Vec<u8>,
-    #[prost(uint64, tag = "7")]
-    expires: u64,
-    #[prost(fixed64, tag = "8")]
-    issuer: u64,
-}
-
-impl EncodedTicket {
-    /// The latest time on this node's clock at which the issuer's clock can reach `expires`.
-    fn expires_here(&self) -> u64 {
-        let skew = if self.issuer == *THIS_ISSUER { Duration::ZERO } else { MAX_CLOCK_SKEW };
-        self.expires + skew.as_secs()
     }
 }
 
@@ -83,51 +40,5 @@ impl Ticket {
     /// Whether it has expired at least `margin` ago.
     pub fn is_expired_for(&self, margin: Duration) -> bool {
         self.expires + margin.as_secs() <= now()
-    }
-
-    /// The value of [`bbb_reapi::TICKET_HEADER`] for `worker`. `None` while the cluster's secret is missing.
-    pub fn issue(&self, identities: &Identities, worker: &Identity) -> Option<String> {
-        let encoded = EncodedTicket {
-            operation: self.operation.to_be_bytes().into(),
-            instance: self.instance.to_string(),
-            function: function_code(self.action.function()) as i32,
-            hash: self.action.hash().into(),
-            size_bytes: self.action.size_bytes(),
-            layers: self.layers.iter().flat_map(|layer| layer.0).collect(),
-            expires: self.expires,
-            issuer: *THIS_ISSUER,
-        };
-        Some(URL_SAFE_NO_PAD.encode(identities.seal(
-            Sealed::Ticket,
-            worker,
-            &encoded.encode_to_vec(),
-        )?))
-    }
-
-    /// The ticket in `text`, expired or not, if a node has issued it for `worker`.
-    pub fn verify(identities: &Identities, worker: &Identity, text: &[u8]) -> Option<Self> {
-        let plain =
-            identities.unseal(Sealed::Ticket, worker, &URL_SAFE_NO_PAD.decode(text).ok()?)?;
-        let encoded = EncodedTicket::decode(&*plain).ok()?;
-        let function = function_from_code(encoded.function)?;
-        Some(Self {
-            expires: encoded.expires_here(),
-            operation: u128::from_be_bytes(encoded.operation.try_into().ok()?),
-            instance: encoded.instance.parse().ok()?,
-            action: Digest::from_raw(function, &encoded.hash, encoded.size_bytes).ok()?,
-            layers: encoded.layers.as_chunks().0.iter().copied().map(BlobKey).collect(),
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_ticket_of_another_node_gets_two_more_minutes() {
-        let ticket = |issuer| EncodedTicket { expires: 1000, issuer, ..EncodedTicket::default() };
-        assert_eq!(ticket(*THIS_ISSUER).expires_here(), 1000);
-        assert_eq!(ticket(!*THIS_ISSUER).expires_here(), 1120);
     }
 }

@@ -14,11 +14,11 @@ pub struct WorkRule {
     pub(crate) id: String,
     /// Patterns of [`InstanceSet`].
     pub(crate) instances: Arc<[String]>,
-    /// Such patterns too. The empty one stands for clients without a scope.
+    /// Scope patterns, in the same syntax. The empty one stands for clients without a scope.
     pub(crate) scopes: Vec<String>,
-    /// `None` lets a worker choose.
+    /// The worker pools that its workers may join. `None` lets a worker choose.
     pub(crate) pools: Option<Vec<String>>,
-    /// Whether the worker's word counts that a run was hermetic, so that its result may leave its scope.
+    /// Whether a worker is trusted when it reports a hermetic execution, so that the result may be shared beyond its scope.
     pub shares: bool,
     /// Whether its workers get actions with secrets.
     pub gets_secrets: bool,
@@ -45,18 +45,18 @@ impl WorkRule {
         (!is_open).then_some(&self.id)
     }
 
-    /// The named pools of a worker that asks for `asked`. One that asks for none gets all of the rule.
+    /// The named pools that a worker joins: the `requested` ones, or all of the rule's if it requests none.
     ///
     /// # Errors
     /// A pool that the rule does not name.
-    pub fn pools<'a>(&'a self, asked: Vec<&'a str>) -> Result<Vec<&'a str>, &'a str> {
-        let Some(pools) = &self.pools else { return Ok(asked) };
-        match asked.iter().find(|pool| !pools.iter().any(|it| it == **pool)) {
+    pub fn pools<'a>(&'a self, requested: Vec<&'a str>) -> Result<Vec<&'a str>, &'a str> {
+        let Some(pools) = &self.pools else { return Ok(requested) };
+        match requested.iter().find(|pool| !pools.iter().any(|it| it == **pool)) {
             Some(pool) => Err(pool),
-            None if asked.is_empty() => {
+            None if requested.is_empty() => {
                 Ok(pools.iter().map(String::as_str).filter(|it| !is_default(it)).collect())
             }
-            None => Ok(asked),
+            None => Ok(requested),
         }
     }
 }

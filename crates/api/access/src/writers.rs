@@ -13,7 +13,7 @@ use bbb_sync::Backoff;
 use object_store::ObjectStore;
 use tokio::time::sleep;
 
-use crate::{Error, entries::Distrusted, registry::Registry};
+use crate::{Error, entries::Distrusted, registry::AccessStore};
 
 /// The store does not repeat failed requests, and a single fault must not keep a node from starting.
 const START_RETRIES: u32 = 8;
@@ -21,7 +21,7 @@ const START_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 
 /// This node's copy of the list.
 pub struct DistrustedWriters {
-    registry: Arc<Registry>,
+    registry: Arc<AccessStore>,
     /// Whether [`Identities`](crate::Identities) keeps the copy current.
     is_followed: bool,
 }
@@ -36,7 +36,7 @@ impl DistrustedWriters {
         store: Arc<dyn ObjectStore>,
         disk: Option<Arc<dyn ObjectStore>>,
     ) -> Result<Self, Error> {
-        let registry = Arc::new(Registry::new(store, disk, /* has_tokens */ false));
+        let registry = Arc::new(AccessStore::new(store, disk, /* has_tokens */ false));
         let mut retries = 0;
         while let Err(error) = registry.list_if_changed().await {
             if retries == START_RETRIES {
@@ -48,7 +48,7 @@ impl DistrustedWriters {
         Ok(Self { registry, is_followed: false })
     }
 
-    pub(crate) const fn followed_in(registry: Arc<Registry>) -> Self {
+    pub(crate) const fn followed_in(registry: Arc<AccessStore>) -> Self {
         Self { registry, is_followed: true }
     }
 
@@ -62,17 +62,17 @@ impl DistrustedWriters {
 
     /// The time before which the results and assets of `writer` are not trusted.
     pub fn cutoff_for(&self, writer: &Provenance) -> SystemTime {
-        let contents = self.registry.contents();
-        let cutoffs = contents.distrusted.iter().filter(|it| it.matches(writer));
+        let snapshot = self.registry.snapshot();
+        let cutoffs = snapshot.distrusted.iter().filter(|it| it.matches(writer));
         UNIX_EPOCH + Duration::from_nanos(cutoffs.map(|it| it.before_ns).max().unwrap_or(0))
     }
 
-    /// All of them.
+    /// All distrusted writers.
     pub fn all(&self) -> Vec<Distrusted> {
-        self.registry.contents().distrusted.clone()
+        self.registry.snapshot().distrusted.clone()
     }
 
-    /// The stored entries, also tokens, that were found deleted since the last call, in lowercase words for the operator.
+    /// A lowercase message for each stored entry, including tokens, that was found deleted since the last call.
     pub fn take_losses(&self) -> Vec<String> {
         self.registry.take_losses()
     }

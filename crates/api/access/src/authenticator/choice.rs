@@ -1,9 +1,6 @@
-//! Which credential counts on a node with a policy file, if a request has several.
+//! Chooses among several credentials in one request, on a node with a policy file.
 //!
-//! A `.bazelrc` keeps its headers when a job or a person logs in, and Bazel sends them all. The most specific one counts:
-//! a token in `Authorization`, which is a *login*, then one in another header, then a header of the flags, then the
-//! certificate. What is no token of the cluster or of one of its issuers displaces nothing, because proxies use
-//! `Authorization` too.
+//! Bazel sends the headers of a `.bazelrc` in addition to the token of a CI job or a person. The order of precedence is: a token in `Authorization`, a token in another header, a shared secret such as `--required_header`, the client certificate. A value that is no token of the cluster or of its issuers takes no precedence, because proxies use `Authorization` too.
 
 use bbb_telemetry::Client;
 use http::HeaderMap;
@@ -13,14 +10,14 @@ use crate::{
     Error,
     caller::{Caller, Credential},
     identities::Identities,
-    presented::{self, Presented},
+    token_headers::{self, TokenHeader},
 };
 
-/// How many tokens that do not count are named.
+/// How many ignored tokens `whoami` names.
 const MAX_NAMED: usize = 4;
 
 impl Authenticator {
-    /// In words, the credentials of a request that do not count, because `caller` came from another one.
+    /// Describes, for `whoami`, the credentials of a request that were ignored in favour of the one that gave `caller`.
     pub async fn unused_credentials(
         &self,
         caller: &Caller,
@@ -48,7 +45,7 @@ impl Authenticator {
         unused
     }
 
-    /// The value that carries the token which counts, if the request has any token.
+    /// The header value with the token of the highest precedence, if the request has any token.
     ///
     /// # Errors
     /// If two tokens of the same rank stand for different callers. Their order does not tell which one is meant.
@@ -60,22 +57,24 @@ impl Authenticator {
     ) -> Result<Option<&'a [u8]>, Error> {
         let mut tokens = self.tokens(identities, headers);
         let Some(first) = tokens.next() else { return Ok(None) };
-        let rivals: Vec<_> = tokens
-            .filter(|other| other.is_login() == first.is_login() && other.value != first.value)
+        let same_rank: Vec<_> = tokens
+            .filter(|other| {
+                other.is_authorization() == first.is_authorization() && other.value != first.value
+            })
             .collect();
-        for rival in rivals {
-            Box::pin(refuse_unless_equal(identities, [first, rival], client)).await?;
+        for other in same_rank {
+            Box::pin(refuse_unless_equal(identities, [first, other], client)).await?;
         }
         Ok(Some(first.value))
     }
 
-    /// The values that claim to be tokens of the cluster or of one of its issuers, logins first.
+    /// The values that claim to be tokens of the cluster or of one of its issuers, those in `Authorization` first.
     fn tokens<'a>(
         &self,
         identities: &Identities,
         headers: &'a HeaderMap,
-    ) -> impl Iterator<Item = Presented<'a>> {
-        presented::all(headers).filter(move |it| {
+    ) -> impl Iterator<Item = TokenHeader<'a>> {
+        token_headers::all(headers).filter(move |it| {
             let is_secret =
                 |text| self.secrets.iter().any(|secret| secret.header.is_carried_by(text));
             !is_secret(it.value) && identities.recognises(it.value)
@@ -85,11 +84,11 @@ impl Authenticator {
 
 async fn refuse_unless_equal(
     identities: &Identities,
-    [one, other]: [Presented<'_>; 2],
+    [one, other]: [TokenHeader<'_>; 2],
     client: &Client,
 ) -> Result<(), Error> {
     let verified =
-        async |token: Presented<'_>| match identities.identify(Some(token.value), client).await {
+        async |token: TokenHeader<'_>| match identities.identify(Some(token.value), client).await {
             Err(fault @ Error::Unavailable(_)) => Err(fault),
             outcome => Ok(outcome),
         };
@@ -106,7 +105,7 @@ async fn refuse_unless_equal(
     )))
 }
 
-async fn name_of(identities: &Identities, token: Presented<'_>, client: &Client) -> String {
+async fn name_of(identities: &Identities, token: TokenHeader<'_>, client: &Client) -> String {
     match identities.identify(Some(token.value), client).await {
         Ok((_, identity)) => identity.name().to_string(),
         Err(why) => format!("a token that is refused ({why})"),

@@ -1,4 +1,4 @@
-//! Changes the list of [`DistrustedWriters`](crate::DistrustedWriters).
+//! Adds and removes [`DistrustedWriters`](crate::DistrustedWriters), whose earlier results are cache misses. The route `/distrust/writer` calls it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -22,14 +22,14 @@ impl Identities {
         name: &str,
         before: Option<SystemTime>,
     ) -> Result<(), Error> {
-        let contents = self.registry.catch_up().await?;
-        let current = contents.distrusted.iter().find(|it| it.kind == kind && it.name == name);
+        let snapshot = self.registry.catch_up().await?;
+        let current = snapshot.distrusted.iter().find(|it| it.kind == kind && it.name == name);
         let before_ns = match (before, current) {
             (None, None) => {
                 return Err(Error::Invalid(format!("the {kind} {name:?} is not distrusted")));
             }
             (None, Some(_)) => 0,
-            (Some(_), None) if contents.distrusted.len() >= MAX_DISTRUSTED => {
+            (Some(_), None) if snapshot.distrusted.len() >= MAX_DISTRUSTED => {
                 return Err(Error::Invalid(format!(
                     "{MAX_DISTRUSTED} writers are distrusted; withdraw some"
                 )));

@@ -7,7 +7,8 @@ use super::Identities;
 use crate::identity::Scope;
 
 impl Identities {
-    /// The properties that keep an action of `scope` on the workers that the policy allows for it.
+    /// The properties that keep an action of `scope` on the workers that the policy allows for it. `names_pool` says whether the action sets the property `Pool` itself.
+    // RENAME: routing_properties
     pub fn routing(
         &self,
         scope: Option<&Scope>,

@@ -1,4 +1,4 @@
-//! Seals what a node gives an external worker to show again, so that any node can check it without asking another.
+//! Encrypts and authenticates (AEAD) the tickets and tasks that a node hands to an external worker. The key derives from the cluster's secret, so any node can verify a value that the worker sends back.
 
 use chacha20poly1305::{
     KeyInit as _, XChaCha20Poly1305,
@@ -10,8 +10,9 @@ use crate::identity::Identity;
 
 const NONCE_BYTES: usize = 24;
 
-/// What a sealed value is. One kind never opens as the other.
+/// The kind of a sealed value. It is part of the associated data, so a ticket never decrypts as a task.
 #[derive(Clone, Copy, Debug)]
+// RENAME: SealedKind
 pub enum Sealed {
     /// A [`Ticket`](crate::Ticket).
     Ticket,
@@ -24,24 +25,24 @@ impl Identities {
     /// secret is missing.
     pub fn seal(&self, kind: Sealed, worker: &Identity, plain: &[u8]) -> Option<Vec<u8>> {
         let cipher =
-            XChaCha20Poly1305::new(&self.registry.contents().keys.first()?.for_seals().into());
+            XChaCha20Poly1305::new(&self.registry.snapshot().keys.first()?.encryption_key().into());
         let nonce: [u8; NONCE_BYTES] = rand::random();
-        let sealed =
-            cipher.encrypt(&nonce.into(), Payload { msg: plain, aad: &binding(kind, worker) });
+        let sealed = cipher
+            .encrypt(&nonce.into(), Payload { msg: plain, aad: &associated_data(kind, worker) });
         Some([&nonce[..], &sealed.ok()?].concat())
     }
 
     /// Undoes [`Self::seal`]. `None` if the bytes were changed, or sealed for another worker.
     pub fn unseal(&self, kind: Sealed, worker: &Identity, sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, msg) = sealed.split_first_chunk::<NONCE_BYTES>()?;
-        let aad = &binding(kind, worker);
-        self.registry.contents().keys.iter().find_map(|key| {
-            let cipher = XChaCha20Poly1305::new(&key.for_seals().into());
+        let aad = &associated_data(kind, worker);
+        self.registry.snapshot().keys.iter().find_map(|key| {
+            let cipher = XChaCha20Poly1305::new(&key.encryption_key().into());
             cipher.decrypt(nonce.into(), Payload { msg, aad }).ok()
         })
     }
 }
 
-fn binding(kind: Sealed, worker: &Identity) -> Vec<u8> {
+fn associated_data(kind: Sealed, worker: &Identity) -> Vec<u8> {
     [&[kind as u8], worker.name().as_bytes()].concat()
 }

@@ -216,7 +216,7 @@ async fn reads_the_sample_of_format_1() {
     let distrusted: Vec<_> =
         distrusted.iter().map(|it| (it.kind, &*it.name, it.before_ns)).collect();
     assert_eq!(distrusted, [(WriterKind::Scope, "pr/*", 7)]);
-    assert_eq!(rig.identities.registry.contents().keys.len(), 1);
+    assert_eq!(rig.identities.registry.snapshot().keys.len(), 1);
 }
 
 #[tokio::test]

@@ -1,21 +1,21 @@
-//! The tokens of the cluster: making, listing, revoking and recognising them, and the cookies and links that the
-//! cluster's secret signs.
+//! Creates, lists, revokes and verifies the API tokens (`bbb_...`) that the cluster issues itself, and signs session cookies and share links with the cluster's secret.
 
 use std::time::Duration;
 
 use bbb_rows::AuditEvent;
 use serde::Serialize;
 
-use super::{Identities, now};
+use super::Identities;
 use crate::{
     Error,
     caller::{Caller, Credential, Interface},
     entries::{
-        Entry, StoredToken, TOKEN_PREFIX, TokenHash, TokenKind, check_token_name, new_token,
+        AccessEntry, StoredToken, TOKEN_PREFIX, TokenHash, TokenKind, check_token_name, new_token,
+        now,
     },
-    identity::{Identity, completed_name},
+    identity::{Identity, qualified_name},
     policy_file::Subject,
-    token::Grant,
+    signed_token::TokenPurpose,
 };
 
 /// Every node holds all tokens in memory, and lists them after each change. Expired ones do not count.
@@ -28,7 +28,7 @@ pub struct ListedToken {
     pub id: String,
     /// The identity that it stands for.
     pub identity: String,
-    /// How it came to be.
+    /// How the token was created.
     pub kind: TokenKind,
     /// When it was made.
     pub created_ms: u64,
@@ -57,7 +57,7 @@ impl Identities {
                 Error::Invalid(format!("{text:?} is no duration such as 12h or 90d"))
             })
         });
-        let expires = lifetime.transpose()?.map(after);
+        let expires = lifetime.transpose()?.map(expiry_after);
         if !self.policy().identify(Subject::Token(name))?.has_own_rule() {
             let what = format!(
                 "no rule of the policy is for the token {name:?}; add one, or choose a name that a rule has"
@@ -86,9 +86,9 @@ impl Identities {
     /// # Errors
     /// If the store fails.
     pub async fn tokens(&self) -> Result<Vec<ListedToken>, Error> {
-        let contents = self.registry.catch_up().await?;
+        let snapshot = self.registry.catch_up().await?;
         let mut all: Vec<_> =
-            contents.tokens.iter().map(|(hash, token)| listed(*hash, token)).collect();
+            snapshot.tokens.iter().map(|(hash, token)| listed(*hash, token)).collect();
         all.sort_by_cached_key(|it| (it.identity.clone(), it.created_ms, it.id.clone()));
         Ok(all)
     }
@@ -99,7 +99,7 @@ impl Identities {
     /// If there is none, or the store fails.
     pub async fn revoke(&self, by: &Caller, which: &str) -> Result<Vec<ListedToken>, Error> {
         let which = which.trim();
-        let identity = completed_name(which);
+        let identity = qualified_name(which);
         let name = identity.trim_start_matches("token:");
         if self.policy().tokens.values().any(|defined| defined == name) {
             let what = format!(
@@ -160,7 +160,7 @@ impl Identities {
         hash: TokenHash,
         expires: u64,
     ) -> Result<String, Error> {
-        let signed = self.sign(Grant::TokenSession(hash), expires);
+        let signed = self.sign(TokenPurpose::TokenSession(hash), expires);
         let signed = signed.ok_or_else(|| {
             Error::Unavailable("the cluster's secret is gone; restart a node".into())
         })?;
@@ -178,16 +178,16 @@ impl Identities {
         // The lookup comes first, because it also learns the secret of a node that has just started.
         let (identity, _) = self.identify_token(hash).await.ok()?;
         let caller = Caller::new(Interface::Pages, Credential::TokenSession(hash));
-        self.accepts(signed, Grant::TokenSession(hash), now)
+        self.accepts(signed, TokenPurpose::TokenSession(hash), now)
             .then(|| Caller { identity: Some(identity.into()), ..caller })
     }
 
-    pub(crate) fn sign(&self, grant: Grant<'_>, expires: u64) -> Option<String> {
-        Some(self.registry.contents().keys.first()?.issue(grant, expires))
+    pub(crate) fn sign(&self, purpose: TokenPurpose<'_>, expires: u64) -> Option<String> {
+        Some(self.registry.snapshot().keys.first()?.issue(purpose, expires))
     }
 
-    pub(crate) fn accepts(&self, signed: &str, grant: Grant<'_>, now: u64) -> bool {
-        self.registry.contents().keys.iter().any(|key| key.accepts(signed, grant, now))
+    pub(crate) fn accepts(&self, signed: &str, purpose: TokenPurpose<'_>, now: u64) -> bool {
+        self.registry.snapshot().keys.iter().any(|key| key.accepts(signed, purpose, now))
     }
 
     /// The identity of a token, and when that expires. An unknown one may have just been made on another node.
@@ -196,11 +196,11 @@ impl Identities {
         if let Some(name) = policy.tokens.get(&hash) {
             return Ok((policy.identify(Subject::Token(name))?, u64::MAX));
         }
-        let mut contents = self.registry.contents();
-        if !contents.tokens.contains_key(&hash) {
-            contents = self.registry.catch_up().await?;
+        let mut snapshot = self.registry.snapshot();
+        if !snapshot.tokens.contains_key(&hash) {
+            snapshot = self.registry.catch_up().await?;
         }
-        let token = contents.tokens.get(&hash);
+        let token = snapshot.tokens.get(&hash);
         let token =
             token.ok_or_else(|| Error::invalid("the token is not known, or was revoked"))?;
         let expires = token.expires.unwrap_or(u64::MAX);
@@ -228,18 +228,18 @@ impl Identities {
     ) -> Result<(), Error> {
         let now = now();
         let valid =
-            self.registry.contents().tokens.values().filter(|it| !it.has_expired(now)).count();
+            self.registry.snapshot().tokens.values().filter(|it| !it.has_expired(now)).count();
         if valid >= MAX_TOKENS {
             return Err(Error::Invalid(format!(
                 "the cluster has {MAX_TOKENS} valid tokens; revoke some"
             )));
         }
-        self.registry.put(hash.object_name(), Entry::Token(token)).await
+        self.registry.put(hash.object_name(), AccessEntry::Token(token)).await
     }
 }
 
-/// The time at which something that begins now ends.
-pub(super) fn after(lifetime: Duration) -> u64 {
+/// The Unix time at which a token with this `lifetime` expires, if it is created now.
+pub(super) fn expiry_after(lifetime: Duration) -> u64 {
     now().saturating_add(lifetime.as_secs())
 }
 

@@ -1,4 +1,4 @@
-//! Matches the claims of a token against those of a rule.
+//! Matches the claims of an OIDC token against the patterns of a policy rule.
 //!
 //! An issuer can leave out a claim that the person has. A rule that needs such a claim is *undecided*: it grants
 //! nothing, and later rules grant no more than it would, because its author may have put it first to restrict somebody.
@@ -12,10 +12,10 @@ use crate::{
     rights::Rights,
 };
 
-/// Directories keep the case in which an address was typed, and treat all cases as one address.
-const CASELESS: [&str; 2] = ["email", "upn"];
+/// Identity providers keep the case in which an email address was typed, but compare addresses without case.
+const CASE_INSENSITIVE_CLAIMS: [&str; 2] = ["email", "upn"];
 /// The rights that store no result, and so do not depend on a scope.
-const WITHOUT_RESULTS: Rights = Rights::READER.with(Rights::ADMIN);
+const SCOPE_INDEPENDENT_RIGHTS: Rights = Rights::READER.with(Rights::ADMIN);
 
 /// Checks that each claim matches one of its patterns. The error describes the first that does not.
 pub(super) fn check(wanted: &[(String, Vec<Pattern>)], claims: &Claims) -> Result<(), String> {
@@ -33,12 +33,16 @@ pub(super) fn check(wanted: &[(String, Vec<Pattern>)], claims: &Claims) -> Resul
 }
 
 fn matches(name: &str, patterns: &[Pattern], values: &[String]) -> bool {
-    let test = if CASELESS.contains(&name) { Pattern::matches_any_case } else { Pattern::matches };
+    let test = if CASE_INSENSITIVE_CLAIMS.contains(&name) {
+        Pattern::matches_any_case
+    } else {
+        Pattern::matches
+    };
     values.iter().any(|value| patterns.iter().any(|pattern| test(pattern, value)))
 }
 
 impl PolicyFile {
-    /// Takes from the grants of `identity` what an earlier, undecided rule would not give.
+    /// Removes from the grants of `identity` the rights that an earlier, undecided rule would not give.
     pub(super) fn limit_by_undecided_rules(&self, subject: Subject<'_>, identity: &mut Identity) {
         for rule in self.rules.iter().filter(|rule| rule.is_undecided(subject)) {
             let scope = self.scope_of(rule, subject, &identity.name);
@@ -54,8 +58,9 @@ impl PolicyFile {
                     }
                     _ => false,
                 };
-                let most = if is_as_confined { Rights::ALL } else { WITHOUT_RESULTS };
-                let rights = grant.rights.within(rule.rights).within(most);
+                let upper_bound =
+                    if is_as_confined { Rights::ALL } else { SCOPE_INDEPENDENT_RIGHTS };
+                let rights = grant.rights.within(rule.rights).within(upper_bound);
                 is_limited |= std::mem::replace(&mut grant.rights, rights) != rights;
             }
             let reason = identity.skipped.iter_mut().find(|(line, _)| *line == rule.line);

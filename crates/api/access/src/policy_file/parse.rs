@@ -1,20 +1,19 @@
-//! Reads and checks the text of a policy file. Whatever could grant more than its author meant is refused.
+//! Parses and validates the TOML of a policy file. It refuses ambiguous rules that could grant more than their author meant.
 
+mod raw;
 mod work;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    fmt,
-    num::{NonZeroU16, NonZeroU32},
-    ops::Range,
+    num::NonZeroU32,
     sync::Arc,
     time::Duration,
 };
 
 use bbb_digest::InstanceName;
-use serde::Deserialize;
 use toml::{Spanned, Value};
 
+use self::raw::{RawFile, RawIssuer, RawRule, RawSignIn, SpannedError, error_at, texts};
 use super::{
     IssuerSettings, PolicyFile, Rule, Selector, SignInSettings,
     fingerprint::fingerprint,
@@ -41,74 +40,6 @@ pub struct PolicyError {
     pub what: String,
 }
 
-/// An error at these bytes of the text.
-struct Located(Range<usize>, String);
-
-fn at<T>(value: &Spanned<T>, what: impl fmt::Display) -> Located {
-    Located(value.span(), what.to_string())
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawFile {
-    scope_lifetime: Option<Spanned<String>>,
-    #[serde(default)]
-    revoked_certificates: Vec<Spanned<String>>,
-    #[serde(default)]
-    tokens: BTreeMap<String, Spanned<String>>,
-    #[serde(default)]
-    issuer: BTreeMap<String, Spanned<RawIssuer>>,
-    sign_in: Option<RawSignIn>,
-    #[serde(default)]
-    rule: Vec<Spanned<RawRule>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawIssuer {
-    preset: Option<Preset>,
-    url: Option<Spanned<String>>,
-    audience: Spanned<String>,
-    name: Option<Spanned<String>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawSignIn {
-    issuer: Spanned<String>,
-    client_secret: Option<String>,
-    scopes: Option<Spanned<Value>>,
-    #[serde(default)]
-    parameters: BTreeMap<String, Spanned<String>>,
-    lifetime: Option<Spanned<String>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawRule {
-    anyone: Option<Spanned<bool>>,
-    token: Option<Spanned<Value>>,
-    certificate: Option<Spanned<Value>>,
-    issuer: Option<Spanned<String>>,
-    #[serde(default)]
-    claims: BTreeMap<String, Spanned<Value>>,
-    repository_id: Option<Spanned<Value>>,
-    trusted_branches: Option<Spanned<Value>>,
-    trust_child_pipelines: Option<Spanned<bool>>,
-    instances: Option<Spanned<Value>>,
-    rights: Spanned<Value>,
-    scope: Option<Spanned<String>>,
-    share: Option<Spanned<bool>>,
-    secrets: Option<Spanned<bool>>,
-    weight: Option<NonZeroU16>,
-    max_slots: Option<NonZeroU32>,
-    highest_priority: Option<i32>,
-    workers: Option<Spanned<String>>,
-    pool: Option<Spanned<String>>,
-    scopes: Option<Spanned<Value>>,
-    pools: Option<Spanned<Value>>,
-}
-
 impl PolicyFile {
     /// Parses a file as any editor saves it.
     ///
@@ -118,32 +49,33 @@ impl PolicyFile {
         let text = bbb_textfile::decode(bytes);
         let line_of =
             |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-        let raw = toml::from_str::<RawFile>(&text)
-            .map_err(|error| Located(error.span().unwrap_or(0..0), error.message().to_owned()));
-        let file = raw.and_then(|raw| raw.checked(fingerprint(&text), line_of));
-        file.map_err(|Located(span, what)| PolicyError { line: line_of(span.start), what })
+        let raw = toml::from_str::<RawFile>(&text).map_err(|error| {
+            SpannedError(error.span().unwrap_or(0..0), error.message().to_owned())
+        });
+        let file = raw.and_then(|raw| raw.validate(fingerprint(&text), line_of));
+        file.map_err(|SpannedError(span, what)| PolicyError { line: line_of(span.start), what })
     }
 }
 
 impl RawFile {
-    fn checked(
+    fn validate(
         self,
         fingerprint: u64,
         line_of: impl Fn(usize) -> usize,
-    ) -> Result<PolicyFile, Located> {
+    ) -> Result<PolicyFile, SpannedError> {
         let mut issuers = BTreeMap::<String, IssuerSettings>::new();
         for (name, raw) in &self.issuer {
             let new = issuer(name, raw, line_of(raw.span().start))?;
             if issuers.values().any(|it| it.url == new.url && it.audience == new.audience) {
-                return Err(at(raw, "another issuer has the same url and audience"));
+                return Err(error_at(raw, "another issuer has the same url and audience"));
             }
             issuers.insert(name.clone(), new);
         }
         let mut tokens = HashMap::new();
         for (name, hash) in &self.tokens {
-            check_token_name(name).map_err(|what| at(hash, what))?;
+            check_token_name(name).map_err(|what| error_at(hash, what))?;
             if tokens.insert(TokenHash(sha256(hash)?), name.clone()).is_some() {
-                return Err(at(hash, "another token has the same hash"));
+                return Err(error_at(hash, "another token has the same hash"));
             }
         }
         let rules = self.rule.iter().map(|raw| rule(raw, line_of(raw.span().start), &issuers));
@@ -166,21 +98,27 @@ impl RawFile {
     }
 }
 
-fn issuer(key: &str, table: &Spanned<RawIssuer>, line: usize) -> Result<IssuerSettings, Located> {
+fn issuer(
+    key: &str,
+    table: &Spanned<RawIssuer>,
+    line: usize,
+) -> Result<IssuerSettings, SpannedError> {
     let RawIssuer { preset, url, audience, name } = table.get_ref();
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     if key.is_empty() || !key.bytes().all(is_plain) || BUILT_IN_KINDS.contains(&key) {
         let what = "an issuer's name has letters, digits, - and _, and is not token, certificate or header";
-        return Err(at(table, what));
+        return Err(error_at(table, what));
     }
     let url = match (url, preset) {
         (Some(url), _) if bbb_oidc::secure_url(url.get_ref()).is_some() => url.get_ref().trim(),
-        (Some(url), _) => return Err(at(url, "url must begin with https://, as in the claim iss")),
+        (Some(url), _) => {
+            return Err(error_at(url, "url must begin with https://, as in the claim iss"));
+        }
         (None, Some(preset)) => preset.url(),
-        (None, None) => return Err(at(table, "an issuer needs a url or a preset")),
+        (None, None) => return Err(error_at(table, "an issuer needs a url or a preset")),
     };
     if audience.get_ref().trim().is_empty() {
-        return Err(at(audience, "audience is empty"));
+        return Err(error_at(audience, "audience is empty"));
     }
     let template =
         name.as_ref().map_or(preset.map_or("{sub}", Preset::name), |name| name.get_ref());
@@ -188,7 +126,7 @@ fn issuer(key: &str, table: &Spanned<RawIssuer>, line: usize) -> Result<IssuerSe
     Ok(IssuerSettings {
         url: url.to_owned(),
         audience: audience.get_ref().trim().to_owned(),
-        name: Template::parse(template).map_err(|what| Located(span, what))?,
+        name: Template::parse(template).map_err(|what| SpannedError(span, what))?,
         preset: *preset,
         line,
     })
@@ -197,18 +135,21 @@ fn issuer(key: &str, table: &Spanned<RawIssuer>, line: usize) -> Result<IssuerSe
 fn sign_in(
     raw: RawSignIn,
     issuers: &BTreeMap<String, IssuerSettings>,
-) -> Result<SignInSettings, Located> {
+) -> Result<SignInSettings, SpannedError> {
     if named_issuer(&raw.issuer, issuers)?.preset.is_some() {
-        return Err(at(&raw.issuer, "an issuer with a preset is for CI jobs, not for people"));
+        return Err(error_at(
+            &raw.issuer,
+            "an issuer with a preset is for CI jobs, not for people",
+        ));
     }
     let scopes = match &raw.scopes {
         Some(scopes) => Some(texts(scopes)?.join(" "))
             .filter(|all| all.split(' ').any(|scope| scope == "openid"))
-            .ok_or_else(|| at(scopes, "scopes must include openid"))?,
+            .ok_or_else(|| error_at(scopes, "scopes must include openid"))?,
         None => DEFAULT_SIGN_IN_SCOPES.to_owned(),
     };
     if let Some(value) = bbb_oidc::OWN_PARAMETERS.iter().find_map(|it| raw.parameters.get(*it)) {
-        return Err(at(value, "the node sets this parameter itself"));
+        return Err(error_at(value, "the node sets this parameter itself"));
     }
     Ok(SignInSettings {
         parameters: raw.parameters.into_iter().map(|(name, it)| (name, it.into_inner())).collect(),
@@ -223,23 +164,24 @@ fn rule(
     table: &Spanned<RawRule>,
     line: usize,
     issuers: &BTreeMap<String, IssuerSettings>,
-) -> Result<Rule, Located> {
+) -> Result<Rule, SpannedError> {
     let raw = table.get_ref();
     let selector = selector(table, issuers)?;
     let rights = rights(&raw.rights)?;
     if matches!(selector, Selector::Anyone) && rights.allow(Rights::ADMIN) {
-        return Err(at(&raw.rights, "a rule for anyone cannot grant admin"));
+        return Err(error_at(&raw.rights, "a rule for anyone cannot grant admin"));
     }
     let has_preset = matches!(selector, Selector::Issuer { repository: Some(_), .. });
     let scope = raw.scope.as_ref().map(|text| {
-        let template = Template::parse(text.get_ref().trim()).map_err(|what| at(text, what))?;
+        let template =
+            Template::parse(text.get_ref().trim()).map_err(|what| error_at(text, what))?;
         if has_preset {
-            Err(at(
+            Err(error_at(
                 text,
                 "the preset chooses the scope; leave this out, or use an issuer without a preset",
             ))
         } else if template.claims().next().is_some() && raw.issuer.is_none() {
-            Err(at(text, "without an issuer, the only placeholder is {identity}"))
+            Err(error_at(text, "without an issuer, the only placeholder is {identity}"))
         } else {
             Ok(template)
         }
@@ -247,7 +189,7 @@ fn rule(
     let shares = raw.share.as_ref().filter(|share| *share.get_ref());
     let has_scope = scope.is_some() || has_preset;
     if let Some(share) = shares.filter(|_| !has_scope && !rights.allow(Rights::WORK)) {
-        return Err(at(share, "share needs a scope; without one, all results are shared"));
+        return Err(error_at(share, "share needs a scope; without one, all results are shared"));
     }
     let instances = raw.instances.as_ref().map(instances).transpose()?;
     let instances = instances.unwrap_or_else(|| vec!["*".to_owned()]).into();
@@ -273,27 +215,27 @@ fn rule(
 fn selector(
     table: &Spanned<RawRule>,
     issuers: &BTreeMap<String, IssuerSettings>,
-) -> Result<Selector, Located> {
+) -> Result<Selector, SpannedError> {
     let raw = table.get_ref();
     let preset = raw.issuer.as_ref().map(|name| named_issuer(name, issuers)).transpose()?;
     let preset = preset.and_then(|issuer| issuer.preset);
     let of_preset = raw.repository_id.as_ref().or(raw.trusted_branches.as_ref());
     if let Some(key) = of_preset.filter(|_| preset.is_none()) {
-        return Err(at(key, "this key needs an issuer with a preset"));
+        return Err(error_at(key, "this key needs an issuer with a preset"));
     }
     if let Some(key) = raw.trust_child_pipelines.as_ref().filter(|_| preset != Some(Preset::Gitlab))
     {
-        return Err(at(key, "this key needs an issuer with the preset gitlab"));
+        return Err(error_at(key, "this key needs an issuer with the preset gitlab"));
     }
     if let Some(claim) = raw.claims.values().next().filter(|_| raw.issuer.is_none()) {
-        return Err(at(claim, "claims need an issuer"));
+        return Err(error_at(claim, "claims need an issuer"));
     }
     match (&raw.anyone, &raw.token, &raw.certificate, &raw.issuer) {
         (Some(anyone), None, None, None) if *anyone.get_ref() => Ok(Selector::Anyone),
         (None, Some(token), None, None) => Ok(Selector::Token(patterns(token)?)),
         (None, None, Some(name), None) => Ok(Selector::Certificate(patterns(name)?)),
         (None, None, None, Some(name)) => issuer_selector(raw, name, preset),
-        _ => Err(at(
+        _ => Err(error_at(
             table,
             "a rule needs exactly one of token, certificate, issuer and anyone = true",
         )),
@@ -304,7 +246,7 @@ fn issuer_selector(
     raw: &RawRule,
     name: &Spanned<String>,
     preset: Option<Preset>,
-) -> Result<Selector, Located> {
+) -> Result<Selector, SpannedError> {
     let claims = raw.claims.iter().flat_map(|(claim, wanted)| nested_claims(claim.clone(), wanted));
     let claims = claims.map(|(claim, wanted)| Ok((claim, patterns(&wanted)?)));
     let mut claims = claims.collect::<Result<Vec<_>, _>>()?;
@@ -312,9 +254,9 @@ fn issuer_selector(
     if let Some(preset) = preset {
         let needed =
             "a rule for this issuer needs repository_id, because anybody can get its tokens";
-        let ids = raw.repository_id.as_ref().ok_or_else(|| at(name, needed))?;
+        let ids = raw.repository_id.as_ref().ok_or_else(|| error_at(name, needed))?;
         if !texts(ids)?.iter().all(|id| id.parse::<u64>().is_ok()) {
-            return Err(at(ids, "repository_id is a number, not a name"));
+            return Err(error_at(ids, "repository_id is a number, not a name"));
         }
         claims.insert(0, (preset.id_claim().to_owned(), patterns(ids)?));
         let branches = raw.trusted_branches.as_ref().map(patterns).transpose()?;
@@ -330,7 +272,7 @@ fn issuer_selector(
     if claims.is_empty() {
         let what =
             r#"a rule for an issuer needs claims; claims = { sub = "*" } means all of its users"#;
-        return Err(at(name, what));
+        return Err(error_at(name, what));
     }
     Ok(Selector::Issuer { name: name.get_ref().clone(), claims, repository })
 }
@@ -347,18 +289,18 @@ fn nested_claims(name: String, wanted: &Spanned<Value>) -> Vec<(String, Spanned<
 fn named_issuer<'a>(
     name: &Spanned<String>,
     issuers: &'a BTreeMap<String, IssuerSettings>,
-) -> Result<&'a IssuerSettings, Located> {
-    let unknown = || at(name, format!("there is no table [issuer.{}]", name.get_ref()));
+) -> Result<&'a IssuerSettings, SpannedError> {
+    let unknown = || error_at(name, format!("there is no table [issuer.{}]", name.get_ref()));
     issuers.get(name.get_ref()).ok_or_else(unknown)
 }
 
 /// Executing and uploading are useless without reading, so each includes it.
-fn rights(value: &Spanned<Value>) -> Result<Rights, Located> {
+fn rights(value: &Spanned<Value>) -> Result<Rights, SpannedError> {
     let mut rights = Rights::NONE;
     for text in texts(value)? {
         let named = Rights::NAMED.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(&text));
         let unknown = || {
-            at(
+            error_at(
                 value,
                 format!("{text:?} is not among the rights {}", Rights::ALL.with(Rights::WORK)),
             )
@@ -368,46 +310,35 @@ fn rights(value: &Spanned<Value>) -> Result<Rights, Located> {
     Ok(if rights.allow(Rights::STORE_BLOBS) { rights.with(Rights::READ) } else { rights })
 }
 
-fn instances(value: &Spanned<Value>) -> Result<Vec<String>, Located> {
+fn instances(value: &Spanned<Value>) -> Result<Vec<String>, SpannedError> {
     let patterns = texts(value)?;
     for pattern in &patterns {
         let example =
             pattern.strip_suffix('*').map_or(pattern.clone(), |start| format!("{start}x"));
         if example.contains('*') {
-            return Err(at(value, format!("{pattern:?} may have a * only at its end")));
+            return Err(error_at(value, format!("{pattern:?} may have a * only at its end")));
         }
-        example.parse::<InstanceName>().map_err(|error| at(value, error))?;
+        example.parse::<InstanceName>().map_err(|error| error_at(value, error))?;
     }
-    if patterns.is_empty() { Err(at(value, "instances is empty")) } else { Ok(patterns) }
+    if patterns.is_empty() { Err(error_at(value, "instances is empty")) } else { Ok(patterns) }
 }
 
-fn patterns(value: &Spanned<Value>) -> Result<Vec<Pattern>, Located> {
-    texts(value)?.iter().map(|text| Pattern::parse(text).map_err(|what| at(value, what))).collect()
+fn patterns(value: &Spanned<Value>) -> Result<Vec<Pattern>, SpannedError> {
+    texts(value)?
+        .iter()
+        .map(|text| Pattern::parse(text).map_err(|what| error_at(value, what)))
+        .collect()
 }
 
-/// One value or a list of them, as text.
-fn texts(value: &Spanned<Value>) -> Result<Vec<String>, Located> {
-    let text = |item: &Value| match item {
-        Value::String(text) => Ok(text.trim().to_owned()),
-        Value::Integer(number) => Ok(number.to_string()),
-        Value::Boolean(flag) => Ok(flag.to_string()),
-        _ => Err(at(value, "expected a text or a list of texts")),
-    };
-    match value.get_ref() {
-        Value::Array(items) => items.iter().map(text).collect(),
-        item => Ok(vec![text(item)?]),
-    }
-}
-
-/// As `sha256sum` and `openssl x509 -fingerprint -sha256` print it.
-fn sha256(text: &Spanned<String>) -> Result<[u8; 32], Located> {
+/// Parses a hash as `sha256sum` or `openssl x509 -fingerprint -sha256` prints it.
+fn sha256(text: &Spanned<String>) -> Result<[u8; 32], SpannedError> {
     let digits = text.get_ref().rsplit('=').next().unwrap_or_default().trim().replace(':', "");
     const_hex::decode_to_array(digits)
-        .map_err(|_| at(text, "expected a SHA-256 hash of 64 hexadecimal digits"))
+        .map_err(|_| error_at(text, "expected a SHA-256 hash of 64 hexadecimal digits"))
 }
 
-fn lifetime(text: Option<&Spanned<String>>, default: Duration) -> Result<Duration, Located> {
+fn lifetime(text: Option<&Spanned<String>>, default: Duration) -> Result<Duration, SpannedError> {
     let Some(text) = text else { return Ok(default) };
     let parsed = bbb_reapi::decimal::duration(text.get_ref().trim()).filter(|it| !it.is_zero());
-    parsed.ok_or_else(|| at(text, "expected a duration such as 12h or 14d"))
+    parsed.ok_or_else(|| error_at(text, "expected a duration such as 12h or 14d"))
 }

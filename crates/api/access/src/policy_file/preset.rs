@@ -1,4 +1,4 @@
-//! What the claims of GitHub Actions and GitLab CI mean: which job builds a trusted branch, and the scope of any other.
+//! The presets for OIDC tokens from GitHub Actions and GitLab CI. They decide whether a job builds a trusted branch and may write to the shared cache, and otherwise choose the scope that confines its results.
 //!
 //! A claim that names the branch is not enough. GitHub's events `pull_request_target`, `issue_comment` and
 //! `workflow_run` name the default branch while they may build anybody's code, and a name of a repository can be taken
@@ -34,6 +34,7 @@ impl Preset {
         }
     }
 
+    /// The default template for the name of a job's identity.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Github => "{repository}@{actor}",
@@ -71,7 +72,7 @@ impl Repository {
     /// `None` for a job that builds a trusted branch. The error names a claim that the token lacks.
     pub(super) fn untrusted_job(&self, claims: &Claims) -> Result<Option<UntrustedJob>, String> {
         let claim = |name| single_claim(claims, name);
-        let (event, reference, run) = match self.preset {
+        let (event, reference, run_id_claim) = match self.preset {
             Preset::Github => (claim("event_name")?, claim("ref")?, "run_id"),
             Preset::Gitlab => {
                 let folder = if claim("ref_type")? == "branch" { "heads" } else { "tags" };
@@ -94,10 +95,10 @@ impl Repository {
             Some(branch) => Some(format!("the branch {branch} is not protected")),
         };
         // Jobs of other events may build different people's code under one ref, so each run has its own scope.
-        let names_its_code = is_trusted_event || REVIEW_EVENTS.contains(&&*event);
-        let last = if names_its_code { reference } else { claim(run)? };
+        let ref_identifies_code = is_trusted_event || REVIEW_EVENTS.contains(&&*event);
+        let last = if ref_identifies_code { reference } else { claim(run_id_claim)? };
         let scope = format!("{}/{event}/{last}", claim(self.preset.id_claim())?);
-        Ok(Some(UntrustedJob { scope, may_share: names_its_code || is_child, reason }))
+        Ok(Some(UntrustedJob { scope, may_share: ref_identifies_code || is_child, reason }))
     }
 
     /// Whether a branch that matches `trusted_branches` counts. Not every plan of GitHub can protect branches, so there

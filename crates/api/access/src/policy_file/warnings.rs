@@ -1,14 +1,16 @@
-//! Finds what a valid policy file probably says by mistake: rules that are shadowed, can never match or are too wide.
+//! Lints a valid policy file for rules that are shadowed, can never match or grant too much. The node logs the warnings, and `doctor` prints them.
 //!
 //! These are warnings and not errors, because some are meant, and because files of earlier releases must keep loading.
 
 mod exposure;
+mod mistake;
 mod shadowing;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 
+use self::mistake::Mistake;
 use super::{PolicyFile, Rule, Selector, Subject, pattern::Pattern, preset::Preset};
 use crate::{entries::check_token_name, rights::Rights};
 
@@ -25,9 +27,6 @@ pub struct PolicyWarning {
     /// What to change.
     pub fix: &'static str,
 }
-
-/// A warning without its line.
-type Mistake = (String, &'static str);
 
 impl PolicyFile {
     /// The probable mistakes, by line.

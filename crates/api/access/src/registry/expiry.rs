@@ -1,4 +1,4 @@
-//! Deletes expired tokens and sign-ins, and the records of their revocations.
+//! Garbage collection of expired tokens and sessions, and of their revocation records.
 //!
 //! A token that a backup brings back after that is refused, because it has expired. The revocation of a token without
 //! an expiry stays for ever.
@@ -7,23 +7,27 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::time::sleep;
 
-use super::{EntryList, Registry, STAMP, unavailable};
+use super::{
+    AccessStore,
+    rules::{CHANGE_STAMP, EntryList},
+    unavailable,
+};
 use crate::{
     Error,
-    entries::{Entry, TokenKind, now},
+    entries::{AccessEntry, TokenKind, now},
 };
 
 /// The first sweep waits as long, so that a rolling upgrade ends first: 0.2.0 reports these deletions as losses.
 const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
 
-/// How long entries outlast their expiry, so that their holders are told why they fail. Clocks differ by less.
+/// How long entries outlast their expiry, so that clients are told that their token has expired. Clocks differ by less.
 const KEEP_NAMED: Duration = Duration::from_hours(7 * 24);
 const KEEP_SIGN_IN: Duration = Duration::from_hours(1);
 
 /// Other changes, such as a revocation, wait for at most this many deletes.
 const MAX_DELETES_AT_ONCE: usize = 256;
 
-impl Registry {
+impl AccessStore {
     /// Never returns.
     pub(crate) async fn run_sweeps(&self) {
         loop {
@@ -33,16 +37,16 @@ impl Registry {
     }
 
     async fn sweep(&self, now: u64) -> Result<(), Error> {
-        if due(&*self.objects.lock().await, now).is_empty() {
+        if due_for_deletion(&*self.objects.lock().await, now).is_empty() {
             return Ok(());
         }
         // With the earlier of both clocks, one clock that runs ahead deletes nothing early.
         self.write_stamp().await?;
-        let stamped = self.store.written(STAMP).await.map_err(unavailable)?;
+        let stamped = self.store.written(CHANGE_STAMP).await.map_err(unavailable)?;
         let now = now.min(stamped.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
         loop {
             let mut objects = self.objects.lock().await;
-            let names = due(&objects, now);
+            let names = due_for_deletion(&objects, now);
             if names.is_empty() {
                 return Ok(());
             }
@@ -53,13 +57,13 @@ impl Registry {
 }
 
 /// The next objects to delete.
-fn due(objects: &EntryList, now: u64) -> Vec<String> {
-    let due = objects.entries().iter().filter(|(_, entry)| {
-        let Entry::Token(token) = entry else { return false };
+fn due_for_deletion(objects: &EntryList, now: u64) -> Vec<String> {
+    let due_for_deletion = objects.entries().iter().filter(|(_, entry)| {
+        let AccessEntry::Token(token) = entry else { return false };
         let keep = if token.kind == TokenKind::Named { KEEP_NAMED } else { KEEP_SIGN_IN };
         token.has_expired(now.saturating_sub(keep.as_secs()))
     });
-    due.map(|(name, _)| name.clone()).take(MAX_DELETES_AT_ONCE).collect()
+    due_for_deletion.map(|(name, _)| name.clone()).take(MAX_DELETES_AT_ONCE).collect()
 }
 
 #[cfg(test)]
@@ -75,35 +79,35 @@ mod tests {
     const DAY: u64 = 24 * 3600;
 
     /// Adds two tokens, and revokes one of them.
-    async fn add_pair(registry: &Registry, kind: TokenKind, expires: Option<u64>) {
+    async fn add_pair(registry: &AccessStore, kind: TokenKind, expires: Option<u64>) {
         let created_by = String::new();
         let token =
             StoredToken { kind, name: "ci".into(), created: 1, created_by, expires, person: None };
         let pair = [(); 2].map(|()| TokenHash::of(&new_token()));
         for hash in pair {
-            registry.put(hash.object_name(), Entry::Token(token.clone())).await.unwrap();
+            registry.put(hash.object_name(), AccessEntry::Token(token.clone())).await.unwrap();
         }
         registry.delete_token(pair[0]).await.unwrap();
     }
 
-    fn counts(registry: &Registry) -> [usize; 2] {
-        [registry.contents().tokens.len(), registry.contents().revoked.len()]
+    fn counts(registry: &AccessStore) -> [usize; 2] {
+        [registry.snapshot().tokens.len(), registry.snapshot().revoked.len()]
     }
 
     #[tokio::test]
     async fn expired_entries_leave_the_store_and_all_disks_and_are_no_losses() {
         let [store, disk, other_disk] = [(); 3].map(|()| Arc::new(InMemory::new()));
-        let registry = Registry::open(store.clone(), Some(disk.clone())).await.unwrap();
+        let registry = AccessStore::open(store.clone(), Some(disk.clone())).await.unwrap();
         for _ in 0..MAX_DELETES_AT_ONCE / 2 {
             add_pair(&registry, TokenKind::Named, Some(now() - 365 * DAY)).await;
         }
         add_pair(&registry, TokenKind::Login, Some(now() - DAY)).await;
         add_pair(&registry, TokenKind::Named, Some(now() - DAY)).await;
         add_pair(&registry, TokenKind::Named, None).await;
-        Registry::open(store.clone(), Some(other_disk.clone())).await.unwrap();
+        AccessStore::open(store.clone(), Some(other_disk.clone())).await.unwrap();
 
         registry.sweep(now()).await.unwrap();
-        let other = Registry::open(store, Some(other_disk.clone())).await.unwrap();
+        let other = AccessStore::open(store, Some(other_disk.clone())).await.unwrap();
         assert_eq!((counts(&other), other.take_losses()), ([2, 2], vec![]));
         for disk in [disk, other_disk] {
             assert_eq!(ObjectFolder(disk).names().await.unwrap().len(), 4);
@@ -112,7 +116,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_whose_clock_is_a_year_ahead_deletes_nothing() {
-        let registry = Registry::open(Arc::new(InMemory::new()), None).await.unwrap();
+        let registry = AccessStore::open(Arc::new(InMemory::new()), None).await.unwrap();
         add_pair(&registry, TokenKind::Named, Some(now() + DAY)).await;
         registry.sweep(now() + 365 * DAY).await.unwrap();
         assert_eq!(counts(&registry), [1, 1]);

@@ -3,19 +3,23 @@
 //! A backup that is copied over the store brings a token's object back, and one that replaces the store also removes
 //! the record of its revocation. So every node with a bucket keeps a copy of those records on its disk.
 
-use super::{EntryList, Registry, unavailable};
+use super::{
+    AccessStore,
+    rules::{EntryList, is_revoked},
+    unavailable,
+};
 use crate::{
     Error,
-    entries::{Entry, StoredToken, TokenHash},
+    entries::{AccessEntry, StoredToken, TokenHash},
 };
 
-impl Registry {
+impl AccessStore {
     /// Revokes a token or a sign-in.
     pub(crate) async fn delete_token(&self, hash: TokenHash) -> Result<(), Error> {
         let name = hash.object_name();
         let mut objects = self.objects.lock().await;
-        if let Some(Entry::Token(token)) = objects.entries().get(&name) {
-            let record = Entry::Token(StoredToken { person: None, ..token.clone() });
+        if let Some(AccessEntry::Token(token)) = objects.entries().get(&name) {
+            let record = AccessEntry::Token(StoredToken { person: None, ..token.clone() });
             objects.put(hash.revocation_name(), record).await.map_err(unavailable)?;
             objects.update_copies().await;
         }
@@ -31,15 +35,6 @@ impl Registry {
     }
 }
 
-/// The name of the record is enough, so a damaged one counts too. So does one that a restore has just removed, and that
-/// does not stay only because this node's clock, which may be wrong, says that the token has expired.
-pub(super) fn is_revoked(objects: &EntryList, hash: TokenHash) -> bool {
-    let name = hash.revocation_name();
-    objects.entries().contains_key(&name)
-        || objects.unreadable().contains(&name)
-        || objects.gone().contains_key(&name)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -49,9 +44,16 @@ mod tests {
     use super::*;
     use crate::TokenKind;
 
-    fn token(kind: TokenKind, expires: Option<u64>) -> Entry {
+    fn token(kind: TokenKind, expires: Option<u64>) -> AccessEntry {
         let (name, created_by) = ("leaked".to_owned(), String::new());
-        Entry::Token(StoredToken { kind, name, created: 1, created_by, expires, person: None })
+        AccessEntry::Token(StoredToken {
+            kind,
+            name,
+            created: 1,
+            created_by,
+            expires,
+            person: None,
+        })
     }
 
     #[tokio::test]
@@ -59,20 +61,20 @@ mod tests {
         for kind in [TokenKind::Named, TokenKind::Session, TokenKind::Login] {
             let (hash, entry) = (TokenHash::of("leaked"), token(kind, Some(u64::MAX)));
             let store = Arc::new(InMemory::new());
-            let first = Registry::open(store.clone(), None).await.unwrap();
+            let first = AccessStore::open(store.clone(), None).await.unwrap();
             first.put(hash.object_name(), entry.clone()).await.unwrap();
-            let second = Registry::open(store.clone(), None).await.unwrap();
+            let second = AccessStore::open(store.clone(), None).await.unwrap();
             first.delete_token(hash).await.unwrap();
             second.list().await.unwrap();
-            assert_eq!((second.contents().tokens.len(), second.take_losses()), (0, vec![]));
+            assert_eq!((second.snapshot().tokens.len(), second.take_losses()), (0, vec![]));
 
             first
                 .store
                 .put(&hash.object_name(), serde_json::to_vec(&entry).unwrap())
                 .await
                 .unwrap();
-            let restarted = Registry::open(store.clone(), None).await.unwrap();
-            assert_eq!(restarted.contents().tokens.len(), 0, "{kind}");
+            let restarted = AccessStore::open(store.clone(), None).await.unwrap();
+            assert_eq!(restarted.snapshot().tokens.len(), 0, "{kind}");
             assert!(store.head(&hash.object_name().into()).await.is_err(), "{kind}");
         }
     }
@@ -81,22 +83,22 @@ mod tests {
     async fn the_disk_of_any_node_revokes_a_token_again_in_a_replaced_store() {
         let (hash, entry) = (TokenHash::of("leaked"), token(TokenKind::Named, None));
         let [store, own_disk, other_disk] = [(); 3].map(|()| Arc::new(InMemory::new()));
-        let revoker = Registry::open(store.clone(), Some(own_disk.clone())).await.unwrap();
+        let revoker = AccessStore::open(store.clone(), Some(own_disk.clone())).await.unwrap();
         revoker.put(hash.object_name(), entry).await.unwrap();
         let backup = store.fork();
-        let other = Registry::open(store, Some(other_disk.clone())).await.unwrap();
+        let other = AccessStore::open(store, Some(other_disk.clone())).await.unwrap();
         revoker.delete_token(hash).await.unwrap();
         other.list().await.unwrap();
 
         for disk in [own_disk, other_disk] {
             let restored = Arc::new(backup.fork());
-            let new_node = Registry::open(restored.clone(), None).await.unwrap();
-            assert_eq!(new_node.contents().tokens.len(), 1);
-            let survivor = Registry::open(restored, Some(disk)).await.unwrap();
+            let new_node = AccessStore::open(restored.clone(), None).await.unwrap();
+            assert_eq!(new_node.snapshot().tokens.len(), 1);
+            let survivor = AccessStore::open(restored, Some(disk)).await.unwrap();
             let loss = "the revocation of token:leaked was deleted, and stays in force";
             assert_eq!(survivor.take_losses(), [loss]);
             new_node.list().await.unwrap();
-            assert_eq!([survivor, new_node].map(|it| it.contents().tokens.len()), [0, 0]);
+            assert_eq!([survivor, new_node].map(|it| it.snapshot().tokens.len()), [0, 0]);
         }
     }
 
@@ -104,21 +106,21 @@ mod tests {
     async fn a_revived_token_is_deleted_even_if_it_seems_to_have_expired() {
         let hash = TokenHash::of("leaked");
         let [store, disk] = [(); 2].map(|()| Arc::new(InMemory::new()));
-        let revoker = Registry::open(store.clone(), Some(disk.clone())).await.unwrap();
+        let revoker = AccessStore::open(store.clone(), Some(disk.clone())).await.unwrap();
         revoker.put(hash.object_name(), token(TokenKind::Named, Some(2))).await.unwrap();
         let backup = Arc::new(store.fork());
         revoker.delete_token(hash).await.unwrap();
-        Registry::open(backup.clone(), Some(disk)).await.unwrap();
+        AccessStore::open(backup.clone(), Some(disk)).await.unwrap();
         assert!(backup.head(&hash.object_name().into()).await.is_err());
     }
 
     #[tokio::test]
     async fn a_damaged_record_still_revokes() {
         let hash = TokenHash::of("leaked");
-        let registry = Registry::open(Arc::new(InMemory::new()), None).await.unwrap();
+        let registry = AccessStore::open(Arc::new(InMemory::new()), None).await.unwrap();
         registry.put(hash.object_name(), token(TokenKind::Named, None)).await.unwrap();
         registry.store.put(&hash.revocation_name(), b"{".into()).await.unwrap();
         registry.list().await.unwrap();
-        assert_eq!(registry.contents().tokens.len(), 0);
+        assert_eq!(registry.snapshot().tokens.len(), 0);
     }
 }

@@ -1,14 +1,18 @@
-//! Which entries outlast the deletion of their objects, and which have copies on a node's disk.
+//! Configures the `SyncedList` of tokens and distrusted writers: how entries are parsed, which are restored if their object is deleted, and which are backed up on each node's disk.
 
 use std::collections::BTreeMap;
 
-use bbb_synced_list::{Entries, ListRules};
+use bbb_synced_list::{Entries, ListRules, SyncedList};
 
-use super::STAMP;
-use crate::entries::{Entry, TokenHash, TokenKind, now};
+use crate::entries::{AccessEntry, TokenHash, TokenKind, now};
+
+pub(super) type EntryList = SyncedList<EntryRules>;
+
+/// The name of the object that gets new random digits after each change of the others.
+pub(super) const CHANGE_STAMP: &str = "changed";
 
 /// Begins the name of a token's copy. Without a bucket the folder is the store, and the copy must not count as a token.
-const KNOWN: &str = "known-";
+const TOKEN_COPY_PREFIX: &str = "known-";
 
 pub(super) struct EntryRules {
     /// A node without a policy file reads only the distrusted writers.
@@ -16,9 +20,9 @@ pub(super) struct EntryRules {
 }
 
 impl ListRules for EntryRules {
-    type Entry = Entry;
+    type Entry = AccessEntry;
 
-    fn parse(name: &str, bytes: &[u8]) -> Option<Entry> {
+    fn parse(name: &str, bytes: &[u8]) -> Option<AccessEntry> {
         let entry = serde_json::from_slice(bytes).ok();
         if entry.is_none() {
             tracing::warn!(name, "An object among the stored tokens is unreadable; ignoring it");
@@ -27,33 +31,33 @@ impl ListRules for EntryRules {
     }
 
     fn includes(&self, name: &str) -> bool {
-        is_distrust(name) || self.has_tokens && name != STAMP
+        is_distrust(name) || self.has_tokens && name != CHANGE_STAMP
     }
 
-    /// A missing object brings no distrusted results and no tokens back: an unmounted share looks the same.
-    fn must_stay(name: &str, entry: &Entry) -> bool {
+    /// Distrusted writers and revocations stay in force without their objects, because an unmounted share looks like a deletion.
+    fn must_stay(name: &str, entry: &AccessEntry) -> bool {
         match entry {
-            Entry::Token(token) => is_revocation(name) && !token.has_expired(now()),
+            AccessEntry::Token(token) => is_revocation(name) && !token.has_expired(now()),
             _ => is_distrust(name),
         }
     }
 
-    fn copies(entries: &Entries<Self>) -> BTreeMap<String, &Entry> {
+    fn copies(entries: &Entries<Self>) -> BTreeMap<String, &AccessEntry> {
         let writers = entries.iter().filter_map(|(name, entry)| match entry {
-            Entry::Distrust(writer) => Some(((writer.kind, &writer.name), name)),
+            AccessEntry::Distrust(writer) => Some(((writer.kind, &writer.name), name)),
             _ => None,
         });
         let latest: BTreeMap<_, _> = writers.collect();
         let wanted = entries.iter().filter_map(|(name, entry)| match entry {
             // A withdrawal that came back after a loss could undo a newer distrust.
-            Entry::Distrust(writer) => {
+            AccessEntry::Distrust(writer) => {
                 let is_in_force =
                     writer.before_ns > 0 && latest[&(writer.kind, &writer.name)] == name;
                 is_in_force.then(|| (name.clone(), entry))
             }
             _ if Self::original_of(name).is_some() => Some((name.clone(), entry)),
-            Entry::Token(token) if token.kind == TokenKind::Named => {
-                Some((format!("{KNOWN}{name}"), entry))
+            AccessEntry::Token(token) if token.kind == TokenKind::Named => {
+                Some((format!("{TOKEN_COPY_PREFIX}{name}"), entry))
             }
             _ => None,
         });
@@ -61,8 +65,17 @@ impl ListRules for EntryRules {
     }
 
     fn original_of(file: &str) -> Option<&str> {
-        file.strip_prefix(KNOWN).or((is_distrust(file) || is_revocation(file)).then_some(file))
+        file.strip_prefix(TOKEN_COPY_PREFIX)
+            .or((is_distrust(file) || is_revocation(file)).then_some(file))
     }
+}
+
+/// Whether the token has a revocation record, even an unreadable one. A record that has just vanished counts too: `must_stay` drops it if the token has expired, but this node's clock may be wrong.
+pub(super) fn is_revoked(objects: &EntryList, hash: TokenHash) -> bool {
+    let name = hash.revocation_name();
+    objects.entries().contains_key(&name)
+        || objects.unreadable().contains(&name)
+        || objects.gone().contains_key(&name)
 }
 
 fn is_distrust(name: &str) -> bool {

@@ -1,10 +1,10 @@
-//! Reads the keys of a rule that are about external workers.
+//! Validates the keys of a policy rule that concern external workers: which actions a worker may get (`scopes`, `pools`, `secrets`), and where a client's actions must run (`workers`, `pool`).
 
 use std::sync::Arc;
 
 use toml::{Spanned, Value};
 
-use super::{Located, RawRule, at, texts};
+use super::raw::{RawRule, SpannedError, error_at, texts};
 use crate::{
     policy_file::Selector,
     rights::Rights,
@@ -17,47 +17,57 @@ pub(super) fn rule(
     selector: &Selector,
     rights: Rights,
     instances: &Arc<[String]>,
-) -> Result<Option<WorkRule>, Located> {
+) -> Result<Option<WorkRule>, SpannedError> {
     if !rights.allow(Rights::WORK) {
         if let Some(key) = &raw.secrets {
-            return Err(at(key, "this key needs the right work; every client may send secrets"));
+            return Err(error_at(
+                key,
+                "this key needs the right work; every client may send secrets",
+            ));
         }
         return match raw.scopes.as_ref().or(raw.pools.as_ref()) {
-            Some(key) => Err(at(key, "this key needs the right work; that for clients is scope")),
+            Some(key) => {
+                Err(error_at(key, "this key needs the right work; that for clients is scope"))
+            }
             None => Ok(None),
         };
     }
     if matches!(selector, Selector::Anyone) {
-        return Err(at(&raw.rights, "a rule for anyone cannot grant work"));
+        return Err(error_at(&raw.rights, "a rule for anyone cannot grant work"));
     }
-    // Whatever escapes a sandbox has the worker's credential.
+    // An action that escapes its sandbox gets the worker's credential.
     if rights != Rights::WORK {
-        return Err(at(&raw.rights, "a rule that grants work can grant nothing else"));
+        return Err(error_at(&raw.rights, "a rule that grants work can grant nothing else"));
     }
     if let Some(scope) = &raw.scope {
-        return Err(at(
+        return Err(error_at(
             scope,
             "a worker has no scope of its own; scopes lists those that it serves",
         ));
     }
-    let scopes = raw.scopes.as_ref().map(|key| list(key, true)).transpose()?;
+    let scopes =
+        raw.scopes.as_ref().map(|key| name_list(key, /* has_patterns */ true)).transpose()?;
     Ok(Some(WorkRule {
         id: id(selector),
         instances: Arc::clone(instances),
         scopes: scopes.unwrap_or_else(|| vec!["*".to_owned()]),
-        pools: raw.pools.as_ref().map(|key| list(key, false)).transpose()?,
+        pools: raw
+            .pools
+            .as_ref()
+            .map(|key| name_list(key, /* has_patterns */ false))
+            .transpose()?,
         shares: raw.share.as_ref().is_some_and(|share| *share.get_ref()),
         gets_secrets: raw.secrets.as_ref().is_some_and(|secrets| *secrets.get_ref()),
     }))
 }
 
-pub(super) fn is_external_only(raw: &RawRule, has_scope: bool) -> Result<bool, Located> {
+pub(super) fn is_external_only(raw: &RawRule, has_scope: bool) -> Result<bool, SpannedError> {
     let Some(workers) = &raw.workers else { return Ok(false) };
     match workers.get_ref().trim().to_ascii_lowercase().as_str() {
         "any" => Ok(false),
         "external" if has_scope => Ok(true),
-        "external" => Err(at(workers, "workers = \"external\" needs a scope")),
-        _ => Err(at(workers, "workers is \"external\" or \"any\"")),
+        "external" => Err(error_at(workers, "workers = \"external\" needs a scope")),
+        _ => Err(error_at(workers, "workers is \"external\" or \"any\"")),
     }
 }
 
@@ -65,54 +75,53 @@ pub(super) fn assigned_pool(
     raw: &RawRule,
     rights: Rights,
     is_external_only: bool,
-) -> Result<Option<Arc<str>>, Located> {
+) -> Result<Option<Arc<str>>, SpannedError> {
     let Some(key) = &raw.pool else { return Ok(None) };
     if rights.allow(Rights::WORK) {
-        return Err(at(key, "this key is for clients; that for workers is pools"));
+        return Err(error_at(key, "this key is for clients; that for workers is pools"));
     }
-    // The pool is not in the action's digest, so its results need a scope. And rechecks repeat on
-    // any member what one member has run.
+    // The pool is not in the action's digest, so its results need a scope. It also needs external workers, because a recheck may repeat a member's action on any other member.
     if !is_external_only {
-        return Err(at(key, "pool needs a scope and workers = \"external\""));
+        return Err(error_at(key, "pool needs a scope and workers = \"external\""));
     }
     let name = bbb_platform::parse_pool(key.get_ref()).ok().filter(|name| !name.contains('*'));
-    let name = name.ok_or_else(|| at(key, "pool is the whole name of one pool"))?;
+    let name = name.ok_or_else(|| error_at(key, "pool is the whole name of one pool"))?;
     Ok((!is_default(&name)).then(|| name.into()))
 }
 
-fn list(key: &Spanned<Value>, has_patterns: bool) -> Result<Vec<String>, Located> {
+fn name_list(key: &Spanned<Value>, has_patterns: bool) -> Result<Vec<String>, SpannedError> {
     let names = texts(key)?;
     for name in &names {
         if has_patterns && name.strip_suffix('*').unwrap_or(name).contains('*') {
-            return Err(at(key, format!("{name:?} may have a * only at its end")));
+            return Err(error_at(key, format!("{name:?} may have a * only at its end")));
         }
         if !has_patterns && (name.is_empty() || name.contains('*')) {
-            return Err(at(
+            return Err(error_at(
                 key,
                 "a pool has a whole name; that of actions that name none is default",
             ));
         }
     }
-    if names.is_empty() { Err(at(key, "the list is empty")) } else { Ok(names) }
+    if names.is_empty() { Err(error_at(key, "the list is empty")) } else { Ok(names) }
 }
 
 /// A short name for the credentials that a rule is for. Nodes of different releases must agree on it.
 fn id(selector: &Selector) -> String {
-    let mut words = Vec::new();
+    let mut fields = Vec::new();
     match selector {
         Selector::Anyone => {}
         Selector::Token(patterns) => {
-            words.extend(["token"].into_iter().chain(patterns.iter().map(|it| it.text())));
+            fields.extend(["token"].into_iter().chain(patterns.iter().map(|it| it.text())));
         }
         Selector::Certificate(patterns) => {
-            words.extend(["certificate"].into_iter().chain(patterns.iter().map(|it| it.text())));
+            fields.extend(["certificate"].into_iter().chain(patterns.iter().map(|it| it.text())));
         }
         Selector::Issuer { name, claims, .. } => {
-            words.push(name);
+            fields.push(name);
             for (claim, patterns) in claims {
-                words.extend(["", claim].into_iter().chain(patterns.iter().map(|it| it.text())));
+                fields.extend(["", claim].into_iter().chain(patterns.iter().map(|it| it.text())));
             }
         }
     }
-    blake3::hash(words.join("\0").as_bytes()).to_hex()[..16].to_owned()
+    blake3::hash(fields.join("\0").as_bytes()).to_hex()[..16].to_owned()
 }

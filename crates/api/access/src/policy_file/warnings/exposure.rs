@@ -1,6 +1,6 @@
-//! Finds the rules that give strangers or unreviewed code more than their author can have meant.
+//! The lint for policy rules that are too permissive: they let strangers or unreviewed code write shared results, execute or administer.
 
-use super::Mistake;
+use super::mistake::Mistake;
 use crate::{
     policy_file::{IssuerSettings, PolicyFile, Rule, Selector, pattern::Pattern, preset::Preset},
     rights::Rights,

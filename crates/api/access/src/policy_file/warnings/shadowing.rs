@@ -1,14 +1,14 @@
-//! Finds the rules whose credentials an earlier rule takes.
+//! The lint for policy rules that never apply, because the first matching rule decides and an earlier rule matches the same credentials.
 
 use bbb_rows::InstanceSet;
 
-use super::Mistake;
+use super::mistake::Mistake;
 use crate::{
     policy_file::{PolicyFile, Rule, Selector, pattern::Pattern},
     work_rule::WorkRule,
 };
 
-/// Whether the `earlier` rules leave nothing to `rule`, or to one of its patterns.
+/// A warning if the `earlier` rules shadow `rule`, or one of its patterns.
 pub(super) fn of(rule: &Rule, earlier: &[Rule]) -> Option<Mistake> {
     let fix = "The first rule that matches decides, so put the narrower rule first.";
     Some((describe(rule, earlier, |_| true)?, fix))
@@ -24,21 +24,21 @@ impl PolicyFile {
     }
 }
 
-/// Names an earlier rule that shadows `rule` and `counts`.
-fn describe(rule: &Rule, earlier: &[Rule], counts: impl Fn(&Rule) -> bool) -> Option<String> {
+/// Names an earlier rule that shadows `rule` and satisfies `is_relevant`.
+fn describe(rule: &Rule, earlier: &[Rule], is_relevant: impl Fn(&Rule) -> bool) -> Option<String> {
     // The last of the rules that together take all of `selector` in the rule's instances.
-    let taken_by = |selector: &Selector| {
-        let takers = rule.instances.iter().map(|instance| {
+    let shadowed_by = |selector: &Selector| {
+        let shadowing = rule.instances.iter().map(|instance| {
             earlier.iter().find(|it| {
                 // Only a worker's first rule counts, whatever its instances are.
                 it.selector.covers(selector)
                     && (rule.work.is_some() || includes(&it.instances, instance))
             })
         });
-        let takers = takers.collect::<Option<Vec<_>>>()?;
-        takers.into_iter().filter(|it| counts(it)).map(|it| it.line).max()
+        let shadowing = shadowing.collect::<Option<Vec<_>>>()?;
+        shadowing.into_iter().filter(|it| is_relevant(it)).map(|it| it.line).max()
     };
-    if let Some(line) = taken_by(&rule.selector) {
+    if let Some(line) = shadowed_by(&rule.selector) {
         return Some(format!(
             "this rule never applies, because the rule at line {line} matches first"
         ));
@@ -49,7 +49,7 @@ fn describe(rule: &Rule, earlier: &[Rule], counts: impl Fn(&Rule) -> bool) -> Op
     let is_token = matches!(rule.selector, Selector::Token(_));
     let selector_of = if is_token { Selector::Token } else { Selector::Certificate };
     patterns.iter().find_map(|pattern| {
-        let line = taken_by(&selector_of(vec![pattern.clone()]))?;
+        let line = shadowed_by(&selector_of(vec![pattern.clone()]))?;
         Some(format!(
             "this rule never applies to {:?}, because the rule at line {line} matches first",
             pattern.text()
@@ -57,7 +57,7 @@ fn describe(rule: &Rule, earlier: &[Rule], counts: impl Fn(&Rule) -> bool) -> Op
     })
 }
 
-/// As a name, a pattern of instances or scopes matches exactly the patterns that include it.
+/// Whether one of `patterns` matches all the instances or scopes that `pattern` matches.
 fn includes(patterns: &[String], pattern: &str) -> bool {
     patterns.iter().any(|wide| InstanceSet::matches(wide, pattern))
 }

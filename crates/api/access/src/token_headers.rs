@@ -10,8 +10,8 @@ pub const TOKEN_HEADER: &str = "x-build-key";
 
 static TOKEN_HEADER_NAME: HeaderName = HeaderName::from_static(TOKEN_HEADER);
 
-/// The headers that can carry a token, that of `login` first. Workspaces that were set up for BuildBuddy send the last.
-static CARRIERS: [HeaderName; 3] = [
+/// The headers that can carry a token, `Authorization` first. Workspaces that were set up for BuildBuddy send the last.
+static TOKEN_HEADERS: [HeaderName; 3] = [
     AUTHORIZATION,
     HeaderName::from_static(TOKEN_HEADER),
     HeaderName::from_static("x-buildbuddy-api-key"),
@@ -22,24 +22,24 @@ const MAX_HEADER_BYTES: usize = 16 << 10;
 
 /// One value of a header that can carry a token.
 #[derive(Clone, Copy)]
-pub(crate) struct Presented<'a> {
+pub(crate) struct TokenHeader<'a> {
     pub(crate) header: &'static HeaderName,
     pub(crate) value: &'a [u8],
 }
 
-impl Presented<'_> {
+impl TokenHeader<'_> {
     /// Whether it came in the header that `login` and credential helpers use.
-    pub(crate) fn is_login(self) -> bool {
+    pub(crate) fn is_authorization(self) -> bool {
         *self.header == AUTHORIZATION
     }
 }
 
-/// All values of those headers, logins first. A proxy may have joined the values of one header with commas.
-pub(crate) fn all(headers: &HeaderMap) -> impl Iterator<Item = Presented<'_>> {
-    CARRIERS.iter().flat_map(move |header| {
+/// All values of the token headers, `Authorization` first. A proxy may have joined the values of one header with commas.
+pub(crate) fn all(headers: &HeaderMap) -> impl Iterator<Item = TokenHeader<'_>> {
+    TOKEN_HEADERS.iter().flat_map(move |header| {
         let lines = headers.get_all(header).into_iter();
         let values = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-        values.map(move |value| Presented { header, value: value.trim_ascii() })
+        values.map(move |value| TokenHeader { header, value: value.trim_ascii() })
     })
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn header(headers: &HeaderMap) -> Option<&[u8]> {
     Some(value.as_bytes())
 }
 
-/// The token in that value: alone, after `Bearer`, or as the password of basic authentication, or else its user name.
+/// The token in a header value: alone, after `Bearer`, or as the password of basic authentication, or else its user name.
 pub(crate) fn token(value: &[u8]) -> Option<String> {
     let value = str::from_utf8(value).ok().filter(|it| it.len() <= MAX_HEADER_BYTES)?.trim();
     match value.split_once(' ') {

@@ -1,5 +1,6 @@
-//! Single sign-on: a person signs in at the issuer of `[sign_in]`, and the cluster stores the issuer's claims as a
-//! session. A person with a session can let a terminal sign in, by confirming the hash of the token that it has made up.
+//! Single sign-on with OIDC. A person signs in to the web UI at the issuer of `[sign_in]`, and the cluster stores the claims as a session.
+//!
+//! The subcommand `login` generates a token, and the person approves its hash in the browser. The token then has the person's identity.
 
 use std::time::Duration;
 
@@ -7,13 +8,13 @@ use bbb_oidc::{Attempt, Refusal, Registration};
 use bbb_rows::AuditEvent;
 use http::HeaderMap;
 
-use super::{Identities, now, tokens::after};
+use super::{Identities, tokens::expiry_after};
 use crate::{
     Error,
     caller::{Caller, Credential},
-    entries::{Person, StoredToken, TokenHash, TokenKind, new_token, random_hex},
+    entries::{Person, StoredToken, TokenHash, TokenKind, new_token, now, random_hex},
     policy_file::{IssuerSettings, PolicyFile, SignInSettings, Subject},
-    presented,
+    token_headers,
 };
 
 /// A further sign-in of one person ends the oldest.
@@ -38,8 +39,7 @@ impl Identities {
         Ok((self.issuer(&issuer.url).sign_in_url(registration, Attempt(&secret)).await?, secret))
     }
 
-    /// Returns the value of the session cookie and its lifetime, for a `visitor` who comes back from the issuer and
-    /// has the `secret` of [`Self::begin_sign_in`]. `answer` looks up the parameters that the issuer has sent.
+    /// Returns the value of the session cookie and its lifetime, for a `visitor` who comes back from the issuer and has the `secret` of [`Self::begin_sign_in`]. `parameter` looks up the parameters that the issuer has sent.
     ///
     /// # Errors
     /// If the sign-in is not this browser's, the issuer refuses it, or no rule is for the person.
@@ -48,17 +48,17 @@ impl Identities {
         visitor: &Caller,
         redirect_url: &str,
         secret: &str,
-        answer: impl Fn(&'static str) -> Option<&'a str>,
+        parameter: impl Fn(&'static str) -> Option<&'a str>,
     ) -> Result<(String, Duration), Error> {
         let policy = self.policy();
         let (settings, issuer) = sign_in_settings(&policy)?;
         let attempt = Attempt(secret);
         // Anybody can write a link to this address, so the parameters are not quoted before this check.
-        if secret.is_empty() || answer("state") != Some(&attempt.state()) {
+        if secret.is_empty() || parameter("state") != Some(&attempt.state()) {
             return Err(Error::invalid("this browser did not begin the sign-in, or took too long"));
         }
-        if let Some(error) = answer("error") {
-            let error_description = answer("error_description").map(str::to_owned);
+        if let Some(error) = parameter("error") {
+            let error_description = parameter("error_description").map(str::to_owned);
             let refusal = Refusal { error: error.to_owned(), error_description };
             let mut what = format!("the issuer answers {refusal}");
             if error == "invalid_scope" {
@@ -66,7 +66,8 @@ impl Identities {
             }
             return Err(Error::Invalid(what));
         }
-        let code = answer("code").ok_or_else(|| Error::invalid("the issuer has sent no code"))?;
+        let code =
+            parameter("code").ok_or_else(|| Error::invalid("the issuer has sent no code"))?;
         let registration = registration(settings, issuer, redirect_url);
         let claims = self.issuer(&issuer.url).finish_sign_in(registration, attempt, code).await?;
         let identity = policy.identify(Subject::Claims(&settings.issuer, &claims))?;
@@ -80,7 +81,7 @@ impl Identities {
         }
         // Nobody learns this token: only the signed cookie refers to it.
         let hash = TokenHash::of(&new_token());
-        let expires = after(settings.lifetime);
+        let expires = expiry_after(settings.lifetime);
         let session = StoredToken {
             kind: TokenKind::Session,
             name: identity.name().to_string(),
@@ -128,14 +129,14 @@ impl Identities {
         let (hash, kind) = match caller.credential() {
             Credential::TokenSession(hash) => (Some(hash), TokenKind::Session),
             Credential::Token => {
-                let token = presented::cluster_token(headers);
+                let token = token_headers::cluster_token(headers);
                 (token.as_deref().map(TokenHash::of), TokenKind::Login)
             }
             _ => return Ok(()),
         };
-        let contents = self.registry.contents();
+        let snapshot = self.registry.snapshot();
         if let Some(hash) =
-            hash.filter(|hash| contents.tokens.get(hash).is_some_and(|it| it.kind == kind))
+            hash.filter(|hash| snapshot.tokens.get(hash).is_some_and(|it| it.kind == kind))
         {
             self.registry.delete_token(hash).await?;
             self.audit.record(caller, AuditEvent::SignedOut, &format!("id {}", hash.id())).await;
@@ -143,11 +144,11 @@ impl Identities {
         Ok(())
     }
 
-    /// A login cannot make another, so nobody stays signed in for long without the issuer.
+    /// The browser session of `visitor`. A token from `login` does not count, because it could otherwise approve further tokens without the issuer.
     fn session_of(&self, visitor: &Caller) -> Option<StoredToken> {
         let Credential::TokenSession(hash) = visitor.credential() else { return None };
         self.registry
-            .contents()
+            .snapshot()
             .tokens
             .get(&hash)
             .filter(|it| it.kind == TokenKind::Session)
@@ -155,9 +156,9 @@ impl Identities {
     }
 
     async fn store_sign_in(&self, hash: TokenHash, new: StoredToken) -> Result<(), Error> {
-        let contents = self.registry.contents();
+        let snapshot = self.registry.snapshot();
         let own =
-            contents.tokens.iter().filter(|(_, it)| it.person.is_some() && it.name == new.name);
+            snapshot.tokens.iter().filter(|(_, it)| it.person.is_some() && it.name == new.name);
         let mut own: Vec<_> = own.collect();
         own.sort_by_key(|(_, token)| std::cmp::Reverse(token.created));
         for (oldest, _) in own.into_iter().skip(MAX_SIGN_INS - 1) {
