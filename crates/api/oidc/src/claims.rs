@@ -1,4 +1,4 @@
-//! Reads one claim as text, and tells a claim that a person lacks from one that the issuer has left out.
+//! Reads a claim of an OIDC token as text, for policy rules. It distinguishes a claim that the person lacks from one that the issuer has left out, which may have any value.
 
 use serde_json::{Value, json};
 
@@ -6,14 +6,15 @@ use serde_json::{Value, json};
 pub type Claims = serde_json::Map<String, Value>;
 
 /// Names the claims that exist, but are not in the token (OpenID Connect Core, section 5.6.2).
-const ELSEWHERE: &str = "_claim_names";
-/// The name in [`ELSEWHERE`] that stands for every absent claim.
-const ANY: &str = "*";
+const CLAIM_NAMES: &str = "_claim_names";
+/// The name in [`CLAIM_NAMES`] that stands for every absent claim.
+const ANY_CLAIM: &str = "*";
 /// The claims that say whether `email` is verified: the standard's, and that of Microsoft Entra.
-const EMAIL_PROOFS: [&str; 2] = ["email_verified", "xms_edov"];
+const EMAIL_VERIFIED_CLAIMS: [&str; 2] = ["email_verified", "xms_edov"];
 
 /// Why a claim has no value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME: ClaimError
 pub enum NoValue {
     /// The issuer has none for this subject.
     #[error("is missing")]
@@ -47,17 +48,19 @@ pub fn claim(claims: &Claims, name: &str) -> Result<Vec<String>, NoValue> {
     };
     match find(claims, name) {
         None | Some(Value::Null) => Err(why_absent(claims, name)),
-        Some(_) if name == "email" && EMAIL_PROOFS.iter().any(denies) => Err(NoValue::Unverified),
+        Some(_) if name == "email" && EMAIL_VERIFIED_CLAIMS.iter().any(denies) => {
+            Err(NoValue::Unverified)
+        }
         Some(Value::Array(values)) => Ok(values.iter().filter_map(text).collect()),
         Some(value) => Ok(text(value).into_iter().collect()),
     }
 }
 
 /// Records that every absent claim may exist at the UserInfo endpoint.
-pub(crate) fn note_failed_user_info(claims: &mut Claims) {
-    match claims.get_mut(ELSEWHERE) {
-        Some(Value::Object(names)) => names.insert(ANY.to_owned(), json!("userinfo")),
-        _ => claims.insert(ELSEWHERE.to_owned(), json!({ ANY: "userinfo" })),
+pub(crate) fn mark_user_info_failed(claims: &mut Claims) {
+    match claims.get_mut(CLAIM_NAMES) {
+        Some(Value::Object(names)) => names.insert(ANY_CLAIM.to_owned(), json!("userinfo")),
+        _ => claims.insert(CLAIM_NAMES.to_owned(), json!({ ANY_CLAIM: "userinfo" })),
     };
 }
 
@@ -70,10 +73,11 @@ fn find<'a>(object: &'a Claims, path: &str) -> Option<&'a Value> {
 }
 
 fn why_absent(claims: &Claims, name: &str) -> NoValue {
-    let is_elsewhere = |name| claims.get(ELSEWHERE).is_some_and(|names| names.get(name).is_some());
+    let is_elsewhere =
+        |name| claims.get(CLAIM_NAMES).is_some_and(|names| names.get(name).is_some());
     if is_elsewhere(name) || name == "groups" && claims.contains_key("hasgroups") {
         NoValue::LeftOut
-    } else if is_elsewhere(ANY) {
+    } else if is_elsewhere(ANY_CLAIM) {
         NoValue::NoUserInfo
     } else {
         NoValue::Missing
@@ -120,7 +124,7 @@ mod tests {
 
     #[test]
     fn an_address_counts_unless_the_issuer_denies_it() {
-        for proof in EMAIL_PROOFS {
+        for proof in EMAIL_VERIFIED_CLAIMS {
             let email = |answer| read(&json!({ "email": "a@b", proof: answer }), "email");
             for answer in [json!(true), json!("True"), json!("1"), Value::Null] {
                 assert_eq!(email(answer), Ok("a@b".to_owned()));
@@ -136,7 +140,7 @@ mod tests {
         assert_eq!(read(&json!({ "hasgroups": true }), "groups"), Err(NoValue::LeftOut));
         let mut claims = json!({ "_claim_names": { "groups": "src1" }, "name": "Ann" });
         assert_eq!(read(&claims, "roles"), Err(NoValue::Missing));
-        note_failed_user_info(claims.as_object_mut().unwrap());
+        mark_user_info_failed(claims.as_object_mut().unwrap());
         assert_eq!(
             ["groups", "roles", "name"].map(|name| read(&claims, name)),
             [Err(NoValue::LeftOut), Err(NoValue::NoUserInfo), Ok("Ann".to_owned())]

@@ -1,4 +1,4 @@
-//! The requests to an issuer: over TLS, without redirects, and bounded in time and size.
+//! The HTTP client for an OIDC issuer's endpoints. It requires TLS except on loopback, follows no redirects, and bounds the time and size of each response.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::Error;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
-/// How much of a refusal is quoted.
+/// How much of an error response is quoted.
 const MAX_QUOTED_CHARS: usize = 200;
 
 /// Parses an address from which keys may come: one with TLS, or on this machine.
@@ -36,25 +36,25 @@ pub(crate) struct Response<'a> {
     pub(crate) body: Vec<u8>,
 }
 
-/// Sends a request, which `complete` may add to, and parses the JSON of its response.
+/// Sends a request, which `customize` may add to, and parses the JSON of its response.
 pub(crate) async fn json<T: DeserializeOwned>(
     method: Method,
     url: &str,
-    complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
+    customize: impl FnOnce(RequestBuilder) -> RequestBuilder,
 ) -> Result<T, Error> {
-    send(method, url, complete).await?.json()
+    send(method, url, customize).await?.json()
 }
 
-/// Like [`json`], for a caller that also reads refusals.
+/// Like [`json`], for a caller that also reads error responses.
 pub(crate) async fn send(
     method: Method,
     url: &str,
-    complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
+    customize: impl FnOnce(RequestBuilder) -> RequestBuilder,
 ) -> Result<Response<'_>, Error> {
     let broken = |error: reqwest::Error| failed(url, &with_causes(&error.without_url()));
     let parsed = secure_url(url).ok_or_else(|| failed(url, "it is no https URL"))?;
     let client = client(&parsed).map_err(broken)?;
-    let mut response = complete(client.request(method, parsed)).send().await.map_err(broken)?;
+    let mut response = customize(client.request(method, parsed)).send().await.map_err(broken)?;
     let mut body = Vec::new();
     while let Some(piece) = response.chunk().await.map_err(broken)? {
         body.extend_from_slice(&piece);

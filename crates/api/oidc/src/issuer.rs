@@ -1,4 +1,4 @@
-//! One issuer's discovery document and keys, and the check of its tokens (OpenID Connect Core, section 3.1.3.7).
+//! Verifies the JWTs of one OIDC issuer (OpenID Connect Core, section 3.1.3.7), and caches its discovery document and public keys (JWKS).
 //!
 //! Keys stay in use until the issuer publishes others, so an issuer that is down stops no token whose key is known.
 
@@ -34,7 +34,7 @@ const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 #[derive(Debug)]
 pub struct Issuer {
     pub(crate) url: String,
-    published: Mutex<Option<Arc<Published>>>,
+    metadata: Mutex<Option<Arc<IssuerMetadata>>>,
     /// The start and the outcome of the last read. Locked during a read, so that all who wait share the next one.
     last_read: tokio::sync::Mutex<Option<(Instant, Result<(), Error>)>>,
     warnings: Throttle,
@@ -42,14 +42,15 @@ pub struct Issuer {
 }
 
 #[derive(Debug)]
-pub(crate) struct Published {
-    pub(crate) discovery: Discovery,
+pub(crate) struct IssuerMetadata {
+    pub(crate) discovery: DiscoveryDocument,
+    /// The public keys, each with its key id (`kid`).
     keys: Vec<(Option<String>, DecodingKey)>,
 }
 
 /// OpenID Connect Discovery, section 3. Issuers for CI have no endpoints for signing in.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Discovery {
+pub(crate) struct DiscoveryDocument {
     issuer: String,
     jwks_uri: String,
     pub(crate) authorization_endpoint: Option<String>,
@@ -66,7 +67,7 @@ struct KeySet {
     keys: Vec<Value>,
 }
 
-/// The claims of a token that anybody may have written. They serve only to choose the issuer that verifies it.
+/// Decodes a token's claims without checking its signature. Use them only to choose the issuer that verifies the token.
 pub fn unverified_claims(token: &str) -> Option<Claims> {
     jsonwebtoken::dangerous::insecure_decode_claims(token).ok()
 }
@@ -87,7 +88,7 @@ impl Issuer {
         signature::install();
         Self {
             url: url.to_owned(),
-            published: Mutex::default(),
+            metadata: Mutex::default(),
             last_read: tokio::sync::Mutex::default(),
             warnings: Throttle::default(),
             user_info_warnings: Throttle::default(),
@@ -103,13 +104,13 @@ impl Issuer {
         let header = jsonwebtoken::decode_header(token)
             .map_err(|_| Error::invalid("the token is not signed with a known algorithm"))?;
         let keys = || {
-            let published = lock(&self.published).clone();
-            let all = published.iter().flat_map(|published| &published.keys);
+            let metadata = lock(&self.metadata).clone();
+            let all = metadata.iter().flat_map(|metadata| &metadata.keys);
             let named = all.filter(|(id, _)| header.kid.is_none() || *id == header.kid);
             named.map(|(_, key)| key.clone()).collect::<Vec<_>>()
         };
         if keys().is_empty() {
-            self.read_again().await?;
+            self.reload_keys().await?;
         }
         let mut validation = Validation::new(header.alg);
         validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
@@ -144,33 +145,33 @@ impl Issuer {
             started.elapsed() >= if outcome.is_ok() { KEYS_MAX_AGE } else { RETRY_AFTER }
         });
         if is_due {
-            let _logged = self.read_again().await;
+            let _logged = self.reload_keys().await;
         }
     }
 
-    /// What the issuer has published, read now if nothing is known.
-    pub(crate) async fn published(&self) -> Result<Arc<Published>, Error> {
-        let known = || lock(&self.published).clone();
+    /// The issuer's discovery document and keys, fetched now if none are cached.
+    pub(crate) async fn metadata(&self) -> Result<Arc<IssuerMetadata>, Error> {
+        let known = || lock(&self.metadata).clone();
         if known().is_none() {
-            self.read_again().await?;
+            self.reload_keys().await?;
         }
         known().ok_or_else(|| Error::Unavailable(format!("{} has not answered", self.url)))
     }
 
     /// Returns the outcome of a read that has started after this call.
-    async fn read_again(&self) -> Result<(), Error> {
-        let asked = Instant::now();
+    async fn reload_keys(&self) -> Result<(), Error> {
+        let requested_at = Instant::now();
         let mut last_read = self.last_read.lock().await;
         match &*last_read {
-            Some((started, outcome)) if *started >= asked => return outcome.clone(),
+            Some((started, outcome)) if *started >= requested_at => return outcome.clone(),
             Some((started, _)) => sleep_until(*started + MIN_READ_INTERVAL).await,
             None => {}
         }
         let started = Instant::now();
         // A caller that goes away cancels the read. The next one must still keep the interval, and read itself.
         *last_read =
-            Some((asked, Err(Error::Unavailable(format!("{} has not answered", self.url)))));
-        let outcome = self.read().await.map(|new| *lock(&self.published) = Some(Arc::new(new)));
+            Some((requested_at, Err(Error::Unavailable(format!("{} has not answered", self.url)))));
+        let outcome = self.read().await.map(|new| *lock(&self.metadata) = Some(Arc::new(new)));
         if let Err(error) = &outcome
             && let Some(left_out) = self.warnings.admit()
         {
@@ -180,10 +181,11 @@ impl Issuer {
         outcome
     }
 
-    async fn read(&self) -> Result<Published, Error> {
+    async fn read(&self) -> Result<IssuerMetadata, Error> {
         let url = self.url.trim_end_matches('/').trim_end_matches(DISCOVERY_PATH).to_owned()
             + DISCOVERY_PATH;
-        let discovery: Discovery = fetch::json(Method::GET, &url, |request| request).await?;
+        let discovery: DiscoveryDocument =
+            fetch::json(Method::GET, &url, |request| request).await?;
         if discovery.issuer != self.url {
             let other = discovery.issuer;
             // Microsoft Entra answers so for `common` and `organizations`, which stand for all of its customers.
@@ -199,6 +201,6 @@ impl Issuer {
         let keys = keys
             .filter(|key| matches!(key.common.public_key_use, None | Some(PublicKeyUse::Signature)))
             .filter_map(|key| Some((key.common.key_id.clone(), DecodingKey::from_jwk(&key).ok()?)));
-        Ok(Published { discovery, keys: keys.collect() })
+        Ok(IssuerMetadata { discovery, keys: keys.collect() })
     }
 }

@@ -1,4 +1,4 @@
-//! The authorization code flow with PKCE (OpenID Connect Core, section 3.1; RFC 7636), as the relying party.
+//! Single sign-on for the web UI: the authorization code flow with PKCE (OpenID Connect Core, section 3.1; RFC 7636), as the relying party.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -8,9 +8,12 @@ use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use url::form_urlencoded::byte_serialize;
 
-use crate::{Claims, Error, Issuer, claims::note_failed_user_info, fetch, issuer::Discovery};
+use crate::{
+    Claims, Error, Issuer, claims::mark_user_info_failed, fetch, issuer::DiscoveryDocument,
+};
 
 /// The parameters of a request for a sign-in that [`Registration::parameters`] must not have.
+// RENAME: RESERVED_PARAMETERS
 pub const OWN_PARAMETERS: [&str; 8] = [
     "response_type",
     "client_id",
@@ -25,8 +28,9 @@ pub const OWN_PARAMETERS: [&str; 8] = [
 const MAX_DESCRIPTION_CHARS: usize = 400;
 const MAX_CODE_CHARS: usize = 60;
 
-/// How the issuer knows this application.
+/// This application's OAuth client registration at the issuer.
 #[derive(Clone, Copy)]
+// RENAME: ClientRegistration
 pub struct Registration<'a> {
     /// The client id, which is also the audience of its tokens.
     pub client_id: &'a str,
@@ -44,6 +48,7 @@ pub struct Registration<'a> {
 ///
 /// It is the PKCE verifier, and the state and the nonce derive from it. So any node can finish what another began.
 #[derive(Clone, Copy)]
+// RENAME: SignInAttempt
 pub struct Attempt<'a>(pub &'a str);
 
 impl Attempt<'_> {
@@ -52,13 +57,22 @@ impl Attempt<'_> {
         self.hash("state ")
     }
 
+    fn nonce(self) -> String {
+        self.hash("nonce ")
+    }
+
+    fn code_challenge(self) -> String {
+        self.hash("")
+    }
+
     fn hash(self, purpose: &str) -> String {
         URL_SAFE_NO_PAD.encode(digest(&SHA256, format!("{purpose}{}", self.0).as_bytes()))
     }
 }
 
-/// An issuer's answer to a request that it does not grant (RFC 6749, sections 4.1.2.1 and 5.2).
+/// An OAuth error response (RFC 6749, sections 4.1.2.1 and 5.2).
 #[derive(Debug, Deserialize)]
+// RENAME: OAuthErrorResponse
 pub struct Refusal {
     /// A code, such as `invalid_scope`.
     pub error: String,
@@ -93,8 +107,8 @@ impl Issuer {
         registration: Registration<'_>,
         attempt: Attempt<'_>,
     ) -> Result<String, Error> {
-        let published = self.published().await?;
-        let endpoint = published.discovery.authorization_endpoint.as_deref();
+        let metadata = self.metadata().await?;
+        let endpoint = metadata.discovery.authorization_endpoint.as_deref();
         let mut url = endpoint.and_then(fetch::secure_url).ok_or_else(no_sign_in)?;
         let values = [
             "code",
@@ -102,8 +116,8 @@ impl Issuer {
             registration.redirect_url,
             registration.scopes,
             &attempt.state(),
-            &attempt.hash("nonce "),
-            &attempt.hash(""),
+            &attempt.nonce(),
+            &attempt.code_challenge(),
             "S256",
         ];
         url.query_pairs_mut()
@@ -124,20 +138,20 @@ impl Issuer {
         attempt: Attempt<'_>,
         code: &str,
     ) -> Result<Claims, Error> {
-        let published = self.published().await?;
-        let endpoint = published.discovery.token_endpoint.as_deref().ok_or_else(no_sign_in)?;
-        let tokens = redeem(endpoint, registration, attempt, code).await?;
+        let metadata = self.metadata().await?;
+        let endpoint = metadata.discovery.token_endpoint.as_deref().ok_or_else(no_sign_in)?;
+        let tokens = exchange_code(endpoint, registration, attempt, code).await?;
         let mut claims = self.verify(&tokens.id_token, registration.client_id).await?;
-        if claims.get("nonce").and_then(|nonce| nonce.as_str()) != Some(&attempt.hash("nonce ")) {
+        if claims.get("nonce").and_then(|nonce| nonce.as_str()) != Some(&attempt.nonce()) {
             return Err(Error::invalid("the issuer's token is for another sign-in"));
         }
-        self.add_user_info(&published.discovery, &tokens.access_token, &mut claims).await?;
+        self.add_user_info(&metadata.discovery, &tokens.access_token, &mut claims).await?;
         Ok(claims)
     }
 
     async fn add_user_info(
         &self,
-        discovery: &Discovery,
+        discovery: &DiscoveryDocument,
         access_token: &str,
         claims: &mut Claims,
     ) -> Result<(), Error> {
@@ -148,11 +162,11 @@ impl Issuer {
         };
         match fetch::json::<Claims>(Method::GET, endpoint, |it| it.bearer_auth(access_token)).await
         {
-            Ok(more) if more.get("sub") != claims.get("sub") => {
+            Ok(user_info) if user_info.get("sub") != claims.get("sub") => {
                 return Err(Error::invalid("the issuer describes another person"));
             }
-            Ok(more) => {
-                for (name, value) in more {
+            Ok(user_info) => {
+                for (name, value) in user_info {
                     claims.entry(name).or_insert(value);
                 }
             }
@@ -167,7 +181,7 @@ impl Issuer {
                 {
                     claims.remove("email");
                 }
-                note_failed_user_info(claims);
+                mark_user_info_failed(claims);
             }
         }
         Ok(())
@@ -176,7 +190,7 @@ impl Issuer {
 
 /// Exchanges the code for tokens. The client's secret goes into a header, and into the form if the issuer refuses that:
 /// RFC 6749, section 2.3.1, allows both, and many issuers accept only the one that was registered for the client.
-async fn redeem(
+async fn exchange_code(
     endpoint: &str,
     registration: Registration<'_>,
     attempt: Attempt<'_>,

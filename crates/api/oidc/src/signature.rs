@@ -1,6 +1,6 @@
 //! Lets `jsonwebtoken` check signatures with `ring`, which TLS uses too.
 //!
-//! Only algorithms with public keys exist here. With a shared secret, a published key could serve to sign.
+//! Only public-key algorithms are accepted. With HMAC, anybody could sign a token by using a published key as the secret.
 
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind,
