@@ -45,7 +45,7 @@ fn run() -> anyhow::Result<()> {
         return Ok(());
     }
     let command = CommandLine::parse_from(
-        env::args_os().chain(worker_variables().into_iter().map(Into::into)),
+        env::args_os().chain(worker_flags_from_environment().into_iter().map(Into::into)),
     );
     let runtime = Runtime::new().context("cannot start the runtime")?;
     let result = match command {
@@ -62,7 +62,7 @@ fn run() -> anyhow::Result<()> {
 }
 
 /// For `bbb worker`, the flags that only variables set.
-fn worker_variables() -> Vec<String> {
+fn worker_flags_from_environment() -> Vec<String> {
     let words: Vec<_> =
         env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     if words.first().is_none_or(|word| word != "worker") {

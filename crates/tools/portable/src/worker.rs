@@ -1,4 +1,4 @@
-//! `bbb worker`: an external worker whose actions are plain processes.
+//! `bbb worker`: an external worker for machines without the Linux sandbox, such as Macs. It connects to a node, and runs its actions as plain processes.
 
 mod flags;
 mod machine;
@@ -33,7 +33,7 @@ const TREES_BYTES: u64 = 64 << 20;
 
 /// Runs the worker until it has drained, or else its self-test.
 pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
-    machine::set_open_files();
+    machine::set_open_file_limit();
     if args.self_test {
         return self_test::run(&args).await;
     }
@@ -43,7 +43,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
         );
     }
     let platform = args.offered()?;
-    let link = ExternalWorker::new(WorkerServer::new(args.server.clone())?)?;
+    let external = ExternalWorker::new(WorkerServer::new(args.server.clone())?)?;
     tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(&args.loglevel).context("--loglevel")?)
         .with_writer(io::stderr)
@@ -60,7 +60,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     let slots = args.worker_slots.unwrap_or_else(machine::cores);
     let capacity = Demand {
         millicpus: 1000 * u64::from(machine::cores()),
-        // A node leaves the same share to itself.
+        // An eighth stays reserved, like a node's default `--memory`.
         memory_bytes: machine::memory_bytes()? / 8 * 7,
     };
     let offer = WorkerOffer {
@@ -80,14 +80,14 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
         tracing::info!(version = xcode.version, path = %xcode.developer_dir.display(), "Found Xcode");
     }
     let sandbox = Arc::new(ProcessSandbox::new(xcodes));
-    let served = serve(link, offer, Arc::clone(&disk), settings, sandbox, &args).await;
+    let served = serve(external, offer, Arc::clone(&disk), settings, sandbox, &args).await;
     tasks.shut_down(TASK_GRACE).await;
     served.and(disk.close().await.context("cannot close --cache_dir"))
 }
 
 /// Connects to the cluster and runs its actions.
 async fn serve(
-    link: ExternalWorker,
+    external: ExternalWorker,
     offer: WorkerOffer,
     disk: Arc<Disk>,
     mut settings: Settings,
@@ -95,8 +95,8 @@ async fn serve(
     args: &Args,
 ) -> anyhow::Result<()> {
     let [slots, cleaning] = ["worker", "cleaning"].map(TaskGroup::new);
-    let holder = link.holder(&mut settings, Arc::clone(&disk), TREES_BYTES);
-    let mut local = Local::new(settings, holder, sandbox, &cleaning)
+    let coordinator = external.holder(&mut settings, Arc::clone(&disk), TREES_BYTES);
+    let mut local = Local::new(settings, coordinator, sandbox, &cleaning)
         .context("cannot set up the worker")?
         .with_disk_accounting(disk.external_entries(), &cleaning);
     if args.hard_link_tools {
@@ -105,7 +105,7 @@ async fn serve(
             .context("cannot create a folder for tools (--cache_dir)")?;
     }
     let served = tokio::select! {
-        served = link.serve(offer, local, args.drain_timeout, &slots) => served,
+        served = external.serve(offer, local, args.drain_timeout, &slots) => served,
         failure = cleaning.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
     };
     cleaning.shut_down(TASK_GRACE).await;
@@ -123,7 +123,7 @@ fn settings(name: &str, disk: &Arc<Disk>) -> anyhow::Result<Settings> {
     }
     disk.keep_folder(&folder, stop_inheritance)
         .context("the worker's folder was deleted during the start (--cache_dir)")?;
-    machine::check_execution(&folder).context(
+    machine::check_not_noexec(&folder).context(
         "actions could not execute their inputs; use a --cache_dir that is not mounted with noexec",
     )?;
     Ok(Settings::new(name, folder))

@@ -1,4 +1,4 @@
-//! The flags of `bbb worker`. Those that a node has too are spelled as there.
+//! The flags of `bbb worker`, and the parsers of their values. Flags that a node has too keep the node's spelling.
 
 use std::{env::consts, path::PathBuf, time::Duration};
 
@@ -42,11 +42,10 @@ pub(crate) struct Args {
     /// Take only actions whose platform property Pool has this value, repeatable [default: none]
     #[arg(long, value_name = "NAME", value_parser = parse_pool)]
     pool: Vec<String>,
-    /// Name of the worker in results, logs and pages [default: the host name and a random suffix, which --cache_dir
-    /// remembers until the next boot]
+    /// Name of the worker in results, logs and the web UI [default: the host name and a random suffix, which --cache_dir remembers until the next boot]
     #[arg(long, value_name = "NAME", value_parser = name)]
     pub(super) node_name: Option<String>,
-    /// On SIGTERM: how long running actions and uploads may finish
+    /// Graceful shutdown on SIGTERM: how long running actions and uploads may finish
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = duration)]
     pub(super) drain_timeout: Duration,
     /// Stage programs and libraries as hard links to copies that earlier actions have used, which macOS need not scan again
@@ -87,7 +86,7 @@ fn offered(given: &[(String, String)], os: &str, arch: &str) -> anyhow::Result<P
     let given = given.iter().filter(|(_, value)| !value.is_empty()).cloned();
     let platform: Platform =
         given.chain(host.map(|(name, value)| (name.into(), value.into()))).collect();
-    // A cluster keeps actions for Linux from this worker by that property.
+    // The scheduler relies on `OSFamily` to keep Linux actions away from this worker.
     ensure!(
         os == "linux"
             || (platform.satisfies((OS_FAMILY, os)) && !platform.satisfies((OS_FAMILY, "linux"))),
@@ -138,7 +137,7 @@ fn property(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// Returns directives of `tracing`.
+/// Translates `--loglevel` to `tracing` directives.
 fn log_filter(text: &str) -> Result<String, &'static str> {
     // A later directive replaces an earlier one for the same target.
     let mut directives = vec!["info".to_owned()];

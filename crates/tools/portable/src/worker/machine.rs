@@ -1,4 +1,4 @@
-//! What `bbb worker` learns of its machine, on Linux and on macOS.
+//! Inspects the host for the defaults of `bbb worker`, on Linux and macOS: cores, memory, cache folder and name. Also sets the open file limit.
 
 use std::{
     env, fs, io,
@@ -81,14 +81,14 @@ pub(super) fn xcrun() -> Option<PathBuf> {
 }
 
 /// Fails if the mount of `folder` forbids programs.
-pub(super) fn check_execution(folder: &Path) -> io::Result<()> {
+pub(super) fn check_not_noexec(folder: &Path) -> io::Result<()> {
     let executable = fs::Permissions::from_mode(0o700);
     let file = tempfile::Builder::new().permissions(executable).tempfile_in(folder)?;
     Ok(rustix::fs::access(file.path(), rustix::fs::Access::EXEC_OK)?)
 }
 
 /// A process on macOS starts with a soft limit of 256, and without a hard limit.
-pub(super) fn set_open_files() {
+pub(super) fn set_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     // On failure the inherited limit stays.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(soft_limit(limit)), ..limit });

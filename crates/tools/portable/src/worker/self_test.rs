@@ -1,6 +1,6 @@
-//! `bbb worker --self_test`: runs real actions on a temporary store, and prints a line for each check.
+//! `bbb worker --self_test`: checks that this machine can run actions before it joins a cluster. It runs real actions on a temporary store, and prints a line for each check.
 
-mod rig;
+mod test_worker;
 
 use std::{path::Path, time::Duration};
 
@@ -10,10 +10,10 @@ use rustix::process::{Pid, test_kill_process};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Args, machine};
-use rig::{Action, Rig};
+use test_worker::{Action, TestWorker};
 
 /// The time for all checks together.
-const LIMIT: Duration = Duration::from_secs(55);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// The size of an input that the store hands out as a file, which is cloned where the file system can do that.
 const LARGE_BYTES: usize = 1 << 20;
@@ -27,35 +27,36 @@ struct Checks {
 }
 
 pub(super) async fn run(args: &Args) -> anyhow::Result<()> {
-    let mut checks = Checks { deadline: Instant::now() + LIMIT, failed: 0 };
+    let mut checks = Checks { deadline: Instant::now() + TOTAL_TIMEOUT, failed: 0 };
     let xcodes = args.xcodes();
     let versions: Vec<_> = xcodes.list().into_iter().map(|xcode| xcode.version).collect();
-    let rig = Rig::start(xcodes).context("cannot set up a worker in the temporary folder")?;
+    let worker =
+        TestWorker::start(xcodes).context("cannot set up a worker in the temporary folder")?;
     checks.run("machine", describe(args)).await;
-    checks.run("outputs", outputs(&rig)).await;
-    checks.run("inputs", inputs(&rig)).await;
-    checks.run("failure", failure(&rig)).await;
-    checks.run("timeout", timeout(&rig)).await;
-    checks.run("TMPDIR", temporary(&rig)).await;
-    checks.run("case", case(&rig)).await;
-    checks.run("missing Xcode", missing_xcode(&rig)).await;
+    checks.run("outputs", check_outputs(&worker)).await;
+    checks.run("inputs", check_inputs(&worker)).await;
+    checks.run("failure", check_failure(&worker)).await;
+    checks.run("timeout", check_timeout(&worker)).await;
+    checks.run("TMPDIR", check_tmpdir(&worker)).await;
+    checks.run("case", check_case_sensitivity(&worker)).await;
+    checks.run("missing Xcode", check_missing_xcode(&worker)).await;
     if let Some(xcrun) = machine::xcrun() {
         for version in &versions {
-            checks.run(&format!("Xcode {version}"), look_up(&rig, version)).await;
+            checks.run(&format!("Xcode {version}"), check_xcode_lookup(&worker, version)).await;
         }
         let newest = versions.last().map_or("", String::as_str);
-        checks.run("compile", compile(&rig, &xcrun, newest)).await;
+        checks.run("compile", check_compile(&worker, &xcrun, newest)).await;
     } else {
         print("skipped  Xcode: there is no xcrun in PATH\n");
     }
-    rig.stop().await?;
+    worker.stop().await?;
     ensure!(checks.failed == 0, "{} of the checks failed", checks.failed);
     Ok(())
 }
 
 impl Checks {
     async fn run(&mut self, name: &str, check: impl Future<Output = anyhow::Result<String>>) {
-        let late = || format!("the self-test took longer than {LIMIT:?}");
+        let late = || format!("the self-test took longer than {TOTAL_TIMEOUT:?}");
         match timeout_at(self.deadline, check).await.with_context(late).flatten() {
             Ok(found) => print(&format!("ok       {name}: {found}\n")),
             Err(error) => {
@@ -77,62 +78,67 @@ async fn describe(args: &Args) -> anyhow::Result<String> {
     Ok(format!("{}, {} cores, {mebibytes} MiB", offered.join(", "), machine::cores()))
 }
 
-async fn outputs(rig: &Rig) -> anyhow::Result<String> {
+async fn check_outputs(worker: &TestWorker) -> anyhow::Result<String> {
     let script =
         "cat in >out/file; mkdir out/dir; echo x >out/dir/x; ln -s file out/link; echo done";
     let outputs = &["out/dir", "out/file", "out/link"];
-    let done =
-        rig.run(&Action { inputs: &[("in", b"content")], outputs, ..Action::of(script) }).await?;
-    let stdout = done.success()?;
+    let outcome = worker
+        .run(&Action { inputs: &[("in", b"content")], outputs, ..Action::of(script) })
+        .await?;
+    let stdout = outcome.success()?;
     ensure!(stdout == "done", "stdout is {stdout:?}");
-    let result = &done.result;
+    let result = &outcome.result;
     let counts =
         [result.output_files.len(), result.output_directories.len(), result.output_symlinks.len()];
     ensure!(counts == [1; 3], "the numbers of files, directories and symlinks are {counts:?}");
-    let content = rig.text(result.output_files[0].digest.as_ref()).await?;
+    let content = worker.text(result.output_files[0].digest.as_ref()).await?;
     ensure!(content == "content", "the file has {content:?}");
-    ensure!(done.is_cached, "the result was not cached");
+    ensure!(outcome.is_cached, "the result was not cached");
     Ok("a file, a directory, a symlink and stdout are stored".into())
 }
 
-async fn inputs(rig: &Rig) -> anyhow::Result<String> {
+async fn check_inputs(worker: &TestWorker) -> anyhow::Result<String> {
     let large = vec![b'a'; LARGE_BYTES];
     let inputs = &[("large", large.as_slice())];
-    rig.run(&Action { inputs, ..Action::of("printf b 1<>large") }).await?.success()?;
-    let done = rig.run(&Action { inputs, ..Action::of("cat large") }).await?;
-    ensure!(done.success()?.as_bytes() == large, "one action has changed the input of the next");
-    Ok(rig.staging())
+    worker.run(&Action { inputs, ..Action::of("printf b 1<>large") }).await?.success()?;
+    let outcome = worker.run(&Action { inputs, ..Action::of("cat large") }).await?;
+    ensure!(outcome.success()?.as_bytes() == large, "one action has changed the input of the next");
+    Ok(worker.staging())
 }
 
-async fn failure(rig: &Rig) -> anyhow::Result<String> {
-    let done = rig.run(&Action::of("echo broken >&2; exit 3")).await?;
-    let code = done.result.exit_code;
-    ensure!((code, &*done.stderr) == (3, "broken"), "exit code {code}, stderr {:?}", done.stderr);
-    ensure!(!done.is_cached, "the result was cached");
+async fn check_failure(worker: &TestWorker) -> anyhow::Result<String> {
+    let outcome = worker.run(&Action::of("echo broken >&2; exit 3")).await?;
+    let code = outcome.result.exit_code;
+    ensure!(
+        (code, &*outcome.stderr) == (3, "broken"),
+        "exit code {code}, stderr {:?}",
+        outcome.stderr
+    );
+    ensure!(!outcome.is_cached, "the result was cached");
     Ok("the exit code and stderr are returned, and not cached".into())
 }
 
-async fn timeout(rig: &Rig) -> anyhow::Result<String> {
+async fn check_timeout(worker: &TestWorker) -> anyhow::Result<String> {
     let script = "(trap '' TERM; exec sleep 100) & echo $!; wait";
     // On a busy machine, the command may not even start within the shorter time.
     for timeout in [1, 10].map(Duration::from_secs) {
-        let done = rig.run(&Action { timeout, ..Action::of(script) }).await?;
-        ensure!(done.has_timed_out, "the action ended without a timeout: {}", done.stderr);
-        if let Some(child) = done.stdout.parse().ok().and_then(Pid::from_raw) {
-            ensure!(test_kill_process(child).is_err(), "process {} lives on", done.stdout);
+        let outcome = worker.run(&Action { timeout, ..Action::of(script) }).await?;
+        ensure!(outcome.has_timed_out, "the action ended without a timeout: {}", outcome.stderr);
+        if let Some(child) = outcome.stdout.parse().ok().and_then(Pid::from_raw) {
+            ensure!(test_kill_process(child).is_err(), "process {} lives on", outcome.stdout);
             return Ok("the whole process group is killed".into());
         }
     }
     bail!("the command did not start")
 }
 
-async fn temporary(rig: &Rig) -> anyhow::Result<String> {
+async fn check_tmpdir(worker: &TestWorker) -> anyhow::Result<String> {
     let mut folders = Vec::new();
     for name in ["first", "second"] {
         let script = format!(r#"ls -A "$TMPDIR"; touch "$TMPDIR/{name}" && echo "$TMPDIR""#);
-        let folder = rig.run(&Action::of(&script)).await?.success()?.to_owned();
+        let folder = worker.run(&Action::of(&script)).await?.success()?.to_owned();
         ensure!(
-            Path::new(&folder).starts_with(rig.folder()),
+            Path::new(&folder).starts_with(worker.folder()),
             "its content and path are {folder:?}"
         );
         folders.push(folder);
@@ -141,11 +147,15 @@ async fn temporary(rig: &Rig) -> anyhow::Result<String> {
     Ok("each action has an empty one of its own".into())
 }
 
-async fn case(rig: &Rig) -> anyhow::Result<String> {
+async fn check_case_sensitivity(worker: &TestWorker) -> anyhow::Result<String> {
     let inputs: &[(&str, &[u8])] = &[("A", b"upper"), ("a", b"lower")];
-    match rig.run(&Action { inputs, ..Action::of("cat A a") }).await {
-        Ok(done) => {
-            ensure!(done.success()? == "upperlower", "the files A and a have {:?}", done.stdout);
+    match worker.run(&Action { inputs, ..Action::of("cat A a") }).await {
+        Ok(outcome) => {
+            ensure!(
+                outcome.success()? == "upperlower",
+                "the files A and a have {:?}",
+                outcome.stdout
+            );
             Ok("the file system tells A from a".into())
         }
         Err(error) if error.to_string().contains("differ only by case") => {
@@ -156,8 +166,8 @@ async fn case(rig: &Rig) -> anyhow::Result<String> {
     }
 }
 
-async fn missing_xcode(rig: &Rig) -> anyhow::Result<String> {
-    match rig.run(&Action { xcode: Some("0.1"), ..Action::of("true") }).await {
+async fn check_missing_xcode(worker: &TestWorker) -> anyhow::Result<String> {
+    match worker.run(&Action { xcode: Some("0.1"), ..Action::of("true") }).await {
         Ok(_) => bail!("an action for Xcode 0.1 was run"),
         Err(error) if error.to_string().contains("cannot find Xcode 0.1") => {
             Ok("the action is not run".into())
@@ -166,19 +176,19 @@ async fn missing_xcode(rig: &Rig) -> anyhow::Result<String> {
     }
 }
 
-async fn look_up(rig: &Rig, version: &str) -> anyhow::Result<String> {
+async fn check_xcode_lookup(worker: &TestWorker, version: &str) -> anyhow::Result<String> {
     let script = r#"test -d "$DEVELOPER_DIR" && test -d "$SDKROOT" && echo "$SDKROOT""#;
-    let done = rig.run(&Action { xcode: Some(version), ..Action::of(script) }).await?;
-    Ok(format!("SDKROOT={}", done.success()?))
+    let outcome = worker.run(&Action { xcode: Some(version), ..Action::of(script) }).await?;
+    Ok(format!("SDKROOT={}", outcome.success()?))
 }
 
 /// An empty `version` stands for the tools that `xcode-select` has chosen.
-async fn compile(rig: &Rig, xcrun: &Path, version: &str) -> anyhow::Result<String> {
+async fn check_compile(worker: &TestWorker, xcrun: &Path, version: &str) -> anyhow::Result<String> {
     let xcrun = xcrun.display().to_string().replace('\'', r"'\''");
     let script = format!(r#"'{xcrun}' clang -isysroot "$SDKROOT" hello.c -o hello && ./hello"#);
     let action =
         Action { inputs: &[("hello.c", HELLO)], xcode: Some(version), ..Action::of(&script) };
-    let done = rig.run(&action).await?;
-    ensure!(done.success()? == "hello", "the program printed {:?}", done.stdout);
+    let outcome = worker.run(&action).await?;
+    ensure!(outcome.success()? == "hello", "the program printed {:?}", outcome.stdout);
     Ok("a C program is built and run".into())
 }

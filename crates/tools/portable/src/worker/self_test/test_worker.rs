@@ -1,4 +1,4 @@
-//! A worker with a temporary store and no cluster.
+//! The worker of `--self_test`. It turns a shell script into a REAPI action and runs it with the real executor, on a temporary store and without a cluster.
 
 use std::{
     path::Path,
@@ -25,7 +25,7 @@ const STORE_BYTES: u64 = 1 << 30;
 const TREE_CACHE_BYTES: u64 = 1 << 20;
 const MAX_TEXT_BYTES: u64 = 16 << 20;
 
-pub(super) struct Rig {
+pub(super) struct TestWorker {
     local: Local,
     stores: Stores,
     disk: Arc<Disk>,
@@ -46,7 +46,7 @@ pub(super) struct Action<'a> {
 }
 
 /// The response to an action. Its streams are trimmed.
-pub(super) struct Done {
+pub(super) struct ActionOutcome {
     pub(super) result: reapi::ActionResult,
     pub(super) stdout: String,
     pub(super) stderr: String,
@@ -56,11 +56,11 @@ pub(super) struct Done {
 
 impl<'a> Action<'a> {
     pub(super) fn of(script: &'a str) -> Self {
-        Self { script, inputs: &[], outputs: &[], xcode: None, timeout: super::LIMIT }
+        Self { script, inputs: &[], outputs: &[], xcode: None, timeout: super::TOTAL_TIMEOUT }
     }
 }
 
-impl Done {
+impl ActionOutcome {
     /// The stdout of a command that has succeeded.
     pub(super) fn success(&self) -> anyhow::Result<&str> {
         let code = self.result.exit_code;
@@ -73,7 +73,7 @@ impl Done {
     }
 }
 
-impl Rig {
+impl TestWorker {
     pub(super) fn start(xcodes: Xcodes) -> anyhow::Result<Self> {
         let temporary = TempDir::with_prefix("bbb-")?;
         let tasks = TaskGroup::new("self-test");
@@ -121,7 +121,7 @@ impl Rig {
     }
 
     /// Fails on a fault of the worker, and on a status other than a timeout.
-    pub(super) async fn run(&self, action: &Action<'_>) -> anyhow::Result<Done> {
+    pub(super) async fn run(&self, action: &Action<'_>) -> anyhow::Result<ActionOutcome> {
         let digest = self.store(action).await?;
         let id = u128::from(bbb_sync::random());
         let key = ActionKey::new(InstanceName::default(), digest);
@@ -140,7 +140,7 @@ impl Rig {
         let has_timed_out = status.code == Code::DeadlineExceeded as i32;
         ensure!(status.code == Code::Ok as i32 || has_timed_out, status.message);
         let result = response.result.unwrap_or_default();
-        Ok(Done {
+        Ok(ActionOutcome {
             stdout: self.text(result.stdout_digest.as_ref()).await?,
             stderr: self.text(result.stderr_digest.as_ref()).await?,
             result,
