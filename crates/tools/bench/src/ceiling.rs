@@ -1,5 +1,4 @@
-//! `--ceiling`: a minimal tonic server in a child process, which measures the cost of the gRPC
-//! stack and kernel alone. Error messages call it the *bare server*.
+//! `--ceiling`: a minimal tonic server in a child process, which measures the cost of the gRPC stack and kernel alone. Its results are an upper bound for any real server on this machine.
 //!
 //! It answers GetCapabilities with a message of typical size, discards ByteStream writes and serves
 //! reads as zeros. For every action it runs `/bin/true` without a sandbox.
@@ -38,17 +37,17 @@ const FRAME_BYTES: u32 = 256 << 10;
 const EXECUTE_RESPONSE: &str =
     "type.googleapis.com/build.bazel.remote.execution.v2.ExecuteResponse";
 /// Prefix of the line in which the child prints its address.
-const READY: &str = "ceiling listens on ";
+const READY_PREFIX: &str = "ceiling listens on ";
 
 /// The server's child process, killed on drop.
-pub(crate) struct Ceiling {
+pub(crate) struct CeilingServer {
     child: Child,
     /// The child exits when this pipe closes, so it cannot outlive a killed parent.
     _stdin: ChildStdin,
     pub(crate) address: Address,
 }
 
-impl Ceiling {
+impl CeilingServer {
     /// Starts this program again with the same arguments and `--serve_ceiling`.
     ///
     /// # Errors
@@ -66,7 +65,7 @@ impl Ceiling {
         };
         let mut line = String::new();
         BufReader::new(stdout).read_line(&mut line)?;
-        match line.trim_end().strip_prefix(READY).and_then(|address| address.parse().ok()) {
+        match line.trim_end().strip_prefix(READY_PREFIX).and_then(|address| address.parse().ok()) {
             Some(address) => Ok(Self { child, _stdin: stdin, address }),
             None => {
                 child.kill()?;
@@ -81,7 +80,7 @@ impl Ceiling {
     }
 }
 
-impl Drop for Ceiling {
+impl Drop for CeilingServer {
     fn drop(&mut self) {
         // The child may have exited already.
         drop(self.child.kill());
@@ -97,7 +96,7 @@ pub(crate) async fn serve() -> anyhow::Result<()> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     {
         let mut stdout = std::io::stdout().lock();
-        writeln!(stdout, "{READY}{}", listener.local_addr()?)?;
+        writeln!(stdout, "{READY_PREFIX}{}", listener.local_addr()?)?;
         stdout.flush()?;
     }
     let incoming = TcpListenerStream::new(listener).map(|stream| {
@@ -117,9 +116,9 @@ pub(crate) async fn serve() -> anyhow::Result<()> {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES)
-        .add_service(Served(Capabilities))
-        .add_service(Served(Execution))
-        .add_service(Served(ByteStream { zeros: Bytes::from(vec![0; MESSAGE_BYTES]) }))
+        .add_service(TowerAdapter(Capabilities))
+        .add_service(TowerAdapter(Execution))
+        .add_service(TowerAdapter(ByteStream { zeros: Bytes::from(vec![0; MESSAGE_BYTES]) }))
         .serve_with_incoming(incoming);
     tokio::select! {
         served = server => served.context("the bare server failed"),
@@ -268,13 +267,13 @@ trait Methods: NamedService + Clone + Send + 'static {
 
 /// Adapts [`Methods`] to a tower service.
 #[derive(Clone)]
-struct Served<S>(S);
+struct TowerAdapter<S>(S);
 
-impl<S: NamedService> NamedService for Served<S> {
+impl<S: NamedService> NamedService for TowerAdapter<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S: Methods> Service<http::Request<Body>> for Served<S> {
+impl<S: Methods> Service<http::Request<Body>> for TowerAdapter<S> {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = HttpFuture;

@@ -128,7 +128,7 @@ impl Client {
         if response.headers().contains_key("grpc-status") {
             check_status(response.headers())?;
         } else if response.status() != http::StatusCode::OK {
-            return Err(Failure::wrong(format!("HTTP status {}", response.status())));
+            return Err(Failure::bad_response(format!("HTTP status {}", response.status())));
         }
         Ok(ResponseBody { body: response.into_body() })
     }
@@ -219,7 +219,7 @@ impl ResponseBody {
     /// The next message, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// As [`ResponseBody::piece`], and [`Failure::Wrong`] for bad framing.
+    /// As [`ResponseBody::piece`], and [`Failure::BadResponse`] for bad framing.
     pub(crate) async fn message(
         &mut self,
         messages: &mut MessageBuffer,
@@ -231,7 +231,7 @@ impl ResponseBody {
             match self.piece().await? {
                 Some(piece) => messages.push(&piece),
                 None if messages.is_empty() => return Ok(None),
-                None => return Err(Failure::wrong("the response ended within a message")),
+                None => return Err(Failure::bad_response("the response ended within a message")),
             }
         }
     }
@@ -239,14 +239,14 @@ impl ResponseBody {
     /// The one message of the answer.
     ///
     /// # Errors
-    /// As [`ResponseBody::message`], and [`Failure::Wrong`] when there is not exactly one.
+    /// As [`ResponseBody::message`], and [`Failure::BadResponse`] when there is not exactly one.
     pub(crate) async fn only_message(mut self) -> Result<Bytes, Failure> {
         let mut messages = MessageBuffer::default();
         let first = self.message(&mut messages).await?;
-        let message = first.ok_or_else(|| Failure::wrong("the response has no message"))?;
+        let message = first.ok_or_else(|| Failure::bad_response("the response has no message"))?;
         match self.message(&mut messages).await? {
             None => Ok(message),
-            Some(_) => Err(Failure::wrong("the unary response has several messages")),
+            Some(_) => Err(Failure::bad_response("the unary response has several messages")),
         }
     }
 }
@@ -254,15 +254,15 @@ impl ResponseBody {
 /// Decodes a message.
 ///
 /// # Errors
-/// [`Failure::Wrong`] when it is malformed.
+/// [`Failure::BadResponse`] when it is malformed.
 pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Failure> {
-    M::decode(message).map_err(|error| Failure::wrong(error.to_string()))
+    M::decode(message).map_err(|error| Failure::bad_response(error.to_string()))
 }
 
 /// Turns a status other than OK into an error.
 fn check_status(headers: &HeaderMap) -> Result<(), Failure> {
     let Some(status) = headers.get("grpc-status") else {
-        return Err(Failure::wrong("trailers without a status"));
+        return Err(Failure::bad_response("trailers without a status"));
     };
     match Code::from_bytes(status.as_bytes()) {
         Code::Ok => Ok(()),

@@ -1,5 +1,4 @@
-//! Digests for the load generator, which keeps them in protobuf form, and how a digest function
-//! appears in its requests.
+//! Digest helpers for the load generator: hashes data to protobuf digests, and names the digest function in requests and ByteStream resource names.
 
 use bbb_digest::{Function, Hasher};
 use bbb_reapi::{ToProto as _, function_code, proto::reapi};
@@ -18,7 +17,7 @@ pub(crate) fn parse_function(name: &str) -> Result<Function, String> {
 /// How a digest function appears in requests.
 pub(crate) trait FunctionExt {
     /// The number of this function in the Remote Execution API.
-    fn wire(self) -> i32;
+    fn proto_value(self) -> i32;
 
     /// The function's resource name segment. Empty if the hash length implies the function.
     fn resource_segment(self) -> String;
@@ -28,7 +27,7 @@ pub(crate) trait FunctionExt {
 }
 
 impl FunctionExt for Function {
-    fn wire(self) -> i32 {
+    fn proto_value(self) -> i32 {
         function_code(self).into()
     }
 

@@ -1,7 +1,6 @@
 //! The closed-loop load driver: each caller starts its next call when the previous one returns.
 //!
-//! A *run* is one measurement of one workload on one server, after a warm-up. The driver sees workloads only through
-//! their traits, and reads `/proc` only before and after a run.
+//! It measures one workload on one server, after a warm-up, and reads CPU times from `/proc` only before and after the measurement.
 
 use std::ops::Add;
 use std::sync::Arc;
@@ -11,16 +10,16 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use tokio::task::JoinSet;
 
-use crate::failure::{Failure, Failures};
-use crate::measure::{Cpu, CpuUsed, Histogram, machine_busy, own_cpu};
+use crate::failure::{Failure, FailureCounts};
+use crate::measure::{CpuTimes, CpuUsed, Histogram, machine_busy, own_cpu};
 use crate::target::Target;
 
-/// The warm-up takes at most a tenth of a run's calls and duration.
+/// The warm-up takes at most a tenth of a measurement's calls and duration.
 const WARM_UP_SHARE: u32 = 10;
 
-/// The limits of one run.
+/// The limits of one measurement.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RunLimits {
+pub(crate) struct MeasurementLimits {
     /// Calls in flight at once.
     pub(crate) concurrency: usize,
     /// Maximum number of calls, including the warm-up.
@@ -37,18 +36,21 @@ pub(crate) trait Workload: Send + Sync {
     /// Uploads the data needed for `limits.calls` calls. Not measured.
     ///
     /// # Errors
-    /// Any [`Failure`], which cancels the run.
-    async fn prepare(&self, target: &Target, limits: &RunLimits)
-    -> Result<Arc<dyn Calls>, Failure>;
+    /// Any [`Failure`], which cancels the measurement.
+    async fn prepare(
+        &self,
+        target: &Target,
+        limits: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure>;
 }
 
-/// The calls of one run.
+/// A workload whose data is on the server, ready for the calls of one measurement.
 #[async_trait]
-pub(crate) trait Calls: Send + Sync {
+pub(crate) trait PreparedWorkload: Send + Sync {
     /// Makes call number `index`, checks the response and returns the blob bytes transferred.
     ///
     /// # Errors
-    /// Any [`Failure`]. It is counted and the run continues.
+    /// Any [`Failure`]. It is counted and the measurement continues.
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure>;
 
     /// An optional note for the report.
@@ -57,9 +59,9 @@ pub(crate) trait Calls: Send + Sync {
     }
 }
 
-/// The measurements of one run.
+/// The result of measuring one workload once on one server.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RunResult {
+pub(crate) struct Measurement {
     /// Latencies of successful calls.
     pub(crate) latency: Histogram,
     /// From the first call to the last answer.
@@ -67,7 +69,7 @@ pub(crate) struct RunResult {
     /// Blob bytes transferred by successful calls.
     pub(crate) bytes: u64,
     /// Failures, including those of the warm-up.
-    pub(crate) failures: Failures,
+    pub(crate) failures: FailureCounts,
     /// CPU time of the server, if its process is known.
     pub(crate) server: Option<CpuUsed>,
     /// CPU time of the `--through` node, if its PID is known.
@@ -78,16 +80,16 @@ pub(crate) struct RunResult {
     pub(crate) client: Duration,
     /// CPU time of the whole machine.
     pub(crate) machine: Duration,
-    /// See [`Calls::remark`].
+    /// See [`PreparedWorkload::remark`].
     pub(crate) remark: Option<String>,
 }
 
-/// Readings before and after a run.
+/// The CPU times before or after a measurement.
 struct CpuReadings {
     at: Instant,
-    server: Option<Cpu>,
-    through: Option<Cpu>,
-    also: Vec<Cpu>,
+    server: Option<CpuTimes>,
+    through: Option<CpuTimes>,
+    also: Vec<CpuTimes>,
     client: Duration,
     machine: Duration,
 }
@@ -96,9 +98,13 @@ impl CpuReadings {
     fn read(target: &Target) -> anyhow::Result<Self> {
         let through = target.through.as_ref().and_then(|through| through.pid);
         Ok(Self {
-            server: target.pid.map(Cpu::of_tree).transpose()?,
-            through: through.map(Cpu::of_tree).transpose()?,
-            also: target.also.iter().map(|&pid| Cpu::of_tree(pid)).collect::<Result<_, _>>()?,
+            server: target.pid.map(CpuTimes::of_tree).transpose()?,
+            through: through.map(CpuTimes::of_tree).transpose()?,
+            also: target
+                .also
+                .iter()
+                .map(|&pid| CpuTimes::of_tree(pid))
+                .collect::<Result<_, _>>()?,
             client: own_cpu()?,
             machine: machine_busy()?,
             at: Instant::now(),
@@ -106,16 +112,16 @@ impl CpuReadings {
     }
 }
 
-/// Prepares and measures one run. A failed preparation is counted as a failure in the result.
+/// Prepares a workload and measures it once. A failed preparation is counted as a failure in the result.
 ///
 /// # Errors
 /// If `/proc` cannot be read, for example because the server exited.
-pub(crate) async fn run(
+pub(crate) async fn measure(
     target: &Arc<Target>,
     workload: &dyn Workload,
-    limits: RunLimits,
-) -> anyhow::Result<RunResult> {
-    let mut result = RunResult::default();
+    limits: MeasurementLimits,
+) -> anyhow::Result<Measurement> {
+    let mut result = Measurement::default();
     let calls = match workload.prepare(target, &limits).await {
         Ok(calls) => calls,
         Err(failure) => {
@@ -125,7 +131,7 @@ pub(crate) async fn run(
     };
     let next = Arc::new(AtomicU64::new(0));
     let share = u64::from(WARM_UP_SHARE);
-    let warm_up = RunLimits {
+    let warm_up = MeasurementLimits {
         // A multiple of the concurrency, because the merge workload groups calls by index.
         calls: limits.calls / share / limits.concurrency as u64 * limits.concurrency as u64,
         duration: limits.duration / WARM_UP_SHARE,
@@ -149,7 +155,7 @@ pub(crate) async fn run(
     result.latency = measured.latency;
     result.bytes = measured.bytes;
     result.wall = wall;
-    let used = |(after, before): (Cpu, Cpu)| after.since(before);
+    let used = |(after, before): (CpuTimes, CpuTimes)| after.since(before);
     result.server = after.server.zip(before.server).map(used);
     result.through = after.through.zip(before.through).map(used);
     result.also =
@@ -165,16 +171,16 @@ pub(crate) async fn run(
 struct CallTotals {
     latency: Histogram,
     bytes: u64,
-    failures: Failures,
+    failures: FailureCounts,
 }
 
 /// Runs `limits.concurrency` callers until the calls or the time of `limits` are used up. `next` is the index of the
 /// next call.
 async fn run_callers(
     target: &Arc<Target>,
-    calls: &Arc<dyn Calls>,
+    calls: &Arc<dyn PreparedWorkload>,
     next: &Arc<AtomicU64>,
-    limits: RunLimits,
+    limits: MeasurementLimits,
 ) -> CallTotals {
     let mut all = JoinSet::new();
     let end = Instant::now() + limits.duration;
@@ -190,7 +196,9 @@ async fn run_callers(
                 total.failures.merge(&totals.failures);
             }
             Err(error) => {
-                total.failures.add(&Failure::wrong(format!("a caller task failed: {error}")));
+                total
+                    .failures
+                    .add(&Failure::bad_response(format!("a caller task failed: {error}")));
             }
         }
     }
@@ -199,9 +207,9 @@ async fn run_callers(
 
 async fn run_caller(
     target: Arc<Target>,
-    calls: Arc<dyn Calls>,
+    calls: Arc<dyn PreparedWorkload>,
     next: Arc<AtomicU64>,
-    limits: RunLimits,
+    limits: MeasurementLimits,
     end: Instant,
 ) -> CallTotals {
     let mut totals = CallTotals::default();

@@ -15,15 +15,15 @@ pub(crate) enum Failure {
     Connection(String),
     /// The response is malformed or has the wrong content.
     #[error("wrong answer: {0}")]
-    Wrong(String),
+    BadResponse(String),
     /// No answer within the deadline of a call.
     #[error("no answer within {0} s")]
     Timeout(u64),
 }
 
 impl Failure {
-    pub(crate) fn wrong(message: impl Into<String>) -> Self {
-        Self::Wrong(message.into())
+    pub(crate) fn bad_response(message: impl Into<String>) -> Self {
+        Self::BadResponse(message.into())
     }
 
     /// A [`Failure::Connection`] with the whole error chain as its message.
@@ -47,7 +47,7 @@ impl Failure {
         match self {
             Self::Status { code, .. } => format!("{code:?}"),
             Self::Connection(_) => "connection".to_owned(),
-            Self::Wrong(_) => "wrong answer".to_owned(),
+            Self::BadResponse(_) => "wrong answer".to_owned(),
             Self::Timeout(_) => "late".to_owned(),
         }
     }
@@ -56,16 +56,18 @@ impl Failure {
 /// The count and first message of each failure class. Bounded by the number of gRPC codes and
 /// variants.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Failures(BTreeMap<String, (u64, String)>);
+pub(crate) struct FailureCounts(BTreeMap<String, (u64, String)>);
 
-impl Failures {
+impl FailureCounts {
     pub(crate) fn add(&mut self, failure: &Failure) {
-        self.0.entry(failure.class()).or_insert_with(|| (0, failure.to_string())).0 += 1;
+        let (count, _) = self.0.entry(failure.class()).or_insert_with(|| (0, failure.to_string()));
+        *count += 1;
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
         for (class, (count, message)) in &other.0 {
-            self.0.entry(class.clone()).or_insert_with(|| (0, message.clone())).0 += count;
+            let (total, _) = self.0.entry(class.clone()).or_insert_with(|| (0, message.clone()));
+            *total += count;
         }
     }
 
@@ -85,12 +87,12 @@ mod tests {
 
     #[test]
     fn counts_by_class_and_keeps_the_first_message() {
-        let mut failures = Failures::default();
-        failures.add(&Failure::wrong("first"));
-        failures.add(&Failure::wrong("second"));
-        let mut other = Failures::default();
+        let mut failures = FailureCounts::default();
+        failures.add(&Failure::bad_response("first"));
+        failures.add(&Failure::bad_response("second"));
+        let mut other = FailureCounts::default();
         other.add(&Failure::Status { code: Code::Internal, message: "channel closed".into() });
-        other.add(&Failure::wrong("third"));
+        other.add(&Failure::bad_response("third"));
         failures.merge(&other);
         assert_eq!(failures.total(), 4);
         let classes: Vec<_> = failures.classes().collect();

@@ -1,9 +1,6 @@
 //! A load generator for any Remote Execution API server.
 //!
-//! Each workload is a closed loop of verified calls. It reports throughput, latency, errors and,
-//! given a PID, server CPU time per call. Runs alternate between servers to even out machine noise.
-//! The crate uses only the protocol, never a server's internals. The *ceiling server* is the minimal gRPC server of
-//! `--ceiling`, and the only target without `has_storage`.
+//! Each workload is a closed loop of verified calls. It reports throughput, latency, errors and, given a PID, server CPU time per call. Measurements alternate between servers to even out machine noise. The crate uses only the protocol, never a server's internals.
 //!
 //! Every failed or wrong response is counted and shown, and makes the benchmark fail.
 
@@ -28,9 +25,9 @@ use tokio_rustls::TlsConnector;
 
 pub use args::{Address, Args, Header, Size};
 
-use ceiling::Ceiling;
+use ceiling::CeilingServer;
 use client::{Client, ConnectionSettings};
-use driver::RunLimits;
+use driver::MeasurementLimits;
 use measure::Memory;
 use payload::BlobSource;
 use report::Series;
@@ -141,7 +138,7 @@ fn selected(args: &Args, specs: Vec<WorkloadSpec>) -> anyhow::Result<Vec<Workloa
 async fn targets(
     args: &Args,
     tls: Option<TlsConnector>,
-) -> anyhow::Result<(Vec<Arc<Target>>, Option<Ceiling>)> {
+) -> anyhow::Result<(Vec<Arc<Target>>, Option<CeilingServer>)> {
     if !FRAME_BYTES.contains(&args.frame_size.0) {
         bail!("--frame_size {}: must be from 16KiB to below 16MiB", args.frame_size);
     }
@@ -156,7 +153,7 @@ async fn targets(
         function: args.digest_function,
         message_bytes: args.message_size.0,
     };
-    let ceiling = args.ceiling.then(Ceiling::start).transpose()?;
+    let ceiling = args.ceiling.then(CeilingServer::start).transpose()?;
     let ceiling_server = ceiling.as_ref().map(|ceiling| (&ceiling.address, Some(ceiling.pid())));
     fn node(address: Option<&Address>, pid: Option<u32>) -> Option<(&Address, Option<u32>)> {
         address.map(|address| (address, pid))
@@ -222,7 +219,7 @@ async fn measure_workload(
     concurrency: usize,
     targets: &[Arc<Target>],
 ) -> anyhow::Result<Vec<Series>> {
-    let limits = RunLimits {
+    let limits = MeasurementLimits {
         concurrency,
         calls: args.count.unwrap_or(spec.calls),
         duration: args.duration,
@@ -250,7 +247,7 @@ async fn measure_workload(
             order.reverse();
         }
         for index in order {
-            let sample = driver::run(supported[index], spec.workload.as_ref(), limits)
+            let sample = driver::measure(supported[index], spec.workload.as_ref(), limits)
                 .await
                 .with_context(|| format!("{} on {}", spec.name, supported[index].label))?;
             all[index].runs.push(sample);

@@ -4,7 +4,7 @@ mod histogram;
 mod procfs;
 
 pub(crate) use histogram::Histogram;
-pub(crate) use procfs::{Cpu, CpuUsed, Memory, machine_busy, own_cpu};
+pub(crate) use procfs::{CpuTimes, CpuUsed, Memory, machine_busy, own_cpu};
 
 /// The median of `values`: the mean of the middle two when their number is even, `None` when there are none.
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::driver::RunResult;
+use crate::driver::Measurement;
 use crate::measure::{Memory, median};
 
-/// The runs of one workload at one concurrency on one server.
+/// The measurements of one workload at one concurrency on one server.
 #[derive(Debug)]
 pub(crate) struct Series {
     /// Name of the workload.
@@ -17,11 +17,11 @@ pub(crate) struct Series {
     pub(crate) concurrency: usize,
     /// Label of the server.
     pub(crate) server: String,
-    /// The runs, in the order in which they were made.
-    pub(crate) runs: Vec<RunResult>,
+    /// One measurement for each of `--runs`, in order.
+    pub(crate) runs: Vec<Measurement>,
 }
 
-/// The metrics of one run, or their medians over several. `None` means not measured.
+/// The metrics of one measurement, or their medians over several. `None` means not measured.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Metrics {
     /// Successful calls per second.
@@ -52,26 +52,26 @@ pub(crate) struct Metrics {
 type Metric = (&'static str, fn(&mut Metrics) -> &mut Option<f64>);
 /// All metrics with their JSON keys.
 const METRICS: [Metric; 14] = [
-    ("calls_per_second", |f| &mut f.per_second),
-    ("p50_ms", |f| &mut f.p50_ms),
-    ("p95_ms", |f| &mut f.p95_ms),
-    ("p99_ms", |f| &mut f.p99_ms),
-    ("server_cpu_ms_per_call", |f| &mut f.cpu_ms),
-    ("server_own_cpu_ms_per_call", |f| &mut f.own_cpu_ms),
-    ("through_cpu_ms_per_call", |f| &mut f.through_ms),
-    ("also_cpu_ms_per_call", |f| &mut f.also_ms),
-    ("all_cpu_ms_per_call", |f| &mut f.all_ms),
-    ("client_cpu_ms_per_call", |f| &mut f.client_ms),
-    ("bytes_per_second", |f| &mut f.bytes_per_second),
-    ("server_processors", |f| &mut f.server_busy),
-    ("client_processors", |f| &mut f.client_busy),
-    ("other_processors", |f| &mut f.other_busy),
+    ("calls_per_second", |metrics| &mut metrics.per_second),
+    ("p50_ms", |metrics| &mut metrics.p50_ms),
+    ("p95_ms", |metrics| &mut metrics.p95_ms),
+    ("p99_ms", |metrics| &mut metrics.p99_ms),
+    ("server_cpu_ms_per_call", |metrics| &mut metrics.cpu_ms),
+    ("server_own_cpu_ms_per_call", |metrics| &mut metrics.own_cpu_ms),
+    ("through_cpu_ms_per_call", |metrics| &mut metrics.through_ms),
+    ("also_cpu_ms_per_call", |metrics| &mut metrics.also_ms),
+    ("all_cpu_ms_per_call", |metrics| &mut metrics.all_ms),
+    ("client_cpu_ms_per_call", |metrics| &mut metrics.client_ms),
+    ("bytes_per_second", |metrics| &mut metrics.bytes_per_second),
+    ("server_processors", |metrics| &mut metrics.server_busy),
+    ("client_processors", |metrics| &mut metrics.client_busy),
+    ("other_processors", |metrics| &mut metrics.other_busy),
 ];
 
 impl Metrics {
     /// Computes the metrics of one run. CPU time is divided by successful calls only, so failures
     /// raise it.
-    pub(crate) fn of(run: &RunResult) -> Self {
+    pub(crate) fn of(run: &Measurement) -> Self {
         let successful = run.latency.count();
         if successful == 0 {
             return Self::default();
@@ -103,7 +103,7 @@ impl Metrics {
     }
 
     /// The median of each metric over `runs`.
-    pub(crate) fn medians(runs: &[RunResult]) -> Self {
+    pub(crate) fn medians(runs: &[Measurement]) -> Self {
         let all: Vec<Self> = runs.iter().map(Self::of).collect();
         let mut medians = Self::default();
         for (_, metric) in METRICS {
@@ -128,9 +128,9 @@ impl Series {
 
     /// One line of the table.
     pub(crate) fn line(&self) -> String {
-        let f = Metrics::medians(&self.runs);
-        let megabytes = f.bytes_per_second.map(|bytes| bytes / 1e6);
-        let busy = [f.server_busy, f.client_busy, f.other_busy];
+        let metrics = Metrics::medians(&self.runs);
+        let megabytes = metrics.bytes_per_second.map(|bytes| bytes / 1e6);
+        let busy = [metrics.server_busy, metrics.client_busy, metrics.other_busy];
         let busy =
             busy.map(|busy| busy.map_or_else(|| "-".to_owned(), |busy| format!("{busy:.1}")));
         format!(
@@ -138,13 +138,13 @@ impl Series {
             self.name,
             self.concurrency,
             self.server,
-            number(f.per_second),
-            number(f.p50_ms),
-            number(f.p95_ms),
-            number(f.p99_ms),
-            number(f.cpu_ms),
-            number(f.own_cpu_ms),
-            number(f.client_ms),
+            number(metrics.per_second),
+            number(metrics.p50_ms),
+            number(metrics.p95_ms),
+            number(metrics.p99_ms),
+            number(metrics.cpu_ms),
+            number(metrics.own_cpu_ms),
+            number(metrics.client_ms),
             number(megabytes),
             busy.join("/"),
             self.failures(),
@@ -153,7 +153,7 @@ impl Series {
 
     /// Failures and notes to print below the table line.
     pub(crate) fn remarks(&self) -> Vec<String> {
-        let mut all = crate::failure::Failures::default();
+        let mut all = crate::failure::FailureCounts::default();
         self.runs.iter().for_each(|run| all.merge(&run.failures));
         let failed = all
             .classes()
@@ -165,15 +165,16 @@ impl Series {
 
     /// A line with the CPU time of other processes, if measured.
     fn other_cpu(&self) -> Option<String> {
-        let f = Metrics::medians(&self.runs);
-        let other_cpu = [("through", f.through_ms), ("also", f.also_ms), ("all", f.all_ms)];
+        let metrics = Metrics::medians(&self.runs);
+        let other_cpu =
+            [("through", metrics.through_ms), ("also", metrics.also_ms), ("all", metrics.all_ms)];
         let known = other_cpu.iter().filter(|(_, ms)| ms.is_some());
         let known: Vec<_> = known.map(|(side, ms)| format!("{side} {}", number(*ms))).collect();
         (!known.is_empty()).then(|| format!("    CPU ms: {}", known.join(", ")))
     }
 
     fn json(&self) -> Value {
-        let run = |run: &RunResult| {
+        let run = |run: &Measurement| {
             json!({
                 "figures": Metrics::of(run).json(),
                 "calls": run.latency.count(),
@@ -231,8 +232,7 @@ pub(crate) fn header() -> String {
     )
 }
 
-/// A *pair* is the n-th run on each of two servers. If the servers are equal, the chance that this many pairs all
-/// favour the same one is 1 in 16.
+/// The measurements of two servers are compared in pairs. If the servers are equal, the chance that this many pairs all favour the same one is 1 in 16.
 const MIN_PAIRS: usize = 5;
 
 /// Median and range of the run-by-run ratio `first / second`. A star marks a difference that every
@@ -241,11 +241,11 @@ pub(crate) fn ratios(first: &Series, second: &Series) -> Option<String> {
     let mut line = format!("    {} / {}:", first.server, second.server);
     let mut known = false;
     const COMPARED: [Metric; 5] = [
-        ("calls/s", |f| &mut f.per_second),
-        ("p50", |f| &mut f.p50_ms),
+        ("calls/s", |metrics| &mut metrics.per_second),
+        ("p50", |metrics| &mut metrics.p50_ms),
         SERVER_CPU,
-        ("through CPU", |f| &mut f.through_ms),
-        ("all CPU", |f| &mut f.all_ms),
+        ("through CPU", |metrics| &mut metrics.through_ms),
+        ("all CPU", |metrics| &mut metrics.all_ms),
     ];
     for metric in COMPARED {
         let ratios = sorted_ratios(first, second, metric);
@@ -286,10 +286,10 @@ pub(crate) fn mean_ratio(all: &[Series]) -> Option<String> {
     })
 }
 
-const SERVER_CPU: Metric = ("server CPU", |f| &mut f.cpu_ms);
+const SERVER_CPU: Metric = ("server CPU", |metrics| &mut metrics.cpu_ms);
 
 fn sorted_ratios(first: &Series, second: &Series, (_, metric): Metric) -> Vec<f64> {
-    let of_pair = |(one, two): (&RunResult, &RunResult)| {
+    let of_pair = |(one, two): (&Measurement, &Measurement)| {
         let one = (*metric(&mut Metrics::of(one)))?;
         let two = (*metric(&mut Metrics::of(two)))?;
         (two > 0.0).then_some(one / two)

@@ -1,4 +1,4 @@
-//! A server under load: its connections, what it announced, and the calls that several workloads need.
+//! [`Target`]: a server that the benchmark measures, with its connections, its capabilities, and the CAS and ByteStream calls that workloads share.
 
 use std::collections::HashSet;
 
@@ -16,7 +16,7 @@ use crate::payload::Blob;
 use crate::wire::RequestBody;
 
 /// The default and maximum batch size: gRPC's usual 4 MiB message limit less a margin.
-const UNANNOUNCED_BATCH_BYTES: usize = (4 << 20) - (64 << 10);
+const MAX_BATCH_BYTES: usize = (4 << 20) - (64 << 10);
 /// Allowance for the encoding overhead of each blob in a batch.
 const BATCH_ENTRY_BYTES: usize = 128;
 /// Digests in one FindMissingBlobs.
@@ -106,9 +106,11 @@ impl Target {
     /// The `--through` node.
     ///
     /// # Errors
-    /// [`Failure::Wrong`] if there is none. Workloads declare this need, so that is a bug.
+    /// [`Failure::BadResponse`] if there is none. Workloads declare this need, so that is a bug.
     pub(crate) fn through(&self) -> Result<&Self, Failure> {
-        self.through.as_deref().ok_or_else(|| Failure::wrong("no --through node is configured"))
+        self.through
+            .as_deref()
+            .ok_or_else(|| Failure::bad_response("no --through node is configured"))
     }
 
     pub(crate) async fn capabilities(&self) -> Result<reapi::ServerCapabilities, Failure> {
@@ -124,7 +126,7 @@ impl Target {
         reapi::FindMissingBlobsRequest {
             instance_name: self.request_settings.instance.clone(),
             blob_digests,
-            digest_function: self.request_settings.function.wire(),
+            digest_function: self.request_settings.function.proto_value(),
         }
     }
 
@@ -147,8 +149,8 @@ impl Target {
             return Ok(());
         }
         let mut missing = HashSet::new();
-        for some in blobs.chunks(FIND_MISSING_DIGESTS) {
-            let digests = some.iter().map(|blob| blob.digest.clone()).collect();
+        for chunk in blobs.chunks(FIND_MISSING_DIGESTS) {
+            let digests = chunk.iter().map(|blob| blob.digest.clone()).collect();
             missing.extend(self.find_missing(digests).await?.into_iter().map(|d| d.hash));
         }
         // `remove` is true once for each hash, so a repeated blob is uploaded once.
@@ -193,7 +195,7 @@ impl Target {
         let request = reapi::BatchUpdateBlobsRequest {
             instance_name: self.request_settings.instance.clone(),
             requests: requests.collect(),
-            digest_function: self.request_settings.function.wire(),
+            digest_function: self.request_settings.function.proto_value(),
         };
         let reply: reapi::BatchUpdateBlobsResponse =
             self.client.unary(BATCH_UPDATE, &request).await?;
@@ -207,9 +209,10 @@ impl Target {
             .collect();
         match blobs.iter().find(|blob| !acknowledged.contains(blob.digest.hash.as_str())) {
             None => Ok(()),
-            Some(blob) => {
-                Err(Failure::wrong(format!("blob {} was not acknowledged", blob.digest.hash)))
-            }
+            Some(blob) => Err(Failure::bad_response(format!(
+                "blob {} was not acknowledged",
+                blob.digest.hash
+            ))),
         }
     }
 
@@ -236,7 +239,7 @@ impl Target {
         if reply.committed_size == sent || (!identity && reply.committed_size == -1) {
             return Ok(());
         }
-        Err(Failure::wrong(format!("{} of {sent} bytes committed", reply.committed_size)))
+        Err(Failure::bad_response(format!("{} of {sent} bytes committed", reply.committed_size)))
     }
 
     /// Starts a ByteStream read. `kind` is `blobs` or `compressed-blobs/zstd`.
@@ -263,8 +266,8 @@ fn features(capabilities: &reapi::ServerCapabilities) -> Features {
     let zstd = i32::from(compressor::Value::Zstd);
     Features {
         batch_bytes: match usize::try_from(cache.max_batch_total_size_bytes) {
-            Ok(limit) if limit > 0 => limit.min(UNANNOUNCED_BATCH_BYTES),
-            _ => UNANNOUNCED_BATCH_BYTES,
+            Ok(limit) if limit > 0 => limit.min(MAX_BATCH_BYTES),
+            _ => MAX_BATCH_BYTES,
         },
         execution: capabilities
             .execution_capabilities

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use crate::args::Args;
 use crate::client::{Client, ConnectionSettings};
 use crate::digest::FunctionExt as _;
-use crate::driver::{self, RunLimits};
+use crate::driver::{self, MeasurementLimits};
 use crate::payload::BlobSource;
 use crate::target::{RequestSettings, Target};
 use crate::wire::MessageBuffer;
@@ -324,7 +324,7 @@ async fn run_all(corrupts: bool, other_corrupts: bool) -> Vec<(String, u64, u64)
     let arguments = ["bench", "grpc://a:1", "--through", "grpc://b:1", "--sizes", "1KiB,1MiB"];
     let args = Options::parse_from(arguments).args;
     let source = Arc::new(BlobSource::new(Function::Sha256));
-    let limits = RunLimits {
+    let limits = MeasurementLimits {
         concurrency: 3,
         calls: 6,
         duration: Duration::from_secs(60),
@@ -333,7 +333,7 @@ async fn run_all(corrupts: bool, other_corrupts: bool) -> Vec<(String, u64, u64)
     let mut all = Vec::new();
     for spec in workloads::specs(&args, &source) {
         assert!(spec.needs.met_by(target.features));
-        let sample = driver::run(&target, spec.workload.as_ref(), limits).await.unwrap();
+        let sample = driver::measure(&target, spec.workload.as_ref(), limits).await.unwrap();
         if !corrupts && !other_corrupts {
             let failures: Vec<_> = sample.failures.classes().collect();
             assert!(failures.is_empty(), "{}: {failures:?}", spec.name);

@@ -25,6 +25,12 @@ const MAX_MESSAGE_BYTES: usize = 1 << 30;
 /// Tag byte of `google.bytestream.{ReadResponse,WriteRequest}.data`: field 10, length-delimited.
 const DATA_TAG: u8 = (10 << 3) | 2;
 
+// The wire types of protobuf, in the low three bits of a tag.
+const WIRE_VARINT: u64 = 0;
+const WIRE_I64: u64 = 1;
+const WIRE_LEN: u64 = 2;
+const WIRE_I32: u64 = 5;
+
 /// The body of a request: pieces that are sent as they are.
 #[derive(Debug, Default)]
 pub(crate) struct RequestBody(VecDeque<Bytes>);
@@ -34,7 +40,7 @@ impl RequestBody {
     pub(crate) fn message(message: &impl Message) -> Result<Self, Failure> {
         let length = message.encoded_len();
         let mut piece = prefixed(length)?;
-        message.encode(&mut piece).map_err(|error| Failure::wrong(error.to_string()))?;
+        message.encode(&mut piece).map_err(|error| Failure::bad_response(error.to_string()))?;
         Ok(Self(VecDeque::from([piece.freeze()])))
     }
 
@@ -72,8 +78,9 @@ impl RequestBody {
 
 /// A buffer that starts with the prefix of a message of `length` bytes and has room for it.
 fn prefixed(length: usize) -> Result<BytesMut, Failure> {
-    let announced = u32::try_from(length)
-        .map_err(|_| Failure::wrong(format!("a message of {length} bytes cannot be sent")))?;
+    let announced = u32::try_from(length).map_err(|_| {
+        Failure::bad_response(format!("a message of {length} bytes cannot be sent"))
+    })?;
     let mut piece = BytesMut::with_capacity(PREFIX_BYTES + length);
     piece.put_u8(0);
     piece.put_u32(announced);
@@ -106,7 +113,7 @@ fn push_data_message(
     if size > 0 {
         fields.put_u8(DATA_TAG);
         prost::encode_length_delimiter(size, &mut fields)
-            .map_err(|error| Failure::wrong(error.to_string()))?;
+            .map_err(|error| Failure::bad_response(error.to_string()))?;
     }
     let mut piece = prefixed(fields.len() + size)?;
     piece.extend_from_slice(&fields);
@@ -172,10 +179,10 @@ fn message_length(prefix: [u8; PREFIX_BYTES]) -> Result<usize, Failure> {
     let [flag, length @ ..] = prefix;
     let length = u32::from_be_bytes(length) as usize;
     if flag != 0 {
-        return Err(Failure::wrong("unexpected compressed gRPC message"));
+        return Err(Failure::bad_response("unexpected compressed gRPC message"));
     }
     if length > MAX_MESSAGE_BYTES {
-        return Err(Failure::wrong(format!("a message of {length} bytes is too large")));
+        return Err(Failure::bad_response(format!("a message of {length} bytes is too large")));
     }
     Ok(length)
 }
@@ -183,7 +190,7 @@ fn message_length(prefix: [u8; PREFIX_BYTES]) -> Result<usize, Failure> {
 /// Extracts the data from a stream of `ReadResponse`s incrementally, without copying.
 #[derive(Debug, Default)]
 pub(crate) struct DataScanner {
-    state: Scan,
+    state: ScanState,
     /// The bytes read so far of a prefix, tag or varint.
     partial: Vec<u8>,
     /// Bytes left of the message that is being scanned.
@@ -191,7 +198,7 @@ pub(crate) struct DataScanner {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Scan {
+enum ScanState {
     #[default]
     Prefix,
     Tag,
@@ -216,7 +223,7 @@ impl DataScanner {
         mut sink: impl FnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         while !piece.is_empty() {
-            if let Scan::Bytes { left, payload } = self.state {
+            if let ScanState::Bytes { left, payload } = self.state {
                 let run = left.min(piece.len());
                 let (bytes, rest) = piece.split_at(run);
                 if payload {
@@ -225,7 +232,7 @@ impl DataScanner {
                 piece = rest;
                 self.consume(run)?;
                 let left = left - run;
-                self.state = Scan::Bytes { left, payload };
+                self.state = ScanState::Bytes { left, payload };
                 if left == 0 {
                     self.next_field();
                 }
@@ -233,7 +240,7 @@ impl DataScanner {
                 let byte = piece[0];
                 let rest = &piece[1..];
                 piece = rest;
-                self.step(byte)?;
+                self.scan_byte(byte)?;
             }
         }
         Ok(())
@@ -241,13 +248,13 @@ impl DataScanner {
 
     /// Whether the body ended where a message ends.
     pub(crate) fn is_whole(&self) -> bool {
-        self.state == Scan::Prefix && self.partial.is_empty()
+        self.state == ScanState::Prefix && self.partial.is_empty()
     }
 
     /// Consumes one byte of a prefix or varint.
-    fn step(&mut self, byte: u8) -> Result<(), Failure> {
+    fn scan_byte(&mut self, byte: u8) -> Result<(), Failure> {
         self.partial.push(byte);
-        if self.state == Scan::Prefix {
+        if self.state == ScanState::Prefix {
             if let Ok(prefix) = <[u8; PREFIX_BYTES]>::try_from(self.partial.as_slice()) {
                 self.message = message_length(prefix)?;
                 self.next_field();
@@ -258,7 +265,7 @@ impl DataScanner {
         if byte >= 0x80 {
             return match self.partial.len() {
                 0..10 => Ok(()),
-                _ => Err(Failure::wrong("a varint is longer than ten bytes")),
+                _ => Err(Failure::bad_response("a varint is longer than ten bytes")),
             };
         }
         let number = self
@@ -267,13 +274,13 @@ impl DataScanner {
             .rev()
             .fold(0, |sum: u64, byte| sum.wrapping_shl(7) | u64::from(byte & 0x7f));
         match self.state {
-            Scan::Tag => self.field(number),
-            Scan::Length { payload } => {
+            ScanState::Tag => self.start_field(number),
+            ScanState::Length { payload } => {
                 let left = usize::try_from(number).unwrap_or(usize::MAX);
                 self.bytes(left, payload);
                 Ok(())
             }
-            Scan::Varint | Scan::Prefix | Scan::Bytes { .. } => {
+            ScanState::Varint | ScanState::Prefix | ScanState::Bytes { .. } => {
                 self.next_field();
                 Ok(())
             }
@@ -281,21 +288,21 @@ impl DataScanner {
     }
 
     /// Starts the field with the tag `number`.
-    fn field(&mut self, number: u64) -> Result<(), Failure> {
+    fn start_field(&mut self, number: u64) -> Result<(), Failure> {
         self.partial.clear();
         match number & 7 {
-            0 => self.state = Scan::Varint,
-            1 => self.bytes(8, false),
-            2 => self.state = Scan::Length { payload: number == u64::from(DATA_TAG) },
-            5 => self.bytes(4, false),
-            kind => return Err(Failure::wrong(format!("unsupported wire type {kind}"))),
+            WIRE_VARINT => self.state = ScanState::Varint,
+            WIRE_I64 => self.bytes(8, /* payload */ false),
+            WIRE_LEN => self.state = ScanState::Length { payload: number == u64::from(DATA_TAG) },
+            WIRE_I32 => self.bytes(4, /* payload */ false),
+            kind => return Err(Failure::bad_response(format!("unsupported wire type {kind}"))),
         }
         Ok(())
     }
 
     fn bytes(&mut self, left: usize, payload: bool) {
         self.partial.clear();
-        self.state = Scan::Bytes { left, payload };
+        self.state = ScanState::Bytes { left, payload };
         if left == 0 {
             self.next_field();
         }
@@ -303,14 +310,14 @@ impl DataScanner {
 
     fn next_field(&mut self) {
         self.partial.clear();
-        self.state = if self.message == 0 { Scan::Prefix } else { Scan::Tag };
+        self.state = if self.message == 0 { ScanState::Prefix } else { ScanState::Tag };
     }
 
     fn consume(&mut self, bytes: usize) -> Result<(), Failure> {
         self.message = self
             .message
             .checked_sub(bytes)
-            .ok_or_else(|| Failure::wrong("a field that is longer than its message"))?;
+            .ok_or_else(|| Failure::bad_response("a field that is longer than its message"))?;
         Ok(())
     }
 }

@@ -1,13 +1,12 @@
-//! A fixed-size histogram of durations, with a relative error of at most 1/128 and an exact
-//! maximum.
+//! The latency histogram of the load generator: log-linear and of fixed size, with a relative error of at most 1/128 and an exact maximum.
 
 use std::time::Duration;
 
 /// Each power of two is cut into this many buckets of equal width.
-const STEPS: u64 = 128;
-const STEP_BITS: u32 = STEPS.trailing_zeros();
+const SUB_BUCKETS: u64 = 128;
+const SUB_BUCKET_BITS: u32 = SUB_BUCKETS.trailing_zeros();
 /// Buckets needed for every `u64`: one linear part, then one part for each further bit.
-const BUCKETS: usize = (STEPS as usize) * (64 - STEP_BITS as usize + 1);
+const BUCKETS: usize = (SUB_BUCKETS as usize) * (64 - SUB_BUCKET_BITS as usize + 1);
 
 /// Counts of durations in nanoseconds, in buckets of logarithmic width.
 #[derive(Clone, Debug)]
@@ -55,7 +54,7 @@ impl Histogram {
         for (index, count) in self.counts.iter().enumerate() {
             seen += count;
             if seen >= rank {
-                return Some(highest(index).min(self.max_ns) as f64 / 1e6);
+                return Some(upper_bound(index).min(self.max_ns) as f64 / 1e6);
             }
         }
         Some(self.max_ns as f64 / 1e6)
@@ -64,22 +63,22 @@ impl Histogram {
 
 /// The bucket of a value.
 fn bucket(ns: u64) -> usize {
-    if ns < STEPS {
+    if ns < SUB_BUCKETS {
         return ns as usize;
     }
-    let shift = ns.ilog2() - STEP_BITS;
-    (u64::from(shift + 1) * STEPS + ((ns >> shift) - STEPS)) as usize
+    let shift = ns.ilog2() - SUB_BUCKET_BITS;
+    (u64::from(shift + 1) * SUB_BUCKETS + ((ns >> shift) - SUB_BUCKETS)) as usize
 }
 
 /// The highest value of a bucket.
-fn highest(bucket: usize) -> u64 {
-    let part = bucket as u64 / STEPS;
-    let step = bucket as u64 % STEPS;
+fn upper_bound(bucket: usize) -> u64 {
+    let part = bucket as u64 / SUB_BUCKETS;
+    let step = bucket as u64 % SUB_BUCKETS;
     match part {
         0 => step,
         part => {
             let shift = (part - 1) as u32;
-            ((STEPS + step) << shift) + ((1u64 << shift) - 1)
+            ((SUB_BUCKETS + step) << shift) + ((1u64 << shift) - 1)
         }
     }
 }
@@ -95,9 +94,9 @@ mod tests {
         fn a_value_lies_in_its_bucket(ns in any::<u64>()) {
             let index = bucket(ns);
             prop_assert!(index < BUCKETS);
-            prop_assert!(ns <= highest(index));
-            prop_assert!(index == 0 || ns > highest(index - 1));
-            prop_assert!((highest(index) - ns) as f64 <= ns as f64 / 127.0);
+            prop_assert!(ns <= upper_bound(index));
+            prop_assert!(index == 0 || ns > upper_bound(index - 1));
+            prop_assert!((upper_bound(index) - ns) as f64 <= ns as f64 / 127.0);
         }
 
         #[test]

@@ -1,4 +1,4 @@
-//! CPU time and memory of processes, read from `/proc` (source: proc(5)).
+//! Reads the CPU time and memory of a process tree from `/proc` (proc(5)), so that the benchmark can report a server's cost per call.
 //!
 //! Times are sums since the process started, in ticks of 10 ms; the difference of two readings is what counts.
 
@@ -13,7 +13,7 @@ const KIB: u64 = 1024;
 
 /// CPU time of a process tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Cpu {
+pub(crate) struct CpuTimes {
     /// Time of all threads of the process.
     pub(crate) own: Duration,
     /// Time of live descendants and of the children they reaped.
@@ -22,7 +22,7 @@ pub(crate) struct Cpu {
     pub(crate) reaped: Duration,
 }
 
-impl Cpu {
+impl CpuTimes {
     /// Reads the times of process `pid` and of everything below it.
     ///
     /// # Errors
@@ -229,10 +229,10 @@ mod tests {
     #[test]
     fn a_child_that_ends_is_not_counted_twice() {
         let ms = Duration::from_millis;
-        let before = Cpu { own: ms(10), live_descendants: ms(500), reaped: ms(100) };
-        let after = Cpu { own: ms(40), live_descendants: ms(0), reaped: ms(620) };
+        let before = CpuTimes { own: ms(10), live_descendants: ms(500), reaped: ms(100) };
+        let after = CpuTimes { own: ms(40), live_descendants: ms(0), reaped: ms(620) };
         assert_eq!(after.since(before), CpuUsed { own: ms(30), children: ms(20) });
-        let vanished = Cpu { own: ms(40), live_descendants: ms(0), reaped: ms(100) };
+        let vanished = CpuTimes { own: ms(40), live_descendants: ms(0), reaped: ms(100) };
         assert_eq!(vanished.since(before).children, ms(0));
     }
 
@@ -245,6 +245,6 @@ mod tests {
         child.wait().unwrap();
         assert!(found);
         assert!(Memory::of_tree(std::process::id()).unwrap().resident > 0);
-        assert!(Cpu::of_tree(u32::MAX).is_err());
+        assert!(CpuTimes::of_tree(u32::MAX).is_err());
     }
 }

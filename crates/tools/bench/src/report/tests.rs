@@ -6,21 +6,21 @@ use crate::measure::CpuUsed;
 
 /// A run of calls that take 2 ms and transfer 1,000 bytes each. The client uses 100 ms of CPU, and unrelated
 /// processes use 50 ms.
-fn sample(calls: u32, wall_ms: u64, own_ms: u64, children_ms: u64) -> RunResult {
+fn sample(calls: u32, wall_ms: u64, own_ms: u64, children_ms: u64) -> Measurement {
     let ms = Duration::from_millis;
-    let mut sample = RunResult {
+    let mut sample = Measurement {
         wall: ms(wall_ms),
         bytes: 1000 * u64::from(calls),
         server: Some(CpuUsed { own: ms(own_ms), children: ms(children_ms) }),
         client: ms(100),
         machine: ms(own_ms + children_ms + 100 + 50),
-        ..RunResult::default()
+        ..Measurement::default()
     };
     (0..calls).for_each(|_| sample.latency.add(ms(2)));
     sample
 }
 
-fn series(server: &str, runs: Vec<RunResult>) -> Series {
+fn series(server: &str, runs: Vec<Measurement>) -> Series {
     Series { name: "some".into(), concurrency: 4, server: server.into(), runs }
 }
 
@@ -38,7 +38,7 @@ fn figures_are_per_call_and_per_second() {
 
 #[test]
 fn server_metrics_are_absent_without_a_pid() {
-    let figures = Metrics::of(&RunResult { server: None, ..sample(1, 1, 0, 0) });
+    let figures = Metrics::of(&Measurement { server: None, ..sample(1, 1, 0, 0) });
     assert!(figures.cpu_ms.is_none() && figures.other_busy.is_none());
     assert!(figures.client_ms.is_some());
 }
@@ -48,7 +48,7 @@ fn cpu_of_other_processes_appears_in_remarks() {
     let ms = Duration::from_millis;
     let through = Some(CpuUsed { own: ms(150), children: ms(50) });
     let run =
-        RunResult { through, also: Some(ms(100)), machine: ms(1000), ..sample(100, 500, 300, 0) };
+        Measurement { through, also: Some(ms(100)), machine: ms(1000), ..sample(100, 500, 300, 0) };
     assert_eq!(Metrics::of(&run).all_ms, Some(6.0));
     assert_eq!(Metrics::of(&run).other_busy, Some(0.6));
     let series = series("server", vec![run]);
@@ -57,7 +57,7 @@ fn cpu_of_other_processes_appears_in_remarks() {
 
 #[test]
 fn medians_skip_runs_without_successful_calls() {
-    let runs = [sample(100, 500, 200, 300), RunResult::default(), sample(100, 500, 400, 300)];
+    let runs = [sample(100, 500, 200, 300), Measurement::default(), sample(100, 500, 400, 300)];
     assert_eq!(Metrics::medians(&runs).own_cpu_ms, Some(3.0));
     assert_eq!(Metrics::medians(&runs[1..2]).per_second, None);
 }
@@ -95,8 +95,8 @@ fn the_mean_of_ratios_is_geometric() {
 
 #[test]
 fn failures_are_shown_with_their_first_message() {
-    let mut failing = RunResult::default();
-    failing.failures.add(&Failure::wrong("story"));
+    let mut failing = Measurement::default();
+    failing.failures.add(&Failure::bad_response("story"));
     let series = series("server", vec![failing.clone(), failing]);
     assert!(series.line().ends_with(" 2"));
     assert_eq!(series.remarks(), ["    2 times wrong answer, first: wrong answer: story"]);

@@ -13,7 +13,7 @@ use tonic::Code;
 use super::spec::{Requirement, WorkloadSpec};
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource};
 use crate::target::Target;
@@ -29,7 +29,7 @@ const UPDATE: &str = "/build.bazel.remote.execution.v2.ActionCache/UpdateActionR
 pub(super) fn specs(source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
     let action_results = Arc::new(action_results(source, RESULTS));
     let get = Get(Arc::clone(&action_results));
-    let update = Update(action_results, Arc::clone(source));
+    let update = Update { action_results, source: Arc::clone(source) };
     vec![
         WorkloadSpec::new("get-result", "GetActionResult of a result with 3 files, a hit", get)
             .needs(Requirement::Results)
@@ -102,7 +102,7 @@ pub(super) async fn update(
         instance_name: target.request_settings.instance.clone(),
         action_digest: Some(action.clone()),
         action_result: Some(result.clone()),
-        digest_function: target.request_settings.function.wire(),
+        digest_function: target.request_settings.function.proto_value(),
         ..reapi::UpdateActionResultRequest::default()
     };
     let reply: ActionResult = target.client.unary(UPDATE, &request).await?;
@@ -116,7 +116,7 @@ fn same_outputs(reply: &ActionResult, wanted: &ActionResult) -> Result<(), Failu
     if digests(reply) == digests(wanted) && reply.stdout_raw == wanted.stdout_raw {
         return Ok(());
     }
-    Err(Failure::wrong("the result differs from the one written"))
+    Err(Failure::bad_response("the result differs from the one written"))
 }
 
 /// An encoded GetActionResult request.
@@ -124,7 +124,7 @@ pub(super) fn request(target: &Target, action: &Digest) -> Bytes {
     let request = reapi::GetActionResultRequest {
         instance_name: target.request_settings.instance.clone(),
         action_digest: Some(action.clone()),
-        digest_function: target.request_settings.function.wire(),
+        digest_function: target.request_settings.function.proto_value(),
         ..reapi::GetActionResultRequest::default()
     };
     request.encode_to_vec().into()
@@ -150,7 +150,11 @@ struct GetCalls {
 
 #[async_trait]
 impl Workload for Get {
-    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         target.upload(&self.0.blobs).await?;
         for (action, result) in &self.0.results {
             update(target, action, result).await?;
@@ -161,10 +165,11 @@ impl Workload for Get {
 }
 
 #[async_trait]
-impl Calls for GetCalls {
+impl PreparedWorkload for GetCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let index = index as usize % self.requests.len();
-        get(target, &self.requests[index], &self.action_results.results[index].1).await?;
+        let (_, expected) = &self.action_results.results[index];
+        get(target, &self.requests[index], expected).await?;
         Ok(0)
     }
 }
@@ -174,41 +179,52 @@ struct Miss(Arc<BlobSource>);
 
 #[async_trait]
 impl Workload for Miss {
-    async fn prepare(&self, _: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        _: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         Ok(Arc::new(self.clone()))
     }
 }
 
 #[async_trait]
-impl Calls for Miss {
+impl PreparedWorkload for Miss {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let action = self.0.function().digest(&self.0.unique_tail());
         match get(target, &request(target, &action), &ActionResult::default()).await {
             Err(Failure::Status { code: Code::NotFound, .. }) => Ok(0),
             Err(failure) => Err(failure),
-            Ok(()) => Err(Failure::wrong("a result for an unknown action")),
+            Ok(()) => Err(Failure::bad_response("a result for an unknown action")),
         }
     }
 }
 
-struct Update(Arc<ActionResults>, Arc<BlobSource>);
-
-struct UpdateCalls(Arc<ActionResults>, Arc<BlobSource>);
+#[derive(Clone)]
+struct Update {
+    action_results: Arc<ActionResults>,
+    source: Arc<BlobSource>,
+}
 
 #[async_trait]
 impl Workload for Update {
-    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
-        target.upload(&self.0.blobs).await?;
-        Ok(Arc::new(UpdateCalls(Arc::clone(&self.0), Arc::clone(&self.1))))
+    async fn prepare(
+        &self,
+        target: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+        target.upload(&self.action_results.blobs).await?;
+        Ok(Arc::new(self.clone()))
     }
 }
 
 #[async_trait]
-impl Calls for UpdateCalls {
+impl PreparedWorkload for Update {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
-        let (action, result) = &self.0.results[index as usize % self.0.results.len()];
+        let results = &self.action_results.results;
+        let (action, result) = &results[index as usize % results.len()];
         // Make each result unique so that the server cannot skip the write.
-        let stdout_raw = self.1.unique_tail().to_vec();
+        let stdout_raw = self.source.unique_tail().to_vec();
         update(target, action, &ActionResult { stdout_raw, ..result.clone() }).await?;
         Ok(0)
     }

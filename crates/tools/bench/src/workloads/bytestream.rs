@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use super::spec::{Requirement, WorkloadSpec};
 use crate::args::{Args, Size};
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{
     Blob, BlobSource, BlobTemplate, Compressibility, FrameCompressor, TAIL_BYTES,
@@ -21,8 +21,8 @@ const ZSTD_BYTES: usize = 1 << 20;
 /// One in this many compressed reads is verified. Uncompressed reads always are.
 const DECOMPRESS_EVERY: u64 = 16;
 /// Reads cycle through a set of blobs bounded by this total size and count.
-const READ_SET_BYTES: usize = 64 << 20;
-const READ_SET_MAX: usize = 256;
+const WORKING_SET_BYTES: usize = 64 << 20;
+const WORKING_SET_BLOBS: usize = 256;
 
 pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
     let writes = |bytes: usize| (args.write_bytes.0 / bytes).clamp(1, 1_000_000) as u64;
@@ -119,7 +119,11 @@ struct WriteCalls {
 
 #[async_trait]
 impl Workload for Write {
-    async fn prepare(&self, _: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        _: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         let template = self.0.template();
         let frames = (self.0.encoding == Encoding::Zstd).then(|| template.frames()).transpose()?;
         Ok(Arc::new(WriteCalls { template, frames }))
@@ -127,7 +131,7 @@ impl Workload for Write {
 }
 
 #[async_trait]
-impl Calls for WriteCalls {
+impl PreparedWorkload for WriteCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let blob = self.template.blob();
         match &self.frames {
@@ -149,9 +153,13 @@ struct ReadCalls {
 
 #[async_trait]
 impl Workload for Read {
-    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         let template = self.0.template();
-        let count = (READ_SET_BYTES / self.0.bytes).clamp(1, READ_SET_MAX);
+        let count = (WORKING_SET_BYTES / self.0.bytes).clamp(1, WORKING_SET_BLOBS);
         let blobs: Vec<Blob> = (0..count).map(|_| template.blob()).collect();
         target.upload(&blobs).await?;
         Ok(Arc::new(ReadCalls { blobs, encoding: self.0.encoding }))
@@ -159,7 +167,7 @@ impl Workload for Read {
 }
 
 #[async_trait]
-impl Calls for ReadCalls {
+impl PreparedWorkload for ReadCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let blob = &self.blobs[index as usize % self.blobs.len()];
         match self.encoding {
@@ -186,7 +194,7 @@ pub(super) async fn read_identity(target: &Target, blob: &Blob) -> Result<(), Fa
     if offset == blob.len() {
         return Ok(());
     }
-    Err(Failure::wrong(format!("{offset} of {} bytes", blob.len())))
+    Err(Failure::bad_response(format!("{offset} of {} bytes", blob.len())))
 }
 
 /// Reads a blob as zstd; if `decompress`, compares its bytes with what was written.
@@ -203,13 +211,13 @@ async fn read_zstd(target: &Target, blob: &Blob, decompress: bool) -> Result<(),
     .await?;
     if decompress {
         let bytes = zstd::decode_all(compressed.as_slice())
-            .map_err(|error| Failure::wrong(format!("zstd: {error}")))?;
+            .map_err(|error| Failure::bad_response(format!("zstd: {error}")))?;
         if bytes.len() != blob.len() {
-            return Err(Failure::wrong(format!("{} of {} bytes", bytes.len(), blob.len())));
+            return Err(Failure::bad_response(format!("{} of {} bytes", bytes.len(), blob.len())));
         }
         return blob.expect_at(0, &bytes);
     }
-    if size > 0 { Ok(()) } else { Err(Failure::wrong("nothing")) }
+    if size > 0 { Ok(()) } else { Err(Failure::bad_response("nothing")) }
 }
 
 /// Reads `blob` and passes the data of each message to `sink`. `kind` is `IDENTITY` or `ZSTD`.
@@ -224,5 +232,5 @@ async fn scan(
     while let Some(piece) = reply.piece().await? {
         scanner.push(&piece, &mut sink)?;
     }
-    if scanner.is_whole() { Ok(()) } else { Err(Failure::wrong("ended within a message")) }
+    if scanner.is_whole() { Ok(()) } else { Err(Failure::bad_response("ended within a message")) }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use super::spec::{Requirement, WorkloadSpec};
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::target::Target;
 
@@ -19,17 +19,21 @@ pub(super) fn spec() -> WorkloadSpec {
 
 #[async_trait]
 impl Workload for GetCapabilities {
-    async fn prepare(&self, _: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        _: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         Ok(Arc::new(Self))
     }
 }
 
 #[async_trait]
-impl Calls for GetCapabilities {
+impl PreparedWorkload for GetCapabilities {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         match target.capabilities().await?.cache_capabilities {
             Some(_) => Ok(0),
-            None => Err(Failure::wrong("no cache capabilities")),
+            None => Err(Failure::bad_response("no cache capabilities")),
         }
     }
 }

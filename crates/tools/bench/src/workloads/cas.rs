@@ -13,7 +13,7 @@ use crate::args::Args;
 use crate::client::decode;
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource, Compressibility};
 use crate::target::Target;
@@ -42,13 +42,13 @@ pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> 
         WorkloadSpec::new(
             "find-missing-present",
             "FindMissingBlobs of 10,000 present blobs",
-            find(true),
+            find(/* present */ true),
         )
         .default_concurrency(&[4]),
         WorkloadSpec::new(
             "find-missing-absent",
             "FindMissingBlobs of 10,000 absent blobs",
-            find(false),
+            find(/* present */ false),
         )
         .default_concurrency(&[4]),
         WorkloadSpec::new(
@@ -86,7 +86,11 @@ struct FindMissingCalls {
 
 #[async_trait]
 impl Workload for FindMissing {
-    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         target.upload(&self.blobs).await?;
         let sets: Vec<Vec<Digest>> = if self.present {
             vec![self.blobs.iter().map(|blob| blob.digest.clone()).collect()]
@@ -104,20 +108,20 @@ impl Workload for FindMissing {
 }
 
 #[async_trait]
-impl Calls for FindMissingCalls {
+impl PreparedWorkload for FindMissingCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let (request, digests) = &self.requests[index as usize % self.requests.len()];
         let reply = target.find_missing_encoded(request).await?;
         if self.present {
             return match reply.len() {
                 0 => Ok(0),
-                _ => Err(Failure::wrong("acknowledged blobs are reported missing")),
+                _ => Err(Failure::bad_response("acknowledged blobs are reported missing")),
             };
         }
         // Checking the encoded size avoids decoding the response.
         let expected: usize = digests.iter().map(entry_bytes).sum();
         if reply.len() != expected {
-            return Err(Failure::wrong(format!(
+            return Err(Failure::bad_response(format!(
                 "{} bytes of digests, not {expected}",
                 reply.len()
             )));
@@ -147,7 +151,7 @@ fn compare_missing(
     if found == wanted {
         Ok(())
     } else {
-        Err(Failure::wrong("the response lists digests that were not requested"))
+        Err(Failure::bad_response("the response lists digests that were not requested"))
     }
 }
 
@@ -157,13 +161,17 @@ struct BatchUpdateCalls(Arc<BlobSource>);
 
 #[async_trait]
 impl Workload for BatchUpdate {
-    async fn prepare(&self, _: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        _: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         Ok(Arc::new(BatchUpdateCalls(Arc::clone(&self.0))))
     }
 }
 
 #[async_trait]
-impl Calls for BatchUpdateCalls {
+impl PreparedWorkload for BatchUpdateCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let template = self.0.template(Compressibility::Random, BATCH_BLOB_BYTES);
         let blobs: Vec<Blob> = (0..BATCH).map(|_| template.blob()).collect();
@@ -185,7 +193,11 @@ struct BatchReadCalls {
 
 #[async_trait]
 impl Workload for BatchRead {
-    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         let template = self.0.template(Compressibility::Random, BATCH_BLOB_BYTES);
         let blobs: Vec<Blob> = (0..BATCH).map(|_| template.blob()).collect();
         target.upload(&blobs).await?;
@@ -194,7 +206,7 @@ impl Workload for BatchRead {
             instance_name: target.request_settings.instance.clone(),
             digests: batch.iter().map(|blob| blob.digest.clone()).collect(),
             acceptable_compressors: vec![compressor::Value::Identity.into()],
-            digest_function: target.request_settings.function.wire(),
+            digest_function: target.request_settings.function.proto_value(),
         };
         let requests =
             target.batches(&all).iter().map(request).map(|r| r.encode_to_vec().into()).collect();
@@ -204,7 +216,7 @@ impl Workload for BatchRead {
 }
 
 #[async_trait]
-impl Calls for BatchReadCalls {
+impl PreparedWorkload for BatchReadCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let mut seen = 0;
         for request in &self.requests {
@@ -218,7 +230,7 @@ impl Calls for BatchReadCalls {
         }
         match seen {
             BATCH => Ok((BATCH * BATCH_BLOB_BYTES) as u64),
-            _ => Err(Failure::wrong(format!("{seen} blobs, not {BATCH}"))),
+            _ => Err(Failure::bad_response(format!("{seen} blobs, not {BATCH}"))),
         }
     }
 
@@ -233,7 +245,10 @@ impl BatchReadCalls {
         let digest = response.digest.as_ref().map_or("", |digest| digest.hash.as_str());
         match self.blobs.get(digest) {
             Some(blob) if blob.len() == response.data.len() => blob.expect_at(0, &response.data),
-            _ => Err(Failure::wrong(format!("blob {digest:?} of {} bytes", response.data.len()))),
+            _ => Err(Failure::bad_response(format!(
+                "blob {digest:?} of {} bytes",
+                response.data.len()
+            ))),
         }
     }
 }

@@ -1,5 +1,4 @@
-//! [`WorkloadSpec`]: a workload of the load generator with its name, its requirements and its
-//! defaults. The *ceiling server* is the minimal gRPC server of `--ceiling`, which stores nothing.
+//! [`WorkloadSpec`]: a workload of the load generator with its name, its defaults, and the server features without which it is skipped.
 
 use crate::driver::Workload;
 use crate::target::Features;
@@ -7,7 +6,7 @@ use crate::target::Features;
 /// The server features that a workload requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requirement {
-    /// Only gRPC, so the ceiling server qualifies.
+    /// Only gRPC, so the minimal server of `--ceiling` qualifies.
     GrpcOnly,
     /// Execution of no-op actions, which the ceiling server also supports.
     Spawn,

@@ -1,7 +1,6 @@
 //! The workloads that read through another node of the cluster, whose cache is cold.
 //!
-//! Data is written to the server before the run. Each item is then requested exactly once from the
-//! `--through` node.
+//! Data is written to the server before the measurement. Each item is then requested exactly once from the `--through` node.
 
 use std::sync::Arc;
 
@@ -13,12 +12,12 @@ use super::action_cache::{self, ActionResults};
 use super::bytestream::{default_concurrency, read_identity};
 use super::spec::{Requirement, WorkloadSpec};
 use crate::args::{Args, Size};
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource, Compressibility, TAIL_BYTES};
 use crate::target::Target;
 
-/// Runs are short because all their data must be written first.
+/// Measurements are short because all their data must be written first.
 const READS: u64 = 4_000;
 const RESULTS: u64 = 1_000;
 const FINDS: u64 = 4;
@@ -68,8 +67,8 @@ impl Workload for Read {
     async fn prepare(
         &self,
         target: &Target,
-        limits: &RunLimits,
-    ) -> Result<Arc<dyn Calls>, Failure> {
+        limits: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         let template = self.source.template(Compressibility::Random, self.size.0);
         let blobs: Vec<Blob> = (0..limits.calls).map(|_| template.blob()).collect();
         target.upload(&blobs).await?;
@@ -78,7 +77,7 @@ impl Workload for Read {
 }
 
 #[async_trait]
-impl Calls for ReadCalls {
+impl PreparedWorkload for ReadCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let blob = &self.0[index as usize];
         read_identity(target.through()?, blob).await?;
@@ -96,8 +95,8 @@ impl Workload for FindMissing {
     async fn prepare(
         &self,
         target: &Target,
-        limits: &RunLimits,
-    ) -> Result<Arc<dyn Calls>, Failure> {
+        limits: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         let mut requests = Vec::new();
         for _ in 0..limits.calls {
             let blobs: Vec<Blob> = (0..DIGESTS).map(|_| self.0.unique_blob()).collect();
@@ -110,12 +109,12 @@ impl Workload for FindMissing {
 }
 
 #[async_trait]
-impl Calls for FindMissingCalls {
+impl PreparedWorkload for FindMissingCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let request = &self.0[index as usize];
         match target.through()?.find_missing_encoded(request).await?.len() {
             0 => Ok(0),
-            _ => Err(Failure::wrong("blobs are missing that another node has acknowledged")),
+            _ => Err(Failure::bad_response("blobs are missing that another node has acknowledged")),
         }
     }
 }
@@ -129,8 +128,8 @@ impl Workload for Get {
     async fn prepare(
         &self,
         target: &Target,
-        limits: &RunLimits,
-    ) -> Result<Arc<dyn Calls>, Failure> {
+        limits: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         let action_results = action_cache::action_results(&self.0, limits.calls as usize);
         target.upload(&action_results.blobs).await?;
         for (action, result) in &action_results.results {
@@ -141,7 +140,7 @@ impl Workload for Get {
 }
 
 #[async_trait]
-impl Calls for GetCalls {
+impl PreparedWorkload for GetCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let (action, result) = &self.0.results[index as usize];
         let through = target.through()?;

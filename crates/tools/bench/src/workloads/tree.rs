@@ -12,7 +12,7 @@ use super::spec::WorkloadSpec;
 use crate::client::decode;
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource};
 use crate::target::Target;
@@ -77,21 +77,25 @@ fn directories(source: &BlobSource) -> Vec<Blob> {
 
 #[async_trait]
 impl Workload for GetTree {
-    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         target.upload(&self.blobs).await?;
         Ok(Arc::new(Self { blobs: Arc::clone(&self.blobs) }))
     }
 }
 
 #[async_trait]
-impl Calls for GetTree {
+impl PreparedWorkload for GetTree {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let mut request = reapi::GetTreeRequest {
             instance_name: target.request_settings.instance.clone(),
             root_digest: self.blobs.first().map(|root| root.digest.clone()),
             page_size: 0,
             page_token: String::new(),
-            digest_function: target.request_settings.function.wire(),
+            digest_function: target.request_settings.function.proto_value(),
         };
         let mut found = Vec::with_capacity(DIRECTORIES);
         loop {
@@ -107,12 +111,15 @@ impl Calls for GetTree {
                 break;
             }
             if found.len() > DIRECTORIES || token == request.page_token {
-                return Err(Failure::wrong("pagination does not terminate"));
+                return Err(Failure::bad_response("pagination does not terminate"));
             }
             request.page_token = token;
         }
         if found.len() != DIRECTORIES {
-            return Err(Failure::wrong(format!("{} directories, not {DIRECTORIES}", found.len())));
+            return Err(Failure::bad_response(format!(
+                "{} directories, not {DIRECTORIES}",
+                found.len()
+            )));
         }
         if index.is_multiple_of(HASH_EVERY) {
             self.compare(target, &found)?;
@@ -129,9 +136,10 @@ impl GetTree {
             found.iter().map(|directory| function.digest(directory).hash).collect();
         match self.blobs.iter().find(|blob| !found.contains(&blob.digest.hash)) {
             None => Ok(()),
-            Some(blob) => {
-                Err(Failure::wrong(format!("directory {} is not in the answer", blob.digest.hash)))
-            }
+            Some(blob) => Err(Failure::bad_response(format!(
+                "directory {} is not in the answer",
+                blob.digest.hash
+            ))),
         }
     }
 }

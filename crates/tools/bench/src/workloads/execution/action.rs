@@ -64,7 +64,7 @@ pub(super) async fn execute(target: &Target, action: &Digest) -> Result<ExecuteR
     let request = reapi::ExecuteRequest {
         instance_name: target.request_settings.instance.clone(),
         action_digest: Some(action.clone()),
-        digest_function: target.request_settings.function.wire(),
+        digest_function: target.request_settings.function.proto_value(),
         ..reapi::ExecuteRequest::default()
     };
     let mut reply = target.client.call(EXECUTE, RequestBody::message(&request)?).await?;
@@ -73,23 +73,23 @@ pub(super) async fn execute(target: &Target, action: &Digest) -> Result<ExecuteR
     while let Some(message) = reply.message(&mut messages).await? {
         last = Some(message);
     }
-    let last = last.ok_or_else(|| Failure::wrong("no operation"))?;
+    let last = last.ok_or_else(|| Failure::bad_response("no operation"))?;
     let response = response(decode(last)?)?;
     match &response.result {
         Some(result) if result.exit_code == 0 => Ok(response),
-        Some(result) => Err(Failure::wrong(format!(
+        Some(result) => Err(Failure::bad_response(format!(
             "exit code {}: {}",
             result.exit_code,
             String::from_utf8_lossy(&result.stderr_raw)
         ))),
-        None => Err(Failure::wrong("no result")),
+        None => Err(Failure::bad_response("no result")),
     }
 }
 
 /// The response of a finished operation.
 fn response(operation: Operation) -> Result<ExecuteResponse, Failure> {
     if !operation.done {
-        return Err(Failure::wrong("the stream ended before the operation was done"));
+        return Err(Failure::bad_response("the stream ended before the operation was done"));
     }
     match operation.result {
         Some(operation::Result::Response(any)) if any.type_url.ends_with(EXECUTE_RESPONSE) => {
@@ -99,9 +99,9 @@ fn response(operation: Operation) -> Result<ExecuteResponse, Failure> {
         }
         Some(operation::Result::Error(status)) => {
             Failure::check(Some(&status))?;
-            Err(Failure::wrong("an error with code OK"))
+            Err(Failure::bad_response("an error with code OK"))
         }
-        _ => Err(Failure::wrong("an operation without ExecuteResponse")),
+        _ => Err(Failure::bad_response("an operation without ExecuteResponse")),
     }
 }
 

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_reapi::proto::reapi::{Directory, FileNode};
 
 use super::action::{ActionFactory, execute};
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobTemplate, Compressibility};
 use crate::target::Target;
@@ -31,19 +31,24 @@ struct BuildCalls {
 
 #[async_trait]
 impl Workload for Build {
-    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+        let Self(factory) = self;
         let script = format!("export PATH=/usr/bin:/bin; {SCRIPT}");
-        let command = self.0.command(&["/bin/sh", "-c", &script], &["output"]);
-        let headers: Vec<Blob> = (0..HEADERS).map(|_| self.0.source.unique_blob()).collect();
+        let command = factory.command(&["/bin/sh", "-c", &script], &["output"]);
+        let headers: Vec<Blob> = (0..HEADERS).map(|_| factory.source.unique_blob()).collect();
         target.upload(&headers).await?;
         target.upload(std::slice::from_ref(&command)).await?;
-        let template = self.0.source.template(Compressibility::Half, SOURCE_BYTES);
-        Ok(Arc::new(BuildCalls { factory: self.0.clone(), template, command, headers }))
+        let template = factory.source.template(Compressibility::Half, SOURCE_BYTES);
+        Ok(Arc::new(BuildCalls { factory: factory.clone(), template, command, headers }))
     }
 }
 
 #[async_trait]
-impl Calls for BuildCalls {
+impl PreparedWorkload for BuildCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let source = self.template.blob();
         let node = |name: String, blob: &Blob| FileNode {
@@ -66,7 +71,7 @@ impl Calls for BuildCalls {
         let digests = new.into_iter().chain(present).map(|blob| blob.digest.clone()).collect();
         let missing = target.find_missing(digests).await?;
         if missing.len() != new.len() {
-            return Err(Failure::wrong(format!("{} blobs missing, not 3", missing.len())));
+            return Err(Failure::bad_response(format!("{} blobs missing, not 3", missing.len())));
         }
         for blob in new {
             target.write(blob).await?;
@@ -75,9 +80,9 @@ impl Calls for BuildCalls {
         let output = response
             .result
             .and_then(|result| result.output_files.into_iter().next())
-            .ok_or_else(|| Failure::wrong("no output"))?;
+            .ok_or_else(|| Failure::bad_response("no output"))?;
         if output.digest.as_ref() != Some(&source.digest) {
-            return Err(Failure::wrong("the output is not a copy of the source"));
+            return Err(Failure::bad_response("the output is not a copy of the source"));
         }
         read_identity(target, &source).await?;
         let transferred: usize = new.iter().map(|blob| blob.len()).sum::<usize>() + SOURCE_BYTES;

@@ -1,4 +1,4 @@
-//! Actions with many input files that differ in one file, as after an edit.
+//! The workloads `execute-inputs-*` and `execute-outputs-*`, which measure staging and output upload. Their actions have many input files and differ in one, as after an edit.
 //!
 //! There are 20 files per leaf directory and 50 leaves per parent, so a change affects one leaf,
 //! its parent and the root.
@@ -11,13 +11,13 @@ use tokio::sync::OnceCell;
 
 use super::action::{ActionFactory, execute, stdout};
 use crate::digest::Digest;
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, Compressibility};
 use crate::target::Target;
 
-const FILES_EACH: usize = 20;
-const LEAVES_EACH: usize = 50;
+const FILES_PER_LEAF: usize = 20;
+const LEAVES_PER_PARENT: usize = 50;
 const FILE_BYTES: usize = 512;
 /// The path of the file that changes.
 const CHANGED: &str = "parent-00/leaf-00/file-00";
@@ -60,8 +60,8 @@ impl Inputs {
         let template = self.factory.source.template(Compressibility::Random, FILE_BYTES);
         let mut blobs = Vec::new();
         let mut leaves = Vec::new();
-        for _ in 0..self.files.div_ceil(FILES_EACH) {
-            let files: Vec<Blob> = (0..FILES_EACH).map(|_| template.blob()).collect();
+        for _ in 0..self.files.div_ceil(FILES_PER_LEAF) {
+            let files: Vec<Blob> = (0..FILES_PER_LEAF).map(|_| template.blob()).collect();
             let leaf = Directory {
                 files: files.iter().enumerate().map(|(i, blob)| file(i, &blob.digest)).collect(),
                 ..Directory::default()
@@ -70,7 +70,7 @@ impl Inputs {
             leaves.push(leaf);
         }
         let parents: Vec<Directory> = leaves
-            .chunks(LEAVES_EACH)
+            .chunks(LEAVES_PER_PARENT)
             .map(|leaves| self.directory("leaf", leaves, &mut blobs))
             .collect();
         let root = self.directory("parent", &parents, &mut blobs);
@@ -127,8 +127,8 @@ impl Workload for Inputs {
     async fn prepare(
         &self,
         target: &Target,
-        limits: &RunLimits,
-    ) -> Result<Arc<dyn Calls>, Failure> {
+        limits: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         let base = self.base.get_or_init(async || self.base()).await;
         let command = self.command();
         target.upload(&base.blobs).await?;
@@ -137,7 +137,8 @@ impl Workload for Inputs {
         let mut blobs = Vec::new();
         for _ in 0..limits.calls {
             let changed = self.changed(base, &command);
-            actions.push((changed[0].digest.clone(), changed[1].digest.clone()));
+            let [action, content, ..] = &changed;
+            actions.push((action.digest.clone(), content.digest.clone()));
             blobs.extend(changed);
         }
         target.upload(&blobs).await?;
@@ -146,18 +147,18 @@ impl Workload for Inputs {
 }
 
 #[async_trait]
-impl Calls for InputsCalls {
+impl PreparedWorkload for InputsCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let (action, content) = &self.actions[index as usize];
         let response = execute(target, action).await?;
         let outputs = response.result.as_ref().map_or(0, |result| result.output_files.len());
         if outputs != self.outputs {
-            return Err(Failure::wrong(format!("{outputs} outputs, not {}", self.outputs)));
+            return Err(Failure::bad_response(format!("{outputs} outputs, not {}", self.outputs)));
         }
         if stdout(target, &response).as_ref() == Some(content) && !response.cached_result {
             return Ok(0);
         }
-        Err(Failure::wrong("the action did not see the file that changed"))
+        Err(Failure::bad_response("the action did not see the file that changed"))
     }
 }
 

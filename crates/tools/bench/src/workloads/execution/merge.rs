@@ -1,4 +1,4 @@
-//! Identical concurrent actions. The server may deduplicate them, and all calls must succeed.
+//! The workload `merge`: executes identical actions concurrently, and counts the executions to show whether the server deduplicates them.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,7 +8,7 @@ use bbb_reapi::proto::reapi::Directory;
 
 use super::action::{ActionFactory, execute, stdout};
 use crate::digest::Digest;
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::Blob;
 use crate::target::Target;
@@ -33,8 +33,8 @@ impl Workload for Merge {
     async fn prepare(
         &self,
         target: &Target,
-        limits: &RunLimits,
-    ) -> Result<Arc<dyn Calls>, Failure> {
+        limits: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         let factory = &self.0;
         let command = factory.command(&["/bin/sh", "-c", SCRIPT], &[]);
         let root = factory.blob(&Directory::default());
@@ -52,14 +52,14 @@ impl Workload for Merge {
 }
 
 #[async_trait]
-impl Calls for MergeCalls {
+impl PreparedWorkload for MergeCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let action = index / self.concurrency;
         self.requested.lock().unwrap_or_else(PoisonError::into_inner).insert(action);
         let response = execute(target, &self.actions[action as usize]).await?;
         let printed = stdout(target, &response)
             .filter(|printed| printed.size_bytes > 0)
-            .ok_or_else(|| Failure::wrong("the action printed nothing"))?;
+            .ok_or_else(|| Failure::bad_response("the action printed nothing"))?;
         self.printed.lock().unwrap_or_else(PoisonError::into_inner).insert(printed.hash);
         Ok(0)
     }

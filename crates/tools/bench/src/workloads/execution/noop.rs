@@ -1,4 +1,4 @@
-//! No-op actions, which measure the overhead of an execution and of a cache hit.
+//! The workloads `execute-noop` and `execute-cached`, which measure the overhead of an execution and of a cache hit with `/bin/true`.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use bbb_reapi::proto::reapi::Directory;
 
 use super::action::{ActionFactory, execute};
 use crate::digest::Digest;
-use crate::driver::{Calls, RunLimits, Workload};
+use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::Blob;
 use crate::target::Target;
@@ -15,7 +15,7 @@ use crate::target::Target;
 /// The number of cached actions that calls cycle through.
 const CACHED: u64 = 100;
 
-/// New actions without inputs.
+/// Uploads `count` new actions without inputs.
 async fn upload(
     factory: &ActionFactory,
     target: &Target,
@@ -40,17 +40,17 @@ impl Workload for Noop {
     async fn prepare(
         &self,
         target: &Target,
-        limits: &RunLimits,
-    ) -> Result<Arc<dyn Calls>, Failure> {
+        limits: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         Ok(Arc::new(NoopCalls(upload(&self.0, target, limits.calls).await?)))
     }
 }
 
 #[async_trait]
-impl Calls for NoopCalls {
+impl PreparedWorkload for NoopCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         if execute(target, &self.0[index as usize]).await?.cached_result {
-            return Err(Failure::wrong("a new action was answered from the cache"));
+            return Err(Failure::bad_response("a new action was answered from the cache"));
         }
         Ok(0)
     }
@@ -63,7 +63,11 @@ struct CachedCalls(Vec<Digest>);
 
 #[async_trait]
 impl Workload for Cached {
-    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        _: &MeasurementLimits,
+    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
         let actions = upload(&self.0, target, CACHED).await?;
         for action in &actions {
             execute(target, action).await?;
@@ -73,11 +77,11 @@ impl Workload for Cached {
 }
 
 #[async_trait]
-impl Calls for CachedCalls {
+impl PreparedWorkload for CachedCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         if execute(target, &self.0[index as usize % self.0.len()]).await?.cached_result {
             return Ok(0);
         }
-        Err(Failure::wrong("an action that was executed before was executed again"))
+        Err(Failure::bad_response("an action that was executed before was executed again"))
     }
 }
