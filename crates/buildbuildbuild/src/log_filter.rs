@@ -14,7 +14,7 @@ const NOISY_LIBRARIES: [&str; 7] =
 const WITHOUT_FUSER: &str = "fuser=off";
 
 /// The path of a crate or module in a released version, and a path that has its lines today.
-const RELEASED_PATHS: [(&str, &str); 31] = [
+const RELEASED_PATHS: [(&str, &str); 38] = [
     ("bbb_asset", "bbb_assets"),
     ("bbb_bucket", "bbb_bucket_client"),
     ("bbb_bucket", "bbb_bucket_format1"),
@@ -22,10 +22,13 @@ const RELEASED_PATHS: [(&str, &str); 31] = [
     ("bbb_bucket::lifetime::clock", "bbb_bucket_layout::clock"),
     ("bbb_bucket::lifetime::registry", "bbb_bucket_layout::registry"),
     ("bbb_bucket::packs", "bbb_bucket_packs"),
+    ("bbb_bucket_client::folder::partial_uploads", "bbb_bucket_client::folder::leftovers"),
+    ("bbb_build_events::upkeep", "bbb_build_events::maintenance"),
     ("bbb_cas", "bbb_store"),
     ("bbb_cluster", "bbb_membership"),
     ("bbb_events", "bbb_build_events"),
     ("bbb_explain", "bbb_action_diff"),
+    ("bbb_external_worker::link", "bbb_external_worker::client"),
     ("bbb_facts", "bbb_rows"),
     ("bbb_grpc", "bbb_access"),
     ("bbb_grpc", "bbb_port"),
@@ -39,6 +42,7 @@ const RELEASED_PATHS: [(&str, &str); 31] = [
     ("bbb_journal", "bbb_row_archive"),
     ("bbb_peer", "bbb_node_rpc"),
     ("bbb_record", "bbb_tracker"),
+    ("bbb_scheduler::link", "bbb_scheduler::connection"),
     ("bbb_storage", "bbb_store"),
     ("bbb_storage", "bbb_tiers"),
     ("bbb_storage::bucket", "bbb_bucket"),
@@ -46,6 +50,9 @@ const RELEASED_PATHS: [(&str, &str); 31] = [
     ("bbb_storage::logs", "bbb_logs"),
     ("bbb_storage::tiered", "bbb_tiers"),
     ("bbb_storage::trees", "bbb_store::trees"),
+    ("bbb_worker::bases", "bbb_staging"),
+    ("buildbuildbuild::distrust::cold_tools", "bbb_distrust::shortcut_bans"),
+    ("buildbuildbuild::distrust::cutoff", "bbb_distrust::distrust"),
 ];
 
 /// The filter for `directives`, which are separated by commas as in [`Settings::log_filter`](crate::flags::Settings::log_filter).
@@ -122,11 +129,14 @@ mod tests {
             ("bbb_bucket::marks", "bbb_bucket::marks"),
             ("bbb_bucket::packs", "bbb_bucket_packs::poll"),
             ("bbb_bucket::packs::sweep", "bbb_bucket_packs::sweep"),
+            ("bbb_bucket_client::folder::partial_uploads", "bbb_bucket_client::folder::leftovers"),
+            ("bbb_build_events::upkeep", "bbb_build_events::maintenance"),
             ("bbb_cas", "bbb_store::complete"),
             ("bbb_cas::trees", "bbb_store::trees"),
             ("bbb_cluster", "bbb_membership"),
             ("bbb_event", "bbb_build_events"),
             ("bbb_explain", "bbb_action_diff"),
+            ("bbb_external_worker::link", "bbb_external_worker::client"),
             ("bbb_facts", "bbb_rows"),
             ("bbb_grpc", "bbb_access"),
             ("bbb_grpc", "bbb_grpc::execution"),
@@ -148,6 +158,8 @@ mod tests {
             ("bbb_storage::disk::index", "bbb_disk::index"),
             ("bbb_storage::trees", "bbb_store::trees"),
             ("bbb_storage::tiered", "bbb_tiers"),
+            ("buildbuildbuild", "bbb_distrust::shortcut_bans"),
+            ("buildbuildbuild::distrust", "bbb_distrust::distrust"),
         ] {
             assert_eq!(level(&format!("info,{target}=debug"), path), Level::DEBUG, "{target}");
             assert_eq!(level(&format!("info,{target}=error"), path), Level::ERROR, "{target}");
@@ -160,6 +172,7 @@ mod tests {
             ("bbb_bucket::packs", "bbb_bucket_client::retry"),
             ("bbb_bucket::retry", "bbb_bucket_packs::sweep"),
             ("bbb_cas::trees", "bbb_store::complete"),
+            ("bbb_external_worker::link", "bbb_external_worker::client"),
             ("bbb_facts", "bbb_row_index"),
             ("bbb_grpc::execution", "bbb_port"),
             ("bbb_grpc::port", "bbb_access"),

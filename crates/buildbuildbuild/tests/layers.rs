@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 66] = [
+const LAYERS: [(&str, u8); 68] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -58,6 +58,7 @@ const LAYERS: [(&str, u8); 66] = [
     ("bbb-trends", 4),
     ("bbb-bucket-format1", 5),
     ("bbb-bucket-packs", 5),
+    ("bbb-rechecks", 5),
     ("bbb-tiers", 5),
     ("bbb-access", 5),
     ("bbb-bucket", 6),
@@ -77,6 +78,7 @@ const LAYERS: [(&str, u8); 66] = [
     ("bbb-web", 9),
     ("bbb-worker-gateway", 9),
     ("bbb-external-worker", 10),
+    ("bbb-distrust", 10),
     ("bbb-fuzz", 10),
     ("bbb-sim", 11),
     ("buildbuildbuild", 11),

@@ -1,4 +1,4 @@
-//! The metrics of the cache: what clients found, the disk, the bucket and write-back.
+//! The cache's part of `/metrics`: hits and misses by tier, disk usage, bucket traffic and the write-back queue.
 
 use bbb_disk::DiskStats;
 use bbb_metrics::Scrape;
@@ -22,7 +22,7 @@ pub(super) fn add(scrape: &mut Scrape, node: &NodeState) {
         "bbb_rechecks_total",
         "Cache hits, reuses and warm results whose action was run again, by verdict.",
         ["verdict"],
-        node.tracker.rechecks().into_iter().map(|(verdict, count)| ([verdict], count as f64)),
+        node.rechecks.counts().into_iter().map(|(verdict, count)| ([verdict], count as f64)),
     );
     let of_disk = |bytes: u64| [(["disk"], bytes as f64)];
     scrape.gauges("bbb_cache_bytes", "Size of the cache.", ["tier"], of_disk(disk.taken_bytes));

@@ -1,6 +1,6 @@
 //! Builds the client's error message for an operation that no worker can run.
 //!
-//! The message has a bounded length and hides secret values. `pool.rs` calls this module.
+//! The message has a bounded length and hides secret values. `action_queue.rs` calls this module.
 
 use std::fmt::{self, Write as _};
 

@@ -1,0 +1,265 @@
+//! The credentials that `login` stores for a host: a token, or where to get the current one. The other client commands and the credential helper read them, and give the token to that host only.
+//!
+//! The files are in `buildbuildbuild/logins` of the user's folder for settings: `HOST.json` for the user, and
+//! `HOST.jobs/ID.json` for each CI job. Beside those, `ID.token` is the job's latest token from GitHub, and
+//! `HASH.latest` has the id of the last job that has logged in for a checkout folder, or nothing for the user.
+
+use std::{
+    collections::BTreeSet,
+    env, fs,
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use bbb_digest::{Digest, Function};
+use bbb_outbound::Proxy;
+use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    age, ci_job,
+    retry::{ByteCounter, CallError, RetryPolicy, is_retryable_status, root_cause},
+};
+
+/// How long a token is reused. It is well within the five minutes of GitHub's tokens.
+pub(crate) const TOKEN_CACHE_TTL: Duration = Duration::from_mins(1);
+/// The files of a job that has not logged out are removed after this time. GitHub ends a job after five days.
+const MAX_JOB_AGE: Duration = Duration::from_hours(7 * 24);
+
+/// The content of a login's file.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoredCredentials {
+    pub(crate) source: TokenSource,
+    /// Whether `login` reached the node with TLS.
+    pub(crate) needs_tls: bool,
+    /// The ports on which logins to this host have found TLS. Clients up to f8e1ca7f store none.
+    #[serde(default)]
+    tls_ports: BTreeSet<u16>,
+    #[serde(skip)]
+    path: PathBuf,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TokenSource {
+    Token(String),
+    /// A token file. It is read at each use, because Kubernetes replaces it.
+    File(PathBuf),
+    /// GitHub Actions' OIDC endpoint. Tokens are requested on demand, because they last five minutes. The job's variables are stored, because a Bazel server that outlives a job runs the helper for build events with those of an earlier one.
+    Github {
+        url: String,
+        request_token: String,
+    },
+}
+
+impl StoredCredentials {
+    /// The credentials of this job, or else the user's.
+    pub(crate) fn read(host: &str) -> anyhow::Result<Option<Self>> {
+        ci_job::id().map_or_else(|| Self::read_own(host), |job| Self::read_for_job(host, job))
+    }
+
+    fn read_for_job(host: &str, job: String) -> anyhow::Result<Option<Self>> {
+        if let Some(own) = path(host, Some(job)).map_or(Ok(None), Self::at)? {
+            return Ok(Some(own));
+        }
+        let Ok(path) = path(host, None) else { return Ok(None) };
+        // Clients up to f8e1ca7f leave the credentials of another job there.
+        Ok(Self::at(path)?.filter(|login| !matches!(login.source, TokenSource::Github { .. })))
+    }
+
+    /// The credentials that [`StoredCredentials::write`] would replace.
+    pub(crate) fn read_own(host: &str) -> anyhow::Result<Option<Self>> {
+        path(host, ci_job::id()).map_or(Ok(None), Self::at)
+    }
+
+    /// Like [`StoredCredentials::read`], for a process whose variables may be those of an earlier job: takes the job that has
+    /// last logged in for the current folder.
+    pub(crate) fn read_for_current_checkout(host: &str) -> anyhow::Result<Option<Self>> {
+        let latest = || {
+            let own = path(host, Some(ci_job::id()?)).ok()?;
+            let here = env::current_dir().ok()?;
+            let marks = here.ancestors().filter_map(|folder| latest_path(host, folder).ok());
+            let modified = |file: &Path| file.metadata().and_then(|it| it.modified()).ok();
+            let mark = marks.max_by_key(|mark| modified(mark))?;
+            fs::read_to_string(&mark).ok().filter(|_| modified(&mark) >= modified(&own))
+        };
+        latest().map_or_else(|| Self::read(host), |job| Self::read_for_job(host, job))
+    }
+
+    /// Stores the credentials of this job, or outside of one the user's. `tls_port` is the node's port, if it has TLS.
+    pub(crate) fn write(
+        host: &str,
+        source: TokenSource,
+        tls_port: Option<u16>,
+    ) -> anyhow::Result<()> {
+        let job = ci_job::id();
+        let path = path(host, job.clone())?;
+        let earlier = Self::read_own(host).ok().flatten().filter(|_| tls_port.is_some());
+        let login = Self {
+            source,
+            needs_tls: tls_port.is_some(),
+            tls_ports: earlier.into_iter().flat_map(|it| it.tls_ports).chain(tls_port).collect(),
+            path,
+        };
+        if job.is_some() {
+            let is_old = |file: &PathBuf| age(file).is_some_and(|age| age > MAX_JOB_AGE);
+            let old = files_beside(&login.path).into_iter().filter(is_old);
+            for file in old.chain([login.token_path()]) {
+                let _absent = fs::remove_file(file);
+            }
+        }
+        write_secret(&login.path, &serde_json::to_vec(&login)?)?;
+        let Some(checkout) = ci_job::checkout() else { return Ok(()) };
+        let mark = latest_path(host, &checkout)?;
+        // Where no job has ever logged in, nothing reads it.
+        if mark.parent().is_some_and(Path::is_dir) {
+            write_secret(&mark, job.unwrap_or_default().as_bytes())?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove(&self) -> anyhow::Result<()> {
+        let _absent = fs::remove_file(self.token_path());
+        fs::remove_file(&self.path)
+            .with_context(|| format!("cannot remove {}", self.path.display()))
+    }
+
+    /// Whether the token may go to `port` for a client that does not say whether it uses TLS.
+    pub(crate) fn allows_port(&self, port: u16) -> bool {
+        self.tls_ports.is_empty() || self.tls_ports.contains(&port)
+    }
+
+    /// A token that may be [`TOKEN_CACHE_TTL`] old, so that GitHub is not asked each time that Bazel asks.
+    pub(crate) async fn recent_token(&self) -> anyhow::Result<String> {
+        // The user's login gets no token file, because only a job's `login` removes it.
+        if !matches!(self.source, TokenSource::Github { .. }) || ci_job::id().is_none() {
+            return self.source.token().await;
+        }
+        let path = self.token_path();
+        if age(&path).is_some_and(|age| age < TOKEN_CACHE_TTL)
+            && let Ok(token) = fs::read_to_string(&path)
+        {
+            return Ok(token);
+        }
+        let token = self.source.token().await?;
+        let _asks_again = write_secret(&path, token.as_bytes());
+        Ok(token)
+    }
+
+    fn token_path(&self) -> PathBuf {
+        self.path.with_extension("token")
+    }
+
+    fn at(path: PathBuf) -> anyhow::Result<Option<Self>> {
+        let context = || format!("cannot read {}; run login again", path.display());
+        let login: Self = match fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).with_context(context)?,
+            // A service often has the home of another user, or none.
+            Err(error) if is_absent(&error) => return Ok(None),
+            Err(error) => return Err(error).with_context(context),
+        };
+        Ok(Some(Self { path, ..login }))
+    }
+}
+
+impl TokenSource {
+    /// The tokens for `audience` of the GitHub Actions job that runs this process.
+    pub(crate) fn of_github_job(audience: &str) -> anyhow::Result<Self> {
+        let variable = |name| {
+            env::var(name)
+                .with_context(|| format!("{name}: give the job the permission id-token: write"))
+        };
+        let mut url: reqwest::Url = variable("ACTIONS_ID_TOKEN_REQUEST_URL")?.parse()?;
+        url.query_pairs_mut().append_pair("audience", audience);
+        Ok(Self::Github {
+            url: url.into(),
+            request_token: variable("ACTIONS_ID_TOKEN_REQUEST_TOKEN")?,
+        })
+    }
+
+    pub(crate) async fn token(&self) -> anyhow::Result<String> {
+        let token = match self {
+            Self::Token(token) => token.clone(),
+            Self::File(path) => bbb_textfile::decode(
+                &fs::read(path).with_context(|| format!("cannot read {}", path.display()))?,
+            ),
+            Self::Github { url, request_token } => github_token(url, request_token)
+                .await
+                .context("cannot get a token from GitHub Actions")?,
+        };
+        anyhow::ensure!(!token.trim().is_empty(), "the token is empty");
+        Ok(token.trim().to_owned())
+    }
+}
+
+/// The headers of a request with `token`.
+pub(crate) fn bearer(token: &str) -> anyhow::Result<HeaderMap> {
+    let value = HeaderValue::try_from(format!("Bearer {token}"))
+        .context("the token is not one line of text")?;
+    Ok(HeaderMap::from_iter([(AUTHORIZATION, value)]))
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+    matches!(error.kind(), NotFound | NotADirectory | PermissionDenied)
+}
+
+fn path(host: &str, job: Option<String>) -> anyhow::Result<PathBuf> {
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let settings = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
+    let settings = settings.context("neither XDG_CONFIG_HOME nor HOME is set")?;
+    // A host that `Uri` has parsed holds no slash.
+    let host = host.to_ascii_lowercase();
+    let name = job.map_or(format!("{host}.json"), |job| format!("{host}.jobs/{job}.json"));
+    Ok(settings.join("buildbuildbuild/logins").join(name))
+}
+
+fn latest_path(host: &str, checkout: &Path) -> anyhow::Result<PathBuf> {
+    let hash = Digest::of(Function::Sha256, checkout.as_os_str().as_encoded_bytes()).hex();
+    Ok(path(host, Some(hash.to_string()))?.with_extension("latest"))
+}
+
+fn files_beside(path: &Path) -> Vec<PathBuf> {
+    let entries = path.parent().and_then(|folder| fs::read_dir(folder).ok());
+    entries.into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+fn write_secret(path: &Path, content: &[u8]) -> anyhow::Result<()> {
+    let write = || {
+        let folder = path.parent().context("it has no folder")?;
+        fs::create_dir_all(folder)?;
+        // Only its owner can read a temporary file.
+        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        file.write_all(content)?;
+        anyhow::Ok(file.persist(path).map(drop)?)
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}
+
+async fn github_token(url: &str, request_token: &str) -> anyhow::Result<String> {
+    #[derive(Deserialize)]
+    struct TokenResponse {
+        value: String,
+    }
+    let _already_installed = rustls::crypto::ring::default_provider().install_default();
+    let mut client = reqwest::Client::builder().no_proxy();
+    if let Some(Proxy { uri, login, .. }) = Proxy::for_target(&url.parse()?)? {
+        let proxy = reqwest::Proxy::all(uri.to_string())?;
+        client = client.proxy(login.into_iter().fold(proxy, reqwest::Proxy::custom_http_auth));
+    }
+    let client = client.build()?;
+    let lost = |error: reqwest::Error| CallError::Unavailable(root_cause(&error));
+    let attempt = || async {
+        let response = client.get(url).bearer_auth(request_token).send().await.map_err(lost)?;
+        let status = response.status();
+        if is_retryable_status(status) {
+            return Err(CallError::Busy(status, "its service is unavailable".into()).into());
+        }
+        anyhow::ensure!(status.is_success(), "it refuses ({status}); run login in each job");
+        Ok(response.bytes().await.map_err(lost)?)
+    };
+    let body = RetryPolicy::BEST_EFFORT.retrying(&ByteCounter::default(), attempt).await?;
+    Ok(serde_json::from_slice::<TokenResponse>(&body)?.value)
+}

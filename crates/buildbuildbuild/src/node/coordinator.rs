@@ -1,0 +1,57 @@
+//! Assembles the node's coordinator, through which its own worker and external workers store results and logs, and learn which persistent workers are banned.
+
+use std::sync::Arc;
+
+use bbb_distrust::ShortcutBans;
+use bbb_lifecycle::TaskGroup;
+use bbb_rechecks::{Rechecks, WarmResult};
+use bbb_scheduler::Submission;
+use bbb_store::{ActionResult, Instances};
+use bbb_worker::{BackgroundHistory, Member, ToolChecks, WarmRun};
+
+use super::data::{NodeStores, direct_results};
+use crate::logs::NodeLogs;
+
+pub(super) fn coordinator(
+    name: &str,
+    stores: &NodeStores,
+    instances: &Arc<Instances>,
+    logs: &NodeLogs,
+    rechecks: &Arc<Rechecks>,
+    tasks: &TaskGroup,
+) -> Member {
+    let has_write_back = stores.storage.tiers().is_some_and(|it| it.pending_entries().is_some());
+    let storage = stores.storage.clone();
+    let shortcut_bans = Arc::clone(&stores.distrust.shortcut_bans);
+    Member {
+        name: name.to_owned(),
+        instances: Arc::clone(instances),
+        direct_results: direct_results(stores, instances),
+        files: Some(Box::new(move |instance| storage.local_files(instance))),
+        logs: Some(Arc::clone(&logs.local)),
+        tool_checks: Some(Arc::new(PersistentWorkerChecks {
+            rechecks: Arc::clone(rechecks),
+            shortcut_bans,
+        })),
+        background_history: has_write_back.then(|| BackgroundHistory::new(tasks)),
+    }
+}
+
+/// Looks up the bans of persistent workers, and offers their results for rechecks.
+#[derive(Debug)]
+struct PersistentWorkerChecks {
+    rechecks: Arc<Rechecks>,
+    shortcut_bans: Arc<ShortcutBans>,
+}
+
+#[tonic::async_trait]
+impl ToolChecks for PersistentWorkerChecks {
+    async fn is_cold(&self, tool: &str, scope: &str) -> bool {
+        self.shortcut_bans.bans_persistent_worker(tool, scope).await
+    }
+
+    fn ran(&self, submission: &Submission, run: &WarmRun, result: &ActionResult) {
+        let WarmRun { ref tool, is_reused, follows_edit } = *run;
+        self.rechecks.offer_warm(WarmResult { submission, result, tool, is_reused, follows_edit });
+    }
+}

@@ -1,0 +1,104 @@
+//! The node's handle on its scheduler, standalone or in a cluster. It supplies the `Dispatch`, and
+//! statistics for `/cluster`, `/metrics` and the load advertised to peers.
+//!
+//! Only the leader reports cluster-wide numbers, so that sums over nodes are correct.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use bbb_node_rpc::work::ClusterDispatch;
+use bbb_rows::PoolRow;
+use bbb_scheduler::{Dispatch, Scheduler, Snapshot, is_external};
+use bbb_tracker::pools;
+
+/// The implementation behind `Dispatch`.
+#[derive(Clone, Debug)]
+pub(crate) enum SchedulerHandle {
+    /// A standalone node's own scheduler.
+    Standalone(Arc<Scheduler>),
+    /// The cluster's shared scheduler.
+    Cluster(Arc<ClusterDispatch>),
+}
+
+/// This node's share of the cluster's work.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LocalWork {
+    /// Slots that are busy.
+    pub(crate) busy_slots: u32,
+    /// Operations that were accepted here and have not ended.
+    pub(crate) accepted: usize,
+}
+
+impl SchedulerHandle {
+    /// The interface for submitting actions.
+    pub(crate) fn dispatch(&self) -> Arc<dyn Dispatch> {
+        match self {
+            Self::Standalone(scheduler) => Arc::clone(scheduler) as Arc<dyn Dispatch>,
+            Self::Cluster(dispatch) => Arc::clone(dispatch) as Arc<dyn Dispatch>,
+        }
+    }
+
+    /// This node's counts. All zero after shutdown.
+    pub(crate) async fn local_work(&self) -> LocalWork {
+        match self {
+            Self::Standalone(scheduler) => {
+                let snapshot = scheduler.snapshot().await.unwrap_or_default();
+                let own = snapshot.workers.iter().filter(|worker| !is_external(&worker.offer.name));
+                let slots = own.map(|worker| worker.busy.min(worker.offer.slots));
+                let accepted = snapshot.queued + snapshot.executing;
+                LocalWork { busy_slots: slots.sum(), accepted }
+            }
+            Self::Cluster(dispatch) => {
+                let counts = dispatch.counts().await.unwrap_or_default();
+                LocalWork { busy_slots: dispatch.busy_slots(), accepted: counts.unfinished }
+            }
+        }
+    }
+
+    /// Whether an external worker takes actions. False if the scheduler does not answer.
+    pub(crate) async fn has_external_workers(&self) -> bool {
+        let snapshot = self.dispatch().snapshot().await.unwrap_or_default();
+        snapshot.workers.iter().any(|worker| is_external(&worker.offer.name) && !worker.draining)
+    }
+
+    /// Whether actions are queued that no worker can run, and for which no autoscaler starts one.
+    /// False if the scheduler does not answer.
+    pub(crate) async fn has_stranded_actions(&self) -> bool {
+        let snapshot = self.dispatch().snapshot().await.unwrap_or_default();
+        snapshot.pools.iter().any(|pool| pool.queued > 0 && pool.slots == 0 && !pool.is_asleep)
+    }
+
+    /// The scheduler's state, if this node runs it.
+    pub(crate) async fn snapshot_if_leader(&self) -> Option<Snapshot> {
+        let scheduler = match self {
+            Self::Standalone(scheduler) => Arc::clone(scheduler),
+            Self::Cluster(dispatch) => dispatch.local_scheduler()?,
+        };
+        scheduler.snapshot().await.ok()
+    }
+}
+
+/// The workers, slots, running and queued actions of each worker pool, by its name, which is empty for the default pool. Draining workers do not count.
+pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
+    let mut loads = BTreeMap::<&str, PoolRow>::new();
+    for worker in snapshot.workers.iter().filter(|worker| !worker.draining) {
+        let platform = &worker.offer.platform;
+        let default = platform.served_pools().find(|pool| pool.is_empty());
+        for pool in pools(platform.iter()).chain(default).collect::<BTreeSet<_>>() {
+            let load = loads.entry(pool).or_default();
+            load.workers += 1;
+            load.slots += u64::from(worker.offer.slots);
+        }
+    }
+    for queue in &snapshot.pools {
+        let load =
+            loads.entry(pools(queue.requirement.iter()).next().unwrap_or_default()).or_default();
+        // Workers take more actions than they have slots. A leader of an earlier release does not report which of them wait.
+        let running = (queue.executing.saturating_sub(queue.without_slot) as u64).min(queue.slots);
+        load.running += running;
+        load.queued += (queue.queued + queue.executing) as u64 - running;
+    }
+    loads
+}

@@ -1,0 +1,446 @@
+//! The node's side of the sandbox: probes the machine at startup, validates requests and sends them
+//! to the launcher process. The worker calls it through [`Sandbox`].
+
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use async_trait::async_trait;
+use tokio::sync::watch;
+
+use crate::bridge::Bridge;
+use crate::connection::LauncherConnection;
+use crate::hidden::{HiddenPaths, HidingPlan};
+use crate::init_socket::InitSocket;
+use crate::launcher;
+use crate::message::{Call, Features, LaunchRequest, Settings};
+use crate::process::{self, Submitted};
+use crate::trial::Trial;
+use crate::validation::{is_in_read_only_folder, validate, validate_features};
+use crate::wire;
+use crate::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
+use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_plain};
+use crate::{Error, StartError};
+use crate::{Exit, Network, Request, Staging, Status, TopLayer};
+
+/// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
+/// are outdated.
+// RENAME: LinuxSandbox
+pub struct Launched {
+    config: Config,
+    settings: Settings,
+    probe: Probe,
+    namespace_error: Option<StartError>,
+    /// The outcome of the last bridge network trial. A success is final, so that a transient fault cannot put an action on the host's network.
+    bridge_trial: watch::Sender<Option<Result<(), String>>>,
+    /// The next request id. Ids are never reused, so a late report cannot match another request.
+    next_id: AtomicU64,
+    current: tokio::sync::Mutex<CurrentLauncher>,
+}
+
+/// The launcher that gets new requests. An earlier one exits when its last execution has dropped the connection.
+struct CurrentLauncher {
+    connection: Arc<LauncherConnection>,
+    plan: HidingPlan,
+}
+
+/// Starts the launcher and probes which features this machine supports.
+///
+/// Runs trials, which takes a few milliseconds.
+///
+/// # Errors
+/// If the configuration is invalid, the launcher cannot be executed, a path cannot be shown or hidden, actions cannot
+/// work in the first folder, or namespaces are required but do not work.
+pub async fn start(config: Config) -> Result<Launched, StartError> {
+    check_config(&config)?;
+    match config.mode {
+        Mode::None if config.containers => {
+            Err(StartError::Config("containers require namespaces".into()))
+        }
+        _ if config.containers && !rustix::process::geteuid().is_root() => {
+            Err(StartError::Config("containers require a worker that runs as root".into()))
+        }
+        Mode::None if config.forbids_network => {
+            Err(StartError::Config("forbidding the network requires namespaces".into()))
+        }
+        Mode::None if !config.cache_points.is_empty() => {
+            Err(StartError::Config("caches require namespaces".into()))
+        }
+        Mode::Auto
+            if config.containers || config.forbids_network || !config.cache_points.is_empty() =>
+        {
+            Launched::start_in(config, Mode::Namespaces).await
+        }
+        Mode::None => Launched::start_in(config, Mode::None).await,
+        Mode::Namespaces => Launched::start_in(config, Mode::Namespaces).await,
+        Mode::Auto => match Launched::start_in(config.clone(), Mode::Namespaces).await {
+            Ok(sandbox) => Ok(sandbox),
+            // Namespaces work, and a wrong path is no reason to expose everything.
+            Err(error @ (StartError::Show { .. } | StartError::Hide { .. })) => Err(error),
+            Err(error) => {
+                let fallback = Launched::start_in(config, Mode::None).await?;
+                Ok(Launched { namespace_error: Some(error), ..fallback })
+            }
+        },
+    }
+}
+
+fn check_config(config: &Config) -> Result<(), StartError> {
+    if config.folders.is_empty() {
+        return Err(StartError::Config("no folder is configured".into()));
+    }
+    match config
+        .folders
+        .iter()
+        .chain(&config.extra_system_folders)
+        .chain(&config.cache_points)
+        .chain(&config.devices)
+        .find(|folder| !is_plain(folder, /* is_absolute */ true))
+    {
+        Some(folder) => Err(StartError::Config(format!(
+            "{} is not an absolute path without '..'",
+            folder.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
+impl Launched {
+    /// Starts a sandbox in `mode`, which is not [`Mode::Auto`].
+    async fn start_in(config: Config, mode: Mode) -> Result<Self, StartError> {
+        let namespaces = mode == Mode::Namespaces;
+        let settings = Settings {
+            namespaces,
+            folders: config.folders.clone(),
+            system_folders: SYSTEM_FOLDERS
+                .iter()
+                .chain(&TOPOLOGY_FOLDERS)
+                .chain(&package_store())
+                .map(PathBuf::from)
+                .chain(config.extra_system_folders.iter().cloned())
+                .collect(),
+            required_folders: config.extra_system_folders.clone(),
+            image_folders: config.image_folders.clone(),
+            cache_points: config.cache_points.clone(),
+            hidden_paths: HiddenPaths::default(),
+            devices: config.devices.clone(),
+            nested_namespaces: config.nested_namespaces,
+            containers: config.containers,
+            top_layers: config.top_layers,
+            shared_memory_bytes: config.shared_memory_bytes,
+        };
+        let current = start_launcher(&config, &settings, &HiddenPaths::default()).await?;
+        let features = current.connection.features().clone();
+        let forbids_network = config.forbids_network;
+        let mut sandbox = Launched {
+            config,
+            settings,
+            probe: Probe {
+                mode,
+                capabilities: if namespaces { Capabilities::ALL } else { Capabilities::NONE },
+                staging: Staging::Plain,
+                overlay_refused: Some("mounting them requires namespaces".into()),
+                input_owner: Err("actions run as the owner of the files".into()),
+                actor: actor(&features, namespaces),
+                limits: enforcement(&features, namespaces),
+                groups: features.cgroup_version,
+                forbids_network,
+                notes: features.notes.clone(),
+            },
+            namespace_error: None,
+            bridge_trial: watch::Sender::new(None),
+            next_id: AtomicU64::new(1),
+            current: tokio::sync::Mutex::new(current),
+        };
+        sandbox.probe_staging(features.input_owner).await?;
+        Ok(sandbox)
+    }
+
+    /// Tests the staging methods, and records the results.
+    async fn probe_staging(&mut self, input_owner: Option<u32>) -> Result<(), StartError> {
+        // Small trees are plain folders on every worker.
+        self.trial(Trial::Plain, None).await?;
+        if self.probe.mode != Mode::Namespaces {
+            return Ok(());
+        }
+        self.probe.overlay_refused = if self.config.overlays {
+            self.trial(Trial::Overlay, None).await.err().map(unavailable_reason)
+        } else {
+            Some("they are disabled".into())
+        };
+        if self.probe.overlay_refused.is_none() {
+            self.probe.staging = Staging::Overlay;
+            self.probe.input_owner = Err("not needed with overlays".into());
+        } else if let Some(user) = input_owner {
+            let outcome = self.trial(Trial::HardLink(user), None).await;
+            self.probe.input_owner = outcome.map(|()| user).map_err(unavailable_reason);
+        }
+        Ok(())
+    }
+
+    async fn trial(
+        &self,
+        trial: Trial,
+        top_layer: Option<Arc<dyn TopLayer>>,
+    ) -> Result<(), StartError> {
+        let number = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let folder =
+            self.config.folders[0].join(format!(".sandbox-trial-{}-{number}", std::process::id()));
+        let outcome = async {
+            let request = trial.stage(&folder).map_err(|error| {
+                StartError::Folder(format!("cannot stage the inputs of an action: {error}"))
+            })?;
+            let stderr = request.stderr.clone();
+            let run = self.run_to_end(Request { top_layer, ..request }, Some(trial));
+            // Unchecked: an unrelated out-of-memory kill must not turn off overlays or namespaces.
+            match async { run.await?.wait_unchecked().await }.await.map(|exit| exit.status) {
+                Ok(_) if !trial.inputs_intact(&folder) => {
+                    Err(StartError::Folder("an action could change them".into()))
+                }
+                Ok(Status::Exited(0)) => Ok(()),
+                Ok(Status::Exited(_)) => Err(StartError::Folder(
+                    fs::read_to_string(stderr).unwrap_or_default().trim().into(),
+                )),
+                Ok(status) => {
+                    Err(StartError::Trial(format!("it ended with the code {}", status.code())))
+                }
+                Err(Error::Setup { what, source }) => {
+                    Err(StartError::Trial(format!("cannot {what}: {source}")))
+                }
+                Err(error) => Err(StartError::Trial(error.to_string())),
+            }
+        }
+        .await;
+        let _ = crate::remove_tree(&folder);
+        outcome
+    }
+
+    /// Submits `request`, and serves its bridge and its top layer until its command has ended.
+    async fn run_to_end(&self, request: Request, trial: Option<Trial>) -> Result<Submitted, Error> {
+        let layer_failed = |source| Error::Setup { what: "serve the FUSE layer".into(), source };
+        let bridge_failed = |source| Error::Setup { what: "start a bridge network".into(), source };
+        let port_failed = |source| Error::Setup { what: "open a loopback port".into(), source };
+        let mut passed = Vec::new();
+        let mut open =
+            |is_needed: bool| is_needed.then(|| InitSocket::open(&mut passed)).transpose();
+        let layer =
+            open(request.top_layer.is_some()).map_err(layer_failed)?.zip(request.top_layer.clone());
+        let bridge_socket = open(request.network == Network::Bridge).map_err(bridge_failed)?;
+        let port = request.loopback_port.clone();
+        let port = open(port.is_some()).map_err(port_failed)?.zip(port);
+        let mut process = self.submit(request, trial, passed, /* has_pipes */ false).await?;
+        let mut bridge = None;
+        if let Some(socket) = bridge_socket {
+            bridge = Bridge::start(socket).await.map_err(bridge_failed)?;
+        }
+        if let Some((socket, port)) = port
+            && let Some([listener]) = socket.receive().await.map_err(port_failed)?
+        {
+            // Without a receiver, the port is closed.
+            let _ = port.listener.try_send(listener.into());
+        }
+        if let Some((socket, layer)) = layer
+            && let Some([device]) = socket.receive().await.map_err(layer_failed)?
+        {
+            layer.serve(device).map_err(layer_failed)?;
+        }
+        if let Some(bridge) = &mut bridge {
+            tokio::select! {
+                _ = process.wait_unchecked() => {}
+                () = bridge.read_stderr() => {}
+            }
+        }
+        match (process.wait_unchecked().await, bridge) {
+            (Ok(_), _) => Ok(process),
+            (Err(error), Some(bridge)) => {
+                Err(bridge.startup_error().await.map_or(error, bridge_failed))
+            }
+            (Err(error), None) => Err(error),
+        }
+    }
+
+    /// Sends `request` to the launcher. `passed` are its pipes, or else the sockets for its top layer, its
+    /// bridge and its loopback port.
+    async fn submit(
+        &self,
+        mut request: Request,
+        trial: Option<Trial>,
+        passed: Vec<OwnedFd>,
+        has_pipes: bool,
+    ) -> Result<Submitted, Error> {
+        if has_pipes {
+            // The caller's path is unused and need not be valid.
+            request.stdout.clone_from(&request.stderr);
+        }
+        validate(&request, self.probe.mode, &self.config.folders)?;
+        validate_features(&request, &self.probe, &self.config)?;
+        if self.settings.namespaces
+            && request.image.is_none()
+            && is_in_read_only_folder(&request.mount_point, &self.settings.system_folders)
+        {
+            let point = request.mount_point.display();
+            let unavailable_reason =
+                format!("exec root cannot be at {point}: the system's own folders are read-only");
+            return Err(Error::Invalid(unavailable_reason));
+        }
+        let guard = request.guard.take();
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let frame =
+            wire::to_frame(&Call::Run(Box::new(LaunchRequest::new(id, request, trial, has_pipes))))
+                .map_err(|_| {
+                    Error::Invalid("arguments, environment and paths are too long".into())
+                })?;
+        let connection = self.connection().await?;
+        // The launcher died after `connection` checked it. Nothing ran, and the next request restarts it.
+        let receiver = connection.send(id, frame, passed, guard).ok_or(StartError::Ended)?;
+        Ok(Submitted::new(connection, id, receiver))
+    }
+
+    /// The launcher, started again if it was lost or its mounts no longer fit the host's files.
+    async fn connection(&self) -> Result<Arc<LauncherConnection>, Error> {
+        let mut current = self.current.lock().await;
+        if current.connection.is_lost() || current.plan.is_outdated() {
+            *current =
+                start_launcher(&self.config, &self.settings, &current.plan.hidden_paths).await?;
+        }
+        Ok(Arc::clone(&current.connection))
+    }
+
+    /// Why [`Mode::Auto`] has fallen back to [`Mode::None`], if it has.
+    pub fn namespace_error(&self) -> Option<&StartError> {
+        self.namespace_error.as_ref()
+    }
+
+    /// Watches the outcome of the trials that [`Sandbox::bridge_refusal`] runs. `None` before the first trial.
+    pub fn bridge_trials(&self) -> watch::Receiver<Option<Result<(), String>>> {
+        self.bridge_trial.subscribe()
+    }
+
+    /// The launcher's process id, for tests and monitoring.
+    pub async fn launcher_process(&self) -> u32 {
+        self.current.lock().await.connection.pid()
+    }
+}
+
+#[async_trait]
+impl Sandbox for Launched {
+    async fn run(&self, request: Request) -> Result<Exit, Error> {
+        self.run_to_end(request, None).await?.wait().await
+    }
+
+    async fn spawn(&self, request: Request) -> Result<Spawned, Error> {
+        if request.top_layer.is_some() || request.network == Network::Bridge {
+            return Err(Error::Invalid(
+                "a spawned command cannot have a top layer or a bridge".into(),
+            ));
+        }
+        let (stdin, stdout, control, pipes) = process::open_pipes().map_err(|source| {
+            Error::Setup { what: "create pipes to the command".into(), source }
+        })?;
+        let process = self.submit(request, None, pipes.into(), /* has_pipes */ true).await?;
+        Ok(Spawned { stdin, stdout, control: Box::new(control), process: Box::new(process) })
+    }
+
+    async fn bridge_refusal(&self) -> Option<String> {
+        if *self.bridge_trial.borrow() != Some(Ok(())) {
+            let outcome = match self.probe.mode {
+                Mode::None => Err("the worker runs actions without namespaces".into()),
+                _ => self.trial(Trial::Bridge, None).await.map_err(unavailable_reason),
+            };
+            self.bridge_trial
+                .send_modify(|last| *last = last.take().filter(Result::is_ok).or(Some(outcome)));
+        }
+        self.bridge_trial.borrow().clone()?.err()
+    }
+
+    async fn try_top_layer(&self, layer: Arc<dyn TopLayer>) -> Result<(), String> {
+        self.trial(Trial::Overlay, Some(layer)).await.map_err(unavailable_reason)
+    }
+
+    fn probe(&self) -> &Probe {
+        &self.probe
+    }
+}
+
+/// Why the feature that a trial has tested is unavailable.
+fn unavailable_reason(error: StartError) -> String {
+    match error {
+        StartError::Trial(why) => why,
+        error => error.to_string(),
+    }
+}
+
+/// On NixOS and Guix System, the system folders hold only links into this folder.
+fn package_store() -> Option<&'static str> {
+    let shell = fs::canonicalize("/bin/sh").ok()?;
+    ["/nix/store", "/gnu/store"].into_iter().find(|store| shell.starts_with(store))
+}
+
+fn actor(features: &Features, namespaces: bool) -> Actor {
+    match (namespaces, features.input_owner, features.user) {
+        // There is an input owner exactly if the node is root and its folders are id-mapped.
+        (true, Some(_), user) => Actor::Unprivileged(user),
+        (true, None, 0) => Actor::RootWithoutCapabilities,
+        (_, _, user) => Actor::Node(user),
+    }
+}
+
+fn enforcement(features: &Features, namespaces: bool) -> Enforcement {
+    let or =
+        |is_for_action: bool, other: Enforced| if is_for_action { Enforced::Action } else { other };
+    Enforcement {
+        memory: or(features.memory, Enforced::Process),
+        // Without a cgroup, processes are counted per user namespace.
+        processes: or(features.processes || namespaces, Enforced::Not),
+        cpu: or(features.cpu, Enforced::Not),
+    }
+}
+
+/// Starts a launcher that hides the paths in `config`, and also the files that the `previous` launcher hid.
+async fn start_launcher(
+    config: &Config,
+    settings: &Settings,
+    previous: &HiddenPaths,
+) -> Result<CurrentLauncher, StartError> {
+    let config = config.clone();
+    let mut settings = settings.clone();
+    let previous = previous.clone();
+    let start = move || {
+        let mut plan = HidingPlan::default();
+        if settings.namespaces {
+            let hidden = [config.hidden.as_slice(), &config.folders].concat();
+            check_disjoint(&settings.required_folders, &hidden)?;
+            plan = HidingPlan::new(&hidden, &settings.system_folders, &previous);
+            // Before the launcher starts, so that no replacement is missed.
+            plan.watch(launcher::account_files().chain(launcher::root_only_paths()));
+            // systemd replaces this file, and nothing can be mounted on the mount of a replaced file.
+            plan.watch(fs::canonicalize(launcher::RESOLV_CONF).as_deref().into_iter());
+            plan.watch_folders(&config.folders);
+        }
+        settings.hidden_paths = plan.hidden_paths.clone();
+        let connection = LauncherConnection::start(config.launcher.as_deref(), &settings)?;
+        // The launcher mounts over these paths only if actions have uid 0 on the host.
+        if connection.features().user != 0 {
+            plan.unwatch(launcher::root_only_paths());
+        }
+        Ok(CurrentLauncher { connection: Arc::new(connection), plan })
+    };
+    tokio::task::spawn_blocking(start).await.unwrap_or(Err(StartError::Ended))
+}
+
+/// Fails if a folder that must be shown is a hidden one, or lies in one.
+fn check_disjoint(shown: &[PathBuf], hidden: &[PathBuf]) -> Result<(), StartError> {
+    for folder in shown {
+        let Ok(real) = fs::canonicalize(folder) else { continue };
+        let contains_folder =
+            |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|it| real.starts_with(it));
+        if let Some(hidden) = hidden.iter().find(contains_folder) {
+            let why = format!("the node hides {} from them", hidden.display());
+            let what = format!("show a folder to actions: {}", folder.display());
+            return Err(StartError::Show { what, source: std::io::Error::other(why) });
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,30 @@
+//! Discards the result of an action during which the disk lost writes, or another program deleted from it.
+//!
+//! After a failed write-out, copied inputs, temporary files and outputs can read back as zeros without any error.
+
+use std::sync::Arc;
+
+use bbb_disk::ExternalEntries;
+
+use crate::error::Error;
+
+/// The store's count of lost writes before an action was staged.
+#[derive(Clone, Debug)]
+pub(crate) struct DiskDamageCheck(Option<(Arc<dyn ExternalEntries>, u64)>);
+
+impl DiskDamageCheck {
+    /// Starts counting on the file system of `store`.
+    pub(crate) fn from_now(store: Option<&Arc<dyn ExternalEntries>>) -> Self {
+        Self(store.map(|store| (Arc::clone(store), store.damage_count())))
+    }
+
+    /// Fails if the store has noticed lost writes since.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        if self.0.as_ref().is_some_and(|(store, before)| store.damage_count() != *before) {
+            return Err(Error::Unable(
+                "the worker's disk lost writes or files during the action".into(),
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! Finalizes a build once no more events will come: records its rows, merges its small chunks so that it loads faster, and moves it from the open to the retained builds.
+//!
+//! Both the receiving node and the sweep may call this, so [`RecordingState`] keeps target and test rows from being recorded twice.
+
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    sync::Arc,
+    time::Duration,
+};
+
+use bbb_rows::MAX_RUNS;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::Mutex;
+
+use super::{
+    host::UpkeepHost,
+    rows,
+    summary::{RecordedAttempt, RecordingState},
+};
+use crate::{
+    builds::{ABANDONED_AFTER, BuildSnapshot, Builds},
+    error::Error,
+    keys::{
+        AttemptKey, BuildKey, ChunkObject, OPEN_MARKERS, RETAINED_MARKERS, StreamListing, StreamTag,
+    },
+};
+
+/// How long a build waits for events from a spool, or from a client that may come back. Rows of
+/// targets and tests cannot be replaced, so they are delayed for this long.
+pub(super) const CLOSE_AFTER: Duration = Duration::from_secs(3600);
+/// The size up to which chunks are merged into one object.
+const MERGED_BYTES: u64 = 1 << 20;
+/// Fewer chunks are read in one round of requests anyway.
+const MIN_MERGED_CHUNKS: usize = 4;
+/// How many rows are recorded at once.
+const ROW_BATCH: usize = 2000;
+
+pub(super) struct Finalizer {
+    pub builds: Builds,
+    pub host: Arc<dyn UpkeepHost>,
+    /// Keeps two tasks from finalizing one build. The key's hash picks the lock.
+    locks: [Mutex<()>; 32],
+    hasher: RandomState,
+}
+
+impl Finalizer {
+    pub(super) fn new(builds: Builds, host: Arc<dyn UpkeepHost>) -> Self {
+        Self { builds, host, locks: Default::default(), hasher: RandomState::new() }
+    }
+
+    /// Records the row of a build that is running.
+    pub(super) async fn record_start(&self, key: &BuildKey) -> Result<(), Error> {
+        let snapshot = self.builds.load(&AttemptKey::latest(key.clone())).await?;
+        if let Some(snapshot) = snapshot.filter(|found| !has_ended(found)) {
+            self.host.record(vec![rows::running(&snapshot).into()]).await;
+        }
+        Ok(())
+    }
+
+    /// Does what is left to do for the attempts of an invocation that have ended.
+    pub(super) async fn finalize(&self, key: &BuildKey) -> Result<(), Error> {
+        let _lock = self.locks[self.hasher.hash_one(key) as usize % self.locks.len()].lock().await;
+        let store = &self.builds.store;
+        let attempts = tracked_attempts(self.builds.list(key).await?);
+        let mut summary = RecordingState::read(store, key).await?.unwrap_or_default();
+        for (position, stream) in attempts.iter().enumerate() {
+            let is_latest = position + 1 == attempts.len();
+            if !is_latest && summary.of_attempt(stream).closed {
+                continue;
+            }
+            // Pages share the model of the latest attempt.
+            let attempt =
+                AttemptKey { build: key.clone(), stream: (!is_latest).then(|| stream.clone()) };
+            let snapshot = self.builds.load(&attempt).await?;
+            let is_due =
+                |found: &BuildSnapshot| found.listing.stream == *stream && has_ended(found);
+            let Some(snapshot) = snapshot.filter(is_due) else { continue };
+            self.record(key, &snapshot, &mut summary, &attempts).await?;
+            // A merged object is new, and would make an abandoned build look alive.
+            if has_all_events(&snapshot) {
+                self.merge(key, &snapshot.listing).await?;
+            }
+        }
+        if !attempts.is_empty() && attempts.iter().all(|stream| summary.of_attempt(stream).closed) {
+            store.put(&key.marker(RETAINED_MARKERS), Bytes::new()).await?;
+            store.delete(vec![key.marker(OPEN_MARKERS)]).await?;
+        }
+        Ok(())
+    }
+
+    /// Records the rows that an ended attempt lacks, and notes them in `summary`.
+    async fn record(
+        &self,
+        key: &BuildKey,
+        snapshot: &BuildSnapshot,
+        summary: &mut RecordingState,
+        attempts: &[StreamTag],
+    ) -> Result<(), Error> {
+        let BuildSnapshot { build, listing, silence, .. } = snapshot;
+        let before = summary.of_attempt(&listing.stream);
+        let row = rows::ended(snapshot);
+        let ts = row.ts;
+        let whole = has_all_events(snapshot);
+        let closed = before.closed || whole || *silence >= CLOSE_AFTER;
+        let after =
+            RecordedAttempt { stream: listing.stream.to_string(), row_us: ts.0, whole, closed };
+        // A client that missed the last acknowledgements sends those events again.
+        if after == before || before.whole {
+            return Ok(());
+        }
+        if whole || after.row_us != before.row_us {
+            self.host.record(vec![row.into()]).await;
+        }
+        summary.set(after, attempts);
+        if attempts.len() == MAX_RUNS {
+            // The list would grow for as long as the id is in use.
+            summary.files.clear();
+        }
+        let files = build.diagnostic_files().filter(|file| file.uri.starts_with("bytestream:"));
+        summary.files.extend(files.map(|file| file.uri.clone()));
+        // The row above may repeat after a crash. The rows below would count twice.
+        summary.write(&self.builds.store, key).await?;
+        if closed && !before.closed {
+            let batches = stream::iter(rows::details(build, ts)).chunks(ROW_BATCH).boxed();
+            batches.for_each(|rows| self.host.record(rows)).await;
+        }
+        Ok(())
+    }
+
+    /// Replaces series of small chunks with one object each. The listing has no gaps.
+    async fn merge(&self, key: &BuildKey, listing: &StreamListing) -> Result<(), Error> {
+        let store = &self.builds.store;
+        for chunks in mergeable(&listing.chunks) {
+            let objects: Vec<_> = self.builds.fetch(chunks.to_vec()).try_collect().await?;
+            let path = key.chunk(&listing.stream, chunks[0].first, chunks[chunks.len() - 1].last);
+            store.put(&path, objects.concat().into()).await?;
+            store.delete(chunks.iter().map(|chunk| chunk.meta.location.clone()).collect()).await?;
+        }
+        Ok(())
+    }
+}
+
+fn has_all_events(snapshot: &BuildSnapshot) -> bool {
+    snapshot.build.complete && snapshot.build.omitted.missing_events == 0
+}
+
+fn has_ended(snapshot: &BuildSnapshot) -> bool {
+    snapshot.build.complete || snapshot.silence >= ABANDONED_AFTER
+}
+
+/// The attempts that may lack rows, the latest last. An earlier release numbers no attempt, and remembers only its last.
+fn tracked_attempts(listings: Vec<StreamListing>) -> Vec<StreamTag> {
+    let unnumbered = listings.iter().filter(|listing| listing.stream.earlier_attempts == 0).count();
+    let skipped = unnumbered.saturating_sub(1).max(listings.len().saturating_sub(MAX_RUNS));
+    listings.into_iter().skip(skipped).map(|listing| listing.stream).collect()
+}
+
+/// The series of chunks that are worth merging.
+fn mergeable(chunks: &[ChunkObject]) -> Vec<&[ChunkObject]> {
+    let mut bytes = 0;
+    let series = chunks.chunk_by(|previous, next| {
+        bytes += previous.meta.size;
+        let fits = bytes + next.meta.size <= MERGED_BYTES;
+        if !fits {
+            bytes = 0;
+        }
+        fits
+    });
+    series.filter(|chunks| chunks.len() >= MIN_MERGED_CHUNKS).collect()
+}

@@ -1,0 +1,21 @@
+//! The trait through which the maintenance of stored builds reaches the row writer, the CAS and the cluster, which this crate does not know. The binary implements it.
+
+use std::io;
+
+use async_trait::async_trait;
+use bbb_digest::{Digest, InstanceName};
+use bbb_rows::AnyRow;
+
+/// The node that maintenance runs on.
+#[async_trait]
+// RENAME: MaintenanceHost
+pub trait UpkeepHost: Send + Sync {
+    /// Whether this node sweeps for the cluster. It does no harm if two do for a while.
+    fn sweeps(&self) -> bool;
+
+    /// Adds rows to the tables, and waits until they are durable.
+    async fn record(&self, rows: Vec<AnyRow>);
+
+    /// Marks blobs as used. Absent blobs are no failure.
+    async fn renew(&self, instance: &InstanceName, digests: &[Digest]) -> io::Result<()>;
+}

@@ -1,0 +1,182 @@
+//! The interface through which `bbb-node-rpc` serves peers from the write-back queue: they look up and read this node's pending entries, and store replicas of their own.
+
+use std::{
+    fmt, io,
+    sync::{Arc, Weak},
+};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_store::{ActionResult, EntryKind, Error, LocalStore, Result, Source, write_time};
+use bbb_sync::wall_clock;
+use prost::Message as _;
+
+use super::{
+    backlog::PendingWriteBacks,
+    pending_since::PendingSince,
+    queue::{Admission, WriteBackQueue},
+    replication::{CopyHolders, CopyOrigin},
+};
+
+/// Looks up the entries that this node has acknowledged and not uploaded. An entry is found from before its
+/// acknowledgement until after its upload, so a reader that asks here first and the bucket second cannot miss it.
+#[derive(Clone)]
+pub struct PendingEntries {
+    pub(crate) queue: Arc<WriteBackQueue>,
+    pub(crate) local: Arc<dyn LocalStore>,
+}
+
+impl PendingEntries {
+    /// Whether any entry is pending, or may be added later.
+    pub fn is_in_use(&self) -> bool {
+        let PendingWriteBacks { blobs, results, .. } = self.queue.pending_counts();
+        self.queue.settings.limit_bytes > 0 || blobs + results > 0
+    }
+
+    /// Whether a blob is pending. It is in the local cache then.
+    pub fn blob(&self, instance: &InstanceName, digest: Digest) -> Option<PendingSince> {
+        self.since(instance, EntryKind::Blob, digest)
+    }
+
+    /// Finds a pending blob by its hash. The size in `hash` is ignored.
+    pub fn blob_by_hash(&self, instance: &InstanceName, hash: Digest) -> Option<Digest> {
+        Some(self.queue.state().backlog.find_by_hash(instance, EntryKind::Blob, hash)?.digest)
+    }
+
+    /// Whether a result of an action is pending.
+    pub fn result(&self, instance: &InstanceName, action: Digest) -> Option<PendingSince> {
+        self.since(instance, EntryKind::Result, action)
+    }
+
+    /// Reads the latest pending result of an action. Returns `None` if there is none, or if it is unreadable.
+    pub async fn read_result(
+        &self,
+        instance: &InstanceName,
+        action: Digest,
+    ) -> Option<ActionResult> {
+        let mut unreadable = None;
+        // A file vanishes when its entry is uploaded or superseded.
+        while let Some(entry) = self.queue.pending_result(instance, action)
+            && unreadable != Some(entry.number)
+        {
+            match self.queue.store.read_result(&entry).await {
+                Ok(Some(result)) => return Some(result),
+                Ok(None) | Err(_) => unreadable = Some(entry.number),
+            }
+        }
+        None
+    }
+
+    /// Uploads a pending entry without delay, and waits for the upload. A replica is left to its origin.
+    ///
+    /// # Errors
+    /// If the upload takes too long.
+    pub async fn upload_now(
+        &self,
+        instance: &InstanceName,
+        kind: EntryKind,
+        digest: Digest,
+    ) -> io::Result<()> {
+        self.queue.until_uploaded(instance, kind, digest).await
+    }
+
+    /// Makes the queue replicate new entries to `peers`. Only the first call has an effect.
+    // RENAME: replicate_to
+    pub fn copy_to(&self, peers: Weak<dyn CopyHolders>) {
+        let _already_set = self.queue.peers.set(peers);
+    }
+
+    /// Queues the replica of a blob that is about to be pending on `origin`.
+    ///
+    /// # Errors
+    /// [`Error::Full`] if the queue takes no more, or as for [`Cas::put`](bbb_store::Cas::put).
+    // RENAME: add_blob_replica
+    pub async fn hold_blob(
+        &self,
+        origin: CopyOrigin,
+        instance: &InstanceName,
+        digest: Digest,
+        source: Source,
+    ) -> Result<()> {
+        let queue = &self.queue;
+        self.write_replica(async {
+            let slot = match queue.claim(instance, digest) {
+                Admission::QueueSlot(slot) => slot,
+                Admission::AlreadyPending => return Ok(()),
+                Admission::Full => return Err(queue_full(digest.size_bytes())),
+            };
+            Arc::clone(&self.local).local_cache(instance).put(digest, source).await?;
+            queue.add_blob(instance, digest, Some(origin), slot).await
+        })
+        .await
+    }
+
+    /// Queues the replica of a result that is about to be pending on `origin`, unless a newer result is pending here.
+    ///
+    /// # Errors
+    /// [`Error::Full`] if the queue takes no more, [`Error::Unavailable`] if its store fails.
+    // RENAME: add_result_replica
+    pub async fn hold_result(
+        &self,
+        origin: CopyOrigin,
+        instance: &InstanceName,
+        action: Digest,
+        result: &ActionResult,
+    ) -> Result<()> {
+        if !self.queue.takes_results() {
+            return Err(queue_full(result.encoded_len() as u64));
+        }
+        self.write_replica(async {
+            let pending = self.read_result(instance, action).await;
+            if pending
+                .is_some_and(|pending| write_time::is_replaced_by(result, &pending) == Some(true))
+            {
+                return Ok(());
+            }
+            self.queue.add_result(instance, action, result, Some(origin)).await
+        })
+        .await
+    }
+
+    /// Runs the write of a replica, and syncs it if the settings require that.
+    async fn write_replica(&self, write: impl Future<Output = Result<()>> + Send) -> Result<()> {
+        if self.queue.settings.syncs_copies {
+            self.queue.store.durably(Box::pin(write)).await
+        } else {
+            write.await
+        }
+    }
+
+    /// Uploads all entries without delay from now on, including replicas. For a node that begins to drain.
+    pub fn prepare_stop(&self) {
+        self.queue.state().backlog.prepare_stop();
+        self.queue.changed.notify_one();
+    }
+
+    /// Writes new entries through from now on. For a node that leaves its cluster: once its port is closed, its peers
+    /// cannot read what is pending.
+    pub fn stop_adding(&self) {
+        self.queue.close();
+        self.queue.changed.notify_one();
+    }
+
+    fn since(
+        &self,
+        instance: &InstanceName,
+        kind: EntryKind,
+        digest: Digest,
+    ) -> Option<PendingSince> {
+        let state = self.queue.state();
+        let entry = state.backlog.find(instance, kind, digest)?;
+        state.backlog.since(entry, wall_clock())
+    }
+}
+
+fn queue_full(size_bytes: u64) -> Error {
+    Error::Full { size_bytes, what: "the write-back queue is full or closed".to_owned() }
+}
+
+impl fmt::Debug for PendingEntries {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.queue.pending_counts().fmt(f)
+    }
+}
